@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use harness::{Process, cpu_seconds};
+use harness::{Node, Process, cpu_seconds};
 use kvdb::DatabaseId;
 
 use crate::helpers::hostile::arena::{Arena, Report as Seen, Target};
@@ -69,7 +69,7 @@ pub(crate) fn attack(scale: &Scale, report: &mut Report) {
         let ms = |seen: &Seen| seen.p99.as_secs_f64() * 1e3;
         for _ in 0..scale.rounds.min(3) {
             // Orphans stay in the pool, so each round needs a new node.
-            let arena = Arena::new();
+            let arena = Arena::start(Node::demo(), Node::demo());
             calm.push(ms(&arena.withstand(
                 "in peace",
                 u64::MAX,

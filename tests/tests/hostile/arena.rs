@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use harness::embedded::eventually;
-use harness::{Node, loopback, resident, wait_equal};
+use harness::{Node, compile_c, loopback, resident, wait_equal};
 use kvdb::{DatabaseId, Multiaddr, PeerId};
 use serde_json::Value;
 
@@ -32,8 +32,22 @@ pub(crate) struct Report {
 }
 
 impl Arena {
-    pub(crate) fn new() -> Self {
-        let (mut victim, mut honest) = (Node::demo(), Node::demo());
+    /// On Linux, an open node serves its peers at a low priority. On a busy machine, it then reads too slowly to reach
+    /// its rate limits, and its own handshake timeout expires. These nodes therefore keep the normal priority.
+    pub(super) fn new() -> Self {
+        let node = || {
+            let mut node = Node::demo();
+            if cfg!(target_os = "linux") {
+                let source = include_str!("../../c/priority.c");
+                let library = compile_c("fixed-priority", source, &["-shared", "-fPIC"]);
+                node.set("LD_PRELOAD", library);
+            }
+            node
+        };
+        Self::start(node(), node())
+    }
+
+    pub(crate) fn start(mut victim: Node, mut honest: Node) -> Self {
         honest.start();
         victim.start_with(&[honest.peer]);
         for node in [&victim, &honest] {

@@ -8,19 +8,18 @@ use harness::embedded::eventually;
 use harness::{TIMEOUT, scale};
 use kvdb::DatabaseId;
 use kvdb::net::limits::{MAX_PEER_ADDRESSES, MIN_PENALTY};
-use kvdb::net::wire::{Frame, HaveEntry, HaveKind, Hello, Summary, header};
+use kvdb::net::wire::{Frame, HaveEntry, HaveKind, Hello, Summary};
 use libp2p::StreamProtocol;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::arena::Arena;
 use super::peer::{
-    Adversary, BlockWriter, GOSSIP, PUSH, SYNC, SyncPeer, hello, keypair, smaller_than,
+    Adversary, BlockWriter, GOSSIP, PUSH, SYNC, SyncPeer, framed, hello, keypair, smaller_than,
 };
 
 /// Invalid bytes after a valid hello, with the expected error.
 fn garbage() -> Vec<(&'static str, Vec<u8>)> {
-    let framed = |body: &[u8]| [&header(body).unwrap()[..], body].concat();
     let nested = vec![0x81; 100_000];
     let empty = [&[0x9a, 0, 0x0f, 0x42, 0x40][..], &vec![0x40; 1_000_000]].concat();
     vec![
@@ -174,11 +173,9 @@ async fn protocol_violations_get_an_error() {
     arena.withstand("lies", 64, async {
         for (words, frames) in cases {
             let mut peer = SyncPeer::silent(&arena.target).await;
-            for frame in &frames {
-                if !peer.send(frame).await {
-                    break;
-                }
-            }
+            // One write, so that even a slow sender exceeds a rate limit.
+            let bytes: Vec<u8> = frames.iter().flat_map(|it| framed(&it.encode())).collect();
+            peer.raw(&bytes).await;
             peer.expect_error(words).await;
         }
     });
@@ -282,8 +279,7 @@ async fn slow_and_silent_streams_time_out() {
         }
         let drip = async {
             let mut dripping = dripping;
-            let frame = hello().encode();
-            for byte in [&header(&frame).unwrap()[..], &frame].concat() {
+            for byte in framed(&hello().encode()) {
                 if !dripping.raw(&[byte]).await || dripping.received(|received| received.ended) {
                     return;
                 }

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use crdt::{Digest, Ed25519Signer, Signer as _};
+use crdt::{Block, Digest, Ed25519Signer, Signer as _};
 use futures::{AsyncReadExt as _, AsyncWriteExt as _};
-use harness::embedded::eventually;
-use harness::{TIMEOUT, scale};
+use harness::embedded::{eventually, in_time};
+use harness::{TIMEOUT, scale, wait_ok};
 use kvdb::net::gossip::topic;
 use kvdb::net::limits::MAX_GOSSIP_FRAME_MESSAGES;
 use kvdb::net::wire::{Announce, Message};
@@ -19,8 +19,6 @@ pub(super) struct GossipPeer {
     pub(super) adversary: Adversary,
     stream: Stream,
     topic: String,
-    /// How long a write waits for the victim to read.
-    timeout: Duration,
 }
 
 /// A protobuf field of bytes.
@@ -58,7 +56,6 @@ impl GossipPeer {
             adversary,
             stream,
             topic: topic(&target.database),
-            timeout: Duration::from_secs(5),
         };
         let name = this.topic.clone();
         this.rpc(&subscription(&name)).await;
@@ -68,12 +65,7 @@ impl GossipPeer {
     /// Sends one RPC. Returns whether the write succeeded.
     pub(super) async fn rpc(&mut self, rpc: &[u8]) -> bool {
         let bytes = [&varint(rpc.len() as u64)[..], rpc].concat();
-        let write = async {
-            self.stream.write_all(&bytes).await.is_ok() && self.stream.flush().await.is_ok()
-        };
-        tokio::time::timeout(self.timeout, write)
-            .await
-            .unwrap_or(false)
+        self.adversary.write(&mut self.stream, &bytes).await
     }
 
     pub(super) async fn publish(&mut self, data: &[u8]) -> bool {
@@ -191,8 +183,6 @@ async fn replayed_announcements_get_no_honest_peer_banned() {
         };
         // Each has a new counter and claims a different state.
         let mut peer = GossipPeer::new(&arena.target).await;
-        // Backpressure is no refusal, however long it lasts on a busy machine.
-        peer.timeout = TIMEOUT;
         for counter in 1..3_000 {
             assert!(
                 peer.publish(&announce(counter)).await,
@@ -294,30 +284,45 @@ async fn gossip_flood_meets_backpressure() {
     arena.withstand("a flood of gossip", 96, async {
         let mut peer = GossipPeer::new(&arena.target).await;
         let mut author = BlockWriter::new(peer.adversary.seed, arena.target.database);
+        let sync = peer.adversary.open(SYNC);
         let (began, mut taken) = (Instant::now(), 0);
-        // A busy machine needs longer to exceed the burst.
-        let is_paused = || arena.victim.counter("gossip_paused") > 0;
-        while began.elapsed() < Duration::from_secs(3)
-            || (!is_paused() && began.elapsed() < TIMEOUT)
-        {
-            taken += usize::from(
-                peer.publish(&message(author.next("/flood", &[b'f'; 1_000]).bytes()))
-                    .await,
-            );
-        }
-        // A burst of 100, then 200 per second, plus one flow-control window.
-        assert!(
-            taken < 1_400 + usize::try_from(began.elapsed().as_millis() / 5).unwrap(),
-            "{taken} blocks were read within {:?}",
-            began.elapsed()
-        );
-        // Other streams of the connection are not blocked.
-        let mut stream = peer.adversary.open(SYNC).await.expect("a sync stream");
-        let hello =
-            tokio::time::timeout(Duration::from_secs(2), stream.read_exact(&mut [0; 4])).await;
-        assert!(matches!(hello, Ok(Ok(()))), "{hello:?}");
+        let mut flood = async |blocks: Vec<Block>| {
+            for block in blocks {
+                let is_taken = peer.publish(&message(block.bytes())).await;
+                assert!(is_taken, "a valid block was refused");
+                taken += 1;
+                // A burst of 100, then 200 per second, plus one flow-control window.
+                let elapsed = began.elapsed();
+                assert!(
+                    taken < 1_400 + elapsed.as_millis() / 5,
+                    "{taken} blocks were read within {elapsed:?}"
+                );
+            }
+        };
+        let value = [b'f'; 1_000];
+        flood((0..1_000).map(|_| author.next("/flood", &value)).collect()).await;
+        wait_ok("the first block", || arena.victim.read("/flood"));
+        // A slow node verifies fewer blocks than the limit allows. Blocks with a merged dot count too, but cost it little.
+        let mut stamps = 1..;
+        let mut repeats = || {
+            let repeat = |stamp| author.make(1, stamp, Vec::new(), "/flood", &value, Vec::new());
+            stamps.by_ref().take(1_000).map(repeat).collect::<Vec<_>>()
+        };
+        flood(repeats()).await;
+        // Other streams of the connection are not blocked while the flood continues.
+        let hello = async {
+            let is_paused = async || arena.victim.counter("gossip_paused") > 0;
+            eventually("a pause of the flood", is_paused).await;
+            let mut stream = sync.await.expect("a sync stream");
+            in_time(stream.read_exact(&mut [0; 4])).await.unwrap();
+        };
+        let more = async {
+            loop {
+                flood(repeats()).await;
+            }
+        };
+        tokio::select! { () = hello => {}, () = more => {} }
     });
-    assert!(arena.victim.counter("gossip_paused") > 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -142,12 +142,31 @@ impl Adversary {
             .expect("a new identity is let in")
     }
 
-    pub(super) async fn open(&self, protocol: StreamProtocol) -> Option<Stream> {
-        let mut control = self.control.clone();
-        tokio::time::timeout(TIMEOUT, control.open_stream(self.victim, protocol))
-            .await
-            .ok()?
-            .ok()
+    pub(super) fn open(
+        &self,
+        protocol: StreamProtocol,
+    ) -> impl Future<Output = Option<Stream>> + use<> {
+        let (mut control, victim) = (self.control.clone(), self.victim);
+        async move {
+            let stream = tokio::time::timeout(TIMEOUT, control.open_stream(victim, protocol));
+            stream.await.ok()?.ok()
+        }
+    }
+
+    /// Writes to a stream of this connection, and waits out backpressure. Returns whether the write succeeded.
+    pub(super) async fn write(
+        &self,
+        stream: &mut (impl futures::AsyncWrite + Unpin),
+        bytes: &[u8],
+    ) -> bool {
+        let write = async { stream.write_all(bytes).await.is_ok() && stream.flush().await.is_ok() };
+        let mut connected = self.connected.clone();
+        tokio::select! {
+            biased;
+            written = tokio::time::timeout(TIMEOUT, write) => written.unwrap_or(false),
+            // After a disconnect, the write may block.
+            _ = connected.wait_for(|up| !up) => false,
+        }
     }
 
     /// Waits until the victim has closed the connection.
@@ -175,6 +194,10 @@ pub(super) struct SyncPeer {
     writing: futures::io::WriteHalf<Stream>,
     received: Arc<Mutex<Received>>,
     sent: u64,
+}
+
+pub(super) fn framed(body: &[u8]) -> Vec<u8> {
+    [&header(body).unwrap()[..], body].concat()
 }
 
 pub(super) fn hello() -> Frame {
@@ -226,19 +249,11 @@ impl SyncPeer {
 
     /// Writes raw bytes. Returns whether the write succeeded.
     pub(super) async fn raw(&mut self, bytes: &[u8]) -> bool {
-        let write = async {
-            self.writing.write_all(bytes).await.is_ok() && self.writing.flush().await.is_ok()
-        };
-        // After a disconnect, the write may block.
-        tokio::time::timeout(Duration::from_secs(10), write)
-            .await
-            .unwrap_or(false)
+        self.adversary.write(&mut self.writing, bytes).await
     }
 
     pub(super) async fn send(&mut self, frame: &Frame) -> bool {
-        let body = frame.encode();
-        let bytes = [&header(&body).unwrap()[..], &body].concat();
-        self.raw(&bytes).await
+        self.raw(&framed(&frame.encode())).await
     }
 
     pub(super) async fn wait_until(&self, what: impl Fn(&Received) -> bool) {

@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use futures::{AsyncWriteExt as _, FutureExt as _};
-use harness::embedded::eventually;
+use harness::embedded::{eventually, in_time};
 use harness::{TIMEOUT, wait_equal};
 use kvdb::net::limits::{MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER};
 use kvdb::net::wire::Frame;
@@ -236,10 +236,7 @@ async fn malformed_yamux_frames_do_not_stop_the_node() {
                 port_use: PortUse::New,
             };
             let dial = transport.dial(arena.target.address.clone(), opts).unwrap();
-            let (_, Raw(mut socket)) = tokio::time::timeout(Duration::from_secs(20), dial)
-                .await
-                .unwrap()
-                .unwrap();
+            let (_, Raw(mut socket)) = in_time(dial).await.unwrap();
             drop(socket.write_all(&bytes).await);
             drop(socket.flush().await);
             // A response is optional.
