@@ -6,8 +6,8 @@ use bytes::Bytes;
 use crdt::limits::{MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use harness::embedded::{eventually, key};
 use kvdb::{
-    Batch, Database, Dot, Key, KeyError, ListItem, ListOptions, Node, NodeOptions, Op, OpOutcome,
-    Prefix, ReadAtError, WaitError, WriteError, WriteRefusal,
+    Batch, Database, DatabaseStats, Dot, Key, KeyError, ListItem, ListOptions, Node, NodeOptions,
+    Op, OpOutcome, Prefix, ReadAtError, WaitError, WriteError, WriteRefusal,
 };
 use tempfile::TempDir;
 
@@ -78,7 +78,13 @@ async fn size_limits_are_exact_and_named_in_errors() {
     );
     assert!(error.to_string().contains("1024"), "{error}");
 
-    let before = database.stats().unwrap();
+    // Background jobs update these two sizes.
+    let stats = || DatabaseStats {
+        disk_bytes: 0,
+        unsafe_bytes: 0,
+        ..database.stats().unwrap()
+    };
+    let before = stats();
     let over = Bytes::from(vec![7; MAX_VALUE_BYTES + 1]);
     // One invalid op rejects the whole batch.
     let refused = database
@@ -128,11 +134,7 @@ async fn size_limits_are_exact_and_named_in_errors() {
         refused.to_string().contains(&MAX_BLOCK_OPS.to_string()),
         "{refused}"
     );
-    assert_eq!(
-        database.stats().unwrap(),
-        before,
-        "a refusal leaves no trace"
-    );
+    assert_eq!(stats(), before, "a refusal leaves no trace");
 
     database.batch(batch(MAX_BLOCK_OPS)).await.unwrap();
     assert_eq!(
