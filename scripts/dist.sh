@@ -46,17 +46,18 @@ stage() {
   put "$name/share/doc/kvdb/examples/kvdb.toml" <"$repo/packaging/kvdb.toml"
   cp -r --no-preserve=mode "$repo"/{*.md,LICENSE-*,docs,monitoring} "$name/share/doc/kvdb"
   "$repo/scripts/notices.sh" "$arch-unknown-linux-gnu" | put "$name/share/doc/kvdb/THIRD-PARTY-NOTICES"
-  add_linked_files "$name/share/doc/kvdb"
+  put "$name/share/doc/kvdb/packaging/kubernetes.yaml" <"$repo/packaging/kubernetes.yaml"
+  unlink_sources "$name/share/doc/kvdb"
 }
 
-# Copies the source files that the manual links to, and in turn those that they link to.
-add_linked_files() (
+# Replaces each link to a file that is not packaged with that file's path in the repository.
+unlink_sources() (
   cd "$1"
-  while true; do
-    missing=$(grep -roE --include='*.md' '\]\([^):# ]+[)#]' . | sed -E 's|[^/]*:\]\(||; s|.$||' |
-      xargs realpath -m --relative-to=. | sort -u | while read -r file; do [ -e "$file" ] || echo "$file"; done)
-    [ -n "$missing" ] || break
-    echo "$missing" | (cd "$repo" && xargs cp -r --parents --no-preserve=mode -t "$OLDPWD")
+  grep -roE --include='*.md' '\]\([^):# ]+' . | sed 's/:](/ /' | sort -u | while read -r page link; do
+    file=$(realpath -m --relative-to=. "${page%/*}/$link")
+    if [ ! -e "$file" ] && [ -e "$repo/$file" ]; then
+      sed -zEi "s|\[([^][]*)\]\(${link//./\\.}(#[^)]*)?\)|\1 (source: \`$file\`)|g" "$page"
+    fi
   done
 )
 

@@ -47,6 +47,15 @@ has_notices() {
   done
 }
 
+# The manual has only documents and configuration, and each of its links to a file works.
+has_manual() (
+  cd "$1"
+  [ -s README.md ]
+  find . -regextype posix-extended -type f ! -regex '.*(\.(md|png|svg|json|ya?ml)|/kvdb\.toml)' \
+    ! -regex '\./(LICENSE-.*|THIRD-PARTY-NOTICES|copyright|changelog\.gz)' | diff /dev/null -
+  grep -roE --include='*.md' '\]\([^):# ]*[./][^):# ]*[)#]' . | sed -E 's|[^/]*:\]\(||; s|.$||' | xargs ls -d >/dev/null
+)
+
 # Container images tell dpkg to skip manuals.
 install_package() { dpkg --path-include='*' --install kvdb_*.deb; }
 
@@ -81,9 +90,11 @@ PATH=/nonexistent venv/bin/pytest --quiet test_wheel.py
 venv/bin/pip install --quiet --disable-pip-version-check --no-index --no-deps --target vendored kvdb_client-*.whl
 PATH=/nonexistent PYTHONPATH=vendored venv/bin/python -c 'import kvdb; kvdb.start("data").put("/key", "value")'
 has_notices vendored/*.dist-info/licenses
+find vendored -name '*.rs' | diff /dev/null -
 
 install_package
 has_notices /usr/share/doc/kvdb
+has_manual /usr/share/doc/kvdb
 [ "$(stat -c '%U:%G %a' /etc/kvdb)" = 'root:kvdb 750' ]
 zgrep -q 'zone' /usr/share/man/man1/kvdb-up.1.gz
 [ "$(bash -c '. /usr/share/bash-completion/completions/kvdb
@@ -115,5 +126,6 @@ for path in /usr/bin/kvdb /etc/kvdb $unit; do [ ! -e "$path" ]; done
 tar -xf kvdb-*.tar.gz -C /usr/local --strip-components=1 --no-overwrite-dir
 /usr/local/bin/kvdb --version
 has_notices /usr/local/share/doc/kvdb
+has_manual /usr/local/share/doc/kvdb
 systemd-analyze verify --man=no --recursive-errors=no /usr/local$unit
 echo 'ok: the wheel, the Debian package and the tarball install and run'
