@@ -40,6 +40,7 @@ pub(super) async fn describe(replica: &Replica) -> Result<ReplicaProgress, Probl
         edge_of(replica),
     );
     let (excluded, names) = (backlog.excluded.into_iter(), edge.names().into_iter());
+    let assignment = edge.follower().assignment();
     Ok(ReplicaProgress {
         downloaded: strings(downloaded(replica)),
         dropped_values: backlog.dropped,
@@ -53,6 +54,7 @@ pub(super) async fn describe(replica: &Replica) -> Result<ReplicaProgress, Probl
             .into_iter()
             .map(|(name, count)| (name.to_string(), count))
             .collect(),
+        members: strings(assignment.iter().flat_map(|it| it.members.keys())),
         names: names.map(|(peer, name)| (peer.to_string(), name)).collect(),
         offline_seconds: backlog.offline_for.map(|it| it.as_secs()),
         unsent_writes: backlog.unsent,

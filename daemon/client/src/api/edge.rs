@@ -124,6 +124,9 @@ pub struct ReplicaProgress {
     /// The number of other nodes' writes that the replica has and a restored fleet lacks, in each database that has any.
     #[serde(default)]
     pub lost_writes: BTreeMap<String, u64>,
+    /// The peer ids of the fleet's members.
+    #[serde(default)]
+    pub members: Vec<String>,
     /// The names of the members and of the site's replicas, by peer id.
     pub names: BTreeMap<String, String>,
     /// How long no member has responded, also across restarts; null while online.
