@@ -6,7 +6,7 @@ use std::io::{BufReader, Seek as _};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use crdt::{Block, BlockHash, Source, VersionVector, View as _, Zip215};
+use crdt::{Block, BlockHash, Dot, Source, VersionVector, View as _, Zip215};
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use kvdb_proto::error::{ReadError, read_error};
 use kvdb_proto::internal::car::{
@@ -70,6 +70,13 @@ impl Dag {
             }
         }
         Ok(None)
+    }
+
+    /// A copy's retained block, without a search. May wait for the disk.
+    pub fn block_at(copy: &Database, dot: &Dot) -> Result<Option<Block>, ReadError> {
+        let stored = copy.with_view(|view| view.block(dot).map_err(|error| read_error(&error)))?;
+        let block = stored.map(|it| Block::from_store(it.bytes)).transpose();
+        block.map_err(|error| read_error(&error))
     }
 
     /// The blocks that a [version](Self::version) lacks, or else all retained ones.

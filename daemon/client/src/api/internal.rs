@@ -52,6 +52,37 @@ pub struct NewDatabase {
     pub partitions: Option<u8>,
 }
 
+/// The most recently merged blocks. Children precede their parents.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct RecentBlocks {
+    pub blocks: Vec<DagNode>,
+}
+
+/// A block's place in the DAG.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct DagNode {
+    pub block: super::BlockInfo,
+    /// The encoded size.
+    pub bytes: usize,
+    /// No merged block builds on it.
+    pub head: bool,
+    /// Up to three of its keys, with touches last. Only with `keys=true`, and if the responding node has the block.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keys: Option<Vec<BlockKey>>,
+    /// The number of puts and deletes.
+    pub ops: usize,
+    /// The dots of the blocks that it links to.
+    pub parents: Vec<String>,
+}
+
+/// What a block does to a key.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct BlockKey {
+    pub key: String,
+    /// `put`, `delete` or `touch`.
+    pub op: String,
+}
+
 /// The blocks that a node has of a database.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct DagVersion {

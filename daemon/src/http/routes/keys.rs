@@ -54,6 +54,7 @@ const CHANGES: Param = param("limit", Number(1, MAX_CHANGES), "Changes to return
 const DEFAULT_BLOCKS: u8 = 50;
 const MAX_BLOCKS: u64 = 250;
 const BLOCKS: Param = param("limit", Number(1, MAX_BLOCKS), "Blocks to return");
+const BLOCK_KEYS: Param = param("keys", Flag, "Name up to three keys of each block");
 const DOT: HeaderName = HeaderName::from_static("kvdb-dot");
 const STAMP: HeaderName = HeaderName::from_static("kvdb-stamp");
 const EXPIRES_AT: HeaderName = HeaderName::from_static("kvdb-expires-ms");
@@ -91,7 +92,7 @@ pub(super) fn all() -> Vec<Route> {
         route("heads", Read, routes!(heads)).with(READ),
         route("blocks", Read, routes!(blocks))
             .with(READ)
-            .with(&[BLOCKS]),
+            .with(&[BLOCKS, BLOCK_KEYS]),
         route("siblings", Read, routes!(siblings))
             .with(READ)
             .with(&[KEY]),
@@ -252,10 +253,11 @@ async fn heads(call: Call) -> ReadResult<Json<api::Heads>> {
 
 /// Lists the most recently merged blocks with their parents.
 #[utoipa::path(get, path = "/v1/databases/{db}/blocks",
-    responses((status = 200, body = api::RecentBlocks)))]
-async fn blocks(call: Call) -> ReadResult<Json<api::RecentBlocks>> {
+    responses((status = 200, body = internal::RecentBlocks)))]
+async fn blocks(call: Call) -> ReadResult<Json<internal::RecentBlocks>> {
     let limit = call.params.number(BLOCKS).unwrap_or(DEFAULT_BLOCKS);
-    Ok(read(&call)?.recent_blocks(limit).await?.map(Json))
+    let keys = call.params.flag(BLOCK_KEYS);
+    Ok(read(&call)?.recent_blocks(limit, keys).await?.map(Json))
 }
 
 /// Reads all live values of a key.
