@@ -161,11 +161,8 @@ def test_local_map_signals_changes_and_outages(node: Node) -> None:
         local = db.local_map("/config")
         with pytest.raises(TimeoutError):
             local.wait_changed(local.version, 0.01)
-        for change, stale in (
-            (lambda: node.put("/config/colour", b"red"), False),
-            (node.kill, True),
-            (node.start, False),
-        ):
+        changes: list[Callable[[], None]] = [lambda: node.put("/config/colour", b"red"), node.kill, node.start]
+        for change, stale in zip(changes, [False, True, False], strict=True):
             waiting = threads.submit(wait_for, b"red", stale)
             change()
             waiting.result()

@@ -339,11 +339,21 @@ def test_removed_replica_is_reported(directory: Path, member: Member) -> None:
     assert node_pids(directory) == []
 
 
+def assert_times_out(directory: Path, invitation: str | None, cause: str) -> None:
+    """Raises the timeout of a start with the database `sales` until the node gets as far as the cause."""
+    for timeout in 4, 15, TIMEOUT:
+        with pytest.raises(kvdb.Error) as failure:
+            kvdb.start_replica(directory, invitation, database="sales", timeout=timeout)
+        assert failure.value.retry, failure.value
+        if cause in str(failure.value):
+            return
+    raise failure.value
+
+
 def test_start_waits_for_a_granted_database_that_is_created_later(directory: Path, member: Member) -> None:
     invitation = member.cli("invite", "--replica=default,sales")
     kvdb.start_replica(directory, invitation).close()
-    with pytest.raises(kvdb.Error, match="sales is not downloaded yet, or does not exist"):
-        kvdb.start_replica(directory, database="sales", timeout=5)
+    assert_times_out(directory, None, "sales is not downloaded yet, or does not exist")
     member.cli("db", "create", "sales")
     for number in range(20):
         member.json("PUT", f"/v1/databases/sales/keys/{number}", data=os.urandom(1 << 20))
@@ -594,9 +604,7 @@ def test_synced_replica_starts_offline_with_a_new_invitation_and_redeems_it_late
         assert value(db, "/price") == b"7"
     assert "the invitation was not redeemed" in caplog.text
     assert invitation[6:30] not in caplog.text
-    with pytest.raises(kvdb.Error, match="cannot join yet") as failure:
-        kvdb.start_replica(directory, invitation, database="sales", timeout=4)
-    assert failure.value.retry
+    assert_times_out(directory, invitation, "cannot join yet")
     assert node_pids(directory) == []
     member.start()
     kvdb.start_replica(directory, invitation, database="sales").close()
