@@ -144,10 +144,13 @@ fn forget_holder(fleet: &mut DemoFleet, asked: usize, gone: usize) {
     fleet[gone].stop();
     wait_standing(fleet, asked, gone, Some("dead capacity=-"));
     // The offline holder may have unique writes, so it must be forgotten first.
-    let (code, message) = run(fleet, asked, &["database", "holders", "stock", "2"]);
+    // One request, because the CLI would repeat it until the fleet has replaced that holder.
+    let lowered = fleet[asked]
+        .request("PATCH", "/v1/databases/stock", br#"{"holders":2}"#)
+        .unwrap();
     assert!(
-        code == Some(3) && message.contains("forget"),
-        "{code:?} {message}"
+        lowered.status == 503 && lowered.text().contains("forget"),
+        "{lowered:?}"
     );
     let (code, message) = run(fleet, asked, &["members", "forget", &id]);
     assert!(
