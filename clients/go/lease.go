@@ -326,10 +326,6 @@ func (l *Lease) renew(sent instant) {
 func (l *Lease) touch() bool {
 	// With a new id for each attempt, a delayed one could shorten the lifetime that a later one has set.
 	options := []Option{TTL(l.ttl), IfMatch(l.dot), Request(uniqueID())}
-	// A member that is cut off from its fleet must leave time to try another. Other nodes of 0.5.0 reject a deadline.
-	if l.hasOtherMembers {
-		options = append(options, Deadline(min(max(l.ttl/6, 500*time.Millisecond), 10*time.Second)))
-	}
 	send := func() (Result, error) {
 		touch, err := keyCall(http.MethodPatch, l.key, nil, options, "if_match ttl_ms")
 		switch {

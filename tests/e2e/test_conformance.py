@@ -1199,6 +1199,8 @@ def test_slow_renewal_counts_although_the_next_servers_hang_or_refuse(users: lis
             slow.then = lambda: wait_until(lambda: refusing.writes)
             assert not lease("wait_lost", until_ms=now_ms() + SHORT_TTL_MS)
             assert refusing.writes
+            # A deadline would make a slow member drop an attempt that can still succeed in time.
+            assert "deadline_ms" not in refusing.last_write
 
     with meanwhile(users, case):
         pass

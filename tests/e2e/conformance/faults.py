@@ -208,6 +208,7 @@ class Member(ThreadingHTTPServer):
         self.searches = self.writes = 0
         self.write_status = self.ready_status = 200
         self.hangs = False
+        self.last_write = ""
         self.document: object = {}
         """The response to every read."""
         self.closed = threading.Event()
@@ -231,6 +232,7 @@ class MemberHandler(BaseHTTPRequestHandler):
             self.respond(self.server.ready_status, self.server.peer, self.server.document)
 
     def do_PUT(self) -> None:
+        self.server.last_write = self.path
         self.server.writes += 1
         self.respond(self.server.write_status, self.server.holder, self.written())
 

@@ -242,9 +242,6 @@ class AsyncLease:
         """Repeats one renewal until it has a result, and returns the reason if it failed."""
         # With a new id for each attempt, a delayed one could shorten the lifetime that a later one has set.
         params = {"key": self.key, "ttl_ms": ttl_ms(self._ttl), "request": new_request()}
-        # A member that is cut off from its fleet must leave time to try another. Other nodes of 0.5.0 reject a deadline.
-        if self._has_other_members:
-            params["deadline_ms"] = ttl_ms(min(max(self._ttl / 6, 0.5), 10))
         call, pauses = Call("PATCH", "keys", params, condition(self.dot), urgent=True), backoff(0.02, 1)
         transport = self._keys._transport
         while self.held:

@@ -3,7 +3,8 @@
 //! **The rule.** A renewal also goes to the next server once the one before has failed, or has had a tenth of the term. Each server
 //! gets attempts with the same request id until one of them has a result, and the client stays with that server.
 //!
-//! A frozen server thus costs a share of the term, whereas health probes need a fixed time. A slow server loses no attempt.
+//! A frozen server thus costs a share of the term, whereas health probes need a fixed time. A slow server loses no attempt,
+//! so attempts have no deadline of their own.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, mpsc};

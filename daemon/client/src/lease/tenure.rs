@@ -23,8 +23,6 @@ const MAX_TIMER: Duration = Duration::from_secs(1);
 pub(crate) const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 /// After a power failure of all members, wrong clocks can end a longer lifetime early.
 const MAX_TERM: Duration = Duration::from_secs(60);
-const MIN_DEADLINE: Duration = Duration::from_millis(500);
-const MAX_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a failed or cancelled call tries to free its lock. Long enough to leave a frozen member.
 pub(crate) const CLEANUP_TIME: Duration = Duration::from_secs(3);
 
@@ -392,9 +390,6 @@ impl Tenure {
             .spec
             .write(Method::PATCH, Some(Condition::IfMatch(self.dot)));
         touch.options.request = request;
-        // A member that is cut off from its fleet must leave time to try another. Other nodes of 0.5.0 reject a deadline.
-        let deadline = (self.spec.ttl / 6).clamp(MIN_DEADLINE, MAX_DEADLINE);
-        touch.options.deadline = self.in_fleet.then_some(deadline);
         touch
     }
 
