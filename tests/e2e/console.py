@@ -31,6 +31,11 @@ def draft(page: Page) -> Locator:
     return page.get_by_role("textbox", name="Value")
 
 
+def search(page: Page, text: str) -> None:
+    page.get_by_role("searchbox").fill(text)
+    page.keyboard.press("Enter")
+
+
 def sign_in(page: Page, token: str) -> None:
     page.get_by_label("Token").fill(token)
     button(page, "Sign in").click()

@@ -14,6 +14,9 @@ def test_console_reports_killed_members_and_their_return(page: Page, cluster: Cl
     expect(region(page, "Health")).to_contain_text("3 of 3 members live")
     expect(region(page, "Databases")).to_contain_text("3 of 3")
     expect(region(page, "Databases")).to_contain_text("1 failure")
+    expect(region(page, "Nodes")).to_contain_text(re.compile(r"B used, [\d.,]+ [MG]iB free"))
+    for node in [first, second]:
+        expect(region(page, "Nodes")).to_contain_text(f"127.0.0.1:{node.address.split('/')[-1]}")
 
     third.kill()
     expect(region(page, "Nodes").get_by_role("row", name="node-3")).to_contain_text(re.compile("dead.*disconnected"))
@@ -24,11 +27,14 @@ def test_console_reports_killed_members_and_their_return(page: Page, cluster: Cl
     expect(entries(page)).to_have_text(["during"])
 
     second.kill()
+    expect(link(page, "Read without a quorum")).to_be_visible()
+    assert "`" not in page.locator("main").inner_text()
     link(page, "Read without a quorum").click()
     expect(page.get_by_role("alert")).to_contain_text("may miss confirmed writes")
     expect(entries(page)).to_have_text(["during"])
     visit(page, first)
-    expect(region(page, "Health")).to_contain_text("Critical")
+    expect(region(page, "Health")).to_contain_text(re.compile("Critical.*database default is waiting"))
+    expect(region(page, "Health").get_by_text("database default")).to_have_count(1)
 
     second.start()
     third.start()
@@ -83,6 +89,7 @@ def test_offline_replica_shows_its_grant_and_backlog_and_is_not_critical(page: P
     cells = region(page, "This replica").get_by_role("cell")
     expect(cells).to_contain_text(["offline for", "1", "default", "default:/log (add-only)"])
     expect(region(page, "Health")).to_contain_text(re.compile("Needs attention.*no member responds"))
+    expect(region(page, "Nodes").get_by_role("row", name="offline")).to_contain_text("Member")
 
 
 def test_overview_works_on_a_member_that_has_never_met_the_others(page: Page, cluster: Cluster) -> None:
@@ -128,6 +135,7 @@ def test_limited_token_sees_only_its_prefix_until_it_is_revoked(page: Page, clus
     expect(page.locator("pre")).to_have_text("shown")
     expect(page.get_by_role("button")).to_have_text(["Sign out", "Download"])
     assert 403 not in statuses
+    assert Api(node.url, token).request("GET", "blocks?keys=true").status_code == 403
 
     node.json("DELETE", "/v1/tokens/viewer")
     expect(page.get_by_label("Token")).to_be_visible()
@@ -166,6 +174,12 @@ def test_token_page_creates_and_revokes(page: Page, cluster: Cluster) -> None:
     button(page, "Revoke").click()
     button(page.get_by_role("dialog"), "Revoke").click()
     wait_until(lambda: client.get("/app/k").status_code == 401)
+
+
+def test_token_page_warns_of_an_open_api(page: Page, node: Node) -> None:
+    visit(page, node, view="tokens")
+    expect(page.get_by_role("alert")).to_contain_text("This API is open")
+    expect(page.get_by_role("alert").locator("code")).to_contain_text("kvdb token create")
 
 
 def test_overview_shows_quotas(page: Page, cluster: Cluster) -> None:

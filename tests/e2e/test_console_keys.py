@@ -5,7 +5,7 @@ import time
 from playwright.sync_api import Page, Route, expect
 
 from cluster import Cluster, Node
-from console import button, draft, entries, link, region, visit
+from console import button, draft, entries, link, region, search, visit
 
 
 def test_browser_pages_jumps_and_follows_changes(page: Page, node: Node) -> None:
@@ -17,8 +17,7 @@ def test_browser_pages_jumps_and_follows_changes(page: Page, node: Node) -> None
     for control, first in [(forward, "100"), (forward, "200"), (back, "100"), (back, "000")]:
         control.click()
         expect(entries(page).first).to_have_text(first)
-    page.get_by_label("Go to").fill("248")
-    page.keyboard.press("Enter")
+    search(page, "/users/248")
     expect(page.locator("pre")).to_have_text("user 248")
 
     # With the periodic reload out of reach, only the watch can bring the changes.
@@ -31,6 +30,53 @@ def test_browser_pages_jumps_and_follows_changes(page: Page, node: Node) -> None
     node.json("DELETE", "keys/users/249")
     expect(entries(page)).to_have_text(["248", "new/"])
     expect(page.locator("pre")).to_have_text("changed")
+
+
+def test_search_lists_the_matches_below_the_folder_or_says_that_there_are_none(page: Page, node: Node) -> None:
+    for key in ["/a+p/db/Timeout", "/a+p/timeout", "/a+p/t.(x", "/timeout"]:
+        node.put(key, b"v")
+    visit(page, node, view="keys", folder="/a+p/")
+    search(page, "timeout")
+    expect(entries(page)).to_have_text(["db/Timeout", "timeout"])
+    search(page, ".(")
+    expect(entries(page)).to_have_text(["t.(x"])
+    search(page, "a+p")
+    expect(page.get_by_text("No matches")).to_be_visible()
+    search(page, "")
+    expect(entries(page)).to_have_text(["db/", "t.(x", "timeout"])
+    search(page, "/absent")
+    expect(page.get_by_text("Key not found")).to_be_visible()
+
+
+def test_counter_shows_its_exact_sum(page: Page, node: Node) -> None:
+    node.json("POST", "counters/hits", json={"add": 2**60})
+    node.put("/hits/count-00000000000000ff", b"1")
+    visit(page, node, view="keys", folder="/hits/")
+    expect(region(page, "Counter /hits")).to_contain_text(f"{2**60 + 1:,}")
+    node.put("/hits/count-00000000000000ff", b"one")
+    expect(region(page, "Counter /hits")).to_contain_text("is not a counter")
+    expect(entries(page)).to_have_count(2)
+
+
+def test_editor_checks_json_and_sets_and_removes_a_ttl(page: Page, node: Node) -> None:
+    node.put("/k", b"{}")
+    visit(page, node, view="keys", key="/k")
+    button(page, "Edit").click()
+    draft(page).fill('{"n": 1,}')
+    button(page, "Save").click()
+    expect(page.get_by_role("dialog")).to_contain_text("not valid JSON")
+    draft(page).fill('{"n": 1.0}')
+    page.get_by_label("Expires").select_option("After a time")
+    page.get_by_label("TTL in seconds").fill("7200")
+    button(page, "Save").click()
+    expect(page.locator("pre")).to_have_text('{"n": 1.0}')
+    assert 3600 < int(node.get("/k").headers["kvdb-expires-ms"]) / 1000 - time.time() < 7260
+
+    button(page, "Edit").click()
+    page.get_by_label("Expires").select_option("Never")
+    button(page, "Save").click()
+    expect(page.get_by_role("dialog")).to_be_hidden()
+    assert "kvdb-expires-ms" not in node.get("/k").headers
 
 
 def test_edit_needs_consent_to_overwrite_a_concurrent_change(page: Page, node: Node) -> None:
@@ -180,6 +226,28 @@ def test_concurrent_writes_show_two_heads_and_resolve_in_one_click(page: Page, c
     link(page, "DAG").click()
     expect(page.locator("circle.head")).to_have_count(1)
     expect(page.locator(".dag path")).to_have_count(2)
+
+
+def test_dag_names_keys_and_folds_renewals(page: Page, node: Node) -> None:
+    node.json("POST", "batch", json={"ops": [{"put": key, "value": "v"} for key in ["/<b>", "/lock", "/y", "/z"]]})
+    for _ in range(60):
+        node.json("PATCH", "keys/lock?ttl_ms=3600000")
+    node.json("DELETE", "keys/z")
+    visit(page, node, view="dag")
+    expect(page.locator("td:nth-child(2)")).to_have_text(["delete/z", "touch/lock60 blocks", "put/<b>and more"])
+    expect(page.locator(".dag path")).to_have_count(2)
+    link(page, "/<b>").click()
+    expect(page.locator("pre")).to_have_text("v")
+
+
+def test_dag_shows_each_partition(page: Page, node: Node) -> None:
+    node.json("PUT", "/v1/databases/wide", json={"partitions": 2, "partition_depth": 1})
+    node.json("PUT", "/v1/databases/wide/keys/k", data=b"v")
+    visit(page, node, view="dag", db="wide")
+    for index, part in enumerate(node.json("GET", "/v1/databases/wide/partitions")["partitions"]):
+        if index > 0:
+            page.get_by_label("Partition").select_option(str(index))
+        expect(region(page, "Recent blocks")).to_contain_text("put/k" if part["keys"] else "No blocks")
 
 
 def test_theme_follows_the_system_until_the_user_chooses(page: Page, node: Node) -> None:

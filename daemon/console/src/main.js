@@ -4,7 +4,7 @@ import { hasCode } from "./api/http.js";
 import { readGrant, Session } from "./api/session.js";
 import { describe, toasts } from "./components/feedback.js";
 import { applyTheme } from "./components/theme.js";
-import { notice } from "./components/widgets.js";
+import { notice, withCode } from "./components/widgets.js";
 import { h, render } from "./lib/dom.js";
 import { date } from "./lib/format.js";
 import { poll } from "./lib/poll.js";
@@ -40,7 +40,7 @@ async function check() {
       return check();
     }
     const lost = `No contact with ${location.host} since ${date(lastContact)}. Every other node also serves this console.`;
-    render(banner, notice("critical", hasCode(error, "unreachable") ? lost : describe(error), " Retrying."));
+    render(banner, notice("critical", hasCode(error, "unreachable") ? lost : withCode(describe(error)), " Retrying."));
   }
 }
 

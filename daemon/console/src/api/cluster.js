@@ -3,7 +3,8 @@
 import { getJson } from "./http.js";
 
 /**
- * @typedef {{severity: "warning" | "critical", reason: string, message: string, seconds: number}} Condition
+ * @typedef {{severity: "warning" | "critical", reason: string, message: string, seconds: number,
+ *   database: string | null}} Condition
  * @typedef {{peer_id: string, connected: boolean, behind_blocks: number, ahead_blocks: number,
  *   lag_seconds: number}} Link
  * @typedef {{state: "ok" | "warning" | "critical", conditions: Condition[], counts: Record<string, number>,
@@ -14,7 +15,7 @@ import { getJson } from "./http.js";
  *   last_sync_seconds: number | null, excluded_writes: number, report: Report | null}} Replica
  * @typedef {{health: Health["state"], conditions: string[], free_bytes: number | null, unsent_writes: number,
  *   age_seconds: number}} Report
- * @typedef {{offline_seconds: number | null, unsent_writes: number | null,
+ * @typedef {{offline_seconds: number | null, unsent_writes: number | null, members: string[],
  *   grant: {databases: string[], writable: string[], add_only?: string[]} | null}} Progress
  * @typedef {{name: string, keys: number | null, unavailable?: string | null}} DatabaseSummary
  * @typedef {{name: string, holders: number, durability: string, survives?: number | null,
@@ -28,6 +29,7 @@ import { getJson } from "./http.js";
  *   subscribers: Subscriber[]}} Subscription
  * @typedef {{database: string, peer_id: string | null, phase: string, keys: number, keys_left: number,
  *   received_bytes: number, bytes_per_second: number}} Transfer
+ * @typedef {{live_bytes: number, history_bytes: number, engine_bytes: number}} DiskUse
  * @typedef {{after?: string, limit: number}} Page
  * @typedef {Awaited<ReturnType<typeof readCluster>>} Cluster
  */
@@ -54,7 +56,8 @@ export const readSubscription = (database, signal) =>
 const listPlacements = (query) => getList("v1/fleet/placement", "databases", query);
 
 /** @type {() => Promise<{health: Health, peers: Connection[], conflicts: Record<string, number>,
- *   quotas?: Quota[], transfers?: Transfer[], replica?: object}>} */
+ *   quotas?: Quota[], transfers?: Transfer[], replica?: object, listen: string[], disk: DiskUse,
+ *   directories: {free_bytes: number | null}[]}>} */
 export const readStatus = () => getJson("v1/status");
 
 /**
@@ -73,10 +76,10 @@ export async function readCluster(fleet, page) {
   const unplaced = databases.databases.filter(({ name }) => fleet && !placements.some((it) => it.name === name));
   const more = await Promise.all(unplaced.map(({ name }) => getJson(`v1/fleet/placement/${name}`)));
   const all = [...placements, ...more];
-  const { health, peers: connections, quotas = [], transfers = [] } = status;
+  const { health, peers: connections, listen, disk, directories, quotas = [], transfers = [] } = status;
   const conflicts = new Map(Object.entries(status.conflicts));
   /** @type {Progress | null} */
   const progress = status.replica ? await getJson("v1/replica") : null;
-  const node = { health, connections, conflicts, quotas, transfers, progress };
+  const node = { health, connections, listen, disk, directories, conflicts, quotas, transfers, progress };
   return { fleet, ...node, ...databases, members, replicas, placements: all };
 }

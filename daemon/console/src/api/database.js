@@ -3,17 +3,18 @@
 /** @import { Bytes } from "../lib/bytes.js" */
 /** @import { Query } from "./http.js" */
 import { decode, toHex } from "../lib/bytes.js";
-import { ApiError, hasCode, request } from "./http.js";
+import { ApiError, getJson, hasCode, request } from "./http.js";
 
 export const MAX_VALUE_BYTES = 2 ** 20;
 const READ_DEADLINE_MS = 3000;
 const SCAN_TIMEOUT_MS = 600_000;
+const MAX_BLOCKS = 250;
 
 /**
  * @typedef {{path: string, dot?: string, length?: number, siblings?: number}} Entry A key, or a folder without a dot.
  * @typedef {{dot: string, stamp: string, author: string | null, expires_ms: number | null, bytes: Bytes}} Version
  * @typedef {{block: {dot: string, stamp: string, author: string | null, cid: string}, parents: string[],
- *   head: boolean, ops: number, bytes: number}} DagNode
+ *   head: boolean, ops: number, bytes: number, keys?: {key: string, op: string}[]}} DagNode
  */
 
 /**
@@ -32,13 +33,12 @@ export const newRequestId = () => toHex(crypto.getRandomValues(new Uint8Array(16
 
 export class Database {
   #path;
-  #readOptions;
 
   /** @param {string} name */
   constructor(name, stale = false) {
     this.name = name;
+    this.stale = stale;
     this.#path = `v1/databases/${encodeURIComponent(name)}`;
-    this.#readOptions = { stale, deadline_ms: READ_DEADLINE_MS };
   }
 
   /**
@@ -47,8 +47,9 @@ export class Database {
    * @param {AbortSignal} [signal]
    */
   read(route, query, signal) {
-    const timeoutMs = route === "conflicts" ? SCAN_TIMEOUT_MS : undefined;
-    return request(`${this.#path}/${route}`, { query: { ...query, ...this.#readOptions }, signal, timeoutMs });
+    const timeoutMs = route === "conflicts" || query.regex ? SCAN_TIMEOUT_MS : undefined;
+    const options = { stale: this.stale, deadline_ms: READ_DEADLINE_MS };
+    return request(`${this.#path}/${route}`, { query: { ...query, ...options }, signal, timeoutMs });
   }
 
   /**
@@ -92,7 +93,27 @@ export class Database {
    * @returns {Promise<DagNode[]>}
    */
   async recentBlocks(signal) {
-    return (await (await this.read("blocks", {}, signal)).json()).blocks;
+    return (await (await this.read("blocks", { keys: true, limit: MAX_BLOCKS }, signal)).json()).blocks;
+  }
+
+  /**
+   * The names of the partitions. A plain database is its own only partition.
+   * @param {AbortSignal} signal
+   */
+  async partitions(signal) {
+    /** @type {{partitions: {name: string}[]}} */
+    const { partitions } = await getJson(`${this.#path}/partitions`, { signal });
+    return partitions.map(({ name }) => name);
+  }
+
+  /**
+   * @param {string} key
+   * @param {AbortSignal} signal
+   */
+  async counter(key, signal) {
+    const text = await (await this.read("counters", { key }, signal)).text();
+    // A JavaScript number would round a 64-bit integer.
+    return BigInt(JSON.parse(text.replace(/(?<="value":)-?\d+/, '"$&"')).value);
   }
 
   /**
@@ -100,15 +121,17 @@ export class Database {
    * the first is still the winner or, if there are none, the key is absent. Other siblings stay.
    * @param {string} key
    * @param {Version[]} seen
-   * @param {Pick<Version, "bytes" | "expires_ms"> | null} value
+   * @param {Pick<Version, "bytes" | "expires_ms"> & {lifetime?: {ttl_ms?: number}} | null} value Its `lifetime`
+   *   overrides the expiry, and an empty one removes it.
    * @param {string} requestId
    */
   async replace(key, seen, value, requestId) {
     const isLongest = seen.every((it) => (it.expires_ms ?? Infinity) <= (value?.expires_ms ?? Infinity));
     // Neither form can undo a touch that came after the read.
-    const lifetime = isLongest
+    const kept = isLongest
       ? { keep_ttl: value ? true : undefined }
       : { expires_ms: value?.expires_ms ?? undefined, if_expires_ms: seen[0]?.expires_ms ?? 0 };
+    const lifetime = value?.lifetime ?? kept;
     await request(`${this.#path}/keys`, {
       method: value ? "PUT" : "DELETE",
       query: { key, request: requestId, ...lifetime, seen: seen.map(({ dot }) => dot).join() || undefined },

@@ -1,14 +1,18 @@
-// What the token permits, and the names that all views share.
+// What the token permits, and the names and the last scan that all views share.
 
+/** @import { Database, Entry } from "./database.js" */
+/** @import { Query } from "./http.js" */
 import { asFolder } from "../lib/paths.js";
 import { listDatabases, listMembers, listReplicas } from "./cluster.js";
 import { getJson } from "./http.js";
 
 const PROBE_TIMEOUT_MS = 5000;
 const MAX_MENU_DATABASES = 1000;
+/** The result of a scan is reused for this many times as long as the scan took. */
+const REUSE_FACTOR = 20;
 
 /**
- * @typedef {{name: string | null, scopes: string[], database: string | null, prefix: string | null}} Grant
+ * @typedef {{name: string, source: string, scopes: string[], database: string | null, prefix: string | null}} Grant
  * @typedef {{peer_id: string, version: string, fleet?: object, replica?: {read_only: boolean}}} NodeStatus
  */
 
@@ -22,6 +26,8 @@ export class Session {
   databases = [];
   /** @type {Map<string, string | null>} */
   #names = new Map();
+  /** @type {{id: string, reuseUntil: number, entries: Entry[], next: string | null} | undefined} */
+  #lastScan;
 
   /** @param {Grant} grant */
   constructor(grant) {
@@ -60,6 +66,22 @@ export class Session {
       const { databases } = await listDatabases({ limit: MAX_MENU_DATABASES });
       this.databases = databases.map(({ name }) => name);
     }
+  }
+
+  /**
+   * A listing that may read the whole database, and so is repeated less often.
+   * @param {Database} database
+   * @param {"list" | "conflicts"} route
+   * @param {Query} query
+   * @param {AbortSignal} signal
+   */
+  async scan(database, route, query, signal) {
+    const id = JSON.stringify([database.name, database.stale, route, query]);
+    const began = performance.now();
+    if (this.#lastScan?.id === id && began < this.#lastScan.reuseUntil) return this.#lastScan;
+    const page = await database.list(route, query, signal);
+    this.#lastScan = { ...page, id, reuseUntil: began + (performance.now() - began) * REUSE_FACTOR };
+    return this.#lastScan;
   }
 
   /**

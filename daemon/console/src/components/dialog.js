@@ -3,7 +3,7 @@
 /** @import { Child } from "../lib/dom.js" */
 import { h, render } from "../lib/dom.js";
 import { describeWrite, toast } from "./feedback.js";
-import { button, notice } from "./widgets.js";
+import { button, notice, withCode } from "./widgets.js";
 
 /**
  * @param {object} options
@@ -40,7 +40,7 @@ export function openDialog({ title, body, action, submit }) {
       await submit();
       dialog.close();
     } catch (error) {
-      if (dialog.open) render(failure, notice("critical", describeWrite(error)));
+      if (dialog.open) render(failure, notice("critical", withCode(describeWrite(error))));
       else toast("critical", describeWrite(error));
     }
     form.ariaBusy = null;

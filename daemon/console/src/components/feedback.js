@@ -2,6 +2,7 @@
 
 import { ApiError, hasCode } from "../api/http.js";
 import { h } from "../lib/dom.js";
+import { withCode } from "./widgets.js";
 
 const TOAST_MS = 6000;
 
@@ -9,7 +10,7 @@ export const toasts = h("div", { class: "toasts", role: "status" });
 
 /** @type {(tone: "ok" | "critical", text: string) => void} */
 export function toast(tone, text) {
-  const element = h("div", { class: `notice ${tone}` }, text);
+  const element = h("div", { class: `notice ${tone}` }, tone === "critical" ? withCode(text) : text);
   toasts.replaceChildren(element);
   setTimeout(() => element.remove(), TOAST_MS);
 }

@@ -8,7 +8,7 @@ import { h, render } from "../lib/dom.js";
 import { poll } from "../lib/poll.js";
 import { currentRoute } from "../lib/route.js";
 import { describe } from "./feedback.js";
-import { link, muted, notice } from "./widgets.js";
+import { link, muted, notice, withCode } from "./widgets.js";
 
 const POLL_PAUSE_MS = 2000;
 const CHANGE_PAUSE_MS = 500;
@@ -32,7 +32,7 @@ export function live(signal, load, watched) {
       const route = currentRoute();
       const offerStale = route.db && !route.stale && hasCode(error, "not_ready", "not_enough_holders");
       const stale = offerStale && link({ ...route, stale: "true" }, "Read without a quorum");
-      render(status, notice("critical", `${describe(error)} Retrying. `, stale));
+      render(status, notice("critical", withCode(describe(error)), " Retrying. ", stale));
       content.classList.add("outdated");
     }
   }

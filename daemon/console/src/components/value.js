@@ -24,15 +24,23 @@ export function valuePreview(bytes) {
 }
 
 /**
- * Colors a JSON object or array, and leaves its text exactly as it is.
+ * Whether the text is a JSON object or array.
+ * @param {string} text
+ */
+export function isJson(text) {
+  try {
+    return JSON.parse(text) instanceof Object;
+  } catch {
+    return false;
+  }
+}
+
+/**
+ * Colors JSON, and leaves its text exactly as it is.
  * @param {string} text
  */
 function highlighted(text) {
-  try {
-    if (typeof JSON.parse(text) !== "object") return text;
-  } catch {
-    return text;
-  }
+  if (!isJson(text)) return text;
   const parts = text.split(/("(?:[^"\\]|\\.)*"|[\w.+-]+)/);
   return parts.map((part, index) => {
     if (index % 2 === 0) return part;

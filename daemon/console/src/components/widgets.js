@@ -25,8 +25,15 @@ export const row = (...children) => h("div", { class: "row" }, ...children);
 /** @type {(tone: Tone, ...children: Children) => HTMLElement} */
 export const notice = (tone, ...children) => h("div", { class: `notice ${tone}`, role: "alert" }, ...children);
 
+/**
+ * The node's messages quote commands in backticks.
+ * @param {string} message
+ */
+export const withCode = (message) =>
+  message.split(/`([^`]+)`/).map((part, index) => (index % 2 ? h("code", {}, part) : part));
+
 /** @type {(title: string, hint: string) => HTMLElement} */
-export const empty = (title, hint) => h("div", { class: "empty" }, h("strong", {}, title), muted(hint));
+export const empty = (title, hint) => h("div", { class: "empty" }, h("strong", {}, title), muted(withCode(hint)));
 
 /** @type {(label: string, control: HTMLElement) => HTMLElement} */
 export const field = (label, control) => h("label", { class: "field" }, h("span", {}, label), control);

@@ -1,7 +1,5 @@
 // Lists the keys whose siblings differ.
 
-/** @import { Entry } from "../api/database.js" */
-/** @import { Session } from "../api/session.js" */
 /** @import { Context } from "./index.js" */
 import { readStatus } from "../api/cluster.js";
 import { isConflict } from "../api/database.js";
@@ -10,23 +8,18 @@ import { live } from "../components/live.js";
 import { card, empty, link, notice, pager } from "../components/widgets.js";
 import { h } from "../lib/dom.js";
 import { plural } from "../lib/format.js";
-import { href } from "../lib/route.js";
 import { keyDetail } from "./keys/detail.js";
 
 const PAGE_CONFLICTS = 100;
-/** Finding conflicts scans the database, so a result is reused for this many times as long as the scan took. */
-const REUSE_FACTOR = 20;
-
-/** @type {WeakMap<Session, {id: string, reuseUntil: number, entries: Entry[], next: string | null}>} */
-const lastScans = new WeakMap();
 
 /** @param {Context} context */
 export function conflictsPage(context) {
   const { session, database, signal } = context;
   const route = { ...context.route };
+  const query = { prefix: session.root, after: route.after, limit: PAGE_CONFLICTS };
 
   async function load() {
-    const found = await scan(context);
+    const found = await session.scan(database, "conflicts", query, signal);
     // The selection never moves by itself, or a click could resolve a key that the user has not read.
     route.key ??= found.entries[0]?.path;
     const versions = route.key ? await database.versions(route.key, signal) : [];
@@ -39,19 +32,6 @@ export function conflictsPage(context) {
   }
 
   return live(signal, load, { database, folder: session.root });
-}
-
-/** @param {Context} context */
-async function scan({ session, database, route, signal }) {
-  const id = href({ ...route, key: undefined });
-  const began = performance.now();
-  const last = lastScans.get(session);
-  if (last?.id === id && began < last.reuseUntil) return last;
-  const query = { prefix: session.root, after: route.after, limit: PAGE_CONFLICTS };
-  const page = await database.list("conflicts", query, signal);
-  const found = { ...page, id, reuseUntil: began + (performance.now() - began) * REUSE_FACTOR };
-  lastScans.set(session, found);
-  return found;
 }
 
 /**

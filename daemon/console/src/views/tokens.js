@@ -5,12 +5,14 @@ import { getJson, request } from "../api/http.js";
 import { openDialog } from "../components/dialog.js";
 import { toast } from "../components/feedback.js";
 import { live } from "../components/live.js";
-import { button, card, empty, field, muted, notice, row, table } from "../components/widgets.js";
+import { button, card, field, muted, notice, row, table, withCode } from "../components/widgets.js";
 import { h, render } from "../lib/dom.js";
 import { date, NONE, printable } from "../lib/format.js";
 
 const DAY_MS = 86_400_000;
-const FIRST_TOKEN = "kvdb token create root --scope read,write,admin --require-tokens";
+const OPEN_API =
+  "This API is open: anyone who can reach it may read, write and administer. " +
+  "To require tokens, run `kvdb token create root --scope read,write,admin --require-tokens`.";
 
 /**
  * @typedef {{name: string, scopes: string[], database: string | null, prefix: string | null,
@@ -23,7 +25,7 @@ const path = (name) => `v1/tokens/${encodeURIComponent(name)}`;
 /** @param {Context} context */
 export function tokensPage({ session, signal }) {
   // The first token closes the API for good, which is left to an explicit command.
-  if (!session.grant.name) return empty("This API needs no token", `To require tokens, run: ${FIRST_TOKEN}`);
+  if (session.grant.source === "open") return notice("warning", withCode(OPEN_API));
   const created = h("div");
   const list = live(signal, async () => {
     /** @type {{tokens: Token[]}} */

@@ -1,14 +1,14 @@
-// The selected key: its value and actions, or its siblings if it has a conflict.
+// The selected key: its value and actions, or its siblings if it has a conflict. Also the sum of a counter.
 
 /** @import { Database, Version } from "../../api/database.js" */
 /** @import { Context } from "../index.js" */
 import { isConflict, newRequestId } from "../../api/database.js";
 import { openDialog } from "../../components/dialog.js";
-import { describeWrite, toast } from "../../components/feedback.js";
+import { describe, describeWrite, toast } from "../../components/feedback.js";
 import { downloadButton, valuePreview, versionFacts } from "../../components/value.js";
-import { badge, button, card, empty, row } from "../../components/widgets.js";
+import { badge, button, card, empty, muted, row } from "../../components/widgets.js";
 import { h } from "../../lib/dom.js";
-import { printable } from "../../lib/format.js";
+import { integer, printable } from "../../lib/format.js";
 import { openEditor } from "./editor.js";
 
 /** @type {(context: Context, versions: Version[]) => HTMLElement} */
@@ -30,6 +30,15 @@ export function keyDetail(context, versions) {
     ? h("div", { class: "siblings padded" }, siblingPanels(context, key, versions))
     : h("div", { class: "stack padded" }, valuePreview(winner.bytes), versionFacts(winner, session));
   return card(printable(key), actions, body);
+}
+
+/** @type {(context: Context, key: string) => Promise<HTMLElement>} */
+export async function counterCard({ database, signal }, key) {
+  // The subtotals must stay visible if one of them is invalid.
+  const sum = await database
+    .counter(key, signal)
+    .then((value) => h("strong", { class: "sum" }, integer(value)), describe);
+  return card(`Counter ${printable(key)}`, muted("The sum of its subtotals"), h("p", { class: "padded" }, sum));
 }
 
 /** @type {(context: Context, key: string, versions: Version[]) => HTMLElement[]} */

@@ -9,7 +9,7 @@ import { valuePreview } from "../../components/value.js";
 import { field } from "../../components/widgets.js";
 import { h, render } from "../../lib/dom.js";
 import { printable } from "../../lib/format.js";
-import { valueInput } from "./input.js";
+import { lifetimeInput, valueInput } from "./input.js";
 
 /**
  * @param {Database} database
@@ -21,6 +21,7 @@ import { valueInput } from "./input.js";
 export function openEditor(database, { key, versions, onSaved }) {
   const name = h("input", { required: true, spellcheck: "false", placeholder: "name or path/name" });
   const value = valueInput(versions?.[0]?.bytes);
+  const lifetime = lifetimeInput(Boolean(versions));
   const current = h("div", { class: "stack" });
   const action = h("button", { class: "primary" }, "Save");
   let seen = versions ?? [];
@@ -38,7 +39,7 @@ export function openEditor(database, { key, versions, onSaved }) {
 
   async function submit() {
     const target = name.value.startsWith("/") ? name.value : key + name.value;
-    const draft = { bytes: await value.read(), expires_ms: seen[0]?.expires_ms ?? null };
+    const draft = { bytes: await value.read(), expires_ms: seen[0]?.expires_ms ?? null, lifetime: lifetime.read() };
     try {
       await database.replace(target, seen, draft, requestId);
     } catch (error) {
@@ -54,7 +55,7 @@ export function openEditor(database, { key, versions, onSaved }) {
     onSaved?.(target);
   }
 
-  const fields = h("div", { class: "stack" }, !versions && field("Name", name), value.elements);
+  const fields = h("div", { class: "stack" }, !versions && field("Name", name), value.elements, lifetime.element);
   fields.oninput = () => {
     requestId = newRequestId();
   };

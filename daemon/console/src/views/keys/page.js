@@ -1,4 +1,4 @@
-// The key browser. It reads one page of one folder at a time, whatever the size of the database.
+// The key browser. Except in a search, it reads one page of one folder at a time.
 
 /** @import { Database } from "../../api/database.js" */
 /** @import { Context } from "../index.js" */
@@ -10,10 +10,14 @@ import { h } from "../../lib/dom.js";
 import { printable } from "../../lib/format.js";
 import { asFolder, folderOf, normalize } from "../../lib/paths.js";
 import { navigate } from "../../lib/route.js";
-import { keyDetail } from "./detail.js";
+import { counterCard, keyDetail } from "./detail.js";
 import { openEditor } from "./editor.js";
 
 const PAGE_ENTRIES = 100;
+const SUBTOTAL = /^count-[0-9a-f]{16}$/;
+
+/** @param {string} text */
+const literal = (text) => text.replace(/[\\.+*?()|[\]{}^$]/g, "\\$&");
 
 /** @param {unknown} error */
 const report = (error) => toast("critical", describe(error));
@@ -22,7 +26,8 @@ const report = (error) => toast("critical", describe(error));
 export function keysPage(context) {
   const { session, database, route, signal } = context;
   const folder = asFolder(route.folder ?? session.root);
-  const query = { prefix: folder, delimiter: "/", after: route.after, limit: PAGE_ENTRIES };
+  const query = { prefix: folder, after: route.after, limit: PAGE_ENTRIES };
+  const regex = route.search && `^${literal(folder)}(?s:.*)(?i:${literal(route.search)})`;
 
   async function previousPage() {
     navigate({ ...route, after: await entryBefore(database, folder, route.after, PAGE_ENTRIES) });
@@ -30,22 +35,34 @@ export function keysPage(context) {
 
   async function load() {
     const [{ entries, next }, versions] = await Promise.all([
-      database.list("list", query, signal),
+      regex
+        ? session.scan(database, "list", { ...query, regex }, signal)
+        : database.list("list", { ...query, delimiter: "/" }, signal),
       route.key ? database.versions(route.key, signal) : [],
     ]);
-    const list =
-      entries.length > 0
-        ? entryList(entries, route, folder)
-        : empty("No keys here", "New keys appear as they are written.");
-    const previous = button("Previous", () => previousPage().catch(report));
-    const contents = card("Contents", muted(`${entries.length} shown`), list, pager(route, next, previous));
-    return [h("div", { class: route.key ? "split selected" : "split" }, contents, keyDetail(context, versions))];
+    const none = regex
+      ? empty("No matches", "No key below this folder contains that text.")
+      : empty("No keys here", "New keys appear as they are written.");
+    const list = entries.length > 0 ? entryList(entries, route, folder) : none;
+    const previous = !regex && button("Previous", () => previousPage().catch(report));
+    const contents = card(
+      regex ? "Matches" : "Contents",
+      muted(`${entries.length} shown`),
+      list,
+      pager(route, next, previous),
+    );
+    const isCounter =
+      folder !== "/" && entries.length > 0 && entries.every(({ path }) => SUBTOTAL.test(path.slice(folder.length)));
+    return [
+      isCounter && (await counterCard(context, folder.slice(0, -1))),
+      h("div", { class: route.key ? "split selected" : "split" }, contents, keyDetail(context, versions)),
+    ];
   }
 
   const create = () => openEditor(database, { key: folder, onSaved: (key) => goTo(context, key).catch(report) });
   const toolbar = [
     breadcrumbs(context, folder),
-    goToForm(context, folder),
+    searchForm(context),
     session.canWrite && button("New key", create, "primary"),
   ];
   return h("div", { class: "stack" }, h("div", { class: "row" }, toolbar), live(signal, load, { database, folder }));
@@ -57,38 +74,40 @@ function breadcrumbs({ session, database, route }, folder) {
   const crumbs = segments.flatMap((segment, index) => {
     const path = asFolder(segments.slice(0, index + 1).join("/"));
     const label = printable(segment) || database.name;
-    const target = { ...route, folder: path, after: undefined, key: undefined };
+    const target = { ...route, folder: path, after: undefined, key: undefined, search: undefined };
     return [path.startsWith(session.root) ? link(target, label) : muted(label), muted("/")];
   });
   return h("nav", { class: "row breadcrumbs", "aria-label": "Path" }, crumbs);
 }
 
-/** @type {(context: Context, folder: string) => HTMLElement} */
-function goToForm(context, folder) {
+/** @param {Context} context */
+function searchForm(context) {
+  const { route } = context;
   const input = h("input", {
     type: "search",
-    "aria-label": "Go to",
-    placeholder: "Go to a name or /path",
-    required: true,
+    "aria-label": "Search",
+    placeholder: "Search text or /path",
+    value: route.search,
   });
   const form = h("form", { role: "search" }, input);
   form.onsubmit = (event) => {
     event.preventDefault();
-    goTo(context, input.value.startsWith("/") ? input.value : folder + input.value).catch(report);
+    if (input.value.startsWith("/")) goTo(context, input.value).catch(report);
+    else navigate({ ...route, search: input.value, after: undefined, key: undefined });
   };
   return form;
 }
 
 /**
- * Opens a folder, or the page on which a name sorts, and selects the key of that name if it exists.
+ * Opens a folder, or the page on which a name sorts, and selects the key of that name.
  * @type {(context: Context, text: string) => Promise<void>}
  */
 async function goTo({ database, route }, text) {
   const path = normalize(text);
   const folder = folderOf(path);
-  if (path === folder) return navigate({ ...route, folder, after: undefined, key: undefined });
-  const [after, versions] = await Promise.all([entryBefore(database, folder, path, 1), database.versions(path)]);
-  navigate({ ...route, folder, after, key: versions.length > 0 ? path : undefined });
+  const key = path === folder ? undefined : path;
+  const after = key && (await entryBefore(database, folder, key, 1));
+  navigate({ ...route, folder, after, key, search: undefined });
 }
 
 /** @type {(database: Database, folder: string, path: string | undefined, distance: number) => Promise<string | undefined>} */

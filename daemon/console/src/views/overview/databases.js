@@ -8,7 +8,7 @@ import { badge, card, empty, link, pager, row, table } from "../../components/wi
 import { h } from "../../lib/dom.js";
 import { integer, NONE } from "../../lib/format.js";
 
-export const noDatabases = () => empty("No databases", "Create one with: kvdb database create NAME");
+export const noDatabases = () => empty("No databases", "Create one with `kvdb database create NAME`.");
 
 /** @type {(cluster: Cluster, session: Session, route: Route) => HTMLElement} */
 export function databasesCard(cluster, session, route) {

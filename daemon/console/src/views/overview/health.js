@@ -3,7 +3,7 @@
 /** @import { Cluster } from "../../api/cluster.js" */
 /** @import { Session } from "../../api/session.js" */
 import { icon } from "../../components/icons.js";
-import { badge, muted } from "../../components/widgets.js";
+import { badge, muted, withCode } from "../../components/widgets.js";
 import { h } from "../../lib/dom.js";
 import { duration, integer, plural } from "../../lib/format.js";
 
@@ -11,18 +11,24 @@ const HEADLINES = { ok: "Healthy", warning: "Needs attention", critical: "Critic
 const PER_REASON = 2;
 
 /** @type {(cluster: Cluster, session: Session) => HTMLElement} */
-export function healthCard({ fleet, health, members, connections, conflicts }, session) {
+export function healthCard({ fleet, health, members, connections, conflicts, progress }, session) {
   const live = members.filter(({ standing }) => standing === "live").length;
   const summary = fleet
     ? `${live} of ${plural(members.length, "member")} live`
-    : `${plural(connections.length, "peer")} connected`;
+    : `${plural(connections.length, progress ? "node" : "peer")} connected`;
   // One dead member causes the same condition for each of its databases.
   /** @type {(message: string) => string} */
   const problem = (message) => message.replace(/^database \S+/, "");
-  const shown = health.conditions
+  // A database without a quorum is also under-replicated, which needs no second row.
+  const unavailable = health.conditions.filter((it) => it.reason === "no_quorum").map((it) => it.database);
+  const causes = health.conditions.filter(
+    (it) => it.reason !== "under_replicated" || !unavailable.includes(it.database),
+  );
+  const implied = health.conditions.length - causes.length;
+  const shown = causes
     .filter(({ message }, index, all) => all.findIndex((it) => problem(it.message) === problem(message)) === index)
     .filter(({ reason }, index, all) => all.slice(0, index).filter((it) => it.reason === reason).length < PER_REASON);
-  const omitted = Object.values(health.counts).reduce((sum, count) => sum + count, 0) - shown.length;
+  const omitted = Object.values(health.counts).reduce((sum, count) => sum + count, 0) - implied - shown.length;
   const conflicted = [...conflicts.values()].reduce((sum, count) => sum + count, 0);
   const conditions = shown.map(({ severity, message, seconds }) =>
     h(
@@ -46,9 +52,3 @@ export function healthCard({ fleet, health, members, connections, conflicts }, s
     h("ul", {}, conditions, omitted > 0 && h("li", {}, muted(`and ${integer(omitted)} more`))),
   );
 }
-
-/**
- * Messages quote commands in backticks.
- * @param {string} message
- */
-const withCode = (message) => message.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));

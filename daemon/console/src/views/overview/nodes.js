@@ -5,7 +5,7 @@
 /** @import { Tone } from "../../components/widgets.js" */
 import { badge, card, muted, row, table } from "../../components/widgets.js";
 import { h } from "../../lib/dom.js";
-import { duration, NONE, plural } from "../../lib/format.js";
+import { duration, NONE, plural, printable, size } from "../../lib/format.js";
 import { linkMap } from "./links.js";
 
 /** @typedef {ReturnType<typeof describeNode>} NodeSummary */
@@ -24,12 +24,13 @@ export function nodesCard(cluster, session) {
       row(h("strong", { title: node.id }, node.name), node.zone && muted(node.zone)),
       node.role,
       row(badge(node.tone, node.state), node.draining && badge("info", "draining")),
+      addressText(node.addresses),
       node.self ? muted("this node") : linkText(node),
       node.edge ? syncText(node.edge) : node.link ? lagText(node.link) : NONE,
     ],
   }));
-  const list = table(["Name", "Role", "State", "Link", "Replication"], rows);
-  return card("Nodes", null, h("div", { class: "nodes" }, list, linkMap(nodes)));
+  const list = table(["Name", "Role", "State", "Address", "Link", "Replication"], rows);
+  return card("Nodes", diskText(cluster), h("div", { class: "nodes" }, list, linkMap(nodes)));
 }
 
 /**
@@ -46,12 +47,15 @@ function describeNode(id, cluster, session) {
   const edge = cluster.replicas.find(isNode);
   const replica = self ? session.node?.replica : edge;
   const replicaRole = replica && (replica.read_only ? "Read-only replica" : "Replica");
+  // Besides the members, an edge replica syncs only with the replicas of its site.
+  const otherRole = cluster.progress?.members.length ? "Replica" : "Peer";
   return {
     id,
     self,
     connection,
+    addresses: self ? cluster.listen : (connection?.addresses ?? []),
     name: session.nameOf(id),
-    role: member ? "Member" : (replicaRole ?? "Peer"),
+    role: member || cluster.progress?.members.includes(id) ? "Member" : (replicaRole ?? otherRole),
     state: state === "twice" ? "duplicate identity" : state,
     tone: TONES[state] ?? "critical",
     edge,
@@ -61,12 +65,34 @@ function describeNode(id, cluster, session) {
   };
 }
 
+/**
+ * Members do not report their disks to each other. The free space is that of the fullest disk.
+ * @param {Cluster} cluster
+ */
+function diskText({ disk, directories }) {
+  const used = size(disk.live_bytes + disk.history_bytes + disk.engine_bytes);
+  const free = Math.min(...directories.map((it) => it.free_bytes ?? Infinity));
+  return muted(`This node's disk: ${used} used`, free < Infinity && `, ${size(free)} free`);
+}
+
+/**
+ * Shows one address as a host and port, preferably one that other machines can reach.
+ * @param {string[]} addresses
+ */
+function addressText(addresses) {
+  const address = addresses.find((it) => !/^\/ip(4\/127\.|6\/::1\/)/.test(it)) ?? addresses[0];
+  if (!address) return NONE;
+  const [, kind, host, port] = /^\/(\w+)\/([^/]+)\/(?:tcp|udp)\/(\d+)/.exec(address) ?? [];
+  const text = port ? `${kind === "ip6" ? `[${host}]` : host}:${port}` : address;
+  return h("code", { title: addresses.join("\n") }, address.includes("/p2p-circuit") && "via ", printable(text));
+}
+
 /** @param {NodeSummary} node */
 function linkText({ connection }) {
   if (!connection) return "disconnected";
   const kind = connection.addresses[0]?.includes("/p2p-circuit") ? "relayed" : "direct";
   const roundTrip = connection.round_trip_ms !== null && muted(` ${duration(connection.round_trip_ms / 1000)}`);
-  return h("span", { title: connection.addresses.join("\n") }, kind, roundTrip);
+  return h("span", {}, kind, roundTrip);
 }
 
 /**
