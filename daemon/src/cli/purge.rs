@@ -95,7 +95,7 @@ pub(super) fn purge(args: &PurgeArgs) -> Result<(), Failure> {
             "kvdb purge KEY",
         )),
         (Some(prefix), _) if hints::is_key(&database, prefix, read) => {
-            note(hints::uncovered_key(prefix, "kvdb purge KEY"))
+            note(hints::uncovered_key(prefix, "kvdb purge KEY"));
         }
         (_, Some(key))
             if matches!(
@@ -105,7 +105,7 @@ pub(super) fn purge(args: &PurgeArgs) -> Result<(), Failure> {
         {
             note(format!(
                 "the keys below {key} remain; for those, use `kvdb purge -r`"
-            ))
+            ));
         }
         _ => {}
     }

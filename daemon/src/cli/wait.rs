@@ -57,7 +57,7 @@ fn in_steps<T>(
     loop {
         match request(left.min(MAX_WAIT)) {
             Err(error) if error.retry && began.elapsed() + RETRY_DELAY < timeout => {
-                std::thread::sleep(RETRY_DELAY)
+                std::thread::sleep(RETRY_DELAY);
             }
             result => return result,
         }

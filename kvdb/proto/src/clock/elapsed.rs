@@ -127,7 +127,7 @@ mod tests {
                 Event::Run => self.advance(HOUR, HOUR, HOUR),
                 Event::Pause => self.advance(HOUR, HOUR, 0),
                 Event::Restart => {
-                    self.time = NodeTime::resume(self.saved, true, false, self.clocks)
+                    self.time = NodeTime::resume(self.saved, true, false, self.clocks);
                 }
                 Event::Connect => {
                     let time = Some(WallTime(self.real));
