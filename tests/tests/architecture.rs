@@ -160,7 +160,7 @@ fn the_event_loop_calls_no_blocking_function() {
 fn packages_and_the_changelog_carry_the_version_of_the_binary() {
     let version = env!("CARGO_PKG_VERSION");
     for (path, text) in [
-        ("clients/python/pyproject.toml", "\nversion = \""),
+        ("clients/python/src/kvdb/__init__.py", "\n__version__ = \""),
         ("packaging/kubernetes.yaml", "image: kvdb:"),
         ("CHANGELOG.md", "# Changelog\n\n## "),
     ] {
