@@ -47,6 +47,7 @@ stage() {
   cp -r --no-preserve=mode "$repo"/{*.md,LICENSE-*,docs,monitoring} "$name/share/doc/kvdb"
   "$repo/scripts/notices.sh" "$arch-unknown-linux-gnu" | put "$name/share/doc/kvdb/THIRD-PARTY-NOTICES"
   put "$name/share/doc/kvdb/packaging/kubernetes.yaml" <"$repo/packaging/kubernetes.yaml"
+  put "$name/share/doc/kvdb/clients/README.md" <"$repo/clients/README.md"
   unlink_sources "$name/share/doc/kvdb"
 }
 
