@@ -198,7 +198,9 @@ fn prefix(text: &str, client: &ClientArgs, is_confirmed: bool) -> Result<Prefix,
     }
     let prefix = Prefix::parse(text).map_err(Failure::bad_input)?;
     let is_interactive = is_terminal() && stdin().is_terminal() && stderr().is_terminal();
-    if prefix == Prefix::root() && is_interactive && !is_confirmed {
+    // A shell gives a typed command its own process group. A script's commands share the script's, and must not stop to ask.
+    let is_typed = nix::unistd::getpgrp() == nix::unistd::getpid();
+    if prefix == Prefix::root() && is_interactive && is_typed && !is_confirmed {
         note(format!("delete every key in database {}? [y/N]", client.db));
         let mut reply = String::new();
         stdin().read_line(&mut reply).map_err(Failure::bad_input)?;

@@ -92,8 +92,11 @@ fn commands_say_what_their_path_did_not_cover() {
 #[ignore = "needs script from util-linux"]
 fn terminal_gets_hints_and_a_question_before_all_keys_are_deleted() {
     let node = TestNode::start();
-    let terminal = |line: &str| {
-        let line = format!("exec '{}' {line} --db d", env!("CARGO_BIN_EXE_kvdb"));
+    let terminal = |launcher: &str, line: &str| {
+        let line = format!(
+            "{launcher} '{}' {line} --db d; exit",
+            env!("CARGO_BIN_EXE_kvdb")
+        );
         let mut script = harness::command("script");
         script
             .args(["-qec", &line, "/dev/null"])
@@ -113,7 +116,7 @@ fn terminal_gets_hints_and_a_question_before_all_keys_are_deleted() {
         ("rm -r /", "y\n", 0, "deleted 1 key"),
         ("rm -r / --yes", "", 1, "the database is empty"),
     ] {
-        let mut child = terminal(line).spawn().unwrap();
+        let mut child = terminal("exec", line).spawn().unwrap();
         let mut stdin = child.stdin.take().unwrap();
         stdin.write_all(input.as_bytes()).unwrap();
         let output = child.wait_with_output().unwrap();
@@ -123,8 +126,11 @@ fn terminal_gets_hints_and_a_question_before_all_keys_are_deleted() {
             "{line}: {output:?}"
         );
     }
+    stdout(&node, "put /a v");
+    let script = terminal("", "rm -r /").output().unwrap();
+    assert!(script.status.success(), "{script:?}");
     let log = node.path("watch.log");
-    let _watch = Process::logged(&mut terminal("watch /leader"), &log);
+    let _watch = Process::logged(&mut terminal("exec", "watch /leader"), &log);
     until(
         || std::fs::read_to_string(&log).unwrap(),
         |it| it.contains("`kvdb watch --key`"),
