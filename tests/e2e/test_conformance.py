@@ -1038,6 +1038,31 @@ def test_cli_lock_waits_through_an_outage(fleet: Fleet) -> None:
             assert (done.returncode, "waiting for the lock" in done.stderr) == (3, bool(flags)), done.stderr
 
 
+def test_cli_lock_repeats_a_failed_release(fleet: Fleet) -> None:
+    with Proxy(fleet.admin, "forward", "redirect") as proxy:
+        done = cli(proxy.url, "lock", "/cli-release", "--ttl=1h", "true")
+    assert (done.returncode, done.stderr, fleet.admin.get("/cli-release").status_code) == (0, "", 404)
+
+
+def test_cli_wait_outlasts_an_outage_of_a_peer(cluster: Cluster) -> None:
+    reads = 0
+
+    def fail_some() -> None:
+        nonlocal reads
+        reads += 1
+        if reads in (3, 4):
+            raise ConnectionError
+
+    node = cluster.add(ADMIN_TOKEN)
+    node.start(command="peer")
+    node.cli("share", "default")
+    with Proxy(node) as proxy:
+        proxy.after_read = fail_some
+        proxy.rewrite = lambda body: body if reads > 4 else body.replace(b'"caught_up":true', b'"caught_up":false')
+        done = cli(proxy.url, "wait", f"--wait={RETRY_MS}ms")
+    assert (done.returncode, reads > 4) == (0, True), done.stderr
+
+
 def test_failed_lock_call_frees_the_lock(user: User) -> None:
     with Proxy(user.fleet.admin, "lose_response") as proxy:
         error = user.connect([proxy.url], retry_ms=0).fails("try_lock", user.key(), ttl_ms=HOUR_MS)

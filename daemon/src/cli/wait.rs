@@ -49,7 +49,7 @@ fn wait_for_all(args: &WaitArgs) -> Result<(), Failure> {
 }
 
 /// Splits a wait into requests that keep to the server's limit, and outlasts every retryable error.
-fn in_steps<T>(
+pub(super) fn in_steps<T>(
     timeout: Duration,
     request: impl Fn(Duration) -> Result<T, ClientError>,
 ) -> Result<T, ClientError> {

@@ -13,6 +13,7 @@ use crate::cli::output::{is_terminal, print};
 use crate::cli::progress::Progress;
 use crate::cli::table::Count;
 use crate::cli::transfers::{self, LOG_INTERVAL};
+use crate::cli::wait::in_steps;
 use crate::problem::Code;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -22,7 +23,8 @@ const SETTLING: Duration = Duration::from_secs(3);
 /// `kvdb wait` without a dot, on a node that is not an edge replica.
 pub(in crate::cli) fn wait(args: &WaitArgs, timeout: Duration) -> Result<(), Failure> {
     let (client, name) = (super::client(&args.client.server)?, &args.client.db);
-    let status = match client.database(name).subscription() {
+    let began = Instant::now();
+    let status = match in_steps(timeout, |_| client.database(name).subscription()) {
         Err(error) if matches!(error.code(), Some(Code::NoNetwork | Code::RouteNotFound)) => {
             return Err(Failure::bad_input(
                 "give a dot or --peer; this node is not an edge replica, or a standalone peer with a network",
@@ -30,7 +32,12 @@ pub(in crate::cli) fn wait(args: &WaitArgs, timeout: Duration) -> Result<(), Fai
         }
         status => status?,
     };
-    follow(&client, name, status, Some(timeout))?;
+    follow(
+        &client,
+        name,
+        status,
+        Some(timeout.saturating_sub(began.elapsed())),
+    )?;
     if is_terminal() {
         print(format!("OK (this node has caught up with {name})"))?;
     }
@@ -79,7 +86,8 @@ pub(super) fn follow(
             progress.set_status(&format!("{name}: {keys} keys; {state}"));
         }
         std::thread::sleep(POLL_INTERVAL);
-        status = client.database(name).subscription()?;
+        let left = timeout.unwrap_or_default().saturating_sub(began.elapsed());
+        status = in_steps(left, |_| client.database(name).subscription())?;
     }
 }
 

@@ -17,11 +17,14 @@ use super::relay::{Link, Origin, Received};
 use super::{End, LockArgs, unsupervised};
 use crate::cli::failure::{Exit, Failure};
 use crate::cli::output::{is_terminal, note};
+use crate::cli::wait::in_steps;
 
 /// A lease relies on a renewal for at most this long, whatever its TTL.
 const MAX_TERM: Duration = Duration::from_secs(60);
-/// How long each request of a waiter is retried, including the release of its lock.
+/// How long each request of a waiter is retried.
 const RETRY_FOR: Duration = Duration::from_secs(30);
+/// How long an owner repeats a release that fails.
+const RELEASE_TIME: Duration = Duration::from_secs(10);
 /// Bounds the delay that a stalled watch can cause a waiter.
 const RECHECK: Duration = Duration::from_secs(10);
 /// The pause between attempts after a failure, or while the lock cannot be watched.
@@ -299,7 +302,10 @@ impl<'a> Supervisor<'a> {
     }
 
     fn release(&self, lease: &Lease) {
-        if let Err(error) = lease.release() {
+        // A lost lease is about to expire anyway.
+        let is_held = lease.wait_lost(Duration::ZERO).is_none();
+        let limit = is_held.then_some(RELEASE_TIME.min(self.args.ttl));
+        if let Err(error) = in_steps(limit.unwrap_or_default(), |_| lease.release()) {
             note(format!(
                 "cannot release {}, so it will expire: {error}",
                 self.key
