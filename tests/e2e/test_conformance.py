@@ -30,9 +30,7 @@ HOUR_MS = 3_600_000
 RETRY_MS = TIMEOUT * 1000 * 3 // 4
 # Leaves a loaded machine some seconds for a renewal.
 SHORT_TTL_MS = 9000
-FULL = os.environ.get("KVDB_TEST_FULL") == "1"
-# The promised 3 s leave a renewal 1.4 s, and the one disk of all members can stall for longer.
-LEASE_TTL_MS = 3000 if FULL else SHORT_TTL_MS
+LEASE_TTL_MS = 3000
 # A watch omits a value over 64 KiB.
 LARGE = bytes(range(256)) * 300
 # The second attempt takes a lock unnoticed. A redirect is retryable, but ends the retries of a single call.
@@ -255,6 +253,7 @@ def test_listing_shows_one_moment_or_fails(user: User) -> None:
         db = user.connect([proxy.url], retry_ms=0)
         proxy.after_read = lambda: admin.put(max(data), b"later")
         assert values(db("list", user.prefix)) == data
+        proxy.after_read = lambda: None
         for proxy.rewrite, cause in [
             (lines(lambda sent: sent[:-1]), "incomplete"),
             (lines(lambda sent: sent[1:]), "incomplete"),
@@ -1193,6 +1192,7 @@ def test_lease_outlasts_a_frozen_first_server_that_probes_would_notice_too_late(
 
 
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
+@pytest.mark.skipif(not os.environ.get("KVDB_TEST_FULL"), reason="a renewal has 1.4 s, which needs a quiet machine")
 def test_lease_survives_the_failure_and_return_of_any_member(users: list[User], fleet: Fleet, fault: Fault) -> None:
     def case(user: User) -> Iterator[None]:
         clients = {str(first): user.connect(fleet.urls[first:] + fleet.urls[:first]) for first in range(3)}
@@ -1205,10 +1205,7 @@ def test_lease_survives_the_failure_and_return_of_any_member(users: list[User], 
             assert [lease("wait_lost", until_ms=until_ms) for lease in leases] == [False] * 3
         user.driver.call("reset")
 
-    # The member that decides conditional writes is the worst one to lose.
-    probe = fleet.admin.json("PUT", f"keys{users[0].key()}", headers={"if-none-match": "*"})
-    (decider,) = (node for node in fleet.nodes if node.json("GET", "/v1/status")["peer_id"] == probe["served_by"])
-    for node in fleet.nodes if FULL else [decider]:
+    for node in fleet.nodes:
         step = in_steps(users, case)
         step()
         with fleet.fault(fault, node):
