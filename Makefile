@@ -101,6 +101,7 @@ test-e2e: e2e-build ## test with Chromium, nginx, Schemathesis, Python, Go and R
 
 test-clients: e2e-build
 	$(PYTEST) $(CLIENT_TESTS)
+	KVDB_TEST_FULL=1 $(PYTEST) -n 0 tests/e2e/test_conformance.py::test_lease_survives_the_failure_and_return_of_any_member
 
 test-docs: e2e-build ## run the recipes, the production walk-through and the other programs of the manual (needs Linux and root)
 	$(PYTEST) $(DOCS_TESTS)

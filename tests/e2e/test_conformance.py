@@ -74,7 +74,8 @@ class User:
 
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[Fleet]:
-    with TemporaryDirectory(prefix="kvdb-e2e-") as directory, closing(Cluster(Path(directory))) as cluster:
+    # In memory, since a disk that stalls would stop all three members at once.
+    with TemporaryDirectory(prefix="kvdb-e2e-", dir="/dev/shm") as directory, closing(Cluster(Path(directory))) as cluster:
         yield Fleet(cluster)
 
 
@@ -1192,7 +1193,7 @@ def test_lease_outlasts_a_frozen_first_server_that_probes_would_notice_too_late(
 
 
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
-@pytest.mark.skipif(not os.environ.get("KVDB_TEST_FULL"), reason="a renewal has 1.4 s, which needs a quiet machine")
+@pytest.mark.skipif(not os.environ.get("KVDB_TEST_FULL"), reason="a renewal has 1.4 s, so the Makefile runs this alone")
 def test_lease_survives_the_failure_and_return_of_any_member(users: list[User], fleet: Fleet, fault: Fault) -> None:
     def case(user: User) -> Iterator[None]:
         clients = {str(first): user.connect(fleet.urls[first:] + fleet.urls[:first]) for first in range(3)}
