@@ -75,7 +75,10 @@ class User:
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[Fleet]:
     # In memory, since a disk that stalls would stop all three members at once.
-    with TemporaryDirectory(prefix="kvdb-e2e-", dir="/dev/shm") as directory, closing(Cluster(Path(directory))) as cluster:
+    with (
+        TemporaryDirectory(prefix="kvdb-e2e-", dir="/dev/shm") as directory,
+        closing(Cluster(Path(directory))) as cluster,
+    ):
         yield Fleet(cluster)
 
 

@@ -35,7 +35,7 @@ pub(crate) fn now() -> Moment {
 impl Database {
     /// Takes a lock, and waits while it is taken, in no order among waiters. If the owner dies, the lock is free after the TTL.
     ///
-    /// The wait outlasts every [retryable](ClientError::retry) error, including an unreachable server.
+    /// The wait outlasts every retryable error, including an unreachable server.
     ///
     /// ```
     /// use std::time::Duration;
