@@ -257,7 +257,9 @@ bench-peers: $(if $(ARGS),,bench-iroh) ## benchmark against etcd and NATS KV, an
 	@scripts/setup.sh --peers
 	$(DIST) --bin kvdb
 	cargo build --release --locked $(PEERS) --target-dir $(PEERS_TARGET)
-	scripts/bench-peers.sh $(PEERS_TARGET)/release/bench-peers --kvdb $(TARGET)/dist/kvdb $(or $(ARGS),--page docs/benchmarks.md)
+	go build -C tests/peers/go -o $(abspath $(PEERS_TARGET))/bench-go
+	scripts/bench-peers.sh $(PEERS_TARGET)/release/bench-peers --bench-go $(PEERS_TARGET)/bench-go \
+	  --kvdb $(TARGET)/dist/kvdb $(or $(ARGS),--page docs/benchmarks.md)
 
 bench-iroh: ## benchmark standalone peers against iroh-docs (needs Linux and Rust 1.91; see ARGS=--help); updates docs/benchmarks.md
 	$(if $(BINARY),,$(DIST) --bin kvdb)

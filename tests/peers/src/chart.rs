@@ -53,12 +53,13 @@ fn bar(
 ) -> fmt::Result {
     let color = match system {
         System::Kvdb => "#0b5cad",
+        System::KvdbGo => "#3a85ca",
         System::KvdbHttp => "#6aaee8",
         System::Etcd | System::Nats => "#999",
     };
     let (name, top) = (system.name(), y - 12);
     let length = rate.unwrap_or_default() / best * LONGEST_BAR;
-    let label = rate.map_or("no equivalent".to_owned(), number);
+    let label = rate.map_or("n/a".to_owned(), number);
     writeln!(
         f,
         "<text y='{y}'>{name}</text>\

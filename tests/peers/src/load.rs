@@ -12,10 +12,10 @@ use tokio::time::sleep;
 
 use crate::processes::{cpu_seconds, device_bytes, resident_mib};
 use crate::rows::{BATCH, CALLERS, Mix, Row, SMALL};
-use crate::systems::{Client, Cluster, Consistency, WATCHED_KEY};
-use crate::{Args, data};
+use crate::systems::{Client, Cluster, Consistency, System, WATCHED_KEY};
+use crate::{Args, data, go};
 
-const WARM_UP: Duration = Duration::from_millis(300);
+pub const WARM_UP: Duration = Duration::from_millis(300);
 /// Lets every replica apply the preloaded keys and become idle before reads begin.
 const SETTLE: Duration = Duration::from_millis(1_500);
 const WATCH_INTERVAL: Duration = Duration::from_millis(2);
@@ -39,7 +39,7 @@ pub struct Sample {
 }
 
 impl Sample {
-    fn of(mut latencies: Vec<Duration>) -> Self {
+    pub fn of(mut latencies: Vec<Duration>) -> Self {
         latencies.sort_unstable();
         let percentile =
             |rank: usize| Some(latencies.get(latencies.len() * rank / 100)?.as_secs_f64() * 1e3);
@@ -64,7 +64,12 @@ impl fmt::Display for Sample {
     }
 }
 
-pub async fn measure(cluster: &mut Cluster, row: Row, args: &Args) -> Result<Sample> {
+pub async fn measure(
+    cluster: &mut Cluster,
+    system: System,
+    row: Row,
+    args: &Args,
+) -> Result<Sample> {
     let leader = cluster.leader().await?;
     let mut clients = cluster.clients.clone();
     clients.rotate_left(leader);
@@ -82,6 +87,7 @@ pub async fn measure(cluster: &mut Cluster, row: Row, args: &Args) -> Result<Sam
     if args.leader {
         clients.truncate(1);
     }
+    let load = (mix, callers, size);
     // A single caller uses each node in turn.
     let callers: Vec<Vec<_>> = match callers {
         1 => vec![clients],
@@ -105,7 +111,10 @@ pub async fn measure(cluster: &mut Cluster, row: Row, args: &Args) -> Result<Sam
         eprintln!("period {number}: {sample}");
         errors += sample.errors;
     }
-    let mut sample = run().await?;
+    let mut sample = match system {
+        System::KvdbGo => go::throughput(cluster, leader, load, &pids, args).await?,
+        _ => run().await?,
+    };
     sample.errors += errors;
     let delays = sample.p50_ms.zip(args.sync_delay);
     sample.syncs_awaited = delays.map(|(latency, delay)| latency / f64::from(delay));

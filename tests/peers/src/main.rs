@@ -2,6 +2,7 @@
 
 mod chart;
 mod data;
+mod go;
 mod load;
 mod page;
 mod processes;
@@ -32,6 +33,9 @@ struct Args {
     /// The kvdb program
     #[arg(long, default_value = "kvdb")]
     kvdb: PathBuf,
+    /// The program built from tests/peers/go
+    #[arg(long, default_value = "bench-go")]
+    bench_go: PathBuf,
     /// The etcd program
     #[arg(long, env = "ETCD", default_value = "etcd")]
     etcd: PathBuf,
@@ -138,7 +142,7 @@ async fn run(args: &Args) -> Result<()> {
                 .with_context(|| format!("cannot start {name}"))?;
             for row in rows {
                 let label = format!("round {round}, {name}, {}", row.title());
-                let sample = load::measure(&mut cluster, row, args);
+                let sample = load::measure(&mut cluster, system, row, args);
                 let (periods, period) = row.periods(args.duration);
                 let sample = tokio::time::timeout(2 * periods * period + ROW_TIMEOUT, sample).await;
                 let sample = sample

@@ -112,8 +112,15 @@ impl Row {
         matches!(self, Self::WanGet | Self::WanPut)
     }
 
-    /// NATS KV has no read that consults a quorum, and no batch.
+    /// NATS KV has no read that consults a quorum, and no batch. The Go load generator only puts.
     pub fn applies_to(self, system: System) -> bool {
-        system != System::Nats || !matches!(self, Self::GetConfirmed | Self::Batch)
+        match system {
+            System::Nats => !matches!(self, Self::GetConfirmed | Self::Batch),
+            System::KvdbGo => matches!(
+                self,
+                Self::Put1 | Self::Put64 | Self::Put4k | Self::Conditional1 | Self::Conditional
+            ),
+            _ => true,
+        }
     }
 }

@@ -19,7 +19,7 @@ use harness::{Links, Node};
 use crate::Args;
 use crate::processes::{nodes, until};
 
-const DATABASE: &str = "bench-peers";
+pub const DATABASE: &str = "bench-peers";
 /// Half of the round trip in the WAN rows.
 const WAN_DELAY: Duration = Duration::from_millis(50);
 const WATCHED_PREFIX: &str = "/watched";
@@ -28,6 +28,7 @@ pub const WATCHED_KEY: &str = "/watched/key";
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum System {
     Kvdb,
+    KvdbGo,
     KvdbHttp,
     Etcd,
     Nats,
@@ -109,6 +110,7 @@ impl System {
     pub fn name(self) -> &'static str {
         match self {
             Self::Kvdb => "kvdb async",
+            Self::KvdbGo => "kvdb Go",
             Self::KvdbHttp => "kvdb HTTP/1.1",
             Self::Etcd => "etcd",
             Self::Nats => "NATS KV",
@@ -116,13 +118,15 @@ impl System {
     }
 
     pub fn is_kvdb(self) -> bool {
-        matches!(self, Self::Kvdb | Self::KvdbHttp)
+        matches!(self, Self::Kvdb | Self::KvdbGo | Self::KvdbHttp)
     }
 
     /// The server program, unless the cluster is already running.
     pub fn program(self, args: &Args) -> Option<&Path> {
         match self {
-            Self::Kvdb | Self::KvdbHttp => args.fleet.is_empty().then_some(&args.kvdb),
+            Self::Kvdb | Self::KvdbGo | Self::KvdbHttp => {
+                args.fleet.is_empty().then_some(&args.kvdb)
+            }
             Self::Etcd => Some(&args.etcd),
             Self::Nats => Some(&args.nats_server),
         }
@@ -146,7 +150,9 @@ impl System {
             (links, ports) = (Some(proxies), fronts);
         }
         let clients = match self {
-            Self::Kvdb | Self::KvdbHttp => kvdb::start(&mut nodes, &ports, args, self).await?,
+            Self::Kvdb | Self::KvdbGo | Self::KvdbHttp => {
+                kvdb::start(&mut nodes, &ports, args, self).await?
+            }
             _ if !args.fleet.is_empty() => bail!("--fleet measures only kvdb"),
             Self::Etcd => etcd::start(&mut nodes, &ports).await?,
             Self::Nats => nats::start(&mut nodes, &ports).await?,
