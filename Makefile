@@ -7,14 +7,15 @@ DIST := cargo build --profile dist --locked
 SIM := $(TARGET)/release/simulations
 # Rows of `make bench`, separated by commas; empty for all.
 ROWS ?=
-# A kvdb binary for `make dist`, `make test-dist`, `make bench-iroh`, `make bench-redis` and the x86-64 members of `make test-aarch64`; empty to build one.
+# A kvdb binary for `make dist`, `make test-dist`, `make bench-peers`, `make bench-iroh`, `make bench-redis` and the x86-64 members of `make test-aarch64`; empty to build one.
 BINARY ?=
 # The CPU of `make dist`: aarch64 to cross-compile; empty for this machine's. Other tools set ARCH in the environment, so that is ignored.
 ARCH :=
-# 1 to build `make dist` with profile-guided optimization.
-PGO :=
-DIST_BINARY = $(TARGET)/$(if $(PGO),pgo,$(if $(ARCH),$(ARCH)-unknown-linux-gnu/)dist)/kvdb
-DIST_BUILD = $(if $(PGO),scripts/pgo.sh $(DIST_BINARY),$(if $(ARCH),scripts/cross.sh $(ARCH) )$(DIST) --bin kvdb)
+# 1 to build `make dist` with profile-guided optimization, which has to run the binary; 0 to skip it.
+PGO := $(if $(ARCH)$(BINARY),0,1)
+WITH_PGO = $(filter 1,$(PGO))
+DIST_BINARY = $(TARGET)/$(if $(WITH_PGO),pgo,$(if $(ARCH),$(ARCH)-unknown-linux-gnu/)dist)/kvdb
+DIST_BUILD = $(if $(WITH_PGO),scripts/pgo.sh $(DIST_BINARY),$(if $(ARCH),scripts/cross.sh $(ARCH) )$(DIST) --bin kvdb)
 # Releases of `make compat`: commits or `latest`; empty for all.
 RELEASES ?=
 PEERS := --manifest-path tests/peers/Cargo.toml
@@ -112,11 +113,12 @@ test-redis: e2e-build
 test-web: e2e-build
 	$(PYTEST) tests/e2e $(addprefix --ignore ,$(CLIENT_TESTS) $(DOCS_TESTS) $(REDIS_TESTS))
 
-dist: $(if $(BINARY),,setup) ## build a tarball, a Debian package and a wheel in dist/, or with ARCH=aarch64 in dist/aarch64/
+dist: $(if $(BINARY),,setup) ## build a tarball, a Debian package and a wheel in dist/, or with ARCH=aarch64 in dist/aarch64/; PGO=0 skips profile-guided optimization
 	$(if $(filter-out aarch64,$(ARCH)),$(error ARCH must be aarch64 or empty, not $(ARCH)))
-	$(if $(filter-out 1,$(PGO)),$(error PGO must be 1 or empty, not $(PGO)))
-	$(if $(and $(PGO),$(ARCH)$(BINARY)),$(error PGO builds and runs a binary on this machine, so omit ARCH and BINARY))
+	$(if $(filter-out 0 1,$(PGO)),$(error PGO must be 0 or 1, not $(PGO)))
+	$(if $(and $(WITH_PGO),$(ARCH)$(BINARY)),$(error PGO builds and runs a binary on this machine, so omit ARCH and BINARY))
 	$(if $(ARCH),scripts/setup.sh --aarch64)
+	$(if $(WITH_PGO),scripts/setup.sh --pgo)
 	$(if $(BINARY),,$(DIST_BUILD))
 	scripts/dist.sh "$(or $(BINARY),$(DIST_BINARY))" dist$(if $(ARCH),/$(ARCH))
 
@@ -255,11 +257,11 @@ bench-quick: setup
 
 bench-peers: $(if $(ARGS),,bench-iroh) ## benchmark against etcd and NATS KV, and without ARGS also iroh-docs (needs Linux and Go; see ARGS=--help); updates docs/benchmarks.md
 	@scripts/setup.sh --peers
-	$(DIST) --bin kvdb
+	$(if $(BINARY),,$(DIST) --bin kvdb)
 	cargo build --release --locked $(PEERS) --target-dir $(PEERS_TARGET)
 	go build -C tests/peers/go -o $(abspath $(PEERS_TARGET))/bench-go
 	scripts/bench-peers.sh $(PEERS_TARGET)/release/bench-peers --bench-go $(PEERS_TARGET)/bench-go \
-	  --kvdb $(TARGET)/dist/kvdb $(or $(ARGS),--page docs/benchmarks.md)
+	  --kvdb "$(or $(BINARY),$(TARGET)/dist/kvdb)" $(or $(ARGS),--page docs/benchmarks.md)
 
 bench-iroh: ## benchmark standalone peers against iroh-docs (needs Linux and Rust 1.91; see ARGS=--help); updates docs/benchmarks.md
 	$(if $(BINARY),,$(DIST) --bin kvdb)

@@ -3,6 +3,7 @@
 # With --ci, also installs the tools for fault tests and lints.
 # With --ci or --peers, also installs protoc, which etcd's client in tests/peers needs.
 # With --aarch64, also installs the cross compiler, the emulator and the other tools of `make test-aarch64`.
+# With --pgo, also installs llvm-profdata for `make dist`, if Rust comes from rustup.
 set -euo pipefail
 
 has() { command -v "$1" >/dev/null 2>&1; }
@@ -123,3 +124,7 @@ install_test_tools() {
 
 if [ "${#packages[@]}" -gt 0 ]; then install_packages; fi
 if [ "${1:-}" = --ci ]; then install_test_tools; fi
+if [ "${1:-}" = --pgo ] && has rustup && ! "$(dirname "$0")/pgo.sh" --check 2>/dev/null; then
+  # If this fails, pgo.sh names the alternatives.
+  rustup component add llvm-tools || "$(dirname "$0")/pgo.sh" --check
+fi
