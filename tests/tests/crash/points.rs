@@ -129,15 +129,13 @@ fn inspect(dir: &std::path::Path, seen: &mut Seen) -> (DatabaseId, Reference) {
     let store = open_store(dir);
     let id = DatabaseId::of(&"demo".parse().unwrap(), 0);
     let mut blocks: Vec<Block> = Vec::new();
-    // The crash may precede the creation of the database.
-    let Ok(view) = store.snapshot(&id) else {
-        return (id, Reference::fold([]));
-    };
+    let view = store.snapshot(&id).unwrap();
     let mut revisions = 0;
     for entry in view.log(1) {
         let LogEntry { revision, dot, .. } = entry.unwrap();
         revisions += 1;
         assert_eq!(revision, revisions, "a gap in the log");
+        assert!(dot.seq > 0, "the copy has caught up by rows");
         let stored = view.block(&dot).unwrap().unwrap();
         let block = Block::from_store(stored.bytes).unwrap();
         assert_eq!((block.dot(), stored.revision), (dot, revision));
@@ -206,6 +204,21 @@ struct Run {
 }
 
 impl Run {
+    /// Crashes the node's first start, and then gives both nodes a block in common. Otherwise one could catch up by rows, as a
+    /// newcomer, and lack the blocks to fold.
+    async fn meet(&mut self) {
+        let count = self.random.random_range(1..50);
+        self.disk
+            .crash_at(Call::Write, When::Torn, count, Loss::Half);
+        self.node.spawn_with(&[self.peer.port]);
+        wait_for("the node to be up or to crash", || {
+            self.node.exit_status().is_some() || self.node.get("/healthz").is_some()
+        });
+        self.node.kill();
+        self.peer.db.put(&key("/peer/0"), "first").await.unwrap();
+        self.heal();
+    }
+
     /// Starts the node, crashes it at a random point under load, and checks its store.
     fn round(&mut self, round: u64) {
         let points = [
@@ -349,6 +362,7 @@ async fn crash_at_any_write_sync_or_send_loses_no_confirmed_write() {
             random,
             crashes: BTreeMap::new(),
         };
+        run.meet().await;
         let last = (done + CRASHES_PER_RUN).min(cycles);
         while done < last {
             run.round(done);
