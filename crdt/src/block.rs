@@ -6,7 +6,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cid::Cid;
 use multihash::Multihash;
-use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
 use crate::add_only::AddOnly;
@@ -20,6 +19,7 @@ use crate::limits::{
     MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_BLOCK_PARENTS, MAX_BLOCK_REQUESTS, MAX_OP_SUPERSEDED,
     MAX_UINT, MAX_VALUE_BYTES, MAX_WRITER_SIBLINGS,
 };
+use crate::sha256::Sha256;
 use crate::sign::{Signed, Signer, Verifier};
 
 const DAG_CBOR: u64 = 0x71;
@@ -33,7 +33,7 @@ impl BlockHash {
     /// The hash of a block's bytes.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
-        Self(Sha256::digest(bytes).into())
+        Self(Sha256::digest(bytes))
     }
 
     /// The content id: version 1, DAG-CBOR, sha2-256.

@@ -3,10 +3,10 @@
 use std::fmt;
 use std::str::FromStr;
 
-use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
 use crate::limits::MAX_DATABASE_NAME_BYTES;
+use crate::sha256::Sha256;
 
 /// The identity of a database on every node: a hash of its name and generation.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -43,7 +43,7 @@ impl DatabaseId {
             .chain_update(name.as_str())
             .chain_update(generation.to_be_bytes())
             .finalize();
-        Self(hash.into())
+        Self(hash)
     }
 }
 

@@ -7,10 +7,10 @@ use std::fmt;
 use std::ops::ControlFlow;
 use std::str::FromStr;
 
-use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
 use crate::database::DatabaseId;
+use crate::sha256::Sha256;
 use trie::Trie;
 
 /// The id of a writer: one node, for one opening of its replica of a database.

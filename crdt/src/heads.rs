@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use sha2::{Digest as _, Sha256};
 use smallvec::SmallVec;
 
 use crate::block::{Block, BlockHash, Parent};
@@ -11,6 +10,7 @@ use crate::clock::Stamp;
 use crate::dot::{Dot, ReplicaId};
 use crate::limits::{MAX_BLOCK_PARENTS, MAX_PACKED_HEADS};
 use crate::mutation::{Mutation, active};
+use crate::sha256::Sha256;
 
 /// A head's address and stamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,7 +115,7 @@ impl Heads {
             hash.update(dot.seq.to_be_bytes());
             hash.update(head.hash.0);
         }
-        hash.finalize().into()
+        hash.finalize()
     }
 
     /// Whether a store keeps these heads in one record.

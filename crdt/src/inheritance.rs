@@ -7,8 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use sha2::{Digest as _, Sha256};
-
+use crate::sha256::Sha256;
 use crate::touch::{Kind, Touch};
 use crate::{Block, Change, Dot, Expiry, Key, Op, RequestId, Row, Turn, View};
 

@@ -35,6 +35,7 @@ mod reissue;
 mod replacement;
 mod replica;
 pub mod row;
+mod sha256;
 pub mod sign;
 pub mod snapshot;
 pub mod step;

@@ -15,12 +15,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sha2::{Digest as _, Sha256};
-
 use crate::duplicates::Rank;
 use crate::limits::REPEATED_WITHIN_MS;
 use crate::mutation::Defect;
 use crate::records::Records;
+use crate::sha256::Sha256;
 use crate::touch::Kind;
 use crate::{
     Answer, Block, Dot, Expiry, Key, Op, RequestId, RequestRecord, Row, Sibling, Stamp, Turn,

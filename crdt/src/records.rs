@@ -2,11 +2,10 @@
 //!
 //! A record names the highest merged copy of its request, so it does not depend on the order of arrival.
 
-use sha2::{Digest as _, Sha256};
-
 use crate::duplicates::Twin;
 use crate::mutation::{Mutation, active};
 use crate::precedence::NO_OP;
+use crate::sha256::Sha256;
 use crate::write::{IfExpiry, WriteOp};
 use crate::{
     Block, Condition, Dot, Expiry, RequestId, RequestRecord, Stamp, Turn, VersionVector, View,

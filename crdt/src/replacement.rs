@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use sha2::{Digest as _, Sha256};
-
 use crate::limits::MAX_OP_SUPERSEDED;
 use crate::mutation::{Mutation, active};
 use crate::precedence::{Role, outlives};
+use crate::sha256::Sha256;
 use crate::write::{Action, WriteOp};
 use crate::{Block, Change, Dot, Expiry, Key, Row, Sibling, View, WallTime};
 
@@ -118,7 +117,7 @@ fn add_equals<V: View>(
             Some(value) => Some(value.clone()),
             None => view.value(key, &it.dot)?,
         };
-        Ok(value.map(|value| (it.expiry, <[u8; 32]>::from(Sha256::digest(value)))))
+        Ok(value.map(|value| (it.expiry, Sha256::digest(value))))
     };
     let mut contents = BTreeSet::new();
     for it in read {

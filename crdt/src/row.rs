@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use sha2::{Digest as _, Sha256};
 
 use crate::block::{Change, Expiry, Op};
 use crate::clock::{Stamp, WallTime};
 use crate::dot::{Dot, ReplicaId, VersionVector};
 use crate::key::Key;
 use crate::mutation::{Defect, Mutation, active};
+use crate::sha256::Sha256;
 use crate::touch::Touch;
 
 /// The first 16 bytes of a hash over one sibling with its key; the state digest is the sum of all checks modulo 2^128.
@@ -337,7 +337,7 @@ impl std::fmt::Display for Digest {
 /// The check of one sibling, recomputed from its value.
 #[must_use]
 pub fn check(key: &Key, dot: &Dot, stamp: Stamp, expiry: Option<Expiry>, value: &[u8]) -> Check {
-    check_of_hash(key, dot, stamp, expiry, Sha256::digest(value).into())
+    check_of_hash(key, dot, stamp, expiry, Sha256::digest(value))
 }
 
 fn check_of_hash(

@@ -5,9 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use sha2::{Digest as _, Sha256};
-
 use crate::limits::MAX_UINT;
+use crate::sha256::Sha256;
 use crate::write::Origin;
 use crate::{Change, Dot, Expiry, Key, LocalOp, Op, ReplicaId, Sibling, Terms, View, WallTime};
 
@@ -37,7 +36,7 @@ impl ValueHashes {
             Some(value) => Some(value.clone()),
             None => view.value(key, &sibling.dot)?,
         };
-        let hash = value.map(|it| Sha256::digest(it).into());
+        let hash = value.map(Sha256::digest);
         if let Some(hash) = hash.filter(|_| sibling.len >= MIN_REMEMBERED_BYTES) {
             if self.0.len() >= MAX_REMEMBERED {
                 self.0.clear();

@@ -6,10 +6,10 @@
 use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
 
-use sha2::{Digest as _, Sha256};
 use smallvec::SmallVec;
 
 use super::ReplicaId;
+use crate::sha256::Sha256;
 
 type Entry = (ReplicaId, u64);
 
@@ -134,7 +134,6 @@ impl Trie {
             children
                 .fold(Sha256::new_with_prefix(b"branch"), Sha256::chain_update)
                 .finalize()
-                .into()
         })
     }
 
@@ -146,7 +145,7 @@ impl Trie {
                 hash.update(replica.0);
                 hash.update(seq.to_be_bytes());
             }
-            hash.finalize().into()
+            hash.finalize()
         };
         self.0
             .as_ref()

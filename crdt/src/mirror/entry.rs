@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use sha2::{Digest as _, Sha256};
 
 use crate::codec::cbor::{Reader, Writer};
 use crate::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crate::sha256::Sha256;
 use crate::snapshot::{SnapshotError, codec};
 use crate::{
     Author, Check, Dot, Expiry, Head, Key, KeyRange, Order, Projection, ReplicaId, ReplicaState,

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use sha2::{Digest as _, Sha256};
 
 use super::{Cursor, SnapshotError, SnapshotHead, SnapshotId};
 use crate::block::{BlockHash, Expiry, RequestId};
@@ -18,6 +17,7 @@ use crate::limits::{
     MAX_UINT, MAX_VALUE_BYTES,
 };
 use crate::row::{Check, Digest, Row, Sibling, check};
+use crate::sha256::Sha256;
 use crate::store::{RequestRecord, VvEntry};
 
 const REPLICAS: u64 = 0;
@@ -144,7 +144,6 @@ pub fn chunk_hash(bytes: &[u8]) -> [u8; 32] {
         .chain_update(b"kvdb/chunk/1")
         .chain_update(bytes)
         .finalize()
-        .into()
 }
 
 impl Chunk {
