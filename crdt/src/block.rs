@@ -1,7 +1,7 @@
 //! Blocks: a commit's changes and their place in the DAG, sealed by the author's signature.
 
-use std::ops::Range;
-use std::sync::Arc;
+use std::borrow::Cow;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use cid::Cid;
@@ -12,6 +12,7 @@ use crate::add_only::AddOnly;
 use crate::clock::Stamp;
 use crate::codec::block as codec;
 use crate::codec::cbor::CborError;
+use crate::codec::links::{self, LinkHashes, links_values};
 use crate::database::DatabaseId;
 use crate::dot::{Author, Dot, ReplicaId};
 use crate::key::{Key, KeyError};
@@ -30,9 +31,14 @@ const SHA2_256: u64 = 0x12;
 pub struct BlockHash(pub [u8; 32]);
 
 impl BlockHash {
-    /// The hash of a block's bytes.
+    /// The address of the block with these bytes. In block version 3, it covers large values through their hashes.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
+        if links_values(bytes) {
+            return Self(Sha256::digest(
+                links::split(&Bytes::copy_from_slice(bytes)).0,
+            ));
+        }
         Self(Sha256::digest(bytes))
     }
 
@@ -314,13 +320,63 @@ impl From<Rule> for BlockError {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Block(Arc<Inner>);
 
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone)]
 struct Inner {
     bytes: Bytes,
-    hash: BlockHash,
+    /// Most readers of stored blocks need none.
+    hashes: OnceLock<Hashes>,
     replica: ReplicaId,
     fields: Draft,
     add_only: AddOnly,
+}
+
+impl PartialEq for Inner {
+    fn eq(&self, other: &Self) -> bool {
+        self.bytes == other.bytes && self.add_only == other.add_only
+    }
+}
+
+impl Eq for Inner {}
+
+#[derive(Clone)]
+struct Hashes {
+    block: BlockHash,
+    values: LinkHashes,
+}
+
+/// What the address and the signature of a block cover, apart from the signature itself.
+struct Covered<'a> {
+    bytes: Cow<'a, [u8]>,
+    values: LinkHashes,
+}
+
+impl<'a> Covered<'a> {
+    fn of(unsigned: &'a [u8]) -> Self {
+        let (bytes, values) = if links_values(unsigned) {
+            let (linked, values) = links::link(unsigned);
+            (linked.into(), values)
+        } else {
+            (unsigned.into(), LinkHashes::new())
+        };
+        Self { bytes, values }
+    }
+
+    fn signed_message(&self) -> [u8; 44] {
+        let items = self.bytes.get(codec::ARRAY_HEAD.len()..);
+        let mut message = [0; 44];
+        let (tag, hash) = message.split_at_mut(12);
+        tag.copy_from_slice(b"kvdb/block/1");
+        hash.copy_from_slice(&Sha256::digest(items.unwrap_or_default()));
+        message
+    }
+
+    fn hashes(&self, signature: &[u8; 64]) -> Hashes {
+        let hash = Sha256::new_with_prefix(&self.bytes).chain_update(codec::SIGNATURE_HEAD);
+        Hashes {
+            block: BlockHash(hash.chain_update(signature).finalize()),
+            values: self.values.clone(),
+        }
+    }
 }
 
 impl Block {
@@ -337,20 +393,31 @@ impl Block {
     ///
     /// # Errors
     /// When the draft breaks a rule or a limit.
-    pub fn seal(mut draft: Draft, signer: &dyn Signer) -> Result<Self, BlockError> {
+    pub fn seal(draft: Draft, signer: &dyn Signer) -> Result<Self, BlockError> {
+        Self::seal_linked(draft, false, signer)
+    }
+
+    pub(crate) fn seal_linked(
+        mut draft: Draft,
+        may_link: bool,
+        signer: &dyn Signer,
+    ) -> Result<Self, BlockError> {
         let replica = draft.author.replica(&draft.database);
         codec::sort(&mut draft, replica);
         check(&draft, replica)?;
-        let body = codec::encode_body(&draft, replica);
-        let signature = signer.sign(&signed_message(body.as_slice()));
-        let bytes = codec::finish(&body, &signature);
+        let mut out = codec::encode_unsigned(&draft, replica, may_link);
+        let covered = Covered::of(out.as_slice());
+        let signature = signer.sign(&covered.signed_message());
+        let hashes = covered.hashes(&signature);
+        out.bytes(&signature);
+        // Queues count a block's length, so it must not keep more memory.
+        let bytes = Bytes::from(out.0.into_boxed_slice());
         if bytes.len() > MAX_BLOCK_BYTES {
             return Err(BlockError::TooLarge { bytes: bytes.len() });
         }
-        let hash = BlockHash::of(&bytes);
         Ok(Self(Arc::new(Inner {
             bytes,
-            hash,
+            hashes: hashes.into(),
             replica,
             fields: draft,
             add_only: AddOnly::default(),
@@ -377,8 +444,10 @@ impl Block {
         let decoded: Vec<Result<Self, BlockError>> = blocks
             .into_iter()
             .map(|bytes| {
-                let (block, signature, body) = Self::decode(bytes)?;
-                let message = signed_message(block.bytes().get(body).unwrap_or_default());
+                let block = Self::from_store(bytes)?;
+                let (covered, signature) = block.covered();
+                block.0.hashes.get_or_init(|| covered.hashes(&signature));
+                let message = covered.signed_message();
                 signed.push(Signed {
                     public_key: block.author().public_key,
                     signature,
@@ -405,12 +474,17 @@ impl Block {
         bytes: Bytes,
         is_verified: impl FnOnce(&BlockHash) -> bool,
     ) -> Result<Self, BlockError> {
-        let (block, signature, body) = Self::decode(bytes)?;
-        let body = block.bytes().get(body).unwrap_or_default();
+        let block = Self::from_store(bytes)?;
+        let (covered, signature) = block.covered();
+        block.0.hashes.get_or_init(|| covered.hashes(&signature));
         let is_valid = is_verified(&block.hash())
-            || crate::sign::item(block.author().public_key, &signature, &signed_message(body))
-                .verify_single()
-                .is_ok();
+            || crate::sign::item(
+                block.author().public_key,
+                &signature,
+                &covered.signed_message(),
+            )
+            .verify_single()
+            .is_ok();
         is_valid.then_some(block).ok_or(BlockError::Signature)
     }
 
@@ -420,29 +494,38 @@ impl Block {
     /// # Errors
     /// When the bytes are not a block.
     pub fn from_store(bytes: Bytes) -> Result<Self, BlockError> {
-        Self::decode(bytes).map(|(block, ..)| block)
-    }
-
-    /// The block, its signature, and where in its bytes the signed items stand.
-    fn decode(bytes: Bytes) -> Result<(Self, [u8; 64], Range<usize>), BlockError> {
         if bytes.len() > MAX_BLOCK_BYTES {
             return Err(BlockError::TooLarge { bytes: bytes.len() });
         }
-        let decoded = codec::decode(&bytes)?;
-        let fields = decoded.draft;
-        check(&fields, decoded.replica)?;
-        let hash = BlockHash::of(&bytes);
-        Ok((
-            Self(Arc::new(Inner {
-                bytes,
-                hash,
-                replica: decoded.replica,
-                fields,
-                add_only: AddOnly::default(),
-            })),
-            decoded.signature,
-            decoded.body,
-        ))
+        let (fields, replica) = codec::decode(&bytes)?;
+        check(&fields, replica)?;
+        Ok(Self(Arc::new(Inner {
+            bytes,
+            hashes: OnceLock::new(),
+            replica,
+            fields,
+            add_only: AddOnly::default(),
+        })))
+    }
+
+    fn covered(&self) -> (Covered<'_>, [u8; 64]) {
+        let (rest, signature) = self.bytes().split_last_chunk().unwrap_or((&[], &[0; 64]));
+        let unsigned = rest.strip_suffix(&codec::SIGNATURE_HEAD);
+        (Covered::of(unsigned.unwrap_or_default()), *signature)
+    }
+
+    fn hashes(&self) -> &Hashes {
+        self.0.hashes.get_or_init(|| {
+            let (covered, signature) = self.covered();
+            covered.hashes(&signature)
+        })
+    }
+
+    /// The ops, each with the hash of its value if the block links that.
+    pub(crate) fn hashed_ops(&self) -> impl Iterator<Item = (&Op, Option<[u8; 32]>)> {
+        let mut hashes = self.hashes().values.iter().copied();
+        let ops = self.ops().iter();
+        ops.map(move |op| (op, codec::is_linkable(op).then(|| hashes.next()).flatten()))
     }
 
     /// The block's dot.
@@ -457,7 +540,7 @@ impl Block {
     /// The block's address.
     #[must_use]
     pub fn hash(&self) -> BlockHash {
-        self.0.hash
+        self.hashes().block
     }
 
     /// The encoded block.
@@ -506,10 +589,10 @@ impl Block {
         )
     }
 
-    /// The lowest format version that can express the block.
+    /// The block's format version.
     #[must_use]
     pub fn version(&self) -> u64 {
-        codec::version(&self.0.fields)
+        codec::version(&self.0.fields, links_values(self.bytes()))
     }
 
     /// The requests that the block applies, ascending.
@@ -530,14 +613,6 @@ impl std::fmt::Debug for Block {
             self.0.bytes.len()
         )
     }
-}
-
-fn signed_message(body: &[u8]) -> [u8; 44] {
-    let mut message = [0; 44];
-    let (tag, hash) = message.split_at_mut(12);
-    tag.copy_from_slice(b"kvdb/block/1");
-    hash.copy_from_slice(&Sha256::digest(body));
-    message
 }
 
 /// The rules on fields already in order of the wire; types and most limits are the decoder's.

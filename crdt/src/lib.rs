@@ -60,6 +60,20 @@ pub mod internal {
     pub use crate::snapshot::switch::{built_vv, is_in_place, join_mirror, switch_steps};
     pub use crate::write::{Action, IfExpiry, Lifetime, Origin, Write, WriteOp};
 
+    /// Blocks of version 3.
+    pub mod links {
+        pub use crate::codec::links::{Item, MAX_UNLINKED_BYTES, join, links_values, split};
+        use crate::{Block, BlockError, Draft, Signer};
+
+        /// As [`Block::seal`], with version 3 if there is a value to link.
+        ///
+        /// # Errors
+        /// The draft breaks a rule or a limit.
+        pub fn seal(draft: Draft, signer: &dyn Signer) -> Result<Block, BlockError> {
+            Block::seal_linked(draft, true, signer)
+        }
+    }
+
     /// Catching up by comparing ranges.
     pub mod mirror {
         pub use crate::mirror::*;

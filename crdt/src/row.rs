@@ -38,7 +38,18 @@ impl Sibling {
     /// The sibling that a put adds at a key.
     #[must_use]
     pub fn of(key: &Key, dot: Dot, stamp: Stamp, value: Bytes, expiry: Option<Expiry>) -> Self {
-        let check = check(key, &dot, stamp, expiry, &value);
+        Self::hashed(key, dot, stamp, (value, None), expiry)
+    }
+
+    fn hashed(
+        key: &Key,
+        dot: Dot,
+        stamp: Stamp,
+        (value, hash): (Bytes, Option<[u8; 32]>),
+        expiry: Option<Expiry>,
+    ) -> Self {
+        let hash = hash.unwrap_or_else(|| Sha256::digest(&value));
+        let check = check_of_hash(key, &dot, stamp, expiry, hash);
         // A value has at most 1 MiB, checked when the block was made.
         let len = u32::try_from(value.len()).unwrap_or(u32::MAX);
         Self {
@@ -211,6 +222,15 @@ impl Row {
     /// Applies one op of the block `dot`: drops what it supersedes, adds what it puts. Returns the dropped siblings. All of
     /// the writer's earlier blocks must have been applied. Ignores a touch, which needs the store.
     pub fn apply(&mut self, op: &Op, dot: Dot, stamp: Stamp) -> Vec<Sibling> {
+        self.apply_hashed((op, None), dot, stamp)
+    }
+
+    pub(crate) fn apply_hashed(
+        &mut self,
+        (op, hash): (&Op, Option<[u8; 32]>),
+        dot: Dot,
+        stamp: Stamp,
+    ) -> Vec<Sibling> {
         if op.touch().is_some() {
             return Vec::new();
         }
@@ -233,7 +253,7 @@ impl Row {
             self.remove(|dot| superseded.contains(dot) || outlived(dot))
         };
         if let Change::Put { value, expiry } = &op.change {
-            let sibling = Sibling::of(&op.key, dot, stamp, value.clone(), *expiry);
+            let sibling = Sibling::hashed(&op.key, dot, stamp, (value.clone(), hash), *expiry);
             let at = self
                 .siblings
                 .partition_point(|other| other.rank() > sibling.rank());

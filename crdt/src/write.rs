@@ -23,6 +23,8 @@ pub struct Write {
     pub add_only: AddOnly,
     /// A further id that the block records, without ops. It shows that the write was committed, and never makes a value surplus.
     pub marker: Option<RequestId>,
+    /// Its block may have version 3.
+    pub may_link: bool,
 }
 
 /// The role in which a node commits a write.

@@ -38,7 +38,12 @@ fuzz_target!(|data: &[u8]| {
         ops: block.ops().to_vec(),
         answers: block.answers().to_vec(),
     };
-    let again = Block::seal(draft, &Same(block.author().public_key, signature))
+    let seal = match block.version() {
+        3 => crdt::internal::links::seal,
+        _ => Block::seal,
+    };
+    let again = seal(draft, &Same(block.author().public_key, signature))
         .expect("what is read can be sealed");
     assert_eq!(again.bytes(), data, "two encodings of one block");
+    assert_eq!(again.hash(), block.hash());
 });

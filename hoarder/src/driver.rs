@@ -33,7 +33,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use hoarder_proto::Moment;
 use hoarder_proto::controller::{Controller, Input, Options, RecordDone, RegistryError, Start};
 use hoarder_proto::internal::{
-    Callers, Request, Response, commit_origin, found_unfinished, layouts, report_impairments,
+    Callers, CommitMode, Request, Response, found_unfinished, layouts, report_impairments,
     report_sync_time,
 };
 use hoarder_proto::member::{self, Action, Found, Load, Member, Source};
@@ -153,7 +153,7 @@ pub(crate) async fn start(
     Disks(&node).warn_below(options.reserve);
     let mut controller = new_controller(&node, &state, options);
     controller.import_with(imports.settings);
-    hoarder_proto::internal::enable_voters_level(&mut controller);
+    hoarder_proto::internal::enable_links_level(&mut controller);
     let saved = counters.clock.join_fleet(node.data_dir());
     hoarder_proto::internal::resume_time(&mut controller, saved, started.elapsed());
     // An empty controller has no actions yet.
@@ -570,9 +570,9 @@ impl Driver {
                 );
             }
             Action::Commit(handle, group, began) => {
-                let origin = commit_origin(&self.member, &handle.id(), began);
+                let mode = CommitMode::of(&self.member, &handle.id(), began);
                 self.commits
-                    .push(Box::pin(store::commit(handle, group, origin)));
+                    .push(Box::pin(store::commit(handle, group, mode)));
             }
             Action::Agree(handle, task) => store::agree(handle, task, events.clone()),
             Action::SetTime(time) => self.set_time(time, polled),

@@ -1,7 +1,5 @@
 //! Block encoding: a DAG-CBOR array of ten items.
 
-use std::ops::Range;
-
 use bytes::Bytes;
 
 use crate::block::{
@@ -9,6 +7,7 @@ use crate::block::{
 };
 use crate::clock::Stamp;
 use crate::codec::cbor::{Reader, Writer};
+use crate::codec::links::{MAX_UNLINKED_BYTES, links_values};
 use crate::database::DatabaseId;
 use crate::dot::{Author, Dot, ReplicaId};
 use crate::key::Key;
@@ -19,24 +18,26 @@ use crate::limits::{
 use crate::touch::Touch;
 
 /// One header byte of the array of ten.
-const ARRAY_HEAD: [u8; 1] = [0x8a];
+pub(crate) const ARRAY_HEAD: [u8; 1] = [0x8a];
+/// A byte string of 64.
+pub(crate) const SIGNATURE_HEAD: [u8; 2] = [0x58, 0x40];
 /// Tag 42, a byte string of 37: identity multibase, CID version 1, DAG-CBOR, sha2-256 of 32 bytes.
 const LINK_PREFIX: [u8; 9] = [0xd8, 0x2a, 0x58, 0x25, 0x00, 0x01, 0x71, 0x12, 0x20];
 /// Most bytes that the array head and the signature item add around the body.
 pub(crate) const FRAME_BYTES: usize = 1 + 2 + 64;
 
-pub(crate) struct Decoded {
-    pub(crate) draft: Draft,
-    pub(crate) replica: ReplicaId,
-    pub(crate) signature: [u8; 64],
-    /// Where the signed items stand.
-    pub(crate) body: Range<usize>,
-}
-
-/// A block has version 2 only if it needs that: for a touch, the reserved key, or requests without ops.
-pub(crate) fn version(draft: &Draft) -> u64 {
+/// A block has version 2 only if it needs that: for a touch, the reserved key, or requests without ops. Its author may choose
+/// version 3 if there is a value to link.
+pub(crate) fn version(draft: &Draft, may_link: bool) -> u64 {
+    if may_link && draft.ops.iter().any(is_linkable) {
+        return 3;
+    }
     let is_new = |op: &Op| op.touch().is_some() || op.key.is_reserved();
     1 + u64::from(draft.ops.is_empty() || draft.ops.iter().any(is_new))
+}
+
+pub(crate) fn is_linkable(op: &Op) -> bool {
+    matches!(&op.change, Change::Put { value, .. } if value.len() > MAX_UNLINKED_BYTES)
 }
 
 /// The order of dots in a block: the author is index 0, the others follow in the table's order.
@@ -61,8 +62,8 @@ pub(crate) fn sort(draft: &mut Draft, own: ReplicaId) {
     draft.answers.sort_unstable_by_key(|answer| answer.request);
 }
 
-/// Encodes the items from the version up to the requests, without the array's head.
-pub(crate) fn encode_body(draft: &Draft, own: ReplicaId) -> Writer {
+/// Encodes a block up to its signature, for which it leaves capacity.
+pub(crate) fn encode_unsigned(draft: &Draft, own: ReplicaId, may_link: bool) -> Writer {
     let table = table(draft, own);
     let index = |replica: ReplicaId| -> u64 {
         if replica == own {
@@ -71,8 +72,10 @@ pub(crate) fn encode_body(draft: &Draft, own: ReplicaId) -> Writer {
             table.binary_search(&replica).map_or(0, |at| at as u64 + 1)
         }
     };
-    let mut out = Writer::with_capacity(body_bytes(draft, table.len()));
-    out.uint(version(draft)).bytes(&draft.database.0);
+    let mut out = Writer::with_capacity(body_bytes(draft, table.len()) + FRAME_BYTES);
+    out.raw(&ARRAY_HEAD)
+        .uint(version(draft, may_link))
+        .bytes(&draft.database.0);
     out.array(2)
         .bytes(&draft.author.public_key)
         .uint(draft.author.nonce);
@@ -132,20 +135,12 @@ pub(crate) fn encode_body(draft: &Draft, own: ReplicaId) -> Writer {
     out
 }
 
-/// Puts the array's head before the body and the signature after it.
-pub(crate) fn finish(body: &Writer, signature: &[u8; 64]) -> Bytes {
-    let mut out = Writer::with_capacity(body.as_slice().len() + FRAME_BYTES);
-    out.raw(&ARRAY_HEAD).raw(body.as_slice()).bytes(signature);
-    out.into_bytes()
-}
-
 /// Decodes a block. Order and meaning of the fields are checked by the caller, the replica table here.
-pub(crate) fn decode(bytes: &Bytes) -> Result<Decoded, BlockError> {
+pub(crate) fn decode(bytes: &Bytes) -> Result<(Draft, ReplicaId), BlockError> {
     let mut input = Reader::new(bytes.clone());
     input.literal("an array of 10 items", &ARRAY_HEAD)?;
-    let start = input.offset();
     let found = input.uint("the format version")?;
-    if !(1..=2).contains(&found) {
+    if !(1..=3).contains(&found) {
         return Err(BlockError::Version { found });
     }
     let database = DatabaseId(input.bytes_of("a database id of 32 bytes")?);
@@ -161,8 +156,7 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<Decoded, BlockError> {
     let parents = read_parents(&mut input, &mut table)?;
     let ops = read_ops(&mut input, &mut table, found)?;
     let answers = read_answers(&mut input)?;
-    let body = start..input.offset();
-    let signature = input.bytes_of("a signature of 64 bytes")?;
+    input.bytes_of::<64>("a signature of 64 bytes")?;
     input.finish()?;
     if table.used.contains(&false) {
         return Err(Rule::TableUnused.into());
@@ -176,28 +170,23 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<Decoded, BlockError> {
         ops,
         answers,
     };
-    match (found, version(&draft)) {
+    match (found, version(&draft, found == 3)) {
         (1, 2) => return Err(Rule::NoOps.into()),
-        (2, 1) => return Err(BlockError::Version { found }),
+        (2, 1) | (3, 1 | 2) => return Err(BlockError::Version { found }),
         _ => {}
     }
-    Ok(Decoded {
-        draft,
-        replica: own,
-        signature,
-        body,
-    })
+    Ok((draft, own))
 }
 
 /// The bytes that a writer's next block would have if it repeated this one, with a signature of zeros. `None` if this is no block.
 pub fn predict_successor(block: &Bytes) -> Option<Bytes> {
-    let Decoded {
-        mut draft, replica, ..
-    } = decode(block).ok()?;
+    let (mut draft, replica) = decode(block).ok()?;
     let (seq, hash) = (draft.seq, BlockHash::of(block));
     let dot = Dot { replica, seq };
     (draft.seq, draft.parents) = (seq + 1, vec![Parent { dot, hash }]);
-    Some(finish(&encode_body(&draft, replica), &[0; 64]))
+    let mut next = encode_unsigned(&draft, replica, links_values(block));
+    next.bytes(&[0; 64]);
+    Some(next.into_bytes())
 }
 
 /// An upper bound of the bytes that an op adds to a block, its replica table entries included.

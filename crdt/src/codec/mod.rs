@@ -2,3 +2,4 @@
 
 pub(crate) mod block;
 pub mod cbor;
+pub(crate) mod links;

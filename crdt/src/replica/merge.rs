@@ -275,7 +275,7 @@ impl<V: View> Merger<'_, V> {
         let (dot, stamp) = (block.dot(), block.stamp());
         let roles = self.replica.removes_all_duplicates.then(|| Role::of(block));
         let mut replaced = BTreeMap::new();
-        for (at, op) in (0_u32..).zip(block.ops()) {
+        for (at, (op, hash)) in (0_u32..).zip(block.hashed_ops()) {
             let entry = self.turn.row(self.view, &op.key)?;
             let row = entry.change();
             self.replica.inheritance.observe(op, row);
@@ -289,7 +289,7 @@ impl<V: View> Merger<'_, V> {
                     }
                 }
             }
-            let all_dropped = row.apply(op, dot, stamp);
+            let all_dropped = row.apply_hashed((op, hash), dot, stamp);
             if let Some((role, unordered)) = roles {
                 let role = unordered
                     .binary_search(&at)

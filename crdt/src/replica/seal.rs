@@ -29,6 +29,7 @@ pub(super) struct Sealer<'a, 'e, V> {
     env: &'a mut Env<'e>,
     view: &'a V,
     turn: &'a mut Turn,
+    may_link: bool,
 }
 
 impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
@@ -44,6 +45,7 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             env,
             view,
             turn,
+            may_link: false,
         }
     }
 
@@ -63,6 +65,7 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             self.turn
                 .prefetch(self.view, keys.take(crate::limits::MAX_BLOCK_OPS)),
         );
+        self.may_link = writes.iter().all(|it| it.1.may_link);
         let mut group = Group::default();
         for (token, write) in writes {
             let began = write.began();
@@ -227,7 +230,7 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             draft.answers.extend(updates);
             draft.answers.extend(role.entry(dot, unordered));
         }
-        let block = match Block::seal(draft, self.env.signer) {
+        let block = match Block::seal_linked(draft, self.may_link, self.env.signer) {
             Ok(block) => block,
             Err(error) => {
                 for caller in callers {

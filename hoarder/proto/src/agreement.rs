@@ -152,11 +152,10 @@ impl Task {
                     match decode(*call, payload) {
                         Ok(ops) => {
                             let write = Write {
-                                marker: None,
-                                add_only: crdt::internal::AddOnly::default(),
                                 request: Some(*request),
                                 ops,
                                 origin: Origin::Proposal(self.began.unwrap_or(env.now)),
+                                ..Write::default()
                             };
                             writes.push((Token(*call), write));
                         }

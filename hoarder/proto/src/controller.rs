@@ -313,6 +313,10 @@ impl Controller {
         self.cx.debts.take_due(now)
     }
 
+    pub(crate) fn may_link(&self) -> bool {
+        self.cx.may_link
+    }
+
     pub(crate) fn recycle(&mut self, drained: Vec<Output>) {
         self.cx.out.recycle(drained);
     }

@@ -68,7 +68,8 @@ pub mod internal {
     pub use crate::wire::ops::{decode_write, encode_write};
     pub use crate::wire::selection::{decode_keys, encode_keys};
     pub use crate::writes::{
-        COMMIT_DURABILITY, WriteMode, answer_commit, decode_commit, refuse_malformed, submit_write,
+        COMMIT_DURABILITY, CommitMode, WriteMode, answer_commit, decode_commit, refuse_malformed,
+        submit_write,
     };
 
     use std::collections::{BTreeMap, BTreeSet};
@@ -119,20 +120,6 @@ pub mod internal {
         match Body::decode(body) {
             Ok(Body::Operation(operation, _)) => Some(operation),
             _ => None,
-        }
-    }
-
-    /// The origin of the writes of a database's [`Action::Commit`](crate::member::Action::Commit), given that action's time.
-    pub fn commit_origin<H: Clone>(
-        member: &crate::member::Member<H>,
-        database: &crdt::DatabaseId,
-        began: Option<crdt::WallTime>,
-    ) -> crdt::internal::Origin {
-        use crdt::internal::Origin;
-        match began {
-            Some(began) if member.is_commit_checked(database) => Origin::Checked(began),
-            Some(began) => Origin::Attempt(began),
-            None => Origin::Local,
         }
     }
 
@@ -208,9 +195,9 @@ pub mod internal {
         controller.set_level(crate::registry::EXPIRY_LEVEL);
     }
 
-    /// Announces protocol level 5, whose driver must also use [`found_unfinished`].
-    pub fn enable_voters_level(controller: &mut Controller) {
-        controller.set_level(crate::registry::VOTERS_LEVEL);
+    /// Announces protocol level 6, whose driver must also use [`found_unfinished`].
+    pub fn enable_links_level(controller: &mut Controller) {
+        controller.set_level(crate::registry::LINKS_LEVEL);
     }
 
     /// The voters of a database or of the registry, each set with its write quorum. There are two sets during a change.

@@ -94,6 +94,8 @@ pub const FORMAT_2_LEVEL: u64 = 3;
 pub(crate) const EXPIRY_LEVEL: u64 = 4;
 /// The level from which members agree on the voters of each database.
 pub(crate) const VOTERS_LEVEL: u64 = 5;
+/// The level from which members read blocks of version 3, and take the report of a merged proposal for a vote.
+pub(crate) const LINKS_LEVEL: u64 = 6;
 
 /// [`REGISTRY_NAME`], parsed.
 #[must_use]

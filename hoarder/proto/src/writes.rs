@@ -4,12 +4,12 @@
 //! [`COMMIT_DURABILITY`], starts a sync, and passes [`answer_commit`] of the result to its member.
 
 use crdt::internal::{Action, Origin, Write, WriteOp};
-use crdt::{DatabaseName, RequestId, VersionVector, WallTime, WriteRefusal};
+use crdt::{DatabaseId, DatabaseName, RequestId, VersionVector, WallTime, WriteRefusal};
 use kvdb_proto::{WriteError, Written};
 
 use crate::limits::MAX_CALL_BYTES;
 use crate::member::callers::Submission;
-use crate::member::{Commit, failed_commit};
+use crate::member::{Commit, Member, failed_commit};
 use crate::wire::ops::{decode_write, encode_write};
 use crate::wire::{Code, Operation, Refusal, WireError, encode_outcomes};
 use crate::{Durability, Input};
@@ -65,15 +65,40 @@ pub fn submit_write(
     })
 }
 
+/// What the writes of a group commit have in common.
+#[derive(Debug, Clone, Copy)]
+pub struct CommitMode {
+    origin: Origin,
+    may_link: bool,
+}
+
+impl CommitMode {
+    /// The mode of a database's [`Action::Commit`](crate::member::Action::Commit), given that action's time.
+    pub fn of<H: Clone>(
+        member: &Member<H>,
+        database: &DatabaseId,
+        began: Option<WallTime>,
+    ) -> Self {
+        let origin = match began {
+            Some(began) if member.is_commit_checked(database) => Origin::Checked(began),
+            Some(began) => Origin::Attempt(began),
+            None => Origin::Local,
+        };
+        let may_link = member.controller().may_link();
+        Self { origin, may_link }
+    }
+}
+
 /// The write for the holder's engine.
 ///
 /// # Errors
 /// The payload is malformed; respond with [`refuse_malformed`].
-pub fn decode_commit((_, request, payload): Commit, origin: Origin) -> Result<Write, WireError> {
+pub fn decode_commit((_, request, payload): Commit, mode: CommitMode) -> Result<Write, WireError> {
     Ok(Write {
         request: Some(request),
         ops: decode_write(payload)?,
-        origin,
+        origin: mode.origin,
+        may_link: mode.may_link,
         ..Write::default()
     })
 }

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::internal::Origin;
 use crdt::{DatabaseId, DatabaseName, Key, Signer};
 use hoarder_proto::agreement::Task;
 use hoarder_proto::controller::Input;
 use hoarder_proto::internal::{
-    COMMIT_DURABILITY, answer_commit, decode_commit, defers_sync, refuse_malformed, run_task,
+    COMMIT_DURABILITY, CommitMode, answer_commit, decode_commit, defers_sync, refuse_malformed,
+    run_task,
 };
 use hoarder_proto::member::{self, Commit};
 
@@ -191,13 +191,13 @@ pub(super) fn write_registry(
 pub(super) async fn commit(
     database: Database,
     group: Vec<Commit>,
-    origin: Origin,
+    mode: CommitMode,
 ) -> member::Event<Database> {
     let (mut answers, mut calls, mut batches) =
         (Vec::with_capacity(group.len()), Vec::new(), Vec::new());
     for commit in group {
         let call = commit.0;
-        match decode_commit(commit, origin) {
+        match decode_commit(commit, mode) {
             Ok(write) => {
                 calls.push(call);
                 batches.push(batch_of(write).durability(COMMIT_DURABILITY));

@@ -11,8 +11,8 @@ use crdt::{
 };
 use hoarder_proto::agreement::Task;
 use hoarder_proto::internal::{
-    COMMIT_DURABILITY, answer_commit, commit_origin, decode_commit, proposed_calls,
-    refuse_malformed, run_task,
+    COMMIT_DURABILITY, CommitMode, answer_commit, decode_commit, proposed_calls, refuse_malformed,
+    run_task,
 };
 use hoarder_proto::member::{self, Commit};
 use hoarder_proto::registry::registry_id;
@@ -99,7 +99,7 @@ impl World {
         let Some(member) = self.member(id) else {
             return;
         };
-        let origin = commit_origin(&member.machine, &database, began);
+        let mode = CommitMode::of(&member.machine, &database, began);
         let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
             return;
         };
@@ -124,7 +124,7 @@ impl World {
         }
         for commit in group {
             let call = commit.0;
-            match decode_commit(commit, origin) {
+            match decode_commit(commit, mode) {
                 Ok(write) => {
                     let client = self.new_caller();
                     let question = self.ask(client, (id, database), &write, COMMIT_DURABILITY);

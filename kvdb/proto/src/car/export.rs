@@ -112,7 +112,7 @@ pub fn find_block(
         let found = view.block_hash(&entry.dot);
         if found.map_err(|error| read_error(&error))? == Some(hash) {
             let block = view.block(&entry.dot).map_err(|error| read_error(&error))?;
-            return Ok(block.map(|it| it.bytes));
+            return Ok(block.map(|it| crdt::internal::links::split(&it.bytes).0));
         }
     }
     Ok(None)

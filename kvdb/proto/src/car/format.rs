@@ -1,4 +1,6 @@
 //! The CAR (v1) container: a header, and then each block after its CID. Each of these sections begins with its length as a varint.
+//!
+//! A block of version 3 is written in its linked form. Its large values directly precede it, in order, as raw blocks.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -6,12 +8,16 @@ use std::io::Read;
 use bytes::Bytes;
 use crdt::BlockHash;
 use crdt::codec::cbor::{CborError, Reader, Writer};
+use crdt::internal::links;
 use crdt::limits::MAX_BLOCK_BYTES;
+use sha2::{Digest as _, Sha256};
 
 use super::CarError;
 
 /// CID version 1, DAG-CBOR, sha2-256 of 32 bytes.
 const CID_PREFIX: [u8; 4] = [0x01, 0x71, 0x12, 0x20];
+/// The same for raw bytes.
+const VALUE_CID_PREFIX: [u8; 4] = [0x01, 0x55, 0x12, 0x20];
 const CID_BYTES: usize = CID_PREFIX.len() + 32;
 /// Tag 42, a byte string of 37, and the identity multibase.
 const LINK_PREFIX: [u8; 5] = [0xd8, 0x2a, 0x58, 0x25, 0x00];
@@ -36,10 +42,14 @@ pub fn car_header(roots: &BTreeSet<BlockHash>) -> Vec<u8> {
 }
 
 /// Appends a block to a file.
-pub fn push_section(out: &mut Vec<u8>, hash: BlockHash, block: &[u8]) {
-    push_varint(out, CID_BYTES + block.len());
-    for part in [&CID_PREFIX[..], &hash.0[..], block] {
-        out.extend_from_slice(part);
+pub fn push_section(out: &mut Vec<u8>, hash: BlockHash, block: &Bytes) {
+    let (block, values) = links::split(block);
+    let values = values.into_iter().map(|it| (VALUE_CID_PREFIX, it));
+    for (prefix, (hash, bytes)) in values.chain([(CID_PREFIX, (hash.0, block))]) {
+        push_varint(out, CID_BYTES + bytes.len());
+        for part in [&prefix[..], &hash[..], &bytes] {
+            out.extend_from_slice(part);
+        }
     }
 }
 
@@ -79,24 +89,46 @@ impl<R: Read> CarReader<R> {
     /// # Errors
     /// The section is malformed, corrupt or truncated, or the file ends without one of its roots.
     pub fn next_block(&mut self) -> Result<Option<Bytes>, CarError> {
-        let at = self.at;
-        let Some(mut section) = self.section()? else {
-            return match self.roots.first() {
-                Some(_) => Err(CarError::Truncated { bytes: at }),
-                None => Ok(None),
+        let (mut values, mut value_bytes) = (Vec::new(), 0);
+        loop {
+            let at = self.at;
+            let malformed = |cause| CarError::Malformed { at, cause };
+            let Some(mut section) = self.section()? else {
+                let is_whole = self.roots.is_empty() && values.is_empty();
+                return is_whole
+                    .then_some(None)
+                    .ok_or(CarError::Truncated { bytes: at });
             };
-        };
-        if section.len() < CID_BYTES || !section.starts_with(&CID_PREFIX) {
-            let cause = "a CID that is not of version 1, DAG-CBOR and sha2-256";
-            return Err(CarError::Malformed { at, cause });
+            let is_value = section.starts_with(&VALUE_CID_PREFIX)
+                && section.len() > CID_BYTES + links::MAX_UNLINKED_BYTES;
+            if section.len() < CID_BYTES || !(is_value || section.starts_with(&CID_PREFIX)) {
+                return Err(malformed(
+                    "a CID that is not of version 1, DAG-CBOR and sha2-256",
+                ));
+            }
+            let bytes = section.split_off(CID_BYTES);
+            let hash: [u8; 32] = Sha256::digest(&bytes).into();
+            if !section.ends_with(&hash) {
+                return Err(CarError::Corrupt { at });
+            }
+            if !is_value {
+                self.roots.remove(&BlockHash(hash));
+                let block = if values.is_empty() {
+                    Some(bytes)
+                } else {
+                    links::join(&bytes, &values)
+                };
+                let block = block.filter(|it| values.is_empty() || links::links_values(it));
+                return block.map(Some).ok_or(malformed(
+                    "a block that does not link to the values before it",
+                ));
+            }
+            value_bytes += bytes.len();
+            if value_bytes > MAX_BLOCK_BYTES {
+                return Err(malformed("more values than the largest block has"));
+            }
+            values.push((hash, bytes));
         }
-        let block = section.split_off(CID_BYTES);
-        let hash = BlockHash::of(&block);
-        if !section.ends_with(&hash.0) {
-            return Err(CarError::Corrupt { at });
-        }
-        self.roots.remove(&hash);
-        Ok(Some(block))
     }
 
     /// `None` at the end of the file.

@@ -1,6 +1,7 @@
 //! Records that let a block and a row share one stored large value.
 
 use bytes::Bytes;
+use crdt::internal::links::Item;
 use crdt::{Block, Change, Dot, Key};
 
 use super::layout::{Malformed, Reader, Writer};
@@ -10,35 +11,8 @@ use crate::limits::MAX_INLINE_VALUE_BYTES;
 const OMITS_VALUES: u8 = 0;
 /// CBOR's `undefined`, which no block contains.
 const OMITTED: u8 = 0xf7;
-const BYTE_STRING: u8 = 2;
-const TEXT: u8 = 3;
 /// Takes the place of the key length in a key of `values`. No key is this long.
 const RETAINED: [u8; 2] = [0xff; 2];
-
-/// The head of a CBOR item, with the content if it is a string.
-#[derive(Default, Clone, Copy)]
-struct Token<'a> {
-    major: u8,
-    head: &'a [u8],
-    content: &'a [u8],
-}
-
-fn take_token<'a>(bytes: &mut &'a [u8]) -> Option<Token<'a>> {
-    let (major, short) = bytes.first().map(|first| (first >> 5, first & 31))?;
-    let width = short.checked_sub(24).map_or(0, |power| 1 << power.min(3));
-    let head = bytes.split_off(..=width)?;
-    let len = match (major, head.get(1..)?) {
-        (BYTE_STRING | TEXT, []) => short.into(),
-        (BYTE_STRING | TEXT, long) => long.iter().fold(0, |len, it| len << 8 | usize::from(*it)),
-        _ => 0,
-    };
-    let content = bytes.split_off(..len)?;
-    Some(Token {
-        major,
-        head,
-        content,
-    })
-}
 
 /// Writes a block's record without the large values at the keys for which `is_stored` holds.
 pub fn write_block(
@@ -55,15 +29,15 @@ pub fn write_block(
     }
     record.version().u64(revision).put(&block.hash().0);
     record.put(&[OMITS_VALUES]);
-    let (mut rest, mut previous) = (&block.bytes()[..], Token::default());
-    while let Some(token) = take_token(&mut rest) {
+    let (mut rest, mut previous) = (&block.bytes()[..], Item::default());
+    while let Some(item) = Item::take(&mut rest) {
         // Only values are this long, and each follows its key.
-        if token.major == BYTE_STRING && is_large(token.content) && is_stored(previous.content) {
+        if item.has_bytes_over(MAX_INLINE_VALUE_BYTES) && is_stored(previous.content) {
             record.put(&[OMITTED]);
         } else {
-            record.put(token.head).put(token.content);
+            record.put(item.head).put(item.content);
         }
-        previous = token;
+        previous = item;
     }
 }
 
@@ -80,10 +54,10 @@ pub fn restore_block<E>(
     stored: &[u8],
     mut value_at: impl FnMut(&Key) -> Result<Option<Bytes>, E>,
 ) -> Result<Result<Bytes, Malformed>, E> {
-    let (mut rest, mut previous) = (stored.get(1..).unwrap_or_default(), Token::default());
+    let (mut rest, mut previous) = (stored.get(1..).unwrap_or_default(), Item::default());
     let mut block = Vec::with_capacity(stored.len());
-    while let Some(token) = take_token(&mut rest) {
-        if token.head == [OMITTED] {
+    while let Some(item) = Item::take(&mut rest) {
+        if item.head == [OMITTED] {
             let key = Key::from_stored(previous.content).ok();
             let Some(value) = key.as_ref().map(&mut value_at).transpose()?.flatten() else {
                 return Ok(Err(Malformed("a value of the block is missing")));
@@ -94,10 +68,10 @@ pub fn restore_block<E>(
             }
             block.extend_from_slice(&value);
         } else {
-            block.extend_from_slice(token.head);
-            block.extend_from_slice(token.content);
+            block.extend_from_slice(item.head);
+            block.extend_from_slice(item.content);
         }
-        previous = token;
+        previous = item;
     }
     Ok(Ok(block.into()))
 }

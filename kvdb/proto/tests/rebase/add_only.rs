@@ -31,7 +31,7 @@ impl Node {
             ops: ops.iter().map(op).collect(),
             origin: Origin::Edge,
             add_only: scope(GRANT).add_only,
-            marker: None,
+            ..Write::default()
         };
         let writes = vec![(Token(0), write)];
         let ((), effects) =

@@ -89,6 +89,8 @@ pub(crate) struct Context {
     pub(crate) clock: clock::FleetClock,
     /// Every member that has ever started supports format version 2, and with it agreement on conditional writes.
     pub(crate) is_upgraded_to_format_2: bool,
+    /// All members and edge replicas read blocks of version 3. Any other node would need a snapshot after each.
+    pub(crate) may_link: bool,
     pub(crate) registry: Registry,
     pub(crate) registry_id: DatabaseId,
     pub(crate) registry_merged: VersionVector,
@@ -135,6 +137,7 @@ impl Context {
             impairments: Impairments::default(),
             clock: clock::FleetClock::default(),
             is_upgraded_to_format_2: false,
+            may_link: false,
             topology: Topology::default(),
             registry: Registry::default(),
             registry_id: registry_id(),

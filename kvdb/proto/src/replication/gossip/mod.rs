@@ -382,7 +382,11 @@ impl GossipMachine {
         let mut unsent = progress.sealed_overflow;
         for block in progress.sealed.iter().filter(|_| !fed) {
             let bytes = block.bytes();
-            if bytes.len() <= MAX_GOSSIP_BLOCK_BYTES && topic.rate.allows(bytes.len(), now) {
+            // Gossip may reach peers that cannot read version 3.
+            if bytes.len() <= MAX_GOSSIP_BLOCK_BYTES
+                && block.version() < 3
+                && topic.rate.allows(bytes.len(), now)
+            {
                 self.out.push(Output::Publish(
                     database,
                     Message::Block(bytes.clone()).encode(),

@@ -197,10 +197,14 @@ impl SyncMachine {
             return;
         }
         let (peer, database) = (session.peer, session.database);
+        let mut floors = local.floors().clone();
+        if let Some(unreadable) = &session.sender.unreadable {
+            floors.merge(unreadable);
+        }
         let entry = |(replica, seq)| HaveEntry {
             replica,
             seq,
-            floor: local.floors().get(&replica).min(seq),
+            floor: floors.get(&replica).min(seq),
         };
         let all: Vec<HaveEntry> = local.vv().iter().map(entry).collect();
         let parts = all.len().div_ceil(MAX_FRAME_ENTRIES).max(1);

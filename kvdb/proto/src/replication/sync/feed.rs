@@ -70,8 +70,12 @@ impl SyncMachine {
             return false;
         };
         let is_held = |dot: &Dot| session.pulls && self.holds.is_held(&database, dot);
+        let needed_snapshot = session.sender.needs_snapshot();
         let blocks = session.sender.next_frame(is_held);
         let paces = session.pulls && session.ack.is_throttled(self.now);
+        if session.sender.needs_snapshot() && !needed_snapshot {
+            self.schedule_round(id, self.now);
+        }
         if !blocks.is_empty() {
             let is_new = |bytes: &bytes::Bytes| {
                 Block::from_store(bytes.clone()).is_ok_and(|it| it.version() > 1)
@@ -90,7 +94,8 @@ impl SyncMachine {
             return true;
         }
         // Wait for any read of an earlier session; its completion resumes this one.
-        if let Some(bytes) = session.sender.wanted_bytes()
+        if let Some(session) = self.sessions.get_mut(&id)
+            && let Some(bytes) = session.sender.wanted_bytes()
             && !self.reads.values().any(|key| *key == (peer, database))
         {
             self.reads.insert(id, (peer, database));

@@ -30,6 +30,7 @@ const WANTS_STANDBY: u64 = 4;
 const FETCHES_ROWS: u64 = 8;
 const PACES_ACKS: u64 = 16;
 const READS_PACKED: u64 = 32;
+const READS_LINKS: u64 = 64;
 
 /// The stream with one peer.
 #[derive(Debug, Default)]
@@ -123,7 +124,7 @@ impl SyncMachine {
         } else {
             0
         };
-        let features = READS_FORMAT_2 | standby | rows | metered;
+        let features = READS_FORMAT_2 | READS_LINKS | standby | rows | metered;
         let peer = Peer {
             features,
             ..Peer::default()
@@ -441,6 +442,7 @@ impl SyncMachine {
         let agrees = |ours, theirs| peer.features & ours != 0 && hello.features & theirs != 0;
         session.pulls = agrees(WANTS_STANDBY, OFFERS_STANDBY);
         session.fetches_rows = peer.fetches_rows();
+        session.sender.unreadable = (!peer.shares(READS_LINKS)).then(VersionVector::default);
         session.began_after = self.contacts.time;
         let is_standby = session.pulls || agrees(OFFERS_STANDBY, WANTS_STANDBY);
         let pulls = session.pulls;

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use crdt::internal::links::links_values;
 use crdt::mutation::{Mutation, active};
 use crdt::{Block, Dot, ReplicaId, VersionVector};
 
@@ -36,6 +37,9 @@ pub(super) struct Sender {
     below_floor_read_at: Option<Moment>,
     offer: Offer,
     pub(super) resume: Resume,
+    /// If the peer cannot read blocks of version 3, the latest that were due. For that peer they count as compacted, so it asks for
+    /// a snapshot.
+    pub(super) unreadable: Option<VersionVector>,
 }
 
 /// Whether the peer was offered rows instead of blocks.
@@ -176,7 +180,9 @@ impl Sender {
 
     /// Returns whether the peer has just fallen below the local history floor.
     pub(super) fn check_floor(&mut self, local: &Local) -> bool {
-        let fell = self.peer == PeerPosition::AboveFloor && !self.assumed.dominates(local.floors());
+        let mut floors = self.unreadable.iter().chain([local.floors()]);
+        let fell =
+            self.peer == PeerPosition::AboveFloor && floors.any(|it| !self.assumed.dominates(it));
         if fell {
             self.peer = PeerPosition::BelowFloor;
         }
@@ -240,9 +246,18 @@ impl Sender {
 
     /// Drops the first queued blocks while the peer has them or cannot merge them.
     fn skip_unwanted(&mut self) {
-        while let Some((dot, bytes)) = self.queue.front().filter(|_| !self.is_withholding())
-            && (self.assumed.covers(dot) || !self.peer_can_merge(dot, bytes))
-        {
+        while let Some((dot, bytes)) = self.queue.front().filter(|_| !self.is_withholding()) {
+            let is_missing = !self.assumed.covers(dot);
+            if let Some(unreadable) = self
+                .unreadable
+                .as_mut()
+                .filter(|_| is_missing && links_values(bytes))
+            {
+                unreadable.raise(dot.replica, dot.seq);
+                self.peer = PeerPosition::BelowFloor;
+            } else if is_missing && self.peer_can_merge(dot, bytes) {
+                return;
+            }
             self.queue.pop_front();
         }
     }
