@@ -10,6 +10,7 @@
 pub(crate) mod outbid;
 
 use bytes::{Buf as _, Bytes};
+use smallvec::SmallVec;
 
 use crate::limits::{MAX_UINT, MAX_VALUE_BYTES};
 use crate::mutation::Defect;
@@ -76,13 +77,55 @@ impl Record {
     }
 }
 
+/// The records of a database, ascending by ballot and seq.
+type Records = SmallVec<[Record; 2]>;
+
+/// Also returns the number of manifests, which share the row.
+fn read_records<V: View>(view: &V) -> Result<(Records, usize), V::Error> {
+    let key = Key::ballots();
+    let (mut records, mut manifests) = (Records::new(), 0);
+    for sibling in view.row(&key)?.siblings() {
+        if Manifest::is_stored_in(sibling) {
+            manifests += 1;
+            continue;
+        }
+        let value = match &sibling.value {
+            Some(value) => Some(value.clone()),
+            None => view.value(&key, &sibling.dot)?,
+        };
+        records.extend(value.and_then(|value| Record::decode(sibling.dot, value)));
+    }
+    records.sort_by_key(|record| (record.ballot, record.dot));
+    Ok((records, manifests))
+}
+
+/// The highest proposal and its blocks.
+fn last_proposal(database: DatabaseId, records: &[Record]) -> Option<(Dot, Vec<Block>)> {
+    let last = records.iter().rfind(|it| it.kind == Kind::Proposal)?;
+    let parts = records.iter().filter(|it| {
+        it.kind == Kind::Part && it.ballot == last.ballot && it.dot.seq < last.dot.seq
+    });
+    let parts: SmallVec<[&[u8]; 1]> = parts.chain([last]).map(|it| &it.payload[..]).collect();
+    let mut payload = match parts.len() {
+        1 => last.payload.clone(),
+        _ => parts.concat().into(),
+    };
+    let mut blocks = Vec::new();
+    while payload.has_remaining() {
+        let len = usize::try_from(payload.try_get_u32().ok()?).ok()?;
+        let bytes = (len <= payload.len()).then(|| payload.split_to(len))?;
+        let block = Block::from_store(bytes).ok();
+        blocks.push(block.filter(|block| block.database() == database)?);
+    }
+    Some((last.dot, blocks))
+}
+
 /// The promises and proposals in one snapshot of a database.
 #[derive(Debug)]
 pub struct Ballots {
     database: DatabaseId,
     state: ReplicaState,
-    /// Ascending by ballot and seq.
-    records: Vec<Record>,
+    records: Records,
     /// The number of manifests, which share the row.
     manifests: usize,
 }
@@ -106,23 +149,18 @@ impl Ballots {
     /// # Errors
     /// The view cannot be read.
     pub fn read<V: View>(database: DatabaseId, view: &V) -> Result<Self, V::Error> {
-        let key = Key::ballots();
-        let (mut records, mut manifests) = (Vec::new(), 0);
-        for sibling in view.row(&key)?.into_siblings() {
-            if Manifest::is_stored_in(&sibling) {
-                manifests += 1;
-                continue;
-            }
-            let value = match sibling.value {
-                Some(value) => Some(value),
-                None => view.value(&key, &sibling.dot)?,
-            };
-            records.extend(value.and_then(|value| Record::decode(sibling.dot, value)));
-        }
-        records.sort_by_key(|record| (record.ballot, record.dot));
+        Self::with_state(database, view.state()?, view)
+    }
+
+    pub(crate) fn with_state<V: View>(
+        database: DatabaseId,
+        state: ReplicaState,
+        view: &V,
+    ) -> Result<Self, V::Error> {
+        let (records, manifests) = read_records(view)?;
         Ok(Self {
             database,
-            state: view.state()?,
+            state,
             records,
             manifests,
         })
@@ -147,20 +185,9 @@ impl Ballots {
 
     /// The highest proposal and its blocks, unless they are all merged.
     pub fn unfinished(&self) -> Option<(Dot, Vec<Block>)> {
-        let last = self.records.iter().rfind(|it| it.kind == Kind::Proposal)?;
-        let parts = self.records.iter().filter(|it| {
-            it.kind == Kind::Part && it.ballot == last.ballot && it.dot.seq < last.dot.seq
-        });
-        let parts: Vec<&[u8]> = parts.chain([last]).map(|it| &it.payload[..]).collect();
-        let mut payload = Bytes::from(parts.concat());
-        let mut blocks = Vec::new();
-        while payload.has_remaining() {
-            let len = usize::try_from(payload.try_get_u32().ok()?).ok()?;
-            let bytes = (len <= payload.len()).then(|| payload.split_to(len))?;
-            let block = Block::from_store(bytes).ok();
-            blocks.push(block.filter(|block| block.database() == self.database)?);
-        }
-        (!self.merged().covers(&blocks.last()?.dot())).then_some((last.dot, blocks))
+        let (dot, blocks) = last_proposal(self.database, &self.records)?;
+        let last = blocks.last()?.dot();
+        (!self.merged().covers(&last)).then_some((dot, blocks))
     }
 
     /// Starts a term above `round` and every stored ballot, and returns it with the block of its promise.
@@ -183,7 +210,7 @@ impl Ballots {
         };
         let promises = self.records.iter().filter(|it| it.kind == Kind::Promise);
         let op = term.op(Kind::Promise, &[], promises.map(|it| it.dot).collect(), []);
-        Ok((term, self.seal(&term, 1, op, env)?))
+        Ok((term, self.seal((&term, false), 1, op, env)?))
     }
 
     /// Judges the writes and proposes their blocks, or proposes the blocks of an unfinished proposal again. The caller must have
@@ -199,16 +226,19 @@ impl Ballots {
         view: &V,
     ) -> Result<Option<Proposal>, V::Error> {
         let writes: Vec<_> = writes.iter().cloned().map(Write::with_token).collect();
-        self.propose_writes(term, &writes, env, view)
+        Ok(self
+            .propose_writes((term, false), &writes, env, view)?
+            .map(|it| it.0))
     }
 
+    /// Also returns the proposed blocks. They never have version 3: a later decider of an older release would ignore them.
     pub(crate) fn propose_writes<V: View>(
         &self,
-        term: &Term,
+        (term, may_link): (&Term, bool),
         writes: &[(Token, Write)],
         env: &mut Env<'_>,
         view: &V,
-    ) -> Result<Option<Proposal>, V::Error> {
+    ) -> Result<Option<(Proposal, Vec<Block>)>, V::Error> {
         let is_highest = self.highest().is_some_and(|(it, _)| it == term.ballot);
         if !is_highest && !crate::mutation::active(crate::Mutation::FleetAllDecide) {
             return Ok(None);
@@ -221,22 +251,21 @@ impl Ballots {
         let unfinished = self.unfinished();
         let unfinished = unfinished.filter(|_| !Defect::ProposalNotRecovered.is_active());
         let recovers = unfinished.is_some();
-        let (payload, results) = match unfinished {
+        let (proposed, results) = match unfinished {
             // The chosen blocks of this term must be merged before its next seq is used.
             Some((_, blocks)) if blocks.iter().any(|it| it.author() == term.author) => {
                 return Ok(None);
             }
-            Some((_, blocks)) => (encode(&blocks), Vec::new()),
+            Some((_, blocks)) => (blocks, Vec::new()),
             // The proposed blocks follow the parts, whose number depends on the size of those blocks.
             None => {
                 let mut parts = 1;
                 loop {
                     let (blocks, results) = self.judge(term, seq + parts, writes, env, view)?;
-                    let payload = encode(&blocks);
-                    let needed = payload.len().div_ceil(PART_BYTES).max(1) as u64;
+                    let needed = encoded_len(&blocks).div_ceil(PART_BYTES).max(1) as u64;
                     if needed == parts {
                         merged.raise(term.ballot.writer, seq + parts + blocks.len() as u64);
-                        break (payload, results);
+                        break (blocks, results);
                     }
                     if needed < parts {
                         return Ok(None);
@@ -245,12 +274,14 @@ impl Ballots {
                 }
             }
         };
-        Ok(self.store(term, seq, &payload, env).map(|blocks| Proposal {
+        let stored = self.store((term, may_link), seq, &encode(&proposed), env);
+        let proposal = stored.map(|blocks| Proposal {
             blocks,
             results,
             merged,
             recovers,
-        }))
+        });
+        Ok(proposal.zip(Some(proposed)))
     }
 
     /// Seals the writes into the blocks after `seq` on a scratch replica, which is never committed.
@@ -303,7 +334,13 @@ impl Ballots {
     }
 
     /// Seals the records of a proposal. Only the last replaces earlier records, so an incomplete proposal hides nothing.
-    fn store(&self, term: &Term, last: u64, payload: &[u8], env: &Env<'_>) -> Option<Vec<Block>> {
+    fn store(
+        &self,
+        (term, may_link): (&Term, bool),
+        last: u64,
+        payload: &[u8],
+        env: &Env<'_>,
+    ) -> Option<Vec<Block>> {
         let (parts, rest) =
             payload.split_at(payload.len().saturating_sub(1) / PART_BYTES * PART_BYTES);
         let own = self.records.iter().filter(|it| it.ballot == term.ballot);
@@ -312,16 +349,22 @@ impl Ballots {
         for part in parts.chunks(PART_BYTES) {
             let kept = own.clone().map(|it| it.dot.seq).chain(last + 1..seq);
             let op = term.op(Kind::Part, part, Vec::new(), kept);
-            blocks.push(self.seal(term, seq, op, env).ok()?);
+            blocks.push(self.seal((term, may_link), seq, op, env).ok()?);
             seq += 1;
         }
         let replaced = self.records.iter().map(|it| it.dot).collect();
         let op = term.op(Kind::Proposal, rest, replaced, last + 1..seq);
-        blocks.push(self.seal(term, seq, op, env).ok()?);
+        blocks.push(self.seal((term, may_link), seq, op, env).ok()?);
         Some(blocks)
     }
 
-    fn seal(&self, term: &Term, seq: u64, op: Op, env: &Env<'_>) -> Result<Block, BlockError> {
+    fn seal(
+        &self,
+        (term, may_link): (&Term, bool),
+        seq: u64,
+        op: Op,
+        env: &Env<'_>,
+    ) -> Result<Block, BlockError> {
         let draft = Draft {
             database: self.database,
             author: term.author,
@@ -331,7 +374,7 @@ impl Ballots {
             ops: vec![op],
             answers: Vec::new(),
         };
-        Block::seal(draft, env.signer)
+        Block::seal_linked(draft, may_link, env.signer)
     }
 }
 
@@ -361,9 +404,28 @@ impl Term {
     }
 }
 
+pub(crate) fn vote<V: View>(
+    database: DatabaseId,
+    ballot: Ballot,
+    seq: u64,
+    view: &V,
+) -> Result<Option<Vec<Block>>, V::Error> {
+    let (records, _) = read_records(view)?;
+    if records.last().is_some_and(|it| it.ballot > ballot) {
+        return Ok(None);
+    }
+    let replica = ballot.writer;
+    let proposal = last_proposal(database, &records).filter(|it| it.0 == Dot { replica, seq });
+    Ok(Some(proposal.map(|it| it.1).unwrap_or_default()))
+}
+
+fn encoded_len(blocks: &[Block]) -> usize {
+    blocks.iter().map(|it| 4 + it.bytes().len()).sum()
+}
+
 /// Each block after its length in four bytes.
 fn encode(blocks: &[Block]) -> Vec<u8> {
-    let mut payload = Vec::new();
+    let mut payload = Vec::with_capacity(encoded_len(blocks));
     for bytes in blocks.iter().map(Block::bytes) {
         payload.extend(u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes());
         payload.extend_from_slice(bytes);

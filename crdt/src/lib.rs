@@ -87,8 +87,8 @@ pub mod internal {
         };
     }
 
-    use crate::ballots::{Ballots, Proposal, Term};
-    use crate::{Env, Token, View};
+    use crate::ballots::{Ballot, Ballots, Proposal, Term};
+    use crate::{Block, DatabaseId, Env, Replica, Token, View};
 
     /// As [`crate::Block::verify`], but skips the signature of a block that the caller has verified before.
     ///
@@ -107,18 +107,39 @@ pub mod internal {
         writer.0.shrink_to(keep);
     }
 
-    /// As [`Ballots::propose`].
+    /// As [`Ballots::read`], between two turns of the replica, whose state saves a scan.
+    ///
+    /// # Errors
+    /// The view cannot be read.
+    pub fn ballots_of<V: View>(replica: &Replica, view: &V) -> Result<Ballots, V::Error> {
+        Ballots::with_state(replica.database(), replica.state(), view)
+    }
+
+    /// The blocks to merge if the record `seq` of this ballot is chosen. `None` if the view has a higher ballot.
+    ///
+    /// # Errors
+    /// The view cannot be read.
+    pub fn vote<V: View>(
+        database: DatabaseId,
+        ballot: Ballot,
+        seq: u64,
+        view: &V,
+    ) -> Result<Option<Vec<Block>>, V::Error> {
+        crate::ballots::vote(database, ballot, seq, view)
+    }
+
+    /// As [`Ballots::propose`], and returns the proposed blocks too. With `may_link`, the records may have block version 3.
     ///
     /// # Errors
     /// The view cannot be read.
     pub fn propose<V: View>(
         ballots: &Ballots,
-        term: &Term,
+        (term, may_link): (&Term, bool),
         writes: &[(Token, Write)],
         env: &mut Env<'_>,
         view: &V,
-    ) -> Result<Option<Proposal>, V::Error> {
-        ballots.propose_writes(term, writes, env, view)
+    ) -> Result<Option<(Proposal, Vec<Block>)>, V::Error> {
+        ballots.propose_writes((term, may_link), writes, env, view)
     }
 }
 

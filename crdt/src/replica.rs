@@ -112,6 +112,16 @@ impl Replica {
         self.removes_all_duplicates = all;
     }
 
+    /// The stored state, between two turns.
+    pub(crate) fn state(&self) -> ReplicaState {
+        ReplicaState {
+            vv: self.vv.clone(),
+            heads: self.heads.clone(),
+            floors: self.floors.clone(),
+            meta: self.meta,
+        }
+    }
+
     /// Starts a turn.
     #[must_use]
     pub fn begin(&self) -> Turn {

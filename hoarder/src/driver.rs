@@ -33,8 +33,8 @@ use futures::{FutureExt as _, StreamExt as _};
 use hoarder_proto::Moment;
 use hoarder_proto::controller::{Controller, Input, Options, RecordDone, RegistryError, Start};
 use hoarder_proto::internal::{
-    Callers, CommitMode, Request, Response, found_unfinished, layouts, report_impairments,
-    report_sync_time,
+    Callers, CommitMode, Request, Response, found_unfinished, layouts, next_merged,
+    report_impairments, report_sync_time,
 };
 use hoarder_proto::member::{self, Action, Found, Load, Member, Source};
 use hoarder_proto::registry::{Registry, registry_id};
@@ -315,7 +315,7 @@ struct Driver {
     links: Links,
     replication: Replication,
     durable_changes: broadcast::Receiver<DatabaseId>,
-    /// The groups that are with the engine.
+    /// The groups and the steps of agreement that are with the engine.
     commits: FuturesUnordered<BoxFuture<'static, member::Event<Database>>>,
     events: mpsc::Sender<Event>,
     started: std::time::Instant,
@@ -502,6 +502,9 @@ impl Driver {
         loop {
             let polled = self.now();
             let mut actions = self.member.poll(polled);
+            while let Some(merged) = next_merged(self.member.controller_mut()) {
+                self.replication.assume_merged(merged);
+            }
             let is_idle = actions.is_empty();
             for action in actions.drain(..) {
                 self.perform(action, polled).await;
@@ -574,7 +577,7 @@ impl Driver {
                 self.commits
                     .push(Box::pin(store::commit(handle, group, mode)));
             }
-            Action::Agree(handle, task) => store::agree(handle, task, events.clone()),
+            Action::Agree(handle, task) => self.commits.push(Box::pin(store::agree(handle, task))),
             Action::SetTime(time) => self.set_time(time, polled),
             Action::Read(handle, call, payload) => {
                 store::read(handle, call, payload, events.clone());

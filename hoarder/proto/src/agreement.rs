@@ -3,8 +3,10 @@
 
 use bytes::Bytes;
 use crdt::ballots::{Ballot, Ballots, Term};
-use crdt::internal::{Origin, Write, WriteOp, propose};
-use crdt::{Block, DatabaseId, Dot, Env, LocalOp, Source, Token, VersionVector, View, WallTime};
+use crdt::internal::{Origin, Write, WriteOp, ballots_of, propose, vote};
+use crdt::{
+    Block, DatabaseId, Dot, Env, LocalOp, Replica, Source, Token, VersionVector, View, WallTime,
+};
 use kvdb_proto::PeerId;
 use kvdb_proto::engine::types::{WriteError, Written};
 use kvdb_proto::identity::peer_of;
@@ -21,6 +23,7 @@ pub struct Task {
     pub(crate) kind: Kind,
     /// The fleet's time, for the stamps of proposed writes.
     pub(crate) began: Option<WallTime>,
+    pub(crate) may_link: bool,
 }
 
 #[derive(Debug)]
@@ -28,6 +31,14 @@ pub(crate) enum Kind {
     /// Start a term above this round.
     Promise(u64),
     Propose(Term, Vec<(u64, crdt::RequestId, Bytes)>),
+    /// Look for a higher ballot than that of a record on this disk.
+    Vote {
+        ballot: Ballot,
+        seq: u64,
+        /// This vote completes the quorum, so go on as `Merge`.
+        merges: bool,
+        defers_sync: bool,
+    },
     /// Merge the blocks of a chosen proposal.
     Merge {
         blocks: Vec<Block>,
@@ -71,8 +82,12 @@ pub(crate) enum Outcome {
     Proposed(Proposed),
     /// The term is over, and nothing was written.
     Preempted(Option<(Ballot, PeerId)>),
-    /// With the last block, if the member has to ask for its sync.
-    Merged(Option<Dot>),
+    /// There is no higher ballot. The proposal's blocks are not merged.
+    Voted(Vec<Block>),
+    Merged {
+        last: Dot,
+        defers_sync: bool,
+    },
     Inspected(Inspection),
     Recorded(bool),
 }
@@ -80,6 +95,8 @@ pub(crate) enum Outcome {
 #[derive(Debug)]
 pub(crate) struct Proposed {
     pub(crate) dot: Dot,
+    /// The blocks to merge once it is chosen.
+    pub(crate) blocks: Vec<Block>,
     /// The state that the responses depend on.
     pub(crate) merged: VersionVector,
     /// It repeats an earlier proposal instead of proposing the calls.
@@ -104,7 +121,17 @@ impl Task {
     }
 
     pub(crate) fn defers_sync(&self) -> bool {
-        matches!(self.kind, Kind::Merge { defers_sync, .. } if defers_sync)
+        matches!(self.kind, Kind::Merge { defers_sync, .. } | Kind::Vote { defers_sync, .. } if defers_sync)
+    }
+
+    /// About the bytes that the task holds until its commit; `None` if it only reads.
+    pub(crate) fn write_bytes(&self) -> Option<usize> {
+        match &self.kind {
+            Kind::Promise(_) | Kind::Vote { .. } => Some(0),
+            Kind::Propose(_, calls) => Some(calls.iter().map(|it| it.2.len()).sum()),
+            Kind::Merge { blocks, .. } => Some(blocks.iter().map(|it| it.bytes().len()).sum()),
+            Kind::Inspect | Kind::Survey | Kind::Lookup(_) => None,
+        }
     }
 
     /// Runs the task on a snapshot of its database. `decode` gives the ops in a call's payload.
@@ -117,13 +144,14 @@ impl Task {
         env: &mut Env<'_>,
         mut decode: impl FnMut(u64, &Bytes) -> Result<Vec<LocalOp>, WireError>,
     ) -> Result<Plan, V::Error> {
-        self.plan(view, env, |call, payload| {
+        self.plan(None, view, env, |call, payload| {
             Ok(Write::from_local(decode(call, payload)?, None).ops)
         })
     }
 
     pub(crate) fn plan<V: View>(
         &self,
+        replica: Option<&Replica>,
         view: &V,
         env: &mut Env<'_>,
         mut decode: impl FnMut(u64, &Bytes) -> Result<Vec<WriteOp>, WireError>,
@@ -135,10 +163,9 @@ impl Task {
             responses: Vec::new(),
             outcome: Outcome::Failed,
         };
-        let read = || Ballots::read(self.database, view);
-        let highest = |it: &Ballots| {
-            it.highest()
-                .and_then(|(it, key)| Some((it, peer_of(&key)?)))
+        let read = || match replica {
+            Some(replica) => ballots_of(replica, view),
+            None => Ballots::read(self.database, view),
         };
         match &self.kind {
             Kind::Promise(round) => {
@@ -163,8 +190,8 @@ impl Task {
                     }
                 }
                 let ballots = read()?;
-                plan.outcome = Outcome::Preempted(highest(&ballots));
-                if let Some(proposal) = propose(&ballots, term, &writes, env, view)?
+                if let Some((proposal, blocks)) =
+                    propose(&ballots, (term, self.may_link), &writes, env, view)?
                     && let Some(dot) = proposal.blocks.last().map(Block::dot)
                 {
                     for (Token(call), result) in proposal.results {
@@ -177,35 +204,34 @@ impl Task {
                     plan.blocks = proposal.blocks;
                     plan.outcome = Outcome::Proposed(Proposed {
                         dot,
+                        blocks,
                         merged: proposal.merged,
                         recovers: proposal.recovers,
                         responses: Vec::new(),
                     });
+                } else {
+                    plan.outcome = Outcome::Preempted(highest(&ballots));
                 }
             }
-            Kind::Merge { blocks, .. } => {
-                plan.blocks.clone_from(blocks);
-                let unsynced = blocks.last().filter(|_| self.defers_sync()).map(Block::dot);
-                (plan.source, plan.outcome) = (Source::PROPOSAL, Outcome::Merged(unsynced));
-            }
+            Kind::Vote {
+                ballot,
+                seq,
+                merges,
+                defers_sync,
+            } => match vote(self.database, *ballot, *seq, view)? {
+                Some(blocks) if *merges => plan.merge(blocks, *defers_sync),
+                Some(blocks) => plan.outcome = Outcome::Voted(blocks),
+                None => plan.outcome = inspect(&read()?, view)?,
+            },
+            Kind::Merge {
+                blocks,
+                defers_sync,
+            } => plan.merge(blocks.clone(), *defers_sync),
             Kind::Lookup(requests) => {
                 let record = requests.iter().find_map(|it| view.request(it).transpose());
                 plan.outcome = Outcome::Recorded(record.transpose()?.is_some());
             }
-            Kind::Inspect | Kind::Survey => {
-                let ballots = read()?;
-                plan.outcome = Outcome::Inspected(Inspection {
-                    merged: ballots.merged(),
-                    highest: highest(&ballots),
-                    unfinished: ballots.unfinished(),
-                    unsettled: ballots.unsettled(),
-                    expiry: view
-                        .expired(WallTime(u64::MAX))
-                        .next()
-                        .transpose()?
-                        .map(|it| it.0),
-                });
-            }
+            Kind::Inspect | Kind::Survey => plan.outcome = inspect(&read()?, view)?,
         }
         Ok(plan)
     }
@@ -213,7 +239,13 @@ impl Task {
     /// Ends the task, given the database's merged blocks after the delivery. Without a plan, it has failed.
     pub fn finish(&self, plan: Option<Plan>, merged: &VersionVector) -> Done {
         let is_written = |plan: &Plan| plan.blocks.iter().all(|it| merged.covers(&it.dot()));
-        let outcome = plan.filter(is_written).map_or(Outcome::Failed, |mut plan| {
+        let outcome = plan.map_or(Outcome::Failed, |mut plan| {
+            match self.kind {
+                _ if is_written(&plan) => {}
+                // A voter without space for the blocks still votes.
+                Kind::Vote { .. } => return Outcome::Voted(plan.blocks),
+                _ => return Outcome::Failed,
+            }
             if let Outcome::Proposed(proposed) = &mut plan.outcome {
                 proposed.responses = plan.responses;
             }
@@ -225,4 +257,30 @@ impl Task {
             outcome,
         }
     }
+}
+
+impl Plan {
+    fn merge(&mut self, blocks: Vec<Block>, defers_sync: bool) {
+        self.outcome = match blocks.last().map(Block::dot) {
+            Some(last) => Outcome::Merged { last, defers_sync },
+            None => Outcome::Voted(Vec::new()),
+        };
+        (self.blocks, self.source) = (blocks, Source::PROPOSAL);
+    }
+}
+
+fn highest(ballots: &Ballots) -> Option<(Ballot, PeerId)> {
+    let (ballot, key) = ballots.highest()?;
+    Some((ballot, peer_of(&key)?))
+}
+
+fn inspect<V: View>(ballots: &Ballots, view: &V) -> Result<Outcome, V::Error> {
+    let first_expiry = view.expired(WallTime(u64::MAX)).next().transpose()?;
+    Ok(Outcome::Inspected(Inspection {
+        merged: ballots.merged(),
+        highest: highest(ballots),
+        unfinished: ballots.unfinished(),
+        unsettled: ballots.unsettled(),
+        expiry: first_expiry.map(|it| it.0),
+    }))
 }

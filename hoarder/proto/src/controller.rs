@@ -317,6 +317,10 @@ impl Controller {
         self.cx.may_link
     }
 
+    pub(crate) fn next_merged(&mut self) -> Option<(PeerId, DatabaseId, Dot)> {
+        self.cx.out.merged.pop()
+    }
+
     pub(crate) fn recycle(&mut self, drained: Vec<Output>) {
         self.cx.out.recycle(drained);
     }
@@ -814,6 +818,7 @@ impl Controller {
         let (mut databases, mut members) = (BTreeSet::new(), Vec::new());
         for (key, value) in entries {
             let credentials = self.cx.registry.access().len();
+            self.cx.configuration_id.take();
             match self.cx.registry.apply(key, value.as_ref()) {
                 Touched::Databases(ids) => databases.extend(ids),
                 Touched::Nothing => {}

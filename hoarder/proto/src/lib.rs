@@ -95,16 +95,31 @@ pub mod internal {
         std::mem::take(&mut member.spare_states)
     }
 
-    /// As [`Task::run`], for the payloads of [`encode_write`].
+    /// As [`Task::run`], for the payloads of [`encode_write`]. `replica` is the view's, if no turn of it can run meanwhile.
     ///
     /// # Errors
     /// The snapshot cannot be read.
     pub fn run_task<V: crdt::View>(
         task: &Task,
+        replica: Option<&crdt::Replica>,
         view: &V,
         env: &mut crdt::Env<'_>,
     ) -> Result<Plan, V::Error> {
-        task.plan(view, env, |_, payload| decode_write(payload.clone()))
+        task.plan(replica, view, env, |_, payload| {
+            decode_write(payload.clone())
+        })
+    }
+
+    /// About the bytes that a task holds until its commit; `None` if it only reads.
+    pub fn write_bytes(task: &Task) -> Option<usize> {
+        task.write_bytes()
+    }
+
+    /// A voter that has merged a block from its proposal, so that replication need not send it.
+    pub fn next_merged(
+        controller: &mut Controller,
+    ) -> Option<(kvdb_proto::PeerId, crdt::DatabaseId, crdt::Dot)> {
+        controller.next_merged()
     }
 
     /// The calls that a task proposes.
@@ -195,7 +210,7 @@ pub mod internal {
         controller.set_level(crate::registry::EXPIRY_LEVEL);
     }
 
-    /// Announces protocol level 6, whose driver must also use [`found_unfinished`].
+    /// Announces protocol level 6, whose driver must also use [`found_unfinished`], and drain [`next_merged`] after each poll.
     pub fn enable_links_level(controller: &mut Controller) {
         controller.set_level(crate::registry::LINKS_LEVEL);
     }

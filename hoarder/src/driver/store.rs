@@ -10,12 +10,12 @@ use hoarder_proto::agreement::Task;
 use hoarder_proto::controller::Input;
 use hoarder_proto::internal::{
     COMMIT_DURABILITY, CommitMode, answer_commit, decode_commit, defers_sync, refuse_malformed,
-    run_task,
+    run_task, write_bytes,
 };
 use hoarder_proto::member::{self, Commit};
 
 use hoarder_proto::wire::{Code, Get, Refusal, encode_entry};
-use kvdb::internal::{batch_of, commit_group};
+use kvdb::internal::{batch_of, commit_group, plan_and_deliver};
 use kvdb::{
     Batch, Database, DropError, ListItem, ListOptions, Node, OpenDatabaseError, Prefix, ReadError,
     WaitError, WriteError, Written,
@@ -216,32 +216,39 @@ pub(super) async fn commit(
     member::Event::Committed(database.id(), answers)
 }
 
-/// Performs a step of agreement.
-pub(super) fn agree(database: Database, task: Task, events: mpsc::Sender<Event>) {
-    report(events, async move {
-        let (task, reader) = (Arc::new(task), database.clone());
-        let step = Arc::clone(&task);
-        let run = move || reader.with_snapshot(|view, env| run_task(&step, view, env));
-        let mut plan = kvdb::task::spawn_blocking(run)
+/// Performs a step of agreement. One that only reads does not wait for the engine.
+pub(super) async fn agree(database: Database, task: Task) -> member::Event<Database> {
+    let shared = Arc::new((task, parking_lot::Mutex::new(None)));
+    let (step, (task, planned)) = (Arc::clone(&shared), &*shared);
+    let mut plan = if let Some(bytes) = write_bytes(task) {
+        let delivered = plan_and_deliver(&database, bytes, move |replica, view, env| {
+            let plan = run_task(&step.0, Some(replica), view, env).ok()?;
+            let delivery = (plan.blocks.clone(), plan.source);
+            *step.1.lock() = Some(plan);
+            Some(delivery)
+        });
+        // The task finds out by itself whether the blocks were merged.
+        if let Err(error) = delivered.await {
+            tracing::debug!(database = %database.name(), %error, "cannot store a proposal");
+        }
+        planned.lock().take()
+    } else {
+        let reader = database.clone();
+        let run = move || reader.with_snapshot(|view, env| run_task(&step.0, None, view, env));
+        kvdb::task::spawn_blocking(run)
             .await
             .ok()
-            .and_then(Result::ok);
-        if let Some(plan) = &mut plan {
-            // The task finds out by itself whether the blocks were merged.
-            if !plan.blocks.is_empty()
-                && let Err(error) = database.deliver(plan.blocks.clone(), plan.source).await
-            {
-                tracing::debug!(database = %database.name(), %error, "cannot store a proposal");
-            }
-            let results = plan.results.drain(..);
-            plan.responses
-                .extend(results.map(|(call, result)| answer(&database, call, &result)));
-        }
-        if !defers_sync(&task) {
-            database.sync_soon();
-        }
-        member::Event::Agreed(task.finish(plan, &database.merged()))
-    });
+            .and_then(Result::ok)
+    };
+    if let Some(plan) = &mut plan {
+        let results = plan.results.drain(..);
+        plan.responses
+            .extend(results.map(|(call, result)| answer(&database, call, &result)));
+    }
+    if !defers_sync(task) {
+        database.sync_soon();
+    }
+    member::Event::Agreed(task.finish(plan, &database.merged()))
 }
 
 fn answer(database: &Database, call: u64, written: &Result<Written, WriteError>) -> Input {

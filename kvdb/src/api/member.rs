@@ -1,10 +1,11 @@
 //! What a fleet's driver needs from its node for each write.
 
 use crdt::ballots::Ballots;
-use crdt::{DatabaseId, DatabaseName, VersionVector};
+use crdt::{Block, DatabaseId, DatabaseName, Dot, Env, Replica, Source, VersionVector};
 use libp2p::PeerId;
 use tokio::sync::broadcast;
 
+use crate::store::RocksView;
 use crate::transport::{EventLoop, NetHandle};
 use crate::{Batch, Database, Node, ReadError, WriteError, Written};
 
@@ -32,7 +33,12 @@ impl Replication {
         self.0.durable_into(database, spare)
     }
 
-    /// The databases for which that may have changed.
+    /// Does not send a block that the peer has merged from a proposal.
+    pub fn assume_merged(&self, merged: (PeerId, DatabaseId, Dot)) {
+        self.0.assume_merged(merged);
+    }
+
+    /// The databases for which [`Self::durable`] may have changed.
     pub fn changes(&self) -> broadcast::Receiver<DatabaseId> {
         self.0.durable.subscribe()
     }
@@ -68,4 +74,28 @@ pub async fn commit_group(
     written
         .into_iter()
         .map(|it| it.map_err(|error| database.unwritten(error)))
+}
+
+/// Runs `plan` on the engine's thread just before a turn, and merges its blocks in that turn, without a sync. It does not run if the
+/// database is closed or its store has failed.
+///
+/// # Errors
+/// As [`Database::deliver`].
+pub async fn plan_and_deliver(
+    database: &Database,
+    bytes: usize,
+    plan: impl FnOnce(&Replica, &RocksView<'_>, &mut Env<'_>) -> Option<(Vec<Block>, Source)>
+    + Send
+    + 'static,
+) -> Result<(), WriteError> {
+    let (_pinned, id) = (database.pin().await, database.id());
+    let planned = database.engine().deliver_planned(
+        id,
+        bytes,
+        Box::new(move |engine, env| {
+            let replica = engine.replica(&id).filter(|_| engine.poison().is_none())?;
+            plan(replica, &crdt::Store::view(engine.store(), &id).ok()?, env)
+        }),
+    );
+    planned.await
 }

@@ -25,7 +25,7 @@ use kvdb_proto::engine::machine::{Engine, Reply, Work};
 use kvdb_proto::engine::types::{Delivery, Truncated, WriteError, Written};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 
 use super::checksums::Subscribers;
 use super::events::{EventReceiver, EventSender};
@@ -33,7 +33,7 @@ use super::gauge::Gauge;
 use super::shared::Shared;
 use crate::batch::Batch;
 use crate::clock::Clock;
-use inbox::{Caller, Inbox};
+use inbox::{Caller, Inbox, Plan};
 use readers::{OpenDatabases, stats};
 use runner::{HistoryLimit, Runner};
 use syncer::Syncer;
@@ -229,8 +229,8 @@ where
                 Err(error) => Err(error),
             };
             answers.push(room.map(|room| {
-                let (reply, answer) = oneshot::channel();
-                coalesced.push((work, bytes, Caller { reply, _room: room }));
+                let (caller, answer) = Caller::new(room);
+                coalesced.push((work, bytes, caller));
                 answer
             }));
         }
@@ -268,6 +268,27 @@ where
         };
         match self.ask(work, false).await? {
             Reply::Delivered(result) => result,
+            _ => Err(WriteError::Closed),
+        }
+    }
+
+    /// As [`Self::deliver`], for blocks of about this size that the engine's thread makes.
+    pub(crate) async fn deliver_planned(
+        &self,
+        database: DatabaseId,
+        bytes: usize,
+        plan: Plan<S>,
+    ) -> Result<(), WriteError> {
+        let work = Work::Blocks {
+            database,
+            blocks: Vec::new(),
+            source: Source::PROPOSAL,
+        };
+        let (mut caller, answer) = Caller::new(self.0.inbox.room(bytes, true).await?);
+        caller.plan = Some(plan);
+        self.0.submit(work.into(), bytes, caller, false)?;
+        match answer.await.map_err(|_| no_answer())? {
+            Reply::Delivered(result) => result.map(drop),
             _ => Err(WriteError::Closed),
         }
     }
@@ -510,10 +531,7 @@ where
         if renewed.joining()
             && let Some(room) = self.0.inbox.room_now(0, false)
         {
-            let nobody = Caller {
-                reply: oneshot::channel().0,
-                _room: room,
-            };
+            let (nobody, _) = Caller::new(room);
             drop(self.0.submit(Work::Sync.into(), 0, nobody, false));
         }
         *engine = Some(renewed);
@@ -567,9 +585,8 @@ where
         let work = work.into();
         let bytes = work.bytes();
         let room = self.0.inbox.room(bytes, work.is_received()).await?;
-        let (reply, answer) = oneshot::channel();
-        self.0
-            .submit(work, bytes, Caller { reply, _room: room }, inline)?;
+        let (caller, answer) = Caller::new(room);
+        self.0.submit(work, bytes, caller, inline)?;
         // The engine answers everything it took, or it has panicked.
         answer.await.map_err(|_| no_answer())
     }

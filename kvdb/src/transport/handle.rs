@@ -343,6 +343,12 @@ impl NetHandle {
             .unwrap_or_default()
     }
 
+    pub(crate) fn assume_merged(&self, merged: (PeerId, DatabaseId, crdt::Dot)) {
+        if let Some(machine) = self.machine.upgrade() {
+            kvdb_proto::replication::internal::assume_merged(&mut machine.lock(), merged);
+        }
+    }
+
     /// The copies that are catching up by rows.
     pub(crate) fn transfers(&self) -> Vec<kvdb_proto::replication::internal::Transfer> {
         self.read(kvdb_proto::replication::internal::transfers)

@@ -565,6 +565,14 @@ impl World {
             if is_idle && machine.flush(now) {
                 continue;
             }
+            if let Some(process) = self.nodes.get_mut(id).and_then(|it| it.process_mut())
+                && let Some(member) = &mut process.member
+            {
+                let controller = member.machine.controller_mut();
+                while let Some(merged) = hoarder_proto::internal::next_merged(controller) {
+                    kvdb_proto::replication::internal::assume_merged(&mut process.machine, merged);
+                }
+            }
             self.observe_member(id);
             if is_idle {
                 break;

@@ -12,7 +12,7 @@ use crdt::{
 use hoarder_proto::agreement::Task;
 use hoarder_proto::internal::{
     COMMIT_DURABILITY, CommitMode, answer_commit, decode_commit, proposed_calls, refuse_malformed,
-    run_task,
+    run_task, write_bytes,
 };
 use hoarder_proto::member::{self, Commit};
 use hoarder_proto::registry::registry_id;
@@ -150,13 +150,22 @@ impl World {
         let (database, mut random) = (*handle, self.random.split());
         let mut plan = self.nodes.get(id).and_then(|node| {
             let engine = &node.process()?.engine;
-            engine.replica(&database)?;
+            let replica = Some(engine.replica(&database)?).filter(|_| write_bytes(&task).is_some());
+            if replica.is_some() && engine.poison().is_some() {
+                return None;
+            }
             let mut env = crdt::Env {
                 now: node.clock.read(self.now),
                 signer: &node.author,
                 random: &mut || random.next(),
             };
-            run_task(&task, &engine.store().view(&database).ok()?, &mut env).ok()
+            run_task(
+                &task,
+                replica,
+                &engine.store().view(&database).ok()?,
+                &mut env,
+            )
+            .ok()
         });
         let mut delivery = None;
         if let Some(plan) = &mut plan {

@@ -186,7 +186,13 @@ impl<H: Clone> Copies<'_, H> {
             Work::Agree(task) => match self.state.handles.get(&database) {
                 Some(handle) => {
                     let began = self.controller.attempt_time(self.now);
-                    self.act(Action::Agree(handle.clone(), Task { began, ..task }));
+                    let may_link = self.controller.may_link();
+                    let task = Task {
+                        began,
+                        may_link,
+                        ..task
+                    };
+                    self.act(Action::Agree(handle.clone(), task));
                 }
                 None => self
                     .queue

@@ -36,7 +36,8 @@ pub(crate) enum Message {
     /// The sender gets no result from this decider, so the recipient should take over.
     Suspect(PeerId),
     /// The sender has voted for the proposal that ends with this block, under this configuration, and has merged it. Until the
-    /// block is on its disk, it completes no other member's quorum check. From protocol level 5.
+    /// block is on its disk, it completes no other member's quorum check. From protocol level 5. From level 6, it stands for the
+    /// vote if the block is of the recipient's own term.
     Merged(Dot, [u8; 16]),
 }
 

@@ -46,6 +46,14 @@ pub fn durable_into<R>(
     machine.durable_into(database, spare)
 }
 
+/// Does not send a block that the peer has merged from a proposal.
+pub fn assume_merged<R>(
+    machine: &mut NetMachine<R>,
+    (peer, database, dot): (PeerId, DatabaseId, crdt::Dot),
+) {
+    machine.sync.assume_merged(&peer, &database, dot);
+}
+
 /// Downloads a holder's copy for a rebase, or without a holder discards the download.
 pub fn download<R>(
     machine: &mut NetMachine<R>,

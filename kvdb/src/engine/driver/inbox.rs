@@ -2,36 +2,55 @@
 
 use std::sync::Arc;
 
-use kvdb_proto::engine::machine::Reply;
+use crdt::{Block, Env, Source};
+use kvdb_proto::engine::machine::{Engine, Reply};
 use kvdb_proto::engine::queue::{WorkQueue, inbox_cost, inbox_room};
 use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::limits::INBOX_WAIT;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-pub(super) struct Inbox {
-    queue: Mutex<Queue>,
+pub(super) struct Inbox<S> {
+    queue: Mutex<Queue<S>>,
     arrived: Condvar,
     room: Arc<Semaphore>,
     received_room: Arc<Semaphore>,
 }
 
-#[derive(Default)]
-pub(super) struct Queue {
-    pub(super) works: WorkQueue<Caller>,
+pub(super) struct Queue<S> {
+    pub(super) works: WorkQueue<Caller<S>>,
     pub(super) closed: bool,
 }
 
-pub(super) struct Caller {
+/// Makes the blocks of a delivery from the state before its turn.
+pub(crate) type Plan<S> =
+    Box<dyn FnOnce(&Engine<S>, &mut Env<'_>) -> Option<(Vec<Block>, Source)> + Send>;
+
+pub(super) struct Caller<S> {
+    pub(super) plan: Option<Plan<S>>,
     pub(super) reply: oneshot::Sender<Reply>,
     /// Released when the work is done.
-    pub(super) _room: OwnedSemaphorePermit,
+    _room: OwnedSemaphorePermit,
+}
+
+impl<S> Caller<S> {
+    pub(super) fn new(room: OwnedSemaphorePermit) -> (Self, oneshot::Receiver<Reply>) {
+        let (reply, answer) = oneshot::channel();
+        (
+            Self {
+                plan: None,
+                reply,
+                _room: room,
+            },
+            answer,
+        )
+    }
 }
 
 /// Fails all queued work when the engine's thread ends, also by a panic.
-pub(super) struct QueueEnd<'a>(pub(super) &'a Inbox);
+pub(super) struct QueueEnd<'a, S>(pub(super) &'a Inbox<S>);
 
-impl Drop for QueueEnd<'_> {
+impl<S> Drop for QueueEnd<'_, S> {
     fn drop(&mut self) {
         // Dropping a sender tells its caller that the engine is gone.
         let mut queue = self.0.lock();
@@ -40,12 +59,15 @@ impl Drop for QueueEnd<'_> {
     }
 }
 
-impl Default for Inbox {
+impl<S> Default for Inbox<S> {
     fn default() -> Self {
         let [room, received_room] =
             [false, true].map(|received| Arc::new(Semaphore::new(inbox_room(received))));
         Self {
-            queue: Mutex::default(),
+            queue: Mutex::new(Queue {
+                works: WorkQueue::default(),
+                closed: false,
+            }),
             arrived: Condvar::new(),
             room,
             received_room,
@@ -53,9 +75,9 @@ impl Default for Inbox {
     }
 }
 
-impl Inbox {
+impl<S> Inbox<S> {
     /// Locks the queue. Call [`Self::notify`] after adding to it.
-    pub(super) fn lock(&self) -> MutexGuard<'_, Queue> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Queue<S>> {
         self.queue.lock()
     }
 

@@ -10,8 +10,8 @@ use crdt::{DatabaseId, Durability, Signer, Store};
 use kvdb_proto::engine::growth::Pressure;
 use kvdb_proto::engine::history::HistoryOptions;
 use kvdb_proto::engine::internal::{self, Task};
-use kvdb_proto::engine::machine::{Engine, Reply, TurnEnv, TurnOutcome};
-use kvdb_proto::engine::types::WriteError;
+use kvdb_proto::engine::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
+use kvdb_proto::engine::types::{Delivery, WriteError};
 use kvdb_proto::limits::SLOW_TURN;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -30,7 +30,7 @@ pub(super) struct Runner<S> {
     /// `None` once closed, so that handles left over do not keep the store open.
     /// A `std` mutex, because poisoning keeps the engine from running after a panic in a turn.
     pub(super) engine: std::sync::Mutex<Option<Engine<S>>>,
-    pub(super) inbox: Inbox,
+    pub(super) inbox: Inbox<S>,
     /// A second way to the same store, to sync it beside the engine.
     pub(super) store: Mutex<Option<S>>,
     pub(super) sync: Syncer,
@@ -96,7 +96,7 @@ impl<S: Store + Clone> Runner<S> {
         &self,
         work: Task,
         bytes: usize,
-        caller: Caller,
+        caller: Caller<S>,
         inline: bool,
     ) -> Result<(), WriteError> {
         let mut queue = self.inbox.lock();
@@ -121,7 +121,7 @@ impl<S: Store + Clone> Runner<S> {
     }
 
     /// Has all of these writes wait for the same turn.
-    pub(super) fn submit_all(&self, writes: SmallVec<[(Task, usize, Caller); 1]>) {
+    pub(super) fn submit_all(&self, writes: SmallVec<[(Task, usize, Caller<S>); 1]>) {
         let mut queue = self.inbox.lock();
         if queue.closed {
             drop(queue);
@@ -154,7 +154,8 @@ impl<S: Store + Clone> Runner<S> {
             let Some(open) = engine.as_mut() else {
                 return;
             };
-            let (works, callers) = internal::take(&mut self.inbox.lock().works, open);
+            let (mut works, mut callers) = internal::take(&mut self.inbox.lock().works, open);
+            self.plan(open, &mut works, &mut callers);
             let had_work = !works.is_empty();
             let mut turn = self.turn(engine, works, callers);
             if had_work && turn == Some(true) {
@@ -163,6 +164,33 @@ impl<S: Store + Clone> Runner<S> {
             }
             let Some(unfinished) = turn else { return };
             joining = unfinished;
+        }
+    }
+
+    /// Fills the deliveries that have a plan. One that gets no blocks ends without a commit.
+    fn plan(
+        &self,
+        engine: &Engine<S>,
+        works: &mut Vec<Task>,
+        callers: &mut SmallVec<[Caller<S>; 1]>,
+    ) {
+        for at in (0..works.len()).rev() {
+            if let Some(plan) = callers.get_mut(at).and_then(|it| it.plan.take())
+                && let Some(Task::Work(Work::Blocks { blocks, source, .. })) = works.get_mut(at)
+            {
+                let env = &mut crdt::Env {
+                    now: self.now(),
+                    signer: self.signer.as_ref(),
+                    random: &mut rand::random::<u64>,
+                };
+                if let Some(planned) = plan(engine, env).filter(|it| !it.0.is_empty()) {
+                    (*blocks, *source) = planned;
+                } else {
+                    works.remove(at);
+                    let nothing = Reply::Delivered(Ok(Delivery::default()));
+                    drop(callers.remove(at).reply.send(nothing));
+                }
+            }
         }
     }
 
@@ -214,7 +242,7 @@ impl<S: Store + Clone> Runner<S> {
         &self,
         mut lock: MutexGuard<'_, Option<Engine<S>>>,
         works: Vec<Task>,
-        callers: SmallVec<[Caller; 1]>,
+        callers: SmallVec<[Caller<S>; 1]>,
     ) -> Option<bool> {
         let engine = lock.as_mut()?;
         let mut outcome = self.run_turn(engine, works);

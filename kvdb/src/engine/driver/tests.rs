@@ -238,7 +238,7 @@ async fn what_is_staged_in_a_store_that_was_opened_again_is_joined_though_nothin
 
 #[tokio::test]
 async fn what_peers_sent_waits_beyond_its_limit_and_takes_no_room_from_local_writers() {
-    let inbox = Inbox::default();
+    let inbox = Inbox::<()>::default();
     let most = inbox
         .room(MAX_RECEIVED_INBOX_BYTES - 2 * WORK_OVERHEAD_BYTES, true)
         .await

@@ -92,6 +92,8 @@ pub(crate) struct Context {
     /// All members and edge replicas read blocks of version 3. Any other node would need a snapshot after each.
     pub(crate) may_link: bool,
     pub(crate) registry: Registry,
+    /// The last hash of a configuration, until the registry changes. Each vote needs it several times.
+    pub(crate) configuration_id: std::cell::Cell<Option<(DatabaseId, [u8; 16])>>,
     pub(crate) registry_id: DatabaseId,
     pub(crate) registry_merged: VersionVector,
     /// What each member has on disk, and the writes that wait for it.
@@ -138,6 +140,7 @@ impl Context {
             clock: clock::FleetClock::default(),
             is_upgraded_to_format_2: false,
             may_link: false,
+            configuration_id: None.into(),
             topology: Topology::default(),
             registry: Registry::default(),
             registry_id: registry_id(),

@@ -43,7 +43,9 @@ pub(crate) enum Rpc {
 
 pub(crate) struct Outbox {
     outputs: Vec<Output>,
-    pub(crate) tasks: Vec<Task>,
+    pub(crate) tasks: smallvec::SmallVec<[Task; 1]>,
+    /// Voters that have merged a proposal, each with its last block.
+    pub(crate) merged: Vec<(PeerId, DatabaseId, crdt::Dot)>,
     rpcs: BTreeMap<u64, Rpc>,
     next: u64,
     random: Box<dyn FnMut() -> u64 + Send>,
@@ -54,7 +56,8 @@ impl Outbox {
     pub(crate) fn new(first: u64, random: Box<dyn FnMut() -> u64 + Send>) -> Self {
         Self {
             outputs: Vec::new(),
-            tasks: Vec::new(),
+            tasks: smallvec::SmallVec::new(),
+            merged: Vec::new(),
             rpcs: BTreeMap::new(),
             next: first,
             random,
@@ -104,6 +107,7 @@ impl Outbox {
             database,
             kind,
             began: None,
+            may_link: false,
         });
         id
     }

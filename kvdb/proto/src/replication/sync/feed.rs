@@ -272,6 +272,18 @@ impl SyncMachine {
         }
     }
 
+    /// The peer has merged a block that it got otherwise. If it loses that, the next round sends it.
+    pub(crate) fn assume_merged(&mut self, peer: &PeerId, database: &DatabaseId, dot: Dot) {
+        if let Some((id, local)) = self
+            .session_id(peer, database)
+            .zip(self.locals.get(database))
+            && let Some(session) = self.sessions.get_mut(&id)
+        {
+            raise_bounded(&mut session.sender.assumed, dot.replica, dot.seq, local);
+            session.sender.relay.saw_other_source();
+        }
+    }
+
     pub(super) fn delivered(&mut self, id: SessionId, bytes: u64, delivery: Option<Delivery>) {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;

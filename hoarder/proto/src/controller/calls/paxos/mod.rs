@@ -18,6 +18,7 @@ use crate::claims::Readiness;
 use crate::controller::context::Context;
 use crate::controller::holdings::{Databases, View};
 use crate::limits::SURVEY_DELAY;
+use crate::registry::LINKS_LEVEL;
 use crate::routing::Calls;
 use crate::wire::{Message, Report};
 
@@ -222,6 +223,10 @@ impl Paxos<'_> {
                 if ConfigurationId::of(self.cx, &database).is_some_and(|it| it.id == configuration)
                 {
                     self.cx.barrier.ack_merged(database, from, last);
+                    self.state.polls.merged(&database, from, last);
+                }
+                if self.cx.local.level >= LINKS_LEVEL {
+                    self.cx.out.merged.push((from, database, last));
                 }
             }
             Message::Suspect(decider) if decider == self.cx.me => {}
@@ -255,7 +260,10 @@ impl Paxos<'_> {
         }: Done,
     ) {
         // Also if the poll has moved on meanwhile.
-        if let Outcome::Merged(Some(unsynced)) = outcome
+        if let Outcome::Merged {
+            last: unsynced,
+            defers_sync: true,
+        } = outcome
             && !self.cx.own(&database).covers(&unsynced)
         {
             let decider = self.state.polls.decider(&database, id);
@@ -279,9 +287,7 @@ impl Paxos<'_> {
                 _ => None,
             };
             if let Some(vote) = term.written(self.cx, outcome) {
-                self.state
-                    .polls
-                    .receive(self.cx, database, self.cx.me, vote);
+                self.state.polls.open(self.cx, database, vote);
                 return self.advance(database);
             }
             match successor {

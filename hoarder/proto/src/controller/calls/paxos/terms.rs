@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use crdt::ballots::{self, Ballot};
-use crdt::{DatabaseId, Dot, RequestId};
+use crdt::{Block, DatabaseId, Dot, RequestId};
 use kvdb_proto::PeerId;
 
 use super::votes::{ConfigurationId, Polls};
@@ -81,10 +81,14 @@ impl Term {
         self.queue.push_back(write);
     }
 
-    /// Handles the outcome of the task that the term [awaits](Self::awaits). Returns the record to vote on, or else the term is over.
-    pub(super) fn written(&mut self, cx: &mut Context, outcome: Outcome) -> Option<Vote> {
+    /// Handles the outcome of the task that the term [awaits](Self::awaits). Returns the record to vote on and its proposed blocks, or else the term is over.
+    pub(super) fn written(
+        &mut self,
+        cx: &mut Context,
+        outcome: Outcome,
+    ) -> Option<(Vote, Option<Vec<Block>>)> {
         let report = cx.out.id();
-        let seq = match outcome {
+        let (seq, blocks) = match outcome {
             Outcome::Promised(term) => {
                 self.identity = Some(term);
                 let dot = Dot {
@@ -92,24 +96,25 @@ impl Term {
                     seq: 1,
                 };
                 self.phase = Phase::Preparing(report, dot, BTreeMap::new());
-                dot.seq
+                (dot.seq, None)
             }
-            Outcome::Proposed(proposed) => {
-                let seq = proposed.dot.seq;
+            Outcome::Proposed(mut proposed) => {
+                let (seq, blocks) = (proposed.dot.seq, std::mem::take(&mut proposed.blocks));
                 self.phase = Phase::Voting(proposed);
-                seq
+                (seq, Some(blocks))
             }
             _ => return None,
         };
         self.asked = cx.last;
         let configuration = self.configuration.id;
-        Some(Vote {
+        let vote = Vote {
             ballot: self.ballot()?,
             decider: cx.me,
             seq,
             configuration,
             report,
-        })
+        };
+        Some((vote, blocks))
     }
 
     /// Records a voter's report; `false` if it responds to something else.

@@ -1,21 +1,22 @@
 //! Acceptors and learners. Each holder votes on the latest promise or proposal, and merges a proposal once a quorum has voted.
 //!
-//! Votes go to all holders, so a holder merges the blocks half a round trip before the decider does, and reports that right after
-//! its vote.
+//! A vote goes to each holder that needs it for a quorum, so a holder merges the blocks half a round trip before the decider does. With a
+//! quorum of two, a holder votes and merges in one step, and tells only the decider.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crdt::ballots::Ballot;
 use crdt::mutation::{Defect, Mutation, active};
 use crdt::{Block, DatabaseId, Dot};
 use kvdb_proto::PeerId;
 use sha2::{Digest as _, Sha256};
+use smallvec::SmallVec;
 
 use crate::agreement::{Kind, Outcome};
 use crate::claims::Readiness;
 use crate::controller::context::Context;
 use crate::controller::holdings::{Databases, View};
-use crate::registry::Holders;
+use crate::registry::{Holders, LINKS_LEVEL};
 use crate::wire::{Frame, Message, Vote};
 
 /// A hash of a database's voters, their stores and their quorums. A term lasts no longer than its configuration.
@@ -26,6 +27,9 @@ pub(super) struct ConfigurationId {
 
 impl ConfigurationId {
     pub(super) fn of(cx: &Context, database: &DatabaseId) -> Option<Self> {
+        if let Some((_, id)) = cx.configuration_id.get().filter(|it| it.0 == *database) {
+            return Some(Self { id });
+        }
         cx.registry.live(database)?;
         let Holders {
             configuration,
@@ -44,9 +48,9 @@ impl ConfigurationId {
             hash.update(claim.store.0);
             hash.update([u8::from(claim.was_ready)]);
         }
-        Some(Self {
-            id: *hash.finalize().first_chunk()?,
-        })
+        let id = *hash.finalize().first_chunk()?;
+        cx.configuration_id.set(Some((*database, id)));
+        Some(Self { id })
     }
 
     /// The configuration, if this node may vote in it: it still has all that it acknowledged, and the other holders know it.
@@ -69,7 +73,7 @@ impl ConfigurationId {
 #[derive(Debug)]
 struct Poll {
     vote: Vote,
-    voters: BTreeSet<PeerId>,
+    voters: SmallVec<[PeerId; 3]>,
     phase: Phase,
 }
 
@@ -77,12 +81,15 @@ struct Poll {
 enum Phase {
     /// The record is not on this disk yet.
     Storing,
+    /// The same for this node's own proposal, with its blocks. The vote for it needs no inspection: the disk had no higher ballot when
+    /// it was made, and a vote for a higher one since would have replaced this poll.
+    Proposing(Vec<Block>),
     /// This task looks for a higher ballot.
     Inspecting(u64),
     /// With the proposal's blocks that are not merged.
     Voted(Vec<Block>),
-    /// This task merges the blocks up to this one.
-    Merging(u64, Dot),
+    /// This task merges the blocks.
+    Merging(u64),
     /// The decider has yet to learn that they are merged.
     Merged(Dot),
     Chosen,
@@ -122,7 +129,7 @@ impl Polls {
             return;
         }
         if poll.vote == vote {
-            poll.voters.insert(from);
+            poll.count(from);
         }
         let higher = match poll.phase {
             Phase::Preempted(ballot, decider) => (ballot, decider),
@@ -130,6 +137,30 @@ impl Polls {
         };
         if from == vote.decider && higher.0 > vote.ballot {
             cx.send(from, database, &Message::Preempted(higher.0, higher.1));
+        }
+    }
+
+    /// Opens the poll on this node's own record. A proposal comes with its blocks.
+    pub(super) fn open(
+        &mut self,
+        cx: &mut Context,
+        database: DatabaseId,
+        (vote, blocks): (Vote, Option<Vec<Block>>),
+    ) {
+        self.receive(cx, database, cx.me, vote);
+        if let Some((poll, blocks)) = self.0.get_mut(&database).zip(blocks)
+            && poll.vote == vote
+        {
+            poll.phase = Phase::Proposing(blocks);
+        }
+    }
+
+    /// Counts a voter that has merged the blocks up to `last`.
+    pub(super) fn merged(&mut self, database: &DatabaseId, from: PeerId, last: Dot) {
+        if let Some(poll) = self.0.get_mut(database).filter(|it| it.is_named_by(last))
+            && matches!(&poll.phase, Phase::Voted(blocks) if blocks.last().map(Block::dot) == Some(last))
+        {
+            poll.count(from);
         }
     }
 
@@ -141,7 +172,7 @@ impl Polls {
         database: DatabaseId,
         peer: Option<PeerId>,
     ) {
-        let Some(Poll { vote, .. }) = self
+        let Some(poll @ Poll { vote, .. }) = self
             .0
             .get(&database)
             .filter(|it| it.voters.contains(&cx.me))
@@ -149,16 +180,21 @@ impl Polls {
             return;
         };
         let view = View { cx, databases };
-        let mut peers: BTreeSet<_> = peer.map_or_else(
-            || {
-                cx.configuration(&database)
-                    .voters()
-                    .copied()
-                    .filter(|it| cx.membership.is_member(it))
-                    .collect()
-            },
-            |it| [it].into(),
-        );
+        let configuration = cx.configuration(&database);
+        let needs_vote = |to: &PeerId| {
+            if *to == vote.decider {
+                !poll.reports_merge(cx, &database)
+            } else {
+                vote.decider == cx.me
+                    || !configuration.is_quorum(|it| it == to || *it == vote.decider)
+            }
+        };
+        let mut peers: SmallVec<[_; 3]> = peer.into_iter().collect();
+        for to in configuration.voters().filter(|_| peer.is_none()) {
+            if cx.membership.is_member(to) && needs_vote(to) && !peers.contains(to) {
+                peers.push(*to);
+            }
+        }
         if vote.seq == 1 && vote.decider != cx.me {
             let (id, report) = (vote.report, view.report(&database));
             cx.out.send(
@@ -169,11 +205,12 @@ impl Polls {
                     report,
                 },
             );
-            peers = [vote.decider].into();
+            peers = smallvec::smallvec![vote.decider];
         }
-        peers.remove(&cx.me);
+        peers.retain(|it| *it != cx.me);
+        let body = std::cell::LazyCell::new(|| Message::Vote(*vote).encode());
         for peer in peers {
-            cx.send(peer, database, &Message::Vote(*vote));
+            cx.send_body(peer, database, body.clone());
         }
     }
 
@@ -187,7 +224,7 @@ impl Polls {
         let is_open = |poll: &&mut Poll| {
             matches!(
                 poll.phase,
-                Phase::Storing | Phase::Voted(_) | Phase::Merged(_)
+                Phase::Storing | Phase::Proposing(_) | Phase::Voted(_) | Phase::Merged(_)
             )
         };
         let Some(poll) = self.0.get_mut(&database).filter(is_open) else {
@@ -196,27 +233,37 @@ impl Polls {
         if !poll.may_vote(View { cx, databases }, &database) {
             return;
         }
+        // Once this node has voted.
         let is_chosen = cx
             .configuration(&database)
-            .is_quorum(|it| poll.voters.contains(it))
+            .is_quorum(|it| *it == cx.me || poll.voters.contains(it))
             || Defect::ProposalMergedEarly.is_active();
         let durable = cx.barrier.acked(&database, &cx.me);
         let is_durable = |dot: &Dot| durable.is_some_and(|vv| vv.covers(dot));
         let configuration = cx.configuration(&database);
-        let defers_sync = cx.confirms_merged(&database) && configuration.next.is_none();
+        let defers_sync = defers_sync(cx, &database);
         match &mut poll.phase {
             Phase::Storing if is_durable(&poll.vote.dot()) => {
-                poll.phase = Phase::Inspecting(cx.out.task(database, Kind::Inspect));
+                let vote = Kind::Vote {
+                    ballot: poll.vote.ballot,
+                    seq: poll.vote.seq,
+                    merges: is_chosen,
+                    defers_sync,
+                };
+                poll.phase = Phase::Inspecting(cx.out.task(database, vote));
             }
+            Phase::Proposing(blocks) if is_durable(&poll.vote.dot()) => {
+                poll.phase = Phase::Voted(std::mem::take(blocks));
+                self.cast(cx, databases, database);
+            }
+            Phase::Voted(blocks) if is_chosen && blocks.is_empty() => poll.phase = Phase::Chosen,
             Phase::Voted(blocks) if is_chosen => {
                 let blocks = std::mem::take(blocks);
-                poll.phase = blocks.last().map(Block::dot).map_or(Phase::Chosen, |last| {
-                    let merge = Kind::Merge {
-                        blocks,
-                        defers_sync,
-                    };
-                    Phase::Merging(cx.out.task(database, merge), last)
-                });
+                let merge = Kind::Merge {
+                    blocks,
+                    defers_sync,
+                };
+                poll.phase = Phase::Merging(cx.out.task(database, merge));
             }
             // Replication would acknowledge the blocks only after a delay, since the decider has not sent them.
             &mut Phase::Merged(last) if defers_sync || is_durable(&last) => {
@@ -232,9 +279,17 @@ impl Polls {
         }
     }
 
+    /// Casts this node's vote, once. After a failed merge, the poll therefore waits for another input.
+    fn cast(&mut self, cx: &mut Context, databases: &Databases, database: DatabaseId) {
+        if self.0.get_mut(&database).is_some_and(|it| it.count(cx.me)) {
+            self.announce(cx, databases, database, None);
+            self.advance(cx, databases, database);
+        }
+    }
+
     pub(super) fn awaits(&self, database: &DatabaseId, task: u64) -> bool {
         let phase = self.0.get(database).map(|poll| &poll.phase);
-        matches!(phase, Some(Phase::Inspecting(id) | Phase::Merging(id, _)) if *id == task)
+        matches!(phase, Some(Phase::Inspecting(id) | Phase::Merging(id)) if *id == task)
     }
 
     /// The decider of the poll that awaits this task.
@@ -256,9 +311,16 @@ impl Polls {
         };
         let may_vote = poll.may_vote(View { cx, databases }, &database);
         match (outcome, std::mem::replace(&mut poll.phase, Phase::Storing)) {
-            (Outcome::Merged(_), Phase::Merging(_, last)) => {
+            (Outcome::Merged { last, .. }, phase)
+                if may_vote || matches!(phase, Phase::Merging(_)) =>
+            {
                 poll.phase = Phase::Merged(last);
+                self.cast(cx, databases, database);
                 self.advance(cx, databases, database);
+            }
+            (Outcome::Voted(blocks), _) if may_vote => {
+                poll.phase = Phase::Voted(blocks);
+                self.cast(cx, databases, database);
             }
             (Outcome::Inspected(found), _) if may_vote => match found.highest {
                 Some((ballot, decider))
@@ -276,10 +338,7 @@ impl Polls {
                 _ => {
                     let blocks = found.unfinished.filter(|(dot, _)| *dot == poll.vote.dot());
                     poll.phase = Phase::Voted(blocks.map(|it| it.1).unwrap_or_default());
-                    if poll.voters.insert(cx.me) {
-                        self.announce(cx, databases, database, None);
-                        self.advance(cx, databases, database);
-                    }
+                    self.cast(cx, databases, database);
                 }
             },
             _ => {}
@@ -312,7 +371,30 @@ impl Polls {
     }
 }
 
+fn defers_sync(cx: &Context, database: &DatabaseId) -> bool {
+    cx.confirms_merged(database) && cx.configuration(database).next.is_none()
+}
+
 impl Poll {
+    /// Returns whether the vote is new.
+    fn count(&mut self, voter: PeerId) -> bool {
+        let is_new = !self.voters.contains(&voter);
+        self.voters.extend(is_new.then_some(voter));
+        is_new
+    }
+
+    /// Whether the proposal's last block identifies this poll. A later term can propose the same blocks again.
+    fn is_named_by(&self, last: Dot) -> bool {
+        last.replica == self.vote.ballot.writer
+    }
+
+    /// Whether this node is about to report its merge, which the decider takes for its vote.
+    fn reports_merge(&self, cx: &Context, database: &DatabaseId) -> bool {
+        matches!(self.phase, Phase::Merged(last) if self.is_named_by(last))
+            && defers_sync(cx, database)
+            && cx.registry.protocol(&self.vote.decider) >= Some(LINKS_LEVEL)
+    }
+
     /// Whether this node is a voter of the poll's configuration.
     fn may_vote(&self, view: View<'_>, database: &DatabaseId) -> bool {
         ConfigurationId::as_voter(view, database).is_some_and(|it| it.id == self.vote.configuration)
