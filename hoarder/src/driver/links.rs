@@ -182,10 +182,14 @@ pub(crate) async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> Option<Byt
     let mut head = [0; 4];
     stream.read_exact(&mut head).await.ok()?;
     let len = frame_len(head).ok()?;
-    let mut body = Vec::new();
-    // Grows as bytes come, so that a length alone costs nothing.
-    let read = stream.take(len as u64).read_to_end(&mut body).await.ok()?;
-    (read == len).then(|| body.into())
+    // A large frame grows as its bytes arrive, so that a length alone costs little.
+    let mut body = vec![0; len.min(8 << 10)];
+    stream.read_exact(&mut body).await.ok()?;
+    if body.len() < len {
+        let mut rest = stream.take((len - body.len()) as u64);
+        rest.read_to_end(&mut body).await.ok()?;
+    }
+    (body.len() == len).then(|| body.into())
 }
 
 /// Writes a frame, which may stay in the writer's buffer.
@@ -253,11 +257,11 @@ impl Outbound {
     }
 
     async fn send(&mut self, payload: Payload, flush: bool) -> io::Result<()> {
-        let messages = match payload {
-            Payload::Encoded(bytes) => vec![bytes],
-            Payload::Deferred(frame) => self.codec.encode(*frame),
+        let (encoded, compressed) = match payload {
+            Payload::Encoded(bytes) => (Some(bytes), Vec::new()),
+            Payload::Deferred(frame) => (None, self.codec.encode(*frame)),
         };
-        for message in messages {
+        for message in encoded.into_iter().chain(compressed) {
             timeout(WRITE_TIMEOUT, put(&mut self.stream, &message)).await??;
         }
         if flush {

@@ -286,7 +286,10 @@ impl Frame {
     /// The frame's bytes, without the header.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        self.to_bytes(128)
+        self.to_bytes(match self {
+            Self::Call { body, .. } | Self::Reply { body, .. } => 128 + body.len(),
+            _ => 128,
+        })
     }
 
     /// Decodes a frame body.
