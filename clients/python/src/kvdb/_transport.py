@@ -27,8 +27,8 @@ SOLE_SERVER_PROBE_TIMEOUT = 6.0
 MAX_VALUE_BYTES = 1 << 20
 MAX_REQUEST_BYTES = 8 << 20
 MAX_QUERY_BYTES = 64 << 10
-# Further calls queue, so that a burst neither stalls the event loop nor uses up a server's connections.
-MAX_CONCURRENT_CALLS = 32
+# Further requests queue, so that a burst neither stalls the event loop nor uses up a server's connections.
+MAX_CONCURRENT_REQUESTS = 32
 # The shortest time between two searches for the holder that a response has named.
 SEARCH_INTERVAL = 5.0
 SEARCH_TIMEOUT = 2.0
@@ -76,6 +76,10 @@ class Call:
         return replace(self, headers={**self.headers, "kvdb-retry-age-ms": age})
 
 
+class ServerChanged(Exception):
+    """The client has moved to another server while an attempt waited for its slot."""
+
+
 class Transport:
     """The connections to one database through several servers, and the background tasks that use them."""
 
@@ -117,12 +121,16 @@ class Transport:
             # Replaced by the id of the first fleet that responds. Servers of any other then refuse this client.
             self._headers["kvdb-fleet"] = "any"
         self._retry_for = retry_for
-        self._max_delay = max_delay
+        self.max_delay = max_delay
         self._tasks: set[asyncio.Task[None]] = set()
-        self._slots = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
+        self.slots = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
         self._calls = 0
         self._closed = False
         self._pid: int | None = None
+
+    @property
+    def server(self) -> Server:
+        return self.servers[self._current]
 
     @property
     def forked(self) -> bool:
@@ -177,7 +185,7 @@ class Transport:
     def fail_over(self, failed: Server, to: Server | None = None) -> None:
         """Moves to another server, by default the next, unless another call already has."""
         self._avoid_until[failed] = monotonic() + AVOID_FAILED_FOR
-        if self.servers[self._current] is failed:
+        if self.server is failed:
             self._current = self.servers.index(to) if to else (self._current + 1) % len(self.servers)
 
     def observe(self, server: Server, holder: str | None) -> None:
@@ -190,7 +198,7 @@ class Transport:
     async def _search(self, origin: Server, holder: str) -> None:
         async def consider(server: Server) -> None:
             is_usable = await self._identify(server) == holder and monotonic() >= self._avoid_until[server]
-            if is_usable and self.servers[self._current] is origin:
+            if is_usable and self.server is origin:
                 self._current = self.servers.index(server)
 
         if await self._identify(origin) != holder:
@@ -260,12 +268,16 @@ class Transport:
 
     async def send(self, call: Call, read: Callable[[Response], Awaitable[T]]) -> T:
         """Makes a call, with retries. If `read` returns, it has taken over the response."""
+        return await self.send_with(call, lambda server, it: self.attempt(server, it, read), takes_slot=not call.urgent)
+
+    async def send_with(self, call: Call, send: Callable[[Server, Call], Awaitable[T]], takes_slot: bool) -> T:
+        """Makes a call whose attempts go through `send`."""
         unknown, began = False, monotonic()
 
         async def attempt(server: Server) -> T:
             nonlocal unknown
             try:
-                return await self.attempt(server, call.retried(began) if unknown and call.is_change else call, read)
+                return await send(server, call.retried(began) if unknown and call.is_change else call)
             except Error as error:
                 unknown |= error.outcome != "not_written"
                 raise
@@ -276,7 +288,7 @@ class Transport:
             return call.repeat == "always" or (call.repeat == "unless_written" and not unknown)
 
         try:
-            return await self.retry(attempt, call.urgent, may_repeat)
+            return await self.retry(attempt, takes_slot, may_repeat)
         except Error as error:
             if unknown and call.effect:
                 message = f"{error}; {call.effect}"
@@ -287,7 +299,7 @@ class Transport:
     async def retry(
         self,
         attempt: Callable[[Server], Awaitable[T]],
-        urgent: bool = False,
+        takes_slot: bool = True,
         may_repeat: Callable[[Error], bool] = lambda _: True,
     ) -> T:
         """Tries each server once, and then again with backoff while the failure is temporary and there is time."""
@@ -299,9 +311,11 @@ class Transport:
         try:
             while True:
                 try:
-                    async with nullcontext() if urgent else self._slots:
-                        server = self.servers[self._current]
+                    async with self.slots if takes_slot else nullcontext():
+                        server = self.server
                         return await attempt(server)
+                except ServerChanged:
+                    continue
                 except Error as error:
                     tried += 1
                     is_down = error.code in ("not_ready", "closed") or (error.code is None and error.retry)
@@ -356,8 +370,8 @@ class Transport:
     async def attempt(self, server: Server, call: Call, read: Callable[[Response], Awaitable[T]]) -> T:
         self.check_open()
         target, sent = self._target(call), False
-        if self._max_delay is not None and call.is_change:
-            not_after = await self._not_after(server, self._max_delay)
+        if self.max_delay is not None and call.is_change:
+            not_after = await self._not_after(server, self.max_delay)
             call = replace(call, headers={**call.headers, "kvdb-not-after-ms": not_after})
         try:
             response = await server.send(call.method, target, {**self._headers, **call.headers}, call.body or b"")
