@@ -16,6 +16,7 @@ mod golden;
 mod group;
 mod ids;
 mod laws;
+mod links;
 mod merge;
 mod order;
 mod raw;

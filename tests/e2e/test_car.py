@@ -34,6 +34,10 @@ def read_car(data: bytes) -> tuple[list[CID], dict[CID, Any]]:
     while file.tell() < len(data):
         section = file.read(varint.decode(file))
         cid, block = CID.decode(section[:36]), section[36:]
+        if cid.codec.name == "raw":
+            assert cid.raw_digest == hashlib.sha256(block).digest()
+            blocks[cid] = block
+            continue
         blocks[cid] = dag_cbor.decode(block)
         assert (cid, dag_cbor.encode(blocks[cid])) == (cid_of(block), block)
     return header["roots"], blocks
@@ -74,6 +78,17 @@ def test_another_implementation_reads_and_writes_the_files(cluster: Cluster) -> 
         assert (cause in refusal["detail"], refusal["outcome"]) == (True, "not_written"), refusal
     assert b.json("GET", "version") == {"version": ""}
     assert b.json("POST", "import-car", data=data) == {"blocks": 4, "merged": 4}
+
+
+def test_fleet_links_large_values_as_raw_blocks(cluster: Cluster) -> None:
+    [member], other, value = cluster.fleet(1), cluster.standalone(), b"\xff" * 100_000
+    member.put("/large", value)
+    data = member.request("POST", "export-car").content
+    [root], blocks = read_car(data)
+    assert blocks[blocks[root][OPS][0][1]] == value
+    assert cid_of(member.request("GET", f"blocks/{root.encode('base32')}").content) == root
+    assert other.json("POST", "import-car", data=data)["merged"] == 1
+    assert other.get("/large").content == value
 
 
 def test_private_nodes_sync_through_files(tmp_path: Path) -> None:

@@ -313,8 +313,9 @@ impl Controller {
         self.cx.debts.take_due(now)
     }
 
+    /// Whether to write blocks of version 3. A node that cannot read them would need a snapshot after each.
     pub(crate) fn may_link(&self) -> bool {
-        self.cx.may_link
+        self.cx.replicas_read_links && self.cx.supports(crate::registry::LINKS_LEVEL)
     }
 
     pub(crate) fn next_merged(&mut self) -> Option<(PeerId, DatabaseId, Dot)> {
@@ -828,6 +829,8 @@ impl Controller {
                 self.call_path().reauthorize();
             }
         }
+        let replicas = &self.cx.registry.replicas;
+        self.cx.replicas_read_links = replicas.iter().all(|it| replicas.vitals.contains_key(it.0));
         if databases.remove(&self.cx.registry_id) || !members.is_empty() {
             for member in &members {
                 self.member_changed(member, now);

@@ -143,10 +143,6 @@ impl Liveness {
         now: Moment,
     ) -> bool {
         cx.is_upgraded_to_format_2 = cx.local.store_checked && cx.supports(FORMAT_2_LEVEL);
-        // The release that reads them is the first whose replicas report vitals.
-        let replicas = &cx.registry.replicas;
-        cx.may_link = cx.supports(crate::registry::LINKS_LEVEL)
-            && replicas.iter().all(|it| replicas.vitals.contains_key(it.0));
         let live = cx.membership.live().clone();
         cx.dead_since.retain(|peer, _| !live.contains(peer));
         for peer in cx.membership.others().filter(|peer| !live.contains(peer)) {

@@ -18,7 +18,9 @@ fn chain_of(writes: &[(u8, u64)]) -> Vec<Block> {
     let mut blocks = Vec::<Block>::new();
     for &(author, seq) in writes {
         let signer = Ed25519Signer::from_seed([author; 32]);
-        let (public_key, value) = (signer.public_key(), "v".into());
+        // The second block links its value.
+        let len = if blocks.len() == 1 { 257 } else { 1 };
+        let (public_key, value) = (signer.public_key(), vec![b'v'; len].into());
         let parent = blocks.last().map(|it| Parent {
             dot: it.dot(),
             hash: it.hash(),
@@ -44,7 +46,7 @@ fn chain_of(writes: &[(u8, u64)]) -> Vec<Block> {
             ops: vec![op],
             answers: Vec::new(),
         };
-        blocks.push(Block::seal(draft, &signer).unwrap());
+        blocks.push(crdt::internal::links::seal(draft, &signer).unwrap());
     }
     blocks
 }

@@ -89,8 +89,8 @@ pub(crate) struct Context {
     pub(crate) clock: clock::FleetClock,
     /// Every member that has ever started supports format version 2, and with it agreement on conditional writes.
     pub(crate) is_upgraded_to_format_2: bool,
-    /// All members and edge replicas read blocks of version 3. Any other node would need a snapshot after each.
-    pub(crate) may_link: bool,
+    /// Every edge replica has reported vitals, as those do that read blocks of version 3.
+    pub(crate) replicas_read_links: bool,
     pub(crate) registry: Registry,
     /// The last hash of a configuration, until the registry changes. Each vote needs it several times.
     pub(crate) configuration_id: std::cell::Cell<Option<(DatabaseId, [u8; 16])>>,
@@ -139,7 +139,7 @@ impl Context {
             impairments: Impairments::default(),
             clock: clock::FleetClock::default(),
             is_upgraded_to_format_2: false,
-            may_link: false,
+            replicas_read_links: false,
             configuration_id: None.into(),
             topology: Topology::default(),
             registry: Registry::default(),

@@ -533,3 +533,48 @@ quickcheck! {
         true
     }
 }
+
+#[test]
+fn peer_that_cannot_read_linked_values_gets_a_snapshot_instead() {
+    use crdt::Signer as _;
+    for (features, wants_snapshot) in [(1, true), (65, false)] {
+        let (mut world, db) = (World::of(2), database("d"));
+        (0..2).for_each(|n| world.open(n, db));
+        world.connect(0, 1);
+        for frame in world
+            .nodes
+            .iter_mut()
+            .flat_map(|it| it.links.values_mut().flatten())
+        {
+            if let Frame::Hello(hello) = frame {
+                hello.features = features;
+            }
+        }
+        world.settle();
+        let (plain, _) = {
+            let mut other = ToyEngine::new(9);
+            other.open(db);
+            other.put(db, "/large", &[7; 300])
+        };
+        let signer = crdt::Ed25519Signer::from_seed([9; 32]);
+        let draft = crdt::Draft {
+            database: db,
+            author: crdt::Author {
+                public_key: signer.public_key(),
+                nonce: 1,
+            },
+            seq: 1,
+            stamp: plain.stamp(),
+            parents: Vec::new(),
+            ops: plain.ops().to_vec(),
+            answers: Vec::new(),
+        };
+        let linked = crdt::internal::links::seal(draft, &signer).unwrap();
+        gossip(&mut world, 0, db, linked.clone());
+        world.put(0, db, "/later", 1);
+        world.settle();
+        world.assert_equal(&db);
+        let revision = world.nodes[1].engine.revision_of(&db, &linked.dot());
+        assert_eq!(revision.is_none(), wants_snapshot);
+    }
+}
