@@ -361,7 +361,7 @@ impl World {
         let view = self.process(id)?.engine.store().view(&database).ok()?;
         let evictor = survey
             .run(
-                &view,
+                (&view, &self.view().public_key(id)),
                 Some(Elapsed::until(self.view().wall(id, self.now))),
                 0,
             )

@@ -73,7 +73,11 @@ impl Node {
             is_stuck: false,
         };
         let mut evictor = survey
-            .run(&self.view(), now.map(Elapsed::until), 0)
+            .run(
+                (&self.view(), &[self.number; 32]),
+                now.map(Elapsed::until),
+                0,
+            )
             .unwrap()
             .unwrap();
         loop {
@@ -307,4 +311,19 @@ fn eviction_keeps_the_requests_of_two_hours() {
         let retry = till.attempt(request(0), "/in/a", lasting("v"));
         assert_eq!(retry == OpOutcome::Repeated, is_kept);
     }
+}
+
+#[test]
+fn site_pins_a_batch_that_arrives_after_the_first_eviction() {
+    let [mut holder, _, mut till, ..] = nodes(0);
+    till.evict(VersionVector::default(), "/in");
+    let ops = [("/in/a", put("expired")), ("/in/b", lasting("live"))];
+    holder.batch(
+        None,
+        ops.map(|(key, it)| WriteOp::new(key.parse().unwrap(), it))
+            .into(),
+    );
+    till.pull(&holder);
+    till.evict(VersionVector::default(), "/in");
+    assert_eq!(till.values(), ["expired", "live"]);
 }

@@ -149,7 +149,8 @@ impl EdgeCopy {
         // A view that is opened after this reading has every touch of a value that has expired by then.
         let (this, now) = (self.clone(), self.0.shard().engine.watch_time());
         let now = self.0.node().clocks.own.elapsed().map(|it| it.at_most(now));
-        self.view(move |view| survey.run(view, now, this.stored_bytes()?))
+        let me = self.0.node().signer().public_key();
+        self.view(move |view| survey.run((view, &me), now, this.stored_bytes()?))
             .await
     }
 

@@ -240,13 +240,14 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// Plans the eviction of the values that have certainly expired by `now`. The copy takes `stored` bytes of the disk.
+    /// Plans the eviction of the values that have certainly expired by `now`. The copy takes `stored` bytes of the disk, and `me` is
+    /// the replica's public key.
     ///
     /// # Errors
     /// The view cannot be read.
     pub fn run(
         &self,
-        view: &impl View,
+        (view, me): (&impl View, &[u8; 32]),
         now: Option<Elapsed>,
         stored: u64,
     ) -> Result<Option<Evictor>, RebaseError> {
@@ -254,7 +255,7 @@ impl Survey {
         let released = earlier.map(|it| it.released).unwrap_or_default();
         let horizon = earlier.map(|it| it.horizon).unwrap_or_default();
         let now = now.unwrap_or(Elapsed::until(horizon));
-        let (mut selection, has_renewals) = self.select(view, now)?;
+        let (mut selection, has_renewals) = self.select(view, me, now)?;
         let mut sizes = Sizes::of(view, &selection, &self.scope, stored)?;
         let (history, removed) = self.unsent_history(view)?;
         let free = |it: &Sizes| space.free + stored.saturating_sub(it.confirmed + it.unsent);
@@ -299,19 +300,26 @@ impl Survey {
     }
 
     /// Selects the unconfirmed values. Also returns whether the site may have renewed a live value that other nodes have.
-    fn select(&self, view: &impl View, now: Elapsed) -> Result<(Selection, bool), RebaseError> {
+    fn select(
+        &self,
+        view: &impl View,
+        me: &[u8; 32],
+        now: Elapsed,
+    ) -> Result<(Selection, bool), RebaseError> {
         let (mut pinned, mut has_renewals) = (
             BTreeSet::new(),
             self.record.omissions.as_ref().is_some_and(|it| it.is_due),
         );
+        let state = view.state()?;
         let exposed = [
             self.record.eviction.as_ref().map(|it| &it.exposed),
             self.exposed.as_ref(),
         ];
         each_value(view, |key, row, value, all| {
             let is_confirmed = self.confirmed.covers(&value.dot);
-            let is_shared =
-                is_confirmed || exposed.iter().flatten().all(|it| it.covers(&value.dot));
+            let is_shared = is_confirmed
+                || !is_by(&state, &value.dot, me)
+                || exposed.iter().flatten().all(|it| it.covers(&value.dot));
             if is_shared && !has_outlived(value, now) && self.scope.covers(key) {
                 has_renewals |= row.generation(&value.dot) > 0;
                 if !is_confirmed && self.record.site.len() > 1 {
