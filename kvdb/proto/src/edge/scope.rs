@@ -103,7 +103,7 @@ pub struct EdgeRules {
     pub stuck: BTreeSet<DatabaseId>,
     /// The evicted copies. No peer gets their blocks or rows.
     pub evicted: BTreeMap<DatabaseId, Eviction>,
-    /// The values that each copy [omits](super::omissions), and the time by which they had expired.
+    /// The values that each copy omits, and the time by which they had expired.
     pub omitted: BTreeMap<DatabaseId, (Omitted, WallTime)>,
     /// The copies that are half rebased. They have no sessions, since a peer would conclude that it has all their writes.
     pub switching: BTreeSet<DatabaseId>,
