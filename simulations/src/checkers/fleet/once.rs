@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::internal::Manifest;
-use crdt::{Block, DatabaseId, Dot, RequestId, WriteSet};
+use crdt::{Answer, Block, DatabaseId, Dot, RequestId, WriteSet};
 use hoarder_proto::Durability;
 use hoarder_proto::registry::{Registry, registry_id};
 use hoarder_proto::wire::Code;
@@ -180,8 +180,16 @@ impl Check for Once {
             let [one, other] = [one, other].map(|it| it.author().public_key);
             one != other && edges.contains(&one) && edges.contains(&other)
         };
+        let is_lost_at_edge = |block: &Block| {
+            let (dot, mut requests) = (block.dot(), block.answers().iter());
+            edges.contains(&block.author().public_key)
+                && requests.all(|it| !self.committed.contains(&(it.request, dot)))
+                && (0..world.nodes()).all(|it| !model.copy(it, block.database()).covers(&dot))
+        };
         for block in model.blocks.values().filter(|it| !is_reissue(it)) {
-            for answer in block.answers() {
+            // The attempts of a counter's add have different ids, but one marker, which has no ops.
+            let is_lost_marker = |it: &Answer| it.ops.is_empty() && is_lost_at_edge(block);
+            for answer in block.answers().iter().filter(|it| !is_lost_marker(it)) {
                 if let Some(other) = answers.insert(answer.request, block)
                     && !self.may_repeat(&answer.request)
                     && !(self.is_retried(&answer.request) && are_two_edges(block, other))
