@@ -13,7 +13,7 @@ import select
 import sys
 import tempfile
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
@@ -25,14 +25,20 @@ from cluster import BINARY, ROOT, TIMEOUT, Cluster, Node, program, run, wait_unt
 
 BASELINE = Path(__file__).with_suffix(".json")
 TOLERANCE = 1.1
-COLUMNS = ["allocations", "task polls", "system calls", "disk syncs", "instructions"]
+COLUMNS = ["allocations", "task polls", "system calls", "disk syncs", "instructions", "hashed bytes"]
 CALLEES = {
     "allocations": re.compile(r"mi_(m|z|re)alloc_aligned\b"),
     "task polls": re.compile(r"tokio::runtime::task::state::State::transition_to_running\b"),
     "disk syncs": re.compile(r"(__)?fdatasync\b"),
     "clock reads": re.compile(r"clock_gettime|.*::clock_gettime_via_syscall"),
 }
+# The compression functions of `sha2` and `ring`. Valgrind hides the CPU's SHA instructions from them.
+SHA256 = re.compile(r"sha2::sha256::soft::.*compress|.*sha256_block_data_order")
 VALUE = "v" * 100
+LARGE_VALUE = "v" * 4096
+MEMBERS = 3
+# How often a holder may hash a large value, with all its other hashing counted in.
+MAX_PASSES = 1.2
 GROUP = 64
 ROUNDS = 4
 
@@ -49,18 +55,20 @@ class Workload(NamedTuple):
     headers: str = ""
 
 
-def group(number: int) -> str:
-    return json.dumps({"writes": [{"op": {"put": f"/many/{number:016}/{i}", "value": VALUE}} for i in range(GROUP)]})
+def group(prefix: str, value: str, number: int) -> tuple[str, str, str]:
+    writes = [{"op": {"put": f"/{prefix}/{number:016}/{i}", "value": value}} for i in range(GROUP)]
+    return "POST", "write-many", json.dumps({"writes": writes})
 
 
 WORKLOADS = {
     "put": Workload(30, 1, 2000, lambda number: ("PUT", f"keys/one/{number:024}", VALUE)),
-    "put in write-many": Workload(3, GROUP, 5000, lambda number: ("POST", "write-many", group(number))),
+    "put in write-many": Workload(3, GROUP, 5000, partial(group, "many", VALUE)),
     # No time passes, since a heartbeat costs as much as dozens of these calls.
     "get": Workload(90, 1, 0, lambda _: ("GET", f"keys/one/{0:024}", None)),
     "put if absent": Workload(
         24, 1, 2000, lambda number: ("PUT", f"keys/new/{number:024}", VALUE), "if-none-match: *\r\n"
     ),
+    "4 KiB in write-many": Workload(3, GROUP, 5000, partial(group, "long", LARGE_VALUE)),
 }
 
 
@@ -80,9 +88,22 @@ class Clock:
         self.limit[0] += microseconds * 1000
 
 
+def hashed_bytes(profile: str) -> int:
+    """SHA-256 has hundreds of unrolled instructions that run once for each 64 bytes. Only a few run less often."""
+    runs = defaultdict[str, Counter[str]](Counter)
+    for section in profile.split("\nfn="):
+        name, _, lines = section.partition("\n")
+        if SHA256.match(name):
+            own = re.sub(r"calls=.*\n.*", "", lines)
+            for address, count in re.findall(r"^(0x\w+) (\d+)", own, re.MULTILINE):
+                runs[name][address] += int(count)
+    tallies = (Counter(it.values()) for it in runs.values())
+    return 64 * sum(min((count for count, alike in it.items() if alike > 200), default=0) for it in tallies)
+
+
 def read_profile(path: Path) -> Counter[str]:
-    counts = Counter[str]()
     text = path.read_text()
+    counts = Counter({"hashed bytes": hashed_bytes(text)})
     for callee, calls in re.findall(r"^cfn=(.*)\ncalls=(\d+)", text, re.MULTILINE):
         counts.update({name: int(calls) for name, pattern in CALLEES.items() if pattern.match(callee)})
     instructions, system_calls = map(int, text.rpartition("\ntotals:")[2].split()[:2])
@@ -140,7 +161,8 @@ def measure(cluster: Cluster, profiles: Path, options: list[str]) -> Counts:
     launcher = ["env", f"LD_PRELOAD={library}", f"STEPPED_CLOCK_CONTROL={clock.path}", "TOKIO_WORKER_THREADS=2"]
     launcher += ["KVDB_LOG=error", program("valgrind"), "--quiet", "--tool=callgrind", "--fair-sched=yes"]
     launcher += ["--instr-atstart=no", "--collect-systime=yes", "--compress-strings=no", *options]
-    nodes = cluster.fleet(3, launcher=[*launcher, f"--callgrind-out-file={profiles}/%p", BINARY])
+    launcher += ["--dump-instr=yes", "--dump-line=no", "--compress-pos=no"]
+    nodes = cluster.fleet(MEMBERS, launcher=[*launcher, f"--callgrind-out-file={profiles}/%p", BINARY])
     pids = [str(node.process.pid) for node in nodes if node.process]
     # Agreement on the voters can take long under valgrind, and must not count toward the calls.
     for node in nodes:
@@ -164,7 +186,9 @@ def measure(cluster: Cluster, profiles: Path, options: list[str]) -> Counts:
         # The first round is the warm-up.
         rounds = [run_round(workload, index) for index in range(1 + ROUNDS)][1:]
         lowest = {column: min(it[column] for it in rounds) for column in COLUMNS}
-        if not all(count for column, count in lowest.items() if name != "get" or column != "disk syncs"):
+        if not all(
+            count for column, count in lowest.items() if name != "get" or column not in ("disk syncs", "hashed bytes")
+        ):
             sys.exit(f"a count is zero; {BINARY} needs its symbols: {lowest}")
         keys = workload.calls_per_round * workload.keys_per_call
         counts[name] = {column: round(count / keys, 2) for column, count in lowest.items()}
@@ -178,9 +202,14 @@ def main() -> None:
     arguments, options = parser.parse_known_args()
     with tempfile.TemporaryDirectory() as directory, closing(Cluster(Path(directory))) as cluster:
         counts = measure(cluster, (arguments.keep or cluster.directory).resolve(), options)
-    print(f"{'per key':18}", *(f"{column:>14}" for column in COLUMNS))
+    print(f"{'per key':20}", *(f"{column:>14}" for column in COLUMNS))
     for name, row in counts.items():
-        print(f"{name:18}", *(f"{row[column]:14,.1f}" for column in COLUMNS))
+        print(f"{name:20}", *(f"{row[column]:14,.1f}" for column in COLUMNS))
+    print(f"{'if absent / put':20}", *(f"{counts['put if absent'][it] / counts['put'][it]:14.2f}" for it in COLUMNS))
+    passes = counts["4 KiB in write-many"]["hashed bytes"] / MEMBERS / len(LARGE_VALUE)
+    print(f"A holder hashes a value of 4 KiB {passes:.2f} times.")
+    if not 1 <= passes <= MAX_PASSES:
+        sys.exit(f"expected 1 to {MAX_PASSES}")
     if arguments.update:
         BASELINE.write_text(json.dumps(counts, indent=2) + "\n")
     baseline: Counts = json.loads(BASELINE.read_text())
@@ -188,7 +217,8 @@ def main() -> None:
         f"{name}: {column} rose from {before} to {counts[name][column]}"
         for name, row in baseline.items()
         for column, before in row.items()
-        if counts[name][column] > before * TOLERANCE
+        # Periodic jobs do much of the hashing beside small values.
+        if counts[name][column] > before * TOLERANCE and column != "hashed bytes"
     ]
     if risen:
         sys.exit("\n".join([*risen, "If that is intended, run: make cost ARGS=--update"]))
