@@ -258,7 +258,7 @@ impl Manifests {
     }
 
     /// Whether a block is a reissue or has one.
-    pub fn concerns(&self, dot: Dot) -> bool {
+    pub(crate) fn concerns(&self, dot: Dot) -> bool {
         self.get(&dot.replica).is_some() || self.speakers(dot).next().is_some()
     }
 
@@ -349,8 +349,7 @@ impl Manifests {
     }
 }
 
-/// The touch that beats the others.
-pub fn greatest(touches: impl Iterator<Item = Touch>) -> Option<Touch> {
+pub(super) fn greatest(touches: impl Iterator<Item = Touch>) -> Option<Touch> {
     touches
         .filter(|it| it.generation > 0)
         .reduce(|a, b| if b.beats(a) { b } else { a })

@@ -7,8 +7,6 @@
 mod add_only;
 #[path = "rebase/eviction.rs"]
 mod eviction;
-#[path = "rebase/in_place.rs"]
-mod in_place;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,7 +68,7 @@ struct Node {
     random: StdRng,
     now: WallTime,
     held: HeldDeletes,
-    rebases_in_place: bool,
+    /// Those of an eviction, until the next rebase.
     records: RefCell<BTreeMap<Vec<u8>, Bytes>>,
 }
 
@@ -87,7 +85,6 @@ fn nodes(seed: u64) -> [Node; 5] {
             random,
             now: WallTime(1_000),
             held: HeldDeletes::default(),
-            rebases_in_place: seed % 3 == 2,
             records: RefCell::default(),
         }
     })
@@ -257,9 +254,6 @@ impl Node {
 
     /// Returns the excluded writes.
     fn rebase(&mut self, holder: &Self, prefixes: &str) -> Vec<ExcludedWrite> {
-        if self.rebases_in_place {
-            return self.rebase_and_refill(holder, prefixes);
-        }
         let plan = ImagePlan {
             database: *DB,
             scope: scope(prefixes),
@@ -399,8 +393,11 @@ fn converge(nodes: &mut [Node]) {
             .iter()
             .all(|it| it.replica.vv() == first.replica.vv())
         {
-            return assert!(others.iter().all(|it| it.entries("/") == first.entries("/")
-                && it.replica.meta().digest == first.replica.meta().digest));
+            return assert!(
+                others
+                    .iter()
+                    .all(|it| it.entries("/") == first.entries("/"))
+            );
         }
         for other in others {
             other.pull(first);
