@@ -28,7 +28,7 @@ def cid_of(block: bytes) -> CID:
 
 def read_car(data: bytes) -> tuple[list[CID], dict[CID, Any]]:
     """The roots and the decoded blocks, each of which must match its CID and be canonical."""
-    file, blocks = io.BytesIO(data), {}
+    file, blocks = io.BytesIO(data), dict[CID, Any]()
     header: Any = dag_cbor.decode(file.read(varint.decode(file)))
     assert (sorted(header), header["version"]) == (["roots", "version"], 1)
     while file.tell() < len(data):
