@@ -17,6 +17,7 @@ use crate::effect::Effect;
 use crate::heads::Heads;
 use crate::inheritance::Inheritance;
 use crate::input::{Input, Token};
+use crate::omitted::Omitted;
 use crate::pending::{Pending, PendingLimits};
 use crate::precedence::Precedence;
 use crate::quarantine::{Conflicts, Quarantined};
@@ -354,6 +355,30 @@ pub type Site = std::sync::Arc<BTreeSet<[u8; 32]>>;
 /// Lets a replica remove the surplus copies of its whole site's requests. Its rebase would reissue them without their request ids.
 pub fn set_site(replica: &mut Replica, site: Option<Site>) {
     replica.site = site;
+}
+
+/// Names the values that an edge replica's copy omits.
+pub fn set_omitted(replica: &mut Replica, omitted: Option<&Omitted>) {
+    replica.reissues.omitted = omitted.cloned().unwrap_or_default();
+}
+
+/// Replaces rows without a block, for a rebase in place. No retained block may have put a value that this removes.
+///
+/// # Errors
+/// The view cannot be read; the replica must then be dropped.
+pub fn rewrite_rows<V: View>(
+    replica: &mut Replica,
+    rows: Vec<(crate::Key, crate::Row)>,
+    view: &V,
+) -> Result<Step, V::Error> {
+    let mut turn = replica.begin();
+    for (key, new) in rows {
+        let (row, digest) = (turn.row(view, &key)?.change(), &mut replica.meta.digest);
+        row.siblings().iter().for_each(|it| digest.remove(it.check));
+        new.siblings().iter().for_each(|it| digest.add(it.check));
+        *row = new;
+    }
+    Ok(replica.finish(turn))
 }
 
 /// As [`Replica::handle`] for [`Input::Write`].

@@ -455,6 +455,7 @@ impl WriteSet {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.blocks.is_empty()
+            && self.rows.is_empty()
             && self.truncation.entries.is_empty()
             && self.snapshot.is_empty()
             && self.requests.is_empty()

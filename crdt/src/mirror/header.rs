@@ -5,7 +5,16 @@ use bytes::Bytes;
 use crate::codec::cbor::{Reader, Writer};
 use crate::snapshot::purpose::{is_rebase, rebase_head};
 use crate::snapshot::{Purpose, SnapshotError, codec};
-use crate::{Dot, VersionVector};
+use crate::{Dot, Key, Sibling, VersionVector, WallTime};
+
+/// The values that a rebase in place does not download.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Omit {
+    /// Those that have expired by this time.
+    pub expired_by: WallTime,
+    /// Also those of the blocks that the copy has merged.
+    pub merged: bool,
+}
 
 /// How a complete mirror is applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,6 +22,8 @@ pub enum Goal {
     Join,
     /// Replaces the copy when its edge replica says so.
     Rebase,
+    /// The same, except that the switch leaves the rows for the edge replica to rewrite.
+    RebaseInPlace(Omit),
     /// Replaces a copy that may be corrupt, so the mirror takes nothing from it.
     Repair(Purpose),
 }
@@ -21,8 +32,19 @@ impl Goal {
     pub(crate) fn purpose(self) -> Purpose {
         match self {
             Self::Join => Purpose::Join,
-            Self::Rebase => Purpose::ReplaceAndLose,
+            Self::Rebase | Self::RebaseInPlace(_) => Purpose::ReplaceAndLose,
             Self::Repair(purpose) => purpose,
+        }
+    }
+
+    /// A join takes no value from a merged block: the copy has that value, or has removed it.
+    pub(super) fn needs_value(self, key: &Key, value: &Sibling, is_merged: bool) -> bool {
+        match self {
+            Self::Join => !is_merged,
+            Self::RebaseInPlace(omit) if !key.is_reserved() => {
+                !(value.is_expired(omit.expired_by) || omit.merged && is_merged)
+            }
+            _ => true,
         }
     }
 
@@ -32,6 +54,7 @@ impl Goal {
 }
 
 /// `[[witness], [writer, seq, …], sender, 0]`, wrapped like a snapshot's header. The last item keeps it from passing for a wrapping.
+/// A rebase in place has 1 there, and its [`Omit`] follows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
     pub goal: Goal,
@@ -55,9 +78,13 @@ impl Header {
                 out.bytes(&dot.replica.0).uint(dot.seq);
             }
         }
-        out.bytes(&self.sender).uint(0);
+        out.bytes(&self.sender);
         match self.goal {
-            Goal::Rebase => rebase_head(out.as_slice()),
+            Goal::RebaseInPlace(it) => out.uint(1).uint(it.expired_by.0).uint(it.merged.into()),
+            _ => out.uint(0),
+        };
+        match self.goal {
+            Goal::Rebase | Goal::RebaseInPlace(_) => rebase_head(out.as_slice()),
             goal => goal.purpose().wrap(out.into_bytes()),
         }
     }
@@ -71,7 +98,7 @@ impl Header {
             let count = input.array("dots", input.left())? / 2;
             (0..count).map(|_| codec::dot(&mut input)).collect()
         };
-        Some(Self {
+        let mut this = Self {
             goal: match purpose {
                 _ if is_rebase(staged) => Goal::Rebase,
                 Purpose::Join => Goal::Join,
@@ -80,7 +107,14 @@ impl Header {
             witness: dots().ok()?.pop(),
             merged: (dots().ok()?.iter().map(|it| (it.replica, it.seq))).collect(),
             sender: input.bytes("a sender", input.left()).ok()?,
-        })
+        };
+        if input.uint("a flag").ok()? > 0 {
+            this.goal = Goal::RebaseInPlace(Omit {
+                expired_by: WallTime(input.uint("a time").ok()?),
+                merged: input.uint("a flag").ok()? > 0,
+            });
+        }
+        Some(this)
     }
 }
 

@@ -24,7 +24,7 @@ mod slots;
 pub(crate) mod source;
 
 pub use entry::{Entry, MAX_POSITION_BYTES, Position, Span};
-pub use header::{Goal, Header, may_hold_values_of};
+pub use header::{Goal, Header, Omit, may_hold_values_of};
 pub use receiver::{Changes, Preserved, Split, Surveyed, preserve};
 pub use sender::{Listed, Listing, Request, Response, Summary, Verdict, Wanted, respond};
 pub use slots::{Mirror, MirrorError, RecordWrite};

@@ -119,7 +119,8 @@ impl<V: View> Mirror<'_, V> {
                 }
             }
             part.size += 1;
-            let is_missing = (slot.unfinished()).is_some_and(|it| self.needs_value(&it.dot))
+            let is_missing = slot.unfinished().is_some()
+                && matches!(slot.mirrored(), Some(Entry::Sibling(key, it, _)) if self.needs_value(key, it))
                 && !Defect::MirrorValueUnawaited.is_active();
             if let Some(entry) = slot.mirrored() {
                 let hash = entry.hash();
@@ -203,7 +204,7 @@ impl<V: View> Mirror<'_, V> {
             return Ok(());
         }
         if let Entry::Sibling(key, sibling, _) = &mut entry {
-            if !self.needs_value(&sibling.dot) {
+            if !self.needs_value(key, sibling) {
                 sibling.value = None;
             } else if let Some(value) = &sibling.value {
                 if !is_value_of(key, sibling, value) {
@@ -327,7 +328,9 @@ pub fn preserve<V: View>(view: &V, goal: Goal, turn: &Turn) -> Read<Preserved, V
             match mirror.record(&position)? {
                 None => {
                     if let Entry::Sibling(_, sibling, _) = &mut old {
-                        let value = (goal != Goal::Join).then(|| mirror.own_value(key, sibling));
+                        let value = goal
+                            .needs_value(key, sibling, true)
+                            .then(|| mirror.own_value(key, sibling));
                         sibling.value = value.transpose()?;
                     }
                     put(&mut preserved.before, position, old);

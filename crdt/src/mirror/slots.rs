@@ -95,9 +95,32 @@ pub struct Mirror<'a, V> {
 }
 
 impl<'a, V: View> Mirror<'a, V> {
-    /// A join takes no value from a merged block: the copy has that value, or has removed it.
-    pub(super) fn needs_value(&self, dot: &Dot) -> bool {
-        self.goal != Goal::Join || !self.merged.covers(dot)
+    pub(super) fn needs_value(&self, key: &Key, value: &Sibling) -> bool {
+        (self.goal).needs_value(key, value, self.merged.covers(&value.dot))
+    }
+
+    /// The sender's version vector.
+    pub fn blocks(&self) -> Read<VersionVector, V> {
+        let mut blocks = VersionVector::default();
+        for found in self.records(&Span::BEFORE_ROWS) {
+            let (_, Record::Present(Entry::Writer(id, entry), _)) = found? else {
+                break;
+            };
+            blocks.raise(id, entry.seq);
+        }
+        Ok(blocks)
+    }
+
+    /// The number of staged siblings, and the bytes of their downloaded values.
+    pub fn staged_size(&self) -> Read<(u64, u64), V> {
+        let (mut count, mut bytes) = (0, 0);
+        for found in self.records(&Span::ROWS) {
+            if let (_, Record::Present(Entry::Sibling(_, it, _), received)) = found? {
+                count += 1;
+                bytes += u64::from(it.value.map_or(received, |_| it.len));
+            }
+        }
+        Ok((count, bytes))
     }
 
     pub(super) fn record(&self, position: &[u8]) -> Read<Option<Record>, V> {
@@ -164,8 +187,8 @@ impl<'a, V: View> Mirror<'a, V> {
     }
 
     /// Supplies the value of a sibling of a complete mirror, if applying it needs that.
-    pub(crate) fn fill(&self, key: &Key, sibling: &mut Sibling) -> Read<(), V> {
-        if sibling.value.is_some() || !self.needs_value(&sibling.dot) {
+    pub fn fill(&self, key: &Key, sibling: &mut Sibling) -> Read<(), V> {
+        if sibling.value.is_some() || !self.needs_value(key, sibling) {
             return Ok(());
         }
         let position = sibling_position(key, &sibling.dot);
@@ -235,12 +258,12 @@ impl<'a, V: View> Mirror<'a, V> {
         })
     }
 
-    pub(crate) fn row(&self, key: &Key) -> Read<Row, V> {
+    pub fn row(&self, key: &Key) -> Read<Row, V> {
         let found = self.rows_in(&Span::of_key(key)).next().transpose()?;
         Ok(found.map(|it| it.1).unwrap_or_default())
     }
 
-    pub(crate) fn filled(&self, key: &Key, row: &Row) -> Read<Row, V> {
+    pub fn filled(&self, key: &Key, row: &Row) -> Read<Row, V> {
         let mut siblings = row.siblings().to_vec();
         for sibling in &mut siblings {
             self.fill(key, sibling)?;

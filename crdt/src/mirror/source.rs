@@ -111,8 +111,8 @@ impl<V: View> Mirror<'_, V> {
         for found in self.records(&Span::ROWS) {
             let (position, record) = found?;
             bytes += ROW_BYTES + position.len() as u64;
-            if let Record::Present(Entry::Sibling(_, sibling, _), _) = record
-                && self.needs_value(&sibling.dot)
+            if let Record::Present(Entry::Sibling(key, sibling, _), _) = record
+                && self.needs_value(&key, &sibling)
             {
                 bytes += u64::from(sibling.len);
             }
@@ -137,6 +137,9 @@ impl<V: View> Mirror<'_, V> {
         meta: &Meta,
         max_bytes: u64,
     ) -> Read<bool, V> {
+        if matches!(self.goal, Goal::RebaseInPlace(_)) {
+            return Ok(true);
+        }
         if !self.goal.uses_copy() || meta.keys == 0 {
             return Ok(false);
         }

@@ -258,7 +258,7 @@ impl Manifests {
     }
 
     /// Whether a block is a reissue or has one.
-    pub(crate) fn concerns(&self, dot: Dot) -> bool {
+    pub fn concerns(&self, dot: Dot) -> bool {
         self.get(&dot.replica).is_some() || self.speakers(dot).next().is_some()
     }
 
@@ -349,7 +349,8 @@ impl Manifests {
     }
 }
 
-pub(super) fn greatest(touches: impl Iterator<Item = Touch>) -> Option<Touch> {
+/// The touch that beats the others.
+pub fn greatest(touches: impl Iterator<Item = Touch>) -> Option<Touch> {
     touches
         .filter(|it| it.generation > 0)
         .reduce(|a, b| if b.beats(a) { b } else { a })

@@ -13,6 +13,7 @@ pub(crate) mod manifest;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::duplicates::Twin;
+use crate::omitted::Omitted;
 use crate::{Block, Change, Dot, Key, Op, Row, Touch, Turn, VersionVector, View};
 use manifest::{Fate, Manifest, Manifests, greatest};
 
@@ -46,6 +47,7 @@ impl Findings {
 pub(crate) struct Reissues {
     pub(crate) manifests: Manifests,
     pub(crate) findings: Findings,
+    pub(crate) omitted: Omitted,
     /// `manifests` has all that are stored.
     is_loaded: bool,
 }
@@ -69,6 +71,11 @@ fn deletes(dots: BTreeMap<Key, Vec<Dot>>) -> impl Iterator<Item = Op> {
 }
 
 impl Reissues {
+    /// Forgets what it has read from the rows.
+    pub(crate) fn reset(&mut self) {
+        self.omitted = std::mem::take(self).omitted;
+    }
+
     pub(crate) fn load<V: View>(&mut self, view: &V) -> Result<(), V::Error> {
         if !std::mem::replace(&mut self.is_loaded, true) {
             self.manifests.read(&view.row(&Key::ballots())?, view)?;
@@ -210,6 +217,7 @@ impl Reissues {
                 let others = all.speakers(earlier).chain(all.speakers(later));
                 let mut others = others.map(|it| it.0).chain([later]);
                 let was_replaced = attempts[1] == dot
+                    && !self.omitted.has_key(key)
                     && others.all(|it| attempts.contains(&it) || !merged.covers(&it))
                     && row.siblings().iter().all(|it| it.stamp >= block.stamp());
                 self.findings
@@ -274,7 +282,12 @@ impl Reissues {
             let Some(decider) = all.decider(&key, original, merged) else {
                 continue;
             };
-            let (current, dots) = (row.touch_of(&decider), all.dots(&key, original, row));
+            if self.omitted.get(&key, original).is_some() {
+                continue;
+            }
+            // During a rebase in place, the row may still have the discarded original.
+            let dots = all.dots(&key, original, row).filter(|it| merged.covers(it));
+            let current = row.touch_of(&decider);
             if let Some(current) = current.filter(|_| !found.is_gone) {
                 let touch = greatest(
                     found

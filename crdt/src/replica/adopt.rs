@@ -11,7 +11,6 @@ use crate::duplicates::Twin;
 use crate::heads::Heads;
 use crate::mutation::{Mutation, active};
 use crate::precedence::Findings;
-use crate::reissue::Reissues;
 use crate::snapshot::Joined;
 use crate::step::{Step, Turn};
 use crate::store::{RequestRecord, SnapshotWrite, View, seqs};
@@ -106,7 +105,7 @@ impl Replica {
     /// Atomically adopts a join's version vector, heads, floors, digest, clock and rows, together with the writes of its last
     /// step. A replacing snapshot discards the previous state.
     pub fn switch(&mut self, joined: Joined, mut writes: Vec<SnapshotWrite>) -> Step {
-        self.reissues = Reissues::default();
+        self.reissues.reset();
         if joined.replaces {
             return self.replace(joined, writes);
         }

@@ -353,7 +353,7 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
                     .filter(|alive| dots.contains(alive))
                     .collect();
                 superseded.truncate(MAX_OP_SUPERSEDED);
-                if !superseded.is_empty() {
+                if !superseded.is_empty() && !self.replica.reissues.omitted.has_key(&key) {
                     ops.push(Op {
                         key,
                         change: Change::Tombstone,

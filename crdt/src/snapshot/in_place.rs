@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use crate::mirror::{Mirror, MirrorError};
+use crate::mirror::{Goal, Mirror, MirrorError};
 use crate::reissue::Reissues;
 use crate::{Dropped, Key, KeyRange, Order, Projection, Row, RowWrite, VersionVector, View};
 
@@ -70,6 +70,9 @@ impl InPlace {
         self,
         mirror: &Mirror<'_, V>,
     ) -> Result<Vec<Pair>, MirrorError<V::Error>> {
+        if matches!(mirror.goal, Goal::RebaseInPlace(_)) {
+            return Ok(Vec::new());
+        }
         let mut keys = mirror.staged_keys(u64::MAX)?.unwrap_or_default();
         keys.extend(self.concerned);
         let pair = |key| {

@@ -203,7 +203,7 @@ impl SnapshotJoin {
         is_in_place: bool,
     ) -> Self {
         Self {
-            is_rebase: goal == Goal::Rebase,
+            is_rebase: matches!(goal, Goal::Rebase | Goal::RebaseInPlace(_)),
             mirror: Some(Source::new(goal, !is_in_place)),
             in_place: is_in_place.then(InPlace::default),
             ..Self::of(database, head, goal.purpose(), revision)

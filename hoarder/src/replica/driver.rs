@@ -268,6 +268,10 @@ impl Driver {
                 }
                 self.copy(record).await?.evict(*evictor).await?;
             }
+            EdgeAction::FollowOmitted(id, add_only) => {
+                let record = records.get(&id).ok_or("the copy has no record")?;
+                self.copy(record).await?.follow_omitted(add_only).await?;
+            }
             EdgeAction::ReleaseDeletes(id) => {
                 let copy = self
                     .copy(records.get(&id).ok_or("the copy has no record")?)

@@ -7,6 +7,8 @@
 mod add_only;
 #[path = "rebase/eviction.rs"]
 mod eviction;
+#[path = "rebase/in_place.rs"]
+mod in_place;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,7 +70,7 @@ struct Node {
     random: StdRng,
     now: WallTime,
     held: HeldDeletes,
-    /// Those of an eviction, until the next rebase.
+    rebases_in_place: bool,
     records: RefCell<BTreeMap<Vec<u8>, Bytes>>,
 }
 
@@ -85,6 +87,7 @@ fn nodes(seed: u64) -> [Node; 5] {
             random,
             now: WallTime(1_000),
             held: HeldDeletes::default(),
+            rebases_in_place: seed % 3 == 2,
             records: RefCell::default(),
         }
     })
@@ -254,6 +257,9 @@ impl Node {
 
     /// Returns the excluded writes.
     fn rebase(&mut self, holder: &Self, prefixes: &str) -> Vec<ExcludedWrite> {
+        if self.rebases_in_place {
+            return self.rebase_and_refill(holder, prefixes);
+        }
         let plan = ImagePlan {
             database: *DB,
             scope: scope(prefixes),
@@ -393,11 +399,8 @@ fn converge(nodes: &mut [Node]) {
             .iter()
             .all(|it| it.replica.vv() == first.replica.vv())
         {
-            return assert!(
-                others
-                    .iter()
-                    .all(|it| it.entries("/") == first.entries("/"))
-            );
+            return assert!(others.iter().all(|it| it.entries("/") == first.entries("/")
+                && it.replica.meta().digest == first.replica.meta().digest));
         }
         for other in others {
             other.pull(first);

@@ -32,11 +32,19 @@ pub(crate) struct EdgeRecords(pub(crate) RocksStore);
 
 impl Records for EdgeRecords {
     fn scan(&self, prefix: Vec<u8>) -> RecordScan<'_> {
+        self.scan_from(prefix.clone(), prefix)
+    }
+
+    fn scan_from(&self, prefix: Vec<u8>, start: Vec<u8>) -> RecordScan<'_> {
         let decode = |key: &[u8], record: &[u8]| {
             let value = Bytes::copy_from_slice(Reader::record(record)?.rest());
             Ok((key.get(1..).unwrap_or_default().to_vec(), value))
         };
-        let records = self.0.0.inner.scan(Family::Catalog, range(&prefix), decode);
+        let records = self.0.0.inner.scan(
+            Family::Catalog,
+            range(&start).start..range(&prefix).end,
+            decode,
+        );
         Box::new(records.map(|it| Ok(it?)))
     }
 

@@ -35,6 +35,8 @@ struct Release<'a> {
     floors: BTreeMap<ReplicaId, u64>,
     /// The commit discards all history, and [`delete_all_retained`] has run.
     is_replaced: bool,
+    /// The commit only rewrites rows for a rebase in place, which has discarded the blocks of the values that it removes.
+    is_rewrite: bool,
 }
 
 impl<'a> Releases<'a> {
@@ -52,6 +54,7 @@ impl<'a> Releases<'a> {
                 .filter(|it| layout::is_apart(it.len) && !stays(it.dot))
             {
                 let release = self.0.entry((number, rows)).or_default();
+                release.is_rewrite = set.blocks.is_empty() && set.snapshot.is_empty();
                 release.values.push((&write.key, dropped));
             }
         }
@@ -92,7 +95,7 @@ impl Release<'_> {
                     .entry(dot.replica)
                     .or_insert(view.floor(&dot.replica)?),
             };
-            if dot.seq <= floor || self.is_replaced {
+            if dot.seq <= floor || self.is_replaced || self.is_rewrite {
                 out.key.value_key(rows, key, dot);
                 out.delete(values);
             } else {

@@ -16,8 +16,8 @@ use kvdb_proto::clock::internal::{Offset, Terms};
 use kvdb_proto::engine::internal::Space;
 use kvdb_proto::engine::machine::Work;
 use kvdb_proto::internal::{
-    CopyPhase, CopyRecord, Evictor, HeldDeletes, Survey, Switch, SwitchPlan, Update, is_built,
-    prepare_image,
+    CopyPhase, CopyRecord, Evictor, HeldDeletes, Omissions, Survey, Switch, SwitchPlan, Update,
+    is_built, prepare_image,
 };
 use kvdb_proto::replication::access::Access;
 use kvdb_proto::replication::internal::{download, hurry, sessions, set_send_interval};
@@ -274,6 +274,7 @@ impl World {
             EdgeAction::Survey(survey) => self.survey_at_edge(id, &survey)?,
             EdgeAction::Evict(_, evictor) => self.evict_at_edge(id, *evictor)?,
             EdgeAction::ReleaseDeletes(database) => self.release_at_edge(id, database)?,
+            EdgeAction::FollowOmitted(copy, adds) => self.follow_at_edge(id, copy, &adds)?,
             EdgeAction::DropRegained(record) => {
                 let view = self.process(id)?.engine.store().view(&record.id()).ok()?;
                 record.drop_regained(&*records, &view).ok()?;
@@ -285,6 +286,21 @@ impl World {
             }
         }
         Some(())
+    }
+
+    fn follow_at_edge(
+        &self,
+        id: NodeId,
+        database: DatabaseId,
+        add_only: &crdt::internal::AddOnly,
+    ) -> Option<()> {
+        let view = self.process(id)?.engine.store().view(&database).ok()?;
+        Omissions::follow(
+            (&*self.fleet.edges.get(&id)?.records, database),
+            add_only,
+            &view,
+        )
+        .ok()
     }
 
     fn open_at_edge(&mut self, id: NodeId, database: DatabaseId) -> Option<()> {
@@ -357,7 +373,7 @@ impl World {
         let view = self.process(id)?.engine.store().view(&database).ok()?;
         let evictor = survey
             .run(
-                &view,
+                (&view, &self.view().public_key(id)),
                 Some(Elapsed::until(self.view().wall(id, self.now))),
                 0,
             )

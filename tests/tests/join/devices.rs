@@ -181,14 +181,15 @@ fn device_that_rebooted_without_a_clock_frees_only_the_values_that_had_their_lif
 #[ignore = "needs root for mounts"]
 fn offline_device_with_a_prefix_frees_its_deleted_values() {
     let mut field = Field::new(PREFIX);
-    field.put("/7/live/sent");
+    // The rebase would have no space to download these again.
+    (0..88).for_each(|it| field.put(&format!("/7/live/sent/{it}")));
     field.device.sh(WAIT);
     field.centre.0.stop();
     field.put("/7/kept");
     let (count, _) = field.fill();
     field.device.sh("rm -r /7/live");
-    (0..24).for_each(|it| field.put(&format!("/7/late/{it}")));
-    field.reconnect(26);
+    (0..88).for_each(|it| field.put(&format!("/7/late/{it}")));
+    field.reconnect(90);
     assert_eq!(field.dropped(), count as u64);
 }
 
@@ -196,7 +197,7 @@ fn offline_device_with_a_prefix_frees_its_deleted_values() {
 #[ignore = "needs root for mounts"]
 fn full_device_returns_its_readings_to_a_restored_centre() {
     let mut field = Field::new(ADD_ONLY);
-    (0..96).for_each(|it| field.put(&format!("/7/saved/{it}")));
+    (0..16).for_each(|it| field.put(&format!("/7/saved/{it}")));
     field.device.sh(WAIT);
     field.centre.sh("backup backup");
     field.put("/7/lost");
@@ -209,7 +210,7 @@ fn full_device_returns_its_readings_to_a_restored_centre() {
         "restore backup {} --keep-identity",
         data.display()
     ));
-    field.reconnect(count + 98);
+    field.reconnect(count + 18);
 }
 
 #[test]

@@ -201,6 +201,8 @@ impl Edge {
             limits
                 .evicted
                 .extend(record.eviction.clone().map(|it| (*id, it)));
+            let omissions = record.omissions.iter();
+            (limits.omitted).extend(omissions.map(|it| (*id, (it.values.clone(), it.horizon))));
         }
         if let Some(grant) = self.grant() {
             let mut keys = self.site_keys(*me);

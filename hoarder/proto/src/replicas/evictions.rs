@@ -7,7 +7,8 @@ use kvdb_proto::engine::internal::Level;
 use kvdb_proto::internal::Evictor;
 
 use super::machine::EdgeObservation;
-use super::sample::{CopySample, Download};
+use super::rebaser::Rebaser;
+use super::sample::Download;
 use crate::Moment;
 
 /// How long a copy must have been unable to send, and the pause between its surveys, while puts pass.
@@ -38,22 +39,16 @@ impl Evictions {
     pub(super) fn next(
         &mut self,
         seen: &EdgeObservation,
-        (is_online, stuck): (bool, &BTreeMap<DatabaseId, String>),
+        (is_online, rebaser): (bool, &Rebaser),
         now: Moment,
     ) -> Option<(DatabaseId, u64)> {
-        let own = |id: &DatabaseId, sample: &CopySample| {
-            Some(seen.records.get(id)?.eviction.as_ref()?.rebase_bytes + sample.history_bytes)
-        };
-        let total: u64 = seen.samples.iter().filter_map(|(id, it)| own(id, it)).sum();
+        let own = |id: &DatabaseId| Some(seen.records.get(id)?.eviction.as_ref()?.rebase_bytes);
+        let total: u64 = seen.samples.keys().filter_map(own).sum();
         self.copies.retain(|id, _| seen.samples.contains_key(id));
         self.refusing = None;
         let mut due = Vec::new();
         for (id, sample) in &seen.samples {
-            let (copy, own, space) = (
-                self.copies.entry(*id).or_default(),
-                own(id, sample),
-                sample.space,
-            );
+            let (copy, own, space) = (self.copies.entry(*id).or_default(), own(id), sample.space);
             // A holder closes the sessions of an idle database.
             if sample.base.is_some() || is_online && sample.unsent.is_empty() {
                 copy.could_send_at = now;
@@ -65,10 +60,16 @@ impl Evictions {
             let is_urgent = space.free < needed || sample.is_history_full;
             let is_short = is_urgent
                 || space.free < space.evicts_below(total) && sample.download == Download::None;
+            let is_stuck = rebaser.is_stuck(id, sample);
             let is_wanted = match own {
                 // A crash may have interrupted the last eviction.
-                Some(_) => is_short || stuck.contains_key(id) || copy.surveyed.is_none(),
-                None if stuck.contains_key(id) => is_short || space.level >= Level::Low,
+                Some(_) => is_short || is_stuck || copy.surveyed.is_none(),
+                // An ordinary rebase can lack space on a disk that is half empty.
+                None if is_stuck => {
+                    is_short
+                        || space.level >= Level::Low
+                        || space.reserve > 0 && rebaser.failures > 1
+                }
                 None if is_urgent && !is_online => sample.base.is_none(),
                 None => is_short && now >= copy.could_send_at + INTERVAL,
             };

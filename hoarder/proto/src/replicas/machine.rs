@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crdt::internal::AddOnly;
 use crdt::internal::partition::base_name;
 use crdt::{Backoff, DatabaseId, DatabaseName, VersionVector};
 use kvdb_proto::PeerId;
@@ -74,6 +75,8 @@ pub enum EdgeAction {
     Survey(Box<Survey>),
     /// Run all steps of an eviction.
     Evict(DatabaseId, Box<Evictor>),
+    /// Call `Omissions::follow`.
+    FollowOmitted(DatabaseId, AddOnly),
     /// Release the held deletes, and call [`EdgeMachine::released`].
     ReleaseDeletes(DatabaseId),
     /// Call [`CopyRecord::drop_regained`].
@@ -150,8 +153,16 @@ impl EdgeMachine {
         let mut sample = self.edge.observe(connected, self.is_online(), records);
         for (id, cause) in &self.rebaser.stuck {
             if let Some(name) = records.get(id).map(|it| base_name(&it.name)) {
+                let is_refill = records.get(id).is_some_and(|it| {
+                    it.eviction.is_none() && it.omissions.as_ref().is_some_and(|it| it.is_due)
+                });
+                let task = if is_refill {
+                    "fetch all live values of"
+                } else {
+                    "send its writes to"
+                };
                 let message = format!(
-                    "this replica cannot send its writes to {name} before a rebase, which it keeps retrying: {cause}"
+                    "this replica cannot {task} {name} before a rebase, which it keeps retrying: {cause}"
                 );
                 sample
                     .findings
@@ -206,15 +217,13 @@ impl EdgeMachine {
                 records.entry(*id).and_modify(|it| {
                     it.eviction.get_or_insert_default().rebase_bytes = evictor.rebase_bytes();
                 });
-                let mut rules = self.edge.rules(&self.me, &records);
-                edge_rules(&mut rules).evicting = Some(*id);
-                rules
+                self.edge.rules(&self.me, &records)
             }
             _ => self.edge.rules(&self.me, &records),
         };
         edge_rules(&mut rules)
             .stuck
-            .extend(self.rebaser.stuck.keys());
+            .extend(self.rebaser.muted(&seen.samples));
         if self.rules.replace(rules.clone()).as_ref() != Some(&rules) {
             actions.insert(0, EdgeAction::SetAccess(rules));
         }
@@ -222,7 +231,7 @@ impl EdgeMachine {
         self.revoke(&records, &granted, &mut actions);
         let file = self.edge.encode_file();
         actions.extend((file != self.saved).then_some(EdgeAction::Save(file)));
-        self.maintain(seen, &records, &mut actions);
+        self.maintain(seen, &records, &mut actions, now);
         let members = targets
             .keys()
             .filter(|it| is_prepared && seen.members.contains(it));
@@ -394,7 +403,7 @@ impl EdgeMachine {
             self.pause = PAUSE;
             return Some(EdgeAction::Evict(id, Box::new(evictor)));
         }
-        let link = (self.is_online(), &self.rebaser.stuck);
+        let link = (self.is_online(), &self.rebaser);
         let (id, set_aside) = self.evictions.next(seen, link, now)?;
         let (record, sample) = (records.get(&id)?.clone(), seen.samples.get(&id)?);
         Some(EdgeAction::Survey(Box::new(Survey {
@@ -403,6 +412,8 @@ impl EdgeMachine {
             confirmed: sample.confirmed.clone(),
             space: sample.space,
             set_aside,
+            exposed: sample.sessions.exposed.clone(),
+            is_stuck: self.rebaser.is_stuck(&id, sample),
         })))
     }
 
@@ -439,6 +450,7 @@ impl EdgeMachine {
         seen: &EdgeObservation,
         records: &CopyRecords,
         actions: &mut Vec<EdgeAction>,
+        now: Moment,
     ) {
         // A saved grant may be out of date.
         let (is_online, site) = (self.is_online(), self.edge.site());
@@ -450,11 +462,20 @@ impl EdgeMachine {
             else {
                 continue;
             };
-            if record.lost > 0 && copy.searched != sample.merged {
+            // An omitted value would pass for one that the fleet has deleted.
+            let is_due = record.omissions.as_ref().is_some_and(|it| it.is_due);
+            if record.lost > 0 && !is_due && copy.searched != sample.merged {
                 copy.searched.clone_from(&sample.merged);
                 actions.push(EdgeAction::DropRegained(record.clone()));
             }
-            if record.holds_deletes && is_online && !sample.sessions.is_downloading {
+            if (record.omissions.as_ref()).is_some_and(|it| it.followed != sample.revision)
+                && let Some(scope) = self.edge.rebase_scope(&self.me, &record.name)
+            {
+                actions.push(EdgeAction::FollowOmitted(*id, scope.add_only));
+            }
+            let is_incomplete =
+                sample.sessions.is_downloading || self.rebaser.will_refill(id, sample, now);
+            if record.holds_deletes && is_online && !is_incomplete {
                 actions.push(EdgeAction::ReleaseDeletes(*id));
             }
             let known = sample
@@ -478,6 +499,7 @@ impl EdgeMachine {
                 continue;
             };
             let is_idle = record.is_complete()
+                && record.omissions.as_ref().is_none_or(|it| !it.is_due)
                 && sample.has_caught_up()
                 && !sample.sessions.is_downloading
                 && self.copies.get(&id).is_some_and(|it| it.is_sent);

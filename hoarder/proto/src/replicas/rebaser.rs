@@ -6,7 +6,7 @@ use crdt::{Backoff, DatabaseId, Dot};
 use kvdb_proto::PeerId;
 use kvdb_proto::replication::limits::SNAPSHOT_KEEP;
 
-use super::sample::{CopySample, Download};
+use super::sample::{CopySample, Download, Refill};
 use crate::Moment;
 
 /// How long an obstacle must last. A block that came from one holder looks like one until that holder acknowledges it.
@@ -17,6 +17,8 @@ const DOUBT_TIMEOUT: Moment = Moment::from_secs(20);
 const SITE_TIMEOUT: Moment = Moment::from_secs(45);
 /// The pause after a failed rebase.
 const RETRY: Backoff = Backoff::new(Moment::from_secs(4), Moment::from_secs(300));
+/// The pause after a rebase that only fetched omitted values. Each may add a manifest, which the fleet keeps for good.
+const REFILL_PAUSE: Backoff = Backoff::new(Moment::from_secs(4), Moment::from_secs(24 * 3_600));
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -51,7 +53,9 @@ pub(super) struct Rebaser {
     turn: Option<Turn>,
     /// Why the last rebase failed, for each copy that still needs one.
     pub(super) stuck: BTreeMap<DatabaseId, String>,
-    failures: u32,
+    pub(super) failures: u32,
+    /// For each copy that omits values, the number of its refills and the earliest time of the next.
+    refills: BTreeMap<DatabaseId, (u32, Moment)>,
     not_before: Moment,
 }
 
@@ -74,13 +78,19 @@ impl Rebaser {
             .iter()
             .filter(|(_, since)| now >= **since + SETTLE_TIME);
         let mut blocked: Vec<_> = lasting.map(|((id, _), _)| *id).collect();
+        self.refills
+            .retain(|id, _| samples.get(id).is_some_and(|it| it.refill.is_some()));
+        let due = samples
+            .iter()
+            .filter(|(id, it)| it.refill == Some(Refill::Due) && self.may_refill(id, now));
+        blocked.extend(due.map(|it| *it.0));
         // A download that a restart has interrupted comes first.
         blocked.sort_by_key(|id| {
             samples
                 .get(id)
                 .is_none_or(|it| it.download == Download::None)
         });
-        let may_be_blocked = |it: &CopySample| it.base.is_none() || !it.obstacles.is_empty();
+        let may_be_blocked = |it: &CopySample| it.base.is_none() || it.needs_rebase();
         self.stuck
             .retain(|id, _| samples.get(id).is_some_and(may_be_blocked));
         let mut steps = self.abandon_useless(samples, now);
@@ -114,6 +124,11 @@ impl Rebaser {
                 }
                 (_, Download::Built) => {
                     steps.push(Step::Switch(database));
+                    if sample.obstacles.is_empty() {
+                        let (count, next) = self.refills.entry(database).or_default();
+                        (*count, *next) =
+                            (count.saturating_add(1), now + REFILL_PAUSE.after(*count));
+                    }
                     Some(Phase::Downloading)
                 }
             };
@@ -147,7 +162,7 @@ impl Rebaser {
                 .map(|it| it.holder);
             if sample.base.is_none() {
                 offline = now;
-            } else if !sample.obstacles.is_empty()
+            } else if sample.needs_rebase()
                 && holder.is_some_and(|it| sample.sessions.open.contains_key(&it))
             {
                 useful = now;
@@ -163,6 +178,42 @@ impl Rebaser {
             }
         }
         steps
+    }
+
+    /// Whether a copy cannot send its writes, because its rebase has failed.
+    pub(super) fn is_stuck(&self, database: &DatabaseId, sample: &CopySample) -> bool {
+        self.stuck.contains_key(database) && !sample.obstacles.is_empty()
+    }
+
+    fn may_refill(&self, database: &DatabaseId, now: Moment) -> bool {
+        self.refills.get(database).is_none_or(|it| now >= it.1)
+    }
+
+    /// Whether a copy is about to fetch omitted values.
+    pub(super) fn will_refill(
+        &self,
+        database: &DatabaseId,
+        sample: &CopySample,
+        now: Moment,
+    ) -> bool {
+        matches!(sample.refill, Some(Refill::AfterSending | Refill::Due))
+            && self.failures == 0
+            && self.may_refill(database, now)
+    }
+
+    /// The copies that must send no blocks, because members would refuse them or because they would outdate a download.
+    pub(super) fn muted(&self, samples: &BTreeMap<DatabaseId, CopySample>) -> Vec<DatabaseId> {
+        let can_send = |id: &DatabaseId| {
+            samples
+                .get(id)
+                .is_some_and(|it| it.refill.is_some() && it.obstacles.is_empty())
+        };
+        let turn = self
+            .turn
+            .filter(|it| it.phase != Phase::Sending)
+            .map(|it| it.database);
+        let stuck = self.stuck.keys().copied().filter(|it| !can_send(it));
+        stuck.chain(turn.filter(can_send)).collect()
     }
 
     /// Whether the replica asks this member for its site's turn, or keeps it.

@@ -21,6 +21,15 @@ pub enum Download {
     Built,
 }
 
+/// Whether a copy that omits values must rebase to fetch some.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Refill {
+    Unneeded,
+    /// Once the fleet has the reissues of its last rebase.
+    AfterSending,
+    Due,
+}
+
 /// The state of one open copy.
 #[derive(Debug, Clone, Default)]
 pub struct CopySample {
@@ -36,7 +45,7 @@ pub struct CopySample {
     pub space: Space,
     /// It refuses puts because of its unsent history.
     pub is_history_full: bool,
-    pub(super) history_bytes: u64,
+    pub(super) revision: u64,
     pub(super) sessions: Sessions,
     /// The ready holders that have a session, and whether the copy has caught up with each.
     pub(super) holders: Vec<(PeerId, bool)>,
@@ -48,6 +57,8 @@ pub struct CopySample {
     pub(super) fleet: VersionVector,
     /// The blocks that keep the rest from being sent.
     pub(super) obstacles: Vec<Dot>,
+    /// `None` unless it omits values.
+    pub(super) refill: Option<Refill>,
 }
 
 impl CopySample {
@@ -67,7 +78,8 @@ impl CopySample {
             merged: state.merged(),
             unsent: unsent_blocks(&state, &confirmed, &record.site),
             confirmed,
-            history_bytes: state.meta.history_bytes,
+            revision: state.meta.revision,
+            refill: record.omissions.as_ref().map(|_| Refill::Unneeded),
             reaches_site: edge.site().keys().any(|it| sessions.open.contains_key(it)),
             download: match (sessions.is_downloading, is_built) {
                 (false, _) => Download::None,
@@ -83,11 +95,11 @@ impl CopySample {
         }
         if sample.holders.len() >= majority(quorum.ready.len()) {
             sample.base = sample.holders.first().map(|it| it.0);
+            let next = |(replica, _)| Dot {
+                replica,
+                seq: sample.fleet.get(&replica) + 1,
+            };
             if record.eviction.is_some() {
-                let next = |(replica, _)| Dot {
-                    replica,
-                    seq: sample.fleet.get(&replica) + 1,
-                };
                 sample.obstacles = sample
                     .merged
                     .beyond(&sample.fleet)
@@ -96,7 +108,23 @@ impl CopySample {
                     .collect();
             } else if let Some(scope) = edge.grant().and_then(|it| it.scope(me, &record.name)) {
                 sample.obstacles = obstacles(view, &sample.merged, &sample.fleet, &scope)?;
+            } else if record.omissions.is_some() {
+                // It cannot send rows instead of discarded blocks.
+                sample.obstacles = state
+                    .floors
+                    .beyond(&sample.fleet)
+                    .iter()
+                    .map(next)
+                    .collect();
             }
+        }
+        if let Some(it) = record.omissions.as_ref().filter(|it| it.is_due) {
+            let is_sent = sample.base.is_some() && sample.fleet.dominates(&it.reissued);
+            sample.refill = Some(if is_sent {
+                Refill::Due
+            } else {
+                Refill::AfterSending
+            });
         }
         Ok(Self { sessions, ..sample })
     }
@@ -105,6 +133,10 @@ impl CopySample {
     pub fn backlog(&self) -> u64 {
         let beyond = |(writer, seq): (_, u64)| seq.saturating_sub(self.confirmed.get(&writer));
         self.unsent.iter().map(beyond).sum()
+    }
+
+    pub(super) fn needs_rebase(&self) -> bool {
+        !self.obstacles.is_empty() || self.refill == Some(Refill::Due)
     }
 
     /// Whether no holder with a session is known to be ahead. A holder closes the sessions of an idle database.

@@ -7,9 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::internal::{Manifest, Manifests};
-use crdt::{Dot, Expiry, Key, ReplicaId, Sibling, VersionVector, View};
+use crdt::{Dot, Expiry, Key, ReplicaId, Row, Sibling, VersionVector, View};
 
 use super::image::Header;
+use super::in_place::split;
 use super::rebase::{RebaseError, Remains, put, weight};
 
 /// Compares the old copy's add-only keys with the current copy.
@@ -61,7 +62,7 @@ impl<'a, V: View> Adds<'a, V> {
         let end = |it: &Sibling| it.expiry.map_or(u64::MAX, Expiry::unix_ms);
         // A holder may have started the lifetime of the fleet's copy.
         let is_pending = value.expiry.and_then(super::pending::pending_ms).is_some();
-        for current in self.view.row(key)?.siblings() {
+        for current in split(&self.view.row(key)?, &self.merged)[0].siblings() {
             if (end(current) >= end(value) || (is_pending && current.stamp == value.stamp))
                 && value.value == Some(crate::list::value(self.view, key, current)?)
             {
@@ -74,11 +75,11 @@ impl<'a, V: View> Adds<'a, V> {
     /// Takes the old values of a key that the current copy does not know, winner last.
     pub(super) fn offer(
         &mut self,
-        key: &Key,
+        (key, current): (&Key, &Row),
         values: &[&Sibling],
         all: &Manifests,
     ) -> Result<(), RebaseError> {
-        let mut is_free = self.view.row(key)?.is_empty();
+        let mut is_free = current.is_empty();
         for value in values.iter().rev() {
             if self.others.contains(&value.dot.replica) || all.has_added(value.dot, &self.merged) {
                 continue;
@@ -120,7 +121,7 @@ impl<'a, V: View> Adds<'a, V> {
     /// Those of a key's values that must be set aside at the end. The key may have left the grant since the site delivered them.
     pub(super) fn missing(
         &self,
-        (key, is_add_only): (&Key, bool),
+        (key, current, is_add_only): (&Key, &Row, bool),
         values: &[&Sibling],
         all: &Manifests,
     ) -> Result<Vec<Dot>, RebaseError> {
@@ -128,7 +129,7 @@ impl<'a, V: View> Adds<'a, V> {
         for value in values {
             // Another value may be a correction, or the one with which this value has collided.
             let is_delivered = self.is_delivered(value, all);
-            let is_deleted = is_delivered && self.view.row(key)?.is_empty();
+            let is_deleted = is_delivered && current.is_empty();
             let is_present = (is_add_only || is_delivered) && self.is_present(key, value)?;
             if !is_deleted && !is_present {
                 missing.push(value.dot);

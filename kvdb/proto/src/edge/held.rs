@@ -8,13 +8,12 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
-use crdt::internal::{Fate, Manifests};
+use crdt::internal::{Fate, Manifests, key_hash};
 use crdt::limits::{MAX_UINT, MAX_VALUE_BYTES};
 use crdt::{
     Block, DatabaseId, Dot, Env, Key, KeyRange, Order, Prefix, Projection, ReplicaId, Row,
     VersionVector, View,
 };
-use sha2::{Digest as _, Sha256};
 
 use super::eviction::list::value_hash;
 use super::excluded::ExcludedWrite;
@@ -31,14 +30,6 @@ const MAX_EARLIER_HASHES: usize = 1 << 18;
 /// The memory for the results of one search.
 const SEARCH_BYTES: usize = 32 << 20;
 
-/// A purged or discarded key must not stay on disk.
-pub(super) fn hash(key: &Key) -> [u8; 8] {
-    Sha256::digest(key.as_bytes())
-        .first_chunk()
-        .copied()
-        .unwrap_or_default()
-}
-
 /// What one rebase has discarded.
 #[derive(Debug, Default)]
 pub struct Discarded {
@@ -54,7 +45,7 @@ pub struct Discarded {
 
 impl Discarded {
     pub(super) fn export(&mut self, key: &Key) {
-        self.export_hash(hash(key));
+        self.export_hash(key_hash(key));
     }
 
     pub(super) fn export_hash(&mut self, key: [u8; 8]) {
@@ -70,10 +61,10 @@ impl Discarded {
         knows(&self.lost)
             && !knows(&self.kept)
             && self.exported.len() < MAX_EXPORTED
-            && !self.exported.contains(&hash(key))
+            && !self.exported.contains(&key_hash(key))
             && !self
                 .exported
-                .contains(&value_hash(key, all.original(key, dot)))
+                .contains(&value_hash(key_hash(key), all.original(key, dot)))
     }
 
     pub(super) fn encode(&self) -> Bytes {

@@ -5,17 +5,18 @@ use std::iter::Peekable;
 
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
-use crdt::internal::{Manifests, keeps_expiry_of, mirror, updates_id};
-use crdt::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crdt::internal::{Manifests, keeps_expiry_of, key_hash, mirror, updates_id};
+use crdt::limits::MAX_KEY_BYTES;
 use crdt::snapshot::{Chunk, chunk_hash};
 use crdt::{
-    Block, Change, Check, DatabaseId, Dot, Expiry, Key, KeyRange, Op, Order, Prefix, Projection,
-    ReplicaId, ReplicaState, RequestId, Row, Sibling, Stamp, VersionVector, View,
+    Block, Change, DatabaseId, Dot, Key, KeyRange, Op, Order, Prefix, Projection, ReplicaId,
+    ReplicaState, RequestId, Row, Stamp, VersionVector, View, WallTime,
 };
 
-use super::held::hash;
+use super::in_place::{Planner, strays};
 use super::rebase::RebaseError;
 use super::records::{List, Records, Update, read_dot};
+use super::rows::{ImageRow, is_same, with_values};
 use super::scope::Scope;
 use super::unsent::{block, unsent_blocks};
 
@@ -25,6 +26,8 @@ const ROW: u8 = 1;
 const REQUEST: u8 = 2;
 /// The key of the grant's add-only prefixes and the site's keys, which follow the header.
 const ADD_ONLY: [u8; 2] = [HEADER, 1];
+/// The key of [`Header::revision`] and [`Header::in_place`].
+const SWITCH: [u8; 2] = [HEADER, 2];
 /// The part of a snapshot that has the rows.
 const ROWS_PART: u64 = 3;
 
@@ -48,9 +51,22 @@ pub(super) struct Header {
     pub(super) mates: BTreeSet<ReplicaId>,
     /// Hashes of the keys that the site's retained, unsent blocks change; `None` if the fleet lacks only the site's blocks.
     pub(super) own_keys: Option<BTreeSet<[u8; 8]>>,
+    /// The old copy's revision, if the copy was evicted or omitted values.
+    pub(super) revision: Option<u64>,
+    /// For a rebase in place, the time by which the values that it has not downloaded had expired.
+    pub(super) in_place: Option<WallTime>,
 }
 
 impl Header {
+    /// Whether the copy is known to be still the old one, because its switch has failed.
+    pub(super) fn is_unreplaced(&self, view: &impl View) -> Result<bool, RebaseError> {
+        let Some(revision) = self.revision else {
+            return Ok(false);
+        };
+        let next = view.log(revision + 1).next().transpose()?;
+        Ok(view.state()?.meta.log_floor <= revision && next.is_none_or(|it| it.names_block()))
+    }
+
     pub(super) fn encode(&self) -> Bytes {
         let mut writer = Writer::default();
         // Release 0.4.0 had no keys, and any number in their place.
@@ -94,6 +110,8 @@ impl Header {
             others: BTreeSet::new(),
             mates: BTreeSet::new(),
             own_keys,
+            revision: None,
+            in_place: None,
         };
         while reader.left() > 0 {
             let (Dot { replica, seq }, flags) = (read_dot(&mut reader)?, reader.uint("flags")?);
@@ -169,23 +187,15 @@ fn live_rows(view: &impl View) -> impl Iterator<Item = Found> {
     rows.map(|it| Ok(it?))
 }
 
+pub(super) fn row_suffix(key: &Key) -> Vec<u8> {
+    [&[ROW], key.as_bytes()].concat()
+}
+
 impl Update<'_> {
     /// `view` supplies the values that the row lacks.
     fn save_row(&mut self, key: &Key, row: &Row, view: &impl View) -> Result<(), RebaseError> {
-        let mut out = Writer::default();
-        for it in row.siblings() {
-            out.bytes(&it.dot.replica.0)
-                .uint(it.dot.seq)
-                .uint(row.generation(&it.dot));
-            out.bytes(&it.stamp.0.to_be_bytes())
-                .uint(it.expiry.map_or(0, Expiry::unix_ms));
-            out.bytes(&crate::list::value(view, key, it)?);
-        }
-        self.put(
-            List::Image,
-            &[&[ROW], key.as_bytes()].concat(),
-            out.into_bytes(),
-        )
+        let row = ImageRow::of(with_values(key, row, view)?);
+        self.put(List::Image, &row_suffix(key), row.encode())
     }
 
     /// Starts an image with the old rows that differ from the new ones, or that a manifest concerns.
@@ -195,11 +205,9 @@ impl Update<'_> {
         mut new: impl Iterator<Item = Found>,
         view: &impl View,
     ) -> Result<(), RebaseError> {
-        let version = |row: &Row| -> Vec<_> {
-            let all = row.siblings().iter();
-            all.map(|it| (it.dot, it.expiry, row.generation(&it.dot)))
-                .collect()
-        };
+        let merged = view.state()?.merged();
+        let mut planner = Planner::open(view, &merged)?;
+        self.clear(List::Patch, &[]);
         self.clear(List::Image, &[]);
         let (mut next, mut all) = ([None, None], Manifests::default());
         loop {
@@ -223,13 +231,14 @@ impl Update<'_> {
                 all.read(&before, view)?;
                 all.read(&after, view)?;
             }
-            let is_reissued =
-                |dot: Dot| all.get(&dot.replica).is_some() || all.speakers(dot).next().is_some();
             if key.is_reserved()
-                || version(&before) != version(&after)
-                || before.dots().any(is_reissued)
+                || !is_same(&before, &after)
+                || before.dots().any(|it| all.concerns(it))
             {
-                self.save_row(&key, &before, view)?;
+                match &mut planner {
+                    Some(it) => it.save(self, &key, [&before, &after], false)?,
+                    None => self.save_row(&key, &before, view)?,
+                }
             }
         }
     }
@@ -332,8 +341,22 @@ impl ImagePlan {
             let block = block(view, &entry.ok_or(COMPACTED)?.dot)?.ok_or(COMPACTED)?;
             keys.extend(block.ops().iter().map(|it| it.key.clone()));
         }
+        let merged = state.merged();
+        let mut planner = Planner::open(view, &merged)?;
         for key in keys {
-            update.save_row(&key, &view.row(&key)?, view)?;
+            let row = view.row(&key)?;
+            match &mut planner {
+                Some(it) => it.save(update, &key, [&row, &it.mirror.row(&key)?], true)?,
+                None => update.save_row(&key, &row, view)?,
+            }
+        }
+        if planner.is_some() || update.lacks_values()? {
+            let mut switch = Writer::default();
+            switch.uint(state.meta.revision);
+            if let Some(it) = planner {
+                switch.uint(it.horizon.0);
+            }
+            update.put(List::Image, &SWITCH, switch.into_bytes())?;
         }
         for (index, found) in (0..).zip(view.requests(None)) {
             let (request, record) = found?;
@@ -364,6 +387,8 @@ impl ImagePlan {
             mates: signed_by(&|it| self.site.contains(it) && *it != self.me),
             own_keys: self.own_keys(view, &state)?,
             merged: state.merged(),
+            revision: None,
+            in_place: None,
         };
         let mut add_only = Writer::default();
         write_prefixes(&mut add_only, self.scope.add_only.prefixes());
@@ -392,7 +417,7 @@ impl ImagePlan {
             for seq in self.fleet.get(&replica).max(state.floors.get(&replica)) + 1..=last {
                 let block = block(view, &Dot { replica, seq })?;
                 let ops = block.iter().flat_map(Block::ops);
-                keys.extend(ops.filter(|it| !is_add(it)).map(|it| hash(&it.key)));
+                keys.extend(ops.filter(|it| !is_add(it)).map(|it| key_hash(&it.key)));
             }
         }
         Ok(Some(keys))
@@ -479,6 +504,12 @@ impl<'a> Image<'a> {
                 header.site.insert(reader.bytes_of("a public key")?);
             }
         }
+        if let Some(mut reader) = this.next(|it| it == SWITCH)?.map(|it| Reader::new(it.1)) {
+            header.revision = Some(reader.uint("a revision")?);
+            if reader.left() > 0 {
+                header.in_place = Some(WallTime(reader.uint("a time")?));
+            }
+        }
         Ok((header, this))
     }
 
@@ -500,8 +531,8 @@ impl<'a> Image<'a> {
 
     pub(super) fn next_row(
         &mut self,
-        is_wanted: fn(&Key) -> bool,
-    ) -> Result<Option<(Key, Row)>, RebaseError> {
+        is_wanted: impl Fn(&Key) -> bool,
+    ) -> Result<Option<(Key, ImageRow)>, RebaseError> {
         let key_of = |suffix: &[u8]| Some(Key::from_stored(suffix.strip_prefix(&[ROW])?));
         let wanted =
             |suffix: &[u8]| key_of(suffix).is_some_and(|it| it.map_or(true, |it| is_wanted(&it)));
@@ -511,28 +542,27 @@ impl<'a> Image<'a> {
         else {
             return Ok(None);
         };
-        let (mut input, mut siblings, mut generations) =
-            (Reader::new(bytes), Vec::new(), Vec::new());
-        while input.left() > 0 {
-            let dot = read_dot(&mut input)?;
-            generations.push((dot, input.uint("a generation")?));
-            let stamp = Stamp(u64::from_be_bytes(input.bytes_of("a stamp")?));
-            let expiry = Expiry::at_unix_ms(input.uint("an expiry")?);
-            let value = input.bytes("a value", MAX_VALUE_BYTES)?;
-            siblings.push(Sibling {
-                dot,
-                stamp,
-                expiry,
-                len: u32::try_from(value.len())?,
-                // A reissue gets its own.
-                check: Check(0),
-                value: Some(value),
-            });
-        }
-        Ok(Some((
-            key?,
-            Row::new(siblings).with_generations(generations),
-        )))
+        Ok(Some((key?, ImageRow::decode(bytes)?)))
+    }
+
+    /// The remaining rows, in key order. Those of a rebase in place include the strays in the view.
+    pub(super) fn rows<V: View>(
+        &mut self,
+        header: &Header,
+        view: &V,
+    ) -> Result<impl Iterator<Item = Result<(Key, ImageRow), RebaseError>>, RebaseError> {
+        let strays = header.in_place.map(|_| strays(view, None)).transpose()?;
+        let mut strays = strays.into_iter().flatten().peekable();
+        let mut next = move || {
+            let limit = strays.peek().and_then(|it| it.as_ref().ok());
+            if let Some(saved) = self.next_row(|key| limit.is_none_or(|it| *key <= it.0))? {
+                strays.next_if(|it| it.as_ref().is_ok_and(|it| it.0 == saved.0));
+                return Ok(Some(saved));
+            }
+            let stray = strays.next().transpose()?;
+            Ok(stray.map(|(key, [_, it])| (key, ImageRow::of(it))))
+        };
+        Ok(std::iter::from_fn(move || next().transpose()))
     }
 
     /// Call it after the last row.

@@ -4,7 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::internal::{Fate, Manifest, Manifests, encloses, updates_id};
+use crdt::internal::{
+    Fate, Manifest, Manifests, Omitted, encloses, greatest, key_hash, updates_id,
+};
 use crdt::limits::{MAX_OP_SUPERSEDED, MAX_UINT, MAX_WRITER_SIBLINGS};
 use crdt::{
     Answer, Author, Block, Change, DatabaseId, Dot, Draft, Env, Key, Op, Prefix, ReplicaId,
@@ -14,9 +16,12 @@ use crdt::{
 use super::adds::Adds;
 use super::eviction::list::EvictedList;
 use super::excluded::{ExcludedWrite, is_subtotal};
-use super::held::{Discarded, hash};
+use super::held::Discarded;
 use super::image::{Header, Image, Record};
+use super::in_place::{find_value, split};
+use super::omissions::Omissions;
 use super::records::Records;
+use super::rows::{ImageRow, row_of, union};
 
 /// The memory charged for an op or a request, besides keys and values.
 const OVERHEAD_BYTES: usize = 512;
@@ -39,6 +44,9 @@ pub(super) fn weight(op: &Op) -> usize {
 /// How a key's old row differs from its current one.
 struct Difference<'a> {
     manifests: &'a Manifests,
+    /// The current row, with the omitted siblings.
+    current: &'a Row,
+    omitted: &'a Row,
     /// The values that neither copy has removed, winner last, each with its original and its current fate.
     alive: Vec<(&'a Sibling, Dot, Fate)>,
     removed: Vec<Dot>,
@@ -47,6 +55,13 @@ struct Difference<'a> {
 }
 
 impl<'a> Difference<'a> {
+    /// Keeps only the deletes and touches of omitted values, or only the others. No row shows whether the former are reissued.
+    fn retain(&mut self, is_omitted: bool) {
+        let is_kept = |dot: Dot| self.omitted.dots().any(|it| it == dot) == is_omitted;
+        self.removed.retain(|it| is_kept(*it));
+        self.touched.retain(|it| is_kept(it.0));
+    }
+
     /// The values of which the current copy has no dot, winner last.
     fn unknown(&self) -> Vec<&'a Sibling> {
         let unknown = self.alive.iter().filter(|it| it.2 == Fate::Unknown);
@@ -108,7 +123,6 @@ impl Pass {
 pub struct Rebase<'a, V> {
     old: Header,
     records: &'a dyn Records,
-    image: Image<'a>,
     evicted: Option<EvictedList<'a>>,
     view: &'a V,
     current: VersionVector,
@@ -138,13 +152,12 @@ impl<'a, V: View> Rebase<'a, V> {
         manifests.read(&view.row(&Key::ballots())?, view)?;
         let reserved = image
             .next_row(Key::is_reserved)?
-            .map(|it| it.1)
+            .map(|it| it.1.row)
             .unwrap_or_default();
         manifests.read(&reserved, view)?;
         Ok(Self {
             old,
             records,
-            image,
             evicted: EvictedList::open(records, *database)?,
             view,
             current: view.state()?.merged(),
@@ -163,10 +176,7 @@ impl<'a, V: View> Rebase<'a, V> {
     ) -> Result<(), RebaseError> {
         let (others, own_keys) = (self.old.others.clone(), self.old.own_keys.take());
         let mates = std::mem::take(&mut self.old.mates);
-        let (adds, add_only) = (
-            Adds::new(&self.old, self.view, 0)?,
-            self.old.scope.add_only.clone(),
-        );
+        let (adds, scope) = (Adds::new(&self.old, self.view, 0)?, self.old.scope.clone());
         self.compare(&[Prefix::root()].into(), &mut |key, mut found| {
             let mut report = |sibling, foreign: Option<Vec<Dot>>, generation| {
                 let foreign = foreign.unwrap_or_default();
@@ -176,13 +186,18 @@ impl<'a, V: View> Rebase<'a, V> {
                     ..ExcludedWrite::of(key, sibling)
                 })
             };
+            if scope.covers(key) {
+                found.retain(false);
+            }
             // Deletes and touches leave no dot that names their author.
-            let is_foreign = own_keys.as_ref().is_some_and(|it| !it.contains(&hash(key)));
+            let is_foreign = own_keys
+                .as_ref()
+                .is_some_and(|it| !it.contains(&key_hash(key)));
             found.alive.retain(|it| it.2 == Fate::Unknown);
             if found.alive.is_empty() && !found.removed.is_empty() {
                 report(None, is_foreign.then(|| found.removed.clone()), 0)?;
             }
-            let granted = (key, add_only.covers(key));
+            let granted = (key, found.current, scope.add_only.covers(key));
             let missing = adds.missing(granted, &found.unknown(), found.manifests)?;
             found.alive.retain(|it| missing.contains(&it.0.dot));
             for (dot, touch, sibling) in found.touched.into_iter().filter(|it| it.2.is_some()) {
@@ -201,13 +216,14 @@ impl<'a, V: View> Rebase<'a, V> {
                     )
                 })
         })
+        .map(drop)
     }
 
     /// What the replica must remember once [`Self::next_blocks`] has none.
     ///
     /// # Errors
     /// The image or the view cannot be read.
-    pub fn discarded(mut self) -> Result<Discarded, RebaseError> {
+    pub fn discarded(self) -> Result<Discarded, RebaseError> {
         let is_lost = |it: &&Sibling| {
             !self.current.covers(&it.dot) && self.manifests.get(&it.dot.replica).is_some()
         };
@@ -226,7 +242,7 @@ impl<'a, V: View> Rebase<'a, V> {
             }
             Ok(())
         })?;
-        for entry in self.evicted.into_iter().flat_map(EvictedList::entries) {
+        for entry in self.evicted.iter().flat_map(EvictedList::entries) {
             let (original, hash) = entry?;
             if !self.current.covers(&original) {
                 discarded.export_hash(hash);
@@ -241,11 +257,15 @@ impl<'a, V: View> Rebase<'a, V> {
     /// # Errors
     /// The image or the view cannot be read.
     pub fn next_blocks(
-        mut self,
+        self,
         max_bytes: usize,
         env: &mut Env<'_>,
     ) -> Result<Vec<Block>, RebaseError> {
-        let carried = self.evicted.map(|it| self.carried(it)).transpose()?;
+        let carried = self
+            .evicted
+            .as_ref()
+            .map(|it| self.carried(it))
+            .transpose()?;
         let (prefixes, originals) = self.next_originals(carried.as_ref());
         // Deletes come last, so that a key with a new value is never absent.
         if originals.is_empty() {
@@ -256,7 +276,7 @@ impl<'a, V: View> Rebase<'a, V> {
             bytes: 0,
             max_bytes,
         };
-        self.compare(&prefixes, &mut |key, found| {
+        let mut image = self.compare(&prefixes, &mut |key, found| {
             for (sibling, original, _) in &found.alive {
                 let put = put(key, sibling, &found.removed)?;
                 if let Some(remains) = pass.grow(*original, sibling.stamp, weight(&put)) {
@@ -270,7 +290,7 @@ impl<'a, V: View> Rebase<'a, V> {
             dot,
             stamp,
             keys,
-        }) = self.image.next_record()?
+        }) = image.next_record()?
         {
             let original = self
                 .manifests
@@ -292,12 +312,96 @@ impl<'a, V: View> Rebase<'a, V> {
         self.reissue(&prefixes, pass.originals, env)
     }
 
+    /// The next deletes and touches of omitted values, at the keys after `last`, which it advances. Repeating them changes nothing.
+    pub(super) fn next_omitted_blocks(
+        &self,
+        (last, max_bytes): (&mut Option<Key>, usize),
+        env: &mut Env<'_>,
+    ) -> Result<Vec<Block>, RebaseError> {
+        // A block has only one op for each key.
+        let (mut rounds, mut bytes) = (BTreeMap::<usize, Vec<Op>>::new(), 0);
+        self.compare(&self.old.scope.prefixes, &mut |key, mut found| {
+            if bytes <= max_bytes && Some(key) > last.as_ref() {
+                found.retain(true);
+                let deletes = found
+                    .removed
+                    .chunks(MAX_OP_SUPERSEDED)
+                    .map(|it| delete(key, it));
+                let touches = found
+                    .touched
+                    .iter()
+                    .map(|it| Op::touching(key.clone(), vec![it.0], it.1));
+                for (round, op) in deletes.chain(touches).enumerate() {
+                    bytes += weight(&op);
+                    rounds.entry(round).or_default().push(op);
+                }
+                *last = Some(key.clone());
+            }
+            Ok(())
+        })?;
+        let mut blocks = Vec::new();
+        for ops in rounds.into_values() {
+            blocks.extend(seal_ops(self.old.database, ops, env)?);
+        }
+        Ok(blocks)
+    }
+
+    /// The omitted values that a reissue can meet at its key.
+    pub(super) fn omitted_siblings(&self) -> Result<Omitted, RebaseError> {
+        let (mut values, (_, mut image)) =
+            (Vec::new(), Image::open(self.records, &self.old.database)?);
+        while let Some((key, ImageRow { row, omitted })) = image.next_row(|_| true)? {
+            let dots = omitted.dots().filter(|_| !row.is_empty());
+            values
+                .extend(dots.map(|it| ((key_hash(&key), self.manifests.original(&key, it)), None)));
+        }
+        Ok(values.into_iter().collect())
+    }
+
+    /// What the copy lacks once all blocks are merged.
+    pub(super) fn omissions(&self) -> Result<Omissions, RebaseError> {
+        let Some(horizon) = self.old.in_place else {
+            return Ok(Omissions::default());
+        };
+        let (mut values, mut is_due) = (Vec::new(), false);
+        self.compare(&[Prefix::root()].into(), &mut |key, found| {
+            let is_deleted = |dot| self.old.scope.covers(key) && found.removed.contains(&dot);
+            for value in found
+                .omitted
+                .siblings()
+                .iter()
+                .filter(|it| !is_deleted(it.dot))
+            {
+                let original = self.manifests.original(key, value.dot);
+                let ours = found
+                    .touched
+                    .iter()
+                    .filter(|it| it.0 == value.dot)
+                    .map(|it| it.1);
+                let touch =
+                    greatest(ours.chain(self.manifests.touch(key, original, found.current)));
+                let outlasts = |it: Touch| it.expiry.is_none_or(|it| it.unix_ms() > horizon.0);
+                is_due |= !value.is_expired(horizon) || touch.is_some_and(outlasts);
+                values.push(((key_hash(key), original), touch));
+            }
+            Ok(())
+        })?;
+        Ok(Omissions {
+            values: values.into_iter().collect(),
+            horizon,
+            reissued: self.current.clone(),
+            followed: self.view.state()?.meta.revision,
+            is_due,
+        })
+    }
+
     /// The only originals that the manifests of an evicted copy list. Leaving an evicted value out would delete it everywhere, and a
     /// long outage has too many dead blocks. Held deletes take care of the rest.
-    fn carried(&self, evicted: EvictedList<'_>) -> Result<BTreeSet<Dot>, RebaseError> {
+    fn carried(&self, evicted: &EvictedList<'_>) -> Result<BTreeSet<Dot>, RebaseError> {
         let (_, mut image) = Image::open(self.records, &self.old.database)?;
         let mut carried = BTreeSet::new();
-        while let Some((key, row)) = image.next_row(|_| true)? {
+        for found in image.rows(&self.old, self.view)? {
+            let (key, ImageRow { row, .. }) = found?;
             if self.old.scope.covers(&key) {
                 carried.extend(row.dots().map(|it| self.manifests.original(&key, it)));
             }
@@ -351,29 +455,41 @@ impl<'a, V: View> Rebase<'a, V> {
         (chosen, originals)
     }
 
-    /// Walks the image in key order.
+    /// Walks the rows of the image in key order, and returns its requests.
     fn compare(
-        &mut self,
+        &self,
         prefixes: &BTreeSet<Prefix>,
         visit: &mut dyn FnMut(&Key, Difference<'_>) -> Result<(), RebaseError>,
-    ) -> Result<(), RebaseError> {
-        while let Some((key, before)) = self.image.next_row(|_| true)? {
-            if prefixes.iter().any(|it| it.covers(&key)) {
-                visit(&key, self.difference(&key, &before, &self.view.row(&key)?)?)?;
+    ) -> Result<Image<'a>, RebaseError> {
+        let (_, mut image) = Image::open(self.records, &self.old.database)?;
+        for found in image.rows(&self.old, self.view)? {
+            let (key, ImageRow { row, omitted }) = found?;
+            if key.is_reserved() || !prefixes.iter().any(|it| it.covers(&key)) {
+                continue;
             }
+            let (stored, mut old) = (self.view.row(&key)?, row.siblings().to_vec());
+            for it in old.iter_mut().filter(|it| it.value.is_none()) {
+                it.value = find_value((&key, &stored), it.dot, &self.manifests, self.view)?;
+            }
+            let new = union(&split(&stored, &self.current)[0], &omitted);
+            visit(
+                &key,
+                self.difference(&key, [&row_of(old, &row), &new, &omitted])?,
+            )?;
         }
-        Ok(())
+        Ok(image)
     }
 
     fn difference<'r>(
         &'r self,
         key: &Key,
-        old: &'r Row,
-        new: &Row,
+        [old, new, omitted]: [&'r Row; 3],
     ) -> Result<Difference<'r>, RebaseError> {
         let all = &self.manifests;
         let mut found = Difference {
             manifests: all,
+            current: new,
+            omitted,
             alive: Vec::new(),
             removed: Vec::new(),
             touched: Vec::new(),
@@ -385,7 +501,11 @@ impl<'a, V: View> Rebase<'a, V> {
         };
         for dot in new.dots().filter(|it| before(*it) == Fate::Gone) {
             let original = all.original(key, dot);
-            match self.evicted.map_or(Ok(None), |it| it.get(key, original))? {
+            match self
+                .evicted
+                .as_ref()
+                .map_or(Ok(None), |it| it.get(key, original))?
+            {
                 None => found.removed.push(dot),
                 // The touch that made it expire may be unsent.
                 Some(evicted) => {
@@ -458,7 +578,7 @@ impl<'a, V: View> Rebase<'a, V> {
 
     /// The new keys below add-only prefixes, and then the deletes and touches.
     fn adds_then_deletes(
-        mut self,
+        self,
         max_bytes: usize,
         env: &mut Env<'_>,
     ) -> Result<Vec<Block>, RebaseError> {
@@ -468,10 +588,11 @@ impl<'a, V: View> Rebase<'a, V> {
         );
         let prefixes = scope.prefixes.iter().chain(scope.add_only.prefixes());
         let (mut ops, mut bytes) = (Vec::new(), 0);
-        self.compare(&prefixes.cloned().collect(), &mut |key, found| {
+        let mut image = self.compare(&prefixes.cloned().collect(), &mut |key, mut found| {
             if !scope.covers(key) {
-                return adds.offer(key, &found.unknown(), found.manifests);
+                return adds.offer((key, found.current), &found.unknown(), found.manifests);
             }
+            found.retain(false);
             let touch = found.touched.first();
             let touch = touch.map(|(dot, touch, _)| Op::touching(key.clone(), vec![*dot], *touch));
             let delete = (!found.removed.is_empty()).then(|| delete(key, &found.removed));
@@ -486,7 +607,7 @@ impl<'a, V: View> Rebase<'a, V> {
             return seal_ops(self.old.database, ops, env);
         }
         // A request with other keys goes with those, or this block would pass for another attempt of it.
-        while let Some(record) = self.image.next_record()? {
+        while let Some(record) = image.next_record()? {
             if let Some(remains) = originals.get_mut(&self.manifests.first_added(record.dot))
                 && record.keys.is_empty()
             {

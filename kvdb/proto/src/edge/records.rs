@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
 use crdt::limits::MAX_KEY_BYTES;
-use crdt::{DatabaseId, DatabaseName, Dot, ReplicaId, WallTime};
+use crdt::{DatabaseId, DatabaseName, Dot, ReplicaId, VersionVector, WallTime};
 
 use super::eviction::Eviction;
+use super::omissions::Omissions;
 use super::rebase::RebaseError;
 
 /// The size at which a commit of list entries ends.
@@ -25,6 +26,12 @@ pub type RecordScan<'a> = Box<dyn Iterator<Item = Result<(Vec<u8>, Bytes), Rebas
 pub trait Records {
     /// The records whose keys start with a prefix.
     fn scan(&self, prefix: Vec<u8>) -> RecordScan<'_>;
+
+    /// The same, from the key `start` on. Stores override this with a seek.
+    fn scan_from(&self, prefix: Vec<u8>, start: Vec<u8>) -> RecordScan<'_> {
+        let all = self.scan(prefix);
+        Box::new(all.skip_while(move |it| it.as_ref().is_ok_and(|it| it.0 < start)))
+    }
 
     /// Returns once the batch is on disk.
     ///
@@ -69,8 +76,12 @@ pub(super) enum List {
     Lost = 4,
     Revoked = 5,
     Evicted = 6,
-    /// [`CopyRecord::dropped`], apart so that release 0.5.0 can read the record again after the rebase.
+    /// [`CopyRecord::dropped`].
     Dropped = 7,
+    /// The rows that a rebase in place has yet to write.
+    Patch = 8,
+    /// [`Omissions::values`], apart because they rarely change.
+    Omitted = 9,
 }
 
 impl List {
@@ -110,6 +121,11 @@ impl<'a> Update<'a> {
             batch: RecordBatch::default(),
             bytes: 0,
         }
+    }
+
+    /// See [`CopyRecord::lacks_values`].
+    pub(super) fn lacks_values(&self) -> Result<bool, RebaseError> {
+        Ok(CopyRecord::find(self.records, &self.database)?.is_some_and(|it| it.lacks_values()))
     }
 
     pub(super) fn clear(&mut self, list: List, suffix: &[u8]) {
@@ -154,6 +170,8 @@ impl<'a> Update<'a> {
         let is_gone = record.phase == CopyPhase::Gone;
         for (list, is_unused) in [
             (List::Image, is_gone || !record.is_rebasing),
+            (List::Patch, is_gone || !record.is_rebasing),
+            (List::Omitted, is_gone || record.omissions.is_none()),
             (List::Held, is_gone),
             (List::Evicted, is_gone || record.eviction.is_none()),
             (List::Excluded, record.excluded == 0),
@@ -235,6 +253,8 @@ pub struct CopyRecord {
     pub(super) next_lost: u64,
     /// Set from an eviction until the next rebase.
     pub eviction: Option<Eviction>,
+    /// Set while the copy lacks values that its last rebase has not downloaded.
+    pub omissions: Option<Omissions>,
     /// This replica's expired and deleted values that evictions have dropped before the fleet confirmed them.
     pub dropped: u64,
 }
@@ -255,6 +275,7 @@ impl CopyRecord {
             lost: 0,
             next_lost: 0,
             eviction: None,
+            omissions: None,
             dropped: 0,
         }
     }
@@ -282,6 +303,11 @@ impl CopyRecord {
     /// Whether it has caught up since the replica last joined.
     pub fn is_complete(&self) -> bool {
         self.completeness == Completeness::Complete
+    }
+
+    /// Whether its rows may lack values that no write has removed.
+    pub(super) fn lacks_values(&self) -> bool {
+        self.eviction.is_some() || self.omissions.is_some()
     }
 
     /// Whether the copy is kept outside the grant.
@@ -329,6 +355,11 @@ impl CopyRecord {
         if let Some(count) = List::Dropped.values(records, &this.id()).next() {
             this.dropped = Reader::new(count?).uint("a count")?;
         }
+        let id = this.id();
+        if let Some(it) = &mut this.omissions {
+            let values = List::Omitted.values(records, &id).next();
+            it.values.0 = values.ok_or("the list of omitted values is missing")??;
+        }
         Ok(this)
     }
 
@@ -346,9 +377,12 @@ impl CopyRecord {
             .eviction
             .as_ref()
             .filter(|_| self.phase != CopyPhase::Gone);
+        let omissions = (self.omissions.as_ref()).filter(|_| self.phase != CopyPhase::Gone);
         let flags = [
             self.completeness as u64,
-            u64::from(self.is_rebasing) | u64::from(eviction.is_some()) << 1,
+            u64::from(self.is_rebasing)
+                | u64::from(eviction.is_some()) << 1
+                | u64::from(omissions.is_some()) << 2,
             self.holds_deletes.into(),
         ];
         let numbers = [
@@ -368,19 +402,22 @@ impl CopyRecord {
         }
         // Release 0.5.0 refuses this record, and so cannot send evictions as deletes.
         if let Some(it) = eviction {
-            out.array(it.exposed.len());
-            for (writer, seq) in it.exposed.iter() {
-                out.bytes(&writer.0).uint(seq);
-            }
+            write_blocks(&mut out, &it.exposed);
             for number in [
                 it.counted,
-                it.confirmed_bytes,
-                it.removed_bytes,
+                it.removed,
+                it.horizon.0,
                 it.rebase_bytes,
                 it.released.0,
             ] {
                 out.uint(number);
             }
+        }
+        if let Some(it) = omissions {
+            write_blocks(&mut out, &it.reissued);
+            out.uint(it.horizon.0)
+                .uint(it.followed)
+                .uint(it.is_due.into());
         }
         write_dots(&mut out, &self.discarded);
         out.into_bytes()
@@ -415,20 +452,41 @@ impl CopyRecord {
             this.site.insert(input.bytes_of("a key")?);
         }
         if flags & 2 > 0 {
-            let writers = 0..input.array("writers", input.left())?;
-            let exposed = writers.map(|_| read_dot(&mut input).map(|it| (it.replica, it.seq)));
             this.eviction = Some(Eviction {
-                exposed: exposed.collect::<Result<_, _>>()?,
+                exposed: read_blocks(&mut input)?,
                 counted: input.uint("a revision")?,
-                confirmed_bytes: input.uint("a size")?,
-                removed_bytes: input.uint("a size")?,
+                removed: input.uint("a count")?,
+                horizon: WallTime(input.uint("a time")?),
                 rebase_bytes: input.uint("a size")?,
                 released: WallTime(input.uint("a time")?),
+            });
+        }
+        if flags & 4 > 0 {
+            this.omissions = Some(Omissions {
+                reissued: read_blocks(&mut input)?,
+                horizon: WallTime(input.uint("a time")?),
+                followed: input.uint("a revision")?,
+                is_due: input.uint("a flag")? > 0,
+                ..Omissions::default()
             });
         }
         this.discarded = read_dots(&mut input)?;
         Ok(this)
     }
+}
+
+fn write_blocks(out: &mut Writer, blocks: &VersionVector) {
+    out.array(blocks.len());
+    for (writer, seq) in blocks.iter() {
+        out.bytes(&writer.0).uint(seq);
+    }
+}
+
+fn read_blocks(input: &mut Reader) -> Result<VersionVector, RebaseError> {
+    let writers = 0..input.array("writers", input.left())?;
+    writers
+        .map(|_| read_dot(input).map(|it| (it.replica, it.seq)))
+        .collect()
 }
 
 pub(super) fn write_dots(out: &mut Writer, dots: &[Dot]) {

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::internal::{Action, AddOnly, Manifest, Site, WriteOp, encloses, updates_id};
-use crdt::{Block, DatabaseId, Dot, Key, Prefix, RequestId};
+use crdt::internal::{Action, AddOnly, Manifest, Omitted, Site, WriteOp, encloses, updates_id};
+use crdt::{Block, DatabaseId, Dot, Key, Prefix, RequestId, WallTime};
 use sha2::{Digest as _, Sha256};
 
 use super::eviction::Eviction;
@@ -103,8 +103,8 @@ pub struct EdgeRules {
     pub stuck: BTreeSet<DatabaseId>,
     /// The evicted copies. No peer gets their blocks or rows.
     pub evicted: BTreeMap<DatabaseId, Eviction>,
-    /// The one whose eviction is running.
-    pub evicting: Option<DatabaseId>,
+    /// The values that each copy omits, and the time by which they had expired.
+    pub omitted: BTreeMap<DatabaseId, (Omitted, WallTime)>,
     /// The copies that are half rebased. They have no sessions, since a peer would conclude that it has all their writes.
     pub switching: BTreeSet<DatabaseId>,
     /// The empty scope of this replica's site, and the keys that sign its writes.
@@ -122,7 +122,8 @@ pub fn edge_rules(rules: &mut AccessRules) -> &mut EdgeRules {
 pub fn follow_edge_rules<S: crdt::Store>(engine: &mut Engine<S>, policy: &Policy) {
     engine.site = Some(policy.rules.edge.site.1.clone());
     let evicted = policy.rules.edge.evicted.iter();
-    engine.evicting = policy.rules.edge.evicting;
+    let omitted = policy.rules.edge.omitted.iter();
+    engine.omitted = omitted.map(|(id, it)| (*id, it.0.clone())).collect();
     engine.rebase_bytes.clear();
     engine
         .rebase_bytes

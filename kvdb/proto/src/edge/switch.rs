@@ -5,13 +5,15 @@
 
 use std::collections::VecDeque;
 
-use crdt::internal::built_vv;
-use crdt::{Block, DatabaseId, Env, Source, Store, VersionVector, View as _};
+use crdt::internal::{Omitted, built_vv};
+use crdt::{Block, Change, DatabaseId, Env, Key, Source, Store, VersionVector, View};
 
 use super::held::HeldDeletes;
-use super::image::ImagePlan;
+use super::image::{Image, ImagePlan};
+use super::in_place::{next_patch, next_sweep, without_strays};
+use super::omissions::Omissions;
 use super::rebase::{Rebase, RebaseError};
-use super::records::{CopyRecord, Records, Update};
+use super::records::{CopyRecord, List, Records, Update};
 use super::scope::Scope;
 use crate::engine::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
 
@@ -34,7 +36,16 @@ enum Step {
     /// With the result of `prepare_image`.
     SaveImage(SwitchPlan, u64),
     Replace,
+    /// Finds out from the image and the copy what remains to do.
+    Resume,
+    /// Only in place. This and the later steps have the last key that they have handled.
+    Patch(Option<Key>),
     Reissue,
+    /// Only in place.
+    ReissueOmitted(Option<Key>),
+    /// Only in place.
+    Sweep(Option<Key>),
+    Conclude,
     Done,
 }
 
@@ -45,6 +56,10 @@ pub struct Switch {
     next: Step,
     /// The rest of the current pass.
     sealed: VecDeque<Block>,
+    /// The puts that the last commit has reissued in place.
+    reissued: Vec<(Key, crdt::Dot)>,
+    /// Set after the patch of a rebase in place.
+    omitted: Option<Omitted>,
     failure: Option<RebaseError>,
 }
 
@@ -58,17 +73,19 @@ impl Switch {
     pub fn new(database: DatabaseId, prepared: Option<(SwitchPlan, u64)>) -> Self {
         Self {
             database,
-            next: prepared.map_or(Step::Reissue, |(plan, revision)| {
+            next: prepared.map_or(Step::Resume, |(plan, revision)| {
                 Step::SaveImage(plan, revision)
             }),
             sealed: VecDeque::new(),
+            reissued: Vec::new(),
+            omitted: None,
             failure: None,
         }
     }
 
     /// Whether the copy may lack acknowledged writes. It then refuses new ones.
     pub fn is_halfway(&self) -> bool {
-        matches!(self.next, Step::Replace | Step::Reissue)
+        !matches!(self.next, Step::SaveImage(..) | Step::Done)
     }
 
     /// Runs the next step, and returns the outcome to publish; `None` at the end.
@@ -82,26 +99,108 @@ impl Switch {
         env: &mut TurnEnv<'_>,
     ) -> Result<Option<TurnOutcome>, RebaseError> {
         engine.frozen.remove(&self.database);
-        let outcome = match &self.next {
-            _ if self.failure.is_some() => self.failure.take().map_or(Ok(None), Err),
-            Step::SaveImage(plan, revision) => self
-                .save_image(engine, records, plan, (env.signer.public_key(), *revision))
-                .map(|()| {
-                    self.next = Step::Replace;
-                    Some(TurnOutcome::default())
-                }),
-            // If this fails, the next step finds no differences.
-            Step::Replace => {
-                self.next = Step::Reissue;
-                Ok(Some(engine.switch_to_built(self.database, env)))
-            }
-            Step::Reissue => self.reissue(engine, records, env).map(Some),
-            Step::Done => Ok(None),
+        let outcome = match self.failure.take() {
+            Some(error) => Err(error),
+            None if !self.reissued.is_empty() => self.remove_strays(engine).map(Some),
+            None if !self.sealed.is_empty() => Ok(Some(self.merge(engine, env))),
+            None => self.advance(engine, records, env),
         };
         if self.is_halfway() {
             engine.frozen.insert(self.database);
         }
         outcome
+    }
+
+    fn advance<S: Store>(
+        &mut self,
+        engine: &mut Engine<S>,
+        records: &dyn Records,
+        env: &mut TurnEnv<'_>,
+    ) -> Result<Option<TurnOutcome>, RebaseError> {
+        let (database, mut rows) = (self.database, Vec::new());
+        let view = engine.store().view(&database)?;
+        let rebase = || Rebase::new(records, &database, &view);
+        let sealing = &mut Env {
+            now: env.now,
+            signer: env.signer,
+            random: &mut *env.random,
+        };
+        self.next = match &self.next {
+            Step::SaveImage(plan, revision) => {
+                self.save_image(engine, records, plan, (env.signer.public_key(), *revision))?;
+                Step::Replace
+            }
+            Step::Replace => {
+                drop(view);
+                self.next = Step::Resume;
+                return Ok(Some(engine.switch_to_built(database, env)));
+            }
+            Step::Resume => self.resume(records, &view)?,
+            Step::Patch(after) => {
+                rows = next_patch((records, database), after.as_ref(), &view)?;
+                if let Some((last, _)) = rows.last() {
+                    Step::Patch(Some(last.clone()))
+                } else {
+                    let mut update = Update::new(records, database);
+                    update.clear(List::Patch, &[]);
+                    update.flush()?;
+                    self.omitted = Some(rebase()?.omitted_siblings()?);
+                    Step::Reissue
+                }
+            }
+            Step::Reissue => {
+                self.sealed = rebase()?.next_blocks(PASS_BYTES, sealing)?.into();
+                match self.omitted {
+                    _ if !self.sealed.is_empty() => Step::Reissue,
+                    Some(_) => Step::ReissueOmitted(None),
+                    None => Step::Conclude,
+                }
+            }
+            Step::ReissueOmitted(after) => {
+                let mut last = after.clone();
+                self.sealed = rebase()?
+                    .next_omitted_blocks((&mut last, PASS_BYTES), sealing)?
+                    .into();
+                if self.sealed.is_empty() {
+                    Step::Sweep(None)
+                } else {
+                    Step::ReissueOmitted(last)
+                }
+            }
+            Step::Sweep(after) => {
+                rows = next_sweep((records, database), after.as_ref(), &view)?;
+                rows.last()
+                    .map_or(Step::Conclude, |it| Step::Sweep(Some(it.0.clone())))
+            }
+            Step::Conclude => {
+                drop(view);
+                // An earlier process may have left its last reissues unsynced.
+                let outcome = self.merge(engine, env);
+                if self.failure.is_none() {
+                    self.failure = self.conclude(engine, records).err();
+                }
+                return Ok(Some(outcome));
+            }
+            Step::Done => return Ok(None),
+        };
+        drop(view);
+        Ok(Some(if rows.is_empty() {
+            TurnOutcome::default()
+        } else {
+            engine.rewrite(database, rows)?
+        }))
+    }
+
+    fn resume(&self, records: &dyn Records, view: &impl View) -> Result<Step, RebaseError> {
+        let (header, _) = Image::open(records, &self.database)?;
+        if header.is_unreplaced(view)? {
+            let mut record = CopyRecord::load(records, &self.database)?;
+            record.is_rebasing = false;
+            Update::new(records, self.database).commit(&record)?;
+            return Ok(Step::Done);
+        }
+        // If the replacement of any other copy has failed, the comparison finds no differences.
+        Ok(header.in_place.map_or(Step::Reissue, |_| Step::Patch(None)))
     }
 
     fn save_image<S: Store>(
@@ -140,34 +239,41 @@ impl Switch {
         };
         plan.complete(&mut update, &view, revision)?;
         while record.count_dropped(&view, (&me, new))? {}
+        Omissions::follow_in(&mut update, &mut record, &scope.add_only, &view)?;
         record.is_rebasing = true;
         update.commit(&record)
     }
 
-    fn reissue<S: Store>(
+    fn remove_strays<S: Store>(
         &mut self,
         engine: &mut Engine<S>,
-        records: &dyn Records,
-        env: &mut TurnEnv<'_>,
     ) -> Result<TurnOutcome, RebaseError> {
+        let puts = std::mem::take(&mut self.reissued);
+        let rows = without_strays(puts, &engine.store().view(&self.database)?)?;
+        Ok(engine.rewrite(self.database, rows)?)
+    }
+
+    /// Commits the next sealed blocks durably.
+    fn merge<S: Store>(&mut self, engine: &mut Engine<S>, env: &mut TurnEnv<'_>) -> TurnOutcome {
         let (database, source) = (self.database, Source::SEALED_HERE);
-        let sealing = &mut Env {
-            now: env.now,
-            signer: env.signer,
-            random: &mut *env.random,
-        };
-        if self.sealed.is_empty() {
-            let view = engine.store().view(&database)?;
-            self.sealed = Rebase::new(records, &database, &view)?
-                .next_blocks(PASS_BYTES, sealing)?
-                .into();
-        }
         let (mut blocks, mut bytes) = (Vec::new(), 0);
         while bytes < COMMIT_BYTES
             && let Some(block) = self.sealed.pop_front()
         {
             bytes += block.bytes().len();
             blocks.push(block);
+        }
+        engine.omitted.remove(&database);
+        if let Some(omitted) = &self.omitted {
+            engine.omitted.insert(database, omitted.clone());
+            for block in &blocks {
+                let puts = block
+                    .ops()
+                    .iter()
+                    .filter(|it| it.change != Change::Tombstone);
+                self.reissued
+                    .extend(puts.map(|it| (it.key.clone(), block.dot())));
+            }
         }
         let is_last = blocks.is_empty();
         let outcome = engine.turn(
@@ -188,10 +294,7 @@ impl Switch {
             }
             _ => None,
         });
-        if is_last && self.failure.is_none() {
-            self.failure = self.conclude(engine, records).err();
-        }
-        Ok(outcome)
+        outcome
     }
 
     /// One commit sets the remaining differences aside, records what was discarded, and deletes the image.
@@ -212,8 +315,9 @@ impl Switch {
             let seq = discarded.kept.get(&replica) + 1;
             record.discard(crdt::Dot { replica, seq });
         }
-        // Nothing is lost if the replacement has failed, and the copy then still has its evictions.
-        record.eviction.take_if(|_| !discarded.lost.is_empty());
+        let omissions = Rebase::new(records, &database, &view)?.omissions()?;
+        omissions.save(&mut update, &mut record);
+        record.eviction = None;
         let mut held = HeldDeletes::load(records, &database)?;
         held.add(discarded);
         held.save(&mut update, &mut record);

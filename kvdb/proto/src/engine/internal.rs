@@ -5,7 +5,7 @@ use crdt::{DatabaseId, Dot, Durability, Store};
 
 use super::events::EventBuffer;
 use super::machine::{Engine, Few, TurnOutcome, Work};
-pub use super::mirror::{MirrorStep, MirrorTask, Taken};
+pub use super::mirror::{MirrorStep, MirrorTask, Received, Taken};
 pub use super::oversized::Oversized;
 use super::queue::{self, WorkQueue};
 pub use super::space::{

@@ -1,7 +1,7 @@
 //! Applies staged snapshots incrementally between turns, so that writes are not blocked.
 
 use crdt::internal::mirror::{Header, Mirror};
-use crdt::internal::{built_vv, is_rebase, join_mirror, set_site, switch_steps};
+use crdt::internal::{built_vv, is_rebase, join_mirror, rewrite_rows, set_site, switch_steps};
 use crdt::snapshot::{JoinError, SnapshotJoin};
 use crdt::{Committed, DatabaseId, Durability, Effect, Env, SnapshotWrite, Store, View};
 
@@ -81,6 +81,27 @@ impl<S: Store> Engine<S> {
         outcome
     }
 
+    /// Commits [`rewrite_rows`] durably.
+    pub(crate) fn rewrite(
+        &mut self,
+        database: DatabaseId,
+        rows: Vec<(crdt::Key, crdt::Row)>,
+    ) -> Result<TurnOutcome, WriteError> {
+        let replica = self.open.get_mut(&database).ok_or(WriteError::Closed)?;
+        let step = (self.store.view(&database)).and_then(|it| rewrite_rows(replica, rows, &it));
+        let step = step.map_err(|error| {
+            self.read_anew(database);
+            let cause = error.to_string();
+            WriteError::Read { cause }
+        })?;
+        let mut outcome = TurnOutcome::default();
+        for step in self.commit([step].into(), Durability::Sync)? {
+            self.advanced(step, &mut outcome);
+        }
+        outcome.durable = self.all_synced();
+        Ok(outcome)
+    }
+
     fn stages_rebase(&self, database: &DatabaseId) -> bool {
         let staged = self.store.view(database).and_then(|it| it.staged());
         staged.is_ok_and(|it| it.is_some_and(|it| is_rebase(&it.head)))
@@ -144,12 +165,12 @@ impl<S: Store> Engine<S> {
             return Ok(join);
         }
         let invalid = |cause| JoinFailure::Rejected(SnapshotOutcome::Invalid { cause });
-        let rows = self.join_rows;
         let replica = self.open.get_mut(&database).ok_or(JoinFailure::Store)?;
         // The copy may have had no turn since it was opened.
         replica.remove_all_duplicates(self.removes_all_duplicates);
         set_site(replica, self.site.clone());
-        let (vv, revision) = (replica.vv(), replica.meta().revision);
+        crdt::internal::set_omitted(replica, self.omitted.get(&database));
+        let (vv, revision, rows) = (replica.vv(), replica.meta().revision, self.join_rows);
         let (join, piece) = {
             let view = self.store.view(&database).map_err(|_| JoinFailure::Store)?;
             let finished = self

@@ -215,9 +215,9 @@ pub struct Engine<S> {
     pub(super) join_rows: usize,
     pub(super) removes_all_duplicates: bool,
     pub(crate) site: Option<Site>,
-    /// The space that each evicted copy needs for its rebase, besides the size of its history.
+    /// The space that each evicted copy needs for its rebase.
     pub(crate) rebase_bytes: Vec<(DatabaseId, u64)>,
-    pub(crate) evicting: Option<DatabaseId>,
+    pub(crate) omitted: BTreeMap<DatabaseId, crdt::internal::Omitted>,
     pub(super) spare: Spare,
 }
 
@@ -265,7 +265,7 @@ impl<S: Store> Engine<S> {
             removes_all_duplicates: false,
             site: None,
             rebase_bytes: Vec::new(),
-            evicting: None,
+            omitted: BTreeMap::new(),
             spare: Spare::default(),
         }
     }
@@ -690,6 +690,7 @@ impl<S: Store> Engine<S> {
         }
         replica.remove_all_duplicates(self.removes_all_duplicates);
         set_site(replica, self.site.clone());
+        crdt::internal::set_omitted(replica, self.omitted.get(&database));
         let mut turn = self.spare.replica.begin(replica);
         if self.watched.contains(&database) {
             turn = turn.watched(env.now);

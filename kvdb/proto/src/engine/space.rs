@@ -13,7 +13,7 @@ use crdt::{Block, Change, DatabaseId, SnapshotWrite, Source, Store, View as _};
 
 use super::internal::{MirrorTask, Task};
 use super::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
-use super::mirror::{MAX_IN_PLACE_BYTES, MirrorStep};
+use super::mirror::MirrorStep;
 use super::oversized::Oversized;
 use super::types::WriteError;
 use crate::replication::access::{LocalRole, Policy};
@@ -38,10 +38,10 @@ pub fn replica_advice(policy: &Policy, database: Option<&DatabaseId>) -> Option<
     match policy.rules.role {
         LocalRole::Full => None,
         LocalRole::Replica if database.is_some_and(may_delete) => Some(
-            "delete keys within this replica's grant or let values expire (while it is offline, most of them), or add disk space",
+            "delete keys within this replica's grant or let values expire, or add disk space (while connected, it keeps expired values as long as the members do)",
         ),
         _ => Some(
-            "let values expire, remove keys on a member while this replica is connected, or add disk space",
+            "let values expire, remove keys on a member while this replica is connected, or add disk space (while connected, it keeps expired values as long as the members do)",
         ),
     }
 }
@@ -154,11 +154,6 @@ impl Space {
     /// The free bytes below which such a replica evicts, early enough that steady puts never fail.
     pub fn evicts_below(self, set_aside: u64) -> u64 {
         self.needed_with(set_aside) + self.reserve / 4
-    }
-
-    /// The difference that any disk with space for a download applies in place.
-    pub(crate) fn in_place_bytes(self) -> u64 {
-        (self.for_rebases(0) / 3).min(MAX_IN_PLACE_BYTES)
     }
 
     /// Whether local puts fail.
@@ -301,17 +296,10 @@ impl Space {
     }
 }
 
-/// The space for the rebases of an engine's evicted copies. History counts as live until an eviction has measured it.
+/// The space for the rebases of an engine's evicted copies. The reissues of later writes take the place of their history.
 fn set_aside<S: Store>(engine: &Engine<S>) -> u64 {
-    let all = engine.rebase_bytes.iter();
-    all.filter_map(|(id, bytes)| {
-        Some(
-            bytes
-                + engine.replica(id)?.meta().history_bytes
-                    * u64::from(engine.evicting != Some(*id)),
-        )
-    })
-    .sum()
+    let open = (engine.rebase_bytes.iter()).filter(|it| engine.replica(&it.0).is_some());
+    open.map(|it| it.1).sum()
 }
 
 /// A step of a snapshot or a pass that needs space.
@@ -328,7 +316,7 @@ impl Download {
         Some(match task {
             Task::Mirror(MirrorTask { database, step, .. }) => match *step {
                 MirrorStep::Start {
-                    goal: Goal::Join | Goal::Rebase,
+                    goal: Goal::Join | Goal::Rebase | Goal::RebaseInPlace(_),
                     keys,
                     ..
                 } => (*database, Self::Join { keys }),

@@ -167,6 +167,8 @@ pub struct Sessions {
     pub acknowledged: BTreeMap<PeerId, VersionVector>,
     /// A [`download`] is wanted or staged.
     pub is_downloading: bool,
+    /// The only blocks that a peer may have received; `None` during a session.
+    pub exposed: Option<VersionVector>,
     /// While the replica delays blocks or acknowledgements, the blocks that it has not delayed.
     due: Option<VersionVector>,
 }
@@ -188,6 +190,7 @@ pub fn sessions<R>(machine: &NetMachine<R>, database: &DatabaseId) -> Sessions {
         open: machine.sync.progress(database),
         acknowledged: machine.holders(database),
         is_downloading: machine.sync.is_rebasing(database),
+        exposed: machine.sync.exposed(database),
         due: machine.sync.due_blocks(database),
     }
 }

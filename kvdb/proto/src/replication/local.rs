@@ -13,6 +13,8 @@ pub struct Local {
     vv: VersionVector,
     durable: VersionVector,
     floors: VersionVector,
+    /// The blocks at the opening or at the end of the last session.
+    pub(crate) exposed: VersionVector,
     revision: u64,
     digest: Digest,
     heads_hash: [u8; 32],
@@ -28,6 +30,7 @@ impl Local {
             // Equal vectors can share their memory.
             local.durable = local.vv.clone();
         }
+        local.exposed = local.vv.clone();
         local
     }
 

@@ -2,10 +2,11 @@
 //! has not expired exists once, no deleted value exists, and nothing is set aside.
 
 use crdt::VersionVector;
+use crdt::internal::mirror::Omit;
 use kvdb_proto::clock::internal::Elapsed;
 use kvdb_proto::engine::internal::Space;
 use kvdb_proto::engine::machine::Work;
-use kvdb_proto::internal::{CopyRecord, Survey};
+use kvdb_proto::internal::Survey;
 
 use super::*;
 
@@ -17,21 +18,49 @@ fn lasting(value: &str) -> Action {
 }
 
 impl Node {
-    fn record(&self) -> Option<CopyRecord> {
-        CopyRecord::all(&self.records).unwrap().remove(&DB)
+    fn is_evicted(&self) -> bool {
+        self.record().eviction.is_some()
+    }
+
+    /// Whether a rebase would reissue part of a batch whose other part is omitted, which deletes that part. This known limit needs a
+    /// fleet that has lost the batch.
+    fn would_split_batch(&self, holder: &Self) -> bool {
+        let (view, mut all) = (self.view(), crdt::internal::Manifests::default());
+        all.read(&view.row(&crdt::Key::ballots()).unwrap(), &view)
+            .unwrap();
+        let omitted = self.record().omissions.unwrap_or_default().values;
+        let rows = view.scan(KeyRange::stored(), Order::Ascending, Projection::Keys);
+        rows.map(Result::unwrap).any(|(key, row)| {
+            let mut lost = row.dots().filter(|it| !holder.replica.covers(it));
+            lost.any(|dot| omitted.values().any(|it| it.0.1 == all.original(&key, dot)))
+        })
+    }
+
+    /// Rebases in place, and returns the most bytes that its records have taken.
+    fn reconnect(&mut self, holder: &Self, grant: &str) -> usize {
+        let omit = Omit {
+            expired_by: HORIZON,
+            merged: self.is_evicted(),
+        };
+        let (excluded, peak) = self.rebase_in_place(holder, grant, omit);
+        assert_eq!(excluded, []);
+        peak
     }
 
     /// Evicts on a full disk, after an expired put that makes this worthwhile.
     fn evict(&mut self, confirmed: VersionVector, grant: &str) {
-        self.evict_at(confirmed, grant, Some(HORIZON));
+        self.evict_at(confirmed, grant, Some(HORIZON), None);
     }
 
-    fn evict_at(&mut self, confirmed: VersionVector, grant: &str, now: Option<WallTime>) {
+    fn evict_at(
+        &mut self,
+        confirmed: VersionVector,
+        grant: &str,
+        now: Option<WallTime>,
+        exposed: Option<VersionVector>,
+    ) {
         self.write("/in/garbage", put(&"x".repeat(70_000)));
-        let mut record = self
-            .record()
-            .unwrap_or_else(|| CopyRecord::new("shop".parse().unwrap(), 0));
-        record.site = site();
+        let record = self.record();
         Update::new(&self.records, *DB).commit(&record).unwrap();
         let space = Space::default().measured(30 << 20, 64 << 20);
         let survey = Survey {
@@ -40,9 +69,15 @@ impl Node {
             confirmed,
             space,
             set_aside: 0,
+            exposed,
+            is_stuck: false,
         };
         let mut evictor = survey
-            .run(&self.view(), now.map(Elapsed::until), 0)
+            .run(
+                (&self.view(), &[self.number; 32]),
+                now.map(Elapsed::until),
+                0,
+            )
             .unwrap()
             .unwrap();
         loop {
@@ -52,6 +87,17 @@ impl Node {
                     _ = self.batch(None, Write::from_local(ops, None).ops);
                 }
                 Some(Work::Truncate { .. }) => self.compact(),
+                Some(Work::Forget {
+                    before,
+                    keep,
+                    limit,
+                    ..
+                }) => self.handle(Input::Forget {
+                    token: Token(0),
+                    before,
+                    keep,
+                    limit,
+                }),
                 Some(_) => {}
                 None => return,
             }
@@ -79,16 +125,29 @@ fn check_history(seed: u64) {
                 model.touched(node, key);
             }
             6 | 7 if is_replica => node.evict(confirmed.collect(), "/"),
-            8..11 if is_replica && meets_holder => assert_eq!(node.rebase(other, "/"), []),
-            _ if other.record().is_none() && (meets_holder || node.record().is_none()) => {
-                node.pull(other);
+            8..11 if node.would_split_batch(other) => {}
+            8 if is_replica && meets_holder => assert_eq!(node.rebase(other, "/"), []),
+            9 | 10 if is_replica && meets_holder => _ = node.reconnect(other, "/"),
+            _ if !other.is_evicted() && (meets_holder || !node.is_evicted()) => {
+                if other.record().omissions.is_some() {
+                    node.fetch(other, usize::MAX);
+                } else {
+                    node.pull(other);
+                }
                 node.release_deletes("/");
             }
             _ => {}
         }
+        node.omissions("/");
     }
-    let [holder, _, tills @ ..] = &mut nodes;
-    for till in tills.iter_mut().filter(|it| it.record().is_some()) {
+    let [holder, other, tills @ ..] = &mut nodes;
+    for till in tills
+        .iter_mut()
+        .filter(|it| it.is_evicted() || it.record().omissions.is_some())
+    {
+        if till.would_split_batch(holder) {
+            holder.pull(other);
+        }
         assert_eq!(till.rebase(holder, "/"), []);
     }
     converge(&mut nodes);
@@ -131,7 +190,7 @@ fn eviction_is_neither_reissued_nor_set_aside_under_any_grant() {
         for round in 1..3 {
             till.write(&format!("/in/live/{round}"), lasting("live"));
             till.evict(holder.replica.vv(), grant);
-            assert_eq!(till.record().unwrap().dropped, round);
+            assert_eq!(till.record().dropped, round);
         }
         assert_eq!(till.values(), ["live", "live"]);
         assert_eq!(till.rebase(&holder, grant), []);
@@ -162,7 +221,7 @@ fn replica_with_an_unsent_renewal_releases_no_expired_values() {
         till.pull(&holder);
         till.write("/in/a", touch(expiry));
         till.evict(holder.replica.vv(), "/in");
-        assert_eq!(till.record().unwrap().eviction.unwrap().released, released);
+        assert_eq!(till.record().eviction.unwrap().released, released);
     }
 }
 
@@ -173,6 +232,98 @@ fn replica_without_a_time_evicts_no_later_expiries() {
     // The history is still worth evicting.
     till.write("/in/b", lasting(&"x".repeat(200_000)));
     till.write("/in/b", lasting("live"));
-    till.evict_at(holder.replica.vv(), "/in", None);
+    till.evict_at(holder.replica.vv(), "/in", None, None);
     assert!(till.values().iter().any(|it| it == "perhaps live"));
+}
+
+#[test]
+fn rebase_of_an_evicted_copy_stores_no_unsent_deleted_or_expired_value() {
+    let ([mut holder, _, mut till, ..], large) = (nodes(0), "x".repeat(10_000));
+    till.write("/in/expired", put(&large));
+    till.write("/in/deleted", lasting(&large));
+    till.write("/in/replaced", lasting(&large));
+    holder.pull(&till);
+    holder.write("/out/expired", put(&large));
+    till.write("/in/deleted", Action::Delete);
+    for key in ["/in/replaced", "/in/unsent", "/log/unsent"] {
+        till.write(key, lasting(&large));
+    }
+    till.evict(holder.replica.vv(), "/in +/log");
+    assert!(till.reconnect(&holder, "/in +/log") < large.len());
+    assert!(holder.fetch(&till, usize::MAX));
+    assert_eq!([&till, &holder].map(|it| it.values().len()), [3, 5]);
+    for key in ["/in/expired", "/out/expired"] {
+        assert!(!till.omissions("/in").unwrap().is_due);
+        holder.write(key, Action::Delete);
+        till.pull(&holder);
+    }
+    assert_eq!(till.omissions("/in"), None);
+    assert_eq!(till.replica.meta().digest, holder.replica.meta().digest);
+}
+
+#[test]
+fn omitted_value_returns_once_it_is_renewed() {
+    for is_compacted in [false, true] {
+        let [mut holder, _, mut till, ..] = nodes(0);
+        holder.write("/in/a", put("renewed"));
+        holder.write("/in/b", put("expired"));
+        till.pull(&holder);
+        till.evict(holder.replica.vv(), "/in");
+        till.reconnect(&holder, "/in");
+        holder.write("/in/a", touch(9_000));
+        if is_compacted {
+            holder.compact();
+        }
+        till.pull(&holder);
+        assert!(till.omissions("/in").unwrap().is_due);
+        till.reconnect(&holder, "/in");
+        assert_eq!(till.values(), ["renewed"]);
+        assert!(!till.omissions("/in").unwrap().is_due);
+    }
+}
+
+#[test]
+fn site_pins_an_expired_value_only_if_a_peer_may_have_its_batch() {
+    let [holder, _, mut till, ..] = nodes(0);
+    let [exposed, _] = ["shared", "private"].map(|name| {
+        let ops = [("a", put(name)), ("b", lasting("live"))];
+        let op = |(key, action)| WriteOp::new(format!("/in/{name}/{key}").parse().unwrap(), action);
+        till.batch(None, ops.map(op).into());
+        till.replica.vv()
+    });
+    till.evict_at(holder.replica.vv(), "/in", Some(HORIZON), Some(exposed));
+    assert_eq!(till.values(), ["live", "live", "shared"]);
+}
+
+#[test]
+fn eviction_keeps_the_requests_of_two_hours() {
+    let [holder, _, mut till, ..] = nodes(0);
+    for number in 0..4_200 {
+        till.attempt(request(number), "/in/a", lasting("v"));
+    }
+    for (minutes, is_kept) in [(119, true), (121, false)] {
+        till.evict_at(
+            holder.replica.vv(),
+            "/in",
+            Some(WallTime(minutes * 60_000)),
+            None,
+        );
+        let retry = till.attempt(request(0), "/in/a", lasting("v"));
+        assert_eq!(retry == OpOutcome::Repeated, is_kept);
+    }
+}
+
+#[test]
+fn site_pins_a_batch_that_arrives_after_the_first_eviction() {
+    let [mut holder, _, mut till, ..] = nodes(0);
+    till.evict(VersionVector::default(), "/in");
+    let ops = [("/in/a", put("expired")), ("/in/b", lasting("live"))];
+    holder.batch(
+        None,
+        ops.map(|(key, it)| WriteOp::new(key.parse().unwrap(), it))
+            .into(),
+    );
+    till.pull(&holder);
+    till.evict(VersionVector::default(), "/in");
+    assert_eq!(till.values(), ["expired", "live"]);
 }

@@ -8,14 +8,16 @@
 mod guard;
 mod released;
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crdt::internal::AddOnly;
 use crdt::{DatabaseId, Env, Source, VersionVector};
 use kvdb_proto::engine::internal::{Level, Space};
 use kvdb_proto::internal::{
-    CopyRecord, Evictor, HeldDeletes, RebaseError, Records, Survey, Switch, SwitchPlan, Update,
-    lacking_for_switch, prepare_image,
+    CopyRecord, Evictor, HeldDeletes, Omissions, RebaseError, Records, Survey, Switch, SwitchPlan,
+    Update, lacking_for_switch, prepare_image,
 };
 use kvdb_proto::purge::PurgeState;
 use kvdb_proto::replication::internal::{Sessions, sessions};
@@ -24,7 +26,7 @@ use libp2p::PeerId;
 use super::database::Database;
 use super::node::Node;
 use crate::store::edge_records::EdgeRecords;
-use crate::store::{RocksStore, RocksView};
+use crate::store::{Reclaim, RocksStore, RocksView};
 use crate::task::spawn_blocking;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -145,15 +147,23 @@ impl EdgeCopy {
     /// See [`Survey::run`].
     pub async fn survey(&self, survey: Survey) -> Result<Option<Evictor>, RebaseError> {
         // A view that is opened after this reading has every touch of a value that has expired by then.
-        let (database, now) = (self.0.clone(), self.0.shard().engine.watch_time());
+        let (this, now) = (self.clone(), self.0.shard().engine.watch_time());
         let now = self.0.node().clocks.own.elapsed().map(|it| it.at_most(now));
-        self.view(move |view| {
-            let stored = database
-                .shard()
-                .read(|it| Ok(it.bytes_of(&database.id())))?;
-            survey.run(view, now, stored.unwrap_or(0))
-        })
-        .await
+        let me = self.0.node().signer().public_key();
+        self.view(move |view| survey.run((view, &me), now, this.stored_bytes()?))
+            .await
+    }
+
+    fn stored_bytes(&self) -> Result<u64, RebaseError> {
+        let stored = self.0.shard().read(|it| Ok(it.bytes_of(&self.0.id())))?;
+        Ok(stored.unwrap_or(0))
+    }
+
+    /// See [`Omissions::follow`].
+    pub async fn follow_omitted(&self, add_only: AddOnly) -> Result<(), RebaseError> {
+        let (store, id) = (self.store(), self.0.id());
+        self.view(move |view| Omissions::follow((&store.open()?, id), &add_only, view))
+            .await
     }
 
     /// Runs all steps of an eviction, and frees the space.
@@ -178,6 +188,19 @@ impl EdgeCopy {
                 tracing::debug!(%error, "cannot free the space of deleted data");
             }
             shard.engine.gauge().measure();
+        }
+    }
+
+    /// Frees the space of the rows that reissues have replaced. These leave no tombstones, so that takes a whole compaction, which
+    /// waits until a step has been used since the last one left `compacted_at` bytes free.
+    fn reclaim_replaced(&self, compacted_at: &Cell<u64>) {
+        self.reclaim_from(Level::Full);
+        let (shard, space) = (self.0.shard(), self.space());
+        if space.free + space.step() < compacted_at.get().min(space.reserve - space.reserve / 4) {
+            if let Err(error) = shard.read(|it| it.reclaim(&self.0.id(), Reclaim::Everything)) {
+                tracing::debug!(%error, "cannot free the space of replaced rows");
+            }
+            compacted_at.set(shard.engine.gauge().measure().free);
         }
     }
 
@@ -233,11 +256,15 @@ impl EdgeCopy {
         let _history_stays = self.0.shared().compacting.lock().await;
         let mut prepared = None;
         if let Some(plan) = plan {
-            let (this, fleet) = (self.clone(), plan.fleet.clone());
+            let (this, checked) = (self.clone(), plan.clone());
             let prepare = self.view(move |view| {
                 let space = this.0.shard().engine.gauge().measure();
-                this.check_lacking(lacking_for_switch(view, &fleet, space)?)?;
-                prepare_image(&this.store().open()?, id, view)
+                let (records, disk) = (this.store().open()?, (space, this.stored_bytes()?));
+                let record = CopyRecord::all(&records)?
+                    .remove(&id)
+                    .ok_or("the copy has no record")?;
+                this.check_lacking(lacking_for_switch(view, (&checked, &record), disk)?)?;
+                prepare_image(&records, id, view)
             });
             prepared = Some((plan, prepare.await?));
         }
@@ -247,8 +274,8 @@ impl EdgeCopy {
                 .try_write_for(READERS_TIMEOUT)
                 .ok_or("readers keep the copy busy")?;
             let mut switch = Switch::new(id, prepared);
-            // The reissues need the space of the rows that they replace.
-            let reclaim = || Self::new(&database).reclaim_from(Level::Full);
+            let compacted_at = Cell::new(u64::MAX);
+            let reclaim = || Self::new(&database).reclaim_replaced(&compacted_at);
             let result = database
                 .shard()
                 .engine

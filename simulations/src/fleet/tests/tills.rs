@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use crdt::internal::{Action, Lifetime, WriteOp};
 use crdt::{Change, DatabaseId, Durability, Expiry, Key, LocalOp, Prefix, Store as _, View as _};
 use hoarder_proto::internal::{Grant, change_grant};
 use hoarder_proto::replicas::ReplicaGrant;
@@ -374,6 +375,66 @@ fn full_till_evicts_and_returns_with_a_power_failure_at_any_step() {
         assert_eq!((record.dropped, record.excluded, record.lost), (1, 0, 0));
         if shop.count("edge_crashes") == 0 {
             assert!(step >= 8, "there are only {step} steps");
+            break;
+        }
+    }
+}
+
+#[test]
+fn till_omits_an_expired_value_until_an_absent_till_renews_it() {
+    for step in (0..).step_by(3) {
+        let (mut shop, [till, absent]) = (Shop::open(), TILLS);
+        let key = Key::parse("/out/session").unwrap();
+        shop.fleet.run(5 * SECOND);
+        let now = shop.fleet.world.view().wall(till, shop.fleet.world.now);
+        let (value, expiry) = (
+            vec![7; 100_000].into(),
+            Expiry::at_unix_ms(now.0 + 20 * SECOND),
+        );
+        shop.write(
+            till,
+            LocalOp::new(key.clone(), Change::Put { value, expiry }),
+        );
+        shop.fleet.run(15 * SECOND);
+        shop.set_all_online(false);
+        shop.fleet.world.cut_path(till, absent, true);
+        shop.fleet.world.cut_path(absent, till, true);
+        shop.fleet.world.disconnect(till, absent);
+        let mut touch = crdt::internal::Write::default();
+        touch
+            .ops
+            .push(WriteOp::new(key.clone(), Action::Touch(Lifetime::Forever)));
+        shop.fleet.world.write_locally(
+            (absent, shop.sales),
+            touch,
+            Durability::Sync,
+            |_, result| assert!(result.is_ok()),
+        );
+        let edge = shop.fleet.world.fleet.edges.get_mut(&till).unwrap();
+        edge.space = Space::default().measured(30 << 20, 64 << 20);
+        shop.until(60, |it| it.record(till).unwrap().eviction.is_some());
+        let edge = shop.fleet.world.fleet.edges.get_mut(&till).unwrap();
+        (edge.space, edge.writes_left) = (Space::default(), Some(step));
+        shop.set_online(till, true);
+        shop.until(120, |it| it.record(till).unwrap().omissions.is_some());
+        shop.fleet.until(120, |it| {
+            it.world.process(till).is_some() && it.vv(till, shop.sales) == it.vv(0, shop.sales)
+        });
+        shop.set_online(absent, true);
+        shop.until(120, |it| it.record(till).unwrap().omissions.is_none());
+        shop.settle();
+        assert_eq!(shop.siblings(&key), 1);
+        let digest = |node| {
+            shop.fleet
+                .world
+                .view()
+                .replica(node, &shop.sales)
+                .unwrap()
+                .meta()
+                .digest
+        };
+        assert_eq!(digest(till), digest(0));
+        if shop.count("edge_crashes") == 0 {
             break;
         }
     }

@@ -1,6 +1,9 @@
 //! The evicted values that other nodes may have. An entry's key is `original ‖ hash`, and its record the value's touch, if any.
 
+use std::collections::BTreeSet;
+
 use crdt::codec::cbor::{Reader, Writer};
+use crdt::internal::{Omitted, greatest, key_hash};
 use crdt::{DatabaseId, Dot, Expiry, Key, ReplicaId, Touch};
 use sha2::{Digest as _, Sha256};
 
@@ -12,13 +15,17 @@ fn dot_bytes(dot: Dot) -> Vec<u8> {
 }
 
 /// Names a value without keeping its key on disk.
-pub(in crate::edge) fn value_hash(key: &Key, original: Dot) -> [u8; 8] {
-    let hash = Sha256::new_with_prefix(dot_bytes(original)).chain_update(key.as_bytes());
+pub(in crate::edge) fn value_hash(key_hash: [u8; 8], original: Dot) -> [u8; 8] {
+    let hash = Sha256::new_with_prefix(dot_bytes(original)).chain_update(key_hash);
     hash.finalize().first_chunk().copied().unwrap_or_default()
 }
 
 fn suffix(key: &Key, original: Dot) -> Vec<u8> {
-    [&dot_bytes(original)[..], &value_hash(key, original)].concat()
+    [
+        &dot_bytes(original)[..],
+        &value_hash(key_hash(key), original),
+    ]
+    .concat()
 }
 
 impl Update<'_> {
@@ -36,30 +43,42 @@ pub(in crate::edge) struct Evicted {
     pub(in crate::edge) touch: Option<Touch>,
 }
 
-/// Reads one copy's list.
-#[derive(Clone, Copy)]
-pub(in crate::edge) struct EvictedList<'a>(&'a dyn Records, DatabaseId);
+/// Reads one copy's list, together with the values that the copy omits.
+pub(in crate::edge) struct EvictedList<'a> {
+    records: &'a dyn Records,
+    database: DatabaseId,
+    omitted: Omitted,
+    omitted_originals: BTreeSet<Dot>,
+}
 
 impl<'a> EvictedList<'a> {
-    /// `None` unless the copy is evicted.
+    /// `None` unless the copy is evicted or omits values.
     pub(in crate::edge) fn open(
         records: &'a dyn Records,
         database: DatabaseId,
     ) -> Result<Option<Self>, RebaseError> {
-        let eviction = CopyRecord::find(records, &database)?.and_then(|it| it.eviction);
-        Ok(eviction.map(|_| Self(records, database)))
+        let record = CopyRecord::find(records, &database)?.filter(CopyRecord::lacks_values);
+        Ok(record
+            .map(|it| it.omissions.unwrap_or_default().values)
+            .map(|omitted| Self {
+                records,
+                database,
+                omitted_originals: omitted.values().map(|it| it.0.1).collect(),
+                omitted,
+            }))
     }
 
     pub(in crate::edge) fn get(
-        self,
+        &self,
         key: &Key,
         original: Dot,
     ) -> Result<Option<Evicted>, RebaseError> {
         let mut found = self
-            .0
-            .scan(List::Evicted.key(&self.1, &suffix(key, original)));
+            .records
+            .scan(List::Evicted.key(&self.database, &suffix(key, original)));
+        let omitted = self.omitted.get(key, original);
         let Some((_, bytes)) = found.next().transpose()? else {
-            return Ok(None);
+            return Ok(omitted.map(|(_, touch)| Evicted { touch }));
         };
         let (mut input, mut touch) = (Reader::new(bytes), None);
         if input.left() > 0 {
@@ -68,28 +87,32 @@ impl<'a> EvictedList<'a> {
                 expiry: Expiry::at_unix_ms(input.uint("an expiry")?),
             });
         }
+        let touch = greatest(touch.into_iter().chain(omitted.and_then(|it| it.1)));
         Ok(Some(Evicted { touch }))
     }
 
     /// Whether it has any value of a block.
-    pub(in crate::edge) fn has_part_of(self, original: Dot) -> Result<bool, RebaseError> {
+    pub(in crate::edge) fn has_part_of(&self, original: Dot) -> Result<bool, RebaseError> {
         let mut found = self
-            .0
-            .scan(List::Evicted.key(&self.1, &dot_bytes(original)));
-        Ok(found.next().transpose()?.is_some())
+            .records
+            .scan(List::Evicted.key(&self.database, &dot_bytes(original)));
+        Ok(found.next().transpose()?.is_some() || self.omitted_originals.contains(&original))
     }
 
     /// Each value's original and [`value_hash`].
     pub(in crate::edge) fn entries(
-        self,
-    ) -> impl Iterator<Item = Result<(Dot, [u8; 8]), RebaseError>> + 'a {
+        &self,
+    ) -> impl Iterator<Item = Result<(Dot, [u8; 8]), RebaseError>> {
         let decode = |key: &[u8]| {
             let (rest, hash) = key.split_last_chunk()?;
             let (rest, seq) = rest.split_last_chunk()?;
             let (replica, seq) = (ReplicaId(*rest.last_chunk()?), u64::from_be_bytes(*seq));
             Some((Dot { replica, seq }, *hash))
         };
-        let all = self.0.scan(List::Evicted.key(&self.1, &[]));
+        let all = self.records.scan(List::Evicted.key(&self.database, &[]));
+        let omitted =
+            (self.omitted.values()).map(|((key, dot), _)| Ok((dot, value_hash(key, dot))));
         all.map(move |it| Ok(decode(&it?.0).ok_or("a malformed key")?))
+            .chain(omitted)
     }
 }

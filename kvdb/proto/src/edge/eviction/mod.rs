@@ -8,13 +8,14 @@ pub(crate) mod survey;
 
 use std::ops::Bound;
 
-use crdt::internal::Manifests;
+use crdt::internal::{AddOnly, Manifests};
 use crdt::limits::MAX_OP_SUPERSEDED;
 use crdt::{
     Change, DatabaseId, Dot, Durability, Key, KeyRange, LocalOp, Order, Prefix, Projection,
     ReplicaState, Stamp, Store, Terms, VersionVector, View, WallTime,
 };
 
+use super::omissions::Omissions;
 use super::rebase::RebaseError;
 use super::records::{CopyRecord, Records, Update};
 use super::unsent::block;
@@ -22,8 +23,6 @@ use crate::engine::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
 use crate::limits::{UPKEEP_DOTS, UPKEEP_KEYS, UPKEEP_REQUESTS};
 use survey::Selection;
 
-/// The latest request records that an eviction keeps for retries.
-const KEPT_REQUESTS: u64 = 4_096;
 /// The rows that one step reads.
 const STEP_ROWS: usize = 16_384;
 /// The history that one step discards.
@@ -36,11 +35,11 @@ pub struct Eviction {
     pub(super) exposed: VersionVector,
     /// [`CopyRecord::dropped`] includes the deletes up to this revision.
     pub(super) counted: u64,
-    /// The confirmed values that the last eviction has left.
-    pub(super) confirmed_bytes: u64,
-    /// The confirmed values that clients have removed, and that the rebase downloads again.
-    pub(super) removed_bytes: u64,
-    /// The free space that the rebase needed after the last eviction. Later history adds to it.
+    /// The confirmed values that those blocks have removed.
+    pub(super) removed: u64,
+    /// The time up to which values were evicted.
+    pub(crate) horizon: WallTime,
+    /// The free space that the rebase needed after the last eviction.
     pub rebase_bytes: u64,
     /// The copy has no renewal to send for a value that expired by this time.
     pub released: WallTime,
@@ -63,8 +62,8 @@ pub struct Evictor {
     selection: Selection,
     /// The sizes and the time to store.
     result: Eviction,
-    /// Those sizes lack the writes after this revision.
-    revision: u64,
+    /// The number of request records to discard, and a stamp above theirs.
+    old_requests: (usize, Stamp),
     next: Step,
     failure: Option<RebaseError>,
 }
@@ -99,6 +98,7 @@ impl CopyRecord {
                     .filter(|it| it.change == Change::Tombstone && it.touch().is_none());
                 let values = deletes.flat_map(|it| &it.superseded);
                 self.dropped += values.filter(|it| is_unsent(it)).count() as u64;
+                eviction.removed += survey::removed_by(&block, confirmed);
             }
             eviction.counted = entry.revision;
             bytes += u64::from(entry.bytes);
@@ -156,13 +156,18 @@ impl Evictor {
         let (database, state) = (self.database, view.state()?);
         let mut record = CopyRecord::load(records, &database)?;
         let mut update = Update::new(records, database);
+        Omissions::follow_in(&mut update, &mut record, &AddOnly::default(), view)?;
         let work = match std::mem::replace(&mut self.next, Step::Done) {
             Step::Mark => {
-                let earlier = record.eviction.take().map(|it| (it.exposed, it.counted));
-                let (exposed, counted) = earlier.unwrap_or_else(|| (state.merged(), 0));
+                let earlier = record
+                    .eviction
+                    .take()
+                    .map(|it| (it.exposed, it.counted, it.removed));
+                let (exposed, counted, removed) = earlier.unwrap_or_else(|| (state.merged(), 0, 0));
                 record.eviction = Some(Eviction {
                     exposed,
                     counted,
+                    removed,
                     ..self.result
                 });
                 self.next = Step::Truncate(Some(KeyRange::of(&Prefix::root())));
@@ -174,9 +179,11 @@ impl Evictor {
                 } else {
                     rest.map_or(Step::Forget, Step::Delete)
                 };
-                let eviction = record.eviction.as_mut().ok_or("the copy has rebased")?;
-                let through = eviction.counted;
-                eviction.rebase_bytes += self.unsurveyed_puts(view, through)?;
+                let through = record
+                    .eviction
+                    .as_ref()
+                    .ok_or("the copy has rebased")?
+                    .counted;
                 Work::Truncate {
                     database,
                     through,
@@ -192,37 +199,21 @@ impl Evictor {
                 let is_shared = |dot: &Dot| exposed.covers(dot) || !is_by(&state, dot, me);
                 self.next_deletes(view, range, &mut update, is_shared)?
             }
-            Step::Forget if state.meta.requests > KEPT_REQUESTS => {
-                if state.meta.requests > KEPT_REQUESTS + UPKEEP_REQUESTS as u64 {
-                    self.next = Step::Forget;
-                }
+            Step::Forget if self.old_requests.0 > 0 => {
+                let limit = self.old_requests.0.min(UPKEEP_REQUESTS);
+                self.old_requests.0 -= limit;
+                self.next = Step::Forget;
                 Work::Forget {
                     database,
-                    before: Stamp(0),
-                    keep: KEPT_REQUESTS,
-                    limit: UPKEEP_REQUESTS,
+                    before: self.old_requests.1,
+                    keep: u64::MAX,
+                    limit,
                 }
             }
             Step::Forget | Step::Done => return Ok(None),
         };
         update.commit(&record)?;
         Ok(Some(work))
-    }
-
-    /// The bytes of the blocks with puts since the survey or the last call.
-    fn unsurveyed_puts(&mut self, view: &impl View, through: u64) -> Result<u64, RebaseError> {
-        let mut bytes = 0;
-        for entry in view.log(self.revision + 1) {
-            let entry = entry?;
-            if entry.revision > through {
-                break;
-            }
-            let has_puts = block(view, &entry.dot)?
-                .is_some_and(|it| it.ops().iter().any(|op| op.change != Change::Tombstone));
-            bytes += u64::from(entry.bytes) * u64::from(has_puts);
-            self.revision = entry.revision;
-        }
-        Ok(bytes)
     }
 
     fn next_deletes(

@@ -3,16 +3,20 @@
 use std::collections::BTreeSet;
 
 use crdt::internal::Manifests;
+use crdt::internal::mirror::Mirror;
+use crdt::limits::REPEATED_WITHIN_MS;
 use crdt::{
-    Change, Dot, Key, KeyRange, Order, Prefix, Projection, Row, Sibling, VersionVector, View,
+    Block, Dot, Key, KeyRange, Order, Prefix, Projection, Row, Sibling, Stamp, VersionVector, View,
 };
 
-use super::{Eviction, Evictor, KEPT_REQUESTS, Step};
+use super::{Eviction, Evictor, Step, is_by};
 use crate::clock::internal::Elapsed;
+use crate::edge::in_place::Planner;
 use crate::edge::pending::has_outlived;
 use crate::edge::rebase::RebaseError;
 use crate::edge::records::CopyRecord;
 use crate::edge::scope::Scope;
+use crate::edge::switch::SwitchPlan;
 use crate::edge::unsent::block;
 use crate::engine::internal::Space;
 use crate::format::layout::is_apart;
@@ -20,9 +24,15 @@ use crate::format::layout::is_apart;
 /// A stored sibling or request record, besides its key and value.
 const ENTRY_BYTES: u64 = 64;
 /// A block, besides its ops.
-const BLOCK_BYTES: u64 = 256;
-/// What a difference counts toward the limit of a join in place.
-const DIFFERENCE_BYTES: u64 = 300;
+const BLOCK_BYTES: u64 = 192;
+/// A put in a block, besides its key and value.
+const OP_BYTES: u64 = 8;
+/// What a stored sibling takes at least, beyond its put.
+const CHECK_BYTES: u64 = 20;
+/// An eviction keeps the request records of this period, as a connected node does.
+const KEPT_REQUESTS_MS: u64 = 2 * REPEATED_WITHIN_MS;
+/// It also keeps this many of the latest, whatever their age.
+const KEPT_REQUESTS: u64 = 4_096;
 /// Less garbage does not justify a rebase.
 const MIN_GARBAGE_BYTES: u64 = 64 << 10;
 
@@ -64,72 +74,131 @@ fn each_value(
     Ok(())
 }
 
+/// The number of confirmed values that a block removes.
+pub(super) fn removed_by(block: &Block, confirmed: &VersionVector) -> u64 {
+    let ops = block.ops().iter().filter(|it| it.touch().is_none());
+    ops.flat_map(|it| &it.superseded)
+        .filter(|it| confirmed.covers(it))
+        .count() as u64
+}
+
+/// The number of request records that an eviction discards, and a stamp above theirs.
+fn old_requests(view: &impl View, now: Elapsed) -> Result<(usize, Stamp), RebaseError> {
+    let excess = usize::try_from(view.state()?.meta.requests.saturating_sub(KEPT_REQUESTS))?;
+    let mut old = (0, Stamp(0));
+    for found in view.oldest_requests().take(excess) {
+        let (stamp, _) = found?;
+        if now.ms_since(stamp) < KEPT_REQUESTS_MS {
+            break;
+        }
+        old = (old.0 + 1, Stamp(stamp.0.saturating_add(1)));
+    }
+    Ok(old)
+}
+
 /// The bytes of a copy, once the selected values are gone.
 #[derive(Debug, Default)]
 struct Sizes {
     selected: u64,
     selected_confirmed: u64,
+    selected_confirmed_values: u64,
     confirmed: u64,
-    /// The confirmed values that clients may remove.
-    removable: u64,
+    /// The part of those that a manifest concerns, and that an ordinary image therefore has.
+    concerned: u64,
     unsent: u64,
-    unsent_values: u64,
-    unsent_blocks: u64,
-    image: u64,
-    /// The blocks of a rebase. They share large values with the rows.
+    /// What even a rebase in place copies, because it is in a conflict or will be set aside.
+    copied: u64,
+    /// The blocks of a rebase, without the large values that they share with the rows.
     reissues: u64,
+    /// The part of those that is not in the rows too.
+    envelopes: u64,
 }
 
 impl Sizes {
-    fn of(view: &impl View, selection: &Selection, scope: &Scope) -> Result<Self, RebaseError> {
-        let (mut sizes, mut last) = (Self::default(), None);
-        each_value(view, |key, _, value, all| {
-            let (dot, len) = (value.dot, u64::from(value.len));
-            let bytes = ENTRY_BYTES + key.as_bytes().len() as u64 + len;
+    /// The copy takes `stored` bytes of the disk, or 0 if that is unknown.
+    fn of(
+        view: &impl View,
+        selection: &Selection,
+        scope: &Scope,
+        stored: u64,
+    ) -> Result<Self, RebaseError> {
+        let (mut sizes, mut last, mut values, mut blocks) = (Self::default(), None, 0, 0);
+        each_value(view, |key, row, value, all| {
+            let (dot, len, key_len) =
+                (value.dot, u64::from(value.len), key.as_bytes().len() as u64);
+            let bytes = ENTRY_BYTES + key_len + len;
             let is_confirmed = selection.confirmed.covers(&dot);
+            values += 1;
             if selection.includes(key, value, all) {
                 sizes.selected += bytes;
                 sizes.selected_confirmed += bytes * u64::from(is_confirmed);
+                sizes.selected_confirmed_values += u64::from(is_confirmed);
             } else if is_confirmed {
-                let is_reissued =
-                    all.get(&dot.replica).is_some() || all.speakers(dot).next().is_some();
                 sizes.confirmed += bytes;
-                sizes.removable += bytes * u64::from(scope.covers(key));
-                sizes.image += bytes * u64::from(is_reissued);
+                sizes.concerned += bytes * u64::from(all.concerns(dot));
             } else {
                 sizes.unsent += bytes;
-                sizes.unsent_values += 1;
-                sizes.unsent_blocks += u64::from(last.replace(dot) != Some(dot));
-                sizes.image += bytes;
-                sizes.reissues += bytes - len * u64::from(is_apart(value.len));
+                sizes.copied += bytes * u64::from(row.siblings().len() > 1 || !scope.includes(key));
+                sizes.reissues += OP_BYTES + key_len + len * u64::from(!is_apart(value.len));
+                blocks += u64::from(last.replace(dot) != Some(dot));
             }
         })?;
-        sizes.reissues += sizes.unsent_blocks * BLOCK_BYTES;
+        // The puts compress as well as their rows do.
+        if let Some(most) = stored.checked_sub(values * CHECK_BYTES) {
+            sizes.reissues = sizes.reissues.min(most);
+        }
+        let state = view.state()?;
+        let beyond = |(writer, seq): (_, u64)| seq.saturating_sub(selection.confirmed.get(&writer));
+        let unsent: u64 = state.merged().iter().map(beyond).sum();
+        let requests = state.meta.requests - old_requests(view, selection.elapsed)?.0 as u64;
+        sizes.envelopes = unsent.min(blocks) * BLOCK_BYTES;
+        sizes.reissues +=
+            unsent.min(blocks + requests) * BLOCK_BYTES + unsent.min(requests) * ENTRY_BYTES;
         Ok(sizes)
     }
 
-    /// A download that is not applied in place is staged, and then built beside the old rows.
-    fn rebase(&self, removed: u64, space: Space) -> u64 {
-        let is_in_place = self.unsent_values * DIFFERENCE_BYTES + removed <= space.in_place_bytes();
-        // Removing a value frees its size once, and adds it to the download twice.
-        let second_copy = if is_in_place {
-            self.removable
-        } else {
-            self.confirmed
-        };
-        self.image + self.reissues + KEPT_REQUESTS * BLOCK_BYTES + 2 * removed + second_copy
+    /// What a rebase in place needs besides its blocks. A removed value is named in the download and in the image.
+    fn lists(&self, removed: u64) -> u64 {
+        self.copied + (removed + self.selected_confirmed_values) * 2 * ENTRY_BYTES
     }
 }
 
-/// The free bytes that the disk lacks for the switch of a rebase onto the blocks in `fleet`. A switch that ran out of space would
-/// leave the copy unavailable.
+/// The bytes of the add-only values that a rebase may set aside, because they are another site's or their key is taken.
+fn refused_adds(
+    mirror: &Mirror<'_, impl View>,
+    (scope, fleet): (&Scope, &VersionVector),
+    record: &CopyRecord,
+) -> Result<u64, RebaseError> {
+    let (state, mut bytes) = (mirror.view.state()?, 0);
+    for range in scope.add_only.prefixes().map(KeyRange::of) {
+        let mut taken = mirror.rows().peekable();
+        for found in mirror.view.scan(range, Order::Ascending, Projection::Keys) {
+            let (key, row) = found?;
+            while taken
+                .next_if(|it| it.as_ref().map_or(true, |it| it.0 < key))
+                .transpose()?
+                .is_some()
+            {}
+            let is_taken = matches!(taken.peek(), Some(Ok(it)) if it.0 == key);
+            for value in row.siblings().iter().filter(|it| !fleet.covers(&it.dot)) {
+                if is_taken || !record.site.iter().any(|it| is_by(&state, &value.dot, it)) {
+                    bytes += ENTRY_BYTES + key.as_bytes().len() as u64 + u64::from(value.len);
+                }
+            }
+        }
+    }
+    Ok(bytes)
+}
+
+/// The free bytes that the disk lacks for the switch of a rebase, for a copy that takes `stored` bytes. A switch that ran out of
+/// space would leave the copy unavailable.
 ///
 /// # Errors
 /// The view cannot be read.
 pub fn lacking_for_switch(
     view: &impl View,
-    fleet: &VersionVector,
-    space: Space,
+    (SwitchPlan { scope, fleet }, record): (&SwitchPlan, &CopyRecord),
+    (space, stored): (Space, u64),
 ) -> Result<u64, RebaseError> {
     if space.reserve == 0 {
         return Ok(0);
@@ -138,13 +207,17 @@ pub fn lacking_for_switch(
         confirmed: fleet.clone(),
         ..Selection::default()
     };
-    let (sizes, meta) = (
-        Sizes::of(view, &selection, &Scope::default())?,
-        view.state()?.meta,
-    );
-    let requests = meta.requests.min(sizes.unsent_blocks) * ENTRY_BYTES;
-    let needed = sizes.image + requests + sizes.reissues.saturating_sub(meta.history_bytes);
-    Ok((space.for_rebases(needed) - space.reserve / 4).saturating_sub(space.free))
+    let (sizes, state) = (Sizes::of(view, &selection, scope, stored)?, view.state()?);
+    let blocks = sizes.reissues.saturating_sub(state.meta.history_bytes);
+    let needed = match Planner::open(view, &state.merged())? {
+        Some(planner) => {
+            let (siblings, downloaded) = planner.mirror.staged_size()?;
+            let copied = sizes.copied + refused_adds(&planner.mirror, (scope, fleet), record)?;
+            space.reserve / 4 + blocks + copied + siblings * ENTRY_BYTES + downloaded
+        }
+        None => space.for_rebases(blocks + sizes.unsent + sizes.concerned) - space.reserve / 4,
+    };
+    Ok(needed.saturating_sub(space.free))
 }
 
 /// A request to find out whether an eviction would help a copy.
@@ -160,57 +233,59 @@ pub struct Survey {
     pub space: Space,
     /// The free bytes that the rebases of other copies need.
     pub set_aside: u64,
+    /// The only blocks that a peer may have received, if that is known.
+    pub exposed: Option<VersionVector>,
+    /// The copy cannot send its history, and its rebase has failed.
+    pub is_stuck: bool,
 }
 
 impl Survey {
-    /// Plans the eviction of the values that have certainly expired by `now`. The copy takes `stored` bytes of the disk.
+    /// Plans the eviction of the values that have certainly expired by `now`. The copy takes `stored` bytes of the disk, and `me` is
+    /// the replica's public key.
     ///
     /// # Errors
     /// The view cannot be read.
     pub fn run(
         &self,
-        view: &impl View,
+        (view, me): (&impl View, &[u8; 32]),
         now: Option<Elapsed>,
         stored: u64,
     ) -> Result<Option<Evictor>, RebaseError> {
         let (space, earlier) = (self.space, self.record.eviction.as_ref());
         let released = earlier.map(|it| it.released).unwrap_or_default();
-        let now = now.unwrap_or(Elapsed::until(released));
-        let (mut selection, has_renewals) = self.select(view, now)?;
-        let mut sizes = Sizes::of(view, &selection, &self.scope)?;
-        let (history, removed) = match earlier {
-            Some(it) => (
-                view.state()?.meta.history_bytes,
-                it.removed_bytes + it.confirmed_bytes.saturating_sub(sizes.confirmed),
-            ),
-            None => self.unsent_history(view)?,
-        };
+        let horizon = earlier.map(|it| it.horizon).unwrap_or_default();
+        let now = now.unwrap_or(Elapsed::until(horizon));
+        let (mut selection, has_renewals) = self.select(view, me, now)?;
+        let mut sizes = Sizes::of(view, &selection, &self.scope, stored)?;
+        let (history, removed) = self.unsent_history(view)?;
         let free = |it: &Sizes| space.free + stored.saturating_sub(it.confirmed + it.unsent);
-        let set_aside = |it: &Sizes| self.set_aside + it.rebase(removed, space);
-        // The rebase downloads confirmed values again unless the holders delete them first, so these go last.
-        if !has_renewals && free(&sizes) < space.evicts_below(set_aside(&sizes)) {
+        let rebase = |it: &Sizes| it.reissues + it.lists(removed);
+        // A confirmed value stays listed until the holders delete it, so these go last.
+        if free(&sizes) < space.evicts_below(self.set_aside + rebase(&sizes)) {
             selection.includes_confirmed = true;
-            sizes = Sizes::of(view, &selection, &self.scope)?;
+            sizes = Sizes::of(view, &selection, &self.scope, stored)?;
         }
-        let dead_history = history.saturating_sub(sizes.unsent + sizes.unsent_blocks * BLOCK_BYTES);
+        let dead_history = history.saturating_sub(sizes.unsent + sizes.envelopes);
         let garbage = sizes.selected.max(sizes.selected_confirmed + dead_history);
         let helps = match earlier {
             Some(it) => {
-                sizes.selected + history > 0 || it.rebase_bytes != sizes.rebase(removed, space)
+                sizes.selected + view.state()?.meta.history_bytes > 0
+                    || it.rebase_bytes != rebase(&sizes)
             }
+            // The reissues take the place of the history.
             None => {
-                garbage >= MIN_GARBAGE_BYTES.max(sizes.unsent / 8)
-                    && free(&sizes) >= space.for_rebases(set_aside(&sizes))
+                (self.is_stuck
+                    || garbage >= MIN_GARBAGE_BYTES.max((sizes.unsent / 8).min(space.step())))
+                    && free(&sizes) >= space.for_rebases(self.set_aside + sizes.lists(removed))
             }
         };
-        let revision = view.state()?.meta.revision;
+        let old_requests = old_requests(view, now)?;
         Ok(helps.then(|| Evictor {
             database: self.record.id(),
             selection,
             result: Eviction {
-                confirmed_bytes: sizes.confirmed,
-                removed_bytes: removed,
-                rebase_bytes: sizes.rebase(removed, space),
+                horizon: now.reached(),
+                rebase_bytes: rebase(&sizes),
                 released: if has_renewals {
                     released
                 } else {
@@ -218,19 +293,33 @@ impl Survey {
                 },
                 ..Eviction::default()
             },
-            revision,
+            old_requests,
             next: Step::Mark,
             failure: None,
         }))
     }
 
     /// Selects the unconfirmed values. Also returns whether the site may have renewed a live value that other nodes have.
-    fn select(&self, view: &impl View, now: Elapsed) -> Result<(Selection, bool), RebaseError> {
-        let (mut pinned, mut has_renewals) = (BTreeSet::new(), false);
-        let earlier = self.record.eviction.as_ref();
+    fn select(
+        &self,
+        view: &impl View,
+        me: &[u8; 32],
+        now: Elapsed,
+    ) -> Result<(Selection, bool), RebaseError> {
+        let (mut pinned, mut has_renewals) = (
+            BTreeSet::new(),
+            self.record.omissions.as_ref().is_some_and(|it| it.is_due),
+        );
+        let state = view.state()?;
+        let exposed = [
+            self.record.eviction.as_ref().map(|it| &it.exposed),
+            self.exposed.as_ref(),
+        ];
         each_value(view, |key, row, value, all| {
             let is_confirmed = self.confirmed.covers(&value.dot);
-            let is_shared = is_confirmed || earlier.is_none_or(|it| it.exposed.covers(&value.dot));
+            let is_shared = is_confirmed
+                || !is_by(&state, &value.dot, me)
+                || exposed.iter().flatten().all(|it| it.covers(&value.dot));
             if is_shared && !has_outlived(value, now) && self.scope.covers(key) {
                 has_renewals |= row.generation(&value.dot) > 0;
                 if !is_confirmed && self.record.site.len() > 1 {
@@ -247,32 +336,28 @@ impl Survey {
         Ok((selection, has_renewals))
     }
 
-    /// The bytes of the unconfirmed blocks, and of the confirmed values that they remove. Those values are gone, so they count with
-    /// the mean size of the new ones.
+    /// The bytes of the unconfirmed blocks, and the number of confirmed values that the copy lacks.
     fn unsent_history(&self, view: &impl View) -> Result<(u64, u64), RebaseError> {
-        let (mut bytes, mut puts, mut put_bytes, mut removed) = (0, 0, 0, 0);
-        for entry in view.log(0) {
+        let earlier = self
+            .record
+            .eviction
+            .as_ref()
+            .map(|it| (it.counted, it.removed));
+        let ((counted, mut removed), mut bytes) = (earlier.unwrap_or_default(), 0);
+        for entry in view.log(counted + 1) {
             let dot = entry?.dot;
             if !self.confirmed.covers(&dot)
                 && let Some(block) = block(view, &dot)?
             {
                 bytes += block.bytes().len() as u64;
-                for op in block.ops().iter().filter(|it| it.touch().is_none()) {
-                    removed += op
-                        .superseded
-                        .iter()
-                        .filter(|it| self.confirmed.covers(it))
-                        .count() as u64;
-                    if let Change::Put { value, .. } = &op.change {
-                        puts += 1;
-                        put_bytes += (op.key.as_bytes().len() + value.len()) as u64;
-                    }
-                }
+                removed += removed_by(&block, &self.confirmed);
             }
         }
-        Ok((
-            bytes,
-            removed * (ENTRY_BYTES + put_bytes / u64::max(puts, 1)),
-        ))
+        let omitted = self
+            .record
+            .omissions
+            .as_ref()
+            .map_or(0, |it| it.values.values().len());
+        Ok((bytes, removed + omitted as u64))
     }
 }

@@ -167,6 +167,17 @@ impl Policy {
         self.rules.edge.evicted.contains_key(database)
     }
 
+    /// The values that a rebase must not download, if this node is an edge replica whose rows may lack values that no write has
+    /// removed. No peer gets those rows or their digest.
+    pub(crate) fn omits(&self, database: &DatabaseId) -> Option<crdt::internal::mirror::Omit> {
+        let evicted = self.rules.edge.evicted.get(database).map(|it| it.horizon);
+        let omitted = self.rules.edge.omitted.get(database).map(|it| it.1);
+        Some(crdt::internal::mirror::Omit {
+            expired_by: evicted.max(omitted)?,
+            merged: evicted.is_some(),
+        })
+    }
+
     pub(crate) fn scope(&self, peer: &PeerId, database: &DatabaseId) -> Option<&Scope> {
         self.rules.edge.peers.get(&(*peer, *database))
     }

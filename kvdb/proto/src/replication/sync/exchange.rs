@@ -9,6 +9,7 @@ use super::{
     DatabaseId, Frame, Local, Locals, Misbehaviour, Moment, PeerId, Progress, Report, SessionId,
     SyncMachine,
 };
+use crate::replication::access::Policy;
 use crate::replication::limits::{
     CATCH_UP_SYNC_GAP, MAX_FRAME_ENTRIES, MAX_IDLE_SYNC_GAP, MAX_QUESTIONS_PER_SECOND,
     MAX_SYNC_DELAY, MAX_SYNC_GAP, MIN_SYNC_GAP, PEERS_PER_SYNC_GAP, SYNC_GAP_PER_WRITER,
@@ -24,6 +25,17 @@ fn with_local<'a>(
 ) -> Option<(&'a mut Session, &'a Local)> {
     let local = locals.get(&session.as_ref()?.database);
     session.zip(local)
+}
+
+/// How a summary says that its sender omits values. The released frame has no optional digest.
+const NO_DIGEST: crdt::Digest = crdt::Digest(u128::MAX);
+
+fn summary(local: &Local, policy: &Policy, database: &crdt::DatabaseId) -> Summary {
+    let mut summary = local.summary();
+    if policy.omits(database).is_some() {
+        summary.digest = NO_DIGEST;
+    }
+    summary
 }
 
 impl SyncMachine {
@@ -42,7 +54,8 @@ impl SyncMachine {
             session.round.request = Request::Sent;
             session.round.requested_at = Some(self.now);
             session.round.list_sent = false;
-            let (peer, database, summary) = (session.peer, session.database, local.summary());
+            let (peer, database) = (session.peer, session.database);
+            let summary = summary(local, &self.access, &database);
             let frame = Frame::Have {
                 database,
                 kind: HaveKind::Question,
@@ -92,7 +105,7 @@ impl SyncMachine {
         let Some(local) = self.locals.get(&database) else {
             return;
         };
-        let ours = local.summary();
+        let ours = summary(local, &self.access, &database);
         let repeat = kind == HaveKind::Answer && session.round.request == Request::Outdated;
         match kind {
             HaveKind::Question => {
@@ -175,7 +188,7 @@ impl SyncMachine {
             gap = (gap * shares.max(1)).min(MAX_IDLE_SYNC_GAP);
         }
         self.set_timer(id, self.now + gap);
-        if ours != theirs {
+        if ours != theirs && ![ours.digest, theirs.digest].contains(&NO_DIGEST) {
             self.report(Report::Disagreement(peer, database));
             self.disagrees(database, peer, (ours.digest, theirs.digest));
             return;

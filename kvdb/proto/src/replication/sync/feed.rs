@@ -61,8 +61,9 @@ impl SyncMachine {
         let Some((peer, database)) = self.sessions.get(&id).map(|it| (it.peer, it.database)) else {
             return false;
         };
-        let is_stuck =
-            self.access.rules.edge.stuck.contains(&database) && self.access.counts_as_copy(&peer);
+        // The site could forward the blocks of a copy that omits values, and so outdate its download.
+        let is_stuck = self.access.rules.edge.stuck.contains(&database)
+            && (self.access.counts_as_copy(&peer) || self.access.omits(&database).is_some());
         if is_stuck || self.access.is_evicted(&database) || self.send_piece(id) {
             return false;
         }

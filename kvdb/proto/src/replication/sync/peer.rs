@@ -488,6 +488,12 @@ impl SyncMachine {
         self.release_expired(id);
     }
 
+    /// The only blocks that a peer may have received; `None` during a session.
+    pub(crate) fn exposed(&self, database: &DatabaseId) -> Option<crdt::VersionVector> {
+        let local = self.locals.get(database)?;
+        (!self.ranks.contains_key(database)).then(|| local.exposed.clone())
+    }
+
     pub(super) fn end_session(&mut self, with: PeerId, database: DatabaseId) {
         let Some(peer) = self.peers.get_mut(&with) else {
             return;
@@ -504,7 +510,8 @@ impl SyncMachine {
             }
             self.catch_up_session_ended(&session);
             self.admission.ended(id, session.receiver.withheld_until);
-            if let Some(local) = self.locals.get(&database) {
+            if let Some(local) = self.locals.get_mut(&database) {
+                local.exposed = local.vv().clone();
                 self.offline
                     .session_ended(&session, local, &self.access, self.now);
                 self.contacts

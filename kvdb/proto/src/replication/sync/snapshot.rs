@@ -334,7 +334,7 @@ impl SyncMachine {
             return;
         };
         let (peer, database, now) = (of.peer, of.database, self.now);
-        if self.access.is_evicted(&database) {
+        if self.access.omits(&database).is_some() {
             return self.send_end(peer, database, NO_VIEW, EndReason::Busy);
         }
         let mine = |serving: &Serving| serving.peer == peer && serving.database == database;
@@ -721,7 +721,9 @@ impl SyncMachine {
             .is_some_and(|it| it.fetches_rows)
         {
             let goal = match self.snapshots.repairs.get(&database) {
-                _ if self.is_rebasing(&database) => Goal::Rebase,
+                _ if self.is_rebasing(&database) => {
+                    (self.access.omits(&database)).map_or(Goal::Rebase, Goal::RebaseInPlace)
+                }
                 Some(purpose) if purpose.replaces() => Goal::Repair(*purpose),
                 _ => Goal::Join,
             };

@@ -294,7 +294,7 @@ impl SyncMachine {
             CatchUpFrame::Release(time) => {
                 return self.contacts.released(client, time, &self.access);
             }
-            CatchUpFrame::Open(number) if self.access.is_evicted(&database) => {
+            CatchUpFrame::Open(number) if self.access.omits(&database).is_some() => {
                 let refusal = CatchUpFrame::Refused(number, Refusal::Busy);
                 return (self.catch_up.actions).push(Action::Send(peer, database, refusal));
             }
@@ -425,7 +425,7 @@ impl SyncMachine {
                 }
                 fetch
                     .pass
-                    .get_or_insert_with(Pass::default)
+                    .get_or_insert_with(|| Pass::new(fetch.goal))
                     .want(taken.wanted);
                 self.drive(database);
             }
@@ -567,7 +567,7 @@ impl SyncMachine {
         }
     }
 
-    /// Lets a holder delete the expired values that the rebase of an evicted copy would otherwise download again.
+    /// Lets a holder delete the expired values that the rebase of an evicted copy would otherwise have to list.
     pub(super) fn release_expired(&mut self, id: SessionId) {
         if let Some(session) = self.sessions.get(&id).filter(|it| it.fetches_rows)
             && let Some(eviction) = self.access.rules.edge.evicted.get(&session.database)

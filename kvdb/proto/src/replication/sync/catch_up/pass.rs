@@ -5,8 +5,8 @@
 use std::collections::VecDeque;
 
 use crdt::internal::mirror::{
-    LEAF_ENTRIES, Listed, Listing, MAX_COMPARED_ENTRIES, Request, Response, Span, Split, Surveyed,
-    TOP_ENTRIES, Verdict, Wanted,
+    Goal, LEAF_ENTRIES, Listed, Listing, MAX_COMPARED_ENTRIES, Request, Response, Span, Split,
+    Surveyed, TOP_ENTRIES, Verdict, Wanted,
 };
 
 use crate::engine::mirror::Received;
@@ -42,6 +42,8 @@ pub(super) struct Pass {
     asked: Option<(Queue, usize)>,
     /// The sender's siblings in the ranges that are equal or listed.
     siblings: u64,
+    /// Listings carry values. Otherwise the receiver asks for those that it needs.
+    lists_values: bool,
 }
 
 impl Default for Pass {
@@ -55,11 +57,20 @@ impl Default for Pass {
             wanted: VecDeque::new(),
             asked: None,
             siblings: 0,
+            lists_values: true,
         }
     }
 }
 
 impl Pass {
+    pub(super) fn new(goal: Goal) -> Self {
+        let lists_values = !matches!(goal, Goal::RebaseInPlace(_));
+        Self {
+            lists_values,
+            ..Self::default()
+        }
+    }
+
     /// Whether nothing is left, unless a listing that is not staged yet names a missing value.
     pub(super) fn is_done(&self) -> bool {
         !self.is_surveying
@@ -107,7 +118,7 @@ impl Pass {
         match verdict {
             Verdict::Equal => self.siblings += part.siblings,
             _ if part.size <= LEAF_ENTRIES => {
-                let (mirrored, omitted) = (part.hashes, Some(part.values));
+                let (mirrored, omitted) = (part.hashes, self.lists_values.then_some(part.values));
                 self.listed.push_back(Listing {
                     span,
                     mirrored,

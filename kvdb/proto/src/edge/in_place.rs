@@ -1,0 +1,271 @@
+//! Rebase in place, for a copy whose disk has no space for a second copy of any of its values.
+//!
+//! **The rule.** The rebase neither copies a value that it will reissue, nor downloads one that the copy has no use for.
+//!
+//! The switch replaces only the version vector and the history. A *patch* then turns the old rows into the fleet's, in bounded
+//! commits, with two exceptions. A key's only, unsent value stays in its row as a *stray*, which the version vector does not cover,
+//! until its reissue is merged. The fleet's siblings whose values were not downloaded are only in the image.
+
+use std::ops::Bound;
+
+use bytes::Bytes;
+use crdt::internal::mirror::{Goal, Header, Mirror};
+use crdt::internal::{Fate, Manifests};
+use crdt::{
+    DatabaseId, Dot, Key, KeyRange, Order, Prefix, Projection, Row, Sibling, VersionVector, View,
+    WallTime,
+};
+
+use super::image::row_suffix;
+use super::rebase::RebaseError;
+use super::records::{List, Records, Update};
+use super::rows::{ImageRow, is_same, row_of, union, with_values};
+
+/// The size at which a commit of rows ends.
+const COMMIT_BYTES: usize = 1 << 20;
+/// What a row counts toward that, besides its key and values.
+const ROW_BYTES: usize = 128;
+/// The most expired values that a copy omits. It keeps their list in memory.
+const MAX_OMITTED: usize = 1 << 20;
+
+/// Rows to write in one commit.
+pub(super) type Rows = Vec<(Key, Row)>;
+
+/// Whether two dots at a key name one value.
+fn are_twins(all: &Manifests, key: &Key, a: Dot, b: Dot) -> bool {
+    all.original(key, a) == all.original(key, b) || all.first_added(a) == all.first_added(b)
+}
+
+/// A value that a stored row has under any of its dots.
+pub(super) fn find_value(
+    (key, row): (&Key, &Row),
+    dot: Dot,
+    all: &Manifests,
+    view: &impl View,
+) -> Result<Option<Bytes>, RebaseError> {
+    let twins = row
+        .siblings()
+        .iter()
+        .filter(|it| are_twins(all, key, it.dot, dot));
+    let found = twins.max_by_key(|it| it.dot == dot);
+    Ok(found
+        .map(|it| crate::list::value(view, key, it))
+        .transpose()?)
+}
+
+/// Divides each difference between the image and the patch.
+pub(super) struct Planner<'a, V> {
+    pub(super) mirror: Mirror<'a, V>,
+    pub(super) horizon: WallTime,
+    fleet: VersionVector,
+    manifests: Manifests,
+    expired: usize,
+}
+
+impl<'a, V: View> Planner<'a, V> {
+    /// `None` unless the view has the download of a rebase in place.
+    pub(super) fn open(
+        view: &'a V,
+        merged: &'a VersionVector,
+    ) -> Result<Option<Self>, RebaseError> {
+        let header = view.staged()?.and_then(|it| Header::decode(&it.head));
+        let Some(goal @ Goal::RebaseInPlace(omit)) = header.map(|it| it.goal) else {
+            return Ok(None);
+        };
+        let (mirror, key) = (Mirror { view, goal, merged }, Key::ballots());
+        let mut manifests = Manifests::default();
+        manifests.read(&view.row(&key)?, view)?;
+        manifests.read(&mirror.filled(&key, &mirror.row(&key)?)?, view)?;
+        Ok(Some(Self {
+            horizon: omit.expired_by,
+            fleet: mirror.blocks()?,
+            mirror,
+            manifests,
+            expired: 0,
+        }))
+    }
+
+    /// The fleet's siblings that the patch writes, with the values that `old` lacks, and those that the copy omits.
+    fn divide(&mut self, key: &Key, old: &Row, new: &Row) -> Result<[Row; 2], RebaseError> {
+        let (mut written, mut omitted) = (Vec::new(), Vec::new());
+        for mut it in new.siblings().iter().cloned() {
+            if !self.fleet.covers(&it.dot) {
+                return Err("the download has a value without its block".into());
+            }
+            if old.dots().any(|dot| dot == it.dot) {
+                written.push(Sibling { value: None, ..it });
+                continue;
+            }
+            self.mirror.fill(key, &mut it)?;
+            if it.value.is_none() {
+                let twin = find_value((key, old), it.dot, &self.manifests, self.mirror.view)?;
+                let twin = twin.map(|value| Sibling::of(key, it.dot, it.stamp, value, it.expiry));
+                it = twin.filter(|twin| twin.check == it.check).unwrap_or(it);
+            }
+            if it.value.is_some() {
+                written.push(it);
+            } else {
+                self.expired += usize::from(it.is_expired(self.horizon));
+                omitted.push(it);
+            }
+        }
+        if self.expired > MAX_OMITTED {
+            return Err(format!("the holders keep over {MAX_OMITTED} expired values; reconnect or remove the absent replicas").into());
+        }
+        Ok([written, omitted].map(|it| row_of(it, new)))
+    }
+
+    /// Stores what the rebase needs at one key. If it `replaces` earlier records of that key, it also stores empty differences.
+    pub(super) fn save(
+        &mut self,
+        update: &mut Update<'_>,
+        key: &Key,
+        [old, new]: [&Row; 2],
+        replaces: bool,
+    ) -> Result<(), RebaseError> {
+        let [written, omitted] = self.divide(key, old, new)?;
+        let all = &self.manifests;
+        let fate = |dot, row, merged| all.fate(key, all.original(key, dot), row, merged);
+        let is_stray = matches!(old.siblings(), [it] if !key.is_reserved()
+            && fate(it.dot, new, &self.fleet) == Fate::Unknown
+            && fate(it.dot, old, self.mirror.merged) == Fate::Alive(it.dot));
+        let mut siblings = old.siblings().to_vec();
+        for it in &mut siblings {
+            let is_copied = key.is_reserved()
+                || match fate(it.dot, new, &self.fleet) {
+                    Fate::Unknown => !is_stray,
+                    Fate::Alive(dot) => omitted.dots().any(|it| it == dot),
+                    Fate::Gone => false,
+                };
+            it.value = is_copied
+                .then(|| crate::list::value(self.mirror.view, key, it))
+                .transpose()?;
+        }
+        let row = row_of(siblings, old);
+        let patched = if is_stray {
+            union(&written, &row)
+        } else {
+            written
+        };
+        if replaces || !is_same(&patched, old) {
+            update.put(List::Patch, key.as_bytes(), ImageRow::of(patched).encode())?;
+        }
+        // Such a stray is its own image, since one reissue leaves no difference.
+        let is_plain = |dot| old.generation(&dot) == 0 && !all.concerns(dot);
+        if replaces || !(is_stray && new.is_empty() && old.dots().all(is_plain)) {
+            update.put(
+                List::Image,
+                &row_suffix(key),
+                ImageRow { row, omitted }.encode(),
+            )?;
+        }
+        Ok(())
+    }
+}
+
+fn size(key: &Key, row: &Row) -> usize {
+    let values = row.siblings().iter().filter_map(|it| it.value.as_ref());
+    ROW_BYTES + key.as_bytes().len() + values.map(Bytes::len).sum::<usize>()
+}
+
+/// The next rows of the patch. Writing them again changes nothing, until the first reissue is merged.
+pub(super) fn next_patch(
+    (records, database): (&dyn Records, DatabaseId),
+    after: Option<&Key>,
+    view: &impl View,
+) -> Result<Rows, RebaseError> {
+    let start = after
+        .map(|it| [it.as_bytes(), &[0]].concat())
+        .unwrap_or_default();
+    let prefix = List::Patch.key(&database, &[]);
+    let mut all = records.scan_from(prefix.clone(), List::Patch.key(&database, &start));
+    let (mut rows, mut bytes) = (Vec::new(), 0);
+    while bytes < COMMIT_BYTES
+        && let Some((name, record)) = all.next().transpose()?
+    {
+        let key = Key::from_stored(name.get(prefix.len()..).unwrap_or_default())?;
+        let (stored, new) = (view.row(&key)?, ImageRow::decode(record)?.row);
+        let complete = |it: &Sibling| -> Result<_, RebaseError> {
+            let value = match stored.siblings().iter().find(|own| own.dot == it.dot) {
+                Some(own) if own.expiry == it.expiry => return Ok(own.clone()),
+                Some(own) => crate::list::value(view, &key, own)?,
+                None => it.value.clone().ok_or("the image is corrupt")?,
+            };
+            Ok(Sibling::of(&key, it.dot, it.stamp, value, it.expiry))
+        };
+        let row = row_of(
+            new.siblings()
+                .iter()
+                .map(complete)
+                .collect::<Result<_, _>>()?,
+            &new,
+        );
+        bytes += size(&key, &row);
+        rows.push((key, row));
+    }
+    Ok(rows)
+}
+
+/// A stored row's merged siblings, and its stray.
+pub(super) fn split(row: &Row, merged: &VersionVector) -> [Row; 2] {
+    let parts: (Vec<_>, Vec<_>) = row
+        .siblings()
+        .iter()
+        .cloned()
+        .partition(|it| merged.covers(&it.dot));
+    <[_; 2]>::from(parts).map(|it| row_of(it, row))
+}
+
+/// The keys with a stray, each with its [`split`] row.
+pub(super) fn strays<'a, V: View>(
+    view: &'a V,
+    after: Option<&Key>,
+) -> Result<impl Iterator<Item = Result<(Key, [Row; 2]), RebaseError>> + use<'a, V>, RebaseError> {
+    let (merged, mut range) = (view.state()?.merged(), KeyRange::of(&Prefix::root()));
+    if let Some(key) = after {
+        range.start_from(Bound::Excluded(key.as_bytes()));
+    }
+    let rows = view.scan(range, Order::Ascending, Projection::Rows);
+    Ok(rows.filter_map(move |found| match found {
+        Ok((_, row)) if row.dots().all(|it| merged.covers(&it)) => None,
+        Ok((key, row)) => Some(Ok((key, split(&row, &merged)))),
+        Err(error) => Some(Err(error.into())),
+    }))
+}
+
+/// The rows of reissued keys, without their strays.
+pub(super) fn without_strays(puts: Vec<(Key, Dot)>, view: &impl View) -> Result<Rows, RebaseError> {
+    let (merged, mut rows) = (view.state()?.merged(), Vec::new());
+    for (key, dot) in puts {
+        let [row, stray] = split(&view.row(&key)?, &merged);
+        rows.extend((merged.covers(&dot) && !stray.is_empty()).then_some((key, row)));
+    }
+    Ok(rows)
+}
+
+/// Copies the next strays that were not reissued into the image, and returns their rows without them.
+pub(super) fn next_sweep(
+    (records, database): (&dyn Records, DatabaseId),
+    after: Option<&Key>,
+    view: &impl View,
+) -> Result<Rows, RebaseError> {
+    let (mut all, mut update) = (strays(view, after)?, Update::new(records, database));
+    let (mut rows, mut bytes) = (Vec::new(), 0);
+    while bytes < COMMIT_BYTES
+        && let Some((key, [row, stray])) = all.next().transpose()?
+    {
+        let name = List::Image.key(&database, &row_suffix(&key));
+        let saved = records
+            .scan(name.clone())
+            .next()
+            .transpose()?
+            .filter(|it| it.0 == name);
+        let mut saved = ImageRow::decode(saved.unwrap_or_default().1)?;
+        saved.row = with_values(&key, &stray, view)?;
+        bytes += size(&key, &saved.row);
+        update.put_last(List::Image, &row_suffix(&key), saved.encode());
+        rows.push((key, row));
+    }
+    update.flush()?;
+    Ok(rows)
+}
