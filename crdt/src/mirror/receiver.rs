@@ -79,7 +79,7 @@ fn separator(previous: &[u8], next: &Position) -> Position {
     next.slice(..next.len().min(shared + 1))
 }
 
-fn is_value_of(key: &Key, sibling: &Sibling, value: &[u8]) -> bool {
+pub(super) fn is_value_of(key: &Key, sibling: &Sibling, value: &[u8]) -> bool {
     value.len() == sibling.len as usize
         && check(key, &sibling.dot, sibling.stamp, sibling.expiry, value) == sibling.check
 }
@@ -120,7 +120,7 @@ impl<V: View> Mirror<'_, V> {
             }
             part.size += 1;
             let is_missing = slot.unfinished().is_some()
-                && matches!(slot.mirrored(), Some(Entry::Sibling(key, it, _)) if self.needs_value(key, it))
+                && matches!(slot.mirrored(), Some(Entry::Sibling(key, it, _)) if self.downloads(key, it)?)
                 && !Defect::MirrorValueUnawaited.is_active();
             if let Some(entry) = slot.mirrored() {
                 let hash = entry.hash();
@@ -204,7 +204,7 @@ impl<V: View> Mirror<'_, V> {
             return Ok(());
         }
         if let Entry::Sibling(key, sibling, _) = &mut entry {
-            if !self.needs_value(key, sibling) {
+            if !self.downloads(key, sibling)? {
                 sibling.value = None;
             } else if let Some(value) = &sibling.value {
                 if !is_value_of(key, sibling, value) {

@@ -7,6 +7,7 @@ use thiserror::Error;
 
 use super::entry::{self, END, Entry, Position, Span, sibling_position};
 use super::header::Goal;
+use super::receiver::is_value_of;
 use crate::codec::cbor::{Reader, Writer};
 use crate::snapshot::SnapshotError;
 use crate::{Dot, Key, Projection, Row, Sibling, VersionVector, View};
@@ -97,6 +98,22 @@ pub struct Mirror<'a, V> {
 impl<'a, V: View> Mirror<'a, V> {
     pub(super) fn needs_value(&self, key: &Key, value: &Sibling) -> bool {
         (self.goal).needs_value(key, value, self.merged.covers(&value.dot))
+    }
+
+    /// The copy's sibling from which a rebase in place takes a value. A reissue keeps its stamp, so that is the first with this stamp.
+    pub fn local_source(&self, key: &Key, value: &Sibling) -> Read<Option<Dot>, V> {
+        if !matches!(self.goal, Goal::RebaseInPlace(_)) || key.is_reserved() {
+            return Ok(None);
+        }
+        let row = self.view.row(key)?;
+        let Some(own) = row.siblings().iter().find(|it| it.stamp == value.stamp) else {
+            return Ok(None);
+        };
+        Ok(is_value_of(key, value, &self.own_value(key, own)?).then_some(own.dot))
+    }
+
+    pub(super) fn downloads(&self, key: &Key, value: &Sibling) -> Read<bool, V> {
+        Ok(self.needs_value(key, value) && self.local_source(key, value)?.is_none())
     }
 
     /// The sender's version vector.
@@ -204,6 +221,10 @@ impl<'a, V: View> Mirror<'a, V> {
                 ),
                 _,
             )) => it,
+            // The value was not downloaded because the copy had it then.
+            Some(Record::Present(_, 0)) if matches!(self.goal, Goal::RebaseInPlace(_)) => {
+                return Ok(());
+            }
             Some(_) => self.joined_pieces(&position)?.freeze(),
         };
         if value.len() != sibling.len as usize {

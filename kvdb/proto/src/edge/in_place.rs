@@ -3,23 +3,24 @@
 //! **The rule.** The rebase neither copies a value that it will reissue, nor downloads one that the copy has no use for.
 //!
 //! The switch replaces only the version vector and the history. A *patch* then turns the old rows into the fleet's, in bounded
-//! commits, with two exceptions. A key's only, unsent value stays in its row as a *stray*, which the version vector does not cover,
+//! commits, with two exceptions. An unsent value stays in its row as a *stray*, which the version vector does not cover,
 //! until its reissue is merged. The fleet's siblings whose values were not downloaded are only in the image.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
 use crdt::internal::mirror::{Goal, Header, Mirror};
 use crdt::internal::{Fate, Manifests};
 use crdt::{
-    DatabaseId, Dot, Key, KeyRange, Order, Prefix, Projection, Row, Sibling, VersionVector, View,
-    WallTime,
+    DatabaseId, Dot, Key, KeyRange, Order, Prefix, Projection, Row, Sibling, Stamp, VersionVector,
+    View, WallTime,
 };
 
 use super::image::row_suffix;
 use super::rebase::RebaseError;
 use super::records::{List, Records, Update};
-use super::rows::{ImageRow, is_same, row_of, union, with_values};
+use super::rows::{ImageRow, is_same, retained, row_of, union, with_values};
 
 /// The size at which a commit of rows ends.
 const COMMIT_BYTES: usize = 1 << 20;
@@ -92,7 +93,8 @@ impl<'a, V: View> Planner<'a, V> {
             if !self.fleet.covers(&it.dot) {
                 return Err("the download has a value without its block".into());
             }
-            if old.dots().any(|dot| dot == it.dot) {
+            if old.dots().any(|dot| dot == it.dot) || self.mirror.local_source(key, &it)?.is_some()
+            {
                 written.push(Sibling { value: None, ..it });
                 continue;
             }
@@ -126,14 +128,29 @@ impl<'a, V: View> Planner<'a, V> {
         let [written, omitted] = self.divide(key, old, new)?;
         let all = &self.manifests;
         let fate = |dot, row, merged| all.fate(key, all.original(key, dot), row, merged);
-        let is_stray = matches!(old.siblings(), [it] if !key.is_reserved()
-            && fate(it.dot, new, &self.fleet) == Fate::Unknown
-            && fate(it.dot, old, self.mirror.merged) == Fate::Alive(it.dot));
-        let mut siblings = old.siblings().to_vec();
+        // The site has delivered these add-only values, so the new row has them under other dots.
+        let mut delivered = Vec::new();
+        for it in written
+            .siblings()
+            .iter()
+            .filter(|it| !self.mirror.merged.covers(&it.dot))
+        {
+            let source = self.mirror.local_source(key, it)?;
+            delivered.extend(source.filter(|own| are_twins(all, key, *own, it.dot)));
+        }
+        let (mut siblings, mut strays) = (old.siblings().to_vec(), Vec::new());
         for it in &mut siblings {
+            // Its reissue identifies a stray by the stamp.
+            let may_stay = fate(it.dot, old, self.mirror.merged) == Fate::Alive(it.dot)
+                && (old.siblings().iter())
+                    .all(|other| other.dot == it.dot || other.stamp != it.stamp);
             let is_copied = key.is_reserved()
                 || match fate(it.dot, new, &self.fleet) {
-                    Fate::Unknown => !is_stray,
+                    Fate::Unknown if delivered.contains(&it.dot) => false,
+                    Fate::Unknown => {
+                        strays.extend(may_stay.then_some(it.dot));
+                        !may_stay
+                    }
                     Fate::Alive(dot) => omitted.dots().any(|it| it == dot),
                     Fate::Gone => false,
                 };
@@ -142,17 +159,13 @@ impl<'a, V: View> Planner<'a, V> {
                 .transpose()?;
         }
         let row = row_of(siblings, old);
-        let patched = if is_stray {
-            union(&written, &row)
-        } else {
-            written
-        };
+        let patched = union(&written, &retained(&row, |it| strays.contains(&it.dot)));
         if replaces || !is_same(&patched, old) {
             update.put(List::Patch, key.as_bytes(), ImageRow::of(patched).encode())?;
         }
         // Such a stray is its own image, since one reissue leaves no difference.
-        let is_plain = |dot| old.generation(&dot) == 0 && !all.concerns(dot);
-        if replaces || !(is_stray && new.is_empty() && old.dots().all(is_plain)) {
+        let is_plain = |dot| strays == [dot] && old.generation(&dot) == 0 && !all.concerns(dot);
+        if replaces || old.is_empty() || !(new.is_empty() && old.dots().all(is_plain)) {
             update.put(
                 List::Image,
                 &row_suffix(key),
@@ -189,7 +202,15 @@ pub(super) fn next_patch(
             let value = match stored.siblings().iter().find(|own| own.dot == it.dot) {
                 Some(own) if own.expiry == it.expiry => return Ok(own.clone()),
                 Some(own) => crate::list::value(view, &key, own)?,
-                None => it.value.clone().ok_or("the image is corrupt")?,
+                None => {
+                    let source = stored.siblings().iter().find(|own| own.stamp == it.stamp);
+                    match &it.value {
+                        Some(value) => value.clone(),
+                        None => {
+                            crate::list::value(view, &key, source.ok_or("the image is corrupt")?)?
+                        }
+                    }
+                }
             };
             Ok(Sibling::of(&key, it.dot, it.stamp, value, it.expiry))
         };
@@ -206,14 +227,9 @@ pub(super) fn next_patch(
     Ok(rows)
 }
 
-/// A stored row's merged siblings, and its stray.
+/// A stored row's merged siblings, and its strays.
 pub(super) fn split(row: &Row, merged: &VersionVector) -> [Row; 2] {
-    let parts: (Vec<_>, Vec<_>) = row
-        .siblings()
-        .iter()
-        .cloned()
-        .partition(|it| merged.covers(&it.dot));
-    <[_; 2]>::from(parts).map(|it| row_of(it, row))
+    [true, false].map(|is_merged| retained(row, |it| merged.covers(&it.dot) == is_merged))
 }
 
 /// The keys with a stray, each with its [`split`] row.
@@ -233,12 +249,19 @@ pub(super) fn strays<'a, V: View>(
     }))
 }
 
-/// The rows of reissued keys, without their strays.
-pub(super) fn without_strays(puts: Vec<(Key, Dot)>, view: &impl View) -> Result<Rows, RebaseError> {
+/// The dot and the stamp of each reissue at a key.
+pub(super) type Reissued = BTreeMap<Key, Vec<(Dot, Stamp)>>;
+
+/// The rows of reissued keys, without the strays that the reissues replace.
+pub(super) fn without_strays(puts: Reissued, view: &impl View) -> Result<Rows, RebaseError> {
     let (merged, mut rows) = (view.state()?.merged(), Vec::new());
-    for (key, dot) in puts {
-        let [row, stray] = split(&view.row(&key)?, &merged);
-        rows.extend((merged.covers(&dot) && !stray.is_empty()).then_some((key, row)));
+    for (key, puts) in puts {
+        let is_reissued = |stamp| puts.iter().any(|it| merged.covers(&it.0) && it.1 == stamp);
+        let stored = view.row(&key)?;
+        let row = retained(&stored, |it| {
+            merged.covers(&it.dot) || !is_reissued(it.stamp)
+        });
+        rows.extend((!is_same(&row, &stored)).then_some((key, row)));
     }
     Ok(rows)
 }
@@ -261,7 +284,8 @@ pub(super) fn next_sweep(
             .transpose()?
             .filter(|it| it.0 == name);
         let mut saved = ImageRow::decode(saved.unwrap_or_default().1)?;
-        saved.row = with_values(&key, &stray, view)?;
+        let others = retained(&saved.row, |it| stray.dots().all(|dot| dot != it.dot));
+        saved.row = union(&others, &with_values(&key, &stray, view)?);
         bytes += size(&key, &saved.row);
         update.put_last(List::Image, &row_suffix(&key), saved.encode());
         rows.push((key, row));

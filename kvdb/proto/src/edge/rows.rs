@@ -17,6 +17,12 @@ pub(super) fn row_of(siblings: Vec<Sibling>, source: &Row) -> Row {
     Row::new(siblings).with_generations(generations)
 }
 
+/// Some of a row's siblings.
+pub(super) fn retained(row: &Row, is_kept: impl Fn(&Sibling) -> bool) -> Row {
+    let kept = row.siblings().iter().filter(|it| is_kept(it));
+    row_of(kept.cloned().collect(), row)
+}
+
 /// The siblings of two rows that share none.
 pub(super) fn union(a: &Row, b: &Row) -> Row {
     let generations = [a, b]

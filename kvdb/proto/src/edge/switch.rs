@@ -10,7 +10,7 @@ use crdt::{Block, Change, DatabaseId, Env, Key, Source, Store, VersionVector, Vi
 
 use super::held::HeldDeletes;
 use super::image::{Image, ImagePlan};
-use super::in_place::{next_patch, next_sweep, without_strays};
+use super::in_place::{Reissued, next_patch, next_sweep, without_strays};
 use super::omissions::Omissions;
 use super::rebase::{Rebase, RebaseError};
 use super::records::{CopyRecord, List, Records, Update};
@@ -57,7 +57,7 @@ pub struct Switch {
     /// The rest of the current pass.
     sealed: VecDeque<Block>,
     /// The puts that the last commit has reissued in place.
-    reissued: Vec<(Key, crdt::Dot)>,
+    reissued: Reissued,
     /// Set after the patch of a rebase in place.
     omitted: Option<Omitted>,
     failure: Option<RebaseError>,
@@ -77,7 +77,7 @@ impl Switch {
                 Step::SaveImage(plan, revision)
             }),
             sealed: VecDeque::new(),
-            reissued: Vec::new(),
+            reissued: Reissued::new(),
             omitted: None,
             failure: None,
         }
@@ -271,8 +271,10 @@ impl Switch {
                     .ops()
                     .iter()
                     .filter(|it| it.change != Change::Tombstone);
-                self.reissued
-                    .extend(puts.map(|it| (it.key.clone(), block.dot())));
+                for put in puts {
+                    let at_key = self.reissued.entry(put.key.clone()).or_default();
+                    at_key.push((block.dot(), block.stamp()));
+                }
             }
         }
         let is_last = blocks.is_empty();

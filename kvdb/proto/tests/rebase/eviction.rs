@@ -262,6 +262,25 @@ fn rebase_of_an_evicted_copy_stores_no_unsent_deleted_or_expired_value() {
 }
 
 #[test]
+fn rebase_of_an_evicted_copy_stores_no_sibling_and_no_value_that_its_site_has_delivered() {
+    let ([mut holder, _, mut first, mut second, _], large) = (nodes(0), "x".repeat(10_000));
+    for key in ["/in/conflict", "/in/alone", "/log/added"] {
+        first.write(key, lasting(&large));
+    }
+    second.now = WallTime(3_000);
+    second.write("/in/conflict", lasting(&large));
+    first.pull(&second);
+    second.pull(&first);
+    for till in [&mut first, &mut second] {
+        till.evict(VersionVector::default(), "/in +/log");
+        assert!(till.reconnect(&holder, "/in +/log") < large.len());
+        holder.fetch(till, usize::MAX);
+        assert_eq!(till.values(), [large.as_str(); 4]);
+        assert_eq!(till.replica.meta().digest, holder.replica.meta().digest);
+    }
+}
+
+#[test]
 fn omitted_value_returns_once_it_is_renewed() {
     for is_compacted in [false, true] {
         let [mut holder, _, mut till, ..] = nodes(0);

@@ -106,7 +106,7 @@ struct Sizes {
     /// The part of those that a manifest concerns, and that an ordinary image therefore has.
     concerned: u64,
     unsent: u64,
-    /// What even a rebase in place copies, because it is in a conflict or will be set aside.
+    /// What even a rebase in place copies, because it will be set aside.
     copied: u64,
     /// The blocks of a rebase, without the large values that they share with the rows.
     reissues: u64,
@@ -123,7 +123,7 @@ impl Sizes {
         stored: u64,
     ) -> Result<Self, RebaseError> {
         let (mut sizes, mut last, mut values, mut blocks) = (Self::default(), None, 0, 0);
-        each_value(view, |key, row, value, all| {
+        each_value(view, |key, _, value, all| {
             let (dot, len, key_len) =
                 (value.dot, u64::from(value.len), key.as_bytes().len() as u64);
             let bytes = ENTRY_BYTES + key_len + len;
@@ -138,7 +138,7 @@ impl Sizes {
                 sizes.concerned += bytes * u64::from(all.concerns(dot));
             } else {
                 sizes.unsent += bytes;
-                sizes.copied += bytes * u64::from(row.siblings().len() > 1 || !scope.includes(key));
+                sizes.copied += bytes * u64::from(!scope.includes(key));
                 sizes.reissues += OP_BYTES + key_len + len * u64::from(!is_apart(value.len));
                 blocks += u64::from(last.replace(dot) != Some(dot));
             }
@@ -179,9 +179,14 @@ fn refused_adds(
                 .transpose()?
                 .is_some()
             {}
-            let is_taken = matches!(taken.peek(), Some(Ok(it)) if it.0 == key);
+            let theirs = match taken.peek() {
+                Some(Ok(it)) if it.0 == key => it.1.siblings(),
+                _ => &[],
+            };
             for value in row.siblings().iter().filter(|it| !fleet.covers(&it.dot)) {
-                if is_taken || !record.site.iter().any(|it| is_by(&state, &value.dot, it)) {
+                let is_own = record.site.iter().any(|it| is_by(&state, &value.dot, it));
+                let is_delivered = theirs.iter().any(|it| it.stamp == value.stamp);
+                if !(is_delivered || is_own && theirs.is_empty()) {
                     bytes += ENTRY_BYTES + key.as_bytes().len() as u64 + u64::from(value.len);
                 }
             }
