@@ -218,11 +218,11 @@ pub fn lacking_for_switch(
         Some(planner) => {
             let (siblings, downloaded) = planner.mirror.staged_size()?;
             let copied = sizes.copied + refused_adds(&planner.mirror, (scope, fleet), record)?;
-            space.reserve / 4 + blocks + copied + siblings * ENTRY_BYTES + downloaded
+            space.for_rebases(copied + downloaded) + blocks + siblings * ENTRY_BYTES
         }
-        None => space.for_rebases(blocks + sizes.unsent + sizes.concerned) - space.reserve / 4,
+        None => space.for_rebases(blocks + sizes.unsent + sizes.concerned),
     };
-    Ok(needed.saturating_sub(space.free))
+    Ok(needed.saturating_sub(space.free + space.reserve / 4))
 }
 
 /// A request to find out whether an eviction would help a copy.
