@@ -67,7 +67,10 @@ impl Database {
     ) -> Result<PurgeReport, DeleteError> {
         self.check_writable()?;
         self.check_grant([None])?;
-        let deleted = self.delete_selection(&selection.into()).await?;
+        let selection = selection.into();
+        let no_eviction = self.lock_unevicted(&selection).await?;
+        let deleted = self.delete_selection(&selection).await?;
+        drop(no_eviction);
         self.purge_deleted().await?;
         let report = self.purge_status(&[], wait).await?;
         Ok(PurgeReport { deleted, ..report })

@@ -3,7 +3,11 @@
 use crdt::internal::{Write, encloses};
 use crdt::{Key, RequestId, Store as _, View as _};
 use kvdb_proto::error::read_error;
-use kvdb_proto::internal::{Scope, check_grant, has_record, own_scope, prepare_at_edge};
+use kvdb_proto::internal::{
+    Scope, check_grant, has_record, may_lack_selected, own_scope, prepare_at_edge,
+};
+use kvdb_proto::purge::Selection;
+use kvdb_proto::replication::access::LocalRole;
 use kvdb_proto::{ReadError, WriteError};
 use parking_lot::RwLockReadGuard;
 
@@ -78,6 +82,27 @@ impl Database {
             return Ok(());
         }
         self.check_grant([None])
+    }
+
+    /// Fails if a purge would miss values that this edge replica has evicted, since it can only delete what its rows have.
+    /// Evictions wait for the result.
+    pub(crate) async fn lock_unevicted(
+        &self,
+        selection: &Selection,
+    ) -> Result<Option<impl Send>, WriteError> {
+        let role = self.node().net().map(|it| it.gate.policy().rules.role);
+        if role != Some(LocalRole::Replica) {
+            return Ok(None);
+        }
+        let lock = self.shared().compacting.lock().await;
+        let (store, id, selection) = (EdgeCopy::new(self).store(), self.id(), selection.clone());
+        match store.with(move |it| may_lack_selected(it, id, &selection)).await {
+            Ok(false) => Ok(Some(lock)),
+            Ok(true) => Err(WriteError::NotGranted {
+                cause: "cannot purge the expired values that it has evicted, which members may still keep".into(),
+            }),
+            Err(error) => Err(WriteError::Read { cause: error.to_string() }),
+        }
     }
 
     /// Waits while a rebase replaces the copy.

@@ -9,6 +9,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::edge::rebase::RebaseError;
 use crate::edge::records::{CopyRecord, List, Records, Update};
+use crate::purge::Selection;
 
 fn dot_bytes(dot: Dot) -> Vec<u8> {
     [&dot.replica.0[..], &dot.seq.to_be_bytes()].concat()
@@ -36,6 +37,27 @@ impl Update<'_> {
         }
         self.put_last(List::Evicted, &suffix(key, original), out.into_bytes());
     }
+}
+
+/// Whether other nodes may keep a selected value that a copy has evicted or omits. The lists have only hashes of keys, so any listed
+/// value may be below a prefix.
+///
+/// # Errors
+/// The records cannot be read.
+pub fn may_lack_selected(
+    records: &dyn Records,
+    database: DatabaseId,
+    selection: &Selection,
+) -> Result<bool, RebaseError> {
+    let list = EvictedList::open(records, database)?;
+    for entry in list.iter().flat_map(EvictedList::entries) {
+        let (original, hash) = entry?;
+        match selection {
+            Selection::Key(key) if value_hash(key_hash(key), original) != hash => {}
+            _ => return Ok(true),
+        }
+    }
+    Ok(false)
 }
 
 /// What remains of an evicted value.

@@ -3,7 +3,7 @@
 //! **The rule.** An evicted copy gives no node blocks or rows until it has rebased. It removes expired values with ordinary deletes,
 //! and first lists those that another node may have, so that the rebase can tell them from its clients' deletes.
 
-pub(super) mod list;
+pub(crate) mod list;
 pub(crate) mod survey;
 
 use std::ops::Bound;
