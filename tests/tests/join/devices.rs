@@ -195,6 +195,24 @@ fn offline_device_with_a_prefix_frees_its_deleted_values() {
 
 #[test]
 #[ignore = "needs root for mounts"]
+fn connected_device_frees_the_values_that_the_centre_keeps_for_an_absent_one() {
+    let field = Field::new(WHOLE);
+    drop(Host::started(&join(
+        &field.centre.sh(&format!("invite {WHOLE}")),
+    )));
+    field.put("/7/secret?ttl_ms=1");
+    field.device.sh(WAIT);
+    (0..OVERFLOW).for_each(|it| field.put(&format!("/7/brief/{it}?ttl_ms=1")));
+    field.put("/7/late");
+    field.device.sh(WAIT);
+    assert_eq!(field.centre.keys(), ["/7/late", "/config"]);
+    let purge = field.device.output(&["purge", "/7/secret"]);
+    let error = String::from_utf8_lossy(&purge.stderr);
+    assert!(error.contains("that it has evicted"), "{error}");
+}
+
+#[test]
+#[ignore = "needs root for mounts"]
 fn full_device_returns_its_readings_to_a_restored_centre() {
     let mut field = Field::new(ADD_ONLY);
     (0..16).for_each(|it| field.put(&format!("/7/saved/{it}")));

@@ -1,8 +1,8 @@
-//! Decides when a replica surveys a copy for an eviction: when it is short of space, and cannot free it by sending its writes.
+//! Decides when a replica surveys a copy for an eviction: when it is short of space, and syncing does not free it.
 
 use std::collections::BTreeMap;
 
-use crdt::DatabaseId;
+use crdt::{Backoff, DatabaseId};
 use kvdb_proto::engine::internal::Level;
 use kvdb_proto::internal::Evictor;
 
@@ -15,12 +15,20 @@ use crate::Moment;
 const INTERVAL: Moment = Moment::from_secs(10);
 /// The pause while puts fail.
 const URGENT_INTERVAL: Moment = Moment::from_secs(1);
+/// The pause between the evictions of a connected copy. Each rebase may add a manifest, which the fleet keeps for good.
+const CONNECTED_PAUSE: Backoff = Backoff::new(INTERVAL, Moment::from_secs(24 * 3_600));
 /// The least pause after a survey, in multiples of its duration.
 const PAUSE_FACTOR: u32 = 4;
 
 #[derive(Debug, Default)]
 struct Schedule {
     could_send_at: Moment,
+    /// Since when it has been connected and has refused puts.
+    refusing_since: Moment,
+    /// The number of evictions while it was connected, and the earliest time of the next.
+    connected: (u32, Moment),
+    /// The last survey was for such an eviction.
+    is_connected_survey: bool,
     /// The start and the end of the last survey.
     surveyed: Option<(Moment, Moment)>,
 }
@@ -52,15 +60,21 @@ impl Evictions {
             // A holder closes the sessions of an idle database.
             if sample.base.is_some() || is_online && sample.unsent.is_empty() {
                 copy.could_send_at = now;
+            } else {
+                copy.refusing_since = now;
             }
             let needed = space.needed_with(total);
             if own.is_some() && space.free < needed && space.level < Level::Full {
                 self.refusing = Some((*id, needed));
             }
             let is_urgent = space.free < needed || sample.is_history_full;
+            if !is_urgent || sample.download != Download::None {
+                copy.refusing_since = now;
+            }
             let is_short = is_urgent
                 || space.free < space.evicts_below(total) && sample.download == Download::None;
             let is_stuck = rebaser.is_stuck(id, sample);
+            copy.is_connected_survey = own.is_none() && !is_stuck && copy.could_send_at == now;
             let is_wanted = match own {
                 // A crash may have interrupted the last eviction.
                 Some(_) => is_short || is_stuck || copy.surveyed.is_none(),
@@ -70,10 +84,18 @@ impl Evictions {
                         || space.level >= Level::Low
                         || space.reserve > 0 && rebaser.failures > 1
                 }
-                None if is_urgent && !is_online => sample.base.is_none(),
+                // The holders may be full too, or keep its expired values for an absent replica.
+                None if copy.is_connected_survey => {
+                    now >= (copy.refusing_since + INTERVAL).max(copy.connected.1)
+                }
+                None if is_urgent && !is_online => true,
                 None => is_short && now >= copy.could_send_at + INTERVAL,
             };
-            let pause = if is_urgent { URGENT_INTERVAL } else { INTERVAL };
+            let pause = if is_urgent && !copy.is_connected_survey {
+                URGENT_INTERVAL
+            } else {
+                INTERVAL
+            };
             let is_due = copy.surveyed.is_none_or(|(start, end)| {
                 now >= end + pause.max(end.saturating_sub(start) * PAUSE_FACTOR)
             });
@@ -87,9 +109,12 @@ impl Evictions {
     }
 
     pub(super) fn surveyed(&mut self, database: DatabaseId, evictor: Option<Evictor>, now: Moment) {
-        let copy = self.copies.get_mut(&database);
-        if let Some((_, end)) = copy.and_then(|it| it.surveyed.as_mut()) {
-            *end = now;
+        if let Some(copy) = self.copies.get_mut(&database) {
+            copy.surveyed = copy.surveyed.map(|(start, _)| (start, now));
+            if copy.is_connected_survey && evictor.is_some() {
+                let count = copy.connected.0;
+                copy.connected = (count.saturating_add(1), now + CONNECTED_PAUSE.after(count));
+            }
         }
         self.planned = evictor.map(|it| (database, it));
     }

@@ -37,11 +37,11 @@ pub fn replica_advice(policy: &Policy, database: Option<&DatabaseId>) -> Option<
     let may_delete = |id| (policy.rules.edge.own.get(id)).is_none_or(|it| !it.prefixes.is_empty());
     match policy.rules.role {
         LocalRole::Full => None,
-        LocalRole::Replica if database.is_some_and(may_delete) => Some(
-            "delete keys within this replica's grant or let values expire, or add disk space (while connected, it keeps expired values as long as the members do)",
-        ),
+        LocalRole::Replica if database.is_some_and(may_delete) => {
+            Some("delete keys within this replica's grant or let values expire, or add disk space")
+        }
         _ => Some(
-            "let values expire, remove keys on a member while this replica is connected, or add disk space (while connected, it keeps expired values as long as the members do)",
+            "let values expire, remove keys on a member while this replica is connected, or add disk space",
         ),
     }
 }
