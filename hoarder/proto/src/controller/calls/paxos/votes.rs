@@ -273,6 +273,10 @@ impl Polls {
                 } else if configuration.is_agreed() {
                     let merged = Message::Merged(last, poll.vote.configuration);
                     cx.send(poll.vote.decider, database, &merged);
+                    // The decider takes the blocks out of its own proposal.
+                    if cx.local.level >= LINKS_LEVEL {
+                        cx.out.merged.push((poll.vote.decider, database, last));
+                    }
                 }
             }
             _ => {}
