@@ -352,7 +352,9 @@ impl Ballots {
             blocks.push(self.seal((term, may_link), seq, op, env).ok()?);
             seq += 1;
         }
-        let replaced = self.records.iter().map(|it| it.dot).collect();
+        // A put replaces its own writer's values without naming them.
+        let others = self.records.iter().filter(|it| it.ballot != term.ballot);
+        let replaced = others.map(|it| it.dot).collect();
         let op = term.op(Kind::Proposal, rest, replaced, last + 1..seq);
         blocks.push(self.seal((term, may_link), seq, op, env).ok()?);
         Some(blocks)

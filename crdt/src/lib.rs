@@ -103,6 +103,11 @@ pub mod internal {
         crate::Block::verify_single(bytes, is_verified)
     }
 
+    /// As [`crate::Row::new`], without allocating for one sibling.
+    pub fn new_row(siblings: smallvec::SmallVec<[crate::Sibling; 1]>) -> crate::Row {
+        crate::row::new_row(siblings)
+    }
+
     /// Empties a writer for its next use, and frees its capacity beyond `keep` bytes.
     pub fn reset_writer(writer: &mut crate::codec::cbor::Writer, keep: usize) {
         writer.0.clear();

@@ -101,20 +101,27 @@ impl std::fmt::Debug for Sibling {
 /// The siblings at one key in descending rank, winner first; empty if the key is absent.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Row {
-    siblings: smallvec::SmallVec<[Sibling; 1]>,
+    siblings: Siblings,
     /// The generations of the touched siblings.
     generations: BTreeMap<Dot, u64>,
+}
+
+/// Most rows have one.
+pub(crate) type Siblings = smallvec::SmallVec<[Sibling; 1]>;
+
+pub(crate) fn new_row(mut siblings: Siblings) -> Row {
+    siblings.sort_unstable_by_key(|sibling| std::cmp::Reverse(sibling.rank()));
+    Row {
+        siblings,
+        generations: BTreeMap::new(),
+    }
 }
 
 impl Row {
     /// A row of these siblings, in any order.
     #[must_use]
-    pub fn new(mut siblings: Vec<Sibling>) -> Self {
-        siblings.sort_unstable_by_key(|sibling| std::cmp::Reverse(sibling.rank()));
-        Self {
-            siblings: siblings.into(),
-            generations: BTreeMap::new(),
-        }
+    pub fn new(siblings: Vec<Sibling>) -> Self {
+        new_row(siblings.into())
     }
 
     /// How often a sibling was touched in sequence.
@@ -222,7 +229,7 @@ impl Row {
     /// Applies one op of the block `dot`: drops what it supersedes, adds what it puts. Returns the dropped siblings. All of
     /// the writer's earlier blocks must have been applied. Ignores a touch, which needs the store.
     pub fn apply(&mut self, op: &Op, dot: Dot, stamp: Stamp) -> Vec<Sibling> {
-        self.apply_hashed((op, None), dot, stamp)
+        self.apply_hashed((op, None), dot, stamp).into_vec()
     }
 
     pub(crate) fn apply_hashed(
@@ -230,9 +237,9 @@ impl Row {
         (op, hash): (&Op, Option<[u8; 32]>),
         dot: Dot,
         stamp: Stamp,
-    ) -> Vec<Sibling> {
+    ) -> Siblings {
         if op.touch().is_some() {
-            return Vec::new();
+            return Siblings::new();
         }
         let spared = op
             .superseded
@@ -265,8 +272,8 @@ impl Row {
         dropped
     }
 
-    fn remove(&mut self, goes: impl Fn(&Dot) -> bool) -> Vec<Sibling> {
-        let mut removed = Vec::new();
+    fn remove(&mut self, goes: impl Fn(&Dot) -> bool) -> Siblings {
+        let mut removed = Siblings::new();
         self.siblings.retain(|it| {
             let goes = goes(&it.dot);
             removed.extend(goes.then(|| Sibling {

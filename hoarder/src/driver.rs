@@ -66,7 +66,7 @@ const BURST: usize = 256;
 /// The results of background tasks.
 #[derive(Debug)]
 enum Event {
-    Member(Box<member::Event<Database>>),
+    Member(member::Event<Database>),
     /// An edge replica has listed its copies.
     Copies(PeerId, hoarder_proto::internal::Copies),
     Vitals(PeerId, hoarder_proto::internal::LastVitals),
@@ -77,7 +77,7 @@ enum Event {
 
 impl From<member::Event<Database>> for Event {
     fn from(event: member::Event<Database>) -> Self {
-        Self::Member(Box::new(event))
+        Self::Member(event)
     }
 }
 
@@ -464,7 +464,7 @@ impl Driver {
     async fn event(&mut self, event: Event) {
         let now = self.observe_clock();
         match event {
-            Event::Member(event) => self.member.handle(*event, now),
+            Event::Member(event) => self.member.handle(event, now),
             Event::Polled(peer, poll, is_new, reply) => {
                 drop(reply.send(self.polled(peer, &poll, is_new)));
             }

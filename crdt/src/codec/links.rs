@@ -13,6 +13,9 @@ pub const MAX_UNLINKED_BYTES: usize = 256;
 /// Tag 42, a byte string of 37: identity multibase, CID version 1, raw, sha2-256 of 32 bytes.
 const LINK_PREFIX: [u8; 9] = [0xd8, 0x2a, 0x58, 0x25, 0x00, 0x01, 0x55, 0x12, 0x20];
 
+/// Enough for the linked form of most groups of writes.
+const LINKED_CAPACITY: usize = 16 << 10;
+
 /// A value after its hash.
 type Linked = ([u8; 32], Bytes);
 pub(crate) type LinkHashes = SmallVec<[[u8; 32]; 1]>;
@@ -59,7 +62,7 @@ pub fn links_values(block: &[u8]) -> bool {
 
 /// The linked form of a valid block's items, and the hashes in its new links.
 pub(crate) fn link(mut items: &[u8]) -> (Vec<u8>, LinkHashes) {
-    let mut linked = Vec::with_capacity(items.len().min(16 << 10));
+    let mut linked = Vec::with_capacity(items.len().min(LINKED_CAPACITY));
     let mut hashes = LinkHashes::new();
     while let Some(item) = Item::take(&mut items) {
         if item.has_bytes_over(MAX_UNLINKED_BYTES) {

@@ -11,6 +11,7 @@
 )]
 
 mod fields;
+mod slab;
 
 use bytes::Bytes;
 pub use crdt::codec::cbor::{Reader, Writer};
@@ -55,9 +56,7 @@ pub trait Messages: Sized {
     }
 
     fn to_bytes(&self, capacity: usize) -> Bytes {
-        let mut out = Writer::with_capacity(capacity);
-        self.append(&mut out);
-        out.into_bytes()
+        slab::encode(capacity, |out| self.append(out))
     }
 
     fn from_bytes(bytes: Bytes) -> Decoded<Self> {

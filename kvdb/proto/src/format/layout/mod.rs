@@ -7,6 +7,7 @@ use std::fmt;
 use std::ops::Range;
 
 use bytes::Bytes;
+use crdt::internal::new_row;
 use crdt::{
     Author, Block, BlockHash, Check, Digest, Dot, Expiry, Head, Key, LogEntry, Meta, Projection,
     ReplicaId, RequestId, RequestRecord, Row, Sibling, Stamp, StoredBlock, VvEntry,
@@ -284,7 +285,7 @@ pub fn read_row_key(bytes: &[u8]) -> Result<Key, Malformed> {
 
 pub fn read_row(bytes: &[u8], projection: Projection) -> Result<Row, Malformed> {
     let mut reader = Reader::record(bytes)?;
-    let mut siblings = Vec::with_capacity(1);
+    let mut siblings = smallvec::SmallVec::new();
     let mut generations = Vec::new();
     while !reader.is_empty() {
         let (generation, place) = match reader.u8()? {
@@ -298,7 +299,7 @@ pub fn read_row(bytes: &[u8], projection: Projection) -> Result<Row, Malformed> 
     if siblings.is_empty() {
         Err(Malformed("the row is empty"))
     } else {
-        Ok(Row::new(siblings).with_generations(generations))
+        Ok(new_row(siblings).with_generations(generations))
     }
 }
 

@@ -97,7 +97,7 @@ impl Deciders {
         };
         if let Some(peer) = decider.filter(is_candidate)
             && known.is_some_and(|known| !known.suspected)
-            && view.ready_holders(&call.database).contains(&peer)
+            && view.each_ready_holder(&call.database).any(|it| it == peer)
         {
             return Some(peer);
         }

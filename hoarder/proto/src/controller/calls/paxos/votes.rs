@@ -221,11 +221,14 @@ impl Polls {
         databases: &Databases,
         database: DatabaseId,
     ) {
-        let is_open = |poll: &&mut Poll| {
-            matches!(
-                poll.phase,
-                Phase::Storing | Phase::Proposing(_) | Phase::Voted(_) | Phase::Merged(_)
-            )
+        let is_durable = |dot: &Dot| {
+            let durable = cx.barrier.acked(&database, &cx.me);
+            durable.is_some_and(|vv| vv.covers(dot))
+        };
+        let is_open = |poll: &&mut Poll| match poll.phase {
+            Phase::Storing | Phase::Proposing(_) => is_durable(&poll.vote.dot()),
+            Phase::Voted(_) | Phase::Merged(_) => true,
+            _ => false,
         };
         let Some(poll) = self.0.get_mut(&database).filter(is_open) else {
             return;
@@ -238,12 +241,10 @@ impl Polls {
             .configuration(&database)
             .is_quorum(|it| *it == cx.me || poll.voters.contains(it))
             || Defect::ProposalMergedEarly.is_active();
-        let durable = cx.barrier.acked(&database, &cx.me);
-        let is_durable = |dot: &Dot| durable.is_some_and(|vv| vv.covers(dot));
         let configuration = cx.configuration(&database);
         let defers_sync = defers_sync(cx, &database);
         match &mut poll.phase {
-            Phase::Storing if is_durable(&poll.vote.dot()) => {
+            Phase::Storing => {
                 let vote = Kind::Vote {
                     ballot: poll.vote.ballot,
                     seq: poll.vote.seq,
@@ -252,7 +253,7 @@ impl Polls {
                 };
                 poll.phase = Phase::Inspecting(cx.out.task(database, vote));
             }
-            Phase::Proposing(blocks) if is_durable(&poll.vote.dot()) => {
+            Phase::Proposing(blocks) => {
                 poll.phase = Phase::Voted(std::mem::take(blocks));
                 self.cast(cx, databases, database);
             }
