@@ -842,7 +842,7 @@ fn open_directory(
     })?;
     let stores = Stores::open(data_dir, directories, options)?;
     let keypair = identity::load_or_create(data_dir)?;
-    let signer = kvdb_proto::identity::signer(&keypair).ok_or_else(|| OpenError::Identity {
+    let signer = identity::BlockSigner::of(&keypair).ok_or_else(|| OpenError::Identity {
         path: data_dir.to_owned(),
         reason: "it is not an ed25519 key".to_owned(),
     })?;

@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
+use aws_lc_rs::signature::Ed25519KeyPair;
+use crdt::{Ed25519Signer, Signer};
 use libp2p::identity::{KeyType, Keypair};
 
 use crate::error::OpenError;
@@ -12,6 +14,36 @@ use crate::fs::write_synced;
 const FILE: &str = "identity.key";
 /// Longest identity file that is read.
 const MAX_BYTES: u64 = 1024;
+
+/// Gives the same signatures as [`Ed25519Signer`], with the assembly code that TLS already links.
+pub(crate) struct BlockSigner {
+    fast: Ed25519KeyPair,
+    /// Takes over if the C library reports an error, since signing must not fail.
+    portable: Ed25519Signer,
+}
+
+impl BlockSigner {
+    /// `None` unless the identity is an ed25519 key.
+    pub(crate) fn of(keypair: &Keypair) -> Option<Self> {
+        let seed = keypair.clone().try_into_ed25519().ok()?.secret();
+        Some(Self {
+            fast: Ed25519KeyPair::from_seed_unchecked(seed.as_ref()).ok()?,
+            portable: kvdb_proto::identity::signer(keypair)?,
+        })
+    }
+}
+
+impl Signer for BlockSigner {
+    fn public_key(&self) -> [u8; 32] {
+        self.portable.public_key()
+    }
+
+    fn sign(&self, message: &[u8]) -> [u8; 64] {
+        let signature = self.fast.try_sign(message).ok();
+        (signature.and_then(|it| it.as_ref().try_into().ok()))
+            .unwrap_or_else(|| self.portable.sign(message))
+    }
+}
 
 /// Where the identity of a data directory is.
 pub(crate) fn path(data_dir: &Path) -> PathBuf {
@@ -54,6 +86,12 @@ pub(crate) fn load_or_create(data_dir: &Path) -> Result<Keypair, OpenError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn both_signers_give_the_same_signature() {
+        let BlockSigner { fast, portable } = BlockSigner::of(&Keypair::generate_ed25519()).unwrap();
+        assert_eq!(fast.sign(b"block").as_ref(), portable.sign(b"block"));
+    }
 
     #[test]
     fn an_identity_is_kept_and_a_damaged_one_refused() {
