@@ -17,7 +17,6 @@ mod recovery;
 mod registry_reader;
 pub(crate) mod state;
 mod store;
-mod window;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -49,7 +48,7 @@ use crate::error::FleetError;
 use crate::limits::{MAX_OPEN, MEMBER_TICK, RETRY_DELAY};
 use crate::types::{AccessRecords, Guard, Serving};
 
-pub(crate) use commands::{Command, Reply};
+pub(crate) use commands::{Command, Reply, WriteWindow};
 pub(crate) use import::Imports;
 use links::Links;
 pub(crate) use links::{DroppedFrames, put, receive, send};
@@ -58,7 +57,6 @@ use registry_reader::RegistryReader;
 use state::State;
 pub(crate) use state::replace_file;
 pub(crate) use store::{VALUE_READS, list_all};
-pub(crate) use window::WriteWindow;
 
 /// Maximum commands or events handled before the other sources are polled.
 const BURST: usize = 256;

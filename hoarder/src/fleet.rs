@@ -30,7 +30,6 @@ mod calls;
 pub(crate) mod causes;
 pub(crate) mod demand;
 pub(crate) mod health;
-pub(crate) mod internal;
 mod invitations;
 pub(crate) mod partitions;
 pub(crate) mod reads;
@@ -416,9 +415,10 @@ mod tests {
         let (fleet, mut asked) = Fleet::detached();
         let holders = tokio::spawn(async move {
             while let Some(command) = asked.recv().await {
-                let Command::Call(call, left, _, reply) = command else {
+                let Command::Calls(left, _, mut calls) = command else {
                     continue;
                 };
+                let (call, reply) = calls.remove(0);
                 let Operation::Read { payload, .. } = call.operation else {
                     continue;
                 };

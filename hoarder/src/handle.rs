@@ -19,8 +19,8 @@ use kvdb::{
 };
 
 use crate::fleet::causes::cause_of;
-use crate::fleet::internal::{continuing, join_group, write_time};
 use crate::fleet::writes::WriteFailure;
+use crate::fleet::writes::join_group;
 use crate::local::LocalCopies;
 use crate::parts::Parts;
 use crate::read::pattern::PatternWatch;
@@ -181,7 +181,7 @@ impl Handle<'_> {
     {
         self.fleet = self
             .fleet
-            .map(|it| Cow::Owned(continuing(it.guarded(allows()), began)));
+            .map(|it| Cow::Owned(it.guarded(allows()).continuing(began)));
         self
     }
 
@@ -392,7 +392,7 @@ impl Handle<'_> {
         let clock = clock_of(&self.all.copies.node);
         match (clock.trusted(), &self.fleet) {
             (Some(time), _) => Some(time),
-            (None, Some(fleet)) => Box::pin(write_time(fleet, self.name, 2 * wait)).await,
+            (None, Some(fleet)) => Box::pin(fleet.write_time(self.name, 2 * wait)).await,
             (None, None) => clock.wait(wait).await,
         }
     }

@@ -1,4 +1,4 @@
-//! The commands that [`crate::Fleet`] handles send to the driver.
+//! The commands that [`crate::Fleet`] handles send to the driver, and the limit on those in flight.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use hoarder_proto::member::Freshness;
 use hoarder_proto::wire::{Answer, Code, Operation};
 use hoarder_proto::{Controller, DatabaseSettings, Durability, Input, Moment, Output};
 use kvdb::PeerId;
-use tokio::sync::oneshot;
+use smallvec::SmallVec;
+use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
 use super::{Driver, recovery};
 use crate::WriteOptions;
@@ -24,9 +25,8 @@ pub(crate) type Reply = oneshot::Sender<(Code, Answer)>;
 
 /// A request, with the channel for its result.
 pub(crate) enum Command {
-    Call(Submission, Duration, Guard, Reply),
-    /// Calls that can share a group commit.
-    Calls(Duration, Guard, Vec<(Submission, Reply)>),
+    /// Reads and writes with one timeout. They can share a group commit.
+    Calls(Duration, Guard, SmallVec<[(Submission, Reply); 1]>),
     /// Waits for the time from which a write with these options counts a time to live.
     Time(DatabaseName, WriteOptions, Reply),
     Locate(
@@ -65,19 +65,47 @@ impl Command {
     }
 }
 
+/// Smaller writes never wait for the [`WriteWindow`].
+const UNIT_BYTES: u64 = 8 << 10;
+
+/// Bounds the large writes in flight at a member with a small disk. Holders accept writes independently, and each must then fit the
+/// others' into half of its reserve. The default has no limit.
+#[derive(Debug, Default)]
+pub(crate) struct WriteWindow(Option<(Semaphore, u32)>);
+
+fn units(bytes: u64) -> u32 {
+    u32::try_from(bytes / UNIT_BYTES).unwrap_or(u32::MAX)
+}
+
+impl WriteWindow {
+    pub(crate) fn new(bytes: Option<u64>) -> Self {
+        Self(
+            bytes
+                .map(units)
+                .map(|size| (Semaphore::new(size as usize), size)),
+        )
+    }
+
+    /// The wait for a write's turn, if it needs one. A write that exceeds the window runs alone.
+    pub(crate) fn enter(
+        &self,
+        bytes: u64,
+    ) -> Option<impl Future<Output = Option<SemaphorePermit<'_>>>> {
+        let (free, size) = self.0.as_ref().filter(|_| bytes >= UNIT_BYTES)?;
+        Some(async move { free.acquire_many(units(bytes).min(*size)).await.ok() })
+    }
+}
+
 impl Driver {
     /// Calls are only queued, so that the next [`Self::drive`] advances them as a group.
     pub(super) async fn command(&mut self, command: Command) {
-        if !matches!(command, Command::Call(..) | Command::Calls(..)) {
+        if !matches!(command, Command::Calls(..)) {
             self.drive().await;
         }
         self.token += 1;
         let (token, now) = (self.token, self.observe_clock());
         let patience = crate::limits::DEFAULT_DEADLINE;
         match command {
-            Command::Call(call, timeout, guard, reply) => {
-                return self.call(call, timeout, guard, reply, now);
-            }
             Command::Calls(timeout, guard, calls) => {
                 for (call, reply) in calls {
                     self.call(call, timeout, guard.clone(), reply, now);

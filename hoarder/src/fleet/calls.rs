@@ -140,7 +140,7 @@ impl<'a> Call<'a> {
             Operation::Read { .. } => FleetError::NotReady,
         };
         let (left, guard) = (self.remaining(), self.fleet.guard.clone());
-        let command = |reply| Command::Call(call, left, guard, reply);
+        let command = |reply| Command::Calls(left, guard, [(call, reply)].into());
         let response = self.fleet.ask_or(silent.clone(), command);
         Ok(self.ended(self.within(response).await.ok_or(silent)??))
     }

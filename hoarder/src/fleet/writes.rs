@@ -1,7 +1,7 @@
 //! Writes: their validation, encoding and results.
 
 use std::pin::Pin;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use crdt::internal::Action;
@@ -162,8 +162,24 @@ impl Fleet {
         encode(call.database, batch, options, ordered, now)
     }
 
+    /// A handle whose writes fail with `NoDatabase` if their database was dropped and created again after `began`.
+    pub(crate) fn continuing(mut self, began: Option<Instant>) -> Self {
+        self.guard.began = self.guard.began.or(began);
+        self
+    }
+
+    /// The time from which a write with the database's durability counts a time to live; `None` if it stays unknown.
+    pub(crate) async fn write_time(
+        &self,
+        database: &DatabaseName,
+        timeout: Duration,
+    ) -> Option<WallTime> {
+        let call = Call::new(self, database, timeout).ok()?;
+        self.await_time(&WriteOptions::default(), &call).await.ok()
+    }
+
     /// Waits for half of the remaining time at most.
-    pub(super) async fn await_time(
+    async fn await_time(
         &self,
         options: &WriteOptions,
         call: &Call<'_>,
@@ -264,7 +280,7 @@ impl Fleet {
             Ok((request, maybe_done(response)))
         };
         let mut writes: Vec<Result<_, FleetError>> = admitted.into_iter().map(submit).collect();
-        let command = Command::Calls(call.remaining(), self.guard.clone(), calls);
+        let command = Command::Calls(call.remaining(), self.guard.clone(), calls.into());
         let unsent = match tokio::time::timeout(call.remaining(), self.commands.send(command)).await
         {
             Ok(sent) => sent.err().map(|_| FleetError::Closed),
@@ -292,8 +308,28 @@ impl Fleet {
             let reply = call.within(reply).await.flatten().ok_or(unknown)?;
             written(request, call.ended(reply))
         };
-        super::internal::join_group(writes.into_iter().map(finish)).await
+        join_group(writes.into_iter().map(finish)).await
     }
+}
+
+/// As `join_all`, for the writes of one request. Most are ready at once, so none gets a waker and an allocation of its own.
+pub(crate) async fn join_group<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
+    /// Up to this many, `join_all` polls a plain list.
+    const CHUNK: usize = 30;
+    let mut futures = futures.peekable();
+    let chunks = std::iter::from_fn(|| {
+        futures
+            .peek()
+            .is_some()
+            .then(|| join_all(futures.by_ref().take(CHUNK)))
+    });
+    let chunks: Vec<_> = chunks.collect();
+    // The scheduler's budget would otherwise interrupt a large group.
+    tokio::task::unconstrained(join_all(chunks))
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 fn encode(

@@ -14,7 +14,6 @@ use kvdb::{Batch, Database, Deletion, PeerId, PurgeReport, Selection};
 use thiserror::Error;
 
 use super::{FailureKind, Only, ReadFailure, ReadStream, replica};
-use crate::fleet::internal::continuing;
 use crate::limits::MAX_DEADLINE;
 use crate::{Fleet, FleetError, ReadOptions, WriteOptions};
 
@@ -211,7 +210,7 @@ impl Fleet {
             .open_plain(Query::Deletes(selection), &Only::All)
             .await;
         let mut listing = listing.map_err(DeleteFailure::NotStarted)?;
-        let fleet = continuing(self.clone(), Some(crate::driver::now()));
+        let fleet = self.clone().continuing(Some(crate::driver::now()));
         let mut deleted = 0;
         let mut written = VersionVector::default();
         while let Some(Record::Deletes(ops)) = listing.value.try_next().await? {
