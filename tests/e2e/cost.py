@@ -53,6 +53,8 @@ class Workload(NamedTuple):
     # The method, path and body of the call with a number.
     request: Callable[[int], tuple[str, str, str | None]]
     headers: str = ""
+    # The time without writes before it.
+    quiet_ms: int = 0
 
 
 def group(prefix: str, value: str, number: int) -> tuple[str, str, str]:
@@ -69,7 +71,13 @@ WORKLOADS = {
         24, 1, 2000, lambda number: ("PUT", f"keys/new/{number:024}", VALUE), "if-none-match: *\r\n"
     ),
     "4 KiB in write-many": Workload(3, GROUP, 5000, partial(group, "long", LARGE_VALUE)),
+    # A second after other members' puts, the decider gets a read lease, and so skips the quorum check.
+    "if absent, leased": Workload(
+        24, 1, 2000, lambda number: ("PUT", f"keys/own/{number:024}", VALUE), "if-none-match: *\r\n", 1200
+    ),
 }
+# Lets time pass. A member without traffic would take the step for a pause of its process.
+TICK = Workload(1, 1, 25_000, lambda _: ("GET", f"keys/one/{0:024}?stale=true", None))
 
 
 class Clock:
@@ -183,6 +191,8 @@ def measure(cluster: Cluster, profiles: Path, options: list[str]) -> Counts:
         return sum((read_profile(profiles / f"{pid}.{dump}") for pid in pids), Counter[str]())
 
     for name, workload in WORKLOADS.items():
+        for number in range(workload.quiet_ms * 1000 // TICK.microseconds):
+            call(next(connections), clock, pids, TICK, number)
         # The first round is the warm-up.
         rounds = [run_round(workload, index) for index in range(1 + ROUNDS)][1:]
         lowest = {column: min(it[column] for it in rounds) for column in COLUMNS}
@@ -205,7 +215,8 @@ def main() -> None:
     print(f"{'per key':20}", *(f"{column:>14}" for column in COLUMNS))
     for name, row in counts.items():
         print(f"{name:20}", *(f"{row[column]:14,.1f}" for column in COLUMNS))
-    print(f"{'if absent / put':20}", *(f"{counts['put if absent'][it] / counts['put'][it]:14.2f}" for it in COLUMNS))
+    for label, name in ("if absent / put", "put if absent"), ("leased / put", "if absent, leased"):
+        print(f"{label:20}", *(f"{counts[name][it] / counts['put'][it]:14.2f}" for it in COLUMNS))
     passes = counts["4 KiB in write-many"]["hashed bytes"] / MEMBERS / len(LARGE_VALUE)
     print(f"A holder hashes a value of 4 KiB {passes:.2f} times.")
     if not 1 <= passes <= MAX_PASSES:
