@@ -128,16 +128,21 @@ impl<'a, V: View> Mirror<'a, V> {
         Ok(blocks)
     }
 
-    /// The number of staged siblings, and the bytes of their downloaded values.
-    pub fn staged_size(&self) -> Read<(u64, u64), V> {
-        let (mut count, mut bytes) = (0, 0);
+    /// The number of staged siblings, and the bytes of their downloaded values: those of new blocks, and those of merged ones.
+    pub fn staged_size(&self) -> Read<(u64, [u64; 2]), V> {
+        let (mut count, mut new, mut merged) = (0, 0, 0);
         for found in self.records(&Span::ROWS) {
             if let (_, Record::Present(Entry::Sibling(_, it, _), received)) = found? {
+                let bytes = if self.merged.covers(&it.dot) {
+                    &mut merged
+                } else {
+                    &mut new
+                };
+                *bytes += u64::from(it.value.map_or(received, |_| it.len));
                 count += 1;
-                bytes += u64::from(it.value.map_or(received, |_| it.len));
             }
         }
-        Ok((count, bytes))
+        Ok((count, [new, merged]))
     }
 
     pub(super) fn record(&self, position: &[u8]) -> Read<Option<Record>, V> {

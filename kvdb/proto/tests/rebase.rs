@@ -271,7 +271,7 @@ impl Node {
         let mut is_saved = false;
         self.join(holder, Purpose::ReplaceAndLose, |node| {
             if !std::mem::replace(&mut is_saved, true) {
-                let revision = prepare_image(&image, *DB, &node.view()).unwrap();
+                let revision = prepare_image(&image, *DB, &node.view(), u64::MAX).unwrap();
                 let mut update = Update::new(&image, *DB);
                 plan.complete(&mut update, &node.view(), revision).unwrap();
                 update.flush().unwrap();

@@ -345,7 +345,10 @@ impl World {
         let mut prepared = None;
         if let Some(plan) = plan {
             let view = self.process(id)?.engine.store().view(&database).ok()?;
-            prepared = Some((plan, prepare_image(&*records, database, &view).ok()?));
+            prepared = Some((
+                plan,
+                prepare_image(&*records, database, &view, u64::MAX).ok()?,
+            ));
             self.edge_wrote(id)?;
         }
         let (mut switch, mut has_failed) = (Switch::new(database, prepared), false);

@@ -199,14 +199,13 @@ impl Update<'_> {
     }
 
     /// Starts an image with the old rows that differ from the new ones, or that a manifest concerns.
-    fn save_differences(
+    fn save_differences<V: View>(
         &mut self,
         mut old: impl Iterator<Item = Found>,
         mut new: impl Iterator<Item = Found>,
-        view: &impl View,
+        view: &V,
+        mut planner: Option<Planner<'_, V>>,
     ) -> Result<(), RebaseError> {
-        let merged = view.state()?.merged();
-        let mut planner = Planner::open(view, &merged)?;
         self.clear(List::Patch, &[]);
         self.clear(List::Image, &[]);
         let (mut next, mut all) = ([None, None], Manifests::default());
@@ -260,6 +259,7 @@ impl Update<'_> {
             chunk_rows(header.database, chunks.fuse()),
             live_rows(view),
             view,
+            None,
         )?;
         for (index, request) in (0..).zip(file) {
             self.save_request(index, request?)?;
@@ -278,7 +278,7 @@ impl Update<'_> {
 }
 
 /// Starts the image of a copy that has staged a whole snapshot, while writes continue. Returns the revision of the view, which must
-/// not change meanwhile.
+/// not change meanwhile. A rebase in place restores about `refill_bytes` of the omitted values.
 ///
 /// # Errors
 /// The view cannot be read, or the store cannot be written.
@@ -286,6 +286,7 @@ pub fn prepare_image(
     records: &dyn Records,
     database: DatabaseId,
     view: &impl View,
+    refill_bytes: u64,
 ) -> Result<u64, RebaseError> {
     const DISCARDED: &str = "the download was discarded";
     let (staged, mut update) = (
@@ -295,11 +296,21 @@ pub fn prepare_image(
     if let Some(mirror::Header { goal, merged, .. }) = mirror::Header::decode(&staged.head) {
         let merged = &merged;
         let mirror = mirror::Mirror { view, goal, merged };
-        update.save_differences(live_rows(view), mirror.rows().map(|it| Ok(it?)), view)?;
+        let current = view.state()?.merged();
+        let mut planner = Planner::open(view, &current)?;
+        if let Some(it) = &mut planner {
+            it.refill_bytes = refill_bytes;
+        }
+        update.save_differences(
+            live_rows(view),
+            mirror.rows().map(|it| Ok(it?)),
+            view,
+            planner,
+        )?;
     } else if staged.is_complete() {
         let chunk = |index| Ok(view.staged_chunk(index)?.ok_or("a chunk is missing")?.1);
         let rows = chunk_rows(database, (0..staged.chunks).map(chunk));
-        update.save_differences(live_rows(view), rows, view)?;
+        update.save_differences(live_rows(view), rows, view, None)?;
     } else {
         return Err(DISCARDED.into());
     }

@@ -61,6 +61,8 @@ pub(super) struct Planner<'a, V> {
     fleet: VersionVector,
     manifests: Manifests,
     expired: usize,
+    /// The bytes of omitted values that the patch may still take. The others stay omitted until the next rebase.
+    pub(super) refill_bytes: u64,
 }
 
 impl<'a, V: View> Planner<'a, V> {
@@ -83,6 +85,7 @@ impl<'a, V: View> Planner<'a, V> {
             mirror,
             manifests,
             expired: 0,
+            refill_bytes: u64::MAX,
         }))
     }
 
@@ -103,6 +106,10 @@ impl<'a, V: View> Planner<'a, V> {
                 let twin = find_value((key, old), it.dot, &self.manifests, self.mirror.view)?;
                 let twin = twin.map(|value| Sibling::of(key, it.dot, it.stamp, value, it.expiry));
                 it = twin.filter(|twin| twin.check == it.check).unwrap_or(it);
+            }
+            if it.value.is_some() && self.mirror.merged.covers(&it.dot) && !key.is_reserved() {
+                it.value.take_if(|_| self.refill_bytes == 0);
+                self.refill_bytes = self.refill_bytes.saturating_sub(it.len.into());
             }
             if it.value.is_some() {
                 written.push(it);

@@ -302,6 +302,25 @@ fn omitted_value_returns_once_it_is_renewed() {
 }
 
 #[test]
+fn renewed_values_return_in_parts_that_fit() {
+    let ([mut holder, _, mut till, ..], keys) = (nodes(0), ["/in/a", "/in/b", "/out/c"]);
+    for key in keys {
+        holder.write(key, put(&"x".repeat(10_000)));
+    }
+    till.pull(&holder);
+    till.evict(holder.replica.vv(), "/in");
+    for key in keys {
+        holder.write(key, touch(9_000));
+    }
+    for count in 0..=3 {
+        till.reconnect(&holder, "/in");
+        assert_eq!(till.values().len(), count);
+        assert_eq!(till.omissions("/in").is_some_and(|it| it.is_due), count < 3);
+    }
+    assert_eq!(till.replica.meta().digest, holder.replica.meta().digest);
+}
+
+#[test]
 fn site_pins_an_expired_value_only_if_a_peer_may_have_its_batch() {
     let [holder, _, mut till, ..] = nodes(0);
     let [exposed, _] = ["shared", "private"].map(|name| {

@@ -10,6 +10,8 @@ use kvdb_proto::internal::{
 
 use super::*;
 
+const REFILL_BYTES: u64 = 10_000;
+
 fn open(store: &MemoryStore, env: &mut TurnEnv<'_>) -> Engine<MemoryStore> {
     let mut engine = Engine::new(store.clone());
     engine.turn(vec![Work::Open(*DB)], env);
@@ -96,7 +98,13 @@ impl Node {
         while self.replica.meta().revision == revision {
             let mut engine = open(&self.store, env);
             download(&mut engine, &holder.view(), omit, env);
-            prepare_image(&self.records, *DB, &engine.store().view(&DB).unwrap()).unwrap();
+            prepare_image(
+                &self.records,
+                *DB,
+                &engine.store().view(&DB).unwrap(),
+                REFILL_BYTES,
+            )
+            .unwrap();
             let plan = SwitchPlan {
                 scope: scope(grant),
                 fleet: holder.replica.vv(),

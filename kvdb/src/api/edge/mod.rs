@@ -17,7 +17,7 @@ use crdt::{DatabaseId, Env, Source, VersionVector};
 use kvdb_proto::engine::internal::{Level, Space};
 use kvdb_proto::internal::{
     CopyRecord, Evictor, HeldDeletes, Omissions, RebaseError, Records, Survey, Switch, SwitchPlan,
-    Update, lacking_for_switch, prepare_image,
+    Update, prepare_image, space_for_switch,
 };
 use kvdb_proto::purge::PurgeState;
 use kvdb_proto::replication::internal::{Sessions, sessions};
@@ -263,8 +263,9 @@ impl EdgeCopy {
                 let record = CopyRecord::all(&records)?
                     .remove(&id)
                     .ok_or("the copy has no record")?;
-                this.check_lacking(lacking_for_switch(view, (&checked, &record), disk)?)?;
-                prepare_image(&records, id, view)
+                let space = space_for_switch(view, (&checked, &record), disk)?;
+                this.check_lacking(space.lacking)?;
+                prepare_image(&records, id, view, space.refill_bytes)
             });
             prepared = Some((plan, prepare.await?));
         }

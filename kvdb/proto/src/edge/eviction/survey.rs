@@ -195,18 +195,29 @@ fn refused_adds(
     Ok(bytes)
 }
 
-/// The free bytes that the disk lacks for the switch of a rebase, for a copy that takes `stored` bytes. A switch that ran out of
-/// space would leave the copy unavailable.
+/// Whether the switch of a rebase fits on the disk. One that ran out of space would leave the copy unavailable.
+#[derive(Debug, Clone, Copy)]
+pub struct SwitchSpace {
+    /// The free bytes that the disk lacks.
+    pub lacking: u64,
+    /// The bytes of omitted values that it has space to restore.
+    pub refill_bytes: u64,
+}
+
+/// Measures the switch of a copy that takes `stored` bytes.
 ///
 /// # Errors
 /// The view cannot be read.
-pub fn lacking_for_switch(
+pub fn space_for_switch(
     view: &impl View,
     (SwitchPlan { scope, fleet }, record): (&SwitchPlan, &CopyRecord),
     (space, stored): (Space, u64),
-) -> Result<u64, RebaseError> {
+) -> Result<SwitchSpace, RebaseError> {
     if space.reserve == 0 {
-        return Ok(0);
+        return Ok(SwitchSpace {
+            lacking: 0,
+            refill_bytes: u64::MAX,
+        });
     }
     let selection = Selection {
         confirmed: fleet.clone(),
@@ -216,13 +227,19 @@ pub fn lacking_for_switch(
     let blocks = sizes.reissues.saturating_sub(state.meta.history_bytes);
     let needed = match Planner::open(view, &state.merged())? {
         Some(planner) => {
-            let (siblings, downloaded) = planner.mirror.staged_size()?;
+            let (siblings, [new, omitted]) = planner.mirror.staged_size()?;
             let copied = sizes.copied + refused_adds(&planner.mirror, (scope, fleet), record)?;
-            space.for_rebases(copied + downloaded) + blocks + siblings * ENTRY_BYTES
+            space.for_rebases(copied + new + omitted.min(space.step()))
+                + blocks
+                + siblings * ENTRY_BYTES
         }
         None => space.for_rebases(blocks + sizes.unsent + sizes.concerned),
     };
-    Ok(needed.saturating_sub(space.free + space.reserve / 4))
+    let usable = space.free + space.reserve / 4;
+    Ok(SwitchSpace {
+        lacking: needed.saturating_sub(usable),
+        refill_bytes: space.step() + usable.saturating_sub(needed) / 2,
+    })
 }
 
 /// A request to find out whether an eviction would help a copy.
