@@ -272,6 +272,10 @@ impl Driver {
                 let record = records.get(&id).ok_or("the copy has no record")?;
                 self.copy(record).await?.follow_omitted(add_only).await?;
             }
+            EdgeAction::RenewPurge(id) => {
+                let record = records.get(&id).ok_or("the copy has no record")?;
+                self.copy(record).await?.renew_purge().await?;
+            }
             EdgeAction::ReleaseDeletes(id) => {
                 let copy = self
                     .copy(records.get(&id).ok_or("the copy has no record")?)

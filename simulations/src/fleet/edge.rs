@@ -184,11 +184,11 @@ impl World {
     }
 
     fn edge_action(&mut self, id: NodeId, action: EdgeAction) -> Option<()> {
-        let (records, now) = (
-            Rc::clone(&self.fleet.edges.get(&id)?.records),
-            self.since_start(id).duration(),
-        );
+        let records = Rc::clone(&self.fleet.edges.get(&id)?.records);
+        let now = self.since_start(id).duration();
         match action {
+            // Simulated replicas start no purges.
+            EdgeAction::RenewPurge(_) => {}
             EdgeAction::SetAccess(rules) => {
                 let known = self.process(id)?.machine.access().rules.peers.clone();
                 let new = rules.peers.keys().filter(|it| !known.contains_key(it));

@@ -196,7 +196,7 @@ fn offline_device_with_a_prefix_frees_its_deleted_values() {
 #[test]
 #[ignore = "needs root for mounts"]
 fn connected_device_frees_the_values_that_the_centre_keeps_for_an_absent_one() {
-    let field = Field::new(WHOLE);
+    let mut field = Field::new(WHOLE);
     drop(Host::started(&join(
         &field.centre.sh(&format!("invite {WHOLE}")),
     )));
@@ -209,6 +209,14 @@ fn connected_device_frees_the_values_that_the_centre_keeps_for_an_absent_one() {
     let purge = field.device.output(&["purge", "/7/secret"]);
     let error = String::from_utf8_lossy(&purge.stderr);
     assert!(error.contains("that it has evicted"), "{error}");
+
+    // A purge of another key discards the unsent history.
+    field.centre.0.stop();
+    field.put("/7/offline");
+    field.device.output(&["purge", "/7/late", "--wait", "3s"]);
+    field.centre.start(&["up"]);
+    field.device.sh(WAIT);
+    assert_eq!(field.centre.keys(), ["/7/offline", "/config"]);
 }
 
 #[test]

@@ -77,6 +77,8 @@ pub enum EdgeAction {
     Evict(DatabaseId, Box<Evictor>),
     /// Call `Omissions::follow`.
     FollowOmitted(DatabaseId, AddOnly),
+    /// Start a purge again if it waits for blocks that a rebase has discarded.
+    RenewPurge(DatabaseId),
     /// Release the held deletes, and call [`EdgeMachine::released`].
     ReleaseDeletes(DatabaseId),
     /// Call [`CopyRecord::drop_regained`].
@@ -91,6 +93,8 @@ struct Progress {
     /// The unsent blocks of an earlier sample, until they are confirmed.
     awaited: Option<VersionVector>,
     is_sent: bool,
+    /// [`EdgeAction::RenewPurge`] has followed the last rebase.
+    has_renewed_purge: bool,
     /// The quorum while the copy was last granted.
     quorum: Quorum,
     /// When it was last in sync with a quorum.
@@ -226,6 +230,9 @@ impl EdgeMachine {
             .extend(self.rebaser.muted(&seen.samples));
         if self.rules.replace(rules.clone()).as_ref() != Some(&rules) {
             actions.insert(0, EdgeAction::SetAccess(rules));
+        }
+        for (id, copy) in &mut self.copies {
+            copy.has_renewed_purge &= !records.get(id).is_some_and(|it| it.is_rebasing);
         }
         actions.extend(switch);
         self.revoke(&records, &granted, &mut actions);
@@ -477,6 +484,14 @@ impl EdgeMachine {
                 sample.sessions.is_downloading || self.rebaser.will_refill(id, sample, now);
             if record.holds_deletes && is_online && !is_incomplete {
                 actions.push(EdgeAction::ReleaseDeletes(*id));
+            }
+            // A purge discards the reissues, and a copy that omits values cannot send rows instead.
+            let has_settled = copy.is_sent && sample.base.is_some() && !is_incomplete;
+            if has_settled
+                && !record.discarded.is_empty()
+                && !std::mem::replace(&mut copy.has_renewed_purge, true)
+            {
+                actions.push(EdgeAction::RenewPurge(*id));
             }
             let known = sample
                 .sessions

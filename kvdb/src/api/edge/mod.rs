@@ -285,12 +285,11 @@ impl EdgeCopy {
             result
         };
         spawn_blocking(run).await??;
-        self.store().erase().await?;
-        self.renew_purge().await
+        self.store().erase().await
     }
 
     /// A purge that this replica began before its rebase waits for blocks that no longer exist.
-    async fn renew_purge(&self) -> Result<(), RebaseError> {
+    pub async fn renew_purge(&self) -> Result<(), RebaseError> {
         if self.0.scope().is_none() {
             let report = self.0.purge_status(&[], Duration::ZERO).await?;
             if report
