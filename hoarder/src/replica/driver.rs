@@ -264,7 +264,7 @@ impl Driver {
             EdgeAction::Evict(id, evictor) => {
                 let record = records.get(&id).ok_or("the copy has no record")?;
                 if record.eviction.is_none() {
-                    tracing::warn!(database = %record.name, "short of space and unable to send; dropping expired and deleted values until the next rebase");
+                    tracing::warn!(database = %record.name, "short of space; dropping expired and deleted values until the next rebase");
                 }
                 self.copy(record).await?.evict(*evictor).await?;
             }

@@ -41,7 +41,7 @@ pub fn replica_advice(policy: &Policy, database: Option<&DatabaseId>) -> Option<
             Some("delete keys within this replica's grant or let values expire, or add disk space")
         }
         _ => Some(
-            "let values expire, remove keys on a member while this replica is connected, or add disk space",
+            "let values expire, remove keys on a member while this replica is connected, or add disk space (expired values go sooner once you reconnect or remove absent replicas)",
         ),
     }
 }
