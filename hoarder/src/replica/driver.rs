@@ -190,6 +190,7 @@ impl Driver {
         action: EdgeAction,
         records: &CopyRecords,
     ) -> Result<(), RebaseError> {
+        let record_of = |id| records.get(&id).ok_or("the copy has no record");
         match action {
             EdgeAction::SetAccess(rules) => self.node.set_access(rules).await,
             EdgeAction::Connect(targets) => self.connect(targets).await,
@@ -262,24 +263,19 @@ impl Driver {
                 self.machine.surveyed(id, evictor, self.started.elapsed());
             }
             EdgeAction::Evict(id, evictor) => {
-                let record = records.get(&id).ok_or("the copy has no record")?;
+                let record = record_of(id)?;
                 if record.eviction.is_none() {
                     tracing::warn!(database = %record.name, "short of space; dropping expired and deleted values until the next rebase");
                 }
                 self.copy(record).await?.evict(*evictor).await?;
             }
             EdgeAction::FollowOmitted(id, add_only) => {
-                let record = records.get(&id).ok_or("the copy has no record")?;
+                let record = record_of(id)?;
                 self.copy(record).await?.follow_omitted(add_only).await?;
             }
-            EdgeAction::RenewPurge(id) => {
-                let record = records.get(&id).ok_or("the copy has no record")?;
-                self.copy(record).await?.renew_purge().await?;
-            }
+            EdgeAction::RenewPurge(id) => self.copy(record_of(id)?).await?.renew_purge().await?,
             EdgeAction::ReleaseDeletes(id) => {
-                let copy = self
-                    .copy(records.get(&id).ok_or("the copy has no record")?)
-                    .await?;
+                let copy = self.copy(record_of(id)?).await?;
                 let held = copy.release_deletes(self.held.remove(&id)).await?;
                 self.machine.released(&id, held.is_settled());
                 self.held.insert(id, held);
