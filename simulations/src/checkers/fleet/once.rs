@@ -32,6 +32,8 @@ pub(super) struct Once {
     submissions: BTreeMap<RequestId, u64>,
     /// Conditional writes that may do without agreement, and may be in a proposal too.
     proposed: BTreeSet<RequestId>,
+    /// Each outcome that a node has recorded for one of those.
+    recorded: BTreeSet<(NodeId, RequestId, Dot)>,
 }
 
 impl Once {
@@ -70,6 +72,12 @@ impl Check for Once {
     }
 
     fn committed(&mut self, node: NodeId, set: &WriteSet, _: &Model) -> Verdict {
+        let records = set
+            .requests
+            .iter()
+            .filter(|it| self.proposed.contains(&it.0));
+        self.recorded
+            .extend(records.map(|it| (node, it.0, it.1.dot)));
         if !self.faults && set.database == registry_id() {
             let registry = self.registries.entry(node).or_default();
             for write in &set.rows {
@@ -133,7 +141,9 @@ impl Check for Once {
                 // The response has the outcome of the commit, here or at a delegate. A higher copy may have arrived since.
                 let was_outcome =
                     self.committed.contains(&(asked.request, *dot)) && first.is_some();
-                let one_of_them = (is_unsure || is_overtaken || was_outcome)
+                // The same for a retry that found its record in a proposal, which no engine responds to.
+                let was_recorded = self.recorded.contains(&(*node, asked.request, *dot));
+                let one_of_them = (is_unsure || is_overtaken || was_outcome || was_recorded)
                     && answers(model, *database, dot, &asked.request);
                 if !one_of_them
                     && (first.is_some_and(|first| first != dot) || (first.is_none() && *done))
