@@ -9,7 +9,7 @@ use std::time::Duration;
 use crdt::internal::Write;
 use crdt::internal::mirror::Goal;
 use crdt::snapshot::{Purpose, SnapshotHead};
-use crdt::{Block, Change, DatabaseId, SnapshotWrite, Source, Store, View as _};
+use crdt::{Block, Change, DatabaseId, Dot, Replica, SnapshotWrite, Source, Store, View as _};
 
 use super::internal::{MirrorTask, Task};
 use super::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
@@ -203,7 +203,7 @@ impl Space {
         policy: &Policy,
         (oversized, now): (&mut Oversized, Duration),
     ) -> Screened {
-        let mut screened = Screened::default();
+        let (mut screened, mut admitted) = (Screened::default(), BTreeSet::new());
         let is_full = self.level >= Level::Full;
         let copy = |id: DatabaseId| (id, engine.replica(&id).map_or(0, |it| it.meta().revision));
         let error = |database: &DatabaseId| WriteError::DiskFull {
@@ -232,12 +232,10 @@ impl Space {
                     blocks,
                     source,
                 }) if is_full && is_limited(database) => {
-                    let replica = engine.replica(database);
-                    let is_new = |block: &Block| replica.is_some_and(|it| !it.covers(&block.dot()));
                     let is_edge = is_edge_replica(policy, *source);
                     if (is_exhausted || is_edge)
-                        && let Some(first) =
-                            blocks.iter().position(|it| has_values(it) && is_new(it))
+                        && let Some(replica) = engine.replica(database)
+                        && let Some(first) = first_refused(blocks, replica, is_edge, &mut admitted)
                     {
                         // The deletes before it may free the space.
                         blocks.truncate(first);
@@ -342,6 +340,28 @@ pub fn is_retry(store: &impl Store, database: &DatabaseId, write: &Write) -> boo
     write.request.is_some_and(|request| {
         let view = store.view(database);
         view.is_ok_and(|it| matches!(it.request(&request), Ok(Some(_))))
+    })
+}
+
+/// The first block that a full disk refuses: one with new values, or an edge replica's that would wait for a missing block. If that
+/// replica rebased, the block would wait for good. `admitted` collects the blocks of this turn.
+fn first_refused(
+    blocks: &[Block],
+    replica: &Replica,
+    is_edge: bool,
+    admitted: &mut BTreeSet<Dot>,
+) -> Option<usize> {
+    blocks.iter().position(|block| {
+        let dot = block.dot();
+        let previous = (dot.seq > 1).then(|| Dot {
+            seq: dot.seq - 1,
+            ..dot
+        });
+        let is_missing = |it| !replica.covers(&it) && !admitted.contains(&it);
+        let waits = is_edge && block.builds_on().chain(previous).any(is_missing);
+        let is_refused = !replica.covers(&dot) && (has_values(block) || waits);
+        admitted.extend((!is_refused).then_some(dot));
+        is_refused
     })
 }
 

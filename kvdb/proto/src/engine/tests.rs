@@ -955,3 +955,35 @@ fn reserve_refuses_new_values_before_replicated_ones_and_never_deletes() {
         assert_eq!(rig.value("one", "/k").is_some(), free >= 32);
     }
 }
+
+#[test]
+fn full_disk_takes_an_edge_replicas_delete_only_after_its_dependencies() {
+    let (edge, mut policy, mut writer) = (crate::PeerId::random(), Policy::default(), Rig::new(2));
+    policy.rules.peers.insert(edge, Access::Guest);
+    let (database, source, durability) = (database("one"), source(&edge), Durability::Sync);
+    let ops = vec![LocalOp::new(Key::parse("/k").unwrap(), Change::Tombstone)];
+    let delete = Work::Write {
+        database,
+        ops,
+        request: None,
+        durability,
+    };
+    let [put, delete] =
+        [put("one", "/k", "v", durability), delete].map(|it| sealed(writer.turn(vec![it])));
+    let received = |blocks| Work::Blocks {
+        database,
+        blocks,
+        source,
+    };
+    let mut rig = Rig::new(1);
+    for admitted in [0, 1] {
+        let mut tasks = vec![Task::Work(received(delete.clone()))];
+        let transfers = (&mut Oversized::default(), std::time::Duration::ZERO);
+        let space = Space::default().measured(63 << 20, 512 << 20);
+        space.screen(&mut tasks, &rig.engine, &policy, transfers);
+        assert!(
+            matches!(&tasks[0], Task::Work(Work::Blocks { blocks, .. }) if blocks.len() == admitted)
+        );
+        rig.turn(vec![received(put.clone())]);
+    }
+}
