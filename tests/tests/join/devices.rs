@@ -28,6 +28,13 @@ fn stats(host: &Host) -> serde_json::Value {
     wait_for("the stats", || host.0.json("/v1/databases/default"))
 }
 
+fn put_large(host: &Host, key_and_query: &str) -> Response {
+    let mut value = vec![0_u8; VALUE_BYTES];
+    rand::fill(&mut value[..]);
+    let path = format!("/v1/databases/default/keys{key_and_query}");
+    host.0.request("PUT", &path, value).unwrap()
+}
+
 impl Field {
     fn new(grant: &str) -> Self {
         let (centre, mut device) = (Host::started(&["up"]), Host::new());
@@ -49,10 +56,7 @@ impl Field {
     }
 
     fn try_put(&self, key_and_query: &str) -> Response {
-        let mut value = vec![0_u8; VALUE_BYTES];
-        rand::fill(&mut value[..]);
-        let path = format!("/v1/databases/default/keys{key_and_query}");
-        self.device.0.request("PUT", &path, value).unwrap()
+        put_large(&self.device, key_and_query)
     }
 
     fn put(&self, key_and_query: &str) {
@@ -217,6 +221,18 @@ fn connected_device_frees_the_values_that_the_centre_keeps_for_an_absent_one() {
     field.centre.start(&["up"]);
     field.device.sh(WAIT);
     assert_eq!(field.centre.keys(), ["/7/offline", "/config"]);
+}
+
+#[test]
+#[ignore = "needs root for mounts"]
+fn read_only_device_that_is_full_of_expired_values_catches_up() {
+    let field = Field::new("--replica default --read-only");
+    for number in 0..2 * OVERFLOW {
+        let key = format!("/feed/{number}?ttl_ms=1");
+        assert!(put_large(&field.centre, &key).ok().is_some());
+    }
+    field.centre.put("/late");
+    wait_for("the last value", || field.device.has("/late"));
 }
 
 #[test]

@@ -403,7 +403,7 @@ impl EdgeMachine {
         now: Moment,
     ) -> Option<EdgeAction> {
         let planned = self.evictions.planned.take();
-        if records.values().any(|it| it.is_rebasing) || self.edge.grant()?.base.read_only {
+        if records.values().any(|it| it.is_rebasing) || self.edge.grant().is_none() {
             return None;
         }
         if let Some((id, evictor)) = planned.filter(|it| seen.samples.contains_key(&it.0)) {
