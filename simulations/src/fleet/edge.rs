@@ -237,13 +237,9 @@ impl World {
                 })?;
                 let process = self.process(id)?;
                 let sent = quorum.confirmed(&sessions(&process.machine, &database).acknowledged);
-                record
-                    .revoke(
-                        &*records,
-                        &process.engine.store().view(&database).ok()?,
-                        (&me, &sent),
-                    )
-                    .ok()?;
+                let view = process.engine.store().view(&database).ok()?;
+                let space = self.fleet.edges.get(&id)?.space;
+                record.revoke(&*records, &view, (&me, &sent), space).ok()?;
                 self.edge_wrote(id)?;
             }
             EdgeAction::Save(file) => {

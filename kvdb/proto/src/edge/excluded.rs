@@ -9,6 +9,7 @@ use crdt::{Dot, Expiry, Key, Sibling, VersionVector, View};
 use super::rebase::RebaseError;
 use super::records::{CopyPhase, CopyRecord, List, Records, Update, read_dots, write_dots};
 use super::unsent::{unsent_blocks, unsent_writes};
+use crate::engine::internal::Space;
 use crate::limits::MAX_PAGE_ITEMS;
 
 /// The size at which a page ends.
@@ -160,12 +161,19 @@ impl CopyRecord {
         records: &dyn Records,
         view: &impl View,
         (me, sent): (&[u8; 32], &VersionVector),
+        space: Space,
     ) -> Result<(), RebaseError> {
         let (state, mut update) = (view.state()?, Update::new(records, self.id()));
         let mark = unsent_blocks(&state, sent, &self.site);
         self.phase = CopyPhase::Revoked(0);
+        let mut bytes = 0;
+        unsent_writes(view, &mark, sent, &mut |write, _| {
+            bytes += encode_excluded(&write).len() as u64;
+            Ok(())
+        })?;
+        let fits = space.reserve == 0 || space.for_rebases(bytes) <= space.free + space.reserve / 4;
         if mark.iter().any(|(writer, _)| {
-            self.eviction.is_some() || state.floors.get(&writer) > sent.get(&writer)
+            !fits || self.eviction.is_some() || state.floors.get(&writer) > sent.get(&writer)
         }) {
             let commits = mark.iter().map(|(writer, seq)| seq - sent.get(&writer));
             self.phase = CopyPhase::Unlisted(commits.sum());
@@ -277,7 +285,7 @@ pub fn excluded_page(
     {
         if let CopyPhase::Unlisted(count) = copy.phase {
             let message = format!(
-                "cannot list {count} unsent writes to {}, because their history was purged or compacted; grant the database again, read-only if need be",
+                "cannot list {count} unsent writes to {}, because their history was purged or compacted, or the disk was full; grant the database again, read-only if need be",
                 crdt::internal::partition::base_name(&copy.name)
             );
             return Err(std::io::Error::new(

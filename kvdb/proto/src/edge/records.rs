@@ -209,7 +209,7 @@ pub enum CopyPhase {
     Unconfirmed,
     /// It has left the grant, and is kept with this many unsent writes.
     Revoked(u64),
-    /// The same with this many commits, whose blocks are gone. Only a comparison with the fleet can find their deletes.
+    /// The same with this many commits, whose blocks are gone or whose list did not fit on the disk. Only a rebase can list them.
     Unlisted(u64),
     /// It is deleted. The writes that its rebases have set aside remain.
     Gone,

@@ -6,7 +6,7 @@ use crdt::internal::mirror::Omit;
 use kvdb_proto::clock::internal::Elapsed;
 use kvdb_proto::engine::internal::Space;
 use kvdb_proto::engine::machine::Work;
-use kvdb_proto::internal::Survey;
+use kvdb_proto::internal::{CopyPhase, Survey};
 
 use super::*;
 
@@ -318,6 +318,20 @@ fn renewed_values_return_in_parts_that_fit() {
         assert_eq!(till.omissions("/in").is_some_and(|it| it.is_due), count < 3);
     }
     assert_eq!(till.replica.meta().digest, holder.replica.meta().digest);
+}
+
+#[test]
+fn revoked_copy_lists_its_unsent_writes_only_if_they_fit() {
+    for (free_mib, phase) in [(9, CopyPhase::Unlisted(1)), (11, CopyPhase::Revoked(1))] {
+        let [_, _, mut till, ..] = nodes(0);
+        till.write("/in/a", lasting(&"x".repeat(1_000_000)));
+        let space = Space::default().measured(free_mib << 20, 64 << 20);
+        let unsent = (&[till.number; 32], &VersionVector::default());
+        till.record()
+            .revoke(&till.records, &till.view(), unsent, space)
+            .unwrap();
+        assert_eq!(till.record().phase, phase);
+    }
 }
 
 #[test]

@@ -239,7 +239,8 @@ impl EdgeCopy {
     pub async fn revoke(&self, record: CopyRecord, sent: VersionVector) -> Result<(), RebaseError> {
         self.0.sync().await?;
         let (store, me) = (self.store(), self.0.node().signer().public_key());
-        self.view(move |view| record.revoke(&store.open()?, view, (&me, &sent)))
+        let space = self.space();
+        self.view(move |view| record.revoke(&store.open()?, view, (&me, &sent), space))
             .await
     }
 
