@@ -1,7 +1,7 @@
 //! A request is applied once on one node, and every retry gets the highest copy that the node knows.
 
-use crdt::internal::is_derived;
-use crdt::{DatabaseId, Dot, Store as _, View as _};
+use crdt::internal::{Manifest, is_derived};
+use crdt::{Block, DatabaseId, Dot, RequestId, Store as _, View as _};
 
 use super::{Check, Merging, Model, Verdict};
 use crate::observe::{NodeId, Observation, WorldView};
@@ -9,16 +9,41 @@ use crate::observe::{NodeId, Observation, WorldView};
 #[derive(Debug)]
 pub(super) struct Idempotency;
 
+/// Whether a node has only the record of a reissued request. A rebase carries add-only puts in later blocks, and the node cannot
+/// know that one will follow.
+fn precedes_its_put(record: Dot, request: RequestId, merging: &Merging<'_>, model: &Model) -> bool {
+    let first = model
+        .blocks
+        .get(&(merging.database, Dot { seq: 1, ..record }));
+    let is_merged_attempt = |block: &&Block| {
+        merging.before.covers(&block.dot())
+            && block.answers().iter().any(|it| it.request == request)
+    };
+    let is_left_out = |it: Manifest| merging.block.ops().iter().any(|op| !it.covers(&op.key));
+    first.and_then(Manifest::of).is_some_and(is_left_out)
+        && model
+            .blocks
+            .values()
+            .filter(is_merged_attempt)
+            .all(|it| it.ops().is_empty())
+}
+
 impl Check for Idempotency {
     fn name(&self) -> &'static str {
         "requests applied once"
     }
 
-    fn merging(&mut self, merging: &Merging<'_>, _: &Model) -> Verdict {
+    fn merging(&mut self, merging: &Merging<'_>, model: &Model) -> Verdict {
         let (node, block, before) = (merging.node, merging.block, merging.before);
         let requests = block.answers().iter().map(|answer| &answer.request);
         let mut applied = requests.filter(|it| merging.local && !before.unsure.contains(it));
-        match applied.find_map(|request| before.answers.get(request)) {
+        let first = |request: &RequestId| {
+            before
+                .answers
+                .get(request)
+                .filter(|it| !precedes_its_put(**it, *request, merging, model))
+        };
+        match applied.find_map(first) {
             Some(first) => Err(format!(
                 "n{node} applies a request in {} that it already applied in {first}",
                 block.dot()
