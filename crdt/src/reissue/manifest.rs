@@ -267,6 +267,14 @@ impl Manifests {
         self.get(&block.replica).is_none_or(|it| it.covers(key))
     }
 
+    /// Whether a copy has merged the add-only puts of the original that a reissue carries.
+    pub(crate) fn has_adds_of(&self, reissue: Dot, merged: &VersionVector) -> bool {
+        let original = self
+            .get(&reissue.replica)
+            .and_then(|it| it.carried_by(reissue.seq));
+        original.is_some_and(|it| self.has_added(it, merged))
+    }
+
     /// The blocks that speak for an original, merged or not.
     pub fn speakers(&self, original: Dot) -> impl Iterator<Item = (Dot, &Manifest)> {
         let writers = self

@@ -154,14 +154,14 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
                 self.replica.reissues.load(self.view)?;
                 self.replica.reissues.is_reissue(record.dot)
             };
+            let all = &self.replica.reissues.manifests;
             for op in write.ops.iter().filter(|_| record.ops.is_empty()) {
-                if !self
-                    .replica
-                    .reissues
-                    .manifests
-                    .speaks_for(record.dot, &op.key)
-                    && (!is_added(op) || self.view.row(&op.key)?.siblings().is_empty())
-                {
+                // The fleet may have deleted a delivered key since.
+                let is_applied = all.speaks_for(record.dot, &op.key)
+                    || is_added(op)
+                        && (all.has_adds_of(record.dot, &self.replica.merged)
+                            || !self.view.row(&op.key)?.siblings().is_empty());
+                if !is_applied {
                     return Ok(None);
                 }
             }

@@ -378,3 +378,17 @@ fn late_mate_lists_only_undelivered_receipts_after_the_prefix_has_left_the_grant
     let excluded: Vec<_> = excluded.iter().map(|it| it.key.as_str()).collect();
     assert_eq!(excluded, ["/receipts/3"]);
 }
+
+#[test]
+fn retry_after_a_rebase_does_not_return_an_archived_receipt() {
+    for seed in 0..20 {
+        let [mut holder, _, mut till, ..] = nodes(seed);
+        let sale = [("/receipts/1", put("paid"))];
+        till.granted(1, &sale).unwrap();
+        assert_eq!(till.rebase(&holder, GRANT), []);
+        holder.judge_all(&till, GRANT);
+        holder.write("/receipts/1", Action::Delete);
+        till.pull(&holder);
+        assert_eq!(till.granted(1, &sale), Ok(OpOutcome::Repeated));
+    }
+}
