@@ -311,6 +311,7 @@ pub struct WorldView<'a> {
     /// Empty without a fleet.
     pub(crate) members: &'a std::collections::BTreeSet<NodeId>,
     pub(crate) exact_ops: &'a crate::writes::ExactOps,
+    pub(crate) excluded_keys: &'a std::collections::BTreeSet<(NodeId, crdt::Key)>,
 }
 
 impl<'a> WorldView<'a> {

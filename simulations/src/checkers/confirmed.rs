@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::{DatabaseId, Dot, Durability, WriteSet};
+use crdt::{Block, DatabaseId, Dot, Durability, Op, WriteSet};
 
 use super::model::{aliases, replaces};
 use super::{Check, Copy, Model, Verdict, lacking};
@@ -112,7 +112,11 @@ impl Check for Confirmed {
             }
         }
         for &(by, database, dot) in self.discarded.iter().filter(|it| world.is_up(it.0)) {
-            if !has_arrived(database, dot, world, model) {
+            // No manifest lists a writer whose unsent blocks are all outside the grant.
+            let is_excluded = |op: &Op| world.excluded_keys.contains(&(by, op.key.clone()));
+            let ops = model.blocks.get(&(database, dot)).map(Block::ops);
+            let is_set_aside = ops.is_some_and(|it| !it.is_empty() && it.iter().all(is_excluded));
+            if !is_set_aside && !has_arrived(database, dot, world, model) {
                 return Err(format!(
                     "n{by} confirmed {dot}, and discarded it without a reissue"
                 ));

@@ -16,8 +16,8 @@ use kvdb_proto::clock::internal::{Offset, Terms};
 use kvdb_proto::engine::internal::Space;
 use kvdb_proto::engine::machine::Work;
 use kvdb_proto::internal::{
-    CopyPhase, CopyRecord, Evictor, HeldDeletes, Omissions, Survey, Switch, SwitchPlan, Update,
-    is_built, prepare_image,
+    Authors, CopyPhase, CopyRecord, Evictor, HeldDeletes, Omissions, Records, Survey, Switch,
+    SwitchPlan, Update, excluded_page, is_built, prepare_image,
 };
 use kvdb_proto::replication::access::Access;
 use kvdb_proto::replication::internal::{download, hurry, sessions, set_send_interval};
@@ -299,6 +299,13 @@ impl World {
         .ok()
     }
 
+    fn note_excluded(&mut self, id: NodeId, records: &dyn Records) -> Option<()> {
+        let copies: Vec<_> = CopyRecord::all(records).ok()?.into_values().collect();
+        let writes = excluded_page(records, &copies, Authors::Site, 0).ok()?;
+        (self.fleet.excluded_keys).extend(writes.into_iter().map(|it| (id, it.key)));
+        Some(())
+    }
+
     fn open_at_edge(&mut self, id: NodeId, database: DatabaseId) -> Option<()> {
         let node = self.nodes.get_mut(id)?;
         if node.databases.insert(database) {
@@ -355,6 +362,7 @@ impl World {
                     .inspect_err(|_| has_failed = true)
                     .ok()?
             });
+            self.note_excluded(id, &*records);
             if stepped.is_none() {
                 self.count(if has_failed {
                     "rebases_failed"

@@ -193,6 +193,8 @@ pub(crate) struct Fleet {
     pub(crate) added: BTreeSet<NodeId>,
     joins: invitations::Joins,
     edges: BTreeMap<NodeId, edge::SimEdge>,
+    /// The keys of the writes that each edge replica has set aside.
+    pub(crate) excluded_keys: BTreeSet<(NodeId, crdt::Key)>,
     /// Nodes that are told to hold nothing.
     pub(crate) draining: BTreeSet<NodeId>,
 
