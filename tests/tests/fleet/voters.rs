@@ -73,16 +73,22 @@ fn wait_claim(fleet: &DemoFleet, of: usize, state: &str) {
     });
 }
 
-/// Gives `demo` 8 MiB more, and adds a member that takes over a minute to copy them.
+/// Adds 8 MiB to a database.
+fn enlarge(node: &Node, database: &str) {
+    for n in 0..64 {
+        let path = format!("/v1/databases/{database}/keys/{n}/large");
+        let value = Vec::from_iter((0..1 << 17).map(|_| rand::random_range(b'a'..=b'z')));
+        wait_ok("a large put", || node.request("PUT", &path, &value));
+    }
+}
+
+/// Enlarges `demo`, and adds a member that takes over a minute to copy it.
 fn join_slowly(fleet: &mut DemoFleet) -> Disk {
     join_slowly_as(fleet, node())
 }
 
 fn join_slowly_as(fleet: &mut DemoFleet, mut slow: Node) -> Disk {
-    for n in 0..64 {
-        let value = (0..1 << 17).map(|_| rand::random_range(b'a'..=b'z'));
-        fleet[0].confirm(&format!("/{n}/large"), value.collect::<Vec<_>>(), "");
-    }
+    enlarge(&fleet[0], "demo");
     let disk = Disk::under(&mut slow);
     disk.set(Field::Rate, 100_000);
     fleet.join(0, slow);
@@ -419,8 +425,12 @@ fn drain_waits_for_the_restarting_member_of_its_zone() {
 #[ignore = "slow; needs Linux"]
 fn survivor_of_a_pair_writes_although_a_third_member_died_while_copying() {
     let (mut fleet, keys) = start(2, "");
+    // The third member would copy an empty database at once, and then count toward its quorum.
+    enlarge(&fleet[0], "default");
     let _disk = join_slowly(&mut fleet);
     wait_claim(&fleet, 2, "joining");
+    // Leaves time for a premature promotion.
+    std::thread::sleep(Duration::from_secs(3));
     fleet.nodes[1..].iter_mut().for_each(Node::kill);
     wait_for("the forget", || forget(&fleet, 0, 1).status.success());
     assert_serves(&fleet, &keys);
