@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use hoarder_proto::replicas::Standing;
-use kvdb_proto::replication::access::{AccessRules, Policy};
+use kvdb_proto::replication::access::{Access, AccessRules, Policy};
 
 use crate::observe::NodeId;
 use crate::world::World;
@@ -11,7 +11,13 @@ use crate::world::World;
 impl World {
     pub(super) fn apply_access(&mut self, id: NodeId) {
         if let Some(controller) = self.controller(id) {
-            self.set_access(id, controller.access_rules(controller.registry()));
+            let mut rules = controller.access_rules(controller.registry());
+            // A real member's allow list excludes the replicas that it does not know yet.
+            let tills = self.fleet.directives.site.iter();
+            for till in tills.filter_map(|it| self.peer_of(*it)) {
+                rules.peers.entry(till).or_insert(Access::Guest);
+            }
+            self.set_access(id, rules);
         }
     }
 
