@@ -10,15 +10,24 @@ use crate::world::World;
 
 impl World {
     pub(super) fn apply_access(&mut self, id: NodeId) {
-        if let Some(controller) = self.controller(id) {
-            let mut rules = controller.access_rules(controller.registry());
-            // A real member's allow list excludes the replicas that it does not know yet.
-            let tills = self.fleet.directives.site.iter();
-            for till in tills.filter_map(|it| self.peer_of(*it)) {
-                rules.peers.entry(till).or_insert(Access::Guest);
+        let (Some(controller), Some(process)) = (self.controller(id), self.process(id)) else {
+            return;
+        };
+        let mut rules = controller.access_rules(controller.registry());
+        // A real member admits a replica that it does not know yet only as a guest, and reconnects to promote it.
+        let mut promoted = Vec::new();
+        for &till in &self.fleet.directives.site {
+            if let Some(peer) = self.peer_of(till) {
+                let access = rules.peers.entry(peer).or_insert(Access::Guest);
+                if access.replicates() && !process.machine.access().of(&peer).replicates() {
+                    promoted.push(till);
+                }
             }
-            self.set_access(id, rules);
         }
+        for till in promoted {
+            self.disconnect(id, till);
+        }
+        self.set_access(id, rules);
     }
 
     pub(super) fn set_access(&mut self, id: NodeId, rules: AccessRules) {
