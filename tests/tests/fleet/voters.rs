@@ -77,7 +77,9 @@ fn wait_claim(fleet: &DemoFleet, of: usize, state: &str) {
 fn enlarge(node: &Node, database: &str) {
     for n in 0..64 {
         let path = format!("/v1/databases/{database}/keys/{n}/large");
-        let value = Vec::from_iter((0..1 << 17).map(|_| rand::random_range(b'a'..=b'z')));
+        let value: Vec<_> = (0..1 << 17)
+            .map(|_| rand::random_range(b'a'..=b'z'))
+            .collect();
         wait_ok("a large put", || node.request("PUT", &path, &value));
     }
 }
