@@ -1,4 +1,4 @@
-"""Counts what a call costs three members in all, under callgrind, and fails if a count has risen by a tenth.
+"""Counts what a call costs three members in all, under callgrind, and fails if a count has risen.
 
 Each count is the lowest of several rounds, because periodic jobs add to whichever round they fall into. The members take the calls
 in turn, because a call costs less at the first holder, and their random ids decide which that is.
@@ -24,7 +24,10 @@ from typing import NamedTuple
 from cluster import BINARY, ROOT, TIMEOUT, Cluster, Node, program, run, wait_until
 
 BASELINE = Path(__file__).with_suffix(".json")
-TOLERANCE = 1.1
+# The factor by which a count may exceed its baseline. The kernel's scheduling decides how many messages a task finds when it wakes,
+# so one binary's task polls vary by up to 20 % between runs, and its system calls by up to 12 %.
+# Hashed bytes have no limit, because periodic jobs do much of the hashing beside small values.
+TOLERANCES = {"allocations": 1.1, "task polls": 1.25, "system calls": 1.15, "disk syncs": 1.1, "instructions": 1.1}
 COLUMNS = ["allocations", "task polls", "system calls", "disk syncs", "instructions", "hashed bytes"]
 CALLEES = {
     "allocations": re.compile(r"mi_(m|z|re)alloc_aligned\b"),
@@ -225,11 +228,10 @@ def main() -> None:
         BASELINE.write_text(json.dumps(counts, indent=2) + "\n")
     baseline: Counts = json.loads(BASELINE.read_text())
     risen = [
-        f"{name}: {column} rose from {before} to {counts[name][column]}"
+        f"{name}: {column} rose from {row[column]} to {counts[name][column]}"
         for name, row in baseline.items()
-        for column, before in row.items()
-        # Periodic jobs do much of the hashing beside small values.
-        if counts[name][column] > before * TOLERANCE and column != "hashed bytes"
+        for column, tolerance in TOLERANCES.items()
+        if counts[name][column] > row[column] * tolerance
     ]
     if risen:
         sys.exit("\n".join([*risen, "If that is intended, run: make cost ARGS=--update"]))
