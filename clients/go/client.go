@@ -41,7 +41,7 @@ type Config struct {
 	MaxDelay time.Duration
 }
 
-// Client is a client of one database. It is safe for concurrent use, and concurrent gets, puts and deletes share requests.
+// Client is a client of one database. It is safe for concurrent use.
 type Client struct {
 	servers      []*server
 	current      atomic.Int32
@@ -130,9 +130,7 @@ func New(config Config) (*Client, error) {
 		if _, err := strconv.ParseUint("0"+parsed.Port(), 10, 16); err != nil {
 			return nil, invalid("the port of the server %q is out of range", text)
 		}
-		added := &server{url: text, client: c, waiting: map[*waiter]struct{}{}}
-		added.coalescer = newCoalescer(added)
-		c.servers = append(c.servers, added)
+		c.servers = append(c.servers, &server{url: text, client: c, waiting: map[*waiter]struct{}{}})
 	}
 	c.life, c.close = context.WithCancelCause(context.Background())
 	return c, nil

@@ -10,7 +10,7 @@ import (
 // Counter returns a counter's value, which is 0 before the first add.
 func (c *Client) Counter(ctx context.Context, key string, options ...Option) (int64, error) {
 	var value int64
-	err := c.readKey(ctx, call{method: http.MethodGet, route: "counters"}, key, options, func(_ http.Header, body []byte) error {
+	err := c.readKey(ctx, http.MethodGet, "counters", key, options, func(_ http.Header, body []byte) error {
 		var found struct{ Value *int64 }
 		if json.Unmarshal(body, &found) != nil || found.Value == nil {
 			return errNotKvdb

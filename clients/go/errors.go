@@ -70,8 +70,6 @@ type Error struct {
 	cause error
 	// misconfigured means that the attempt would fail again at this server until an operator acts.
 	misconfigured bool
-	// responded means that the error is the status of a response.
-	responded bool
 }
 
 func (e *Error) Error() string {

@@ -34,8 +34,23 @@ func (c *Client) GetMany(ctx context.Context, keys []string, options ...Option) 
 		body, _ := json.Marshal(map[string][]string{"keys": page})
 		var refusal error
 		err := c.fetch(ctx, post("get-many", params, body), func(_ http.Header, body []byte) error {
-			results, err := parseResults(getItem, body, len(page))
-			for index, result := range results {
+			var got struct {
+				Results []struct {
+					Found  *record
+					Absent *struct{}
+					Error  *problem
+				}
+			}
+			// Large values end the results early.
+			if json.Unmarshal(body, &got) != nil || len(got.Results) == 0 || len(got.Results) > len(page) {
+				return errNotKvdb
+			}
+			for _, result := range got.Results {
+				if result.Found == nil && result.Absent == nil && result.Error == nil {
+					return errNotKvdb
+				}
+			}
+			for index, result := range got.Results {
 				switch {
 				case result.Error != nil:
 					refusal = result.Error.asError()
@@ -47,7 +62,7 @@ func (c *Client) GetMany(ctx context.Context, keys []string, options ...Option) 
 					entries = append(entries, nil)
 				}
 			}
-			return err
+			return nil
 		})
 		if err != nil {
 			return nil, err
@@ -142,20 +157,32 @@ func (c *Client) writePage(ctx context.Context, server *server, params url.Value
 	for index, write := range page {
 		items[index] = write.json
 	}
-	var results []itemResult
+	var got struct {
+		Results []struct {
+			Written *receipt
+			Error   *problem
+		}
+	}
 	body := fmt.Appendf(nil, `{"writes":[%s]}`, bytes.Join(items, []byte(",")))
-	failure := c.attempt(ctx, server, post("write-many", params, body), whole(func(_ http.Header, body []byte) (err error) {
-		results, err = parseResults(writeItem, body, len(page))
-		return err
+	failure := c.attempt(ctx, server, post("write-many", params, body), whole(func(_ http.Header, body []byte) error {
+		if json.Unmarshal(body, &got) != nil || len(got.Results) != len(page) {
+			return errNotKvdb
+		}
+		for _, result := range got.Results {
+			if result.Written == nil && result.Error == nil {
+				return errNotKvdb
+			}
+		}
+		return nil
 	}))
 	for index, write := range page {
 		err := failure
-		if err == nil && results[index].Error != nil {
-			err = results[index].Error.asError()
+		if err == nil && got.Results[index].Error != nil {
+			err = got.Results[index].Error.asError()
 		}
 		if err == nil {
-			*write.result = WriteResult{Result: results[index].Written.result()}
-			c.observe(server, results[index].Written.ServedBy)
+			*write.result = WriteResult{Result: got.Results[index].Written.result()}
+			c.observe(server, got.Results[index].Written.ServedBy)
 		} else if write.fail(err); err.Retry {
 			pending, cause = append(pending, write), err
 		}

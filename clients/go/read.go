@@ -5,7 +5,6 @@ import (
 	"encoding/base64"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"net/http"
 	"strconv"
 	"strings"
@@ -62,14 +61,13 @@ func (r *record) UnmarshalJSON(text []byte) (err error) {
 
 var errNotKvdb = errors.New("check that it is a kvdb node")
 
-func (c *Client) readKey(ctx context.Context, read call, key string, options []Option, parse func(http.Header, []byte) error) error {
+func (c *Client) readKey(ctx context.Context, method, route, key string, options []Option, parse func(http.Header, []byte) error) error {
 	params, err := collect(options, readOptions)
 	if err != nil {
 		return err
 	}
 	params.Set("key", key)
-	read.params = params
-	return c.fetch(ctx, read, parse)
+	return c.fetch(ctx, call{method: method, route: route, params: params}, parse)
 }
 
 // Get returns the key's winning value, or [ErrNotFound].
@@ -86,15 +84,7 @@ func (c *Client) Head(ctx context.Context, key string, options ...Option) (Entry
 
 func (c *Client) get(ctx context.Context, method, key string, options []Option) (Entry, error) {
 	var entry Entry
-	accept := func(item *itemResult) *Error {
-		if item.Found == nil {
-			return &Error{Code: "key_not_found", Outcome: NotWritten, cause: fmt.Errorf("key %s not found", normalKey(key))}
-		}
-		entry = item.Found.Entry
-		entry.Key = normalKey(key)
-		return nil
-	}
-	err := c.readKey(ctx, call{method: method, route: "keys", accept: accept}, key, options, func(header http.Header, body []byte) error {
+	err := c.readKey(ctx, method, "keys", key, options, func(header http.Header, body []byte) error {
 		dot := header.Get("kvdb-dot")
 		if dot == "" {
 			return errNotKvdb
@@ -112,7 +102,7 @@ func (c *Client) get(ctx context.Context, method, key string, options []Option) 
 // Siblings returns the key's concurrent values, winner first, and none if the key is absent.
 func (c *Client) Siblings(ctx context.Context, key string, options ...Option) ([]Entry, error) {
 	var entries []Entry
-	err := c.readKey(ctx, call{method: http.MethodGet, route: "siblings"}, key, options, func(_ http.Header, body []byte) error {
+	err := c.readKey(ctx, http.MethodGet, "siblings", key, options, func(_ http.Header, body []byte) error {
 		var found struct{ Siblings []record }
 		if json.Unmarshal(body, &found) != nil || found.Siblings == nil {
 			return errNotKvdb

@@ -48,8 +48,6 @@ type call struct {
 	repeat repeat
 	// began is set once an attempt may have been written. The server refuses a retry if the database was dropped since.
 	began time.Time
-	// accept takes the result of a single-key call that has shared a request.
-	accept func(*itemResult) *Error
 }
 
 func post(route string, params url.Values, json []byte) call {
@@ -141,7 +139,7 @@ func (c *Client) send(ctx context.Context, call call, read func(http.Header, *bo
 		if unknown && call.isChange() {
 			call.began = began
 		}
-		err := server.coalescer.attempt(ctx, call, read)
+		err := c.attempt(ctx, server, call, read)
 		unknown = unknown || (err != nil && err.Outcome != NotWritten)
 		return err, call.repeat == always || (call.repeat == unlessWritten && !unknown)
 	})
@@ -255,9 +253,7 @@ func (c *Client) attempt(parent context.Context, server *server, call call, read
 				call.method = http.MethodGet
 				return c.attempt(parent, server, call, read)
 			}
-			refusal := refused(server.url, response.StatusCode, content)
-			refusal.responded = true
-			return refusal
+			return refused(server.url, response.StatusCode, content)
 		}
 		// The response to write-many names holders only in its body.
 		if call.isChange() && call.route != "write-many" && !call.hasPrecondition() {

@@ -34,9 +34,8 @@ var errFrozen = errors.New("it stopped responding")
 // Silence alone does not distinguish that from a slow call. While calls wait, one goroutine probes /healthz, and aborts
 // them only if that goes unanswered too.
 type server struct {
-	url       string
-	client    *Client
-	coalescer *coalescer
+	url    string
+	client *Client
 	// peerID and failedAt are nil until known.
 	peerID   atomic.Pointer[string]
 	failedAt atomic.Pointer[time.Time]

@@ -102,12 +102,6 @@ func (c *Client) write(ctx context.Context, call call) (Result, error) {
 		call.params.Set("request", uniqueID())
 	}
 	var result Result
-	if call.route == "keys" {
-		call.accept = func(item *itemResult) *Error {
-			result = item.Written.result()
-			return nil
-		}
-	}
 	err := c.fetch(ctx, call, func(_ http.Header, body []byte) error { return result.parse(body) })
 	return result, err
 }
@@ -152,17 +146,12 @@ func newOp(key string, fields map[string]any, options []Option, allowed string) 
 		case "if_match":
 			fields[name] = value
 		case "seen":
-			fields[name] = splitDots(value)
+			fields[name] = append([]string{}, strings.FieldsFunc(value, func(r rune) bool { return r == ',' })...)
 		default:
 			fields[name] = json.RawMessage(value)
 		}
 	}
 	return Op{fields, err}
-}
-
-// splitDots never returns nil, since JSON's null would mean all siblings.
-func splitDots(list string) []string {
-	return append([]string{}, strings.FieldsFunc(list, func(r rune) bool { return r == ',' })...)
 }
 
 // Batch applies all ops atomically, or none if a condition fails.

@@ -28,8 +28,6 @@ MAX_RETRY_FOR = 3600
 class AsyncClient(Keys, Groups):
     """A client of one database, for one event loop and one process. Connections open on first use.
 
-    Concurrent gets, puts and deletes share requests, and each keeps its own outcome.
-
     A write that is cancelled may still take effect. Give it a `request` id to be able to repeat it.
 
     Args:

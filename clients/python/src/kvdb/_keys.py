@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import closing
 from typing import Any, TypedDict, Unpack
 
-from ._coalesce import Coalescer
 from ._errors import ConditionFailed, Error, from_problem
 from ._listing import Listing
 from ._many import MAX_MANY_ITEMS, Write, write_all
@@ -116,7 +115,6 @@ class Keys:
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
-        self._coalescer = Coalescer(transport)
 
     async def create_database(self, *, partitions: int | None = None, partition_depth: int | None = None) -> None:
         """Creates the client's database unless it exists. Needs the scope `admin`.
@@ -139,14 +137,14 @@ class Keys:
         return await self._get("HEAD", key, options)
 
     async def _get(self, method: str, key: str, options: ReadOptions) -> Entry | None:
-        def parse(headers: Headers, body: bytes) -> Entry | None:
+        def parse(headers: Headers, body: bytes) -> Entry:
             expires = int(headers["kvdb-expires-ms"]) if "kvdb-expires-ms" in headers else None
             size = len(body) or int(headers.get("content-length", 0))
             return Entry(normal_key(key), body if method == "GET" else b"", headers["kvdb-dot"], expires, size=size)
 
         call = Call(method, "keys", {"key": checked_key(key), **option_params(options, ReadOptions)})
         try:
-            return await self._coalescer.fetch(call, parse)
+            return await self._transport.fetch(call, parse)
         except Error as error:
             if error.code == "key_not_found":
                 return None
@@ -304,7 +302,7 @@ class Keys:
         elif not re.fullmatch("[0-9a-f]{32}", request):
             raise ValueError(f"the request id {request!r} must be 32 lowercase hex digits")
         params = {**params, **option_params(options, WriteOptions), "request": request}
-        return await self._coalescer.fetch(Call(method, route, params, headers, body), parse_written)
+        return await self._transport.fetch(Call(method, route, params, headers, body), parse_written)
 
     async def update(
         self, key: str, change: Callable[[bytes | None], Value | None], *, ttl: Duration | None = None

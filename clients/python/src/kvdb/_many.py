@@ -53,10 +53,13 @@ async def write_all(transport: Transport, writes: Sequence[Write], params: Param
             for write, result in zip(pending, results, strict=True)
         ]
 
-    async def attempt(server: Server) -> None:
+    def call() -> Call:
         body = b'{"writes": [%b]}' % b",".join(write.json for write in pending)
+        return Call("POST", "write-many", params, JSON, body)
+
+    async def attempt(server: Server) -> None:
         try:
-            results = await transport.attempt(server, Call("POST", "write-many", params, JSON, body), read)
+            results = await transport.attempt(server, call(), read)
         except Error as error:
             results = [(write, error) for write in pending]
         for write, result in results:
@@ -71,5 +74,5 @@ async def write_all(transport: Transport, writes: Sequence[Write], params: Param
     with suppress(Error):
         for page in pages(writes):
             pending[:] = page
-            await transport.retry(attempt)
+            await transport.retry(call(), attempt)
     return [write.result for write in writes]

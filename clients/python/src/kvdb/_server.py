@@ -30,6 +30,8 @@ MAX_UPLOAD_PROBE_TIMEOUT = 12.0
 # Above the longest deadline of a server, and three keep-alives of a watch.
 RESPONSE_TIMEOUT = 75.0
 MAX_BODY_BYTES = 64 << 20
+# After a burst, the rest are closed.
+MAX_IDLE_CONNECTIONS = 32
 
 
 @dataclass(eq=False)
@@ -136,6 +138,7 @@ class Server:
         while (oldest := min([self._abandoned, *(wait.since for wait in self._waits)])) < math.inf:
             if (delay := max(oldest, probed) + PROBE_AFTER - monotonic()) > 0:
                 await asyncio.sleep(delay)
+                self._trim_idle()
                 continue
             abandoned, self._abandoned = self._abandoned < math.inf, math.inf
             probe = self._spawn(self._probe())
@@ -144,6 +147,11 @@ class Server:
             finally:
                 probe.cancel()
             probed = monotonic()
+        self._trim_idle()
+
+    def _trim_idle(self) -> None:
+        while len(self._idle) > MAX_IDLE_CONNECTIONS:
+            self._idle.pop(0).close()
 
     async def _count_silence(self, probe: asyncio.Task[None], abandoned: bool) -> None:
         silence = 0.0

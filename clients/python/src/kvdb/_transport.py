@@ -7,15 +7,15 @@ import random
 import re
 import ssl
 import weakref
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from time import monotonic
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 from urllib.parse import urlencode
 
 from ._errors import Error, MaybeWritten, Misconfigured, final, from_response, is_tls_refusal
-from ._server import Headers, Response, Server
+from ._server import UPLOAD_STEP_BYTES, Headers, Response, Server
 
 T = TypeVar("T")
 Params = Mapping[str, str | int | None]
@@ -27,8 +27,10 @@ SOLE_SERVER_PROBE_TIMEOUT = 6.0
 MAX_VALUE_BYTES = 1 << 20
 MAX_REQUEST_BYTES = 8 << 20
 MAX_QUERY_BYTES = 64 << 10
-# Further requests queue, so that a burst neither stalls the event loop nor uses up a server's connections.
-MAX_CONCURRENT_REQUESTS = 32
+# Further calls of a lane queue, so that a burst uses up neither file descriptors nor a server's connections.
+MAX_LANE_CALLS = 256
+# Large requests also compete for the link and for a server's memory.
+MAX_LANE_UPLOADS = 32
 # The shortest time between two searches for the holder that a response has named.
 SEARCH_INTERVAL = 5.0
 SEARCH_TIMEOUT = 2.0
@@ -43,6 +45,16 @@ def backoff(first: float, longest: float) -> Iterator[float]:
     while True:
         yield first * random.uniform(0.5, 1)
         first = min(2 * first, longest)
+
+
+class Lane(NamedTuple):
+    """What a call waits for at its server. A call never queues behind those of another lane."""
+
+    is_change: bool
+    is_upload: bool
+    has_precondition: bool
+    durability: object
+    read_options: frozenset[str]
 
 
 @dataclass(frozen=True)
@@ -70,14 +82,16 @@ class Call:
         """Such a write never moves the client: a lock alone gains nothing from that."""
         return "if-match" in self.headers or "if-none-match" in self.headers
 
+    @property
+    def lane(self) -> Lane:
+        is_upload = len(self.body or b"") > UPLOAD_STEP_BYTES
+        read_options = frozenset(filter(self.params.get, ("stale", "confirmed", "at")))
+        return Lane(self.is_change, is_upload, self.has_precondition, self.params.get("durability"), read_options)
+
     def retried(self, began: float) -> "Call":
         """The server refuses a retry if the database has been dropped since the first attempt."""
         age = str(round((monotonic() - began) * 1000))
         return replace(self, headers={**self.headers, "kvdb-retry-age-ms": age})
-
-
-class ServerChanged(Exception):
-    """The client has moved to another server while an attempt waited for its slot."""
 
 
 class Transport:
@@ -121,16 +135,12 @@ class Transport:
             # Replaced by the id of the first fleet that responds. Servers of any other then refuse this client.
             self._headers["kvdb-fleet"] = "any"
         self._retry_for = retry_for
-        self.max_delay = max_delay
+        self._max_delay = max_delay
         self._tasks: set[asyncio.Task[None]] = set()
-        self.slots = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
+        self._slots: weakref.WeakValueDictionary[Lane, asyncio.Semaphore] = weakref.WeakValueDictionary()
         self._calls = 0
         self._closed = False
         self._pid: int | None = None
-
-    @property
-    def server(self) -> Server:
-        return self.servers[self._current]
 
     @property
     def forked(self) -> bool:
@@ -185,7 +195,7 @@ class Transport:
     def fail_over(self, failed: Server, to: Server | None = None) -> None:
         """Moves to another server, by default the next, unless another call already has."""
         self._avoid_until[failed] = monotonic() + AVOID_FAILED_FOR
-        if self.server is failed:
+        if self.servers[self._current] is failed:
             self._current = self.servers.index(to) if to else (self._current + 1) % len(self.servers)
 
     def observe(self, server: Server, holder: str | None) -> None:
@@ -198,7 +208,7 @@ class Transport:
     async def _search(self, origin: Server, holder: str) -> None:
         async def consider(server: Server) -> None:
             is_usable = await self._identify(server) == holder and monotonic() >= self._avoid_until[server]
-            if is_usable and self.server is origin:
+            if is_usable and self.servers[self._current] is origin:
                 self._current = self.servers.index(server)
 
         if await self._identify(origin) != holder:
@@ -268,16 +278,12 @@ class Transport:
 
     async def send(self, call: Call, read: Callable[[Response], Awaitable[T]]) -> T:
         """Makes a call, with retries. If `read` returns, it has taken over the response."""
-        return await self.send_with(call, lambda server, it: self.attempt(server, it, read), takes_slot=not call.urgent)
-
-    async def send_with(self, call: Call, send: Callable[[Server, Call], Awaitable[T]], takes_slot: bool) -> T:
-        """Makes a call whose attempts go through `send`."""
         unknown, began = False, monotonic()
 
         async def attempt(server: Server) -> T:
             nonlocal unknown
             try:
-                return await send(server, call.retried(began) if unknown and call.is_change else call)
+                return await self.attempt(server, call.retried(began) if unknown and call.is_change else call, read)
             except Error as error:
                 unknown |= error.outcome != "not_written"
                 raise
@@ -288,7 +294,7 @@ class Transport:
             return call.repeat == "always" or (call.repeat == "unless_written" and not unknown)
 
         try:
-            return await self.retry(attempt, takes_slot, may_repeat)
+            return await self.retry(call, attempt, may_repeat)
         except Error as error:
             if unknown and call.effect:
                 message = f"{error}; {call.effect}"
@@ -298,8 +304,8 @@ class Transport:
 
     async def retry(
         self,
+        call: Call,
         attempt: Callable[[Server], Awaitable[T]],
-        takes_slot: bool = True,
         may_repeat: Callable[[Error], bool] = lambda _: True,
     ) -> T:
         """Tries each server once, and then again with backoff while the failure is temporary and there is time."""
@@ -311,11 +317,9 @@ class Transport:
         try:
             while True:
                 try:
-                    async with self.slots if takes_slot else nullcontext():
-                        server = self.server
+                    async with nullcontext() if call.urgent else self._slot(call):
+                        server = self.servers[self._current]
                         return await attempt(server)
-                except ServerChanged:
-                    continue
                 except Error as error:
                     tried += 1
                     is_down = error.code in ("not_ready", "closed") or (error.code is None and error.retry)
@@ -334,6 +338,13 @@ class Transport:
                 await asyncio.sleep(pause)
         finally:
             self._calls -= 1
+
+    @asynccontextmanager
+    async def _slot(self, call: Call) -> AsyncIterator[None]:
+        if (slots := self._slots.get(lane := call.lane)) is None:
+            slots = self._slots[lane] = asyncio.Semaphore(MAX_LANE_UPLOADS if lane.is_upload else MAX_LANE_CALLS)
+        async with slots:
+            yield
 
     def _target(self, call: Call) -> str:
         """The path and query of a call that is within the limits."""
@@ -370,8 +381,8 @@ class Transport:
     async def attempt(self, server: Server, call: Call, read: Callable[[Response], Awaitable[T]]) -> T:
         self.check_open()
         target, sent = self._target(call), False
-        if self.max_delay is not None and call.is_change:
-            not_after = await self._not_after(server, self.max_delay)
+        if self._max_delay is not None and call.is_change:
+            not_after = await self._not_after(server, self._max_delay)
             call = replace(call, headers={**call.headers, "kvdb-not-after-ms": not_after})
         try:
             response = await server.send(call.method, target, {**self._headers, **call.headers}, call.body or b"")
