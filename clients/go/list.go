@@ -42,8 +42,9 @@ func (c *Client) list(ctx context.Context, prefix string, options []Option, yiel
 	if limit, err := strconv.Atoi(params.Get("limit")); err == nil {
 		left = limit
 	}
+	due := startDeadline(params)
 	if start != "" && !params.Has("after") {
-		if err := c.seek(ctx, params, start); err != nil {
+		if err := c.seek(ctx, due, params, start); err != nil {
 			return err
 		}
 	}
@@ -57,11 +58,11 @@ func (c *Client) list(ctx context.Context, prefix string, options []Option, yiel
 		if int64(left) > math.MaxUint32 {
 			params.Del("limit")
 		}
-		return c.listSnapshot(ctx, params, isEarly, yield)
+		return c.listSnapshot(ctx, due, params, isEarly, yield)
 	}
 	for {
 		params.Set("limit", strconv.Itoa(min(left, maxPageRecords)))
-		entries, next, err := c.page(ctx, params)
+		entries, next, err := c.page(ctx, due, params)
 		if err != nil {
 			return err
 		}
@@ -78,11 +79,13 @@ func (c *Client) list(ctx context.Context, prefix string, options []Option, yiel
 			return nil
 		}
 		params.Set("after", next)
+		// The caller's time between pages does not count.
+		due = startDeadline(params)
 	}
 }
 
 // seek sets "after" to the key that precedes start, because a server has no inclusive start.
-func (c *Client) seek(ctx context.Context, params url.Values, start string) error {
+func (c *Client) seek(ctx context.Context, due deadline, params url.Values, start string) error {
 	back := maps.Clone(params)
 	back.Del("delimiter")
 	back.Del("regex")
@@ -90,15 +93,15 @@ func (c *Client) seek(ctx context.Context, params url.Values, start string) erro
 	back.Set("reverse", strconv.FormatBool(!params.Has("reverse")))
 	back.Set("limit", "1")
 	back.Set("keys_only", "true")
-	before, _, err := c.page(ctx, back)
+	before, _, err := c.page(ctx, due, back)
 	if len(before) > 0 {
 		params.Set("after", before[0].Key)
 	}
 	return err
 }
 
-func (c *Client) page(ctx context.Context, params url.Values) (entries []Entry, next string, err error) {
-	err = c.fetch(ctx, call{method: http.MethodGet, route: "list-page", params: params}, func(_ http.Header, body []byte) error {
+func (c *Client) page(ctx context.Context, due deadline, params url.Values) (entries []Entry, next string, err error) {
+	err = c.fetch(ctx, call{method: http.MethodGet, route: "list-page", params: params, deadline: due}, func(_ http.Header, body []byte) error {
 		var page struct {
 			Keys     []record
 			Prefixes []string

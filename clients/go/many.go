@@ -28,12 +28,14 @@ func (c *Client) GetMany(ctx context.Context, keys []string, options ...Option) 
 			return nil, invalid("the key %q is not UTF-8", key)
 		}
 	}
-	entries := make([]*Entry, 0, len(keys))
+	entries, limit := make([]*Entry, 0, len(keys)), startDeadline(params)
 	for len(entries) < len(keys) {
 		page := keys[len(entries):min(len(entries)+maxManyItems, len(keys))]
 		body, _ := json.Marshal(map[string][]string{"keys": page})
 		var refusal error
-		err := c.fetch(ctx, post("get-many", params, body), func(_ http.Header, body []byte) error {
+		read := post("get-many", params, body)
+		read.deadline = limit
+		err := c.fetch(ctx, read, func(_ http.Header, body []byte) error {
 			var got struct {
 				Results []struct {
 					Found  *record
@@ -112,12 +114,14 @@ func (c *Client) WriteMany(ctx context.Context, ops []Op, options ...Option) ([]
 		id := uniqueID()
 		writes[index] = &singleWrite{result: &results[index], request: id, json: fmt.Appendf(nil, `{"op":%s,"request":%q}`, op, id)}
 	}
+	request := post("write-many", params, nil)
+	request.deadline = startDeadline(params)
 	for len(writes) > 0 {
 		count := pageLength(writes)
 		pending := writes[:count]
 		writes = writes[count:]
-		last := c.retry(ctx, func(server *server) (err *Error, again bool) {
-			pending, err = c.writePage(ctx, server, params, pending)
+		last := c.retry(ctx, request.deadline, func(server *server) (err *Error, again bool) {
+			pending, err = c.writePage(ctx, server, request, pending)
 			return err, true
 		})
 		if last == nil {
@@ -152,7 +156,7 @@ func pageLength(writes []*singleWrite) int {
 }
 
 // writePage makes one attempt, and returns the writes that failed temporarily, with the error of one.
-func (c *Client) writePage(ctx context.Context, server *server, params url.Values, page []*singleWrite) (pending []*singleWrite, cause *Error) {
+func (c *Client) writePage(ctx context.Context, server *server, request call, page []*singleWrite) (pending []*singleWrite, cause *Error) {
 	items := make([][]byte, len(page))
 	for index, write := range page {
 		items[index] = write.json
@@ -163,8 +167,8 @@ func (c *Client) writePage(ctx context.Context, server *server, params url.Value
 			Error   *problem
 		}
 	}
-	body := fmt.Appendf(nil, `{"writes":[%s]}`, bytes.Join(items, []byte(",")))
-	failure := c.attempt(ctx, server, post("write-many", params, body), whole(func(_ http.Header, body []byte) error {
+	request.body = fmt.Appendf(nil, `{"writes":[%s]}`, bytes.Join(items, []byte(",")))
+	failure := c.attempt(ctx, server, request, whole(func(_ http.Header, body []byte) error {
 		if json.Unmarshal(body, &got) != nil || len(got.Results) != len(page) {
 			return errNotKvdb
 		}

@@ -53,9 +53,10 @@ func Request(id string) Option {
 // Durability overrides the database's durability for a write, as in "require(3)" or "local".
 func Durability(level string) Option { return Option{name: "durability", value: level} }
 
-// Deadline limits how long a member of a fleet works on each attempt. The context limits the whole call.
+// Deadline ends a call, with its retries, after this time. In a listing, it limits the first page, or each if [Paged].
+// Unlike with a context's deadline, the server knows it, and so can report whether the write exists.
 func Deadline(limit time.Duration) Option {
-	return duration("deadline_ms", "Deadline", limit, 100*time.Millisecond, time.Minute)
+	return duration("deadline_ms", "Deadline", limit, minDeadline, time.Minute)
 }
 
 // Stale reads one holder's copy, without a quorum check.

@@ -2,7 +2,9 @@ package kvdb
 
 import (
 	"bytes"
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"math/rand/v2"
@@ -48,6 +50,8 @@ type call struct {
 	repeat repeat
 	// began is set once an attempt may have been written. The server refuses a retry if the database was dropped since.
 	began time.Time
+	// deadline starts in send, unless several requests share it.
+	deadline deadline
 }
 
 func post(route string, params url.Values, json []byte) call {
@@ -65,7 +69,7 @@ func (c call) target(base string) (string, *Error) {
 		err.Code = part + "_too_long"
 		return err
 	}
-	query := c.params.Encode()
+	query := c.deadline.apply(c.params).Encode()
 	switch {
 	case c.route == "keys" && len(c.body) > maxValueBytes:
 		return "", tooLong("value", len(c.body), maxValueBytes)
@@ -135,7 +139,8 @@ func readAll(body *body) ([]byte, error) {
 // send makes a call, with retries. read gets the successful response, and owns its body.
 func (c *Client) send(ctx context.Context, call call, read func(http.Header, *body) error) error {
 	unknown, began := false, time.Now()
-	err := c.retry(ctx, func(server *server) (*Error, bool) {
+	call.deadline = cmp.Or(call.deadline, startDeadline(call.params))
+	err := c.retry(ctx, call.deadline, func(server *server) (*Error, bool) {
 		if unknown && call.isChange() {
 			call.began = began
 		}
@@ -154,14 +159,14 @@ func (c *Client) send(ctx context.Context, call call, read func(http.Header, *bo
 }
 
 // retry tries each server once, and then again with backoff while the failure is temporary and there is time.
-func (c *Client) retry(ctx context.Context, attempt func(*server) (err *Error, again bool)) *Error {
+func (c *Client) retry(ctx context.Context, limit deadline, attempt func(*server) (err *Error, again bool)) *Error {
 	giveUp, pauses := time.Now().Add(c.retryFor), backoff{20 * time.Millisecond, time.Second}
 	misconfigured := map[*server]bool{}
 	for tried := 1; ; tried++ {
 		server := c.servers[c.current.Load()]
 		err, again := attempt(server)
-		if err == nil {
-			return nil
+		if err == nil || errors.Is(err, errDeadline) {
+			return err
 		}
 		isDown := err.Code == "not_ready" || err.Code == "closed" || (err.Code == "" && err.Retry)
 		// Overload, a full disk or a lost link may affect only this member.
@@ -171,7 +176,7 @@ func (c *Client) retry(ctx context.Context, attempt func(*server) (err *Error, a
 		if err.misconfigured {
 			misconfigured[server] = true
 		}
-		if !again || len(misconfigured) == len(c.servers) {
+		if !again || len(misconfigured) == len(c.servers) || limit.left() <= 0 {
 			return err
 		}
 		if isDown && tried < len(c.servers) {
@@ -179,7 +184,7 @@ func (c *Client) retry(ctx context.Context, attempt func(*server) (err *Error, a
 		}
 		tried = 0
 		pause := pauses.next()
-		if !err.Retry || pause >= time.Until(giveUp) {
+		if !err.Retry || pause >= min(time.Until(giveUp), limit.left()-minDeadline) {
 			return err
 		}
 		if !sleep(ctx, pause) {
@@ -190,9 +195,9 @@ func (c *Client) retry(ctx context.Context, attempt func(*server) (err *Error, a
 }
 
 // notAfter returns the time, by the server's clock, after which it must refuse an attempt that starts now.
-func (c *Client) notAfter(ctx context.Context, server *server) (string, *Error) {
+func (c *Client) notAfter(ctx context.Context, server *server, limit deadline) (string, *Error) {
 	var text string
-	failure := c.attempt(ctx, server, call{method: http.MethodGet, route: "/healthz"}, whole(func(header http.Header, _ []byte) error {
+	failure := c.attempt(ctx, server, call{method: http.MethodGet, route: "/healthz", deadline: limit}, whole(func(header http.Header, _ []byte) error {
 		text = header.Get("kvdb-time-ms")
 		return nil
 	}))
@@ -216,11 +221,20 @@ func (c *Client) attempt(parent context.Context, server *server, call call, read
 	var notAfter string
 	if c.maxDelay > 0 && call.isChange() {
 		var failure *Error
-		if notAfter, failure = c.notAfter(parent, server); failure != nil {
+		if notAfter, failure = c.notAfter(parent, server, call.deadline); failure != nil {
 			return failure
 		}
+		// Less of the deadline is left now.
+		target, _ = call.target(c.base)
+	}
+	if call.deadline.left() <= 0 {
+		return temporary(NotWritten, "not sent to %s: %w", server.url, errDeadline)
 	}
 	ctx, abort := c.bind(parent)
+	if !call.deadline.end.IsZero() {
+		// A timer and not a context, since the body of a listing outlives its attempt.
+		defer time.AfterFunc(call.deadline.left()+responseGrace, func() { abort(errDeadline) }).Stop()
+	}
 	var sent atomic.Bool
 	trace := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { sent.Store(true) }})
 	request, err := http.NewRequestWithContext(trace, call.method, server.url+target, bytes.NewReader(call.body))
@@ -238,7 +252,7 @@ func (c *Client) attempt(parent context.Context, server *server, call call, read
 	started, done := time.Now(), server.guard(abort, len(call.body))
 	response, err := c.http.RoundTrip(request)
 	done()
-	if err != nil && parent.Err() != nil {
+	if err != nil && (parent.Err() != nil || context.Cause(ctx) == errDeadline) {
 		server.abandon(started)
 	}
 	if err == nil {
@@ -266,6 +280,9 @@ func (c *Client) attempt(parent context.Context, server *server, call call, read
 	abort(nil)
 	if reported, ok := err.(*problem); ok {
 		return reported.asError()
+	}
+	if context.Cause(ctx) == errDeadline {
+		err = errDeadline
 	}
 	failure := temporary(NotWritten, "cannot reach %s: %w", server.url, err)
 	if failure.misconfigured = isTLSRefusal(err); sent.Load() && !failure.misconfigured {

@@ -20,8 +20,8 @@ type snapshot struct {
 	done  bool
 }
 
-func (c *Client) listSnapshot(ctx context.Context, params url.Values, isEarly func(Entry) bool, yield func(Entry, error) bool) error {
-	s, err := c.openSnapshot(ctx, params)
+func (c *Client) listSnapshot(ctx context.Context, due deadline, params url.Values, isEarly func(Entry) bool, yield func(Entry, error) bool) error {
+	s, err := c.openSnapshot(ctx, due, params)
 	// Entries before the start have used up a part of the limit.
 	for err == nil && len(s.page) > 0 && isEarly(s.page[0]) {
 		s.body.Close()
@@ -30,7 +30,7 @@ func (c *Client) listSnapshot(ctx context.Context, params url.Values, isEarly fu
 				params.Set("after", entry.Key)
 			}
 		}
-		s, err = c.openSnapshot(ctx, params)
+		s, err = c.openSnapshot(ctx, due, params)
 	}
 	if err != nil {
 		return err
@@ -61,8 +61,8 @@ func (c *Client) listSnapshot(ctx context.Context, params url.Values, isEarly fu
 }
 
 // openSnapshot reads the first page within the attempt, so the call is retried for as long as the caller has seen nothing.
-func (c *Client) openSnapshot(ctx context.Context, params url.Values) (s *snapshot, err error) {
-	err = c.send(ctx, call{method: http.MethodGet, route: "list", params: params}, func(_ http.Header, body *body) error {
+func (c *Client) openSnapshot(ctx context.Context, due deadline, params url.Values) (s *snapshot, err error) {
+	err = c.send(ctx, call{method: http.MethodGet, route: "list", params: params, deadline: due}, func(_ http.Header, body *body) error {
 		s = &snapshot{body: body, lines: bufio.NewScanner(body)}
 		s.lines.Buffer(nil, maxBodyBytes)
 		err := s.readPage()

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import closing
 from typing import Any, TypedDict, Unpack
 
+from ._deadline import MIN_DEADLINE, Deadline
 from ._errors import ConditionFailed, Error, from_problem
 from ._listing import Listing
 from ._many import MAX_MANY_ITEMS, Write, write_all
@@ -45,7 +46,7 @@ class ReadOptions(TypedDict, total=False):
     at: str | None
     """First wait for the write with this dot."""
     deadline: Duration | None
-    """In a fleet, how long a member works on each attempt."""
+    """Ends the call, with its retries, after this time. In a listing, it limits the first page, or each if `paged`."""
 
 
 class ListOptions(ReadOptions, total=False):
@@ -70,7 +71,7 @@ class WriteOptions(TypedDict, total=False):
     durability: str | None
     """Such as `require(3)` or `local`; by default the database's in a fleet, and otherwise the node's."""
     deadline: Duration | None
-    """How long a node works on each attempt."""
+    """Ends the call, with its retries, after this time. The error says whether the write may exist."""
 
 
 def new_request() -> str:
@@ -83,7 +84,7 @@ def option_params(options: ReadOptions | WriteOptions, kind: type) -> dict[str, 
         raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
     params: dict[str, Any] = dict(options)
     if (deadline := params.pop("deadline", None)) is not None:
-        params["deadline_ms"] = round(seconds("deadline", deadline, 0.1, 60) * 1000)
+        params["deadline_ms"] = Deadline(seconds("deadline", deadline, MIN_DEADLINE, 60))
     return params
 
 

@@ -5,6 +5,7 @@ import json
 from collections.abc import Sequence
 from contextlib import suppress
 
+from ._deadline import Deadline
 from ._errors import Error, from_problem
 from ._model import Entry, decode_entry, normal_key
 from ._server import MAX_BODY_BYTES, Headers, Response
@@ -103,6 +104,9 @@ class Listing:
     async def next_page(self) -> Sequence[Entry]:
         if self._stream:
             return await self._read_on(self._stream)
+        # The caller's time between pages does not count.
+        if isinstance(deadline := self._params.get("deadline_ms"), Deadline):
+            self._params["deadline_ms"] = Deadline(deadline.limit)
         if self._start and self._params["after"] is None:
             # A server only starts after a key, so find the one that precedes the start.
             before, _ = await self._fetch(

@@ -17,7 +17,7 @@ MAX_PAGE_BYTES = 1 << 20
 class Write:
     def __init__(self, op: Put | Delete, request: str) -> None:
         self.json = json.dumps({"op": encode_op(op), "request": request}).encode()
-        self.result: Written | Error = Error("not sent, because earlier writes of the call kept failing", retry=True)
+        self.result: Written | Error = Error("not sent, because earlier writes failed or took too long", retry=True)
         self._request = request
         self._unknown = False
 

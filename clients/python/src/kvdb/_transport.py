@@ -14,11 +14,12 @@ from time import monotonic
 from typing import Any, Literal, NamedTuple, TypeVar
 from urllib.parse import urlencode
 
+from ._deadline import MIN_DEADLINE, NO_DEADLINE, RESPONSE_GRACE, Deadline, Expired
 from ._errors import Error, MaybeWritten, Misconfigured, final, from_response, is_tls_refusal
 from ._server import UPLOAD_STEP_BYTES, Headers, Response, Server
 
 T = TypeVar("T")
-Params = Mapping[str, str | int | None]
+Params = Mapping[str, str | int | Deadline | None]
 
 PROBE_TIMEOUT = 1.0
 # Longer, because a false alarm fails the attempt with nowhere else to go.
@@ -81,6 +82,10 @@ class Call:
     def has_precondition(self) -> bool:
         """Such a write never moves the client: a lock alone gains nothing from that."""
         return "if-match" in self.headers or "if-none-match" in self.headers
+
+    @property
+    def deadline(self) -> Deadline:
+        return given if isinstance(given := self.params.get("deadline_ms"), Deadline) else NO_DEADLINE
 
     @property
     def lane(self) -> Lane:
@@ -320,6 +325,8 @@ class Transport:
                     async with nullcontext() if call.urgent else self._slot(call):
                         server = self.servers[self._current]
                         return await attempt(server)
+                except Expired:
+                    raise
                 except Error as error:
                     tried += 1
                     is_down = error.code in ("not_ready", "closed") or (error.code is None and error.retry)
@@ -328,12 +335,12 @@ class Transport:
                         self.fail_over(server)
                     if isinstance(error, Misconfigured):
                         usable.discard(server)
-                    if not usable or not may_repeat(error):
+                    if not usable or not may_repeat(error) or call.deadline.left <= 0:
                         raise
                     if is_down and tried < len(self.servers):
                         continue
                     pause, tried = next(pauses), 0
-                    if not error.retry or monotonic() + pause >= give_up:
+                    if not error.retry or monotonic() + pause >= give_up or pause + MIN_DEADLINE > call.deadline.left:
                         raise
                 await asyncio.sleep(pause)
         finally:
@@ -343,8 +350,15 @@ class Transport:
     async def _slot(self, call: Call) -> AsyncIterator[None]:
         if (slots := self._slots.get(lane := call.lane)) is None:
             slots = self._slots[lane] = asyncio.Semaphore(MAX_LANE_UPLOADS if lane.is_upload else MAX_LANE_CALLS)
-        async with slots:
+        try:
+            async with asyncio.timeout(call.deadline.timeout()):
+                await slots.acquire()
+        except TimeoutError:
+            raise call.deadline.expired("the client's earlier calls") from None
+        try:
             yield
+        finally:
+            slots.release()
 
     def _target(self, call: Call) -> str:
         """The path and query of a call that is within the limits."""
@@ -354,6 +368,8 @@ class Transport:
         if size > MAX_REQUEST_BYTES:
             raise Error(f"the request has {size} bytes; the limit is {MAX_REQUEST_BYTES}", "body_too_long")
         given = {name: value for name, value in call.params.items() if value is not None}
+        if "deadline_ms" in given:
+            given["deadline_ms"] = call.deadline.left_ms
         query = urlencode({name: str(it).lower() if isinstance(it, bool) else it for name, it in given.items()})
         if len(query) > MAX_QUERY_BYTES:
             raise ValueError(f"the key or another argument is too long: the query has {len(query)} bytes")
@@ -381,29 +397,37 @@ class Transport:
     async def attempt(self, server: Server, call: Call, read: Callable[[Response], Awaitable[T]]) -> T:
         self.check_open()
         target, sent = self._target(call), False
-        if self._max_delay is not None and call.is_change:
-            not_after = await self._not_after(server, self._max_delay)
-            call = replace(call, headers={**call.headers, "kvdb-not-after-ms": not_after})
+        if call.deadline.left <= 0:
+            raise call.deadline.expired("earlier requests")
+        timeout = asyncio.timeout(call.deadline.timeout(RESPONSE_GRACE))
         try:
-            response = await server.send(call.method, target, {**self._headers, **call.headers}, call.body or b"")
-            sent = True
-            try:
-                await response.read_head()
-                if self._headers.get("kvdb-fleet") == "any" and response.status < 500:
-                    self._headers["kvdb-fleet"] = response.headers.get("kvdb-fleet", "any")
-                if response.status < 300:
-                    # The response to `write-many` names holders only in its body.
-                    if call.is_change and call.route != "write-many" and not call.has_precondition:
-                        self.observe(server, response.headers.get("kvdb-served-by"))
-                    return await read(response)
-                body = await response.read_body()
-            except BaseException:
-                response.close()
-                raise
+            async with timeout:
+                if self._max_delay is not None and call.is_change:
+                    not_after = await self._not_after(server, self._max_delay)
+                    call = replace(call, headers={**call.headers, "kvdb-not-after-ms": not_after})
+                    # Less of the deadline is left now.
+                    target = self._target(call)
+                response = await server.send(call.method, target, {**self._headers, **call.headers}, call.body or b"")
+                sent = True
+                try:
+                    await response.read_head()
+                    if self._headers.get("kvdb-fleet") == "any" and response.status < 500:
+                        self._headers["kvdb-fleet"] = response.headers.get("kvdb-fleet", "any")
+                    if response.status < 300:
+                        # The response to `write-many` names holders only in its body.
+                        if call.is_change and call.route != "write-many" and not call.has_precondition:
+                            self.observe(server, response.headers.get("kvdb-served-by"))
+                        return await read(response)
+                    body = await response.read_body()
+                except BaseException:
+                    response.close()
+                    raise
         except OSError as error:
             cause = "it stopped responding" if isinstance(error, TimeoutError) else str(error) or type(error).__name__
             if self._closed:
                 raise Error("the client is closed", None, "maybe_written" if sent else "not_written") from None
+            if timeout.expired():
+                raise call.deadline.expired(server.url, "maybe_written" if sent else "not_written") from None
             if is_tls_refusal(error):
                 raise Misconfigured(f"cannot connect to {server.url}: {cause}", retry=True) from error
             if sent:
