@@ -53,6 +53,7 @@ type Client struct {
 	probeTimeout time.Duration
 	maxDelay     time.Duration
 	http         *http.Transport
+	cleanupSlots chan struct{}
 	// life ends when the client is closed.
 	life  context.Context
 	close context.CancelCauseFunc
@@ -101,6 +102,7 @@ func New(config Config) (*Client, error) {
 		retryFor:     config.RetryFor,
 		probeTimeout: cmp.Or(config.ProbeTimeout, probeTimeout),
 		maxDelay:     config.MaxDelay,
+		cleanupSlots: make(chan struct{}, maxCleanupRetries),
 		// No Proxy: web proxies from the environment are not meant for database traffic.
 		http: &http.Transport{
 			DialContext:         (&net.Dialer{Timeout: connectTimeout}).DialContext,

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -15,8 +16,6 @@ const (
 	minLeaseTTL = time.Second
 	// Timers stop while the machine is suspended, so none is longer than this.
 	longestTimer = time.Second
-	// cleanupTime is how long a failed or cancelled call tries to free its lock. Long enough to leave a frozen member.
-	cleanupTime = 3 * time.Second
 	// maxLockWatch bounds the delay that a stalled watch can cause a waiter.
 	maxLockWatch = 10 * time.Second
 	// Keeps every fencing number within an int64.
@@ -54,7 +53,7 @@ type Lease struct {
 
 // TryLock takes a lock, or returns [ErrConditionFailed] if it is taken. If the owner dies, the lock is free after the TTL.
 // The context limits only this call. A call that fails or is cancelled takes up to 3 s more to free the lock that it may
-// have taken.
+// have taken. After that, the client keeps trying in the background.
 //
 // In a fleet, the database's durability must be require(k). Other nodes exclude only their own clients.
 func (c *Client) TryLock(ctx context.Context, key string, ttl time.Duration) (*Lease, error) {
@@ -139,36 +138,34 @@ func (c *Client) acquire(ctx context.Context, key string, value []byte, ttl time
 	if exclusive {
 		options = append(options, IfAbsent())
 	}
+	// The cleanup can outlive the call.
+	value = slices.Clone(value)
 	put := func(ctx context.Context) (Result, error) { return c.Put(ctx, key, value, options...) }
 	lease, err := c.obtain(ctx, key, put, ttl, exclusive)
 	if !exclusive || !errors.Is(err, ErrMaybeWritten) || asError(err).Code == "condition_failed" {
 		return lease, err
 	}
-	failure, state := *asError(err), "may stay taken until it expires"
-	undone, again := c.undo(ctx, key, put)
-	// A waiter keeps trying, since its next attempt would only wait for this value to expire.
-	for pauses := (backoff{20 * time.Millisecond, time.Second}); again && why == awaitingLock && ctx.Err() == nil; {
-		sleep(ctx, pauses.next())
-		undone, again = c.undo(ctx, key, put)
+	failure, state := *asError(err), "may stay taken until the client can free it, or it expires"
+	// Repeating the put reveals its dot.
+	undo := c.cleanUp(func(ctx context.Context) error {
+		written, err := put(ctx)
+		if err == nil {
+			_, err = c.Delete(ctx, key, IfMatch(written.Dot))
+		}
+		return err
+	})
+	// A waiter's next attempt would only find its own value, so it spends its wait here.
+	if why == awaitingLock {
+		select {
+		case <-undo.done:
+		case <-ctx.Done():
+		}
 	}
-	if undone {
+	if undo.wait() {
 		failure.Outcome, failure.Request, state = NotWritten, "", "was not left taken"
 	}
 	failure.cause = fmt.Errorf("%w; %s %s", failure.cause, key, state)
 	return nil, &failure
-}
-
-// undo repeats a put to learn its dot, and deletes that value. It reports whether the put is certain to be without effect,
-// or else whether another call may succeed.
-func (c *Client) undo(ctx context.Context, key string, put func(context.Context) (Result, error)) (undone, again bool) {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTime)
-	defer cancel()
-	written, err := put(ctx)
-	if err == nil {
-		_, err = c.Delete(ctx, key, IfMatch(written.Dot))
-	}
-	undone = err == nil || asError(err).Code == "condition_failed"
-	return undone, !undone && (asError(err).Retry || ctx.Err() != nil)
 }
 
 func (c *Client) obtain(ctx context.Context, key string, write func(context.Context) (Result, error), ttl time.Duration, exclusive bool) (*Lease, error) {
@@ -263,17 +260,19 @@ func (l *Lease) FencingNumberAt(ctx context.Context, key string) (int64, error) 
 }
 
 // Release stops renewing, and deletes the key unless it has passed to another owner. If the context has ended, as it often
-// has in a deferred call, it keeps trying for up to 3 s.
+// has in a deferred call, it waits up to 3 s more, and then the client keeps trying in the background.
 func (l *Lease) Release(ctx context.Context) error {
 	// A lease that has lapsed keeps that as its cause.
 	if l.Held() {
 		l.end(ErrClosed)
 	}
-	_, err := l.client.Delete(ctx, l.key, IfMatch(l.dot))
-	if err != nil && ctx.Err() != nil {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTime)
-		defer cancel()
-		_, err = l.client.Delete(ctx, l.key, IfMatch(l.dot))
+	free := func(ctx context.Context) error {
+		_, err := l.client.Delete(ctx, l.key, IfMatch(l.dot))
+		return err
+	}
+	err := free(ctx)
+	if err != nil && ctx.Err() != nil && l.client.cleanUp(free).wait() {
+		return nil
 	}
 	if err != nil && asError(err).Code != "condition_failed" {
 		return err

@@ -92,7 +92,7 @@ class AsyncClient(Keys, Groups):
         """Takes a lock, or returns None if it is taken. If the owner dies, the lock is free after `ttl`.
 
         Others get or watch the key to read its `value`, such as a leader's address. A call that fails or is cancelled
-        takes up to 3 s to free the lock that it may have taken.
+        takes up to 3 s to free the lock that it may have taken. After that, the client keeps trying in the background.
 
         In a fleet, the database's durability must be `require(k)`. Other nodes exclude only their own clients.
         """

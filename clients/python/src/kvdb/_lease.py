@@ -1,15 +1,16 @@
 """Leases that renew themselves, and registrations built on them."""
 
 import asyncio
+import functools
 import logging
 import math
 import re
 import sys
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import NamedTuple, Self
 
+from ._cleanup import clean_up
 from ._errors import ConditionFailed, Error, LeaseLost, MaybeWritten
 from ._keys import Keys, condition, new_request, parse_written
 from ._model import Delete, Written, normal_key, ttl_ms
@@ -23,8 +24,6 @@ HEAD_START = 0.1
 LONGEST_TIMER = 1
 # How long an owner relies on a renewal. After a power failure of all members, wrong clocks can end a longer lifetime early.
 LONGEST_TERM = 60
-# How long a failed or cancelled call tries to free its lock. Long enough to leave a frozen member.
-CLEANUP_TIME = 3
 RELEASED = "it was released"
 log = logging.getLogger("kvdb")
 
@@ -51,27 +50,6 @@ class Instant(NamedTuple):
     def elapsed_at_most(self) -> float:
         """Counts a step of the wall clock too. It may follow a pause of a virtual machine, which a renewal then reveals."""
         return max(self.elapsed(), time.time() - self.wall)
-
-
-async def undo(keys: Keys, key: str, put: Callable[[], Awaitable[Written]], give_up: float = -math.inf) -> bool:
-    """Repeats a put to learn its dot, and deletes that value. Returns whether the put is certain to be without effect.
-
-    A waiter keeps trying until `give_up`, since its next attempt would only wait for that value to expire.
-    """
-    pauses = backoff(0.02, 1)
-    while True:
-        try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(CLEANUP_TIME):
-                    if (dot := (await put()).dot) is not None:
-                        await keys.delete(key, if_match=dot)
-                    return dot is not None
-        except Error as error:
-            if not error.retry:
-                return error.code == "condition_failed"
-        if (left := give_up - time.monotonic()) <= 0:
-            return False
-        await asyncio.sleep(min(next(pauses), left))
 
 
 class AsyncLease:
@@ -105,19 +83,24 @@ class AsyncLease:
         def put() -> Awaitable[Written]:
             return keys.put(key, value, ttl=ttl, if_absent=exclusive, request=request)
 
+        async def undo() -> None:
+            """Repeats the put to learn its dot, and deletes that value."""
+            if (dot := (await put()).dot) is not None:
+                await keys.delete(key, if_match=dot)
+
         try:
-            try:
-                return await cls._obtain(keys, key, put, ttl, exclusive)
-            except MaybeWritten as error:
-                if not exclusive or error.code == "condition_failed":
-                    raise
-                if await undo(keys, key, put, give_up):
-                    raise Error(f"{error}; {key} was not left taken", error.code, retry=error.retry) from error
-                error.args = (f"{error}; {key} may stay taken until it expires",)
+            return await cls._obtain(keys, key, put, ttl, exclusive)
+        except MaybeWritten as error:
+            if not exclusive or error.code == "condition_failed":
                 raise
+            # A waiter's next attempt would only find its own value, so it spends its wait here.
+            if await clean_up(keys._transport, undo, give_up):
+                raise Error(f"{error}; {key} was not left taken", error.code, retry=error.retry) from error
+            error.args = (f"{error}; {key} may stay taken until the client can free it, or it expires",)
+            raise
         except asyncio.CancelledError:
             if exclusive:
-                await undo(keys, key, put)
+                await clean_up(keys._transport, undo)
             raise
 
     @classmethod
@@ -198,12 +181,11 @@ class AsyncLease:
         """Stops renewing, and deletes the key unless it has passed to another owner."""
         self._keys._transport.check_process()
         self._end(RELEASED)
+        delete = functools.partial(self._keys.delete, self.key, if_match=self.dot)
         try:
-            await self._keys.delete(self.key, if_match=self.dot)
+            await delete()
         except asyncio.CancelledError:
-            with suppress(Error, TimeoutError):
-                async with asyncio.timeout(CLEANUP_TIME):
-                    await self._keys.delete(self.key, if_match=self.dot)
+            await clean_up(self._keys._transport, delete)
             raise
         except Error as error:
             if error.code != "condition_failed":

@@ -32,6 +32,8 @@ MAX_QUERY_BYTES = 64 << 10
 MAX_LANE_CALLS = 256
 # Large requests also compete for the link and for a server's memory.
 MAX_LANE_UPLOADS = 32
+# Abandoned locks pile up during an outage, so the retries that free them take turns.
+MAX_CLEANUP_RETRIES = 8
 # The shortest time between two searches for the holder that a response has named.
 SEARCH_INTERVAL = 5.0
 SEARCH_TIMEOUT = 2.0
@@ -143,6 +145,7 @@ class Transport:
         self._max_delay = max_delay
         self._tasks: set[asyncio.Task[None]] = set()
         self._slots: weakref.WeakValueDictionary[Lane, asyncio.Semaphore] = weakref.WeakValueDictionary()
+        self.cleanup_slots = asyncio.Semaphore(MAX_CLEANUP_RETRIES)
         self._calls = 0
         self._closed = False
         self._pid: int | None = None
