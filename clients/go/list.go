@@ -19,15 +19,26 @@ const maxPageRecords = 1000
 // The entries are streamed. If the server fails after the first was yielded, the listing ends with an error, unless it is [Paged].
 // It also takes [After], [Start], [Reverse], [Limit], [KeysOnly], [Delimiter] and [Regex].
 func (c *Client) List(ctx context.Context, prefix string, options ...Option) iter.Seq2[Entry, error] {
+	return c.listing(ctx, "list", prefix, options, "after start reverse limit keys_only delimiter regex paged")
+}
+
+// Conflicts is like [Client.List], but yields only the keys whose siblings differ in their bytes or expiry.
+// Each entry is its key's winner. [Client.Siblings] returns all values with their authors, and [Client.Resolve] merges them.
+// It also takes [After] and [Limit].
+func (c *Client) Conflicts(ctx context.Context, prefix string, options ...Option) iter.Seq2[Entry, error] {
+	return c.listing(ctx, "conflicts", prefix, options, "after limit")
+}
+
+func (c *Client) listing(ctx context.Context, route, prefix string, options []Option, allowed string) iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
-		if err := c.list(ctx, prefix, options, yield); err != nil {
+		if err := c.list(ctx, route, prefix, options, allowed, yield); err != nil {
 			yield(Entry{}, err)
 		}
 	}
 }
 
-func (c *Client) list(ctx context.Context, prefix string, options []Option, yield func(Entry, error) bool) error {
-	params, err := collect(options, readOptions+"after start reverse limit keys_only delimiter regex paged")
+func (c *Client) list(ctx context.Context, route, prefix string, options []Option, allowed string, yield func(Entry, error) bool) error {
+	params, err := collect(options, readOptions+allowed)
 	if err != nil {
 		return err
 	}
@@ -58,7 +69,7 @@ func (c *Client) list(ctx context.Context, prefix string, options []Option, yiel
 		if int64(left) > math.MaxUint32 {
 			params.Del("limit")
 		}
-		return c.listSnapshot(ctx, due, params, isEarly, yield)
+		return c.listSnapshot(ctx, call{method: http.MethodGet, route: route, params: params, deadline: due}, isEarly, yield)
 	}
 	for {
 		params.Set("limit", strconv.Itoa(min(left, maxPageRecords)))

@@ -23,6 +23,8 @@ type Entry struct {
 	Author string
 	// Size is the length of the stored value, even where [Client.Head] or [KeysOnly] leaves Value nil.
 	Size int
+	// Siblings counts the key's concurrent values, including this one. A plain put replaces them all; see [Client.Resolve].
+	Siblings int
 }
 
 // IsPrefix reports whether this is a common prefix in a listing with a [Delimiter], such as /a/. It has only a key.
@@ -39,13 +41,13 @@ func (r *record) UnmarshalJSON(text []byte) (err error) {
 	var fields struct {
 		Key, Dot, Author, Encoding string
 		Value                      *string
-		Length                     int
+		Length, Siblings           int
 		ExpiresMS                  *int64 `json:"expires_ms"`
 	}
 	if err := json.Unmarshal(text, &fields); err != nil {
 		return err
 	}
-	r.Key, r.Dot, r.Author = fields.Key, fields.Dot, fields.Author
+	r.Key, r.Dot, r.Author, r.Siblings = fields.Key, fields.Dot, fields.Author, fields.Siblings
 	if fields.ExpiresMS != nil {
 		r.Expires = time.UnixMilli(*fields.ExpiresMS)
 	}
@@ -90,7 +92,8 @@ func (c *Client) get(ctx context.Context, method, key string, options []Option) 
 			return errNotKvdb
 		}
 		declared, _ := strconv.Atoi(header.Get("Content-Length"))
-		entry = Entry{Key: normalKey(key), Value: body, Dot: dot, Size: max(declared, len(body))}
+		siblings, _ := strconv.Atoi(header.Get("kvdb-siblings"))
+		entry = Entry{Key: normalKey(key), Value: body, Dot: dot, Size: max(declared, len(body)), Siblings: max(siblings, 1)}
 		if expires, err := strconv.ParseInt(header.Get("kvdb-expires-ms"), 10, 64); err == nil {
 			entry.Expires = time.UnixMilli(expires)
 		}
@@ -108,7 +111,7 @@ func (c *Client) Siblings(ctx context.Context, key string, options ...Option) ([
 			return errNotKvdb
 		}
 		for _, sibling := range found.Siblings {
-			sibling.Key = normalKey(key)
+			sibling.Key, sibling.Siblings = normalKey(key), len(found.Siblings)
 			entries = append(entries, sibling.Entry)
 		}
 		return nil

@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"net/url"
 )
 
 // snapshot is a streamed listing. It is complete only with an end record that has the right count.
@@ -20,17 +19,17 @@ type snapshot struct {
 	done  bool
 }
 
-func (c *Client) listSnapshot(ctx context.Context, due deadline, params url.Values, isEarly func(Entry) bool, yield func(Entry, error) bool) error {
-	s, err := c.openSnapshot(ctx, due, params)
+func (c *Client) listSnapshot(ctx context.Context, read call, isEarly func(Entry) bool, yield func(Entry, error) bool) error {
+	s, err := c.openSnapshot(ctx, read)
 	// Entries before the start have used up a part of the limit.
 	for err == nil && len(s.page) > 0 && isEarly(s.page[0]) {
 		s.body.Close()
 		for _, entry := range s.page {
 			if isEarly(entry) {
-				params.Set("after", entry.Key)
+				read.params.Set("after", entry.Key)
 			}
 		}
-		s, err = c.openSnapshot(ctx, due, params)
+		s, err = c.openSnapshot(ctx, read)
 	}
 	if err != nil {
 		return err
@@ -61,8 +60,8 @@ func (c *Client) listSnapshot(ctx context.Context, due deadline, params url.Valu
 }
 
 // openSnapshot reads the first page within the attempt, so the call is retried for as long as the caller has seen nothing.
-func (c *Client) openSnapshot(ctx context.Context, due deadline, params url.Values) (s *snapshot, err error) {
-	err = c.send(ctx, call{method: http.MethodGet, route: "list", params: params, deadline: due}, func(_ http.Header, body *body) error {
+func (c *Client) openSnapshot(ctx context.Context, read call) (s *snapshot, err error) {
+	err = c.send(ctx, read, func(_ http.Header, body *body) error {
 		s = &snapshot{body: body, lines: bufio.NewScanner(body)}
 		s.lines.Buffer(nil, maxBodyBytes)
 		err := s.readPage()

@@ -13,7 +13,7 @@ from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar,
 from ._async import AsyncClient
 from ._databases import AsyncDatabasesWatch, DatabaseEvent
 from ._errors import Error, LeaseLost
-from ._keys import ListOptions, Swap
+from ._keys import ListOptions, ReadOptions, Swap
 from ._lease import AsyncLease, AsyncRegistration
 from ._model import MAX_TTL, Delete, Duration, Entry, Event, Value, normal_key, seconds, to_bytes
 from ._transport import FORKED, Transport, when_dropped
@@ -314,6 +314,14 @@ class Client(Blocking[AsyncClient]):
     ) -> Iterator[Entry]:
         """Yields the entries below a prefix in key order, from one snapshot; see `AsyncClient.list`."""
         with closing(self._inner._listing(prefix, after, reverse, options)) as listing:
+            while not listing.done:
+                yield from self._runner.run(listing.next_page())
+
+    def conflicts(
+        self, prefix: str = "/", *, after: str | None = None, limit: int | None = None, **options: Unpack[ReadOptions]
+    ) -> Iterator[Entry]:
+        """Yields the winner of each key whose siblings differ; see `AsyncClient.conflicts`."""
+        with closing(self._inner._conflicts(prefix, after, limit, options)) as listing:
             while not listing.done:
                 yield from self._runner.run(listing.next_page())
 

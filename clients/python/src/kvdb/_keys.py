@@ -141,7 +141,8 @@ class Keys:
         def parse(headers: Headers, body: bytes) -> Entry:
             expires = int(headers["kvdb-expires-ms"]) if "kvdb-expires-ms" in headers else None
             size = len(body) or int(headers.get("content-length", 0))
-            return Entry(normal_key(key), body if method == "GET" else b"", headers["kvdb-dot"], expires, size=size)
+            value, siblings = body if method == "GET" else b"", int(headers.get("kvdb-siblings", 1))
+            return Entry(normal_key(key), value, headers["kvdb-dot"], expires, size=size, siblings=siblings)
 
         call = Call(method, "keys", {"key": checked_key(key), **option_params(options, ReadOptions)})
         try:
@@ -176,10 +177,29 @@ class Keys:
 
     async def siblings(self, key: str, **options: Unpack[ReadOptions]) -> Sequence[Entry]:
         """Returns the key's concurrent values, winner first."""
+
+        def parse(_: Headers, body: bytes) -> Sequence[Entry]:
+            records = json.loads(body)["siblings"]
+            return [decode_entry(key, record | {"siblings": len(records)}) for record in records]
+
         call = Call("GET", "siblings", {"key": checked_key(key), **option_params(options, ReadOptions)})
-        return await self._transport.fetch(
-            call, lambda _, body: [decode_entry(key, record) for record in json.loads(body)["siblings"]]
-        )
+        return await self._transport.fetch(call, parse)
+
+    async def conflicts(
+        self, prefix: str = "/", *, after: str | None = None, limit: int | None = None, **options: Unpack[ReadOptions]
+    ) -> AsyncIterator[Entry]:
+        """Like `list`, but yields only the keys whose siblings differ in their bytes or expiry.
+
+        Each entry is its key's winner. `siblings` returns all values with their authors, and `resolve` merges them.
+        """
+        with closing(self._conflicts(prefix, after, limit, options)) as listing:
+            while not listing.done:
+                for entry in await listing.next_page():
+                    yield entry
+
+    def _conflicts(self, prefix: str, after: str | None, limit: int | None, options: ReadOptions) -> Listing:
+        params = {"prefix": checked_key(prefix), "after": after, **option_params(options, ReadOptions)}
+        return Listing(self._transport, "conflicts", params, None, limit, paged=False)
 
     async def list(
         self, prefix: str = "/", *, after: str | None = None, reverse: bool = False, **options: Unpack[ListOptions]
@@ -199,7 +219,7 @@ class Keys:
         start, limit, paged = params.pop("start", None), params.pop("limit", None), params.pop("paged", False)
         delimiter = "/" if options.get("delimiter") else None
         params.update(prefix=checked_key(prefix), after=after, reverse=reverse, delimiter=delimiter)
-        return Listing(self._transport, params, start, limit, paged)
+        return Listing(self._transport, "list", params, start, limit, paged)
 
     async def put(
         self,

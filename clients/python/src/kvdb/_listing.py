@@ -18,7 +18,7 @@ MAX_LIMIT = 2**32 - 1
 
 
 def common_prefix(prefix: str) -> Entry:
-    return Entry(f"{prefix}/", b"", "", None)
+    return Entry(f"{prefix}/", b"", "", None, siblings=0)
 
 
 def parse_page(_: Headers, body: bytes) -> tuple[list[Entry], str | None]:
@@ -82,13 +82,16 @@ class Stream:
 
 
 class Listing:
-    def __init__(self, transport: Transport, params: Params, start: str | None, limit: int | None, paged: bool) -> None:
+    def __init__(
+        self, transport: Transport, route: str, params: Params, start: str | None, limit: int | None, paged: bool
+    ) -> None:
         if limit is not None and limit < 1:
             raise ValueError(f"limit must be at least 1, not {limit}")
         self.done = False
         self._transport = transport
+        self._route = route
         self._params = dict(params)
-        self._reverse = bool(params["reverse"])
+        self._reverse = bool(params.get("reverse"))
         self._start = normal_key(start) if start else None
         self._left = limit
         self._paged = paged
@@ -127,7 +130,7 @@ class Listing:
 
         limit = self._left if self._left and self._left <= MAX_LIMIT else None
         while True:
-            entries = await self._transport.send(Call("GET", "list", self._params | {"limit": limit}), read)
+            entries = await self._transport.send(Call("GET", self._route, self._params | {"limit": limit}), read)
             if not (early := [entry for entry in entries if not self._is_in_range(entry)]):
                 return entries
             # These have used up a part of the limit.

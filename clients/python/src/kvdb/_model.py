@@ -22,6 +22,7 @@ class Entry:
 
     `author` is the peer id of the node that wrote it. Only `siblings` and `resolve` report it.
     `size` is the length of the stored value, even where `head` or `keys_only` leaves `value` empty.
+    `siblings` counts the key's concurrent values, including this one. A plain `put` replaces them all; see `resolve`.
     """
 
     key: str
@@ -30,6 +31,7 @@ class Entry:
     expires_ms: int | None
     author: str | None = None
     size: int = field(default=0, compare=False)
+    siblings: int = field(default=1, compare=False)
 
     @property
     def is_prefix(self) -> bool:
@@ -72,6 +74,7 @@ class Event:
 
     `listed` ends a listing. After `reset`, discard what earlier events built: a new listing follows.
     A `put` omits a value over 64 KiB. `cursor` resumes a watch after this event, and is None within a listing.
+    In a `put`, `siblings` is as in `Entry`. A new sibling that does not win causes no event.
     """
 
     kind: Literal["put", "delete", "listed", "reset"]
@@ -80,6 +83,7 @@ class Event:
     dot: str | None = None
     expires_ms: int | None = None
     cursor: str | None = None
+    siblings: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,8 +179,8 @@ def decode_value(record: Any) -> bytes:
 
 def decode_entry(key: str, record: Any) -> Entry:
     value = decode_value(record) if "value" in record else b""
-    size = record.get("length", len(value))
-    return Entry(normal_key(key), value, record["dot"], record.get("expires_ms"), record.get("author"), size)
+    size, siblings = record.get("length", len(value)), record.get("siblings", 1)
+    return Entry(normal_key(key), value, record["dot"], record.get("expires_ms"), record.get("author"), size, siblings)
 
 
 def decode_written(result: Any) -> Written:

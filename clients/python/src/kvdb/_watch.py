@@ -113,7 +113,7 @@ class Follower:
                         value = decode_value(data) if "value" in data else None
                         key, dot, expires_ms = data.get("key", ""), data.get("dot"), data.get("expires_ms")
                         cursor = None if self._from in ("now", "list") else self._from
-                        await self._emit(Event(kind, key, value, dot, expires_ms, cursor))
+                        await self._emit(Event(kind, key, value, dot, expires_ms, cursor, data.get("siblings", 0)))
         except OSError:
             self._transport.fail_over(server)
         except PARSE_ERRORS as error:
