@@ -47,6 +47,7 @@ type Client struct {
 	current      atomic.Int32
 	nextSearch   atomic.Pointer[time.Time]
 	fleet        atomic.Pointer[string]
+	database     string
 	base         string
 	token        string
 	retryFor     time.Duration
@@ -97,6 +98,7 @@ func New(config Config) (*Client, error) {
 		config.TLS.NextProtos = []string{"http/1.1"}
 	}
 	c := &Client{
+		database:     config.Database,
 		base:         "/v1/databases/" + config.Database + "/",
 		token:        config.Token,
 		retryFor:     config.RetryFor,

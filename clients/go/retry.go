@@ -34,6 +34,7 @@ type repeat int
 const (
 	always repeat = iota
 	unlessWritten
+	ifNotReady
 	never
 )
 
@@ -146,6 +147,9 @@ func (c *Client) send(ctx context.Context, call call, read func(http.Header, *bo
 		}
 		err := c.attempt(ctx, server, call, read)
 		unknown = unknown || (err != nil && err.Outcome != NotWritten)
+		if call.repeat == ifNotReady {
+			return err, err != nil && err.Code == "not_ready" && !unknown
+		}
 		return err, call.repeat == always || (call.repeat == unlessWritten && !unknown)
 	})
 	switch {

@@ -1,0 +1,164 @@
+package kvdb
+
+// Tickets, subscriptions and subscribers of a standalone peer.
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"net/url"
+	"time"
+)
+
+const pollInterval = 100 * time.Millisecond
+
+// Subscriber is a node of a database's group.
+type Subscriber struct {
+	// PeerID is also the Author of the node's entries.
+	PeerID string `json:"peer_id"`
+	// Name is what the node calls itself, if anything. It need not be unique.
+	Name string `json:"name"`
+	// Right is "write", "read" or "removed".
+	Right string `json:"right"`
+	// State is "active", "paused" or "left", as the node last said.
+	State string `json:"state"`
+	// Link is "local" for the server itself, "offline", or "connected". A connected node with another list of subscribers is
+	// "differs", or "refuses" if it does not accept the server.
+	Link string `json:"link"`
+	// LacksBlocks counts the server's blocks that the node has not acknowledged; nil if the two have not synced.
+	LacksBlocks *int64 `json:"lacks_blocks"`
+}
+
+// Subscription is the server's subscription to a database.
+type Subscription struct {
+	Database string `json:"database"`
+	// HasTickets is whether the database is shared by tickets, and not through a network key or an allow list.
+	HasTickets bool `json:"has_tickets"`
+	// Right and State are as in [Subscriber].
+	Right    string `json:"right"`
+	State    string `json:"state"`
+	CaughtUp bool   `json:"caught_up"`
+	// MissingBlocks counts the blocks that the server has yet to fetch.
+	MissingBlocks int64 `json:"missing_blocks"`
+	// UnsentBlocks counts the blocks that the group would lose with the server's copy.
+	UnsentBlocks int64        `json:"unsent_blocks"`
+	Subscribers  []Subscriber `json:"subscribers"`
+}
+
+// ReadOnly makes [Client.Share] return a ticket whose subscribers cannot write.
+func ReadOnly() Option { return Option{name: "read_only", value: "true"} }
+
+// LeavePeers confirms that [Client.Share] may end the database's sync with peers that have no ticket.
+func LeavePeers() Option { return Option{name: "leave_peers", value: "true"} }
+
+// Merge makes [Client.Subscribe] give the group the server's own values under the database's name.
+func Merge() Option { return Option{name: "merge", value: "true"} }
+
+// Force makes [Client.Unsubscribe] remove the copy even if the group lacks some of its writes.
+func Force() Option { return Option{name: "force", value: "true"} }
+
+// Share returns a secret ticket, with which any number of nodes can subscribe to this database for the [TTL], or a day.
+// The server must be reachable when the ticket is used. It also takes [ReadOnly] and [LeavePeers].
+func (c *Client) Share(ctx context.Context, options ...Option) (ticket string, err error) {
+	params, err := collect(options, "ttl_ms read_only leave_peers")
+	if err != nil {
+		return "", err
+	}
+	body, _ := json.Marshal(struct {
+		Database   string      `json:"database"`
+		TTL        json.Number `json:"ttl_ms,omitempty"`
+		ReadOnly   bool        `json:"read_only"`
+		LeavePeers bool        `json:"leave_peers"`
+	}{c.database, json.Number(params.Get("ttl_ms")), params.Has("read_only"), params.Has("leave_peers")})
+	shared, err := askPeer[struct{ Ticket string }](ctx, c, post("/v1/tickets", nil, body))
+	return shared.Ticket, err
+}
+
+// Subscribe subscribes to a ticket's database, and waits to catch up. With an empty ticket, it resumes the client's database
+// after [Client.Pause] or [Client.Unsubscribe]. It takes [Merge].
+//
+// The client keeps using its own database, so create it with the name of the ticket's. If the context ends during the wait,
+// the error has the code "not_caught_up", and the download continues.
+func (c *Client) Subscribe(ctx context.Context, ticket string, options ...Option) (Subscription, error) {
+	params, err := collect(options, "merge")
+	if err != nil {
+		return Subscription{}, err
+	}
+	body, _ := json.Marshal(struct {
+		TicketOrName string `json:"ticket_or_name"`
+		Merge        bool   `json:"merge"`
+	}{cmp.Or(ticket, c.database), params.Has("merge")})
+	status, err := askPeer[Subscription](ctx, c, post("/v1/subscriptions", nil, body))
+	for name := status.Database; err == nil; {
+		switch {
+		case status.Right == "removed":
+			cause := fmt.Errorf("this node was removed from the group of %s; get a new ticket", name)
+			return Subscription{}, &Error{Code: "forbidden", Outcome: NotWritten, cause: cause}
+		case status.State != "active":
+			return Subscription{}, invalid("%s was paused or unsubscribed before it had caught up", name)
+		case status.CaughtUp:
+			return status, nil
+		}
+		missing := status.MissingBlocks
+		sleep(ctx, pollInterval)
+		status, err = askPeer[Subscription](ctx, c, call{method: http.MethodGet, route: "/v1/databases/" + name + "/subscribers"})
+		if err != nil && ctx.Err() != nil {
+			cause := fmt.Errorf("%s has not caught up yet, with %d blocks to fetch: %w", name, missing, context.Cause(ctx))
+			err = &Error{Code: "not_caught_up", Outcome: NotWritten, Retry: true, cause: cause}
+		}
+	}
+	return Subscription{}, err
+}
+
+// Pause stops syncing this database until [Client.Subscribe], also across restarts. The copy stays readable and writable.
+func (c *Client) Pause(ctx context.Context) error {
+	_, err := askPeer[struct{}](ctx, c, call{method: http.MethodPost, route: "pause"})
+	return err
+}
+
+// Unsubscribe removes the server's copy. Without [Force], it fails with the code "would_lose" if the group lacks some writes.
+func (c *Client) Unsubscribe(ctx context.Context, options ...Option) error {
+	params, err := collect(options, "force")
+	if err == nil {
+		_, err = askPeer[struct{}](ctx, c, call{method: http.MethodPost, route: "unsubscribe", params: params})
+	}
+	return err
+}
+
+// Subscribers lists this database's subscribers, with the state of the server's own subscription.
+func (c *Client) Subscribers(ctx context.Context) (Subscription, error) {
+	return askPeer[Subscription](ctx, c, call{method: http.MethodGet, route: "subscribers"})
+}
+
+// RemoveSubscriber removes a subscriber for the whole group, and voids all earlier tickets.
+//
+// peer is its peer id, a unique start or end of that, or its unique name. In the result, the subscribers that have heard of the
+// change have the link "connected".
+func (c *Client) RemoveSubscriber(ctx context.Context, peer string) (Subscription, error) {
+	return askPeer[Subscription](ctx, c, call{method: http.MethodDelete, route: "subscribers/" + url.PathEscape(peer)})
+}
+
+// MakeReadOnly makes a subscriber read-only for the whole group; otherwise like [Client.RemoveSubscriber].
+func (c *Client) MakeReadOnly(ctx context.Context, peer string) (Subscription, error) {
+	return askPeer[Subscription](ctx, c, call{method: http.MethodPost, route: "subscribers/" + url.PathEscape(peer) + "/read-only"})
+}
+
+func askPeer[T any](ctx context.Context, c *Client, request call) (response T, err error) {
+	if len(c.servers) > 1 {
+		return response, invalid("each peer has its own subscriptions; use a client with one server")
+	}
+	if request.repeat = ifNotReady; request.isChange() {
+		request.effect = "the change may have been made"
+	}
+	err = c.fetch(ctx, request, func(_ http.Header, body []byte) error {
+		// Each of these responses names its database.
+		var named struct{ Database string }
+		if json.Unmarshal(body, &named) != nil || named.Database == "" {
+			return errNotKvdb
+		}
+		return json.Unmarshal(body, &response)
+	})
+	return response, err
+}
