@@ -26,14 +26,38 @@ func (c *Client) Backlog(ctx context.Context) (Backlog, error) {
 }
 
 // WaitSent waits until the fleet has confirmed all earlier writes of the server, an edge replica.
+// On a standalone peer, it waits until other writers have all of this database's writes, and returns an empty backlog.
 // It fails with the code "not_held" after the timeout, which can be up to a minute.
 func (c *Client) WaitSent(ctx context.Context, timeout time.Duration) (Backlog, error) {
-	return c.askReplica(ctx, "/v1/replica/wait", duration("timeout_ms", "timeout", timeout, 0, time.Minute))
+	giveUp := time.Now().Add(timeout)
+	backlog, refusal := c.askReplica(ctx, "/v1/replica/wait", duration("timeout_ms", "timeout", timeout, 0, time.Minute))
+	// A token for one database may ask only about its group.
+	if refusal == nil || (asError(refusal).Code != "no_fleet" && asError(refusal).Code != "forbidden") {
+		return backlog, refusal
+	}
+	for {
+		switch status, err := c.Subscribers(ctx); {
+		case err != nil && asError(err).Code == "no_network":
+			return Backlog{}, refusal
+		case err != nil:
+			return Backlog{}, err
+		case status.UnsentBlocks == 0:
+			return Backlog{UnsentWrites: new(int64), ExcludedWrites: map[string]int64{}}, nil
+		case !time.Now().Before(giveUp):
+			const format = "no other writer has %d blocks of %s; check that one is connected, and neither is paused"
+			unsent := temporary(NotWritten, format, status.UnsentBlocks, status.Database)
+			unsent.Code = "not_held"
+			return Backlog{}, unsent
+		}
+		if !sleep(ctx, min(pollInterval, time.Until(giveUp))) {
+			return Backlog{}, ended(ctx)
+		}
+	}
 }
 
 func (c *Client) askReplica(ctx context.Context, route string, options ...Option) (backlog Backlog, err error) {
 	if len(c.servers) > 1 {
-		return backlog, invalid("each replica has its own backlog; use a client with one server")
+		return backlog, invalid("each node has its own backlog; use a client with one server")
 	}
 	params, err := collect(options, "timeout_ms")
 	if err != nil {

@@ -9,9 +9,9 @@ from contextlib import suppress
 from time import monotonic
 from typing import Literal, Self
 
+from ._backlog import Backlogs
 from ._databases import AsyncDatabasesWatch
 from ._errors import Error
-from ._groups import Groups
 from ._keys import Keys
 from ._lease import AsyncLease, AsyncRegistration, log
 from ._model import MAX_TTL, Duration, Value, checked_key, seconds, to_bytes
@@ -25,7 +25,7 @@ MAX_LOCK_WATCH = 10
 MAX_RETRY_FOR = 3600
 
 
-class AsyncClient(Keys, Groups):
+class AsyncClient(Keys, Backlogs):
     """A client of one database, for one event loop and one process. Connections open on first use.
 
     A write that is cancelled may still take effect. Give it a `request` id to be able to repeat it.

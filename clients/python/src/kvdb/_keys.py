@@ -14,7 +14,6 @@ from ._errors import ConditionFailed, Error, from_problem
 from ._listing import Listing
 from ._many import MAX_MANY_ITEMS, Write, write_all
 from ._model import (
-    Backlog,
     Delete,
     Duration,
     Entry,
@@ -102,13 +101,6 @@ def seen_param(seen: Sequence[str] | None) -> str | None:
 
 def parse_written(_: Headers, body: bytes) -> Written:
     return decode_written(json.loads(body))
-
-
-def parse_backlog(_: Headers, body: bytes) -> Backlog:
-    fields = json.loads(body)
-    return Backlog(
-        fields["unsent_writes"], fields["offline_seconds"], fields["excluded_writes"], fields.get("dropped_values", 0)
-    )
 
 
 class Keys:
@@ -290,23 +282,6 @@ class Keys:
         params, effect = {"prefix": checked_key(prefix)}, "some keys may have been deleted"
         call = Call("POST", "delete-prefix", params, effect=effect, repeat="unless_written")
         return await self._transport.fetch(call, lambda _, body: int(json.loads(body)["deleted"]))
-
-    async def backlog(self) -> Backlog:
-        """Reports what the server, an edge replica, has yet to send in all its databases."""
-        return await self._ask_replica("/v1/replica", {})
-
-    async def wait_sent(self, timeout: Duration) -> Backlog:  # noqa: ASYNC109 (the server applies it)
-        """Waits until the fleet has confirmed all earlier writes of the server, an edge replica.
-
-        Raises an `Error` with the code `not_held` after the timeout, which can be up to 60 s.
-        """
-        params = {"timeout_ms": round(seconds("timeout", timeout, 0, 60) * 1000)}
-        return await self._ask_replica("/v1/replica/wait", params)
-
-    async def _ask_replica(self, route: str, params: Params) -> Backlog:
-        if len(self._transport.servers) > 1:
-            raise ValueError("each replica has its own backlog; use a client with one server")
-        return await self._transport.fetch(Call("GET", route, params, urgent=True, repeat="never"), parse_backlog)
 
     async def _write(
         self,
