@@ -21,7 +21,7 @@ from typing import Any
 
 import pytest
 
-from cluster import ADMIN_TOKEN, BINARY, ENVIRONMENT, ROOT, TIMEOUT, Cluster, program, run, wait_until
+from cluster import ADMIN_TOKEN, BINARY, ENVIRONMENT, ROOT, TIMEOUT, Cluster, Node, program, run, wait_until
 from conformance.driver import LANGUAGES, CallError, Driver, Remote, commands
 from conformance.faults import Action, Fault, Fleet, Member, Proxy, frozen
 from conformance.packages import Packages
@@ -102,6 +102,12 @@ def user(users: list[User], request: pytest.FixtureRequest) -> User:
     """For cases without a fault, which run in one language at a time."""
     (user,) = [user for user in users if user.driver.language == request.param]
     return user
+
+
+@pytest.fixture
+def python_and_go(users: list[User]) -> list[User]:
+    """For cases that the Rust clients do not support."""
+    return [user for user in users if not user.is_rust]
 
 
 @contextmanager
@@ -781,6 +787,196 @@ def test_burst_of_concurrent_calls_is_written_completely(users: list[User]) -> N
         pass
 
 
+# Independent calls and deadlines
+
+
+def test_simultaneous_puts_never_get_the_dot_of_another_value(python_and_go: list[User]) -> None:
+    def case(user: User) -> None:
+        db, ops = user.connect(), [put_op(user.key(), b"%d" % index) for index in range(20)]
+        for op in "write_many", "together":
+            results, entry = db(op, ops=ops), db("get", user.key())
+            owners = {put["value"] for put, result in zip(ops, results, strict=True) if result["dot"] == entry["dot"]}
+            assert owners <= {entry["value"]}
+
+    with meanwhile(python_and_go, case):
+        pass
+
+
+def test_dot_of_a_replaced_put_can_be_awaited_but_matches_nothing(python_and_go: list[User], fleet: Fleet) -> None:
+    def case(user: User) -> None:
+        db, key = user.connect(), user.key()
+        shared = db("put", key, b"other")["dot"]
+        single, batch = (json.dumps({"dot": shared, **it}).encode() for it in outcomes)
+        with Proxy(fleet.admin, single, batch, single) as proxy:
+            loser = user.connect([proxy.url])
+            dots = [loser("put", key, b"own")["dot"], loser("batch", ops=[put_op(key, b"own")])["dot"]]
+            loser("register", key, b"own", ttl_ms=HOUR_MS)("close")
+        for dot in dots:
+            assert db.fails("delete", key, if_match=dot).condition == [key, "changed", shared]
+            assert_refused(db.fails("batch", ops=[put_op(key, b"", if_match=dot)]), "condition_failed")
+            assert not db("delete", key, seen=[dot])
+            assert db("get", key, stale=True, at=dot)["value"] == b"other"
+
+    outcomes: list[dict[str, object]] = [{"op": "replaced"}, {"ops": ["put", "replaced"]}]
+    with meanwhile(python_and_go, case):
+        pass
+
+
+@pytest.mark.parametrize("call", [{"op": "get"}, {"op": "put", "value": b""}], ids=["get", "put"])
+def test_stuck_calls_hold_up_no_similar_call(python_and_go: list[User], fleet: Fleet, call: dict[str, Any]) -> None:
+    def case(user: User) -> None:
+        with Proxy(fleet.admin) as proxy:
+            proxy.stuck = "stuck"
+            db, stuck = user.connect([proxy.url]), [call | {"key": user.key("stuck")}] * 40
+            db("together", unawaited=stuck, ops=[call | {"key": user.key()}] * 20)
+            db("close")
+
+    with meanwhile(python_and_go, case):
+        pass
+
+
+def test_writes_at_the_barrier_hold_up_no_read_or_local_write(python_and_go: list[User], fleet: Fleet) -> None:
+    for user in python_and_go:
+        with Proxy(fleet.admin) as proxy:
+            proxy.stuck = "stuck"
+            db, stuck = user.connect([proxy.url]), put_op(user.key("stuck"), bytes(30_000), durability="require(3)")
+            # More than Python sends at a time.
+            db("together", unawaited=[stuck] * 260, ops=[put_op(user.key(), b"v", durability="local")])
+            assert db("get", user.key(), stale=True)["value"] == b"v"
+            assert db.fails(**stuck, deadline_ms=100).retry
+            db("close")
+
+
+def test_deadline_ends_a_call_that_gets_no_response(python_and_go: list[User], fleet: Fleet) -> None:
+    def case(user: User) -> None:
+        with Proxy(fleet.admin) as proxy:
+            proxy.stuck = "stuck"
+            db, key = user.connect([proxy.url], retry_ms=HOUR_MS), user.key("stuck")
+            error = db.fails("put", key, b"", deadline_ms=1000)
+            assert (error.kind, error.retry, bool(error.request)) == ("maybe_written", True, True)
+            results = db("write_many", ops=[put_op(key, b"")] * 257, deadline_ms=1000)
+            assert [result["outcome"] for result in results] == ["maybe_written"] * 256 + ["not_written"]
+            errors = [db.fails(op, key, deadline_ms=100) for op in ("get", "list")]
+            errors.append(db.fails("get_many", keys=[key], deadline_ms=100))
+            proxy.stuck = "healthz"
+            db = user.connect([proxy.url], retry_ms=HOUR_MS, max_delay_ms=HOUR_MS)
+            for error in [*errors, db.fails("put", key, b"", deadline_ms=100)]:
+                assert (error.outcome, error.retry, "deadline" in error.message.lower()) == ("not_written", True, True)
+
+    with meanwhile(python_and_go, case):
+        pass
+
+
+def test_retries_share_one_deadline(python_and_go: list[User], cluster: Cluster) -> None:
+    def case(user: User) -> None:
+        with Proxy(peer, "not_ready") as proxy:
+            db = user.connect([proxy.url], token=ADMIN_TOKEN, retry_ms=HOUR_MS)
+            error = db.fails("put", user.key(), b"", durability="require(2)", deadline_ms=2000)
+        first, second = proxy.deadlines_ms
+        assert (error.kind, second < first <= 2000) == ("maybe_written", True)
+
+    peer = start_peer(cluster, "alone")
+    with meanwhile(python_and_go, case):
+        pass
+
+
+# Peers
+
+
+def start_peer(cluster: Cluster, name: str) -> Node:
+    node = cluster.add(ADMIN_TOKEN)
+    node.flags += ["--name", name]
+    node.start(command="peer")
+    return node
+
+
+def on_two_peers(users: list[User], cluster: Cluster, case: Callable[[Remote, Remote], None]) -> None:
+    """Runs the case with clients of a laptop and a phone. Each language has its own pair."""
+
+    def connected(user: User) -> None:
+        case(*(user.connect([peer.url], token=ADMIN_TOKEN) for peer in peers[user.prefix]))
+
+    peers = {user.prefix: [start_peer(cluster, name) for name in ("laptop", "phone")] for user in users}
+    with meanwhile(users, connected):
+        pass
+
+
+def by_name(subscription: dict[str, Any], field: str) -> dict[str, Any]:
+    return {subscriber["name"]: subscriber[field] for subscriber in subscription["subscribers"]}
+
+
+def test_conflicts_are_counted_listed_and_attributed(python_and_go: list[User], cluster: Cluster) -> None:
+    def case(laptop: Remote, phone: Remote) -> None:
+        laptop("put", "/plain", b"")
+        phone("subscribe", ticket=laptop("share"))
+        phone("pause")
+        for db, name in (laptop, b"laptop"), (phone, b"phone"):
+            db("batch", ops=[put_op("/a/1", name), put_op("/b", name), put_op("/equal", b"")])
+        phone("subscribe")
+        wait_until(lambda: len(phone("siblings", "/b")) == 2)
+        assert (phone("count_siblings", "/plain"), phone("count_siblings", "/b")) == ([1] * 6, [2] * 7)
+        assert phone("conflicts", "/") == [["/a/1", 2], ["/b", 2]]
+        assert phone("conflicts", "/a") == phone("conflicts", "/", limit=1) == [["/a/1", 2]]
+        authors = {entry["value"].decode(): entry["author"] for entry in phone("siblings", "/b")}
+        wait_until(lambda: authors == by_name(phone("subscribers"), "peer_id"))
+        phone("resolve", "/b")
+        assert phone("conflicts", "/", after="/a/1") == []
+
+    on_two_peers(python_and_go, cluster, case)
+
+
+def test_peer_waits_until_another_writer_has_its_writes(python_and_go: list[User], cluster: Cluster) -> None:
+    def case(laptop: Remote, phone: Remote) -> None:
+        phone("subscribe", ticket=laptop("share"))
+        for durability in "sync", "buffered":
+            laptop("pause")
+            laptop("put", f"/{durability}", b"", durability=durability)
+            error = laptop.fails("backlog", timeout_ms=200)
+            assert (error.code, error.retry) == ("not_held", True)
+            laptop("subscribe")
+            assert laptop("backlog", timeout_ms=RETRY_MS)["unsent_writes"] == 0
+            assert phone("get", f"/{durability}")
+
+    on_two_peers(python_and_go, cluster, case)
+    for user in python_and_go:
+        assert_refused(user.connect(user.fleet.urls[:1]).fails("backlog", timeout_ms=0), "no_fleet")
+
+
+def test_database_is_shared_restricted_and_left(python_and_go: list[User], cluster: Cluster) -> None:
+    def case(laptop: Remote, phone: Remote) -> None:
+        laptop("put", "/laptop", b"")
+        phone("put", "/phone", b"")
+        ticket = laptop("share", ttl_ms=HOUR_MS)
+        assert_refused(phone.fails("subscribe", ticket=ticket), "database_exists")
+        assert phone("subscribe", ticket=ticket, merge=True)["caught_up"]
+        assert phone("get", "/laptop")
+        wait_until(lambda: "phone" in by_name(laptop("subscribers"), "right"))
+        assert by_name(laptop("make_read_only", peer="phone"), "right") == {"laptop": "write", "phone": "read"}
+        assert by_name(laptop("remove_subscriber", peer="phone"), "right") == {"laptop": "write"}
+        assert_refused(laptop.fails("remove_subscriber", peer="no one?"), "no_member")
+        phone("unsubscribe", force=True)
+        assert phone("subscribe", ticket=laptop("share", read_only=True))["right"] == "read"
+        laptop("pause")
+        assert_refused(laptop.fails("unsubscribe"), "would_lose")
+        laptop("unsubscribe", force=True)
+
+    on_two_peers(python_and_go, cluster, case)
+
+
+def test_subscribing_reports_that_it_has_not_caught_up(python_and_go: list[User], cluster: Cluster) -> None:
+    def case(user: User) -> None:
+        error = user.connect([proxy.url], token=ADMIN_TOKEN).fails("subscribe", timeout_ms=3000)
+        assert (error.code, error.retry) == ("not_caught_up", True)
+        assert "one server" in user.connect().fails("subscribe").message
+
+    peer = start_peer(cluster, "laptop")
+    peer.cli("share", "default")
+    with Proxy(peer, "not_ready") as proxy:
+        proxy.rewrite = lambda body: body.replace(b'"caught_up":true', b'"caught_up":false')
+        with meanwhile(python_and_go, case):
+            pass
+
+
 # Hosts
 
 
@@ -1087,6 +1283,38 @@ def test_cancelled_lock_calls_leave_nothing_behind(user: User) -> None:
         proxy.script.append("hang")
         lease("cancelled_release", wait_ms=1000)
         wait_until(lambda: user.stored() is None)
+
+
+def test_cancelled_lock_calls_free_the_lock_after_an_outage(python_and_go: list[User], fleet: Fleet) -> None:
+    def case(user: User) -> None:
+        def end_outage() -> None:
+            assert user.stored()
+            proxy.then = "forward"
+            wait_until(lambda: user.stored() is None)
+
+        with Proxy(fleet.admin, "withhold_response", then="hang") as proxy:
+            db = user.connect([proxy.url])
+            db("cancelled_lock", user.key(), ttl_ms=HOUR_MS, wait_ms=1000)
+            end_outage()
+            lease = db("lock", user.key(), ttl_ms=HOUR_MS)
+            proxy.then = "not_ready"
+            lease("cancelled_release", wait_ms=1000)
+            end_outage()
+
+    with meanwhile(python_and_go, case):
+        pass
+
+
+def test_lock_cancelled_without_a_quorum_is_free_once_that_returns(python_and_go: list[User], fleet: Fleet) -> None:
+    def case(user: User) -> Iterator[None]:
+        user.connect([fleet.admin.url])("cancelled_lock", user.key(), ttl_ms=HOUR_MS, wait_ms=300)
+        yield
+        assert user.connect()("lock", user.key(), ttl_ms=HOUR_MS, wait_ms=RETRY_MS)
+
+    step = in_steps(python_and_go, case)
+    with fleet.fault("freeze", *fleet.nodes[:2]):
+        step()
+    step()
 
 
 def test_lock_refuses_a_database_that_writes_without_a_quorum(users: list[User], fleet: Fleet) -> None:

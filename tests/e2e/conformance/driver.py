@@ -29,6 +29,11 @@ A request has an `op`, and `on` names the object to call. A result with a `handl
 | | watch: key start exact; local_map: key; register: key value ttl_ms | {handle} |
 | | try_lock: key value ttl_ms; lock: key value ttl_ms wait_ms | {handle, dot}, or null if it is taken |
 | | cancelled_lock: key ttl_ms wait_ms | Cancels the call after that time |
+| | together: unawaited ops | Starts all these requests at once; the results of `ops` |
+| | conflicts: key after limit READ | [[key, number of siblings]] |
+| | count_siblings: key | The counts from get, head, get_many, siblings, a listing of `/` and a watch |
+| | share: read_only ttl_ms; pause; unsubscribe: force | The ticket; null |
+| | subscribe: ticket merge timeout_ms; subscribers; make_read_only, remove_subscriber: peer | The subscription |
 | watch | next | {kind, key, value, dot, expires_ms, cursor}, or null at the end |
 | map | snapshot | [{key, value}] |
 | lease | held; wait_lost: until_ms; release | Whether it is held; whether the owner was told by that Unix time |
@@ -37,7 +42,8 @@ A request has an `op`, and `on` names the object to call. A result with a `handl
 | all but a lease | close | |
 
 READ is `stale confirmed at deadline_ms`, WRITE is `request durability deadline_ms`, and ENTRY is
-`{key, value, dot, expires_ms, author}`. A field that has no value is null.
+`{key, value, dot, expires_ms, author}`. A field that has no value is null. The Rust driver lacks the client's ops from
+`together` on.
 """
 
 import base64

@@ -102,6 +102,8 @@ class Fleet:
 class Proxy(ThreadingHTTPServer):
     """Forwards calls to a node. It responds to probes itself, so clients take it for alive."""
 
+    request_queue_size = 512
+
     def __init__(self, node: Node, *script: Action, then: Action = "forward") -> None:
         super().__init__(("127.0.0.1", 0), ProxyHandler)
         self.url = f"http://127.0.0.1:{self.server_port}"
@@ -115,6 +117,9 @@ class Proxy(ThreadingHTTPServer):
         """The open watches that have delivered their listing."""
         self.health: Literal["respond", "forward", "bad_gateway"] = "respond"
         """What to do with `/healthz`. The proxy's own response lacks the node's time."""
+        self.stuck: str | None = None
+        """A request that contains this word gets no response, as if that key's partition had no quorum."""
+        self.deadlines_ms: list[int] = []
         self.probe_delay = 0.0
         self.download_time = 0.0
         self.after_read: Callable[[], object] = lambda: None
@@ -134,6 +139,10 @@ class ProxyHandler(BaseHTTPRequestHandler):
     def forward(self) -> None:
         proxy, body = self.server, self.rfile.read(int(self.headers.get("content-length", 0)))
         url = urlsplit(self.path)
+        proxy.deadlines_ms += map(int, parse_qs(url.query).get("deadline_ms", []))
+        if proxy.stuck and proxy.stuck.encode() in self.path.encode() + body:
+            proxy.closed.wait()
+            return None
         if url.path == "/healthz" and proxy.health != "forward":
             proxy.closed.wait(proxy.probe_delay)
             return self.respond(200 if proxy.health == "respond" else 502, {}, b"")

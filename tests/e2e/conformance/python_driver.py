@@ -18,6 +18,7 @@ import kvdb
 
 BLOCKING = sys.argv[1] == "Client"
 objects: list[Any] = []
+callers = ThreadPoolExecutor(512)
 
 
 async def done(result: Any) -> Any:
@@ -96,6 +97,22 @@ async def churn(db: Any, key: str, limit: int) -> None:
             await asyncio.wait([task])
 
 
+async def collect(entries: Any) -> list[kvdb.Entry]:
+    return list(entries) if BLOCKING else [entry async for entry in entries]
+
+
+def start(db: Any, request: dict[str, Any]) -> asyncio.Future[Any]:
+    call, given = getattr(db, request["op"]), arguments(request)
+    return asyncio.wrap_future(callers.submit(call, **given)) if BLOCKING else asyncio.create_task(call(**given))
+
+
+async def count_siblings(db: Any, key: str) -> list[int]:
+    found = [await done(db.get(key)), await done(db.head(key)), *await done(db.get_many([key]))]
+    found += [*await done(db.siblings(key)), *await collect(db.list())]
+    found.append(await execute("next", await done(db.watch(key, exact=True)), {}))
+    return [entry.siblings for entry in found if entry.key == key]
+
+
 async def execute(op: str, on: Any, given: dict[str, Any]) -> Any:
     match op:
         case "connect":
@@ -109,11 +126,20 @@ async def execute(op: str, on: Any, given: dict[str, Any]) -> Any:
             return await done(getattr(on, op)(**given))
         case "add" | "counter":
             return await done(getattr(on, op)(**given))
+        case "share" | "subscribe" | "pause" | "unsubscribe" | "subscribers" | "make_read_only" | "remove_subscriber":
+            return await done(getattr(on, op)(**given))
+        case "together":
+            for request in given.get("unawaited", []):
+                start(on, request).add_done_callback(asyncio.Future.exception)
+            return await asyncio.gather(*(start(on, request) for request in given["ops"]))
+        case "conflicts":
+            return [[entry.key, entry.siblings] for entry in await collect(on.conflicts(given.pop("key"), **given))]
+        case "count_siblings":
+            return await count_siblings(on, **given)
         case "touch":
             return await done(on.touch(**{"ttl": None, **given}))
         case "list":
-            entries = on.list(given.pop("key"), **given)
-            return list(entries) if BLOCKING else [entry async for entry in entries]
+            return await collect(on.list(given.pop("key"), **given))
         case "scan":
             return [[entry.key, entry.size, entry.value.decode()] for entry in await execute("list", on, given)]
         case "head":
@@ -178,7 +204,7 @@ def describe(error: Exception) -> dict[str, Any]:
 def encode(result: Any) -> Any:
     if isinstance(result, bytes):
         return base64.b64encode(result).decode()
-    return {name: field for name, field in dataclasses.asdict(result).items() if name != "size"}
+    return {name: field for name, field in dataclasses.asdict(result).items() if name not in ("size", "siblings")}
 
 
 async def main() -> None:

@@ -11,6 +11,7 @@ import (
 	"io"
 	"os"
 	"slices"
+	"sync"
 	"time"
 
 	kvdb "kvdb.invalid/kvdb.git/clients/go"
@@ -22,7 +23,9 @@ type request struct {
 	Op, Key                               string
 	On                                    int
 	Value                                 []byte
-	Ops                                   []request
+	Ticket, Peer                          string
+	Merge, Force                          bool
+	Ops, Unawaited                        []request
 	Keys, Servers, Seen                   []string
 	Database, Token, CA, Cert             string
 	At, After, Start, Request, Durability *string
@@ -32,6 +35,7 @@ type request struct {
 	Limit                                 int
 	Amount                                int64
 
+	ReadOnly bool    `json:"read_only"`
 	CertKey  string  `json:"cert_key"`
 	IfAbsent bool    `json:"if_absent"`
 	IfMatch  *string `json:"if_match"`
@@ -107,6 +111,9 @@ func (r request) options() (options []kvdb.Option) {
 			options = append(options, option(ms(*value)))
 		}
 	}
+	flag(r.ReadOnly, kvdb.ReadOnly())
+	flag(r.Merge, kvdb.Merge())
+	flag(r.Force, kvdb.Force())
 	flag(r.Stale, kvdb.Stale())
 	flag(r.Confirmed, kvdb.Confirmed())
 	flag(r.Reverse, kvdb.Reverse())
@@ -218,7 +225,10 @@ func (r request) onLease(lease *kvdb.Lease) (any, error) {
 	case "cancelled_release":
 		limited, cancel := context.WithTimeout(ctx, ms(*r.Wait))
 		defer cancel()
-		return nil, lease.Release(limited)
+		if err := lease.Release(limited); !errors.Is(err, context.DeadlineExceeded) {
+			return nil, err
+		}
+		return nil, nil
 	case "fencing_number":
 		if r.Key != "" {
 			return lease.FencingNumberAt(ctx, r.Key)
@@ -338,6 +348,50 @@ func (r request) onClient(db *kvdb.Client) (any, error) {
 			return db.WaitSent(ctx, ms(*r.Timeout))
 		}
 		return db.Backlog(ctx)
+	case "together":
+		for _, each := range r.Unawaited {
+			go each.onClient(db)
+		}
+		results, failures := make([]any, len(r.Ops)), make([]error, len(r.Ops))
+		var running sync.WaitGroup
+		for index, each := range r.Ops {
+			running.Add(1)
+			go func() {
+				defer running.Done()
+				results[index], failures[index] = each.onClient(db)
+			}()
+		}
+		running.Wait()
+		return results, errors.Join(failures...)
+	case "conflicts":
+		entries := []any{}
+		for found, err := range db.Conflicts(ctx, r.Key, r.options()...) {
+			if err != nil {
+				return nil, err
+			}
+			entries = append(entries, []any{found.Key, found.Siblings})
+		}
+		return entries, nil
+	case "count_siblings":
+		return countSiblings(db, r.Key), nil
+	case "share":
+		return db.Share(ctx, r.options()...)
+	case "subscribe":
+		if r.Timeout != nil {
+			r.Wait, r.Timeout = r.Timeout, nil
+			return r.onClient(db)
+		}
+		return db.Subscribe(ctx, r.Ticket, r.options()...)
+	case "pause":
+		return nil, db.Pause(ctx)
+	case "unsubscribe":
+		return nil, db.Unsubscribe(ctx, r.options()...)
+	case "subscribers":
+		return db.Subscribers(ctx)
+	case "make_read_only":
+		return db.MakeReadOnly(ctx, r.Peer)
+	case "remove_subscriber":
+		return db.RemoveSubscriber(ctx, r.Peer)
 	case "churn":
 		for round := range r.Limit {
 			must(db.Watch(ctx, r.Key)).Close()
@@ -385,12 +439,27 @@ func (r request) onClient(db *kvdb.Client) (any, error) {
 			}
 		}
 		lease, err := take(ctx, r.Key, ms(*r.TTL))
-		if errors.Is(err, taken) && describe(err)["retry"] == false {
+		if errors.Is(err, taken) && (r.Op == "cancelled_lock" || describe(err)["retry"] == false) {
 			return nil, nil
 		}
 		return keep(lease, err)
 	}
 	panic(r.Op)
+}
+
+func countSiblings(db *kvdb.Client, key string) (counts []int) {
+	found := append(must(db.Siblings(ctx, key)), must(db.Get(ctx, key)), must(db.Head(ctx, key)), *must(db.GetMany(ctx, []string{key}))[0])
+	for listed, err := range db.List(ctx, "/") {
+		found = append(found, must(listed, err))
+	}
+	watch := must(db.Watch(ctx, key, kvdb.Exact()))
+	defer watch.Close()
+	for _, each := range append(found, (<-watch.Events()).Entry) {
+		if each.Key == key {
+			counts = append(counts, each.Siblings)
+		}
+	}
+	return counts
 }
 
 func describe(err error) object {
