@@ -15,6 +15,7 @@ import (
 	"regexp"
 	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 )
@@ -55,6 +56,8 @@ type Client struct {
 	maxDelay     time.Duration
 	http         *http.Transport
 	cleanupSlots chan struct{}
+	// lanes holds the slots of each lane.
+	lanes sync.Map
 	// life ends when the client is closed.
 	life  context.Context
 	close context.CancelCauseFunc

@@ -39,6 +39,14 @@ func (d deadline) left() time.Duration {
 	return time.Until(d.end)
 }
 
+// passed returns a channel that never delivers if there is no limit.
+func (d deadline) passed() <-chan time.Time {
+	if d.end.IsZero() {
+		return nil
+	}
+	return time.After(d.left())
+}
+
 // apply returns the parameters of an attempt, which tell the server the time that is left.
 func (d deadline) apply(params url.Values) url.Values {
 	if params.Has("deadline_ms") {

@@ -149,7 +149,8 @@ func askPeer[T any](ctx context.Context, c *Client, request call) (response T, e
 	if len(c.servers) > 1 {
 		return response, invalid("each peer has its own subscriptions; use a client with one server")
 	}
-	if request.repeat = ifNotReady; request.isChange() {
+	request.repeat, request.urgent = ifNotReady, true
+	if request.isChange() {
 		request.effect = "the change may have been made"
 	}
 	err = c.fetch(ctx, request, func(_ http.Header, body []byte) error {

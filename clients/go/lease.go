@@ -327,6 +327,7 @@ func (l *Lease) touch() bool {
 	options := []Option{TTL(l.ttl), IfMatch(l.dot), Request(uniqueID())}
 	send := func() (Result, error) {
 		touch, err := keyCall(http.MethodPatch, l.key, nil, options, "if_match ttl_ms")
+		touch.urgent = true
 		switch {
 		case err != nil:
 			return Result{}, err

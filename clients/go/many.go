@@ -120,8 +120,10 @@ func (c *Client) WriteMany(ctx context.Context, ops []Op, options ...Option) ([]
 		count := pageLength(writes)
 		pending := writes[:count]
 		writes = writes[count:]
-		last := c.retry(ctx, request.deadline, func(server *server) (err *Error, again bool) {
+		request.body = encodePage(pending)
+		last := c.retry(ctx, request, func(server *server) (err *Error, again bool) {
 			pending, err = c.writePage(ctx, server, request, pending)
+			request.body = encodePage(pending)
 			return err, true
 		})
 		if last == nil {
@@ -155,19 +157,22 @@ func pageLength(writes []*singleWrite) int {
 	return len(writes)
 }
 
-// writePage makes one attempt, and returns the writes that failed temporarily, with the error of one.
-func (c *Client) writePage(ctx context.Context, server *server, request call, page []*singleWrite) (pending []*singleWrite, cause *Error) {
+func encodePage(page []*singleWrite) []byte {
 	items := make([][]byte, len(page))
 	for index, write := range page {
 		items[index] = write.json
 	}
+	return fmt.Appendf(nil, `{"writes":[%s]}`, bytes.Join(items, []byte(",")))
+}
+
+// writePage makes one attempt, and returns the writes that failed temporarily, with the error of one.
+func (c *Client) writePage(ctx context.Context, server *server, request call, page []*singleWrite) (pending []*singleWrite, cause *Error) {
 	var got struct {
 		Results []struct {
 			Written *receipt
 			Error   *problem
 		}
 	}
-	request.body = fmt.Appendf(nil, `{"writes":[%s]}`, bytes.Join(items, []byte(",")))
 	failure := c.attempt(ctx, server, request, whole(func(_ http.Header, body []byte) error {
 		if json.Unmarshal(body, &got) != nil || len(got.Results) != len(page) {
 			return errNotKvdb

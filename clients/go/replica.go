@@ -63,7 +63,7 @@ func (c *Client) askReplica(ctx context.Context, route string, options ...Option
 	if err != nil {
 		return backlog, err
 	}
-	err = c.fetch(ctx, call{method: http.MethodGet, route: route, params: params, repeat: never}, func(_ http.Header, body []byte) error {
+	err = c.fetch(ctx, call{method: http.MethodGet, route: route, params: params, repeat: never, urgent: true}, func(_ http.Header, body []byte) error {
 		if json.Unmarshal(body, &backlog) != nil || backlog.ExcludedWrites == nil {
 			return errNotKvdb
 		}

@@ -49,6 +49,8 @@ type call struct {
 	// effect says, for a write without a request id, what an unanswered attempt may have done.
 	effect string
 	repeat repeat
+	// urgent means that the call does not queue behind others.
+	urgent bool
 	// began is set once an attempt may have been written. The server refuses a retry if the database was dropped since.
 	began time.Time
 	// deadline starts in send, unless several requests share it.
@@ -141,7 +143,7 @@ func readAll(body *body) ([]byte, error) {
 func (c *Client) send(ctx context.Context, call call, read func(http.Header, *body) error) error {
 	unknown, began := false, time.Now()
 	call.deadline = cmp.Or(call.deadline, startDeadline(call.params))
-	err := c.retry(ctx, call.deadline, func(server *server) (*Error, bool) {
+	err := c.retry(ctx, call, func(server *server) (*Error, bool) {
 		if unknown && call.isChange() {
 			call.began = began
 		}
@@ -163,12 +165,14 @@ func (c *Client) send(ctx context.Context, call call, read func(http.Header, *bo
 }
 
 // retry tries each server once, and then again with backoff while the failure is temporary and there is time.
-func (c *Client) retry(ctx context.Context, limit deadline, attempt func(*server) (err *Error, again bool)) *Error {
+func (c *Client) retry(ctx context.Context, call call, attempt func(*server) (err *Error, again bool)) *Error {
 	giveUp, pauses := time.Now().Add(c.retryFor), backoff{20 * time.Millisecond, time.Second}
 	misconfigured := map[*server]bool{}
 	for tried := 1; ; tried++ {
+		release := c.takeSlot(ctx, call)
 		server := c.servers[c.current.Load()]
 		err, again := attempt(server)
+		release()
 		if err == nil || errors.Is(err, errDeadline) {
 			return err
 		}
@@ -180,7 +184,7 @@ func (c *Client) retry(ctx context.Context, limit deadline, attempt func(*server
 		if err.misconfigured {
 			misconfigured[server] = true
 		}
-		if !again || len(misconfigured) == len(c.servers) || limit.left() <= 0 {
+		if !again || len(misconfigured) == len(c.servers) || call.deadline.left() <= 0 {
 			return err
 		}
 		if isDown && tried < len(c.servers) {
@@ -188,7 +192,7 @@ func (c *Client) retry(ctx context.Context, limit deadline, attempt func(*server
 		}
 		tried = 0
 		pause := pauses.next()
-		if !err.Retry || pause >= min(time.Until(giveUp), limit.left()-minDeadline) {
+		if !err.Retry || pause >= min(time.Until(giveUp), call.deadline.left()-minDeadline) {
 			return err
 		}
 		if !sleep(ctx, pause) {

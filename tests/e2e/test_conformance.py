@@ -836,15 +836,21 @@ def test_stuck_calls_hold_up_no_similar_call(python_and_go: list[User], fleet: F
 
 
 def test_writes_at_the_barrier_hold_up_no_read_or_local_write(python_and_go: list[User], fleet: Fleet) -> None:
-    for user in python_and_go:
+    def case(user: User) -> None:
         with Proxy(fleet.admin) as proxy:
             proxy.stuck = "stuck"
             db, stuck = user.connect([proxy.url]), put_op(user.key("stuck"), bytes(30_000), durability="require(3)")
-            # More than Python sends at a time.
             db("together", unawaited=[stuck] * 260, ops=[put_op(user.key(), b"v", durability="local")])
+            wait_until(lambda: len(proxy.held) >= 256)
             assert db("get", user.key(), stale=True)["value"] == b"v"
-            assert db.fails(**stuck, deadline_ms=100).retry
+            # A similar write queues, and is not sent by its deadline.
+            error = db.fails(**stuck, deadline_ms=100)
+            assert (error.outcome, error.retry, len(proxy.held)) == ("not_written", True, 256)
             db("close")
+
+    # One at a time, to stay within the usual limit on open files.
+    for user in python_and_go:
+        case(user)
 
 
 def test_deadline_ends_a_call_that_gets_no_response(python_and_go: list[User], fleet: Fleet) -> None:

@@ -119,6 +119,8 @@ class Proxy(ThreadingHTTPServer):
         """What to do with `/healthz`. The proxy's own response lacks the node's time."""
         self.stuck: str | None = None
         """A request that contains this word gets no response, as if that key's partition had no quorum."""
+        self.held: list[str] = []
+        """The paths of those requests."""
         self.deadlines_ms: list[int] = []
         self.probe_delay = 0.0
         self.download_time = 0.0
@@ -141,6 +143,7 @@ class ProxyHandler(BaseHTTPRequestHandler):
         url = urlsplit(self.path)
         proxy.deadlines_ms += map(int, parse_qs(url.query).get("deadline_ms", []))
         if proxy.stuck and proxy.stuck.encode() in self.path.encode() + body:
+            proxy.held.append(url.path)
             proxy.closed.wait()
             return None
         if url.path == "/healthz" and proxy.health != "forward":
