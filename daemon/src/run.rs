@@ -320,13 +320,13 @@ fn startup(config: &mut DaemonConfig) -> Startup {
     let mut node = config.base.node.clone().discovery(config.discovery.clone());
     node.dial = config.dial.clone();
     node.send_interval = config.send_interval;
+    node.leave_peers = config.may_leave_peers;
     let fleet = config.base.fleet.as_ref();
     let configured = fleet.filter(|_| config.database_defaults == DatabaseDefaults::Configured);
     Startup {
         node,
         release_timeout: Duration::ZERO,
         bootstrap: config.bootstrap.take(),
-        may_leave_peers: config.may_leave_peers,
         member: fleet.map(|it| it.options.clone()),
         settings: configured.map(|it| DatabaseSettings {
             holders: it.holders,

@@ -18,6 +18,7 @@ pub(crate) mod enrollment;
 mod exchange;
 mod files;
 mod formation;
+mod peers;
 mod redeem;
 mod rejoin;
 mod replacement;
@@ -35,6 +36,7 @@ pub use hoarder_proto::join::{
     FleetSecret, Invitation, InvitationId, InvitationState, InviteError, InviteOptions,
     JoinRefusal, ShortSecret, Token, TokenError,
 };
+pub(crate) use peers::check_leaves_no_peers;
 pub(crate) use redeem::connect;
 pub use replacement::Replacement;
 pub use seed::{InvalidSeed, Seed};

@@ -27,6 +27,9 @@ pub struct NodeConfig {
     /// How long an edge replica collects writes before it sends them, unless a caller waits for the fleet. A longer time than an
     /// hour counts as an hour. Other nodes ignore it. Default: zero.
     pub send_interval: Duration,
+    /// Lets the node enter a fleet although it has standalone peers or a shared database. The fleet gets its databases, and its
+    /// peers no longer sync with it. Default: off.
+    pub leave_peers: bool,
 }
 
 impl From<NodeOptions> for NodeConfig {
@@ -95,6 +98,7 @@ impl NodeOptions {
             await_access: false,
             dial: DialOptions::default(),
             send_interval: Duration::ZERO,
+            leave_peers: false,
         }
     }
 

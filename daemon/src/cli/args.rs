@@ -185,7 +185,7 @@ pub(super) struct InitArgs {
 
 #[derive(Args)]
 pub(super) struct UpArgs {
-    /// Found a fleet even if the data directory has standalone peers, which then no longer sync with it
+    /// Found or join a fleet even if the data directory has standalone peers; the fleet gets its databases, and the peers no longer sync with it
     #[arg(long)]
     pub(super) leave_peers: bool,
     #[command(flatten)]

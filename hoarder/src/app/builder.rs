@@ -77,8 +77,7 @@ impl Builder {
         self
     }
 
-    /// Founds a fleet, as `kvdb up` does. The directory's standalone databases become the fleet's, and no longer sync with
-    /// their peers.
+    /// Founds a fleet, as `kvdb up` does. The directory's standalone databases become the fleet's.
     pub fn found(mut self) -> Self {
         self.bootstrap = Ok(Some(Bootstrap::Found));
         self
@@ -99,6 +98,13 @@ impl Builder {
             .bootstrap
             .extend(formation.seeds.iter().map(|seed| seed.0.clone()));
         self.bootstrap = Ok(Some(Bootstrap::Form(formation)));
+        self
+    }
+
+    /// Lets a directory that has standalone peers or a shared database enter a fleet, as `kvdb up --leave-peers` does. The fleet
+    /// gets its databases, private ones too, and its peers no longer sync with it. Otherwise [`open`](Self::open) refuses that.
+    pub fn leave_peers(mut self) -> Self {
+        self.config.leave_peers = true;
         self
     }
 
@@ -178,7 +184,6 @@ impl Builder {
             release_timeout: RELEASE_TIMEOUT,
             member: bootstrap.is_some().then_some(self.options),
             bootstrap,
-            may_leave_peers: true,
             settings: None,
             durability: self.durability,
             name,

@@ -3,15 +3,13 @@
 use std::time::Duration;
 
 use hoarder_proto::internal::counts_in_defaults;
-use hoarder_proto::registry::registry_name;
-use kvdb::internal::all_known_peers;
 use kvdb::{NetworkError, Node, NodeConfig, OpenError, StoreOpenError};
 
 use super::{Kvdb, assemble};
 use crate::driver::{Imports, ZoneSetting};
-use crate::group::{Groups, restrict_offline, shared_database};
+use crate::group::{Groups, restrict_offline};
 use crate::handle::Barrier;
-use crate::join::{Bootstrap, Enrollment, JoinError, Replacement};
+use crate::join::{Bootstrap, Enrollment, JoinError, Replacement, check_leaves_no_peers};
 use crate::limits::{DEFAULT_DEADLINE, RETRY_DELAY};
 use crate::{
     DatabaseSettings, Durability, Fleet, FleetError, MemberName, Options, Replica, driver,
@@ -26,8 +24,6 @@ pub struct Startup {
     pub release_timeout: Duration,
     /// How the node enters a private fleet.
     pub bootstrap: Option<Bootstrap>,
-    /// Whether a standalone node that has peers may found a fleet.
-    pub may_leave_peers: bool,
     /// `None` for a standalone node. Without a bootstrap or members, the node is a fleet of its own.
     pub member: Option<Options>,
     /// The settings of the standalone databases that a fleet takes over.
@@ -131,9 +127,7 @@ impl Startup {
             }
             // Before the invitation is used up.
             options.check(me).map_err(FleetError::from)?;
-        }
-        if matches!(self.bootstrap, Some(Bootstrap::Found)) && !self.may_leave_peers {
-            check_has_no_peers(&node).await?;
+            check_leaves_no_peers(&node, &directory, &[].into()).await?;
         }
         let is_invited = matches!(self.bootstrap, Some(Bootstrap::Join(_)));
         let joins = !matches!(self.bootstrap, None | Some(Bootstrap::Found));
@@ -184,41 +178,6 @@ impl Startup {
             replacement,
         })
     }
-}
-
-/// A fleet admits only its members, so founding one would cut a standalone node off from its peers for good.
-async fn check_has_no_peers(node: &Node) -> Result<(), FleetError> {
-    let directory = node.data_dir();
-    if Enrollment::exists(directory) || Replica::is_enrolled(directory) {
-        return Ok(());
-    }
-    // A restored node, or the member of a configured list, knows its fleet as peers.
-    let has_fleet = || Ok(Enrollment::is_private(node)? || node.has_database(&registry_name())?);
-    let unreadable = |error: kvdb::ReadError| FleetError::Start {
-        cause: error.to_string(),
-    };
-    let peers = all_known_peers(node).await;
-    let shared = shared_database(node)
-        .await
-        .map_err(|cause| FleetError::Start { cause })?;
-    let (state, command) = match (shared, peers.first()) {
-        (Some(name), _) => (format!("shares {name} by tickets"), "peer"),
-        (None, Some(peer)) => (
-            format!("syncs with {} other(s), such as {peer}", peers.len()),
-            "run",
-        ),
-        (None, None) => return Ok(()),
-    };
-    if has_fleet().map_err(unreadable)? {
-        return Ok(());
-    }
-    let cause = format!(
-        "{} belongs to a standalone node that {state}; start it with `kvdb {command}` to stay with its peers. \
-         `kvdb up --leave-peers` founds a fleet that they cannot reach; the only way back is then `kvdb export`, and \
-         `kvdb import` at a peer",
-        directory.display()
-    );
-    Err(FleetError::Start { cause })
 }
 
 /// Without this wait, a database that is created right after the join would confirm its first writes on one disk. A timeout is no

@@ -66,6 +66,7 @@ impl Enrollment {
         bootstrap: Bootstrap,
         name: Option<MemberName>,
     ) -> Result<Option<Self>, JoinError> {
+        super::check_leaves_no_peers(node, node.data_dir(), &[].into()).await?;
         let enrollment = Self::load_or_create(node, bootstrap, name).await?;
         mark_private(node.clone())
             .await

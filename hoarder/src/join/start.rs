@@ -18,7 +18,8 @@ impl Fleet {
     /// `fleet.state` in `directory` identifies the store and must stay with the node's data.
     ///
     /// At its first start as a member, the node brings all its databases into the fleet, which may then move them to other members.
-    /// Databases that are later created directly on the node stay private.
+    /// Databases that are later created directly on the node stay private. A node with other peers than the members needs
+    /// [`kvdb::NodeConfig::leave_peers`].
     ///
     /// # Errors
     /// [`FleetError::Options`] with the first invalid option; [`FleetError::Start`].
@@ -62,6 +63,8 @@ impl Fleet {
         secret: Option<FleetSecret>,
     ) -> Result<Self, FleetError> {
         options.check(node.peer_id())?;
+        // An application's node is online before this call, and may have synced with the members already.
+        super::check_leaves_no_peers(&node, &directory, &options.members).await?;
         if node.is_open_to_all() {
             tracing::warn!(
                 "any peer that connects can read and write the fleet's databases; restrict `NetworkOptions::allow` to the members"

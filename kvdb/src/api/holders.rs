@@ -229,6 +229,11 @@ pub async fn hurry(database: &Database) {
     }
 }
 
+/// See [`crate::NodeConfig::leave_peers`].
+pub fn may_leave_peers(node: &Node) -> bool {
+    node.inner().leave_peers
+}
+
 /// The [known peers](Database::known_peers) of all databases, open or closed.
 pub async fn all_known_peers(node: &Node) -> BTreeSet<PeerId> {
     let Some(net) = node.inner().net() else {

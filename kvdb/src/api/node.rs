@@ -59,6 +59,7 @@ pub(crate) struct Inner {
     /// The network's gate, or one that only holds the rules for local calls.
     pub(crate) gate: Arc<GateControl>,
     pub(crate) durability: Durability,
+    pub(super) leave_peers: bool,
     pub(crate) compactor: Arc<Compactor>,
     pub(crate) purger: Arc<Purger>,
     pub(crate) health: HealthHandle,
@@ -271,6 +272,7 @@ impl Node {
             backup: parking_lot::Mutex::new(()),
             watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
             partition_watchers: Arc::new(Semaphore::new(MAX_PARTITION_WATCHERS)),
+            leave_peers: config.leave_peers,
             counting: Arc::default(),
         });
         Ok(Self(node).recover().await)

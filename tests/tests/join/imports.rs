@@ -107,7 +107,7 @@ fn standalone_peer_reports_the_fleets_other_time_and_converts_only_its_own_value
     peer.run(&["put", "/own", "v", "--ttl", "1h"]);
     let own = peer.version("default", "/own");
     peer.0.stop();
-    peer.start(&join(&member.run(&["invite"])));
+    peer.start(&["up", "--leave-peers", "--join", &member.run(&["invite"])]);
     wait_for("the import", || member.version("default", "/own") == own);
     assert_eq!(member.version("default", "/fleet"), Some(granted));
 }
