@@ -58,6 +58,7 @@ pub mod internal {
         pub use crate::codec::*;
     }
 
+    pub use crate::discovery::privacy::{may_announce, may_route};
     pub use crate::edge::callers::{check_grant, needs_time, prepare_at_edge, prepare_standalone};
     pub use crate::edge::eviction::list::may_lack_selected;
     pub use crate::edge::eviction::survey::{Survey, SwitchSpace, space_for_switch};

@@ -849,9 +849,7 @@ impl<B: Backend> Driver<B> {
             }
         }
         let policy = Arc::new(policy);
-        self.network.gate().set_policy(Arc::clone(&policy));
-        self.network.event_loop.set_policy(Arc::clone(&policy));
-        self.network.pinger.policy_changed();
+        self.network.set_policy(&policy);
         let outputs = self.machine.lock().set_access(policy, self.now());
         self.execute(outputs);
         if let Some(before) = &listed {

@@ -1,12 +1,15 @@
 //! Kademlia on a private protocol. Its dials become events, so that the discovery machine decides on them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use crdt::DatabaseId;
 use kvdb_proto::discovery::limits::{MAX_PROVIDER_KEYS, PROVIDER_TTL, SMALL_NETWORK};
 use kvdb_proto::discovery::{Event, address};
+use kvdb_proto::internal::may_route;
+use kvdb_proto::replication::access::{Access, Policy};
 use libp2p::core::Endpoint;
 use libp2p::core::transport::PortUse;
 use libp2p::kad::store::{MemoryStore, MemoryStoreConfig, RecordStore as _};
@@ -27,6 +30,7 @@ const MAX_MESSAGE_BYTES: usize = 128 << 10;
 
 pub(super) struct Routing {
     me: PeerId,
+    pub(super) policy: Arc<Policy>,
     kad: kad::Behaviour<MemoryStore>,
     /// The providers that each search has reported. Most responses repeat them.
     searches: BTreeMap<DatabaseId, BTreeSet<PeerId>>,
@@ -60,6 +64,7 @@ impl Routing {
         kad.set_mode(Some(kad::Mode::Server));
         Self {
             me,
+            policy: Arc::default(),
             kad,
             searches: BTreeMap::new(),
         }
@@ -68,7 +73,10 @@ impl Routing {
     pub(super) fn set_route(&mut self, peer: PeerId, addresses: Vec<Multiaddr>) {
         self.kad.remove_peer(&peer);
         for address in addresses {
-            self.kad.add_address(&peer, address);
+            // A subscriber offers Kademlia if this node is on its allow list.
+            if *self.policy.of(&peer) != Access::Subscriber && may_route(&self.policy, &address) {
+                self.kad.add_address(&peer, address);
+            }
         }
     }
 
@@ -210,11 +218,10 @@ impl NetworkBehaviour for Routing {
         // One failed address says little: the machine tries the others, and then calls `skip`.
         // A new listen address would start a bootstrap, which logs a warning on a lone node. Kademlia still gets the
         // announced addresses, as external ones.
-        if !matches!(
-            event,
-            FromSwarm::DialFailure(_) | FromSwarm::NewListenAddr(_)
-        ) {
-            self.kad.on_swarm_event(event);
+        match event {
+            FromSwarm::DialFailure(_) | FromSwarm::NewListenAddr(_) => {}
+            FromSwarm::ExternalAddrConfirmed(new) if !may_route(&self.policy, new.addr) => {}
+            _ => self.kad.on_swarm_event(event),
         }
     }
 

@@ -1,6 +1,7 @@
 //! The libp2p swarm. Other modules see only [`Event`]s and peers.
 
 mod dials;
+mod identity;
 mod on_wake;
 mod presence;
 
@@ -13,6 +14,7 @@ use futures::FutureExt as _;
 use kvdb_proto::discovery::address::{ip, is_quic, is_relayed};
 
 use kvdb_proto::discovery::{self, DiscoveryOptions, Route};
+use kvdb_proto::replication::access::Policy;
 use kvdb_proto::replication::limits::{
     GOSSIP_FRAME_BYTES, MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER, MAX_GOSSIP_FRAME_MESSAGES,
     MAX_PENDING_OUTGOING, MAX_SUBSCRIPTIONS,
@@ -43,6 +45,7 @@ use super::stack;
 use super::throttle::Throttled;
 use super::twins;
 use dials::Dials;
+use identity::Identity;
 use on_wake::OnWake;
 use presence::{Presence, relay_service};
 
@@ -63,7 +66,7 @@ const NEVER: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
 struct Behaviour {
     limits: connection_limits::Behaviour,
     gossipsub: Throttled<gossipsub::Behaviour<gossipsub::IdentityTransform, Filter>>,
-    identify: identify::Behaviour,
+    identify: Identity,
     mdns: Toggle<mdns::tokio::Behaviour>,
 
     routing: Toggle<Routing>,
@@ -199,7 +202,7 @@ impl Network {
         let behaviour = Behaviour {
             limits,
             gossipsub: Throttled::new(gossipsub().map_err(setup)?),
-            identify: identify::Behaviour::new(about_us),
+            identify: Identity::new(about_us),
             mdns: Toggle::from(mdns),
             routing: discovery.enabled.then(|| Routing::new(peer)).into(),
             relay: relays.then(|| relay_service(peer)).into(),
@@ -240,6 +243,17 @@ impl Network {
             checks: JoinSet::new(),
             checked: BTreeMap::new(),
         })
+    }
+
+    pub(super) fn set_policy(&mut self, policy: &Arc<Policy>) {
+        self.gate().set_policy(Arc::clone(policy));
+        self.event_loop.set_policy(Arc::clone(policy));
+        self.pinger.policy_changed();
+        self.swarm
+            .behaviour_mut()
+            .identify
+            .set_policy(Arc::clone(policy));
+        self.route(|table| table.policy = Arc::clone(policy));
     }
 
     /// Exempts a peer from the connection limits.

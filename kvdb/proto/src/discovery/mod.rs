@@ -13,6 +13,7 @@ mod failure;
 pub(crate) mod idle;
 pub mod limits;
 mod machine;
+pub(crate) mod privacy;
 mod seeds;
 #[cfg(test)]
 mod tests;

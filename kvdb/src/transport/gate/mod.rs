@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::FutureExt as _;
+use kvdb_proto::discovery::address::is_relayed;
 use kvdb_proto::replication::access::Tier;
 use libp2p::core::Endpoint;
 use libp2p::core::transport::PortUse;
@@ -171,6 +172,10 @@ impl<B: NetworkBehaviour> NetworkBehaviour for Gate<B> {
     }
 
     fn on_swarm_event(&mut self, event: FromSwarm<'_>) {
+        // mDNS would announce the relay to the whole local network.
+        if matches!(event, FromSwarm::NewListenAddr(new) if is_relayed(new.addr)) {
+            return;
+        }
         self.inner.on_swarm_event(event);
         match event {
             FromSwarm::ConnectionEstablished(new) => {

@@ -8,7 +8,9 @@ use kvdb_proto::discovery::address::{ip, is_relayed, ranked};
 use kvdb_proto::discovery::limits::{MAX_CIRCUITS, MAX_CIRCUITS_PER_PEER};
 use kvdb_proto::replication::limits::MAX_CONNECTIONS;
 use libp2p::core::transport::ListenerId;
-use libp2p::swarm::{FromSwarm, NetworkBehaviour as _, NewExternalAddrCandidate};
+use libp2p::swarm::{
+    ExternalAddrExpired, FromSwarm, NetworkBehaviour as _, NewExternalAddrCandidate,
+};
 use libp2p::{Multiaddr, PeerId, Swarm, relay};
 
 use super::{Behaviour, Gate, NEVER};
@@ -43,7 +45,7 @@ impl Presence {
         }
     }
 
-    /// Sends the current addresses to all peers, and returns them.
+    /// Sends each peer the current addresses that it may learn, and returns all of them.
     pub(super) fn announce(&self, swarm: &mut Swarm<Gate<Behaviour>>) -> Vec<Multiaddr> {
         let direct = if self.advertise.is_empty() {
             ranked(swarm.listeners().filter(|address| !is_relayed(address)))
@@ -53,6 +55,11 @@ impl Presence {
         // The relay client maintains the circuit addresses.
         let (circuits, before): (Vec<_>, Vec<_>) =
             swarm.external_addresses().cloned().partition(is_relayed);
+        // The relay service lists its addresses in every reservation, for any group. A circuit cannot pass two relays anyway.
+        for addr in &circuits {
+            let expired = FromSwarm::ExternalAddrExpired(ExternalAddrExpired { addr });
+            swarm.behaviour_mut().relay.on_swarm_event(expired);
+        }
         for address in before.iter().filter(|address| !direct.contains(address)) {
             swarm.remove_external_address(address);
         }
@@ -70,7 +77,7 @@ impl Presence {
                 .on_swarm_event(candidate);
         }
         let peers: Vec<PeerId> = swarm.connected_peers().copied().collect();
-        swarm.behaviour_mut().identify.push(peers);
+        swarm.behaviour_mut().identify.inner.push(peers);
         ranked(direct.iter().chain(&circuits))
     }
 
