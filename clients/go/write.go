@@ -7,10 +7,12 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"log/slog"
 	"math/rand/v2"
 	"net/http"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 	"unicode/utf8"
 )
@@ -34,9 +36,18 @@ type receipt struct {
 	Ops                 []string
 	Confirmed           *bool
 	ServedBy            string `json:"served_by"`
+	// Shared is whether the write took a lock that other peers can take too.
+	Shared bool
 }
 
+var warnOfSharedLock = sync.OnceFunc(func() {
+	slog.Warn("kvdb: a lock in a database that is shared between peers excludes nobody on another peer; take it at one peer only, or use a fleet")
+})
+
 func (r receipt) result() Result {
+	if r.Shared {
+		warnOfSharedLock()
+	}
 	if r.Op == "absent" {
 		r.Dot = ""
 	} else if r.Op == "replaced" || slices.Contains(r.Ops, "replaced") {

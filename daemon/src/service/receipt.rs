@@ -17,6 +17,8 @@ pub(crate) struct Receipt {
     /// The confirmation of a fleet or of a peer's barrier, with the caller's own request id and without `ops`.
     pub(crate) fleet: Option<WriteDone>,
     pub(crate) durability: Option<Durability>,
+    /// The write took a lock that other peers can take too.
+    pub(crate) shared: bool,
 }
 
 /// The kind of request, which decides how the outcomes are named.
@@ -89,6 +91,9 @@ impl Serialize for Receipt {
         if let Some(durability) = self.durability {
             map.serialize_entry("durability", &Text(durability))?;
         }
+        if self.shared {
+            map.serialize_entry("shared", &true)?;
+        }
         map.end()
     }
 }
@@ -123,6 +128,7 @@ mod tests {
                 form,
                 fleet,
                 durability: Some(Durability::Require(2)),
+                shared: false,
             };
             let json = serde_json::to_string(&receipt).unwrap();
             let document: kvdb_client::api::WriteResponse = serde_json::from_str(&json).unwrap();

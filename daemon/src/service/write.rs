@@ -6,7 +6,7 @@ use crdt::internal::{Action, IfExpiry, Lifetime, WriteOp};
 use hoarder::internal::{CallError, Committed, Handle, Outcome};
 use hoarder::limits::MAX_HOLDERS;
 use hoarder::{FleetError, WriteDone};
-use kvdb::internal::{ops_mut, write_of};
+use kvdb::internal::{all_known_peers, ops_mut, write_of};
 use kvdb::{Batch, DatabaseName, RequestId};
 
 use kvdb_client::Durability;
@@ -52,7 +52,15 @@ impl<E: Into<Problem>> From<E> for WriteProblem {
 impl Write<'_> {
     /// Puts or deletes one key.
     pub(crate) async fn one(&self, op: impl Into<Batch>) -> Result<Receipt, WriteProblem> {
-        self.batch(op.into()).await.map(single)
+        let batch: Batch = op.into();
+        self.caller.after_first_sync(self.deadline).await?;
+        let service = self.admit(&batch).await?;
+        let is_lock = takes_lock(service, &batch);
+        let mut receipt = self
+            .submit(service, self.in_fleet_time(batch), false)
+            .await?;
+        receipt.shared = is_lock && Box::pin(is_shared(service, &self.database)).await;
+        Ok(single(receipt))
     }
 
     /// Writes a batch atomically.
@@ -119,6 +127,11 @@ impl Write<'_> {
             Ok(options) => options,
             Err(problem) => return writes.iter().map(|_| Err(problem.clone().into())).collect(),
         };
+        let locks: Vec<_> = writes
+            .iter()
+            .enumerate()
+            .filter_map(|(index, it)| takes_lock(service, &it.0).then_some(index))
+            .collect();
         let identify =
             |(batch, id)| self.identify(&database, &options, self.in_fleet_time(batch), id);
         let (requests, batches): (Vec<_>, Vec<_>) = writes.into_iter().map(identify).unzip();
@@ -130,6 +143,13 @@ impl Write<'_> {
                     .await
                     .map(single),
             );
+        }
+        if !locks.is_empty() && Box::pin(is_shared(service, &self.database)).await {
+            for index in locks {
+                if let Some(Ok(receipt)) = receipts.get_mut(index) {
+                    receipt.shared = true;
+                }
+            }
         }
         receipts
     }
@@ -245,6 +265,7 @@ impl Write<'_> {
             form: Form::Batch,
             durability: durability.map(client_durability),
             fleet,
+            shared: false,
         })
     }
 
@@ -298,6 +319,26 @@ impl Write<'_> {
             }
             other => other,
         })
+    }
+}
+
+/// Whether a standalone peer is asked to put an absent key with a TTL, which is how clients take a lock.
+fn takes_lock(service: &Service, batch: &Batch) -> bool {
+    write_of(batch).ops.iter().any(|op| {
+        matches!(op.condition, Some(crdt::Condition::IfAbsent))
+            && matches!(op.action, Action::Put(_, Lifetime::For(_)))
+            && service.kvdb.groups().is_ok()
+    })
+}
+
+async fn is_shared(service: &Service, name: &DatabaseName) -> bool {
+    let Ok(groups) = service.kvdb.groups() else {
+        return false;
+    };
+    match groups.status(name).await {
+        Ok(status) => status.has_tickets || status.subscribers.len() > 1,
+        // A partitioned database has no list of subscribers.
+        Err(_) => !all_known_peers(service.kvdb.node()).await.is_empty(),
     }
 }
 

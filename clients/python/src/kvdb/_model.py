@@ -1,11 +1,13 @@
 """Arguments and results, and their form in JSON."""
 
 import base64
+import logging
 import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import timedelta
+from functools import cache
 from typing import Any, Literal
 
 Duration = float | timedelta
@@ -191,7 +193,18 @@ def decode_entry(key: str, record: Any) -> Entry:
     return Entry(normal_key(key), value, record["dot"], record.get("expires_ms"), record.get("author"), size, siblings)
 
 
+@cache
+def warn_of_shared_lock() -> None:
+    """Warns once per process."""
+    logging.getLogger("kvdb").warning(
+        "a lock in a database that is shared between peers excludes nobody on another peer; "
+        "take it at one peer only, or use a fleet"
+    )
+
+
 def decode_written(result: Any) -> Written:
+    if result.get("shared"):
+        warn_of_shared_lock()
     dot = None if result.get("op") == "absent" else result["dot"]
     if "replaced" in result.get("ops", [result.get("op")]):
         dot = f"{dot}{REPLACED}"

@@ -8,7 +8,7 @@ use crate::encoding::Encoding;
 use crate::problem::Problem;
 use crate::records::End;
 
-/// The response to a successful write.
+/// The response to a successful write. It also has `"shared": true` if it took a lock in a database that standalone peers share.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct WriteResponse {
     #[serde(flatten)]

@@ -16,12 +16,12 @@ use super::server::Call;
 use crate::api::{BatchOp, BatchRequest};
 use crate::client::parse_json;
 use crate::lease::counter::Counter;
-use crate::lease::now;
 use crate::lease::race::Race;
 use crate::lease::tenure::{
     Action, CLEANUP_TIME, Kind, RETRY, Reply, Spec, Tenure, Write, unless_taken,
 };
 use crate::lease::waiter::Waiter;
+use crate::lease::{now, warn_if_shared};
 use crate::{ClientError, Method, ReadOptions, WriteOptions, new_request};
 
 impl AsyncDatabase {
@@ -291,7 +291,7 @@ async fn acquire(
 
 async fn obtain(database: &AsyncDatabase, spec: &Spec, put: Write) -> Result<Tenure, ClientError> {
     let sent = now();
-    let mut tenure = spec.granted(&send(database, put).await?, sent)?;
+    let mut tenure = spec.granted(&send(database, put).await.inspect(warn_if_shared)?, sent)?;
     if let Some(touch) = tenure.confirmation(now()) {
         tenure.confirmed(send(database, touch).await, now())?;
     }

@@ -5,7 +5,8 @@ pub(crate) mod race;
 pub(crate) mod tenure;
 pub(crate) mod waiter;
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::io::Write as _;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, Once, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use crdt::{Dot, Key};
@@ -14,7 +15,9 @@ use crate::api::{BatchOp, BatchRequest};
 use crate::watch::WatchState;
 use crate::{ClientError, Database, Lines, Method, ReadOptions, WriteOptions, new_request};
 use counter::Counter;
-use tenure::{Action, CLEANUP_TIME, Kind, Moment, Reply, Spec, Tenure, Write, unless_taken};
+use tenure::{
+    Action, CLEANUP_TIME, Kind, Moment, Receipt, Reply, Spec, Tenure, Write, unless_taken,
+};
 use waiter::Waiter;
 
 pub(crate) fn now() -> Moment {
@@ -32,10 +35,21 @@ pub(crate) fn now() -> Moment {
     }
 }
 
+/// Warns on standard error, once per process.
+pub(crate) fn warn_if_shared(receipt: &Receipt) {
+    const WARNING: &[u8] = b"kvdb: warning: a lock in a database that is shared between peers excludes nobody on another peer; \
+                             take it at one peer only, or use a fleet\n";
+    static WARNED: Once = Once::new();
+    if receipt.shared {
+        WARNED.call_once(|| drop(std::io::stderr().write_all(WARNING)));
+    }
+}
+
 impl Database {
     /// Takes a lock, and waits while it is taken, in no order among waiters. If the owner dies, the lock is free after the TTL.
     ///
-    /// The wait outlasts every retryable error, including an unreachable server.
+    /// The wait outlasts every retryable error, including an unreachable server. In a database that peers share, a lock excludes
+    /// nobody on another peer; the first such lock of a process prints a warning on standard error.
     ///
     /// ```
     /// use std::time::Duration;
@@ -345,7 +359,7 @@ fn undo(database: &Database, put: &Write) -> Result<(), ClientError> {
 
 fn obtain(database: &Database, spec: &Spec, put: &Write) -> Result<Tenure, ClientError> {
     let sent = now();
-    let mut tenure = spec.granted(&send(database, put)?, sent)?;
+    let mut tenure = spec.granted(&send(database, put).inspect(warn_if_shared)?, sent)?;
     if let Some(touch) = tenure.confirmation(now()) {
         tenure.confirmed(send(database, &touch), now())?;
     }

@@ -82,6 +82,9 @@ pub(crate) struct Receipt {
     dot: Option<String>,
     /// Present only in a fleet.
     durability: Option<String>,
+    /// Other peers can grant the same lock.
+    #[serde(default)]
+    pub(super) shared: bool,
 }
 
 impl Receipt {
@@ -430,6 +433,7 @@ mod tests {
         Receipt {
             dot: Some(Dot { replica, seq }.to_string()),
             durability: None,
+            shared: false,
         }
     }
 

@@ -30,6 +30,7 @@ pub(super) const EXAMPLES: &str =
 If the lock cannot be renewed, they get SIGTERM, and SIGKILL a tenth of the TTL later.
 If it is deleted or replaced, or kvdb is killed, they get SIGKILL at once.
 KVDB_LOCK_FENCE holds an op that fails a batch unless the lock is still held.
+In a database that is shared between peers, the lock excludes nobody on another peer.
 
 The exit code is the command's, or 1 if the lock stayed taken, or 4 if it was lost.
 
