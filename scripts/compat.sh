@@ -4,14 +4,15 @@
 #   compat.sh api          the library crates' public API has only grown
 #   compat.sh check-list   it equals the list in tests/compat/api.txt
 #   compat.sh list         updates that list
-#   compat.sh upgrade      a running fleet of the release, from 0.5.0 on, is upgraded under writes and loses no confirmed write
+#   compat.sh upgrade      a running fleet of the release, from 0.5.0 on, is upgraded under writes and loses no confirmed write;
+#                          a ticket group, from 0.6.0 on, keeps syncing and keeps its rights and tickets
 #
 # KVDB_OLD_BINARY names the only `kvdb` to upgrade from; without it the binaries are built from git.
 # A release is built in the usual target directory with this checkout's dev profile, so that it shares RocksDB and most other
 # dependencies. Its binary and API description are cached there under compat/, as is cargo-semver-checks.
 set -euo pipefail
 
-RELEASES=(d7badaa 98b8e6a a216ce64 c31955cd 8b202d63)
+RELEASES=(d7badaa 98b8e6a a216ce64 c31955cd 8b202d63 f373062b)
 if [ "${2:-}" = latest ]; then RELEASES=("${RELEASES[-1]}"); elif [ $# -gt 1 ]; then RELEASES=("${@:2}"); fi
 # Must read the rustdoc JSON of the toolchain.
 readonly SEMVER_CHECKS=0.48.0
@@ -120,6 +121,9 @@ upgrade() {
   for old in "${binaries[@]}"; do
     echo "compat: upgrading from $old"
     "$CARGO_TARGET_DIR/debug/history" --upgrade-from "$old" --seed 1 --seconds 10 --features plain,counters,confirmed-reads,watches
+    if "$old" share --help >/dev/null 2>&1; then
+      KVDB_OLD_BINARY=$old make -C "$ROOT" t CRATE=tests TEST=sharing::upgrade::
+    fi
   done
 }
 

@@ -37,6 +37,7 @@ mod released;
 mod repair;
 mod replication;
 mod shards;
+mod sharing;
 mod slow_links;
 mod snapshot;
 mod space;
