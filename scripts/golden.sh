@@ -16,13 +16,17 @@
 #   fleet/token.json             `kvdb token list`
 #   corrected/{data,backup}      a fleet of one that was founded with its clock two hours ahead, so that it has an offset
 #   corrected/expected           `kvdb export --siblings` of `demo`
+#   group/NAME/data              the peers of the ticket group `notes`: `founder` and `writer`, a `reader`, a `removed` node with the
+#                                refused key /refused, and a node that was removed and then `readmitted`
+#   group/NAME/expected          `kvdb export --siblings` at that peer; subscribers.json is its `kvdb subscribers`
+#   group/tickets/NAME           `write` and `read` last for a year from the Unix time in group/time; a removal has ended `void`
 #
 # `demo` and `quorum` have data of format version 2: touched values, and in the fleet also ballots and a block without ops.
 # `events` has four partitions, which need format version 3. Format version 4 has the fleet's voters, the replicas' records, and blocks
 # that omit their large values, of which /overwritten has left its row.
 #
 # Needs a C compiler. The fixtures contain private keys and tokens. Never use them outside tests.
-# KVDB_GOLDEN_PORT is the first of the ten loopback ports used (7300); the test expects the default.
+# KVDB_GOLDEN_PORT is the first of the twenty loopback ports used (7300); the test expects the default.
 # Older binaries lack commands that this script uses; their fixtures come from the script as of the following release.
 set -euo pipefail
 
@@ -51,6 +55,7 @@ stop_last_node() {
 trap 'stop_nodes KILL; rm -rf "$WORK"' EXIT
 
 # Node 0 is the standalone node or the fleet of one; nodes 1 to 3 are the fleet, and node 4 is each of its replicas in turn.
+# Nodes 10 to 14 are the ticket group.
 at() { KVDB_SERVER="http://127.0.0.1:$((PORT + $1))" "$BINARY" "${@:2}"; }
 peer_address() { echo "/ip4/127.0.0.1/tcp/$((PORT + 5 + $1))"; }
 
@@ -177,7 +182,7 @@ fleet() {
     start_node "$node" "fleet/node-$node" up --fleet-name "node-$node" --fleet-zone "zone-$node" --join "$(at 1 invite --ttl 365d)"
     retry at "$node" members
   done
-  for node in 1 2 3; do sed -n 's/^ready .* //p' "$WORK/node-$node.log"; done >fleet/members
+  for node in 1 2 3; do peer_id "$node"; done >fleet/members
   for database in demo empty dropped; do retry at 1 database create "$database"; done
   retry at 1 drop empty --yes
   retry at 1 database create empty
@@ -242,13 +247,58 @@ corrected() {
   stop_nodes TERM
 }
 
+has_subscribers() { [ "$(at "$1" subscribers notes | grep -c 'link=connected lacks_blocks=0')" -eq "$2" ]; }
+is_removed() { at "$1" subscribers notes --json | grep -E '"right": ?"removed"'; }
+peer_id() { sed -n 's/^ready .* //p' "$WORK/node-$1.log"; }
+await_group() { for peer in "$@"; do retry has_subscribers "$peer" $(($# - 1)); done; }
+
+group() {
+  local node others names=([10]=founder [11]=writer [12]=reader [13]=removed [14]=readmitted)
+  local -x KVDB_DB=notes
+  for node in 10 11 12 14 13; do start_node "$node" "group/${names[node]}" peer --name "${names[node]}"; done
+  mkdir group/tickets
+  at 10 share notes --ttl 365d >group/tickets/void
+  for node in 11 13 14; do at "$node" subscribe - --timeout 2m <group/tickets/void; done
+  at 11 share notes --read-only | at 12 subscribe - --timeout 2m
+  fill 10 notes
+  for node in 11 13 14; do at "$node" put "/via/${names[node]}" accepted; done
+  await_group 10 11 12 13 14
+  at 10 subscribers notes --remove "$(peer_id 14)"
+  retry is_removed 14
+  await_group 10 11 12 13
+  at 11 share notes | at 14 subscribe - --timeout 2m
+  at 14 put /via/readmitted again
+  await_group 10 11 12 13 14
+  stop_last_node
+  at 11 subscribers notes --remove "$(peer_id 13)"
+  at 11 put /after/removal secret
+  await_group 10 11 12 14
+  # The node must write before it learns of its removal.
+  others=("${PIDS[@]}")
+  kill -STOP "${others[@]}"
+  start_node 13 group/removed peer --name removed
+  at 13 put /refused 'written after the removal'
+  kill -CONT "${others[@]}"
+  retry is_removed 13
+  await_group 10 11 12 14
+  at 10 share notes --ttl 365d >group/tickets/write
+  at 11 share notes --ttl 365d --read-only >group/tickets/read
+  for node in "${!names[@]}"; do
+    export_databases "$node" "group/${names[node]}/expected" notes
+    at "$node" subscribers notes --json >"group/${names[node]}/subscribers.json"
+  done
+  stop_nodes TERM
+  date +%s >group/time
+}
+
 mkdir "$WORK/fixtures"
 cd "$WORK/fixtures"
 standalone
 fleet
 corrected
+group
 # These files describe the machine, not the data. `peers` would make tests dial the ports of this run.
-find {standalone,corrected}/data fleet/{node-*,replica,till}/data \
+find {standalone,corrected}/data fleet/{node-*,replica,till}/data group/*/data \
   \( -name 'LOG*' -o -name 'OPTIONS-*' -o -name LOCK -o -name kvdb.lock -o -name kvdb.toml -o -name peers \) -delete
 if grep -rlF "$WORK" .; then die 'the files above contain a path of this machine'; fi
 cp -R . "$OUTPUT"

@@ -1,16 +1,19 @@
 //! Data directories and backups written by the releases keep opening. `scripts/golden.sh` generated them and describes them.
 
 use std::fs;
+use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Output;
+use std::time::SystemTime;
 
 use crdt::ballots::Ballots;
 use crdt::{Key, RequestId, Row, View as _};
-use harness::{Node, wait_for};
+use harness::{Clock, Node, wait_for};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
+use crate::sharing::{self, assert_group, assert_removed, run, subscribe};
 use crate::support::open_store;
 
 /// The CLI's exit code for "nothing was written, try again".
@@ -18,6 +21,8 @@ const RETRY: i32 = 3;
 const ABSENT: i32 = 1;
 /// The peer port of a fixture's first member; the others follow.
 const RECORDED_PORT: u16 = 7306;
+/// The same for a ticket group. Its addresses are signed, so its nodes must listen on the recorded ports.
+const GROUP_PORT: u16 = 7315;
 
 /// The fixtures of a release.
 #[derive(Clone, Copy)]
@@ -55,8 +60,12 @@ const V0_5: Release = Release {
     commit: "8b202d63",
     ..V0_4
 };
-const RELEASES: [Release; 5] = [V0_1, V0_2, V0_3, V0_4, V0_5];
-const INVITED: [Release; 4] = [V0_2, V0_3, V0_4, V0_5];
+const V0_6: Release = Release {
+    commit: "f373062b",
+    ..V0_5
+};
+const RELEASES: [Release; 6] = [V0_1, V0_2, V0_3, V0_4, V0_5, V0_6];
+const INVITED: [Release; 5] = [V0_2, V0_3, V0_4, V0_5, V0_6];
 
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
@@ -349,7 +358,7 @@ fn edge_replica_keeps_its_grant_and_syncs_its_offline_write() {
 
 #[test]
 fn rebased_till_keeps_its_partitions_its_prefix_and_its_excluded_write() {
-    for release in [V0_4, V0_5] {
+    for release in [V0_4, V0_5, V0_6] {
         let nodes = release.fleet();
         let mut till = release.node("fleet/till", "data");
         relocate(&till, nodes.each_ref().map(|node| node.peer));
@@ -376,53 +385,62 @@ fn rebased_till_keeps_its_partitions_its_prefix_and_its_excluded_write() {
 
 #[test]
 fn till_keeps_its_add_only_prefix_and_its_counter() {
-    let nodes = V0_5.fleet();
-    let mut till = V0_5.node("fleet/till", "data");
-    relocate(&till, nodes.each_ref().map(|node| node.peer));
-    till.start();
-    let run = |node, args: &[&str]| cli(node, &[args, &["--db", "events"]].concat());
-    let refused = till.request("PUT", "/v1/databases/events/keys/till/receipts/1", "void");
-    assert_eq!(refused.unwrap().status, 403);
-    run(&till, &["put", "/till/receipts/2", "paid"]);
-    run(&till, &["counter", "add", "/till/a/stock", "1"]);
-    // `wait` fails while a write is excluded.
-    run(&till, &["replicas", "excluded", "--discard", "1"]);
-    cli(&till, &["wait", "--wait", "1m"]);
-    assert_eq!(run(&nodes[1], &["get", "/till/receipts/2"]), "paid");
-    assert_eq!(run(&nodes[1], &["counter", "get", "/till/a/stock"]), "43\n");
-    let widen = ["replicas", "grant", "shop", "--writable", "events:/till"];
-    let refused = try_cli(&nodes[0], &widen);
-    assert!(format!("{refused:?}").contains("add-only"), "{refused:?}");
+    for release in [V0_5, V0_6] {
+        let nodes = release.fleet();
+        let mut till = release.node("fleet/till", "data");
+        relocate(&till, nodes.each_ref().map(|node| node.peer));
+        till.start();
+        let run = |node, args: &[&str]| cli(node, &[args, &["--db", "events"]].concat());
+        let refused = till.request("PUT", "/v1/databases/events/keys/till/receipts/1", "void");
+        assert_eq!(refused.unwrap().status, 403);
+        run(&till, &["put", "/till/receipts/2", "paid"]);
+        run(&till, &["counter", "add", "/till/a/stock", "1"]);
+        // `wait` fails while a write is excluded.
+        run(&till, &["replicas", "excluded", "--discard", "1"]);
+        cli(&till, &["wait", "--wait", "1m"]);
+        assert_eq!(run(&nodes[1], &["get", "/till/receipts/2"]), "paid");
+        assert_eq!(run(&nodes[1], &["counter", "get", "/till/a/stock"]), "43\n");
+        let widen = ["replicas", "grant", "shop", "--writable", "events:/till"];
+        let refused = try_cli(&nodes[0], &widen);
+        assert!(format!("{refused:?}").contains("add-only"), "{refused:?}");
+    }
 }
 
 #[test]
 fn fleet_keeps_its_agreed_voters() {
-    let mut members: Vec<_> = V0_5
-        .read("fleet/members")
-        .lines()
-        .map(Value::from)
-        .collect();
-    members.sort_by_key(Value::to_string);
-    for node in &V0_5.fleet() {
-        let placement = &document(node, &["placement", "quorum"])["databases"][0];
-        let mut voters = placement["voters"][0]["peer_ids"]
-            .as_array()
-            .unwrap()
-            .clone();
-        voters.sort_by_key(Value::to_string);
-        assert_eq!(voters, members, "{placement}");
+    for release in [V0_5, V0_6] {
+        let mut members: Vec<_> = release
+            .read("fleet/members")
+            .lines()
+            .map(Value::from)
+            .collect();
+        members.sort_by_key(Value::to_string);
+        for node in &release.fleet() {
+            let placement = &document(node, &["placement", "quorum"])["databases"][0];
+            let mut voters = placement["voters"][0]["peer_ids"]
+                .as_array()
+                .unwrap()
+                .clone();
+            voters.sort_by_key(Value::to_string);
+            assert_eq!(voters, members, "{placement}");
+        }
     }
 }
 
 /// A running fleet would adapt its offset to this machine's clock.
 #[test]
 fn data_and_backup_of_a_fleet_with_corrected_clocks_keep_their_expiries() {
-    for mut node in [V0_5.node("corrected", "data"), V0_5.restored("corrected")] {
-        node.set("KVDB_P2P_ENABLED", "false");
-        // Without its roster, a member's directory opens as a standalone node.
-        fs::remove_file(node.path("data/fleet.roster")).ok();
-        node.start();
-        V0_5.assert_contents(&node, "corrected/expected", &["demo"]);
+    for release in [V0_5, V0_6] {
+        for mut node in [
+            release.node("corrected", "data"),
+            release.restored("corrected"),
+        ] {
+            node.set("KVDB_P2P_ENABLED", "false");
+            // Without its roster, a member's directory opens as a standalone node.
+            fs::remove_file(node.path("data/fleet.roster")).ok();
+            node.start();
+            release.assert_contents(&node, "corrected/expected", &["demo"]);
+        }
     }
 }
 
@@ -465,7 +483,7 @@ fn till_that_was_killed_during_a_rebase_completes_it_without_its_fleet() {
 #[test]
 fn stores_keep_their_touches_ballots_and_request_records() {
     let members = |release| (1..=3).map(move |number| (release, number));
-    for (release, number) in [V0_3, V0_4, V0_5].into_iter().flat_map(members) {
+    for (release, number) in [V0_3, V0_4, V0_5, V0_6].into_iter().flat_map(members) {
         let node = release.node(&format!("fleet/node-{number}"), "data");
         let store = open_store(node.path("data"));
         for name in ["demo", "quorum"] {
@@ -539,4 +557,87 @@ fn backups_of_a_configured_fleet_restore_with_new_identities() {
     let members = nodes.each_ref().map(Node::init).join(",");
     start_configured(&mut nodes, &members);
     V0_1.assert_fleet_serves(&nodes);
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "sets the nodes' clocks")]
+fn ticket_group_keeps_its_rights_its_data_and_its_tickets() {
+    let _turn = wait_for("the recorded ports", || {
+        TcpListener::bind(("127.0.0.1", GROUP_PORT - 1))
+    });
+    // Tickets last a year at most, so the nodes run at the time of the fixture.
+    let written: i64 = V0_6.read("group/time").trim().parse().unwrap();
+    let now = i64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs()).unwrap();
+    let new_node = || {
+        let mut node = Node::new(harness::program());
+        Clock::of(&mut node).set_ahead((written + 1 - now) * 1_000);
+        node
+    };
+    let mut ports = GROUP_PORT..;
+    let mut nodes = ["founder", "writer", "reader", "removed", "readmitted"].map(|name| {
+        let mut node = new_node();
+        copy(
+            &V0_6.path(&format!("group/{name}/data")),
+            &node.path("data"),
+        );
+        node.peer = ports.next().unwrap();
+        // Alone, so that no other node can make up for what this one has misread.
+        sharing::start(&mut node);
+        V0_6.assert_contents(&node, &format!("group/{name}/expected"), &["notes"]);
+        let recorded = V0_6.read(&format!("group/{name}/subscribers.json"));
+        assert_eq!(
+            sharing::rights(&sharing::subscription(&node)),
+            sharing::rights(&serde_json::from_str(&recorded).unwrap()),
+            "{name}"
+        );
+        node.stop();
+        node
+    });
+    nodes.iter_mut().for_each(sharing::start);
+    let [founder, writer, reader, removed, readmitted] = &nodes;
+    assert_group(&[founder, writer, readmitted], &[reader]);
+    assert_removed(removed);
+
+    let ticket = |name| {
+        V0_6.read(&format!("group/tickets/{name}"))
+            .trim()
+            .to_owned()
+    };
+    let [mut new_writer, mut new_reader] = [new_node(), new_node()];
+    sharing::start(&mut new_writer);
+    sharing::start(&mut new_reader);
+    let refused = try_cli(&new_writer, &["subscribe", &ticket("void")]);
+    assert!(
+        format!("{refused:?}").contains("no longer valid"),
+        "{refused:?}"
+    );
+    subscribe(&new_writer, &ticket("write"));
+    subscribe(&new_reader, &ticket("read"));
+    assert_group(
+        &[founder, writer, readmitted, &new_writer],
+        &[reader, &new_reader],
+    );
+
+    run(founder, "rm -r /probe");
+    for node in [
+        founder,
+        writer,
+        reader,
+        readmitted,
+        &new_writer,
+        &new_reader,
+    ] {
+        wait_for("the delete", || !run(node, "ls").contains("/probe"));
+        V0_6.assert_contents(node, "group/founder/expected", &["notes"]);
+    }
+    V0_6.assert_contents(removed, "group/removed/expected", &["notes"]);
+
+    run(
+        writer,
+        &format!("subscribers notes --remove {}", readmitted.peer_id()),
+    );
+    assert_group(&[founder, writer, &new_writer], &[reader, &new_reader]);
+    assert_removed(readmitted);
+    assert_writable(writer, "notes");
+    nodes.iter_mut().for_each(stop_and_verify);
 }
