@@ -102,6 +102,8 @@ impl Check for Conditions {
                     .alive
                     .get(&op.key)
                     .is_none_or(|puts| puts.values().all(|put| put.expiry.is_none()));
+                // An earlier attempt may have gone to another node.
+                self.asked.remove(&(*client, *request));
                 if plain {
                     self.asked.insert(
                         (*client, *request),
