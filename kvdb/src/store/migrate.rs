@@ -17,7 +17,13 @@ pub(super) struct Migration {
 }
 
 /// All steps, one for each older format that this program can still open.
-pub(super) const MIGRATIONS: &[Migration] = &[additive(1), additive(2), additive(3), additive(4)];
+pub(super) const MIGRATIONS: &[Migration] = &[
+    additive(1),
+    additive(2),
+    additive(3),
+    additive(4),
+    additive(5),
+];
 
 const fn additive(from: u32) -> Migration {
     Migration {
