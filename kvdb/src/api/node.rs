@@ -174,6 +174,7 @@ impl Node {
         Box::pin(Self::start(config))
     }
 
+    #[expect(clippy::too_many_lines, reason = "one step per part of the node")]
     async fn start(config: NodeConfig) -> Result<Self, OpenError> {
         let NodeOptions {
             data_dir,
