@@ -57,7 +57,9 @@ pub mod internal {
     pub use crate::precedence::{Role, is_derived};
     pub use crate::records::{PINNED_REQUESTS, displaced_id, refusal_id};
     pub use crate::reissue::manifest::{Fate, Manifest, Manifests, encloses, greatest};
-    pub use crate::replica::{Site, handle_writes, rewrite_rows, set_omitted, set_site};
+    pub use crate::replica::{
+        Site, end_writers, handle_writes, rewrite_rows, set_omitted, set_site,
+    };
     pub use crate::snapshot::purpose::{is_rebase, rebase_head};
     pub use crate::snapshot::switch::{built_vv, is_in_place, join_mirror, switch_steps};
     pub use crate::write::{Action, IfExpiry, Lifetime, Origin, Write, WriteOp};

@@ -157,6 +157,11 @@ mutations! {
     ReaderRelaysAll "group-reader-relays-all" "A node accepts any block from a read-only subscriber."
     MirrorUnpreserved "mirror-unpreserved" "Local commits change the mirror while a node catches up."
     MirrorValueUnawaited "mirror-value-unawaited" "A range counts as equal although one of its values has arrived only in part."
+    DataBeforeRights "group-data-before-rights" "A connection carries blocks before its rosters are exchanged."
+    LeavesOnOldAcks "group-leaves-on-old-acks" "A writer unsubscribes on acknowledgements from before it began to leave."
+    UnseenRemovalLifted "group-unseen-removal-lifted" "A readmission also cancels the removals that it has not seen."
+    ReadmissionMerges "group-readmission-merges" "A new ticket lets a node's refused writes in."
+    ReadersUnawaited "group-readers-unawaited" "A node reports that it has caught up although a connected reader has more."
 }
 
 #[cfg(not(feature = "mutations"))]

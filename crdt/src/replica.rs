@@ -357,6 +357,14 @@ pub fn set_site(replica: &mut Replica, site: Option<Site>) {
     replica.site = site;
 }
 
+/// Makes the next local write draw a new writer id, if the current one is among these.
+pub fn end_writers(replica: &mut Replica, ended: &BTreeSet<ReplicaId>) {
+    replica
+        .writer
+        .current
+        .take_if(|it| ended.contains(&it.replica));
+}
+
 /// Names the values that an edge replica's copy omits.
 pub fn set_omitted(replica: &mut Replica, omitted: Option<&Omitted>) {
     replica.reissues.omitted = omitted.cloned().unwrap_or_default();

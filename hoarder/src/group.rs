@@ -3,31 +3,35 @@
 //! [`Kvdb::share`](crate::Kvdb::share) and [`Kvdb::subscribe`](crate::Kvdb::subscribe) cover the usual case, and
 //! [`Kvdb::groups`](crate::Kvdb::groups) the rest.
 
+mod authors;
 mod departure;
 mod driver;
+mod messages;
 mod redeem;
 mod state;
-mod status;
+pub(crate) mod status;
+mod ticker;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use hoarder_proto::internal::group::Group;
+use hoarder_proto::internal::group::{ClashResolution, Group, NameClash, OBSTACLE_GRACE};
 #[doc(inline)]
 pub use hoarder_proto::internal::group::{
-    GroupError, Right, SubscriptionState, Ticket, TicketRefusal,
+    GroupError, Obstacle, Right, SubscriptionState, Ticket, TicketRefusal,
 };
 use hoarder_proto::join::InvitationSecret;
-use kvdb::internal::{forget_drop, peer_generations};
+use kvdb::internal::{Sharing, forget_drop, peer_generations};
 use kvdb::{DatabaseId, DatabaseInfo, DatabaseName, Node, PeerId};
 use tokio::time::{sleep, timeout};
 
 use crate::MemberName;
+use crate::driver::now;
 use crate::limits::{DEFAULT_DEADLINE, RETRY_DELAY};
-use departure::Departure;
 use driver::Driver;
 use state::failed;
-pub(crate) use state::{restrict_offline, shared_database};
+pub(crate) use state::restrict_offline;
+use status::confirmed_status;
 pub use status::{Link, Subscriber, Subscription};
 
 /// How long a change waits for the connected subscribers to hear of it.
@@ -60,27 +64,16 @@ impl Default for ShareOptions {
 #[non_exhaustive]
 pub struct SubscribeOptions {
     /// If this node has its own database of that name, its values become the group's. Otherwise, or if the node may
-    /// only read, the call fails.
+    /// only read, the call fails. A node that regains the right to write also brings in the writes that the group had refused,
+    /// instead of moving them to a file in `salvage/`.
     pub merge: bool,
 }
 
-/// What becomes of the values in a node's own database when it subscribes.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum OwnValues {
-    Merge,
-    /// The caller has not asked to merge them.
-    Private,
-    /// The group would not accept them.
-    Refused,
-}
-
-impl OwnValues {
-    fn of(options: &SubscribeOptions, is_reader: bool) -> Self {
-        match options.merge {
-            _ if is_reader => Self::Refused,
-            true => Self::Merge,
-            false => Self::Private,
-        }
+fn right_of(ticket: &Ticket) -> Right {
+    if ticket.read_only {
+        Right::Read
+    } else {
+        Right::Write
     }
 }
 
@@ -149,6 +142,7 @@ impl Groups {
                     return Err(GroupError::HasPeers { name, count });
                 }
                 generation = this.existing(&name).await?.generation;
+                this.discard_dead_values(&name).await?;
             }
             let right = if options.read_only {
                 Right::Read
@@ -184,18 +178,21 @@ impl Groups {
                 Some(mut group) => {
                     group.resume()?;
                     let generation = group.database().1;
-                    this.clear_name(
-                        &name,
-                        generation,
-                        OwnValues::of(&options, group.right() == Right::Read),
-                    )
-                    .await?;
-                    this.0
-                        .update_group(&name, |group, _| group.resume())
+                    this.prepare_copy(&name, generation, group.right(), options.merge)
                         .await?;
+                    let resumed = this.0.update_group(&name, |group, host| {
+                        group.resume()?;
+                        if options.merge {
+                            group.merge_copy(host);
+                        }
+                        Ok(())
+                    });
+                    resumed.await?;
                     this.open(&name, generation).await?;
                 }
-                None if this.0.is_paused(&name).await => this.0.set_paused(&name, None).await?,
+                None if this.0.inspect(&name, |it| it.is_paused).await == Ok(true) => {
+                    this.0.set_paused(&name, None).await?;
+                }
                 None => this.follow_peers(&name).await?,
             }
             Ok(name)
@@ -214,14 +211,14 @@ impl Groups {
         self.change(|this| async move {
             let (name, me) = (ticket.database.clone(), this.0.node.peer_id());
             this.check_name(&ticket, &options).await?;
-            this.clear_name(
-                &name,
-                ticket.generation,
-                OwnValues::of(&options, ticket.read_only),
-            )
-            .await?;
+            this.prepare_copy(&name, ticket.generation, right_of(&ticket), options.merge)
+                .await?;
             let joined = this.0.update(&name, |group, host| {
-                *group = Some(Group::join(me, &ticket, admission, group.as_ref(), host));
+                let group =
+                    group.insert(Group::join(me, &ticket, admission, group.as_ref(), host)?);
+                if options.merge {
+                    group.merge_copy(host);
+                }
                 Ok(())
             });
             joined.await?;
@@ -252,20 +249,34 @@ impl Groups {
         let generation = offered.await.map_err(|_| GroupError::Unreachable {
             cause: format!("no connected peer offers {name}; start one, or subscribe with a ticket from `kvdb share`"),
         })?;
-        self.clear_name(name, generation, OwnValues::Merge).await?;
+        self.clear_name(name, generation, Right::Write, true)
+            .await?;
         self.open(name, generation).await
     }
 
-    /// Waits until this node has what the group had when it subscribed, and what its connected subscribers have. There is no timeout.
+    /// Waits until this node has what the group had when it subscribed, and what its connected subscribers have. There is no timeout,
+    /// but the call fails with [`GroupError::Unreachable`] if an [`Obstacle`] other than a pause ends the wait.
     pub async fn caught_up(&self, name: &DatabaseName) -> Result<(), GroupError> {
+        let mut unblocked = now();
         loop {
-            let status = self.status(name).await?;
+            let status = confirmed_status(self, name).await?;
             match (status.right, status.state) {
                 (Right::Removed, _) => return Err(GroupError::Removed(name.clone())),
                 (_, SubscriptionState::Left) => return Err(GroupError::Left(name.clone())),
                 _ if status.is_caught_up => return Ok(()),
-                _ => sleep(RETRY_DELAY).await,
+                _ => {}
             }
+            match status
+                .obstacle
+                .filter(|it| it.ends_wait && status.state != SubscriptionState::Paused)
+            {
+                None => unblocked = now(),
+                Some(_) if unblocked.elapsed() < OBSTACLE_GRACE => {}
+                Some(Obstacle { message: cause, .. }) => {
+                    return Err(GroupError::Unreachable { cause });
+                }
+            }
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -290,8 +301,7 @@ impl Groups {
             let generation = group.map(|it| it.database().1);
             let generation = copy.as_ref().map(|it| it.generation).or(generation);
             let generation = generation.ok_or_else(|| GroupError::NotFound(name.clone()))?;
-            let departure = Departure::new(&this.0, &name, generation);
-            departure.run(copy.is_some(), force).await?;
+            departure::leave(&this.0, &name, generation, force).await?;
             this.0.announced(&name, ANNOUNCE_TIMEOUT).await;
             Ok(())
         })
@@ -322,7 +332,11 @@ impl Groups {
 
     /// This node's subscription to a database, with the subscribers. Without tickets, those are the peers that it has synced with.
     pub async fn status(&self, name: &DatabaseName) -> Result<Subscription, GroupError> {
-        Subscription::of(&self.0, name).await
+        self.0.check_plain(name)?;
+        let me = self.0.node.peer_id();
+        self.0
+            .inspect(name, |view| Subscription::of(view, name, me))
+            .await
     }
 
     /// The databases that this node shares by tickets, has left, or has paused.
@@ -371,42 +385,55 @@ impl Groups {
         {
             return Err(GroupError::OtherGroup(name.clone()));
         }
-        self.obstacle(
-            name,
-            ticket.generation,
-            OwnValues::of(options, ticket.read_only),
-        )
-        .await
-        .map(drop)
+        self.resolve_clash(name, ticket.generation, right_of(ticket), options.merge)
+            .await
+            .map(drop)
     }
 
-    /// An empty database that must make way for the group's. One with values is an error, unless it can merge with that.
-    async fn obstacle(
+    /// What becomes of the node's own database of that name, if it has one.
+    async fn resolve_clash(
         &self,
         name: &DatabaseName,
         generation: u64,
-        own: OwnValues,
-    ) -> Result<Option<DatabaseInfo>, GroupError> {
+        right: Right,
+        merge: bool,
+    ) -> Result<Option<ClashResolution>, GroupError> {
         let Some(info) = self.info(name).await? else {
             return Ok(None);
         };
-        let is_same = info.id == DatabaseId::of(name, generation);
-        let merges = own == OwnValues::Merge
-            || self
-                .0
-                .group(name)
-                .await
-                .is_some_and(|it| it.is_subscribed());
-        match info.keys {
-            _ if is_same && merges => Ok(None),
-            0 if is_same && self.0.merged(name).await.is_empty() => Ok(None),
-            0 => Ok(Some(info)),
-            _ if is_same && own == OwnValues::Refused => {
-                Err(GroupError::ReaderHasData(name.clone()))
-            }
-            _ if is_same => Err(GroupError::HasData(name.clone())),
-            _ => Err(GroupError::OtherGroup(name.clone())),
+        let (keys, has_same_id) = (info.keys, info.id == DatabaseId::of(name, generation));
+        let resolved = self.0.inspect(name, |&view| {
+            let clash = (view.group.is_none() || !has_same_id).then_some(NameClash {
+                view,
+                keys,
+                has_same_id,
+            });
+            clash.map(|it| it.resolve(name, right, merge)).transpose()
+        });
+        resolved.await?
+    }
+
+    /// Prepares the name for a ticket group.
+    async fn prepare_copy(
+        &self,
+        name: &DatabaseName,
+        generation: u64,
+        right: Right,
+        merge: bool,
+    ) -> Result<(), GroupError> {
+        if self.clear_name(name, generation, right, merge).await? == Some(ClashResolution::Merge) {
+            self.discard_dead_values(name).await?;
         }
+        Ok(())
+    }
+
+    /// A group gets the history of a database that enters it, but must not get the values that were deleted before.
+    async fn discard_dead_values(&self, name: &DatabaseName) -> Result<(), GroupError> {
+        let copy = self.0.copies.open(name).await.map_err(failed)?;
+        let is_done = Sharing::discard_dead_values(&copy).await.map_err(failed)?;
+        is_done.then_some(()).ok_or_else(|| GroupError::Unreachable {
+            cause: format!("cannot discard the deleted values of {name} while a peer downloads it; try again later"),
+        })
     }
 
     /// Lets the name take this generation.
@@ -414,10 +441,15 @@ impl Groups {
         &self,
         name: &DatabaseName,
         generation: u64,
-        own: OwnValues,
-    ) -> Result<(), GroupError> {
-        let node = &self.0.node;
-        if let Some(empty) = self.obstacle(name, generation, own).await? {
+        right: Right,
+        merge: bool,
+    ) -> Result<Option<ClashResolution>, GroupError> {
+        let (node, resolution) = (
+            &self.0.node,
+            self.resolve_clash(name, generation, right, merge).await?,
+        );
+        if resolution == Some(ClashResolution::Remove) {
+            let empty = self.existing(name).await?;
             node.remove_copy(name, empty.generation)
                 .await
                 .map_err(failed)?;
@@ -425,7 +457,7 @@ impl Groups {
         if self.info(name).await?.is_none() {
             forget_drop(node, name).await.map_err(failed)?;
         }
-        Ok(())
+        Ok(resolution)
     }
 
     async fn open(&self, name: &DatabaseName, generation: u64) -> Result<(), GroupError> {

@@ -52,6 +52,7 @@ pub mod internal {
     pub use crate::fleet::replicas::change_grant;
     pub use crate::fleet::tolerance::LeastTolerance;
     pub use crate::fleet::writes::WriteFailure;
+    pub use crate::group::status::confirmed_status;
     pub use crate::handle::{
         CallError, Committed, Databases, Handle, Location, Split, Summary, Width,
     };
@@ -62,6 +63,7 @@ pub mod internal {
     pub use crate::read::snapshot::list_keys;
     pub use crate::replica::{backlog::confirms, downloaded, edge_of, has_discarded, knows_time};
     pub use crate::salvage::SalvageFile;
+    pub use hoarder_proto::internal::group::OBSTACLE_GRACE;
     pub use hoarder_proto::internal::{Fault, Offer, Resolution, Round, Sequel, Ticket, Verdict};
     pub use hoarder_proto::internal::{
         Grant, LastSync, LastVitals, Outcome, replica_states, replica_vitals, site_grant,

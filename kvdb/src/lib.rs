@@ -80,7 +80,9 @@ pub mod internal {
     pub use crate::transport::{
         EventLoop, LOGIN_REJECTED, lacks_protocol, proxy_local_addresses, trust_bundle,
     };
-    pub use crate::transport::{Exchange, predates_0_5, runs_0_5_or_later};
+    pub use crate::transport::{
+        Exchange, OpenError as StreamError, predates_0_5, runs_0_5_or_later,
+    };
     pub use kvdb_proto::clock::internal::Offset;
     pub use kvdb_proto::internal::car::CarError;
     pub use kvdb_proto::internal::{

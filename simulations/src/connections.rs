@@ -96,13 +96,9 @@ impl World {
             .nodes
             .get(to)
             .is_some_and(|node| node.process().is_some() && node.frozen.is_none());
-        let refused = passes
-            && dials
-            && self
-                .nodes
-                .get(to)
-                .is_some_and(|node| node.process().is_none());
-        if passes && dials && listens {
+        let is_denied = self.tier_between(from, to).is_none();
+        let refused = passes && dials && (is_denied || self.process(to).is_none());
+        if passes && dials && listens && !is_denied {
             let incarnation = self.incarnation(to);
             if let Some(conn) = self.net.conns.get_mut(&id) {
                 conn.established = true;
@@ -153,6 +149,7 @@ impl World {
             ) else {
                 continue;
             };
+            self.gate_connected(me, other);
             self.input(
                 me,
                 Input::Connected {
@@ -262,6 +259,9 @@ impl World {
         self.net.forget(id);
         if let Some(peer) = self.peer_of(other) {
             self.input_to(me, incarnation, Input::Disconnected { peer, left });
+        }
+        if left == 0 && self.lives(me, incarnation) {
+            self.gate_disconnected(me, other, side == Side::First);
         }
     }
 

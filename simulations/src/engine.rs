@@ -570,6 +570,7 @@ impl World {
             return;
         }
         self.cut_connections(id, how != End::Power);
+        self.audit_disk_fault(id, how);
         let Some(node) = self.nodes.get_mut(id) else {
             return;
         };
@@ -597,6 +598,7 @@ impl World {
                 batches
             }
         };
+        self.apply_disk_fault_to_group(id, how);
         self.note(Some(id), "ended", || {
             format!("{how:?}, {lost} batches lost")
         });

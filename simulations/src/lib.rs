@@ -62,6 +62,7 @@ mod driver;
 mod engine;
 pub mod faults;
 pub mod fleet;
+mod gate;
 mod groups;
 mod hostile;
 mod maintenance;

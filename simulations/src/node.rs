@@ -13,6 +13,7 @@ use kvdb_proto::engine::machine::{Engine, Reply};
 use kvdb_proto::engine::queue::WorkQueue;
 use kvdb_proto::engine::sync_schedule::SyncSchedule;
 use kvdb_proto::identity::peer_of;
+use kvdb_proto::replication::access::Gatekeeper;
 use kvdb_proto::replication::backend::PlainView;
 use kvdb_proto::replication::gossip::GossipOptions;
 use kvdb_proto::replication::machine::{NetMachine, NetMachineOptions};
@@ -104,6 +105,9 @@ pub struct Process {
     pub engine: Engine<SimDisk>,
     /// Replication.
     pub machine: NetMachine<Reservation>,
+    pub(crate) gate: Gatekeeper,
+    /// The uptime for which the gate's timer is set.
+    pub(crate) gate_wake: Option<std::time::Duration>,
     pub(crate) queue: WorkQueue<(usize, Sender)>,
     /// Work that waits for inbox capacity, with its deadline.
     pub(crate) lobby: VecDeque<(Time, Task, usize, Sender)>,
@@ -303,6 +307,8 @@ impl Node {
         self.life = Life::Up(Box::new(Process {
             engine,
             machine,
+            gate: Gatekeeper::default(),
+            gate_wake: None,
             queue: WorkQueue::default(),
             lobby: VecDeque::new(),
             turn: Vec::new(),

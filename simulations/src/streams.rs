@@ -26,7 +26,11 @@ use crate::world::{Event, World};
 impl World {
     pub(crate) fn open_stream(&mut self, id: NodeId, peer: PeerId) {
         let incarnation = self.incarnation(id);
-        let to = self.node_of(&peer);
+        let may_sync = |to: &NodeId| {
+            self.tier_between(id, *to)
+                .is_some_and(|it| it.permits("/kvdb/sync/1"))
+        };
+        let to = self.node_of(&peer).filter(may_sync);
         let found = to.and_then(|to| Some((to, self.net.conns_of(id, to).next()?)));
         let Some((to, (conn, _))) = found else {
             let failed = Input::StreamOpened(peer, Err("not connected".to_owned()));

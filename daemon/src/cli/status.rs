@@ -52,6 +52,7 @@ fn for_pipe(response: &StatusResponse, server: &ServerArgs) -> Result<(), Failur
     print_lines(status.peers.iter().map(peer_line))?;
     status.health.iter().for_each(health::note_problems);
     transfers::lines(&response.transfers).iter().for_each(note);
+    not_caught_up(response).for_each(note);
     conflicts(response).for_each(note);
     unused_quotas(response).for_each(note);
     warnings(response).for_each(note);
@@ -73,6 +74,7 @@ fn for_terminal(response: &StatusResponse, server: &ServerArgs) -> Result<(), Fa
         .is_none_or(|it| it.conditions.is_empty());
     problems.extend(readiness(status, unexplained));
     problems.extend(transfers::lines(&response.transfers));
+    problems.extend(not_caught_up(response));
     problems.extend(conflicts(response));
     problems.extend(unused_quotas(response));
     problems.extend(warnings(response));
@@ -163,6 +165,11 @@ fn readiness(status: &Status, with_databases: bool) -> Vec<String> {
     not_ready
         .chain(waiting.map(|it| format!("waiting {} for {}", it.name, it.cause)))
         .collect()
+}
+
+fn not_caught_up(response: &StatusResponse) -> impl Iterator<Item = String> {
+    let names = response.not_caught_up.keys();
+    names.map(|name| format!("{name} has not caught up; see `kvdb subscribers {name}`"))
 }
 
 fn conflicts(response: &StatusResponse) -> impl Iterator<Item = String> {

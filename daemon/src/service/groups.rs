@@ -1,5 +1,6 @@
 //! Tickets, subscriptions and subscribers of a standalone peer.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crdt::internal::partition::base_name;
@@ -8,7 +9,7 @@ use hoarder::group::{
     GroupError, Groups, Link, ShareOptions, SubscribeOptions, Subscriber, Subscription,
     SubscriptionState,
 };
-use kvdb::health::Reason;
+use hoarder::internal::confirmed_status;
 use kvdb::{DatabaseName, PeerId};
 use kvdb_client::api;
 
@@ -123,9 +124,16 @@ pub(crate) async fn subscribe(
 pub(crate) async fn status(
     caller: &Caller,
     name: &DatabaseName,
+    confirmed: bool,
 ) -> Result<api::Subscription, Problem> {
     let service = caller.authorize_in(Scope::Read, name, Target::Database)?;
-    let mut document = describe(service.kvdb.groups()?, name).await?;
+    let groups = service.kvdb.groups()?;
+    let mut document = if confirmed {
+        let _slot = caller.slot(Resource::Waits).await?;
+        document(confirmed_status(groups, name).await?)
+    } else {
+        describe(groups, name).await?
+    };
     document.transfers = super::transfers::list(&service.kvdb).await;
     // The token may be limited to this database.
     document
@@ -206,17 +214,25 @@ fn find<'a>(
 }
 
 async fn describe(groups: &Groups, name: &DatabaseName) -> Result<api::Subscription, Problem> {
-    let status = groups.status(name).await?;
+    Ok(document(groups.status(name).await?))
+}
+
+fn document(status: Subscription) -> api::Subscription {
     let mut document = api::Subscription::default();
     document.caught_up = status.is_caught_up;
-    document.database = name.to_string();
+    document.database = status.database.to_string();
     document.has_tickets = status.has_tickets;
     document.missing_blocks = status.missing;
+    document.obstacle = status
+        .obstacle
+        .filter(|it| it.ends_wait)
+        .map(|it| it.message);
+    document.refused_blocks = status.refused;
     document.right = right(status.right).into();
     document.state = state(status.state).into();
     document.subscribers = status.subscribers.iter().map(subscriber).collect();
     document.unsent_blocks = status.unsent;
-    Ok(document)
+    document
 }
 
 fn subscriber(subscriber: &Subscriber) -> api::Subscriber {
@@ -230,6 +246,7 @@ fn subscriber(subscriber: &Subscriber) -> api::Subscriber {
         _ => "offline",
     });
     document.name = subscriber.name.as_ref().map(|it| it.as_str().to_owned());
+    document.outdated = subscriber.is_outdated;
     document.peer_id = subscriber.peer.to_string();
     document.right = right(subscriber.right).into();
     document.state = state(subscriber.state).into();
@@ -248,44 +265,49 @@ fn state(state: SubscriptionState) -> &'static str {
     match state {
         SubscriptionState::Active => "active",
         SubscriptionState::Paused => "paused",
+        SubscriptionState::Unavailable => "unavailable",
         _ => "left",
     }
 }
 
-/// At most one finding for each reason, about the groups that have shut this node out while it still has their data.
-pub(super) async fn findings(service: &Service) -> Vec<Finding> {
-    let Ok(groups) = service.kvdb.groups() else {
-        return Vec::new();
-    };
-    let mut findings = Vec::<Finding>::new();
-    for name in groups.names().await {
-        let found = groups.status(&name).await.ok().as_ref().and_then(finding);
-        let is_new = |new: &Finding| findings.iter().all(|it| it.0 != new.0);
-        let found = found.filter(is_new);
-        findings.extend(found);
+/// The databases that this node shares by tickets or has paused.
+async fn subscriptions(service: &Service) -> Vec<Subscription> {
+    let mut all = Vec::new();
+    if let Ok(groups) = service.kvdb.groups() {
+        for name in groups.names().await {
+            all.extend(groups.status(&name).await);
+        }
     }
-    findings
+    all.retain(|it| {
+        it.state == SubscriptionState::Paused
+            || (it.has_tickets && it.state != SubscriptionState::Left)
+    });
+    all
 }
 
-fn finding(status: &Subscription) -> Option<Finding> {
-    let links = status.subscribers.iter().map(|it| it.link);
-    let mut connected = links.filter(|it| !matches!(it, Link::Local | Link::Offline));
-    let is_refused =
-        connected.next() == Some(Link::Refuses) && connected.all(|it| it == Link::Refuses);
-    let (reason, problem) = match status.right {
-        _ if status.state == SubscriptionState::Left => return None,
-        Right::Removed => (Reason::Removed, "this node was removed from the group of"),
-        _ if is_refused => (
-            Reason::Refused,
-            "no connected subscriber accepts this node in the group of",
-        ),
-        _ => return None,
-    };
-    let name = &status.database;
-    let message = format!(
-        "{problem} {name}; subscribe again with a new ticket, or save what you need with `kvdb export` and run `kvdb unsubscribe {name} --force`"
-    );
-    Some((reason, message))
+pub(super) async fn not_caught_up(service: &Service) -> BTreeMap<String, Vec<String>> {
+    let peers = |it: &Subscription| strings(it.subscribers.iter().map(|it| it.peer));
+    let behind = subscriptions(service)
+        .await
+        .into_iter()
+        .filter(|it| !it.is_caught_up);
+    behind
+        .map(|it| (it.database.to_string(), peers(&it)))
+        .collect()
+}
+
+/// One finding for each reason, about the first database with that obstacle.
+pub(super) async fn findings(service: &Service) -> Vec<Finding> {
+    let mut findings = BTreeMap::new();
+    // The store reports an unavailable copy itself, with the cause.
+    let available = subscriptions(service)
+        .await
+        .into_iter()
+        .filter(|it| it.state != SubscriptionState::Unavailable);
+    for obstacle in available.filter_map(|it| it.obstacle) {
+        findings.entry(obstacle.reason).or_insert(obstacle.message);
+    }
+    findings.into_iter().collect()
 }
 
 #[cfg(test)]

@@ -28,11 +28,11 @@ pub(crate) async fn run(service: &Service) -> Infallible {
 
 async fn report(service: &Service) -> Infallible {
     let mut unconfirmed = service.is_unconfirmed_founder().await;
-    let mut shut_out = Vec::new();
+    let mut obstacles = Vec::new();
     loop {
         // A stalled disk must not hold up the other findings.
         let checked = tokio::time::timeout(MONITOR_INTERVAL, groups::findings(service)).await;
-        shut_out = checked.unwrap_or(shut_out);
+        obstacles = checked.unwrap_or(obstacles);
         let founding = service.check_founding(&mut unconfirmed).await;
         let open = kvdb::task::spawn_blocking(open_files).await.ok().flatten();
         let certificates = service.certificates.lock().clone();
@@ -46,7 +46,7 @@ async fn report(service: &Service) -> Infallible {
             quotas(&service.quotas.report()),
             founding,
         ];
-        let findings = findings.into_iter().flatten().chain(shut_out.clone());
+        let findings = findings.into_iter().flatten().chain(obstacles.clone());
         service.node.set_findings(findings.collect());
         tokio::time::sleep(MONITOR_INTERVAL).await;
     }

@@ -102,6 +102,8 @@ async fn status(caller: &Caller) -> Result<api::StatusResponse, Problem> {
         watchers: status.watchers,
     });
     response.disk_by_database = disk_by_database;
+    response.not_caught_up = super::groups::not_caught_up(service).await;
+    response.status.caught_up &= response.not_caught_up.is_empty();
     response.transfers = super::transfers::list(&service.kvdb).await;
     Ok(response)
 }

@@ -1,26 +1,42 @@
 //! A database that standalone peers share by tickets. Each subscriber keeps a [`Group`], whose roster is a set of signed changes.
 //!
-//! **The rule.** Any writer can admit a node, remove it, or make it read-only. A node accepts a change, of the roster or of the
-//! data, only if its sender or its author is a writer; so what a former writer did counts if a remaining writer received it before
-//! hearing of the restriction, and a reader discards the rest.
+//! **The rule.** Any writer can admit a node, remove it, or make it read-only. A restriction holds until a new ticket lifts it by name.
+//! What a restricted node did counts if a remaining writer received it before hearing of the restriction, and the other nodes undo the
+//! rest. Two nodes exchange rosters before blocks, so each hears what the other knows first.
 //!
 //! `tests.rs` is the model, and `docs/design/groups.md` has the reasons.
 
+mod clash;
 mod codec;
+mod declaration;
+mod departure;
 mod error;
+mod exchange;
 mod machine;
+mod obstacle;
+mod rollback;
 mod roster;
 #[cfg(test)]
 mod tests;
 mod ticket;
+mod view;
 
+use crdt::{ReplicaId, VersionVector};
+
+pub use clash::{ClashResolution, NameClash};
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use codec::read_any;
-pub use codec::{PROTOCOL, Request, Response};
+pub use codec::{GroupProtocol, Request, Response};
+pub use declaration::LocalCopy;
+pub use departure::{Departure, DepartureStep};
 pub use error::{GroupError, TicketRefusal};
-pub use machine::{Group, Host, Rollback, missing, union, unsent, unsent_on_leaving};
+pub use exchange::RosterCall;
+pub use machine::{Group, Host, TicketAdmission};
+pub use obstacle::{Obstacle, obstacle};
+pub use rollback::Rollback;
 pub use roster::{GroupId, Presence, Right, Roster, SubscriptionState};
 pub use ticket::Ticket;
+pub use view::SubscriptionView;
 
 /// Most nodes with a copy of one database. Replication remembers the progress of that many absent peers.
 pub const MAX_SUBSCRIBERS: usize = kvdb_proto::replication::limits::MAX_KNOWN_HOLDERS;
@@ -28,3 +44,28 @@ pub const MAX_SUBSCRIBERS: usize = kvdb_proto::replication::limits::MAX_KNOWN_HO
 pub const MAX_CHANGES: usize = 2_048;
 /// Longest request or response. Unauthenticated peers can send a request.
 pub const MAX_MESSAGE_BYTES: u64 = 2 << 20;
+/// Most entries of a version vector in a message or a record.
+const MAX_VECTOR_ENTRIES: usize = 16_384;
+/// Most cutoffs that one node declares. The blocks of further writer ids travel only from writers, or below a block that counts.
+const MAX_CUTOFFS: usize = 4_096;
+/// Most cutoffs of a roster, so that it fits into a message.
+const MAX_ROSTER_CUTOFFS: usize = 8 * MAX_CUTOFFS;
+/// How long an obstacle must last to end a wait. A writer that connects just after a reader removes most.
+pub const OBSTACLE_GRACE: crate::Moment = crate::Moment::from_secs(2);
+
+/// The number of blocks in `wanted` that `present` lacks.
+pub fn missing(wanted: &VersionVector, present: &VersionVector) -> u64 {
+    let gap = |(replica, seq): (ReplicaId, u64)| seq.saturating_sub(present.get(&replica));
+    wanted.iter().map(gap).fold(0, u64::saturating_add)
+}
+
+/// The blocks that any of these has.
+pub fn union<'a>(vectors: impl Iterator<Item = &'a VersionVector>) -> VersionVector {
+    let mut all = VersionVector::default();
+    vectors.for_each(|it| all.merge(it));
+    all
+}
+
+fn bounded(blocks: &VersionVector) -> VersionVector {
+    blocks.iter().take(MAX_VECTOR_ENTRIES).collect()
+}

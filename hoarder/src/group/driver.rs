@@ -1,53 +1,38 @@
-//! Drives a node's [`Group`]s: stores their changes, puts their rules in force, and carries their messages.
+//! Drives a node's [`Group`]s: gives them their inputs, stores their changes, and puts their rules in force.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crdt::internal::partition::is_partition;
 use crdt::{VersionVector, Zip215};
-use futures::StreamExt as _;
-use futures::stream::BoxStream;
 use hoarder_proto::internal::group::{
-    Group, GroupError, Host, MAX_MESSAGE_BYTES, PROTOCOL, Presence, Request, Response, Right,
-    Rollback, SubscriptionState,
+    Departure, Group, GroupError, GroupId, GroupProtocol, Host, LocalCopy, Presence, Right,
+    SubscriptionState, SubscriptionView,
 };
-use kvdb::internal::{Exchange, Sharing};
-use kvdb::{
-    DatabaseId, DatabaseName, Multiaddr, Node, OpenDatabaseError, PeerId, RepairLoss, Stream,
-};
+use kvdb::internal::Sharing;
+use kvdb::{DatabaseId, DatabaseName, Multiaddr, Node, OpenDatabaseError, PeerId};
 use kvdb_proto::internal::GroupRules;
+use kvdb_proto::replication::internal::PeerStates;
 use tokio::sync::{Mutex, Notify};
-use tokio::task::{AbortHandle, JoinHandle};
+use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
+use super::authors::AuthorCache;
+use super::messages::serve;
 use super::state::{State, failed};
+use super::ticker::Ticker;
 use crate::MemberName;
-use crate::driver::{now, wall_ms};
+use crate::driver::wall_ms;
 use crate::limits::RETRY_DELAY;
 use crate::local::LocalCopies;
-use crate::salvage::SalvageFile;
-
-const EXCHANGE: Exchange = Exchange {
-    protocol: PROTOCOL,
-    request_bytes: MAX_MESSAGE_BYTES,
-    response_bytes: MAX_MESSAGE_BYTES,
-    timeout: Duration::from_secs(30),
-};
-/// Most requests that a node serves at once.
-const MAX_SERVED: usize = 64;
-/// Between looks at the connections. It also gathers the changes that a node forwards.
-const TICK: Duration = Duration::from_millis(500);
-/// After a failed exchange or rollback.
-const BACKOFF: Duration = Duration::from_secs(3);
-/// An admission reconnects the guest, which must first have read the response.
-const LINGER: Duration = Duration::from_millis(200);
 
 /// The subscriptions, and what the node has been told of them.
 #[derive(Debug, Default)]
 struct Applied {
     state: State,
+    authors: AuthorCache,
     rules: Option<GroupRules>,
     kept: BTreeMap<PeerId, Vec<Multiaddr>>,
 }
@@ -62,7 +47,7 @@ pub(super) struct Driver {
     has_key: bool,
     applied: Mutex<Applied>,
     /// Requests may be due.
-    is_changed: AtomicBool,
+    pub(super) is_changed: AtomicBool,
     wake: Arc<Notify>,
     /// They hold the driver only while they work, so that dropping the node's handles stops it.
     tasks: parking_lot::Mutex<Vec<AbortHandle>>,
@@ -72,15 +57,6 @@ impl Drop for Driver {
     fn drop(&mut self) {
         self.close();
     }
-}
-
-/// Asks a connected peer.
-pub(super) async fn ask(node: &Node, peer: PeerId, request: &Request) -> Option<Response> {
-    Response::decode(
-        EXCHANGE
-            .try_call(&node.streams()?, peer, &request.encode())
-            .await?,
-    )
 }
 
 impl Driver {
@@ -95,6 +71,7 @@ impl Driver {
         let (shared, groups) = (state.shared_database().cloned(), state.groups.clone());
         let driver = Arc::new(Self {
             copies: LocalCopies::new(node.clone()),
+            wake: Sharing(&node).stream_signal(),
             node,
             changing: Mutex::default(),
             name,
@@ -104,19 +81,20 @@ impl Driver {
                 ..Applied::default()
             }),
             is_changed: true.into(),
-            wake: Arc::default(),
             tasks: parking_lot::Mutex::default(),
         });
         if let (Some(name), Err(error)) = (shared, driver.check_private()) {
             return Err(format!("{name} is shared by tickets, but {error}"));
         }
-        if let Some(incoming) = driver
-            .node
-            .streams()
-            .and_then(|it| it.accept_queued(PROTOCOL))
-        {
-            let server = kvdb::task::spawn(serve(Arc::downgrade(&driver), incoming));
-            driver.tasks.lock().push(server.abort_handle());
+        for protocol in [GroupProtocol::V2, GroupProtocol::V1] {
+            if let Some(incoming) = driver
+                .node
+                .streams()
+                .and_then(|it| it.accept_queued(protocol.name()))
+            {
+                let server = kvdb::task::spawn(serve(Arc::downgrade(&driver), protocol, incoming));
+                driver.tasks.lock().push(server.abort_handle());
+            }
         }
         driver.apply(&mut *driver.applied.lock().await).await;
         for (name, group) in groups.iter().filter(|it| it.1.is_subscribed()) {
@@ -170,18 +148,59 @@ impl Driver {
         names.into_iter().cloned().collect()
     }
 
-    /// A pause does not outlast its generation.
-    pub(super) async fn is_paused(&self, name: &DatabaseName) -> bool {
-        let Some(generation) = self.applied.lock().await.state.paused.get(name).copied() else {
-            return false;
-        };
-        let copy = self.copies.open(name).await;
-        copy.is_ok_and(|it| it.id() == DatabaseId::of(name, generation))
+    /// Reads something from each group.
+    pub(super) async fn map_groups<T>(&self, read: impl Fn(&Group) -> T) -> Vec<T> {
+        self.applied
+            .lock()
+            .await
+            .state
+            .groups
+            .values()
+            .map(read)
+            .collect()
     }
 
-    pub(super) async fn merged(&self, name: &DatabaseName) -> VersionVector {
-        let copy = self.copies.open(name).await;
-        copy.map(|it| it.merged()).unwrap_or_default()
+    pub(super) async fn name_of(&self, id: &GroupId) -> Option<DatabaseName> {
+        let groups = &self.applied.lock().await.state.groups;
+        let (name, _) = groups.iter().find(|(_, it)| it.id() == id)?;
+        Some(name.clone())
+    }
+
+    /// Judges a database's subscription, with or without tickets.
+    pub(super) async fn inspect<T>(
+        &self,
+        name: &DatabaseName,
+        judge: impl FnOnce(&SubscriptionView<'_>) -> T,
+    ) -> Result<T, GroupError> {
+        let opened = self.copies.open(name).await;
+        let Applied { state, authors, .. } = &mut *self.applied.lock().await;
+        // A database that was created after leaving is not the group's.
+        let is_missing = matches!(opened, Err(OpenDatabaseError::NotFound(_)));
+        let group = state
+            .groups
+            .get(name)
+            .filter(|it| it.is_subscribed() || is_missing);
+        let id = match (group, &opened) {
+            (Some(group), _) => group.database_id(),
+            (None, Ok(database)) => database.id(),
+            (None, Err(_)) if is_missing => return Err(GroupError::NotFound(name.clone())),
+            (None, Err(error)) => return Err(failed(error)),
+        };
+        let (peers, mut anonymous) = (&Sharing(&self.node).peers(id).await, LocalCopy::default());
+        let copy = match (group, opened) {
+            (None, Ok(database)) => {
+                anonymous.merged = database.merged();
+                Some(&anonymous)
+            }
+            (_, opened) => authors.read(name, opened).await,
+        };
+        let is_paused = state.is_paused(name, id);
+        Ok(judge(&SubscriptionView {
+            group,
+            copy,
+            peers,
+            is_paused,
+        }))
     }
 
     pub(super) async fn set_paused(
@@ -199,23 +218,29 @@ impl Driver {
         Ok(())
     }
 
-    pub(super) async fn set_leaving(&self, database: Option<DatabaseId>) {
+    pub(super) async fn set_departure(&self, departure: Option<Departure>) {
         let mut applied = self.applied.lock().await;
-        (applied.state.leaving, applied.state.is_withdrawn) = (database, false);
+        applied.state.departure = departure;
         self.apply(&mut applied).await;
         self.hurry();
     }
 
-    pub(super) async fn withdraw_leaving(&self) {
-        let mut applied = self.applied.lock().await;
-        applied.state.is_withdrawn = true;
-        self.apply(&mut applied).await;
-    }
-
-    async fn is_leaving(&self, name: &DatabaseName) -> bool {
+    /// What this node says of itself in a group.
+    pub(super) async fn presence(&self, name: &DatabaseName, id: DatabaseId) -> Presence {
         let state = &self.applied.lock().await.state;
-        let id = |group: &Group| DatabaseId::of(name, group.database().1);
-        state.leaving.is_some() && state.leaving == state.groups.get(name).map(id)
+        let is_leaving = state
+            .departure
+            .as_ref()
+            .is_some_and(|it| it.database() == id);
+        Presence {
+            state: if is_leaving || state.is_paused(name, id) {
+                SubscriptionState::Paused
+            } else {
+                SubscriptionState::Active
+            },
+            name: self.name.clone(),
+            addresses: self.node.dialable_addresses(),
+        }
     }
 
     /// Changes or creates a group. Nothing changes unless that succeeds and is stored. Not cancel safe.
@@ -224,9 +249,18 @@ impl Driver {
         name: &DatabaseName,
         change: impl FnOnce(&mut Option<Group>, &mut Host<'_>) -> Result<T, GroupError>,
     ) -> Result<T, GroupError> {
-        let merged = &self.merged(name).await;
-        let mut applied = self.applied.lock().await;
+        let opened = self.copies.open(name).await;
+        let applied = &mut *self.applied.lock().await;
         let mut group = applied.state.groups.get(name).cloned();
+        // Read under the lock, so that no update sees older inputs than the one before it.
+        let peers = &match &group {
+            Some(group) => Sharing(&self.node).peers(group.database_id()).await,
+            None => PeerStates {
+                connections: Sharing(&self.node).connections(),
+                ..PeerStates::default()
+            },
+        };
+        let copy = applied.authors.read(name, opened).await;
         let result = {
             let (signer, verifier) = (&*self.node.signer(), &mut Zip215(rand::rng()));
             change(
@@ -235,23 +269,28 @@ impl Driver {
                     signer,
                     verifier,
                     now_ms: wall_ms(),
-                    merged,
+                    copy,
+                    peers,
                 },
             )?
         };
-        if let Some(group) = group {
-            let before = applied.state.groups.get(name);
-            let is_new = !before.is_some_and(|it| it.is_stored_as(&group));
-            let rights = |it: &Group| it.roster().rights();
-            let changes = is_new.then(|| (before.map(rights).unwrap_or_default(), rights(&group)));
-            applied.state.put_group(&self.node, group).await?;
-            if let Some((before, after)) = changes {
-                log_changes(name, &before, &after);
-                self.apply(&mut applied).await;
-                self.is_changed.store(true, SeqCst);
-                if before.is_empty() {
-                    self.wake.notify_one();
-                }
+        let Some(group) = group else {
+            return Ok(result);
+        };
+        let before = applied.state.groups.get(name);
+        let is_new = !before.is_some_and(|it| it.is_stored_as(&group));
+        let has_new_rules = is_new || !before.is_some_and(|it| it.has_streams_of(&group));
+        let rights = |it: &Group| it.roster().rights();
+        let changes = is_new.then(|| (before.map(rights).unwrap_or_default(), rights(&group)));
+        applied.state.put_group(&self.node, group).await?;
+        if has_new_rules {
+            self.apply(applied).await;
+        }
+        if let Some((before, after)) = changes {
+            log_changes(name, &before, &after);
+            self.is_changed.store(true, SeqCst);
+            if before.is_empty() {
+                self.wake.notify_one();
             }
         }
         Ok(result)
@@ -301,7 +340,7 @@ impl Driver {
         applied.kept = wanted;
     }
 
-    fn hurry(&self) {
+    pub(super) fn hurry(&self) {
         self.is_changed.store(true, SeqCst);
         self.wake.notify_one();
     }
@@ -321,83 +360,6 @@ impl Driver {
         };
         drop(timeout(limit, heard).await);
     }
-
-    async fn respond(&self, peer: PeerId, request: Request) -> Option<Response> {
-        let name = {
-            let groups = &self.applied.lock().await.state.groups;
-            let found = groups.iter().find(|it| it.1.id() == request.group());
-            found.map(|it| it.0.clone())
-        };
-        let Some(name) = name else {
-            return Some(request.refusal());
-        };
-        let response =
-            self.update_group(&name, |group, host| Ok(group.respond(peer, &request, host)));
-        let response = response.await.ok()?;
-        match response {
-            Response::Admitted(..) => self.hurry(),
-            Response::Roster(_) => self.is_changed.store(true, SeqCst),
-            _ => {}
-        }
-        Some(response)
-    }
-
-    /// Exchanges rosters with a peer, until they agree or the next tick is as good.
-    async fn exchange(self: Arc<Self>, name: DatabaseName, peer: PeerId) -> Option<()> {
-        for _ in 0..2 {
-            let Some(request) = self.group(&name).await.and_then(|it| it.request(&peer)) else {
-                break;
-            };
-            let response = ask(&self.node, peer, &request).await?;
-            let handled = self.update_group(&name, |group, host| {
-                group.responded(peer, &request, response, host);
-                Ok(())
-            });
-            handled.await.ok()?;
-        }
-        Some(())
-    }
-
-    async fn rollback_due(&self, name: &DatabaseName, now: Duration) -> Option<Rollback> {
-        let copy = self.copies.open(name).await.ok()?;
-        let sessions = Sharing(&self.node).sessions(copy.id()).await.into_iter();
-        let sessions = sessions
-            .map(|(peer, (durable, _))| (peer, durable))
-            .collect();
-        let author = |replica: &_| copy.author(replica).ok().flatten();
-        let mut applied = self.applied.lock().await;
-        let group = applied.state.groups.get_mut(name)?;
-        group.rollback(&copy.merged(), &sessions, author, now)
-    }
-
-    async fn roll_back(self: Arc<Self>, name: DatabaseName, plan: Rollback) -> Option<()> {
-        let replace = async {
-            let copy = self.copies.open(&name).await.map_err(failed)?;
-            let (node, owned) = (self.node.clone(), name.clone());
-            let file = kvdb::task::spawn_blocking(move || SalvageFile::create(node, &owned)).await;
-            let mut file = file.map_err(failed)?.map_err(failed)?;
-            file.elsewhere = plan.accepted;
-            let path = file.path().to_owned();
-            let repaired = copy
-                .repair(plan.from, RepairLoss::Accept, Box::new(file))
-                .await;
-            if repaired.is_err() {
-                // The values are still in the copy, or an earlier attempt has saved them.
-                SalvageFile::remove_if_empty(&path);
-            }
-            repaired.map(|_| path).map_err(failed)
-        };
-        match replace.await {
-            Ok(path) => {
-                tracing::warn!(database = %name, saved_to = %path.display(), "discarded writes of a former writer that the group has refused");
-                Some(())
-            }
-            Err(error) => {
-                tracing::warn!(database = %name, %error, "cannot discard the writes that the group has refused; will retry");
-                None
-            }
-        }
-    }
 }
 
 fn log_changes(
@@ -412,152 +374,5 @@ fn log_changes(
     {
         let right = after.get(peer).unwrap_or(&Right::Removed);
         tracing::info!(%database, %peer, ?right, "a subscriber's right has changed");
-    }
-}
-
-async fn serve(driver: Weak<Driver>, incoming: BoxStream<'static, (PeerId, Stream)>) {
-    let respond = |(peer, stream)| {
-        let driver = driver.clone();
-        async move {
-            let _pin = driver.upgrade().map(|it| it.node.pin_connection(peer));
-            let handle = |peer, bytes| async move {
-                let (driver, request) = (driver.upgrade()?, Request::decode(bytes)?);
-                // In a task, so that the exchange's timeout cannot interrupt an update.
-                let response = tokio::spawn(async move { driver.respond(peer, request).await });
-                Some(response.await.ok()??.encode())
-            };
-            EXCHANGE.respond(peer, stream, handle).await;
-            sleep(LINGER).await;
-        }
-    };
-    incoming.for_each_concurrent(MAX_SERVED, respond).await;
-}
-
-/// The background work: one exchange for each group and peer, and one rollback for each group, which has no peer.
-struct Ticker {
-    started: Instant,
-    jobs: BTreeMap<(DatabaseName, Option<PeerId>), JoinHandle<()>>,
-    /// The age of each connection at the last tick.
-    connected: BTreeMap<PeerId, Duration>,
-    addresses: Vec<Multiaddr>,
-}
-
-impl Drop for Ticker {
-    fn drop(&mut self) {
-        self.jobs.values().for_each(JoinHandle::abort);
-    }
-}
-
-impl Ticker {
-    fn new() -> Self {
-        Self {
-            started: now(),
-            jobs: BTreeMap::new(),
-            connected: BTreeMap::new(),
-            addresses: Vec::new(),
-        }
-    }
-
-    async fn run(mut self, driver: Weak<Driver>, wake: Arc<Notify>) {
-        while let Some(driver) = driver.upgrade() {
-            let has_groups = self.tick(&driver).await;
-            drop(driver);
-            drop(
-                timeout(
-                    if has_groups { TICK } else { Duration::MAX },
-                    wake.notified(),
-                )
-                .await,
-            );
-        }
-    }
-
-    /// Returns whether the node has any group.
-    async fn tick(&mut self, driver: &Arc<Driver>) -> bool {
-        let (mut names, mut readers, mut is_due) = (Vec::new(), Vec::new(), false);
-        for (name, group) in &driver.applied.lock().await.state.groups {
-            names.push(name.clone());
-            readers.extend(
-                (group.is_subscribed() && group.right() == Right::Read).then(|| name.clone()),
-            );
-            is_due |= group.is_subscribed() && !group.target().is_empty();
-        }
-        let (running, addresses) = (self.jobs.len(), driver.node.dialable_addresses());
-        self.jobs.retain(|_, job| !job.is_finished());
-        let connected = driver
-            .node
-            .peers()
-            .into_iter()
-            .map(|it| (it.peer, it.connected_for));
-        let before = std::mem::replace(&mut self.connected, connected.collect());
-        let stayed = |peer: &PeerId| {
-            before
-                .get(peer)
-                .is_some_and(|age| self.connected.get(peer) >= Some(age))
-        };
-        // A new peer may have spoken since the last tick.
-        let is_gone = |peer: &PeerId| {
-            !self.connected.contains_key(peer) || (before.contains_key(peer) && !stayed(peer))
-        };
-        is_due |= driver.is_changed.swap(false, SeqCst)
-            || running != self.jobs.len()
-            || addresses != self.addresses
-            || !before.keys().chain(self.connected.keys()).all(stayed);
-        let mut due = Vec::new();
-        for name in names.iter().filter(|_| is_due) {
-            let is_paused = driver.is_paused(name).await || driver.is_leaving(name).await;
-            let presence = Presence {
-                state: if is_paused {
-                    SubscriptionState::Paused
-                } else {
-                    SubscriptionState::Active
-                },
-                name: driver.name.clone(),
-                addresses: addresses.clone(),
-            };
-            let observed = driver.update_group(name, |group, host| {
-                group.observe(presence, |peer| !is_gone(peer), host);
-                let peers = self
-                    .connected
-                    .keys()
-                    .filter(|it| group.request(it).is_some());
-                Ok(peers.map(|it| (name.clone(), *it)).collect::<Vec<_>>())
-            });
-            match observed.await {
-                Ok(peers) => due.extend(peers),
-                Err(_) => driver.is_changed.store(true, SeqCst),
-            }
-        }
-        self.addresses = addresses;
-        for (name, peer) in due {
-            self.spawn(
-                (name.clone(), Some(peer)),
-                Arc::clone(driver).exchange(name, peer),
-            );
-        }
-        for name in readers {
-            if let Some(plan) = driver.rollback_due(&name, self.started.elapsed()).await {
-                self.spawn(
-                    (name.clone(), None),
-                    Arc::clone(driver).roll_back(name, plan),
-                );
-            }
-        }
-        !names.is_empty()
-    }
-
-    /// Starts a job unless it is running. One that fails blocks its place for a while.
-    fn spawn(
-        &mut self,
-        key: (DatabaseName, Option<PeerId>),
-        job: impl Future<Output = Option<()>> + Send + 'static,
-    ) {
-        self.jobs.entry(key).or_insert_with(|| {
-            kvdb::task::spawn(async {
-                if job.await.is_none() {
-                    sleep(BACKOFF).await;
-                }
-            })
-        });
     }
 }

@@ -2,23 +2,21 @@
 
 use std::time::Duration;
 
-use crdt::VersionVector;
-use hoarder_proto::internal::group::{GroupError, Request, Response, Roster, Ticket};
+use hoarder_proto::internal::group::{
+    GroupError, GroupProtocol, Request, Response, Ticket, TicketAdmission,
+};
 use kvdb::Node;
+use kvdb::internal::StreamError;
 use tokio::time::{sleep, timeout};
 
-use super::driver::ask;
+use super::messages::ask;
 use crate::join::connect;
 
 /// How long a node retries an unreachable issuer. It is below the clients' timeouts.
 const TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The group's roster, and the blocks that its issuer has.
-pub(super) async fn redeem(
-    node: &Node,
-    ticket: &Ticket,
-) -> Result<(Roster, VersionVector), GroupError> {
+pub(super) async fn redeem(node: &Node, ticket: &Ticket) -> Result<TicketAdmission, GroupError> {
     if ticket.issuer == node.peer_id() {
         return Err(GroupError::OwnTicket);
     }
@@ -28,7 +26,16 @@ pub(super) async fn redeem(
     let attempts = async {
         loop {
             last = match attempt(node, ticket, &request).await {
-                Ok(Some(Response::Admitted(roster, target))) => return Ok((roster, target)),
+                Ok(Some(Response::Admitted(roster, target))) => {
+                    return Ok(TicketAdmission { roster, target });
+                }
+                Ok(Some(Response::Unavailable)) => {
+                    let cause = format!(
+                        "the ticket's issuer {} cannot open its copy of {}; see `kvdb status` there, or get a ticket from another subscriber",
+                        ticket.issuer, ticket.database
+                    );
+                    return Err(GroupError::Unreachable { cause });
+                }
                 Ok(Some(Response::Refused(refusal))) => return Err(refusal.into()),
                 Ok(_) => "it does not respond; check its disk and its log".to_owned(),
                 Err(cause) => cause,
@@ -51,9 +58,18 @@ async fn attempt(
     ticket: &Ticket,
     request: &Request,
 ) -> Result<Option<Response>, String> {
-    if let Some(response) = ask(node, ticket.issuer, request).await {
+    if let Some(response) = ask_issuer(node, ticket, request).await {
         return Ok(Some(response));
     }
     connect(node, ticket.issuer, &ticket.addresses).await?;
-    Ok(ask(node, ticket.issuer, request).await)
+    Ok(ask_issuer(node, ticket, request).await)
+}
+
+async fn ask_issuer(node: &Node, ticket: &Ticket, request: &Request) -> Option<Response> {
+    match ask(node, ticket.issuer, GroupProtocol::V2, request).await {
+        Err(StreamError::Unsupported(_)) => ask(node, ticket.issuer, GroupProtocol::V1, request)
+            .await
+            .ok(),
+        response => response.ok(),
+    }
 }

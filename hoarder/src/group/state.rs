@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use bytes::Bytes;
-use hoarder_proto::internal::group::{Group, GroupError};
+use hoarder_proto::internal::group::{Departure, Group, GroupError};
 use kvdb::backup::{clear_restored, restored_from};
 use kvdb::internal::Sharing;
 use kvdb::{DatabaseId, DatabaseName, Node};
@@ -22,10 +22,8 @@ pub(super) fn failed(error: impl Display) -> GroupError {
 pub(super) struct State {
     pub(super) groups: BTreeMap<DatabaseName, Group>,
     pub(super) paused: BTreeMap<DatabaseName, u64>,
-    /// The database whose writes must stop, because its copy is about to be removed.
-    pub(super) leaving: Option<DatabaseId>,
-    /// That database is no longer offered either.
-    pub(super) is_withdrawn: bool,
+    /// The current attempt to unsubscribe, which is not stored.
+    pub(super) departure: Option<Departure>,
 }
 
 impl State {
@@ -93,6 +91,13 @@ impl State {
         Ok(())
     }
 
+    /// A pause does not outlast its generation.
+    pub(super) fn is_paused(&self, name: &DatabaseName, id: DatabaseId) -> bool {
+        self.paused
+            .get(name)
+            .is_some_and(|it| DatabaseId::of(name, *it) == id)
+    }
+
     pub(super) fn rules(&self) -> GroupRules {
         let mut rules = GroupRules::default();
         self.groups.values().for_each(|it| it.add_rules(&mut rules));
@@ -101,11 +106,9 @@ impl State {
             .iter()
             .map(|(name, it)| DatabaseId::of(name, *it));
         rules.paused.extend(paused);
-        rules
-            .paused
-            .extend(self.leaving.filter(|_| self.is_withdrawn));
-        let cause = "this node is unsubscribing from the database";
-        rules.read_only.extend(self.leaving.map(|it| (it, cause)));
+        if let Some(departure) = &self.departure {
+            departure.add_rules(&mut rules);
+        }
         rules
     }
 
@@ -113,11 +116,6 @@ impl State {
         let mut groups = self.groups.iter();
         groups.find(|it| it.1.is_subscribed()).map(|it| it.0)
     }
-}
-
-/// One of the databases that a node subscribes to by ticket.
-pub(crate) async fn shared_database(node: &Node) -> Result<Option<DatabaseName>, String> {
-    Ok(State::load(node).await?.shared_database().cloned())
 }
 
 /// Without a network, the rules still apply to local writes and to imported files.

@@ -1,16 +1,21 @@
 //! What a node knows of a subscription.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use hoarder_proto::internal::group::{
-    GroupError, Right, SubscriptionState, missing, union, unsent,
+    Group, Obstacle, Right, SubscriptionState, SubscriptionView, missing, obstacle,
 };
 use kvdb::internal::Sharing;
-use kvdb::{DatabaseId, DatabaseName, OpenDatabaseError, PeerId};
+use kvdb::{DatabaseName, PeerId};
 
-use super::driver::Driver;
 use super::state::failed;
+use super::{GroupError, Groups};
 use crate::MemberName;
+use crate::driver::now;
+
+/// Between looks at the peers' responses.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// This node's subscription to a database.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,13 +29,17 @@ pub struct Subscription {
     pub state: SubscriptionState,
     /// This node's right.
     pub right: Right,
-    /// Nothing is `missing`, and the node has caught up with each subscriber that it syncs with. There is at least one, unless the
-    /// node is the only subscriber.
+    /// Nothing is `missing` or `refused`, and the node has every accepted write of its connected subscribers. There is at least one,
+    /// unless the node is the only subscriber.
     pub is_caught_up: bool,
     /// The blocks that this node has yet to fetch, of those that the group had when it subscribed.
     pub missing: u64,
     /// The blocks that the group would lose with this node's copy.
     pub unsent: u64,
+    /// The blocks that this node has yet to undo, because a restricted node wrote them.
+    pub refused: u64,
+    /// What a user must attend to.
+    pub obstacle: Option<Obstacle>,
     /// This node, unless it was removed, and the others.
     pub subscribers: Vec<Subscriber>,
 }
@@ -49,8 +58,10 @@ pub struct Subscriber {
     pub state: SubscriptionState,
     /// Its connection with this node.
     pub link: Link,
-    /// The blocks of this node that it has not acknowledged; `None` if the two have not synced.
+    /// The blocks of this node that it has not acknowledged; `None` if the two have not synced, or it cannot open its copy.
     pub lacks: Option<u64>,
+    /// It runs release 0.6.0, which weakens the guarantees of removals and of leaving for the whole group.
+    pub is_outdated: bool,
 }
 
 /// How this node reaches a subscriber.
@@ -70,90 +81,84 @@ pub enum Link {
 }
 
 impl Subscription {
-    pub(super) async fn of(driver: &Driver, name: &DatabaseName) -> Result<Self, GroupError> {
-        driver.check_plain(name)?;
-        let (node, me, group) = (
-            &driver.node,
-            driver.node.peer_id(),
-            driver.group(name).await,
-        );
-        let copy = match driver.copies.open(name).await {
-            Err(OpenDatabaseError::NotFound(_)) => None,
-            opened => Some(opened.map_err(failed)?),
-        };
-        // A database that was created after leaving is not the group's.
-        let group = group.filter(|it| it.is_subscribed() || copy.is_none());
-        let id = group
-            .as_ref()
-            .map(|it| DatabaseId::of(name, it.database().1));
-        let id = id.or(copy.as_ref().map(kvdb::Database::id));
-        let id = id.ok_or_else(|| GroupError::NotFound(name.clone()))?;
-        let merged = copy.map(|it| it.merged()).unwrap_or_default();
-        let (sessions, holders) = (
-            Sharing(node).sessions(id).await,
-            Sharing(node).holders(id).await,
-        );
-        let state = match &group {
-            Some(group) if !group.is_subscribed() => SubscriptionState::Left,
-            _ if driver.is_paused(name).await => SubscriptionState::Paused,
-            _ => SubscriptionState::Active,
-        };
-        let rights: BTreeMap<PeerId, Right> = match &group {
-            Some(group) => group.roster().rights(),
-            None => holders
+    pub(super) fn of(view: &SubscriptionView<'_>, name: &DatabaseName, me: PeerId) -> Self {
+        let (roster, peers) = (view.group.map(Group::roster), view.peers);
+        let rights: BTreeMap<PeerId, Right> = match roster {
+            Some(roster) => roster.rights(),
+            None => peers
+                .remembered
                 .keys()
                 .chain([&me])
                 .map(|it| (*it, Right::Write))
                 .collect(),
         };
-        let connected = node.peers();
-        let subscriber = |(&peer, &right): (&PeerId, &Right)| {
-            let presence = group.as_ref().and_then(|it| it.roster().presence(&peer));
-            let link = match &group {
+        let subscriber = |(peer, right)| {
+            let link = match view.group {
                 _ if peer == me => Link::Local,
-                _ if !connected.iter().any(|it| it.peer == peer) => Link::Offline,
+                _ if !peers.connections.contains_key(&peer) => Link::Offline,
                 Some(group) if group.is_refused_by(&peer) => Link::Refuses,
                 Some(group) if !group.agrees_with(&peer) => Link::Differs,
                 _ => Link::Connected,
             };
-            let theirs = presence.map_or(SubscriptionState::Active, |it| it.state);
+            let theirs = view.state_of(&peer).unwrap_or(SubscriptionState::Active);
+            let acknowledged = view.last_acknowledged(&peer);
             Subscriber {
                 peer,
-                name: presence.and_then(|it| it.name.clone()),
+                name: roster.and_then(|it| it.presence(&peer)?.name.clone()),
                 right,
-                state: if peer == me { state } else { theirs },
+                state: if peer == me { view.state() } else { theirs },
                 link,
-                lacks: holders.get(&peer).map(|it| missing(&merged, it)),
+                lacks: view
+                    .copy
+                    .zip(acknowledged)
+                    .map(|(ours, theirs)| missing(&ours.merged, theirs)),
+                is_outdated: peer != me
+                    && theirs != SubscriptionState::Left
+                    && roster.is_some_and(|it| it.is_outdated(&peer)),
             }
         };
-        let others = group.as_ref().map(|it| it.roster().subscribers());
-        let others = others.map(|all| all.into_keys().filter(|it| *it != me).collect::<Vec<_>>());
-        let mut missing_blocks = group.as_ref().map_or(0, |it| missing(it.target(), &merged));
-        // Blocks that no subscriber has any more will never arrive.
-        if others
-            .iter()
-            .flatten()
-            .all(|it| sessions.get(it).is_some_and(|it| it.1))
-        {
-            let offered = union(sessions.values().map(|it| &it.0));
-            missing_blocks = missing_blocks.min(missing(&offered, &merged));
-        }
-        let is_alone = others.is_some_and(|it| it.is_empty());
-        // A reader always counts as synced, although it may have an absent writer's values and be unable to relay them.
-        let is_writer = |peer: &PeerId| *peer != me && rights.get(peer) == Some(&Right::Write);
-        let has_source = sessions.iter().any(|(peer, (theirs, _))| {
-            is_writer(peer) || merged.dominates(theirs) || !rights.keys().any(is_writer)
-        });
-        let is_synced = (is_alone || has_source) && sessions.values().all(|it| it.1);
-        Ok(Self {
+        Self {
             database: name.clone(),
-            has_tickets: group.is_some(),
-            state,
-            right: rights.get(&me).copied().unwrap_or(Right::Removed),
-            is_caught_up: state == SubscriptionState::Active && missing_blocks == 0 && is_synced,
-            missing: missing_blocks,
-            unsent: unsent(group.as_ref(), &merged, &holders),
-            subscribers: rights.iter().map(subscriber).collect(),
-        })
+            has_tickets: view.group.is_some(),
+            state: view.state(),
+            right: view.right(),
+            is_caught_up: view.is_caught_up(),
+            missing: view.missing(),
+            unsent: view.unsent(),
+            refused: view.refused(),
+            obstacle: obstacle(view, name),
+            subscribers: rights.into_iter().map(subscriber).collect(),
+        }
+    }
+}
+
+/// As [`Groups::status`], but it asks the peers before it reports that the node has caught up, so that covers their earlier writes.
+///
+/// # Errors
+/// As that call.
+pub async fn confirmed_status(
+    groups: &Groups,
+    name: &DatabaseName,
+) -> Result<Subscription, GroupError> {
+    let (driver, began, status) = (&groups.0, now(), groups.status(name).await?);
+    if !status.is_caught_up {
+        return Ok(status);
+    }
+    let id = driver.copies.open(name).await.map_err(failed)?.id();
+    loop {
+        let since = Sharing(&driver.node)
+            .ask_peers(id, began)
+            .await
+            .ok_or_else(|| failed("the node is closed"))?;
+        let confirmed = driver.inspect(name, |view| {
+            let is_confirmed = view.is_confirmed(since, began.elapsed())?;
+            let mut status = Subscription::of(view, name, driver.node.peer_id());
+            status.is_caught_up &= is_confirmed;
+            Some(status)
+        });
+        if let Some(status) = confirmed.await? {
+            return Ok(status);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

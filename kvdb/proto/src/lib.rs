@@ -11,6 +11,7 @@ mod codec;
 #[cfg(test)]
 mod corpus;
 pub mod dag;
+mod dead_values;
 pub mod discovery;
 mod edge;
 pub mod engine;
@@ -58,6 +59,7 @@ pub mod internal {
         pub use crate::codec::*;
     }
 
+    pub use crate::dead_values::last_dead_value;
     pub use crate::discovery::privacy::{may_announce, may_route};
     pub use crate::edge::callers::{check_grant, needs_time, prepare_at_edge, prepare_standalone};
     pub use crate::edge::eviction::list::may_lack_selected;
@@ -94,7 +96,7 @@ pub mod internal {
     pub use crate::op::{op_of, write_op_of};
     pub use crate::purge::late::{Late, LateSearch};
     pub use crate::replication::access::groups::{
-        GroupRules, Subscribers, group_rules, set_group_rules,
+        GroupRules, StreamNumber, Subscribers, group_rules, set_group_rules,
     };
     pub use crate::replication::access::withheld::{is_withheld, replace_rules, withhold};
     pub use crate::verify::internal::verify_reporting;

@@ -1,15 +1,23 @@
 //! What the subscriptions of a standalone node need from it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use crdt::{DatabaseId, VersionVector};
+use crdt::DatabaseId;
 use kvdb_proto::ReadError;
-use kvdb_proto::internal::{GroupRules, set_group_rules};
+use kvdb_proto::internal::{GroupRules, last_dead_value, set_group_rules};
 use kvdb_proto::replication::access::Policy;
-use kvdb_proto::replication::internal::{session_progress, standing_offers};
+use kvdb_proto::replication::internal::{
+    PeerConnection, PeerStates, peer_connections, peer_states,
+};
 use libp2p::PeerId;
+use tokio::sync::Notify;
 
 use super::node::Node;
+use crate::maintenance::blocking;
+use crate::transport::NetHandle;
+use crate::{CompactError, CompactOptions, Database};
 
 /// A node's replication, as seen by its subscriptions. Without a network, it has no peers.
 #[derive(Debug, Clone, Copy)]
@@ -29,30 +37,51 @@ impl Sharing<'_> {
         net.gate.set_paused(false);
     }
 
-    /// What each peer that syncs the database now has on disk, and whether this node has caught up with it.
-    pub async fn sessions(self, database: DatabaseId) -> BTreeMap<PeerId, (VersionVector, bool)> {
+    /// The peers of a database.
+    pub async fn peers(self, database: DatabaseId) -> PeerStates {
         let Some(net) = self.0.inner().net() else {
-            return BTreeMap::new();
+            return PeerStates::default();
         };
-        let sessions = net.call(move |machine| session_progress(machine, &database));
-        sessions.await.unwrap_or_default()
+        let peers = net.call(move |machine| peer_states(machine, &database));
+        peers.await.unwrap_or_default()
     }
 
-    /// See [`standing_offers`].
-    pub async fn offers(self, database: DatabaseId) -> Vec<PeerId> {
-        let Some(net) = self.0.inner().net() else {
-            return Vec::new();
-        };
-        let offers = net.call(move |machine| standing_offers(machine, &database));
-        offers.await.unwrap_or_default()
+    /// Asks the peers that have not said since a time what they have. Returns that time on the clock of [`PeerStates`].
+    pub async fn ask_peers(self, database: DatabaseId, since: Instant) -> Option<Duration> {
+        self.0.inner().net()?.ask_peers(database, since).await
     }
 
-    /// What each known peer had on disk when it last said so.
-    pub async fn holders(self, database: DatabaseId) -> BTreeMap<PeerId, VersionVector> {
-        match self.0.inner().net() {
-            Some(net) => net.holders(database).await,
-            None => BTreeMap::new(),
-        }
+    /// The connected peers that are not guests.
+    pub fn connections(self) -> BTreeMap<PeerId, PeerConnection> {
+        let net = self.0.inner().net();
+        net.and_then(|it| it.read(peer_connections))
+            .unwrap_or_default()
+    }
+
+    /// Signalled at each new sync stream. For one consumer only.
+    pub fn stream_signal(self) -> Arc<Notify> {
+        let net = self.0.inner().net();
+        net.map(NetHandle::stream_signal).unwrap_or_default()
+    }
+
+    /// Discards a copy's history if that may have a value that was deleted or replaced. Returns whether none is left.
+    ///
+    /// # Errors
+    /// The store has failed.
+    pub async fn discard_dead_values(copy: &Database) -> Result<bool, CompactError> {
+        let scanned = copy.clone();
+        let last = blocking(move || scanned.with_view(|view| last_dead_value(view))).await?;
+        let Some(revision) = last else {
+            return Ok(true);
+        };
+        let everything = CompactOptions {
+            min_age: Some(Duration::ZERO),
+            max_bytes: Some(0),
+            alone: true,
+        };
+        copy.compact(&everything, |_| ()).await?;
+        copy.sync().await?;
+        Ok(copy.shared().stats().meta.log_floor >= revision)
     }
 
     /// Tells the peers that offer a database that this node has no copy, so that they keep nothing for it.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crdt::{Dot, VersionVector};
 use kvdb_proto::engine::types::WriteError;
-use kvdb_proto::internal::group_rules;
+use kvdb_proto::replication::internal::confirming;
 use libp2p::PeerId;
 use thiserror::Error;
 
@@ -158,15 +158,8 @@ impl Database {
         net.hurry(self.id(), &blocks).await;
         let mut enough = |copies: Vec<(PeerId, VersionVector)>| {
             holders.truncate(1);
-            // A read-only subscriber discards the write if its author is removed.
-            let policy = net.gate.policy();
-            let is_shared = group_rules(&policy.rules).is_shared(&self.id());
-            let keeps = |peer: &PeerId| !is_shared || policy.may_write(peer, &self.id());
-            for (peer, durable) in copies {
-                if durable.dominates(&blocks) && !holders.contains(&peer) && keeps(&peer) {
-                    holders.push(peer);
-                }
-            }
+            let others = confirming(&net.gate.policy(), &self.id(), &copies, &blocks);
+            holders.extend(others.into_iter().filter(|it| *it != net.peer_id()));
             holders.len() >= count
         };
         if net.until_durable(self.id(), &mut enough).await {

@@ -26,8 +26,8 @@ use kvdb_proto::replication::internal::catch_up::{
     AnyFrame, Event as CatchUpEvent, NEWCOMER_BYTES, enable, take_actions,
 };
 use kvdb_proto::replication::internal::{
-    abort_interrupted_snapshots, dial_added_peers, download, frames_arriving, hurry, moving_links,
-    outgoing, postpone_challenges, send_interval_to,
+    abort_interrupted_snapshots, ask_peers, dial_added_peers, download, frames_arriving, hurry,
+    moving_links, outgoing, postpone_challenges, send_interval_to,
 };
 use kvdb_proto::replication::limits::{EVENT_QUEUE, MAX_DURABLE_CHANGES};
 use kvdb_proto::replication::machine::{Input, NetMachine, NetMachineOptions, Output, Ticket};
@@ -517,6 +517,7 @@ impl<B: Backend> Driver<B> {
             Output::Link(peer, epoch) => {
                 if let Some(stream) = self.arriving.take() {
                     self.links.insert(peer, self.link(stream, peer, epoch));
+                    self.shared.lock().new_stream.notify_one();
                 }
             }
             Output::Unlink(peer) => drop(self.links.remove(&peer)),
@@ -850,7 +851,13 @@ impl<B: Backend> Driver<B> {
         }
         let policy = Arc::new(policy);
         self.network.set_policy(&policy);
-        let outputs = self.machine.lock().set_access(policy, self.now());
+        let mut machine = self.machine.lock();
+        let met = machine.sync_machine().met();
+        let outputs = machine.set_access(policy, self.now());
+        if machine.sync_machine().met() != met {
+            self.await_records(None, machine.access());
+        }
+        drop(machine);
         self.execute(outputs);
         if let Some(before) = &listed {
             let now = self.now();
@@ -900,6 +907,12 @@ impl<B: Backend> Driver<B> {
             Command::Hurry(database, blocks) => {
                 let outputs = hurry(&mut self.machine.lock(), database, &blocks, self.now());
                 self.execute(outputs);
+            }
+            Command::AskPeers(database, since, reply) => {
+                let since = since.saturating_duration_since(self.started);
+                let outputs = ask_peers(&mut self.machine.lock(), &database, since, self.now());
+                self.execute(outputs);
+                let _ = reply.send(since);
             }
             Command::Observe(probes, reply) => {
                 for (peer, database) in probes {

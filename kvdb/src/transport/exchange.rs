@@ -24,7 +24,10 @@ pub struct Exchange {
 
 impl Exchange {
     /// The response is empty if the peer refuses the request.
-    pub(crate) async fn ask(
+    ///
+    /// # Errors
+    /// The peer lacks the protocol, or does not respond.
+    pub async fn ask(
         self,
         streams: &Streams,
         peer: PeerId,

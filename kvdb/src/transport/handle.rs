@@ -53,6 +53,8 @@ pub(super) struct Shared {
     pub(super) dial_failures: Vec<DialFailure>,
     /// Signalled when `peers` may have new addresses.
     pub(super) identified: Arc<Notify>,
+    /// Signalled at each new sync stream.
+    pub(super) new_stream: Arc<Notify>,
     pub(super) peers: Vec<PeerStatus>,
     /// When `peers` was updated.
     pub(super) peers_at: Option<Instant>,
@@ -161,6 +163,7 @@ pub(super) enum Command {
     AbortInterruptedSnapshots,
     Download(DatabaseId, Option<PeerId>),
     Hurry(DatabaseId, VersionVector),
+    AskPeers(DatabaseId, Instant, oneshot::Sender<Duration>),
     /// Schedules anti-entropy rounds and takes a health sample.
     Observe(Vec<(PeerId, DatabaseId)>, oneshot::Sender<NetworkSample>),
 
@@ -285,6 +288,10 @@ impl NetHandle {
         identified.notified().await;
     }
 
+    pub(crate) fn stream_signal(&self) -> Arc<Notify> {
+        Arc::clone(&self.shared.lock().new_stream)
+    }
+
     /// Streams of other protocols over the same connections.
     #[must_use]
     pub fn streams(&self) -> Streams {
@@ -356,7 +363,7 @@ impl NetHandle {
     }
 
     /// `None` if the network has stopped.
-    fn read<T>(&self, query: impl FnOnce(&Machine) -> T) -> Option<T> {
+    pub(crate) fn read<T>(&self, query: impl FnOnce(&Machine) -> T) -> Option<T> {
         Some(query(&self.machine.upgrade()?.lock()))
     }
 
@@ -441,6 +448,12 @@ impl NetHandle {
             let command = Command::Hurry(database, blocks.clone());
             drop(self.commands.send(command).await);
         }
+    }
+
+    /// See [`kvdb_proto::replication::internal::ask_peers`]. Returns `since` on the machine's clock.
+    pub(crate) async fn ask_peers(&self, database: DatabaseId, since: Instant) -> Option<Duration> {
+        self.request(|reply| Command::AskPeers(database, since, reply))
+            .await
     }
 
     /// See [`kvdb_proto::replication::internal::download`].

@@ -33,9 +33,11 @@ type Request = (&'static str, Reply);
 
 /// Why a stream did not open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum OpenError {
+pub enum OpenError {
+    /// The peer lacks this protocol.
     #[error("the peer does not support {0}")]
     Unsupported(&'static str),
+    /// Any other failure.
     #[error("the peer is not connected, or did not respond")]
     Unreachable,
 }

@@ -44,7 +44,7 @@ pub use exchange::Exchange;
 pub use gate::ConnectionPin;
 pub(crate) use gate::GateControl;
 pub use handle::{DialError, DurableChange, DurableChanges, NetHandle};
-pub(crate) use links::OpenError;
+pub use links::OpenError;
 pub(crate) use options::check_advertised;
 pub use options::{DialOptions, NetworkError, NetworkKey, NetworkOptions, trust_bundle};
 pub use proxy::{LOGIN_REJECTED, Proxy, proxy_local_addresses};

@@ -14,6 +14,7 @@ use hoarder_proto::internal::{
 use hoarder_proto::limits::{ANSWER_GRACE, DEFAULT_DEADLINE, MAX_HOLDERS};
 use hoarder_proto::wire::{Answer, Code, Refusal, decode_outcomes};
 use kvdb_proto::internal::{needs_time, write_op_of};
+use kvdb_proto::replication::internal::confirming;
 
 use super::{Db as _, DbError, Durability, ErrorKind, Node, Written};
 use crate::observe::NodeId;
@@ -246,9 +247,14 @@ impl Node {
         };
         self.world(|it| it.hurry(self.id, database, &blocks));
         let held = executor.until(|world| {
-            let copies = world.process(self.id)?.machine.durable(&database);
-            let holders = copies.iter().filter(|it| it.1.dominates(&blocks)).count();
-            (holders >= durability.needed().into()).then_some(())
+            let machine = &world.process(self.id)?.machine;
+            let holders = confirming(
+                machine.access(),
+                &database,
+                &machine.durable(&database),
+                &blocks,
+            );
+            (holders.len() >= durability.needed().into()).then_some(())
         });
         match (self.timeout(self.time_left(began), held).await, durability) {
             (None, Durability::Require(_)) => Err(unconfirmed()),

@@ -1,49 +1,32 @@
-//! Applies members' access rules to replication. Connections are not gated, so the state machines must refuse by themselves.
-
-use std::sync::Arc;
+//! Applies members' access rules, and exchanges their standings.
 
 use hoarder_proto::replicas::Standing;
-use kvdb_proto::replication::access::{Access, AccessRules, Policy};
+use kvdb_proto::replication::access::{AccessRules, Policy};
 
 use crate::observe::NodeId;
 use crate::world::World;
 
 impl World {
     pub(super) fn apply_access(&mut self, id: NodeId) {
-        let (Some(controller), Some(process)) = (self.controller(id), self.process(id)) else {
-            return;
-        };
-        let mut rules = controller.access_rules(controller.registry());
-        // A real member admits a replica that it does not know yet only as a guest, and reconnects to promote it.
-        let mut promoted = Vec::new();
-        for &till in &self.fleet.directives.site {
-            if let Some(peer) = self.peer_of(till) {
-                let access = rules.peers.entry(peer).or_insert(Access::Guest);
-                if access.replicates() && !process.machine.access().of(&peer).replicates() {
-                    promoted.push(till);
-                }
-            }
+        if let Some(controller) = self.controller(id) {
+            self.set_access(id, controller.access_rules(controller.registry()));
         }
-        for till in promoted {
-            self.disconnect(id, till);
-        }
-        self.set_access(id, rules);
     }
 
+    /// The tills of a site are on no allow list, so they are guests until the rules name them.
     pub(super) fn set_access(&mut self, id: NodeId, rules: AccessRules) {
-        let now = self.since_start(id).duration();
-        let process = self.nodes.get_mut(id).and_then(|node| node.process_mut());
-        let Some(process) = process.filter(|it| it.machine.access().rules != rules) else {
-            return;
-        };
-        let policy = Arc::new(Policy {
-            rules,
-            ..Policy::default()
-        });
-        for output in process.machine.set_access(policy, now) {
-            self.output(id, output);
-        }
-        self.arm(id);
+        let tills = &self.fleet.directives.site;
+        let listed = self.nodes.iter().filter(|it| !tills.contains(&it.id));
+        let guests = !tills.is_empty();
+        let allow = guests.then(|| listed.map(|it| it.peer).collect());
+        self.set_policy(
+            id,
+            Policy {
+                allow,
+                guests,
+                rules,
+            },
+        );
     }
 
     pub(super) fn reach(&self, id: NodeId, other: NodeId) -> Option<()> {

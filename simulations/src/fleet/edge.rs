@@ -190,15 +190,7 @@ impl World {
         match action {
             // Simulated replicas start no purges.
             EdgeAction::RenewPurge(_) => {}
-            EdgeAction::SetAccess(rules) => {
-                let known = self.process(id)?.machine.access().rules.peers.clone();
-                let new = rules.peers.keys().filter(|it| !known.contains_key(it));
-                // The real connection gate refuses unknown peers, so a sync stream starts with a new connection.
-                for peer in new.filter_map(|it| self.node_of(it)).collect::<Vec<_>>() {
-                    self.disconnect(id, peer);
-                }
-                self.set_access(id, rules);
-            }
+            EdgeAction::SetAccess(rules) => self.set_access(id, rules),
             // A scenario's topology makes the connections.
             EdgeAction::Connect(_) if self.is_scripted_edge(id) => {}
             EdgeAction::Connect(targets) => {

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{Dot, SnapshotWrite, VersionVector, WriteSet};
-use hoarder_proto::internal::group::{Group, Right, Roster};
+use hoarder_proto::internal::group::{Group, Right, Rollback, Roster, obstacle, union};
 use kvdb_proto::replication::internal::catch_up::CatchUpFrame;
 use kvdb_proto::replication::machine::Output;
 use kvdb_proto::replication::wire::{Frame, SnapshotFrame};
 
 use super::Groups;
 use crate::node::Reservation;
-use crate::observe::{NodeId, Observation};
+use crate::observe::{End, NodeId, Observation};
 use crate::time::Time;
 use crate::world::World;
 
@@ -19,7 +19,10 @@ const RESTRICTED: &str = "restricted nodes stay out";
 const NOT_LOST: &str = "a group loses no accepted write";
 const PRIVATE: &str = "only subscribers receive blocks";
 const NO_HISTORY: &str = "no history for former subscribers";
+const CAUGHT_UP: &str = "a node says whether it has caught up";
 
+/// For how many ticks after the faults a node's status may lag.
+const STATUS_TICKS: u32 = 6;
 /// Longer than a redial takes, so that a partition is not mistaken for a split.
 const STABLE: Time = Time::secs(40);
 
@@ -30,8 +33,10 @@ pub(super) struct Audit {
     bans: BTreeMap<Dot, BTreeSet<NodeId>>,
     /// What each writer has had on disk since it became one.
     kept: BTreeMap<NodeId, VersionVector>,
-    /// The copies that were removed by force, or by nodes that were no writers.
-    forfeited: VersionVector,
+    /// The blocks that a user's `--force`, a disk fault or a rollback has taken from a node, by time.
+    forfeited: BTreeMap<Time, VersionVector>,
+    /// For how many ticks each node has wrongly reported that it has caught up.
+    false_claims: BTreeMap<NodeId, u32>,
     /// A rollback can complete after a restart.
     rollbacks: BTreeSet<NodeId>,
     healed_at: Option<Time>,
@@ -40,19 +45,25 @@ pub(super) struct Audit {
 }
 
 impl Audit {
-    pub(super) fn allow_rollback(&mut self, id: NodeId) {
-        self.rollbacks.insert(id);
+    fn forfeit(&mut self, blocks: &VersionVector, now: Time) {
+        self.forfeited.entry(now).or_default().merge(blocks);
     }
 }
 
 impl Groups {
     pub(crate) fn is_settled(&self) -> bool {
-        !self.is_enabled() || self.audit.is_settled
+        if self.has_tickets() {
+            self.audit.is_settled
+        } else {
+            self.nodes
+                .values()
+                .all(|it| !it.lacks_disk && !it.is_paused && it.departure.is_none())
+        }
     }
 }
 
 impl World {
-    fn fail_group(&mut self, checker: &'static str, what: &str) {
+    pub(super) fn fail_group(&mut self, checker: &'static str, what: &str) {
         let nodes = (0..self.nodes.len()).map(|id| self.describe_subscriber(id));
         let nodes = nodes.collect::<Vec<_>>().join("\n");
         self.note_violation(checker, Err(format!("{what}\n{nodes}")));
@@ -64,9 +75,10 @@ impl World {
         };
         let (roster, copy) = (group.roster(), self.shared_blocks(id));
         let entries = self.nodes.iter().filter_map(|it| {
-            let state = roster
-                .presence(&it.peer)
-                .map(|it| format!("/{:?}", it.state));
+            let is_waiting = roster.right(&it.peer) == Some(Right::Write)
+                && !roster.writers().contains(&it.peer);
+            let waiting = if is_waiting { " (not yet)" } else { "" };
+            let state = roster.state(&it.peer).map(|it| format!("{waiting}/{it:?}"));
             let (right, state) = (roster.right(&it.peer)?, state.unwrap_or_default());
             Some(format!("n{} {right:?}{state}", it.id))
         });
@@ -106,7 +118,7 @@ impl World {
 
     pub(crate) fn audit_groups(&mut self, seen: &Observation<'_>) {
         match seen {
-            _ if !self.groups.is_enabled() => {}
+            _ if !self.groups.has_tickets() => {}
             Observation::Committed { node, writes, .. } => {
                 for set in *writes {
                     self.audit_commit(*node, set);
@@ -130,6 +142,7 @@ impl World {
             if !audit.written.covers(&dot) {
                 audit.written.raise(dot.replica, dot.seq);
                 audit.bans.insert(dot, [id].into());
+                self.audit_written(id, dot);
                 self.review_bans();
                 let is_restricted = self.right_at(id, id) > Some(Right::Write);
                 if is_restricted && self.groups.audit.bans.contains_key(&dot) {
@@ -138,6 +151,9 @@ impl World {
             }
         }
         let merged: VersionVector = set.vv.iter().map(|it| (it.0, it.1.seq)).collect();
+        if self.groups.is_writer(id) {
+            self.audit_accepted(id, &merged);
+        }
         let mut bans = self.groups.audit.bans.iter();
         if let Some((dot, carriers)) = bans.find(|it| merged.covers(it.0) && !it.1.contains(&id)) {
             let what = format!("n{id} merges {dot}, which only the non-writers {carriers:?} had");
@@ -157,7 +173,12 @@ impl World {
     }
 
     fn audit_receiver(&mut self, id: NodeId, peer: &kvdb_proto::PeerId) {
-        let Some(node) = self.groups.nodes.get(&id).filter(|it| !it.is_rogue) else {
+        let Some(node) = self
+            .groups
+            .nodes
+            .get(&id)
+            .filter(|it| !it.is_rogue && self.groups.has_tickets())
+        else {
             return;
         };
         let group =
@@ -165,6 +186,9 @@ impl World {
         if !group.is_some_and(|it| it.roster().subscribers().contains_key(peer)) {
             let what = format!("n{id} sends data to {:?}", self.node_of(peer));
             self.fail_group(PRIVATE, &what);
+        }
+        if let Some(other) = self.node_of(peer) {
+            self.audit_rights_first(id, other);
         }
     }
 
@@ -185,26 +209,92 @@ impl World {
         }
     }
 
-    /// Runs before a node removes its copy. `sent` is `None` if the user forces that.
-    pub(super) fn audit_removal(&mut self, id: NodeId, sent: Option<&VersionVector>) {
-        let mut elsewhere = self.groups.audit.forfeited.clone();
+    /// Runs before a node removes its copy. `began` is `None` if the user forces that.
+    pub(super) fn audit_removal(&mut self, id: NodeId, began: Option<Time>) {
+        let (copy, is_writer) = (self.shared_blocks(id), self.groups.is_writer(id));
+        self.groups.audit.kept.remove(&id);
+        let Some(began) = began else {
+            return self.groups.audit.forfeit(&copy, self.now);
+        };
+        // A writer must have asked again, whereas a reader cannot know what an absent writer has lost.
+        let since = if is_writer { began } else { Time::ZERO };
+        let mut elsewhere = union(self.groups.audit.forfeited.range(since..).map(|(_, it)| it));
         // A returning writer could not fetch a reader's copy.
-        let counts = |it| !self.groups.is_writer(id) || self.right_at(id, it) == Some(Right::Write);
+        let counts = |it| {
+            !is_writer || !self.groups.has_tickets() || self.right_at(id, it) == Some(Right::Write)
+        };
         for other in (0..self.nodes.len()).filter(|it| *it != id && counts(*it)) {
             elsewhere.merge(&self.shared_blocks(other));
         }
-        if let Some(dot) = sent.and_then(|it| it.first_beyond(&elsewhere)) {
+        if let Some(dot) = copy.first_beyond(&elsewhere) {
             let what = format!("n{id} unsubscribes with the last copy of {dot}");
             self.fail_group(NOT_LOST, &what);
         }
-        if sent.is_none() || !self.groups.is_writer(id) {
-            let copy = self.shared_blocks(id);
-            self.groups.audit.forfeited.merge(&copy);
+    }
+
+    /// Runs before a process ends.
+    pub(crate) fn audit_disk_fault(&mut self, id: NodeId, how: End) {
+        if self.groups.is_enabled() && matches!(how, End::Disk | End::Restored) {
+            let (copy, audit) = (self.shared_blocks(id), &mut self.groups.audit);
+            audit.forfeit(&copy, self.now);
+            audit.kept.remove(&id);
         }
-        self.groups.audit.kept.remove(&id);
+    }
+
+    /// The blocks of one node whose authors, by the roster of another, have always been writers.
+    fn unrestricted_blocks(&self, id: NodeId, viewer: NodeId) -> Option<VersionVector> {
+        let (copy, roster) = (self.local_copy(id)?, self.groups.group(viewer)?.roster());
+        let writers = roster.writers();
+        let counts = |id: &_| {
+            copy.authors
+                .get(id)
+                .is_some_and(|it| writers.contains(it) && roster.term(it) == 0)
+        };
+        Some(copy.merged.iter().filter(|(id, _)| counts(id)).collect())
+    }
+
+    /// A rollback undoes only the blocks of restricted nodes. Any other block must be on another node too.
+    pub(super) fn audit_rollback(&mut self, id: NodeId, plan: &Rollback) -> Option<()> {
+        self.groups.audit.rollbacks.insert(id);
+        let (counted, mut elsewhere) = (self.unrestricted_blocks(id, id)?, plan.accepted.clone());
+        let undone = self
+            .shared_blocks(id)
+            .beyond(&counted)
+            .beyond(&plan.accepted);
+        self.groups.audit.forfeit(&undone, self.now);
+        for other in (0..self.nodes.len()).filter(|it| *it != id) {
+            elsewhere.merge(&self.shared_blocks(other));
+        }
+        let dot = counted.first_beyond(&elsewhere)?;
+        self.fail_group(NOT_LOST, &format!("n{id} undoes the last copy of {dot}"));
+        Some(())
+    }
+
+    /// After the faults, a node that has caught up has the writers' blocks of every peer that it syncs with.
+    fn audit_status(&mut self, id: NodeId) -> Option<()> {
+        let merged = self.shared_blocks(id);
+        let lacked = self.inspect_group(id, |view| {
+            let mut peers = view.peers.sessions.keys().filter_map(|it| self.node_of(it));
+            peers
+                .find_map(|it| self.unrestricted_blocks(it, id)?.first_beyond(&merged))
+                .filter(|_| view.is_caught_up())
+        })?;
+        let ticks = self.groups.audit.false_claims.entry(id).or_default();
+        *ticks = lacked.map_or(0, |_| *ticks + 1);
+        if *ticks > STATUS_TICKS {
+            self.fail_group(
+                CAUGHT_UP,
+                &format!("n{id} reports that it has caught up, but lacks {}", lacked?),
+            );
+        }
+        Some(())
     }
 
     pub(super) fn audit_subscriber(&mut self, id: NodeId) -> Option<()> {
+        self.audit_lifted(id);
+        if self.healed {
+            self.audit_status(id);
+        }
         let (database, process) = (self.shared()?, self.process(id)?);
         let durable: VersionVector = process.engine.durable(&database).into_iter().collect();
         let (holders, merged) = (process.machine.holders(&database), self.shared_blocks(id));
@@ -222,11 +312,7 @@ impl World {
                 self.fail_group(NOT_LOST, &format!("the writer n{id} has lost {dot}"));
             }
         } else {
-            let audit = &mut self.groups.audit;
-            audit.kept.remove(&id);
-            if audit.rollbacks.contains(&id) {
-                audit.forfeited.merge(&merged);
-            }
+            self.groups.audit.kept.remove(&id);
         }
         Some(())
     }
@@ -254,15 +340,6 @@ impl World {
                     0 | 1 => "group_dissolved",
                     _ => "group_converged",
                 });
-                let blocks = largest.first().map(|it| self.shared_blocks(*it));
-                let is_ahead = |id| {
-                    blocks
-                        .as_ref()
-                        .is_some_and(|it| self.keeps_last_copy(id, it))
-                };
-                if (0..self.nodes.len()).any(is_ahead) {
-                    self.count("group_reader_ahead");
-                }
                 let outside = self.nodes.iter_mut().filter(|it| !largest.contains(&it.id));
                 outside.for_each(|it| it.databases.clear());
             }
@@ -295,23 +372,6 @@ impl World {
         (0..self.nodes.len()).any(refuses)
     }
 
-    /// Whether a reader is ahead of the writers, and must not roll back because it has the last copy of a writer's blocks: those
-    /// of a subscribed writer, or compacted ones with nothing refused among them.
-    fn keeps_last_copy(&self, reader: NodeId, accepted: &VersionVector) -> bool {
-        let state = self.shared_state(reader).unwrap_or_default();
-        let extra = state.vv.iter().filter(|it| accepted.get(it.0) < it.1.seq);
-        let author = |key| self.nodes.iter().position(|it| it.author.0 == key);
-        let authors: Vec<_> = extra
-            .filter_map(|it| author(it.1.author.public_key))
-            .collect();
-        let may_write = |it: &NodeId| self.right_at(reader, *it) == Some(Right::Write);
-        let is_present = |it: &NodeId| may_write(it) && self.groups.subscribed(*it).is_some();
-        self.right_at(reader, reader) == Some(Right::Read)
-            && state.merged().dominates(accepted)
-            && (authors.iter().any(is_present)
-                || (authors.iter().all(may_write) && !accepted.dominates(&state.floors)))
-    }
-
     /// The nodes that have a writer's rights and blocks, or why the group has not converged.
     fn part_of(&self, writer: NodeId) -> Result<BTreeSet<NodeId>, (&'static str, String)> {
         let roster = |id| self.groups.group(id).map(Group::roster);
@@ -324,7 +384,9 @@ impl World {
             let differ = |what: &str| Err((CONVERGE, format!("n{writer} and n{other} {what}")));
             let theirs = self.shared_blocks(other);
             let differs = rights(other) != rights(writer) || theirs != blocks;
-            if self.is_split(writer, other) || (differs && self.is_refused(writer)) {
+            if self.groups.group(other).is_none() {
+                // Its admission was lost on the way, which must hold up no other node.
+            } else if self.is_split(writer, other) || (differs && self.is_refused(writer)) {
                 is_whole &= !listed.contains_key(peer);
             } else if self.groups.subscribed(other).is_none() {
                 if listed.contains_key(peer) {
@@ -332,13 +394,28 @@ impl World {
                 }
             } else if rights(other) != rights(writer) {
                 return differ("have different rights");
-            } else if self.keeps_last_copy(other, &blocks) {
-                is_whole = false;
             } else if theirs != blocks {
                 let only = [blocks.beyond(&theirs), theirs.beyond(&blocks)];
                 return differ(&format!("have different blocks: {only:?}"));
             } else {
                 part.insert(other);
+            }
+        }
+        for &id in part
+            .iter()
+            .filter(|_| is_whole && part.len() > 1 && !self.groups.audit.is_settled)
+        {
+            let is_explained = self.inspect_group(id, |view| {
+                view.is_caught_up()
+                    || view
+                        .group
+                        .is_some_and(|it| obstacle(view, it.database().0).is_some())
+            });
+            if is_explained != Some(true) {
+                return Err((
+                    CAUGHT_UP,
+                    format!("n{id} has everything, but never says so"),
+                ));
             }
         }
         let floors = self.shared_state(writer).unwrap_or_default().floors;

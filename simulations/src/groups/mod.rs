@@ -1,30 +1,30 @@
 //! Standalone nodes that share the first database by tickets. Each drives the production [`Group`] beside its replication.
 //!
 //! Node 0 founds the group, and the others start as strangers with a database of the same name. A group's record is durable at
-//! once. Connections are not gated, so the state machines must refuse strangers by themselves.
+//! once. In a scenario that issues no tickets, all nodes form a key group instead.
 
 mod checks;
+mod disks;
 mod operations;
+mod rights;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use crdt::snapshot::Purpose;
 use crdt::testing::FakeVerifier;
 use crdt::{DatabaseId, ReplicaState, SnapshotWrite, Store as _, VersionVector, View as _};
 use hoarder_proto::internal::group::{
-    Group, Host, Presence, Request, Response, Right, SubscriptionState, Ticket,
+    Departure, Group, GroupProtocol, Host, LocalCopy, Presence, Request, Response,
+    SubscriptionState, SubscriptionView, Ticket,
 };
 use kvdb_proto::PeerId;
 use kvdb_proto::engine::machine::{Reply, Work};
-use kvdb_proto::identity::peer_of;
 use kvdb_proto::internal::{GroupRules, Subscribers, group_rules, set_group_rules};
 use kvdb_proto::replication::access::Policy;
-use kvdb_proto::replication::internal::session_progress;
+use kvdb_proto::replication::internal::{peer_connections, peer_states};
 use kvdb_proto::replication::machine::Output;
 use kvdb_proto::replication::sync::{Holders, RepairFailure};
 
-use crate::net::ConnId;
 use crate::node::Reservation;
 use crate::observe::NodeId;
 use crate::time::Time;
@@ -34,9 +34,10 @@ pub(crate) use operations::Operation;
 const TICK: Time = Time::ms(500);
 /// The probability that a request or a response is lost, in millionths.
 const LOSS: u32 = 100_000;
+/// The most calls to one peer in a row.
+const CALLS: u8 = 3;
 
 #[derive(Debug, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 struct Subscriber {
     group: Option<Group>,
     is_paused: bool,
@@ -44,10 +45,12 @@ struct Subscriber {
     holders: Holders,
     /// It is no writer, but writes, and syncs with every node as if all were writers.
     is_rogue: bool,
-    is_leaving: bool,
-    is_repairing: bool,
-    /// At the last tick.
-    connections: BTreeMap<PeerId, ConnId>,
+    departure: Option<Departure>,
+    /// The database's disk is gone, and the user has not yet abandoned it.
+    lacks_disk: bool,
+    backups: Vec<disks::RecordBackup>,
+    /// For how many ticks after the faults the node has reported an obstacle.
+    blocked_ticks: u32,
 }
 
 /// The state of a scenario with `group` lines.
@@ -58,6 +61,7 @@ pub(crate) struct Groups {
     nodes: BTreeMap<NodeId, Subscriber>,
     tickets: Vec<Ticket>,
     audit: checks::Audit,
+    rights: rights::RightsAudit,
 }
 
 impl Groups {
@@ -73,6 +77,12 @@ impl Groups {
         !self.rates.is_empty()
     }
 
+    fn has_tickets(&self) -> bool {
+        self.rates
+            .iter()
+            .any(|(it, _)| matches!(it, Operation::Share(_)))
+    }
+
     fn node(&mut self, id: NodeId) -> &mut Subscriber {
         self.nodes.entry(id).or_default()
     }
@@ -86,7 +96,7 @@ impl Groups {
     }
 
     fn is_writer(&self, id: NodeId) -> bool {
-        self.subscribed(id).map(Group::right) == Some(Right::Write)
+        !self.has_tickets() || self.subscribed(id).is_some_and(Group::is_writer)
     }
 }
 
@@ -94,14 +104,17 @@ impl World {
     pub(crate) fn start_group(&mut self, id: NodeId) -> Option<()> {
         let me = self.peer_of(id).filter(|_| self.groups.is_enabled())?;
         let node = self.groups.node(id);
-        (node.is_leaving, node.is_repairing) = (false, false);
+        node.departure = None;
         let holders = node.holders.clone();
         self.process_mut(id)?.machine.recall(holders);
-        let name = "database-0".parse().ok()?;
+        let (name, founds) = (
+            "database-0".parse().ok()?,
+            id == 0 && self.groups.has_tickets(),
+        );
         self.update_group(id, |group, host| {
             *group = match group.take() {
                 Some(stored) => Group::decode(me, stored.encode()).ok(),
-                None => (id == 0).then(|| Group::found(me, [7; 16], (name, 0), host)),
+                None => founds.then(|| Group::found(me, [7; 16], (name, 0), host)),
             };
         });
         self.apply_rules(id);
@@ -134,10 +147,31 @@ impl World {
         state.map(|it| it.merged()).unwrap_or_default()
     }
 
-    /// What each peer with a session has on disk.
-    fn shared_sessions(&self, id: NodeId) -> Option<BTreeMap<PeerId, VersionVector>> {
-        let sessions = session_progress(&self.process(id)?.machine, &self.shared()?);
-        Some(sessions.into_iter().map(|it| (it.0, it.1.0)).collect())
+    fn local_copy(&self, id: NodeId) -> Option<LocalCopy> {
+        self.groups.nodes.get(&id).filter(|it| !it.lacks_disk)?;
+        let state = self.shared_state(id).unwrap_or_default();
+        let author = |key| self.nodes.iter().find(|it| it.author.0 == key);
+        let authors = state
+            .vv
+            .iter()
+            .filter_map(|(id, it)| Some((*id, author(it.author.public_key)?.peer)));
+        Some(LocalCopy {
+            merged: state.merged(),
+            authors: authors.collect(),
+        })
+    }
+
+    fn inspect_group<T>(
+        &self,
+        id: NodeId,
+        judge: impl FnOnce(&SubscriptionView<'_>) -> T,
+    ) -> Option<T> {
+        Some(judge(&SubscriptionView {
+            group: self.groups.group(id),
+            copy: self.local_copy(id).as_ref(),
+            peers: &peer_states(&self.process(id)?.machine, &self.shared()?),
+            is_paused: self.groups.nodes.get(&id)?.is_paused,
+        }))
     }
 
     fn update_group<T>(
@@ -145,19 +179,27 @@ impl World {
         id: NodeId,
         change: impl FnOnce(&mut Option<Group>, &mut Host<'_>) -> T,
     ) -> Option<T> {
-        let (merged, node) = (self.shared_blocks(id), self.nodes.get(id)?);
+        let (copy, node) = (self.local_copy(id), self.nodes.get(id)?);
         let mut host = Host {
             signer: &node.signer,
             verifier: &mut FakeVerifier,
             now_ms: node.clock.read(self.now).0,
-            merged: &merged,
+            copy: copy.as_ref(),
+            peers: &peer_states(&node.process()?.machine, &self.shared()?),
         };
         let group = &mut self.groups.node(id).group;
-        let before = group.as_ref().map(Group::encode);
+        let before = group.clone();
         let result = change(group, &mut host);
-        if group.as_ref().map(Group::encode) != before {
+        let Some(group) = group else {
+            return Some(result);
+        };
+        if !before.as_ref().is_some_and(|it| it.is_stored_as(group)) {
             let text = self.describe_subscriber(id);
             self.note(Some(id), "roster", || text);
+            self.back_up_record(id);
+            self.audit_roster(id, before.as_ref());
+            self.apply_rules(id);
+        } else if !before.is_some_and(|it| it.has_streams_of(group)) {
             self.apply_rules(id);
         }
         Some(result)
@@ -165,43 +207,43 @@ impl World {
 
     fn apply_rules(&mut self, id: NodeId) -> Option<()> {
         let (database, is_writer) = (self.shared()?, self.groups.is_writer(id));
+        let (connections, has_tickets) = (
+            peer_connections(&self.process(id)?.machine),
+            self.groups.has_tickets(),
+        );
         let (node, mut rules) = (self.groups.node(id), GroupRules::default());
         node.is_rogue &= !is_writer;
         if node.is_rogue {
             let peers: BTreeSet<PeerId> = self.by_peer.keys().copied().collect();
             let writers = peers.clone();
-            rules.share(database, Subscribers { peers, writers });
+            let exchanged = connections
+                .iter()
+                .filter_map(|(peer, it)| Some((*peer, it.stream?)))
+                .collect();
+            rules.share(
+                database,
+                Subscribers {
+                    peers,
+                    writers,
+                    exchanged,
+                    ..Subscribers::default()
+                },
+            );
         } else if let Some(group) = &node.group {
             group.add_rules(&mut rules);
         }
         rules.paused.extend(node.is_paused.then_some(database));
-        let leaving = node.is_leaving.then_some((database, "unsubscribing"));
-        rules.read_only.extend(leaving);
+        if let Some(departure) = &node.departure {
+            departure.add_rules(&mut rules);
+        }
         let mut policy = Policy {
-            allow: Some(BTreeSet::new()),
+            allow: has_tickets.then(BTreeSet::new),
             guests: true,
             ..Policy::default()
         };
         set_group_rules(&mut policy.rules, rules);
         self.review_bans();
-        let now = self.now;
-        let process = self.process_mut(id)?;
-        let (uptime, machine) = (process.uptime(now).duration(), &mut process.machine);
-        let is_admitted =
-            |it: &PeerId| policy.of(it).replicates() && !machine.access().of(it).replicates();
-        let admitted: Vec<PeerId> = machine.connected_peers().filter(is_admitted).collect();
-        for output in machine.set_access(Arc::new(policy), uptime) {
-            self.output(id, output);
-        }
-        self.arm(id);
-        // The gate reconnects a guest that is admitted.
-        for peer in admitted {
-            let address = self.nodes.get(self.node_of(&peer)?)?.address.clone();
-            self.output(id, Output::Disconnect(peer));
-            let redial = Output::Redial(peer, vec![address]);
-            self.spawn(id, Time::ms(50), move |world| world.output(id, redial));
-        }
-        Some(())
+        self.set_policy(id, policy)
     }
 
     fn tick_group(&mut self, id: NodeId) {
@@ -215,7 +257,8 @@ impl World {
         self.operate(id);
         self.observe_presence(id);
         for other in (0..self.nodes.len()).filter(|it| *it != id) {
-            self.exchange_rosters(id, other, 2);
+            self.dial_subscriber(id, other);
+            self.exchange_rosters(id, other, CALLS);
         }
         self.roll_back(id);
         if self.random.below(10) == 0
@@ -225,25 +268,19 @@ impl World {
         }
     }
 
-    fn observe_presence(&mut self, id: NodeId) -> Option<()> {
-        let connection = |it| Some((self.peer_of(it)?, self.net.conns_of(id, it).next()?.0));
-        let mut current: BTreeMap<_, _> = self.net.connected(id).filter_map(connection).collect();
-        // The gate disconnects a guest after a while, and the guest then asks again.
-        if self.random.below(8) == 0 {
-            let me = self.peer_of(id)?;
-            let host = |peer: &PeerId| self.process(self.node_of(peer)?);
-            current.retain(|peer, _| {
-                host(peer).is_some_and(|it| it.machine.access().of(&me).replicates())
-            });
+    /// Stands in for discovery, which keeps the subscribers connected.
+    fn dial_subscriber(&mut self, id: NodeId, other: NodeId) -> Option<()> {
+        let (peer, address) = (self.peer_of(other)?, self.nodes.get(other)?.address.clone());
+        if self.random.below(4) == 0 && self.groups.group(id)?.wanted_peers().contains_key(&peer) {
+            drop(self.dial(id, Some(peer), &address));
         }
+        Some(())
+    }
+
+    fn observe_presence(&mut self, id: NodeId) -> Option<()> {
         let node = self.groups.node(id);
-        let before = std::mem::replace(&mut node.connections, current.clone());
-        let stayed = |peer: &PeerId| {
-            let now = current.get(peer);
-            now.is_some_and(|now| before.get(peer).is_none_or(|it| it == now))
-        };
         let presence = Presence {
-            state: if node.is_paused || node.is_leaving {
+            state: if node.is_paused || node.departure.is_some() {
                 SubscriptionState::Paused
             } else {
                 SubscriptionState::Active
@@ -252,7 +289,7 @@ impl World {
             addresses: vec![self.nodes.get(id)?.address.clone()],
         };
         self.update_group(id, |group, host| {
-            group.as_mut().map(|it| it.observe(presence, stayed, host))
+            group.as_mut().map(|it| it.observe(presence, host))
         })?
     }
 
@@ -268,27 +305,30 @@ impl World {
         }
         let (me, request) = (self.peer_of(id)?, Request::decode(request.encode())?);
         let response = self.update_group(other, |group, host| match group {
-            Some(group) => group.respond(me, &request, host),
+            Some(group) => group.respond(me, GroupProtocol::V2, &request, host),
             None => request.refusal(),
         })?;
+        if matches!(response, Response::Admitted(..)) {
+            self.audit_admission(other, &me);
+        }
         Response::decode(response.encode()).filter(|_| !is_lost(self, other, id))
     }
 
     fn exchange_rosters(&mut self, id: NodeId, other: NodeId, rounds: u8) -> Option<()> {
         let (me, peer) = (self.peer_of(id)?, self.peer_of(other)?);
-        let request = self.groups.group(id)?.request(&peer)?;
+        let call = self.groups.group(id)?.request(&peer)?;
         // Real nodes are connected only if one of them dials the other.
         let dials = |from, to: &PeerId| {
             let group = self.groups.group(from);
             group.is_some_and(|it| it.wanted_peers().contains_key(to))
         };
         (rounds > 0 && (dials(id, &peer) || dials(other, &me))).then_some(())?;
-        let response = self.ask_group(id, other, &request)?;
+        let response = self.ask_group(id, other, &call.request)?;
         let delay = Time(self.random.below(TICK.0 / 3));
         self.spawn(id, delay, move |world| {
             world.update_group(id, |group, host| {
                 if let Some(group) = group {
-                    group.responded(peer, &request, response, host);
+                    group.responded(peer, &call, response, host);
                 }
             });
             world.exchange_rosters(id, other, rounds - 1);
@@ -297,17 +337,10 @@ impl World {
     }
 
     fn roll_back(&mut self, id: NodeId) -> Option<()> {
-        let (database, state) = (self.shared()?, self.shared_state(id)?);
-        let sessions = self.shared_sessions(id)?;
+        let database = self.shared().filter(|_| !self.groups.is_writer(id))?;
         let now = self.process(id)?.uptime(self.now).duration();
-        let author = |replica: &_| peer_of(&state.vv.get(replica)?.author.public_key);
-        let node = self.groups.node(id);
-        let group = node.group.as_mut().filter(|it| it.is_subscribed())?;
-        let plan = group.rollback(&state.merged(), &sessions, author, now)?;
-        if std::mem::replace(&mut node.is_repairing, true) {
-            return None;
-        }
-        self.groups.audit.allow_rollback(id);
+        let plan = self.update_group(id, |group, host| group.as_mut()?.rollback(host, now))??;
+        self.audit_rollback(id, &plan);
         self.note(Some(id), "rollback", || format!("{plan:?}"));
         let frozen = true;
         self.submit_then(
@@ -316,7 +349,7 @@ impl World {
             move |world, reply| {
                 let now = world.now;
                 let (Reply::Done(Ok(())), Some(process)) = (reply, world.process_mut(id)) else {
-                    world.groups.node(id).is_repairing = false;
+                    world.update_group(id, |group, _| group.as_mut().map(Group::end_rollback));
                     return;
                 };
                 let (now, purpose) = (process.uptime(now).duration(), Purpose::ReplaceAndLose);
@@ -329,19 +362,29 @@ impl World {
         Some(())
     }
 
-    /// Checks an output of replication, and ends a rollback as `Database::repair` does.
+    /// Checks an output of replication, starts an exchange on a new stream, and ends a rollback as `Database::repair` does.
     pub(crate) fn group_output(&mut self, id: NodeId, output: &Output<Reservation>) {
         if !self.groups.is_enabled() {
             return;
         }
         self.audit_output(id, output);
+        if let Output::Link(peer, _) = output
+            && let Some(other) = self.node_of(peer)
+        {
+            self.audit_stream(id, other);
+            self.spawn(id, Time::ZERO, move |world| {
+                world.observe_presence(id);
+                world.apply_rules(id);
+                world.exchange_rosters(id, other, CALLS);
+            });
+        }
         if let Output::Repaired(database, outcome) = output {
             let (database, write, frozen) = (*database, SnapshotWrite::Discard, false);
             if outcome.as_ref().is_err_and(|it| *it != RepairFailure::Busy) {
                 self.submit_then(id, Work::Stage { database, write }, |_, _| ());
             }
             self.submit_then(id, Work::Freeze { database, frozen }, move |world, _| {
-                world.groups.node(id).is_repairing = false;
+                world.update_group(id, |group, _| group.as_mut().map(Group::end_rollback));
             });
         }
     }

@@ -3,9 +3,12 @@
 use bytes::Bytes;
 use crdt::internal::Write;
 use crdt::{Change, Durability, Expiry, Key, LocalOp, VersionVector};
-use hoarder_proto::internal::group::{Group, Request, Response, Right, unsent_on_leaving};
+use hoarder_proto::internal::group::{
+    Departure, DepartureStep, Group, Request, Response, Right, Ticket, TicketAdmission, obstacle,
+};
 use hoarder_proto::join::InvitationSecret;
 use kvdb_proto::engine::machine::Work;
+use kvdb_proto::health::Reason;
 
 use super::TICK;
 use crate::fleet::FleetObservation;
@@ -15,14 +18,15 @@ use crate::script::time;
 use crate::time::Time;
 use crate::world::World;
 
-const UNSUBSCRIBE_TIMEOUT: Time = Time::secs(5);
+/// After the faults, a user follows the advice of a condition that has lasted this many ticks.
+const ADVICE_TICKS: u32 = 10;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Operation {
     /// A put at any node that admits it. The workload's clients gather at the writers.
     Write,
     Share(Right),
-    /// With a recent ticket, and `--merge`.
+    /// With a recent ticket, and with or without `--merge`.
     Subscribe,
     Pause,
     /// Subscribes by name.
@@ -32,6 +36,8 @@ pub(crate) enum Operation {
     Restrict(Right),
     /// Starts or stops ignoring the access rules.
     Misbehave,
+    /// Gives up a lost disk, so that the node starts with an empty copy.
+    AbandonDisk,
 }
 
 impl Operation {
@@ -51,6 +57,7 @@ impl Operation {
             "remove" => Self::Restrict(Right::Removed),
             "make-read-only" => Self::Restrict(Right::Read),
             "misbehave" => Self::Misbehave,
+            "abandon-disk" => Self::AbandonDisk,
             _ => return None,
         };
         Some((operation, time(interval)?))
@@ -61,11 +68,13 @@ impl World {
     /// Draws a node's operations for one tick.
     pub(super) fn operate(&mut self, id: NodeId) {
         if self.healed {
-            return self.tidy_group(id);
+            self.tidy_group(id);
+            self.follow_advice(id);
+            return;
         }
         for (operation, interval) in self.groups.rates.clone() {
             if self.random.below(interval.0) < TICK.0
-                && !self.groups.node(id).is_leaving
+                && self.groups.node(id).departure.is_none()
                 && let Some(mark) = self.run_operation(id, operation)
             {
                 self.count(mark);
@@ -74,20 +83,51 @@ impl World {
         }
     }
 
-    /// Ends pauses and misbehaviour, and removes the nodes that were admitted but never got the response. Readers would wait for
-    /// any of these before a rollback.
+    /// Ends pauses and misbehaviour, and abandons a lost disk.
     fn tidy_group(&mut self, id: NodeId) {
         let node = self.groups.node(id);
         if std::mem::take(&mut node.is_paused) | std::mem::take(&mut node.is_rogue) {
             self.apply_rules(id);
         }
-        for (peer, other) in self.by_peer.clone() {
-            if self.groups.is_writer(id) && self.groups.group(other).is_none() {
-                self.update_group(id, |group, host| {
-                    group.as_mut()?.restrict(peer, Right::Removed, host).ok()
-                });
-            }
-        }
+        self.run_operation(id, Operation::AbandonDisk);
+    }
+
+    /// Gives a write ticket to a reader that says that it has values which no writer has.
+    fn follow_advice(&mut self, id: NodeId) -> Option<()> {
+        let group = self.groups.subscribed(id).filter(|it| !it.is_writer())?;
+        let (found, writers) = (
+            self.inspect_group(id, |it| obstacle(it, group.database().0))?,
+            group.roster().writers(),
+        );
+        let merge = found
+            .as_ref()
+            .is_some_and(|it| it.message.contains("--merge"));
+        let is_advised = found.is_some_and(|it| {
+            it.reason == Reason::WritersMustMeet && it.message.contains("let this node")
+        });
+        let ticks = &mut self.groups.node(id).blocked_ticks;
+        *ticks = if is_advised { *ticks + 1 } else { 0 };
+        (*ticks >= ADVICE_TICKS).then_some(())?;
+        let issuer = *self.random.pick(&Vec::from_iter(writers))?;
+        let ticket = self.issue_ticket(self.node_of(&issuer)?, Right::Write)?;
+        self.redeem(id, &ticket, merge)?;
+        self.count("group_reader_promoted");
+        Some(())
+    }
+
+    fn issue_ticket(&mut self, id: NodeId, right: Right) -> Option<Ticket> {
+        let secret = InvitationSecret(self.random.id());
+        let terms = (right, Time::secs(self.random.between(2, 30)).duration());
+        let addresses = [self.nodes.get(id)?.address.clone()];
+        self.update_group(id, |group, host| {
+            group.as_mut()?.issue(secret, terms, &addresses, host).ok()
+        })?
+    }
+
+    /// `None` unless the node has an open copy for the group.
+    fn check_subscribed(&self, id: NodeId) -> Option<()> {
+        let is_member = !self.groups.has_tickets() || self.groups.subscribed(id).is_some();
+        (is_member && self.nodes.get(id)?.databases.contains(&self.shared()?)).then_some(())
     }
 
     /// The coverage mark of an operation that has succeeded or begun.
@@ -95,26 +135,24 @@ impl World {
         Some(match operation {
             Operation::Write => self.write_shared(id)?,
             Operation::Share(right) => {
-                let secret = InvitationSecret(self.random.id());
-                let terms = (right, Time::secs(self.random.between(2, 30)).duration());
-                let addresses = [self.nodes.get(id)?.address.clone()];
-                let ticket = self.update_group(id, |group, host| {
-                    group.as_mut()?.issue(secret, terms, &addresses, host).ok()
-                })??;
+                let ticket = self.issue_ticket(id, right)?;
                 self.groups.tickets.push(ticket);
                 "group_shared"
             }
             Operation::Subscribe => self.redeem_ticket(id)?,
             Operation::Pause => {
-                self.groups.subscribed(id)?;
+                self.check_subscribed(id)?;
                 self.groups.node(id).is_paused = true;
                 self.apply_rules(id);
                 "group_paused"
             }
             Operation::Resume => {
-                let has_left = !self.groups.group(id)?.is_subscribed();
+                self.local_copy(id)?;
+                let has_left = self.check_subscribed(id).is_none();
                 (has_left || self.groups.node(id).is_paused).then_some(())?;
-                self.update_group(id, |group, _| group.as_mut()?.resume().ok())??;
+                if self.groups.has_tickets() {
+                    self.update_group(id, |group, _| group.as_mut()?.resume().ok())??;
+                }
                 self.open_shared(id);
                 if has_left {
                     "group_returned"
@@ -123,16 +161,17 @@ impl World {
                 }
             }
             Operation::Unsubscribe | Operation::ForceUnsubscribe => {
-                self.groups.subscribed(id)?;
-                self.groups.node(id).is_leaving = true;
+                self.check_subscribed(id)?;
+                let now = self.process(id)?.uptime(self.now).duration();
+                self.groups.node(id).departure = Some(Departure::new(self.shared()?, now));
                 self.apply_rules(id);
                 if matches!(operation, Operation::ForceUnsubscribe) {
                     self.remove_shared(id, None);
                     return Some("group_forced");
                 }
-                let deadline = self.now + UNSUBSCRIBE_TIMEOUT;
+                let began = self.now;
                 self.submit_then(id, Work::Sync, move |world, _| {
-                    world.leave_once_sent(id, deadline);
+                    world.step_departure(id, began);
                 });
                 "group_unsubscribing"
             }
@@ -153,6 +192,11 @@ impl World {
                 } else {
                     "group_removed"
                 }
+            }
+            Operation::AbandonDisk => {
+                std::mem::take(&mut self.groups.node(id).lacks_disk).then_some(())?;
+                self.open_shared(id);
+                "group_disk_abandoned"
             }
             Operation::Misbehave => {
                 self.groups.node(id).is_rogue ^= true;
@@ -183,15 +227,30 @@ impl World {
         }
         let age = self.random.index(3);
         let ticket = self.groups.tickets.iter().rev().nth(age)?.clone();
+        // A stranger has values of its own, so it can subscribe only with `--merge`.
+        let merge = self.groups.group(id).is_none() || self.random.below(4) == 0;
+        self.redeem(id, &ticket, merge)
+    }
+
+    fn redeem(&mut self, id: NodeId, ticket: &Ticket, merge: bool) -> Option<&'static str> {
+        let copy = self.local_copy(id)?;
         let (me, issuer) = (self.peer_of(id)?, self.node_of(&ticket.issuer)?);
-        let response = self.ask_group(id, issuer, &Request::redeem(&ticket, &me))?;
+        let response = self.ask_group(id, issuer, &Request::redeem(ticket, &me))?;
         let Response::Admitted(roster, target) = response else {
             return Some("group_ticket_refused");
         };
+        if merge && roster.right(&me) == Some(Right::Write) {
+            self.groups.rights.accepted.merge(&copy.merged);
+        }
         self.update_group(id, |group, host| {
-            let admission = (roster, target);
-            *group = Some(Group::join(me, &ticket, admission, group.as_ref(), host));
-        });
+            let admission = TicketAdmission { roster, target };
+            let group =
+                group.insert(Group::join(me, ticket, admission, group.as_ref(), host).ok()?);
+            if merge {
+                group.merge_copy(host);
+            }
+            Some(())
+        })??;
         self.open_shared(id);
         Some("group_subscribed")
     }
@@ -206,28 +265,33 @@ impl World {
         self.apply_rules(id)
     }
 
-    fn leave_once_sent(&mut self, id: NodeId, deadline: Time) -> Option<()> {
-        let (sent, sessions) = (self.shared_blocks(id), self.shared_sessions(id)?);
-        let holders = self.process(id)?.machine.holders(&self.shared()?);
-        if unsent_on_leaving(self.groups.group(id), &sent, &holders) == 0 {
-            self.remove_shared(id, Some(sent));
-        } else if self.now >= deadline || sessions.is_empty() {
-            self.count("group_unsent");
-            self.groups.node(id).is_leaving = false;
-            self.apply_rules(id);
-        } else {
-            self.spawn(id, Time::ms(50), move |world| {
-                world.leave_once_sent(id, deadline);
-            });
+    fn step_departure(&mut self, id: NodeId, began: Time) -> Option<()> {
+        let (merged, now) = (
+            self.shared_blocks(id),
+            self.process(id)?.uptime(self.now).duration(),
+        );
+        let mut departure = self.groups.node(id).departure.clone()?;
+        match self.inspect_group(id, |view| departure.step(view, &merged, now))? {
+            DepartureStep::Remove => return self.remove_shared(id, Some(began)),
+            DepartureStep::Refuse(_) => {
+                self.count("group_unsent");
+                self.groups.node(id).departure = None;
+            }
+            DepartureStep::Wait => {
+                self.groups.node(id).departure = Some(departure);
+                self.spawn(id, Time::ms(100), move |world| {
+                    world.step_departure(id, began);
+                });
+            }
         }
-        Some(())
+        self.apply_rules(id)
     }
 
-    /// `sent` is `None` if the user forces it. A crash between the steps leaves the node subscribed, with an empty copy.
-    fn remove_shared(&mut self, id: NodeId, sent: Option<VersionVector>) -> Option<()> {
-        let database = self.shared()?;
+    /// `began` is `None` if the user forces it. A crash between the steps leaves the node subscribed, with an empty copy.
+    fn remove_shared(&mut self, id: NodeId, began: Option<Time>) -> Option<()> {
+        let (database, sent) = (self.shared()?, began.map(|_| self.shared_blocks(id)));
         self.submit_then(id, Work::Close(database), move |world, _| {
-            world.audit_removal(id, sent.as_ref());
+            world.audit_removal(id, began);
             if let Some(node) = world.nodes.get_mut(id) {
                 node.disk_mut().drop_database(database);
             }
@@ -245,9 +309,10 @@ impl World {
         self.nodes.get_mut(id)?.databases.remove(&database);
         self.process_mut(id)?.machine.forget_holder(&database, None);
         let node = self.groups.node(id);
-        (node.is_leaving, node.is_paused) = (false, false);
+        (node.departure, node.is_paused) = (None, false);
         self.count("group_left");
         self.note(Some(id), "group", || "group_left".to_owned());
-        self.update_group(id, |group, _| group.as_mut().map(|it| it.leave(sent)))?
+        self.update_group(id, |group, _| group.as_mut().map(|it| it.leave(sent)));
+        self.apply_rules(id)
     }
 }

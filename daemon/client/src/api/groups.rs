@@ -52,7 +52,7 @@ impl std::fmt::Debug for Shared {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct SubscribeRequest {
-    /// If the node has its own database of that name, add its values to the group's.
+    /// If the node has its own database of that name, or writes that the group has refused, add them to the group's.
     #[serde(default)]
     pub merge: bool,
     /// A ticket, or the name of a database that the node has paused or left, or that its listed peers have.
@@ -79,16 +79,23 @@ impl std::fmt::Debug for SubscribeRequest {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Subscription {
-    /// No blocks are missing, and the node has what its connected subscribers have. At least one is connected, unless there is none.
+    /// No blocks are missing or refused, and the node has every accepted write of its connected subscribers.
+    /// At least one is connected, unless there is none.
     pub caught_up: bool,
     pub database: String,
     /// Whether the database is shared by tickets, and not through a network key or an allow list.
     pub has_tickets: bool,
     /// The blocks that this node has yet to fetch, of those that the group had when it subscribed.
     pub missing_blocks: u64,
+    /// Why the node cannot catch up until a user acts, with the remedy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<String>,
+    /// The blocks that this node has yet to undo, because a restricted node wrote them.
+    #[serde(default)]
+    pub refused_blocks: u64,
     /// This node's right: `write`, `read` or `removed`.
     pub right: String,
-    /// `active`, `paused` or `left`.
+    /// `active`, `paused`, `left`, or `unavailable` if the copy cannot be opened.
     pub state: String,
     /// By peer id, including this node.
     pub subscribers: Vec<Subscriber>,
@@ -103,17 +110,20 @@ pub struct Subscription {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Subscriber {
-    /// The blocks of this node that it has not acknowledged; null if the two have not synced.
+    /// The blocks of this node that it has not acknowledged; null if the two have not synced, or it cannot open its copy.
     pub lacks_blocks: Option<u64>,
     /// `local` for this node, `offline`, or `connected`. A connected node with another list of subscribers is `differs`, or
     /// `refuses` if it does not accept this node.
     pub link: String,
     /// The name that it gives itself, which need not be unique.
     pub name: Option<String>,
+    /// It runs release 0.6.0, which weakens the guarantees of removals and of leaving for the whole group.
+    #[serde(default)]
+    pub outdated: bool,
     pub peer_id: String,
     /// `write`, `read` or `removed`.
     pub right: String,
-    /// `active`, `paused` or `left`, as it last said.
+    /// `active`, `paused`, `left` or `unavailable`, as it last said.
     pub state: String,
 }
 

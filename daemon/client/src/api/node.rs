@@ -44,6 +44,9 @@ pub struct StatusResponse {
     /// Each open database's part of `disk`. Closed databases and a fleet's registry use the rest.
     #[serde(default)]
     pub disk_by_database: BTreeMap<String, DiskUse>,
+    /// The databases that this peer shares by tickets or has paused, and that have not caught up, each with the peer ids of its subscribers.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub not_caught_up: BTreeMap<String, Vec<String>>,
     /// The quotas that this node enforces.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub quotas: Vec<Quota>,
@@ -97,6 +100,7 @@ impl From<Status> for StatusResponse {
         Self {
             conflicts: BTreeMap::new(),
             disk_by_database: BTreeMap::new(),
+            not_caught_up: BTreeMap::new(),
             quotas: Vec::new(),
             status,
             transfers: Vec::new(),

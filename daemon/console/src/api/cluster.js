@@ -26,7 +26,7 @@ import { getJson } from "./http.js";
  * @typedef {{peer_id: string, name: string | null, right: string, state: string, link: string,
  *   lacks_blocks: number | null}} Subscriber
  * @typedef {{has_tickets: boolean, right: string, state: string, caught_up: boolean, missing_blocks: number,
- *   subscribers: Subscriber[]}} Subscription
+ *   obstacle?: string, subscribers: Subscriber[]}} Subscription
  * @typedef {{database: string, peer_id: string | null, phase: string, keys: number, keys_left: number,
  *   received_bytes: number, bytes_per_second: number}} Transfer
  * @typedef {{live_bytes: number, history_bytes: number, engine_bytes: number}} DiskUse
@@ -57,7 +57,7 @@ const listPlacements = (query) => getList("v1/fleet/placement", "databases", que
 
 /** @type {() => Promise<{health: Health, peers: Connection[], conflicts: Record<string, number>,
  *   quotas?: Quota[], transfers?: Transfer[], replica?: object, listen: string[], disk: DiskUse,
- *   directories: {free_bytes: number | null}[]}>} */
+ *   not_caught_up?: Record<string, string[]>, directories: {free_bytes: number | null}[]}>} */
 export const readStatus = () => getJson("v1/status");
 
 /**
@@ -81,5 +81,6 @@ export async function readCluster(fleet, page) {
   /** @type {Progress | null} */
   const progress = status.replica ? await getJson("v1/replica") : null;
   const node = { health, connections, listen, disk, directories, conflicts, quotas, transfers, progress };
-  return { fleet, ...node, ...databases, members, replicas, placements: all };
+  const unsynced = new Set(Object.values(status.not_caught_up ?? {}).flat());
+  return { fleet, unsynced, ...node, ...databases, members, replicas, placements: all };
 }

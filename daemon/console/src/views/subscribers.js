@@ -38,7 +38,7 @@ export function subscribersPage({ route, signal }) {
     const hint = found.has_tickets
       ? `Change the group with: kvdb subscribers ${db} --remove PEER, or --read-only PEER`
       : "These peers sync through a network key or an allow list, without tickets.";
-    return [card("Subscribers", summary(found), table(headings, rows)), muted(hint)];
+    return [card("Subscribers", summary(found), table(headings, rows)), muted(found.obstacle ?? hint)];
   });
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use hoarder::internal::OBSTACLE_GRACE;
 use kvdb::DatabaseName;
 use kvdb_client::api::{DatabaseStats, Subscription};
 use kvdb_client::{Client, Document};
@@ -53,12 +54,20 @@ pub(super) fn follow(
 ) -> Result<Document<Subscription>, Failure> {
     let (began, progress) = (Instant::now(), Progress::status("catching up"));
     let (mut unblocked, mut noted, mut reported) = (began, None, began);
+    let mut possible = began;
     loop {
         check_active(&status)?;
-        if status.caught_up {
+        if status.caught_up && is_confirmed(client, name)? {
             return Ok(status);
         }
-        let obstacle = obstacle(&status);
+        match &status.obstacle {
+            None => possible = Instant::now(),
+            Some(_) if possible.elapsed() < OBSTACLE_GRACE => {}
+            Some(cause) => {
+                return Err(Failure::retry(format!("{name} has not caught up: {cause}")));
+            }
+        }
+        let obstacle = status.obstacle.clone().or_else(|| obstacle(&status));
         let transfer = transfer(&status).filter(|_| obstacle.is_none());
         let state = obstacle.as_ref().or(transfer.as_ref());
         let state = state.cloned().unwrap_or_else(|| download(&status));
@@ -91,6 +100,19 @@ pub(super) fn follow(
     }
 }
 
+/// A write that has just returned at another peer may still be on its way.
+fn is_confirmed(client: &Client, name: &DatabaseName) -> Result<bool, Failure> {
+    match client
+        .get_json::<Subscription>(&format!("/v1/databases/{name}/subscribers?confirmed=true"))
+    {
+        Ok(status) => Ok(status.caught_up),
+        // Release 0.6.0 lacks the parameter.
+        Err(error) if error.code() == Some(Code::BadRequest) => Ok(true),
+        Err(error) if error.retry => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
 /// Fails if waiting cannot help.
 fn check_active(status: &Subscription) -> Result<(), Failure> {
     let name = &status.database;
@@ -117,6 +139,11 @@ fn obstacle(status: &Subscription) -> Option<String> {
         format!("no subscriber is reachable; start one of {all}")
     } else if connected().all(|it| it.link == "refuses") {
         "every connected subscriber refuses this node; get a new ticket from one of them".to_owned()
+    } else if connected().all(|it| it.state == "unavailable") {
+        format!(
+            "no connected subscriber can open its copy; run `kvdb status` on {}",
+            labels(connected())
+        )
     } else if connected().all(|it| it.state == "paused" || it.link == "refuses") {
         let paused = labels(connected().filter(|it| it.state == "paused"));
         format!("no connected subscriber replicates the database; resume it on one of {paused}")
@@ -138,6 +165,10 @@ fn download(status: &Subscription) -> String {
     let sources = labels(sources.filter(|it| !matches!(it.link.as_str(), "offline" | "refuses")));
     let absent = labels(others(status).filter(|it| it.link == "offline"));
     match status.missing_blocks {
+        _ if status.refused_blocks > 0 => format!(
+            "setting aside {} refused write(s)",
+            Count(status.refused_blocks)
+        ),
         0 => format!("waiting for {sources}"),
         blocks if !absent.is_empty() => format!(
             "{} blocks to fetch from {sources}, or from {absent} (offline)",

@@ -71,7 +71,7 @@ pub(super) struct SubscribeArgs {
     /// A ticket from `kvdb share`, or a database's name; `-` is standard input
     #[arg(value_name = "TICKET|NAME")]
     ticket_or_name: String,
-    /// If this node has its own database of that name, add its values to the group's
+    /// Add this node's own database of that name to the group's, or the writes that the group has refused
     #[arg(long)]
     merge: bool,
     /// Wait at most this long to catch up; exit code 3 on timeout [default: no limit]
@@ -98,7 +98,7 @@ pub(super) struct UnsubscribeArgs {
     /// The database
     #[arg(value_parser = name)]
     name: DatabaseName,
-    /// Remove the copy even if it has writes that no other subscriber has
+    /// Remove the copy even if it is the last copy of some writes; save it with `kvdb export` first
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -180,6 +180,13 @@ pub(super) fn subscribe(args: &SubscribeArgs) -> Result<(), Failure> {
         let _progress = super::progress::Progress::status("contacting the group");
         client.subscribe(&request)?
     };
+    // A writer of release 0.6.0 accepts those writes after all.
+    if status.refused_blocks > 0 && others(&status).all(|it| !it.outdated) {
+        note(format!(
+            "the group has refused {} write(s) in this copy; the node undoes them, and saves their values in `salvage/` of its data directory",
+            status.refused_blocks
+        ));
+    }
     if !args.no_wait {
         let name = DatabaseName::parse(&status.database).map_err(Failure::bad_input)?;
         status = catch_up::follow(&client, &name, status, args.timeout)?;
@@ -237,6 +244,12 @@ pub(super) fn subscribers(args: &SubscribersArgs) -> Result<(), Failure> {
     if change.is_some() && !unaware.is_empty() {
         note(format!(
             "not heard yet by {unaware}; each hears when it connects to a subscriber that has"
+        ));
+    }
+    let outdated = labels(others(&status).filter(|it| it.outdated));
+    if !outdated.is_empty() {
+        note(format!(
+            "still on kvdb 0.6.0: {outdated}; until all are upgraded, a restricted node's writes or rights can return"
         ));
     }
     Ok(())

@@ -13,13 +13,22 @@ use crate::http::route::{Route, route};
 use crate::problem::{Code, Problem};
 use crate::service::groups::{self, Right};
 
-const FORCE: Param = param("force", Kind::Flag, "Even if writes are lost");
+const FORCE: Param = param(
+    "force",
+    Kind::Flag,
+    "Even if this is the last copy of some writes",
+);
+const CONFIRMED: Param = param(
+    "confirmed",
+    Kind::Flag,
+    "Ask the connected subscribers before reporting `caught_up`",
+);
 
 pub(super) fn all() -> Vec<Route> {
     vec![
         route("share", Admin, routes!(share)),
         route("subscribe", Admin, routes!(subscribe)),
-        route("subscribers", Read, routes!(list_subscribers)),
+        route("subscribers", Read, routes!(list_subscribers)).with(&[CONFIRMED]),
         route("pause", Admin, routes!(pause)),
         route("unsubscribe", Admin, routes!(unsubscribe)).with(&[FORCE]),
         route("remove_subscriber", Admin, routes!(remove_subscriber)),
@@ -58,7 +67,9 @@ async fn subscribe(call: Call) -> Reply<api::Subscription> {
     responses((status = 200, body = api::Subscription)))]
 async fn list_subscribers(call: Call) -> Reply<api::Subscription> {
     let name = call.database()?;
-    groups::status(&call.caller, &name).await.map(Json)
+    groups::status(&call.caller, &name, call.params.flag(CONFIRMED))
+        .await
+        .map(Json)
 }
 
 /// Stops replicating a database, and keeps the copy.

@@ -1,33 +1,65 @@
-//! The messages of `/kvdb/group/1`, one request and one response per stream, and the stored form of a group.
+//! The messages of `/kvdb/group/1` and `/kvdb/group/2`, one request and one response per stream, and the stored form of a group.
 //!
 //! ```text
 //! request  = [0, group, digest] | [1, group, roster] | [2, group, ticket id, proof]
 //! response = [0] (equal) | [1, roster] | [2] (unknown node) | [3, roster, version vector] (admitted) | [4, refusal]
+//!          | [5] (no open copy) | [6, roster, version vector] (removed; version 2 only)
 //! roster   = [peer, admission, step, right, signer, signature, …], [[peer, version, state, name, [address, …], signature], …]
 //! ticket   = "kvdbticket1_" + base64url(secret, group, database, generation, read-only, issuer, [address, …], 4 bytes of SHA-256)
-//! record   = 1, group, database, generation, phase, version vector, [ticket id, verifier, right, expiry, …], roster
+//! record   = 2, group, database, generation, phase, version vector, [ticket id, verifier, right, expiry, …], roster, review, extension
+//!
+//! review      = term + 1 or 0, [change id, …], cutoffs, [version vector?], [[peer, version vector], …]
+//! extension   = [[change id, term, [lifted change id, …], signature], …], [[peer, declaration, signature], …]
+//! declaration = version, readable, term + 1 or 0, digest of the heard change ids, cutoffs
+//! cutoffs     = [[writer id, seq], …]
 //! ```
 //!
-//! A signature covers `"kvdb/group-change/1"` or `"kvdb/group-presence/1"`, the group, and the items before it. The digest is the
-//! first 16 bytes of the roster's SHA-256.
+//! In version 2 of the protocol, a roster's extension follows its message, unless it is empty. A record of version 1 ends with its roster.
+//!
+//! A signature covers `"kvdb/group-change/1"`, `"kvdb/group-presence/1"`, `"kvdb/group-declaration/1"`, or `"kvdb/group-basis/1"` and
+//! the change's signature; then the group; and then the items before it, without a map's key. A change's id is the first 16 bytes of its
+//! signature. A digest is the first 16 bytes of a SHA-256, and that of a roster includes its extension.
 
 use bytes::Bytes;
 use crdt::VersionVector;
+use kvdb_proto::PeerId;
 
+use super::declaration::{CopyReview, Declaration, SignedDeclaration};
 use super::machine::{Phase, Record};
-use super::roster::{Change, Digest, SignedPresence};
+use super::roster::{Basis, Change, Digest, RosterExtension, SignedPresence};
 use super::ticket::Issued;
 use super::{
-    GroupId, MAX_CHANGES, Presence, Right, Roster, SubscriptionState, Ticket, TicketRefusal,
+    GroupId, MAX_CHANGES, MAX_CUTOFFS, Presence, Right, Roster, SubscriptionState, Ticket,
+    TicketRefusal,
 };
 use crate::join::InvitationProof;
 use crate::limits::{MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_INVITATIONS};
 use crate::wire::codec::{
-    Addresses, List, Map, Messages as _, OneOf, Set, Standard, messages, records,
+    Addresses, Capped, Decoded, Field, List, Map, Messages, Omitted, OneOf, Reader, Set, Standard,
+    Tail, encodings, messages, open, records,
 };
 
-/// The protocol's name.
-pub const PROTOCOL: &str = "/kvdb/group/1";
+/// A version of the protocol.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum GroupProtocol {
+    /// That of release 0.6.0.
+    V1,
+    /// Rosters have an extension.
+    #[default]
+    V2,
+}
+
+impl GroupProtocol {
+    /// The name that streams negotiate.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::V1 => "/kvdb/group/1",
+            Self::V2 => "/kvdb/group/2",
+        }
+    }
+}
+
+pub(super) const RECORD_VERSION: u8 = 2;
 
 /// A request about one group.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,9 +85,16 @@ pub enum Response {
     Admitted(Roster, VersionVector),
     /// The ticket is not valid.
     Refused(TicketRefusal),
+    /// The ticket's issuer cannot open its copy. Release 0.6.0 takes this for a lost response.
+    Unavailable,
+    /// As `Roster`, for a removed node, with the blocks that the responder had when it last heard of a restriction.
+    Removed(Roster, VersionVector),
 }
 
 const ADDRESSES: Addresses = Addresses(MAX_ADDRESSES, MAX_ADDRESS_BYTES);
+const AT_MOST_ONE: List<Standard> = List("version vectors", 1, Standard);
+const CHANGE_IDS: Set<&str> = Set("changes", MAX_CHANGES, "a change");
+const CUTOFFS: Map<&str, &str> = Map("cutoffs", MAX_CUTOFFS, "a replica", "a seq");
 const RIGHT: OneOf<Right> = OneOf("a right", &[Right::Write, Right::Read, Right::Removed]);
 const PHASES: [Phase; 3] = [Phase::Subscribed, Phase::Leaving, Phase::Left];
 const STATES: [SubscriptionState; 3] = [
@@ -81,19 +120,75 @@ messages! { Response:
     2 (Self::Unknown) []
     3 (Self::Admitted(roster, target)) [roster, target]
     4 (Self::Refused(refusal)) [refusal: OneOf("a refusal", &REFUSALS)]
+    5 (Self::Unavailable) []
+    6 (Self::Removed(roster, held)) [roster, held]
+}
+
+encodings! { |self, value, out, input|
+    Standard => Option<VersionVector>, 1, AT_MOST_ONE.write(&value.as_slice().to_vec(), out),
+        Field::<Vec<VersionVector>>::read(&AT_MOST_ONE, input)?.pop();
 }
 
 records! {
     Change [peer, admission: "an admission", step: "a step", right: RIGHT, by, signature: "a signature"];
     Presence [state: OneOf("a state", &STATES), name, addresses: ADDRESSES];
     SignedPresence [version: "a version", presence, signature: "a signature"];
-    Roster [changes: Set("changes", MAX_CHANGES, Standard), presences: Map("presences", MAX_CHANGES, Standard, Standard)];
+    Roster [changes: Set("changes", MAX_CHANGES, Standard), presences: Map("presences", MAX_CHANGES, Standard, Standard), extension: Omitted];
+    Basis [term: "a term", lifts: CHANGE_IDS, signature: "a signature"];
+    Declaration [is_readable: "a state", term: Capped("a term"), heard: "a digest", cutoffs: CUTOFFS];
+    SignedDeclaration [version: Capped("a version"), declaration, signature: "a signature"];
+    RosterExtension [bases: Map("bases", MAX_CHANGES, "a change", Standard), declarations: Map("declarations", MAX_CHANGES, Standard, Standard)];
+    CopyReview [term: Capped("a term"), heard: CHANGE_IDS, cutoffs: CUTOFFS, heard_at, at_removal: Map("writers", MAX_CHANGES, Standard, Standard)];
     Ticket [secret, group: "a group", database: "a name", generation: "a generation", read_only: "a right", issuer, addresses: ADDRESSES];
     Issued [id, verifier: "a verifier", right: RIGHT, expires_ms: "an expiry"];
     Record [
-        version: OneOf("a version", &[0_u8, 1]), id: "a group", name: "a name", generation: "a generation",
-        phase: OneOf("a phase", &PHASES), target, tickets: List("tickets", MAX_INVITATIONS, Standard), roster
+        version: OneOf("a version", &[0, 1, RECORD_VERSION]), id: "a group", name: "a name", generation: "a generation",
+        phase: OneOf("a phase", &PHASES), target, tickets: List("tickets", MAX_INVITATIONS, Standard), roster, review: Omitted
     ];
+}
+
+impl RosterExtension {
+    pub(super) fn append_to(&self, encoded: &[u8]) -> Bytes {
+        let extension = (*self != Self::default()).then(|| Standard.encode(self));
+        [encoded, &extension.unwrap_or_default()].concat().into()
+    }
+
+    fn read_last(mut input: Reader) -> Decoded<Self> {
+        let extension = Tail(Standard).read(&mut input)?;
+        input.finish()?;
+        Ok(extension.unwrap_or_default())
+    }
+}
+
+fn decode_extended<M: Messages>(
+    bytes: Bytes,
+    roster: fn(&mut M) -> Option<&mut Roster>,
+) -> Decoded<M> {
+    let (mut input, width, kind) = open(bytes)?;
+    let mut message = M::read(kind, width, &mut input)?;
+    match roster(&mut message) {
+        Some(roster) => roster.extension = RosterExtension::read_last(input)?,
+        None => input.finish()?,
+    }
+    Ok(message)
+}
+
+impl Record {
+    pub(super) fn encode(&self) -> Bytes {
+        let start = [Standard.encode(self), Standard.encode(&self.review)];
+        self.roster.extension.append_to(&start.concat())
+    }
+
+    pub(super) fn decode(me: &PeerId, bytes: Bytes) -> Decoded<Self> {
+        let mut input = Reader::new(bytes);
+        let mut record: Self = Standard.read(&mut input)?;
+        record.review = match std::mem::replace(&mut record.version, RECORD_VERSION) {
+            RECORD_VERSION => Standard.read(&mut input)?,
+            _ => CopyReview::migrated(&record.roster, me),
+        };
+        record.roster.extension = RosterExtension::read_last(input)?;
+        Ok(record)
+    }
 }
 
 impl Request {
@@ -113,39 +208,57 @@ impl Request {
 
     /// The message's bytes.
     pub fn encode(&self) -> Bytes {
-        self.to_bytes(0)
+        match self {
+            Self::Merge(_, roster) => roster.extension.append_to(&self.to_bytes(0)),
+            _ => self.to_bytes(0),
+        }
     }
 
     /// `None` for invalid bytes.
     pub fn decode(bytes: Bytes) -> Option<Self> {
-        Self::from_bytes(bytes).ok()
+        decode_extended(bytes, |it| match it {
+            Self::Merge(_, roster) => Some(roster),
+            _ => None,
+        })
+        .ok()
     }
 }
 
 impl Response {
     /// The message's bytes.
     pub fn encode(&self) -> Bytes {
-        self.to_bytes(0)
+        match self {
+            Self::Roster(roster) | Self::Admitted(roster, _) | Self::Removed(roster, _) => {
+                roster.extension.append_to(&self.to_bytes(0))
+            }
+            _ => self.to_bytes(0),
+        }
     }
 
     /// `None` for invalid bytes.
     pub fn decode(bytes: Bytes) -> Option<Self> {
-        Self::from_bytes(bytes).ok()
+        decode_extended(bytes, |it| match it {
+            Self::Roster(roster) | Self::Admitted(roster, _) | Self::Removed(roster, _) => {
+                Some(roster)
+            }
+            _ => None,
+        })
+        .ok()
     }
 }
 
 /// Runs every decoder on arbitrary bytes, and returns how many accepted them.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn read_any(data: &[u8]) -> usize {
-    use crate::wire::codec::Field as _;
     let bytes = || Bytes::copy_from_slice(data);
     let ticket = Standard.decode(bytes()).ok();
-    let record = Standard.decode(bytes()).ok();
+    let me = PeerId::from_bytes(&[0, 0]).ok();
+    let record = |bytes| Record::decode(&me?, bytes).ok();
     let decoded = [
         Request::decode(bytes()).map(|it| assert_eq!(Request::decode(it.encode()), Some(it))),
         Response::decode(bytes()).map(|it| assert_eq!(Response::decode(it.encode()), Some(it))),
         ticket.map(|it: Ticket| assert_eq!(it.reveal().parse(), Ok(it))),
-        record.map(|it: Record| assert_eq!(Standard.decode(Standard.encode(&it)), Ok(it))),
+        record(bytes()).map(|it| assert_eq!(record(it.encode()), Some(it))),
     ];
     decoded.into_iter().flatten().count()
 }

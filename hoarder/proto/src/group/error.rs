@@ -99,12 +99,12 @@ pub enum GroupError {
     },
     /// The node has other data under the name.
     #[error(
-        "this node has its own database {0}; add its values to the group with `--merge`, or save it with `kvdb export` and remove it with `kvdb unsubscribe {0} --force`"
+        "this node has its own database {0}, which may be the last copy of its writes; add them to the group with `--merge`, or save it with `kvdb export` and remove it with `kvdb unsubscribe {0} --force`"
     )]
     HasData(DatabaseName),
     /// The node has its own data under the name, which the group would refuse.
     #[error(
-        "this node has its own database {0}, and may only read the group's; save it with `kvdb export`, and remove it with `kvdb unsubscribe {0} --force`"
+        "this node has its own database {0}, and may only read the group's; its own may be the last copy, so save it with `kvdb export`, and then remove it with `kvdb unsubscribe {0} --force`"
     )]
     ReaderHasData(DatabaseName),
     /// The node has data under the name that cannot merge with the group's.
@@ -114,7 +114,7 @@ pub enum GroupError {
     OtherGroup(DatabaseName),
     /// Removing the copy would lose writes.
     #[error(
-        "{blocks} write(s) to {name} are on no connected subscriber that may write and stays; connect one and repeat, or risk losing them with `--force`"
+        "{blocks} write(s) to {name} are on no connected subscriber that may write and stays, so this is the last copy that is known to exist; save it with `kvdb export --db {name}`, and then connect such a subscriber and repeat, or delete the copy with `--force`"
     )]
     Unsent {
         /// The database.

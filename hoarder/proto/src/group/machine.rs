@@ -1,31 +1,30 @@
 //! One node's state machine for one shared database. A driver stores [`Group::encode`] before it acts on any change.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::mutation::Defect;
-use crdt::{DatabaseId, DatabaseName, ReplicaId, Signer, Verifier, VersionVector};
-use kvdb_proto::internal::{GroupRules, Subscribers};
+use crdt::{DatabaseId, DatabaseName, Signer, Verifier, VersionVector};
+use kvdb_proto::internal::{GroupRules, StreamNumber, Subscribers};
+use kvdb_proto::replication::internal::PeerStates;
 use kvdb_proto::{Multiaddr, PeerId};
+use multiaddr::Protocol;
 
-use super::roster::{Digest, writers};
+use super::codec::RECORD_VERSION;
+use super::declaration::{CopyReview, LocalCopy, block_rules};
+use super::exchange::{Outcome, RosterCall, RosterExchange};
+use super::rollback::{Rollback, RollbackState};
+use super::roster::{RosterExtension, with_write_right};
 use super::ticket::Issued;
 use super::{
-    GroupError, GroupId, MAX_CHANGES, MAX_SUBSCRIBERS, Presence, Request, Response, Right, Roster,
-    SubscriptionState, Ticket, TicketRefusal,
+    GroupError, GroupId, GroupProtocol, MAX_CHANGES, MAX_SUBSCRIBERS, Presence, Request, Response,
+    Right, Roster, SubscriptionState, Ticket, TicketRefusal, bounded, union,
 };
 use crate::Moment;
 use crate::join::{InvitationProof, InvitationSecret};
 use crate::limits::{MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_INVITATIONS, MAX_TTL};
 use crate::wire::WireError;
-use crate::wire::codec::{Field as _, Standard};
-
-/// How long the writers have to acknowledge a reader's blocks before it concludes that they refuse them.
-const ROLLBACK_DELAY: Moment = Moment::from_secs(3);
-
-/// The most entries of [`Group::target`], so that it fits into a message.
-const MAX_TARGET_WRITERS: usize = 16_384;
 
 /// What a group needs from its node.
 #[expect(missing_debug_implementations, reason = "it has the node's key")]
@@ -36,8 +35,10 @@ pub struct Host<'a> {
     pub verifier: &'a mut dyn Verifier,
     /// The wall clock, in Unix ms.
     pub now_ms: u64,
-    /// The blocks of the local copy.
-    pub merged: &'a VersionVector,
+    /// `None` if the copy cannot be opened. One that does not exist is empty.
+    pub copy: Option<&'a LocalCopy>,
+    /// What replication knows of the database's peers.
+    pub peers: &'a PeerStates,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,109 +61,32 @@ pub(super) struct Record {
     pub(super) target: VersionVector,
     pub(super) tickets: Vec<Issued>,
     pub(super) roster: Roster,
+    pub(super) review: CopyReview,
 }
 
-/// The last exchange with a connected peer.
+/// An issuer's response to a valid ticket.
 #[derive(Debug, Clone)]
-struct Contact {
-    /// This node's roster in that exchange. A later change calls for another.
-    digest: Digest,
-    outcome: Outcome,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Outcome {
-    Equal,
-    /// The peer needs this node's roster.
-    Behind,
-    /// The peer's roster after it has accepted what it would.
-    Differs(Roster),
-    /// The peer does not accept this node's admission.
-    Refuses,
-}
-
-/// A reader must replace its copy with a writer's.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rollback {
-    /// The writer.
-    pub from: PeerId,
-    /// The blocks that the writers have. The values of the others are lost unless the node saves them.
-    pub accepted: VersionVector,
+pub struct TicketAdmission {
+    /// The issuer's roster.
+    pub roster: Roster,
+    /// The blocks that the issuer has.
+    pub target: VersionVector,
 }
 
 /// A node's subscription to a shared database.
 #[derive(Debug, Clone)]
 pub struct Group {
-    me: PeerId,
+    pub(super) me: PeerId,
     record: Record,
-    contacts: BTreeMap<PeerId, Contact>,
-    /// A reader's blocks at an earlier time, which the writers should have by now.
-    offered: Option<(Moment, VersionVector)>,
-}
-
-/// The number of blocks in `wanted` that `present` lacks.
-pub fn missing(wanted: &VersionVector, present: &VersionVector) -> u64 {
-    let gap = |(replica, seq): (ReplicaId, u64)| seq.saturating_sub(present.get(&replica));
-    wanted.iter().map(gap).fold(0, u64::saturating_add)
-}
-
-/// The blocks that any of these has.
-pub fn union<'a>(vectors: impl Iterator<Item = &'a VersionVector>) -> VersionVector {
-    let mut all = VersionVector::default();
-    vectors.for_each(|it| all.merge(it));
-    all
-}
-
-/// The number of blocks that the group would lose with this copy. A reader may discard blocks, so its copy counts only for
-/// another reader, in a group that has no writer left.
-pub fn unsent(
-    group: Option<&Group>,
-    merged: &VersionVector,
-    holders: &BTreeMap<PeerId, VersionVector>,
-) -> u64 {
-    let has_writer = |it: &&Group| it.right() == Right::Write || !it.other_writers().is_empty();
-    let writers = group.filter(has_writer).map(Group::other_writers);
-    let counts = |peer| writers.as_ref().is_none_or(|it| it.contains(peer));
-    let copies = holders.iter().filter(|it| counts(it.0)).map(|it| it.1);
-    missing(merged, &union(copies))
-}
-
-/// The number of blocks that keep a node from unsubscribing unforced. It must present itself as paused until it has left.
-///
-/// A writer relies only on active writers that have seen it paused, so two writers never rely on each other. It does not rely on
-/// readers, because after its return it would refuse their snapshots, and the blocks of former writers that they carry.
-pub fn unsent_on_leaving(
-    group: Option<&Group>,
-    merged: &VersionVector,
-    holders: &BTreeMap<PeerId, VersionVector>,
-) -> u64 {
-    let Some(group) = group.filter(|it| it.right() == Right::Write) else {
-        return unsent(group, merged, holders);
-    };
-    let state = |peer: &PeerId| group.roster().presence(peer).map(|it| it.state);
-    let stays = |peer: &PeerId| {
-        state(&group.me) == Some(SubscriptionState::Paused)
-            && state(peer) == Some(SubscriptionState::Active)
-            && group.agrees_with(peer)
-    };
-    let writers = group.other_writers().into_iter().filter(stays);
-    missing(merged, &union(writers.filter_map(|it| holders.get(&it))))
-}
-
-fn dialable(addresses: &[Multiaddr]) -> Vec<Multiaddr> {
-    let fitting = addresses.iter().filter(|it| it.len() <= MAX_ADDRESS_BYTES);
-    fitting.take(MAX_ADDRESSES).cloned().collect()
-}
-
-fn bounded(blocks: &VersionVector) -> VersionVector {
-    blocks.iter().take(MAX_TARGET_WRITERS).collect()
+    exchanges: BTreeMap<PeerId, RosterExchange>,
+    rollback: RollbackState,
 }
 
 #[expect(clippy::missing_errors_doc, reason = "`GroupError` gives the causes")]
 impl Group {
     fn new(me: PeerId, id: GroupId, name: DatabaseName, generation: u64, roster: Roster) -> Self {
         let record = Record {
-            version: 1,
+            version: RECORD_VERSION,
             id,
             name,
             generation,
@@ -170,6 +94,7 @@ impl Group {
             target: VersionVector::default(),
             tickets: Vec::new(),
             roster,
+            review: CopyReview::default(),
         };
         Self::with_record(me, record)
     }
@@ -178,8 +103,8 @@ impl Group {
         Self {
             me,
             record,
-            contacts: BTreeMap::new(),
-            offered: None,
+            exchanges: BTreeMap::new(),
+            rollback: RollbackState::default(),
         }
     }
 
@@ -191,41 +116,115 @@ impl Group {
         host: &Host<'_>,
     ) -> Self {
         let mut roster = Roster::default();
-        roster.set_right(&id, (me, host.signer), me, Right::Write);
-        Self::new(me, id, name, generation, roster)
+        roster.set_right(&id, me, me, Right::Write, host);
+        let mut group = Self::new(me, id, name, generation, roster);
+        group.merge_copy(host);
+        group
     }
 
-    /// The group of a node that a ticket's issuer has admitted. The node keeps what it knew of the group, unless that contradicts
-    /// the admission.
+    /// The group of a node that a ticket's issuer has admitted. Only a node that was a writer all along keeps its roster. Any other
+    /// keeps the changes that count by their authors, and acts as a reader until it has no refused blocks, or [merges](Self::merge_copy) them.
+    ///
+    /// Fails if this node knows of a restriction, of itself or of the issuer, that the issuer has yet to hear of.
     pub fn join(
         me: PeerId,
         ticket: &Ticket,
-        (roster, target): (Roster, VersionVector),
+        TicketAdmission { roster, target }: TicketAdmission,
         earlier: Option<&Self>,
         host: &mut Host<'_>,
-    ) -> Self {
-        let mut kept = earlier.filter(|it| it.is_of(ticket)).cloned();
-        if let Some(group) = &mut kept {
-            group.merge(&ticket.issuer, &roster, host);
-        }
-        let kept = kept.filter(|it| {
-            it.right() != Right::Removed && it.roster().right(&ticket.issuer) == Some(Right::Write)
-        });
+    ) -> Result<Self, GroupError> {
+        let granted = roster.right(&me);
+        let is_valid = |it: &Self| {
+            it.roster().right(&me) <= granted
+                && it.roster().right(&ticket.issuer) == Some(Right::Write)
+        };
         let (name, generation) = (ticket.database.clone(), ticket.generation);
-        let mut group =
-            kept.unwrap_or_else(|| Self::new(me, ticket.group, name, generation, roster));
+        let mut group = Self::new(me, ticket.group, name, generation, roster.clone());
+        if let Some(earlier) = earlier.filter(|it| it.is_of(ticket)) {
+            let mut kept = earlier.clone();
+            kept.merge(&ticket.issuer, &roster, host);
+            let record = &mut group.record;
+            record
+                .roster
+                .merge(&record.id, None, earlier.roster(), host.verifier);
+            let mut grants = earlier.roster().changes_of(&me);
+            let was_writer = earlier.is_writer()
+                && grants.all(|it| record.roster.changes.contains(it))
+                && record.roster.term(&me) == earlier.roster().term(&me);
+            record.review = CopyReview {
+                term: None,
+                ..earlier.record.review.clone()
+            };
+            (group.exchanges, group.rollback) = (kept.exchanges.clone(), kept.rollback.clone());
+            if was_writer && is_valid(&kept) {
+                group = kept;
+            }
+        }
+        if !is_valid(&group) {
+            return Err(TicketRefusal::Unknown.into());
+        }
         (group.record.phase, group.record.target) = (Phase::Subscribed, target);
-        group
+        group.refresh(host);
+        Ok(group)
+    }
+
+    /// Makes every block in the copy count, if this node has the right to write.
+    pub fn merge_copy(&mut self, host: &Host<'_>) {
+        self.record.review.begin_term(&self.record.roster, &self.me);
+        self.refresh(host);
+    }
+
+    /// Updates what depends on the roster, the connections and the copy. Every change of the roster ends with this, so that no peer
+    /// gets the roster without this node's cutoffs.
+    fn refresh(&mut self, host: &Host<'_>) {
+        let (connections, syncing) = (&host.peers.connections, self.syncing_peers());
+        self.exchanges
+            .retain(|peer, _| connections.contains_key(peer));
+        for (peer, connection) in connections {
+            let exchange = self.exchanges.entry(*peer).or_default();
+            exchange.follow(*connection);
+            exchange.completed.take_if(|_| !syncing.contains(peer));
+        }
+        if !self.is_subscribed() {
+            return;
+        }
+        let (
+            me,
+            Record {
+                id, roster, review, ..
+            },
+        ) = (self.me, &mut self.record);
+        review.recover_cutoffs(roster, &me);
+        // Each step reads the declaration of the one before it from the roster.
+        roster.declare(id, me, review.declaration(host.copy.is_some()), host);
+        let Some(copy) = host.copy else { return };
+        review.update_cutoffs(roster, &me, copy);
+        roster.declare(id, me, review.declaration(true), host);
+        if self.rollback != RollbackState::Running {
+            review.begin_term_if_clean(roster, &me, copy, host.peers);
+            roster.declare(id, me, review.declaration(true), host);
+        }
     }
 
     /// The stored form.
     pub fn encode(&self) -> Bytes {
-        Standard.encode(&self.record)
+        self.record.encode()
     }
 
     /// Reverses [`Self::encode`].
     pub fn decode(me: PeerId, bytes: Bytes) -> Result<Self, WireError> {
-        Ok(Self::with_record(me, Standard.decode(bytes)?))
+        Ok(Self::with_record(me, Record::decode(&me, bytes)?))
+    }
+
+    /// Whether both let the same streams carry the database.
+    pub fn has_streams_of(&self, other: &Self) -> bool {
+        self.streams().eq(other.streams())
+    }
+
+    fn streams(&self) -> impl Iterator<Item = (PeerId, StreamNumber)> {
+        self.exchanges
+            .iter()
+            .filter_map(|(peer, it)| Some((*peer, it.completed?)))
     }
 
     /// Whether both have the same stored form.
@@ -258,6 +257,16 @@ impl Group {
         self.roster().right(&self.me).unwrap_or(Right::Removed)
     }
 
+    /// Whether this node has the right to write, and no refused blocks from before it had that right.
+    pub fn is_writer(&self) -> bool {
+        self.record.review.is_writer(self.roster(), &self.me)
+    }
+
+    /// The database's id.
+    pub fn database_id(&self) -> DatabaseId {
+        DatabaseId::of(&self.record.name, self.record.generation)
+    }
+
     /// Whether this node has a copy for the group.
     pub fn is_subscribed(&self) -> bool {
         self.record.phase == Phase::Subscribed
@@ -268,37 +277,71 @@ impl Group {
         &self.record.target
     }
 
-    /// Whether a connected peer has this node's roster.
-    pub fn agrees_with(&self, peer: &PeerId) -> bool {
-        self.outcome(peer, self.roster().digest()) == Some(&Outcome::Equal)
+    /// What a writer had when it heard of this node's removal, if it has said so.
+    pub(super) fn held_at_removal(&self, peer: &PeerId) -> Option<&VersionVector> {
+        self.record.review.at_removal.get(peer)
     }
 
-    /// Whether these peers have heard that this node is paused or leaving, so that none relies on its later acknowledgements.
-    pub fn is_known_as_paused(&self, mut connected: impl Iterator<Item = PeerId>) -> bool {
-        let own = self.roster().presence(&self.me);
-        own.is_some_and(|it| it.state == SubscriptionState::Paused)
-            && connected.all(|it| self.request(&it).is_none())
+    /// Whether a connected peer has this node's roster.
+    pub fn agrees_with(&self, peer: &PeerId) -> bool {
+        self.outcome(peer) == Some(&Outcome::Equal)
     }
 
     /// Whether a connected peer does not accept this node as a subscriber.
     pub fn is_refused_by(&self, peer: &PeerId) -> bool {
-        let contact = self.contacts.get(peer);
-        contact.is_some_and(|it| it.outcome == Outcome::Refuses)
+        let exchange = self.exchanges.get(peer);
+        exchange.is_some_and(|it| it.outcome == Some(Outcome::Refuses))
     }
 
-    fn outcome(&self, peer: &PeerId, digest: Digest) -> Option<&Outcome> {
-        let contact = self.contacts.get(peer).filter(|it| it.digest == digest);
-        contact.map(|it| &it.outcome)
+    fn outcome(&self, peer: &PeerId) -> Option<&Outcome> {
+        let exchange = self.exchanges.get(peer)?;
+        exchange.outcome_at(self.roster_for(peer, exchange.protocol)?.digest())
     }
 
-    fn others(&self) -> BTreeMap<PeerId, Right> {
+    pub(super) fn others(&self) -> BTreeMap<PeerId, Right> {
         let mut others = self.roster().subscribers();
         others.remove(&self.me);
         others
     }
 
-    fn other_writers(&self) -> BTreeSet<PeerId> {
-        writers(self.others())
+    /// The other subscribers that have introduced themselves. The rest may never have received their admission.
+    pub(super) fn joined_peers(&self) -> BTreeSet<PeerId> {
+        let others = self.others().into_keys();
+        others
+            .filter(|it| self.roster().presence(it).is_some())
+            .collect()
+    }
+
+    fn syncing_peers(&self) -> BTreeSet<PeerId> {
+        if self.is_subscribed() && self.right() != Right::Removed {
+            self.joined_peers()
+        } else {
+            BTreeSet::new()
+        }
+    }
+
+    pub(super) fn other_writers(&self) -> BTreeSet<PeerId> {
+        &self.joined_peers() & &self.roster().writers()
+    }
+
+    /// This node's addresses, without those through a relay that it knows only from another group.
+    fn dialable(&self, addresses: &[Multiaddr], host: &Host<'_>) -> Vec<Multiaddr> {
+        let rights = self.roster().rights();
+        let is_private = |part| match part {
+            Protocol::P2p(relay) => {
+                !rights.contains_key(&relay)
+                    && !host
+                        .peers
+                        .connections
+                        .get(&relay)
+                        .is_some_and(|it| it.is_listed)
+            }
+            _ => false,
+        };
+        let fitting = addresses
+            .iter()
+            .filter(|it| it.len() <= MAX_ADDRESS_BYTES && !it.iter().any(is_private));
+        fitting.take(MAX_ADDRESSES).cloned().collect()
     }
 
     /// Adds this group to the node's access rules.
@@ -306,20 +349,20 @@ impl Group {
     /// A node with a network key may have a database of the same id for other peers, so the group's data goes only to nodes that
     /// have introduced themselves, and a node that has left keeps that id private.
     pub fn add_rules(&self, rules: &mut GroupRules) {
-        let (database, right) = (
-            DatabaseId::of(&self.record.name, self.record.generation),
-            self.right(),
-        );
+        let (database, right) = (self.database_id(), self.right());
         let subscribers = Subscribers {
-            peers: self
-                .others()
-                .into_keys()
-                .filter(|it| self.roster().presence(it).is_some())
-                .collect(),
-            writers: writers(self.roster().rights()),
+            peers: self.joined_peers(),
+            exchanged: self.streams().collect(),
+            ..block_rules(self.roster())
         };
+        if subscribers.readmitted.contains(&self.me) {
+            Arc::make_mut(&mut rules.ended_writers).extend(subscribers.cutoffs.keys());
+        }
         let cause = match (self.record.phase, right) {
             (Phase::Left, _) => return rules.share(database, Subscribers::default()),
+            (Phase::Subscribed, Right::Write) if !self.is_writer() => Some(
+                "this node is still setting aside the writes that its group has refused; see `kvdb wait`",
+            ),
             (Phase::Leaving, _) | (_, Right::Write) => None,
             (_, Right::Read) => Some("this node is a read-only subscriber of the database"),
             (_, Right::Removed) => Some("this node was removed from the database's group"),
@@ -327,7 +370,9 @@ impl Group {
         rules.share(database, subscribers);
         rules.expect(self.others().into_keys());
         rules.read_only.extend(cause.map(|it| (database, it)));
-        if !self.is_subscribed() || right == Right::Removed {
+        // A copy that was unreadable when a restriction arrived has no cutoffs for it.
+        let is_reviewed = self.record.review.unheard(self.roster()).is_empty();
+        if !self.is_subscribed() || right == Right::Removed || !is_reviewed {
             rules.paused.insert(database);
         }
     }
@@ -363,7 +408,7 @@ impl Group {
         host: &Host<'_>,
     ) -> Result<Ticket, GroupError> {
         self.check_writer()?;
-        let (record, addresses) = (&mut self.record, dialable(addresses));
+        let (addresses, record) = (self.dialable(addresses, host), &mut self.record);
         record.tickets.retain(|it| host.now_ms < it.expires_ms);
         if addresses.is_empty() {
             return Err(GroupError::NoAddress);
@@ -409,8 +454,9 @@ impl Group {
             Some(_) => {
                 record
                     .roster
-                    .set_right(&record.id, (self.me, host.signer), peer, right);
+                    .set_right(&record.id, self.me, peer, right, host);
                 record.tickets.clear();
+                self.refresh(host);
                 Ok(())
             }
         }
@@ -419,6 +465,7 @@ impl Group {
     /// Records that the copy is gone. `kept` are the blocks that the group has, which a return must fetch again.
     pub fn leave(&mut self, kept: &VersionVector) {
         (self.record.phase, self.record.target) = (Phase::Leaving, bounded(kept));
+        self.exchanges.clear();
         self.record.tickets.clear();
     }
 
@@ -436,57 +483,70 @@ impl Group {
         Ok(())
     }
 
-    /// Follows the node's state. Call it regularly, and before [`Self::request`] after any local change. `is_connected` must be
-    /// false once for a peer that has reconnected.
-    pub fn observe(
-        &mut self,
-        mut presence: Presence,
-        is_connected: impl Fn(&PeerId) -> bool,
-        host: &Host<'_>,
-    ) {
-        self.contacts.retain(|peer, _| is_connected(peer));
-        presence.addresses = dialable(&presence.addresses);
-        if !self.is_subscribed() {
-            (presence.state, presence.addresses) = (SubscriptionState::Left, Vec::new());
-        } else if host.merged.dominates(&self.record.target) {
-            self.record.target = VersionVector::default();
+    /// Follows the node's state. Call it whenever the connections, the copy or the presence have changed, and before [`Self::request`].
+    pub fn observe(&mut self, mut presence: Presence, host: &Host<'_>) {
+        self.refresh(host);
+        presence.addresses = self.dialable(&presence.addresses, host);
+        match host.copy {
+            _ if !self.is_subscribed() => {
+                (presence.state, presence.addresses) = (SubscriptionState::Left, Vec::new());
+            }
+            // Release 0.6.0 reads no declaration, but it relies on no paused node.
+            None => presence.state = SubscriptionState::Paused,
+            Some(copy) if copy.merged.dominates(self.target()) => {
+                self.record.target = VersionVector::default();
+            }
+            Some(_) => {}
         }
         let record = &mut self.record;
         record
             .roster
             .set_presence(&record.id, (self.me, host.signer), presence);
         if self.record.phase == Phase::Leaving {
-            let (digest, peers) = (self.roster().digest(), self.wanted_peers());
+            let peers = self.wanted_peers();
             let has_heard = |peer| {
-                self.outcome(peer, digest)
-                    .is_some_and(|it| *it != Outcome::Behind)
+                matches!(
+                    self.outcome(peer),
+                    Some(Outcome::Equal | Outcome::Differs(_))
+                )
             };
-            if peers.is_empty() || peers.keys().any(has_heard) {
+            if peers.keys().all(|it| self.is_refused_by(it)) || peers.keys().any(has_heard) {
                 self.record.phase = Phase::Left;
             }
         }
     }
 
     /// What a peer may learn; `None` for a stranger.
-    fn roster_for(&self, peer: &PeerId) -> Option<Roster> {
-        Some(match self.roster().right(peer)? {
+    fn roster_for(&self, peer: &PeerId, protocol: GroupProtocol) -> Option<Roster> {
+        let mut roster = match self.roster().right(peer)? {
             Right::Removed => self.roster().about(peer),
             _ => self.roster().clone(),
-        })
+        };
+        if protocol == GroupProtocol::V1 {
+            roster.extension = RosterExtension::default();
+        }
+        Some(roster)
     }
 
-    /// The next request for a connected peer, if one is due.
-    pub fn request(&self, peer: &PeerId) -> Option<Request> {
-        let has_left = |it: &Presence| it.state == SubscriptionState::Left;
-        if self.record.phase == Phase::Left || self.roster().presence(peer).is_some_and(has_left) {
+    /// The next call to a connected peer, if one is due.
+    pub fn request(&self, peer: &PeerId) -> Option<RosterCall> {
+        if self.record.phase == Phase::Left
+            || self.roster().state(peer) == Some(SubscriptionState::Left)
+        {
             return None;
         }
-        let roster = self.roster_for(peer)?;
-        let digest = roster.digest();
-        match self.outcome(peer, digest) {
-            None => Some(Request::Compare(self.record.id, digest)),
-            Some(Outcome::Behind) => Some(Request::Merge(self.record.id, roster)),
-            Some(_) => None,
+        let exchange = self.exchanges.get(peer)?;
+        let roster = self.roster_for(peer, exchange.protocol)?;
+        exchange.due(self.record.id, roster, self.syncing_peers().contains(peer))
+    }
+
+    /// The peer lacks the protocol of a call, so the next one tries the other version.
+    pub fn unsupported(&mut self, peer: &PeerId, call: &RosterCall) {
+        if let Some(exchange) = self.exchanges.get_mut(peer) {
+            exchange.protocol = match call.protocol {
+                GroupProtocol::V1 => GroupProtocol::V2,
+                GroupProtocol::V2 => GroupProtocol::V1,
+            };
         }
     }
 
@@ -494,39 +554,73 @@ impl Group {
     pub fn responded(
         &mut self,
         peer: PeerId,
-        request: &Request,
+        call: &RosterCall,
         response: Response,
         host: &mut Host<'_>,
     ) {
-        let (mut digest, was_sent) = match request {
-            Request::Compare(_, digest) => (*digest, false),
-            Request::Merge(_, roster) => (roster.digest(), true),
+        let (mut digest, sent) = match &call.request {
+            Request::Compare(_, digest) => (*digest, None),
+            Request::Merge(_, roster) => (roster.digest(), Some(roster)),
             Request::Redeem(..) => return,
         };
-        let outcome = match response {
-            Response::Equal => Outcome::Equal,
-            Response::Roster(theirs) => {
-                self.merge(&peer, &theirs, host);
-                let ours = self.roster_for(&peer).unwrap_or_default();
-                if ours == theirs || !was_sent {
-                    digest = ours.digest();
-                }
-                match was_sent {
-                    _ if ours == theirs => Outcome::Equal,
-                    true if theirs.right(&self.me) == Some(Right::Removed) => Outcome::Refuses,
-                    true => Outcome::Differs(theirs),
-                    false => Outcome::Behind,
+        match &response {
+            Response::Roster(theirs) => self.merge(&peer, theirs, host),
+            Response::Removed(theirs, held) => {
+                self.merge(&peer, theirs, host);
+                if self.right() == Right::Removed && self.other_writers().contains(&peer) {
+                    self.record.review.at_removal.insert(peer, bounded(held));
                 }
             }
-            _ if was_sent => Outcome::Refuses,
+            _ => self.refresh(host),
+        }
+        let ours = self.roster_for(&peer, call.protocol).unwrap_or_default();
+        let outcome = match response {
+            Response::Equal => Outcome::Equal,
+            Response::Roster(theirs) | Response::Removed(theirs, _) => {
+                if ours == theirs || sent.is_none() {
+                    digest = ours.digest();
+                }
+                match sent {
+                    _ if ours == theirs => Outcome::Equal,
+                    Some(_) if theirs.right(&self.me) == Some(Right::Removed) => Outcome::Refuses,
+                    Some(_) => Outcome::Differs(theirs),
+                    None => Outcome::Behind,
+                }
+            }
+            _ if sent.is_some() => Outcome::Refuses,
             _ => Outcome::Behind,
         };
-        self.contacts.insert(peer, Contact { digest, outcome });
-        self.discard_refused_changes();
+        // A restriction that arrived during the call must reach the peer first, but another node's new address need not.
+        let is_told = |sent: &Roster| {
+            sent.changes == ours.changes
+                && sent.extension.declarations.get(&self.me)
+                    == ours.extension.declarations.get(&self.me)
+        };
+        let is_complete = matches!(outcome, Outcome::Equal | Outcome::Differs(_))
+            && (digest == ours.digest() || sent.is_some_and(is_told))
+            && self.syncing_peers().contains(&peer);
+        if let Some(exchange) = self
+            .exchanges
+            .get_mut(&peer)
+            .filter(|it| it.connection == call.connection)
+        {
+            (exchange.digest, exchange.outcome) = (digest, Some(outcome));
+            if is_complete {
+                exchange.completed = call.connection.stream;
+            }
+        }
+        self.discard_refused_changes(host);
     }
 
     /// Serves any peer's request for this group.
-    pub fn respond(&mut self, peer: PeerId, request: &Request, host: &mut Host<'_>) -> Response {
+    pub fn respond(
+        &mut self,
+        peer: PeerId,
+        protocol: GroupProtocol,
+        request: &Request,
+        host: &mut Host<'_>,
+    ) -> Response {
+        self.refresh(host);
         let theirs = match request {
             Request::Compare(_, digest) => *digest,
             Request::Merge(_, roster) => {
@@ -535,30 +629,42 @@ impl Group {
             }
             Request::Redeem(_, proof) => {
                 return self
-                    .redeem(peer, proof, host)
+                    .redeem(peer, protocol, proof, host)
                     .unwrap_or_else(Response::Refused);
             }
         };
-        let Some(roster) = self.roster_for(&peer) else {
+        let Some(roster) = self.roster_for(&peer, protocol) else {
             return Response::Unknown;
         };
-        let digest = roster.digest();
-        if digest != theirs {
-            // What the peer had said no longer holds, unless it merely repeats it.
-            let is_repeated = |it: &Contact| matches!(&it.outcome, Outcome::Differs(known) if known.digest() == theirs);
-            if !self.contacts.get(&peer).is_some_and(is_repeated) {
-                self.contacts.remove(&peer);
+        let ours = roster.digest();
+        if let Some(exchange) = self.exchanges.get_mut(&peer) {
+            exchange.requested(ours, theirs);
+            if protocol == GroupProtocol::V2 {
+                exchange.protocol = protocol;
             }
-            return Response::Roster(roster);
         }
-        let outcome = Outcome::Equal;
-        self.contacts.insert(peer, Contact { digest, outcome });
-        Response::Equal
+        let is_removed =
+            protocol == GroupProtocol::V2 && roster.right(&peer) == Some(Right::Removed);
+        match &self.record.review.heard_at {
+            _ if ours == theirs => Response::Equal,
+            Some(held) if is_removed => {
+                // The node may have lost its copy since.
+                let has = |id| host.copy.map_or(0, |it| it.merged.get(&id));
+                Response::Removed(
+                    roster,
+                    held.iter()
+                        .map(|(id, seq)| (id, seq.min(has(id))))
+                        .collect(),
+                )
+            }
+            _ => Response::Roster(roster),
+        }
     }
 
     fn redeem(
         &mut self,
         peer: PeerId,
+        protocol: GroupProtocol,
         proof: &InvitationProof,
         host: &Host<'_>,
     ) -> Result<Response, TicketRefusal> {
@@ -574,6 +680,9 @@ impl Group {
         if ticket.expires_ms <= host.now_ms {
             return Err(TicketRefusal::Expired);
         }
+        let Some(copy) = host.copy else {
+            return Ok(Response::Unavailable);
+        };
         // A ticket never takes a right away.
         if record
             .roster
@@ -588,35 +697,40 @@ impl Group {
             }
             record
                 .roster
-                .set_right(&record.id, (self.me, host.signer), peer, ticket.right);
+                .set_right(&record.id, self.me, peer, ticket.right, host);
         }
-        let target = bounded(&union([host.merged, &record.target].into_iter()));
-        Ok(Response::Admitted(record.roster.clone(), target))
+        let accepted = copy.accepted(&record.roster, host.peers);
+        let target = bounded(&union([&accepted, &record.target].into_iter()));
+        self.refresh(host);
+        Ok(Response::Admitted(
+            self.roster_for(&peer, protocol).unwrap_or_default(),
+            target,
+        ))
     }
 
     /// A restriction voids all tickets, since the restricted node may have one.
     fn merge(&mut self, sender: &PeerId, theirs: &Roster, host: &mut Host<'_>) {
-        let restrictions = |it: &Roster| it.changes.iter().filter(|it| it.is_restriction()).count();
-        let (before, record) = (restrictions(&self.record.roster), &mut self.record);
+        let (before, record) = (self.roster().restrictions().count(), &mut self.record);
         record
             .roster
-            .merge(&record.id, (sender, theirs), host.verifier);
-        if restrictions(&record.roster) != before {
+            .merge(&record.id, Some(sender), theirs, host.verifier);
+        if record.roster.restrictions().count() != before {
             record.tickets.clear();
         }
+        self.refresh(host);
     }
 
     /// A node discards the changes that every other writer has refused, which may include its own right to write. Those changes
     /// may themselves say who writes, so the writers are those that both this roster and a refusing writer's name.
-    fn discard_refused_changes(&mut self) {
-        let (digest, ours) = (self.roster().digest(), self.other_writers());
-        let differing = |peer: &PeerId| match self.outcome(peer, digest) {
-            Some(Outcome::Differs(theirs)) => Some(theirs),
+    fn discard_refused_changes(&mut self, host: &Host<'_>) {
+        let ours = &self.joined_peers() & &with_write_right(self.others());
+        let differing = |peer: &PeerId| match &self.exchanges.get(peer)?.outcome {
+            Some(Outcome::Differs(theirs)) => self.outcome(peer).map(|_| theirs),
             _ => None,
         };
         let mut refused = BTreeSet::new();
         for (writer, theirs) in ours.iter().filter_map(|it| Some((it, differing(it)?))) {
-            let both = &ours & &writers(theirs.subscribers());
+            let both = &ours & &with_write_right(theirs.subscribers());
             let rosters: Option<Vec<_>> = both.iter().map(differing).collect();
             if let Some(rosters) = rosters.filter(|_| both.contains(writer)) {
                 let changes = self.roster().changes.iter();
@@ -624,48 +738,28 @@ impl Group {
                 refused.extend(lacked.cloned());
             }
         }
-        let roster = &mut self.record.roster;
-        roster.changes.retain(|it| !refused.contains(it));
-        roster.forget_removed();
+        if !refused.is_empty() {
+            let Record { roster, review, .. } = &mut self.record;
+            roster.changes.retain(|it| !refused.contains(it));
+            roster.prune();
+            review.term = review.term.min(Some(roster.term(&self.me)));
+            self.refresh(host);
+        }
     }
 
-    /// Whether this node is a reader with blocks of former writers that every writer lacks, although all have heard of the
-    /// restriction and are syncing with it. `sessions` has what each syncing peer has on disk. Call it regularly.
-    ///
-    /// The copy stays while a writer lacks its own blocks, as after a restore from a backup, because it may be their last one.
-    pub fn rollback(
-        &mut self,
-        merged: &VersionVector,
-        sessions: &BTreeMap<PeerId, VersionVector>,
-        author: impl Fn(&ReplicaId) -> Option<PeerId>,
-        now: Moment,
-    ) -> Option<Rollback> {
-        let is_reader = self.right() == Right::Read && !Defect::ReaderKeepsRefused.is_active();
-        let (digest, others) = (self.roster().digest(), self.other_writers());
-        let copy = |peer| {
-            let agrees = self.outcome(peer, digest) == Some(&Outcome::Equal);
-            Some((*peer, sessions.get(peer).filter(|_| agrees)?))
-        };
-        let copies: Option<Vec<_>> = others.iter().map(copy).collect();
-        let Some(copies) = copies.filter(|_| is_reader) else {
-            self.offered = None;
-            return None;
-        };
-        self.offered.get_or_insert_with(|| (now, merged.clone()));
-        let (_, offered) = self
-            .offered
-            .take_if(|(at, _)| *at + ROLLBACK_DELAY <= now)?;
-        let accepted = union(copies.iter().map(|it| it.1));
-        let lacked = offered
-            .iter()
-            .filter(|(id, seq)| accepted.get(id) < *seq.min(&merged.get(id)));
-        let authors: Vec<_> = lacked.map(|(id, _)| author(&id)).collect();
-        let writers = writers(self.roster().rights());
-        let is_former = |author: &Option<PeerId>| author.is_some_and(|it| !writers.contains(&it));
-        let (from, _) = copies
-            .into_iter()
-            .min_by_key(|it| missing(&accepted, it.1))?;
-        (authors.iter().any(is_former) && !authors.iter().flatten().any(|it| others.contains(it)))
-            .then_some(Rollback { from, accepted })
+    /// Whether this node must now replace its copy, to undo refused blocks. Call it regularly unless the node is a writer, and
+    /// follow each plan with [`Self::end_rollback`].
+    pub fn rollback(&mut self, host: &Host<'_>, now: Moment) -> Option<Rollback> {
+        let mut state = std::mem::take(&mut self.rollback);
+        let plan = host
+            .copy
+            .and_then(|copy| state.step(self, copy, host.peers, now));
+        self.rollback = state;
+        plan
+    }
+
+    /// The rollback has succeeded or failed.
+    pub fn end_rollback(&mut self) {
+        self.rollback = RollbackState::Idle;
     }
 }

@@ -3,18 +3,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use crdt::mutation::Defect;
 use crdt::{Signed, Signer, Verifier};
 use kvdb_proto::{Multiaddr, PeerId};
 use sha2::{Digest as _, Sha256};
 
-use super::MAX_CHANGES;
+use super::declaration::{Declaration, SignedDeclaration};
+use super::{Host, MAX_CHANGES, MAX_ROSTER_CUTOFFS};
 use crate::names::MemberName;
 use crate::wire::codec::{Field as _, Standard, signed_part};
 
 /// Tells apart the groups that share one database name. Every signature covers it.
 pub type GroupId = [u8; 16];
 pub(super) type Digest = [u8; 16];
+/// The start of a change's signature.
+pub(super) type ChangeId = [u8; 16];
 
+const BASIS: &[u8] = b"kvdb/group-basis/1";
+const DECLARATION: &[u8] = b"kvdb/group-declaration/1";
 const CHANGE: &[u8] = b"kvdb/group-change/1";
 const PRESENCE: &[u8] = b"kvdb/group-presence/1";
 
@@ -40,6 +46,8 @@ pub enum SubscriptionState {
     Paused,
     /// It has no copy, but keeps its right and may return.
     Left,
+    /// It cannot open its copy.
+    Unavailable,
 }
 
 /// A writer's decision about one node.
@@ -48,7 +56,7 @@ pub(super) struct Change {
     pub(super) peer: PeerId,
     /// Counts the node's returns after a removal.
     pub(super) admission: u32,
-    /// Counts the changes since that admission.
+    /// Orders the changes since that admission, which itself has step 0.
     pub(super) step: u32,
     pub(super) right: Right,
     pub(super) by: PeerId,
@@ -56,7 +64,11 @@ pub(super) struct Change {
 }
 
 impl Change {
-    /// The highest change decides. So a removal wins over everything that has not seen it, and of two equal steps the stricter.
+    pub(super) fn id(&self) -> ChangeId {
+        self.signature.first_chunk().copied().unwrap_or_default()
+    }
+
+    /// A change ranks above those that its author had seen.
     fn rank(&self) -> (u32, bool, u32, Right) {
         let is_removal = self.right == Right::Removed;
         (self.admission, is_removal, self.step, self.right)
@@ -65,6 +77,16 @@ impl Change {
     pub(super) fn is_restriction(&self) -> bool {
         self.step > 0 && self.right != Right::Write
     }
+}
+
+/// What the author of a change knew. Release 0.6.0 neither signs nor forwards this.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Basis {
+    /// The author's own [term](Roster::term).
+    pub(super) term: usize,
+    /// The restrictions that the change cancels.
+    pub(super) lifts: BTreeSet<ChangeId>,
+    pub(super) signature: [u8; 64],
 }
 
 /// What a subscriber says about itself.
@@ -90,42 +112,126 @@ pub(super) struct SignedPresence {
 pub struct Roster {
     pub(super) changes: BTreeSet<Change>,
     pub(super) presences: BTreeMap<PeerId, SignedPresence>,
+    pub(super) extension: RosterExtension,
+}
+
+/// The part of a roster that version 1 of the protocol lacks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct RosterExtension {
+    pub(super) bases: BTreeMap<ChangeId, Basis>,
+    pub(super) declarations: BTreeMap<PeerId, SignedDeclaration>,
+}
+
+pub(super) fn digest_of(bytes: &[u8]) -> Digest {
+    Sha256::digest(bytes)
+        .first_chunk()
+        .copied()
+        .unwrap_or_default()
+}
+
+fn basis_message(group: &GroupId, change: &Change, basis: &Basis) -> Vec<u8> {
+    message(
+        &[BASIS, &change.signature].concat(),
+        group,
+        &Standard.encode(basis),
+    )
 }
 
 fn message(context: &[u8], group: &GroupId, encoded: &Bytes) -> Vec<u8> {
     signed_part(&[context, group].concat(), encoded)
 }
 
-/// The peer id of an Ed25519 identity ends with its key.
-fn verify(verifier: &mut dyn Verifier, by: &PeerId, message: Vec<u8>, signature: [u8; 64]) -> bool {
+/// The peer id of an Ed25519 identity ends with its key. `None` for a forged signature.
+fn verify(
+    verifier: &mut dyn Verifier,
+    by: &PeerId,
+    message: Vec<u8>,
+    signature: [u8; 64],
+) -> Option<()> {
     let public_key = by.to_bytes().last_chunk().copied().unwrap_or_default();
     let signed = Signed {
         public_key,
         signature,
         message,
     };
-    verifier.verify(&[signed]) == [true]
+    (verifier.verify(&[signed]) == [true]).then_some(())
 }
 
 impl Roster {
-    fn latest(&self, peer: &PeerId) -> Option<&Change> {
-        let changes = self.changes.iter().filter(|it| it.peer == *peer);
-        changes.max_by_key(|it| it.rank())
+    pub(super) fn changes_of(&self, peer: &PeerId) -> impl Iterator<Item = &Change> {
+        self.changes.iter().filter(move |it| it.peer == *peer)
+    }
+
+    /// Of one node's changes, those that decide its right: the highest, and each restriction that no change has lifted. A change
+    /// without a basis lifts all that rank below it.
+    fn in_force<'a>(&self, changes: impl Iterator<Item = &'a Change>) -> Vec<&'a Change> {
+        let mut changes: Vec<_> = changes.collect();
+        changes.sort_by_key(|it| it.rank());
+        let (mut in_force, mut lifted) = (Vec::new(), BTreeSet::<&ChangeId>::new());
+        for change in changes.into_iter().rev() {
+            if in_force.is_empty() || (change.is_restriction() && !lifted.contains(&change.id())) {
+                in_force.push(change);
+            }
+            match self.extension.bases.get(&change.id()) {
+                Some(basis) if !Defect::UnseenRemovalLifted.is_active() => {
+                    lifted.extend(&basis.lifts);
+                }
+                _ => break,
+            }
+        }
+        in_force
     }
 
     /// `None` for a node that was never admitted.
     pub fn right(&self, peer: &PeerId) -> Option<Right> {
-        self.latest(peer).map(|it| it.right)
+        self.in_force(self.changes_of(peer))
+            .iter()
+            .map(|it| it.right)
+            .max()
     }
 
     /// The nodes that are not removed, including those that have unsubscribed.
     pub fn rights(&self) -> BTreeMap<PeerId, Right> {
-        let mut changes = Vec::from_iter(&self.changes);
-        changes.sort_by_key(|it| it.rank());
-        let mut rights = BTreeMap::new();
-        rights.extend(changes.iter().map(|it| (it.peer, it.right)));
-        rights.retain(|_, right| *right != Right::Removed);
-        rights
+        let changes = Vec::from_iter(&self.changes);
+        let nodes = changes.chunk_by(|a, b| a.peer == b.peer);
+        nodes
+            .filter_map(|all| {
+                self.in_force(all.iter().copied())
+                    .into_iter()
+                    .max_by_key(|it| it.right)
+            })
+            .filter(|it| it.right != Right::Removed)
+            .map(|it| (it.peer, it.right))
+            .collect()
+    }
+
+    /// The number of changes that have denied a node the right to write.
+    pub fn term(&self, peer: &PeerId) -> usize {
+        self.changes_of(peer)
+            .filter(|it| it.right != Right::Write)
+            .count()
+    }
+
+    /// The nodes that may write, and have declared that their copies have no refused blocks from an earlier term.
+    pub fn writers(&self) -> BTreeSet<PeerId> {
+        let mut writers = with_write_right(self.rights());
+        writers.retain(|peer| match self.declaration(peer) {
+            Some(declared) => declared.term >= Some(self.term(peer)),
+            None => self.is_outdated(peer) || self.term(peer) == 0,
+        });
+        writers
+    }
+
+    /// Identifies each restriction of a node, lifted or not.
+    pub fn restrictions_of(&self, peer: &PeerId) -> BTreeSet<ChangeId> {
+        self.changes_of(peer)
+            .filter(|it| it.is_restriction())
+            .map(Change::id)
+            .collect()
+    }
+
+    pub(super) fn restrictions(&self) -> impl Iterator<Item = &Change> {
+        self.changes.iter().filter(|it| it.is_restriction())
     }
 
     /// The nodes that have a copy.
@@ -141,31 +247,57 @@ impl Roster {
         self.presences.get(peer).map(|it| &it.presence)
     }
 
+    pub(super) fn declaration(&self, peer: &PeerId) -> Option<&Declaration> {
+        self.extension
+            .declarations
+            .get(peer)
+            .map(|it| &it.declaration)
+    }
+
+    /// Whether a node has introduced itself only as release 0.6.0 does.
+    pub fn is_outdated(&self, peer: &PeerId) -> bool {
+        self.presences.contains_key(peer) && self.declaration(peer).is_none()
+    }
+
+    /// `None` until the node has introduced itself.
+    pub fn state(&self, peer: &PeerId) -> Option<SubscriptionState> {
+        let is_unavailable = self.declaration(peer).is_some_and(|it| !it.is_readable);
+        Some(match self.presence(peer)?.state {
+            state if state == SubscriptionState::Left || !is_unavailable => state,
+            _ => SubscriptionState::Unavailable,
+        })
+    }
+
     pub(super) fn digest(&self) -> Digest {
-        let hash = Sha256::digest(Standard.encode(self));
-        hash.first_chunk().copied().unwrap_or_default()
+        digest_of(&self.extension.append_to(&Standard.encode(self)))
     }
 
     /// What a removed node may still learn.
     pub(super) fn about(&self, peer: &PeerId) -> Self {
-        let changes = self.changes.iter().filter(|it| it.peer == *peer);
-        Self {
-            changes: changes.cloned().collect(),
-            presences: BTreeMap::new(),
-        }
+        let mut part = Self {
+            changes: self.changes_of(peer).cloned().collect(),
+            ..Self::default()
+        };
+        part.extension.bases = self.extension.bases.clone();
+        part.prune();
+        part
     }
 
     pub(super) fn set_right(
         &mut self,
         group: &GroupId,
-        (by, signer): (PeerId, &dyn Signer),
+        by: PeerId,
         peer: PeerId,
         right: Right,
+        host: &Host<'_>,
     ) {
-        let (admission, step) = match self.latest(&peer) {
+        let (current, in_force) = (self.right(&peer), self.in_force(self.changes_of(&peer)));
+        // With a plain counter, a node that was restored from a backup would repeat a restriction that is already lifted.
+        let seconds = u32::try_from(host.now_ms / 1_000 % (1 << 31)).unwrap_or_default();
+        let (admission, step) = match in_force.first() {
             None => (0, 0),
-            Some(last) if last.right == Right::Removed => (last.admission.saturating_add(1), 0),
-            Some(last) => (last.admission, last.step.saturating_add(1)),
+            Some(last) if current == Some(Right::Removed) => (last.admission.saturating_add(1), 0),
+            Some(last) => (last.admission, last.step.saturating_add(1).max(seconds)),
         };
         let mut change = Change {
             peer,
@@ -175,9 +307,45 @@ impl Roster {
             by,
             signature: [0; 64],
         };
-        change.signature = signer.sign(&message(CHANGE, group, &Standard.encode(&change)));
+        change.signature = host
+            .signer
+            .sign(&message(CHANGE, group, &Standard.encode(&change)));
+        let lifted = in_force
+            .iter()
+            .filter(|it| it.is_restriction() && !change.is_restriction());
+        let mut basis = Basis {
+            term: self.term(&by),
+            lifts: lifted.map(|it| it.id()).collect(),
+            signature: [0; 64],
+        };
+        basis.signature = host.signer.sign(&basis_message(group, &change, &basis));
+        self.extension.bases.insert(change.id(), basis);
         self.changes.insert(change);
-        self.forget_removed();
+        self.prune();
+    }
+
+    pub(super) fn declare(
+        &mut self,
+        group: &GroupId,
+        me: PeerId,
+        declaration: Declaration,
+        host: &Host<'_>,
+    ) {
+        let last = self.extension.declarations.get(&me);
+        if last.is_some_and(|it| it.declaration == declaration) || !self.rights().contains_key(&me)
+        {
+            return;
+        }
+        let mut new = SignedDeclaration {
+            // After a restore or a removal, the node does not know its last version.
+            version: last.map_or(0, |it| it.version + 1).max(host.now_ms),
+            declaration,
+            signature: [0; 64],
+        };
+        new.signature = host
+            .signer
+            .sign(&message(DECLARATION, group, &Standard.encode(&new)));
+        self.extension.declarations.insert(me, new);
     }
 
     pub(super) fn set_presence(
@@ -199,68 +367,141 @@ impl Roster {
         self.presences.insert(me, new);
     }
 
-    /// Adds the changes whose sender or author is a writer, and the newer presences. Stops at a forged signature.
+    /// Adds the changes whose sender or author is a writer, and what nodes have newly said of themselves. Stops at a forged signature.
     pub(super) fn merge(
         &mut self,
         group: &GroupId,
-        (sender, other): (&PeerId, &Self),
+        sender: Option<&PeerId>,
+        other: &Self,
         verifier: &mut dyn Verifier,
     ) {
-        self.merge_changes(group, (sender, other), verifier);
-        self.forget_removed();
-        let rights = self.rights();
-        for (peer, new) in &other.presences {
-            let order = |it: &SignedPresence| (it.version, it.signature);
-            if !rights.contains_key(peer) || self.presences.get(peer).map(order) >= Some(order(new))
+        // A declaration needs its node's admission, and can in turn make the sender a writer.
+        for _ in 0..2 {
+            let merged = self.merge_changes(group, sender, other, verifier);
+            self.prune();
+            if merged
+                .and_then(|()| self.merge_states(group, other, verifier))
+                .is_none()
             {
-                continue;
-            }
-            let signed = message(PRESENCE, group, &Standard.encode(new));
-            if !verify(verifier, peer, signed, new.signature) {
                 return;
             }
-            self.presences.insert(*peer, new.clone());
         }
+    }
+
+    fn merge_states(
+        &mut self,
+        group: &GroupId,
+        other: &Self,
+        verifier: &mut dyn Verifier,
+    ) -> Option<()> {
+        let (rights, declarations) = (self.rights(), &mut self.extension.declarations);
+        for (peer, new) in &other.extension.declarations {
+            let order = |it: &SignedDeclaration| (it.version, it.signature);
+            let others = declarations
+                .iter()
+                .filter(|(id, _)| *id != peer)
+                .map(|(_, it)| it);
+            let cutoffs = others.chain([new]).map(|it| it.declaration.cutoffs.len());
+            if rights.contains_key(peer)
+                && declarations.get(peer).map(order) < Some(order(new))
+                && cutoffs.sum::<usize>() <= MAX_ROSTER_CUTOFFS
+            {
+                verify(
+                    verifier,
+                    peer,
+                    message(DECLARATION, group, &Standard.encode(new)),
+                    new.signature,
+                )?;
+                declarations.insert(*peer, new.clone());
+            }
+        }
+        for (peer, new) in &other.presences {
+            let order = |it: &SignedPresence| (it.version, it.signature);
+            if rights.contains_key(peer) && self.presences.get(peer).map(order) < Some(order(new)) {
+                verify(
+                    verifier,
+                    peer,
+                    message(PRESENCE, group, &Standard.encode(new)),
+                    new.signature,
+                )?;
+                self.presences.insert(*peer, new.clone());
+            }
+        }
+        Some(())
     }
 
     /// New writers come first, since they may have signed the rest: the result is that of hearing the changes one by one.
     fn merge_changes(
         &mut self,
         group: &GroupId,
-        (sender, other): (&PeerId, &Self),
+        sender: Option<&PeerId>,
+        other: &Self,
         verifier: &mut dyn Verifier,
-    ) {
-        let mut new: Vec<Change> = other.changes.difference(&self.changes).cloned().collect();
-        let mut trusted = BTreeSet::new();
+    ) -> Option<()> {
+        let basis = |it: &Change| other.extension.bases.get(&it.id());
+        let is_new = |it: &&Change| {
+            !self.changes.contains(it) || basis(it) > self.extension.bases.get(&it.id())
+        };
+        let mut new: Vec<&Change> = other.changes.iter().filter(is_new).collect();
+        let (mut authors, mut is_from_writer) = (BTreeSet::new(), false);
         while !new.is_empty() {
-            trusted.extend(writers(self.rights()));
-            let counts = |it: &Change| trusted.contains(sender) || trusted.contains(&it.by);
+            authors.extend(with_write_right(self.rights()));
+            is_from_writer |= sender.is_some_and(|it| self.writers().contains(it));
+            let is_mixed = self.subscribers().keys().any(|it| self.is_outdated(it));
+            let is_current = |change: &Change| match basis(change) {
+                Some(basis) => basis.term >= self.term(&change.by),
+                // Otherwise a removed node could omit the basis of its last readmission.
+                None => is_mixed || self.declaration(&change.by).is_none(),
+            };
+            let counts =
+                |it: &Change| is_from_writer || (authors.contains(&it.by) && is_current(it));
             let is_grant = |it: &Change| it.right == Right::Write;
             let has_grants = new.iter().any(|it| counts(it) && is_grant(it));
             let next = new.extract_if(.., |it| counts(it) && is_grant(it) == has_grants);
-            let next: Vec<Change> = next.collect();
+            let next: Vec<&Change> = next.collect();
             if next.is_empty() {
-                return;
+                break;
             }
             for change in next {
-                let signed = message(CHANGE, group, &Standard.encode(&change));
-                if self.changes.len() >= MAX_CHANGES
-                    || !verify(verifier, &change.by, signed, change.signature)
-                {
-                    return;
+                if self.changes.len() >= MAX_CHANGES && !self.changes.contains(change) {
+                    continue;
                 }
-                self.changes.insert(change);
+                verify(
+                    verifier,
+                    &change.by,
+                    message(CHANGE, group, &Standard.encode(change)),
+                    change.signature,
+                )?;
+                if let Some(basis) = basis(change) {
+                    verify(
+                        verifier,
+                        &change.by,
+                        basis_message(group, change, basis),
+                        basis.signature,
+                    )?;
+                    self.extension.bases.insert(change.id(), basis.clone());
+                }
+                self.changes.insert(change.clone());
             }
         }
+        Some(())
     }
 
-    pub(super) fn forget_removed(&mut self) {
+    /// Forgets what removed nodes have said of themselves, and the bases of discarded changes.
+    pub(super) fn prune(&mut self) {
         let rights = self.rights();
+        let changes: BTreeSet<_> = self.changes.iter().map(Change::id).collect();
         self.presences.retain(|peer, _| rights.contains_key(peer));
+        self.extension
+            .declarations
+            .retain(|peer, _| rights.contains_key(peer));
+        self.extension.bases.retain(|id, _| changes.contains(id));
     }
 }
 
-pub(super) fn writers(rights: BTreeMap<PeerId, Right>) -> BTreeSet<PeerId> {
-    let writers = rights.into_iter().filter(|it| it.1 == Right::Write);
+pub(super) fn with_write_right(rights: BTreeMap<PeerId, Right>) -> BTreeSet<PeerId> {
+    let writers = rights
+        .into_iter()
+        .filter(|(_, right)| *right == Right::Write);
     writers.map(|(peer, _)| peer).collect()
 }

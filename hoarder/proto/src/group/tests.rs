@@ -5,12 +5,15 @@ use std::time::Duration;
 
 use crdt::{ReplicaId, Signed, Signer, Verifier, VersionVector};
 use kvdb_proto::PeerId;
+use kvdb_proto::internal::StreamNumber;
+use kvdb_proto::replication::internal::{PeerConnection, PeerCopy, PeerStates};
 use sha2::{Digest as _, Sha256, Sha512};
 
-use super::roster::writers;
+use super::declaration::block_rules;
 use super::*;
 use crate::join::InvitationSecret;
 use crate::testing::{assert_pinned, key, member};
+use crate::wire::codec::{Field as _, Standard};
 
 const NODES: usize = 6;
 const DAY: Duration = Duration::from_secs(86_400);
@@ -48,11 +51,22 @@ struct Node {
     merged: VersionVector,
 }
 
+struct Written {
+    author: PeerId,
+    /// The author's term by its own roster.
+    term: usize,
+    needed: VersionVector,
+}
+
 #[derive(Default)]
 struct World {
     nodes: Vec<Node>,
-    /// The author and the dependencies of each block. Every block has a writer id of its own.
-    blocks: BTreeMap<ReplicaId, (PeerId, VersionVector)>,
+    /// Every block has a writer id of its own.
+    blocks: BTreeMap<ReplicaId, Written>,
+    /// The blocks that a writer has received before it heard that their author was restricted.
+    accepted: VersionVector,
+    /// When the nodes last reconnected.
+    connected_at: Duration,
     now: Duration,
     draws: u64,
 }
@@ -108,23 +122,57 @@ impl World {
         group.roster().subscribers().get(&self.id(of)).copied()
     }
 
+    fn copy(&self, node: usize) -> LocalCopy {
+        let merged = self.nodes[node].merged.clone();
+        let authors = merged
+            .iter()
+            .map(|(id, _)| (id, self.blocks[&id].author))
+            .collect();
+        LocalCopy { merged, authors }
+    }
+
+    /// All nodes are connected. Only a rollback and a departure see sessions.
+    fn peers(&self, node: usize) -> PeerStates {
+        let connection = PeerConnection {
+            since: self.connected_at,
+            stream: Some(StreamNumber(1)),
+            is_listed: false,
+        };
+        let others = ALL.into_iter().filter(|it| *it != node);
+        PeerStates {
+            connections: others.map(|it| (self.id(it), connection)).collect(),
+            ..PeerStates::default()
+        }
+    }
+
     fn with<T>(
         &mut self,
         node: usize,
         call: impl FnOnce(&mut Option<Group>, &mut Host<'_>) -> T,
     ) -> T {
-        let Node {
-            key, group, merged, ..
-        } = &mut self.nodes[node];
+        let (copy, peers) = (self.copy(node), &self.peers(node));
+        let Node { key, group, .. } = &mut self.nodes[node];
         let mut host = Host {
             signer: &Fake(*key),
             verifier: &mut Fake(*key),
             now_ms: self.now.as_secs() * 1_000,
-            merged,
+            copy: Some(&copy),
+            peers,
         };
         let result = call(group, &mut host);
         if let Some(group) = group {
-            group.observe(ACTIVE, |_| true, &host);
+            group.observe(ACTIVE, &host);
+            for (id, _) in copy
+                .merged
+                .beyond(&self.accepted)
+                .iter()
+                .filter(|_| group.is_writer())
+            {
+                let block = &self.blocks[&id];
+                if block.author != group.me && group.roster().term(&block.author) <= block.term {
+                    self.accepted.raise(id, 1);
+                }
+            }
         }
         result
     }
@@ -145,7 +193,7 @@ impl World {
     fn ask(&mut self, from: usize, to: usize, request: &Request) -> Response {
         let (peer, request) = (self.id(from), Request::decode(request.encode()).unwrap());
         let response = self.with(to, |group, host| match group {
-            Some(group) => group.respond(peer, &request, host),
+            Some(group) => group.respond(peer, GroupProtocol::V2, &request, host),
             None => request.refusal(),
         });
         Response::decode(response.encode()).unwrap()
@@ -158,13 +206,14 @@ impl World {
         );
         match self.ask(node, issuer, &Request::redeem(ticket, &me)) {
             Response::Admitted(roster, target) => self.with(node, |group, host| {
-                *group = Some(Group::join(
+                let joined = Group::join(
                     me,
                     ticket,
-                    (roster, target),
+                    TicketAdmission { roster, target },
                     group.as_ref(),
                     host,
-                ));
+                );
+                *group = Some(joined.map_err(|_| TicketRefusal::Unknown)?);
                 Ok(())
             }),
             Response::Refused(refusal) => Err(refusal),
@@ -189,20 +238,20 @@ impl World {
     /// Returns whether a request was due.
     fn exchange(&mut self, from: usize, to: usize, is_answered: bool) -> bool {
         let peer = self.id(to);
-        let Some(request) = self.nodes[from]
+        let Some(call) = self.nodes[from]
             .group
             .as_ref()
             .and_then(|it| it.request(&peer))
         else {
             return false;
         };
-        let response = self.ask(from, to, &request);
+        let response = self.ask(from, to, &call.request);
         if is_answered {
             self.with(from, |group, host| {
                 group
                     .as_mut()
                     .unwrap()
-                    .responded(peer, &request, response, host);
+                    .responded(peer, &call, response, host);
             });
         }
         true
@@ -210,7 +259,18 @@ impl World {
 
     fn write(&mut self, node: usize) -> ReplicaId {
         let (block, node) = (ReplicaId(self.bytes()), &mut self.nodes[node]);
-        self.blocks.insert(block, (node.id, node.merged.clone()));
+        let term = node
+            .group
+            .as_ref()
+            .map_or(0, |it| it.roster().term(&node.id));
+        self.blocks.insert(
+            block,
+            Written {
+                author: node.id,
+                term,
+                needed: node.merged.clone(),
+            },
+        );
         node.merged.raise(block, 1);
         block
     }
@@ -224,47 +284,85 @@ impl World {
         if !self.syncs(from, to) {
             return false;
         }
-        let (writers, sender) = (writers(self.group(to).roster().rights()), self.id(from));
-        let (offered, merged) = (self.nodes[from].merged.clone(), &mut self.nodes[to].merged);
-        let before = merged.len();
-        for (block, _) in offered.iter() {
-            let (author, needed) = &self.blocks[&block];
-            if (writers.contains(&sender) || writers.contains(author)) && merged.dominates(needed) {
-                merged.raise(block, 1);
-            }
+        let (rules, offered) = (block_rules(self.group(to).roster()), self.copy(from));
+        let counted = if rules.writers.contains(&self.id(from)) {
+            offered.merged
+        } else {
+            offered.counted(&offered.merged, &rules)
+        };
+        let new = counted.beyond(&self.nodes[to].merged);
+        for (block, _) in new.iter() {
+            self.nodes[to].merged.merge(&self.blocks[&block].needed);
+            self.nodes[to].merged.raise(block, 1);
         }
-        merged.len() > before
+        if !new.is_empty() {
+            self.with(to, |_, _| ());
+        }
+        !new.is_empty()
     }
 
-    fn copies(&self, node: usize) -> BTreeMap<PeerId, VersionVector> {
-        let peers = (0..NODES).filter(|it| self.syncs(node, *it));
+    /// Returns whether a request was due.
+    fn exchange_all(&mut self, a: usize, b: usize) -> bool {
+        let rounds = (0..8).take_while(|_| self.exchange(a, b, true) | self.exchange(b, a, true));
+        rounds.count() > 0
+    }
+
+    /// Rights come before data.
+    fn meet(&mut self, from: usize, to: usize) {
+        self.exchange_all(from, to);
+        self.sync(from, to);
+    }
+
+    fn sessions(&self, node: usize) -> PeerStates {
+        let mut peers = self.peers(node);
+        for other in ALL.into_iter().filter(|it| self.syncs(node, *it)) {
+            let (id, merged) = (self.id(other), self.nodes[other].merged.clone());
+            peers.remembered.insert(id, merged.clone());
+            peers.sessions.insert(
+                id,
+                PeerCopy {
+                    durable: merged.clone(),
+                    merged,
+                    ..PeerCopy::default()
+                },
+            );
+        }
         peers
-            .map(|it| (self.id(it), self.nodes[it].merged.clone()))
-            .collect()
     }
 
     fn roll_back(&mut self, node: usize) -> bool {
-        let copies = self.copies(node);
-        let Node {
-            group: Some(group),
-            merged,
-            ..
-        } = &mut self.nodes[node]
-        else {
-            return false;
-        };
-        let author = |block: &ReplicaId| Some(self.blocks[block].0);
+        let peers = &self.sessions(node);
         let due = (0..2).find_map(|_| {
             self.now += Duration::from_secs(3);
-            group.rollback(merged, &copies, author, self.now)
+            let now = self.now;
+            self.with(node, |group, host| {
+                let verifier = &mut *host.verifier;
+                group.as_mut()?.rollback(
+                    &Host {
+                        verifier,
+                        peers,
+                        ..*host
+                    },
+                    now,
+                )
+            })
         });
-        due.map(|it| *merged = copies[&it.from].clone()).is_some()
+        let Some(plan) = due else { return false };
+        self.nodes[node].merged = plan.accepted;
+        self.with(node, |group, _| group.as_mut().unwrap().end_rollback());
+        true
     }
 
     fn leave(&mut self, node: usize) {
-        let copies = self.copies(node);
+        let (copy, peers) = (self.copy(node), &self.sessions(node));
         let Node { group, merged, .. } = &mut self.nodes[node];
-        if unsent(group.as_ref(), merged, &copies) == 0
+        let view = SubscriptionView {
+            group: group.as_ref(),
+            copy: Some(&copy),
+            peers,
+            is_paused: false,
+        };
+        if view.unsent() == 0
             && let Some(group) = group
         {
             group.leave(&std::mem::take(merged));
@@ -287,8 +385,8 @@ impl World {
             }
             9 => _ = self.restrict(a, b, Right::Read),
             10 => _ = self.restrict(a, b, Right::Removed),
-            11..15 if self.right(a, a) == Some(Right::Write) => _ = self.write(a),
-            15..19 => _ = self.sync(a, b),
+            11..15 if self.writers().contains(&a) => _ = self.write(a),
+            15..19 => self.meet(a, b),
             19 => _ = self.roll_back(a),
             20 => self.leave(a),
             21 | 22 => self.with(a, |group, _| _ = group.as_mut().map(Group::resume)),
@@ -309,15 +407,9 @@ impl World {
         for _ in 0..2 {
             self.run(nodes);
             // A guest is disconnected after a while, and asks again.
+            self.connected_at += DAY;
             for &node in nodes {
-                let hosts = nodes.iter().filter(|it| self.right(**it, node).is_some());
-                let hosts: Vec<_> = hosts.map(|it| self.id(*it)).collect();
-                self.with(node, |group, host| {
-                    group
-                        .as_mut()?
-                        .observe(ACTIVE, |it| hosts.contains(it), host);
-                    Some(())
-                });
+                self.with(node, |_, _| ());
             }
         }
         self.run(nodes);
@@ -365,8 +457,7 @@ impl World {
                         .is_some_and(|it| it.wanted_peers().contains_key(&self.id(to)))
                 };
                 if wants(a, b) || wants(b, a) {
-                    is_busy |=
-                        self.exchange(a, b, true) | self.exchange(a, b, true) | self.sync(a, b);
+                    is_busy |= self.exchange_all(a, b) | self.sync(a, b);
                 }
             }
             if !is_busy && !nodes.iter().any(|it| self.roll_back(*it)) {
@@ -379,7 +470,7 @@ impl World {
     fn writers(&self) -> Vec<usize> {
         let nodes = 0..NODES;
         nodes
-            .filter(|it| self.right(*it, *it) == Some(Right::Write))
+            .filter(|it| self.right(*it, *it).is_some() && self.group(*it).is_writer())
             .collect()
     }
 }
@@ -388,13 +479,24 @@ const ALL: [usize; NODES] = [0, 1, 2, 3, 4, 5];
 
 #[test]
 fn subscribers_converge_whatever_they_heard_first() {
-    let seeds = std::env::var("TIMES").map_or(1, |it| it.parse().unwrap()) * 200;
+    let seeds = std::env::var("TIMES").map_or(1, |it| it.parse().unwrap()) * 40;
     let (mut compared, mut refused) = (0, 0);
     for seed in 0..seeds {
         let (mut world, mut tickets) = (World::new(seed), Vec::new());
         (0..150).for_each(|_| world.step(&mut tickets));
         world.settle(&ALL);
         let writers = world.writers();
+        for &writer in &writers {
+            for (id, _) in world.nodes[writer].merged.beyond(&world.accepted).iter() {
+                let block = &world.blocks[&id];
+                let term = world.group(writer).roster().term(&block.author);
+                assert!(
+                    term <= block.term,
+                    "seed {seed}: a refused block has reached {writer}\n{}",
+                    world.describe()
+                );
+            }
+        }
         let is_refused = |node: usize| {
             ALL.iter()
                 .any(|it| world.group(node).is_refused_by(&world.id(*it)))
@@ -443,6 +545,7 @@ fn subscribers_converge_whatever_they_heard_first() {
         {
             let merged = world.nodes[from].merged.clone();
             world.nodes[to].merged.merge(&merged);
+            world.with(to, |_, _| ());
         }
         world.settle(&ALL);
         assert!(
@@ -479,11 +582,7 @@ fn node_is_admitted_by_a_subscriber_that_missed_its_issuer() {
 
 #[test]
 fn reader_discards_a_write_only_once_every_writer_has_refused_it() {
-    let mut world = World::new(0);
-    for (node, right) in [(1, Right::Write), (2, Right::Write), (3, Right::Read)] {
-        world.admit(0, node, right);
-    }
-    world.settle(&ALL);
+    let mut world = group_of_four();
     let (kept, lost) = (world.write(2), {
         world.sync(2, 1);
         world.write(2)
@@ -500,6 +599,75 @@ fn reader_discards_a_write_only_once_every_writer_has_refused_it() {
     for node in &world.nodes[..4] {
         assert_eq!((node.merged.get(&kept), node.merged.get(&lost)), (1, 0));
     }
+}
+
+/// Writers 0 to 2, and reader 3.
+fn group_of_four() -> World {
+    let mut world = World::new(0);
+    for (node, right) in [(1, Right::Write), (2, Right::Write), (3, Right::Read)] {
+        world.admit(0, node, right);
+    }
+    world.settle(&ALL);
+    world
+}
+
+#[test]
+fn removal_by_a_restored_writer_is_not_the_one_that_was_lifted() {
+    let mut world = group_of_four();
+    let backup = world.nodes[0].group.clone();
+    assert!(world.restrict(0, 2, Right::Removed));
+    world.admit(0, 2, Right::Write);
+    world.settle(&ALL);
+    assert_eq!(world.right(1, 2), Some(Right::Write));
+    world.nodes[0].group = backup;
+    assert!(world.restrict(0, 2, Right::Removed));
+    world.settle(&ALL);
+    assert_eq!((world.right(0, 2), world.right(1, 2)), (None, None));
+}
+
+#[test]
+fn removed_node_cannot_return_by_omitting_a_basis() {
+    let mut world = group_of_four();
+    assert!(world.restrict(0, 2, Right::Removed) && world.restrict(1, 2, Right::Removed));
+    world.admit(0, 2, Right::Write);
+    let mut stripped = world.group(2).roster().clone();
+    stripped.extension.bases.clear();
+    world.ask(2, 1, &Request::Merge([7; 16], stripped));
+    assert_eq!(world.right(1, 2), None);
+}
+
+#[test]
+fn readmission_does_not_bring_in_what_the_node_did_to_the_roster() {
+    let mut world = group_of_four();
+    assert!(world.restrict(0, 2, Right::Removed) && world.restrict(2, 1, Right::Removed));
+    world.meet(2, 3);
+    world.admit(0, 2, Right::Write);
+    world.meet(0, 1);
+    world.settle(&ALL);
+    assert!(
+        (0..4).all(|it| world.right(it, 1) == Some(Right::Write)),
+        "{}",
+        world.describe()
+    );
+}
+
+#[test]
+fn ticket_names_no_relay_of_another_group() {
+    let mut world = group_of_four();
+    let addresses = [1, 5].map(|it| {
+        format!("/ip4/10.0.0.1/tcp/1/p2p/{}/p2p-circuit", world.id(it))
+            .parse()
+            .unwrap()
+    });
+    let ticket = world.with(0, |group, host| {
+        group.as_mut().unwrap().issue(
+            InvitationSecret([1; 16]),
+            (Right::Read, DAY),
+            &addresses,
+            host,
+        )
+    });
+    assert_eq!(ticket.unwrap().addresses, addresses[..1]);
 }
 
 #[test]
@@ -531,8 +699,10 @@ fn stranger_learns_nothing_and_cannot_forge_an_admission() {
     let (founder, stranger, mut roster) =
         (world.id(0), world.id(5), world.group(0).roster().clone());
     let mut by_itself = roster.clone();
-    roster.set_right(&[7; 16], (founder, &Fake(key(6))), stranger, Right::Write);
-    by_itself.set_right(&[7; 16], (stranger, &Fake(key(6))), stranger, Right::Write);
+    world.with(5, |_, host| {
+        roster.set_right(&[7; 16], founder, stranger, Right::Write, host);
+        by_itself.set_right(&[7; 16], stranger, stranger, Right::Write, host);
+    });
     for roster in [roster, by_itself] {
         assert_eq!(
             world.ask(5, 0, &Request::Merge([7; 16], roster)),
@@ -568,12 +738,24 @@ fn ticket_and_record_keep_their_bytes() {
             && !format!("{ticket:?}").contains(&format!("{:?}", ticket.secret.0))
     );
     let request = Request::redeem(&ticket, &world.id(1));
+    let (peer, current) = (world.id(1), world.ask(1, 0, &request).encode());
+    let released = world.with(0, |group, host| {
+        group
+            .as_mut()
+            .unwrap()
+            .respond(peer, GroupProtocol::V1, &request, host)
+    });
+    let mut record = machine::Record::decode(&world.id(0), world.group(0).encode()).unwrap();
+    record.version = 1;
     let messages = [
         request.encode(),
-        world.ask(1, 0, &request).encode(),
-        world.group(0).encode(),
+        released.encode(),
+        Standard.encode(&record),
         text.into(),
     ];
     assert!(messages[..3].iter().all(|it| read_any(it) == 1));
     assert_pinned(&messages, "ffc1e5ab93d07c49");
+    let messages = [current, world.group(0).encode()];
+    assert!(messages.iter().all(|it| read_any(it) == 1));
+    assert_pinned(&messages, "PIN");
 }

@@ -33,7 +33,7 @@ pub struct CarImport<R> {
 
 impl<R: Read> CarImport<R> {
     /// Starts a pass for a node with these versions of a database's partitions. A file has no sender whose rights could be
-    /// checked, so the author of each new block must be a writer, or a writer's later block must build on it. Only the end of a pass
+    /// checked, so each new block must count by its author, or a later block that counts must build on it. Only the end of a pass
     /// shows that, so merge nothing in the first.
     ///
     /// # Errors
@@ -96,7 +96,9 @@ impl<R: Read> CarImport<R> {
         for parent in block.parents() {
             self.unvouched.remove(&parent.hash);
         }
-        if !author.is_some_and(|it| it == self.me || self.policy.is_writer(&it, &database)) {
+        // A node is not on its own allow list, but it is in its roster.
+        let is_own = author == Some(self.me) && !self.policy.rules.groups.is_shared(&database);
+        if !is_own && !self.policy.counts(block) {
             self.unvouched.insert(block.hash(), (dot, author));
         }
         let (writers, seq) = (known.len(), dot.seq - 1);

@@ -118,9 +118,10 @@ pub fn edge_rules(rules: &mut AccessRules) -> &mut EdgeRules {
     &mut rules.edge
 }
 
-/// Applies [`crdt::internal::set_site`] to every database, and sets space aside for the rebases of evicted copies.
+/// Applies [`crdt::internal::set_site`] and the ended writer ids to every database, and sets space aside for the rebases of evicted copies.
 pub fn follow_edge_rules<S: crdt::Store>(engine: &mut Engine<S>, policy: &Policy) {
     engine.site = Some(policy.rules.edge.site.1.clone());
+    engine.ended_writers = policy.rules.groups.ended_writers.clone();
     let evicted = policy.rules.edge.evicted.iter();
     let omitted = policy.rules.edge.omitted.iter();
     engine.omitted = omitted.map(|(id, it)| (*id, it.0.clone())).collect();

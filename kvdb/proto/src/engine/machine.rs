@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 
 use crdt::internal::mirror::preserve;
 use crdt::internal::{Buffers, Site, Write, drain, emptied, handle_writes, is_in_place, set_site};
@@ -218,6 +219,8 @@ pub struct Engine<S> {
     /// The space that each evicted copy needs for its rebase.
     pub(crate) rebase_bytes: Vec<(DatabaseId, u64)>,
     pub(crate) omitted: BTreeMap<DatabaseId, crdt::internal::Omitted>,
+    /// The writer ids that local writes must not continue.
+    pub(crate) ended_writers: Arc<BTreeSet<ReplicaId>>,
     pub(super) spare: Spare,
 }
 
@@ -266,6 +269,7 @@ impl<S: Store> Engine<S> {
             site: None,
             rebase_bytes: Vec::new(),
             omitted: BTreeMap::new(),
+            ended_writers: Arc::default(),
             spare: Spare::default(),
         }
     }
@@ -691,6 +695,7 @@ impl<S: Store> Engine<S> {
         replica.remove_all_duplicates(self.removes_all_duplicates);
         set_site(replica, self.site.clone());
         crdt::internal::set_omitted(replica, self.omitted.get(&database));
+        crdt::internal::end_writers(replica, &self.ended_writers);
         let mut turn = self.spare.replica.begin(replica);
         if self.watched.contains(&database) {
             turn = turn.watched(env.now);

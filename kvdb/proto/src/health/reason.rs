@@ -145,4 +145,10 @@ reasons! {
     GenerationConflict = "generation_conflict", Critical, after 3 s;
     /// No member responds to this edge replica, which keeps working.
     Offline = "offline", Warning, after 3 s;
+    /// A database is paused on this node.
+    Paused = "paused", Warning, after 0 s;
+    /// A read-only subscriber has values that only a writer can send.
+    WritersMustMeet = "writers_must_meet", Warning, after 3 s;
+    /// A subscriber cannot yet undo writes that its group has refused.
+    RefusedWrites = "refused_writes", Warning, after 3 s;
 }

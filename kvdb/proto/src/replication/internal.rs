@@ -5,10 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::{DatabaseId, VersionVector, WallTime};
 
 use super::Moment;
+use super::access::Policy;
 use super::machine::{NetMachine, Output};
 pub use super::sync::catch_up::{Transfer, TransferPhase};
 pub use super::sync::contacts::Contact;
 pub use super::sync::offers::nearby_generations;
+pub use super::sync::peer_states::{PeerConnection, PeerCopy, PeerStates};
 use super::wire::Frame;
 use super::wire::catch_up::AnyFrame;
 use crate::PeerId;
@@ -195,15 +197,45 @@ pub fn sessions<R>(machine: &NetMachine<R>, database: &DatabaseId) -> Sessions {
     }
 }
 
-/// What each peer with a session has on disk, and whether this node has caught up with it.
-pub fn session_progress<R>(
-    machine: &NetMachine<R>,
-    database: &DatabaseId,
-) -> BTreeMap<PeerId, (VersionVector, bool)> {
-    machine.sync.progress(database)
+/// The connected peers that are not guests.
+pub fn peer_connections<R>(machine: &NetMachine<R>) -> BTreeMap<PeerId, PeerConnection> {
+    let peers = machine.book.connected_peers();
+    peers
+        .filter_map(|(peer, it)| Some((*peer, machine.sync.connection(peer, it.since)?)))
+        .collect()
 }
 
-/// The peers that have offered a database since they saw this node withdraw its own offer.
-pub fn standing_offers<R>(machine: &NetMachine<R>, database: &DatabaseId) -> Vec<PeerId> {
-    machine.sync.standing_offers(database)
+/// The peers of a database.
+pub fn peer_states<R>(machine: &NetMachine<R>, database: &DatabaseId) -> PeerStates {
+    machine
+        .sync
+        .peer_states(database, peer_connections(machine))
+}
+
+/// Asks a database's peers what they have, so that each [`PeerCopy::known_at`] reaches `since`. Repeat the call until then.
+pub fn ask_peers<R>(
+    machine: &mut NetMachine<R>,
+    database: &DatabaseId,
+    since: Moment,
+    now: Moment,
+) -> Vec<Output<R>> {
+    machine.call_sync(now, |sync| sync.ask_peers(database, since, now))
+}
+
+/// The barrier outside a fleet: those of [`NetMachine::durable`] that confirm these blocks. A read-only subscriber confirms nothing,
+/// because it discards a write whose author is removed.
+pub fn confirming(
+    policy: &Policy,
+    database: &DatabaseId,
+    copies: &[(PeerId, VersionVector)],
+    blocks: &VersionVector,
+) -> Vec<PeerId> {
+    let is_shared = policy.rules.groups.is_shared(database);
+    let holders = copies
+        .iter()
+        .filter(|(_, durable)| durable.dominates(blocks));
+    let holders = holders.map(|(peer, _)| *peer);
+    holders
+        .filter(|it| !is_shared || policy.is_writer(it, database))
+        .collect()
 }

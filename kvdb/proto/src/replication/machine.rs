@@ -318,7 +318,7 @@ pub struct NetMachine<R> {
     me: PeerId,
     pub(super) sync: SyncMachine,
     gossip: GossipMachine,
-    book: PeerBook,
+    pub(super) book: PeerBook,
     links: BTreeMap<PeerId, Linked>,
     lanes: Lanes<R>,
     gossip_deliveries: usize,

@@ -26,7 +26,7 @@ export function nodesCard(cluster, session) {
       row(badge(node.tone, node.state), node.draining && badge("info", "draining")),
       addressText(node.addresses),
       node.self ? muted("this node") : linkText(node),
-      node.edge ? syncText(node.edge) : node.link ? lagText(node.link) : NONE,
+      node.edge ? syncText(node.edge) : node.link ? lagText(node.link, node.synced) : NONE,
     ],
   }));
   const list = table(["Name", "Role", "State", "Address", "Link", "Replication"], rows);
@@ -62,6 +62,7 @@ function describeNode(id, cluster, session) {
     zone: member?.zone ?? edge?.site,
     draining: member?.draining,
     link: cluster.health.peers.find(isNode),
+    synced: !cluster.unsynced.has(id),
   };
 }
 
@@ -98,14 +99,15 @@ function linkText({ connection }) {
 /**
  * The API counts from this node's side, whereas a row describes the peer.
  * @param {Link} link
+ * @param {boolean} synced Whether the databases that the two nodes share have caught up.
  */
-function lagText({ connected, ahead_blocks, behind_blocks, lag_seconds }) {
+function lagText({ connected, ahead_blocks, behind_blocks, lag_seconds }, synced) {
   const parts = [
     ahead_blocks > 0 && `${plural(ahead_blocks, "block")} behind`,
     behind_blocks > 0 && `${plural(behind_blocks, "block")} ahead`,
     lag_seconds >= 1 && `lag ${duration(lag_seconds)}`,
   ];
-  return parts.filter(Boolean).join(", ") || (connected ? "in sync" : NONE);
+  return parts.filter(Boolean).join(", ") || (!connected ? NONE : synced ? "in sync" : "not caught up");
 }
 
 /** @param {Replica} replica */

@@ -1,19 +1,48 @@
 //! A standalone node's rules for single databases: who subscribes to them, and which are paused or read-only here.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use crdt::DatabaseId;
+use crdt::{DatabaseId, ReplicaId};
 use libp2p_identity::PeerId;
 
 use super::AccessRules;
+
+/// Tells apart a node's successive sync streams.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StreamNumber(pub u64);
 
 /// The nodes of a database that is shared by tickets. No other peer gets it, whatever the allow list says.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Subscribers {
     /// The nodes that have a copy.
     pub peers: BTreeSet<PeerId>,
-    /// The nodes that may write, including those that have unsubscribed. A block is accepted if its sender or its author is one.
+    /// The nodes that may write, including those that have unsubscribed. Every block that one of them sends is accepted.
     pub writers: BTreeSet<PeerId>,
+    /// The writers that were once restricted, so that `cutoffs` applies to their blocks too.
+    pub readmitted: BTreeSet<PeerId>,
+    /// For each writer id that a restriction has ended, the number of its blocks that a writer has accepted.
+    pub cutoffs: BTreeMap<ReplicaId, u64>,
+    /// For each peer, the stream during which this node has exchanged rosters with it. No other stream carries the database.
+    pub exchanged: BTreeMap<PeerId, StreamNumber>,
+}
+
+impl Subscribers {
+    /// Whether all blocks of an author count, whatever the cutoffs say.
+    pub fn is_unrestricted(&self, author: &PeerId) -> bool {
+        self.writers.contains(author) && !self.readmitted.contains(author)
+    }
+
+    /// The highest seq of a writer id that counts without a writer sending it. The author is unknown for blocks that only a peer
+    /// has; that peer declares a cutoff if they do not count.
+    pub fn last_counted(&self, id: &ReplicaId, author: Option<&PeerId>) -> u64 {
+        let cutoff = self.cutoffs.get(id).copied();
+        match author {
+            Some(author) if self.is_unrestricted(author) => u64::MAX,
+            Some(author) if !self.writers.contains(author) => cutoff.unwrap_or(0),
+            _ => cutoff.unwrap_or(u64::MAX),
+        }
+    }
 }
 
 /// The rules of all databases.
@@ -26,6 +55,11 @@ pub struct GroupRules {
     pub paused: BTreeSet<DatabaseId>,
     /// The databases that refuse local writes, with the reason.
     pub read_only: BTreeMap<DatabaseId, &'static str>,
+    /// The databases whose copies are about to be removed, and accept no more blocks. One that is also paused has sessions, but
+    /// only for their acknowledgements.
+    pub leaving: BTreeSet<DatabaseId>,
+    /// The writer ids that this node must not continue, because they have a cutoff.
+    pub ended_writers: Arc<BTreeSet<ReplicaId>>,
 }
 
 impl GroupRules {
@@ -45,6 +79,11 @@ impl GroupRules {
         self.shared
             .get(database)
             .is_some_and(|it| !it.writers.is_empty())
+    }
+
+    /// Whether a database's sessions carry only acknowledgements.
+    pub(crate) fn only_acknowledges(&self, database: &DatabaseId) -> bool {
+        self.leaving.contains(database) && self.paused.contains(database)
     }
 
     /// Whether a database is limited to its subscribers.

@@ -9,12 +9,13 @@ pub(crate) mod withheld;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::DatabaseId;
+use crdt::mutation::Defect;
+use crdt::{Block, DatabaseId};
 use libp2p_identity::PeerId;
 
 use crate::edge::scope::{EdgeRules, Scope};
 pub use gatekeeper::{Gatekeeper, Tier};
-use groups::GroupRules;
+use groups::{GroupRules, StreamNumber};
 use withheld::is_withheld;
 
 /// A peer's rights on this node.
@@ -132,6 +133,21 @@ impl Policy {
             && self.admits(peer, database)
     }
 
+    /// Whether this node offers a database on a peer's stream.
+    pub(crate) fn may_offer(
+        &self,
+        peer: &PeerId,
+        stream: StreamNumber,
+        database: &DatabaseId,
+    ) -> bool {
+        let groups = &self.rules.groups;
+        let group = groups.shared.get(database);
+        let knows_rights = group.is_none_or(|it| it.exchanged.get(peer) == Some(&stream));
+        (knows_rights || Defect::DataBeforeRights.is_active())
+            && (self.may_read(peer, database)
+                || (groups.only_acknowledges(database) && self.admits(peer, database)))
+    }
+
     /// As [`Self::may_read`], even if the database is withheld for now.
     fn admits(&self, peer: &PeerId, database: &DatabaseId) -> bool {
         if let Some(subscribers) = self.rules.groups.shared.get(database) {
@@ -149,10 +165,24 @@ impl Policy {
     /// Whether this node accepts writes to a database, or to part of it, from the peer.
     #[must_use]
     pub fn may_write(&self, peer: &PeerId, database: &DatabaseId) -> bool {
-        self.may_read(peer, database) && self.is_writer(peer, database)
+        self.may_read(peer, database)
+            && self.is_writer(peer, database)
+            && !self.rules.groups.leaving.contains(database)
     }
 
-    /// Whether this node accepts the blocks that a peer has signed, also from another sender.
+    /// Whether this node accepts a block from a file or a read-only subscriber, even if no other block builds on it.
+    pub(crate) fn counts(&self, block: &Block) -> bool {
+        let (database, dot) = (block.database(), block.dot());
+        let Some(author) = crate::identity::peer_of(&block.author().public_key) else {
+            return false;
+        };
+        match self.rules.groups.shared.get(&database) {
+            Some(group) => dot.seq <= group.last_counted(&dot.replica, Some(&author)),
+            None => self.is_writer(&author, &database),
+        }
+    }
+
+    /// Whether a node has the right to write a database, even if it is withheld for now.
     pub(crate) fn is_writer(&self, peer: &PeerId, database: &DatabaseId) -> bool {
         if let Some(subscribers) = self.rules.groups.shared.get(database) {
             return subscribers.writers.contains(peer);
@@ -192,7 +222,9 @@ impl Policy {
 
     /// Gossip reaches every peer that asks for a topic, so it cannot be limited to some of them.
     pub(crate) fn is_gossiped(&self, database: &DatabaseId) -> bool {
-        !self.rules.groups.is_shared(database) && !is_withheld(&self.rules, database)
+        !self.rules.groups.is_shared(database)
+            && !self.rules.groups.leaving.contains(database)
+            && !is_withheld(&self.rules, database)
     }
 
     /// Whether this node keeps history and expired values for a former peer. A standalone node does so only if the peer may return.

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use super::carried::CarriedBlocks;
 use super::{Moment, Output, SyncMachine};
 use crate::replication::access::Policy;
 
@@ -37,6 +38,9 @@ impl SyncMachine {
             for database in self.locals.keys() {
                 let rights = |policy: &Policy| {
                     (
+                        policy.may_offer(peer, state.stream, database),
+                        // A node that is leaving relies only on the acknowledgements of new sessions.
+                        policy.rules.groups.leaving.contains(database),
                         policy.may_read(peer, database),
                         policy.may_write(peer, database),
                         policy.scope(peer, database).cloned(),
@@ -56,12 +60,19 @@ impl SyncMachine {
         for (database, subscribers) in &self.access.rules.groups.shared {
             self.offline.retain(database, &subscribers.peers);
         }
-        // A reader may have offered a writer's blocks before this node knew that writer.
+        // A reader may have offered blocks before this node knew that they count.
         let policy = Arc::clone(&self.access);
         for (database, current) in &policy.rules.groups.shared {
             let earlier = before.rules.groups.shared.get(database);
-            if earlier.is_some_and(|it| !current.writers.is_subset(&it.writers)) {
+            if earlier
+                .is_some_and(|it| current.writers != it.writers || current.cutoffs != it.cutoffs)
+            {
                 for reader in current.peers.difference(&current.writers) {
+                    if let Some(id) = self.session_id(reader, database)
+                        && let Some(session) = self.sessions.get_mut(&id)
+                    {
+                        session.carried = CarriedBlocks::default();
+                    }
                     self.start_sync(*database, *reader, None);
                 }
             }

@@ -2,9 +2,7 @@
 
 use crdt::VersionVector;
 use crdt::internal::only_adding;
-use crdt::mutation::Defect;
 
-use super::feed::author;
 use super::round::raise_bounded;
 use super::{Block, Dot, Moment, PeerId, SessionId, SyncMachine};
 use crate::edge::scope::may_replace;
@@ -39,12 +37,15 @@ impl SyncMachine {
             return blocks.clear();
         }
         if !self.access.may_write(peer, database) {
-            // A read-only subscriber may carry the writes of others.
-            let is_shared = self.access.rules.groups.is_shared(database);
-            let is_writer = |author| {
-                self.access.is_writer(&author, database) || Defect::ReaderRelaysAll.is_active()
+            let (groups, peer, database) = (&self.access.rules.groups, *peer, *database);
+            let is_carrier = groups.is_shared(&database) && !groups.leaving.contains(&database);
+            let Some(local) = self.locals.get(&database).filter(|_| is_carrier) else {
+                return blocks.clear();
             };
-            return blocks.retain(|block| is_shared && author(block).is_some_and(is_writer));
+            if session.carried.filter(blocks, &self.access, local) {
+                self.start_sync(database, peer, None);
+            }
+            return;
         }
         let (scope, discarded) = (
             self.access.scope(peer, database),

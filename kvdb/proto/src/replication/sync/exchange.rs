@@ -47,7 +47,7 @@ impl SyncMachine {
         };
         session.round.due = None;
         session.round.announced = None;
-        if session.duty == Duty::Standby {
+        if session.duty == Duty::Standby || session.only_acknowledges {
             return;
         }
         if session.round.request == Request::Idle {
@@ -126,7 +126,10 @@ impl SyncMachine {
                 self.misbehaved(peer, Misbehaviour::Unasked);
                 return;
             }
-            HaveKind::Answer => session.round.request = Request::Idle,
+            HaveKind::Answer => {
+                session.round.request = Request::Idle;
+                session.round.responded = session.round.requested_at;
+            }
         }
         self.compared(id, &ours, theirs);
         if repeat {
@@ -176,6 +179,8 @@ impl SyncMachine {
         session.reported.clone_from(local.vv());
         session.sender.restart(local.vv().clone(), local, self.now);
         (session.below_floor, session.offered) = (false, None);
+        session.refuses_rows = false;
+        session.round.completed = session.round.responded;
         if session.durable.truncated {
             // All writers are now known, so a new session recovers the truncated entries.
             self.restart_session(peer, database);
@@ -261,6 +266,8 @@ impl SyncMachine {
         } else {
             (Lag::Synced, false)
         };
+        session.round.completed = session.round.responded;
+        session.refuses_rows = theirs.below_floor && !session.below_floor;
         let (below_floor, is_synced) = (session.below_floor, session.is_synced());
         session.reported.clone_from(&theirs.vector.entries);
         session

@@ -13,7 +13,7 @@ use crate::replication::limits::{
 };
 use crate::replication::pop_due;
 
-pub(super) fn author(block: &Block) -> Option<PeerId> {
+fn author(block: &Block) -> Option<PeerId> {
     crate::identity::peer_of(&block.author().public_key)
 }
 

@@ -10,6 +10,7 @@
 mod access;
 mod acks;
 mod admission;
+mod carried;
 pub(super) mod catch_up;
 pub(crate) mod contacts;
 mod credit;
@@ -21,6 +22,7 @@ mod holders;
 mod observe;
 pub(super) mod offers;
 mod peer;
+pub(super) mod peer_states;
 mod ranges;
 mod relay;
 mod round;
@@ -44,6 +46,7 @@ use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
 use super::Moment;
+use super::access::groups::StreamNumber;
 use super::access::{LocalRole, Policy};
 use super::limits::{MAX_QUESTIONS_PER_SECOND, SYNC_CREDIT_BYTES};
 use super::local::{Local, Locals};
@@ -322,6 +325,7 @@ pub struct SyncMachine {
     /// Timers of delayed acknowledgements and relays.
     flushes: BTreeSet<(Moment, SessionId)>,
     next_session: u64,
+    last_stream: StreamNumber,
     offline: OfflinePeers,
     /// When to offer databases again to peers that exceeded the session rate limit.
     deferred: BTreeSet<(Moment, PeerId, DatabaseId)>,
@@ -361,6 +365,7 @@ impl SyncMachine {
             timers: BTreeSet::new(),
             flushes: BTreeSet::new(),
             next_session: 0,
+            last_stream: StreamNumber::default(),
             offline: OfflinePeers::default(),
             deferred: BTreeSet::new(),
             dropped: BTreeSet::new(),

@@ -54,9 +54,23 @@ impl SyncMachine {
                             };
                             theirs = theirs.iter().map(shared).collect();
                         }
+                        let mut sends_rows = session.sender.needs_snapshot();
+                        let group = self.access.rules.groups.shared.get(database);
+                        if let Some(group) = group.filter(|it| !it.writers.contains(&self.me)) {
+                            // The peer refuses a reader's rows, and its blocks that do not count. The subscription reports both.
+                            let accepted = |(id, seq): (_, u64)| {
+                                let limit = if sends_rows {
+                                    0
+                                } else {
+                                    group.last_counted(&id, None)
+                                };
+                                (id, seq.min(limit.max(theirs.get(&id))))
+                            };
+                            pair.ours = pair.ours.iter().map(accepted).collect();
+                            sends_rows = false;
+                        }
                         pair.theirs = session.knows_progress().then_some(theirs);
-                        pair.needs_snapshot =
-                            session.below_floor || session.sender.needs_snapshot();
+                        pair.needs_snapshot = session.below_floor || sends_rows;
                     }
                     None if peer.connected || !self.access.counts_as_copy(&id) => continue,
                     None => pair.theirs = Some(theirs),

@@ -41,13 +41,6 @@ impl InterruptedOffers {
 }
 
 impl SyncMachine {
-    /// The peers that have offered a database since they saw this node's last `Close` of it.
-    pub(crate) fn standing_offers(&self, database: &DatabaseId) -> Vec<PeerId> {
-        let peers = self.peers.iter();
-        let offering = peers.filter(|it| it.1.remote_open.contains(database));
-        offering.map(|it| *it.0).collect()
-    }
-
     /// The peers that offer each of the `wanted` databases.
     pub(crate) fn offers(
         &self,

@@ -35,6 +35,7 @@ const READS_LINKS: u64 = 64;
 /// The stream with one peer.
 #[derive(Debug, Default)]
 pub(super) struct Peer {
+    pub(super) stream: StreamNumber,
     /// The peer's first frame.
     pub(super) hello: Option<Hello>,
     /// The features in this node's first frame.
@@ -125,7 +126,9 @@ impl SyncMachine {
             0
         };
         let features = READS_FORMAT_2 | READS_LINKS | standby | rows | metered;
+        self.last_stream.0 += 1;
         let peer = Peer {
+            stream: self.last_stream,
             features,
             ..Peer::default()
         };
@@ -214,7 +217,7 @@ impl SyncMachine {
                 consumed,
                 durable,
             } => {
-                if let Some(id) = self.target(from, database) {
+                if let Some(id) = self.offered_session(from, database) {
                     self.acked(id, consumed, &durable);
                 }
             }
@@ -225,9 +228,15 @@ impl SyncMachine {
         }
     }
 
+    /// As [`Self::offered_session`], for a frame other than an acknowledgement.
+    pub(super) fn target(&mut self, from: PeerId, database: DatabaseId) -> Option<SessionId> {
+        let session = self.offered_session(from, database);
+        session.filter(|_| !self.access.rules.groups.only_acknowledges(&database))
+    }
+
     /// The session for a frame, or `None` if it has ended. Disconnects a peer that names a database
     /// it was never offered.
-    pub(super) fn target(&mut self, from: PeerId, database: DatabaseId) -> Option<SessionId> {
+    fn offered_session(&mut self, from: PeerId, database: DatabaseId) -> Option<SessionId> {
         let peer = self.peers.get(&from)?;
         if peer.hello.is_none() {
             self.misbehaved(from, Misbehaviour::BeforeHello);
@@ -287,9 +296,14 @@ impl SyncMachine {
         }
     }
 
+    fn may_offer(&self, to: &PeerId, database: &DatabaseId) -> bool {
+        let peer = self.peers.get(to);
+        peer.is_some_and(|it| self.access.may_offer(to, it.stream, database))
+    }
+
     /// Sends `Open` if needed, and starts a session if the peer also has the database open.
     pub(super) fn offer(&mut self, to: PeerId, database: DatabaseId) {
-        if !self.access.may_read(&to, &database) {
+        if !self.may_offer(&to, &database) {
             return;
         }
         let Some(peer) = self.peers.get_mut(&to) else {
@@ -414,7 +428,7 @@ impl SyncMachine {
 
     /// Restarts the session, so that both sides resend their state.
     pub(super) fn restart_session(&mut self, with: PeerId, database: DatabaseId) {
-        if !self.access.may_read(&with, &database) {
+        if !self.may_offer(&with, &database) {
             return;
         }
         self.close_first(with, database);
@@ -441,6 +455,7 @@ impl SyncMachine {
         let mut session = Session::new(with, database, hello.credit_bytes.min(SYNC_CREDIT_BYTES));
         let agrees = |ours, theirs| peer.features & ours != 0 && hello.features & theirs != 0;
         session.pulls = agrees(WANTS_STANDBY, OFFERS_STANDBY);
+        session.only_acknowledges = self.access.rules.groups.only_acknowledges(&database);
         session.fetches_rows = peer.fetches_rows();
         session.sender.unreadable = (!peer.shares(READS_LINKS)).then(VersionVector::default);
         session.began_after = self.contacts.time;

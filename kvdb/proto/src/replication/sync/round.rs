@@ -3,6 +3,7 @@
 //! A round starts:
 //!
 //! - on every new stream, and 10 min after the last round, or up to an hour among many standalone peers;
+//! - when a caller asks whether this node has caught up;
 //! - 300 ms after blocks had to be held or dropped;
 //! - when gossip reveals a missing block, or a peer misses five announcements;
 //! - when a peer without a live feed does not acknowledge a new block in time;
@@ -26,6 +27,10 @@ use crate::replication::wire::HaveEntry;
 pub(super) struct Round {
     pub(super) request: Request,
     pub(super) requested_at: Option<Moment>,
+    /// When the last request was sent that the peer has responded to.
+    pub(super) responded: Option<Moment>,
+    /// As `responded`, once the peer's version vector is known too.
+    pub(super) completed: Option<Moment>,
     /// The local version vector was sent since either side's last request.
     pub(super) list_sent: bool,
     pub(super) incoming: IncomingList,
@@ -47,6 +52,8 @@ impl Default for Round {
         Self {
             request: Request::Idle,
             requested_at: None,
+            responded: None,
+            completed: None,
             list_sent: false,
             incoming: IncomingList::default(),
             compared: None,

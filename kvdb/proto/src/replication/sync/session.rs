@@ -5,6 +5,7 @@ use libp2p_identity::PeerId;
 
 use super::SessionStatus;
 use super::acks::PendingAck;
+use super::carried::CarriedBlocks;
 use super::credit::ReceiveWindow;
 use super::round::{PeerVector, Round};
 use super::sender::Sender;
@@ -34,6 +35,8 @@ pub(super) struct Session {
     pub(super) pulls: bool,
     /// The time between rounds while both copies are equal.
     pub(super) idle_gap: Moment,
+    /// The database is paused and this node is leaving, so there are no rounds.
+    pub(super) only_acknowledges: bool,
     /// The peer's first acknowledgement has arrived.
     pub(super) has_acknowledged: bool,
     pub(super) receiver: ReceiveWindow,
@@ -47,6 +50,8 @@ pub(super) struct Session {
     pub(super) lag: Lag,
     /// The last round showed that this node needs history that the peer has compacted.
     pub(super) below_floor: bool,
+    /// As `below_floor`, but this node takes no rows from the peer.
+    pub(super) refuses_rows: bool,
     /// Both sides can catch up by comparing ranges.
     pub(super) fetches_rows: bool,
     /// The peer withholds this block, and offers rows instead. That counts as `below_floor`.
@@ -57,6 +62,7 @@ pub(super) struct Session {
     pub(super) reported: VersionVector,
     /// The blocks of an edge replica that have passed its grant, merged or not.
     pub(super) admitted: VersionVector,
+    pub(super) carried: CarriedBlocks,
 }
 
 impl Session {
@@ -68,6 +74,7 @@ impl Session {
             began_after: WallTime(0),
             pulls: false,
             idle_gap: MAX_SYNC_GAP,
+            only_acknowledges: false,
             has_acknowledged: false,
             receiver: ReceiveWindow::default(),
             sender: Sender::new(credit),
@@ -77,17 +84,21 @@ impl Session {
             round: Round::default(),
             lag: Lag::Unknown,
             below_floor: false,
+            refuses_rows: false,
             fetches_rows: false,
             offered: None,
             durable: PeerVector::default(),
             reported: VersionVector::default(),
             admitted: VersionVector::default(),
+            carried: CarriedBlocks::default(),
         }
     }
 
     /// Whether `durable` is all that the peer has on disk.
     pub(super) fn knows_progress(&self) -> bool {
-        self.sender.knows_peer() || (self.duty == Duty::Standby && self.has_acknowledged)
+        self.sender.knows_peer()
+            || self.only_acknowledges
+            || (self.duty == Duty::Standby && self.has_acknowledged)
     }
 
     /// Whether this node is a member whose acknowledgements follow an edge replica's; see `acks`.

@@ -52,7 +52,9 @@ pub enum RepairFailure {
     )]
     NotConnected,
     /// This node accepts no data from the peer.
-    #[error("the peer is a read-only replica, or may write only some keys; repair from a member")]
+    #[error(
+        "the peer is read-only, or may write only some keys; repair from a member, or from a subscriber that may write (a write ticket makes a read-only subscriber one)"
+    )]
     ReadOnlyPeer,
     /// Another snapshot is being received or joined.
     #[error("another snapshot is being received; try again once it is applied")]

@@ -1,0 +1,213 @@
+//! Decides which blocks of a restricted node count, from what each subscriber declares of its own copy.
+//!
+//! **The rule.** A node that hears of a restriction declares a *cutoff* for each writer id that the restricted node has in its copy.
+//! Only a writer's cutoffs accept blocks, and the highest one holds, also after a readmission. A node that regains the right to
+//! write acts as a reader until every block in its copy counts.
+//!
+//! For example, X has written blocks 1 to 9 when it is removed. Writer A has 5 of them, writer B has 7, and reader R has all. They
+//! declare 5, 7 and 0. R then carries 6 and 7 to A, and undoes 8 and 9.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crdt::mutation::Defect;
+use crdt::{ReplicaId, VersionVector};
+use kvdb_proto::PeerId;
+use kvdb_proto::internal::Subscribers;
+use kvdb_proto::replication::internal::PeerStates;
+
+use super::roster::{Change, ChangeId, Digest, digest_of};
+use super::{MAX_CUTOFFS, Right, Roster, bounded, union};
+
+/// The blocks of this node's copy.
+#[derive(Debug, Clone, Default)]
+pub struct LocalCopy {
+    /// The merged blocks.
+    pub merged: VersionVector,
+    /// The node behind each of their writer ids.
+    pub authors: BTreeMap<ReplicaId, PeerId>,
+}
+
+impl LocalCopy {
+    /// Those of some blocks that count by the roster.
+    pub(super) fn counted(&self, blocks: &VersionVector, rules: &Subscribers) -> VersionVector {
+        let last = |id| rules.last_counted(&id, self.authors.get(&id));
+        blocks
+            .iter()
+            .map(|(id, seq)| (id, seq.min(last(id))))
+            .collect()
+    }
+
+    /// The blocks of this copy that count by the roster, or that a writer has. Release 0.6.0 declares nothing, so the last
+    /// acknowledgement of such a writer stands for its cutoffs.
+    pub(super) fn accepted(&self, roster: &Roster, peers: &PeerStates) -> VersionVector {
+        let rules = block_rules(roster);
+        let acknowledged = rules
+            .writers
+            .iter()
+            .filter_map(|it| match peers.sessions.get(it) {
+                Some(session) => Some(&session.durable),
+                None => peers.remembered.get(it).filter(|_| roster.is_outdated(it)),
+            });
+        let all = union(acknowledged.chain([&self.counted(&self.merged, &rules)]));
+        self.merged
+            .iter()
+            .map(|(id, seq)| (id, seq.min(all.get(&id))))
+            .collect()
+    }
+}
+
+/// What a subscriber says about its copy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Declaration {
+    pub(super) is_readable: bool,
+    /// The node's latest [term](Roster::term) as a writer.
+    pub(super) term: Option<usize>,
+    /// The digest of the restrictions that the cutoffs take into account.
+    pub(super) heard: Digest,
+    pub(super) cutoffs: BTreeMap<ReplicaId, u64>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct SignedDeclaration {
+    pub(super) version: u64,
+    pub(super) declaration: Declaration,
+    pub(super) signature: [u8; 64],
+}
+
+/// The source of this node's declaration. It is stored apart from the roster, because after a restore the group returns a newer
+/// declaration, which does not describe the restored copy.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct CopyReview {
+    pub(super) term: Option<usize>,
+    pub(super) heard: BTreeSet<ChangeId>,
+    pub(super) cutoffs: BTreeMap<ReplicaId, u64>,
+    /// The copy's blocks when this node last heard of a restriction. A removed node may learn these, but no later ones.
+    pub(super) heard_at: Option<VersionVector>,
+    /// On a removed node, the `heard_at` of the writers that have told it so. No session corrects their old acknowledgements.
+    pub(super) at_removal: BTreeMap<PeerId, VersionVector>,
+}
+
+/// The part of the access rules that says which blocks count.
+pub(super) fn block_rules(roster: &Roster) -> Subscribers {
+    let mut rules = Subscribers {
+        writers: roster.writers(),
+        ..Subscribers::default()
+    };
+    let is_readmitted = |it: &&PeerId| roster.term(it) > 0 && !roster.is_outdated(it);
+    rules.readmitted = rules
+        .writers
+        .iter()
+        .filter(is_readmitted)
+        .copied()
+        .collect();
+    for (peer, signed) in &roster.extension.declarations {
+        let is_writer = rules.writers.contains(peer);
+        for (id, seq) in &signed.declaration.cutoffs {
+            raise(&mut rules.cutoffs, *id, if is_writer { *seq } else { 0 });
+        }
+    }
+    rules
+}
+
+fn raise(cutoffs: &mut BTreeMap<ReplicaId, u64>, id: ReplicaId, seq: u64) {
+    let cutoff = cutoffs.entry(id).or_default();
+    *cutoff = seq.max(*cutoff);
+}
+
+impl CopyReview {
+    /// For a group of release 0.6.0, where a readmitted node was a writer at once.
+    pub(super) fn migrated(roster: &Roster, me: &PeerId) -> Self {
+        Self {
+            term: (roster.right(me) == Some(Right::Write)).then(|| roster.term(me)),
+            heard: roster.restrictions().map(Change::id).collect(),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn declaration(&self, is_readable: bool) -> Declaration {
+        Declaration {
+            is_readable,
+            term: self.term,
+            heard: digest_of(&self.heard.iter().flatten().copied().collect::<Vec<_>>()),
+            cutoffs: self.cutoffs.clone(),
+        }
+    }
+
+    /// The nodes with a restriction that the cutoffs do not take into account yet.
+    pub(super) fn unheard(&self, roster: &Roster) -> BTreeSet<PeerId> {
+        let unheard = roster
+            .restrictions()
+            .filter(|it| !self.heard.contains(&it.id()));
+        unheard.map(|it| it.peer).collect()
+    }
+
+    pub(super) fn is_writer(&self, roster: &Roster, me: &PeerId) -> bool {
+        roster.right(me) == Some(Right::Write) && self.term >= Some(roster.term(me))
+    }
+
+    /// Adds a cutoff for each writer id whose blocks in the copy the roster does not account for.
+    pub(super) fn update_cutoffs(&mut self, roster: &Roster, me: &PeerId, copy: &LocalCopy) {
+        let (rules, unheard) = (block_rules(roster), self.unheard(roster));
+        let is_writer = self.is_writer(roster, me);
+        if !unheard.is_empty() {
+            self.heard_at = Some(bounded(&copy.merged));
+        }
+        if roster.right(me) != Some(Right::Removed) {
+            self.at_removal.clear();
+        }
+        if !is_writer {
+            self.cutoffs.values_mut().for_each(|it| *it = 0);
+        }
+        for (id, seq) in copy.merged.iter() {
+            let author = copy.authors.get(&id);
+            let last = match author {
+                Some(author) if rules.is_unrestricted(author) => {
+                    // The blocks had arrived before their author's admission.
+                    self.cutoffs.remove(&id);
+                    continue;
+                }
+                Some(author) if unheard.contains(author) => {
+                    rules.cutoffs.get(&id).copied().unwrap_or(0)
+                }
+                _ => rules.last_counted(&id, author),
+            };
+            if last < seq && (self.cutoffs.len() < MAX_CUTOFFS || self.cutoffs.contains_key(&id)) {
+                raise(&mut self.cutoffs, id, if is_writer { seq } else { 0 });
+            }
+        }
+        self.heard = roster.restrictions().map(Change::id).collect();
+    }
+
+    /// Takes over what this writer had accepted before it was restored from a backup.
+    pub(super) fn recover_cutoffs(&mut self, roster: &Roster, me: &PeerId) {
+        let own = roster.declaration(me).filter(|it| it.term == self.term);
+        for (id, seq) in own.into_iter().flat_map(|it| &it.cutoffs) {
+            if self.cutoffs.len() < MAX_CUTOFFS {
+                raise(&mut self.cutoffs, *id, *seq);
+            }
+        }
+    }
+
+    /// Makes this node a writer if it has that right. Every block in its copy then counts.
+    pub(super) fn begin_term(&mut self, roster: &Roster, me: &PeerId) {
+        if roster.right(me) == Some(Right::Write) {
+            self.term = Some(roster.term(me));
+        }
+    }
+
+    /// As [`Self::begin_term`], unless the copy has refused blocks.
+    pub(super) fn begin_term_if_clean(
+        &mut self,
+        roster: &Roster,
+        me: &PeerId,
+        copy: &LocalCopy,
+        peers: &PeerStates,
+    ) {
+        if self.is_writer(roster, me)
+            || copy.accepted(roster, peers) == copy.merged
+            || Defect::ReadmissionMerges.is_active()
+        {
+            self.begin_term(roster, me);
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Decides whether a node may remove its copy without `--force`, in a ticket group or a key group.
+//!
+//! **The rule.** The node stops accepting blocks, and restarts its sessions. Once writers have acknowledged all its blocks in those
+//! sessions, it withdraws its offer of the database, and leaves if they still offer theirs. Of two nodes that leave at once, the second
+//! to withdraw finds no offer, so they never rely on each other.
+//!
+//! No node relies on the copy of a reader or a removed node, so such a node may also trust an absent writer's last acknowledgement.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crdt::mutation::Defect;
+use crdt::{DatabaseId, VersionVector};
+use kvdb_proto::PeerId;
+use kvdb_proto::internal::GroupRules;
+use kvdb_proto::replication::internal::PeerStates;
+
+use super::{Right, SubscriptionState, SubscriptionView, missing, union};
+use crate::Moment;
+use crate::limits::DEFAULT_DEADLINE;
+
+/// How long the peers have to respond when no blocks need to be sent.
+const RESPONSE_TIMEOUT: Moment = Moment::from_secs(3);
+
+/// One attempt to leave. Put its rules in force before each step.
+#[derive(Debug, Clone)]
+pub struct Departure {
+    database: DatabaseId,
+    /// When the current phase began.
+    since: Moment,
+    phase: DeparturePhase,
+}
+
+#[derive(Debug, Clone)]
+enum DeparturePhase {
+    Sending,
+    /// The peers at the end of their sessions.
+    Withdrawn(PeerStates),
+}
+
+/// What the driver does next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DepartureStep {
+    /// Ask again shortly.
+    Wait,
+    /// Remove the copy.
+    Remove,
+    /// Stay, because this many blocks might be lost.
+    Refuse(u64),
+}
+
+impl Departure {
+    /// Begins to leave.
+    pub fn new(database: DatabaseId, now: Moment) -> Self {
+        Self {
+            database,
+            since: now,
+            phase: DeparturePhase::Sending,
+        }
+    }
+
+    /// The database.
+    pub fn database(&self) -> DatabaseId {
+        self.database
+    }
+
+    /// Adds this attempt to the node's access rules.
+    pub fn add_rules(&self, rules: &mut GroupRules) {
+        rules.read_only.insert(
+            self.database,
+            "this node is unsubscribing from the database",
+        );
+        match self.phase {
+            DeparturePhase::Sending => rules.leaving.insert(self.database),
+            DeparturePhase::Withdrawn(_) => rules.paused.insert(self.database),
+        };
+    }
+
+    /// Judges a copy with these blocks.
+    pub fn step(
+        &mut self,
+        view: &SubscriptionView<'_>,
+        merged: &VersionVector,
+        now: Moment,
+    ) -> DepartureStep {
+        let (peers, keepers) = (view.peers, view.keepers());
+        let mut reachable = keepers.clone();
+        reachable.retain(|it| {
+            peers.connections.contains_key(it)
+                && view.state_of(it) == Some(SubscriptionState::Active)
+        });
+        if view.right() == Right::Removed {
+            reachable.clear();
+        }
+        let is_free = view
+            .group
+            .is_some_and(|it| !it.is_writer() && !it.other_writers().is_empty())
+            || Defect::LeavesOnOldAcks.is_active();
+        let mut copies = self.acknowledged(peers, &reachable);
+        if is_free {
+            let absent = keepers.difference(&reachable);
+            copies.extend(absent.filter_map(|it| Some((*it, view.last_acknowledged(it)?))));
+        } else if let Some(group) = view.group {
+            // The roster may have changes that only this node knows. Release 0.6.0 also learns from it that this node is leaving.
+            let is_announced = view.state_of(&group.me) == Some(SubscriptionState::Paused);
+            copies.retain(|peer, _| is_announced && group.agrees_with(peer));
+        }
+        let is_sending = matches!(self.phase, DeparturePhase::Sending);
+        let timeout = if is_sending && !view.is_paused {
+            DEFAULT_DEADLINE
+        } else {
+            RESPONSE_TIMEOUT
+        };
+        match missing(merged, &union(copies.into_values())) {
+            0 if is_sending => {
+                (self.since, self.phase) = (now, DeparturePhase::Withdrawn(peers.clone()));
+                DepartureStep::Wait
+            }
+            0 => DepartureStep::Remove,
+            blocks if reachable.is_empty() || self.since + timeout <= now => {
+                DepartureStep::Refuse(blocks)
+            }
+            _ => DepartureStep::Wait,
+        }
+    }
+
+    /// What those of the `reachable` peers that still offer the database have acknowledged since the attempt began.
+    fn acknowledged<'a>(
+        &'a self,
+        now: &'a PeerStates,
+        reachable: &BTreeSet<PeerId>,
+    ) -> BTreeMap<PeerId, &'a VersionVector> {
+        let then = match &self.phase {
+            DeparturePhase::Sending => now,
+            DeparturePhase::Withdrawn(then) => then,
+        };
+        let staying = reachable.intersection(&now.offering);
+        staying
+            .filter(|it| now.connections.get(it) == then.connections.get(it))
+            .filter_map(|it| Some((*it, &then.sessions.get(it)?.durable)))
+            .collect()
+    }
+}

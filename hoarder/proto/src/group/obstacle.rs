@@ -1,0 +1,211 @@
+//! Explains what keeps a subscription from syncing, and names the remedy.
+
+use crdt::DatabaseName;
+use kvdb_proto::PeerId;
+use kvdb_proto::health::Reason;
+
+use super::declaration::block_rules;
+use super::rollback::awaited_writers;
+use super::{Group, LocalCopy, Right, SubscriptionState, SubscriptionView};
+
+/// A problem of a subscription that lasts until a user acts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Obstacle {
+    /// The health condition.
+    pub reason: Reason,
+    /// The cause and the remedy.
+    pub message: String,
+    /// This node cannot catch up meanwhile, so waiting does not help.
+    pub ends_wait: bool,
+}
+
+impl Obstacle {
+    fn blocking(reason: Reason, message: String) -> Self {
+        Self {
+            reason,
+            message,
+            ends_wait: true,
+        }
+    }
+
+    fn warning(reason: Reason, message: String) -> Self {
+        Self {
+            reason,
+            message,
+            ends_wait: false,
+        }
+    }
+}
+
+/// The most serious obstacle of a subscription.
+pub fn obstacle(view: &SubscriptionView<'_>, name: &DatabaseName) -> Option<Obstacle> {
+    let (reason, message) = match view.state() {
+        SubscriptionState::Left => return None,
+        SubscriptionState::Unavailable => (
+            Reason::DatabaseUnavailable,
+            format!("this node cannot open its copy of {name}; `kvdb status` gives the cause"),
+        ),
+        _ if view.right() == Right::Removed => (
+            Reason::Removed,
+            format!(
+                "this node was removed from the group of {name}; {}",
+                ways_out(name, view.unsent() == 0)
+            ),
+        ),
+        SubscriptionState::Paused => (
+            Reason::Paused,
+            format!("{name} is paused; resume it with `kvdb subscribe {name}`"),
+        ),
+        SubscriptionState::Active => {
+            let active = ActiveSubscription {
+                view,
+                name,
+                group: view.group?,
+                copy: view.copy?,
+            };
+            let compared = view
+                .has_compared()
+                .then(|| active.refused_rows().or_else(|| active.refused_blocks()));
+            return compared.flatten().or_else(|| active.refused_node());
+        }
+    };
+    Some(Obstacle::blocking(reason, message))
+}
+
+/// What a node can do that its group has shut out.
+fn ways_out(name: &DatabaseName, leaves_freely: bool) -> String {
+    if leaves_freely {
+        return format!("subscribe again with a new ticket, or run `kvdb unsubscribe {name}`");
+    }
+    format!(
+        "it may have the last copy of some writes, so save them with `kvdb export --db {name}`; then subscribe again with a new ticket, \
+         or delete the copy with `kvdb unsubscribe {name} --force`"
+    )
+}
+
+struct ActiveSubscription<'a> {
+    view: &'a SubscriptionView<'a>,
+    name: &'a DatabaseName,
+    group: &'a Group,
+    copy: &'a LocalCopy,
+}
+
+impl ActiveSubscription<'_> {
+    /// Any node can take any name, so each comes with the end of its peer id.
+    fn label(&self, peer: &PeerId) -> String {
+        let id = peer.to_string();
+        let end = id.get(id.len().saturating_sub(8)..).unwrap_or(&id);
+        match self
+            .group
+            .roster()
+            .presence(peer)
+            .and_then(|it| it.name.as_ref())
+        {
+            _ if *peer == self.group.me => "this node".to_owned(),
+            Some(name) => format!("{} (…{end})", name.as_str()),
+            None => id,
+        }
+    }
+
+    /// A reader has discarded the blocks that another node needs.
+    fn refused_rows(&self) -> Option<Obstacle> {
+        let (view, me) = (self.view, self.group.me);
+        let (rules, mut available) = (
+            block_rules(self.group.roster()),
+            view.at_writers(self.group),
+        );
+        available.merge(&self.copy.merged);
+        let carriers = view
+            .peers
+            .sessions
+            .values()
+            .filter(|it| !it.has_refused_rows);
+        carriers.for_each(|it| available.merge(&it.merged));
+        let mut sessions = view.peers.sessions.iter();
+        let (reader, receiver) = match sessions
+            .find(|(_, it)| !available.dominates(&self.copy.counted(&it.merged, &rules)))
+        {
+            Some((reader, _)) => (*reader, me),
+            None => (me, view.stranded_peer()?),
+        };
+        let remedy = if rules.writers.contains(&receiver) {
+            "two writers must meet"
+        } else {
+            "a writer must send them"
+        };
+        // A node with refused blocks can undo them only by giving up the values that no writer has.
+        let has_refused = match view.peers.sessions.get(&reader) {
+            Some(it) => self.copy.counted(&it.merged, &rules) != it.merged,
+            None => view.refused() > 0,
+        };
+        let option = if has_refused {
+            " and `--merge`, which also brings in the refused puts and deletes that it has"
+        } else {
+            ""
+        };
+        let (name, reader, receiver) = (self.name, self.label(&reader), self.label(&receiver));
+        let message = format!(
+            "{receiver} lacks values of {name} that {reader} cannot forward, because it is read-only and no longer has their history; \
+             {remedy}, so start a writer that has them. If none has, as after a restore, let {reader} subscribe with a write ticket{option}"
+        );
+        Some(Obstacle::blocking(Reason::WritersMustMeet, message))
+    }
+
+    /// This node or a connected reader waits for a writer before it undoes refused blocks.
+    fn refused_blocks(&self) -> Option<Obstacle> {
+        let (name, peers, writers) = (self.name, self.view.peers, self.group.other_writers());
+        let awaited: Vec<_> = awaited_writers(self.group, peers)
+            .iter()
+            .map(|it| self.label(it))
+            .collect();
+        let waits = |reader: &PeerId| {
+            format!(
+                "{} has writes to {name} from a restricted node, and undoes them once every writer has heard of the restriction; start {}, \
+                 or run `kvdb subscribers {name} --remove PEER` on a writer if it is gone for good",
+                self.label(reader),
+                awaited.join(" and ")
+            )
+        };
+        if self.view.refused() == 0 {
+            let rules = block_rules(self.group.roster());
+            let (reader, _) = peers.sessions.iter().find(|(peer, it)| {
+                self.group.roster().right(peer) == Some(Right::Read)
+                    && self.copy.counted(&it.merged, &rules) != it.merged
+            })?;
+            return (!awaited.is_empty())
+                .then(|| Obstacle::warning(Reason::RefusedWrites, waits(reader)));
+        }
+        let message = if self.group.right() == Right::Read && !awaited.is_empty() {
+            waits(&self.group.me)
+        } else if writers.iter().any(|it| peers.sessions.contains_key(it)) {
+            return None;
+        } else {
+            format!(
+                "this node has writes to {name} that the group has refused, and needs a writer's copy to undo them; start or resume a writer"
+            )
+        };
+        Some(Obstacle::blocking(Reason::RefusedWrites, message))
+    }
+
+    /// Connected subscribers do not accept this node.
+    fn refused_node(&self) -> Option<Obstacle> {
+        let (name, others) = (self.name, self.group.others().into_keys());
+        let connected = others.filter(|it| self.view.peers.connections.contains_key(it));
+        let (joined, admitted): (Vec<_>, Vec<_>) =
+            connected.partition(|it| self.view.state_of(it).is_some());
+        let message = if !joined.is_empty() && joined.iter().all(|it| self.group.is_refused_by(it))
+        {
+            format!(
+                "no connected subscriber accepts this node in the group of {name}; {}",
+                ways_out(name, false)
+            )
+        } else {
+            let peer = admitted.iter().find(|it| self.group.is_refused_by(it))?;
+            format!(
+                "{peer} was admitted to {name}, but has not joined; repeat `kvdb subscribe` there, or run `kvdb subscribers {name} --remove {peer}`"
+            )
+        };
+        Some(Obstacle::warning(Reason::Refused, message))
+    }
+}

@@ -1,0 +1,124 @@
+//! Carries the groups' requests and responses.
+
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use crdt::Backoff;
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use hoarder_proto::internal::group::{GroupProtocol, MAX_MESSAGE_BYTES, Request, Response};
+use kvdb::internal::{Exchange, StreamError};
+use kvdb::{DatabaseName, Node, PeerId, Stream};
+use tokio::time::{sleep, timeout};
+
+use super::driver::Driver;
+use crate::limits::RETRY_DELAY;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Sync waits for the exchange, and a request is lost if its connection is closed as surplus. Each retry doubles this.
+const FIRST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Most calls to one peer in a row.
+const MAX_CALLS: usize = 6;
+/// Most requests that a node serves at once, in each version of the protocol.
+const MAX_SERVED: usize = 64;
+/// An admission reconnects the guest, which must first have read the response.
+const LINGER: Duration = Duration::from_millis(200);
+
+fn limits(protocol: GroupProtocol) -> Exchange {
+    Exchange {
+        protocol: protocol.name(),
+        request_bytes: MAX_MESSAGE_BYTES,
+        response_bytes: MAX_MESSAGE_BYTES,
+        timeout: TIMEOUT,
+    }
+}
+
+/// Asks a connected peer.
+pub(super) async fn ask(
+    node: &Node,
+    peer: PeerId,
+    protocol: GroupProtocol,
+    request: &Request,
+) -> Result<Response, StreamError> {
+    let streams = node.streams().ok_or(StreamError::Unreachable)?;
+    let response = limits(protocol)
+        .ask(&streams, peer, &request.encode())
+        .await?;
+    Response::decode(response).ok_or(StreamError::Unreachable)
+}
+
+/// Exchanges rosters with a peer. `None` if the last call has failed.
+pub(super) async fn exchange(driver: Arc<Driver>, name: DatabaseName, peer: PeerId) -> Option<()> {
+    let (mut limit, mut has_response) = (Backoff::new(FIRST_TIMEOUT, TIMEOUT), false);
+    for _ in 0..MAX_CALLS {
+        let Some(call) = driver.group(&name).await.and_then(|it| it.request(&peer)) else {
+            return Some(());
+        };
+        let response = timeout(
+            limit.delay(),
+            ask(&driver.node, peer, call.protocol, &call.request),
+        )
+        .await;
+        has_response = matches!(response, Ok(Ok(_)));
+        let handled = driver.update_group(&name, |group, host| {
+            match response {
+                Ok(Ok(response)) => group.responded(peer, &call, response, host),
+                Ok(Err(StreamError::Unsupported(_))) => group.unsupported(&peer, &call),
+                _ => limit.increase(),
+            }
+            Ok(())
+        });
+        handled.await.ok()?;
+        if !has_response {
+            sleep(RETRY_DELAY).await;
+        }
+    }
+    has_response.then_some(())
+}
+
+async fn respond(
+    driver: Arc<Driver>,
+    peer: PeerId,
+    protocol: GroupProtocol,
+    request: Request,
+) -> Option<Response> {
+    let Some(name) = driver.name_of(request.group()).await else {
+        return Some(request.refusal());
+    };
+    let responded = driver.update_group(&name, |group, host| {
+        let response = group.respond(peer, protocol, &request, host);
+        Ok((response, group.request(&peer).is_some()))
+    });
+    let (response, is_due) = responded.await.ok()?;
+    match response {
+        Response::Admitted(..) => driver.hurry(),
+        // The peer's stream waits for this node's own call.
+        Response::Equal if is_due => driver.hurry(),
+        Response::Roster(_) | Response::Removed(..) => driver.is_changed.store(true, SeqCst),
+        _ => {}
+    }
+    Some(response)
+}
+
+pub(super) async fn serve(
+    driver: Weak<Driver>,
+    protocol: GroupProtocol,
+    incoming: BoxStream<'static, (PeerId, Stream)>,
+) {
+    let serve_one = |(peer, stream)| {
+        let driver = driver.clone();
+        async move {
+            let _pin = driver.upgrade().map(|it| it.node.pin_connection(peer));
+            let handle = |peer, bytes| async move {
+                let (driver, request) = (driver.upgrade()?, Request::decode(bytes)?);
+                // In a task, so that the exchange's timeout cannot interrupt an update.
+                let response = tokio::spawn(respond(driver, peer, protocol, request));
+                Some(response.await.ok()??.encode())
+            };
+            limits(protocol).respond(peer, stream, handle).await;
+            sleep(LINGER).await;
+        }
+    };
+    incoming.for_each_concurrent(MAX_SERVED, serve_one).await;
+}

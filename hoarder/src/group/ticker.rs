@@ -1,0 +1,176 @@
+//! The groups' background work: it shows them what has changed on the node, and starts the exchanges and rollbacks that are due.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use crdt::VersionVector;
+use hoarder_proto::internal::group::{GroupError, Rollback};
+use kvdb::internal::Sharing;
+use kvdb::{DatabaseId, DatabaseName, Multiaddr, PeerId, RepairLoss};
+use kvdb_proto::internal::StreamNumber;
+use kvdb_proto::replication::internal::PeerConnection;
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use super::driver::Driver;
+use super::messages::exchange;
+use super::state::failed;
+use crate::driver::now;
+use crate::salvage::SalvageFile;
+
+/// Between looks at the node. It also gathers the changes that a node forwards.
+const TICK: Duration = Duration::from_millis(500);
+/// After a failed exchange.
+const BACKOFF: Duration = Duration::from_secs(3);
+
+/// Identifies a task, of which one runs at a time.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Job {
+    /// A new stream does not wait for a call that hangs on the old connection.
+    Exchange(DatabaseId, PeerId, Option<StreamNumber>),
+    Rollback(DatabaseId),
+}
+
+pub(super) struct Ticker {
+    started: Instant,
+    jobs: BTreeMap<Job, JoinHandle<()>>,
+    /// The node at the last tick.
+    connections: BTreeMap<PeerId, PeerConnection>,
+    addresses: Vec<Multiaddr>,
+    /// The blocks of each copy at the last tick, if it was open.
+    blocks: BTreeMap<DatabaseName, Option<VersionVector>>,
+}
+
+impl Drop for Ticker {
+    fn drop(&mut self) {
+        self.jobs.values().for_each(JoinHandle::abort);
+    }
+}
+
+impl Ticker {
+    pub(super) fn new() -> Self {
+        Self {
+            started: now(),
+            jobs: BTreeMap::new(),
+            connections: BTreeMap::new(),
+            addresses: Vec::new(),
+            blocks: BTreeMap::new(),
+        }
+    }
+
+    pub(super) async fn run(mut self, driver: Weak<Driver>, wake: Arc<Notify>) {
+        while let Some(driver) = driver.upgrade() {
+            let has_groups = self.tick(&driver).await;
+            drop(driver);
+            let pause = if has_groups { TICK } else { Duration::MAX };
+            drop(timeout(pause, wake.notified()).await);
+        }
+    }
+
+    /// Returns whether the node has any group.
+    async fn tick(&mut self, driver: &Arc<Driver>) -> bool {
+        let (connections, addresses) = (
+            Sharing(&driver.node).connections(),
+            driver.node.dialable_addresses(),
+        );
+        let running = self.jobs.len();
+        self.jobs.retain(|_, job| !job.is_finished());
+        let may_call = driver.is_changed.swap(false, SeqCst)
+            || running != self.jobs.len()
+            || connections != self.connections
+            || addresses != self.addresses;
+        (self.connections, self.addresses) = (connections, addresses);
+        let groups = driver
+            .map_groups(|it| {
+                (
+                    it.database().0.clone(),
+                    it.database_id(),
+                    it.is_subscribed(),
+                    it.is_writer(),
+                )
+            })
+            .await;
+        for (name, id, is_subscribed, is_writer) in &groups {
+            let is_due = may_call
+                || (*is_subscribed && (!is_writer || self.has_advanced(driver, name).await));
+            if is_due && self.observe(driver, name, *id, may_call).await.is_err() {
+                driver.is_changed.store(true, SeqCst);
+            }
+        }
+        !groups.is_empty()
+    }
+
+    async fn has_advanced(&mut self, driver: &Driver, name: &DatabaseName) -> bool {
+        let blocks = driver.copies.open(name).await.ok().map(|it| it.merged());
+        self.blocks.insert(name.clone(), blocks.clone()) != Some(blocks)
+    }
+
+    async fn observe(
+        &mut self,
+        driver: &Arc<Driver>,
+        name: &DatabaseName,
+        id: DatabaseId,
+        may_call: bool,
+    ) -> Result<(), GroupError> {
+        let (presence, now) = (driver.presence(name, id).await, self.started.elapsed());
+        let observed = driver.update_group(name, |group, host| {
+            group.observe(presence, host);
+            let mut due = host.peers.connections.clone();
+            due.retain(|peer, _| may_call && group.request(peer).is_some());
+            Ok((due, group.rollback(host, now)))
+        });
+        let (due, rollback) = observed.await?;
+        for (peer, connection) in due {
+            let calls = exchange(Arc::clone(driver), name.clone(), peer);
+            let job = async {
+                if calls.await.is_none() {
+                    sleep(BACKOFF).await;
+                }
+            };
+            let slot = self.jobs.entry(Job::Exchange(id, peer, connection.stream));
+            slot.or_insert_with(|| kvdb::task::spawn(job));
+        }
+        if let Some(plan) = rollback {
+            let job = kvdb::task::spawn(roll_back(Arc::clone(driver), name.clone(), plan));
+            self.jobs.insert(Job::Rollback(id), job);
+        }
+        Ok(())
+    }
+}
+
+async fn roll_back(driver: Arc<Driver>, name: DatabaseName, plan: Rollback) {
+    let replace = async {
+        let copy = driver.copies.open(&name).await.map_err(failed)?;
+        let (node, owned) = (driver.node.clone(), name.clone());
+        let file = kvdb::task::spawn_blocking(move || SalvageFile::create(node, &owned)).await;
+        let mut file = file.map_err(failed)?.map_err(failed)?;
+        file.elsewhere = plan.accepted;
+        let path = file.path().to_owned();
+        let repaired = copy
+            .repair(plan.from, RepairLoss::Accept, Box::new(file))
+            .await;
+        if repaired.is_err() {
+            // The values are still in the copy, or an earlier attempt has saved them.
+            SalvageFile::remove_if_empty(&path);
+        }
+        repaired.map(|_| path).map_err(failed)
+    };
+    match replace.await {
+        Ok(path) => {
+            tracing::warn!(database = %name, saved_to = %path.display(), "discarded writes of a former writer that the group has refused");
+        }
+        Err(error) => {
+            tracing::warn!(database = %name, %error, "cannot discard the writes that the group has refused; will retry");
+        }
+    }
+    // This stores nothing, and so cannot fail.
+    let ended = driver.update_group(&name, |group, _| {
+        group.end_rollback();
+        Ok(())
+    });
+    drop(ended.await);
+    driver.hurry();
+}

@@ -1,0 +1,156 @@
+//! Checks that restrictions hold, from what each node knew when it wrote, connected or admitted.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crdt::{Dot, VersionVector};
+use hoarder_proto::internal::group::{Group, Right, Roster};
+use kvdb_proto::PeerId;
+
+use crate::observe::NodeId;
+use crate::world::World;
+
+const RIGHTS_FIRST: &str = "rights come before data";
+const REMOVAL_HOLDS: &str = "a ticket lifts only the restrictions that it has seen";
+const SET_ASIDE: &str = "refused writes enter only by a merge";
+
+#[derive(Debug, Clone, Copy)]
+struct BlockOrigin {
+    author: PeerId,
+    /// The author's term by its own roster.
+    term: usize,
+}
+
+/// A sender's roster when a stream began, if the receiver then took it for a writer.
+#[derive(Debug)]
+struct StreamStart {
+    roster: Roster,
+    /// The receiver's process.
+    incarnation: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct RightsAudit {
+    origins: BTreeMap<Dot, BlockOrigin>,
+    /// The blocks that a writer other than their author has had, or that a user has merged.
+    pub(super) accepted: VersionVector,
+    /// The restrictions that an issuer knew when it admitted their node.
+    lifted: BTreeSet<[u8; 16]>,
+    /// By sender and receiver.
+    streams: BTreeMap<[NodeId; 2], StreamStart>,
+}
+
+impl World {
+    pub(super) fn audit_written(&mut self, id: NodeId, dot: Dot) -> Option<()> {
+        let author = self.peer_of(id)?;
+        let term = self.groups.group(id)?.roster().term(&author);
+        self.groups
+            .rights
+            .origins
+            .insert(dot, BlockOrigin { author, term });
+        Some(())
+    }
+
+    /// Notes blocks that a writer has.
+    pub(super) fn audit_accepted(&mut self, id: NodeId, blocks: &VersionVector) {
+        let (me, audit) = (self.peer_of(id), &mut self.groups.rights);
+        for (replica, seq) in blocks.iter() {
+            if audit.origins.get(&Dot { replica, seq }).map(|it| it.author) != me {
+                audit.accepted.raise(replica, seq);
+            }
+        }
+    }
+
+    pub(super) fn audit_admission(&mut self, issuer: NodeId, peer: &PeerId) -> Option<()> {
+        let seen = self.groups.group(issuer)?.roster().restrictions_of(peer);
+        self.groups.rights.lifted.extend(seen);
+        Some(())
+    }
+
+    pub(super) fn audit_lifted(&mut self, id: NodeId) -> Option<()> {
+        let (roster, lifted) = (self.groups.group(id)?.roster(), &self.groups.rights.lifted);
+        let mut rights = roster.rights().into_iter();
+        let (peer, _) = rights.find(|(peer, right)| {
+            *right == Right::Write && !roster.restrictions_of(peer).is_subset(lifted)
+        })?;
+        self.fail_group(
+            REMOVAL_HOLDS,
+            &format!("n{id} lets n{} write", self.node_of(&peer)?),
+        );
+        Some(())
+    }
+
+    /// A node that begins a term as a writer has no block that it knows to be refused.
+    pub(super) fn audit_roster(&mut self, id: NodeId, before: Option<&Group>) -> Option<()> {
+        let (me, blocks) = (self.peer_of(id)?, self.shared_blocks(id));
+        let term = |it: &Group| it.is_writer().then(|| it.roster().term(&me));
+        let group = self
+            .groups
+            .subscribed(id)
+            .filter(|it| term(it) > before.and_then(term))?;
+        let audit = &self.groups.rights;
+        let is_refused = |dot: &Dot| {
+            audit
+                .origins
+                .get(dot)
+                .is_some_and(|it| group.roster().term(&it.author) > it.term)
+        };
+        let new = blocks.beyond(&audit.accepted);
+        if let Some(dot) = new
+            .iter()
+            .map(|(replica, seq)| Dot { replica, seq })
+            .find(is_refused)
+        {
+            self.fail_group(SET_ASIDE, &format!("n{id} becomes a writer with {dot}"));
+        }
+        self.audit_accepted(id, &blocks);
+        Some(())
+    }
+
+    pub(super) fn audit_stream(&mut self, id: NodeId, other: NodeId) -> Option<()> {
+        self.groups.rights.streams.remove(&[id, other]);
+        self.groups
+            .group(other)?
+            .roster()
+            .writers()
+            .get(&self.peer_of(id)?)?;
+        let (roster, incarnation) = (
+            self.groups.group(id)?.roster().clone(),
+            self.incarnation(other),
+        );
+        self.groups.rights.streams.insert(
+            [id, other],
+            StreamStart {
+                roster,
+                incarnation,
+            },
+        );
+        Some(())
+    }
+
+    /// The receiver of a writer's data has heard of the restrictions that the writer knew when they connected.
+    pub(super) fn audit_rights_first(&mut self, id: NodeId, other: NodeId) -> Option<()> {
+        let (me, start) = (
+            self.peer_of(id)?,
+            self.groups.rights.streams.remove(&[id, other])?,
+        );
+        let (ours, theirs) = (
+            self.groups.group(id)?.roster(),
+            self.groups.group(other)?.roster(),
+        );
+        let is_trusted =
+            theirs.writers().contains(&me) && theirs.term(&me) <= start.roster.term(&me);
+        (start.incarnation == self.incarnation(other) && is_trusted).then_some(())?;
+        let is_unheard = |peer| {
+            let known = &start.roster.restrictions_of(peer) & &ours.restrictions_of(peer);
+            !known.is_subset(&theirs.restrictions_of(peer))
+        };
+        let restricted = self.nodes.iter().find(|it| is_unheard(&it.peer))?.id;
+        self.fail_group(
+            RIGHTS_FIRST,
+            &format!(
+                "n{id} sends data to n{other}, which has not heard of n{restricted}'s restriction"
+            ),
+        );
+        Some(())
+    }
+}
