@@ -39,6 +39,8 @@ pub(super) struct Audit {
     false_claims: BTreeMap<NodeId, u32>,
     /// A rollback can complete after a restart.
     rollbacks: BTreeSet<NodeId>,
+    /// The nodes whose backups may have a staged rollback, which a restore repeats.
+    rolled_back: BTreeSet<NodeId>,
     healed_at: Option<Time>,
     diverged_at: Time,
     is_settled: bool,
@@ -238,6 +240,9 @@ impl World {
             let (copy, audit) = (self.shared_blocks(id), &mut self.groups.audit);
             audit.forfeit(&copy, self.now);
             audit.kept.remove(&id);
+            if how == End::Restored && audit.rolled_back.contains(&id) {
+                audit.rollbacks.insert(id);
+            }
         }
     }
 
@@ -256,6 +261,7 @@ impl World {
     /// A rollback undoes only the blocks of restricted nodes. Any other block must be on another node too.
     pub(super) fn audit_rollback(&mut self, id: NodeId, plan: &Rollback) -> Option<()> {
         self.groups.audit.rollbacks.insert(id);
+        self.groups.audit.rolled_back.insert(id);
         let (counted, mut elsewhere) = (self.unrestricted_blocks(id, id)?, plan.accepted.clone());
         let undone = self
             .shared_blocks(id)
