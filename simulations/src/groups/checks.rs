@@ -426,8 +426,11 @@ impl World {
         }
         let floors = self.shared_state(writer).unwrap_or_default().floors;
         let compacts = self.scenario.history.interval_ms > 0 && !self.groups.audit.is_settled;
+        // The view of an interrupted catch-up keeps the history after it for ten minutes, whether or not its receiver returns.
+        let process = self.process(writer).zip(self.shared());
+        let is_pinned = process.is_some_and(|(it, shared)| it.machine.pinned(&shared).is_some());
         match blocks.first_beyond(&floors) {
-            Some(dot) if is_whole && compacts => {
+            Some(dot) if is_whole && compacts && !is_pinned => {
                 Err((NO_HISTORY, format!("n{writer} never compacts {dot}")))
             }
             _ => Ok(part),
