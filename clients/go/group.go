@@ -40,6 +40,8 @@ type Subscription struct {
 	Right    string `json:"right"`
 	State    string `json:"state"`
 	CaughtUp bool   `json:"caught_up"`
+	// Obstacle says why the server cannot catch up until a user acts.
+	Obstacle string `json:"obstacle"`
 	// MissingBlocks counts the blocks that the server has yet to fetch.
 	MissingBlocks int64 `json:"missing_blocks"`
 	// UnsentBlocks counts the blocks that the group would lose with the server's copy.
@@ -76,11 +78,14 @@ func (c *Client) Share(ctx context.Context, options ...Option) (ticket string, e
 	return shared.Ticket, err
 }
 
+// obstacleGrace is how long an obstacle must last to end a wait. A writer that connects just after a reader removes most.
+const obstacleGrace = 2 * time.Second
+
 // Subscribe subscribes to a ticket's database, and waits to catch up. With an empty ticket, it resumes the client's database
 // after [Client.Pause] or [Client.Unsubscribe]. It takes [Merge].
 //
 // The client keeps using its own database, so create it with the name of the ticket's. If the context ends during the wait,
-// the error has the code "not_caught_up", and the download continues.
+// or at an obstacle, the error has the code "not_caught_up", and the download continues.
 func (c *Client) Subscribe(ctx context.Context, ticket string, options ...Option) (Subscription, error) {
 	params, err := collect(options, "merge")
 	if err != nil {
@@ -91,15 +96,21 @@ func (c *Client) Subscribe(ctx context.Context, ticket string, options ...Option
 		Merge        bool   `json:"merge"`
 	}{cmp.Or(ticket, c.database), params.Has("merge")})
 	status, err := askPeer[Subscription](ctx, c, post("/v1/subscriptions", nil, body))
+	unblocked := time.Now()
 	for name := status.Database; err == nil; {
 		switch {
 		case status.Right == "removed":
 			cause := fmt.Errorf("this node was removed from the group of %s; get a new ticket", name)
 			return Subscription{}, &Error{Code: "forbidden", Outcome: NotWritten, cause: cause}
-		case status.State != "active":
+		case status.State == "paused" || status.State == "left":
 			return Subscription{}, invalid("%s was paused or unsubscribed before it had caught up", name)
 		case status.CaughtUp:
 			return status, nil
+		case status.Obstacle == "":
+			unblocked = time.Now()
+		case time.Since(unblocked) >= obstacleGrace:
+			cause := fmt.Errorf("%s has not caught up: %s", name, status.Obstacle)
+			return Subscription{}, &Error{Code: "not_caught_up", Outcome: NotWritten, Retry: true, cause: cause}
 		}
 		missing := status.MissingBlocks
 		sleep(ctx, pollInterval)

@@ -13,6 +13,7 @@ from ._errors import Error
 from ._model import Duration, seconds, ttl_ms
 from ._transport import JSON, Call, Params, Transport
 
+OBSTACLE_GRACE = 2.0  # A writer that connects just after a reader removes most obstacles.
 POLL_INTERVAL = 0.1
 
 
@@ -23,7 +24,7 @@ class Subscriber:
     Attributes:
         name: What the node calls itself. It need not be unique.
         right: `write`, `read` or `removed`.
-        state: `active`, `paused` or `left`, as the node last said.
+        state: `active`, `paused`, `left` or `unavailable`, as the node last said.
         link: `local` for the server itself, `offline`, or `connected`. A connected node with another list of
             subscribers is `differs`, or `refuses` if it does not accept the server.
         lacks_blocks: The server's blocks that the node has not acknowledged, or None if the two have not synced.
@@ -42,6 +43,7 @@ class Subscription:
     """The server's subscription to a database. `right` and `state` are as in `Subscriber`.
 
     `missing_blocks` are those that it has yet to fetch, and `unsent_blocks` those that the group would lose with its copy.
+    `obstacle` says why it cannot catch up until a user acts.
     """
 
     database: str
@@ -52,13 +54,14 @@ class Subscription:
     missing_blocks: int
     unsent_blocks: int
     subscribers: Sequence[Subscriber]
+    obstacle: str | None = None
 
 
 def decode_subscription(document: Any) -> Subscription:
     def known(kind: type[Subscriber | Subscription], record: Any) -> dict[str, Any]:
         return {field.name: record[field.name] for field in fields(kind)}
 
-    values = known(Subscription, document)
+    values = known(Subscription, {"obstacle": None, **document})
     values["subscribers"] = [Subscriber(**known(Subscriber, it)) for it in values["subscribers"]]
     return Subscription(**values)
 
@@ -88,20 +91,25 @@ class Groups:
         """Subscribes to a ticket's database, or resumes this one after `pause` or `unsubscribe`, and waits to catch up.
 
         The client keeps using its own database, so create it with the name of the ticket's. With `merge`, the server's own
-        values under that name become the group's. After `timeout`, the call raises an `Error` with the code
-        `not_caught_up`, and the download continues.
+        values under that name become the group's. After `timeout`, or at an obstacle, the call raises an `Error`
+        with the code `not_caught_up`, and the download continues.
         """
         limit = math.inf if timeout is None else seconds("timeout", timeout, 0, math.inf)
         request = {"ticket_or_name": self._transport.database if ticket is None else ticket, "merge": merge}
         status = decode_subscription(await self._ask_peer("POST", "/v1/subscriptions", body=request))
         name, give_up = status.database, monotonic() + limit
+        unblocked = monotonic()
         while True:
             if status.right == "removed":
                 raise Error(f"this node was removed from the group of {name}; get a new ticket", "forbidden")
-            if status.state != "active":
+            if status.state in ("paused", "left"):
                 raise Error(f"{name} was paused or unsubscribed before it had caught up")
             if status.caught_up:
                 return status
+            if status.obstacle is None:
+                unblocked = monotonic()
+            elif monotonic() >= unblocked + OBSTACLE_GRACE:
+                raise Error(f"{name} has not caught up: {status.obstacle}", "not_caught_up", retry=True)
             if monotonic() >= give_up:
                 connected = sum(it.link in ("connected", "differs") for it in status.subscribers)
                 state = f"{status.missing_blocks} blocks to fetch, {connected} subscribers connected"
