@@ -1,5 +1,8 @@
 //! Standalone peers that share databases by tickets, on real processes and in the library.
 
+mod last_copy;
+mod removals;
+
 use std::fs;
 use std::process::Stdio;
 
@@ -118,6 +121,36 @@ fn wait_keys(nodes: &[&Node], expected: &str) {
             (found == expected).then_some(()).ok_or(found)
         });
     }
+}
+
+fn salvaged(node: &Node) -> String {
+    let files = fs::read_dir(node.path("data/salvage")).unwrap();
+    files
+        .map(|it| fs::read_to_string(it.unwrap().path()).unwrap())
+        .collect()
+}
+
+/// Waits for a health condition whose message has this text.
+#[track_caller]
+fn wait_advice(node: &Node, reason: &str, text: &str) {
+    wait_for(text, || {
+        let all = node.json("/v1/health").unwrap()["conditions"].take();
+        let is_it =
+            |it: &Value| it["reason"] == reason && it["message"].as_str().unwrap().contains(text);
+        all.as_array()
+            .unwrap()
+            .iter()
+            .any(is_it)
+            .then_some(())
+            .ok_or(all)
+    });
+}
+
+fn discard_history(node: &Node) {
+    wait_for("the end of the history", || {
+        ok(node, "compact --min-age-seconds 0 --max-bytes 0 --alone");
+        node.json(NOTES).unwrap()["history_bytes"] == 0
+    });
 }
 
 #[test]
@@ -373,10 +406,7 @@ fn offline_writes_of_a_removed_or_demoted_node_never_enter() {
     removed.wait_condition("removed");
     wait_keys(&[&reader], "1");
     assert_eq!(keys(&a), "1");
-    let files = fs::read_dir(reader.path("data/salvage")).unwrap();
-    let saved: String = files
-        .map(|it| fs::read_to_string(it.unwrap().path()).unwrap())
-        .collect();
+    let saved = salvaged(&reader);
     assert!(
         saved.contains("/reader") && saved.contains("/removed"),
         "{saved}"
@@ -594,16 +624,14 @@ fn wait_fails_while_only_a_reader_has_values_that_it_cannot_relay() {
     form(&[&a, &c]);
     c.stop();
     ok(&a, "put /new x");
-    wait_for("the end of the history", || {
-        ok(&a, "compact --min-age-seconds 0 --max-bytes 0 --alone");
-        a.json(NOTES).unwrap()["history_bytes"] == 0
-    });
+    discard_history(&a);
     subscribe(&b, &ok(&a, "share notes --read-only"));
     a.kill();
     start(&mut c);
     wait_seen(&c, &b, |it| it["link"] == "connected");
-    fails(&c, "wait --wait 3s", 3, "has not caught up");
+    fails(&c, "wait --wait 1h", 3, "two writers must meet");
     start(&mut a);
+    wait_seen(&c, &a, |it| it["link"] == "connected");
     ok(&c, "wait --wait 1m");
     assert_eq!(keys(&c), "new");
 }
@@ -767,4 +795,54 @@ async fn embedded_peers_share_pause_restrict_and_leave() {
     assert!(ours.get("/2").await.unwrap().is_some());
     a.close().await.unwrap();
     b.close().await.unwrap();
+}
+
+#[test]
+fn group_gets_no_value_that_was_deleted_before_it_was_shared() {
+    let [a, b] = peers(["a", "b"]);
+    for node in [&a, &b] {
+        for line in [
+            "db create notes",
+            "put /bank pin-4711",
+            "rm /bank",
+            &format!("put /{} x", node.args[1]),
+        ] {
+            ok(node, line);
+        }
+    }
+    subscribe(&b, &format!("{} --merge", ok(&a, "share notes")));
+    wait_keys(&[&a, &b], "a b");
+    for node in [&a, &b] {
+        assert!(!ok(node, "dag export").contains("pin-4711"));
+    }
+}
+
+#[test]
+fn paused_database_shows_in_health_and_status() {
+    let [a, b] = peers(["a", "b"]);
+    form(&[&a, &b]);
+    ok(&a, "pause notes");
+    wait_advice(&a, "paused", "kvdb subscribe notes");
+    for node in [&a, &b] {
+        wait_for("the status", || node.status()["caught_up"] == false);
+        assert!(
+            run_with(node, "status", "")
+                .2
+                .contains("notes has not caught up")
+        );
+    }
+    subscribe(&a, "notes");
+    wait_for("the status", || a.status()["caught_up"] == true);
+}
+
+#[test]
+fn wait_needs_a_response_from_a_connected_peer() {
+    let [a, b] = peers(["a", "b"]);
+    form(&[&a, &b]);
+    a.freeze();
+    fails(&b, "wait --wait 1s", 3, "has not caught up");
+    a.resume();
+    ok(&a, "put /1 x");
+    ok(&b, "wait --wait 1m");
+    assert_eq!(keys(&b), "1");
 }
