@@ -757,5 +757,5 @@ fn ticket_and_record_keep_their_bytes() {
     assert_pinned(&messages, "ffc1e5ab93d07c49");
     let messages = [current, world.group(0).encode()];
     assert!(messages.iter().all(|it| read_any(it) == 1));
-    assert_pinned(&messages, "PIN");
+    assert_pinned(&messages, "d454027fb595fa94");
 }
