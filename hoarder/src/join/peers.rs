@@ -34,8 +34,9 @@ pub(crate) async fn check_leaves_no_peers(
         ),
         (None, None) => return Ok(()),
     };
-    // A restored node knows its fleet as peers.
-    if Enrollment::is_private(node).map_err(failed)?
+    // A node that was restored, or has lost its store, knows its fleet as peers.
+    if node.databases().map_err(failed)?.is_empty()
+        || Enrollment::is_private(node).map_err(failed)?
         || node.has_database(&registry_name()).map_err(failed)?
     {
         return Ok(());
