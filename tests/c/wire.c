@@ -59,16 +59,18 @@ int main(int argc, char **argv) {
     fflush(stdout);
     for (;;) {
         long now = now_ms(), wait = 1000;
-        for (int i = 0; i < queued;) {
+        // The queue keeps its order, so only jitter reorders frames.
+        int kept = 0;
+        for (int i = 0; i < queued; i++) {
             if (queue[i].due <= now) {
                 if (write(fds[queue[i].to], queue[i].bytes, queue[i].len) < 0) { /* as if lost */ }
                 free(queue[i].bytes);
-                queue[i] = queue[--queued];
             } else {
                 if (queue[i].due - now < wait) wait = queue[i].due - now;
-                i++;
+                queue[kept++] = queue[i];
             }
         }
+        queued = kept;
         struct pollfd polled[3] = { { fds[0], POLLIN, 0 }, { fds[1], POLLIN, 0 }, { 0, POLLIN, 0 } };
         if (poll(polled, 3, wait) < 0) continue;
         if (polled[2].revents) {
