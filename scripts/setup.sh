@@ -50,6 +50,8 @@ if [ "${1:-}" = --ci ]; then
   python3 -c 'import ensurepip' 2>/dev/null || packages+=(python3-venv)
   has ip || packages+=(iproute2)
   has nft || packages+=(nftables)
+  # Contains only the program. The service is in the package miniupnpd.
+  has miniupnpd || has /usr/sbin/miniupnpd || packages+=(miniupnpd-nftables)
   has dpkg-shlibdeps || packages+=(dpkg-dev)
   has systemd-analyze || packages+=(systemd)
   has ps || packages+=(procps)

@@ -2,6 +2,7 @@
 //! Needs Linux, root and a C compiler.
 
 mod discovery;
+mod homes;
 mod https_only;
 mod mobile;
 
@@ -88,7 +89,11 @@ impl Host {
     }
 
     pub(crate) fn shell(&self, script: &str) {
-        stdout(Command::new("ip").args(["netns", "exec", &self.space, "sh", "-ec", script]));
+        self.shell_output(script);
+    }
+
+    fn shell_output(&self, script: &str) -> String {
+        stdout(Command::new("ip").args(["netns", "exec", &self.space, "sh", "-ec", script]))
     }
 
     /// The body of a successful response from a server in this namespace.

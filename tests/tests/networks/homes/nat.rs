@@ -1,0 +1,183 @@
+//! Peers in several homes, with or without a subscriber that all can reach.
+
+use std::time::{Duration, Instant};
+
+use super::machine::{Machine, assert_says, exchange, idle, poll};
+use super::topology::{Home, Internet};
+use crate::networks::DEVICE;
+
+/// Two laptops in two homes that have subscribed to a server's database.
+struct Group {
+    laptops: [Machine; 2],
+    server: Machine,
+    homes: [Home; 2],
+    net: Internet,
+}
+
+impl Group {
+    fn new(configure: impl Fn(&Home)) -> Self {
+        let net = Internet::new();
+        let server = net.server().running("peer");
+        let homes = [net.home(), net.home()];
+        homes.iter().for_each(configure);
+        let laptops = homes.each_ref().map(|home| home.laptop().running("peer"));
+        server.share_with(&laptops.each_ref());
+        Self {
+            laptops,
+            server,
+            homes,
+            net,
+        }
+    }
+
+    fn wait_direct(&self) {
+        let [a, b] = &self.laptops;
+        a.wait_path(b, &self.homes[1].router.address);
+        b.wait_path(a, &self.homes[0].router.address);
+    }
+
+    fn assert_syncs_without_the_server(mut self) {
+        self.wait_direct();
+        // Lets the laptops close their relayed connection themselves.
+        idle(10);
+        self.server.stop();
+        // The smaller id opens the sync stream, and a write of its own would replace a dead one.
+        self.laptops.sort_by_key(|laptop| laptop.id.clone());
+        let [smaller, larger] = &self.laptops;
+        exchange(larger, smaller);
+        larger.confirm(2);
+    }
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn sync_continues_in_both_directions_after_hole_punching() {
+    // Either laptop may close the relayed connection first.
+    for _ in 0..3 {
+        Group::new(|_| ()).assert_syncs_without_the_server();
+    }
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn hole_punching_works_without_udp() {
+    Group::new(|home| home.rule("forward", "meta l4proto udp drop"))
+        .assert_syncs_without_the_server();
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn peers_stay_relayed_behind_nats_with_random_ports() {
+    let group = Group::new(Home::randomize_ports);
+    let [a, b] = &group.laptops;
+    exchange(a, b);
+    a.confirm(3);
+    a.wait_path(b, "relayed");
+    b.wait_path(a, "relayed");
+    a.wait_path(&group.server, &group.server.host.address);
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn idle_connections_outlive_nat_timeouts_of_30_seconds() {
+    let group = Group::new(|home| {
+        home.router.shell(
+            "for name in udp_timeout udp_timeout_stream tcp_timeout_established; do
+                sysctl -w net.netfilter.nf_conntrack_$name=30
+            done",
+        );
+    });
+    let [a, b] = &group.laptops;
+    a.confirm(3);
+    idle(80);
+    exchange(&group.server, a);
+    b.confirm(3);
+    for laptop in [a, b] {
+        for peer in laptop.json("peers").unwrap()["peers"].as_array().unwrap() {
+            assert!(peer["connected_seconds"].as_u64() > Some(60), "{peer}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn ticket_of_a_laptop_works_through_a_public_subscriber() {
+    let mut group = Group::new(Home::randomize_ports);
+    let home = group.net.home();
+    let [c, d] = [(); 2].map(|()| home.laptop().running("peer"));
+    let [a, b] = &mut group.laptops;
+    a.confirm(3);
+    let ticket = a.share_with(&[&c]);
+    assert_says(&ticket.err, "from any network");
+    exchange(a, &c);
+    a.stop();
+    d.subscribe(&ticket.out);
+    exchange(b, &d);
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn unreachable_ticket_fails_in_time_and_names_the_causes() {
+    let net = Internet::new();
+    let homes = [net.home(), net.home()];
+    let subscriber = homes[0].laptop().running("peer");
+    let fail = |issuer: Machine, reach| {
+        let issuer = issuer.running("peer");
+        let ticket = issuer.share_with(&[]);
+        let start = Instant::now();
+        let failure = subscriber.exits(3, &format!("subscribe --timeout 3s {}", ticket.out));
+        // The margin is for starting the process.
+        assert!(start.elapsed() < Duration::from_secs(6), "{}", failure.err);
+        assert!(!failure.err.contains("another node"), "{}", failure.err);
+        assert_says(&ticket.err, reach);
+        failure.err
+    };
+    let firewalled = net.server();
+    firewalled.block("ct state new");
+    for error in [
+        fail(homes[1].laptop(), "only on this network"),
+        fail(firewalled, "from any network"),
+    ] {
+        for advice in ["NAT", "firewall", "kvdb relay"] {
+            assert_says(&error, advice);
+        }
+    }
+    fail(Machine::offline(), "only on this machine");
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn advertised_port_forward_makes_a_laptop_reachable() {
+    let net = Internet::new();
+    let homes = [net.home(), net.home()];
+    let public = &homes[0].router.address;
+    let line = format!("peer --p2p-advertise /ip4/{public}/tcp/7071");
+    let a = homes[0].laptop().running(&line);
+    let forward = format!("iif {DEVICE} tcp dport 7071 dnat ip to {}", a.host.address);
+    homes[0].rule("prerouting", &forward);
+    let b = homes[1].laptop().running("peer");
+    let ticket = a.share_with(&[&b]);
+    exchange(&a, &b);
+    assert_says(&ticket.err, "from any network");
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn upnp_makes_a_laptop_reachable_in_each_home_that_it_visits() {
+    let net = Internet::new();
+    let (homes, other) = ([net.home(), net.home()], net.home());
+    let _daemons = homes.each_ref().map(Home::start_upnp);
+    let mut a = homes[0].laptop().running("peer --upnp");
+    let share = |a: &Machine, home: &Home| {
+        poll("a port mapping", || {
+            let rules = home.router.shell_output("nft list ruleset");
+            rules.contains(&a.host.address)
+        });
+        let b = other.laptop().running("peer");
+        assert_says(&a.share_with(&[&b]).err, "from any network");
+        exchange(a, &b);
+    };
+    share(&a, &homes[0]);
+    homes[1].attach(&mut a);
+    share(&a, &homes[1]);
+}

@@ -1,0 +1,81 @@
+//! `kvdb relay` between homes in which hole punching fails.
+
+use super::machine::{assert_recovers, assert_says, exchange, idle, time_exchange};
+use super::topology::{Home, Internet};
+
+fn strict_homes<const N: usize>(net: &Internet) -> [Home; N] {
+    let homes = [(); N].map(|()| net.home());
+    homes.iter().for_each(Home::randomize_ports);
+    homes
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn ticket_carries_the_relay_across_moves_and_restarts() {
+    let net = Internet::new();
+    let homes = strict_homes::<3>(&net);
+    let mut relay = net.server();
+    let address = relay.start_relay();
+    let with_relay = format!("peer --relay {address}");
+    let mut a = homes[0].laptop().running(&with_relay);
+    let mut b = homes[1].laptop().running("peer");
+    assert_says(&a.share_with(&[&b]).err, "from any network");
+    exchange(&a, &b);
+    b.wait_path(&a, "relayed");
+    b.stop();
+    b.start("peer");
+    exchange(&a, &b);
+    relay.stop();
+    assert_eq!(relay.start_relay(), address);
+    time_exchange("a restart of the relay", &a, &b);
+    homes[2].attach(&mut b);
+    assert_recovers("a relayed subscriber's move", &b, &a);
+    homes[1].attach(&mut a);
+    assert_recovers("a relayed issuer's move", &a, &b);
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn relay_and_its_other_users_get_no_data() {
+    let net = Internet::new();
+    let homes = strict_homes::<3>(&net);
+    let mut relay = net.server();
+    let address = relay.start_relay();
+    let with_relay = format!("peer --relay {address}");
+    let [a, b] = [0, 1].map(|n| homes[n].laptop().running(&with_relay));
+    // This node admits anyone, and has a database `default` too.
+    let seed = format!("/ip4/{}/tcp/7071", relay.host.address);
+    let open = format!("run --relay {address} --p2p-bootstrap {seed}");
+    let stranger = homes[2].laptop().running(&open);
+    a.share_with(&[&b]);
+    a.run("put /private confidential");
+    a.run("put /shared confidential --db notes --require 2 --deadline 1m");
+    stranger.run("put /foreign value");
+    idle(15);
+    a.exits(1, "get /foreign");
+    b.exits(1, "get /private");
+    a.exits(4, "put /private confidential --require 2 --deadline 2s");
+    for (machine, has_data) in [(&b, true), (&relay, false), (&stranger, false)] {
+        let home = machine.host.node.dir.path().display();
+        let search = format!("grep -rl confidential {home} || true");
+        let files = machine.host.shell_output(&search);
+        assert_eq!(!files.is_empty(), has_data, "{files}");
+    }
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn relay_refuses_an_address_with_a_wrong_secret() {
+    let net = Internet::new();
+    let homes = strict_homes::<2>(&net);
+    let mut relay = net.server();
+    let mut address = relay.start_relay();
+    let foreign = net.server().start_relay();
+    let (_, secret) = foreign.rsplit_once('/').unwrap();
+    address.replace_range(address.rfind('/').unwrap() + 1.., secret);
+    let with_relay = format!("peer --relay {address}");
+    let [a, b] = [0, 1].map(|n| homes[n].laptop().running(&with_relay));
+    let ticket = a.share_with(&[]);
+    b.exits(3, &format!("subscribe --timeout 10s {}", ticket.out));
+    assert_says(&ticket.err, "only on this network");
+}
