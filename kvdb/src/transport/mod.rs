@@ -25,6 +25,7 @@ mod rtt_probes;
 mod slow_frames;
 mod stack;
 mod streams;
+mod substreams;
 pub(crate) mod survey;
 mod swarm;
 #[cfg(test)]

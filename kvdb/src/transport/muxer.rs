@@ -12,18 +12,17 @@ use futures::channel::mpsc;
 use futures::future::{AbortHandle, BoxFuture};
 use futures::{FutureExt as _, StreamExt as _};
 use libp2p::PeerId;
-use libp2p::core::muxing::{
-    StreamMuxer, StreamMuxerBox, StreamMuxerEvent, StreamMuxerExt as _, SubstreamBox,
-};
+use libp2p::core::muxing::{StreamMuxer, StreamMuxerBox, StreamMuxerEvent, StreamMuxerExt as _};
 use tokio::sync::oneshot;
 
 use super::EventLoop;
+use super::substreams::{Substream, Substreams};
 
 /// For multiplexers whose address never changes. Dropping it drops the connection.
 pub(super) struct SpawnedMuxer {
     task: Task,
-    inbound: mpsc::Receiver<SubstreamBox>,
-    outbound: mpsc::UnboundedReceiver<SubstreamBox>,
+    inbound: mpsc::Receiver<Substream>,
+    outbound: mpsc::UnboundedReceiver<Substream>,
     /// Asks for one outbound stream at a time. Closing the channel closes the connection.
     requests: mpsc::UnboundedSender<()>,
     requested: bool,
@@ -82,11 +81,11 @@ impl SpawnedMuxer {
 
 async fn run(
     mut muxer: StreamMuxerBox,
-    mut accepted: mpsc::Sender<SubstreamBox>,
-    opened: mpsc::UnboundedSender<SubstreamBox>,
+    mut accepted: mpsc::Sender<Substream>,
+    opened: mpsc::UnboundedSender<Substream>,
     mut requests: mpsc::UnboundedReceiver<()>,
 ) -> io::Result<()> {
-    let mut opening = false;
+    let (mut opening, mut streams) = (false, Substreams::default());
     let serve = poll_fn(|cx| {
         loop {
             while let Poll::Ready(request) = requests.poll_next_unpin(cx) {
@@ -97,28 +96,28 @@ async fn run(
             }
             if opening && let Poll::Ready(stream) = muxer.poll_outbound_unpin(cx)? {
                 opening = false;
-                drop(opened.unbounded_send(stream));
+                drop(opened.unbounded_send(streams.track(stream)));
             }
             // Either call moves the data of open streams.
             if accepted.poll_ready(cx).is_ready() {
-                drop(accepted.start_send(ready!(muxer.poll_inbound_unpin(cx))?));
+                let stream = ready!(muxer.poll_inbound_unpin(cx))?;
+                drop(accepted.start_send(streams.track(stream)));
             } else {
                 ready!(muxer.poll_unpin(cx))?;
             }
         }
     });
     serve.await?;
+    // Closing can take long on a dead link.
+    drop(streams);
     muxer.close().await
 }
 
 impl StreamMuxer for SpawnedMuxer {
-    type Substream = SubstreamBox;
+    type Substream = Substream;
     type Error = io::Error;
 
-    fn poll_inbound(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<io::Result<SubstreamBox>> {
+    fn poll_inbound(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<Substream>> {
         match self.inbound.poll_next_unpin(cx) {
             Poll::Ready(Some(stream)) => Poll::Ready(Ok(stream)),
             _ => self.poll_failure(cx),
@@ -128,7 +127,7 @@ impl StreamMuxer for SpawnedMuxer {
     fn poll_outbound(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<io::Result<SubstreamBox>> {
+    ) -> Poll<io::Result<Substream>> {
         if let Poll::Ready(Some(stream)) = self.outbound.poll_next_unpin(cx) {
             self.requested = false;
             return Poll::Ready(Ok(stream));
@@ -192,18 +191,18 @@ mod tests {
         })
     }
 
-    async fn open(muxer: &mut SpawnedMuxer, byte: u8) -> SubstreamBox {
+    async fn open(muxer: &mut SpawnedMuxer, byte: u8) -> Substream {
         let mut stream = poll_fn(|cx| muxer.poll_outbound_unpin(cx)).await.unwrap();
         stream.write_all(&[byte]).await.unwrap();
         stream
     }
 
-    async fn accept(muxer: &mut SpawnedMuxer) -> io::Result<SubstreamBox> {
+    async fn accept(muxer: &mut SpawnedMuxer) -> io::Result<Substream> {
         let accepted = poll_fn(|cx| muxer.poll_inbound_unpin(cx));
         timeout(TIMEOUT, accepted).await.unwrap()
     }
 
-    async fn read(stream: &mut SubstreamBox) -> u8 {
+    async fn read(stream: &mut Substream) -> u8 {
         let mut byte = [0];
         let read = timeout(TIMEOUT, stream.read_exact(&mut byte));
         read.await.unwrap().unwrap();
@@ -222,6 +221,21 @@ mod tests {
         assert_eq!([read(&mut first).await, read(&mut first).await], [0, 9]);
         for byte in 1..5 {
             assert_eq!(read(&mut accept(&mut server).await.unwrap()).await, byte);
+        }
+    }
+
+    #[tokio::test]
+    async fn closing_wakes_the_local_readers_and_writers() {
+        let [mut client, _server] = pair().await;
+        let (mut reader, mut writer) = open(&mut client, 0).await.split();
+        let calls = [
+            tokio::spawn(async move { reader.read_exact(&mut [0]).await }),
+            tokio::spawn(async move { writer.write_all(&vec![0; 1 << 20]).await }),
+        ];
+        tokio::task::yield_now().await;
+        client.close().await.unwrap();
+        for call in calls {
+            assert!(timeout(TIMEOUT, call).await.unwrap().unwrap().is_err());
         }
     }
 
