@@ -13,6 +13,9 @@ use crate::replication::limits::STABLE_CONNECTION;
 /// A direct connection replaces a relayed one at this age. Hole punching also opens connections that close at once.
 const UPGRADE_AFTER: Moment = Moment::from_secs(2);
 
+/// A duplicate is closed at this age, when the requests that follow a new connection have ended.
+const DUPLICATE_AFTER: Moment = Moment::from_secs(5);
+
 /// A challenge fails early once the peer's other connections have answered this many pings. Overload slows those too.
 const MISSED_PONGS: u32 = 3;
 
@@ -21,6 +24,15 @@ const MIN_CHALLENGE: Moment = Moment::from_secs(1);
 
 /// A challenge lasts this long beyond the last movement of data, behind which its ping may wait.
 const AFTER_MOVEMENT: Moment = Moment::from_secs(20);
+
+/// The relation to a peer, which decides what happens to its surplus connections.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Surplus {
+    /// This end closes duplicates. Only one end may, or each could close the connection that the other keeps.
+    pub(super) closes_duplicates: bool,
+    /// A dead connection can be closed alone, since the peer takes no part in gossip.
+    pub(super) closes_dead: bool,
+}
 
 /// A demand that a connection answer a ping.
 #[derive(Debug)]
@@ -48,7 +60,7 @@ pub(super) struct Connections(BTreeMap<ConnectionId, Connection>);
 impl Connections {
     /// Adds a connection and challenges the others: the peer may have lost them without closing them.
     pub(super) fn add(&mut self, id: ConnectionId, route: Route, now: Moment) {
-        for older in self.0.values_mut() {
+        for older in self.0.values_mut().filter(|it| !it.closing) {
             // Overload causes both duplicate dials and late pings. Closing young connections would add to it.
             let deadline = (now + CHALLENGE_TIMEOUT).max(older.since + STABLE_CONNECTION);
             older.challenge.get_or_insert(Challenge {
@@ -140,11 +152,44 @@ impl Connections {
         expired.count() > 0
     }
 
+    /// The connections that have just been found dead or duplicate. Of several live ones, the oldest stays, with its streams.
+    pub(super) fn take_surplus(&mut self, rules: Surplus, timer: &mut Timer) -> Vec<ConnectionId> {
+        let mut open: Vec<_> = self.0.iter_mut().filter(|(_, it)| !it.closing).collect();
+        open.sort_by_key(|(_, it)| it.since);
+        let (mut kept, mut surplus) = (Vec::new(), Vec::new());
+        let has_live = open.iter().any(|(_, it)| it.challenge.is_none());
+        for (id, each) in open {
+            let is_relayed = each.route == Route::Relayed;
+            each.closing = match &each.challenge {
+                // A mistake costs little here, so one missed ping is enough.
+                Some(it) => {
+                    rules.closes_dead
+                        && has_live
+                        && it.missed > 0
+                        && timer.is_due(it.postponed_to.max(it.began + MIN_CHALLENGE))
+                }
+                None if kept.contains(&is_relayed) => {
+                    rules.closes_duplicates && timer.is_due(each.since + DUPLICATE_AFTER)
+                }
+                None => {
+                    kept.push(is_relayed);
+                    false
+                }
+            };
+            if each.closing {
+                each.challenge = None;
+                surplus.push(*id);
+            }
+        }
+        surplus
+    }
+
     /// The relayed connections that a direct one has just replaced.
     pub(super) fn take_replaced(&mut self, timer: &mut Timer) -> Vec<ConnectionId> {
         let replaced = self.direct() < self.0.len()
             && self.0.values().any(|each| {
                 each.route != Route::Relayed
+                    && !each.closing
                     && each.challenge.is_none()
                     && timer.is_due(each.since + UPGRADE_AFTER)
             });

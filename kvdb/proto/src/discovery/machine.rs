@@ -8,7 +8,7 @@ use libp2p_swarm::ConnectionId;
 use multiaddr::{Multiaddr, Protocol};
 
 use super::address::{circuit, is_loopback, is_quic, is_relayed, ranked, without_peer};
-use super::connections::Connections;
+use super::connections::{Connections, Surplus};
 use super::dialer::Dialer;
 use super::limits::{
     DISCOVERED_PEERS, MAX_CANDIDATES, MAX_DIALS, MAX_DISCOVERED_PEERS, MAX_RELAYS,
@@ -209,7 +209,7 @@ impl Discovery {
     pub fn poll(&mut self, node: &dyn Replication, now: Moment) -> Vec<Action> {
         let timer = &mut Timer { now, next: None };
         self.seeds.poll(timer, &mut self.out);
-        self.check_connections(timer);
+        self.check_connections(node, timer);
         self.dial(node, timer);
         self.look_up(timer);
         self.reserve(timer);
@@ -457,11 +457,17 @@ impl Discovery {
         self.out.extend(lookups);
     }
 
-    fn check_connections(&mut self, timer: &mut Timer) {
+    fn check_connections(&mut self, node: &dyn Replication, timer: &mut Timer) {
         for (id, peer) in &mut self.peers {
             let Some(session) = &mut peer.session else {
                 continue;
             };
+            let rules = Surplus {
+                closes_duplicates: self.me < *id && node.is_standalone_link(id),
+                closes_dead: node.is_subscriber(id),
+            };
+            let surplus = session.connections.take_surplus(rules, timer);
+            self.out.extend(surplus.into_iter().map(Action::Close));
             if session.connections.take_expired(timer) {
                 // Gossipsub sends subscriptions only on a peer's first connection, so the new one must close too.
                 tracing::info!(peer = %id, "an older connection to the peer is dead; reconnecting");

@@ -165,6 +165,11 @@ pub trait Replication {
     fn is_standalone_link(&self, _peer: &PeerId) -> bool {
         false
     }
+    /// Whether this node knows the peer only from ticket groups.
+    #[doc(hidden)]
+    fn is_subscriber(&self, _peer: &PeerId) -> bool {
+        false
+    }
     /// Whether replication is dialling this address, as it does for a seed.
     #[doc(hidden)]
     fn is_dialling(&self, _address: &Multiaddr) -> bool {

@@ -36,6 +36,10 @@ impl Replication for Sharers {
         *address == at(SLOW_SEED)
     }
 
+    fn is_subscriber(&self, peer: &PeerId) -> bool {
+        *peer == id(STANDALONE)
+    }
+
     fn is_standalone_link(&self, peer: &PeerId) -> bool {
         *peer == id(STANDALONE)
     }
@@ -418,4 +422,33 @@ fn restart_of_a_saved_peer_causes_a_refresh_only_at_a_node_without_other_peers()
         rig.connect(1, Route::Accepted(at(1)));
         assert_eq!(rig.run(5_000).contains(&Action::Refresh), !has_other_peer);
     }
+}
+
+fn closed(actions: Vec<Action>) -> Vec<Action> {
+    let closes = |it: &Action| matches!(it, Action::Close(_) | Action::Disconnect(_));
+    actions.into_iter().filter(closes).collect()
+}
+
+#[test]
+fn only_the_smaller_id_closes_a_duplicate_connection() {
+    for me in [0, RESTRICTED] {
+        let mut rig = Rig::new();
+        rig.machine = Discovery::new(id(me), DiscoveryOptions::default(), Vec::new());
+        let both = [1, 2].map(|n| rig.connect(STANDALONE, Route::Accepted(at(n))));
+        for connection in both {
+            rig.send(Event::Pong(id(STANDALONE), connection));
+        }
+        let expected = Vec::from_iter((me == 0).then_some(Action::Close(both[1])));
+        assert_eq!(closed(rig.run(60_000)), expected);
+    }
+}
+
+#[test]
+fn moved_subscriber_keeps_its_new_connection() {
+    let mut rig = Rig::new();
+    let old = rig.connect(STANDALONE, Route::Accepted(at(1)));
+    let new = rig.connect(STANDALONE, Route::Relayed);
+    rig.send(Event::Pong(id(STANDALONE), new));
+    assert_eq!(closed(rig.run(1_000)), [Action::Close(old)]);
+    assert_eq!(closed(rig.run(60_000)), []);
 }

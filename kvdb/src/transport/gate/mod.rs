@@ -38,6 +38,12 @@ pub(super) struct NotAllowed;
 /// Receives the id of the peer at a probed address.
 pub(super) type ProbeReply = oneshot::Sender<Result<PeerId, String>>;
 
+/// A dial, and the callers that share it.
+struct Probe {
+    address: Multiaddr,
+    replies: Vec<ProbeReply>,
+}
+
 /// A behaviour behind access control.
 pub(super) struct Gate<B> {
     inner: B,
@@ -47,7 +53,7 @@ pub(super) struct Gate<B> {
     timer: Option<Pin<Box<Sleep>>>,
     disconnects: Vec<PeerId>,
     dials: Vec<DialOpts>,
-    probes: BTreeMap<ConnectionId, ProbeReply>,
+    probes: BTreeMap<ConnectionId, Probe>,
 }
 
 impl<B> Gate<B> {
@@ -68,20 +74,27 @@ impl<B> Gate<B> {
         Arc::clone(&self.control)
     }
 
-    /// Dials an address once.
+    /// Dials an address once, or joins the probe that is dialling it.
     pub(super) fn probe(&mut self, address: Multiaddr, reply: ProbeReply) {
+        if let Some(probe) = self.probes.values_mut().find(|it| it.address == address) {
+            probe.replies.retain(|it| !it.is_closed());
+            return probe.replies.push(reply);
+        }
         let dial = DialOpts::unknown_peer_id()
-            .address(address)
+            .address(address.clone())
             .allocate_new_port()
             .build();
-        self.probes.insert(dial.connection_id(), reply);
+        let replies = vec![reply];
+        self.probes
+            .insert(dial.connection_id(), Probe { address, replies });
         self.dials.push(dial);
     }
 
-    fn finish_probe(&mut self, connection: ConnectionId, outcome: Result<PeerId, String>) {
-        if let Some(reply) = self.probes.remove(&connection) {
+    fn finish_probe(&mut self, connection: ConnectionId, outcome: &Result<PeerId, String>) {
+        let probe = self.probes.remove(&connection);
+        for reply in probe.into_iter().flat_map(|it| it.replies) {
             // The caller may have stopped waiting.
-            let _ = reply.send(outcome);
+            let _ = reply.send(outcome.clone());
         }
     }
 
@@ -179,7 +192,7 @@ impl<B: NetworkBehaviour> NetworkBehaviour for Gate<B> {
         self.inner.on_swarm_event(event);
         match event {
             FromSwarm::ConnectionEstablished(new) => {
-                self.finish_probe(new.connection_id, Ok(new.peer_id));
+                self.finish_probe(new.connection_id, &Ok(new.peer_id));
             }
             FromSwarm::DialFailure(failure) => {
                 let outcome = match (failure.error, failure.peer_id) {
@@ -193,7 +206,7 @@ impl<B: NetworkBehaviour> NetworkBehaviour for Gate<B> {
                     }
                     (error, _) => Err(explain_dial(error)),
                 };
-                self.finish_probe(failure.connection_id, outcome);
+                self.finish_probe(failure.connection_id, &outcome);
             }
             FromSwarm::ConnectionClosed(closed) if closed.remaining_established == 0 => {
                 let redial = self.control.keeper.lock().disconnected(&closed.peer_id);

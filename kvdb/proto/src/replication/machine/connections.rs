@@ -1,6 +1,7 @@
 //! Connections, dials, subscriptions and streams.
 
 use super::*;
+use crate::discovery::Replication as _;
 use crate::replication::limits::{MAX_CONNECTIONS_PER_PEER, SHORT_CONNECTION};
 use crate::replication::status::DatabaseStatus;
 
@@ -44,15 +45,17 @@ impl<R> NetMachine<R> {
 
     pub(super) fn disconnected(&mut self, peer: PeerId, left: u32) {
         let now = self.now;
+        // A peer that has identified itself has admitted this node, and a subscriber refuses through its roster.
+        let is_subscriber = self.is_subscriber(&peer);
         let known = self
             .book
             .get_mut(&peer)
-            .filter(|known| !known.guest)
+            .filter(|known| !known.guest && !is_subscriber && known.agent.is_empty())
             .map(|known| (known.since, known.outgoing));
         let jitter = (self.random)();
         self.book.disconnected(peer, left, now, jitter);
         if left > 0 {
-            // If the stream used the closed connection, its tasks report that.
+            // If the stream used the closed connection, the transport ends it.
             return;
         }
         if known.is_some_and(|(since, outgoing)| outgoing && now < since + SHORT_CONNECTION) {

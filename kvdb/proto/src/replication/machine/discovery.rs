@@ -51,6 +51,10 @@ impl<R> Replication for NetMachine<R> {
         )
     }
 
+    fn is_subscriber(&self, peer: &PeerId) -> bool {
+        *self.access().of(peer) == Access::Subscriber
+    }
+
     fn is_dialling(&self, address: &Multiaddr) -> bool {
         self.book.is_dialling(address)
     }
