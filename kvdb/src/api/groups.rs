@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crdt::DatabaseId;
-use kvdb_proto::ReadError;
+use crdt::{DatabaseId, Durability};
+use kvdb_proto::error::{ReadError, read_error};
+use kvdb_proto::expiry::due;
 use kvdb_proto::internal::{GroupRules, last_dead_value, set_group_rules};
 use kvdb_proto::replication::access::Policy;
 use kvdb_proto::replication::internal::{
@@ -64,11 +65,15 @@ impl Sharing<'_> {
         net.map(NetHandle::stream_signal).unwrap_or_default()
     }
 
-    /// Discards a copy's history if that may have a value that was deleted or replaced. Returns whether none is left.
+    /// Discards a copy's history if that may have a value that was deleted or replaced, or has expired. Returns whether none is left.
     ///
     /// # Errors
     /// The store has failed.
     pub async fn discard_dead_values(copy: &Database) -> Result<bool, CompactError> {
+        // A peer may have renewed a value that has expired here, so only the regular cleanup may delete that.
+        if copy.known_peers().await.is_empty() {
+            delete_expired(copy).await?;
+        }
         let scanned = copy.clone();
         let last = blocking(move || scanned.with_view(|view| last_dead_value(view))).await?;
         let Some(revision) = last else {
@@ -97,5 +102,20 @@ impl Sharing<'_> {
     /// As [`Node::put_local_record`].
     pub fn remove_record(self, name: &str) -> Result<(), ReadError> {
         self.0.home()?.read(|store| store.remove_local_record(name))
+    }
+}
+
+/// Deletes the values that reads hide now, without the cleanup's grace period.
+async fn delete_expired(copy: &Database) -> Result<(), CompactError> {
+    let now = copy.now();
+    loop {
+        let scanned = copy.clone();
+        let scan = move || scanned.with_view(|view| due(view, now).map_err(|it| read_error(&it)));
+        let ops = blocking(scan).await?.ops;
+        if ops.is_empty() {
+            return Ok(());
+        }
+        let engine = copy.shard().engine.clone();
+        engine.write(copy.id(), ops, None, Durability::Sync).await?;
     }
 }

@@ -1,6 +1,7 @@
 //! Ticket groups across releases, and what sharing must not give away or promise. The shared database is `notes`.
 
 mod addresses;
+mod expired;
 mod locks;
 mod upgrade;
 
