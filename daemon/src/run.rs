@@ -20,7 +20,7 @@ use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use crate::config::{self, Config, DaemonConfig, DatabaseDefaults, default_file};
+use crate::config::{self, Config, DaemonConfig, DatabaseDefaults, Mode, default_file};
 use crate::http::{App, Server};
 use crate::limits::{FLEET_GOOD_BYE, WANTED_FILES};
 use crate::redis;
@@ -320,7 +320,7 @@ fn startup(config: &mut DaemonConfig) -> Startup {
     let mut node = config.base.node.clone().discovery(config.discovery.clone());
     node.dial = config.dial.clone();
     node.send_interval = config.send_interval;
-    node.leave_peers = config.may_leave_peers;
+    node.leave_peers = config.mode == Mode::UpLeavingPeers;
     let fleet = config.base.fleet.as_ref();
     let configured = fleet.filter(|_| config.database_defaults == DatabaseDefaults::Configured);
     Startup {
@@ -328,6 +328,7 @@ fn startup(config: &mut DaemonConfig) -> Startup {
         release_timeout: Duration::ZERO,
         bootstrap: config.bootstrap.take(),
         member: fleet.map(|it| it.options.clone()),
+        is_peer: config.mode == Mode::Peer,
         settings: configured.map(|it| DatabaseSettings {
             holders: it.holders,
             durability: None,

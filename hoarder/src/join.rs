@@ -36,7 +36,7 @@ pub use hoarder_proto::join::{
     FleetSecret, Invitation, InvitationId, InvitationState, InviteError, InviteOptions,
     JoinRefusal, ShortSecret, Token, TokenError,
 };
-pub(crate) use peers::check_leaves_no_peers;
+pub(crate) use peers::{check_leaves_no_peers, mark_peer};
 pub(crate) use redeem::connect;
 pub use replacement::Replacement;
 pub use seed::{InvalidSeed, Seed};

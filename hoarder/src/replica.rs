@@ -168,12 +168,7 @@ impl Replica {
         directory.join(state::FILE).exists()
     }
 
-    /// Starts an enrolled node, which from then on connects only to members and its site. The first start waits up to 10 s for
-    /// the list of databases; later ones need no member. The data arrives in the background.
-    ///
-    /// # Errors
-    /// [`FleetError::Start`] if the node has no network, or its state file is missing or corrupt.
-    pub async fn start(node: Node, directory: PathBuf) -> Result<Self, FleetError> {
+    pub(crate) async fn start_driver(node: Node, directory: PathBuf) -> Result<Self, FleetError> {
         let (sender, mut status) = watch::channel(ReplicaStatus::default());
         let signals = Arc::<Signals>::default();
         let driver = Driver::load(node.clone(), directory, sender, Arc::clone(&signals)).await;

@@ -16,7 +16,7 @@ use super::setting::Setting;
 const MAX_SECRET_FILE_BYTES: usize = 64 << 10;
 
 /// What a node becomes if no setting names a fleet.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     /// A standalone node.
     Run,

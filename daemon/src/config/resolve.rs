@@ -127,7 +127,7 @@ impl Settings {
             quotas: quotas(&self.store.quotas_mib, &mut faults),
             database_labels: faults.count(&self.http.metrics_databases),
             bootstrap,
-            may_leave_peers: mode == Mode::UpLeavingPeers,
+            mode,
             member_name: self
                 .fleet
                 .name

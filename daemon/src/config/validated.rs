@@ -33,8 +33,8 @@ pub struct DaemonConfig {
     pub(crate) database_labels: usize,
     /// How the node gets its fleet; `None` if it is standalone or has a member list.
     pub(crate) bootstrap: Option<hoarder::join::Bootstrap>,
-    /// `kvdb up --leave-peers`
-    pub(crate) may_leave_peers: bool,
+    /// The command that starts the node.
+    pub(crate) mode: super::Mode,
     /// This member's name; `None` uses the host name.
     pub(crate) member_name: Option<hoarder::MemberName>,
     pub(crate) replace_by_name: bool,
@@ -61,7 +61,7 @@ impl From<Config> for DaemonConfig {
             log_format: super::LogFormat::default(),
             database_labels: kvdb::limits::MAX_OPEN_DATABASES,
             bootstrap: None,
-            may_leave_peers: false,
+            mode: super::Mode::Run,
             member_name: None,
             replace_by_name: false,
             zone: ZoneSetting::Keep,

@@ -33,6 +33,7 @@ pub struct Builder {
     name: Option<Result<MemberName, Error>>,
     options: Options,
     temporary: bool,
+    is_peer: bool,
 }
 
 impl Builder {
@@ -45,6 +46,7 @@ impl Builder {
             name: None,
             options: Options::default(),
             temporary: false,
+            is_peer: false,
         }
     }
 
@@ -56,6 +58,7 @@ impl Builder {
 
     /// Runs a standalone peer that admits no node without a ticket, as `kvdb peer` does; see [`Kvdb::share`] and [`Kvdb::subscribe`].
     pub fn sharing(mut self) -> Self {
+        self.is_peer = true;
         self.config.base.network.get_or_insert_default();
         self.bootstrap = Ok(None);
         self
@@ -101,8 +104,9 @@ impl Builder {
         self
     }
 
-    /// Lets a directory that has standalone peers or a shared database enter a fleet, as `kvdb up --leave-peers` does. The fleet
-    /// gets its databases, private ones too, and its peers no longer sync with it. Otherwise [`open`](Self::open) refuses that.
+    /// Lets a directory that has standalone peers, a shared database, or data from [`sharing`](Self::sharing) enter a fleet, as
+    /// `kvdb up --leave-peers` does. The fleet gets its databases, private ones too, and its peers no longer sync with it.
+    /// Otherwise [`open`](Self::open) refuses that.
     pub fn leave_peers(mut self) -> Self {
         self.config.leave_peers = true;
         self
@@ -184,6 +188,7 @@ impl Builder {
             release_timeout: RELEASE_TIMEOUT,
             member: bootstrap.is_some().then_some(self.options),
             bootstrap,
+            is_peer: self.is_peer,
             settings: None,
             durability: self.durability,
             name,

@@ -9,7 +9,9 @@ use super::{Kvdb, assemble};
 use crate::driver::{Imports, ZoneSetting};
 use crate::group::{Groups, restrict_offline};
 use crate::handle::Barrier;
-use crate::join::{Bootstrap, Enrollment, JoinError, Replacement, check_leaves_no_peers};
+use crate::join::{
+    Bootstrap, Enrollment, JoinError, Replacement, check_leaves_no_peers, mark_peer,
+};
 use crate::limits::{DEFAULT_DEADLINE, RETRY_DELAY};
 use crate::{
     DatabaseSettings, Durability, Fleet, FleetError, MemberName, Options, Replica, driver,
@@ -26,6 +28,8 @@ pub struct Startup {
     pub bootstrap: Option<Bootstrap>,
     /// `None` for a standalone node. Without a bootstrap or members, the node is a fleet of its own.
     pub member: Option<Options>,
+    /// A standalone node runs as `kvdb peer`, so its data enters no fleet without a confirmation.
+    pub is_peer: bool,
     /// The settings of the standalone databases that a fleet takes over.
     pub settings: Option<DatabaseSettings>,
     /// The default of a standalone peer or edge replica.
@@ -168,6 +172,9 @@ impl Startup {
             restrict_offline(&node)
                 .await
                 .map_err(|cause| FleetError::Start { cause })?;
+        }
+        if self.is_peer && fleet.is_none() && replica.is_none() {
+            mark_peer(node.clone()).await;
         }
         let mut kvdb = assemble(node, fleet, replica);
         kvdb.groups = groups;

@@ -6,13 +6,34 @@ use std::path::Path;
 
 use hoarder_proto::internal::group::Group;
 use hoarder_proto::registry::registry_name;
-use kvdb::internal::{all_known_peers, may_leave_peers};
+use kvdb::internal::{EdgeStore, all_known_peers, may_leave_peers};
 use kvdb::{DatabaseName, Node, PeerId};
 
 use super::Enrollment;
+use crate::replica::state;
 use crate::{FleetError, Replica};
 
-/// Fails if a node without a fleet shares a database by tickets, or has peers other than `members`, unless its user has confirmed that.
+/// The local flag of a node that has run as `kvdb peer`, and so has kept its databases private.
+const PEER: &str = "peer";
+
+/// Records that the node runs as `kvdb peer`. A start must work on a full disk, so a failure is only logged.
+pub(crate) async fn mark_peer(node: Node) {
+    let mark = move || {
+        if is_peer(&node).is_ok_and(|it| !it)
+            && let Err(error) = node.set_local_flag(PEER)
+        {
+            tracing::warn!(%error, "cannot mark the directory as a peer's; until the next start, `kvdb up` may accept it without `--leave-peers`");
+        }
+    };
+    drop(kvdb::task::spawn_blocking(mark).await);
+}
+
+fn is_peer(node: &Node) -> Result<bool, FleetError> {
+    Ok(node.local_records().map_err(failed)?.contains_key(PEER))
+}
+
+/// Fails if a node without a fleet shares a database by tickets, has peers other than `members`, or has data as a `kvdb peer`, unless
+/// its user has confirmed that.
 pub(crate) async fn check_leaves_no_peers(
     node: &Node,
     directory: &Path,
@@ -20,11 +41,39 @@ pub(crate) async fn check_leaves_no_peers(
 ) -> Result<(), FleetError> {
     if may_leave_peers(node)
         || Enrollment::exists(directory)
-        || Replica::is_enrolled(directory)
         || directory.join("fleet.state").exists()
     {
         return Ok(());
     }
+    if !Replica::is_enrolled(directory) {
+        return refusal(node, members).await?.map_or(Ok(()), Err);
+    }
+    // `Replica::enroll` cannot see the store. A refusal undoes it, or the directory could not start as a peer again.
+    if let Some(members) = unused_enrollment(node, directory).await
+        && let Some(refusal) = refusal(node, &members).await?
+    {
+        state::remove(directory).map_err(failed)?;
+        return Err(refusal);
+    }
+    Ok(())
+}
+
+/// The members that `Replica::enroll` has recorded, if the node has never had a database of a fleet.
+async fn unused_enrollment(node: &Node, directory: &Path) -> Option<BTreeSet<PeerId>> {
+    let edge = state::load(directory).ok()?;
+    let assignment = edge.follower().assignment()?;
+    let is_unused = assignment.databases.is_empty()
+        && edge.grant().is_none()
+        && edge.redeemed().is_empty()
+        && EdgeStore(node.clone()).records().await.ok()?.is_empty();
+    is_unused.then(|| assignment.members.keys().copied().collect())
+}
+
+async fn refusal(
+    node: &Node,
+    members: &BTreeSet<PeerId>,
+) -> Result<Option<FleetError>, FleetError> {
+    let has_keys = || node.databases().map(|all| all.iter().any(|it| it.keys > 0));
     let peers = &all_known_peers(node).await - members;
     let (state, command) = match (shared_database(node)?, peers.first()) {
         (Some(name), _) => (format!("shares {name} by tickets"), "peer"),
@@ -32,21 +81,24 @@ pub(crate) async fn check_leaves_no_peers(
             format!("syncs with {} other(s), such as {peer}", peers.len()),
             "run",
         ),
-        (None, None) => return Ok(()),
+        (None, None) if is_peer(node)? && has_keys().map_err(failed)? => {
+            ("has private databases".to_owned(), "peer")
+        }
+        (None, None) => return Ok(None),
     };
     // A node that was restored, or has lost its store, knows its fleet as peers.
     if node.databases().map_err(failed)?.is_empty()
         || Enrollment::is_private(node).map_err(failed)?
         || node.has_database(&registry_name()).map_err(failed)?
     {
-        return Ok(());
+        return Ok(None);
     }
-    Err(failed(format!(
-        "{} belongs to a standalone node that {state}; start it with `kvdb {command}` to stay with its peers, and use another \
+    Ok(Some(failed(format!(
+        "{} belongs to a standalone node that {state}; start it with `kvdb {command}` to keep it standalone, and use another \
          directory for the fleet. `kvdb up --leave-peers` (in Rust, `leave_peers`) gives its databases, private ones too, to a fleet \
          that its peers cannot reach; the only way back is then `kvdb export`, and `kvdb import` at a peer",
         node.data_dir().display()
-    )))
+    ))))
 }
 
 /// One of the databases that the node subscribes to by ticket.

@@ -127,3 +127,16 @@ impl Fleet {
         Ok(fleet)
     }
 }
+
+impl crate::Replica {
+    /// Starts an enrolled node, which from then on connects only to members and its site. The first start waits up to 10 s for
+    /// the list of databases; later ones need no member. The data arrives in the background.
+    ///
+    /// # Errors
+    /// [`FleetError::Start`] if the node has no network, or its state file is missing or corrupt. Also if the node is a
+    /// standalone peer without [`kvdb::NodeConfig::leave_peers`]; its directory is then no longer enrolled.
+    pub async fn start(node: Node, directory: PathBuf) -> Result<Self, FleetError> {
+        super::check_leaves_no_peers(&node, &directory, &[].into()).await?;
+        Self::start_driver(node, directory).await
+    }
+}

@@ -23,6 +23,10 @@ pub(crate) fn save(directory: &Path, edge: &Edge) -> io::Result<()> {
     write(directory, &edge.encode_file())
 }
 
+pub(crate) fn remove(directory: &Path) -> io::Result<()> {
+    std::fs::remove_file(directory.join(FILE))
+}
+
 pub(crate) fn load(directory: &Path) -> Result<Edge, String> {
     read(&directory.join(FILE))
 }

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod expired;
+mod fleets;
 mod locks;
 mod upgrade;
 
