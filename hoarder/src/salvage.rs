@@ -88,14 +88,16 @@ impl SalvageFile {
 
 impl Salvage for SalvageFile {
     fn save(&mut self, key: &Key, siblings: &[SavedSibling]) -> io::Result<()> {
-        if !siblings.is_empty() && siblings.iter().all(|it| self.elsewhere.covers(&it.dot)) {
+        let is_lost = |it: &&SavedSibling| !self.elsewhere.covers(&it.dot);
+        let lost: Vec<_> = siblings.iter().filter(is_lost).collect();
+        if lost.is_empty() && !siblings.is_empty() {
             return Ok(());
         }
         let encode = |bytes: &[u8]| match std::str::from_utf8(bytes) {
             Ok(text) => ("utf8", text.to_owned()),
             Err(_) => ("base64", STANDARD.encode(bytes)),
         };
-        let siblings = siblings.iter().map(|sibling| {
+        let siblings = lost.into_iter().map(|sibling| {
             let (encoding, value) = sibling.value.as_deref().map(encode).unzip();
             SavedValue {
                 dot: sibling.dot.to_string(),

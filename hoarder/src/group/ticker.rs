@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use crdt::VersionVector;
 use hoarder_proto::internal::group::{GroupError, Rollback};
 use kvdb::internal::Sharing;
-use kvdb::{DatabaseId, DatabaseName, Multiaddr, PeerId, RepairLoss};
+use kvdb::{DatabaseId, DatabaseName, Multiaddr, PeerId};
 use kvdb_proto::internal::StreamNumber;
 use kvdb_proto::replication::internal::PeerConnection;
 use tokio::sync::Notify;
@@ -147,16 +147,14 @@ async fn roll_back(driver: Arc<Driver>, name: DatabaseName, plan: Rollback) {
         let (node, owned) = (driver.node.clone(), name.clone());
         let file = kvdb::task::spawn_blocking(move || SalvageFile::create(node, &owned)).await;
         let mut file = file.map_err(failed)?.map_err(failed)?;
-        file.elsewhere = plan.accepted;
+        file.elsewhere = plan.elsewhere;
         let path = file.path().to_owned();
-        let repaired = copy
-            .repair(plan.from, RepairLoss::Accept, Box::new(file))
-            .await;
+        let repaired = Sharing::roll_back(&copy, plan.from, Box::new(file)).await;
         if repaired.is_err() {
             // The values are still in the copy, or an earlier attempt has saved them.
             SalvageFile::remove_if_empty(&path);
         }
-        repaired.map(|_| path).map_err(failed)
+        repaired.map(|()| path).map_err(failed)
     };
     match replace.await {
         Ok(path) => {

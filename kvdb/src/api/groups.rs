@@ -16,6 +16,7 @@ use libp2p::PeerId;
 use tokio::sync::Notify;
 
 use super::node::Node;
+use super::repair::{Cause, RepairError, RepairLoss, Salvage};
 use crate::maintenance::blocking;
 use crate::transport::NetHandle;
 use crate::{CompactError, CompactOptions, Database};
@@ -87,6 +88,19 @@ impl Sharing<'_> {
         copy.compact(&everything, |_| ()).await?;
         copy.sync().await?;
         Ok(copy.shared().stats().meta.log_floor >= revision)
+    }
+
+    /// Replaces a copy with that of a peer that refuses some of its blocks. `salvage` is offered every key.
+    ///
+    /// # Errors
+    /// As [`Database::repair`].
+    pub async fn roll_back(
+        copy: &Database,
+        from: PeerId,
+        salvage: Box<dyn Salvage>,
+    ) -> Result<(), RepairError> {
+        let repair = copy.repair_for(Cause::RefusedBlocks, from, RepairLoss::Accept, salvage);
+        repair.await.map(drop)
     }
 
     /// Tells the peers that offer a database that this node has no copy, so that they keep nothing for it.

@@ -113,6 +113,15 @@ pub enum RepairLoss {
     Accept,
 }
 
+/// Why a replica is replaced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cause {
+    /// It has diverged or is corrupt. A comparison finds the keys to save.
+    Damage,
+    /// It has blocks that the peer refuses. A comparison needs the same blocks on both sides, and so could only time out.
+    RefusedBlocks,
+}
+
 /// The result of a repair.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Repaired {
@@ -188,13 +197,25 @@ impl Database {
         loss: RepairLoss,
         salvage: Box<dyn Salvage>,
     ) -> Result<Repaired, RepairError> {
+        self.repair_for(Cause::Damage, from, loss, salvage).await
+    }
+
+    pub(super) async fn repair_for(
+        &self,
+        cause: Cause,
+        from: PeerId,
+        loss: RepairLoss,
+        salvage: Box<dyn Salvage>,
+    ) -> Result<Repaired, RepairError> {
         let database = self.clone();
-        let task = tokio::spawn(async move { database.repair_now(from, loss, salvage).await });
+        let task =
+            tokio::spawn(async move { database.repair_now(cause, from, loss, salvage).await });
         task.await.map_err(|error| read_error(&error))?
     }
 
     async fn repair_now(
         &self,
+        cause: Cause,
         from: PeerId,
         loss: RepairLoss,
         salvage: Box<dyn Salvage>,
@@ -211,7 +232,10 @@ impl Database {
         }
         let verified = self.verify().await?;
         let before = shared.vv();
-        let compared = self.compare(from).await.ok();
+        let compared = match cause {
+            Cause::Damage => self.compare(from).await.ok(),
+            Cause::RefusedBlocks => None,
+        };
         let engine = self.shard().engine.clone();
         engine.freeze(self.id(), true).await?;
         // The peer may lack what came since the comparison. If that may be lost, it is not known which keys differ.
@@ -236,7 +260,9 @@ impl Database {
             }
         };
         drop(tokio::time::timeout(REPAIR_COVER_WAIT, met).await);
-        tracing::warn!(database = %self.name(), peer = %from, saved, "replica replaced with the peer's copy");
+        if cause == Cause::Damage {
+            tracing::warn!(database = %self.name(), peer = %from, saved, "replica replaced with the peer's copy");
+        }
         Ok(Repaired {
             verified,
             compared,

@@ -4,6 +4,7 @@ mod addresses;
 mod expired;
 mod fleets;
 mod locks;
+mod rollback;
 mod upgrade;
 
 use std::collections::BTreeMap;

@@ -20,8 +20,11 @@ const ROLLBACK_DELAY: Moment = Moment::from_secs(3);
 pub struct Rollback {
     /// The writer.
     pub from: PeerId,
-    /// The blocks that the writer has. The values of the others are lost unless the node saves them.
+    /// The blocks that the writer has.
     pub accepted: VersionVector,
+    /// The blocks that other nodes have, including those that may arrive before the copy is replaced. The values of the others are
+    /// lost unless the node saves them.
+    pub elsewhere: VersionVector,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -99,9 +102,17 @@ impl RollbackState {
         let (from, source) =
             sessions.find(|(peer, it)| sources.contains(peer) && it.merged.dominates(&kept))?;
         *self = Self::Running;
+        let mut elsewhere = union([&accepted, &source.merged].into_iter());
+        // A later block of another node's writer id can only come from a node that has it.
+        let continued = elsewhere.iter().filter(|(id, seq)| {
+            *seq >= copy.merged.get(id) && copy.authors.get(id) != Some(&group.me)
+        });
+        let continued = continued.map(|(id, _)| (id, u64::MAX)).collect();
+        elsewhere.merge(&continued);
         Some(Rollback {
             from: *from,
             accepted: source.merged.clone(),
+            elsewhere,
         })
     }
 }

@@ -1,0 +1,44 @@
+//! Undoing a refused write while the group keeps writing.
+
+use std::time::Duration;
+use std::{fs, thread};
+
+use harness::{Links, Node, program};
+use serde_json::Value;
+
+use super::{NOTES, run, start, subscribe};
+
+#[test]
+fn rollback_under_delay_and_constant_writes_saves_only_the_refused_value() {
+    let [mut a, mut x] = [Node::new(program()), Node::new(program())];
+    let (_links, ports) = Links::before(&[a.peer, x.peer], Duration::from_millis(100));
+    for (node, port) in [&mut a, &mut x].into_iter().zip(ports) {
+        start(node.set("KVDB_P2P_ADVERTISE", format!("/ip4/127.0.0.1/tcp/{port}")));
+    }
+    subscribe(&x, &run(&a, "share notes"));
+    let removal = format!("subscribers notes --remove {}", x.peer_id());
+    x.stop();
+    run(&a, &removal);
+    run(&a, "put /both accepted");
+    a.stop();
+    start(&mut x);
+    run(&x, "put /both refused");
+    start(&mut a);
+    let ticket = run(&a, "share notes");
+    thread::scope(|scope| {
+        let readmission = scope.spawn(|| subscribe(&x, &ticket));
+        while !readmission.is_finished() {
+            let response = a.request("PUT", &format!("{NOTES}/keys/busy"), "accepted");
+            assert_eq!(response.unwrap().status, 200);
+            thread::sleep(Duration::from_millis(20));
+        }
+    });
+    assert_eq!(run(&x, "get /both"), "accepted");
+    let files = fs::read_dir(x.path("data/salvage")).unwrap();
+    let saved: String = files
+        .map(|it| fs::read_to_string(it.unwrap().path()).unwrap())
+        .collect();
+    assert!(!saved.contains("accepted"), "{saved}");
+    let line: Value = serde_json::from_str(&saved).unwrap();
+    assert_eq!(line["siblings"][0]["value"], "refused");
+}
