@@ -2,7 +2,9 @@
 
 use kvdb::DatabaseName;
 use kvdb_client::Partitioning;
-use kvdb_client::api::{DatabaseSettings, DatabaseSummary, Placement};
+use kvdb_client::api::{
+    DatabaseSettings, DatabaseSummary, Placement, StatusResponse, Subscription,
+};
 
 use super::args::{DbArgs, DbCommand, DropArgs, ServerArgs, ShowArgs};
 use super::failure::Failure;
@@ -144,16 +146,22 @@ pub(super) fn drop_database(args: &DropArgs) -> Result<(), Failure> {
 
 /// `kvdb databases`
 pub(super) fn databases(args: &ShowArgs) -> Result<(), Failure> {
-    let all = args.server.client()?.databases()?;
+    let client = args.server.client()?;
+    let all = client.databases()?;
     if args.json {
         return print_json_list("databases", &all);
     }
     if is_terminal() {
         let mut table = Table::new(["DATABASE", "STATE", ">KEYS", ">REVISION", "DIGEST", "ID"]);
+        let paused = paused(&client);
         for db in &all {
+            let state = match state(db) {
+                "open" | "closed" if paused.contains(&db.name) => "paused",
+                state => state,
+            };
             table.row([
                 &db.name,
-                &state(db),
+                &state,
                 &or(db.keys.map(Count), "-"),
                 &or(db.revision, "-"),
                 &format!("{:.16}", or(db.digest.as_ref(), "-")),
@@ -173,6 +181,17 @@ pub(super) fn databases(args: &ShowArgs) -> Result<(), Failure> {
             db.id
         )
     }))
+}
+
+/// The names of the paused databases, if the caller may read the node's status.
+fn paused(client: &kvdb_client::Client) -> Vec<String> {
+    let is_paused = |name: &&String| {
+        let status = client.get_json::<Subscription>(&format!("/v1/databases/{name}/subscribers"));
+        status.is_ok_and(|it| it.state == "paused")
+    };
+    let status = client.get_json::<StatusResponse>("/v1/status");
+    let behind = status.iter().flat_map(|it| it.not_caught_up.keys());
+    behind.filter(is_paused).cloned().collect()
 }
 
 fn state(database: &DatabaseSummary) -> &'static str {

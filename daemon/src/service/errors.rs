@@ -6,7 +6,7 @@ use hoarder::controller::RegistryError;
 use hoarder::internal::CallError;
 use hoarder::read::{FailureKind, ReadFailure};
 use hoarder::recovery::RecoveryError;
-use hoarder::{Fleet, FleetError, PartitionError, Refusal};
+use hoarder::{Fleet, FleetError, PartitionError, Refusal, UnconfirmedReason};
 use kvdb::{
     BackupError, CompactError, CompareError, DatabaseName, DatabaseNameError, DialError, DropError,
     HoldersError, KeyError, OpenDatabaseError, PatternError, ReadError, RepairError, RepairFailure,
@@ -392,11 +392,11 @@ impl From<FleetError> for Problem {
                     request: None,
                     took_ms,
                 };
-                Self::new(
-                    Code::Unconfirmed,
-                    format!("{detail}; the write is committed and will keep replicating"),
-                )
-                .with_write(write)
+                let detail = match unconfirmed.reason {
+                    UnconfirmedReason::Paused | UnconfirmedReason::Private => detail,
+                    _ => format!("{detail}; the write is committed and will keep replicating"),
+                };
+                Self::new(Code::Unconfirmed, detail).with_write(write)
             }
             FleetError::NotEnoughHolders { .. } => Self::new(Code::NotEnoughHolders, detail),
             FleetError::Refused(refusal) => {

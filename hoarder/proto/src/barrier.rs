@@ -62,7 +62,7 @@ impl Durability {
     }
 }
 
-/// Why a write is not confirmed. It is committed here and will be replicated.
+/// Why a write is not confirmed. It is committed here, and will be replicated unless the database is paused or private.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Error)]
 #[non_exhaustive]
 pub enum UnconfirmedReason {
@@ -75,6 +75,16 @@ pub enum UnconfirmedReason {
     /// The holders disagree on the decider for conditional writes.
     #[error("the holders disagree on the decider for conditional writes")]
     Views,
+    /// A standalone peer has paused the database.
+    #[error(
+        "the database is paused, so the write stays on this node until `kvdb subscribe` resumes it"
+    )]
+    Paused,
+    /// A standalone peer has not shared the database.
+    #[error(
+        "the database is private, so the write stays on this node until `kvdb share` gives it a subscriber"
+    )]
+    Private,
 }
 
 /// The result of waiting at the barrier.

@@ -2,13 +2,15 @@
 //!
 //! **The rule.** A write is committed locally first. Under `require(k)` or `prefer(k)`, it then waits until k nodes, including this
 //! one, have its block on disk. A write without a block waits for the state that it observed, so the retry of an unconfirmed delete
-//! waits for that delete. Results and errors have the form of a fleet's.
+//! waits for that delete. In a paused or private database, it waits only for this node's disk. Results and errors have the
+//! form of a fleet's.
 
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
-use kvdb::internal::{durability_of, holders_within};
+use kvdb::internal::{Sharing, durability_of, holders_within};
 use kvdb::{Batch, Database, Dot, HoldersError, Prefix, RequestId};
+use kvdb_proto::replication::internal::Isolation;
 
 use super::{CallError, Committed, Handle};
 use crate::limits::{DEFAULT_DEADLINE, MAX_DEADLINE, MAX_HOLDERS};
@@ -52,8 +54,9 @@ impl Barrier {
     ) -> Result<WriteDone, FleetError> {
         let needed = self.durability.needed().into();
         let left = self.deadline.saturating_sub(self.began.elapsed());
+        let awaited = Sharing::isolation(copy).map_or(needed, |_| 1);
         // The node is closing, or its disk has failed.
-        let holders = holders_within(copy, dot, needed, left).await;
+        let holders = holders_within(copy, dot, awaited, left).await;
         let holders = holders.map_err(|_| FleetError::Unknown { request })?;
         let (confirmed, took) = (holders.len() >= needed, self.began.elapsed());
         let accepts_fewer = matches!(self.durability, Durability::Prefer(_));
@@ -62,7 +65,11 @@ impl Barrier {
                 dot,
                 holders,
                 served_by,
-                reason: UnconfirmedReason::Deadline,
+                reason: match Sharing::isolation(copy).filter(|_| needed > 1) {
+                    Some(Isolation::Paused) => UnconfirmedReason::Paused,
+                    Some(Isolation::Private) => UnconfirmedReason::Private,
+                    None => UnconfirmedReason::Deadline,
+                },
                 request,
                 took,
             })));

@@ -10,7 +10,7 @@ use kvdb_proto::expiry::due;
 use kvdb_proto::internal::{GroupRules, last_dead_value, set_group_rules};
 use kvdb_proto::replication::access::Policy;
 use kvdb_proto::replication::internal::{
-    PeerConnection, PeerStates, peer_connections, peer_states,
+    Isolation, PeerConnection, PeerStates, isolation, peer_connections, peer_states,
 };
 use libp2p::PeerId;
 use tokio::sync::Notify;
@@ -64,6 +64,11 @@ impl Sharing<'_> {
     pub fn stream_signal(self) -> Arc<Notify> {
         let net = self.0.inner().net();
         net.map(NetHandle::stream_signal).unwrap_or_default()
+    }
+
+    /// Why no peer can confirm a write to a copy.
+    pub fn isolation(copy: &Database) -> Option<Isolation> {
+        isolation(&copy.node().gate.policy(), &copy.id())
     }
 
     /// Discards a copy's history if that may have a value that was deleted or replaced, or has expired. Returns whether none is left.

@@ -4,6 +4,7 @@ mod addresses;
 mod expired;
 mod fleets;
 mod locks;
+mod pauses;
 mod rollback;
 mod upgrade;
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::{DatabaseId, VersionVector, WallTime};
 
 use super::Moment;
-use super::access::Policy;
+use super::access::{LocalRole, Policy};
 use super::machine::{NetMachine, Output};
 pub use super::sync::catch_up::{Transfer, TransferPhase};
 pub use super::sync::contacts::Contact;
@@ -220,6 +220,27 @@ pub fn ask_peers<R>(
     now: Moment,
 ) -> Vec<Output<R>> {
     machine.call_sync(now, |sync| sync.ask_peers(database, since, now))
+}
+
+/// Why a standalone node's own rules let no peer confirm a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Isolation {
+    /// The database is paused.
+    Paused,
+    /// The database is not shared, and the node admits only subscribers.
+    Private,
+}
+
+/// Why the barrier outside a fleet would wait in vain.
+pub fn isolation(policy: &Policy, database: &DatabaseId) -> Option<Isolation> {
+    let rules = &policy.rules;
+    if rules.groups.paused.contains(database) {
+        return Some(Isolation::Paused);
+    }
+    let needs_ticket = rules.role == LocalRole::Full
+        && rules.peers.is_empty()
+        && policy.allow.as_ref().is_some_and(BTreeSet::is_empty);
+    (needs_ticket && !rules.groups.is_shared(database)).then_some(Isolation::Private)
 }
 
 /// The barrier outside a fleet: those of [`NetMachine::durable`] that confirm these blocks. A read-only subscriber confirms nothing,
