@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
@@ -105,7 +106,12 @@ func (c *Client) Subscribe(ctx context.Context, ticket string, options ...Option
 		case status.State == "paused" || status.State == "left":
 			return Subscription{}, invalid("%s was paused or unsubscribed before it had caught up", name)
 		case status.CaughtUp:
-			return status, nil
+			if confirmed, err := c.isConfirmed(ctx, name); err != nil {
+				return Subscription{}, err
+			} else if confirmed {
+				return status, nil
+			}
+			unblocked = time.Now()
 		case status.Obstacle == "":
 			unblocked = time.Now()
 		case time.Since(unblocked) >= obstacleGrace:
@@ -121,6 +127,21 @@ func (c *Client) Subscribe(ctx context.Context, ticket string, options ...Option
 		}
 	}
 	return Subscription{}, err
+}
+
+// isConfirmed has the server ask its peers, because a write that has just returned at one may still be on its way.
+func (c *Client) isConfirmed(ctx context.Context, name string) (bool, error) {
+	route, params := "/v1/databases/"+name+"/subscribers", url.Values{"confirmed": {"true"}}
+	status, err := askPeer[Subscription](ctx, c, call{method: http.MethodGet, route: route, params: params})
+	var failure *Error
+	switch {
+	case errors.As(err, &failure) && failure.Code == "bad_request":
+		// Release 0.6.0 lacks the parameter.
+		return true, nil
+	case err != nil && (ctx.Err() != nil || failure != nil && failure.Retry):
+		return false, nil
+	}
+	return status.CaughtUp, err
 }
 
 // Pause stops syncing this database until [Client.Subscribe], also across restarts. The copy stays readable and writable.

@@ -969,6 +969,39 @@ def test_database_is_shared_restricted_and_left(python_and_go: list[User], clust
     on_two_peers(python_and_go, cluster, case)
 
 
+def test_subscribing_waits_for_a_connected_peer_to_confirm(python_and_go: list[User], cluster: Cluster) -> None:
+    def case(user: User) -> None:
+        error = user.connect([phone.url], token=ADMIN_TOKEN).fails("subscribe", timeout_ms=1000)
+        assert (error.code, error.retry) == ("not_caught_up", True)
+
+    laptop, phone = start_peer(cluster, "laptop"), start_peer(cluster, "phone")
+    phone.cli("subscribe", laptop.cli("share", "default").strip())
+    assert laptop.process
+    with frozen(laptop.process), meanwhile(python_and_go, case):
+        pass
+
+
+def test_only_a_lasting_obstacle_ends_subscribing(python_and_go: list[User], cluster: Cluster) -> None:
+    def rewrite(body: bytes) -> bytes:
+        if not obstacles or b"caught_up" not in body:
+            return body
+        return json.dumps(json.loads(body) | {"caught_up": False, "obstacle": obstacles.pop()}).encode()
+
+    obstacles: list[str] = []
+    peer = start_peer(cluster, "laptop")
+    peer.cli("share", "default")
+    with Proxy(peer) as proxy:
+        proxy.rewrite = rewrite
+        for user in python_and_go:
+            db = user.connect([proxy.url], token=ADMIN_TOKEN)
+            obstacles[:] = ["brief"]
+            assert db("subscribe")["caught_up"]
+            obstacles[:] = ["two writers must meet"] * 200
+            error = db.fails("subscribe")
+            assert (error.code, error.retry) == ("not_caught_up", True)
+            assert "two writers must meet" in error.message
+
+
 def test_subscribing_reports_that_it_has_not_caught_up(python_and_go: list[User], cluster: Cluster) -> None:
     def case(user: User) -> None:
         error = user.connect([proxy.url], token=ADMIN_TOKEN).fails("subscribe", timeout_ms=3000)

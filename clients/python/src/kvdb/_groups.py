@@ -13,6 +13,7 @@ from ._errors import Error
 from ._model import Duration, seconds, ttl_ms
 from ._transport import JSON, Call, Params, Transport
 
+MIN_CONFIRM_TIME = 1.0  # Lets a call with a timeout of 0 succeed.
 OBSTACLE_GRACE = 2.0  # A writer that connects just after a reader removes most obstacles.
 POLL_INTERVAL = 0.1
 
@@ -104,7 +105,7 @@ class Groups:
                 raise Error(f"this node was removed from the group of {name}; get a new ticket", "forbidden")
             if status.state in ("paused", "left"):
                 raise Error(f"{name} was paused or unsubscribed before it had caught up")
-            if status.caught_up:
+            if status.caught_up and await self._is_confirmed(name, give_up - monotonic()):
                 return status
             if status.obstacle is None:
                 unblocked = monotonic()
@@ -116,6 +117,22 @@ class Groups:
                 raise Error(f"{name} has not caught up yet: {state}", "not_caught_up", retry=True)
             await asyncio.sleep(POLL_INTERVAL)
             status = decode_subscription(await self._ask_peer("GET", f"/v1/databases/{name}/subscribers"))
+
+    async def _is_confirmed(self, name: str, time_left: float) -> bool:
+        """Has the server ask its peers, because a write that has just returned at one may still be on its way."""
+        try:
+            async with asyncio.timeout(None if math.isinf(time_left) else max(time_left, MIN_CONFIRM_TIME)):
+                status = await self._ask_peer("GET", f"/v1/databases/{name}/subscribers", {"confirmed": True})
+        except TimeoutError:
+            return False
+        except Error as error:
+            # Release 0.6.0 lacks the parameter.
+            if error.code == "bad_request":
+                return True
+            if error.retry:
+                return False
+            raise
+        return decode_subscription(status).caught_up
 
     async def pause(self) -> None:
         """Stops syncing this database until `subscribe`, also across restarts. The copy stays readable and writable."""
