@@ -95,6 +95,8 @@ pub(crate) const WATCH_QUEUE_TIMEOUT: Duration = Duration::from_secs(45);
 pub(crate) const BUDGET_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Stall timeout of a response other than a listing or watch while clients wait for a connection.
 pub(crate) const CROWDED_STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a stopping server waits for a client that does not read, or does not finish the head of its request.
+pub(crate) const STOPPING_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a new connection is spared when clients wait for one, so that it can send its request.
 pub(crate) const NEW_CONNECTION_GRACE: Duration = Duration::from_millis(250);
 /// How long a stalled client gets to read the error after its token has ended.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::HeaderMap;
+use futures::FutureExt as _;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -32,7 +33,12 @@ pub(super) struct Shared {
 
 impl Shared {
     pub(super) fn stall(&self) -> Stall {
-        Stall::new(self.app.service.demand.clone(), self.crowded.clone())
+        let service = &self.app.service;
+        Stall::new(
+            service.demand.clone(),
+            self.crowded.clone(),
+            service.stopping.clone(),
+        )
     }
 
     /// Waits for a connection slot. At the limit, idle connections are closed to free theirs.
@@ -127,7 +133,13 @@ impl Connection {
             () = self.closing() => {
                 // Closes after the current request, or at once if there is none.
                 connection.as_mut().graceful_shutdown();
-                connection.await
+                // hyper takes a part of the first head for a request in progress.
+                let delays_stop = stall.lock().delays_stop();
+                tokio::select! {
+                    biased;
+                    ended = connection => ended,
+                    false = delays_stop.map(|()| stall.lock().has_had_request()) => Ok(()),
+                }
             }
         };
         if let Err(error) = ended {

@@ -176,7 +176,7 @@ mod tests {
 
     use super::*;
     use crate::config::HttpConfig;
-    use crate::limits::{HEAD_TIMEOUT, STREAM_STALL_TIMEOUT};
+    use crate::limits::{HEAD_TIMEOUT, STOPPING_STALL_TIMEOUT, STREAM_STALL_TIMEOUT};
 
     const REQUEST: &[u8] = b"GET /healthz HTTP/1.1\r\nhost: localhost\r\n\r\n";
 
@@ -303,6 +303,36 @@ mod tests {
                 .expect("a slot of one that nobody reads");
         }
         server.stop().await;
+        node.close().await.unwrap();
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn stop_closes_stalled_clients_and_finishes_an_upload() {
+        let dir = tempfile::tempdir().unwrap();
+        let (node, app, server) = serving(&dir, Timeouts::of).await;
+        filled(&node).await;
+        let connect = || TcpStream::connect(server.address());
+        let mut stalled = vec![connect().await.unwrap(), connect().await.unwrap()];
+        assert!(ask(&mut stalled[1]).await);
+        for client in &mut stalled {
+            client.write_all(b"GET /").await.unwrap();
+        }
+        for kind in ["list?prefix=/large", "watch?prefix=/large&from=list"] {
+            stalled.push(begin(&server, kind).await.unwrap());
+        }
+        let mut upload = connect().await.unwrap();
+        let head = b"PUT /v1/databases/d/keys/k HTTP/1.1\r\nhost: localhost\r\nexpect: 100-continue\r\ncontent-length: 1\r\n\r\n";
+        upload.write_all(head).await.unwrap();
+        assert!(hears(&mut upload, b"HTTP/1.1 100").await);
+        let slots = Arc::clone(&server.slots);
+        let finish = async {
+            sleep(2 * STOPPING_STALL_TIMEOUT).await;
+            upload.write_all(b"v").await.unwrap();
+            assert!(hears(&mut upload, b"HTTP/1.1 200").await);
+        };
+        let stop = timeout(DRAIN_TIMEOUT.min(HEAD_TIMEOUT) * 3 / 4, server.stop());
+        tokio::join!(stop, finish).0.expect("no timeout is needed");
+        assert_eq!(slots.available_permits(), app.service.budget.connections);
         node.close().await.unwrap();
     }
 

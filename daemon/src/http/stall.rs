@@ -18,7 +18,7 @@ use super::hangup::HangupDetector;
 use crate::limits::{
     ANSWER_STALL_TIMEOUT, CROWDED_STALL_TIMEOUT, CROWDED_STREAM_STALL_TIMEOUT,
     CROWDED_WATCH_STALL_TIMEOUT, HALF_CLOSED_IDLE_TIMEOUT, REVOKED_STALL_TIMEOUT,
-    STREAM_STALL_TIMEOUT, WATCH_STALL_TIMEOUT,
+    STOPPING_STALL_TIMEOUT, STREAM_STALL_TIMEOUT, WATCH_STALL_TIMEOUT,
 };
 use crate::service::{Caller, StreamDemand, StreamKind};
 
@@ -88,21 +88,43 @@ pub(super) struct Stall {
     demand: StreamDemand,
     /// Signals that a client is waiting for a connection.
     crowded: watch::Sender<()>,
+    stopping: watch::Sender<bool>,
+    has_had_request: bool,
 }
 
 impl Stall {
-    pub(super) fn new(demand: StreamDemand, crowded: watch::Sender<()>) -> Self {
+    pub(super) fn new(
+        demand: StreamDemand,
+        crowded: watch::Sender<()>,
+        stopping: watch::Sender<bool>,
+    ) -> Self {
         Self {
             timeouts: Timeouts::DEFAULT,
             pending: None,
             caller: None,
             demand,
             crowded,
+            stopping,
+            has_had_request: false,
         }
     }
 
     pub(super) fn begin(&mut self, pending: Option<Pending>) {
         (self.timeouts, self.pending) = (Timeouts::DEFAULT, pending);
+        self.has_had_request = true;
+    }
+
+    pub(super) fn has_had_request(&self) -> bool {
+        self.has_had_request
+    }
+
+    /// Resolves when a client that is stalled from now on would delay the server's stop.
+    pub(super) fn delays_stop(&self) -> impl Future<Output = ()> + use<> {
+        let stopping = self.stopping.clone();
+        async move {
+            sleep(STOPPING_STALL_TIMEOUT).await;
+            drop(stopping.subscribe().wait_for(|stopping| *stopping).await);
+        }
     }
 
     pub(super) fn respond(&mut self, timeouts: Timeouts, response: &mut Response) {
@@ -143,6 +165,7 @@ impl Stall {
         tokio::select! {
             () = sleep(self.timeouts.usual) => {}
             () = evicted => {}
+            () = self.delays_stop() => {}
             Some(()) = revoked => {}
         }
     }
@@ -290,7 +313,11 @@ mod tests {
         let (near, far) = duplex(16);
         let (guard, stall) = StallGuard::new(
             near,
-            Stall::new(StreamDemand::default(), watch::Sender::new(())),
+            Stall::new(
+                StreamDemand::default(),
+                watch::Sender::new(()),
+                watch::Sender::new(false),
+            ),
         );
         stall.lock().timeouts.usual = usual;
         (guard, far)
@@ -337,7 +364,11 @@ mod tests {
             let demand = StreamDemand::default();
             let stall = Stall {
                 timeouts,
-                ..Stall::new(demand.clone(), watch::Sender::new(()))
+                ..Stall::new(
+                    demand.clone(),
+                    watch::Sender::new(()),
+                    watch::Sender::new(false),
+                )
             };
             let mut expired = std::pin::pin!(stall.expire());
             assert!(

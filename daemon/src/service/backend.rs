@@ -40,7 +40,7 @@ pub(crate) struct Service {
     pub(super) id: PeerId,
     pub(crate) tokens: Arc<TokenStore>,
     pub(super) started: Instant,
-    pub(super) stopping: watch::Sender<bool>,
+    pub(crate) stopping: watch::Sender<bool>,
     /// When a failed authentication was last logged.
     pub(super) rejection_logged: Mutex<Option<Instant>>,
     /// Automatic outside a fleet, where databases have no settings.
