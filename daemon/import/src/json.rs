@@ -125,6 +125,9 @@ impl Reader<'_, '_> {
             }
             self.is_export &= fields.has("encoding") || fields.has("siblings");
             let report = &mut self.out.report;
+            if report.format.is_none() {
+                fields.check_unambiguous()?;
+            }
             let format = *report.format.get_or_insert_with(|| fields.format());
             fields.decode(format, &mut |message| report.note(position, message))
         });

@@ -61,9 +61,13 @@ impl<'a> Fields<'a> {
         self.find(name).is_some()
     }
 
+    fn peek(&self, name: &str) -> Option<&'a str> {
+        Some(self.0.get(self.find(name)?)?.1)
+    }
+
     fn has_number(&self, name: &str) -> bool {
-        let json = self.find(name).and_then(|at| self.0.get(at));
-        json.is_some_and(|(_, json)| json.trim_matches('"').parse::<f64>().is_ok())
+        self.peek(name)
+            .is_some_and(|json| json.trim_matches('"').parse::<f64>().is_ok())
     }
 
     fn take(&mut self, name: &str) -> Result<Option<&'a str>, String> {
@@ -116,6 +120,21 @@ impl<'a> Fields<'a> {
         } else {
             Format::Json
         }
+    }
+
+    /// Refuses to detect the format from a record that would be Consul's if its `flags` were a number. A wrong guess would store
+    /// the values in the wrong encoding.
+    pub(crate) fn check_unambiguous(&self) -> Result<(), String> {
+        let text_or_null = |name| serde_json::from_str::<Option<String>>(self.peek(name)?).ok();
+        let is_base64 = |text: Option<String>| base64("value", &text.unwrap_or_default()).is_ok();
+        if self.format() == Format::Json
+            && !self.has("encoding")
+            && text_or_null("flags").is_some()
+            && text_or_null("value").is_some_and(is_base64)
+        {
+            return Err("field \"flags\": expected a number; if this is not from consul, pass --format json".into());
+        }
+        Ok(())
     }
 
     pub(crate) fn decode(mut self, format: Format, note: Notes<'_>) -> Parsed {

@@ -418,9 +418,27 @@ fn foreign_fields_are_ignored_with_a_warning() {
         r#""encoding":"string""#,
         r#""encoding":7"#,
         r#""flags":["x"]"#,
+        r#""flags":null"#,
     ] {
         let lines = import(format!(r#"[{{"key":"a",{field},"value":"x"}}]"#));
         assert!(lines.len() == 2 && lines[0] == "/a=x", "{lines:?}");
+    }
+}
+
+#[test]
+fn consul_export_with_damaged_first_flags_is_refused_for_them() {
+    for flags in ["null", r#""none""#] {
+        let input = format!(
+            r#"[{{"key":"a","flags":{flags},"value":"eA=="}},{{"key":"b","flags":0,"value":"eA=="}}]"#
+        );
+        let lines = import(&input);
+        assert!(
+            lines[0].contains(r#"record 1: field "flags": expected a number"#),
+            "{lines:?}"
+        );
+        assert_eq!(lines[1..], ["/b=x"]);
+        let plain = import_with(&input, |options| options.format = Some(Format::Json));
+        assert_eq!(plain[..2], ["/a=eA==", "/b=eA=="]);
     }
 }
 
