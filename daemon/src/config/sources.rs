@@ -35,8 +35,11 @@ impl Settings {
                 .count();
             format!("line {line}: {}", message.replace('\n', " "))
         };
-        let table = DeTable::parse(text)
-            .map_err(|error| locate(error.span().unwrap_or_default().start, error.message()))?;
+        let table = DeTable::parse(text).map_err(|error| {
+            let offset = error.span().unwrap_or_default().start;
+            let advice = paste_advice(text, offset).unwrap_or_default();
+            locate(offset, &format!("{}{advice}", error.message()))
+        })?;
         let mut settings = Self::default();
         let mut entries = Vec::new();
         for (name, value) in table.into_inner() {
@@ -132,6 +135,27 @@ impl Settings {
     pub fn data_dir(&self) -> Option<&Path> {
         self.node.data_dir.given.as_deref()
     }
+}
+
+/// Names what copying from a web page or a document has left in the line of a syntax error.
+fn paste_advice(text: &str, offset: usize) -> Option<String> {
+    let start = text.get(..offset)?.rfind('\n').map_or(0, |end| end + 1);
+    let line = text.get(start..)?.lines().next()?;
+    if line.trim_start().starts_with("```") {
+        return Some("; remove the Markdown code fence".into());
+    }
+    line.chars().take_while(|c| *c != '#').find_map(|c| {
+        let advice = match c {
+            '\u{a0}' | '\u{202f}' => "use a plain space instead of the no-break space",
+            '‘' | '’' | '“' | '”' | '„' => {
+                "use a straight quote instead of the curly quote"
+            }
+            '\u{200b}'..='\u{200f}' | '\u{2060}' => "remove the invisible character",
+            _ if c.is_whitespace() && !c.is_ascii() => "use a plain space instead of",
+            _ => return None,
+        };
+        Some(format!("; {advice} U+{:04X}", u32::from(c)))
+    })
 }
 
 /// Removes the value that serde quotes in a type error, because it may be a secret.

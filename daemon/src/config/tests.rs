@@ -33,6 +33,23 @@ fn uncommented_template_sets_every_setting() {
 }
 
 #[test]
+fn syntax_errors_name_what_pasting_left_behind() {
+    for (line, cause) in [
+        ("log =\u{a0}'info'", "no-break space U+00A0"),
+        ("log = “info”", "curly quote"),
+        ("\u{200b}log = 'info'", "invisible character U+200B"),
+        ("```toml", "Markdown code fence"),
+    ] {
+        let text = format!("data_dir = '“\u{a0}'\n{line}\n");
+        let error = Settings::parse(&text, Path::new("")).unwrap_err();
+        assert!(
+            error.starts_with("line 2") && error.contains(cause),
+            "{error}"
+        );
+    }
+}
+
+#[test]
 fn former_names_are_aliases() {
     let file = |text| parse_raw(text, Path::new(""));
     for raw in [
