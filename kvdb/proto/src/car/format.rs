@@ -24,6 +24,8 @@ const LINK_PREFIX: [u8; 5] = [0xd8, 0x2a, 0x58, 0x25, 0x00];
 /// The DAG-CBOR map `{"roots": […], "version": 1}`, around its list.
 const HEADER_START: &[u8] = b"\xa2\x65roots";
 const HEADER_END: &[u8] = b"\x67version\x01";
+/// The map `{"version": 2}`, with which every file of that version begins.
+const VERSION_2_PRAGMA: &[u8] = b"\xa1\x67version\x02";
 const MAX_SECTION_BYTES: usize = CID_BYTES + MAX_BLOCK_BYTES;
 /// Enough for that length.
 const MAX_VARINT_BYTES: usize = 4;
@@ -79,7 +81,11 @@ impl<R: Read> CarReader<R> {
         let (at, roots) = (0, BTreeSet::new());
         let mut reader = Self { input, at, roots };
         let header = reader.section()?.ok_or(CarError::Truncated { bytes: 0 })?;
-        let cause = "an invalid header";
+        let cause = if header == VERSION_2_PRAGMA {
+            "a header of CAR version 2"
+        } else {
+            "an invalid header"
+        };
         reader.roots = read_roots(header).map_err(|_| CarError::Malformed { at, cause })?;
         Ok(reader)
     }

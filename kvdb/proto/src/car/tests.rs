@@ -122,6 +122,12 @@ fn block_of_another_author_needs_a_writer_that_builds_on_it() {
 }
 
 #[test]
+fn version_2_is_refused_by_name() {
+    let error = check(b"\x0a\xa1\x67version\x02", "").unwrap_err();
+    assert!(error.to_string().contains("CAR version 2"), "{error}");
+}
+
+#[test]
 fn oversized_section_is_refused_before_it_is_read() {
     for length in [&[0xff, 0xff, 0xff, 0x7f][..], &[0xff; 10]] {
         let file = [&file(&[])[..], length].concat();
