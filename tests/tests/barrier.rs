@@ -127,6 +127,27 @@ fn node_default_covers_redis_and_prefix_deletions() {
 }
 
 #[test]
+fn recursive_rm_waits_for_the_required_peers() {
+    let [a, mut b] = pair("sync");
+    for key in ["/p/1", "/q/1", "/r/1"] {
+        assert_eq!(
+            run(&a, &format!("put {key} v --require 2 --deadline 50s")).0,
+            0
+        );
+    }
+    let deleted = (0, "deleted=1\n".to_owned());
+    assert_eq!(run(&a, "rm -r /p --require 2 --deadline 50s"), deleted);
+    assert_eq!(run(&b, "get /p/1").0, 1);
+    b.kill();
+    // The second call finds no keys, but their deletion is still unconfirmed.
+    for _ in 0..2 {
+        let (code, text) = run(&a, "rm -r /q --require 2 --deadline 1s");
+        assert!(code == 4 && !text.contains("--request"), "{text}");
+    }
+    assert_eq!(run(&a, "rm -r /r --prefer 2 --deadline 2s"), deleted);
+}
+
+#[test]
 fn edge_replica_waits_for_a_holder() {
     let [mut member, mut edge] = [(); 2].map(|()| Node::new(program()));
     member.spawn_command(&mut member.server(&["up"]));

@@ -12,12 +12,31 @@ use ureq::http::Method;
 
 use crate::api::{PrefixDeleted, PurgeReport};
 use crate::url::Url;
-use crate::{ClientError, Database};
+use crate::{ClientError, Database, WriteOptions};
 
 impl Database {
     /// Deletes all keys below a prefix. `/a` covers `/a/b`, but not `/a`.
     pub fn delete_prefix(&self, prefix: &Prefix) -> Result<PrefixDeleted, ClientError> {
+        self.delete_prefix_with(prefix, &WriteOptions::default())
+    }
+
+    /// As [`Self::delete_prefix`], with a durability, a deadline for confirmation, or `attempt`. Refuses the other options.
+    pub fn delete_prefix_with(
+        &self,
+        prefix: &Prefix,
+        options: &WriteOptions,
+    ) -> Result<PrefixDeleted, ClientError> {
+        if options.condition.is_some()
+            || options.request.is_some()
+            || options.ttl.is_some()
+            || !options.seen.is_empty()
+        {
+            return Err(ClientError::bad_input(
+                "a prefix deletion takes no condition, request id, TTL or seen dots",
+            ));
+        }
         let url = self.url("/delete-prefix").with("prefix", prefix);
+        let url = url.query(&options.confirmation_query());
         self.client().call(Method::POST, &url)
     }
 

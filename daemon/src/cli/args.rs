@@ -606,7 +606,7 @@ pub(super) struct RmArgs {
     /// The key, a path such as /rack/7
     pub(super) key: String,
     /// Delete all keys below KEY, in batches; /a covers /a/b, but not /a
-    #[arg(short, long, conflicts_with_all = ["if_absent", "if_match", "seen", "request", "durability", "FleetWriteArgs"])]
+    #[arg(short, long, conflicts_with_all = ["if_absent", "if_match", "seen", "request", "durability"])]
     pub(super) recursive: bool,
     /// Do not ask on a terminal before deleting all keys
     #[arg(long, requires = "recursive")]

@@ -146,9 +146,10 @@ fn is_in_progress(report: &PurgeReport) -> bool {
 pub(super) fn rm_recursive(args: &RmArgs) -> Result<(), Failure> {
     let prefix = prefix(&args.key, &args.client, args.yes)?;
     let database = args.client.work_database()?;
+    let options = args.write.options(None);
     let progress = show_keys_left("deleting", &args.client);
     let (done, is_repeated) = repeat(&args.client.server, |is_repeated| {
-        Ok((database.delete_prefix(&prefix)?, is_repeated))
+        Ok((database.delete_prefix_with(&prefix, &options)?, is_repeated))
     })?;
     drop(progress);
     let (prefix, read) = (prefix.as_str(), &ReadOptions::default());

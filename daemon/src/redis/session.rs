@@ -27,6 +27,7 @@ use crate::problem::{Code, Outcome, Problem};
 use crate::service::budget::{Charge, Resource};
 use crate::service::grant::Target;
 use crate::service::purge;
+use crate::service::write::Write;
 
 /// The label in metrics of an unknown command or one with the wrong number of arguments.
 const NO_ROUTE: &str = "redis_none";
@@ -628,6 +629,14 @@ async fn flush(
     tracing::info!(target: "kvdb::audit", token, action = "redis_flushdb", %database, allowed = allowed.is_ok(), client, "admin request");
     allowed?;
     let caller = &caller.clone().for_change(Instant::now(), None, None);
-    purge::delete_prefix(caller, database, &Prefix::root()).await?;
+    let write = Write {
+        caller,
+        database: database.clone(),
+        durability: None,
+        request: None,
+        deadline: None,
+        attempt: false,
+    };
+    purge::delete_prefix(&write, &Prefix::root()).await?;
     Ok(Reply::OK)
 }

@@ -11,14 +11,15 @@ use super::auth::Caller;
 use super::budget::{Call, Resource};
 use super::errors::ReadProblem;
 use super::grant::Target;
+use super::write::Write;
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
 
 pub(crate) async fn delete_prefix(
-    caller: &Caller,
-    name: &DatabaseName,
+    write: &Write<'_>,
     prefix: &Prefix,
 ) -> Result<api::PrefixDeleted, Problem> {
+    let (caller, name) = (write.caller, &write.database);
     let service = caller.after_first_sync(None).await?.authorize_in(
         Scope::Write,
         name,
@@ -30,7 +31,7 @@ pub(crate) async fn delete_prefix(
         .await?;
     let deleted = caller
         .guard(name)
-        .delete_prefix(prefix, options(caller))
+        .delete_prefix(prefix, write.options(service)?)
         .await;
     let deleted = deleted.map_err(|it| service.problem(name, it))?;
     Ok(api::PrefixDeleted { deleted })

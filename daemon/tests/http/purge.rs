@@ -59,7 +59,7 @@ fn ambiguous_selections_delete_nothing() {
         &["purge", "/a/1", "--status"],
         &["rm", "-r", ""],
         &["rm", "-r", "/a", "--if-absent"],
-        &["rm", "-r", "/a", "--local"],
+        &["rm", "-r", "/a", "--durability", "buffered"],
     ];
     for args in commands {
         assert_eq!(node.kvdb(args, b"").status.code(), Some(2), "{args:?}");

@@ -7,6 +7,7 @@ use kvdb::{Key, Prefix};
 use kvdb_client::api;
 use utoipa_axum::routes;
 
+use super::options::{CONFIRMATION, write};
 use crate::config::Scope::{Admin, Write};
 use crate::http::call::Call;
 use crate::http::params::Kind::{Number, RequiredText, Text};
@@ -31,7 +32,9 @@ const DEFAULT_WAIT: Duration = Duration::from_secs(30);
 
 pub(super) fn all() -> Vec<Route> {
     vec![
-        route("delete_prefix", Write, routes!(delete_prefix)).with(&[DELETED]),
+        route("delete_prefix", Write, routes!(delete_prefix))
+            .with(&[DELETED])
+            .with(CONFIRMATION),
         route("purge", Admin, routes!(purge)).with(&[KEY, PREFIX, WAIT]),
         route("purge", Admin, routes!(purge_status)).with(&[WAIT]),
     ]
@@ -42,7 +45,7 @@ pub(super) fn all() -> Vec<Route> {
     responses((status = 200, body = api::PrefixDeleted)))]
 async fn delete_prefix(call: Call) -> Reply<api::PrefixDeleted> {
     let prefix = prefix(call.params.text(DELETED).unwrap_or_default())?;
-    service::delete_prefix(&call.caller, &call.database()?, &prefix)
+    service::delete_prefix(&write(&call)?, &prefix)
         .await
         .map(Json)
 }
