@@ -76,7 +76,8 @@ fn tickets_work_in_parallel() {
     });
     // CLI processes would start too far apart to race.
     let requests = requests.join(" --next ");
-    let script = format!("curl -sS --parallel --parallel-immediate --fail-early {requests}");
+    let script =
+        format!("curl --no-progress-meter --parallel --parallel-immediate --fail-early {requests}");
     for _ in 0..10 {
         home.laptop().running("peer").host.shell(&script);
     }

@@ -205,14 +205,23 @@ pub(super) fn exchange(a: &Machine, b: &Machine) {
     a.receives(&b.write());
 }
 
-/// Prints and returns the time until a write has arrived in each direction.
+/// The time from now until a write has arrived. It does not poll, since starting processes takes long on a busy machine.
+fn time_write(from: &Machine, to: &Machine) -> Duration {
+    let start = Instant::now();
+    let curl = format!("curl -sS --fail-with-body --noproxy '*' {API}/databases/notes/keys/timed");
+    let written = from.host.shell_output(&format!("{curl} -X PUT -d value"));
+    let dot = &serde_json::from_str::<Value>(&written).unwrap()["dot"];
+    to.host
+        .shell(&format!("{curl} -G -d at={dot} -d wait=60000"));
+    start.elapsed()
+}
+
+/// As [`exchange`]. Prints the time of each write, and returns the longer one.
 #[track_caller]
 pub(super) fn time_exchange(event: &str, a: &Machine, b: &Machine) -> Duration {
-    let start = Instant::now();
-    exchange(a, b);
-    let time = start.elapsed();
-    println!("{event}: writes arrived after {time:.1?}");
-    time
+    let [first, back] = [time_write(a, b), time_write(b, a)];
+    println!("{event}: writes arrived after {first:.1?}, and back after {back:.1?}");
+    first.max(back)
 }
 
 /// Checks the required time, right after an event. `moved` writes last, so only the event can make it redial.
