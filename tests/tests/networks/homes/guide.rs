@@ -18,6 +18,27 @@ fn guide_works_through_the_relay_alone() {
     follow_guide(Home::randomize_ports);
 }
 
+/// The last section needs a reachable peer, because nodes with a key cannot use `kvdb relay`.
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn group_with_a_network_key_works_through_a_public_peer() {
+    let net = Internet::new();
+    let homes = [net.home(), net.home()];
+    let start = |machine: Machine, flags: &str| {
+        std::fs::write(machine.host.node.path("key"), "5a".repeat(32)).unwrap();
+        machine.running(&format!("peer --p2p-network-key-file key {flags}"))
+    };
+    let server = start(net.server(), "");
+    let seed = format!("--p2p-bootstrap /ip4/{}/tcp/7071", server.host.address);
+    let [a, b] = homes.each_ref().map(|home| start(home.laptop(), &seed));
+    a.run("db create notes");
+    b.subscribe("notes");
+    exchange(&a, &b);
+    let ticket = a.run("share notes --leave-peers");
+    b.subscribe(&format!("--merge {ticket}"));
+    exchange(&a, &b);
+}
+
 /// Waits until a machine lists the subscriber `laptop` with this value.
 #[track_caller]
 fn wait_listed(machine: &Machine, field: &str, value: &str) {
@@ -57,6 +78,13 @@ fn follow_guide(configure: impl Fn(&Home)) {
     a.subscribe(&b.run("share photos --read-only"));
     a.exits(2, "put /cat picture --db photos");
 
+    // List and revoke tickets.
+    let revoked = a.run("share drafts");
+    let listed = a.run("tickets drafts");
+    a.run(&format!("tickets drafts --revoke {revoked}"));
+    assert_ne!(a.run("tickets drafts"), listed);
+    b.exits(2, &format!("subscribe {revoked}"));
+
     // Confirm a write on two peers.
     a.confirm(2);
     b.confirm(2);
@@ -65,7 +93,7 @@ fn follow_guide(configure: impl Fn(&Home)) {
     b.start(&peer("laptop"));
 
     // Check that a peer has caught up.
-    b.run("wait --db notes --timeout 60s");
+    b.run("wait --db notes --wait 60s");
     assert_eq!(b.run("get /todo --db notes"), "milk");
 
     homes[2].attach(&mut b);
