@@ -44,6 +44,7 @@ fn replacing_each_disk_once_the_previous_member_is_ready_loses_nothing() {
             fleet.start(node);
             fleet.until_exactly(60, |fleet| passes_probe(fleet, node));
             assert!(fleet.has_writes(node, db, &fleet.confirmed()));
+            assert!(fleet.is_ready(node, db), "no quorum counts this copy yet");
         }
         fleet.assert_readable(0, db);
     }

@@ -114,9 +114,11 @@ impl View<'_> {
         let (me, holders) = (&self.cx.me, self.cx.registry.holders(database));
         let is_behind = match self.databases.readiness(database) {
             Readiness::Ready | Readiness::Leaving => return false,
-            _ if self.databases.holding_is(database, Holding::has_caught_up)
-                && self.cx.is_healthy(self.cx.last)
-                && !self.cx.is_stuck() =>
+            // Only once its claim records the copy, because no quorum counts it before.
+            Readiness::Stale
+                if self.databases.holding_is(database, Holding::has_caught_up)
+                    && self.cx.is_healthy(self.cx.last)
+                    && !self.cx.is_stuck() =>
             {
                 false
             }
