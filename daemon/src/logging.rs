@@ -49,28 +49,43 @@ fn parse(filter: &str) -> Result<EnvFilter, ParseError> {
 /// Installs the global subscriber, unless the process already has one. The thread that logs a line also writes it, so the reader
 /// of standard error must keep up.
 pub fn init(config: &DaemonConfig) -> LogHandle {
-    install(config, std::io::stderr)
+    install(&config.base.log, config.log_format, std::io::stderr)
 }
 
 /// As [`init`], but no thread waits for standard error. A panic flushes the queue; flush it also before the process exits.
 pub(crate) fn init_queued(config: &DaemonConfig) -> std::io::Result<(LogHandle, Arc<Queue>)> {
     let queue = Queue::start()?;
     queue.clone().report_panics();
-    Ok((install(config, queue.clone()), Arc::new(queue)))
+    Ok((
+        install(&config.base.log, config.log_format, queue.clone()),
+        Arc::new(queue),
+    ))
+}
+
+/// As [`init_queued`], for a command without a configuration.
+pub(crate) fn init_plain() -> std::io::Result<Queue> {
+    let (queue, filter) = (Queue::start()?, std::env::var("KVDB_LOG"));
+    install(
+        filter.as_deref().unwrap_or("info"),
+        LogFormat::Text,
+        queue.clone(),
+    );
+    Ok(queue)
 }
 
 fn install(
-    config: &DaemonConfig,
+    filter: &str,
+    format: LogFormat,
     writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
 ) -> LogHandle {
     // The filter was validated with the configuration.
-    let filter = parse(&config.base.log).unwrap_or_default();
+    let filter = parse(filter).unwrap_or_default();
     let (filter, handle) = reload::Layer::new(filter);
     // Reporting a failed write to standard error would panic.
     let output = fmt::layer()
         .with_writer(journal::Prioritized(writer))
         .log_internal_errors(false);
-    let output = match config.log_format {
+    let output = match format {
         LogFormat::Text => output.with_ansi(std::io::stderr().is_terminal()).boxed(),
         LogFormat::Json => output.json().with_span_list(false).boxed(),
     };

@@ -57,6 +57,7 @@ pub mod internal {
     pub use crate::api::car::{Car, Dag, Imported};
     pub use crate::api::checksums::{ChecksumReport, Checksums};
     pub use crate::api::conversion::Conversions;
+    pub use crate::api::discovery::{addresses_settled, open_relay, path_to, reach};
     pub use crate::api::edge::{EdgeCopy, EdgeStore, is_connected};
     pub use crate::api::fleet::set_quorum_check;
     pub use crate::api::generations::{forget_drop, peer_generations};
@@ -83,7 +84,9 @@ pub mod internal {
     pub use crate::transport::{
         Exchange, OpenError as StreamError, predates_0_5, runs_0_5_or_later,
     };
+    pub use crate::transport::{RelayServer, has_ipv6};
     pub use kvdb_proto::clock::internal::Offset;
+    pub use kvdb_proto::internal::RelayAddress;
     pub use kvdb_proto::internal::car::CarError;
     pub use kvdb_proto::internal::{
         Authors, CopyPhase, CopyRecord, HeldDeletes, RebaseError, excluded_page, unsent_blocks,

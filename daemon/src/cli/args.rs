@@ -32,6 +32,9 @@ pub(super) enum Command {
     /// Run a standalone peer, which admits no node without a ticket
     #[command(after_help = help::PEER, mut_arg("fleet.name", |name| name.visible_alias("name")))]
     Peer(Box<RunArgs>),
+    /// Run a relay, which connects peers on different networks
+    #[command(after_help = super::relay::HELP)]
+    Relay(super::relay::RelayArgs),
     /// Print a ticket with which other peers can subscribe to a database
     #[command(after_help = groups::SHARE)]
     Share(groups::ShareArgs),

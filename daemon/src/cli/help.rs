@@ -9,7 +9,14 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
     (
         "Sharing",
-        &["share", "subscribe", "pause", "unsubscribe", "subscribers"],
+        &[
+            "share",
+            "subscribe",
+            "pause",
+            "unsubscribe",
+            "subscribers",
+            "relay",
+        ],
     ),
     (
         "Key",
@@ -88,7 +95,7 @@ fn page(command: Command) -> Command {
         .mut_subcommands(page);
     let shown = match command.get_name() {
         "up" => [COMMON_SETTINGS, JOIN_SETTINGS].concat(),
-        "peer" => COMMON_SETTINGS.to_vec(),
+        "peer" => [COMMON_SETTINGS, &["p2p.relay_address", "p2p.upnp"]].concat(),
         "move" => vec!["data_dir", "store.directories"],
         _ => return command,
     };

@@ -38,6 +38,7 @@ mod progress;
 mod purge;
 mod quarantine;
 mod recover;
+mod relay;
 mod reload;
 mod repeat;
 mod replicas;
@@ -94,6 +95,7 @@ fn execute(command: Command) -> Result<ExitCode, Failure> {
     match command {
         Command::Init(args) => serve::init(&args),
         Command::Run(args) => serve::run(*args),
+        Command::Relay(args) => relay::run(&args),
         Command::Peer(args) => serve::peer(*args),
         Command::Share(args) => groups::share(&args),
         Command::Subscribe(args) => groups::subscribe(&args),

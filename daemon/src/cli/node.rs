@@ -1,6 +1,6 @@
 //! The `peers` command.
 
-use kvdb_client::api::{Peer, PeerDatabase};
+use kvdb_client::api::{ConnectedPeer, Peer, PeerDatabase, PeersResponse};
 
 use super::args::{PeersArgs, ServerArgs};
 use super::failure::Failure;
@@ -19,15 +19,20 @@ pub(super) fn peers(args: &PeersArgs) -> Result<(), Failure> {
     if args.show.json {
         return print_json(&peers);
     }
+    // The client's released type lacks the paths.
+    let peers: PeersResponse = serde_json::to_value(&peers)
+        .and_then(serde_json::from_value)
+        .map_err(Failure::retry)?;
     print_peers(&peers.peers, &args.show.server)
 }
 
-fn print_peers(peers: &[Peer], server: &ServerArgs) -> Result<(), Failure> {
+fn print_peers(peers: &[ConnectedPeer], server: &ServerArgs) -> Result<(), Failure> {
     if !is_terminal() {
-        return print_lines(peers.iter().map(peer_line));
+        return print_lines(peers.iter().map(|it| peer_line(&it.peer)));
     }
     let mut table = Table::new([
         "PEER",
+        "PATH",
         "ADDRESS",
         ">CONNECTED",
         ">RTT",
@@ -35,10 +40,11 @@ fn print_peers(peers: &[Peer], server: &ServerArgs) -> Result<(), Failure> {
         "SYNCED",
     ]);
     let names = Names::fetch(server);
-    for peer in peers {
+    for ConnectedPeer { peer, path, .. } in peers {
         table.row([
             &names.peer(&peer.peer_id),
-            &address(peer),
+            &or(path.as_ref().map(|it| &it.kind), "-"),
+            &path.as_ref().map_or(address(peer), |it| &it.address),
             &age(peer.connected_seconds),
             &or(peer.round_trip_ms.map(|ms| format!("{ms:.1} ms")), "-"),
             &peer.misbehaviour,

@@ -213,7 +213,7 @@ pub(super) fn configuration(args: RunArgs) -> Result<DaemonConfig, Failure> {
         .map_err(|error| Failure::bad_input(format!("configuration: {error}")))
 }
 
-fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
+pub(super) fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -310,7 +310,7 @@ fn stopped_at_once() -> Failure {
     )
 }
 
-fn not_started(error: &StartError) -> Failure {
+pub(super) fn not_started(error: &StartError) -> Failure {
     // RocksDB and libp2p report only the text of an error number.
     let says = |errno| {
         let text = std::io::Error::from(errno).to_string();

@@ -283,6 +283,16 @@ fn network(
     };
     if mode == Mode::Peer && network.network_key.is_none() {
         network.allow.get_or_insert_default();
+        network.mdns = p2p.mdns.given.unwrap_or(p2p.discovery.get());
+    }
+    if mode == Mode::Peer && p2p.listen.given.is_none() && kvdb::internal::has_ipv6() {
+        let any = std::net::Ipv6Addr::UNSPECIFIED;
+        let ipv6: Vec<_> = network
+            .listen
+            .iter()
+            .filter_map(|it| it.replace(0, |_| Some(any.into())))
+            .collect();
+        network.listen.extend(ipv6);
     }
     if let Some(fleet) = fleet {
         if !p2p.enabled.get() {
@@ -305,6 +315,13 @@ fn discovery(p2p: &P2p, faults: &mut Faults) -> DiscoveryOptions {
     let mut options = DiscoveryOptions::default();
     options.enabled = p2p.discovery.get();
     options.relay = p2p.relay.get();
+    options.upnp = p2p.upnp.get();
+    if let Some(text) = p2p.relay_address.given.as_ref().filter(|it| !it.is_empty()) {
+        match text.parse::<kvdb::internal::RelayAddress>() {
+            Ok(relay) => options.relay_address = Some(relay.with_secret()),
+            Err(problem) => faults.add(&p2p.relay_address, HIDDEN, problem),
+        }
+    }
     options.open_relay = p2p.open_relay.get();
     let wanted = "must be a multiaddr such as /dns4/kv1.example.com/tcp/7071";
     options.advertise = faults.parse_all(&p2p.advertise, wanted);

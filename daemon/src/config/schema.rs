@@ -88,7 +88,7 @@ settings! {
         /// Enable replication.
         enabled: bool, default(true);
         /// Multiaddrs to listen on for peers.
-        /// [] allows outgoing connections only. A network key disables QUIC.
+        /// [] allows outgoing connections only. A network key disables QUIC. By default, `kvdb peer` listens on IPv6 too.
         listen: Vec<String>, value_name("MULTIADDR,..."),
             default(vec!["/ip4/0.0.0.0/tcp/7071".into(), "/ip4/0.0.0.0/udp/7071/quic-v1".into()]);
         /// Multiaddrs of peers to stay connected to.
@@ -112,6 +112,11 @@ settings! {
         /// Relay connections for peers, and accept relayed connections.
         /// Nodes behind NAT need this to reach each other.
         relay: bool, default(true);
+        /// The address that a `kvdb relay` has printed, through which other networks reach this peer.
+        /// Tickets carry it, so their bearers need no setting. The relay gets no data.
+        relay_address: String, secret(), flag("relay"), value_name("ADDRESS"), example(r#""...""#);
+        /// Ask the router to forward the peer port, by UPnP.
+        upnp: bool, default(false), switch("upnp");
         /// Relay even if this node admits any peer.
         /// Anyone who can connect may then use its bandwidth without limit.
         open_relay: bool, default(false);
@@ -129,8 +134,8 @@ settings! {
         /// Seconds for which an edge replica collects writes before it sends them.
         /// A call that waits for the fleet sends them at once. Other nodes ignore this.
         send_interval_seconds: u64, default(0), range(0, kvdb::internal::MAX_SEND_INTERVAL.as_secs());
-        /// Discover peers and advertise this node with mDNS.
-        /// Any host on the local network can then make this node dial.
+        /// Discover peers and advertise this node with mDNS; on for `kvdb peer` without a network key.
+        /// It uses the interfaces of p2p.listen. Any host there can then make this node dial.
         mdns: bool, default(false);
     }
 

@@ -32,6 +32,10 @@ pub fn template(data_dir: &Path) -> String {
             _ => setting.default_toml(),
         };
         lines.push(match value {
+            // `kvdb peer` has other defaults for these.
+            Some(value) if matches!(spec.key, "p2p.listen" | "p2p.mdns") => {
+                format!("# {name} = {value}\n")
+            }
             Some(value) => format!("{comment}{name} = {value}\n"),
             None => format!("# {name} = {}\n", spec.example.unwrap_or_default()),
         });

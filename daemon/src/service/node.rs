@@ -72,7 +72,8 @@ async fn status(caller: &Caller) -> Result<api::StatusResponse, Problem> {
         disk_by_database,
     } = storage_stats(service).await?;
     let disks = service.with_node(|node| Ok(node.disk_stats())).await?;
-    let peers = peers(caller).await?.peers;
+    let peers = peers(caller).await?.peers.into_iter();
+    let peers: Vec<_> = peers.map(|it| it.peer).collect();
     let fleet = match service.fleet() {
         Ok(fleet) => Some(fleet::status(fleet).await?),
         Err(_) => None,
@@ -214,7 +215,7 @@ fn directory(shard: ShardStatus, disks: &[DiskStats]) -> api::Directory {
     }
 }
 
-pub(crate) async fn peers(caller: &Caller) -> Result<api::Peers, Problem> {
+pub(crate) async fn peers(caller: &Caller) -> Result<api::PeersResponse, Problem> {
     let service = caller.authorize(Scope::Read)?;
     let peers = service.node.peers();
     let ids = peers
@@ -222,8 +223,11 @@ pub(crate) async fn peers(caller: &Caller) -> Result<api::Peers, Problem> {
         .flat_map(|peer| peer.databases.iter().map(|status| status.database))
         .collect();
     let names = service.databases().names_of(ids).await?;
-    let peers = peers.into_iter().map(|one| peer(&names, one)).collect();
-    Ok(api::Peers { peers })
+    let peers = peers.into_iter().map(|one| {
+        let path = kvdb::internal::path_to(&service.node, &one.peer).map(|it| it.to_string());
+        api::ConnectedPeer::new(peer(&names, one), path.as_deref())
+    });
+    Ok(peers.collect())
 }
 
 fn peer(names: &BTreeMap<DatabaseId, DatabaseName>, peer: PeerStatus) -> api::Peer {

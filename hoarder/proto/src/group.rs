@@ -6,6 +6,7 @@
 //!
 //! `tests.rs` is the model, and `docs/design/groups.md` has the reasons.
 
+mod addresses;
 mod clash;
 mod codec;
 mod declaration;

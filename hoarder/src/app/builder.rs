@@ -1,11 +1,12 @@
 //! Opens a node in one of the three modes.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvdb::internal::{RelayAddress, has_ipv6};
 use kvdb::{Multiaddr, NetworkKey, NetworkOptions, NodeConfig, NodeOptions};
 use multiaddr::Protocol;
 
@@ -32,6 +33,7 @@ pub struct Builder {
     listen: Option<SocketAddr>,
     name: Option<Result<MemberName, Error>>,
     options: Options,
+    relay: Option<Result<RelayAddress, Error>>,
     temporary: bool,
     is_peer: bool,
 }
@@ -45,6 +47,7 @@ impl Builder {
             listen: None,
             name: None,
             options: Options::default(),
+            relay: None,
             temporary: false,
             is_peer: false,
         }
@@ -57,10 +60,31 @@ impl Builder {
     }
 
     /// Runs a standalone peer that admits no node without a ticket, as `kvdb peer` does; see [`Kvdb::share`] and [`Kvdb::subscribe`].
+    /// It finds its fellow subscribers by mDNS, on the interfaces that it listens on.
     pub fn sharing(mut self) -> Self {
         self.is_peer = true;
-        self.config.base.network.get_or_insert_default();
+        let defaults = NetworkOptions {
+            mdns: true,
+            ..NetworkOptions::default()
+        };
+        self.config.base.network.get_or_insert(defaults);
         self.bootstrap = Ok(None);
+        self
+    }
+
+    /// Makes a [sharing](Self::sharing) node reachable through the `kvdb relay` that printed this address. Its tickets carry it.
+    pub fn relay(mut self, address: &str) -> Self {
+        self.relay = Some(
+            address
+                .parse()
+                .map_err(|error: &str| ErrorKind::Invalid.because(error)),
+        );
+        self
+    }
+
+    /// Asks the router to forward this node's port, by UPnP, so that peers on other networks can reach it.
+    pub fn upnp(mut self) -> Self {
+        self.config.discovery.upnp = true;
         self
     }
 
@@ -112,7 +136,8 @@ impl Builder {
         self
     }
 
-    /// Sets the address for peers, over TCP and QUIC. The default is `0.0.0.0:7071`, except that an edge replica only dials.
+    /// Sets the address for peers, over TCP and QUIC. The default is `0.0.0.0:7071`, and for a standalone peer also
+    /// `[::]:7071`. An edge replica only dials.
     pub fn listen(mut self, address: SocketAddr) -> Self {
         self.listen = Some(address);
         self
@@ -160,6 +185,9 @@ impl Builder {
     /// Repeating the call is safe.
     pub async fn open(mut self) -> Result<Kvdb, Error> {
         let name = self.name.transpose()?;
+        if let Some(relay) = self.relay.transpose()? {
+            self.config.discovery.relay_address = Some(relay.with_secret());
+        }
         let temporary = self.temporary.then(tempfile::tempdir).transpose();
         let temporary = temporary.map_err(|error| ErrorKind::Failed.because(error))?;
         if let Some(directory) = &temporary {
@@ -180,7 +208,12 @@ impl Builder {
         }
         if let Some(network) = network {
             let default = (!is_replica).then_some((Ipv4Addr::UNSPECIFIED, DEFAULT_PORT).into());
-            listen_on(network, self.listen.or(default));
+            let adds_ipv6 = self.listen.is_none() && bootstrap.is_none() && has_ipv6();
+            let ipv6 = adds_ipv6.then_some((Ipv6Addr::UNSPECIFIED, DEFAULT_PORT).into());
+            network.listen.clear();
+            for address in self.listen.or(default).into_iter().chain(ipv6) {
+                listen_on(network, address);
+            }
         }
         self.options.members.clear();
         let startup = Startup {
@@ -203,9 +236,7 @@ impl Builder {
     }
 }
 
-fn listen_on(network: &mut NetworkOptions, address: Option<SocketAddr>) {
-    network.listen.clear();
-    let Some(address) = address else { return };
+fn listen_on(network: &mut NetworkOptions, address: SocketAddr) {
     let (host, port) = (Multiaddr::from(address.ip()), address.port());
     network.listen.push(host.clone().with(Protocol::Tcp(port)));
     if network.network_key.is_none() {

@@ -168,6 +168,7 @@ impl Startup {
             );
             let started = Groups::start(node.clone(), name, has_key).await;
             groups = Some(started.map_err(|cause| FleetError::Start { cause })?);
+            kvdb::internal::addresses_settled(&node, self.node.discovery.upnp).await;
         } else {
             restrict_offline(&node)
                 .await

@@ -5,7 +5,9 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use hoarder_proto::join::{JoinRefusal, Request, Response, Roster, Token};
+use kvdb::internal::reach;
 use kvdb::{Multiaddr, Node, PeerId};
+use kvdb_proto::internal::first_hop;
 use tokio::time::{sleep, timeout};
 
 use super::JoinError;
@@ -64,7 +66,7 @@ async fn attempt(node: &Node, token: &Token, request: &Request) -> Result<Respon
     }
 }
 
-/// Connects to a node at the first of its addresses that works.
+/// Connects to a node at the first of its addresses that works, unless it is connected. Concurrent calls share their dials.
 pub(crate) async fn connect(
     node: &Node,
     issuer: PeerId,
@@ -74,14 +76,14 @@ pub(crate) async fn connect(
     for (rank, address) in (0..).zip(addresses) {
         dials.push(async move {
             sleep(DIAL_STAGGER * rank).await;
-            (address, node.probe(address.clone()).await)
+            (address, reach(node, issuer, address).await)
         });
     }
     let mut causes = Vec::new();
     while let Some((address, outcome)) = dials.next().await {
         match outcome {
             Ok(peer) if peer == issuer => return Ok(()),
-            Ok(_) => causes.push(format!("{address} leads to another node")),
+            Ok(_) => causes.push(format!("{} leads to another node", first_hop(address))),
             Err(error) => causes.push(error.to_string()),
         }
     }

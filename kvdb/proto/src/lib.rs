@@ -60,7 +60,10 @@ pub mod internal {
     }
 
     pub use crate::dead_values::last_dead_value;
-    pub use crate::discovery::privacy::{may_announce, may_route};
+    pub use crate::discovery::machine::{Change, apply_change, relay_statuses};
+    pub use crate::discovery::privacy::{may_announce, may_route, relay_of};
+    pub use crate::discovery::reach::{HostNetwork, Interface, first_hop, interleave, is_public};
+    pub use crate::discovery::relays::{RelayAddress, RelaySecret, RelayState, RelayStatus};
     pub use crate::edge::callers::{check_grant, needs_time, prepare_at_edge, prepare_standalone};
     pub use crate::edge::eviction::list::may_lack_selected;
     pub use crate::edge::eviction::survey::{Survey, SwitchSpace, space_for_switch};
@@ -97,6 +100,9 @@ pub mod internal {
     pub use crate::purge::late::{Late, LateSearch};
     pub use crate::replication::access::groups::{
         GroupRules, StreamNumber, Subscribers, group_rules, set_group_rules,
+    };
+    pub use crate::replication::access::relaying::{
+        Permit, RELAY_LOGIN, may_open_circuit, relays_of, set_relays,
     };
     pub use crate::replication::access::withheld::{is_withheld, replace_rules, withhold};
     pub use crate::verify::internal::verify_reporting;

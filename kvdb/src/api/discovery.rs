@@ -1,12 +1,17 @@
 //! A node's discovery calls.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::Path;
 
 use kvdb_proto::discovery::{DialFailure, Event};
+use libp2p::multiaddr::Protocol;
 use libp2p::{Multiaddr, PeerId};
 
 use super::node::Node;
-use crate::transport::NetHandle;
+use crate::OpenError;
+use crate::shards::identity;
+use crate::transport::{DialError, NetHandle, RelayServer};
 
 impl Node {
     /// Keeps a peer connected until [`Self::release_peer`], without waiting for the connection. The node tries `hints`, asks
@@ -25,7 +30,7 @@ impl Node {
     }
 
     /// The addresses that this node announces, best first and without its peer id: the advertised or listen addresses,
-    /// followed by relay circuits.
+    /// followed by relay circuits. That of [`DiscoveryOptions::relay_address`](kvdb_proto::discovery::DiscoveryOptions) includes its secret.
     pub fn dialable_addresses(&self) -> Vec<Multiaddr> {
         let net = self.inner().net();
         net.map(NetHandle::dialable_addresses).unwrap_or_default()
@@ -42,4 +47,48 @@ impl Node {
         let net = self.inner().net();
         net.map(NetHandle::dial_failures).unwrap_or_default()
     }
+}
+
+/// Connects to a peer at an address, unless it is connected. Returns the node there, which may be another.
+///
+/// # Errors
+/// The node has no network, or the peer or its relay is unreachable.
+pub async fn reach(node: &Node, peer: PeerId, address: &Multiaddr) -> Result<PeerId, DialError> {
+    node.inner()
+        .net()
+        .ok_or(DialError::Closed)?
+        .reach(peer, address)
+        .await
+}
+
+/// Waits briefly for the node's own relay and for UPnP, so that its first ticket has the addresses that work.
+pub async fn addresses_settled(node: &Node, upnp: bool) {
+    if let Some(net) = node.inner().net() {
+        net.settled(upnp).await;
+    }
+}
+
+/// The remote address or the circuit of a peer's connection.
+pub fn path_to(node: &Node, peer: &PeerId) -> Option<Multiaddr> {
+    node.inner().net()?.path_to(peer)
+}
+
+/// Opens a dedicated relay. Its identity, from which its secret follows, is kept in `directory`.
+///
+/// # Errors
+/// The identity cannot be read or stored, or an address cannot be used.
+pub async fn open_relay(
+    directory: &Path,
+    listen: &[SocketAddr],
+    host: Option<&str>,
+) -> Result<RelayServer, OpenError> {
+    std::fs::create_dir_all(directory).map_err(|error| OpenError::Identity {
+        path: identity::path(directory),
+        reason: error.to_string(),
+    })?;
+    let listen = listen
+        .iter()
+        .map(|it| Multiaddr::from(it.ip()).with(Protocol::Tcp(it.port())))
+        .collect();
+    Ok(RelayServer::bind(&identity::load_or_create(directory)?, listen, host).await?)
 }

@@ -9,7 +9,7 @@ mod conflicts;
 pub(crate) mod conversion;
 mod dag;
 pub(crate) mod database;
-mod discovery;
+pub(crate) mod discovery;
 pub(crate) mod edge;
 pub(crate) mod fleet;
 pub(crate) mod generations;

@@ -34,7 +34,9 @@ use crate::shards::{
     DatabaseInfo, EngineBackend, PlaceError, Shard, ShardStatus, Shards, Stores, identity,
 };
 use crate::store::{DiskUse, RocksStore, StoreOptions, allowed_files};
-use crate::transport::{DialError, GateControl, NetHandle, check_advertised, spawn_with};
+use crate::transport::{
+    DialError, GateControl, NetHandle, check_advertised, check_relay, spawn_with,
+};
 
 /// A wide listing reads all partitions at once, so they have their own slots, and this many times more.
 pub const PARTITION_STREAMS_FACTOR: usize = 4;
@@ -189,6 +191,7 @@ impl Node {
         // First what may be wrong or taken, so that nothing is made in vain.
         if let Some(network) = &network {
             network.check()?;
+            check_relay(network, &config.discovery)?;
             check_advertised(&config.discovery.advertise)?;
         }
         let health = HealthOptions::new(network.as_ref(), history.clone());

@@ -6,6 +6,7 @@ use std::time::Instant;
 use kvdb_proto::engine::history::HistoryOptions;
 use kvdb_proto::health::internal::GenerationCheck;
 use kvdb_proto::health::{FleetSample, Health, Monitor, Reason, Sample, sample_interval};
+use kvdb_proto::internal::RelayState;
 use kvdb_proto::limits::HEALTH_TIMEOUT;
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
@@ -37,7 +38,10 @@ impl HealthOptions {
         Self {
             history,
             exposed: network.and_then(exposed_address),
-            mdns: network.is_some_and(|network| network.mdns),
+            // A node that admits only subscribers has its peers in the rosters.
+            mdns: network.is_some_and(|it| {
+                it.mdns && it.allow.as_ref().is_none_or(|allow| !allow.is_empty())
+            }),
         }
     }
 }
@@ -141,6 +145,15 @@ impl HealthTask {
             sample = read.await.unwrap_or(sample);
         }
         if let Some(net) = &self.net {
+            for relay in net.relays() {
+                if let (true, RelayState::Failed(cause)) = (relay.is_own, relay.state) {
+                    let message = format!(
+                        "cannot use the relay at {}: {cause}; check that `kvdb relay` runs there and that its port is open",
+                        relay.address.location
+                    );
+                    sample.findings.add_node(Reason::SeedUnreachable, message);
+                }
+            }
             let probes = self.monitor.take_probes(self.started.elapsed());
             sample.network = timeout(HEALTH_TIMEOUT, net.observe(probes, is_standalone))
                 .await

@@ -19,6 +19,7 @@ use futures::stream::FuturesUnordered;
 use kvdb_proto::discovery::{Discovery, DiscoveryOptions, Event as DiscoveryEvent, address};
 use kvdb_proto::engine::types::EngineEvent;
 use kvdb_proto::engine::types::WriteError;
+use kvdb_proto::internal::Change;
 use kvdb_proto::replication::access::{Access, Policy};
 use kvdb_proto::replication::backend::{Backend, SnapshotView as _, read};
 use kvdb_proto::replication::gossip::GossipOptions;
@@ -167,6 +168,7 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
         backend,
         network,
         machine,
+        is_standalone: discovery.is_standalone,
         discovery: Discovery::new(me, discovery, dns_seeds),
         identified: false,
         links: BTreeMap::new(),
@@ -223,6 +225,7 @@ pub(super) struct Driver<B: Backend> {
     /// Handles read the acknowledgements. The lock is held for one call, never while its outputs are executed.
     machine: Arc<Mutex<NetMachine<OwnedSemaphorePermit>>>,
     discovery: Discovery,
+    is_standalone: bool,
     /// A peer has announced its addresses since the last status update.
     identified: bool,
     links: BTreeMap<PeerId, Link>,
@@ -402,6 +405,7 @@ impl<B: Backend> Driver<B> {
         self.status_pause = (STATUS_PAUSE + longer).min(MAX_STATUS_PAUSE);
         let mut shared = self.shared.lock();
         shared.set_peers(peers, self.started + now);
+        shared.paths = self.network.paths();
         shared.met = machine.sync_machine().met();
         let failures = machine.dial_failures();
         shared.dial_failures = failures.chain(self.discovery.failures()).collect();
@@ -782,6 +786,8 @@ impl<B: Backend> Driver<B> {
         self.publish_status_within(self.status_pause * pauses);
         match event {
             Event::Discovery(event) => self.discover(event),
+            Event::Change(change) => self.apply(change),
+            Event::Nearby(neighbour) => self.nearby(neighbour),
             Event::Announced(addresses) => self.shared.lock().announced = addresses,
             Event::Identified {
                 peer,
@@ -823,7 +829,11 @@ impl<B: Backend> Driver<B> {
                 self.shared.lock().listen.push(address);
             }
             Event::ListenEnded(address, cause) => {
-                tracing::warn!(%address, cause, "no longer listening");
+                if cause.is_some() {
+                    tracing::warn!(%address, cause, "no longer listening");
+                } else {
+                    tracing::info!(%address, "no longer listening");
+                }
                 self.shared
                     .lock()
                     .listen
@@ -859,6 +869,7 @@ impl<B: Backend> Driver<B> {
         }
         drop(machine);
         self.execute(outputs);
+        self.apply(Change::Policy);
         if let Some(before) = &listed {
             let now = self.now();
             dial_added_peers(&mut self.machine.lock(), &mut self.discovery, before, now);
@@ -889,6 +900,11 @@ impl<B: Backend> Driver<B> {
             Command::Call(call) => call(&mut self.machine.lock()),
             Command::Access(change, reply) => {
                 self.change_access(change);
+                let _ = reply.send(());
+            }
+            Command::Visit(relay, reply) => {
+                self.apply(Change::Visit(relay));
+                self.poll_discovery();
                 let _ = reply.send(());
             }
             Command::Probe(address, reply) => self.network.probe(address, reply),
@@ -973,6 +989,7 @@ impl<B: Backend> Driver<B> {
         let mut shared = self.shared.lock();
         shared.listen.clear();
         shared.announced.clear();
+        shared.relays.clear();
         shared.dial_failures.clear();
         shared.peers.clear();
     }

@@ -8,6 +8,7 @@ use crdt::snapshot::Purpose;
 use crdt::{DatabaseId, Dot, VersionVector};
 use kvdb_proto::discovery::{self, DialFailure};
 use kvdb_proto::health::NetworkSample;
+use kvdb_proto::internal::{RelayAddress, RelayStatus};
 use kvdb_proto::limits::CAUGHT_UP_GRACE;
 use kvdb_proto::replication::access::Policy;
 use kvdb_proto::replication::limits::LISTEN_WAIT;
@@ -50,6 +51,8 @@ pub enum DialError {
 pub(super) struct Shared {
     pub(super) listen: Vec<Multiaddr>,
     pub(super) announced: Vec<Multiaddr>,
+    pub(super) relays: Vec<RelayStatus>,
+    pub(super) paths: BTreeMap<PeerId, Multiaddr>,
     pub(super) dial_failures: Vec<DialFailure>,
     /// Signalled when `peers` may have new addresses.
     pub(super) identified: Arc<Notify>,
@@ -176,6 +179,8 @@ pub(super) enum Command {
         oneshot::Sender<Result<(), RepairFailure>>,
     ),
     Access(Box<dyn FnOnce(&mut Policy) + Send>, oneshot::Sender<()>),
+    /// Begins to use a ticket's relay, and replies once that has a status.
+    Visit(RelayAddress, oneshot::Sender<()>),
     Probe(Multiaddr, ProbeReply),
     Close(oneshot::Sender<()>),
 }
@@ -275,7 +280,14 @@ impl NetHandle {
     }
 
     pub(crate) fn dialable_addresses(&self) -> Vec<Multiaddr> {
-        self.shared.lock().announced.clone()
+        let shared = self.shared.lock();
+        let mut addresses = shared.announced.clone();
+        let direct = addresses.partition_point(|it| !discovery::address::is_relayed(it));
+        addresses.splice(
+            direct..direct,
+            shared.relays.iter().filter_map(RelayStatus::dialable),
+        );
+        addresses
     }
 
     pub(crate) fn dial_failures(&self) -> Vec<DialFailure> {

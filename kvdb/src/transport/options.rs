@@ -6,8 +6,10 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use kvdb_proto::discovery::DiscoveryOptions;
 use kvdb_proto::discovery::address::{ip, is_dialable, is_quic, is_relayed, is_websocket};
 use kvdb_proto::discovery::limits::MAX_DIRECT_ADDRESSES;
+use kvdb_proto::internal::RelayAddress;
 use kvdb_proto::replication::limits::{MAX_CONFIGURED_ADDRESSES, REBROADCAST_INTERVAL};
 use libp2p::multiaddr::Protocol;
 use libp2p::{Multiaddr, PeerId};
@@ -75,7 +77,7 @@ pub struct NetworkOptions {
     pub network_key: Option<NetworkKey>,
     /// Allow list of peers. Default: none, so any peer may connect.
     pub allow: Option<BTreeSet<PeerId>>,
-    /// Enables mDNS discovery and advertising. Any host on the local network can then trigger a dial; access control still
+    /// Enables mDNS on the interfaces that the node listens on. Any host on the local network can then trigger a dial; access control still
     /// applies. Default: off.
     pub mdns: bool,
     /// Interval between a database's announcements after a change, with 30 % jitter; it backs off while idle. 100 ms to 1 h,
@@ -283,6 +285,33 @@ pub(crate) fn check_advertised(addresses: &[Multiaddr]) -> Result<(), NetworkErr
         }
     }
     Ok(())
+}
+
+/// Checks that the node can use its dedicated relay, and that the relay would get no data.
+pub(crate) fn check_relay(
+    network: &NetworkOptions,
+    discovery: &DiscoveryOptions,
+) -> Result<(), NetworkError> {
+    let cause = match discovery.relay_address.as_ref().map(RelayAddress::of) {
+        Some(None) => "the relay's address must be the whole line that `kvdb relay` prints",
+        Some(_) if !discovery.relay => {
+            "a relay's address is set, but p2p.relay is off; remove one of them"
+        }
+        Some(_)
+            if network.network_key.is_some()
+                || network.allow.is_none()
+                || !discovery.is_standalone =>
+        {
+            "only `kvdb peer` without a network key can use `kvdb relay`; remove the relay's address, since any reachable peer or member relays"
+        }
+        Some(Some(relay)) if network.allow.iter().any(|it| it.contains(&relay.id)) => {
+            "the relay is in p2p.allow, which would give it this node's databases; remove it there"
+        }
+        _ => return Ok(()),
+    };
+    Err(NetworkError::Setup {
+        cause: cause.to_owned(),
+    })
 }
 
 /// libp2p listens with `SO_REUSEPORT`, so that two programs would share a TCP port without noticing, each getting some of

@@ -162,6 +162,13 @@ impl Pinger {
         }
     }
 
+    /// Pings every connection now, since its other end may have closed it while this host was offline.
+    pub(super) fn ping_all(&self) {
+        self.intervals
+            .values()
+            .for_each(|it| it.send_modify(|_| {}));
+    }
+
     /// A connected peer may have become a member.
     pub(super) fn policy_changed(&self) {
         for connection in self.idle.connections.lock().values() {
@@ -232,7 +239,8 @@ impl Idle {
 
     /// When the next ping is due; `None` unless that is in the future.
     fn due(&self, key: Key) -> Option<(Instant, Arc<Notify>)> {
-        if !self.gate.policy().is_standalone_link(&key.0) {
+        let policy = self.gate.policy();
+        if !policy.is_standalone_link(&key.0) && *policy.of(&key.0) != Access::Relay {
             return None;
         }
         let connections = self.connections.lock();

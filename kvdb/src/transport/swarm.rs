@@ -2,8 +2,12 @@
 
 mod dials;
 mod identity;
+mod lan;
+mod mdns;
 mod on_wake;
+mod paths;
 mod presence;
+mod upnp;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,7 +18,8 @@ use futures::FutureExt as _;
 use kvdb_proto::discovery::address::{ip, is_quic, is_relayed};
 
 use kvdb_proto::discovery::{self, DiscoveryOptions, Route};
-use kvdb_proto::replication::access::Policy;
+use kvdb_proto::internal::{Change, RelayAddress, relay_of};
+use kvdb_proto::replication::access::{Access, Policy};
 use kvdb_proto::replication::limits::{
     GOSSIP_FRAME_BYTES, MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER, MAX_GOSSIP_FRAME_MESSAGES,
     MAX_PENDING_OUTGOING, MAX_SUBSCRIPTIONS,
@@ -29,7 +34,7 @@ use libp2p::identity::Keypair;
 use libp2p::swarm::behaviour::toggle::Toggle;
 use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
 use libp2p::swarm::{ConnectionId, DialError, ListenError, NetworkBehaviour, Swarm, SwarmEvent};
-use libp2p::{Multiaddr, PeerId, connection_limits, dcutr, identify, mdns, relay};
+use libp2p::{Multiaddr, PeerId, connection_limits, dcutr, identify, relay};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinSet;
@@ -40,17 +45,22 @@ use super::gate::{Gate, GateControl, ProbeReply};
 use super::links::Links;
 use super::options::{DialOptions, NetworkError, NetworkOptions};
 use super::ping::{Pinger, Pong};
+use super::relay::log_in;
 use super::routing::{self, Routing};
 use super::stack;
 use super::throttle::Throttled;
 use super::twins;
 use dials::Dials;
 use identity::Identity;
+use lan::{Lan, LanEvent};
+pub(super) use mdns::Neighbour;
 use on_wake::OnWake;
-use presence::{Presence, relay_service};
+use paths::Paths;
+pub(super) use presence::relay_config;
+use presence::{Presence, direct_listeners, offer_quic};
 
 /// The protocol family, for identify.
-const FAMILY: &str = "kvdb/1";
+pub(super) const FAMILY: &str = "kvdb/1";
 /// Gossipsub passes over all topics and peers at this interval.
 const MESH_UPKEEP: Duration = Duration::from_secs(5);
 /// How long message ids are kept for deduplication.
@@ -60,15 +70,13 @@ const _: () = assert!(kvdb_proto::limits::MAX_OPEN_DATABASES <= MAX_SUBSCRIPTION
 /// Peers announce changes of their addresses at once, so this only repairs a lost announcement.
 const IDENTIFY_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Disables a timeout of libp2p.
-const NEVER: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
+pub(super) const NEVER: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
 
 #[derive(NetworkBehaviour)]
 struct Behaviour {
     limits: connection_limits::Behaviour,
     gossipsub: Throttled<gossipsub::Behaviour<gossipsub::IdentityTransform, Filter>>,
     identify: Identity,
-    mdns: Toggle<mdns::tokio::Behaviour>,
-
     routing: Toggle<Routing>,
     relay: Toggle<relay::Behaviour>,
     circuits: relay::client::Behaviour,
@@ -122,6 +130,10 @@ pub(super) enum Event {
     },
     /// Passed to the discovery machine.
     Discovery(discovery::Event),
+    /// The same.
+    Change(Change),
+    /// mDNS has found a node.
+    Nearby(Neighbour),
     /// A gossip message, for a verdict.
     Gossip {
         from: PeerId,
@@ -144,6 +156,10 @@ pub(super) struct Network {
     swarm: OnWake<Swarm<Gate<Behaviour>>>,
     dials: Dials,
     presence: Presence,
+    lan: Lan,
+    paths: Paths,
+    /// Each gives its relay, as an error if that has refused.
+    logins: JoinSet<Result<RelayAddress, RelayAddress>>,
     pub(super) pinger: Pinger,
     pub(super) event_loop: EventLoop,
     /// One swarm event can concern both machines.
@@ -185,11 +201,6 @@ impl Network {
         for peer in exempt {
             limits.bypass_peer_id(peer);
         }
-        let mdns = options
-            .mdns
-            .then(|| mdns::tokio::Behaviour::new(mdns::Config::default(), peer))
-            .transpose();
-        let mdns = mdns.map_err(|error| setup(format!("mDNS: {error}")))?;
         let agent = format!("kvdb/{}", env!("CARGO_PKG_VERSION"));
         let about_us = identify::Config::new_with_signed_peer_record(FAMILY.to_owned(), identity)
             .with_agent_version(agent)
@@ -199,13 +210,18 @@ impl Network {
             .with_cache_size(0);
         let restricted = options.allow.is_some() || options.network_key.is_some();
         let relays = discovery.relay && (restricted || discovery.open_relay);
+        let control = Arc::<GateControl>::default();
+        let (reserving, connecting) = (Arc::clone(&control), Arc::clone(&control));
+        let service = relay_config(
+            move |peer| reserving.policy().of(peer).replicates(),
+            move |peer| connecting.may_open_circuit(peer),
+        );
         let behaviour = Behaviour {
             limits,
             gossipsub: Throttled::new(gossipsub().map_err(setup)?),
             identify: Identity::new(about_us),
-            mdns: Toggle::from(mdns),
             routing: discovery.enabled.then(|| Routing::new(peer)).into(),
-            relay: relays.then(|| relay_service(peer)).into(),
+            relay: relays.then(|| relay::Behaviour::new(peer, service)).into(),
             circuits,
             hole_punching: dcutr::Behaviour::new(peer),
             stream: libp2p_stream::Behaviour::new(),
@@ -213,7 +229,7 @@ impl Network {
         };
         let config =
             libp2p::swarm::Config::with_tokio_executor().with_idle_connection_timeout(NEVER);
-        let gate = Gate::new(behaviour, peer);
+        let gate = Gate::new(behaviour, peer, control);
         let dials = Dials::default();
         let transport = gate.control().pausable(dials.wrap(transport));
         let mut swarm = Swarm::new(transport, gate, peer, config);
@@ -231,7 +247,8 @@ impl Network {
                 .map_err(|error| refused(chain(&error)))?;
         }
         let presence = Presence::new(discovery.advertise.clone());
-        let events = [Event::Announced(presence.announce(&mut swarm))].into();
+        let lan = Lan::new(peer, options, discovery);
+        let events = [Event::Announced(presence.announce(&mut swarm, &lan))].into();
         twins::serve(&swarm.behaviour().links, swarm.behaviour().control());
         Ok(Self {
             event_loop,
@@ -239,6 +256,9 @@ impl Network {
             swarm: OnWake::new(swarm),
             dials,
             presence,
+            lan,
+            paths: Paths::default(),
+            logins: JoinSet::new(),
             events,
             checks: JoinSet::new(),
             checked: BTreeMap::new(),
@@ -246,6 +266,10 @@ impl Network {
     }
 
     pub(super) fn set_policy(&mut self, policy: &Arc<Policy>) {
+        if self.gate().policy().allow != policy.allow {
+            // A neighbour that was ignored may be allowed now.
+            self.lan.restart(&direct_listeners(&self.swarm));
+        }
         self.gate().set_policy(Arc::clone(policy));
         self.event_loop.set_policy(Arc::clone(policy));
         self.pinger.policy_changed();
@@ -289,6 +313,17 @@ impl Network {
                     continue;
                 }
                 event = std::future::poll_fn(|cx| self.swarm.poll_item(cx)) => event,
+                Some(Ok(login)) = self.logins.join_next() => {
+                    match login {
+                        Ok(relay) => self.reserve(relay.id, relay.circuit()),
+                        Err(relay) => self.reservation_ended(relay.id),
+                    }
+                    continue;
+                }
+                event = self.lan.next(), if self.lan.is_followed => {
+                    self.lan_event(event);
+                    continue;
+                }
             };
             self.track_connections(&event);
             self.track_presence(&event);
@@ -296,6 +331,34 @@ impl Network {
                 .extend(for_discovery(&event).map(Event::Discovery));
             self.events.extend(translate(event));
         }
+    }
+
+    fn lan_event(&mut self, event: LanEvent) {
+        match event {
+            LanEvent::Found(neighbour) => self.events.push_back(Event::Nearby(neighbour)),
+            LanEvent::Expired(lost) => self.events.push_back(Input::Lost(lost).into()),
+            LanEvent::Mapped => self.announce(),
+            LanEvent::Moved => {
+                tracing::info!("this host's network has changed");
+                for connection in self.paths.stranded(&self.lan.host.borrow()) {
+                    self.swarm.close_connection(connection);
+                }
+                self.pinger.ping_all();
+                self.lan.restart(&direct_listeners(&self.swarm));
+                self.announce();
+                self.events.push_back(Event::Change(Change::Network));
+            }
+        }
+    }
+
+    /// See [`Lan::track`].
+    pub(super) fn track(&mut self, neighbour: Neighbour) -> Vec<(PeerId, Multiaddr)> {
+        self.lan.track(neighbour)
+    }
+
+    /// See [`Paths::in_use`].
+    pub(super) fn paths(&self) -> BTreeMap<PeerId, Multiaddr> {
+        self.paths.in_use()
     }
 
     fn track_connections(&mut self, event: &SwarmEvent<BehaviourEvent>) {
@@ -307,6 +370,8 @@ impl Network {
                 ref endpoint,
                 ..
             } => {
+                self.paths
+                    .add(id, peer_id, endpoint, &self.lan.host.borrow());
                 let mut links = self.links().to(peer_id).into_iter();
                 if let Some(link) = links.find(|link| link.1 == id) {
                     self.pinger.connected(
@@ -326,13 +391,19 @@ impl Network {
                 peer_id,
                 connection_id,
                 ..
-            } => self.pinger.closed(peer_id, connection_id),
+            } => {
+                self.paths.remove(connection_id);
+                self.pinger.closed(peer_id, connection_id);
+            }
             SwarmEvent::Behaviour(BehaviourEvent::Identify(identify::Event::Received {
                 peer_id,
                 connection_id: id,
                 ref info,
             })) => {
                 self.links().identified(peer_id, id, &info.agent_version);
+                if *self.gate().policy().of(&peer_id) == Access::Relay {
+                    offer_quic(&mut self.swarm, &info.observed_addr);
+                }
                 let direct = self.swarm.listeners().filter(|it| !is_relayed(it));
                 let own: Vec<_> = direct.filter_map(ip).collect();
                 self.pinger
@@ -366,16 +437,36 @@ impl Network {
             }
             SwarmEvent::NewListenAddr { address, .. }
             | SwarmEvent::ExpiredListenAddr { address, .. }
-                if !is_relayed(address) => {}
-            SwarmEvent::ExternalAddrConfirmed { .. } | SwarmEvent::ExternalAddrExpired { .. } => {}
+                if !is_relayed(address) =>
+            {
+                self.lan.restart(&direct_listeners(&self.swarm))
+            }
+            SwarmEvent::ExternalAddrConfirmed { address } => self
+                .events
+                .extend(relay_of(address).map(|it| Event::Change(Change::Reserved(it)))),
+            SwarmEvent::ExternalAddrExpired { .. } => {}
             _ => return,
         }
-        let addresses = self.presence.announce(&mut self.swarm);
+        self.announce();
+    }
+
+    fn announce(&mut self) {
+        let addresses = self.presence.announce(&mut self.swarm, &self.lan);
         self.events.push_back(Event::Announced(addresses));
     }
 
     /// Asks a relay to accept connections for this node.
     pub(super) fn reserve(&mut self, relay: PeerId, circuit: Multiaddr) {
+        if let Some(relay) = RelayAddress::of(&circuit) {
+            let links = self.links();
+            self.logins.spawn(async move {
+                match log_in(&links, &relay).await {
+                    Some(()) => Ok(relay),
+                    None => Err(relay),
+                }
+            });
+            return;
+        }
         match self.swarm.listen_on(circuit) {
             Ok(listener) => self.presence.reserved(listener, relay),
             Err(_) => self.reservation_ended(relay),
@@ -692,8 +783,6 @@ fn translate_behaviour(event: BehaviourEvent) -> Option<Event> {
             return None;
         }
         BehaviourEvent::Routing(event) => Event::Discovery(event),
-        BehaviourEvent::Mdns(mdns::Event::Discovered(found)) => Event::from(Input::Found(found)),
-        BehaviourEvent::Mdns(mdns::Event::Expired(lost)) => Event::from(Input::Lost(lost)),
         _ => return None,
     })
 }

@@ -1,6 +1,6 @@
 //! A node in several groups tells each only of that group's relays.
 
-use harness::{Node, loopback, wait_for};
+use harness::{Node, Process, loopback, program, wait_for};
 
 use super::{peers, run, start, subscribe};
 
@@ -85,4 +85,38 @@ fn subscribers_that_cannot_dial_each_other_connect_through_their_groups_relay() 
     }
     run(&a, "put /k x --require 3 --deadline 1m");
     assert!(a.counter("connections_relayed") > 0);
+}
+
+#[test]
+fn newcomers_meet_at_a_dedicated_relay_that_other_groups_do_not_learn() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut command = harness::command(program());
+    command.args(["relay", "--listen", "127.0.0.1:0", "--data-dir"]);
+    let mut relay = Process::piped(command.arg(directory.path()));
+    let address = relay.read_line().unwrap();
+    let [mut issuer, mut a, mut b, outsider] = peers();
+    issuer.set("KVDB_P2P_RELAY_ADDRESS", &address);
+    for node in [&mut issuer, &mut a, &mut b] {
+        hide(node);
+    }
+    subscribe(&a, &run(&issuer, "share notes"));
+    issuer.stop();
+    hide(&mut a);
+    subscribe(&b, &run(&a, "share notes"));
+    hide(&mut b);
+    run(&a, "put /k x --require 2 --deadline 1m");
+
+    subscribe(&a, &run(&outsider, "share work"));
+    run(&a, "put /k x --db work --require 2 --deadline 1m");
+    let ticket = run(&a, "share work");
+    let ticket: hoarder_proto::internal::group::Ticket = ticket.parse().unwrap();
+    let seen = format!(
+        "{:?}{}{}",
+        ticket.addresses,
+        known(&outsider),
+        outsider.log()
+    );
+    assert!(!seen.contains(address.split('/').nth(6).unwrap()), "{seen}");
+    let secret = address.trim().rsplit('/').next().unwrap();
+    assert!(!(known(&a) + &a.log() + &issuer.log()).contains(secret));
 }

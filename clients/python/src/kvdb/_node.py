@@ -60,7 +60,7 @@ class NodeClient(Client):
         console's static files. On Linux, the port stays reserved while `url` is valid, even if the node dies; elsewhere,
         it is free as soon as the node dies. Another user can then take it and receive requests, so close further clients
         first. The token, the invitation and the settings are passed in the node's environment, which only the same user
-        and root can read. By default, only `start_peer` opens a peer port, and no node uses mDNS.
+        and root can read. By default, only `start_peer` opens a peer port and uses mDNS.
 
     Attributes:
         url: The node's URL, for further clients. It changes at every start, and is valid until `close`, or the end of
@@ -149,7 +149,9 @@ def start_peer(
     directory: str | os.PathLike[str],
     *,
     database: str = "default",
-    listen: str = "0.0.0.0:7071",
+    listen: str | None = None,
+    relay: str | None = None,
+    upnp: bool = False,
     name: str | None = None,
     durability: str | None = None,
     history_age: Duration | None = None,
@@ -159,13 +161,20 @@ def start_peer(
 ) -> NodeClient:
     """Starts a standalone peer, which admits no node without a ticket, and returns its client. Otherwise it is like `start`.
 
-    `listen` is the IP address and port for other peers, and `name` is what they call this one; by default the host name.
+    `listen` is the IP address and port for other peers; by default port 7071 on all interfaces. Peers on other networks
+    connect through `relay`, the address that `kvdb relay` prints, or through a port that `upnp` maps on the router.
+    `name` is what they call this peer; by default the host name.
     `durability` is the default of all writes. With `require(2)`, a write waits until a second subscriber has it on disk.
     """
     if "p2p.listen" in checked_keys(settings):
         raise ValueError("remove p2p.listen from settings, and use the argument `listen`")
-    arguments = ["peer", f"--p2p-listen={multiaddrs(listen)}", *history_flags(history_age, history_mib)]
-    return Launch(directory, database, timeout, settings, name=name, durability=durability).standalone(arguments)
+    arguments = ["peer", *history_flags(history_age, history_mib)]
+    if listen is not None:
+        arguments.append(f"--p2p-listen={multiaddrs(listen)}")
+    if upnp:
+        arguments.append("--upnp")
+    launch = Launch(directory, database, timeout, settings, name=name, durability=durability)
+    return launch.standalone(arguments, {"KVDB_P2P_RELAY_ADDRESS": relay} if relay else None)
 
 
 def history_flags(age: Duration | None, mib: int | None) -> list[str]:
@@ -331,13 +340,13 @@ class Launch:
             process.stop()
             time.sleep(4 * POLL_INTERVAL)
 
-    def standalone(self, arguments: Sequence[str]) -> NodeClient:
+    def standalone(self, arguments: Sequence[str], variables: Mapping[str, str] | None = None) -> NodeClient:
         try:
             self.refuse_member()
             if self.has(REPLICA_FILE):
                 raise self.error("the directory belongs to an edge replica; use kvdb.start_replica")
             self.prepare_directory()
-            return self.run([*arguments, f"--databases={self._database}"], {})
+            return self.run([*arguments, f"--databases={self._database}"], variables or {})
         except OSError as error:
             raise self.error(str(error)) from error
 

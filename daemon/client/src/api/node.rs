@@ -137,6 +137,59 @@ pub struct Peers {
     pub peers: Vec<Peer>,
 }
 
+/// The connected peers, with the paths to them.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct PeersResponse {
+    pub peers: Vec<ConnectedPeer>,
+}
+
+impl FromIterator<ConnectedPeer> for PeersResponse {
+    fn from_iter<I: IntoIterator<Item = ConnectedPeer>>(peers: I) -> Self {
+        Self {
+            peers: peers.into_iter().collect(),
+        }
+    }
+}
+
+/// A peer and the path to it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ConnectedPeer {
+    #[serde(flatten)]
+    pub peer: Peer,
+    /// Absent up to release 0.6.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path: Option<PeerPath>,
+}
+
+impl ConnectedPeer {
+    /// A peer whose connection has this remote multiaddr.
+    #[must_use]
+    pub fn new(peer: Peer, address: Option<&str>) -> Self {
+        let path = address.map(|address| PeerPath {
+            address: address.split("/p2p").next().unwrap_or(address).to_owned(),
+            kind: if address.contains("/p2p-circuit") {
+                "relayed"
+            } else {
+                "direct"
+            }
+            .to_owned(),
+        });
+        Self { peer, path }
+    }
+}
+
+/// The path of the connection in use.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct PeerPath {
+    /// The multiaddr of the remote end, or of the relay.
+    pub address: String,
+    /// `direct` or `relayed`.
+    pub kind: String,
+}
+
 /// A connected peer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Peer {

@@ -60,8 +60,8 @@ async fn conditions(call: Call) -> Reply<api::Health> {
 }
 
 /// Lists the connected peers.
-#[utoipa::path(get, path = "/v1/peers", responses((status = 200, body = api::Peers)))]
-async fn peers(call: Call) -> Reply<api::Peers> {
+#[utoipa::path(get, path = "/v1/peers", responses((status = 200, body = api::PeersResponse)))]
+async fn peers(call: Call) -> Reply<api::PeersResponse> {
     node::peers(&call.caller).await.map(Json)
 }
 

@@ -9,7 +9,6 @@ use crdt::{DatabaseId, DatabaseName, Signer, Verifier, VersionVector};
 use kvdb_proto::internal::{GroupRules, StreamNumber, Subscribers};
 use kvdb_proto::replication::internal::PeerStates;
 use kvdb_proto::{Multiaddr, PeerId};
-use multiaddr::Protocol;
 
 use super::codec::RECORD_VERSION;
 use super::declaration::{CopyReview, LocalCopy, block_rules};
@@ -23,7 +22,7 @@ use super::{
 };
 use crate::Moment;
 use crate::join::{InvitationProof, InvitationSecret};
-use crate::limits::{MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_INVITATIONS, MAX_TTL};
+use crate::limits::{MAX_INVITATIONS, MAX_TTL};
 use crate::wire::WireError;
 
 /// What a group needs from its node.
@@ -326,22 +325,13 @@ impl Group {
 
     /// This node's addresses, without those through a relay that it knows only from another group.
     fn dialable(&self, addresses: &[Multiaddr], host: &Host<'_>) -> Vec<Multiaddr> {
-        let rights = self.roster().rights();
-        let is_private = |part| match part {
-            Protocol::P2p(relay) => {
-                !rights.contains_key(&relay)
-                    && !host
-                        .peers
-                        .connections
-                        .get(&relay)
-                        .is_some_and(|it| it.is_listed)
-            }
-            _ => false,
+        let is_listed = |peer: &PeerId| {
+            host.peers
+                .connections
+                .get(peer)
+                .is_some_and(|it| it.is_listed)
         };
-        let fitting = addresses
-            .iter()
-            .filter(|it| it.len() <= MAX_ADDRESS_BYTES && !it.iter().any(is_private));
-        fitting.take(MAX_ADDRESSES).cloned().collect()
+        super::addresses::dialable(addresses, self.roster(), is_listed)
     }
 
     /// Adds this group to the node's access rules.
@@ -355,6 +345,15 @@ impl Group {
             exchanged: self.streams().collect(),
             ..block_rules(self.roster())
         };
+        if self.record.phase != Phase::Left && right != Right::Removed {
+            for relay in super::addresses::relays(self.roster()) {
+                rules
+                    .relays
+                    .entry(relay)
+                    .or_default()
+                    .extend(self.others().keys());
+            }
+        }
         if subscribers.readmitted.contains(&self.me) {
             Arc::make_mut(&mut rules.ended_writers).extend(subscribers.cutoffs.keys());
         }

@@ -120,7 +120,7 @@ pub fn ranked<'a>(addresses: impl IntoIterator<Item = &'a Multiaddr>) -> Vec<Mul
     let (mut direct, mut relayed) = (Vec::new(), Vec::new());
     for address in all {
         let (list, limit) = if is_relayed(&address) {
-            (&mut relayed, MAX_RELAYS)
+            (&mut relayed, 2 * MAX_RELAYS)
         } else {
             (&mut direct, MAX_DIRECT_ADDRESSES)
         };
@@ -128,6 +128,8 @@ pub fn ranked<'a>(addresses: impl IntoIterator<Item = &'a Multiaddr>) -> Vec<Mul
             list.push(address);
         }
     }
+    relayed.sort_by_key(|address| !super::reach::is_public(address));
+    relayed.truncate(MAX_RELAYS);
     direct.append(&mut relayed);
     direct
 }

@@ -23,6 +23,8 @@ pub(super) struct Dialer {
     known: Vec<Multiaddr>,
     /// Addresses from the latest lookup, kept apart so that a false report cannot displace the others.
     reported: Vec<Multiaddr>,
+    /// The circuits through the dedicated relays that are ready.
+    pub(super) circuits: Vec<Multiaddr>,
     /// The rest of the current round.
     queue: VecDeque<Multiaddr>,
     pending: BTreeSet<Multiaddr>,
@@ -72,6 +74,9 @@ impl Dialer {
         let (circuits, mut plan): (Vec<_>, Vec<_>) = all.partition(is_relayed);
         let at = plan.len().min(BEFORE_CIRCUITS);
         plan.splice(at..at, circuits);
+        plan.retain(|at| !self.circuits.contains(at));
+        let at = plan.len().min(1);
+        plan.splice(at..at, self.circuits.iter().cloned());
         plan.into()
     }
 
@@ -107,6 +112,20 @@ impl Dialer {
     /// Resets the backoff and allows a round at `at`.
     pub(super) fn reset(&mut self, at: Moment) {
         (self.rounds, self.next_round, self.since) = (0, at, at);
+    }
+
+    /// Begins anew on another network, without waiting for the dials on the old one. The absence goes on.
+    pub(super) fn restart(&mut self, now: Moment) {
+        self.queue.clear();
+        self.pending.clear();
+        (self.rounds, self.next_round) = (0, now);
+    }
+
+    /// Dials an address that has just become usable, and ends the backoff.
+    pub(super) fn try_first(&mut self, address: Multiaddr, at: Moment) {
+        self.queue.retain(|it| *it != address);
+        self.queue.push_front(address);
+        (self.rounds, self.next_round, self.next_attempt) = (0, at, at);
     }
 
     /// How long the peer has been missing.

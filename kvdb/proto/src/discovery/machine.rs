@@ -14,6 +14,9 @@ use super::limits::{
     DISCOVERED_PEERS, MAX_CANDIDATES, MAX_DIALS, MAX_DISCOVERED_PEERS, MAX_RELAYS,
     PEERS_PER_DATABASE, PRUNE_AFTER, SMALL_NETWORK,
 };
+use super::privacy::relay_of;
+use super::reach::{Reach, is_public};
+use super::relays::{REFUSED, RelayAddress, RelayState, RelayStatus, Relays};
 use super::seeds::Seeds;
 use super::{Action, DialFailure, DiscoveryOptions, Event, REJECTED, Replication, Route, Timer};
 use crate::limits::REMEMBERED_REDIAL;
@@ -24,6 +27,7 @@ const MIN_KEPT_REDIAL: Moment = Moment::from_millis(100);
 const MAX_KEPT_REDIAL: Moment = Moment::from_secs(5);
 /// A kept standalone peer may stay away for weeks, and dials by itself when it returns.
 const MAX_ABSENT_REDIAL: Moment = Moment::from_secs(300);
+const RELAY_REDIAL: Backoff = Backoff::new(MIN_KEPT_REDIAL, Moment::from_secs(10));
 const REDIAL: Backoff = Backoff::new(REMEMBERED_REDIAL, MAX_REDIAL);
 /// Between attempts to replace a relayed connection with a direct one.
 const UPGRADE: Backoff = Backoff::new(Moment::from_secs(5), Moment::from_secs(60));
@@ -39,6 +43,8 @@ const SEEDS_FIRST: Moment = Moment::from_millis(200);
 /// The same while a seed is being dialled at one of the peer's addresses. A handshake takes about five round trips.
 const SEED_HANDSHAKE: Moment = Moment::from_secs(2);
 const RESERVE_AGAIN: Moment = Moment::from_secs(5);
+/// A reservation that was granted ends with its connection, and the relay may have another.
+const RESERVE_LOST: Moment = Moment::from_millis(500);
 const SEARCH_GAP: Moment = Moment::from_millis(200);
 /// Between lookups of missing peers. One lookup finds up to 20 of them, and costs as many requests.
 const LOOKUP_GAP: Moment = Moment::from_millis(50);
@@ -53,7 +59,84 @@ enum Relay {
     NotOffered,
     /// A reservation may be requested from this time on.
     Offered(Moment),
-    Reserved,
+    Reserved {
+        is_public: bool,
+        is_confirmed: bool,
+    },
+}
+
+impl Relay {
+    fn is_reserved(&self) -> bool {
+        matches!(self, Self::Reserved { .. })
+    }
+}
+
+/// An input to [`Discovery`] that the released [`Event`] lacks.
+#[derive(Debug)]
+pub enum Change {
+    /// The access policy has changed, and perhaps the groups' relays.
+    Policy,
+    /// One of the host's addresses, links or default routes has changed.
+    Network,
+    /// A node has announced these addresses on the local network.
+    Nearby(PeerId, Vec<Multiaddr>),
+    /// A ticket names this relay.
+    Visit(RelayAddress),
+    /// A relay has accepted the reservation.
+    Reserved(PeerId),
+}
+
+/// As [`Discovery::handle`].
+pub fn apply_change(
+    discovery: &mut Discovery,
+    change: Change,
+    node: &dyn Replication,
+    now: Moment,
+) {
+    match change {
+        Change::Policy => {}
+        Change::Network => {
+            discovery.seeds.hurry(now);
+            discovery
+                .peers
+                .values_mut()
+                .for_each(|it| it.dialer.restart(now));
+        }
+        Change::Nearby(id, addresses) => discovery.nearby(id, &addresses, now),
+        Change::Visit(relay) => discovery.relays.visit(relay, now),
+        Change::Reserved(relay) => discovery.reserved(relay, node, now),
+    }
+    discovery.wake = Some(now);
+}
+
+/// The dedicated relays as of the last poll, with the node's own first.
+pub fn relay_statuses(discovery: &Discovery) -> Vec<RelayStatus> {
+    let own = discovery.options.own_relay();
+    let statuses = discovery.relays.used.iter().filter_map(|(id, addresses)| {
+        let peer = discovery.peers.get(id)?;
+        let state = match &peer.dialer.failure {
+            _ if peer.holds_reservation() => RelayState::Ready,
+            Some((_, cause)) => RelayState::Failed(cause.clone()),
+            None => RelayState::Connecting,
+        };
+        let is_own = addresses.first() == own.as_ref();
+        let dialled = discovery
+            .session(id)
+            .and_then(|it| it.connections.dialled())
+            .map(without_peer);
+        let working = addresses
+            .iter()
+            .find(|it| !is_own && Some(&it.location) == dialled.as_ref());
+        let address = working.or(addresses.first())?.clone();
+        Some(RelayStatus {
+            address,
+            is_own,
+            state,
+        })
+    });
+    let mut statuses: Vec<_> = statuses.collect();
+    statuses.sort_by_key(|it| !it.is_own);
+    statuses
 }
 
 /// The state of a connected peer.
@@ -84,6 +167,32 @@ impl Peer {
         self.kept || self.saved
     }
 
+    fn holds_reservation(&self) -> bool {
+        matches!(
+            self.session,
+            Some(Session {
+                relay: Relay::Reserved {
+                    is_confirmed: true,
+                    ..
+                },
+                ..
+            })
+        )
+    }
+
+    /// Where others can reach the peer as a relay. A subscriber on this node's LAN may also have a public address.
+    fn relay_location(&self, is_subscriber: bool) -> Option<&Multiaddr> {
+        let dialled = self.session.as_ref()?.connections.dialled();
+        let public = self
+            .dialer
+            .known()
+            .iter()
+            .find(|it| Reach::of(it) == Reach::Public);
+        public
+            .filter(|_| is_subscriber && self.is_direct())
+            .or(dialled)
+    }
+
     fn is_direct(&self) -> bool {
         matches!(&self.session, Some(session) if session.connections.direct() > 0)
     }
@@ -107,6 +216,7 @@ pub struct Discovery {
     peers: BTreeMap<PeerId, Peer>,
     dials: BTreeMap<ConnectionId, (PeerId, Multiaddr)>,
     seeds: Seeds,
+    relays: Relays,
     refresh: Backoff,
     next_refresh: Moment,
     /// The number of routers at the last refresh.
@@ -128,6 +238,7 @@ impl Discovery {
             peers: BTreeMap::new(),
             dials: BTreeMap::new(),
             seeds: Seeds::new(dns_seeds),
+            relays: Relays::default(),
             refresh: REFRESH,
             next_refresh: Moment::ZERO,
             refreshed_with: 0,
@@ -148,7 +259,16 @@ impl Discovery {
     /// Processes one event.
     pub fn handle(&mut self, event: Event, node: &dyn Replication, now: Moment) {
         match event {
-            Event::Keep(id, hints) => self.keep(id, &hints, now),
+            Event::Keep(id, mut hints) => {
+                // The rules say which dedicated relays lead to a peer.
+                hints.retain(|it| RelayAddress::of(it).is_none());
+                self.keep(id, &hints, now);
+            }
+            Event::Identified { peer, .. } if self.relays.used.contains_key(&peer) => {
+                if let Some(session) = self.session_mut(&peer).filter(|it| !it.identified) {
+                    (session.identified, session.relay) = (true, Relay::Offered(now));
+                }
+            }
             Event::Release(id) => {
                 if let Some(peer) = self.peers.get_mut(&id) {
                     peer.kept = false;
@@ -190,13 +310,7 @@ impl Discovery {
             }
             Event::Providers(database, providers) => self.providers(database, providers, node),
             Event::Opened(database) => drop(self.searches.insert(database)),
-            Event::ReservationEnded(id) => {
-                if let Some(session) = self.session_mut(&id)
-                    && session.relay == Relay::Reserved
-                {
-                    session.relay = Relay::Offered(now + RESERVE_AGAIN);
-                }
-            }
+            Event::ReservationEnded(id) => self.reservation_ended(id, now),
             Event::Resolved(name, result) => {
                 self.seeds.resolved(&name, result, now);
                 self.out.push(Action::SeedRecords(self.seeds.records()));
@@ -209,10 +323,11 @@ impl Discovery {
     pub fn poll(&mut self, node: &dyn Replication, now: Moment) -> Vec<Action> {
         let timer = &mut Timer { now, next: None };
         self.seeds.poll(timer, &mut self.out);
+        self.choose_relays(node, timer);
         self.check_connections(node, timer);
         self.dial(node, timer);
         self.look_up(timer);
-        self.reserve(timer);
+        self.reserve(node, timer);
         self.search(node, timer);
         self.prune(node, timer);
         self.evict_candidates();
@@ -240,7 +355,10 @@ impl Discovery {
 
     /// The last errors of unresolved seeds, and of disconnected peers that are kept or saved.
     pub fn failures(&self) -> impl Iterator<Item = DialFailure> {
-        let peers = self.peers.iter();
+        let peers = self
+            .peers
+            .iter()
+            .filter(|(id, _)| !self.relays.used.contains_key(id));
         let missing = peers.filter(|(_, peer)| peer.is_wanted() && peer.session.is_none());
         let peers = missing.filter_map(|(id, peer)| {
             let (address, cause) = peer.dialer.failure.clone()?;
@@ -309,6 +427,81 @@ impl Discovery {
         peer.kept = true;
     }
 
+    /// Anyone can announce anything, so only wanted peers are dialled.
+    fn nearby(&mut self, id: PeerId, addresses: &[Multiaddr], now: Moment) {
+        let (peer, addresses) = (self.peers.entry(id).or_default(), ranked(addresses));
+        let best = addresses.first().cloned();
+        peer.dialer.report(addresses);
+        if let Some(best) = best.filter(|_| peer.kept && !peer.is_direct()) {
+            peer.dialer.try_first(best, first_attempt(self.me, id, now));
+        }
+    }
+
+    fn choose_relays(&mut self, node: &dyn Replication, timer: &mut Timer) {
+        let of_groups = node.group_relays(None);
+        let lasting = self
+            .options
+            .own_relay()
+            .into_iter()
+            .chain(of_groups.iter().filter_map(RelayAddress::of));
+        let mut chosen = self.relays.choose(lasting, timer);
+        chosen.retain(|id, _| self.options.relay && *id != self.me && !node.is_full_peer(id));
+        let mut before = std::mem::take(&mut self.relays.used);
+        for (id, addresses) in &chosen {
+            if before.remove(id).as_ref() != Some(addresses) {
+                let hints: Vec<_> = addresses.iter().map(|it| it.location.clone()).collect();
+                self.keep(*id, &hints, timer.now);
+            }
+        }
+        for id in before.into_keys().filter(|id| !node.is_full_peer(id)) {
+            self.handle(Event::Release(id), node, timer.now);
+        }
+        self.relays.used = chosen;
+    }
+
+    /// The peers that were missing may be waiting at this relay.
+    fn reserved(&mut self, relay: PeerId, node: &dyn Replication, now: Moment) {
+        if let Some(Session {
+            relay: Relay::Reserved { is_confirmed, .. },
+            ..
+        }) = self.session_mut(&relay)
+        {
+            *is_confirmed = true;
+        }
+        let relays = relay_statuses(self);
+        for (id, peer) in &mut self.peers {
+            if *id == relay {
+                peer.dialer.failure = None;
+            } else if peer.kept && peer.session.is_none() && node.is_standalone_link(id) {
+                let circuits = circuits_to(id, &relays, node);
+                let mut all = circuits.iter().chain(peer.dialer.known());
+                if let Some(circuit) = all.find(|it| relay_of(it) == Some(relay)).cloned() {
+                    peer.dialer.try_first(circuit, now);
+                }
+            }
+        }
+    }
+
+    fn reservation_ended(&mut self, id: PeerId, now: Moment) {
+        if let Some(Peer {
+            session: Some(session),
+            dialer,
+            ..
+        }) = self.peers.get_mut(&id)
+            && let Relay::Reserved { is_confirmed, .. } = session.relay
+        {
+            let pause = if is_confirmed {
+                RESERVE_LOST
+            } else {
+                RESERVE_AGAIN
+            };
+            session.relay = Relay::Offered(now + pause);
+            if !is_confirmed {
+                dialer.failure = Some((None, REFUSED.to_owned()));
+            }
+        }
+    }
+
     fn saved(&mut self, saved: &[(PeerId, Vec<Multiaddr>)], now: Moment) {
         self.peers.values_mut().for_each(|peer| peer.saved = false);
         for (id, addresses) in saved.iter().filter(|(id, _)| *id != self.me) {
@@ -356,7 +549,9 @@ impl Discovery {
         };
         let short = now < session.since + SHORT_CONNECTION;
         let rejected = short && session.initiated && !session.identified;
-        peer.dialer.failure = rejected.then(|| (None, REJECTED.to_owned()));
+        if !self.relays.used.contains_key(&id) {
+            peer.dialer.failure = rejected.then(|| (None, REJECTED.to_owned()));
+        }
         if !short {
             peer.dialer.reset(now);
             self.seeds.hurry(now);
@@ -482,7 +677,7 @@ impl Discovery {
     }
 
     fn dial(&mut self, node: &dyn Replication, timer: &mut Timer) {
-        let routers = self.routers();
+        let (routers, relays) = (self.routers(), relay_statuses(self));
         let mut pending: usize = self.peers.values().map(|peer| peer.dialer.pending()).sum();
         let peers = self.peers.iter_mut();
         let mut peers: Vec<_> = peers.filter(|(_, peer)| !peer.is_direct()).collect();
@@ -494,6 +689,7 @@ impl Discovery {
                 timer.wake_at(SEED_HANDSHAKE);
                 continue;
             }
+            let is_relay = self.relays.used.contains_key(id);
             let wanted = peer.kept || peer.saved && node.is_full_peer(id);
             if !wanted {
                 dialer.failure = None;
@@ -501,6 +697,7 @@ impl Discovery {
             if wanted && dialer.next_round().is_some_and(|at| timer.is_due(at)) {
                 let backoff = match (relayed, peer.kept) {
                     (true, _) => UPGRADE,
+                    (false, true) if is_relay => RELAY_REDIAL,
                     (false, true) if node.is_standalone_link(id) => {
                         let longest = dialer.absence(timer.now) / 10;
                         let longest = longest.clamp(MAX_KEPT_REDIAL, MAX_ABSENT_REDIAL);
@@ -509,9 +706,10 @@ impl Discovery {
                     (false, true) => Backoff::new(MIN_KEPT_REDIAL, MAX_KEPT_REDIAL),
                     (false, false) => REDIAL,
                 };
+                dialer.circuits = circuits_to(id, &relays, node);
                 dialer.start(first_attempt(self.me, *id, timer.now));
                 dialer.back_off(backoff, timer.now);
-                if routers > 0 && !relayed {
+                if routers > 0 && !relayed && !is_relay {
                     // A node that has just started is itself the one that must connect.
                     let waits = routers >= SMALL_NETWORK && timer.now >= STARTUP;
                     let delay = LOOKUP_DELAY * u32::from(waits);
@@ -529,6 +727,14 @@ impl Discovery {
                 if address.iter().any(|part| part == Protocol::P2p(self.me)) {
                     let cause = "the peer accepts connections only through this node";
                     dialer.failed(address, cause.to_owned(), timer.now);
+                } else if relays.iter().any(|it| {
+                    it.state != RelayState::Ready && relay_of(&address) == Some(it.address.id)
+                }) {
+                    dialer.failed(
+                        address,
+                        "this node is not connected to that relay".to_owned(),
+                        timer.now,
+                    );
                 } else {
                     pending += 1;
                     self.out.push(Action::Dial(*id, address));
@@ -564,25 +770,48 @@ impl Discovery {
     }
 
     /// Every node reserves, since it cannot tell which peers can reach it. An unused reservation costs no traffic.
-    fn reserve(&mut self, timer: &mut Timer) {
-        let is_reserved = |(_, session): &(_, &Session)| session.relay == Relay::Reserved;
-        let mut reserved = self.sessions().filter(is_reserved).count();
-        let peers = self.peers.iter_mut();
-        let mut sessions: Vec<_> = peers
-            .filter_map(|(id, peer)| Some((*id, peer.session.as_mut()?)))
+    fn reserve(&mut self, node: &dyn Replication, timer: &mut Timer) {
+        let mut peers: Vec<_> = self
+            .peers
+            .iter_mut()
+            .filter(|_| self.options.relay)
             .collect();
-        // Oldest first: these are usually the seeds, which all nodes can reach.
-        sessions.sort_by_key(|(_, session)| session.since);
-        for (id, session) in sessions {
-            if self.options.relay
-                && reserved < MAX_RELAYS
-                && let Relay::Offered(at) = session.relay
-                && let Some(address) = session.connections.dialled()
-                && timer.is_due(at)
+        // Those in use are counted first. Then the oldest come: these are usually the seeds, which all nodes can reach.
+        peers.sort_by_key(|(_, peer)| {
+            peer.session
+                .as_ref()
+                .map(|it| (!it.relay.is_reserved(), it.since))
+        });
+        let (mut reserved, mut public) = (0, 0);
+        for (id, peer) in peers {
+            let dedicated = self.relays.used.get(id).and_then(|it| it.first());
+            let location = peer.relay_location(node.is_subscriber(id)).cloned();
+            let Some(session) = &mut peer.session else {
+                continue;
+            };
+            if let Relay::Offered(at) = session.relay
+                && let Some(address) = dedicated
+                    .map(RelayAddress::with_secret)
+                    .or(location.map(|it| circuit(*id, &it)))
             {
-                self.out.push(Action::Reserve(id, circuit(id, address)));
-                session.relay = Relay::Reserved;
+                // Neighbours on a LAN must not displace the one subscriber that is reachable from outside.
+                let is_public = is_public(&address);
+                let rivals = if is_public && node.is_subscriber(id) {
+                    public
+                } else {
+                    reserved
+                };
+                if (dedicated.is_some() || rivals < MAX_RELAYS) && timer.is_due(at) {
+                    self.out.push(Action::Reserve(*id, address));
+                    session.relay = Relay::Reserved {
+                        is_public,
+                        is_confirmed: false,
+                    };
+                }
+            }
+            if let (Relay::Reserved { is_public, .. }, None) = (&session.relay, dedicated) {
                 reserved += 1;
+                public += usize::from(*is_public);
             }
         }
     }
@@ -647,9 +876,7 @@ impl Discovery {
         let discovered = self.peers.iter().filter(|(_, peer)| peer.is_discovered());
         let mut candidates: Vec<(PeerId, Moment)> = discovered
             .filter_map(|(id, peer)| Some((*id, peer.session.as_ref()?)))
-            .filter(|(_, each)| {
-                each.relay != Relay::Reserved && timer.is_due(each.since + PRUNE_AFTER)
-            })
+            .filter(|(_, each)| !each.relay.is_reserved() && timer.is_due(each.since + PRUNE_AFTER))
             .map(|(id, session)| (id, session.since))
             .collect();
         if candidates.len() <= DISCOVERED_PEERS {
@@ -687,6 +914,20 @@ impl Discovery {
             }
         }
     }
+}
+
+/// The circuits to a peer through the ready relays that it may use too.
+fn circuits_to(peer: &PeerId, relays: &[RelayStatus], node: &dyn Replication) -> Vec<Multiaddr> {
+    let shared: Vec<_> = node
+        .group_relays(Some(peer))
+        .iter()
+        .filter_map(relay_of)
+        .collect();
+    let ready = relays
+        .iter()
+        .filter(|it| it.state == RelayState::Ready && node.is_standalone_link(peer));
+    let usable = ready.filter(|it| it.is_own || shared.contains(&it.address.id));
+    usable.map(|it| it.address.circuit()).collect()
 }
 
 fn first_attempt(me: PeerId, peer: PeerId, now: Moment) -> Moment {

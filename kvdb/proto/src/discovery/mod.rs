@@ -12,8 +12,10 @@ mod dialer;
 mod failure;
 pub(crate) mod idle;
 pub mod limits;
-mod machine;
+pub(crate) mod machine;
 pub(crate) mod privacy;
+pub(crate) mod reach;
+pub(crate) mod relays;
 mod seeds;
 #[cfg(test)]
 mod tests;
@@ -28,6 +30,7 @@ use libp2p_identity::PeerId;
 use libp2p_swarm::ConnectionId;
 pub use machine::Discovery;
 use multiaddr::Multiaddr;
+use relays::RelayAddress;
 
 use crate::replication::Moment;
 
@@ -44,6 +47,10 @@ pub struct DiscoveryOptions {
     pub open_relay: bool,
     /// Addresses announced in place of the listen addresses, for a node behind port forwarding. Default: none.
     pub advertise: Vec<Multiaddr>,
+    /// The address that a `kvdb relay` has printed, for a standalone node with an allow list and no network key. Default: none.
+    pub relay_address: Option<Multiaddr>,
+    /// Asks the router to forward the listen ports, by UPnP. Default: off.
+    pub upnp: bool,
     /// The node will be neither a fleet member nor an edge replica, which rely on the transports' keep-alives.
     #[doc(hidden)]
     pub is_standalone: bool,
@@ -56,12 +63,18 @@ impl Default for DiscoveryOptions {
             relay: true,
             open_relay: false,
             advertise: Vec::new(),
+            relay_address: None,
+            upnp: false,
             is_standalone: false,
         }
     }
 }
 
 impl DiscoveryOptions {
+    fn own_relay(&self) -> Option<RelayAddress> {
+        self.relay_address.as_ref().and_then(RelayAddress::of)
+    }
+
     /// Neither discovery nor relaying, for a fixed topology.
     pub fn disabled() -> Self {
         Self {
@@ -169,6 +182,11 @@ pub trait Replication {
     #[doc(hidden)]
     fn is_subscriber(&self, _peer: &PeerId) -> bool {
         false
+    }
+    /// The dedicated relays of all ticket groups, or of those that include a peer.
+    #[doc(hidden)]
+    fn group_relays(&self, _peer: Option<&PeerId>) -> Vec<Multiaddr> {
+        Vec::new()
     }
     /// Whether replication is dialling this address, as it does for a seed.
     #[doc(hidden)]

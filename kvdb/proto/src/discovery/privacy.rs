@@ -6,7 +6,8 @@ use multiaddr::{Multiaddr, Protocol};
 use super::address::is_relayed;
 use crate::replication::access::{Access, Policy, Tier};
 
-fn relay_of(address: &Multiaddr) -> Option<PeerId> {
+/// The relay of a circuit address.
+pub fn relay_of(address: &Multiaddr) -> Option<PeerId> {
     address.iter().find_map(|part| match part {
         Protocol::P2p(relay) if is_relayed(address) => Some(relay),
         _ => None,
@@ -15,7 +16,8 @@ fn relay_of(address: &Multiaddr) -> Option<PeerId> {
 
 /// Whether an address may enter Kademlia, which serves it to all peers with full access.
 pub fn may_route(policy: &Policy, address: &Multiaddr) -> bool {
-    relay_of(address).is_none_or(|relay| *policy.of(&relay) != Access::Subscriber)
+    relay_of(address)
+        .is_none_or(|relay| !matches!(policy.of(&relay), Access::Subscriber | Access::Relay))
 }
 
 /// Whether a peer may learn one of this node's addresses.

@@ -1,6 +1,8 @@
 use std::collections::BTreeMap;
 
 use super::limits::*;
+use super::machine::{Change, apply_change, relay_statuses};
+use super::reach::{HostNetwork, interleave};
 use super::*;
 
 fn id(n: usize) -> PeerId {
@@ -71,6 +73,10 @@ impl Rig {
 
     fn send(&mut self, event: Event) {
         self.machine.handle(event, &self.node, self.now);
+    }
+
+    fn change(&mut self, change: Change) {
+        apply_change(&mut self.machine, change, &self.node, self.now);
     }
 
     fn connection(&mut self) -> ConnectionId {
@@ -451,4 +457,90 @@ fn moved_subscriber_keeps_its_new_connection() {
     rig.send(Event::Pong(id(STANDALONE), new));
     assert_eq!(closed(rig.run(1_000)), [Action::Close(old)]);
     assert_eq!(closed(rig.run(60_000)), []);
+}
+
+fn relay() -> RelayAddress {
+    RelayAddress {
+        id: id(RESTRICTED),
+        location: at(7),
+        secret: [7; 16],
+    }
+}
+
+#[test]
+fn network_change_or_announcement_ends_a_days_backoff() {
+    let mut rig = Rig::new();
+    rig.outcomes = [(at(2), Err("unreachable"))].into();
+    rig.send(Event::Keep(id(STANDALONE), vec![at(2)]));
+    rig.run(86_400_000);
+    rig.change(Change::Nearby(id(5), vec![at(5)]));
+    assert_eq!(rig.dials(0), []);
+    rig.change(Change::Network);
+    assert_eq!(rig.dials(0), [at(2)]);
+    rig.run(86_400_000);
+    rig.change(Change::Nearby(id(STANDALONE), vec![at(3)]));
+    assert_eq!(rig.dials(0), [at(3)]);
+}
+
+#[test]
+fn peer_is_dialled_through_a_dedicated_relay_once_that_is_ready() {
+    let options = DiscoveryOptions {
+        relay_address: Some(relay().with_secret()),
+        ..DiscoveryOptions::default()
+    };
+    let mut rig = Rig::with(options, Vec::new());
+    rig.send(Event::Keep(
+        id(STANDALONE),
+        vec![relay().with_secret(), relay().circuit()],
+    ));
+    assert_eq!(rig.dials(60_000), [at(7)]);
+    rig.connect(RESTRICTED, Route::Dialled(at(7)));
+    assert!(
+        rig.run(0)
+            .contains(&Action::Reserve(relay().id, relay().with_secret()))
+    );
+    rig.change(Change::Reserved(relay().id));
+    assert_eq!(rig.dials(0), [relay().circuit()]);
+}
+
+#[test]
+fn tickets_relay_is_announced_without_its_secret_and_released() {
+    let mut rig = Rig::new();
+    rig.change(Change::Visit(relay()));
+    rig.run(0);
+    assert_eq!(
+        relay_statuses(&rig.machine)[0].dialable(),
+        Some(relay().circuit())
+    );
+    rig.run(120_000);
+    assert_eq!(relay_statuses(&rig.machine), []);
+}
+
+#[test]
+fn lan_neighbours_do_not_displace_a_public_subscriber_as_relay() {
+    let mut rig = Rig::new();
+    for n in [1, 2] {
+        rig.connect(n, Route::Dialled("/ip4/10.0.0.1/tcp/1".parse().unwrap()));
+    }
+    rig.run(1_000);
+    rig.connect(STANDALONE, Route::Dialled(at(STANDALONE)));
+    assert!(
+        rig.run(0)
+            .iter()
+            .any(|it| matches!(it, Action::Reserve(..)))
+    );
+}
+
+#[test]
+fn public_lan_and_relay_addresses_come_before_any_number_of_bridges() {
+    let private = |n| format!("/ip4/10.0.{n}.1/tcp/1").parse().unwrap();
+    let mut addresses: Vec<Multiaddr> = (0..20).map(private).collect();
+    let host = HostNetwork {
+        defaults: [[10, 0, 19, 1].into()].into(),
+        ..HostNetwork::default()
+    };
+    host.sort(&mut addresses);
+    addresses.extend([relay().with_secret(), at(1)]);
+    interleave(&mut addresses);
+    assert_eq!(addresses[..3], [at(1), private(19), relay().with_secret()]);
 }

@@ -70,7 +70,12 @@ impl NetworkSample {
             },
             _ => Fault {
                 reason,
-                cause: failure.cause.clone(),
+                cause: match &failure.address {
+                    Some(address) if !failure.seed => {
+                        format!("{} (tried {address})", failure.cause)
+                    }
+                    _ => failure.cause.clone(),
+                },
             },
         };
         if let Some(id) = failure.peer {
@@ -84,7 +89,7 @@ impl NetworkSample {
                 return;
             }
         }
-        if let Some(address) = failure.address.filter(|_| failure.seed) {
+        if let Some(address) = failure.address.clone().filter(|_| failure.seed) {
             self.seeds.insert(address, fault(Reason::SeedUnreachable));
         }
     }

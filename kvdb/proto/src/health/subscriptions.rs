@@ -1,6 +1,6 @@
 //! Keeps the monitor from reporting what a standalone node's subscriptions intend.
 
-use super::{Monitor, Sample};
+use super::{Monitor, Reason, Sample};
 use crate::replication::access::groups::group_rules;
 use crate::replication::access::{Access, Policy};
 
@@ -15,6 +15,9 @@ pub fn apply_subscriptions(monitor: &mut Monitor, sample: &mut Sample, policy: &
     let rules = group_rules(&policy.rules);
     network.peers.retain(|id, peer| {
         peer.databases.retain(|it, _| !rules.paused.contains(it));
+        // A subscriber refuses through its roster, so a silent connection is only a dead one.
+        peer.fault
+            .take_if(|it| it.reason == Reason::Refused && *policy.of(id) == Access::Subscriber);
         peer.connected
             || *policy.of(id) != Access::Subscriber
             || rules.shared.keys().any(|it| policy.may_read(id, it))
@@ -29,7 +32,9 @@ pub fn apply_subscriptions(monitor: &mut Monitor, sample: &mut Sample, policy: &
         if let Some(name) = shared.find_map(|it| sample.databases.get(it)) {
             let cause = peer.fault.as_ref().map(|it| format!(": {}", it.cause));
             let message = format!(
-                "peer {id} is not connected{}; check that it runs and is reachable. Until it returns, this node keeps history and \
+                "peer {id} is not connected{}; check that it runs and is reachable. If its address has changed, run \
+                 `kvdb peers --dial ADDRESS`; if it is on another network, start both peers with --relay. \
+                 Until it returns, this node keeps history and \
                  expired values of {name} for it. If it is gone for good, run `kvdb subscribers {name} --remove {id}` on a \
                  subscriber that may write",
                 cause.unwrap_or_default()

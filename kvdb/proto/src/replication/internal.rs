@@ -123,6 +123,16 @@ pub fn moving_links<R>(machine: &NetMachine<R>) -> BTreeMap<PeerId, Moment> {
     machine.sync.moving_links(machine.now)
 }
 
+/// Dials all seeds without waiting for their backoff, because the host's network has changed.
+pub fn redial_seeds<R>(machine: &mut NetMachine<R>, now: Moment) {
+    machine.book.retry_all(now);
+}
+
+/// Whether replication should dial a node that mDNS has found. Discovery dials subscribers, and nothing dials their neighbours.
+pub fn dials_neighbour<R>(machine: &NetMachine<R>, peer: &PeerId, is_standalone: bool) -> bool {
+    !is_standalone || machine.access().of(peer).tier() == Some(super::access::Tier::Full)
+}
+
 /// Keeps discovery from taking a connection for dead because its ping waits behind the data of one of [`moving_links`].
 pub fn postpone_challenges(discovery: &mut Discovery, peer: &PeerId, moved_at: Moment) {
     discovery.link_moved(peer, moved_at);

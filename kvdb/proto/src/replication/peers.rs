@@ -206,6 +206,14 @@ impl PeerBook {
         }
     }
 
+    /// Ends the backoff of all addresses.
+    pub(super) fn retry_all(&mut self, now: Moment) {
+        for target in &mut self.targets {
+            target.backoff.reset();
+            target.next = now;
+        }
+    }
+
     pub(super) fn failures(&self) -> impl Iterator<Item = DialFailure> {
         let missing = self
             .targets

@@ -4,12 +4,16 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, ToSocketAddrs as _};
 
 use kvdb_proto::discovery::{Action, Event, Route, address};
+use kvdb_proto::internal::{Change, apply_change, relay_statuses, relays_of, set_relays};
 use kvdb_proto::replication::backend::Backend;
+use kvdb_proto::replication::internal::{dials_neighbour, redial_seeds};
+use kvdb_proto::replication::machine::Input;
 use libp2p::Multiaddr;
 use libp2p::swarm::dial_opts::PeerCondition;
 
 use super::{Done, Driver};
 use crate::transport::routing::Routing;
+use crate::transport::swarm::Neighbour;
 
 impl<B: Backend> Driver<B> {
     pub(super) fn discover(&mut self, event: Event) {
@@ -25,9 +29,37 @@ impl<B: Backend> Driver<B> {
             .handle(event, &*self.machine.lock(), self.now());
     }
 
+    pub(super) fn apply(&mut self, change: Change) {
+        let (now, machine) = (self.now(), &mut *self.machine.lock());
+        if matches!(change, Change::Network) {
+            redial_seeds(machine, now);
+        }
+        apply_change(&mut self.discovery, change, machine, now);
+    }
+
+    pub(super) fn nearby(&mut self, neighbour: Neighbour) {
+        if dials_neighbour(&self.machine.lock(), &neighbour.peer, self.is_standalone) {
+            let found = self.network.track(neighbour);
+            self.input(Input::Found(found));
+        } else {
+            self.apply(Change::Nearby(neighbour.peer, neighbour.addresses));
+        }
+    }
+
+    /// The gate must know a relay before it is dialled.
+    fn publish_relays(&mut self) {
+        let relays = relay_statuses(&self.discovery);
+        let ids = relays.iter().map(|it| it.address.id).collect();
+        self.shared.lock().relays = relays;
+        if *relays_of(&self.network.gate().policy()) != ids {
+            self.change_access(|policy| set_relays(policy, ids));
+        }
+    }
+
     pub(super) fn poll_discovery(&mut self) {
         self.touch_status();
         let actions = self.discovery.poll(&*self.machine.lock(), self.now());
+        self.publish_relays();
         for action in actions {
             match action {
                 Action::Dial(peer, address) => {

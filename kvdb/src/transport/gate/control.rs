@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crdt::DatabaseId;
 use futures::task::AtomicWaker;
 use kvdb_proto::WriteError;
-use kvdb_proto::internal::group_rules;
+use kvdb_proto::internal::{group_rules, may_open_circuit};
 use kvdb_proto::replication::access::{Gatekeeper, Policy};
 use kvdb_proto::replication::limits::HANDSHAKE_TIMEOUT;
 use libp2p::core::transport::Boxed;
@@ -54,6 +54,15 @@ impl Sighting {
 impl GateControl {
     pub(crate) fn policy(&self) -> Arc<Policy> {
         Arc::clone(self.keeper.lock().policy())
+    }
+
+    /// Whether the peer has a connection that is not being closed, even as a guest.
+    pub(crate) fn is_connected(&self, peer: &PeerId) -> bool {
+        self.keeper.lock().is_connected(peer)
+    }
+
+    pub(crate) fn may_open_circuit(&self, peer: &PeerId) -> bool {
+        may_open_circuit(&mut self.keeper.lock(), peer)
     }
 
     pub(crate) fn set_policy(&self, policy: Arc<Policy>) {

@@ -2,7 +2,7 @@
 
 use std::task::{Context, Poll};
 
-use kvdb_proto::replication::access::Tier;
+use kvdb_proto::internal::Permit;
 use libp2p::Stream;
 use libp2p::core::upgrade::{InboundUpgrade, OutboundUpgrade, UpgradeInfo};
 use libp2p::swarm::handler::{
@@ -12,7 +12,7 @@ use libp2p::swarm::handler::{
 };
 
 /// A connection handler, an upgrade or a list of protocols, restricted to a tier.
-pub(crate) struct Filtered<T>(pub(super) T, pub(super) Tier);
+pub(crate) struct Filtered<T>(pub(super) T, pub(super) Permit);
 
 impl<I: Iterator<Item: AsRef<str>>> Iterator for Filtered<I> {
     type Item = I::Item;

@@ -12,7 +12,8 @@ use std::task::{Context, Poll};
 
 use futures::FutureExt as _;
 use kvdb_proto::discovery::address::is_relayed;
-use kvdb_proto::replication::access::Tier;
+use kvdb_proto::internal::Permit;
+use kvdb_proto::replication::access::{Access, Tier};
 use libp2p::core::Endpoint;
 use libp2p::core::transport::PortUse;
 use libp2p::swarm::dial_opts::DialOpts;
@@ -57,10 +58,10 @@ pub(super) struct Gate<B> {
 }
 
 impl<B> Gate<B> {
-    pub(super) fn new(inner: B, me: PeerId) -> Self {
+    pub(super) fn new(inner: B, me: PeerId, control: Arc<GateControl>) -> Self {
         Self {
             inner,
-            control: Arc::default(),
+            control,
             me,
             started: Instant::now(),
             timer: None,
@@ -107,7 +108,10 @@ impl<B> Gate<B> {
         let now = self.started.elapsed();
         self.control
             .update(|keeper| keeper.connected(peer, tier, now));
-        Filtered(handler, tier)
+        match self.control.policy().of(&peer) {
+            Access::Relay => Filtered(handler, Permit::Relay),
+            _ => Filtered(handler, Permit::Peer(tier)),
+        }
     }
 }
 
@@ -185,7 +189,7 @@ impl<B: NetworkBehaviour> NetworkBehaviour for Gate<B> {
     }
 
     fn on_swarm_event(&mut self, event: FromSwarm<'_>) {
-        // mDNS would announce the relay to the whole local network.
+        // `Presence` decides which peers learn of a relay.
         if matches!(event, FromSwarm::NewListenAddr(new) if is_relayed(new.addr)) {
             return;
         }

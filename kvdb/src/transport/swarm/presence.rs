@@ -1,11 +1,11 @@
 //! Announces this node's addresses and holds its relay reservations.
 
 use std::collections::HashMap;
-use std::net::IpAddr;
 use std::time::Duration;
 
-use kvdb_proto::discovery::address::{ip, is_relayed, ranked};
+use kvdb_proto::discovery::address::{ip, is_quic, is_relayed, ranked};
 use kvdb_proto::discovery::limits::{MAX_CIRCUITS, MAX_CIRCUITS_PER_PEER};
+use kvdb_proto::internal::{is_public, relay_of, relays_of};
 use kvdb_proto::replication::limits::MAX_CONNECTIONS;
 use libp2p::core::transport::ListenerId;
 use libp2p::swarm::{
@@ -13,23 +13,25 @@ use libp2p::swarm::{
 };
 use libp2p::{Multiaddr, PeerId, Swarm, relay};
 
-use super::{Behaviour, Gate, NEVER};
+use super::{Behaviour, Gate, Lan, NEVER};
 
 /// The relay service. libp2p's defaults suit a public relay, and end a circuit after 2 minutes or 128 KiB.
-pub(super) fn relay_service(me: PeerId) -> relay::Behaviour {
-    let config = relay::Config {
+pub(in crate::transport) fn relay_config(
+    may_reserve: impl Fn(&PeerId) -> bool + Send + 'static,
+    may_connect: impl Fn(&PeerId) -> bool + Send + 'static,
+) -> relay::Config {
+    relay::Config {
         max_reservations: 2 * MAX_CONNECTIONS as usize,
         max_reservations_per_peer: 2,
         reservation_duration: Duration::from_secs(3_600),
-        reservation_rate_limiters: Vec::new(),
+        reservation_rate_limiters: vec![Box::new(move |peer, _: &Multiaddr, _| may_reserve(&peer))],
         max_circuits: MAX_CIRCUITS,
         max_circuits_per_peer: MAX_CIRCUITS_PER_PEER,
         max_circuit_duration: NEVER,
         // Unlimited.
         max_circuit_bytes: 0,
-        circuit_src_rate_limiters: Vec::new(),
-    };
-    relay::Behaviour::new(me, config)
+        circuit_src_rate_limiters: vec![Box::new(move |peer, _: &Multiaddr, _| may_connect(&peer))],
+    }
 }
 
 pub(super) struct Presence {
@@ -46,14 +48,16 @@ impl Presence {
     }
 
     /// Sends each peer the current addresses that it may learn, and returns all of them.
-    pub(super) fn announce(&self, swarm: &mut Swarm<Gate<Behaviour>>) -> Vec<Multiaddr> {
+    pub(super) fn announce(&self, swarm: &mut Swarm<Gate<Behaviour>>, lan: &Lan) -> Vec<Multiaddr> {
         let direct = if self.advertise.is_empty() {
-            ranked(swarm.listeners().filter(|address| !is_relayed(address)))
+            let mut listeners = direct_listeners(swarm);
+            lan.host.borrow().sort(&mut listeners);
+            ranked(lan.mapped.borrow().iter().chain(&listeners))
         } else {
             ranked(&self.advertise)
         };
         // The relay client maintains the circuit addresses.
-        let (circuits, before): (Vec<_>, Vec<_>) =
+        let (mut circuits, before): (Vec<_>, Vec<_>) =
             swarm.external_addresses().cloned().partition(is_relayed);
         // The relay service lists its addresses in every reservation, for any group. A circuit cannot pass two relays anyway.
         for addr in &circuits {
@@ -65,7 +69,8 @@ impl Presence {
         }
         for address in direct.iter().filter(|address| !before.contains(address)) {
             swarm.add_external_address(address.clone());
-            if self.advertise.is_empty() && !is_global(address) {
+            // A peer behind another NAT may have the same private address. It would reach itself there first, which fails the attempt.
+            if self.advertise.is_empty() && !is_public(address) {
                 continue;
             }
             // Hole punching offers only candidates, and the swarm drops those that are confirmed.
@@ -78,6 +83,9 @@ impl Presence {
         }
         let peers: Vec<PeerId> = swarm.connected_peers().copied().collect();
         swarm.behaviour_mut().identify.inner.push(peers);
+        // Discovery reports the dedicated relays.
+        let policy = swarm.behaviour().control().policy();
+        circuits.retain(|it| relay_of(it).is_none_or(|id| !relays_of(&policy).contains(&id)));
         ranked(direct.iter().chain(&circuits))
     }
 
@@ -91,10 +99,26 @@ impl Presence {
     }
 }
 
-/// A peer behind another NAT may have the same private address. It would reach itself there first, which fails the whole attempt.
-fn is_global(address: &Multiaddr) -> bool {
-    ip(address).is_some_and(|ip| match ip {
-        IpAddr::V4(ip) => !ip.is_private() && !ip.is_loopback(),
-        IpAddr::V6(ip) => !ip.is_unique_local() && !ip.is_loopback(),
-    })
+pub(super) fn direct_listeners(swarm: &Swarm<Gate<Behaviour>>) -> Vec<Multiaddr> {
+    swarm
+        .listeners()
+        .filter(|it| !is_relayed(it))
+        .cloned()
+        .collect()
+}
+
+/// A dedicated relay sees only a TCP connection, but QUIC is better at hole punching, and has the same public IP address.
+pub(super) fn offer_quic(swarm: &mut Swarm<Gate<Behaviour>>, observed: &Multiaddr) {
+    let is_v4 = |address| ip(address).map(|it| it.is_ipv4());
+    let listeners = direct_listeners(swarm);
+    let quic = listeners
+        .iter()
+        .find(|it| is_quic(it) && is_v4(*it) == is_v4(observed));
+    if let Some(addr) = &quic.and_then(|it| it.replace(0, |_| observed.iter().next())) {
+        let candidate = FromSwarm::NewExternalAddrCandidate(NewExternalAddrCandidate { addr });
+        swarm
+            .behaviour_mut()
+            .hole_punching
+            .on_swarm_event(candidate);
+    }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use libp2p_identity::PeerId;
 
-use super::Policy;
+use super::{Access, Policy};
 use crate::replication::Moment;
 use crate::replication::limits::{GUEST_TIMEOUT, MAX_GUESTS, PIN_TIMEOUT};
 
@@ -53,6 +53,9 @@ struct Connected {
     tier: Tier,
     since: Moment,
     closing: bool,
+    is_relay: bool,
+    /// The circuits that it has requested as a guest.
+    circuits: usize,
 }
 
 /// The tiers of the connected peers.
@@ -89,6 +92,8 @@ impl Gatekeeper {
             tier,
             since: now,
             closing: false,
+            is_relay: *self.policy.of(&peer) == Access::Relay,
+            circuits: 0,
         };
         // A disconnect in progress has missed this connection.
         self.connected.entry(peer).or_insert(first).closing = false;
@@ -125,7 +130,7 @@ impl Gatekeeper {
         for (peer, state) in self.open() {
             if self.deadline(peer, state).is_some_and(|at| at <= now) {
                 due.push(*peer);
-            } else if !self.policy.of(peer).replicates() {
+            } else if !state.is_relay && !self.policy.of(peer).replicates() {
                 guests.push((self.pins.contains_key(peer), state.since, *peer));
             }
         }
@@ -151,11 +156,22 @@ impl Gatekeeper {
             .min()
     }
 
+    /// Counts a guest's request for a circuit, and returns its total.
+    pub(super) fn count_circuit(&mut self, peer: &PeerId) -> Option<usize> {
+        let state = self.connected.get_mut(peer)?;
+        state.circuits = state.circuits.saturating_add(1);
+        Some(state.circuits)
+    }
+
     fn open(&self) -> impl Iterator<Item = (&PeerId, &Connected)> {
         self.connected.iter().filter(|(_, state)| !state.closing)
     }
 
     fn deadline(&self, peer: &PeerId, state: &Connected) -> Option<Moment> {
+        let is_relay = *self.policy.of(peer) == Access::Relay;
+        if is_relay || state.is_relay {
+            return (is_relay != state.is_relay).then_some(Moment::ZERO);
+        }
         match (state.tier, self.policy.of(peer).tier()) {
             (Tier::Guest, Some(_)) if self.pins.contains_key(peer) => {
                 Some(state.since + PIN_TIMEOUT)

@@ -7,6 +7,7 @@ use crdt::{DatabaseId, ReplicaId};
 use libp2p_identity::PeerId;
 
 use super::AccessRules;
+use crate::discovery::relays::RelayAddress;
 
 /// Tells apart a node's successive sync streams.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,6 +52,8 @@ pub struct GroupRules {
     pub(crate) shared: BTreeMap<DatabaseId, Subscribers>,
     /// The peers of all shared databases.
     pub(super) peers: BTreeSet<PeerId>,
+    /// The dedicated relays in the rosters, each with the peers of its groups.
+    pub relays: BTreeMap<RelayAddress, BTreeSet<PeerId>>,
     /// The databases that are replicated with no peer.
     pub paused: BTreeSet<DatabaseId>,
     /// The databases that refuse local writes, with the reason.

@@ -3,6 +3,7 @@
 
 mod gatekeeper;
 pub(crate) mod groups;
+pub(crate) mod relaying;
 #[cfg(test)]
 mod tests;
 pub(crate) mod withheld;
@@ -39,6 +40,8 @@ pub enum Access {
     Refused,
     /// Sync of the databases that are shared with the peer by tickets.
     Subscriber,
+    /// A `kvdb relay` that this node uses. It gets no database.
+    Relay,
 }
 
 impl Access {
@@ -54,7 +57,7 @@ impl Access {
         match self {
             Self::Member | Self::Peer => Some(Tier::Full),
             Self::Replica { .. } | Self::Subscriber => Some(Tier::Replica),
-            Self::Guest => Some(Tier::Guest),
+            Self::Guest | Self::Relay => Some(Tier::Guest),
             Self::Refused => None,
         }
     }
@@ -85,6 +88,7 @@ pub struct AccessRules {
     pub role: LocalRole,
     pub(crate) edge: EdgeRules,
     pub(crate) groups: GroupRules,
+    pub(crate) relays: BTreeSet<PeerId>,
     pub(crate) withheld: BTreeSet<DatabaseId>,
 }
 
@@ -108,6 +112,7 @@ impl Policy {
             None if self.rules.role != LocalRole::Full => &Access::Refused,
             None if self.allow.as_ref().is_none_or(|allow| allow.contains(peer)) => &Access::Peer,
             None if self.rules.groups.peers.contains(peer) => &Access::Subscriber,
+            None if self.rules.relays.contains(peer) => &Access::Relay,
             None if self.guests => &Access::Guest,
             None => &Access::Refused,
         }
@@ -158,7 +163,7 @@ impl Policy {
             _ if self.rules.reserved.contains(database) => false,
             Access::Peer => true,
             Access::Replica { databases, .. } => databases.contains(database),
-            Access::Subscriber | Access::Guest | Access::Refused => false,
+            Access::Subscriber | Access::Guest | Access::Relay | Access::Refused => false,
         }
     }
 

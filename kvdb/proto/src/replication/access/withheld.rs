@@ -24,6 +24,7 @@ pub fn replace_rules(rules: &mut AccessRules, new: AccessRules) {
     let groups = std::mem::take(&mut rules.groups);
     *rules = AccessRules {
         groups,
+        relays: std::mem::take(&mut rules.relays),
         withheld,
         ..new
     };

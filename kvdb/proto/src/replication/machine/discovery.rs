@@ -55,6 +55,12 @@ impl<R> Replication for NetMachine<R> {
         *self.access().of(peer) == Access::Subscriber
     }
 
+    fn group_relays(&self, peer: Option<&PeerId>) -> Vec<Multiaddr> {
+        let relays = self.access().rules.groups.relays.iter();
+        let shared = relays.filter(|(_, peers)| peer.is_none_or(|it| peers.contains(it)));
+        shared.map(|(relay, _)| relay.with_secret()).collect()
+    }
+
     fn is_dialling(&self, address: &Multiaddr) -> bool {
         self.book.is_dialling(address)
     }

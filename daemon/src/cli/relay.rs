@@ -1,0 +1,76 @@
+//! `kvdb relay`
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use kvdb::internal::{has_ipv6, open_relay};
+
+use super::failure::Failure;
+use super::output::{is_terminal, note, print_bytes};
+use super::owner::StopRequests;
+use super::serve::{not_started, runtime};
+use crate::config::Settings;
+
+const DEFAULT_PORT: u16 = 7071;
+
+pub(super) const HELP: &str = "\
+Run it on a machine that all peers can reach. It prints its address, which contains a secret and stays the same across
+restarts. Give that to one peer with --relay; the others learn it from that peer's tickets. The relay stores no data, and
+cannot read what it forwards.";
+
+#[derive(clap::Args)]
+pub(super) struct RelayArgs {
+    /// Directory whose subdirectory `relay` keeps the identity [default: as for `kvdb peer`]
+    #[arg(long, env = "KVDB_DATA_DIR", value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// TCP address to listen on [default: port 7071 on all interfaces]
+    #[arg(long, value_name = "IP:PORT")]
+    listen: Option<SocketAddr>,
+    /// Public host name or IP address to print [default: this machine's]
+    #[arg(long, value_parser = host)]
+    host: Option<String>,
+}
+
+fn host(text: &str) -> Result<String, &'static str> {
+    let is_name = !text.is_empty()
+        && text
+            .chars()
+            .all(|it| it.is_ascii_alphanumeric() || "-._".contains(it));
+    let is_valid = is_name || text.parse::<Ipv6Addr>().is_ok();
+    is_valid
+        .then(|| text.to_owned())
+        .ok_or("give a host name or an IP address, without a port")
+}
+
+pub(super) fn run(args: &RelayArgs) -> Result<(), Failure> {
+    let defaults = Settings::default().with_default_data_dir();
+    let directory: &Path = args
+        .data_dir
+        .as_deref()
+        .or(defaults.data_dir())
+        .ok_or_else(|| Failure::bad_input("HOME is not set; give --data-dir"))?;
+    let mut sockets = vec![
+        args.listen
+            .unwrap_or((Ipv4Addr::UNSPECIFIED, DEFAULT_PORT).into()),
+    ];
+    if args.listen.is_none() && has_ipv6() {
+        sockets.push((Ipv6Addr::UNSPECIFIED, DEFAULT_PORT).into());
+    }
+    let log = crate::logging::init_plain().map_err(Failure::retry)?;
+    let served = runtime()?.block_on(async {
+        let mut stops = StopRequests::listen(false).map_err(Failure::retry)?;
+        // A peer on this machine must have another identity.
+        let relay = open_relay(&directory.join("relay"), &sockets, args.host.as_deref()).await;
+        let relay = relay.map_err(|error| not_started(&error.into()))?;
+        print_bytes(format!("{}\n", relay.address.with_secret()).as_bytes())?;
+        if is_terminal() {
+            note("next, on one peer: kvdb peer --relay ADDRESS");
+        }
+        tokio::select! {
+            never = relay.run() => match never {},
+            () = stops.next() => Ok(()),
+        }
+    });
+    log.wait();
+    served
+}

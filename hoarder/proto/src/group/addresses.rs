@@ -1,0 +1,52 @@
+//! The relays of a group, and the addresses that a subscriber gives to it.
+
+use kvdb_proto::PeerId;
+use kvdb_proto::internal::{RelayAddress, interleave, relay_of};
+use multiaddr::Multiaddr;
+
+use super::roster::{Right, Roster};
+use crate::limits::{MAX_ADDRESS_BYTES, MAX_ADDRESSES};
+
+/// The addresses of dedicated relays that one group can have.
+const MAX_GROUP_RELAYS: usize = 4;
+
+/// The dedicated relays that the group's nodes name. Those of writers come first.
+pub(super) fn relays(roster: &Roster) -> Vec<RelayAddress> {
+    let mut nodes: Vec<_> = roster.rights().into_iter().collect();
+    nodes.retain(|(_, right)| *right != Right::Removed);
+    nodes.sort_by_key(|(_, right)| *right != Right::Write);
+    let presences = nodes.iter().filter_map(|(peer, _)| roster.presence(peer));
+    let mut relays = Vec::new();
+    for relay in presences
+        .flat_map(|it| &it.addresses)
+        .filter_map(RelayAddress::of)
+    {
+        if relays.len() < MAX_GROUP_RELAYS && !relays.contains(&relay) {
+            relays.push(relay);
+        }
+    }
+    relays
+}
+
+/// A node's most useful addresses, without those through a relay that it knows only from another group.
+pub(super) fn dialable(
+    addresses: &[Multiaddr],
+    roster: &Roster,
+    is_listed: impl Fn(&PeerId) -> bool,
+) -> Vec<Multiaddr> {
+    let (rights, relays) = (roster.rights(), relays(roster));
+    let shared = addresses.iter().filter_map(|address| {
+        let is_own = RelayAddress::of(address).is_some();
+        if is_own || relay_of(address).is_none_or(|it| rights.contains_key(&it) || is_listed(&it)) {
+            return Some(address.clone());
+        }
+        relays
+            .iter()
+            .find(|it| it.circuit() == *address)
+            .map(RelayAddress::with_secret)
+    });
+    let mut shared: Vec<_> = shared.filter(|it| it.len() <= MAX_ADDRESS_BYTES).collect();
+    interleave(&mut shared);
+    shared.truncate(MAX_ADDRESSES);
+    shared
+}

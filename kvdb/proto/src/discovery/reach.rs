@@ -1,0 +1,104 @@
+//! From where an address can be reached, and which of a host's addresses are the most useful.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use multiaddr::{Multiaddr, Protocol};
+
+use super::address::{host_name, ip, is_loopback, is_quic, is_relayed};
+
+/// How the names of the bridges of containers and virtual machines begin.
+const BRIDGES: [&str; 9] = [
+    "br-", "bridge", "cni", "docker", "lxc", "lxd", "podman", "virbr", "vmnet",
+];
+
+/// The host and port of an address; for a circuit, those of its relay.
+pub fn first_hop(address: &Multiaddr) -> Multiaddr {
+    let is_location =
+        |part: &Protocol<'_>| !matches!(part, Protocol::P2p(_) | Protocol::P2pCircuit);
+    address.iter().take_while(is_location).collect()
+}
+
+/// Whether the address begins with a host name or a global IP address.
+pub fn is_public(address: &Multiaddr) -> bool {
+    match ip(address) {
+        Some(IpAddr::V4(ip)) => {
+            let is_carrier_nat = matches!(ip.octets(), [100, 64..128, ..]);
+            !(ip.is_private() || ip.is_loopback() || ip.is_link_local() || is_carrier_nat)
+        }
+        Some(IpAddr::V6(ip)) => {
+            !(ip.is_unique_local() || ip.is_loopback() || ip.is_unicast_link_local())
+        }
+        None => host_name(address).is_some_and(|it| it != "localhost"),
+    }
+}
+
+/// The kinds of addresses, most useful first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Reach {
+    Public,
+    Lan,
+    Relayed,
+    /// Home routers usually block these from outside.
+    Ipv6,
+    Quic,
+}
+
+impl Reach {
+    pub(super) fn of(address: &Multiaddr) -> Self {
+        match ip(address) {
+            _ if is_relayed(address) => Self::Relayed,
+            _ if is_quic(address) => Self::Quic,
+            Some(IpAddr::V6(_)) => Self::Ipv6,
+            _ if is_public(address) => Self::Public,
+            _ => Self::Lan,
+        }
+    }
+}
+
+/// Puts the best address of each kind first, then the second best, and so on, so that a short prefix works from most places.
+pub fn interleave(addresses: &mut [Multiaddr]) {
+    let mut seen = BTreeMap::<_, usize>::new();
+    addresses.sort_by_cached_key(|address| {
+        let (is_local, reach) = (is_loopback(address), Reach::of(address));
+        let count = seen.entry((is_local, reach)).or_default();
+        *count += 1;
+        (is_local, *count, reach)
+    });
+}
+
+/// A network interface.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Interface {
+    /// The system's name for it.
+    pub name: String,
+    /// The system's number for it.
+    pub index: u32,
+    /// It has a link.
+    pub is_up: bool,
+}
+
+/// A host's place in the network.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HostNetwork {
+    /// The host's addresses.
+    pub addresses: BTreeMap<IpAddr, Interface>,
+    /// The source addresses of its default routes.
+    pub defaults: BTreeSet<IpAddr>,
+}
+
+impl HostNetwork {
+    /// Sorts the default routes' addresses first, and those of bridges and of interfaces without a link last.
+    pub fn sort(&self, addresses: &mut [Multiaddr]) {
+        let is_useful =
+            |it: &Interface| it.is_up && !BRIDGES.iter().any(|name| it.name.starts_with(name));
+        addresses.sort_by_key(|address| {
+            ip(address).map(|ip| {
+                (
+                    !self.defaults.contains(&ip),
+                    !self.addresses.get(&ip).is_some_and(is_useful),
+                )
+            })
+        });
+    }
+}

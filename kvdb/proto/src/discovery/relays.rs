@@ -1,0 +1,163 @@
+//! The dedicated relays that a node uses: its own, those of its groups, and those of the tickets that it is redeeming.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::str::FromStr;
+
+use libp2p_identity::PeerId;
+use multiaddr::{Multiaddr, Protocol};
+use multihash::Multihash;
+
+use super::Timer;
+use super::address::{circuit, is_dialable};
+use super::reach::first_hop;
+use crate::replication::Moment;
+
+/// The dedicated relays that a node stays connected to.
+const MAX_DEDICATED_RELAYS: usize = 16;
+/// How long a ticket's relay is kept, unless a roster names it by then.
+const VISIT: Moment = Moment::from_secs(120);
+
+/// Describes a reservation that a connected relay did not grant.
+pub(super) const REFUSED: &str = "the relay refuses the secret, or is full; compare the address with the one that `kvdb relay` prints";
+
+/// What a relay asks of its users.
+pub type RelaySecret = [u8; 16];
+
+/// The address that `kvdb relay` prints: `…/p2p/ID/p2p-circuit/certhash/SECRET`. libp2p ignores what follows `p2p-circuit`, so
+/// earlier releases take it for an ordinary circuit.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RelayAddress {
+    /// The relay's peer id.
+    pub id: PeerId,
+    /// Its host and port.
+    pub location: Multiaddr,
+    /// Its secret.
+    pub secret: RelaySecret,
+}
+
+impl RelayAddress {
+    /// `None` for any other kind of address.
+    pub fn of(address: &Multiaddr) -> Option<Self> {
+        let location = first_hop(address);
+        let rest: Vec<_> = address.iter().skip(location.iter().count()).collect();
+        let [
+            Protocol::P2p(id),
+            Protocol::P2pCircuit,
+            Protocol::Certhash(secret),
+        ] = rest[..]
+        else {
+            return None;
+        };
+        let secret = secret.digest().try_into().ok()?;
+        is_dialable(address).then_some(Self {
+            id,
+            location,
+            secret,
+        })
+    }
+
+    /// The circuit address, without the secret.
+    pub fn circuit(&self) -> Multiaddr {
+        circuit(self.id, &self.location)
+    }
+
+    /// The inverse of [`Self::of`].
+    pub fn with_secret(&self) -> Multiaddr {
+        let secret = Multihash::wrap(0, &self.secret).unwrap_or_default();
+        self.circuit().with(Protocol::Certhash(secret))
+    }
+}
+
+impl FromStr for RelayAddress {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let address = text.trim().parse().ok().as_ref().and_then(Self::of);
+        address.ok_or("not a relay's address; give the whole line that `kvdb relay` prints")
+    }
+}
+
+impl fmt::Debug for RelayAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.circuit().fmt(f)
+    }
+}
+
+/// Whether a relay can be used.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RelayState {
+    /// No attempt has ended yet.
+    Connecting,
+    /// It holds this node's reservation.
+    Ready,
+    /// Why the last attempt failed.
+    Failed(String),
+}
+
+/// One of a node's dedicated relays.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RelayStatus {
+    /// The address.
+    pub address: RelayAddress,
+    /// It is in this node's options.
+    pub is_own: bool,
+    /// The state.
+    pub state: RelayState,
+}
+
+impl RelayStatus {
+    /// The relay's entry among the node's addresses. Only the node's own relay has its secret there, since any group may learn it.
+    /// A group's relay is left out while it fails, so that a retired one disappears from the roster.
+    pub fn dialable(&self) -> Option<Multiaddr> {
+        match self.state {
+            RelayState::Failed(ref cause) if cause == REFUSED => None,
+            _ if self.is_own => Some(self.address.with_secret()),
+            RelayState::Failed(_) => None,
+            _ => Some(self.address.circuit()),
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Visit {
+    relay: RelayAddress,
+    until: Moment,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Relays {
+    visits: VecDeque<Visit>,
+    /// The addresses of each relay in use, best first. One that has moved has several.
+    pub(super) used: BTreeMap<PeerId, Vec<RelayAddress>>,
+}
+
+impl Relays {
+    pub(super) fn visit(&mut self, relay: RelayAddress, now: Moment) {
+        self.visits.retain(|it| it.relay != relay);
+        self.visits.push_front(Visit {
+            relay,
+            until: now + VISIT,
+        });
+        self.visits.truncate(MAX_DEDICATED_RELAYS);
+    }
+
+    /// The relays to use now: the lasting ones, and then those of tickets.
+    pub(super) fn choose(
+        &mut self,
+        lasting: impl Iterator<Item = RelayAddress>,
+        timer: &mut Timer,
+    ) -> BTreeMap<PeerId, Vec<RelayAddress>> {
+        self.visits.retain(|it| !timer.is_due(it.until));
+        let mut chosen = BTreeMap::<_, Vec<_>>::new();
+        for relay in lasting.chain(self.visits.iter().map(|it| it.relay.clone())) {
+            if chosen.len() < MAX_DEDICATED_RELAYS || chosen.contains_key(&relay.id) {
+                let known = chosen.entry(relay.id).or_default();
+                if !known.contains(&relay) {
+                    known.push(relay);
+                }
+            }
+        }
+        chosen
+    }
+}

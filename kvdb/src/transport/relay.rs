@@ -1,0 +1,291 @@
+//! A dedicated relay, and the login to one.
+//!
+//! A node sends the relay's secret on [`RELAY_LOGIN`], once the handshake has proved the relay's identity, and gets one byte back.
+//! Until then it is a guest, which gets neither a reservation nor a circuit.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{AsyncReadExt as _, AsyncWriteExt as _, StreamExt as _};
+use kvdb_proto::discovery::address::{ip, ranked};
+use kvdb_proto::internal::{RELAY_LOGIN, RelayAddress, RelaySecret, is_public};
+use kvdb_proto::replication::access::{Gatekeeper, Policy, Tier};
+use kvdb_proto::replication::limits::{
+    HANDSHAKE_TIMEOUT, MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER,
+};
+use libp2p::connection_limits::{self, ConnectionLimits};
+use libp2p::identity::Keypair;
+use libp2p::multiaddr::Protocol;
+use libp2p::swarm::{ConnectionId, NetworkBehaviour, SwarmEvent};
+use libp2p::{Multiaddr, PeerId, Stream, Swarm, identify, ping, relay};
+use parking_lot::Mutex;
+use sha2::{Digest as _, Sha256};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout};
+
+use super::errors::chain;
+use super::links::Links;
+use super::swarm::{FAMILY, NEVER, relay_config};
+use super::{
+    DialOptions, EventLoop, NetworkError, NetworkOptions, check_advertised, interfaces, stack,
+};
+
+/// The nodes ping more often. This only finds those that have vanished.
+const PING_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Presents the secret; `None` unless the relay accepts it.
+pub(super) async fn log_in(links: &Links, relay: &RelayAddress) -> Option<()> {
+    let exchange = async {
+        let mut stream = links.open(relay.id, RELAY_LOGIN).await.ok()?;
+        stream.write_all(&relay.secret).await.ok()?;
+        stream.flush().await.ok()?;
+        stream.read_exact(&mut [0]).await.ok()
+    };
+    timeout(HANDSHAKE_TIMEOUT, exchange).await.ok()?
+}
+
+#[derive(NetworkBehaviour)]
+struct Behaviour {
+    limits: connection_limits::Behaviour,
+    relay: relay::Behaviour,
+    identify: identify::Behaviour,
+    ping: ping::Behaviour,
+    links: Links,
+    /// Unused, but the transport needs it.
+    circuits: relay::client::Behaviour,
+}
+
+/// Times out and evicts guests as a node does. Its allow list has the connected nodes that have logged in.
+type Keeper = Arc<Mutex<Gatekeeper>>;
+
+struct Client {
+    connection: ConnectionId,
+    login: Option<JoinHandle<Option<()>>>,
+}
+
+/// A relay without a store.
+pub struct RelayServer {
+    /// What its users need.
+    pub address: RelayAddress,
+    swarm: Swarm<Behaviour>,
+    keeper: Keeper,
+    clients: BTreeMap<PeerId, Client>,
+    started: Instant,
+}
+
+impl std::fmt::Debug for RelayServer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "RelayServer({:?})", self.address)
+    }
+}
+
+impl RelayServer {
+    pub(crate) async fn bind(
+        identity: &Keypair,
+        listen: Vec<Multiaddr>,
+        host: Option<&str>,
+    ) -> Result<Self, NetworkError> {
+        let options = NetworkOptions {
+            listen,
+            ..NetworkOptions::default()
+        };
+        options.check()?;
+        let secret = identity
+            .derive_secret(b"kvdb relay")
+            .and_then(|it| it.first_chunk().copied());
+        let (secret, keeper) = (secret.ok_or(NetworkError::Identity)?, Keeper::default());
+        change_users(&mut keeper.lock(), |_| {});
+        let mut swarm = swarm(identity, &keeper).map_err(|cause| NetworkError::Setup { cause })?;
+        for address in options.listen.iter().cloned() {
+            swarm
+                .listen_on(address.clone())
+                .map_err(|error| NetworkError::Listen {
+                    address,
+                    cause: chain(&error),
+                })?;
+        }
+        // The first event has the port, which the system may have chosen.
+        drop(timeout(HANDSHAKE_TIMEOUT, swarm.next()).await);
+        let bound = swarm.listeners().next();
+        let location = bound
+            .and_then(|it| location(it, &options.listen, host))
+            .ok_or_else(|| NetworkError::Setup {
+                cause: "this host has no address; connect it to a network, or give --host"
+                    .to_owned(),
+            })?;
+        check_advertised(std::slice::from_ref(&location))?;
+        if !is_public(&location) {
+            tracing::warn!(%location, "the address is not public; for peers on other networks, forward the port and give --host");
+        }
+        swarm.add_external_address(location.clone());
+        let address = RelayAddress {
+            id: *swarm.local_peer_id(),
+            location,
+            secret,
+        };
+        Ok(Self {
+            address,
+            swarm,
+            keeper,
+            clients: BTreeMap::new(),
+            started: Instant::now(),
+        })
+    }
+
+    /// Serves until it is dropped.
+    pub async fn run(mut self) -> Infallible {
+        let mut logins = self.swarm.behaviour().links.listen(RELAY_LOGIN);
+        loop {
+            for peer in self.keeper.lock().due(self.started.elapsed()) {
+                let _ = self.swarm.disconnect_peer_id(peer);
+            }
+            let wake = self.started + self.keeper.lock().wake().unwrap_or(NEVER);
+            tokio::select! {
+                biased;
+                Some(event) = self.swarm.next() => self.track(&event),
+                Some((peer, stream)) = async { logins.as_mut()?.recv().await } => {
+                    if let Some(client) = self.clients.get_mut(&peer) {
+                        let login = admit(stream, peer, self.address.secret, Arc::clone(&self.keeper));
+                        client.login.replace(tokio::spawn(login)).inspect(JoinHandle::abort);
+                    }
+                }
+                () = tokio::time::sleep_until(wake) => {}
+            }
+        }
+    }
+
+    fn track(&mut self, event: &SwarmEvent<BehaviourEvent>) {
+        match *event {
+            SwarmEvent::ConnectionEstablished {
+                peer_id,
+                connection_id: connection,
+                ..
+            } => {
+                self.keeper
+                    .lock()
+                    .connected(peer_id, Tier::Guest, self.started.elapsed());
+                // The node may have moved, and circuits must not go to its old reservation.
+                if let Some(old) = self.clients.insert(
+                    peer_id,
+                    Client {
+                        connection,
+                        login: None,
+                    },
+                ) {
+                    self.swarm.close_connection(old.connection);
+                }
+            }
+            SwarmEvent::ConnectionClosed {
+                peer_id,
+                num_established: 0,
+                ..
+            } => {
+                self.clients.remove(&peer_id);
+                self.keeper.lock().disconnected(&peer_id);
+                change_users(&mut self.keeper.lock(), |users| _ = users.remove(&peer_id));
+            }
+            SwarmEvent::Behaviour(BehaviourEvent::Relay(
+                relay::Event::ReservationReqAccepted {
+                    src_peer_id: peer,
+                    renewed: false,
+                },
+            )) => {
+                tracing::info!(%peer, "relaying for a peer");
+            }
+            _ => {}
+        }
+    }
+}
+
+fn change_users(keeper: &mut Gatekeeper, change: impl FnOnce(&mut BTreeSet<PeerId>)) {
+    let mut policy = Policy {
+        guests: true,
+        ..Policy::clone(keeper.policy())
+    };
+    change(policy.allow.get_or_insert_default());
+    keeper.set_policy(Arc::new(policy));
+}
+
+async fn admit(
+    mut stream: Stream,
+    peer: PeerId,
+    secret: RelaySecret,
+    keeper: Keeper,
+) -> Option<()> {
+    let mut given = RelaySecret::default();
+    stream.read_exact(&mut given).await.ok()?;
+    {
+        let keeper = &mut keeper.lock();
+        // The time to compare two hashes reveals nothing about the secret.
+        if Sha256::digest(given) != Sha256::digest(secret) || !keeper.is_connected(&peer) {
+            return None;
+        }
+        change_users(keeper, |users| _ = users.insert(peer));
+        // No protocol depends on the tier here, so it changes without a reconnect.
+        keeper.disconnected(&peer);
+        keeper.connected(peer, Tier::Full, Duration::ZERO);
+    }
+    stream.write_all(&[1]).await.ok()?;
+    stream.close().await.ok()
+}
+
+fn swarm(identity: &Keypair, keeper: &Keeper) -> Result<Swarm<Behaviour>, String> {
+    let me = identity.public().to_peer_id();
+    let (relayed, circuits) = relay::client::new(me);
+    let transport = stack::build(
+        identity,
+        None,
+        DialOptions::default(),
+        true,
+        relayed,
+        &EventLoop::start(),
+    )?;
+    let keeper = Arc::clone(keeper);
+    let is_user = move |peer: &PeerId| keeper.lock().policy().of(peer).replicates();
+    let limits = ConnectionLimits::default()
+        .with_max_established(Some(MAX_CONNECTIONS))
+        .with_max_established_per_peer(Some(2 * MAX_CONNECTIONS_PER_PEER));
+    let about = identify::Config::new(FAMILY.to_owned(), identity.public())
+        .with_hide_listen_addrs(true)
+        .with_interval(NEVER)
+        .with_cache_size(0);
+    let behaviour = Behaviour {
+        limits: connection_limits::Behaviour::new(limits),
+        relay: relay::Behaviour::new(me, relay_config(is_user.clone(), is_user)),
+        identify: identify::Behaviour::new(about),
+        ping: ping::Behaviour::new(ping::Config::new().with_interval(PING_INTERVAL)),
+        links: Links::default(),
+        circuits,
+    };
+    let config = libp2p::swarm::Config::with_tokio_executor().with_idle_connection_timeout(NEVER);
+    Ok(Swarm::new(transport, behaviour, me, config))
+}
+
+/// The port of `bound`, at the given host or else at the best address that is listened on.
+fn location(bound: &Multiaddr, listen: &[Multiaddr], host: Option<&str>) -> Option<Multiaddr> {
+    let at = |host| bound.replace(0, |_| Some(host));
+    if let Some(host) = host {
+        return at(host
+            .parse::<IpAddr>()
+            .map_or(Protocol::Dns(host.into()), Protocol::from));
+    }
+    let wildcards: Vec<_> = listen
+        .iter()
+        .filter_map(ip)
+        .filter(IpAddr::is_unspecified)
+        .collect();
+    if wildcards.is_empty() {
+        return Some(bound.clone());
+    }
+    let network = interfaces::read()?;
+    let own = network
+        .addresses
+        .keys()
+        .filter(|it| wildcards.iter().any(|any| any.is_ipv4() == it.is_ipv4()));
+    let mut all: Vec<_> = own.filter_map(|it| at((*it).into())).collect();
+    network.sort(&mut all);
+    ranked(&all).into_iter().min_by_key(|it| !is_public(it))
+}

@@ -1,0 +1,149 @@
+//! Follows the host's network, and runs mDNS and UPnP where the node listens.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use kvdb_proto::discovery::DiscoveryOptions;
+use kvdb_proto::discovery::address::{ip, is_dialable, is_websocket};
+use kvdb_proto::internal::HostNetwork;
+use kvdb_proto::replication::limits::MAX_FOUND_ADDRESSES;
+use libp2p::{Multiaddr, PeerId};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+
+use super::mdns::{self, Neighbour};
+use super::upnp;
+use crate::transport::{NetworkOptions, interfaces};
+
+pub(super) enum LanEvent {
+    /// [`Lan::host`] has changed.
+    Moved,
+    /// [`Lan::mapped`] has changed.
+    Mapped,
+    Found(Neighbour),
+    Expired(Vec<(PeerId, Multiaddr)>),
+}
+
+pub(super) struct Lan {
+    me: PeerId,
+    /// Whether [`Self::next`] can have any event.
+    pub(super) is_followed: bool,
+    pub(super) host: watch::Receiver<HostNetwork>,
+    /// The public addresses that the router forwards.
+    pub(super) mapped: watch::Receiver<Vec<Multiaddr>>,
+    /// The tasks of each protocol, if it is on.
+    mdns: Option<JoinSet<()>>,
+    upnp: Option<JoinSet<()>>,
+    /// The listen addresses that UPnP is mapping.
+    mapping: Vec<Multiaddr>,
+    found: mpsc::Receiver<Neighbour>,
+    expiry: HashMap<(PeerId, Multiaddr), Instant>,
+}
+
+impl Lan {
+    pub(super) fn new(me: PeerId, options: &NetworkOptions, discovery: &DiscoveryOptions) -> Self {
+        let (changes, mut host) = watch::channel(HostNetwork::default());
+        let is_loopback = |it| ip(it).is_some_and(|ip| ip.is_loopback());
+        if options.listen.is_empty() || !options.listen.iter().all(is_loopback) {
+            changes.send_replace(interfaces::read().unwrap_or_default());
+            host.mark_unchanged();
+            if discovery.is_standalone || discovery.upnp || options.mdns {
+                crate::task::spawn(interfaces::follow(changes.clone()));
+            }
+        }
+        drop(changes);
+        Self {
+            me,
+            is_followed: host.has_changed().is_ok(),
+            host,
+            mapped: watch::channel(Vec::new()).1,
+            mdns: options.mdns.then(JoinSet::new),
+            upnp: discovery.upnp.then(JoinSet::new),
+            mapping: Vec::new(),
+            found: mpsc::channel(1).1,
+            expiry: HashMap::new(),
+        }
+    }
+
+    /// Adapts both protocols to the direct listen addresses and the host's network, and asks for neighbours again.
+    pub(super) fn restart(&mut self, listeners: &[Multiaddr]) {
+        let host = self.host.borrow().clone();
+        let at = |local: &IpAddr| -> Vec<_> {
+            let is_up = host.addresses.get(local).is_some_and(|it| it.is_up);
+            let own = listeners
+                .iter()
+                .filter(|it| is_up && ip(it) == Some(*local) && is_dialable(it));
+            own.cloned().collect()
+        };
+        if let Some(tasks) = &mut self.mdns {
+            let (found, receiver) = mpsc::channel(64);
+            (*tasks, self.found) = (JoinSet::new(), receiver);
+            let mut served = Vec::new();
+            for (local, interface) in &host.addresses {
+                let me = Neighbour {
+                    peer: self.me,
+                    addresses: at(local),
+                };
+                // IPv4 comes first, and is enough for its interface.
+                if !me.addresses.is_empty()
+                    && (local.is_ipv4() || !served.contains(&interface.index))
+                {
+                    served.push(interface.index);
+                    tasks.spawn(mdns::run(me, *local, interface.index, found.clone()));
+                }
+            }
+        }
+        // libp2p searches along the default route.
+        let behind_nat = host
+            .defaults
+            .iter()
+            .filter(|it| matches!(it, IpAddr::V4(ip) if ip.is_private()));
+        let mut local: Vec<_> = behind_nat
+            .flat_map(at)
+            .filter(|it| !is_websocket(it))
+            .collect();
+        local.sort();
+        if let Some(tasks) = self.upnp.as_mut().filter(|_| local != self.mapping) {
+            let (mapped, receiver) = watch::channel(Vec::new());
+            (*tasks, self.mapped, self.mapping) = (JoinSet::new(), receiver, local.clone());
+            if !local.is_empty() {
+                tasks.spawn(upnp::run(local, mapped));
+            }
+        }
+    }
+
+    /// Cancel safe.
+    pub(super) async fn next(&mut self) -> LanEvent {
+        let first = self.expiry.values().min().copied();
+        let expired = async {
+            sleep_until(first?).await;
+            first
+        };
+        tokio::select! {
+            Ok(()) = self.host.changed() => LanEvent::Moved,
+            Ok(()) = self.mapped.changed() => LanEvent::Mapped,
+            Some(neighbour) = self.found.recv() => LanEvent::Found(neighbour),
+            Some(now) = expired => {
+                let lost = self.expiry.extract_if(|_, at| *at <= now);
+                LanEvent::Expired(lost.map(|(key, _)| key).collect())
+            }
+            else => std::future::pending().await,
+        }
+    }
+
+    /// The neighbour's addresses that are new and fit the limit. Each is reported as expired once it is no longer announced.
+    pub(super) fn track(&mut self, neighbour: Neighbour) -> Vec<(PeerId, Multiaddr)> {
+        let until = Instant::now() + Duration::from_secs(mdns::TTL_SECONDS.into());
+        let keys = neighbour
+            .addresses
+            .into_iter()
+            .map(|it| (neighbour.peer, it));
+        keys.filter(|key| {
+            (self.expiry.len() <= MAX_FOUND_ADDRESSES || self.expiry.contains_key(key))
+                && self.expiry.insert(key.clone(), until).is_none()
+        })
+        .collect()
+    }
+}
