@@ -7,13 +7,14 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from threading import Event
 
 import pytest
 from redis import Redis, ResponseError
 
-from cluster import ENVIRONMENT, ROOT, Cluster, Node, program, run, wait_until
+from cluster import ENVIRONMENT, ROOT, TIMEOUT, Cluster, Node, program, run, wait_until
 
 CLIENTS = ROOT / "tests/e2e/redis_clients"
 PYTHON = [sys.executable, str(CLIENTS / "counters.py")]
@@ -32,12 +33,16 @@ def find_decider(nodes: list[Node]) -> Node:
     return members[nodes[0].json("PUT", "keys/probe", headers={"if-none-match": "*"})["served_by"]]
 
 
-def count(worker: subprocess.Popen[bytes], counts: list[int], stop: Event) -> None:
+def increment(worker: subprocess.Popen[bytes]) -> int:
     assert worker.stdin
     assert worker.stdout
+    worker.stdin.write(b"\n")
+    return int(worker.stdout.readline())
+
+
+def count(worker: subprocess.Popen[bytes], counts: list[int], stop: Event) -> None:
     while not stop.wait(0.02):
-        worker.stdin.write(b"\n")
-        counts.append(int(worker.stdout.readline()))
+        counts.append(increment(worker))
 
 
 def test_applications_count_exactly_through_the_death_of_the_decider(cluster: Cluster, tmp_path: Path) -> None:
@@ -52,15 +57,25 @@ def test_applications_count_exactly_through_the_death_of_the_decider(cluster: Cl
     counts: dict[str, list[int]] = {name: [] for name, _ in commands}
 
     with ThreadPoolExecutor(len(commands)) as threads, ExitStack() as stack:
-        workers = []
+        # One at a time, and before the load begins, so that no runtime has to start while the others take the CPU.
+        jobs = []
         for name, command in commands:
             process = subprocess.Popen(command, 0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=ENVIRONMENT)
             stack.callback(stack.enter_context(process).kill)
-            workers.append(threads.submit(count, process, counts[name], stop))
+            counts[name].append(threads.submit(increment, process).result(TIMEOUT))
+            jobs.append(partial(count, process, counts[name], stop))
+        workers = [threads.submit(job) for job in jobs]
 
         def wait_for_progress() -> None:
-            goals = [(own, len(own) + 10) for own in counts.values()]
-            wait_until(lambda: any(it.done() for it in workers) or all(len(own) >= goal for own, goal in goals))
+            def lacking() -> dict[str, int]:
+                return {name: left for name, goal in goals.items() if (left := goal - len(counts[name])) > 0}
+
+            goals = {name: len(own) + 10 for name, own in counts.items()}
+            try:
+                wait_until(lambda: any(it.done() for it in workers) or not lacking())
+            except AssertionError as error:
+                error.add_note(f"increments still to make: {lacking()}")
+                raise
 
         wait_for_progress()
         decider.kill()
