@@ -244,7 +244,7 @@ compat-upgrade: setup
 api-list: setup ## update the list of public items, in tests/compat/api.txt
 	scripts/compat.sh list
 
-cost: e2e-build ## count allocations, task polls, system calls and instructions per call; fails if one rose (see ARGS=--help)
+cost: e2e-build ## count allocations, socket writes, disk syncs and instructions per call; fails if one rose (see ARGS=--help)
 	KVDB_TEST_BINARY=$(TARGET)/debug/kvdb tests/e2e/.venv/bin/python tests/e2e/cost.py $(ARGS)
 
 bench: setup ## benchmark against plain RocksDB and measure failover (select with ROWS=get,list); writes bench-report.json

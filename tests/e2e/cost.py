@@ -24,14 +24,16 @@ from typing import NamedTuple
 from cluster import BINARY, ROOT, TIMEOUT, Cluster, Node, program, run, wait_until
 
 BASELINE = Path(__file__).with_suffix(".json")
-# The factor by which a count may exceed its baseline. The kernel's scheduling decides how many messages a task finds when it wakes,
-# so one binary's task polls vary by up to 20 % between runs, and its system calls by up to 12 %.
-# Hashed bytes have no limit, because periodic jobs do much of the hashing beside small values.
-TOLERANCES = {"allocations": 1.1, "task polls": 1.25, "system calls": 1.15, "disk syncs": 1.1, "instructions": 1.1}
-COLUMNS = ["allocations", "task polls", "system calls", "disk syncs", "instructions", "hashed bytes"]
+# The factor by which a gated count may exceed its baseline.
+TOLERANCE = 1.1
+# These count the members' work. Task polls and system calls also count wake-ups, which the kernel's scheduling decides, and
+# periodic jobs do much of the hashing beside small values.
+GATED = ["allocations", "socket writes", "disk syncs", "instructions"]
+COLUMNS = [*GATED, "task polls", "system calls", "hashed bytes"]
 CALLEES = {
     "allocations": re.compile(r"mi_(m|z|re)alloc_aligned\b"),
     "task polls": re.compile(r"tokio::runtime::task::state::State::transition_to_running\b"),
+    "socket writes": re.compile(r"(__)?(send|sendto|sendm?msg|writev)\b"),
     "disk syncs": re.compile(r"(__)?fdatasync\b"),
     "clock reads": re.compile(r"clock_gettime|.*::clock_gettime_via_syscall"),
 }
@@ -230,8 +232,8 @@ def main() -> None:
     risen = [
         f"{name}: {column} rose from {row[column]} to {counts[name][column]}"
         for name, row in baseline.items()
-        for column, tolerance in TOLERANCES.items()
-        if counts[name][column] > row[column] * tolerance
+        for column in GATED
+        if counts[name][column] > row[column] * TOLERANCE
     ]
     if risen:
         sys.exit("\n".join([*risen, "If that is intended, run: make cost ARGS=--update"]))
