@@ -43,7 +43,7 @@ const SEEDS_FIRST: Moment = Moment::from_millis(200);
 /// The same while a seed is being dialled at one of the peer's addresses. A handshake takes about five round trips.
 const SEED_HANDSHAKE: Moment = Moment::from_secs(2);
 const RESERVE_AGAIN: Moment = Moment::from_secs(5);
-/// A reservation that was granted ends with its connection, and the relay may have another.
+/// A reservation also ends with its connection, and the relay may have another.
 const RESERVE_LOST: Moment = Moment::from_millis(500);
 const SEARCH_GAP: Moment = Moment::from_millis(200);
 /// Between lookups of missing peers. One lookup finds up to 20 of them, and costs as many requests.
@@ -97,6 +97,9 @@ pub fn apply_change(
         Change::Policy => {}
         Change::Network => {
             discovery.seeds.hurry(now);
+            // A dial from before the change may hang, or else would duplicate the new one.
+            let dials = std::mem::take(&mut discovery.dials);
+            discovery.out.extend(dials.into_keys().map(Action::Close));
             discovery
                 .peers
                 .values_mut()
@@ -490,7 +493,9 @@ impl Discovery {
         }) = self.peers.get_mut(&id)
             && let Relay::Reserved { is_confirmed, .. } = session.relay
         {
-            let pause = if is_confirmed {
+            let is_first_refusal = self.relays.used.contains_key(&id)
+                && !matches!(&dialer.failure, Some((_, cause)) if cause == REFUSED);
+            let pause = if is_confirmed || is_first_refusal {
                 RESERVE_LOST
             } else {
                 RESERVE_AGAIN

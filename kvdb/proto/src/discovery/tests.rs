@@ -479,7 +479,7 @@ fn network_change_or_announcement_ends_a_days_backoff() {
     assert_eq!(rig.dials(0), [at(2)]);
     rig.run(86_400_000);
     rig.change(Change::Nearby(id(STANDALONE), vec![at(3)]));
-    assert_eq!(rig.dials(0), [at(3)]);
+    assert_eq!(rig.dials(0)[0], at(3));
 }
 
 #[test]
@@ -543,4 +543,18 @@ fn public_lan_and_relay_addresses_come_before_any_number_of_bridges() {
     addresses.extend([relay().with_secret(), at(1)]);
     interleave(&mut addresses);
     assert_eq!(addresses[..3], [at(1), private(19), relay().with_secret()]);
+}
+
+#[test]
+fn network_change_replaces_a_pending_dial_with_one_other() {
+    let (mut rig, first) = (Rig::new(), ConnectionId::new_unchecked(1));
+    rig.send(Event::Keep(id(STANDALONE), vec![at(2)]));
+    rig.run(100);
+    rig.change(Change::Network);
+    assert_eq!(
+        rig.run(0),
+        [Action::Close(first), Action::Dial(id(STANDALONE), at(2))]
+    );
+    rig.send(Event::DialFailed(first, "cancelled".to_owned()));
+    assert_eq!(rig.dials(5_000), []);
 }

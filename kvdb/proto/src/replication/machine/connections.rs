@@ -15,7 +15,9 @@ impl<R> NetMachine<R> {
         count: u32,
     ) {
         let now = self.now;
-        if count > MAX_CONNECTIONS_PER_PEER || self.book.is_banned(&peer, now) {
+        // The two ends see simultaneous connections in different orders, and could close all of them. Discovery keeps one.
+        let limit = MAX_CONNECTIONS_PER_PEER * if self.is_subscriber(&peer) { 2 } else { 1 };
+        if count > limit || self.book.is_banned(&peer, now) {
             // Bootstrap peers are exempt from the limits, but not from this one.
             self.out.push(Output::CloseConnection(connection));
             if !outgoing {
