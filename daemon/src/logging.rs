@@ -36,9 +36,9 @@ impl LogHandle {
 }
 
 fn parse(filter: &str) -> Result<EnvFilter, ParseError> {
-    // That crate's only line at this level repeats the peer id.
+    // The first crate only repeats the peer id. The second warns of each IPv6 address that an IPv4 host dials.
     let filter = EnvFilter::try_new(if filter == "info" {
-        "info,libp2p_swarm=warn"
+        "info,libp2p_swarm=warn,quinn_udp=error"
     } else {
         filter
     })?;
