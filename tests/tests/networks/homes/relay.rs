@@ -36,7 +36,7 @@ fn ticket_carries_the_relay_across_moves_and_restarts() {
 
 #[test]
 #[ignore = "needs root for network namespaces"]
-fn relay_and_its_other_users_get_no_data() {
+fn relay_and_strangers_get_no_data() {
     let net = Internet::new();
     let homes = strict_homes::<3>(&net);
     let mut relay = net.server();
@@ -45,7 +45,7 @@ fn relay_and_its_other_users_get_no_data() {
     let [a, b] = [0, 1].map(|n| homes[n].laptop().running(&with_relay));
     // This node admits anyone, and has a database `default` too.
     let seed = format!("/ip4/{}/tcp/7071", relay.host.address);
-    let open = format!("run --relay {address} --p2p-bootstrap {seed}");
+    let open = format!("run --data-dir data --p2p-bootstrap {seed}");
     let stranger = homes[2].laptop().running(&open);
     a.share_with(&[&b]);
     a.run("put /private confidential");
