@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::{Dot, SnapshotWrite, VersionVector, WriteSet};
+use crdt::{Dot, SnapshotWrite, Store as _, VersionVector, View as _, WriteSet};
 use hoarder_proto::internal::group::{Group, Right, Rollback, Roster, obstacle, union};
 use kvdb_proto::replication::internal::catch_up::CatchUpFrame;
 use kvdb_proto::replication::machine::Output;
@@ -378,6 +378,12 @@ impl World {
         (0..self.nodes.len()).any(refuses)
     }
 
+    fn oldest_revision(&self, id: NodeId) -> Option<u64> {
+        let store = self.nodes.get(id)?.disk().contents();
+        let entry = store.view(&self.shared()?).ok()?.log(1).next()?;
+        Some(entry.ok()?.revision)
+    }
+
     /// The nodes that have a writer's rights and blocks, or why the group has not converged.
     fn part_of(&self, writer: NodeId) -> Result<BTreeSet<NodeId>, (&'static str, String)> {
         let roster = |id| self.groups.group(id).map(Group::roster);
@@ -428,7 +434,8 @@ impl World {
         let compacts = self.scenario.history.interval_ms > 0 && !self.groups.audit.is_settled;
         // The view of an interrupted catch-up keeps the history after it for ten minutes, whether or not its receiver returns.
         let process = self.process(writer).zip(self.shared());
-        let is_pinned = process.is_some_and(|(it, shared)| it.machine.pinned(&shared).is_some());
+        let pinned = process.and_then(|(it, shared)| it.machine.pinned(&shared));
+        let is_pinned = pinned.is_some() && pinned <= self.oldest_revision(writer);
         match blocks.first_beyond(&floors) {
             Some(dot) if is_whole && compacts && !is_pinned => {
                 Err((NO_HISTORY, format!("n{writer} never compacts {dot}")))
