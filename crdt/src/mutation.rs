@@ -160,6 +160,8 @@ mutations! {
     DataBeforeRights "group-data-before-rights" "A connection carries blocks before its rosters are exchanged."
     LeavesOnOldAcks "group-leaves-on-old-acks" "A writer unsubscribes on acknowledgements from before it began to leave."
     UnseenRemovalLifted "group-unseen-removal-lifted" "A readmission also cancels the removals that it has not seen."
+    VoucherOutlivesRemoval "group-ticket-outlives-removal" "A writer redeems another's ticket although it knows of a later restriction."
+    RevocationIgnored "group-revocation-ignored" "A writer redeems a ticket that it knows to be revoked."
     ReadmissionMerges "group-readmission-merges" "A new ticket lets a node's refused writes in."
     ReadersUnawaited "group-readers-unawaited" "A node reports that it has caught up although a connected reader has more."
 }

@@ -6,6 +6,7 @@
 mod authors;
 mod departure;
 mod driver;
+mod last_seen;
 mod messages;
 mod redeem;
 mod state;
@@ -18,17 +19,18 @@ use std::time::Duration;
 use hoarder_proto::internal::group::{ClashResolution, Group, NameClash, OBSTACLE_GRACE};
 #[doc(inline)]
 pub use hoarder_proto::internal::group::{
-    GroupError, Obstacle, Right, SubscriptionState, Ticket, TicketRefusal,
+    GroupError, IssuedTicket, Obstacle, Right, SubscriptionState, Ticket, TicketRefusal,
 };
-use hoarder_proto::join::InvitationSecret;
+use hoarder_proto::join::{InvitationId, InvitationSecret};
 use kvdb::internal::{Sharing, forget_drop, peer_generations};
 use kvdb::{DatabaseId, DatabaseInfo, DatabaseName, Node, PeerId};
 use tokio::time::{sleep, timeout};
 
 use crate::MemberName;
-use crate::driver::now;
+use crate::driver::{now, wall_ms};
 use crate::limits::{DEFAULT_DEADLINE, RETRY_DELAY};
 use driver::Driver;
+use redeem::{RECHECK_TIMEOUT, REDEEM_TIMEOUT};
 use state::failed;
 pub(crate) use state::restrict_offline;
 use status::confirmed_status;
@@ -47,6 +49,8 @@ pub struct ShareOptions {
     pub ttl: Duration,
     /// Shares the database although it syncs with peers that have no ticket, which ends that.
     pub leave_peers: bool,
+    /// Admits this node at once. The ticket is then only for it, never expires, and brings it the list of subscribers without a connection.
+    pub peer: Option<PeerId>,
 }
 
 impl Default for ShareOptions {
@@ -55,6 +59,7 @@ impl Default for ShareOptions {
             read_only: false,
             ttl: Duration::from_secs(24 * 3_600),
             leave_peers: false,
+            peer: None,
         }
     }
 }
@@ -115,7 +120,7 @@ impl Groups {
     }
 
     /// Issues a ticket for any number of nodes, and creates the database if necessary. From then on, only subscribers get the
-    /// database. This node must be reachable when the ticket is used.
+    /// database. This node, or one of up to three other writers that the ticket names, must be reachable when it is used.
     pub async fn share(
         &self,
         name: &DatabaseName,
@@ -155,24 +160,86 @@ impl Groups {
                 group.take_if(|_| is_new);
                 let found = || Group::found(node.peer_id(), rand::random(), database, host);
                 let group = group.get_or_insert_with(found);
-                group.issue(secret, (right, options.ttl), &addresses, host)
+                match options.peer {
+                    Some(peer) => group.tickets().issue_to(peer, secret, right, host),
+                    None => group
+                        .tickets()
+                        .issue(secret, right, options.ttl, &addresses, host),
+                }
             });
             issued.await
         })
         .await
     }
 
+    /// The valid tickets that this node has issued for a database, oldest first.
+    pub async fn tickets(&self, name: &DatabaseName) -> Result<Vec<IssuedTicket>, GroupError> {
+        match self.0.group(name).await {
+            Some(mut group) => Ok(group.tickets().list(wall_ms())),
+            None => self.existing(name).await.map(|_| Vec::new()),
+        }
+    }
+
+    /// Revokes any writer's ticket by its text, or one of this node's by its id, and returns the id. The nodes that it has admitted
+    /// stay. The other writers hear of it as of a [restriction](Self::restrict).
+    pub async fn revoke(
+        &self,
+        name: &DatabaseName,
+        ticket_or_id: &str,
+    ) -> Result<InvitationId, GroupError> {
+        let (name, text) = (name.clone(), ticket_or_id.to_owned());
+        self.change(|this| async move {
+            if this.0.group(&name).await.is_none() {
+                this.existing(&name).await?;
+                return Err(GroupError::NoTicket(name));
+            }
+            let id = this
+                .0
+                .update_group(&name, |group, host| group.tickets().revoke(&text, host))
+                .await?;
+            this.0.announced(&name, ANNOUNCE_TIMEOUT).await;
+            Ok(id)
+        })
+        .await
+    }
+
     /// Subscribes to the database of a ticket, or by name to one that this node has paused or left. Returns its name as soon as the
-    /// download can begin; see [`Self::caught_up`].
+    /// download can begin; see [`Self::caught_up`]. A ticket whose right this node already has works offline and after its expiry too.
     pub async fn subscribe(
         &self,
         ticket_or_name: &str,
         options: SubscribeOptions,
     ) -> Result<DatabaseName, GroupError> {
         let name = DatabaseName::parse(ticket_or_name.trim()).ok();
-        let Some(name) = name.filter(|_| !Ticket::resembles(ticket_or_name)) else {
-            return self.redeem(ticket_or_name.parse()?, options).await;
+        if let Some(name) = name.filter(|_| !Ticket::resembles(ticket_or_name)) {
+            return self.resume(name, options).await;
+        }
+        let ticket: Ticket = ticket_or_name.parse()?;
+        let limit = if self.holds(&ticket).await {
+            RECHECK_TIMEOUT
+        } else {
+            REDEEM_TIMEOUT
         };
+        match self.redeem(ticket.clone(), options.clone(), limit).await {
+            Err(GroupError::Refused(_) | GroupError::Unreachable { .. })
+                if self.holds(&ticket).await =>
+            {
+                self.resume(ticket.database, options).await
+            }
+            outcome => outcome,
+        }
+    }
+
+    async fn holds(&self, ticket: &Ticket) -> bool {
+        let group = self.0.group(&ticket.database).await;
+        group.is_some_and(|it| it.holds(ticket))
+    }
+
+    async fn resume(
+        &self,
+        name: DatabaseName,
+        options: SubscribeOptions,
+    ) -> Result<DatabaseName, GroupError> {
         self.change(|this| async move {
             match this.0.group(&name).await {
                 Some(mut group) => {
@@ -204,10 +271,14 @@ impl Groups {
         &self,
         ticket: Ticket,
         options: SubscribeOptions,
+        limit: Duration,
     ) -> Result<DatabaseName, GroupError> {
         self.0.check_private()?;
         self.check_name(&ticket, &options).await?;
-        let admission = redeem::redeem(&self.0.node, &ticket).await?;
+        if ticket.issuer == self.0.node.peer_id() {
+            return Err(GroupError::OwnTicket);
+        }
+        let admission = redeem::redeem(&self.0.node, &ticket, limit).await?;
         self.change(|this| async move {
             let (name, me) = (ticket.database.clone(), this.0.node.peer_id());
             this.check_name(&ticket, &options).await?;
@@ -333,9 +404,9 @@ impl Groups {
     /// This node's subscription to a database, with the subscribers. Without tickets, those are the peers that it has synced with.
     pub async fn status(&self, name: &DatabaseName) -> Result<Subscription, GroupError> {
         self.0.check_plain(name)?;
-        let me = self.0.node.peer_id();
+        let (me, last_seen) = (self.0.node.peer_id(), self.0.last_seen().await);
         self.0
-            .inspect(name, |view| Subscription::of(view, name, me))
+            .inspect(name, |view| Subscription::of(view, name, me, &last_seen))
             .await
     }
 

@@ -63,7 +63,7 @@ pub mod internal {
     pub use crate::read::snapshot::list_keys;
     pub use crate::replica::{backlog::confirms, downloaded, edge_of, has_discarded, knows_time};
     pub use crate::salvage::SalvageFile;
-    pub use hoarder_proto::internal::group::OBSTACLE_GRACE;
+    pub use hoarder_proto::internal::group::{OBSTACLE_GRACE, TicketReach};
     pub use hoarder_proto::internal::{Fault, Offer, Resolution, Round, Sequel, Ticket, Verdict};
     pub use hoarder_proto::internal::{
         Grant, LastSync, LastVitals, Outcome, replica_states, replica_vitals, site_grant,

@@ -11,16 +11,21 @@ mod clash;
 mod codec;
 mod declaration;
 mod departure;
+mod dispute;
 mod error;
 mod exchange;
+mod issuer;
 mod machine;
 mod obstacle;
+mod reach;
+mod revocation;
 mod rollback;
 mod roster;
 #[cfg(test)]
 mod tests;
 mod ticket;
 mod view;
+mod voucher;
 
 use crdt::{ReplicaId, VersionVector};
 
@@ -32,12 +37,15 @@ pub use declaration::LocalCopy;
 pub use departure::{Departure, DepartureStep};
 pub use error::{GroupError, TicketRefusal};
 pub use exchange::RosterCall;
-pub use machine::{Group, Host, TicketAdmission};
+pub use issuer::{IssuedTicket, TicketIssuer};
+pub use machine::{Group, Host};
 pub use obstacle::{Obstacle, obstacle};
+pub use reach::TicketReach;
 pub use rollback::Rollback;
 pub use roster::{GroupId, Presence, Right, Roster, SubscriptionState};
-pub use ticket::Ticket;
+pub use ticket::{Redeemer, Ticket};
 pub use view::SubscriptionView;
+pub use voucher::{TicketAdmission, Voucher};
 
 /// Most nodes with a copy of one database. Replication remembers the progress of that many absent peers.
 pub const MAX_SUBSCRIBERS: usize = kvdb_proto::replication::limits::MAX_KNOWN_HOLDERS;

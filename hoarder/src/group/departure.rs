@@ -62,6 +62,7 @@ async fn hand_off(
                     blocks,
                 });
             }
+            DepartureStep::Unannounced => return Err(GroupError::Unannounced(name.clone())),
             DepartureStep::Wait => driver.set_departure(Some(departure.clone())).await,
         }
         sleep(RETRY_DELAY).await;
@@ -83,9 +84,9 @@ async fn remove(
             .await
             .map_err(failed)?;
     }
-    let left = driver.update(name, |group, _| {
+    let left = driver.update(name, |group, host| {
         if let Some(group) = group.as_mut().filter(|it| it.is_subscribed()) {
-            group.leave(&kept);
+            group.leave(&kept, host);
         }
         Ok(group.is_some())
     });

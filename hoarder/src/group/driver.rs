@@ -11,6 +11,7 @@ use hoarder_proto::internal::group::{
     Departure, Group, GroupError, GroupId, GroupProtocol, Host, LocalCopy, Presence, Right,
     SubscriptionState, SubscriptionView,
 };
+use kvdb::backup::{clear_restored, restored_from};
 use kvdb::internal::Sharing;
 use kvdb::{DatabaseId, DatabaseName, Multiaddr, Node, OpenDatabaseError, PeerId};
 use kvdb_proto::internal::GroupRules;
@@ -20,8 +21,9 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::authors::AuthorCache;
+use super::last_seen::LAST_SEEN;
 use super::messages::serve;
-use super::state::{State, failed};
+use super::state::{State, failed, store};
 use super::ticker::Ticker;
 use crate::MemberName;
 use crate::driver::wall_ms;
@@ -65,9 +67,7 @@ impl Driver {
         name: Option<MemberName>,
         has_key: bool,
     ) -> Result<Arc<Self>, String> {
-        let mut state = State::load(&node).await?;
-        let voided = state.void_restored_tickets(&node).await;
-        voided.map_err(|it| it.to_string())?;
+        let state = State::load(&node).await?;
         let (shared, groups) = (state.shared_database().cloned(), state.groups.clone());
         let driver = Arc::new(Self {
             copies: LocalCopies::new(node.clone()),
@@ -86,6 +86,11 @@ impl Driver {
         if let (Some(name), Err(error)) = (shared, driver.check_private()) {
             return Err(format!("{name} is shared by tickets, but {error}"));
         }
+        driver.apply(&mut *driver.applied.lock().await).await;
+        driver
+            .void_restored_tickets()
+            .await
+            .map_err(|it| it.to_string())?;
         for protocol in [GroupProtocol::V2, GroupProtocol::V1] {
             if let Some(incoming) = driver
                 .node
@@ -96,14 +101,13 @@ impl Driver {
                 driver.tasks.lock().push(server.abort_handle());
             }
         }
-        driver.apply(&mut *driver.applied.lock().await).await;
         for (name, group) in groups.iter().filter(|it| it.1.is_subscribed()) {
             match driver.node.database_at(name, group.database().1).await {
                 Ok(_) => {}
                 // It was dropped through the `kvdb` crate alone, which knows no groups.
                 Err(OpenDatabaseError::Generation { .. }) => {
-                    let left = driver.update_group(name, |group, _| {
-                        group.leave(&VersionVector::default());
+                    let left = driver.update_group(name, |group, host| {
+                        group.leave(&VersionVector::default(), host);
                         Ok(())
                     });
                     left.await.map_err(|it| it.to_string())?;
@@ -115,6 +119,41 @@ impl Driver {
             kvdb::task::spawn(Ticker::new().run(Arc::downgrade(&driver), Arc::clone(&driver.wake)));
         driver.tasks.lock().push(ticks.abort_handle());
         Ok(driver)
+    }
+
+    /// Handles a restore from a backup, once.
+    async fn void_restored_tickets(&self) -> Result<(), GroupError> {
+        let (names, directory) = (
+            self.map_groups(|it| it.database().0.clone()).await,
+            self.node.data_dir(),
+        );
+        // A fleet needs the marker too, but its nodes have no groups.
+        if names.is_empty() || restored_from(directory).map_err(failed)?.is_none() {
+            return Ok(());
+        }
+        for name in names {
+            let voided = self.update_group(&name, |group, host| {
+                group.tickets().void_all(host);
+                Ok(())
+            });
+            voided.await?;
+        }
+        clear_restored(directory).map_err(failed)
+    }
+
+    pub(super) async fn note_seen(&self, connected: impl Iterator<Item = PeerId>) {
+        let Applied { state, kept, .. } = &mut *self.applied.lock().await;
+        if let Some(record) = state
+            .last_seen
+            .note(connected, |it| kept.contains_key(it), wall_ms())
+        {
+            // A failing disk has its own condition.
+            drop(store(&self.node, LAST_SEEN.to_owned(), Some(record)).await);
+        }
+    }
+
+    pub(super) async fn last_seen(&self) -> BTreeMap<PeerId, u64> {
+        self.applied.lock().await.state.last_seen.times.clone()
     }
 
     pub(super) fn close(&self) {

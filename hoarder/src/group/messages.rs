@@ -17,7 +17,7 @@ use crate::limits::RETRY_DELAY;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Sync waits for the exchange, and a request is lost if its connection is closed as surplus. Each retry doubles this.
-const FIRST_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const FIRST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Most calls to one peer in a row.
 const MAX_CALLS: usize = 6;
 /// Most requests that a node serves at once, in each version of the protocol.

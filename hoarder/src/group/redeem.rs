@@ -2,74 +2,96 @@
 
 use std::time::Duration;
 
+use crdt::{Backoff, Zip215};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use hoarder_proto::internal::group::{
-    GroupError, GroupProtocol, Request, Response, Ticket, TicketAdmission,
+    GroupError, GroupProtocol, Redeemer, Response, Ticket, TicketAdmission, TicketReach,
 };
 use kvdb::Node;
 use kvdb::internal::StreamError;
 use tokio::time::{sleep, timeout};
 
-use super::messages::ask;
+use super::messages::{FIRST_TIMEOUT, ask};
 use crate::join::connect;
 
-/// How long a node retries an unreachable issuer. It is below the clients' timeouts.
-const TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a node retries unreachable writers. It is below the clients' timeouts.
+pub(super) const REDEEM_TIMEOUT: Duration = Duration::from_secs(15);
+/// The same for a node that already has the ticket's right, and only asks in case it has missed a restriction.
+pub(super) const RECHECK_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Between attempts, and the head start of each writer over the next.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) async fn redeem(node: &Node, ticket: &Ticket) -> Result<TicketAdmission, GroupError> {
-    if ticket.issuer == node.peer_id() {
-        return Err(GroupError::OwnTicket);
+/// The first writer that admits or refuses this node decides.
+pub(super) async fn redeem(
+    node: &Node,
+    ticket: &Ticket,
+    limit: Duration,
+) -> Result<TicketAdmission, GroupError> {
+    let enclosed = TicketAdmission::enclosed(ticket, &node.peer_id(), &mut Zip215(rand::rng()))?;
+    if let Some(admission) = enclosed {
+        return Ok(admission);
     }
+    let mut cause = TicketReach::of(ticket).ok_or(GroupError::Ticket)?.failure();
     node.admit_guests(true).await;
-    let request = Request::redeem(ticket, &node.peer_id());
-    let mut last = "the dial timed out".to_owned();
-    let attempts = async {
+    let mut calls = FuturesUnordered::new();
+    for (rank, writer) in (0..).zip(Redeemer::all(ticket, &node.peer_id())) {
+        calls.push(async move {
+            sleep(RETRY_INTERVAL * rank).await;
+            (writer.peer, ask_until_response(node, &writer).await)
+        });
+    }
+    let decision = async {
         loop {
-            last = match attempt(node, ticket, &request).await {
-                Ok(Some(Response::Admitted(roster, target))) => {
-                    return Ok(TicketAdmission { roster, target });
+            let (by, response) = calls.next().await?;
+            let name = &ticket.database;
+            cause = match response {
+                Response::Admitted(roster, target) => {
+                    return Some(Ok(TicketAdmission { by, roster, target }));
                 }
-                Ok(Some(Response::Unavailable)) => {
-                    let cause = format!(
-                        "the ticket's issuer {} cannot open its copy of {}; see `kvdb status` there, or get a ticket from another subscriber",
-                        ticket.issuer, ticket.database
-                    );
-                    return Err(GroupError::Unreachable { cause });
-                }
-                Ok(Some(Response::Refused(refusal))) => return Err(refusal.into()),
-                Ok(_) => "it does not respond; check its disk and its log".to_owned(),
-                Err(cause) => cause,
+                Response::Refused(refusal) => return Some(Err(refusal.into())),
+                Response::Unavailable => format!(
+                    "the writer {by} cannot open its copy of {name}; see `kvdb status` there, or get a ticket from another subscriber"
+                ),
+                _ => format!(
+                    "the writer {by} cannot redeem the ticket for its issuer, because it has left, was restored, or has missed a change of the group; \
+                     start the issuer, or get a ticket from another subscriber"
+                ),
             };
-            sleep(RETRY_INTERVAL).await;
+            // Another writer would admit this node, but without the writes that only the issuer has.
+            if by == ticket.issuer {
+                return None;
+            }
         }
     };
-    let outcome = timeout(TIMEOUT, attempts).await;
-    outcome.map_err(|_| GroupError::Unreachable {
-        cause: format!(
-            "cannot reach the ticket's issuer {}: {last}; start it, or get a ticket from another subscriber",
-            ticket.issuer
-        ),
-    })?
+    let decided = timeout(limit, decision).await.ok().flatten();
+    decided.unwrap_or(Err(GroupError::Unreachable { cause }))
 }
 
 /// Prefers an existing connection, because a further one may be closed as surplus with the request on it.
-async fn attempt(
-    node: &Node,
-    ticket: &Ticket,
-    request: &Request,
-) -> Result<Option<Response>, String> {
-    if let Some(response) = ask_issuer(node, ticket, request).await {
-        return Ok(Some(response));
+async fn ask_until_response(node: &Node, writer: &Redeemer) -> Response {
+    let (mut limit, mut logged) = (Backoff::new(FIRST_TIMEOUT, REDEEM_TIMEOUT), None);
+    let mut pause = Duration::ZERO;
+    loop {
+        match timeout(limit.delay(), ask_once(node, writer)).await {
+            Ok(Ok(response)) => return response,
+            Ok(Err(_)) => sleep(std::mem::replace(&mut pause, RETRY_INTERVAL)).await,
+            Err(_) => limit.increase(),
+        }
+        if let Err(cause) = connect(node, writer.peer, &writer.addresses).await
+            && logged.as_ref() != Some(&cause)
+        {
+            tracing::info!(peer = %writer.peer, cause, "cannot reach a ticket's writer yet");
+            logged = Some(cause);
+        }
     }
-    connect(node, ticket.issuer, &ticket.addresses).await?;
-    Ok(ask_issuer(node, ticket, request).await)
 }
 
-async fn ask_issuer(node: &Node, ticket: &Ticket, request: &Request) -> Option<Response> {
-    match ask(node, ticket.issuer, GroupProtocol::V2, request).await {
-        Err(StreamError::Unsupported(_)) => ask(node, ticket.issuer, GroupProtocol::V1, request)
-            .await
-            .ok(),
-        response => response.ok(),
+async fn ask_once(node: &Node, writer: &Redeemer) -> Result<Response, StreamError> {
+    match ask(node, writer.peer, GroupProtocol::V2, &writer.request).await {
+        Err(StreamError::Unsupported(_)) => {
+            ask(node, writer.peer, GroupProtocol::V1, &writer.request).await
+        }
+        response => response,
     }
 }

@@ -5,10 +5,12 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use hoarder_proto::internal::group::{Departure, Group, GroupError};
-use kvdb::backup::{clear_restored, restored_from};
+use kvdb::backup::clear_restored;
 use kvdb::internal::Sharing;
 use kvdb::{DatabaseId, DatabaseName, Node};
 use kvdb_proto::internal::GroupRules;
+
+use super::last_seen::{LAST_SEEN, LastSeen};
 
 const GROUP: &str = "group/";
 const PAUSED: &str = "paused/";
@@ -22,6 +24,7 @@ pub(super) fn failed(error: impl Display) -> GroupError {
 pub(super) struct State {
     pub(super) groups: BTreeMap<DatabaseName, Group>,
     pub(super) paused: BTreeMap<DatabaseName, u64>,
+    pub(super) last_seen: LastSeen,
     /// The current attempt to unsubscribe, which is not stored.
     pub(super) departure: Option<Departure>,
 }
@@ -37,6 +40,8 @@ impl State {
             if key.starts_with(GROUP) {
                 let group = Group::decode(me, value).map_err(|_| corrupt())?;
                 state.groups.insert(group.database().0.clone(), group);
+            } else if key == LAST_SEEN {
+                state.last_seen = LastSeen::decode(&value);
             } else if let Some(name) = key.strip_prefix(PAUSED) {
                 let generation = String::from_utf8_lossy(&value).parse().ok();
                 let entry = name.parse().ok().zip(generation);
@@ -44,19 +49,6 @@ impl State {
             }
         }
         Ok(state)
-    }
-
-    /// Handles a restore from a backup, once.
-    pub(super) async fn void_restored_tickets(&mut self, node: &Node) -> Result<(), GroupError> {
-        // A fleet needs the marker too, but its nodes have no groups.
-        if self.groups.is_empty() || restored_from(node.data_dir()).map_err(failed)?.is_none() {
-            return Ok(());
-        }
-        for mut group in self.groups.clone().into_values() {
-            group.void_tickets();
-            self.put_group(node, group).await?;
-        }
-        clear_restored(node.data_dir()).map_err(failed)
     }
 
     pub(super) async fn put_group(&mut self, node: &Node, group: Group) -> Result<(), GroupError> {
@@ -126,7 +118,11 @@ pub(crate) async fn restrict_offline(node: &Node) -> Result<(), String> {
     Ok(())
 }
 
-async fn store(node: &Node, key: String, value: Option<Bytes>) -> Result<(), GroupError> {
+pub(super) async fn store(
+    node: &Node,
+    key: String,
+    value: Option<Bytes>,
+) -> Result<(), GroupError> {
     let node = node.clone();
     let stored = kvdb::task::spawn_blocking(move || match value {
         Some(value) => node.put_local_record(&key, &value, &[]),

@@ -62,6 +62,8 @@ pub struct Subscriber {
     pub lacks: Option<u64>,
     /// It runs release 0.6.0, which weakens the guarantees of removals and of leaving for the whole group.
     pub is_outdated: bool,
+    /// When an offline subscriber of a ticket group was last connected to this node, in Unix ms. After a restart, it may be ten minutes early.
+    pub last_seen_ms: Option<u64>,
 }
 
 /// How this node reaches a subscriber.
@@ -81,7 +83,12 @@ pub enum Link {
 }
 
 impl Subscription {
-    pub(super) fn of(view: &SubscriptionView<'_>, name: &DatabaseName, me: PeerId) -> Self {
+    pub(super) fn of(
+        view: &SubscriptionView<'_>,
+        name: &DatabaseName,
+        me: PeerId,
+        last_seen: &BTreeMap<PeerId, u64>,
+    ) -> Self {
         let (roster, peers) = (view.group.map(Group::roster), view.peers);
         let rights: BTreeMap<PeerId, Right> = match roster {
             Some(roster) => roster.rights(),
@@ -108,6 +115,10 @@ impl Subscription {
                 right,
                 state: if peer == me { view.state() } else { theirs },
                 link,
+                last_seen_ms: last_seen
+                    .get(&peer)
+                    .copied()
+                    .filter(|_| link == Link::Offline),
                 lacks: view
                     .copy
                     .zip(acknowledged)
@@ -145,6 +156,7 @@ pub async fn confirmed_status(
         return Ok(status);
     }
     let id = driver.copies.open(name).await.map_err(failed)?.id();
+    let last_seen = driver.last_seen().await;
     loop {
         let since = Sharing(&driver.node)
             .ask_peers(id, began)
@@ -152,7 +164,7 @@ pub async fn confirmed_status(
             .ok_or_else(|| failed("the node is closed"))?;
         let confirmed = driver.inspect(name, |view| {
             let is_confirmed = view.is_confirmed(since, began.elapsed())?;
-            let mut status = Subscription::of(view, name, driver.node.peer_id());
+            let mut status = Subscription::of(view, name, driver.node.peer_id(), &last_seen);
             status.is_caught_up &= is_confirmed;
             Some(status)
         });

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use crdt::VersionVector;
-use hoarder_proto::internal::group::{GroupError, Rollback};
+use hoarder_proto::internal::group::{Group, GroupError, Rollback};
 use kvdb::internal::Sharing;
 use kvdb::{DatabaseId, DatabaseName, Multiaddr, PeerId};
 use kvdb_proto::internal::StreamNumber;
@@ -32,6 +32,24 @@ enum Job {
     /// A new stream does not wait for a call that hangs on the old connection.
     Exchange(DatabaseId, PeerId, Option<StreamNumber>),
     Rollback(DatabaseId),
+}
+
+struct GroupSummary {
+    name: DatabaseName,
+    id: DatabaseId,
+    is_subscribed: bool,
+    is_writer: bool,
+}
+
+impl GroupSummary {
+    fn of(group: &Group) -> Self {
+        Self {
+            name: group.database().0.clone(),
+            id: group.database_id(),
+            is_subscribed: group.is_subscribed(),
+            is_writer: group.is_writer(),
+        }
+    }
 }
 
 pub(super) struct Ticker {
@@ -83,17 +101,15 @@ impl Ticker {
             || connections != self.connections
             || addresses != self.addresses;
         (self.connections, self.addresses) = (connections, addresses);
-        let groups = driver
-            .map_groups(|it| {
-                (
-                    it.database().0.clone(),
-                    it.database_id(),
-                    it.is_subscribed(),
-                    it.is_writer(),
-                )
-            })
-            .await;
-        for (name, id, is_subscribed, is_writer) in &groups {
+        driver.note_seen(self.connections.keys().copied()).await;
+        let groups = driver.map_groups(GroupSummary::of).await;
+        for GroupSummary {
+            name,
+            id,
+            is_subscribed,
+            is_writer,
+        } in &groups
+        {
             let is_due = may_call
                 || (*is_subscribed && (!is_writer || self.has_advanced(driver, name).await));
             if is_due && self.observe(driver, name, *id, may_call).await.is_err() {

@@ -40,7 +40,7 @@ impl World {
                 let group = subscriber
                     .group
                     .insert(subscriber.backups.last()?.group.clone());
-                group.void_tickets();
+                subscriber.is_restored = true;
                 subscriber.lacks_disk = false;
                 if group.is_subscribed() {
                     node.databases.insert(database);

@@ -7,6 +7,7 @@ mod checks;
 mod disks;
 mod operations;
 mod rights;
+mod tickets;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +16,7 @@ use crdt::testing::FakeVerifier;
 use crdt::{DatabaseId, ReplicaState, SnapshotWrite, Store as _, VersionVector, View as _};
 use hoarder_proto::internal::group::{
     Departure, Group, GroupProtocol, Host, LocalCopy, Presence, Request, Response,
-    SubscriptionState, SubscriptionView, Ticket,
+    SubscriptionState, SubscriptionView,
 };
 use kvdb_proto::PeerId;
 use kvdb_proto::engine::machine::{Reply, Work};
@@ -48,6 +49,8 @@ struct Subscriber {
     departure: Option<Departure>,
     /// The database's disk is gone, and the user has not yet abandoned it.
     lacks_disk: bool,
+    /// The node has not started since a restore.
+    is_restored: bool,
     backups: Vec<disks::RecordBackup>,
     /// For how many ticks after the faults the node has reported an obstacle.
     blocked_ticks: u32,
@@ -59,7 +62,7 @@ pub(crate) struct Groups {
     /// The mean interval of each operation at each node.
     rates: Vec<(Operation, Time)>,
     nodes: BTreeMap<NodeId, Subscriber>,
-    tickets: Vec<Ticket>,
+    tickets: Vec<tickets::TicketAudit>,
     audit: checks::Audit,
     rights: rights::RightsAudit,
 }
@@ -105,7 +108,7 @@ impl World {
         let me = self.peer_of(id).filter(|_| self.groups.is_enabled())?;
         let node = self.groups.node(id);
         node.departure = None;
-        let holders = node.holders.clone();
+        let (holders, is_restored) = (node.holders.clone(), std::mem::take(&mut node.is_restored));
         self.process_mut(id)?.machine.recall(holders);
         let (name, founds) = (
             "database-0".parse().ok()?,
@@ -116,6 +119,9 @@ impl World {
                 Some(stored) => Group::decode(me, stored.encode()).ok(),
                 None => founds.then(|| Group::found(me, [7; 16], (name, 0), host)),
             };
+            if let Some(group) = group.as_mut().filter(|_| is_restored) {
+                group.tickets().void_all(host);
+            }
         });
         self.apply_rules(id);
         self.spawn(id, TICK, move |world| world.tick_group(id));

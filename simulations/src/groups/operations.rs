@@ -4,7 +4,7 @@ use bytes::Bytes;
 use crdt::internal::Write;
 use crdt::{Change, Durability, Expiry, Key, LocalOp, VersionVector};
 use hoarder_proto::internal::group::{
-    Departure, DepartureStep, Group, Request, Response, Right, Ticket, TicketAdmission, obstacle,
+    Departure, DepartureStep, Group, Redeemer, Response, Right, Ticket, TicketAdmission, obstacle,
 };
 use hoarder_proto::join::InvitationSecret;
 use kvdb_proto::engine::machine::Work;
@@ -26,6 +26,8 @@ pub(crate) enum Operation {
     /// A put at any node that admits it. The workload's clients gather at the writers.
     Write,
     Share(Right),
+    /// Revokes the latest ticket of any node.
+    Revoke,
     /// With a recent ticket, and with or without `--merge`.
     Subscribe,
     Pause,
@@ -50,6 +52,7 @@ impl Operation {
             "share" => Self::Share(Right::Write),
             "share-read-only" => Self::Share(Right::Read),
             "subscribe" => Self::Subscribe,
+            "revoke" => Self::Revoke,
             "pause" => Self::Pause,
             "resume" => Self::Resume,
             "unsubscribe" => Self::Unsubscribe,
@@ -117,10 +120,14 @@ impl World {
 
     fn issue_ticket(&mut self, id: NodeId, right: Right) -> Option<Ticket> {
         let secret = InvitationSecret(self.random.id());
-        let terms = (right, Time::secs(self.random.between(2, 30)).duration());
+        let ttl = Time::secs(self.random.between(2, 30)).duration();
         let addresses = [self.nodes.get(id)?.address.clone()];
         self.update_group(id, |group, host| {
-            group.as_mut()?.issue(secret, terms, &addresses, host).ok()
+            group
+                .as_mut()?
+                .tickets()
+                .issue(secret, right, ttl, &addresses, host)
+                .ok()
         })?
     }
 
@@ -136,9 +143,10 @@ impl World {
             Operation::Write => self.write_shared(id)?,
             Operation::Share(right) => {
                 let ticket = self.issue_ticket(id, right)?;
-                self.groups.tickets.push(ticket);
+                self.publish_ticket(id, ticket);
                 "group_shared"
             }
+            Operation::Revoke => self.revoke_last_ticket(id).map(|()| "group_revoked")?,
             Operation::Subscribe => self.redeem_ticket(id)?,
             Operation::Pause => {
                 self.check_subscribed(id)?;
@@ -226,7 +234,7 @@ impl World {
             return None;
         }
         let age = self.random.index(3);
-        let ticket = self.groups.tickets.iter().rev().nth(age)?.clone();
+        let ticket = self.groups.tickets.iter().rev().nth(age)?.ticket.clone();
         // A stranger has values of its own, so it can subscribe only with `--merge`.
         let merge = self.groups.group(id).is_none() || self.random.below(4) == 0;
         self.redeem(id, &ticket, merge)
@@ -234,16 +242,25 @@ impl World {
 
     fn redeem(&mut self, id: NodeId, ticket: &Ticket, merge: bool) -> Option<&'static str> {
         let copy = self.local_copy(id)?;
-        let (me, issuer) = (self.peer_of(id)?, self.node_of(&ticket.issuer)?);
-        let response = self.ask_group(id, issuer, &Request::redeem(ticket, &me))?;
+        let me = self.peer_of(id).filter(|it| *it != ticket.issuer)?;
+        let Redeemer {
+            peer: by, request, ..
+        } = self.random.pick(&Redeemer::all(ticket, &me))?.clone();
+        let writer = self.node_of(&by)?;
+        let before = self.groups.group(writer)?.roster().clone();
+        let response = self.ask_group(id, writer, &request)?;
         let Response::Admitted(roster, target) = response else {
             return Some("group_ticket_refused");
         };
+        self.audit_redeemed(writer, &before, ticket);
+        if by != ticket.issuer {
+            self.count("group_redeemed_elsewhere");
+        }
         if merge && roster.right(&me) == Some(Right::Write) {
             self.groups.rights.accepted.merge(&copy.merged);
         }
         self.update_group(id, |group, host| {
-            let admission = TicketAdmission { roster, target };
+            let admission = TicketAdmission { by, roster, target };
             let group =
                 group.insert(Group::join(me, ticket, admission, group.as_ref(), host).ok()?);
             if merge {
@@ -273,7 +290,7 @@ impl World {
         let mut departure = self.groups.node(id).departure.clone()?;
         match self.inspect_group(id, |view| departure.step(view, &merged, now))? {
             DepartureStep::Remove => return self.remove_shared(id, Some(began)),
-            DepartureStep::Refuse(_) => {
+            DepartureStep::Refuse(_) | DepartureStep::Unannounced => {
                 self.count("group_unsent");
                 self.groups.node(id).departure = None;
             }
@@ -312,7 +329,9 @@ impl World {
         (node.departure, node.is_paused) = (None, false);
         self.count("group_left");
         self.note(Some(id), "group", || "group_left".to_owned());
-        self.update_group(id, |group, _| group.as_mut().map(|it| it.leave(sent)));
+        self.update_group(id, |group, host| {
+            group.as_mut().map(|it| it.leave(sent, host))
+        });
         self.apply_rules(id)
     }
 }

@@ -15,7 +15,7 @@ fn lose_disk(node: &mut Node) {
     start(node);
 }
 
-fn back_up(node: &Node) {
+pub(super) fn back_up(node: &Node) {
     ok(node, &format!("backup {}", node.path("backup").display()));
 }
 
@@ -125,7 +125,8 @@ fn reader_and_removed_node_learn_that_the_writer_was_restored() {
 
 #[test]
 fn issuer_without_its_disk_admits_nobody() {
-    let ([mut a, _b], [c]) = (pair(true), peers(["c"]));
+    let ([mut a, mut b], [c]) = (pair(true), peers(["c"]));
+    b.stop();
     let ticket = ok(&a, "share notes");
     lose_disk(&mut a);
     fails(
@@ -171,7 +172,7 @@ fn ticket_does_not_discard_unsent_deletes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn issuer_says_that_an_admitted_node_has_not_joined() {
-    use hoarder_proto::internal::group::{GroupProtocol, MAX_MESSAGE_BYTES, Request, Ticket};
+    use hoarder_proto::internal::group::{GroupProtocol, MAX_MESSAGE_BYTES, Redeemer, Ticket};
 
     let ([a], b) = (
         peers(["a"]),
@@ -187,7 +188,7 @@ async fn issuer_says_that_an_admitted_node_has_not_joined() {
         response_bytes: MAX_MESSAGE_BYTES,
         timeout: std::time::Duration::from_secs(60),
     };
-    let request = Request::redeem(&ticket, &node.peer_id()).encode();
+    let request = Redeemer::all(&ticket, &node.peer_id())[0].request.encode();
     exchange
         .ask(&node.streams().unwrap(), ticket.issuer, &request)
         .await

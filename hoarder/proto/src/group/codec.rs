@@ -1,22 +1,27 @@
 //! The messages of `/kvdb/group/1` and `/kvdb/group/2`, one request and one response per stream, and the stored form of a group.
 //!
 //! ```text
-//! request  = [0, group, digest] | [1, group, roster] | [2, group, ticket id, proof]
+//! request  = [0, group, digest] | [1, group, roster] | [2, group, ticket id, proof] | [3, group, issuer, voucher] (version 2 only)
 //! response = [0] (equal) | [1, roster] | [2] (unknown node) | [3, roster, version vector] (admitted) | [4, refusal]
 //!          | [5] (no open copy) | [6, roster, version vector] (removed; version 2 only)
 //! roster   = [peer, admission, step, right, signer, signature, …], [[peer, version, state, name, [address, …], signature], …]
-//! ticket   = "kvdbticket1_" + base64url(secret, group, database, generation, read-only, issuer, [address, …], 4 bytes of SHA-256)
-//! record   = 2, group, database, generation, phase, version vector, [ticket id, verifier, right, expiry, …], roster, review, extension
+//! ticket   = "kvdbticket1_" + base64url(secret, group, database, generation, read-only, issuer, [address, …], signed?, 4 bytes of SHA-256)
+//! record   = 2, group, database, generation, phase, version vector, [ticket id, verifier, right, expiry, …], roster, review, extension, disputes
 //!
 //! review      = term + 1 or 0, [change id, …], cutoffs, [version vector?], [[peer, version vector], …]
-//! extension   = [[change id, term, [lifted change id, …], signature], …], [[peer, declaration, signature], …]
+//! extension   = [[change id, term, [lifted change id, …], signature], …], [[peer, declaration, signature], …], [revocation, …]
+//! revocation  = signer, [0, ticket id] | [1, time], signature
+//! disputes    = [peer, right, signer, number of the peer's changes, …]
+//! signed      = [0, voucher] | [1, peer, roster, extension, version vector, signature]
+//! voucher     = ticket id, right, expiry, time of issue, number of restrictions, their digest, [[writer, [address, …]], …], signature
 //! declaration = version, readable, term + 1 or 0, digest of the heard change ids, cutoffs
 //! cutoffs     = [[writer id, seq], …]
 //! ```
 //!
 //! In version 2 of the protocol, a roster's extension follows its message, unless it is empty. A record of version 1 ends with its roster.
+//! Revocations and disputes that are missing at the end are empty.
 //!
-//! A signature covers `"kvdb/group-change/1"`, `"kvdb/group-presence/1"`, `"kvdb/group-declaration/1"`, or `"kvdb/group-basis/1"` and
+//! A signature covers `"kvdb/group-KIND/1"`, for `change`, `presence`, `declaration`, `revocation`, `voucher`, `admission`, or `basis` and
 //! the change's signature; then the group; and then the items before it, without a map's key. A change's id is the first 16 bytes of its
 //! signature. A digest is the first 16 bytes of a SHA-256, and that of a roster includes its extension.
 
@@ -25,9 +30,13 @@ use crdt::VersionVector;
 use kvdb_proto::PeerId;
 
 use super::declaration::{CopyReview, Declaration, SignedDeclaration};
+use super::dispute::{Dispute, Disputes, MAX_DISPUTES};
+use super::issuer::{IssuedTicket, StoredTicket};
 use super::machine::{Phase, Record};
+use super::revocation::{MAX_REVOCATIONS, Revocation, Revocations, Revoked};
 use super::roster::{Basis, Change, Digest, RosterExtension, SignedPresence};
-use super::ticket::Issued;
+use super::ticket::TicketExtension;
+use super::voucher::{MAX_NAMED_WRITERS, OfflineAdmission, Voucher};
 use super::{
     GroupId, MAX_CHANGES, MAX_CUTOFFS, Presence, Right, Roster, SubscriptionState, Ticket,
     TicketRefusal,
@@ -70,6 +79,8 @@ pub enum Request {
     Merge(GroupId, Roster),
     /// Redeems a ticket.
     Redeem(GroupId, InvitationProof),
+    /// Redeems the ticket of another issuer.
+    Present(GroupId, PeerId, Voucher),
 }
 
 /// The outcome of a request.
@@ -79,13 +90,13 @@ pub enum Response {
     Equal,
     /// The responder's roster differs.
     Roster(Roster),
-    /// The responder does not know the group, or the requester.
+    /// The responder does not know the group, or the requester, or cannot judge the voucher.
     Unknown,
     /// The requester is a subscriber, and has caught up once it has these blocks.
     Admitted(Roster, VersionVector),
     /// The ticket is not valid.
     Refused(TicketRefusal),
-    /// The ticket's issuer cannot open its copy. Release 0.6.0 takes this for a lost response.
+    /// The responder cannot open its copy. Release 0.6.0 takes this for a lost response.
     Unavailable,
     /// As `Roster`, for a removed node, with the blocks that the responder had when it last heard of a restriction.
     Removed(Roster, VersionVector),
@@ -96,23 +107,43 @@ const AT_MOST_ONE: List<Standard> = List("version vectors", 1, Standard);
 const CHANGE_IDS: Set<&str> = Set("changes", MAX_CHANGES, "a change");
 const CUTOFFS: Map<&str, &str> = Map("cutoffs", MAX_CUTOFFS, "a replica", "a seq");
 const RIGHT: OneOf<Right> = OneOf("a right", &[Right::Write, Right::Read, Right::Removed]);
+const GRANTED: OneOf<Right> = OneOf("a right", &[Right::Write, Right::Read]);
 const PHASES: [Phase; 3] = [Phase::Subscribed, Phase::Leaving, Phase::Left];
 const STATES: [SubscriptionState; 3] = [
     SubscriptionState::Active,
     SubscriptionState::Paused,
     SubscriptionState::Left,
 ];
-const REFUSALS: [TicketRefusal; 3] = [
+const REFUSALS: [TicketRefusal; 4] = [
     TicketRefusal::Unknown,
     TicketRefusal::Expired,
     TicketRefusal::Full,
+    TicketRefusal::Revoked,
 ];
 
 messages! { Request:
     0 (Self::Compare(group, digest)) [group: "a group", digest: "a digest"]
     1 (Self::Merge(group, roster)) [group: "a group", roster]
     2 (Self::Redeem(group, InvitationProof { id, masked_key })) [group: "a group", id, masked_key: "a proof"]
+    3 (Self::Present(group, issuer, voucher)) [group: "a group", issuer, voucher]
 }
+
+messages! { TicketExtension:
+    0 (Self::Voucher(voucher)) [voucher]
+    1 (Self::Admission(admission)) [admission]
+}
+
+messages! { Revoked:
+    0 (Self::Ticket(id)) [id]
+    1 (Self::IssuedBefore(time)) [time: Capped("a time")]
+}
+
+/// An enum, as an array that begins with its kind.
+struct Variant;
+/// The last field, which is empty if it is missing.
+struct OrEmpty<F>(F);
+/// A roster with its extension.
+struct Extended;
 
 messages! { Response:
     0 (Self::Equal) []
@@ -127,6 +158,18 @@ messages! { Response:
 encodings! { |self, value, out, input|
     Standard => Option<VersionVector>, 1, AT_MOST_ONE.write(&value.as_slice().to_vec(), out),
         Field::<Vec<VersionVector>>::read(&AT_MOST_ONE, input)?.pop();
+    {M: Messages} Variant => M, 1, value.write(out, |out, kind, width| _ = out.array(1 + width).uint(kind)),
+        {
+            let width = input.array("a variant", usize::from(u8::MAX))?.saturating_sub(1);
+            M::read(input.uint("a kind")?, width, input)?
+        };
+    {T: Default, F: Field<T>} OrEmpty<F> => T, 1, self.0.write(value, out),
+        if input.left() > 0 { self.0.read(input)? } else { T::default() };
+    Extended => Roster, 5, (Standard.write(value, out), Standard.write(&value.extension, out)),
+        {
+            let roster: Roster = Standard.read(input)?;
+            Roster { extension: Standard.read(input)?, ..roster }
+        };
 }
 
 records! {
@@ -137,13 +180,23 @@ records! {
     Basis [term: "a term", lifts: CHANGE_IDS, signature: "a signature"];
     Declaration [is_readable: "a state", term: Capped("a term"), heard: "a digest", cutoffs: CUTOFFS];
     SignedDeclaration [version: Capped("a version"), declaration, signature: "a signature"];
-    RosterExtension [bases: Map("bases", MAX_CHANGES, "a change", Standard), declarations: Map("declarations", MAX_CHANGES, Standard, Standard)];
+    RosterExtension [bases: Map("bases", MAX_CHANGES, "a change", Standard), declarations: Map("declarations", MAX_CHANGES, Standard, Standard), revocations];
+    Revocation [by, revoked: Variant, signature: "a signature"];
+    Revocations [all: OrEmpty(Set("revocations", MAX_REVOCATIONS, Standard))];
+    Dispute [peer, right: RIGHT, by, changes: "a count"];
+    Disputes [all: OrEmpty(List("disputes", MAX_DISPUTES, Standard))];
+    IssuedTicket [id, right: GRANTED, expires_ms: "an expiry"];
+    Voucher [
+        ticket, issued_ms: Capped("a time"), restrictions: "a count", digest: "a digest",
+        writers: Map("writers", MAX_NAMED_WRITERS, Standard, ADDRESSES), signature: "a signature"
+    ];
+    OfflineAdmission [peer, roster: Extended, target, signature: "a signature"];
     CopyReview [term: Capped("a term"), heard: CHANGE_IDS, cutoffs: CUTOFFS, heard_at, at_removal: Map("writers", MAX_CHANGES, Standard, Standard)];
-    Ticket [secret, group: "a group", database: "a name", generation: "a generation", read_only: "a right", issuer, addresses: ADDRESSES];
-    Issued [id, verifier: "a verifier", right: RIGHT, expires_ms: "an expiry"];
+    Ticket [secret, group: "a group", database: "a name", generation: "a generation", read_only: "a right", issuer, addresses: ADDRESSES, extension: Tail(Variant)];
+    StoredTicket [id, verifier: "a verifier", right: RIGHT, expires_ms: "an expiry"];
     Record [
         version: OneOf("a version", &[0, 1, RECORD_VERSION]), id: "a group", name: "a name", generation: "a generation",
-        phase: OneOf("a phase", &PHASES), target, tickets: List("tickets", MAX_INVITATIONS, Standard), roster, review: Omitted
+        phase: OneOf("a phase", &PHASES), target, tickets: List("tickets", MAX_INVITATIONS, Standard), roster, review: Omitted, disputes: Omitted
     ];
 }
 
@@ -154,9 +207,9 @@ impl RosterExtension {
     }
 
     fn read_last(mut input: Reader) -> Decoded<Self> {
-        let extension = Tail(Standard).read(&mut input)?;
+        let extension = OrEmpty(Standard).read(&mut input)?;
         input.finish()?;
-        Ok(extension.unwrap_or_default())
+        Ok(extension)
     }
 }
 
@@ -175,8 +228,13 @@ fn decode_extended<M: Messages>(
 
 impl Record {
     pub(super) fn encode(&self) -> Bytes {
-        let start = [Standard.encode(self), Standard.encode(&self.review)];
-        self.roster.extension.append_to(&start.concat())
+        let parts = [
+            Standard.encode(self),
+            Standard.encode(&self.review),
+            Standard.encode(&self.roster.extension),
+            Standard.encode(&self.disputes),
+        ];
+        parts.concat().into()
     }
 
     pub(super) fn decode(me: &PeerId, bytes: Bytes) -> Decoded<Self> {
@@ -186,7 +244,9 @@ impl Record {
             RECORD_VERSION => Standard.read(&mut input)?,
             _ => CopyReview::migrated(&record.roster, me),
         };
-        record.roster.extension = RosterExtension::read_last(input)?;
+        record.roster.extension = OrEmpty(Standard).read(&mut input)?;
+        record.disputes = Standard.read(&mut input)?;
+        input.finish()?;
         Ok(record)
     }
 }
@@ -194,7 +254,10 @@ impl Record {
 impl Request {
     /// The group that it is about.
     pub fn group(&self) -> &GroupId {
-        let (Self::Compare(group, _) | Self::Merge(group, _) | Self::Redeem(group, _)) = self;
+        let (Self::Compare(group, _)
+        | Self::Merge(group, _)
+        | Self::Redeem(group, _)
+        | Self::Present(group, ..)) = self;
         group
     }
 

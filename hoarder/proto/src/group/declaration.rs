@@ -15,7 +15,7 @@ use kvdb_proto::PeerId;
 use kvdb_proto::internal::Subscribers;
 use kvdb_proto::replication::internal::PeerStates;
 
-use super::roster::{Change, ChangeId, Digest, digest_of};
+use super::roster::{Change, ChangeId, Digest, digest_of_ids};
 use super::{MAX_CUTOFFS, Right, Roster, bounded, union};
 
 /// The blocks of this node's copy.
@@ -128,7 +128,7 @@ impl CopyReview {
         Declaration {
             is_readable,
             term: self.term,
-            heard: digest_of(&self.heard.iter().flatten().copied().collect::<Vec<_>>()),
+            heard: digest_of_ids(&self.heard),
             cutoffs: self.cutoffs.clone(),
         }
     }

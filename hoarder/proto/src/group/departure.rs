@@ -14,6 +14,7 @@ use kvdb_proto::PeerId;
 use kvdb_proto::internal::GroupRules;
 use kvdb_proto::replication::internal::PeerStates;
 
+use super::rollback::awaited_writers;
 use super::{Right, SubscriptionState, SubscriptionView, missing, union};
 use crate::Moment;
 use crate::limits::DEFAULT_DEADLINE;
@@ -46,6 +47,8 @@ pub enum DepartureStep {
     Remove,
     /// Stay, because this many blocks might be lost.
     Refuse(u64),
+    /// Stay, because no other writer has heard of a restriction.
+    Unannounced,
 }
 
 impl Departure {
@@ -110,15 +113,25 @@ impl Departure {
         } else {
             RESPONSE_TIMEOUT
         };
+        let is_over = reachable.is_empty() || self.since + timeout <= now;
+        // An empty copy needs no acknowledgement, but its roster may.
+        let is_unannounced = !is_free
+            && copies.is_empty()
+            && view.group.is_some_and(|group| {
+                let awaited = awaited_writers(group, peers).len();
+                group.roster().restrictions().next().is_some()
+                    && awaited > 0
+                    && awaited == group.other_writers().len()
+            });
         match missing(merged, &union(copies.into_values())) {
+            0 if is_unannounced && is_over => DepartureStep::Unannounced,
+            0 if is_unannounced => DepartureStep::Wait,
             0 if is_sending => {
                 (self.since, self.phase) = (now, DeparturePhase::Withdrawn(peers.clone()));
                 DepartureStep::Wait
             }
             0 => DepartureStep::Remove,
-            blocks if reachable.is_empty() || self.since + timeout <= now => {
-                DepartureStep::Refuse(blocks)
-            }
+            blocks if is_over => DepartureStep::Refuse(blocks),
             _ => DepartureStep::Wait,
         }
     }

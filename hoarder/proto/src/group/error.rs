@@ -4,16 +4,17 @@ use crdt::DatabaseName;
 use kvdb_proto::PeerId;
 use thiserror::Error;
 
+use super::revocation::MAX_REVOCATIONS;
 use super::{MAX_CHANGES, MAX_SUBSCRIBERS};
 use crate::limits::MAX_INVITATIONS;
 
-/// Why the node that issued a ticket did not admit its bearer.
+/// Why a writer did not admit a ticket's bearer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum TicketRefusal {
     /// The issuer has no such ticket.
     #[error(
-        "the ticket is no longer valid: it has expired, its issuer has unsubscribed, or a subscriber was removed or made read-only since; get a new one with `kvdb share`"
+        "the ticket is no longer valid: it has expired, its issuer has unsubscribed or was restored, or a subscriber was removed or made read-only since; get a new one with `kvdb share`"
     )]
     Unknown,
     /// The ticket has expired.
@@ -24,6 +25,9 @@ pub enum TicketRefusal {
         "the group has reached its limit of {MAX_SUBSCRIBERS} subscribers, or of {} admissions in all", MAX_CHANGES / 2
     )]
     Full,
+    /// A writer has revoked the ticket.
+    #[error("the ticket was revoked; get a new one with `kvdb share`")]
+    Revoked,
 }
 
 /// A failed call of a subscription. Nothing has changed, except possibly after [`Self::Failed`] or [`Self::Unreachable`].
@@ -74,7 +78,9 @@ pub enum GroupError {
     #[error("this node has unsubscribed from {0}; return with `kvdb subscribe {0}`")]
     Left(DatabaseName),
     /// The group has removed this node.
-    #[error("this node was removed from the group of {0}; subscribe again with a new ticket")]
+    #[error(
+        "this node was removed from the group of {0}; subscribe again with a new ticket, or see `kvdb status` if no writer is left"
+    )]
     Removed(DatabaseName),
     /// The peer is not in the group.
     #[error("{0} is not a subscriber; see `kvdb subscribers`")]
@@ -109,7 +115,7 @@ pub enum GroupError {
     ReaderHasData(DatabaseName),
     /// The node has data under the name that cannot merge with the group's.
     #[error(
-        "this node has a database {0} of another group or generation; save it with `kvdb export`, and remove it with `kvdb unsubscribe {0}`"
+        "this node has a database {0} of another group or generation; a name belongs to one group on a node, so ask the issuer to share under another name: `kvdb share NEW`, and `kvdb export --db {0} | kvdb import --db NEW -`. To give up this node's instead, save it with `kvdb export`, and run `kvdb unsubscribe {0}`"
     )]
     OtherGroup(DatabaseName),
     /// Removing the copy would lose writes.
@@ -136,4 +142,28 @@ pub enum GroupError {
         /// The failure.
         cause: String,
     },
+    /// The ticket is for one other node.
+    #[error("the ticket is only for the node {0}; `kvdb status` shows this node's peer id")]
+    OtherBearer(PeerId),
+    /// A node cannot admit itself.
+    #[error(
+        "this is the node's own peer id; give the one that `kvdb status` shows on the other node"
+    )]
+    OwnId,
+    /// The text names no ticket of the group.
+    #[error(
+        "this is neither a ticket for {0} nor an id from `kvdb tickets {0}`; to revoke another node's ticket, give its whole text"
+    )]
+    NoTicket(DatabaseName),
+    /// A ticket for one node cannot be revoked.
+    #[error("this ticket has already admitted its node; run `kvdb subscribers NAME --remove {0}`")]
+    AlreadyAdmitted(PeerId),
+    /// The roster cannot take another revocation.
+    #[error("the group has reached its limit of {} revocations; removing any subscriber voids all tickets", MAX_REVOCATIONS / 2)]
+    RevocationLimit,
+    /// Leaving would lose a restriction.
+    #[error(
+        "no other writer of {0} has heard of the last removal or restriction; connect one and repeat, or leave with `--force`"
+    )]
+    Unannounced(DatabaseName),
 }

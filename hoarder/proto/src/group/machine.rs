@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::{DatabaseId, DatabaseName, Signer, Verifier, VersionVector};
@@ -12,17 +11,16 @@ use kvdb_proto::{Multiaddr, PeerId};
 
 use super::codec::RECORD_VERSION;
 use super::declaration::{CopyReview, LocalCopy, block_rules};
+use super::dispute::Disputes;
 use super::exchange::{Outcome, RosterCall, RosterExchange};
+use super::issuer::StoredTicket;
 use super::rollback::{Rollback, RollbackState};
 use super::roster::{RosterExtension, with_write_right};
-use super::ticket::Issued;
 use super::{
-    GroupError, GroupId, GroupProtocol, MAX_CHANGES, MAX_SUBSCRIBERS, Presence, Request, Response,
-    Right, Roster, SubscriptionState, Ticket, TicketRefusal, bounded, union,
+    GroupError, GroupId, GroupProtocol, MAX_CHANGES, Presence, Request, Response, Right, Roster,
+    SubscriptionState, Ticket, TicketAdmission, TicketIssuer, TicketRefusal, bounded,
 };
 use crate::Moment;
-use crate::join::{InvitationProof, InvitationSecret};
-use crate::limits::{MAX_INVITATIONS, MAX_TTL};
 use crate::wire::WireError;
 
 /// What a group needs from its node.
@@ -58,25 +56,28 @@ pub(super) struct Record {
     pub(super) phase: Phase,
     /// Blocks that the group is known to have, until this node has them too.
     pub(super) target: VersionVector,
-    pub(super) tickets: Vec<Issued>,
+    pub(super) tickets: Vec<StoredTicket>,
     pub(super) roster: Roster,
     pub(super) review: CopyReview,
+    pub(super) disputes: Disputes,
 }
 
-/// An issuer's response to a valid ticket.
-#[derive(Debug, Clone)]
-pub struct TicketAdmission {
-    /// The issuer's roster.
-    pub roster: Roster,
-    /// The blocks that the issuer has.
-    pub target: VersionVector,
+impl Record {
+    /// A restriction voids all tickets, since the restricted node may have one.
+    fn change_roster(&mut self, change: impl FnOnce(&GroupId, &mut Roster)) {
+        let before = self.roster.restrictions().count();
+        change(&self.id, &mut self.roster);
+        if self.roster.restrictions().count() != before {
+            self.tickets.clear();
+        }
+    }
 }
 
 /// A node's subscription to a shared database.
 #[derive(Debug, Clone)]
 pub struct Group {
     pub(super) me: PeerId,
-    record: Record,
+    pub(super) record: Record,
     exchanges: BTreeMap<PeerId, RosterExchange>,
     rollback: RollbackState,
 }
@@ -94,6 +95,7 @@ impl Group {
             tickets: Vec::new(),
             roster,
             review: CopyReview::default(),
+            disputes: Disputes::default(),
         };
         Self::with_record(me, record)
     }
@@ -121,27 +123,36 @@ impl Group {
         group
     }
 
-    /// The group of a node that a ticket's issuer has admitted. Only a node that was a writer all along keeps its roster. Any other
+    /// The group of a node that a writer has admitted by a ticket. Only a node that was a writer all along keeps its roster. Any other
     /// keeps the changes that count by their authors, and acts as a reader until it has no refused blocks, or [merges](Self::merge_copy) them.
     ///
-    /// Fails if this node knows of a restriction, of itself or of the issuer, that the issuer has yet to hear of.
+    /// Fails if this node knows of a restriction, of itself or of that writer, that the writer has yet to hear of.
     pub fn join(
         me: PeerId,
         ticket: &Ticket,
-        TicketAdmission { roster, target }: TicketAdmission,
+        TicketAdmission {
+            by,
+            mut roster,
+            target,
+        }: TicketAdmission,
         earlier: Option<&Self>,
         host: &mut Host<'_>,
     ) -> Result<Self, GroupError> {
-        let granted = roster.right(&me);
+        let (granted, earlier) = (roster.right(&me), earlier.filter(|it| it.is_of(ticket)));
+        if let Some(earlier) = earlier.filter(|_| ticket.admission().is_some()) {
+            // The roster in a ticket may be of any age, so it only adds to what this node knows.
+            let enclosed = std::mem::replace(&mut roster, earlier.roster().clone());
+            roster.merge(&ticket.group, Some(&by), &enclosed, host.verifier);
+        }
         let is_valid = |it: &Self| {
-            it.roster().right(&me) <= granted
-                && it.roster().right(&ticket.issuer) == Some(Right::Write)
+            it.roster().right(&me).is_some_and(|it| Some(it) <= granted)
+                && it.roster().right(&by) == Some(Right::Write)
         };
         let (name, generation) = (ticket.database.clone(), ticket.generation);
         let mut group = Self::new(me, ticket.group, name, generation, roster.clone());
-        if let Some(earlier) = earlier.filter(|it| it.is_of(ticket)) {
+        if let Some(earlier) = earlier {
             let mut kept = earlier.clone();
-            kept.merge(&ticket.issuer, &roster, host);
+            kept.merge(&by, &roster, host);
             let record = &mut group.record;
             record
                 .roster
@@ -175,7 +186,7 @@ impl Group {
 
     /// Updates what depends on the roster, the connections and the copy. Every change of the roster ends with this, so that no peer
     /// gets the roster without this node's cutoffs.
-    fn refresh(&mut self, host: &Host<'_>) {
+    pub(super) fn refresh(&mut self, host: &Host<'_>) {
         let (connections, syncing) = (&host.peers.connections, self.syncing_peers());
         self.exchanges
             .retain(|peer, _| connections.contains_key(peer));
@@ -324,7 +335,7 @@ impl Group {
     }
 
     /// This node's addresses, without those through a relay that it knows only from another group.
-    fn dialable(&self, addresses: &[Multiaddr], host: &Host<'_>) -> Vec<Multiaddr> {
+    pub(super) fn dialable(&self, addresses: &[Multiaddr], host: &Host<'_>) -> Vec<Multiaddr> {
         let is_listed = |peer: &PeerId| {
             host.peers
                 .connections
@@ -388,7 +399,7 @@ impl Group {
             .collect()
     }
 
-    fn check_writer(&self) -> Result<(), GroupError> {
+    pub(super) fn check_writer(&self) -> Result<(), GroupError> {
         let name = self.record.name.clone();
         match self.right() {
             Right::Removed => Err(GroupError::Removed(name)),
@@ -398,40 +409,27 @@ impl Group {
         }
     }
 
-    /// Issues a ticket for any number of nodes. The secret must be random.
-    pub fn issue(
-        &mut self,
-        secret: InvitationSecret,
-        (right, ttl): (Right, Duration),
-        addresses: &[Multiaddr],
-        host: &Host<'_>,
-    ) -> Result<Ticket, GroupError> {
-        self.check_writer()?;
-        let (addresses, record) = (self.dialable(addresses, host), &mut self.record);
-        record.tickets.retain(|it| host.now_ms < it.expires_ms);
-        if addresses.is_empty() {
-            return Err(GroupError::NoAddress);
-        }
-        if !(Duration::from_secs(1)..=MAX_TTL).contains(&ttl)
-            || record.tickets.len() >= MAX_INVITATIONS
-        {
-            return Err(GroupError::TicketLimit);
-        }
-        record.tickets.push(Issued {
-            id: secret.id(),
-            verifier: secret.stored_key(),
-            right,
-            expires_ms: host.now_ms + u64::try_from(ttl.as_millis()).unwrap_or_default(),
-        });
-        Ok(Ticket {
-            database: record.name.clone(),
-            generation: record.generation,
-            read_only: right == Right::Read,
-            issuer: self.me,
-            addresses,
-            group: record.id,
-            secret,
-        })
+    /// The operations on tickets.
+    pub fn tickets(&mut self) -> TicketIssuer<'_> {
+        TicketIssuer(self)
+    }
+
+    /// Whether this node already has what a ticket grants, as far as it knows.
+    pub fn holds(&self, ticket: &Ticket) -> bool {
+        self.is_of(ticket) && self.right() <= ticket.right() && !self.is_refused()
+    }
+
+    /// Whether subscribers are connected, and none of them accepts this node.
+    pub(super) fn is_refused(&self) -> bool {
+        let mut connected = self.joined_peers();
+        connected.retain(|it| self.exchanges.contains_key(it));
+        !connected.is_empty() && connected.iter().all(|it| self.is_refused_by(it))
+    }
+
+    pub(super) fn set_right(&mut self, peer: PeerId, right: Right, host: &Host<'_>) {
+        let me = self.me;
+        self.record
+            .change_roster(|id, roster| roster.set_right(id, me, peer, right, host));
     }
 
     /// Removes another subscriber, or makes it read-only.
@@ -442,7 +440,7 @@ impl Group {
         host: &Host<'_>,
     ) -> Result<(), GroupError> {
         self.check_writer()?;
-        let record = &mut self.record;
+        let record = &self.record;
         match record.roster.right(&peer) {
             _ if peer == self.me || right == Right::Write => Err(GroupError::NoRestriction),
             Some(current) if current == right => Ok(()),
@@ -451,10 +449,7 @@ impl Group {
                 Err(TicketRefusal::Full.into())
             }
             Some(_) => {
-                record
-                    .roster
-                    .set_right(&record.id, self.me, peer, right, host);
-                record.tickets.clear();
+                self.set_right(peer, right, host);
                 self.refresh(host);
                 Ok(())
             }
@@ -462,15 +457,10 @@ impl Group {
     }
 
     /// Records that the copy is gone. `kept` are the blocks that the group has, which a return must fetch again.
-    pub fn leave(&mut self, kept: &VersionVector) {
+    pub fn leave(&mut self, kept: &VersionVector, host: &Host<'_>) {
         (self.record.phase, self.record.target) = (Phase::Leaving, bounded(kept));
         self.exchanges.clear();
-        self.record.tickets.clear();
-    }
-
-    /// Voids all tickets, as after a restore: the backup may predate a restriction that has voided them.
-    pub fn void_tickets(&mut self) {
-        self.record.tickets.clear();
+        self.tickets().void_all(host);
     }
 
     /// Subscribes again, with the right that this node had.
@@ -516,7 +506,7 @@ impl Group {
     }
 
     /// What a peer may learn; `None` for a stranger.
-    fn roster_for(&self, peer: &PeerId, protocol: GroupProtocol) -> Option<Roster> {
+    pub(super) fn roster_for(&self, peer: &PeerId, protocol: GroupProtocol) -> Option<Roster> {
         let mut roster = match self.roster().right(peer)? {
             Right::Removed => self.roster().about(peer),
             _ => self.roster().clone(),
@@ -560,7 +550,7 @@ impl Group {
         let (mut digest, sent) = match &call.request {
             Request::Compare(_, digest) => (*digest, None),
             Request::Merge(_, roster) => (roster.digest(), Some(roster)),
-            Request::Redeem(..) => return,
+            Request::Redeem(..) | Request::Present(..) => return,
         };
         match &response {
             Response::Roster(theirs) => self.merge(&peer, theirs, host),
@@ -627,9 +617,12 @@ impl Group {
                 roster.digest()
             }
             Request::Redeem(_, proof) => {
-                return self
-                    .redeem(peer, protocol, proof, host)
-                    .unwrap_or_else(Response::Refused);
+                let response = self.tickets().redeem(peer, protocol, proof, host);
+                return response.unwrap_or_else(Response::Refused);
+            }
+            Request::Present(_, issuer, voucher) => {
+                let response = self.tickets().redeem_voucher(peer, issuer, voucher, host);
+                return response.unwrap_or_else(Response::Refused);
             }
         };
         let Some(roster) = self.roster_for(&peer, protocol) else {
@@ -660,61 +653,13 @@ impl Group {
         }
     }
 
-    fn redeem(
-        &mut self,
-        peer: PeerId,
-        protocol: GroupProtocol,
-        proof: &InvitationProof,
-        host: &Host<'_>,
-    ) -> Result<Response, TicketRefusal> {
-        self.check_writer().map_err(|_| TicketRefusal::Unknown)?;
-        let record = &mut self.record;
-        let is_proven =
-            |it: &&Issued| it.id == proof.id && proof.verify(&it.verifier, &peer, &self.me);
-        let ticket = record
-            .tickets
-            .iter()
-            .find(is_proven)
-            .ok_or(TicketRefusal::Unknown)?;
-        if ticket.expires_ms <= host.now_ms {
-            return Err(TicketRefusal::Expired);
-        }
-        let Some(copy) = host.copy else {
-            return Ok(Response::Unavailable);
-        };
-        // A ticket never takes a right away.
-        if record
-            .roster
-            .right(&peer)
-            .is_none_or(|it| it > ticket.right)
-        {
-            let subscribers = record.roster.subscribers();
-            if record.roster.changes.len() >= MAX_CHANGES / 2
-                || (subscribers.len() >= MAX_SUBSCRIBERS && !subscribers.contains_key(&peer))
-            {
-                return Err(TicketRefusal::Full);
-            }
-            record
-                .roster
-                .set_right(&record.id, self.me, peer, ticket.right, host);
-        }
-        let accepted = copy.accepted(&record.roster, host.peers);
-        let target = bounded(&union([&accepted, &record.target].into_iter()));
-        self.refresh(host);
-        Ok(Response::Admitted(
-            self.roster_for(&peer, protocol).unwrap_or_default(),
-            target,
-        ))
-    }
-
-    /// A restriction voids all tickets, since the restricted node may have one.
     fn merge(&mut self, sender: &PeerId, theirs: &Roster, host: &mut Host<'_>) {
-        let (before, record) = (self.roster().restrictions().count(), &mut self.record);
-        record
-            .roster
-            .merge(&record.id, Some(sender), theirs, host.verifier);
-        if record.roster.restrictions().count() != before {
-            record.tickets.clear();
+        let record = &mut self.record;
+        record.change_roster(|id, roster| roster.merge(id, Some(sender), theirs, host.verifier));
+        if record.roster.right(sender).is_some() {
+            record
+                .disputes
+                .note(&record.id, &record.roster, theirs, host.verifier);
         }
         self.refresh(host);
     }

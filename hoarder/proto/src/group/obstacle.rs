@@ -46,6 +46,19 @@ pub fn obstacle(view: &SubscriptionView<'_>, name: &DatabaseName) -> Option<Obst
             Reason::DatabaseUnavailable,
             format!("this node cannot open its copy of {name}; `kvdb status` gives the cause"),
         ),
+        _ if view
+            .group
+            .is_some_and(|it| it.roster().right(&it.me).is_none()) =>
+        {
+            (
+                Reason::Removed,
+                format!(
+                    "this node was removed from the group of {name}, or restored with a new identity; {}. If it replaces the group's only writer, \
+                 restore the backup again with `--keep-identity`",
+                    ways_out(name, view.unsent() == 0)
+                ),
+            )
+        }
         _ if view.right() == Right::Removed => (
             Reason::Removed,
             format!(
@@ -67,7 +80,12 @@ pub fn obstacle(view: &SubscriptionView<'_>, name: &DatabaseName) -> Option<Obst
             let compared = view
                 .has_compared()
                 .then(|| active.refused_rows().or_else(|| active.refused_blocks()));
-            return compared.flatten().or_else(|| active.refused_node());
+            let all = [
+                active.refused_restriction(),
+                compared.flatten(),
+                active.refused_node(),
+            ];
+            return all.into_iter().flatten().min_by_key(|it| !it.ends_wait);
         }
     };
     Some(Obstacle::blocking(reason, message))
@@ -188,20 +206,44 @@ impl ActiveSubscription<'_> {
         Some(Obstacle::blocking(Reason::RefusedWrites, message))
     }
 
+    /// A restricted writer had itself restricted another node.
+    fn refused_restriction(&self) -> Option<Obstacle> {
+        let (name, group) = (self.name, self.group);
+        let mut open = group.record.disputes.open(group.roster());
+        let dispute = open.find(|it| group.is_writer() && it.peer != group.me)?;
+        let (id, peer, by) = (
+            dispute.peer,
+            self.label(&dispute.peer),
+            self.label(&dispute.by),
+        );
+        let (change, flag) = match dispute.right {
+            Right::Removed => ("removed from", "--remove"),
+            _ => ("made read-only in", "--read-only"),
+        };
+        let option = if group.roster().right(&id) == Some(Right::Read) {
+            " --read-only"
+        } else {
+            ""
+        };
+        let message = format!(
+            "{peer} was {change} {name} by {by}, but keeps its right, because that writer was itself restricted before another one \
+             heard of this; repeat it with `kvdb subscribers {name} {flag} {id}`, or confirm the node with `kvdb share {name} --peer {id}{option}`"
+        );
+        Some(Obstacle::warning(Reason::RefusedRestriction, message))
+    }
+
     /// Connected subscribers do not accept this node.
     fn refused_node(&self) -> Option<Obstacle> {
-        let (name, others) = (self.name, self.group.others().into_keys());
-        let connected = others.filter(|it| self.view.peers.connections.contains_key(it));
-        let (joined, admitted): (Vec<_>, Vec<_>) =
-            connected.partition(|it| self.view.state_of(it).is_some());
-        let message = if !joined.is_empty() && joined.iter().all(|it| self.group.is_refused_by(it))
-        {
+        let name = self.name;
+        let message = if self.group.is_refused() {
             format!(
                 "no connected subscriber accepts this node in the group of {name}; {}",
                 ways_out(name, false)
             )
         } else {
-            let peer = admitted.iter().find(|it| self.group.is_refused_by(it))?;
+            let mut others = self.group.others().into_keys();
+            let peer = others
+                .find(|it| self.view.state_of(it).is_none() && self.group.is_refused_by(it))?;
             format!(
                 "{peer} was admitted to {name}, but has not joined; repeat `kvdb subscribe` there, or run `kvdb subscribers {name} --remove {peer}`"
             )

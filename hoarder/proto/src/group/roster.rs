@@ -9,6 +9,7 @@ use kvdb_proto::{Multiaddr, PeerId};
 use sha2::{Digest as _, Sha256};
 
 use super::declaration::{Declaration, SignedDeclaration};
+use super::revocation::Revocations;
 use super::{Host, MAX_CHANGES, MAX_ROSTER_CUTOFFS};
 use crate::names::MemberName;
 use crate::wire::codec::{Field as _, Standard, signed_part};
@@ -74,6 +75,16 @@ impl Change {
         (self.admission, is_removal, self.step, self.right)
     }
 
+    /// `None` for a forged signature.
+    pub(super) fn verify(&self, group: &GroupId, verifier: &mut dyn Verifier) -> Option<()> {
+        verify(
+            verifier,
+            &self.by,
+            message(CHANGE, group, &Standard.encode(self)),
+            self.signature,
+        )
+    }
+
     pub(super) fn is_restriction(&self) -> bool {
         self.step > 0 && self.right != Right::Write
     }
@@ -120,13 +131,18 @@ pub struct Roster {
 pub(super) struct RosterExtension {
     pub(super) bases: BTreeMap<ChangeId, Basis>,
     pub(super) declarations: BTreeMap<PeerId, SignedDeclaration>,
+    pub(super) revocations: Revocations,
 }
 
-pub(super) fn digest_of(bytes: &[u8]) -> Digest {
+fn digest_of(bytes: &[u8]) -> Digest {
     Sha256::digest(bytes)
         .first_chunk()
         .copied()
         .unwrap_or_default()
+}
+
+pub(super) fn digest_of_ids(ids: &BTreeSet<ChangeId>) -> Digest {
+    digest_of(&ids.iter().flatten().copied().collect::<Vec<_>>())
 }
 
 fn basis_message(group: &GroupId, change: &Change, basis: &Basis) -> Vec<u8> {
@@ -137,12 +153,12 @@ fn basis_message(group: &GroupId, change: &Change, basis: &Basis) -> Vec<u8> {
     )
 }
 
-fn message(context: &[u8], group: &GroupId, encoded: &Bytes) -> Vec<u8> {
+pub(super) fn message(context: &[u8], group: &GroupId, encoded: &Bytes) -> Vec<u8> {
     signed_part(&[context, group].concat(), encoded)
 }
 
 /// The peer id of an Ed25519 identity ends with its key. `None` for a forged signature.
-fn verify(
+pub(super) fn verify(
     verifier: &mut dyn Verifier,
     by: &PeerId,
     message: Vec<u8>,
@@ -232,6 +248,15 @@ impl Roster {
 
     pub(super) fn restrictions(&self) -> impl Iterator<Item = &Change> {
         self.changes.iter().filter(|it| it.is_restriction())
+    }
+
+    pub(super) fn restrictions_digest(&self) -> Digest {
+        digest_of_ids(&self.restrictions().map(Change::id).collect())
+    }
+
+    /// Whether a subscriber runs release 0.6.0.
+    pub(super) fn is_mixed(&self) -> bool {
+        self.subscribers().keys().any(|it| self.is_outdated(it))
     }
 
     /// The nodes that have a copy.
@@ -427,7 +452,9 @@ impl Roster {
                 self.presences.insert(*peer, new.clone());
             }
         }
-        Some(())
+        self.extension
+            .revocations
+            .merge(group, &other.extension.revocations, &rights, verifier)
     }
 
     /// New writers come first, since they may have signed the rest: the result is that of hearing the changes one by one.
@@ -447,7 +474,7 @@ impl Roster {
         while !new.is_empty() {
             authors.extend(with_write_right(self.rights()));
             is_from_writer |= sender.is_some_and(|it| self.writers().contains(it));
-            let is_mixed = self.subscribers().keys().any(|it| self.is_outdated(it));
+            let is_mixed = self.is_mixed();
             let is_current = |change: &Change| match basis(change) {
                 Some(basis) => basis.term >= self.term(&change.by),
                 // Otherwise a removed node could omit the basis of its last readmission.
@@ -466,12 +493,7 @@ impl Roster {
                 if self.changes.len() >= MAX_CHANGES && !self.changes.contains(change) {
                     continue;
                 }
-                verify(
-                    verifier,
-                    &change.by,
-                    message(CHANGE, group, &Standard.encode(change)),
-                    change.signature,
-                )?;
+                change.verify(group, verifier)?;
                 if let Some(basis) = basis(change) {
                     verify(
                         verifier,
@@ -487,7 +509,7 @@ impl Roster {
         Some(())
     }
 
-    /// Forgets what removed nodes have said of themselves, and the bases of discarded changes.
+    /// Forgets what removed nodes have said of themselves, the bases of discarded changes, and obsolete revocations.
     pub(super) fn prune(&mut self) {
         let rights = self.rights();
         let changes: BTreeSet<_> = self.changes.iter().map(Change::id).collect();
@@ -496,6 +518,7 @@ impl Roster {
             .declarations
             .retain(|peer, _| rights.contains_key(peer));
         self.extension.bases.retain(|id, _| changes.contains(id));
+        self.extension.revocations.prune(&rights);
     }
 }
 

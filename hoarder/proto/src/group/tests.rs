@@ -1,5 +1,7 @@
 //! The model of a group: nodes share, restrict, write, leave and restart in random order, and hear of it in random order.
 
+mod tickets;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -185,7 +187,8 @@ impl World {
         self.with(node, |group, host| {
             group
                 .as_mut()?
-                .issue(secret, (right, DAY), &[address], host)
+                .tickets()
+                .issue(secret, right, DAY, &[address], host)
                 .ok()
         })
     }
@@ -199,26 +202,65 @@ impl World {
         Response::decode(response.encode()).unwrap()
     }
 
+    fn number(&self, peer: &PeerId) -> usize {
+        (0..NODES).find(|it| self.id(*it) == *peer).unwrap()
+    }
+
     fn redeem(&mut self, node: usize, ticket: &Ticket) -> Result<(), TicketRefusal> {
-        let (me, issuer) = (
+        self.redeem_at(node, self.number(&ticket.issuer), ticket)
+            .unwrap()
+    }
+
+    /// `None` if that writer does not decide.
+    fn redeem_at(
+        &mut self,
+        node: usize,
+        writer: usize,
+        ticket: &Ticket,
+    ) -> Option<Result<(), TicketRefusal>> {
+        let (me, by, ticket) = (
             self.id(node),
-            (0..NODES).find(|it| self.id(*it) == ticket.issuer).unwrap(),
+            self.id(writer),
+            &ticket.reveal().parse().unwrap(),
         );
-        match self.ask(node, issuer, &Request::redeem(ticket, &me)) {
-            Response::Admitted(roster, target) => self.with(node, |group, host| {
-                let joined = Group::join(
-                    me,
-                    ticket,
-                    TicketAdmission { roster, target },
-                    group.as_ref(),
-                    host,
-                );
-                *group = Some(joined.map_err(|_| TicketRefusal::Unknown)?);
-                Ok(())
-            }),
-            Response::Refused(refusal) => Err(refusal),
-            other => panic!("{other:?}"),
-        }
+        let admission = if let Some(enclosed) =
+            TicketAdmission::enclosed(ticket, &me, &mut Fake([0; 32])).ok()?
+        {
+            enclosed
+        } else {
+            let named = Redeemer::all(ticket, &me)
+                .into_iter()
+                .find(|it| it.peer == by)?;
+            match self.ask(node, writer, &named.request) {
+                Response::Admitted(roster, target) => TicketAdmission { by, roster, target },
+                Response::Refused(refusal) => return Some(Err(refusal)),
+                _ => return None,
+            }
+        };
+        Some(self.with(node, |group, host| {
+            let joined = Group::join(me, ticket, admission, group.as_ref(), host);
+            *group = Some(joined.map_err(|_| TicketRefusal::Unknown)?);
+            Ok(())
+        }))
+    }
+
+    fn issue_to(&mut self, node: usize, other: usize, right: Right) -> Option<Ticket> {
+        let (secret, peer) = (InvitationSecret(self.bytes()), self.id(other));
+        self.with(node, |group, host| {
+            group
+                .as_mut()?
+                .tickets()
+                .issue_to(peer, secret, right, host)
+                .ok()
+        })
+    }
+
+    fn revoke(&mut self, node: usize, text: &str) -> bool {
+        self.with(node, |group, host| {
+            group
+                .as_mut()
+                .is_some_and(|it| it.tickets().revoke(text, host).is_ok())
+        })
     }
 
     fn admit(&mut self, issuer: usize, node: usize, right: Right) {
@@ -362,12 +404,12 @@ impl World {
             peers,
             is_paused: false,
         };
-        if view.unsent() == 0
-            && let Some(group) = group
-        {
-            group.leave(&std::mem::take(merged));
+        if view.unsent() == 0 {
+            let kept = std::mem::take(merged);
+            self.with(node, |group, host| {
+                group.as_mut().map(|it| it.leave(&kept, host))
+            });
         }
-        self.with(node, |_, _| ());
     }
 
     fn step(&mut self, tickets: &mut Vec<Ticket>) {
@@ -376,11 +418,14 @@ impl World {
             [Right::Write, Right::Write, Right::Read][self.below(3)],
         );
         let b = (a + 1 + self.below(NODES - 1)) % NODES;
-        match self.below(32) {
+        match self.below(35) {
             0..4 => tickets.extend(self.issue(a, right)),
             4..9 => {
                 if let Some(ticket) = tickets.last().filter(|it| it.issuer != self.id(a)) {
-                    _ = self.redeem(a, ticket);
+                    let issuer = self.number(&ticket.issuer);
+                    _ = self
+                        .redeem_at(a, b, ticket)
+                        .or_else(|| self.redeem_at(a, issuer, ticket));
                 }
             }
             9 => _ = self.restrict(a, b, Right::Read),
@@ -398,6 +443,15 @@ impl World {
                         .map(|it| Group::decode(me, it.encode()).unwrap());
                 });
             }
+            32 => _ = tickets.last().map(|it| self.revoke(a, &it.reveal())),
+            33 => {
+                if let Some(ticket) = self.issue_to(a, b, right) {
+                    _ = self.redeem(b, &ticket);
+                    tickets.insert(0, ticket);
+                }
+            }
+            // A ticket for one node may be used again at any time.
+            34 => _ = tickets.iter().find_map(|it| self.redeem_at(a, a, it)),
             draw => _ = self.exchange(a, b, draw != 24),
         }
     }
@@ -416,7 +470,7 @@ impl World {
     }
 
     fn describe(&self) -> String {
-        let number = |peer: PeerId| (0..NODES).find(|it| self.id(*it) == peer).unwrap();
+        let number = |peer: PeerId| self.number(&peer);
         let change = |it: &super::roster::Change| {
             format!(
                 "{}:{:?}.{}.{} by {}",
@@ -518,6 +572,11 @@ fn subscribers_converge_whatever_they_heard_first() {
                     assert!(ours.rights() == theirs.rights(), "{}", context());
                     assert!(
                         world.nodes[writer].merged == world.nodes[other].merged,
+                        "{}",
+                        context()
+                    );
+                    assert!(
+                        ours.extension.revocations == theirs.extension.revocations,
                         "{}",
                         context()
                     );
@@ -652,6 +711,36 @@ fn readmission_does_not_bring_in_what_the_node_did_to_the_roster() {
 }
 
 #[test]
+fn refused_removal_is_reported_until_a_writer_decides() {
+    for keeps in [false, true] {
+        let mut world = group_of_four();
+        assert!(world.restrict(0, 2, Right::Removed) && world.restrict(1, 0, Right::Removed));
+        world.meet(0, 3);
+        world.settle(&[1, 2, 3]);
+        let disputed = |world: &World| {
+            let group = Group::decode(world.id(1), world.group(1).encode()).unwrap();
+            group
+                .record
+                .disputes
+                .open(group.roster())
+                .map(|it| world.number(&it.peer))
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(disputed(&world), [2]);
+        assert!(if keeps {
+            world.issue_to(1, 2, Right::Write).is_some()
+        } else {
+            world.restrict(1, 2, Right::Removed)
+        });
+        world.settle(&ALL);
+        assert_eq!(
+            (disputed(&world).len(), world.right(3, 2).is_some()),
+            (0, keeps)
+        );
+    }
+}
+
+#[test]
 fn ticket_names_no_relay_of_another_group() {
     let mut world = group_of_four();
     let addresses = [1, 5].map(|it| {
@@ -660,9 +749,10 @@ fn ticket_names_no_relay_of_another_group() {
             .unwrap()
     });
     let ticket = world.with(0, |group, host| {
-        group.as_mut().unwrap().issue(
+        group.as_mut().unwrap().tickets().issue(
             InvitationSecret([1; 16]),
-            (Right::Read, DAY),
+            Right::Read,
+            DAY,
             &addresses,
             host,
         )
@@ -737,7 +827,7 @@ fn ticket_and_record_keep_their_bytes() {
         Ticket::resembles(&text[..20])
             && !format!("{ticket:?}").contains(&format!("{:?}", ticket.secret.0))
     );
-    let request = Request::redeem(&ticket, &world.id(1));
+    let request = Redeemer::all(&ticket, &world.id(1)).remove(0).request;
     let (peer, current) = (world.id(1), world.ask(1, 0, &request).encode());
     let released = world.with(0, |group, host| {
         group
@@ -756,6 +846,10 @@ fn ticket_and_record_keep_their_bytes() {
     assert!(messages[..3].iter().all(|it| read_any(it) == 1));
     assert_pinned(&messages, "ffc1e5ab93d07c49");
     let messages = [current, world.group(0).encode()];
+    assert!(messages.iter().all(|it| read_any(it) == 1));
+    // Without their empty revocations and disputes, both still decode.
+    let shorten = |bytes: &bytes::Bytes, by: usize| bytes.slice(..bytes.len() - by);
+    let messages = [shorten(&messages[0], 1), shorten(&messages[1], 2)];
     assert!(messages.iter().all(|it| read_any(it) == 1));
     assert_pinned(&messages, "d454027fb595fa94");
 }

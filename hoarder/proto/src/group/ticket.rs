@@ -1,8 +1,9 @@
-//! A ticket, and what its issuer remembers of it.
+//! A ticket, as its bearer has it.
 
 use crdt::DatabaseName;
 use kvdb_proto::{Multiaddr, PeerId};
 
+use super::voucher::{OfflineAdmission, Voucher};
 use super::{GroupError, GroupId, Request, Right};
 use crate::join::token::{self, from_text, to_text};
 use crate::join::{InvitationId, InvitationSecret};
@@ -18,23 +19,23 @@ pub struct Ticket {
     pub database: DatabaseName,
     /// The database's generation.
     pub generation: u64,
-    /// Whether its bearers may only read. The issuer relies on its own record instead.
+    /// Whether its bearers may only read. The group relies on the issuer's record or signature instead.
     pub read_only: bool,
-    /// The subscriber that redeems the ticket. Its identity authenticates the group.
+    /// The subscriber that issued the ticket. Its identity authenticates the group.
     pub issuer: PeerId,
     /// The issuer's addresses.
     pub addresses: Vec<Multiaddr>,
     pub(super) group: GroupId,
     pub(super) secret: InvitationSecret,
+    /// `None` if only the issuer redeems the ticket, as in release 0.6.0.
+    pub(super) extension: Option<TicketExtension>,
 }
 
-/// The issuer's record. It can check a proof of the secret, but cannot produce one.
+/// Lets a ticket work without its issuer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Issued {
-    pub(super) id: InvitationId,
-    pub(super) verifier: [u8; 32],
-    pub(super) right: Right,
-    pub(super) expires_ms: u64,
+pub(super) enum TicketExtension {
+    Voucher(Voucher),
+    Admission(OfflineAdmission),
 }
 
 impl Ticket {
@@ -43,25 +44,76 @@ impl Ticket {
         to_text(PREFIX, &Standard.encode(self))
     }
 
+    /// Names the ticket in lists and revocations. It is no secret.
+    pub fn id(&self) -> InvitationId {
+        self.secret.id()
+    }
+
     /// Whether a text is, or is part of, a ticket or an invitation instead of a database's name. Such a text must stay out of messages.
     pub fn resembles(text: &str) -> bool {
         text.contains(PREFIX)
             || text.contains(token::PREFIX)
             || DatabaseName::parse(text.trim()).is_err()
     }
+
+    pub(super) fn right(&self) -> Right {
+        if self.read_only {
+            Right::Read
+        } else {
+            Right::Write
+        }
+    }
+
+    pub(super) fn voucher(&self) -> Option<&Voucher> {
+        match &self.extension {
+            Some(TicketExtension::Voucher(voucher)) => Some(voucher),
+            _ => None,
+        }
+    }
+
+    pub(super) fn admission(&self) -> Option<&OfflineAdmission> {
+        match &self.extension {
+            Some(TicketExtension::Admission(admission)) => Some(admission),
+            _ => None,
+        }
+    }
 }
 
-impl Request {
-    /// Asks a ticket's issuer to admit this node.
-    pub fn redeem(ticket: &Ticket, me: &PeerId) -> Self {
-        Self::Redeem(ticket.group, ticket.secret.prove(me, &ticket.issuer))
+/// A writer that may admit a ticket's bearer.
+#[derive(Debug, Clone)]
+pub struct Redeemer {
+    /// The writer.
+    pub peer: PeerId,
+    /// Where to dial it.
+    pub addresses: Vec<Multiaddr>,
+    /// What to ask it.
+    pub request: Request,
+}
+
+impl Redeemer {
+    /// The writers that a ticket names. The issuer comes first, since it is the most likely to know of a revocation.
+    pub fn all(ticket: &Ticket, me: &PeerId) -> Vec<Self> {
+        let mut all = vec![Self {
+            peer: ticket.issuer,
+            addresses: ticket.addresses.clone(),
+            request: Request::Redeem(ticket.group, ticket.secret.prove(me, &ticket.issuer)),
+        }];
+        if let Some(voucher) = ticket.voucher() {
+            all.extend(voucher.writers.iter().map(|(peer, addresses)| Self {
+                peer: *peer,
+                addresses: addresses.clone(),
+                request: Request::Present(ticket.group, ticket.issuer, voucher.clone()),
+            }));
+        }
+        all.retain(|it| it.peer != *me);
+        all
     }
 }
 
 impl std::str::FromStr for Ticket {
     type Err = GroupError;
 
-    /// Ignores whitespace, because terminals and mail wrap long lines.
+    /// Ignores whitespace and invisible characters, because terminals and mail wrap long lines.
     fn from_str(text: &str) -> Result<Self, GroupError> {
         let body = from_text(PREFIX, text).map_err(|_| GroupError::Ticket)?;
         Standard.decode(body).map_err(|_| GroupError::Ticket)

@@ -58,9 +58,9 @@ pub(crate) fn to_text(prefix: &str, body: &[u8]) -> String {
     format!("{prefix}{encoded}")
 }
 
-/// Reverses [`to_text`]. Ignores whitespace, because terminals and mail wrap long lines.
+/// Reverses [`to_text`]. Reads only visible ASCII, because terminals, mail and chat programs add line breaks and invisible characters.
 pub(crate) fn from_text(prefix: &str, text: &str) -> Result<Bytes, TokenError> {
-    let text: String = text.split_whitespace().collect();
+    let text: String = text.chars().filter(char::is_ascii_graphic).collect();
     let encoded = text.strip_prefix(prefix).ok_or(TokenError::Prefix)?;
     let bytes = URL_SAFE_NO_PAD.decode(encoded).unwrap_or_default();
     let parts = bytes.split_last_chunk();

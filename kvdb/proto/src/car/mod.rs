@@ -40,7 +40,7 @@ pub enum CarError {
         "the file has blocks of another database, whose id is {0}; the name, the partitioning and the number of drops must be the same on both nodes"
     )]
     Foreign(DatabaseId),
-    #[error("block {dot} is signed by {}, which may not write here, or was restricted when it wrote the block (see `kvdb subscribers`, or p2p.allow); if a node that may write has accepted it, write any key there and export again", .author.map_or("an invalid key".to_owned(), |it| it.to_string()))]
+    #[error("block {dot} is signed by {}, which may not write here, or was restricted when it wrote the block (see `kvdb subscribers`, or p2p.allow); if a node that may write has accepted it, bring its list of subscribers with `kvdb share NAME --peer ID`, or write any key there and export again", .author.map_or("an invalid key".to_owned(), |it| it.to_string()))]
     Author { dot: Dot, author: Option<PeerId> },
     #[error("the file and this node have different blocks with the dot {0}")]
     Fork(Dot),

@@ -151,4 +151,6 @@ reasons! {
     WritersMustMeet = "writers_must_meet", Warning, after 3 s;
     /// A subscriber cannot yet undo writes that its group has refused.
     RefusedWrites = "refused_writes", Warning, after 3 s;
+    /// A subscriber keeps its right, because the writer that restricted it was itself restricted.
+    RefusedRestriction = "refused_restriction", Warning, after 3 s;
 }

@@ -1,0 +1,71 @@
+//! Remembers the restrictions that this node has refused, so that no removal is dropped in silence.
+//!
+//! A removes X, and B removes A before any writer has heard of that. B cannot tell A's change from one that a thief signed later with
+//! A's key, so it refuses the change. **The rule.** A writer reports such a restriction until a writer changes or confirms X's right.
+
+use crdt::Verifier;
+use kvdb_proto::PeerId;
+
+use super::{GroupId, MAX_SUBSCRIBERS, Right, Roster};
+
+pub(super) const MAX_DISPUTES: usize = 4 * MAX_SUBSCRIBERS;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Dispute {
+    pub(super) peer: PeerId,
+    pub(super) right: Right,
+    pub(super) by: PeerId,
+    /// The number of the peer's changes when the dispute began. The next change settles it.
+    pub(super) changes: usize,
+}
+
+/// Oldest first. Settled ones stay, so that a removed node cannot raise them again.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Disputes {
+    pub(super) all: Vec<Dispute>,
+}
+
+impl Disputes {
+    /// Notes the restrictions by former writers that another roster has in force, and that this node's has not taken from it.
+    pub(super) fn note(
+        &mut self,
+        group: &GroupId,
+        ours: &Roster,
+        theirs: &Roster,
+        verifier: &mut dyn Verifier,
+    ) -> Option<()> {
+        for change in theirs
+            .restrictions()
+            .filter(|it| !ours.changes.contains(it))
+        {
+            let (peer, right, by) = (change.peer, change.right, change.by);
+            if ours.changes_of(&by).any(|it| it.right == Right::Write)
+                && ours.right(&peer).is_some_and(|it| it < right)
+                && !self
+                    .all
+                    .iter()
+                    .any(|it| (it.peer, it.right, it.by) == (peer, right, by))
+            {
+                change.verify(group, verifier)?;
+                if theirs.right(&peer) == Some(right) {
+                    let changes = ours.changes_of(&peer).count();
+                    self.all.push(Dispute {
+                        peer,
+                        right,
+                        by,
+                        changes,
+                    });
+                    self.all
+                        .drain(..self.all.len().saturating_sub(MAX_DISPUTES));
+                }
+            }
+        }
+        Some(())
+    }
+
+    pub(super) fn open(&self, roster: &Roster) -> impl Iterator<Item = &Dispute> {
+        self.all
+            .iter()
+            .filter(move |it| roster.changes_of(&it.peer).count() == it.changes)
+    }
+}

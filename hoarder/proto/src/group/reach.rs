@@ -1,0 +1,147 @@
+//! Tells users from where a ticket works, judging by its addresses.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use kvdb_proto::Multiaddr;
+use kvdb_proto::discovery::address::{host_name, ip, is_relayed};
+
+use super::Ticket;
+
+/// Most hosts that a message lists.
+const MAX_LISTED_HOSTS: usize = 3;
+const ACROSS_NETWORKS: &str = "share from a machine that both can reach, or run `kvdb relay` there and start the issuer with \
+    `kvdb peer --relay ADDRESS`; `--upnp`, or a forwarded port in `p2p.advertise`, works too";
+
+/// From where an address can be dialled, widest first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Reach {
+    Public,
+    Relayed,
+    /// Home routers usually block incoming IPv6 connections.
+    Ipv6,
+    Network,
+    Machine,
+}
+
+impl Reach {
+    fn of(address: &Multiaddr) -> Self {
+        match ip(address) {
+            Some(ip) if ip.is_loopback() => Self::Machine,
+            // The last range is that of carrier-grade NAT.
+            Some(IpAddr::V4(ip))
+                if ip.is_private()
+                    || ip.is_link_local()
+                    || matches!(ip.octets(), [100, 64..128, ..]) =>
+            {
+                Self::Network
+            }
+            Some(IpAddr::V6(ip)) if ip.is_unique_local() || ip.is_unicast_link_local() => {
+                Self::Network
+            }
+            Some(IpAddr::V6(_)) => Self::Ipv6,
+            None if host_name(address).as_deref() == Some("localhost") => Self::Machine,
+            _ if is_relayed(address) => Self::Relayed,
+            _ => Self::Public,
+        }
+    }
+
+    pub(super) fn widest(addresses: &[Multiaddr]) -> Self {
+        addresses
+            .iter()
+            .map(Self::of)
+            .min()
+            .unwrap_or(Self::Machine)
+    }
+}
+
+/// The messages about where a ticket works.
+#[derive(Debug)]
+pub struct TicketReach {
+    reach: Reach,
+    /// The hosts with that reach.
+    hosts: String,
+    other_writers: usize,
+}
+
+impl TicketReach {
+    /// `None` for a ticket that needs no connection.
+    pub fn of(ticket: &Ticket) -> Option<Self> {
+        let others: Vec<_> = ticket
+            .voucher()
+            .into_iter()
+            .flat_map(|it| it.writers.values())
+            .collect();
+        let all = || {
+            ticket
+                .addresses
+                .iter()
+                .chain(others.iter().copied().flatten())
+        };
+        let (reach, mut listed) = (all().map(Reach::of).min()?, BTreeSet::new());
+        let hosts = all()
+            .filter(|it| Reach::of(it) == reach)
+            .filter_map(|it| {
+                ip(it)
+                    .map(|it| it.to_string())
+                    .or_else(|| Some(host_name(it)?.escape_default().collect()))
+            })
+            .filter(|it| listed.insert(it.clone()));
+        let hosts = hosts.take(MAX_LISTED_HOSTS).collect::<Vec<_>>().join(", ");
+        Some(Self {
+            reach,
+            hosts,
+            other_writers: others.len(),
+        })
+    }
+
+    fn place(&self) -> String {
+        let hosts = &self.hosts;
+        match self.reach {
+            Reach::Public => format!("from any network, at {hosts}"),
+            Reach::Relayed => format!("from any network, through the relay at {hosts}"),
+            Reach::Ipv6 => format!(
+                "only on this network, unless the router admits IPv6 connections to {hosts}"
+            ),
+            Reach::Network => format!("only on this network, at {hosts}"),
+            Reach::Machine => "only on this machine".to_owned(),
+        }
+    }
+
+    fn writers(&self, issuer: &str) -> String {
+        match self.other_writers {
+            0 => issuer.to_owned(),
+            1 => format!("{issuer} or the other writer that it names"),
+            count => format!("{issuer} or one of the {count} other writers that it names"),
+        }
+    }
+
+    /// What the issuer's user should know, in lines.
+    pub fn notes(&self) -> Vec<String> {
+        let mut lines = vec![format!(
+            "the ticket works {}, while {} is running",
+            self.place(),
+            self.writers("this node")
+        )];
+        match self.reach {
+            Reach::Public | Reach::Relayed => {}
+            Reach::Ipv6 | Reach::Network => lines.push(format!("for another network, {ACROSS_NETWORKS}")),
+            Reach::Machine => lines.push("for another machine, check the network connection and `p2p.listen`, and share again".to_owned()),
+        }
+        lines
+    }
+
+    /// The likely cause and the remedy, for a bearer that has reached no writer.
+    pub fn failure(&self) -> String {
+        let (writers, hosts) = (self.writers("the ticket's issuer"), &self.hosts);
+        let advice = match self.reach {
+            Reach::Public => format!("Check that it runs, and that no firewall or NAT blocks its port. Otherwise, {ACROSS_NETWORKS}"),
+            Reach::Relayed => "Check that it runs and is online, that the relay there (`kvdb relay` or a subscriber) runs, and that no firewall or NAT blocks the relay's port".to_owned(),
+            Reach::Ipv6 | Reach::Network => format!(
+                "If you are on that network, check that it runs, and that no firewall blocks its port. If not, it is behind NAT, and you need a new ticket: {ACROSS_NETWORKS}"
+            ),
+            Reach::Machine => "The ticket works only on the issuer's machine. If that is this one, start it; if not, check its network connection and `p2p.listen`, and get a new ticket".to_owned(),
+        };
+        format!("cannot reach {writers} at {hosts}. {advice}")
+    }
+}

@@ -1,0 +1,119 @@
+//! The roster's signed revocations of tickets.
+//!
+//! **The rule.** A roster keeps the revocations of the nodes that may write. It needs no others, because the restriction of their
+//! author has voided every earlier ticket.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crdt::Verifier;
+use crdt::mutation::Defect;
+use kvdb_proto::PeerId;
+
+use super::roster::{message, verify};
+use super::{GroupId, Host, Right, Roster};
+use crate::join::InvitationId;
+use crate::wire::codec::{Field as _, Standard};
+
+const REVOCATION: &[u8] = b"kvdb/group-revocation/1";
+
+/// Most revocations of a roster. Users may add half, which leaves capacity for concurrent ones, departures and restores.
+pub(super) const MAX_REVOCATIONS: usize = 2_048;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Revoked {
+    /// One ticket of any issuer.
+    Ticket(InvitationId),
+    /// The author's own tickets from before this time, in Unix ms.
+    IssuedBefore(u64),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Revocation {
+    pub(super) by: PeerId,
+    pub(super) revoked: Revoked,
+    pub(super) signature: [u8; 64],
+}
+
+impl Revocation {
+    fn message(&self, group: &GroupId) -> Vec<u8> {
+        message(REVOCATION, group, &Standard.encode(self))
+    }
+
+    fn issued_before(&self) -> Option<u64> {
+        match self.revoked {
+            Revoked::IssuedBefore(time) => Some(time),
+            Revoked::Ticket(_) => None,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Revocations {
+    pub(super) all: BTreeSet<Revocation>,
+}
+
+impl Revocations {
+    pub(super) fn add(&mut self, group: &GroupId, by: PeerId, revoked: Revoked, host: &Host<'_>) {
+        let mut new = Revocation {
+            by,
+            revoked,
+            signature: [0; 64],
+        };
+        new.signature = host.signer.sign(&new.message(group));
+        if self.all.len() < MAX_REVOCATIONS {
+            self.all.insert(new);
+        }
+    }
+
+    /// Stops at a forged signature.
+    pub(super) fn merge(
+        &mut self,
+        group: &GroupId,
+        other: &Self,
+        rights: &BTreeMap<PeerId, Right>,
+        verifier: &mut dyn Verifier,
+    ) -> Option<()> {
+        for new in &other.all {
+            if rights.get(&new.by) == Some(&Right::Write)
+                && self.all.len() < MAX_REVOCATIONS
+                && !self.all.contains(new)
+            {
+                verify(verifier, &new.by, new.message(group), new.signature)?;
+                self.all.insert(new.clone());
+            }
+        }
+        self.prune(rights);
+        Some(())
+    }
+
+    /// Applies the rule, and keeps only each author's latest time.
+    pub(super) fn prune(&mut self, rights: &BTreeMap<PeerId, Right>) {
+        let times = self
+            .all
+            .iter()
+            .filter_map(|it| Some((it.by, it.issued_before()?)));
+        let latest: BTreeMap<_, _> = times.collect();
+        self.all.retain(|it| {
+            rights.get(&it.by) == Some(&Right::Write)
+                && it
+                    .issued_before()
+                    .is_none_or(|time| latest.get(&it.by) == Some(&time))
+        });
+    }
+}
+
+pub(super) fn is_revoked(roster: &Roster, id: InvitationId) -> bool {
+    let mut all = roster.extension.revocations.all.iter();
+    all.any(|it| it.revoked == Revoked::Ticket(id)) && !Defect::RevocationIgnored.is_active()
+}
+
+/// When a node last left or was restored, in Unix ms.
+pub(super) fn valid_from(roster: &Roster, peer: &PeerId) -> u64 {
+    let own = roster
+        .extension
+        .revocations
+        .all
+        .iter()
+        .filter(|it| it.by == *peer);
+    own.filter_map(Revocation::issued_before).max().unwrap_or(0)
+}
