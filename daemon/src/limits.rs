@@ -12,6 +12,8 @@ pub use kvdb_client::limits::MAX_QUERY_BYTES;
 
 /// Longest body of a batch, in bytes: a block of 4 MiB in base64, with room for its keys and JSON.
 pub const MAX_BATCH_BODY_BYTES: usize = 8 << 20;
+/// Longest body with a ticket, in bytes. A ticket for one node contains the roster, in base64.
+pub(crate) const MAX_TICKET_BODY_BYTES: usize = 3 << 20;
 /// Longest body of any other request but a put, in bytes.
 pub const MAX_JSON_BODY_BYTES: usize = 16 << 10;
 /// Longest request head, in bytes.

@@ -2,6 +2,7 @@
 
 mod last_copy;
 mod removals;
+mod tickets;
 
 use std::fs;
 use std::process::Stdio;

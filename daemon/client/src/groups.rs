@@ -11,7 +11,7 @@ use crate::api::{self, Subscription};
 use crate::{Client, ClientError, Database, Document, encode};
 
 impl Client {
-    /// Issues a ticket, with which any number of nodes can subscribe to a database while the server is reachable.
+    /// Issues a ticket, with which any number of nodes can subscribe to a database.
     pub fn share(&self, request: &api::ShareRequest) -> Result<api::Shared, ClientError> {
         self.call_with(Method::POST, "/v1/tickets", request)
     }
@@ -29,6 +29,20 @@ impl Database {
     /// Returns the server's subscription to this database, with the subscribers.
     pub fn subscription(&self) -> Result<Document<Subscription>, ClientError> {
         self.client().get_json(&self.url("/subscribers"))
+    }
+
+    /// Lists the valid tickets that the server has issued for this database.
+    pub fn tickets(&self) -> Result<Document<api::Tickets>, ClientError> {
+        self.client().get_json(&self.url("/tickets"))
+    }
+
+    /// Revokes any writer's ticket by its text, or one of the server's by its id. The nodes that it has admitted stay.
+    pub fn revoke_ticket(&self, ticket_or_id: &str) -> Result<Document<Subscription>, ClientError> {
+        let request = api::RevokeTicketRequest {
+            ticket_or_id: ticket_or_id.to_owned(),
+        };
+        self.client()
+            .call_with(Method::POST, &self.url("/revoke-ticket"), &request)
     }
 
     /// Stops replicating this database and keeps the copy, until [`Client::subscribe`] is called with its name.

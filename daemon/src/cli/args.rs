@@ -38,6 +38,8 @@ pub(super) enum Command {
     /// Print a ticket with which other peers can subscribe to a database
     #[command(after_help = groups::SHARE)]
     Share(groups::ShareArgs),
+    /// List this peer's tickets for a database, or revoke a ticket
+    Tickets(groups::TicketsArgs),
     /// Fetch a shared database and keep it in sync, or resume one
     #[command(after_help = groups::SUBSCRIBE)]
     Subscribe(groups::SubscribeArgs),

@@ -16,6 +16,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "unsubscribe",
             "subscribers",
             "relay",
+            "tickets",
         ],
     ),
     (

@@ -98,6 +98,7 @@ fn execute(command: Command) -> Result<ExitCode, Failure> {
         Command::Relay(args) => relay::run(&args),
         Command::Peer(args) => serve::peer(*args),
         Command::Share(args) => groups::share(&args),
+        Command::Tickets(args) => groups::tickets(&args),
         Command::Subscribe(args) => groups::subscribe(&args),
         Command::Pause(args) => groups::pause(&args),
         Command::Unsubscribe(args) => groups::unsubscribe(&args),

@@ -35,7 +35,7 @@ pub(super) fn greeting(daemon: &Daemon, mode: Mode) -> String {
     if hoarder::join::Enrollment::exists(node.data_dir()) {
         text.extend(["  Add nodes kvdb invite", &server, "\n"]);
     } else if mode == Mode::Peer && node.streams().is_some() {
-        text.extend(["  Share     kvdb share default", &server, "\n"]);
+        text.extend(["  Share     kvdb share NAME", &server, "\n"]);
         text.extend(["  Or join   kvdb subscribe TICKET", &server, "\n"]);
     }
     text + "\n"

@@ -56,7 +56,7 @@ impl From<GroupError> for Problem {
             GroupError::HasData(_) | GroupError::ReaderHasData(_) | GroupError::OtherGroup(_) => {
                 Self::new(Code::DatabaseExists, detail)
             }
-            GroupError::Unsent { .. } => {
+            GroupError::Unsent { .. } | GroupError::Unannounced(_) => {
                 titled(Code::WouldLose, "Unsubscribing would lose writes", detail)
             }
             GroupError::Refused(_) => titled(Code::BadRequest, "Not admitted", detail),
@@ -97,6 +97,17 @@ pub(crate) async fn share(
     let mut options = ShareOptions::default();
     options.ttl = request.ttl_ms.map_or(options.ttl, Duration::from_millis);
     (options.read_only, options.leave_peers) = (request.read_only, request.leave_peers);
+    let peer = request.peer_id.as_deref().map(str::parse).transpose();
+    options.peer = peer.map_err(|_| {
+        Problem::bad_request(
+            "invalid peer id; give the whole one that `kvdb status` shows on that node",
+        )
+    })?;
+    if options.peer.is_some() && request.ttl_ms.is_some() {
+        return Err(Problem::bad_request(
+            "a ticket for one node admits it at once, and does not expire; omit the TTL",
+        ));
+    }
     let share = |groups: Groups| async move { Ok(groups.share(&name, options).await?) };
     let ticket = change(caller, service, share).await?;
     // Without its text, the ticket admits nobody.
@@ -104,6 +115,33 @@ pub(crate) async fn share(
     let mut shared = api::Shared::default();
     (shared.database, shared.ticket) = (request.database, ticket.reveal());
     Ok(shared)
+}
+
+pub(crate) async fn tickets(caller: &Caller, name: &DatabaseName) -> Result<api::Tickets, Problem> {
+    let service = caller.authorize_in(Scope::Admin, name, Target::Database)?;
+    let mut document = api::Tickets::default();
+    document.database = name.to_string();
+    for ticket in service.kvdb.groups()?.tickets(name).await? {
+        let mut entry = api::IssuedTicket::default();
+        entry.expires_ms = ticket.expires_ms;
+        entry.id = ticket.id.to_string();
+        entry.right = right(ticket.right).into();
+        document.tickets.push(entry);
+    }
+    Ok(document)
+}
+
+pub(crate) async fn revoke(
+    caller: &Caller,
+    name: DatabaseName,
+    request: api::RevokeTicketRequest,
+) -> Result<api::Subscription, Problem> {
+    let service = caller.authorize_in(Scope::Admin, &name, Target::Database)?;
+    let revoke = |groups: Groups| async move {
+        groups.revoke(&name, &request.ticket_or_id).await?;
+        describe(&groups, &name).await
+    };
+    change(caller, service, revoke).await
 }
 
 /// Needs a token without limits, because the ticket chooses the database and the addresses to dial.
@@ -238,6 +276,7 @@ fn document(status: Subscription) -> api::Subscription {
 fn subscriber(subscriber: &Subscriber) -> api::Subscriber {
     let mut document = api::Subscriber::default();
     document.lacks_blocks = subscriber.lacks;
+    document.last_seen_ms = subscriber.last_seen_ms;
     document.link = String::from(match subscriber.link {
         Link::Local => "local",
         Link::Connected => "connected",

@@ -184,3 +184,38 @@ fn readmission_does_not_cancel_a_removal_that_it_has_not_seen() {
     subscribe(&x, &ok(&a, "share notes"));
     ok(&x, "put /3 x --require 3 --deadline 1m");
 }
+
+#[test]
+fn writer_reports_a_removal_that_only_a_reader_had_heard_of() {
+    let [mut a, mut b, _, mut reader] = stopped_group();
+    start(&mut reader);
+    start(&mut a);
+    ok(&a, "subscribers notes --remove x");
+    wait_synced(&[&a, &reader]);
+    a.kill();
+    reader.stop();
+    start(&mut b);
+    ok(&b, "subscribers notes --remove a");
+    start(&mut reader);
+    wait_advice(&b, "refused_restriction", "x (…");
+    ok(&b, "subscribers notes --remove x");
+    wait_for("the condition's end", || {
+        !b.json("/v1/health")
+            .unwrap()
+            .to_string()
+            .contains("refused_restriction")
+    });
+}
+
+#[test]
+fn writer_stays_in_an_empty_database_until_another_has_heard_of_its_removal() {
+    let [a, mut b, mut x] = peers(["a", "b", "x"]);
+    form(&[&a, &b, &x]);
+    b.stop();
+    x.stop();
+    ok(&a, "subscribers notes --remove x");
+    fails(&a, "unsubscribe notes", 2, "no other writer");
+    start(&mut b);
+    wait_synced(&[&a, &b]);
+    ok(&a, "unsubscribe notes");
+}

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use harness::{Node, program};
+use harness::{Node, output, program};
 
 use super::{assert_group, assert_removed, run, start, subscribe};
 
@@ -63,6 +63,11 @@ fn writes_flow_and_an_old_ticket_admits_after_each_step() {
         assert_group(&writers, &[&nodes[2]]);
         assert_removed(&nodes[3]);
         assert_eq!(run(&nodes[3], "ls"), kept);
+        let note = output(&mut nodes[2].cli(&["subscribers", "notes"]), "").stderr;
+        let (note, last) = (String::from_utf8_lossy(&note), newcomers.last().unwrap());
+        let id = last.peer_id();
+        let is_named = note.contains("still on kvdb 0.6.0") && note.contains(&id[id.len() - 8..]);
+        assert_eq!(is_named, last.program != program(), "{note}");
     }
 }
 

@@ -13,6 +13,9 @@ pub struct ShareRequest {
     /// Share it although it syncs with peers that have no ticket, which ends that.
     #[serde(default)]
     pub leave_peers: bool,
+    /// Admit the node with this peer id at once. The ticket is then only for it, never expires, and needs no connection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer_id: Option<String>,
     /// The ticket's bearers may only read.
     #[serde(default)]
     pub read_only: bool,
@@ -26,6 +29,7 @@ impl ShareRequest {
         Self {
             database: database.to_string(),
             leave_peers: false,
+            peer_id: None,
             read_only: false,
             ttl_ms: None,
         }
@@ -44,6 +48,41 @@ pub struct Shared {
 impl std::fmt::Debug for Shared {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Shared({}, ..)", self.database)
+    }
+}
+
+/// The valid tickets that a node has issued for a database.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Tickets {
+    pub database: String,
+    /// Oldest first.
+    pub tickets: Vec<IssuedTicket>,
+}
+
+/// A ticket without its secret.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct IssuedTicket {
+    /// In Unix ms.
+    pub expires_ms: u64,
+    pub id: String,
+    /// `write` or `read`.
+    pub right: String,
+}
+
+/// Names a ticket to revoke. `Debug` hides it.
+#[derive(Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct RevokeTicketRequest {
+    /// Any writer's ticket, or the id of one of this node's.
+    pub ticket_or_id: String,
+}
+
+impl std::fmt::Debug for RevokeTicketRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("RevokeTicketRequest(..)")
     }
 }
 
@@ -112,6 +151,9 @@ pub struct Subscription {
 pub struct Subscriber {
     /// The blocks of this node that it has not acknowledged; null if the two have not synced, or it cannot open its copy.
     pub lacks_blocks: Option<u64>,
+    /// When an offline subscriber of a ticket group was last connected to this node, in Unix ms.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_seen_ms: Option<u64>,
     /// `local` for this node, `offline`, or `connected`. A connected node with another list of subscribers is `differs`, or
     /// `refuses` if it does not accept this node.
     pub link: String,

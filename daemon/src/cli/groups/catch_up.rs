@@ -117,9 +117,11 @@ fn is_confirmed(client: &Client, name: &DatabaseName) -> Result<bool, Failure> {
 fn check_active(status: &Subscription) -> Result<(), Failure> {
     let name = &status.database;
     let problem = match (status.right.as_str(), status.state.as_str()) {
-        ("removed", _) => format!(
-            "this node was removed from the group of {name}; subscribe again with a new ticket"
-        ),
+        ("removed", _) => status.obstacle.clone().unwrap_or_else(|| {
+            format!(
+                "this node was removed from the group of {name}; subscribe again with a new ticket"
+            )
+        }),
         (_, "paused") => format!("{name} is paused; resume it with `kvdb subscribe {name}`"),
         (_, "left") => {
             format!("this node has unsubscribed from {name}; return with `kvdb subscribe {name}`")
@@ -168,6 +170,10 @@ fn download(status: &Subscription) -> String {
         _ if status.refused_blocks > 0 => format!(
             "setting aside {} refused write(s)",
             Count(status.refused_blocks)
+        ),
+        0 if !status.has_tickets => format!(
+            "waiting for {sources}; if the database is paused or missing there, run `kvdb subscribe {}` on that node",
+            status.database
         ),
         0 => format!("waiting for {sources}"),
         blocks if !absent.is_empty() => format!(

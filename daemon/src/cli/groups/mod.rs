@@ -1,33 +1,29 @@
-//! The `share`, `subscribe`, `pause`, `unsubscribe` and `subscribers` commands.
+//! The `subscribe`, `pause`, `unsubscribe` and `subscribers` commands.
 
 mod catch_up;
+mod tickets;
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
-use hoarder::group::ShareOptions;
 use kvdb::DatabaseName;
-use kvdb_client::api::{ShareRequest, SubscribeRequest, Subscriber, Subscription};
-use kvdb_client::{Client, Database};
+use kvdb_client::api::{SubscribeRequest, Subscriber, Subscription};
+use kvdb_client::{Client, Database, Document};
 
 use super::args::{ServerArgs, ShowArgs, duration};
 use super::failure::Failure;
 use super::input::read_bounded;
 use super::output::{fields, is_terminal, note, or, print, print_json, print_lines};
-use super::table::Table;
-use crate::limits::MAX_JSON_BODY_BYTES;
+use super::table::{Table, date};
+use crate::limits::MAX_TICKET_BODY_BYTES;
 use crate::service::groups::has_ticket;
 
 pub(super) use catch_up::wait;
+pub(super) use tickets::{SHARE, ShareArgs, TicketsArgs, share, tickets};
 
-pub(super) const SHARE: &str = "\
-The ticket is a secret. It admits any number of nodes until it expires, while this node is reachable.
-The database is created if necessary. From then on, only its subscribers get it.
-
-Examples:
-  kvdb share notes    # then, on another peer: kvdb subscribe TICKET
-  kvdb share notes --read-only --ttl 1h";
+/// Even the shortest `--timeout` lets the node receive the request.
+const MIN_CONTACT_TIME: Duration = Duration::from_secs(1);
 
 pub(super) const SUBSCRIBE: &str = "\
 Returns once this node has caught up. If you interrupt the wait, the download continues.
@@ -49,24 +45,6 @@ Examples:
   kvdb subscribers notes --remove laptop";
 
 #[derive(Args)]
-pub(super) struct ShareArgs {
-    /// The database
-    #[arg(value_parser = name)]
-    name: DatabaseName,
-    /// Let the ticket's bearers read, but not write
-    #[arg(long)]
-    read_only: bool,
-    /// How long the ticket admits nodes; those that it has admitted stay [default: 1d]
-    #[arg(long, value_name = "TIME", value_parser = duration)]
-    ttl: Option<Duration>,
-    /// Share it even if it syncs with peers that have no ticket, which then no longer get it
-    #[arg(long)]
-    leave_peers: bool,
-    #[command(flatten)]
-    show: ShowArgs,
-}
-
-#[derive(Args)]
 pub(super) struct SubscribeArgs {
     /// A ticket from `kvdb share`, or a database's name; `-` is standard input
     #[arg(value_name = "TICKET|NAME")]
@@ -74,7 +52,7 @@ pub(super) struct SubscribeArgs {
     /// Add this node's own database of that name to the group's, or the writes that the group has refused
     #[arg(long)]
     merge: bool,
-    /// Wait at most this long to catch up; exit code 3 on timeout [default: no limit]
+    /// Wait at most this long to reach the group and catch up; exit code 3 on timeout [default: no limit]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     timeout: Option<Duration>,
     /// Return once the download can begin
@@ -141,45 +119,45 @@ fn database(server: &ServerArgs, name: &DatabaseName) -> Result<Database, Failur
     Ok(client(server)?.database(name))
 }
 
-/// `kvdb share`
-pub(super) fn share(args: &ShareArgs) -> Result<(), Failure> {
-    let ttl = args.ttl.unwrap_or(ShareOptions::default().ttl);
-    let mut request = ShareRequest::new(&args.name);
-    (request.read_only, request.leave_peers) = (args.read_only, args.leave_peers);
-    request.ttl_ms = Some(ttl.as_millis().try_into().unwrap_or(u64::MAX));
-    let shared = client(&args.show.server)?.share(&request)?;
-    if args.show.json {
-        return print_json(&shared);
+fn read_ticket(argument: &str) -> Result<String, Failure> {
+    if argument != "-" {
+        return Ok(argument.to_owned());
     }
-    print(&shared.ticket)?;
-    if is_terminal() {
-        note(format!(
-            "for {}, any node with this ticket can join to {} {}; on another peer, run: kvdb subscribe TICKET",
-            humantime::format_duration(ttl),
-            if args.read_only {
-                "read"
-            } else {
-                "read and write"
-            },
-            args.name
-        ));
-    }
-    Ok(())
+    let text = read_bounded(Path::new("-"), MAX_TICKET_BODY_BYTES, "the ticket")?;
+    Ok(String::from_utf8_lossy(&text).into_owned())
+}
+
+/// Stops waiting for the node's response after the timeout.
+fn contact_group(
+    client: &Client,
+    request: SubscribeRequest,
+    timeout: Option<Duration>,
+) -> Result<Document<Subscription>, Failure> {
+    let _progress = super::progress::Progress::status("contacting the group");
+    let (client, reach) = (client.clone(), tickets::reach(&request.ticket_or_name));
+    let (sender, receiver) = std::sync::mpsc::channel();
+    std::thread::spawn(move || drop(sender.send(client.subscribe(&request))));
+    let Ok(response) =
+        receiver.recv_timeout(timeout.unwrap_or(Duration::MAX).max(MIN_CONTACT_TIME))
+    else {
+        let cause = reach.map_or_else(
+            || "no connected peer offers the database yet; start one".to_owned(),
+            |it| it.failure(),
+        );
+        return Err(Failure::retry(format!(
+            "{cause}. The node tries for a few more seconds"
+        )));
+    };
+    Ok(response?)
 }
 
 /// `kvdb subscribe`
 pub(super) fn subscribe(args: &SubscribeArgs) -> Result<(), Failure> {
     let client = client(&args.show.server)?;
-    let mut request = SubscribeRequest::new(&args.ticket_or_name);
+    let mut request = SubscribeRequest::new(read_ticket(&args.ticket_or_name)?);
     request.merge = args.merge;
-    if args.ticket_or_name == "-" {
-        let text = read_bounded(Path::new("-"), MAX_JSON_BODY_BYTES, "the ticket")?;
-        request.ticket_or_name = String::from_utf8_lossy(&text).into_owned();
-    }
-    let mut status = {
-        let _progress = super::progress::Progress::status("contacting the group");
-        client.subscribe(&request)?
-    };
+    let began = Instant::now();
+    let mut status = contact_group(&client, request, args.timeout)?;
     // A writer of release 0.6.0 accepts those writes after all.
     if status.refused_blocks > 0 && others(&status).all(|it| !it.outdated) {
         note(format!(
@@ -189,7 +167,8 @@ pub(super) fn subscribe(args: &SubscribeArgs) -> Result<(), Failure> {
     }
     if !args.no_wait {
         let name = DatabaseName::parse(&status.database).map_err(Failure::bad_input)?;
-        status = catch_up::follow(&client, &name, status, args.timeout)?;
+        let left = args.timeout.map(|it| it.saturating_sub(began.elapsed()));
+        status = catch_up::follow(&client, &name, status, left)?;
     }
     if args.show.json {
         return print_json(&status);
@@ -267,7 +246,15 @@ fn list(status: &Subscription) -> Result<(), Failure> {
             )
         }));
     }
-    let mut table = Table::new(["NAME", "RIGHT", "STATE", "LINK", ">LACKS", "PEER"]);
+    let mut table = Table::new([
+        "NAME",
+        "RIGHT",
+        "STATE",
+        "LINK",
+        ">LACKS",
+        "LAST SEEN",
+        "PEER",
+    ]);
     let mut subscribers: Vec<_> = status.subscribers.iter().collect();
     subscribers.sort_by_key(|it| (it.right == "removed", &it.name));
     for it in subscribers {
@@ -277,7 +264,15 @@ fn list(status: &Subscription) -> Result<(), Failure> {
         } else {
             &it.state
         };
-        table.row([&name, &it.right, &state, &it.link, &lacks, &it.peer_id])?;
+        table.row([
+            &name,
+            &it.right,
+            &state,
+            &it.link,
+            &lacks,
+            &date(it.last_seen_ms),
+            &it.peer_id,
+        ])?;
     }
     table.flush()
 }

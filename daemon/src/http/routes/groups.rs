@@ -10,6 +10,7 @@ use crate::http::call::Call;
 use crate::http::params::{Kind, Param, param};
 use crate::http::response::Reply;
 use crate::http::route::{Route, route};
+use crate::limits::MAX_TICKET_BODY_BYTES;
 use crate::problem::{Code, Problem};
 use crate::service::groups::{self, Right};
 
@@ -27,6 +28,8 @@ const CONFIRMED: Param = param(
 pub(super) fn all() -> Vec<Route> {
     vec![
         route("share", Admin, routes!(share)),
+        route("tickets", Admin, routes!(list_tickets)),
+        route("revoke_ticket", Admin, routes!(revoke_ticket)),
         route("subscribe", Admin, routes!(subscribe)),
         route("subscribers", Read, routes!(list_subscribers)).with(&[CONFIRMED]),
         route("pause", Admin, routes!(pause)),
@@ -37,21 +40,43 @@ pub(super) fn all() -> Vec<Route> {
 }
 
 /// As [`Call::json`], but without the parser's error, which quotes the body.
-async fn secret_json<T: DeserializeOwned>(call: &Call, shape: &str) -> Result<T, Problem> {
-    let parsed = call.json(shape).await;
-    parsed.map_err(|problem| match problem.code {
-        Code::BadRequest => Problem::bad_request(format!("the body must be {shape}")),
-        _ => problem,
+async fn secret_json<T: DeserializeOwned + Send + 'static>(
+    call: &Call,
+    shape: &'static str,
+) -> Result<T, Problem> {
+    let body = call.body(MAX_TICKET_BODY_BYTES, Code::BodyTooLong).await?;
+    let malformed = move |_| Problem::bad_request(format!("the body must be {shape}"));
+    call.parse(body, move |it| {
+        serde_json::from_slice(it).map_err(malformed)
     })
+    .await
 }
 
 /// Issues a ticket for a database.
 #[utoipa::path(post, path = "/v1/tickets", request_body = api::ShareRequest,
     responses((status = 200, body = api::Shared)))]
 async fn share(call: Call) -> Reply<api::Shared> {
-    let shape = r#"{"database": …, "read_only": …, "ttl_ms": …, "leave_peers": …}"#;
+    let shape = r#"{"database": …, "read_only": …, "ttl_ms": …, "leave_peers": …, "peer_id": …}"#;
     let request = call.json(shape).await?;
     groups::share(&call.caller, request).await.map(Json)
+}
+
+/// Lists the valid tickets that this node has issued for a database, without their secrets.
+#[utoipa::path(get, path = "/v1/databases/{db}/tickets",
+    responses((status = 200, body = api::Tickets)))]
+async fn list_tickets(call: Call) -> Reply<api::Tickets> {
+    groups::tickets(&call.caller, &call.database()?)
+        .await
+        .map(Json)
+}
+
+/// Revokes a ticket, for the whole group.
+#[utoipa::path(post, path = "/v1/databases/{db}/revoke-ticket", request_body = api::RevokeTicketRequest,
+    responses((status = 200, body = api::Subscription)))]
+async fn revoke_ticket(call: Call) -> Reply<api::Subscription> {
+    let name = call.database()?;
+    let request = secret_json(&call, r#"{"ticket_or_id": text}"#).await?;
+    groups::revoke(&call.caller, name, request).await.map(Json)
 }
 
 /// Subscribes to a database, without waiting for its data.

@@ -107,6 +107,8 @@ POST purge?prefix=/&wait=0 | | 200
 GET purge?wait=60000 | | 200
 POST /v1/tickets | {"database":"d"} | 400
 POST /v1/subscriptions | {"ticket_or_name":"kvdbticket1_"} | 400
+GET tickets | | 200
+POST revoke-ticket | {"ticket_or_id":"x"} | 400
 GET subscribers | | 200
 DELETE subscribers/{peer} | | 400
 POST subscribers/{peer}/read-only | | 400

@@ -1,0 +1,144 @@
+//! The `share` and `tickets` commands.
+
+use std::time::Duration;
+
+use clap::Args;
+use hoarder::group::{ShareOptions, Ticket};
+use hoarder::internal::TicketReach;
+use kvdb::DatabaseName;
+use kvdb_client::api::ShareRequest;
+
+use super::{client, database, labels, name, no_ticket, others, read_ticket};
+use crate::cli::args::{ShowArgs, duration};
+use crate::cli::failure::Failure;
+use crate::cli::output::{fields, is_terminal, note, print, print_json, print_lines};
+use crate::cli::table::{Table, date};
+
+pub(in crate::cli) const SHARE: &str = "\
+The ticket is a secret. It admits any number of nodes until it expires, while this node or another
+writer that it names is reachable. Standard error says from where it works.
+The database is created if necessary. From then on, only its subscribers get it. A node can have one
+database of each name, so choose a name that the others do not use yet.
+
+Examples:
+  kvdb share notes    # then, on another peer: kvdb subscribe TICKET
+  kvdb share notes --read-only --ttl 1h
+  kvdb share notes --peer 12D3KooW… > /usb/ticket";
+
+#[derive(Args)]
+pub(in crate::cli) struct ShareArgs {
+    /// The database
+    #[arg(value_parser = name)]
+    name: DatabaseName,
+    /// Let the ticket's bearers read, but not write
+    #[arg(long)]
+    read_only: bool,
+    /// How long the ticket admits nodes; those that it has admitted stay [default: 1d]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    ttl: Option<Duration>,
+    /// Admit the node with this peer id now; its ticket needs no connection, as behind an air gap
+    #[arg(long, value_name = "ID", value_parser = no_ticket, conflicts_with = "ttl")]
+    peer: Option<String>,
+    /// Share it even if it syncs with peers that have no ticket, which then no longer get it
+    #[arg(long)]
+    leave_peers: bool,
+    #[command(flatten)]
+    show: ShowArgs,
+}
+
+#[derive(Args)]
+pub(in crate::cli) struct TicketsArgs {
+    /// The database
+    #[arg(value_parser = name)]
+    name: DatabaseName,
+    /// Revoke a listed ticket by its id, or any writer's by its text; `-` is standard input. Admitted nodes stay
+    #[arg(long, value_name = "ID|TICKET")]
+    revoke: Option<String>,
+    #[command(flatten)]
+    show: ShowArgs,
+}
+
+/// `kvdb share`
+pub(in crate::cli) fn share(args: &ShareArgs) -> Result<(), Failure> {
+    let mut request = ShareRequest::new(&args.name);
+    (request.read_only, request.leave_peers) = (args.read_only, args.leave_peers);
+    request.ttl_ms = args
+        .ttl
+        .map(|it| it.as_millis().try_into().unwrap_or(u64::MAX));
+    request.peer_id.clone_from(&args.peer);
+    let shared = client(&args.show.server)?.share(&request)?;
+    if args.show.json {
+        print_json(&shared)?;
+    } else {
+        print(&shared.ticket)?;
+    }
+    if let Some(peer) = &args.peer {
+        note(format!(
+            "{peer} is admitted; the ticket works only there, without a connection: kvdb subscribe --no-wait TICKET"
+        ));
+    } else if is_terminal() {
+        note(format!(
+            "for {}, any node with this ticket can join to {} {}; on another peer, run: kvdb subscribe TICKET",
+            humantime::format_duration(args.ttl.unwrap_or(ShareOptions::default().ttl)),
+            if args.read_only {
+                "read"
+            } else {
+                "read and write"
+            },
+            args.name
+        ));
+    }
+    reach(&shared.ticket)
+        .iter()
+        .flat_map(TicketReach::notes)
+        .for_each(note);
+    Ok(())
+}
+
+pub(super) fn reach(ticket: &str) -> Option<TicketReach> {
+    TicketReach::of(&ticket.parse::<Ticket>().ok()?)
+}
+
+/// `kvdb tickets`
+pub(in crate::cli) fn tickets(args: &TicketsArgs) -> Result<(), Failure> {
+    let database = database(&args.show.server, &args.name)?;
+    if let Some(text) = &args.revoke {
+        let status = database.revoke_ticket(&read_ticket(text)?)?;
+        let unaware = labels(
+            others(&status)
+                .filter(|it| it.right == "write" && (it.link != "connected" || it.outdated)),
+        );
+        if !unaware.is_empty() {
+            note(format!(
+                "not heard yet by {unaware}; a writer that the ticket names still redeems it until it hears"
+            ));
+        }
+        return if args.show.json {
+            print_json(&status)
+        } else {
+            print("ticket revoked")
+        };
+    }
+    let list = database.tickets()?;
+    if args.show.json {
+        return print_json(&list);
+    }
+    if !is_terminal() {
+        return print_lines(
+            list.tickets
+                .iter()
+                .map(|it| format!("ticket {} {}", it.id, fields!(it => right, expires_ms))),
+        );
+    }
+    if list.tickets.is_empty() {
+        return print(format!(
+            "this node has no valid tickets for {}; each writer lists its own",
+            args.name
+        ));
+    }
+    let mut table = Table::new(["ID", "RIGHT", "EXPIRES"]);
+    for it in &list.tickets {
+        table.row([&it.id, &it.right, &date(Some(it.expires_ms))])?;
+    }
+    table.flush()
+}

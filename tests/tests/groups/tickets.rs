@@ -1,0 +1,142 @@
+//! Tickets while their issuer is off, and across an air gap.
+
+use super::*;
+
+#[test]
+fn another_writer_redeems_a_ticket_until_it_is_revoked() {
+    let [mut a, mut b, c, d] = peers(["a", "b", "c", "d"]);
+    form(&[&a, &b]);
+    ok(&a, "put /1 x --require 2 --deadline 1m");
+    // The named writer never hears of the ticket.
+    b.kill();
+    let (_, ticket, note) = run_with(&a, "share notes --read-only", "");
+    assert!(
+        note.contains("only on this machine") && note.contains("the other writer"),
+        "{note}"
+    );
+    a.kill();
+    fails(
+        &c,
+        &format!("subscribe {ticket} --timeout 1s"),
+        3,
+        "tries for a few more seconds",
+    );
+    start(&mut b);
+    subscribe(&c, &ticket);
+    assert_eq!(keys(&c), "1");
+    fails(
+        &c,
+        &format!("tickets notes --revoke {ticket}"),
+        2,
+        "may not write",
+    );
+
+    let (code, _, note) = run_with(&b, "tickets notes --revoke -", &ticket);
+    assert!(
+        code == 0 && note.contains("not heard yet by a (…"),
+        "{note}"
+    );
+    b.kill();
+    start(&mut b);
+    fails(&d, &format!("subscribe {ticket}"), 2, "was revoked");
+    start(&mut a);
+    wait_synced(&[&a, &b, &c]);
+    let list = ok(&a, "tickets notes");
+    assert!(
+        list.lines().count() == 1 && list.contains("right=write"),
+        "{list}"
+    );
+    fails(
+        &a,
+        "tickets notes --revoke 0123456789abcdef",
+        2,
+        "kvdb tickets notes",
+    );
+    ok(
+        &a,
+        &format!("tickets notes --revoke {}", list.split(' ').nth(1).unwrap()),
+    );
+    assert_eq!(ok(&a, "tickets notes"), "");
+}
+
+#[test]
+fn subscriber_can_use_its_ticket_again_offline_and_after_it_is_void() {
+    let [mut a, mut b] = peers(["a", "b"]);
+    let [read, write] = ["share notes --read-only", "share notes"].map(|it| ok(&a, it));
+    subscribe(&b, &read);
+    for ticket in [&read, &write] {
+        ok(&a, &format!("tickets notes --revoke {ticket}"));
+    }
+    subscribe(&b, &format!("\u{feff}{read}\u{200b}"));
+    fails(&b, &format!("subscribe {write}"), 2, "was revoked");
+    a.kill();
+    b.kill();
+    start(&mut b);
+    ok(&b, &format!("subscribe --no-wait {read}"));
+    wait_seen(&b, &a, |it| it["last_seen_ms"].is_u64());
+}
+
+#[test]
+fn name_of_another_group_is_refused_with_advice_that_works() {
+    let [a, b] = peers(["a", "b"]);
+    let [ticket, _] = [&a, &b].map(|it| ok(it, "share notes"));
+    ok(&a, "put /1 x");
+    fails(
+        &b,
+        &format!("subscribe {ticket}"),
+        2,
+        "share under another name",
+    );
+    let ticket = ok(&a, "share family");
+    assert_eq!(run_with(&a, "import --db family -", &ok(&a, "export")).0, 0);
+    subscribe(&b, &ticket);
+    assert_eq!(ok(&b, "ls --db family"), "/1");
+}
+
+#[test]
+fn files_carry_writes_and_a_removal_between_nodes_that_never_connect() {
+    let [mut a, mut far, mut x] = peers(["a", "far", "x"]);
+    let admit = format!("share notes --peer {}", far.peer_id());
+    let export = |node: &Node| output(&mut node.cli(&["dag", "export", "--db=notes"]), "").stdout;
+    let import = |node: &Node, file: &[u8]| {
+        fs::write(node.path("usb.car"), file).unwrap();
+        run_with(node, "dag import usb.car", "").0
+    };
+    far.stop();
+    form(&[&a, &x]);
+    fails(&a, "share notes --peer far", 2, "invalid peer id");
+    let first = ok(&a, &admit);
+    fails(&x, &format!("subscribe {first}"), 2, "only for the node");
+    ok(&x, "put /1 x --require 2 --deadline 1m");
+    ok(&x, "pause notes");
+    ok(&x, "put /refused x");
+    let refused = export(&x);
+    x.stop();
+    ok(&a, "subscribers notes --remove x");
+    let (second, accepted) = (ok(&a, &admit), export(&a));
+    a.stop();
+
+    start(&mut far);
+    for ticket in [&first, &second, &first] {
+        ok(&far, &format!("subscribe --no-wait {ticket}"));
+    }
+    assert_eq!([import(&far, &accepted), import(&far, &refused)], [0, 2]);
+    ok(&far, "put /2 x");
+    let back = export(&far);
+    far.stop();
+    start(&mut a);
+    assert_eq!((import(&a, &back), keys(&a).as_str()), (0, "1 2"));
+}
+
+#[test]
+fn only_writer_that_is_restored_with_a_new_identity_is_told_to_keep_it() {
+    let [mut a] = peers(["a"]);
+    ok(&a, "share notes");
+    ok(&a, "put /1 x");
+    last_copy::back_up(&a);
+    a.stop();
+    fs::remove_dir_all(a.path("data")).unwrap();
+    ok(&a, "restore backup data");
+    start(&mut a);
+    wait_advice(&a, "removed", "--keep-identity");
+}
