@@ -56,6 +56,9 @@ func ReadOnly() Option { return Option{name: "read_only", value: "true"} }
 // LeavePeers confirms that [Client.Share] may end the database's sync with peers that have no ticket.
 func LeavePeers() Option { return Option{name: "leave_peers", value: "true"} }
 
+// ForPeer makes [Client.Share] admit the node with this peer id at once. The ticket is only for it, and needs no connection.
+func ForPeer(id string) Option { return Option{name: "peer_id", value: id} }
+
 // Merge makes [Client.Subscribe] give the group the server's own values under the database's name.
 func Merge() Option { return Option{name: "merge", value: "true"} }
 
@@ -63,20 +66,46 @@ func Merge() Option { return Option{name: "merge", value: "true"} }
 func Force() Option { return Option{name: "force", value: "true"} }
 
 // Share returns a secret ticket, with which any number of nodes can subscribe to this database for the [TTL], or a day.
-// The server must be reachable when the ticket is used. It also takes [ReadOnly] and [LeavePeers].
+// The server, or another writer that the ticket names, must be reachable when it is used. It also takes [ReadOnly],
+// [LeavePeers] and [ForPeer].
 func (c *Client) Share(ctx context.Context, options ...Option) (ticket string, err error) {
-	params, err := collect(options, "ttl_ms read_only leave_peers")
+	params, err := collect(options, "ttl_ms read_only leave_peers peer_id")
 	if err != nil {
 		return "", err
+	}
+	if params.Has("peer_id") && params.Get("peer_id") == "" {
+		return "", invalid("the peer id is empty")
 	}
 	body, _ := json.Marshal(struct {
 		Database   string      `json:"database"`
 		TTL        json.Number `json:"ttl_ms,omitempty"`
 		ReadOnly   bool        `json:"read_only"`
 		LeavePeers bool        `json:"leave_peers"`
-	}{c.database, json.Number(params.Get("ttl_ms")), params.Has("read_only"), params.Has("leave_peers")})
+		PeerID     string      `json:"peer_id,omitempty"`
+	}{c.database, json.Number(params.Get("ttl_ms")), params.Has("read_only"), params.Has("leave_peers"), params.Get("peer_id")})
 	shared, err := askPeer[struct{ Ticket string }](ctx, c, post("/v1/tickets", nil, body))
 	return shared.Ticket, err
+}
+
+// IssuedTicket is a ticket without its secret.
+type IssuedTicket struct {
+	ID string `json:"id"`
+	// Right is "write" or "read".
+	Right string `json:"right"`
+	// ExpiresMs is in Unix ms.
+	ExpiresMs int64 `json:"expires_ms"`
+}
+
+// Tickets lists the valid tickets that the server has issued for this database, oldest first.
+func (c *Client) Tickets(ctx context.Context) ([]IssuedTicket, error) {
+	listed, err := askPeer[struct{ Tickets []IssuedTicket }](ctx, c, call{method: http.MethodGet, route: "tickets"})
+	return listed.Tickets, err
+}
+
+// RevokeTicket revokes any writer's ticket by its text, or one of the server's by its id. The nodes that it has admitted stay.
+func (c *Client) RevokeTicket(ctx context.Context, ticketOrID string) (Subscription, error) {
+	body, _ := json.Marshal(map[string]string{"ticket_or_id": ticketOrID})
+	return askPeer[Subscription](ctx, c, post("revoke-ticket", nil, body))
 }
 
 // obstacleGrace is how long an obstacle must last to end a wait. A writer that connects just after a reader removes most.

@@ -948,6 +948,20 @@ def test_peer_waits_until_another_writer_has_its_writes(python_and_go: list[User
         assert_refused(user.connect(user.fleet.urls[:1]).fails("backlog", timeout_ms=0), "no_fleet")
 
 
+def test_ticket_is_listed_revoked_and_issued_to_one_node(python_and_go: list[User], cluster: Cluster) -> None:
+    def case(laptop: Remote, phone: Remote) -> None:
+        ticket = laptop("share", read_only=True)
+        [listed] = laptop("tickets")
+        assert listed["right"] == "read"
+        laptop("revoke_ticket", ticket=listed["id"])
+        assert_refused(phone.fails("subscribe", ticket=ticket), "bad_request")
+        peer = by_name(phone("subscribe", ticket=laptop("share", read_only=True)), "peer_id")["phone"]
+        assert phone("subscribe", ticket=laptop("share", peer=peer))["right"] == "write"
+        assert len(laptop("tickets")) == 1
+
+    on_two_peers(python_and_go, cluster, case)
+
+
 def test_database_is_shared_restricted_and_left(python_and_go: list[User], cluster: Cluster) -> None:
     def case(laptop: Remote, phone: Remote) -> None:
         laptop("put", "/laptop", b"")

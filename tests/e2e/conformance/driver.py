@@ -32,7 +32,8 @@ A request has an `op`, and `on` names the object to call. A result with a `handl
 | | together: unawaited ops | Starts all these requests at once; the results of `ops` |
 | | conflicts: key after limit READ | [[key, number of siblings]] |
 | | count_siblings: key | The counts from get, head, get_many, siblings, a listing of `/` and a watch |
-| | share: read_only ttl_ms; pause; unsubscribe: force | The ticket; null |
+| | share: read_only ttl_ms peer; pause; unsubscribe: force | The ticket; null |
+| | tickets; revoke_ticket: ticket | [{id, right, expires_ms}]; the subscription |
 | | subscribe: ticket merge timeout_ms; subscribers; make_read_only, remove_subscriber: peer | The subscription |
 | watch | next | {kind, key, value, dot, expires_ms, cursor}, or null at the end |
 | map | snapshot | [{key, value}] |

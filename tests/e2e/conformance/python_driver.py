@@ -124,7 +124,9 @@ async def execute(op: str, on: Any, given: dict[str, Any]) -> Any:
             objects.clear()
         case "get" | "get_many" | "siblings" | "put" | "delete" | "release" | "fencing_number" | "close":
             return await done(getattr(on, op)(**given))
-        case "add" | "counter":
+        case "revoke_ticket":
+            return await done(on.revoke_ticket(given["ticket"]))
+        case "add" | "counter" | "tickets":
             return await done(getattr(on, op)(**given))
         case "share" | "subscribe" | "pause" | "unsubscribe" | "subscribers" | "make_read_only" | "remove_subscriber":
             return await done(getattr(on, op)(**given))

@@ -307,6 +307,8 @@ class Client(Blocking[AsyncClient]):
     unsubscribe = blocking(AsyncClient.unsubscribe)
     subscribers = blocking(AsyncClient.subscribers)
     remove_subscriber = blocking(AsyncClient.remove_subscriber)
+    tickets = blocking(AsyncClient.tickets)
+    revoke_ticket = blocking(AsyncClient.revoke_ticket)
     make_read_only = blocking(AsyncClient.make_read_only)
 
     def list(

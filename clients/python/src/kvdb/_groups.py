@@ -19,6 +19,15 @@ POLL_INTERVAL = 0.1
 
 
 @dataclass(frozen=True, slots=True)
+class IssuedTicket:
+    """A ticket without its secret. `right` is `write` or `read`, and `expires_ms` is in Unix ms."""
+
+    id: str
+    right: str
+    expires_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class Subscriber:
     """A node of a database's group.
 
@@ -72,15 +81,34 @@ class Groups:
 
     _transport: Transport
 
-    async def share(self, *, read_only: bool = False, ttl: Duration | None = None, leave_peers: bool = False) -> str:
+    async def share(
+        self,
+        *,
+        read_only: bool = False,
+        ttl: Duration | None = None,
+        leave_peers: bool = False,
+        peer: str | None = None,
+    ) -> str:
         """Returns a secret ticket, with which any number of nodes can subscribe to this database for `ttl`, or a day.
 
-        The server must be reachable when the ticket is used. If the database syncs with peers that have no ticket,
-        sharing ends that, which `leave_peers` must confirm.
+        The server, or another writer that the ticket names, must be reachable when it is used. With `peer`, the node of that
+        peer id is admitted at once, and the ticket is only for it and needs no connection. If the database syncs with peers
+        that have no ticket, sharing ends that, which `leave_peers` must confirm.
         """
-        request = {"read_only": read_only, "ttl_ms": ttl_ms(ttl), "leave_peers": leave_peers}
+        request: dict[str, object] = {"read_only": read_only, "ttl_ms": ttl_ms(ttl), "leave_peers": leave_peers}
+        if peer is not None:
+            request["peer_id"] = peer
         shared = await self._ask_peer("POST", "/v1/tickets", body={"database": self._transport.database, **request})
         return str(shared["ticket"])
+
+    async def tickets(self) -> Sequence[IssuedTicket]:
+        """Lists the valid tickets that the server has issued for this database, oldest first."""
+        listed = await self._ask_peer("GET", "tickets")
+        return [IssuedTicket(it["id"], it["right"], it["expires_ms"]) for it in listed["tickets"]]
+
+    async def revoke_ticket(self, ticket_or_id: str) -> Subscription:
+        """Revokes any writer's ticket by its text, or one of the server's by its id. The nodes that it has admitted stay."""
+        return decode_subscription(await self._ask_peer("POST", "revoke-ticket", body={"ticket_or_id": ticket_or_id}))
 
     async def subscribe(
         self,

@@ -375,7 +375,14 @@ func (r request) onClient(db *kvdb.Client) (any, error) {
 	case "count_siblings":
 		return countSiblings(db, r.Key), nil
 	case "share":
+		if r.Peer != "" {
+			return db.Share(ctx, kvdb.ForPeer(r.Peer))
+		}
 		return db.Share(ctx, r.options()...)
+	case "tickets":
+		return db.Tickets(ctx)
+	case "revoke_ticket":
+		return db.RevokeTicket(ctx, r.Ticket)
 	case "subscribe":
 		if r.Timeout != nil {
 			r.Wait, r.Timeout = r.Timeout, nil
