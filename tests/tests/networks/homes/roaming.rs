@@ -29,6 +29,22 @@ fn lan_peers_recover_from_new_addresses() {
     assert_recovers("new addresses while stopped", &a, &b);
 }
 
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn repeated_moves_do_not_slow_recovery() {
+    let net = Internet::new();
+    let home = net.home();
+    let mut laptops = [(); 2].map(|()| home.laptop().running("peer"));
+    // The smaller id reopens the sync stream, and sees only that its streams keep ending.
+    laptops.sort_by_key(|laptop| laptop.id.clone());
+    let [smaller, larger] = &mut laptops;
+    smaller.share_with(&[larger]);
+    for n in 1..=10 {
+        home.renumber(larger);
+        assert_recovers(&format!("move {n}"), larger, smaller);
+    }
+}
+
 /// Runs a scenario with a laptop in its home, and a server whose database it has subscribed to.
 fn with_server(scenario: impl FnOnce(&Internet, &Home, &mut Machine, &Machine)) {
     let net = Internet::new();
