@@ -49,7 +49,8 @@ pub struct ShareOptions {
     pub ttl: Duration,
     /// Shares the database although it syncs with peers that have no ticket, which ends that.
     pub leave_peers: bool,
-    /// Admits this node at once. The ticket is then only for it, never expires, and brings it the list of subscribers without a connection.
+    /// Admits this node at once; a known node keeps its right. The ticket is then only for it, never expires, and brings it the list of
+    /// subscribers without a connection.
     pub peer: Option<PeerId>,
 }
 
@@ -134,7 +135,7 @@ impl Groups {
             let is_new = group
                 .as_ref()
                 .is_none_or(|it| !it.is_subscribed() && info.is_some());
-            let mut generation = 0;
+            let mut generation = group.as_ref().map_or(0, |it| it.database().1);
             if is_new {
                 let count = node
                     .database(&name)
@@ -155,11 +156,16 @@ impl Groups {
                 Right::Write
             };
             let (secret, addresses) = (InvitationSecret(rand::random()), node.dialable_addresses());
+            let presence = driver
+                .presence(&name, DatabaseId::of(&name, generation))
+                .await;
             let database = (name.clone(), generation);
             let issued = driver.update(&name, |group, host| {
                 group.take_if(|_| is_new);
                 let found = || Group::found(node.peer_id(), rand::random(), database, host);
                 let group = group.get_or_insert_with(found);
+                // A new group's roster must name its founder before it goes into a ticket.
+                group.observe(presence, host);
                 match options.peer {
                     Some(peer) => group.tickets().issue_to(peer, secret, right, host),
                     None => group

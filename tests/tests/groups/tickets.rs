@@ -140,3 +140,20 @@ fn only_writer_that_is_restored_with_a_new_identity_is_told_to_keep_it() {
     start(&mut a);
     wait_advice(&a, "removed", "--keep-identity");
 }
+
+#[test]
+fn ticket_for_one_node_founds_a_group_and_lifts_no_restriction() {
+    let [a, b] = peers(["a", "b"]);
+    let admit = format!("share notes --peer {}", b.peer_id());
+    ok(&a, "db create notes");
+    ok(&a, "put /1 x");
+    subscribe(&b, &ok(&a, &admit));
+    assert_eq!(keys(&b), "1");
+    ok(&a, "subscribers notes --read-only b");
+    let (_, ticket, note) = run_with(&a, &admit, "");
+    assert!(note.contains("stays a reader"), "{note}");
+    subscribe(&b, &ticket);
+    assert_eq!(subscription(&b)["right"], "read");
+    ok(&a, "subscribers notes --remove b");
+    fails(&a, &admit, 2, "was removed");
+}

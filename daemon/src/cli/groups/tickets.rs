@@ -73,8 +73,15 @@ pub(in crate::cli) fn share(args: &ShareArgs) -> Result<(), Failure> {
         print(&shared.ticket)?;
     }
     if let Some(peer) = &args.peer {
+        let is_reader = shared.ticket.parse::<Ticket>().is_ok_and(|it| it.read_only);
+        let role = if is_reader { "reader" } else { "writer" };
+        if is_reader != args.read_only {
+            note(format!(
+                "the node stays a {role}, because `--peer` changes no subscriber's right"
+            ));
+        }
         note(format!(
-            "{peer} is admitted; the ticket works only there, without a connection: kvdb subscribe --no-wait TICKET"
+            "{peer} is a {role}; the ticket works only there, without a connection: kvdb subscribe --no-wait TICKET"
         ));
     } else if is_terminal() {
         note(format!(

@@ -145,11 +145,16 @@ pub enum GroupError {
     /// The ticket is for one other node.
     #[error("the ticket is only for the node {0}; `kvdb status` shows this node's peer id")]
     OtherBearer(PeerId),
-    /// A node cannot admit itself.
+    /// The peer id is this node's, or no Ed25519 identity.
     #[error(
-        "this is the node's own peer id; give the one that `kvdb status` shows on the other node"
+        "this is not the peer id of another kvdb node; give the one that `kvdb status` shows on the other node"
     )]
-    OwnId,
+    InvalidBearer,
+    /// A ticket for one node lifts no removal.
+    #[error(
+        "{0} was removed, and `--peer` does not undo that; give it an ordinary ticket, or start it with a new directory and admit its new peer id"
+    )]
+    RemovedBearer(PeerId),
     /// The text names no ticket of the group.
     #[error(
         "this is neither a ticket for {0} nor an id from `kvdb tickets {0}`; to revoke another node's ticket, give its whole text"

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crdt::VersionVector;
+use kvdb_proto::identity::peer_of;
 use kvdb_proto::{Multiaddr, PeerId};
 
 use super::machine::Record;
@@ -91,7 +92,8 @@ impl TicketIssuer<'_> {
         })
     }
 
-    /// Admits one node now, and returns a ticket that brings it the roster without a connection.
+    /// Admits one node now, and returns a ticket that brings it the roster without a connection. Users repeat this to carry
+    /// each change of the roster, so it never changes the right of a known node.
     pub fn issue_to(
         mut self,
         peer: PeerId,
@@ -100,8 +102,8 @@ impl TicketIssuer<'_> {
         host: &Host<'_>,
     ) -> Result<Ticket, GroupError> {
         self.0.check_writer()?;
-        if peer == self.0.me {
-            return Err(GroupError::OwnId);
+        if peer == self.0.me || peer.to_bytes().last_chunk().and_then(peer_of) != Some(peer) {
+            return Err(GroupError::InvalidBearer);
         }
         let copy = host.copy.ok_or_else(|| GroupError::Failed {
             cause: "this node cannot open its copy; see `kvdb status`".to_owned(),
@@ -109,8 +111,12 @@ impl TicketIssuer<'_> {
         let Record {
             roster, disputes, ..
         } = &self.0.record;
+        let right = roster.right(&peer).unwrap_or(right);
+        if right == Right::Removed {
+            return Err(GroupError::RemovedBearer(peer));
+        }
         if disputes.open(roster).any(|it| it.peer == peer) {
-            self.grant(peer, right.min(roster.right(&peer).unwrap_or(right)), host)?;
+            self.grant(peer, right, host)?;
         }
         let target = self.admit(peer, right, copy, host)?;
         let mut admission = OfflineAdmission {

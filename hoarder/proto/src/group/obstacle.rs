@@ -200,7 +200,8 @@ impl ActiveSubscription<'_> {
             return None;
         } else {
             format!(
-                "this node has writes to {name} that the group has refused, and needs a writer's copy to undo them; start or resume a writer"
+                "this node has writes to {name} that the group has refused, and needs a writer's copy to undo them; start or resume a writer. \
+                 Behind an air gap, this is their last copy: save it with `kvdb export`, and set the node up again"
             )
         };
         Some(Obstacle::blocking(Reason::RefusedWrites, message))
@@ -220,14 +221,9 @@ impl ActiveSubscription<'_> {
             Right::Removed => ("removed from", "--remove"),
             _ => ("made read-only in", "--read-only"),
         };
-        let option = if group.roster().right(&id) == Some(Right::Read) {
-            " --read-only"
-        } else {
-            ""
-        };
         let message = format!(
             "{peer} was {change} {name} by {by}, but keeps its right, because that writer was itself restricted before another one \
-             heard of this; repeat it with `kvdb subscribers {name} {flag} {id}`, or confirm the node with `kvdb share {name} --peer {id}{option}`"
+             heard of this; repeat it with `kvdb subscribers {name} {flag} {id}`, or confirm the node with `kvdb share {name} --peer {id}`"
         );
         Some(Obstacle::warning(Reason::RefusedRestriction, message))
     }

@@ -59,7 +59,7 @@ pub enum CarError {
     )]
     Version,
     #[error(
-        "block {0} is no longer in this node's history; connect the nodes, or carry a backup to a new node, and raise history.min_age_seconds and history.max_mib"
+        "block {0} is no longer in this node's history; connect the nodes, or carry the data directory of a new peer that has synced here; for later trips, raise history.min_age_seconds and history.max_mib"
     )]
     Compacted(Dot),
     #[error("cannot read the file: {0}")]
