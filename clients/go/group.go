@@ -115,7 +115,8 @@ const obstacleGrace = 2 * time.Second
 // after [Client.Pause] or [Client.Unsubscribe]. It takes [Merge].
 //
 // The client keeps using its own database, so create it with the name of the ticket's. If the context ends during the wait,
-// or at an obstacle, the error has the code "not_caught_up", and the download continues.
+// or at an obstacle, the error has the code "not_caught_up", and the download continues. If the server already has the ticket's
+// database and reaches no subscriber, the call returns with CaughtUp false.
 func (c *Client) Subscribe(ctx context.Context, ticket string, options ...Option) (Subscription, error) {
 	params, err := collect(options, "merge")
 	if err != nil {
@@ -125,7 +126,14 @@ func (c *Client) Subscribe(ctx context.Context, ticket string, options ...Option
 		TicketOrName string `json:"ticket_or_name"`
 		Merge        bool   `json:"merge"`
 	}{cmp.Or(ticket, c.database), params.Has("merge")})
-	status, err := askPeer[Subscription](ctx, c, post("/v1/subscriptions", nil, body))
+	response, err := askPeer[struct {
+		Subscription
+		Offline bool
+	}](ctx, c, post("/v1/subscriptions", nil, body))
+	status := response.Subscription
+	if response.Offline {
+		return status, err
+	}
 	unblocked := time.Now()
 	for name := status.Database; err == nil; {
 		switch {

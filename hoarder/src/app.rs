@@ -22,6 +22,7 @@ use kvdb::{CloseError, DatabaseName, Node};
 use tempfile::TempDir;
 
 use crate::counter::CounterWriter;
+use crate::group::status::Subscribed;
 use crate::group::{GroupError, Groups, ShareOptions, SubscribeOptions};
 use crate::handle::Databases;
 use crate::join::InviteOptions;
@@ -178,10 +179,11 @@ impl Kvdb {
     /// See [`GroupError`].
     pub async fn subscribe(&self, ticket_or_name: &str) -> Result<Database, Error> {
         let groups = self.groups()?;
-        let name = groups
-            .subscribe(ticket_or_name, SubscribeOptions::default())
-            .await?;
-        groups.caught_up(&name).await?;
+        let Subscribed { name, is_offline } =
+            Subscribed::to(groups, ticket_or_name, SubscribeOptions::default()).await?;
+        if !is_offline {
+            groups.caught_up(&name).await?;
+        }
         Ok(Database::new(self.clone(), name))
     }
 

@@ -30,7 +30,6 @@ use crate::MemberName;
 use crate::driver::{now, wall_ms};
 use crate::limits::{DEFAULT_DEADLINE, RETRY_DELAY};
 use driver::Driver;
-use redeem::{RECHECK_TIMEOUT, REDEEM_TIMEOUT};
 use state::failed;
 pub(crate) use state::restrict_offline;
 use status::confirmed_status;
@@ -73,6 +72,12 @@ pub struct SubscribeOptions {
     /// only read, the call fails. A node that regains the right to write also brings in the writes that the group had refused,
     /// instead of moving them to a file in `salvage/`.
     pub merge: bool,
+}
+
+struct Joined {
+    name: DatabaseName,
+    /// The node already had the ticket's right.
+    is_repeat: bool,
 }
 
 fn right_of(ticket: &Ticket) -> Right {
@@ -216,29 +221,47 @@ impl Groups {
         ticket_or_name: &str,
         options: SubscribeOptions,
     ) -> Result<DatabaseName, GroupError> {
-        let name = DatabaseName::parse(ticket_or_name.trim()).ok();
-        if let Some(name) = name.filter(|_| !Ticket::resembles(ticket_or_name)) {
-            return self.resume(name, options).await;
-        }
-        let ticket: Ticket = ticket_or_name.parse()?;
-        let limit = if self.holds(&ticket).await {
-            RECHECK_TIMEOUT
-        } else {
-            REDEEM_TIMEOUT
-        };
-        match self.redeem(ticket.clone(), options.clone(), limit).await {
-            Err(GroupError::Refused(_) | GroupError::Unreachable { .. })
-                if self.holds(&ticket).await =>
-            {
-                self.resume(ticket.database, options).await
-            }
-            outcome => outcome,
-        }
+        Ok(self.join(ticket_or_name, options).await?.name)
     }
 
-    async fn holds(&self, ticket: &Ticket) -> bool {
-        let group = self.0.group(&ticket.database).await;
-        group.is_some_and(|it| it.holds(ticket))
+    async fn join(
+        &self,
+        ticket_or_name: &str,
+        options: SubscribeOptions,
+    ) -> Result<Joined, GroupError> {
+        let first = |name| Joined {
+            name,
+            is_repeat: false,
+        };
+        let name = DatabaseName::parse(ticket_or_name.trim()).ok();
+        if let Some(name) = name.filter(|_| !Ticket::resembles(ticket_or_name)) {
+            return self.resume(name, options).await.map(first);
+        }
+        let ticket: Ticket = ticket_or_name.parse()?;
+        let name = ticket.database.clone();
+        if !self
+            .0
+            .group(&name)
+            .await
+            .is_some_and(|it| it.has_used(&ticket))
+        {
+            let error = match self.redeem(ticket.clone(), options.clone()).await {
+                Err(error) if self.0.group(&name).await.is_some() => error,
+                outcome => return outcome.map(first),
+            };
+            let ignored = self.change(|this| async move {
+                this.0
+                    .update_group(&ticket.database, |group, _| {
+                        group.redemption_failed(&ticket, error)
+                    })
+                    .await
+            });
+            ignored.await?;
+        }
+        Ok(Joined {
+            name: self.resume(name, options).await?,
+            is_repeat: true,
+        })
     }
 
     async fn resume(
@@ -277,14 +300,13 @@ impl Groups {
         &self,
         ticket: Ticket,
         options: SubscribeOptions,
-        limit: Duration,
     ) -> Result<DatabaseName, GroupError> {
         self.0.check_private()?;
         self.check_name(&ticket, &options).await?;
         if ticket.issuer == self.0.node.peer_id() {
             return Err(GroupError::OwnTicket);
         }
-        let admission = redeem::redeem(&self.0.node, &ticket, limit).await?;
+        let admission = redeem::redeem(&self.0.node, &ticket).await?;
         self.change(|this| async move {
             let (name, me) = (ticket.database.clone(), this.0.node.peer_id());
             this.check_name(&ticket, &options).await?;

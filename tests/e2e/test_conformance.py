@@ -956,8 +956,12 @@ def test_ticket_is_listed_revoked_and_issued_to_one_node(python_and_go: list[Use
         laptop("revoke_ticket", ticket=listed["id"])
         assert_refused(phone.fails("subscribe", ticket=ticket), "bad_request")
         peer = by_name(phone("subscribe", ticket=laptop("share", read_only=True)), "peer_id")["phone"]
-        assert phone("subscribe", ticket=laptop("share", peer=peer))["right"] == "read"
+        ticket = laptop("share", peer=peer)
+        assert phone("subscribe", ticket=ticket)["right"] == "read"
         assert len(laptop("tickets")) == 1
+        laptop("pause")
+        wait_until(lambda: by_name(phone("subscribers"), "state")["laptop"] == "paused")
+        assert not phone("subscribe", ticket=ticket)["caught_up"]
 
     on_two_peers(python_and_go, cluster, case)
 

@@ -9,7 +9,7 @@ use hoarder::group::{
     GroupError, Groups, Link, ShareOptions, SubscribeOptions, Subscriber, Subscription,
     SubscriptionState,
 };
-use hoarder::internal::confirmed_status;
+use hoarder::internal::{Subscribed, confirmed_status};
 use kvdb::{DatabaseName, PeerId};
 use kvdb_client::api;
 
@@ -153,8 +153,10 @@ pub(crate) async fn subscribe(
     let mut options = SubscribeOptions::default();
     options.merge = request.merge;
     let subscribe = |groups: Groups| async move {
-        let name = groups.subscribe(&request.ticket_or_name, options).await?;
-        describe(&groups, &name).await
+        let subscribed = Subscribed::to(&groups, &request.ticket_or_name, options).await?;
+        let mut document = describe(&groups, &subscribed.name).await?;
+        document.offline = subscribed.is_offline;
+        Ok(document)
     };
     change(caller, service, subscribe).await
 }

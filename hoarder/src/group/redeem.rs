@@ -16,18 +16,12 @@ use super::messages::{FIRST_TIMEOUT, ask};
 use crate::join::connect;
 
 /// How long a node retries unreachable writers. It is below the clients' timeouts.
-pub(super) const REDEEM_TIMEOUT: Duration = Duration::from_secs(15);
-/// The same for a node that already has the ticket's right, and only asks in case it has missed a restriction.
-pub(super) const RECHECK_TIMEOUT: Duration = Duration::from_millis(1_500);
+const REDEEM_TIMEOUT: Duration = Duration::from_secs(15);
 /// Between attempts, and the head start of each writer over the next.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The first writer that admits or refuses this node decides.
-pub(super) async fn redeem(
-    node: &Node,
-    ticket: &Ticket,
-    limit: Duration,
-) -> Result<TicketAdmission, GroupError> {
+pub(super) async fn redeem(node: &Node, ticket: &Ticket) -> Result<TicketAdmission, GroupError> {
     let enclosed = TicketAdmission::enclosed(ticket, &node.peer_id(), &mut Zip215(rand::rng()))?;
     if let Some(admission) = enclosed {
         return Ok(admission);
@@ -64,13 +58,15 @@ pub(super) async fn redeem(
             }
         }
     };
-    let decided = timeout(limit, decision).await.ok().flatten();
+    let decided = timeout(REDEEM_TIMEOUT, decision).await.ok().flatten();
     decided.unwrap_or(Err(GroupError::Unreachable { cause }))
 }
 
 /// Prefers an existing connection, because a further one may be closed as surplus with the request on it.
 async fn ask_until_response(node: &Node, writer: &Redeemer) -> Response {
     let (mut limit, mut logged) = (Backoff::new(FIRST_TIMEOUT, REDEEM_TIMEOUT), None);
+    // Another ticket of the same writer may succeed first, which would reconnect it under this request.
+    let _pin = node.pin_connection(writer.peer);
     let mut pause = Duration::ZERO;
     loop {
         match timeout(limit.delay(), ask_once(node, writer)).await {

@@ -10,12 +10,14 @@ use kvdb::internal::Sharing;
 use kvdb::{DatabaseName, PeerId};
 
 use super::state::failed;
-use super::{GroupError, Groups};
+use super::{GroupError, Groups, Joined, SubscribeOptions};
 use crate::MemberName;
 use crate::driver::now;
 
 /// Between looks at the peers' responses.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a node that has just started may need to connect to its subscribers.
+const CONNECT_TIME: Duration = Duration::from_secs(3);
 
 /// This node's subscription to a database.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -172,5 +174,37 @@ pub async fn confirmed_status(
             return Ok(status);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// What the caller of a subscription waits for.
+#[derive(Debug)]
+pub struct Subscribed {
+    /// The database.
+    pub name: DatabaseName,
+    /// The node already had the ticket's right and its copy, and reaches no subscriber, so the caller does not wait to catch up.
+    pub is_offline: bool,
+}
+
+impl Subscribed {
+    /// As [`Groups::subscribe`].
+    ///
+    /// # Errors
+    /// As that call.
+    pub async fn to(
+        groups: &Groups,
+        ticket_or_name: &str,
+        options: SubscribeOptions,
+    ) -> Result<Self, GroupError> {
+        let Joined { name, is_repeat } = groups.join(ticket_or_name, options).await?;
+        let (began, mut is_offline) = (now(), is_repeat);
+        while is_offline && began.elapsed() < CONNECT_TIME {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            is_offline = groups
+                .0
+                .inspect(&name, |it| it.is_ready_offline() && !it.is_caught_up())
+                .await?;
+        }
+        Ok(Self { name, is_offline })
     }
 }

@@ -72,7 +72,7 @@ fn subscriber_can_use_its_ticket_again_offline_and_after_it_is_void() {
     a.kill();
     b.kill();
     start(&mut b);
-    ok(&b, &format!("subscribe --no-wait {read}"));
+    subscribe(&b, &read);
     wait_seen(&b, &a, |it| it["last_seen_ms"].is_u64());
 }
 

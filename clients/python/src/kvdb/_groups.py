@@ -121,11 +121,15 @@ class Groups:
 
         The client keeps using its own database, so create it with the name of the ticket's. With `merge`, the server's own
         values under that name become the group's. After `timeout`, or at an obstacle, the call raises an `Error`
-        with the code `not_caught_up`, and the download continues.
+        with the code `not_caught_up`, and the download continues. If the server already has the ticket's database and
+        reaches no subscriber, the call returns with `caught_up` false.
         """
         limit = math.inf if timeout is None else seconds("timeout", timeout, 0, math.inf)
         request = {"ticket_or_name": self._transport.database if ticket is None else ticket, "merge": merge}
-        status = decode_subscription(await self._ask_peer("POST", "/v1/subscriptions", body=request))
+        response = await self._ask_peer("POST", "/v1/subscriptions", body=request)
+        status = decode_subscription(response)
+        if response.get("offline"):
+            return status
         name, give_up = status.database, monotonic() + limit
         unblocked = monotonic()
         while True:

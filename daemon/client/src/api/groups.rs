@@ -129,6 +129,9 @@ pub struct Subscription {
     /// Why the node cannot catch up until a user acts, with the remedy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub obstacle: Option<String>,
+    /// Only in the response to a ticket: the node already had its right and its copy, and reaches no subscriber. Do not wait for `caught_up`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub offline: bool,
     /// The blocks that this node has yet to undo, because a restricted node wrote them.
     #[serde(default)]
     pub refused_blocks: u64,

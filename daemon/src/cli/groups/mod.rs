@@ -165,7 +165,11 @@ pub(super) fn subscribe(args: &SubscribeArgs) -> Result<(), Failure> {
             status.refused_blocks
         ));
     }
-    if !args.no_wait {
+    if status.offline {
+        note(
+            "this node was already subscribed; no subscriber is reachable, so its copy may be out of date",
+        );
+    } else if !args.no_wait {
         let name = DatabaseName::parse(&status.database).map_err(Failure::bad_input)?;
         let left = args.timeout.map(|it| it.saturating_sub(began.elapsed()));
         status = catch_up::follow(&client, &name, status, left)?;
@@ -182,7 +186,7 @@ pub(super) fn subscribe(args: &SubscribeArgs) -> Result<(), Failure> {
     } else {
         ""
     };
-    print(if args.no_wait {
+    print(if args.no_wait || status.offline {
         format!("subscribed to {name}{right}; `kvdb wait --db {name}` waits for its data")
     } else {
         format!("subscribed to {name}{right} and caught up; try `kvdb ls --db {name}`")

@@ -6,7 +6,7 @@
 //!          | [5] (no open copy) | [6, roster, version vector] (removed; version 2 only)
 //! roster   = [peer, admission, step, right, signer, signature, …], [[peer, version, state, name, [address, …], signature], …]
 //! ticket   = "kvdbticket1_" + base64url(secret, group, database, generation, read-only, issuer, [address, …], signed?, 4 bytes of SHA-256)
-//! record   = 2, group, database, generation, phase, version vector, [ticket id, verifier, right, expiry, …], roster, review, extension, disputes
+//! record   = 2, group, database, generation, phase, version vector, [ticket id, verifier, right, expiry, …], roster, review, extension, disputes, used ticket id?
 //!
 //! review      = term + 1 or 0, [change id, …], cutoffs, [version vector?], [[peer, version vector], …]
 //! extension   = [[change id, term, [lifted change id, …], signature], …], [[peer, declaration, signature], …], [revocation, …]
@@ -196,7 +196,7 @@ records! {
     StoredTicket [id, verifier: "a verifier", right: RIGHT, expires_ms: "an expiry"];
     Record [
         version: OneOf("a version", &[0, 1, RECORD_VERSION]), id: "a group", name: "a name", generation: "a generation",
-        phase: OneOf("a phase", &PHASES), target, tickets: List("tickets", MAX_INVITATIONS, Standard), roster, review: Omitted, disputes: Omitted
+        phase: OneOf("a phase", &PHASES), target, tickets: List("tickets", MAX_INVITATIONS, Standard), roster, review: Omitted, disputes: Omitted, used_ticket: Omitted
     ];
 }
 
@@ -233,6 +233,7 @@ impl Record {
             Standard.encode(&self.review),
             Standard.encode(&self.roster.extension),
             Standard.encode(&self.disputes),
+            Tail(Standard).encode(&self.used_ticket),
         ];
         parts.concat().into()
     }
@@ -246,6 +247,7 @@ impl Record {
         };
         record.roster.extension = OrEmpty(Standard).read(&mut input)?;
         record.disputes = Standard.read(&mut input)?;
+        record.used_ticket = Tail(Standard).read(&mut input)?;
         input.finish()?;
         Ok(record)
     }

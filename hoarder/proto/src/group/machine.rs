@@ -21,6 +21,7 @@ use super::{
     SubscriptionState, Ticket, TicketAdmission, TicketIssuer, TicketRefusal, bounded,
 };
 use crate::Moment;
+use crate::join::InvitationId;
 use crate::wire::WireError;
 
 /// What a group needs from its node.
@@ -60,6 +61,8 @@ pub(super) struct Record {
     pub(super) roster: Roster,
     pub(super) review: CopyReview,
     pub(super) disputes: Disputes,
+    /// The last ticket that a writer has accepted from this node, or refused.
+    pub(super) used_ticket: Option<InvitationId>,
 }
 
 impl Record {
@@ -96,6 +99,7 @@ impl Group {
             roster,
             review: CopyReview::default(),
             disputes: Disputes::default(),
+            used_ticket: None,
         };
         Self::with_record(me, record)
     }
@@ -174,6 +178,7 @@ impl Group {
             return Err(TicketRefusal::Unknown.into());
         }
         (group.record.phase, group.record.target) = (Phase::Subscribed, target);
+        group.record.used_ticket = Some(ticket.id());
         group.refresh(host);
         Ok(group)
     }
@@ -415,8 +420,28 @@ impl Group {
     }
 
     /// Whether this node already has what a ticket grants, as far as it knows.
-    pub fn holds(&self, ticket: &Ticket) -> bool {
+    pub(super) fn holds(&self, ticket: &Ticket) -> bool {
         self.is_of(ticket) && self.right() <= ticket.right() && !self.is_refused()
+    }
+
+    /// Whether a ticket needs no writer. One that is new to this node does, because it may lift a restriction that the node has missed.
+    pub fn has_used(&self, ticket: &Ticket) -> bool {
+        self.record.used_ticket == Some(ticket.id()) && self.holds(ticket)
+    }
+
+    /// Ignores the failure of a ticket that this node does not need. An enclosed roster is always needed.
+    pub fn redemption_failed(
+        &mut self,
+        ticket: &Ticket,
+        error: GroupError,
+    ) -> Result<(), GroupError> {
+        match error {
+            _ if !self.holds(ticket) || ticket.admission().is_some() => return Err(error),
+            GroupError::Refused(_) => self.record.used_ticket = Some(ticket.id()),
+            GroupError::Unreachable { .. } => {}
+            _ => return Err(error),
+        }
+        Ok(())
     }
 
     /// Whether subscribers are connected, and none of them accepts this node.

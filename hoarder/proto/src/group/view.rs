@@ -71,6 +71,16 @@ impl SubscriptionView<'_> {
             && self.stranded_peer().is_none()
     }
 
+    /// Whether the node has completed its first download, and no subscriber that could send more is connected.
+    pub fn is_ready_offline(&self) -> bool {
+        let mut connected = self.peers.connections.keys();
+        self.state() == SubscriptionState::Active
+            && self.right() != Right::Removed
+            && self.missing() == 0
+            && self.refused() == 0
+            && !connected.any(|it| self.state_of(it) == Some(SubscriptionState::Active))
+    }
+
     /// Whether the peers have said what they have since a caller asked, `waited` ago; `None` while they may still do so. A peer that
     /// stays silent counts as absent, because a dead link looks connected for a while.
     pub fn is_confirmed(&self, since: Moment, waited: Moment) -> Option<bool> {

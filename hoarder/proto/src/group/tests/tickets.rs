@@ -31,7 +31,11 @@ fn only_a_named_writer_redeems_a_ticket_and_only_as_it_was_signed() {
         world.redeem_at(5, 2, &ticket),
         Some(Err(TicketRefusal::Expired))
     );
-    assert!(world.group(5).holds(&ticket));
+    let (new, restarted) = (
+        world.issue(0, Right::Read).unwrap(),
+        Group::decode(world.id(5), world.group(5).encode()).unwrap(),
+    );
+    assert!(restarted.has_used(&ticket) && !restarted.has_used(&new));
 }
 
 #[test]
@@ -79,7 +83,7 @@ fn restored_writer_voids_its_tickets_and_redeems_no_older_one() {
     let mut world = group_of_four();
     let [own, other] = [0, 1].map(|it| world.issue(it, Right::Write).unwrap());
     world.with(0, |group, host| {
-        group.as_mut().unwrap().tickets().void_all(host)
+        group.as_mut().unwrap().tickets().void_all(host);
     });
     let new = world.issue(0, Right::Write).unwrap();
     world.meet(0, 1);
