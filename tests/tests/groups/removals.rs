@@ -208,11 +208,18 @@ fn writer_reports_a_removal_that_only_a_reader_had_heard_of() {
 }
 
 #[test]
-fn writer_stays_in_an_empty_database_until_another_has_heard_of_its_removal() {
-    let [a, mut b, mut x] = peers(["a", "b", "x"]);
+fn writer_stays_in_an_empty_database_until_another_has_heard_of_its_change() {
+    let [mut a, mut b, mut x] = peers(["a", "b", "x"]);
     form(&[&a, &b, &x]);
     b.stop();
+    a.stop();
+    ok(
+        &x,
+        &format!("tickets notes --revoke {}", ok(&x, "share notes")),
+    );
+    fails(&x, "unsubscribe notes", 2, "no other writer");
     x.stop();
+    start(&mut a);
     ok(&a, "subscribers notes --remove x");
     fails(&a, "unsubscribe notes", 2, "no other writer");
     start(&mut b);

@@ -14,8 +14,9 @@ use kvdb_proto::PeerId;
 use kvdb_proto::internal::GroupRules;
 use kvdb_proto::replication::internal::PeerStates;
 
+use super::revocation::Revoked;
 use super::rollback::awaited_writers;
-use super::{Right, SubscriptionState, SubscriptionView, missing, union};
+use super::{Group, Right, SubscriptionState, SubscriptionView, missing, union};
 use crate::Moment;
 use crate::limits::DEFAULT_DEADLINE;
 
@@ -47,7 +48,7 @@ pub enum DepartureStep {
     Remove,
     /// Stay, because this many blocks might be lost.
     Refuse(u64),
-    /// Stay, because no other writer has heard of a restriction.
+    /// Stay, because no other writer may have heard of a restriction or a revocation.
     Unannounced,
 }
 
@@ -117,12 +118,9 @@ impl Departure {
         // An empty copy needs no acknowledgement, but its roster may.
         let is_unannounced = !is_free
             && copies.is_empty()
-            && view.group.is_some_and(|group| {
-                let awaited = awaited_writers(group, peers).len();
-                group.roster().restrictions().next().is_some()
-                    && awaited > 0
-                    && awaited == group.other_writers().len()
-            });
+            && view
+                .group
+                .is_some_and(|it| may_have_unheard_change(it, peers));
         match missing(merged, &union(copies.into_values())) {
             0 if is_unannounced && is_over => DepartureStep::Unannounced,
             0 if is_unannounced => DepartureStep::Wait,
@@ -152,4 +150,15 @@ impl Departure {
             .filter_map(|it| Some((*it, &then.sessions.get(it)?.durable)))
             .collect()
     }
+}
+
+/// Whether every other writer may lack a restriction or one of this node's revocations. Declarations mention only the former.
+fn may_have_unheard_change(group: &Group, peers: &PeerStates) -> bool {
+    let (roster, writers) = (group.roster(), group.other_writers().len());
+    let is_unheard =
+        roster.restrictions().next().is_some() && awaited_writers(group, peers).len() == writers;
+    let mut revocations = roster.extension.revocations.all.iter();
+    writers > 0
+        && (is_unheard
+            || revocations.any(|it| it.by == group.me && matches!(it.revoked, Revoked::Ticket(_))))
 }

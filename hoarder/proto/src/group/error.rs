@@ -166,9 +166,9 @@ pub enum GroupError {
     /// The roster cannot take another revocation.
     #[error("the group has reached its limit of {} revocations; removing any subscriber voids all tickets", MAX_REVOCATIONS / 2)]
     RevocationLimit,
-    /// Leaving would lose a restriction.
+    /// Leaving could lose a restriction or a revocation.
     #[error(
-        "no other writer of {0} has heard of the last removal or restriction; connect one and repeat, or leave with `--force`"
+        "no other writer of {0} is known to have heard of the last removal, restriction or revocation; connect one and repeat, or leave with `--force`"
     )]
     Unannounced(DatabaseName),
 }
