@@ -6,6 +6,7 @@ use std::time::Duration;
 use crdt::internal::Write;
 use crdt::{OpOutcome, Prefix, View as _};
 use kvdb_proto::error::read_error;
+use kvdb_proto::internal::group_rules;
 use kvdb_proto::purge::{Deletion, PurgeReport, Request, Selection};
 use kvdb_proto::{ReadError, WriteError};
 use libp2p::PeerId;
@@ -96,7 +97,7 @@ impl Database {
         Ok(self.node().purger.start(request).await?)
     }
 
-    /// Reports the progress of this node, its [known peers](Self::known_peers) and `others` on all
+    /// Reports the progress of this node, its [known peers](Self::known_peers), the database's subscribers and `others` on all
     /// purges so far. Waits up to `wait` while any of them is making progress.
     ///
     /// # Errors
@@ -112,7 +113,9 @@ impl Database {
         if let Some(net) = self.node().net() {
             let known = net.try_holders(self.id()).await.ok_or(ReadError::Closed)?;
             nodes.extend(known.into_keys());
-            nodes.extend(net.gate.policy().replicas_of(self.id()));
+            let policy = net.gate.policy();
+            nodes.extend(policy.replicas_of(self.id()));
+            nodes.extend(group_rules(&policy.rules).subscribers(&self.id()));
         }
         loop {
             let nodes = nodes.iter().copied().collect();

@@ -157,3 +157,18 @@ fn ticket_for_one_node_founds_a_group_and_lifts_no_restriction() {
     ok(&a, "subscribers notes --remove b");
     fails(&a, &admit, 2, "was removed");
 }
+
+#[test]
+fn purge_names_a_subscriber_that_this_node_has_never_met() {
+    let [mut a, b, mut c] = peers(["a", "b", "c"]);
+    form(&[&a, &b]);
+    ok(&a, "put /1 x --require 2 --deadline 1m");
+    let (ticket, id) = (ok(&a, "share notes"), c.peer_id());
+    a.stop();
+    subscribe(&c, &ticket);
+    c.stop();
+    start(&mut a);
+    wait_synced(&[&a, &b]);
+    let (code, report, _) = run_with(&a, "purge /1", "");
+    assert!(code == 3 && report.contains(&id), "{code} {report}");
+}

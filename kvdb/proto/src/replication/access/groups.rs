@@ -89,6 +89,14 @@ impl GroupRules {
         self.leaving.contains(database) && self.paused.contains(database)
     }
 
+    /// The other nodes that have a copy of a shared database.
+    pub fn subscribers(&self, database: &DatabaseId) -> impl Iterator<Item = &PeerId> {
+        self.shared
+            .get(database)
+            .into_iter()
+            .flat_map(|it| &it.peers)
+    }
+
     /// Whether a database is limited to its subscribers.
     pub fn is_shared(&self, database: &DatabaseId) -> bool {
         self.shared.contains_key(database)
