@@ -66,7 +66,8 @@ pub(in crate::cli) fn share(args: &ShareArgs) -> Result<(), Failure> {
         .ttl
         .map(|it| it.as_millis().try_into().unwrap_or(u64::MAX));
     request.peer_id.clone_from(&args.peer);
-    let shared = client(&args.show.server)?.share(&request)?;
+    let client = client(&args.show.server)?;
+    let shared = client.share(&request)?;
     if args.show.json {
         print_json(&shared)?;
     } else {
@@ -99,6 +100,18 @@ pub(in crate::cli) fn share(args: &ShareArgs) -> Result<(), Failure> {
         .iter()
         .flat_map(TicketReach::notes)
         .for_each(note);
+    // The ticket names the node's relay even while that is down.
+    let health = client.health();
+    for condition in health
+        .iter()
+        .flat_map(|it| &it.conditions)
+        .filter(|it| it.reason == "seed_unreachable")
+    {
+        note(format!(
+            "the ticket may fail for now: {}",
+            condition.message
+        ));
+    }
     Ok(())
 }
 
@@ -117,7 +130,7 @@ pub(in crate::cli) fn tickets(args: &TicketsArgs) -> Result<(), Failure> {
         );
         if !unaware.is_empty() {
             note(format!(
-                "not heard yet by {unaware}; a writer that the ticket names still redeems it until it hears"
+                "not heard yet by {unaware}; a writer that the ticket names still redeems it until it hears, which one on kvdb 0.6.0 does only after its upgrade"
             ));
         }
         return if args.show.json {

@@ -5,12 +5,13 @@ use std::net::IpAddr;
 
 use kvdb_proto::Multiaddr;
 use kvdb_proto::discovery::address::{host_name, ip, is_relayed};
+use kvdb_proto::internal::is_public;
 
 use super::Ticket;
 
 /// Most hosts that a message lists.
 const MAX_LISTED_HOSTS: usize = 3;
-const ACROSS_NETWORKS: &str = "share from a machine that both can reach, or run `kvdb relay` there and start the issuer with \
+const ACROSS_NETWORKS: &str = "run `kvdb relay` on a machine that both can reach, and start the issuer with \
     `kvdb peer --relay ADDRESS`; `--upnp`, or a forwarded port in `p2p.advertise`, works too";
 
 /// From where an address can be dialled, widest first.
@@ -28,19 +29,9 @@ impl Reach {
     fn of(address: &Multiaddr) -> Self {
         match ip(address) {
             Some(ip) if ip.is_loopback() => Self::Machine,
-            // The last range is that of carrier-grade NAT.
-            Some(IpAddr::V4(ip))
-                if ip.is_private()
-                    || ip.is_link_local()
-                    || matches!(ip.octets(), [100, 64..128, ..]) =>
-            {
-                Self::Network
-            }
-            Some(IpAddr::V6(ip)) if ip.is_unique_local() || ip.is_unicast_link_local() => {
-                Self::Network
-            }
+            None if !is_public(address) => Self::Machine,
+            Some(_) if !is_public(address) => Self::Network,
             Some(IpAddr::V6(_)) => Self::Ipv6,
-            None if host_name(address).as_deref() == Some("localhost") => Self::Machine,
             _ if is_relayed(address) => Self::Relayed,
             _ => Self::Public,
         }
@@ -67,17 +58,8 @@ pub struct TicketReach {
 impl TicketReach {
     /// `None` for a ticket that needs no connection.
     pub fn of(ticket: &Ticket) -> Option<Self> {
-        let others: Vec<_> = ticket
-            .voucher()
-            .into_iter()
-            .flat_map(|it| it.writers.values())
-            .collect();
-        let all = || {
-            ticket
-                .addresses
-                .iter()
-                .chain(others.iter().copied().flatten())
-        };
+        // The other writers' addresses may be out of date, and count only while those writers run.
+        let all = || ticket.addresses.iter();
         let (reach, mut listed) = (all().map(Reach::of).min()?, BTreeSet::new());
         let hosts = all()
             .filter(|it| Reach::of(it) == reach)
@@ -91,7 +73,7 @@ impl TicketReach {
         Some(Self {
             reach,
             hosts,
-            other_writers: others.len(),
+            other_writers: ticket.voucher().map_or(0, |it| it.writers.len()),
         })
     }
 
@@ -138,7 +120,8 @@ impl TicketReach {
             Reach::Public => format!("Check that it runs, and that no firewall or NAT blocks its port. Otherwise, {ACROSS_NETWORKS}"),
             Reach::Relayed => "Check that it runs and is online, that the relay there (`kvdb relay` or a subscriber) runs, and that no firewall or NAT blocks the relay's port".to_owned(),
             Reach::Ipv6 | Reach::Network => format!(
-                "If you are on that network, check that it runs, and that no firewall blocks its port. If not, it is behind NAT, and you need a new ticket: {ACROSS_NETWORKS}"
+                "If you are on that network, check that it runs, and that no firewall blocks its port. If not, it is behind NAT, and you need a new ticket: {ACROSS_NETWORKS}. \
+                 If this machine is reachable, run `kvdb peers --dial /ip4/ITS_IP/tcp/7071` on the issuer, and repeat this command"
             ),
             Reach::Machine => "The ticket works only on the issuer's machine. If that is this one, start it; if not, check its network connection and `p2p.listen`, and get a new ticket".to_owned(),
         };
