@@ -12,7 +12,6 @@ use kvdb::{DatabaseName, NodeOptions};
 /// A daemon's complete configuration. New options go here, because applications construct [`Config`] field by field.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
-#[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct DaemonConfig {
     /// The node, its HTTP API and its fleet.
     pub base: Config,

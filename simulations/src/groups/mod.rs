@@ -39,6 +39,7 @@ const LOSS: u32 = 100_000;
 const CALLS: u8 = 3;
 
 #[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent faults")]
 struct Subscriber {
     group: Option<Group>,
     is_paused: bool,
