@@ -125,8 +125,8 @@ impl Reader<'_, '_> {
             }
             self.is_export &= fields.has("encoding") || fields.has("siblings");
             let report = &mut self.out.report;
-            if report.format.is_none() {
-                fields.check_unambiguous()?;
+            if report.format.is_none() && fields.resembles_consul() {
+report.note(position, "field \"flags\" is not a number, so the file is read as plain JSON; if it is from consul, correct that field");
             }
             let format = *report.format.get_or_insert_with(|| fields.format());
             fields.decode(format, &mut |message| report.note(position, message))

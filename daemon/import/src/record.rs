@@ -122,19 +122,14 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Refuses to detect the format from a record that would be Consul's if its `flags` were a number. A wrong guess would store
-    /// the values in the wrong encoding.
-    pub(crate) fn check_unambiguous(&self) -> Result<(), String> {
+    /// Whether the record would be Consul's if its `flags` were a number.
+    pub(crate) fn resembles_consul(&self) -> bool {
         let text_or_null = |name| serde_json::from_str::<Option<String>>(self.peek(name)?).ok();
         let is_base64 = |text: Option<String>| base64("value", &text.unwrap_or_default()).is_ok();
-        if self.format() == Format::Json
+        self.format() == Format::Json
             && !self.has("encoding")
             && text_or_null("flags").is_some()
             && text_or_null("value").is_some_and(is_base64)
-        {
-            return Err("field \"flags\": expected a number; if this is not from consul, pass --format json".into());
-        }
-        Ok(())
     }
 
     pub(crate) fn decode(mut self, format: Format, note: Notes<'_>) -> Parsed {

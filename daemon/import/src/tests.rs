@@ -426,19 +426,19 @@ fn foreign_fields_are_ignored_with_a_warning() {
 }
 
 #[test]
-fn consul_export_with_damaged_first_flags_is_refused_for_them() {
+fn consul_export_with_damaged_first_flags_names_them() {
     for flags in ["null", r#""none""#] {
         let input = format!(
             r#"[{{"key":"a","flags":{flags},"value":"eA=="}},{{"key":"b","flags":0,"value":"eA=="}}]"#
         );
         let lines = import(&input);
+        assert_eq!(lines[..2], ["/a=eA==", "/b=eA=="]);
         assert!(
-            lines[0].contains(r#"record 1: field "flags": expected a number"#),
+            lines
+                .iter()
+                .any(|it| it.contains(r#"field "flags" is not a number"#)),
             "{lines:?}"
         );
-        assert_eq!(lines[1..], ["/b=x"]);
-        let plain = import_with(&input, |options| options.format = Some(Format::Json));
-        assert_eq!(plain[..2], ["/a=eA==", "/b=eA=="]);
     }
 }
 
