@@ -74,7 +74,7 @@ def test_console_shows_the_subscribers(page: Page, cluster: Cluster) -> None:
         node.start(command="peer")
     visit(page, a)
     link(page, "Subscribers").click()
-    expect(region(page, "Subscribers")).to_contain_text("kvdb share default")
+    expect(region(page, "Subscribers")).to_contain_text("kvdb share NAME")
     b.cli("subscribe", a.cli("share", "default", "--read-only").strip())
     row = region(page, "Subscribers").get_by_role("row").filter(has_text="node-2")
     expect(row.get_by_role("cell")).to_contain_text(["node-2", "read-only", "active", "connected"])
