@@ -34,7 +34,9 @@ export function subscribersPage({ route, signal }) {
     if (typeof found === "string") return none(found);
     if (!found.has_tickets && found.subscribers.length < 2) {
       // Every node has its own `default`, and a name belongs to one group.
-      return none(db === "default" ? "Share another database with: kvdb share NAME" : `Share it with: kvdb share ${db}`);
+      return none(
+        db === "default" ? "Share another database with: kvdb share NAME" : `Share it with: kvdb share ${db}`,
+      );
     }
     const rows = found.subscribers.map((it) => ({ key: it.peer_id, cells: cells(it) }));
     const headings = ["Name", "Right", "State", "Link", "Blocks behind", "Peer id"];
