@@ -57,7 +57,9 @@ pub mod internal {
     pub use crate::api::car::{Car, Dag, Imported};
     pub use crate::api::checksums::{ChecksumReport, Checksums};
     pub use crate::api::conversion::Conversions;
-    pub use crate::api::discovery::{addresses_settled, open_relay, path_to, reach};
+    pub use crate::api::discovery::{
+        addresses_settled, latest_address, open_relay, path_to, reach,
+    };
     pub use crate::api::edge::{EdgeCopy, EdgeStore, is_connected};
     pub use crate::api::fleet::set_quorum_check;
     pub use crate::api::generations::{forget_drop, peer_generations};

@@ -1,6 +1,6 @@
 //! `kvdb relay`
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use kvdb::internal::{has_ipv6, open_relay};
@@ -32,14 +32,17 @@ pub(super) struct RelayArgs {
 }
 
 fn host(text: &str) -> Result<String, &'static str> {
-    let is_name = !text.is_empty()
+    let is_name = text.contains(|it: char| it.is_ascii_alphabetic())
         && text
             .chars()
             .all(|it| it.is_ascii_alphanumeric() || "-._".contains(it));
-    let is_valid = is_name || text.parse::<Ipv6Addr>().is_ok();
+    let is_valid = is_name
+        || text
+            .parse()
+            .is_ok_and(|ip: IpAddr| !ip.is_unspecified() && !ip.is_multicast());
     is_valid
         .then(|| text.to_owned())
-        .ok_or("give a host name or an IP address, without a port")
+        .ok_or("give the host name or IP address at which peers reach this machine, without a port")
 }
 
 pub(super) fn run(args: &RelayArgs) -> Result<(), Failure> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use hoarder_proto::join::{JoinRefusal, Request, Response, Roster, Token};
-use kvdb::internal::reach;
+use kvdb::internal::{latest_address, reach};
 use kvdb::{Multiaddr, Node, PeerId};
 use kvdb_proto::internal::first_hop;
 use tokio::time::{sleep, timeout};
@@ -67,23 +67,38 @@ async fn attempt(node: &Node, token: &Token, request: &Request) -> Result<Respon
 }
 
 /// Connects to a node at the first of its addresses that works, unless it is connected. Concurrent calls share their dials.
+/// It also tries the address that mDNS gives for the node.
 pub(crate) async fn connect(
     node: &Node,
     issuer: PeerId,
     addresses: &[Multiaddr],
 ) -> Result<(), String> {
-    let mut dials = FuturesUnordered::new();
-    for (rank, address) in (0..).zip(addresses) {
-        dials.push(async move {
-            sleep(DIAL_STAGGER * rank).await;
-            (address, reach(node, issuer, address).await)
-        });
-    }
-    let mut causes = Vec::new();
-    while let Some((address, outcome)) = dials.next().await {
+    let dial = |rank: u32, address: Multiaddr| async move {
+        sleep(DIAL_STAGGER * rank).await;
+        let outcome = reach(node, issuer, &address).await;
+        (address, outcome)
+    };
+    let mut dials: FuturesUnordered<_> = (0..)
+        .zip(addresses)
+        .map(|(rank, it)| dial(rank, it.clone()))
+        .collect();
+    let (mut causes, mut found) = (Vec::new(), None);
+    loop {
+        if found.is_none() {
+            found = latest_address(node, issuer)
+                .await
+                .filter(|it| !addresses.contains(it));
+            dials.extend(found.clone().map(|it| dial(0, it)));
+        }
+        let Ok(next) = timeout(DIAL_STAGGER, dials.next()).await else {
+            continue;
+        };
+        let Some((address, outcome)) = next else {
+            break;
+        };
         match outcome {
             Ok(peer) if peer == issuer => return Ok(()),
-            Ok(_) => causes.push(format!("{} leads to another node", first_hop(address))),
+            Ok(_) => causes.push(format!("{} leads to another node", first_hop(&address))),
             Err(error) => causes.push(error.to_string()),
         }
     }

@@ -60,7 +60,7 @@ pub mod internal {
     }
 
     pub use crate::dead_values::last_dead_value;
-    pub use crate::discovery::machine::{Change, apply_change, relay_statuses};
+    pub use crate::discovery::machine::{Change, apply_change, latest_address, relay_statuses};
     pub use crate::discovery::privacy::{may_announce, may_route, relay_of};
     pub use crate::discovery::reach::{HostNetwork, Interface, first_hop, interleave, is_public};
     pub use crate::discovery::relays::{RelayAddress, RelaySecret, RelayState, RelayStatus};

@@ -61,6 +61,11 @@ pub async fn reach(node: &Node, peer: PeerId, address: &Multiaddr) -> Result<Pee
         .await
 }
 
+/// Where a node was last announced, by mDNS or otherwise, also if it is not admitted.
+pub async fn latest_address(node: &Node, peer: PeerId) -> Option<Multiaddr> {
+    node.inner().net()?.latest_address(peer).await
+}
+
 /// Waits briefly for the node's own relay and for UPnP, so that its first ticket has the addresses that work.
 pub async fn addresses_settled(node: &Node, upnp: bool) {
     if let Some(net) = node.inner().net() {

@@ -5,8 +5,7 @@ use std::time::Instant;
 
 use kvdb_proto::engine::history::HistoryOptions;
 use kvdb_proto::health::internal::GenerationCheck;
-use kvdb_proto::health::{FleetSample, Health, Monitor, Reason, Sample, sample_interval};
-use kvdb_proto::internal::RelayState;
+use kvdb_proto::health::{FleetSample, Health, Monitor, Reason, Sample, Subject, sample_interval};
 use kvdb_proto::limits::HEALTH_TIMEOUT;
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
@@ -146,13 +145,16 @@ impl HealthTask {
         }
         if let Some(net) = &self.net {
             for relay in net.relays() {
-                if let (true, RelayState::Failed(cause)) = (relay.is_own, relay.state) {
-                    let message = format!(
-                        "cannot use the relay at {}: {cause}; check that `kvdb relay` runs there and that its port is open",
-                        relay.address.location
-                    );
-                    sample.findings.add_node(Reason::SeedUnreachable, message);
+                if let Some(message) = relay.problem() {
+                    let subject = Subject::location(&relay.address.location);
+                    sample
+                        .findings
+                        .add(Reason::SeedUnreachable, || (subject, message));
                 }
+            }
+            if let Some(cause) = net.upnp_failure() {
+                let message = format!("cannot map a port by UPnP: {cause}");
+                sample.findings.add_node(Reason::SeedUnreachable, message);
             }
             let probes = self.monitor.take_probes(self.started.elapsed());
             sample.network = timeout(HEALTH_TIMEOUT, net.observe(probes, is_standalone))

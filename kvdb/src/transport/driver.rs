@@ -788,6 +788,7 @@ impl<B: Backend> Driver<B> {
             Event::Discovery(event) => self.discover(event),
             Event::Change(change) => self.apply(change),
             Event::Nearby(neighbour) => self.nearby(neighbour),
+            Event::Upnp(failure) => self.shared.lock().upnp_failure = failure,
             Event::Announced(addresses) => self.shared.lock().announced = addresses,
             Event::Identified {
                 peer,
@@ -907,6 +908,7 @@ impl<B: Backend> Driver<B> {
                 self.poll_discovery();
                 let _ = reply.send(());
             }
+            Command::LatestAddress(peer, reply) => drop(reply.send(self.latest_address(&peer))),
             Command::Probe(address, reply) => self.network.probe(address, reply),
             Command::DiscardStaged(database) => {
                 let outputs = self.machine.lock().discard_staged(database);

@@ -52,6 +52,7 @@ pub(super) struct Shared {
     pub(super) listen: Vec<Multiaddr>,
     pub(super) announced: Vec<Multiaddr>,
     pub(super) relays: Vec<RelayStatus>,
+    pub(super) upnp_failure: Option<&'static str>,
     pub(super) paths: BTreeMap<PeerId, Multiaddr>,
     pub(super) dial_failures: Vec<DialFailure>,
     /// Signalled when `peers` may have new addresses.
@@ -181,6 +182,7 @@ pub(super) enum Command {
     Access(Box<dyn FnOnce(&mut Policy) + Send>, oneshot::Sender<()>),
     /// Begins to use a ticket's relay, and replies once that has a status.
     Visit(RelayAddress, oneshot::Sender<()>),
+    LatestAddress(PeerId, oneshot::Sender<Option<Multiaddr>>),
     Probe(Multiaddr, ProbeReply),
     Close(oneshot::Sender<()>),
 }

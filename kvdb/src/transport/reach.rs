@@ -69,6 +69,15 @@ impl NetHandle {
         })
     }
 
+    pub(crate) async fn latest_address(&self, peer: PeerId) -> Option<Multiaddr> {
+        self.request(|reply| Command::LatestAddress(peer, reply))
+            .await?
+    }
+
+    pub(crate) fn upnp_failure(&self) -> Option<&'static str> {
+        self.shared.lock().upnp_failure
+    }
+
     pub(crate) fn relays(&self) -> Vec<RelayStatus> {
         self.shared.lock().relays.clone()
     }

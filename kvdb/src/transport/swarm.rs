@@ -122,6 +122,8 @@ pub(super) enum Event {
     ListenEnded(Multiaddr, Option<String>),
     /// This node's announced addresses changed.
     Announced(Vec<Multiaddr>),
+    /// Why UPnP fails now, if it does.
+    Upnp(Option<&'static str>),
     /// A peer named its software. Its addresses went to discovery just before.
     Identified {
         peer: PeerId,
@@ -337,7 +339,11 @@ impl Network {
         match event {
             LanEvent::Found(neighbour) => self.events.push_back(Event::Nearby(neighbour)),
             LanEvent::Expired(lost) => self.events.push_back(Input::Lost(lost).into()),
-            LanEvent::Mapped => self.announce(),
+            LanEvent::Mapped => {
+                self.events
+                    .push_back(Event::Upnp(self.lan.mapped.borrow().failure));
+                self.announce();
+            }
             LanEvent::Moved => {
                 tracing::info!("this host's network has changed");
                 for connection in self.paths.stranded(&self.lan.host.borrow()) {
@@ -439,7 +445,7 @@ impl Network {
             | SwarmEvent::ExpiredListenAddr { address, .. }
                 if !is_relayed(address) =>
             {
-                self.lan.restart(&direct_listeners(&self.swarm))
+                self.lan.restart(&direct_listeners(&self.swarm));
             }
             SwarmEvent::ExternalAddrConfirmed { address } => self
                 .events

@@ -29,20 +29,25 @@ pub(super) fn relays(roster: &Roster) -> Vec<RelayAddress> {
 }
 
 /// A node's most useful addresses, without those through a relay that it knows only from another group.
+///
+/// Of the group's dedicated relays, it names only its best. So the roster keeps a failing relay until another replaces it.
 pub(super) fn dialable(
     addresses: &[Multiaddr],
     roster: &Roster,
     is_listed: impl Fn(&PeerId) -> bool,
 ) -> Vec<Multiaddr> {
     let (rights, relays) = (roster.rights(), relays(roster));
+    let mut has_relay = false;
     let shared = addresses.iter().filter_map(|address| {
         let is_own = RelayAddress::of(address).is_some();
+        has_relay |= is_own;
         if is_own || relay_of(address).is_none_or(|it| rights.contains_key(&it) || is_listed(&it)) {
             return Some(address.clone());
         }
         relays
             .iter()
             .find(|it| it.circuit() == *address)
+            .filter(|_| !std::mem::replace(&mut has_relay, true))
             .map(RelayAddress::with_secret)
     });
     let mut shared: Vec<_> = shared.filter(|it| it.len() <= MAX_ADDRESS_BYTES).collect();

@@ -42,6 +42,14 @@ impl Dialer {
         &self.known
     }
 
+    /// The best direct address from the latest source.
+    pub(super) fn latest(&self) -> Option<&Multiaddr> {
+        self.reported
+            .iter()
+            .chain(&self.known)
+            .find(|it| !is_relayed(it))
+    }
+
     pub(super) fn set_known(&mut self, addresses: Vec<Multiaddr>) {
         self.known = addresses;
         self.reported.clear();

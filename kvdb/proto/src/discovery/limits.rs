@@ -27,7 +27,7 @@ pub const SMALL_NETWORK: usize = 8;
 pub const MAX_PROVIDER_KEYS: usize = 4_096;
 /// Lifetime of a provider record: two of the longest intervals between refreshes.
 pub const PROVIDER_TTL: Duration = Duration::from_secs(7_200);
-/// Relays at which a node holds a reservation. A subscriber has as many again if these have no public address.
+/// Relays at which a node holds a reservation. A subscriber has more if these leave a group without a public one.
 pub const MAX_RELAYS: usize = 2;
 /// Circuits that a node relays.
 pub const MAX_CIRCUITS: usize = 1_024;

@@ -27,7 +27,13 @@ const MIN_KEPT_REDIAL: Moment = Moment::from_millis(100);
 const MAX_KEPT_REDIAL: Moment = Moment::from_secs(5);
 /// A kept standalone peer may stay away for weeks, and dials by itself when it returns.
 const MAX_ABSENT_REDIAL: Moment = Moment::from_secs(300);
-const RELAY_REDIAL: Backoff = Backoff::new(MIN_KEPT_REDIAL, Moment::from_secs(10));
+/// The pause between dials to a relay that may only be restarting, and to one that has been down for long.
+const QUICK_RELAY_REDIAL: Moment = Moment::from_secs(2);
+const MAX_RELAY_REDIAL: Moment = Moment::from_secs(10);
+/// How long a group's relay may fail before this node gives it up.
+const RETIRE_RELAY: Moment = Moment::from_secs(7 * 86_400);
+/// Bounds the reservations at public subscribers, of which each group needs one.
+const MAX_PUBLIC_RELAYS: usize = 16;
 const REDIAL: Backoff = Backoff::new(REMEMBERED_REDIAL, MAX_REDIAL);
 /// Between attempts to replace a relayed connection with a direct one.
 const UPGRADE: Backoff = Backoff::new(Moment::from_secs(5), Moment::from_secs(60));
@@ -112,7 +118,12 @@ pub fn apply_change(
     discovery.wake = Some(now);
 }
 
-/// The dedicated relays as of the last poll, with the node's own first.
+/// Where a node was last announced, also if it is not admitted.
+pub fn latest_address(discovery: &Discovery, peer: &PeerId) -> Option<Multiaddr> {
+    discovery.peers.get(peer)?.dialer.latest().cloned()
+}
+
+/// The dedicated relays as of the last poll. Those that are ready come first, and among equals the node's own.
 pub fn relay_statuses(discovery: &Discovery) -> Vec<RelayStatus> {
     let own = discovery.options.own_relay();
     let statuses = discovery.relays.used.iter().filter_map(|(id, addresses)| {
@@ -131,14 +142,18 @@ pub fn relay_statuses(discovery: &Discovery) -> Vec<RelayStatus> {
             .iter()
             .find(|it| !is_own && Some(&it.location) == dialled.as_ref());
         let address = working.or(addresses.first())?.clone();
+        let is_retired = !is_own
+            && peer.session.is_none()
+            && peer.dialer.absence(discovery.polled_at) >= RETIRE_RELAY;
         Some(RelayStatus {
             address,
             is_own,
+            is_retired,
             state,
         })
     });
     let mut statuses: Vec<_> = statuses.collect();
-    statuses.sort_by_key(|it| !it.is_own);
+    statuses.sort_by_key(|it| (it.state != RelayState::Ready, !it.is_own));
     statuses
 }
 
@@ -228,6 +243,7 @@ pub struct Discovery {
     searches: BTreeSet<DatabaseId>,
     next_search: Moment,
     next_lookup: Moment,
+    polled_at: Moment,
     wake: Option<Moment>,
     out: Vec<Action>,
 }
@@ -249,6 +265,7 @@ impl Discovery {
             searches: BTreeSet::new(),
             next_search: Moment::ZERO,
             next_lookup: Moment::ZERO,
+            polled_at: Moment::ZERO,
             wake: Some(Moment::ZERO),
             out: Vec::new(),
         }
@@ -325,6 +342,7 @@ impl Discovery {
     /// Returns the actions that are due.
     pub fn poll(&mut self, node: &dyn Replication, now: Moment) -> Vec<Action> {
         let timer = &mut Timer { now, next: None };
+        self.polled_at = now;
         self.seeds.poll(timer, &mut self.out);
         self.choose_relays(node, timer);
         self.check_connections(node, timer);
@@ -702,7 +720,13 @@ impl Discovery {
             if wanted && dialer.next_round().is_some_and(|at| timer.is_due(at)) {
                 let backoff = match (relayed, peer.kept) {
                     (true, _) => UPGRADE,
-                    (false, true) if is_relay => RELAY_REDIAL,
+                    (false, true) if is_relay => {
+                        let longest = dialer.absence(timer.now) / 30;
+                        Backoff::new(
+                            MIN_KEPT_REDIAL,
+                            longest.clamp(QUICK_RELAY_REDIAL, MAX_RELAY_REDIAL),
+                        )
+                    }
                     (false, true) if node.is_standalone_link(id) => {
                         let longest = dialer.absence(timer.now) / 10;
                         let longest = longest.clamp(MAX_KEPT_REDIAL, MAX_ABSENT_REDIAL);
@@ -787,7 +811,7 @@ impl Discovery {
                 .as_ref()
                 .map(|it| (!it.relay.is_reserved(), it.since))
         });
-        let (mut reserved, mut public) = (0, 0);
+        let (mut reserved, mut public, mut served) = (0, 0, BTreeSet::new());
         for (id, peer) in peers {
             let dedicated = self.relays.used.get(id).and_then(|it| it.first());
             let location = peer.relay_location(node.is_subscriber(id)).cloned();
@@ -801,12 +825,14 @@ impl Discovery {
             {
                 // Neighbours on a LAN must not displace the one subscriber that is reachable from outside.
                 let is_public = is_public(&address);
-                let rivals = if is_public && node.is_subscriber(id) {
-                    public
+                let is_needed = if is_public && node.is_subscriber(id) {
+                    public < MAX_RELAYS
+                        || (public < MAX_PUBLIC_RELAYS
+                            && node.groups_of(id).iter().any(|it| !served.contains(it)))
                 } else {
-                    reserved
+                    reserved < MAX_RELAYS
                 };
-                if (dedicated.is_some() || rivals < MAX_RELAYS) && timer.is_due(at) {
+                if (dedicated.is_some() || is_needed) && timer.is_due(at) {
                     self.out.push(Action::Reserve(*id, address));
                     session.relay = Relay::Reserved {
                         is_public,
@@ -816,7 +842,10 @@ impl Discovery {
             }
             if let (Relay::Reserved { is_public, .. }, None) = (&session.relay, dedicated) {
                 reserved += 1;
-                public += usize::from(*is_public);
+                if *is_public {
+                    public += 1;
+                    served.extend(node.groups_of(id));
+                }
             }
         }
     }

@@ -183,6 +183,11 @@ pub trait Replication {
     fn is_subscriber(&self, _peer: &PeerId) -> bool {
         false
     }
+    /// The databases of the ticket groups that include the peer.
+    #[doc(hidden)]
+    fn groups_of(&self, _peer: &PeerId) -> Vec<DatabaseId> {
+        Vec::new()
+    }
     /// The dedicated relays of all ticket groups, or of those that include a peer.
     #[doc(hidden)]
     fn group_relays(&self, _peer: Option<&PeerId>) -> Vec<Multiaddr> {

@@ -19,7 +19,7 @@ const MAX_DEDICATED_RELAYS: usize = 16;
 const VISIT: Moment = Moment::from_secs(120);
 
 /// Describes a reservation that a connected relay did not grant.
-pub(super) const REFUSED: &str = "the relay refuses the secret, or is full; compare the address with the one that `kvdb relay` prints";
+pub(super) const REFUSED: &str = "the relay refuses the secret, or is full";
 
 /// What a relay asks of its users.
 pub type RelaySecret = [u8; 16];
@@ -102,20 +102,40 @@ pub struct RelayStatus {
     pub address: RelayAddress,
     /// It is in this node's options.
     pub is_own: bool,
+    /// It is a group's relay, and has been unreachable for a week.
+    pub is_retired: bool,
     /// The state.
     pub state: RelayState,
 }
 
 impl RelayStatus {
     /// The relay's entry among the node's addresses. Only the node's own relay has its secret there, since any group may learn it.
-    /// A group's relay is left out while it fails, so that a retired one disappears from the roster.
+    /// A relay stays there during an outage, because a group forgets a relay that none of its nodes names.
     pub fn dialable(&self) -> Option<Multiaddr> {
         match self.state {
             RelayState::Failed(ref cause) if cause == REFUSED => None,
             _ if self.is_own => Some(self.address.with_secret()),
-            RelayState::Failed(_) => None,
-            _ => Some(self.address.circuit()),
+            _ => (!self.is_retired).then(|| self.address.circuit()),
         }
+    }
+
+    /// The cause and the remedy, if the relay fails.
+    pub fn problem(&self) -> Option<String> {
+        let (RelayState::Failed(cause), false) = (&self.state, self.is_retired) else {
+            return None;
+        };
+        // The advice after a dial's cause is meant for seeds.
+        let cause = cause.split_once("; ").map_or(cause.as_str(), |it| it.0);
+        let ticket = if self.is_own {
+            ""
+        } else {
+            ", or subscribe with a new ticket"
+        };
+        Some(format!(
+            "cannot use the relay at {}: {cause}; check that `kvdb relay` runs there and that its port is open. \
+             If it prints another address now, give that whole line to --relay{ticket}",
+            self.address.location
+        ))
     }
 }
 

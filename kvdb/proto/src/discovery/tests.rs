@@ -38,6 +38,10 @@ impl Replication for Sharers {
         *address == at(SLOW_SEED)
     }
 
+    fn groups_of(&self, peer: &PeerId) -> Vec<DatabaseId> {
+        self.shared_with(peer)
+    }
+
     fn is_subscriber(&self, peer: &PeerId) -> bool {
         *peer == id(STANDALONE)
     }
@@ -557,4 +561,40 @@ fn network_change_replaces_a_pending_dial_with_one_other() {
     );
     rig.send(Event::DialFailed(first, "cancelled".to_owned()));
     assert_eq!(rig.dials(5_000), []);
+}
+
+#[test]
+fn third_public_subscriber_is_a_relay_only_for_a_group_without_one() {
+    for (group, is_used) in [([3, STANDALONE], true), ([1, STANDALONE], false)] {
+        let mut rig = Rig::new();
+        rig.node = Sharers(group.map(id).into());
+        for n in [1, 2, STANDALONE] {
+            rig.connect(n, Route::Dialled(at(n)));
+        }
+        let reserve = Action::Reserve(
+            id(STANDALONE),
+            address::circuit(id(STANDALONE), &at(STANDALONE)),
+        );
+        assert_eq!(rig.run(0).contains(&reserve), is_used);
+    }
+}
+
+#[test]
+fn failing_relay_is_redialled_announced_and_reported_for_a_week() {
+    let mut rig = Rig::new();
+    rig.outcomes.insert(at(7), Err("down"));
+    for minute in 1..=7 * 24 * 60 + 1 {
+        rig.change(Change::Visit(relay()));
+        let dials = rig.dials(60_000).len();
+        let status = &relay_statuses(&rig.machine)[0];
+        assert!(if minute == 1 {
+            dials >= 30
+        } else {
+            minute < 10 || dials <= 7
+        });
+        if minute != 7 * 24 * 60 {
+            assert_eq!(status.dialable().is_some(), minute < 7 * 24 * 60);
+            assert_eq!(status.problem().is_some(), minute < 7 * 24 * 60);
+        }
+    }
 }

@@ -89,8 +89,9 @@ impl NetworkSample {
                 return;
             }
         }
-        if let Some(address) = failure.address.clone().filter(|_| failure.seed) {
-            self.seeds.insert(address, fault(Reason::SeedUnreachable));
+        let fault = fault(Reason::SeedUnreachable);
+        if let Some(address) = failure.address.filter(|_| failure.seed) {
+            self.seeds.insert(address, fault);
         }
     }
 }

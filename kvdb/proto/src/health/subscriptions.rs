@@ -33,7 +33,7 @@ pub fn apply_subscriptions(monitor: &mut Monitor, sample: &mut Sample, policy: &
             let cause = peer.fault.as_ref().map(|it| format!(": {}", it.cause));
             let message = format!(
                 "peer {id} is not connected{}; check that it runs and is reachable. If its address has changed, run \
-                 `kvdb peers --dial ADDRESS`; if it is on another network, start both peers with --relay. \
+                 `kvdb peers --dial ADDRESS`; if it is on another network, both peers need a working relay (--relay). \
                  Until it returns, this node keeps history and \
                  expired values of {name} for it. If it is gone for good, run `kvdb subscribers {name} --remove {id}` on a \
                  subscriber that may write",

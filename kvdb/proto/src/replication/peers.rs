@@ -85,7 +85,7 @@ pub(super) struct PeerRecord {
     pub(super) open_at: Option<Moment>,
     pub(super) opening: bool,
     /// `None` until the first attempt, which is immediate.
-    reopen: Option<Backoff>,
+    pub(super) reopen: Option<Backoff>,
 }
 
 /// Disconnected peers whose addresses are kept for dialling on demand.

@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, ToSocketAddrs as _};
 
 use kvdb_proto::discovery::{Action, Event, Route, address};
-use kvdb_proto::internal::{Change, apply_change, relay_statuses, relays_of, set_relays};
+use kvdb_proto::internal::{
+    Change, apply_change, latest_address, relay_statuses, relays_of, set_relays,
+};
 use kvdb_proto::replication::backend::Backend;
 use kvdb_proto::replication::internal::{dials_neighbour, redial_seeds};
 use kvdb_proto::replication::machine::Input;
-use libp2p::Multiaddr;
 use libp2p::swarm::dial_opts::PeerCondition;
+use libp2p::{Multiaddr, PeerId};
 
 use super::{Done, Driver};
 use crate::transport::routing::Routing;
@@ -44,6 +46,10 @@ impl<B: Backend> Driver<B> {
         } else {
             self.apply(Change::Nearby(neighbour.peer, neighbour.addresses));
         }
+    }
+
+    pub(super) fn latest_address(&self, peer: &PeerId) -> Option<Multiaddr> {
+        latest_address(&self.discovery, peer)
     }
 
     /// The gate must know a relay before it is dialled.

@@ -31,13 +31,11 @@ pub(super) struct Lan {
     /// Whether [`Self::next`] can have any event.
     pub(super) is_followed: bool,
     pub(super) host: watch::Receiver<HostNetwork>,
-    /// The public addresses that the router forwards.
-    pub(super) mapped: watch::Receiver<Vec<Multiaddr>>,
-    /// The tasks of each protocol, if it is on.
+    pub(super) mapped: watch::Receiver<upnp::Mapped>,
+    /// The tasks of mDNS, if it is on.
     mdns: Option<JoinSet<()>>,
-    upnp: Option<JoinSet<()>>,
-    /// The listen addresses that UPnP is mapping.
-    mapping: Vec<Multiaddr>,
+    /// The listen addresses for UPnP to map.
+    mapping: watch::Sender<Vec<Multiaddr>>,
     found: mpsc::Receiver<Neighbour>,
     expiry: HashMap<(PeerId, Multiaddr), Instant>,
 }
@@ -54,14 +52,18 @@ impl Lan {
             }
         }
         drop(changes);
+        let (mapping, local) = watch::channel(Vec::new());
+        let (results, mapped) = watch::channel(upnp::Mapped::default());
+        if discovery.upnp {
+            crate::task::spawn(upnp::run(local, results));
+        }
         Self {
             me,
             is_followed: host.has_changed().is_ok(),
             host,
-            mapped: watch::channel(Vec::new()).1,
+            mapped,
             mdns: options.mdns.then(JoinSet::new),
-            upnp: discovery.upnp.then(JoinSet::new),
-            mapping: Vec::new(),
+            mapping,
             found: mpsc::channel(1).1,
             expiry: HashMap::new(),
         }
@@ -105,12 +107,8 @@ impl Lan {
             .filter(|it| !is_websocket(it))
             .collect();
         local.sort();
-        if let Some(tasks) = self.upnp.as_mut().filter(|_| local != self.mapping) {
-            let (mapped, receiver) = watch::channel(Vec::new());
-            (*tasks, self.mapped, self.mapping) = (JoinSet::new(), receiver, local.clone());
-            if !local.is_empty() {
-                tasks.spawn(upnp::run(local, mapped));
-            }
+        if local != *self.mapping.borrow() {
+            self.mapping.send_replace(local);
         }
     }
 

@@ -61,7 +61,7 @@ async fn serve(
     let (mut backoff, mut buffer) = (QUERIES, vec![0; 9_000]);
     loop {
         let (length, from) = tokio::select! {
-            received = receiver.recv_from(&mut buffer) => received?,
+            packet = receiver.recv_from(&mut buffer) => packet?,
             () = sleep_until(next_query) => {
                 // This node hears the query too, and its response announces it.
                 sender.send_to(&query, group).await?;

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use kvdb_proto::discovery::address::{ip, is_quic, is_relayed, ranked};
+use kvdb_proto::discovery::address::{ip, is_quic, is_relayed, ranked, without_peer};
 use kvdb_proto::discovery::limits::{MAX_CIRCUITS, MAX_CIRCUITS_PER_PEER};
 use kvdb_proto::internal::{is_public, relay_of, relays_of};
 use kvdb_proto::replication::limits::MAX_CONNECTIONS;
@@ -52,7 +52,7 @@ impl Presence {
         let direct = if self.advertise.is_empty() {
             let mut listeners = direct_listeners(swarm);
             lan.host.borrow().sort(&mut listeners);
-            ranked(lan.mapped.borrow().iter().chain(&listeners))
+            ranked(lan.mapped.borrow().public.iter().chain(&listeners))
         } else {
             ranked(&self.advertise)
         };
@@ -86,7 +86,15 @@ impl Presence {
         // Discovery reports the dedicated relays.
         let policy = swarm.behaviour().control().policy();
         circuits.retain(|it| relay_of(it).is_none_or(|id| !relays_of(&policy).contains(&id)));
-        ranked(direct.iter().chain(&circuits))
+        let mut all = ranked(direct.iter().chain(&circuits));
+        // Each group may need another of the public circuits.
+        circuits.sort();
+        for circuit in circuits.iter().filter(|it| is_public(it)).map(without_peer) {
+            if !all.contains(&circuit) {
+                all.push(circuit);
+            }
+        }
+        all
     }
 
     pub(super) fn reserved(&mut self, listener: ListenerId, relay: PeerId) {

@@ -170,3 +170,16 @@ fn multicast_uses_only_the_interfaces_that_a_node_listens_on() {
     }
     assert_eq!(packets(&default, "eth0-ssdp"), 0);
 }
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn ticket_works_after_its_issuer_has_a_new_address() {
+    let net = Internet::new();
+    let home = net.home();
+    let [mut a, early] = [(); 2].map(|()| home.laptop().running("peer"));
+    let ticket = a.share_with(&[]);
+    home.renumber(&mut a);
+    idle(5);
+    early.subscribe(&ticket.out);
+    home.laptop().running("peer").subscribe(&ticket.out);
+}

@@ -175,6 +175,11 @@ impl Machine {
     }
 
     #[track_caller]
+    pub(super) fn wait_condition(&self, text: &str) {
+        poll(text, || self.exits(0, "status").err.contains(text));
+    }
+
+    #[track_caller]
     pub(super) fn wait_healthy(&self) {
         poll("a healthy node", || match self.json("health") {
             Some(health) if health["state"] == "ok" => Ok(()),

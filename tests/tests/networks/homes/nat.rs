@@ -166,7 +166,7 @@ fn advertised_port_forward_makes_a_laptop_reachable() {
 fn upnp_makes_a_laptop_reachable_in_each_home_that_it_visits() {
     let net = Internet::new();
     let (homes, other) = ([net.home(), net.home()], net.home());
-    let _daemons = homes.each_ref().map(Home::start_upnp);
+    let _daemons = homes.each_ref().map(|home| home.start_upnp(true));
     let mut a = homes[0].laptop().running("peer --upnp");
     let share = |a: &Machine, home: &Home| {
         poll("a port mapping", || {
@@ -180,4 +180,47 @@ fn upnp_makes_a_laptop_reachable_in_each_home_that_it_visits() {
     share(&a, &homes[0]);
     homes[1].attach(&mut a);
     share(&a, &homes[1]);
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn upnp_follows_a_new_lan_address_or_reports_why_not() {
+    for is_secure in [false, true] {
+        let net = Internet::new();
+        let (home, other) = (net.home(), net.home());
+        let _daemon = home.start_upnp(is_secure);
+        let mut a = home.laptop().running("peer --upnp");
+        let b = other.laptop().running("peer --upnp");
+        a.share_with(&[&b]);
+        home.renumber(&mut a);
+        b.wait_condition("no router responds");
+        if is_secure {
+            a.wait_condition("previous address");
+        } else {
+            a.confirm(2);
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn each_group_of_a_laptop_has_its_public_subscriber_as_relay() {
+    let net = Internet::new();
+    let home = net.home();
+    let a = home.laptop().running("peer");
+    let servers = [(); 3].map(|()| net.server().running("peer"));
+    for (n, server) in servers.iter().enumerate() {
+        a.run(&format!(
+            "subscribe {}",
+            server.run(&format!("share notes{n}"))
+        ));
+        a.run(&format!("subscribers notes{n} --read-only {}", server.id));
+    }
+    for (n, server) in servers.iter().enumerate() {
+        poll("a ticket with the group's relay", || {
+            a.exits(0, &format!("share notes{n}"))
+                .err
+                .contains(&server.host.address)
+        });
+    }
 }

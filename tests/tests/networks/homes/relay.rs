@@ -1,6 +1,6 @@
 //! `kvdb relay` between homes in which hole punching fails.
 
-use super::machine::{assert_recovers, assert_says, exchange, idle, time_exchange};
+use super::machine::{Machine, assert_recovers, assert_says, exchange, idle, time_exchange};
 use super::topology::{Home, Internet};
 
 fn strict_homes<const N: usize>(net: &Internet) -> [Home; N] {
@@ -78,4 +78,45 @@ fn relay_refuses_an_address_with_a_wrong_secret() {
     let ticket = a.share_with(&[]);
     b.exits(3, &format!("subscribe --timeout 10s {}", ticket.out));
     assert_says(&ticket.err, "only on this network");
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn group_keeps_a_failing_relay_until_another_replaces_it() {
+    let net = Internet::new();
+    let homes = strict_homes::<2>(&net);
+    let (mut relay, mut next) = (net.server(), net.server());
+    let mut a = homes[0]
+        .laptop()
+        .running(&format!("peer --relay {}", relay.start_relay()));
+    let [mut b, mut c] = [(); 2].map(|()| homes[1].laptop().running("peer"));
+    a.share_with(&[&b, &c]);
+    b.confirm(3);
+    a.stop();
+    b.run(&format!("subscribers notes --remove {}", a.id));
+    relay.stop();
+    idle(20);
+    c.wait_condition("cannot use the relay");
+    relay.start_relay();
+    homes[0].attach(&mut c);
+    exchange(&b, &c);
+    relay.stop();
+    homes[1].attach(&mut c);
+    c.wait_condition("cannot use the relay");
+    b.stop();
+    b.start(&format!("peer --relay {}", next.start_relay()));
+    c.wait_healthy();
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn unusable_hosts_and_an_empty_relay_address_are_refused() {
+    let machine = Machine::offline();
+    for host in ["999.1.1.1", "0.0.0.0", "::", "example.com:7071"] {
+        assert_says(
+            &machine.exits(2, &format!("relay --host {host}")).err,
+            "--host",
+        );
+    }
+    assert_says(&machine.exits(2, "peer --relay=").err, "whole line");
 }

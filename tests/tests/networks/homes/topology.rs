@@ -141,10 +141,12 @@ impl Home {
         self.rule("postrouting", &rule);
     }
 
-    pub(super) fn start_upnp(&self) -> Process {
+    /// In secure mode, a host can change only the mappings to its current address.
+    pub(super) fn start_upnp(&self, is_secure: bool) -> Process {
+        let secure = if is_secure { "yes" } else { "no" };
         let node = &self.router.node;
         let settings = format!(
-            "ext_ifname={DEVICE}\nlistening_ip=lan\nhttp_port=5000\nsecure_mode=yes\nipv6_disable=yes\n\
+            "ext_ifname={DEVICE}\nlistening_ip=lan\nhttp_port=5000\nsecure_mode={secure}\nipv6_disable=yes\n\
             minissdpdsocket=none.sock\nuuid=00000000-0000-4000-8000-000000000001\n"
         );
         std::fs::write(node.path("upnp.conf"), settings).unwrap();

@@ -15,8 +15,9 @@ impl<R> NetMachine<R> {
         count: u32,
     ) {
         let now = self.now;
+        let is_subscriber = self.is_subscriber(&peer);
         // The two ends see simultaneous connections in different orders, and could close all of them. Discovery keeps one.
-        let limit = MAX_CONNECTIONS_PER_PEER * if self.is_subscriber(&peer) { 2 } else { 1 };
+        let limit = MAX_CONNECTIONS_PER_PEER * if is_subscriber { 2 } else { 1 };
         if count > limit || self.book.is_banned(&peer, now) {
             // Bootstrap peers are exempt from the limits, but not from this one.
             self.out.push(Output::CloseConnection(connection));
@@ -30,6 +31,10 @@ impl<R> NetMachine<R> {
             .connected(peer, connection, address, outgoing, count, now);
         if count == 1 {
             known.guest = guest;
+        }
+        if is_subscriber {
+            // The peer may have moved, and then its stream ends through no fault of its own.
+            known.reopen = None;
         }
         if self.book.is_configured(&peer) {
             self.sync.trust(peer);

@@ -55,6 +55,12 @@ impl<R> Replication for NetMachine<R> {
         *self.access().of(peer) == Access::Subscriber
     }
 
+    fn groups_of(&self, peer: &PeerId) -> Vec<DatabaseId> {
+        let groups = self.access().rules.groups.shared.iter();
+        let shared = groups.filter(|(_, it)| it.peers.contains(peer));
+        shared.map(|(database, _)| *database).collect()
+    }
+
     fn group_relays(&self, peer: Option<&PeerId>) -> Vec<Multiaddr> {
         let relays = self.access().rules.groups.relays.iter();
         let shared = relays.filter(|(_, peers)| peer.is_none_or(|it| peers.contains(it)));
