@@ -1,5 +1,6 @@
 //! Drives the health monitor: samples the node periodically and publishes the result.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -144,7 +145,10 @@ impl HealthTask {
             sample = read.await.unwrap_or(sample);
         }
         if let Some(net) = &self.net {
-            for relay in net.relays() {
+            // Rosters may still name a relay's earlier identity, so only the best relay at each location counts.
+            let (mut relays, mut seen) = (net.relays(), BTreeSet::new());
+            relays.retain(|it| seen.insert(it.address.location.clone()) || it.is_own);
+            for relay in relays {
                 if let Some(message) = relay.problem() {
                     let subject = Subject::location(&relay.address.location);
                     sample

@@ -67,10 +67,8 @@ impl Pinger {
             started: Instant::now(),
             gate,
         });
-        let mut server = JoinSet::new();
-        if let Some(incoming) = links.listen(PROTOCOL) {
-            server.spawn(serve(incoming, Arc::clone(&idle)));
-        }
+        let schedules = Arc::clone(&idle);
+        let server = answer_pings(links, move |peer| schedules.received(peer));
         Self {
             intervals: BTreeMap::new(),
             idle,
@@ -351,7 +349,22 @@ async fn ping(link: &Link, kept: &mut Option<Stream>) -> Option<Duration> {
     })
 }
 
-async fn serve(mut incoming: mpsc::Receiver<(PeerId, Stream)>, idle: Arc<Idle>) {
+/// Responds to pings and reports each, until the result is dropped.
+pub(super) fn answer_pings(
+    links: &Links,
+    received: impl Fn(PeerId) + Clone + Send + 'static,
+) -> JoinSet<()> {
+    let mut server = JoinSet::new();
+    if let Some(incoming) = links.listen(PROTOCOL) {
+        server.spawn(serve(incoming, received));
+    }
+    server
+}
+
+async fn serve(
+    mut incoming: mpsc::Receiver<(PeerId, Stream)>,
+    received: impl Fn(PeerId) + Clone + Send + 'static,
+) {
     let mut tasks: Vec<(PeerId, JoinHandle<Option<()>>)> = Vec::new();
     while let Some((peer, stream)) = incoming.recv().await {
         tasks.retain(|(_, task)| !task.is_finished());
@@ -359,15 +372,15 @@ async fn serve(mut incoming: mpsc::Receiver<(PeerId, Stream)>, idle: Arc<Idle>) 
         same_peer
             .skip(STREAMS_PER_PEER - 1)
             .for_each(|(_, task)| task.abort());
-        tasks.push((peer, tokio::spawn(echo(stream, peer, Arc::clone(&idle)))));
+        tasks.push((peer, tokio::spawn(echo(stream, peer, received.clone()))));
     }
 }
 
-async fn echo(mut stream: Stream, peer: PeerId, idle: Arc<Idle>) -> Option<()> {
+async fn echo(mut stream: Stream, peer: PeerId, received: impl Fn(PeerId)) -> Option<()> {
     let mut payload = [0; 32];
     loop {
         stream.read_exact(&mut payload).await.ok()?;
-        idle.received(peer);
+        received(peer);
         stream.write_all(&payload).await.ok()?;
         stream.flush().await.ok()?;
     }

@@ -28,6 +28,7 @@ use tokio::time::{Instant, timeout};
 
 use super::errors::chain;
 use super::links::Links;
+use super::ping::answer_pings;
 use super::swarm::{FAMILY, NEVER, relay_config};
 use super::{
     DialOptions, EventLoop, NetworkError, NetworkOptions, check_advertised, interfaces, stack,
@@ -52,8 +53,9 @@ struct Behaviour {
     limits: connection_limits::Behaviour,
     relay: relay::Behaviour,
     identify: identify::Behaviour,
-    ping: ping::Behaviour,
+    /// Precedes `ping` to get the inbound pings, which that can leave unanswered on an idle connection.
     links: Links,
+    ping: ping::Behaviour,
     /// Unused, but the transport needs it.
     circuits: relay::client::Behaviour,
 }
@@ -61,8 +63,10 @@ struct Behaviour {
 /// Times out and evicts guests as a node does. Its allow list has the connected nodes that have logged in.
 type Keeper = Arc<Mutex<Gatekeeper>>;
 
+#[derive(Default)]
 struct Client {
-    connection: ConnectionId,
+    /// Oldest first.
+    connections: Vec<ConnectionId>,
     login: Option<JoinHandle<Option<()>>>,
 }
 
@@ -137,6 +141,7 @@ impl RelayServer {
 
     /// Serves until it is dropped.
     pub async fn run(mut self) -> Infallible {
+        let _pings = answer_pings(&self.swarm.behaviour().links, |_| {});
         let mut logins = self.swarm.behaviour().links.listen(RELAY_LOGIN);
         loop {
             for peer in self.keeper.lock().due(self.started.elapsed()) {
@@ -164,18 +169,29 @@ impl RelayServer {
                 connection_id: connection,
                 ..
             } => {
-                self.keeper
-                    .lock()
-                    .connected(peer_id, Tier::Guest, self.started.elapsed());
-                // The node may have moved, and circuits must not go to its old reservation.
-                if let Some(old) = self.clients.insert(
-                    peer_id,
-                    Client {
-                        connection,
-                        login: None,
-                    },
-                ) {
-                    self.swarm.close_connection(old.connection);
+                if !self.clients.contains_key(&peer_id) {
+                    self.keeper
+                        .lock()
+                        .connected(peer_id, Tier::Guest, self.started.elapsed());
+                }
+                self.clients
+                    .entry(peer_id)
+                    .or_default()
+                    .connections
+                    .push(connection);
+            }
+            // The node may have moved, and circuits must not go to its old reservation. A handshake does not show that: the node
+            // also completes one when it looks for an earlier relay at this address.
+            SwarmEvent::Behaviour(BehaviourEvent::Identify(identify::Event::Received {
+                peer_id,
+                connection_id,
+                ..
+            })) => {
+                if let Some(client) = self.clients.get(&peer_id) {
+                    let newest_first = client.connections.iter().rev();
+                    for old in newest_first.skip_while(|it| **it != connection_id).skip(1) {
+                        self.swarm.close_connection(*old);
+                    }
                 }
             }
             SwarmEvent::ConnectionClosed {
@@ -186,6 +202,15 @@ impl RelayServer {
                 self.clients.remove(&peer_id);
                 self.keeper.lock().disconnected(&peer_id);
                 change_users(&mut self.keeper.lock(), |users| _ = users.remove(&peer_id));
+            }
+            SwarmEvent::ConnectionClosed {
+                peer_id,
+                connection_id,
+                ..
+            } => {
+                if let Some(client) = self.clients.get_mut(&peer_id) {
+                    client.connections.retain(|it| *it != connection_id);
+                }
             }
             SwarmEvent::Behaviour(BehaviourEvent::Relay(
                 relay::Event::ReservationReqAccepted {

@@ -120,3 +120,33 @@ fn unusable_hosts_and_an_empty_relay_address_are_refused() {
     }
     assert_says(&machine.exits(2, "peer --relay=").err, "whole line");
 }
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn relay_with_a_new_identity_keeps_its_idle_connections() {
+    let net = Internet::new();
+    let homes = strict_homes::<2>(&net);
+    let mut relay = net.server();
+    let mut a = homes[0]
+        .laptop()
+        .running(&format!("peer --relay {}", relay.start_relay()));
+    let [b, mut absent] = [(); 2].map(|()| homes[1].laptop().running("peer"));
+    a.share_with(&[&b, &absent]);
+    a.confirm(3);
+    [&mut absent, &mut a, &mut relay]
+        .into_iter()
+        .for_each(Machine::stop);
+    let home = relay.host.node.dir.path().display();
+    relay
+        .host
+        .shell(&format!("find {home} -name identity.key -delete"));
+    a.start(&format!("peer --relay {}", relay.start_relay()));
+    a.share_with(&[&b]);
+    exchange(&a, &b);
+    let logins = || relay.host.node.log().matches("relaying for").count();
+    let before = logins();
+    // Covers two idle pings and their timeout.
+    idle(120);
+    assert!(before > 0 && logins() == before);
+    assert!(!b.exits(0, "status").err.contains("cannot use the relay"));
+}
