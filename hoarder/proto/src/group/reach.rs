@@ -16,7 +16,7 @@ const ACROSS_NETWORKS: &str = "run `kvdb relay` on a machine that both can reach
 
 /// From where an address can be dialled, widest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Reach {
+pub(super) enum Reachability {
     Public,
     Relayed,
     /// Home routers usually block incoming IPv6 connections.
@@ -25,7 +25,7 @@ pub(super) enum Reach {
     Machine,
 }
 
-impl Reach {
+impl Reachability {
     fn of(address: &Multiaddr) -> Self {
         match ip(address) {
             Some(ip) if ip.is_loopback() => Self::Machine,
@@ -49,7 +49,7 @@ impl Reach {
 /// The messages about where a ticket works.
 #[derive(Debug)]
 pub struct TicketReach {
-    reach: Reach,
+    reach: Reachability,
     /// The hosts with that reach.
     hosts: String,
     other_writers: usize,
@@ -60,9 +60,9 @@ impl TicketReach {
     pub fn of(ticket: &Ticket) -> Option<Self> {
         // The other writers' addresses may be out of date, and count only while those writers run.
         let all = || ticket.addresses.iter();
-        let (reach, mut listed) = (all().map(Reach::of).min()?, BTreeSet::new());
+        let (reach, mut listed) = (all().map(Reachability::of).min()?, BTreeSet::new());
         let hosts = all()
-            .filter(|it| Reach::of(it) == reach)
+            .filter(|it| Reachability::of(it) == reach)
             .filter_map(|it| {
                 ip(it)
                     .map(|it| it.to_string())
@@ -80,13 +80,13 @@ impl TicketReach {
     fn place(&self) -> String {
         let hosts = &self.hosts;
         match self.reach {
-            Reach::Public => format!("from any network, at {hosts}"),
-            Reach::Relayed => format!("from any network, through the relay at {hosts}"),
-            Reach::Ipv6 => format!(
+            Reachability::Public => format!("from any network, at {hosts}"),
+            Reachability::Relayed => format!("from any network, through the relay at {hosts}"),
+            Reachability::Ipv6 => format!(
                 "only on this network, unless the router admits IPv6 connections to {hosts}"
             ),
-            Reach::Network => format!("only on this network, at {hosts}"),
-            Reach::Machine => "only on this machine".to_owned(),
+            Reachability::Network => format!("only on this network, at {hosts}"),
+            Reachability::Machine => "only on this machine".to_owned(),
         }
     }
 
@@ -106,9 +106,9 @@ impl TicketReach {
             self.writers("this node")
         )];
         match self.reach {
-            Reach::Public | Reach::Relayed => {}
-            Reach::Ipv6 | Reach::Network => lines.push(format!("for another network, {ACROSS_NETWORKS}")),
-            Reach::Machine => lines.push("for another machine, check the network connection and `p2p.listen`, and share again".to_owned()),
+            Reachability::Public | Reachability::Relayed => {}
+            Reachability::Ipv6 | Reachability::Network => lines.push(format!("for another network, {ACROSS_NETWORKS}")),
+            Reachability::Machine => lines.push("for another machine, check the network connection and `p2p.listen`, and share again".to_owned()),
         }
         lines
     }
@@ -117,13 +117,13 @@ impl TicketReach {
     pub fn failure(&self) -> String {
         let (writers, hosts) = (self.writers("the ticket's issuer"), &self.hosts);
         let advice = match self.reach {
-            Reach::Public => format!("Check that it runs, and that no firewall or NAT blocks its port. Otherwise, {ACROSS_NETWORKS}"),
-            Reach::Relayed => "Check that it runs and is online, that the relay there (`kvdb relay` or a subscriber) runs, and that no firewall or NAT blocks the relay's port".to_owned(),
-            Reach::Ipv6 | Reach::Network => format!(
+            Reachability::Public => format!("Check that it runs, and that no firewall or NAT blocks its port. Otherwise, {ACROSS_NETWORKS}"),
+            Reachability::Relayed => "Check that it runs and is online, that the relay there (`kvdb relay` or a subscriber) runs, and that no firewall or NAT blocks the relay's port".to_owned(),
+            Reachability::Ipv6 | Reachability::Network => format!(
                 "If you are on that network, check that it runs, and that no firewall blocks its port. If not, it is behind NAT, and you need a new ticket: {ACROSS_NETWORKS}. \
                  If this machine is reachable, run `kvdb peers --dial /ip4/ITS_IP/tcp/7071` on the issuer, and repeat this command"
             ),
-            Reach::Machine => "The ticket works only on the issuer's machine. If that is this one, start it; if not, check its network connection and `p2p.listen`, and get a new ticket".to_owned(),
+            Reachability::Machine => "The ticket works only on the issuer's machine. If that is this one, start it; if not, check its network connection and `p2p.listen`, and get a new ticket".to_owned(),
         };
         format!("cannot reach {writers} at {hosts}. {advice}")
     }

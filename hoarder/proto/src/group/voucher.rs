@@ -7,7 +7,7 @@ use crdt::mutation::Defect;
 use crdt::{Verifier, VersionVector};
 use kvdb_proto::{Multiaddr, PeerId};
 
-use super::reach::Reach;
+use super::reach::Reachability;
 use super::revocation::{is_revoked, valid_from};
 use super::roster::{Digest, message, verify};
 use super::{
@@ -64,7 +64,7 @@ impl Voucher {
         }
         writers.sort_by_key(|(peer, it)| {
             let is_offline = !host.peers.connections.contains_key(peer);
-            (is_offline, Reach::widest(&it.addresses))
+            (is_offline, Reachability::widest(&it.addresses))
         });
         let best = |all: &[Multiaddr]| all.iter().take(ADDRESSES_PER_WRITER).cloned().collect();
         let named = writers.into_iter().take(MAX_NAMED_WRITERS);
