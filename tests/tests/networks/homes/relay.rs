@@ -85,7 +85,7 @@ fn relay_refuses_an_address_with_a_wrong_secret() {
 fn group_keeps_a_failing_relay_until_another_replaces_it() {
     let net = Internet::new();
     let homes = strict_homes::<2>(&net);
-    let (mut relay, mut next) = (net.server(), net.server());
+    let (mut relay, mut successor) = (net.server(), net.server());
     let mut a = homes[0]
         .laptop()
         .running(&format!("peer --relay {}", relay.start_relay()));
@@ -104,7 +104,7 @@ fn group_keeps_a_failing_relay_until_another_replaces_it() {
     homes[1].attach(&mut c);
     c.wait_condition("cannot use the relay");
     b.stop();
-    b.start(&format!("peer --relay {}", next.start_relay()));
+    b.start(&format!("peer --relay {}", successor.start_relay()));
     c.wait_healthy();
 }
 
