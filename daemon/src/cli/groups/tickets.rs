@@ -22,8 +22,7 @@ database of each name, so choose a name that the others do not use yet.
 
 Examples:
   kvdb share notes    # then, on another peer: kvdb subscribe TICKET
-  kvdb share notes --read-only --ttl 1h
-  kvdb share notes --peer 12D3KooW… > /usb/ticket";
+  kvdb share notes --read-only --ttl 1h";
 
 #[derive(Args)]
 pub(in crate::cli) struct ShareArgs {
