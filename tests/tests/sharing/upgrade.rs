@@ -79,6 +79,16 @@ fn change_rights_while_upgrading(order: [usize; 4]) {
         let [first, second, reader, node] = &nodes;
         assert_group(&[first, second], &[reader]);
         assert_removed(node);
+        let is_upgraded = |it: &Node| it.program == program();
+        if [first, second, reader].into_iter().all(is_upgraded) && !is_upgraded(node) {
+            // Tickets now name other writers, and release 0.6.0 cannot read those.
+            let refused = output(
+                &mut node.cli(&["subscribe", &run(first, "share notes")]),
+                "",
+            );
+            assert_eq!(refused.status.code(), Some(2));
+            continue;
+        }
         for (admits, restricts) in [(second, first), (first, second)] {
             subscribe(node, &run(admits, "share notes"));
             assert_group(&[first, second, node], &[reader]);
