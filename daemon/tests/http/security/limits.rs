@@ -35,6 +35,7 @@ fn example(path: &str, operation: &Value) -> (String, &'static str) {
         "batch" => r#"{"ops":[{"delete":"/a/k"},{"delete":"/ab/k"}]}"#,
         "discard_excluded" => r#"{"count":1}"#,
         "get_many" => r#"{"keys":["/ab/k"]}"#,
+        "revoke_ticket" => r#"{"ticket_or_id":"x"}"#,
         "share" => r#"{"database":"d"}"#,
         "subscribe" => r#"{"ticket_or_name":"d"}"#,
         "write_many" => r#"{"writes":[{"op":{"delete":"/ab/k"}}]}"#,
