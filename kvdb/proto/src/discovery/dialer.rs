@@ -122,7 +122,7 @@ impl Dialer {
         (self.rounds, self.next_round, self.since) = (0, at, at);
     }
 
-    /// Begins anew on another network, without waiting for the dials on the old one. The absence goes on.
+    /// Drops the pending dials and the backoff after a network change. Unlike [`Self::reset`], it keeps [`Self::absence`].
     pub(super) fn restart(&mut self, now: Moment) {
         self.queue.clear();
         self.pending.clear();
