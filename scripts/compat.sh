@@ -16,7 +16,7 @@ RELEASES=(d7badaa 98b8e6a a216ce64 c31955cd 8b202d63 f373062b)
 if [ "${2:-}" = latest ]; then RELEASES=("${RELEASES[-1]}"); elif [ $# -gt 1 ]; then RELEASES=("${@:2}"); fi
 # Must read the rustdoc JSON of the toolchain.
 readonly SEMVER_CHECKS=0.48.0
-readonly CRATES=(crdt kvdb_proto kvdb hoarder_proto hoarder kvdb_client kvdb_import daemon simulations)
+readonly CRATES=(crdt kvdb_db kvdb_proto kvdb hoarder_proto hoarder kvdb_client kvdb_import daemon simulations)
 ROOT=$(cd "$(dirname "$0")/.." && pwd)
 CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-$ROOT/target}")
 export CARGO_TARGET_DIR
@@ -56,6 +56,7 @@ describe_api() {
     [ -f "$doc/$crate.json" ] || continue
     parts=("$doc/$crate.json")
     [ ! -f "$doc/${crate}_proto.json" ] || parts+=("$doc/${crate}_proto.json")
+    case $crate in kvdb | hoarder | *_proto) [ ! -f "$doc/kvdb_db.json" ] || parts+=("$doc/kvdb_db.json") ;; esac
     "$CARGO_TARGET_DIR/debug/inline-api" "${parts[@]}" >"$2.partial/$crate.json"
   done
   mv "$2.partial" "$2"

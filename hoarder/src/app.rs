@@ -34,10 +34,10 @@ pub use builder::Builder;
 pub use database::{Database, Stream};
 use error::Because as _;
 pub use error::Error;
-#[doc(inline)]
-pub use hoarder_proto::db::{Change, Db, DbError, ErrorKind, Update};
 #[cfg(feature = "json")]
 pub use json::Json;
+#[doc(inline)]
+pub use kvdb_db::{Change, Db, DbError, ErrorKind, Update};
 pub use role::Role;
 pub use startup::{StartFailure, Started, Startup, is_in_use};
 pub use watch::{Event, Start};

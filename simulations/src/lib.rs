@@ -52,6 +52,7 @@
 pub mod app;
 mod catch_up;
 pub mod checkers;
+#[cfg(feature = "cli")]
 pub mod cli;
 pub mod clock;
 mod compat;

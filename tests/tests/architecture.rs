@@ -8,6 +8,8 @@ use walkdir::WalkDir;
 /// A crate's directory and the dependencies it must not have. Cargo itself rules out cycles.
 const FORBIDDEN: &[(&str, &[&str])] = &[
     ("crdt", RUNTIME),
+    ("kvdb/db", RUNTIME),
+    ("kvdb/db", &["libp2p-identity", "libp2p-swarm", "multiaddr"]),
     ("kvdb/proto", RUNTIME),
     ("hoarder/proto", RUNTIME),
     ("simulations", RUNTIME),
@@ -126,7 +128,7 @@ fn only_drivers_use_rocksdb_the_swarm_and_clocks() {
             clock,
             &["src/clock", "src/engine/driver", "src/transport/"],
         );
-        forbid("hoarder", clock, &["src/driver"]);
+        forbid("hoarder", clock, &["src/driver", "src/app/portable.rs"]);
         forbid("simulations/src", clock, &["cli/"]);
     }
 }

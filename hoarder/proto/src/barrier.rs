@@ -13,52 +13,29 @@ use std::time::Duration;
 
 use crdt::mutation::{Mutation, active};
 use crdt::{DatabaseId, Dot, ReplicaId, VersionVector};
+pub use kvdb_db::Durability;
 use kvdb_proto::PeerId;
 use thiserror::Error;
 
 use crate::limits::{MAX_HOLDERS, MAX_WAITING_WRITES};
 use crate::{Epoch, Moment};
 
-/// The acknowledgements that a write waits for.
-///
-/// A database's default durability sets its write quorum W. Reads may miss a write that fewer than W holders acknowledged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Durability {
-    /// Wait until this many holders have the write on disk; report it as unconfirmed at the deadline.
-    Require(u8),
-    /// Wait until this many holders have the write on disk; at the deadline, succeed if the serving holder has it on disk.
-    Prefer(u8),
-    /// Wait only for the serving holder's disk.
-    Local,
+pub(crate) fn durability_numbers(durability: Durability) -> (u64, u64) {
+    match durability {
+        Durability::Require(k) => (0, u64::from(k)),
+        Durability::Prefer(k) => (1, u64::from(k)),
+        Durability::Local => (2, 0),
+    }
 }
 
-impl Durability {
-    pub(crate) fn numbers(self) -> (u64, u64) {
-        match self {
-            Self::Require(k) => (0, u64::from(k)),
-            Self::Prefer(k) => (1, u64::from(k)),
-            Self::Local => (2, 0),
-        }
-    }
-
-    pub(crate) fn from_numbers(mode: u64, k: u64) -> Option<Self> {
-        let k = u8::try_from(k).ok()?;
-        match mode {
-            0 | 1 if !(1..=MAX_HOLDERS).contains(&k) => None,
-            0 => Some(Self::Require(k)),
-            1 => Some(Self::Prefer(k)),
-            2 if k == 0 => Some(Self::Local),
-            _ => None,
-        }
-    }
-
-    /// How many holders it waits for.
-    #[must_use]
-    pub fn needed(self) -> u8 {
-        match self {
-            Self::Require(k) | Self::Prefer(k) => k,
-            Self::Local => 1,
-        }
+pub(crate) fn durability_of(mode: u64, k: u64) -> Option<Durability> {
+    let k = u8::try_from(k).ok()?;
+    match mode {
+        0 | 1 if !(1..=MAX_HOLDERS).contains(&k) => None,
+        0 => Some(Durability::Require(k)),
+        1 => Some(Durability::Prefer(k)),
+        2 if k == 0 => Some(Durability::Local),
+        _ => None,
     }
 }
 

@@ -49,9 +49,7 @@ pub mod internal {
         LAST_SMALL_WRITER, LocalWriter, Tally, add_marker, local_request, lookup, small_writer,
         subtotal_key,
     };
-    pub use crate::db::error::{db_error, kind_of_read, kind_of_refusal, kind_of_write};
-    pub use crate::db::sealed::Sealed;
-    pub use crate::db::swap::{SWAP_RETRIES, Swap};
+    pub use crate::db::kinds::{kind_of_read, kind_of_refusal, kind_of_write};
     pub use crate::member::callers::{Callers, Outcome, Submission};
     pub use crate::read::resume::is_repeat;
     pub use crate::registry::partitions::layouts;

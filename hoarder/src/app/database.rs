@@ -9,6 +9,7 @@ use kvdb::{
     Batch, DatabaseName, Entry, Key, ListItem, ListOptions, Op, PeerId, Prefix, RequestId,
     WriteError, WriteRefusal, Written,
 };
+use kvdb_db::internal::is_conflict;
 
 use super::error::{Because as _, Repeatable, Unsettled};
 use super::swap::swap;
@@ -35,7 +36,7 @@ pub type Stream<T> = BoxStream<'static, Result<T, Error>>;
 pub struct Database {
     name: DatabaseName,
     pub(super) kvdb: Kvdb,
-    reads: ReadOptions,
+    pub(super) reads: ReadOptions,
     pub(super) writes: WriteOptions,
 }
 
@@ -254,8 +255,7 @@ impl Database {
         mut merge: impl FnMut(&[Sibling]) -> Result<Update, E>,
     ) -> Result<Option<Bytes>, E> {
         swap(self, key, usize::MAX, |old| {
-            let contents = old.iter().map(|it| (&it.entry.value, it.entry.expiry));
-            if contents.clone().zip(contents.skip(1)).all(|(a, b)| a == b) {
+            if !is_conflict(old.iter().map(|it| &it.entry)) {
                 return Ok(Update::Keep);
             }
             merge(old)

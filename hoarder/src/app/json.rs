@@ -79,14 +79,9 @@ impl<T: Serialize + DeserializeOwned + 'static> Json<T> {
 
     /// Converts the entry of a watch or a merge.
     pub fn decode(entry: &Entry) -> Result<T, Error> {
-        // The parser's own message quotes the value, which may be a secret.
-        serde_json::from_slice(&entry.value).map_err(|error| {
-            let (key, kind) = (&entry.key, std::any::type_name::<T>());
-            let (line, column) = (error.line(), error.column());
-            ErrorKind::Invalid.because(format!(
-                "the value of {key} is not a {kind} in JSON (line {line}, column {column})"
-            ))
-        })
+        entry
+            .json()
+            .map_err(|error| ErrorKind::Invalid.because(error.to_string()))
     }
 }
 

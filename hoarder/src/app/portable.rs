@@ -1,22 +1,28 @@
-//! [`Db`] on a real database.
+//! [`Db`] on an embedded database.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
-use hoarder_proto::internal::{Sealed, db_error};
 use kvdb::{Batch, Entry, Op, Written};
 
-use super::{Change, Database, Db, DbError, Error, ErrorKind};
+use super::{Change, Database, Db, DbError, Error, ErrorKind, Update};
 use crate::{Durability, WriteOptions};
 
 impl From<Error> for DbError {
     fn from(error: Error) -> Self {
-        db_error(error.kind(), error)
+        Self::new(error.kind(), error)
     }
 }
 
-impl Sealed for Database {}
+/// Lets a caller's error type, which converts from a [`DbError`], convert from an [`Error`].
+struct CallerError<E>(E);
+
+impl<E: From<DbError>> From<Error> for CallerError<E> {
+    fn from(error: Error) -> Self {
+        Self(DbError::from(error).into())
+    }
+}
 
 /// Each method calls the inherent one, which takes precedence.
 impl Db for Database {
@@ -43,18 +49,39 @@ impl Db for Database {
         Ok(self.batch(batch).await?)
     }
 
-    async fn update<V: Into<Bytes>>(
+    async fn try_update<E: From<DbError>>(
         &self,
         key: &str,
-        change: impl FnMut(Option<&[u8]>) -> Option<V>,
-    ) -> Result<Option<Bytes>, DbError> {
-        Ok(self.update(key, change).await?)
+        mut change: impl FnMut(Option<&Entry>) -> Result<Update, E>,
+    ) -> Result<Option<Bytes>, E> {
+        let update = self.try_update(key, |old| change(old).map_err(CallerError));
+        update.await.map_err(|it| it.0)
+    }
+
+    async fn try_resolve<E: From<DbError>>(
+        &self,
+        key: &str,
+        mut merge: impl FnMut(&[Entry]) -> Result<Update, E>,
+    ) -> Result<Option<Bytes>, E> {
+        let resolve = self.try_resolve(key, |old| {
+            let entries: Vec<_> = old.iter().map(|it| it.entry.clone()).collect();
+            merge(&entries).map_err(CallerError)
+        });
+        resolve.await.map_err(|it| it.0)
+    }
+
+    async fn counter(&self, key: &str) -> Result<i64, DbError> {
+        Ok(self.counter(key).await?)
+    }
+
+    async fn add(&self, key: &str, amount: i64) -> Result<Written, DbError> {
+        Ok(self.add(key, amount).await?)
     }
 
     async fn retry(&self, error: &DbError) -> Result<Written, DbError> {
         let Some(error) = error.downcast_ref::<Error>() else {
             let cause = format!("no write can be retried after: {error}");
-            return Err(db_error(ErrorKind::Invalid, cause));
+            return Err(DbError::new(ErrorKind::Invalid, cause));
         };
         Ok(self.retry(error).await?)
     }
@@ -64,6 +91,27 @@ impl Db for Database {
             durability: Some(durability),
             ..self.writes
         })
+    }
+
+    fn with_deadline(&self, deadline: Duration) -> Self {
+        let mut database = self.clone();
+        database.reads.deadline = deadline;
+        database.writes.deadline = deadline;
+        database
+    }
+
+    fn with_confirmed_reads(&self) -> Self {
+        let mut database = self.clone();
+        database.reads.confirmed = true;
+        database
+    }
+
+    fn now(&self) -> SystemTime {
+        SystemTime::now()
+    }
+
+    fn random(&self, end: u64) -> u64 {
+        rand::random_range(0..end.max(1))
     }
 
     async fn sleep(&self, duration: Duration) {

@@ -1,8 +1,8 @@
 //! The compare-and-swap loop of updates and merges.
 
 use bytes::Bytes;
-use hoarder_proto::internal::{SWAP_RETRIES, Swap};
 use kvdb::{Batch, Key, Op, Written};
+use kvdb_db::internal::{SWAP_RETRIES, Swap};
 
 use super::{Database, Error, Update};
 use crate::new_request;

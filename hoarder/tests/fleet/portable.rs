@@ -3,7 +3,6 @@
 #[path = "../../../simulations/tests/app/calls.rs"]
 mod calls;
 
-use hoarder as api;
 use hoarder::Kvdb;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -8,6 +8,8 @@
 mod car;
 pub mod clock;
 mod codec;
+#[cfg(not(feature = "swarm"))]
+mod connection_id;
 #[cfg(test)]
 mod corpus;
 pub mod dag;
@@ -23,7 +25,6 @@ pub mod histogram;
 pub mod identity;
 pub mod limits;
 pub mod list;
-mod op;
 pub mod pattern;
 pub mod purge;
 pub mod replication;
@@ -31,14 +32,17 @@ mod stats;
 pub mod verify;
 pub mod watch;
 
+#[cfg(not(feature = "swarm"))]
+pub use connection_id::ConnectionId;
 pub use edge::excluded::ExcludedWrite;
 pub use engine::types::{WriteError, Written};
 pub use error::ReadError;
+pub use kvdb_db::Op;
 pub use libp2p_identity::PeerId;
+#[cfg(feature = "swarm")]
 pub use libp2p_swarm::ConnectionId;
 pub use list::{After, Entry, ListItem, ListOptions, Page};
 pub use multiaddr::Multiaddr;
-pub use op::Op;
 pub use pattern::{PatternError, Patterns};
 pub use stats::DatabaseStats;
 pub use watch::{
@@ -96,7 +100,6 @@ pub mod internal {
     pub use crate::health::subscriptions::apply_subscriptions;
     pub use crate::list::conflict::is_conflict;
     pub use crate::list::gaps::{MIN_GAP_TOMBSTONES, PinnedGaps, RowGaps};
-    pub use crate::op::{op_of, write_op_of};
     pub use crate::purge::late::{Late, LateSearch};
     pub use crate::replication::access::groups::{
         GroupRules, StreamNumber, Subscribers, group_rules, set_group_rules,
@@ -106,4 +109,5 @@ pub mod internal {
     };
     pub use crate::replication::access::withheld::{is_withheld, replace_rules, withhold};
     pub use crate::verify::internal::verify_reporting;
+    pub use kvdb_db::internal::{op_of, write_op_of};
 }

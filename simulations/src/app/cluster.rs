@@ -1,11 +1,12 @@
 //! The test's view of a run: it starts the application, scripts faults and waits for convergence.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crdt::{DatabaseId, DatabaseName};
+use crdt::{DatabaseId, DatabaseName, Prefix};
 use futures::future::try_join_all;
 use hoarder_proto::internal::Grant;
 
@@ -28,6 +29,8 @@ pub(super) struct Shared {
     pub(super) history: Rc<RefCell<History>>,
     pub(super) name: DatabaseName,
     pub(super) database: DatabaseId,
+    /// Where edge replicas may overwrite keys, if their grant is limited.
+    pub(super) writable: Option<BTreeSet<Prefix>>,
     /// The application's own stream on each node, which no fault shifts.
     pub(super) randoms: Vec<RefCell<Random>>,
 }

@@ -1,6 +1,6 @@
 //! Runs an application's own async code on simulated peers, fleet members and edge replicas, as an ordinary `#[test]`.
 //!
-//! Write the application against [`Db`], which `hoarder::Database` implements too. [`Simulation::run`] calls a test once for each
+//! Write the application against [`Db`], which the embedded database and the async client implement too. [`Simulation::run`] calls a test once for each
 //! seed, with a new [`Cluster`] under random faults. The guide is `docs/testing.md`.
 //!
 //! ```
@@ -15,6 +15,7 @@
 //! ```
 
 mod cluster;
+mod counters;
 mod executor;
 mod faults;
 mod history;
@@ -28,9 +29,7 @@ mod writes;
 pub use cluster::Cluster;
 pub use crdt::{Claims, Dot, Expiry, Key, KeyBuilder, OpOutcome};
 pub use faults::Fault;
-pub use hoarder_proto::Durability;
-pub use hoarder_proto::db::{Change, Db, DbError, ErrorKind};
-pub use kvdb_proto::{Entry, Op, Written};
+pub use kvdb_db::{Change, Db, DbError, Durability, Entry, ErrorKind, Op, Update, Written};
 pub use node::Node;
 pub use report::Failure;
 pub use simulation::Simulation;

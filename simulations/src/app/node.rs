@@ -6,15 +6,18 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use crdt::Prefix;
 use crdt::internal::Write;
-use crdt::{Key, Prefix};
 use futures::stream::LocalBoxStream;
-use hoarder_proto::internal::{Sealed, db_error};
-use kvdb_proto::internal::write_op_of;
+use hoarder_proto::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
+use kvdb_db::internal::{resolve, update, write_op_of};
 
 use super::cluster::Shared;
 use super::history::{History, MAX_LINES};
-use super::{Change, Cluster, Db, DbError, Durability, Entry, ErrorKind, Op, Result, Written};
+use super::{
+    Change, Cluster, Db, DbError, Durability, Entry, ErrorKind, Op, Result, Update, Written,
+    counters,
+};
 use crate::observe::NodeId;
 use crate::time::Time;
 use crate::world::World;
@@ -28,6 +31,11 @@ pub struct Node {
     pub(super) shared: Rc<Shared>,
     pub(super) id: NodeId,
     pub(super) durability: Option<Durability>,
+    pub(super) deadline: Duration,
+    pub(super) confirms_reads: bool,
+    /// The handle serves a compare-and-swap loop. Its writes have request ids, and its pauses take none of the application's
+    /// random numbers.
+    pub(super) is_swapping: bool,
 }
 
 impl fmt::Debug for Node {
@@ -42,6 +50,9 @@ impl Node {
             shared,
             id,
             durability: None,
+            deadline: DEFAULT_DEADLINE,
+            confirms_reads: false,
+            is_swapping: false,
         }
     }
 
@@ -77,6 +88,13 @@ impl Node {
         });
     }
 
+    fn swapping(&self) -> Self {
+        Self {
+            is_swapping: true,
+            ..self.clone()
+        }
+    }
+
     pub(super) fn blame(&self, error: &dyn Error) -> Box<dyn Error> {
         format!("on n{}: {error}", self.id).into()
     }
@@ -106,8 +124,8 @@ impl Node {
         );
         let result = match self.world(|it| self.shared.serving(it, self.id)) {
             Some(process) => (executor.within(process, call).await)
-                .unwrap_or_else(|| Err(db_error(lost, "the node crashed during the call"))),
-            None => Err(db_error(ErrorKind::Closed, "the node is down")),
+                .unwrap_or_else(|| Err(DbError::new(lost, "the node crashed during the call"))),
+            None => Err(DbError::new(ErrorKind::Closed, "the node is down")),
         };
         let mut history = history.borrow_mut();
         let shown = match &result {
@@ -118,8 +136,6 @@ impl Node {
         result
     }
 }
-
-impl Sealed for Node {}
 
 impl Db for Node {
     type Watch = LocalBoxStream<'static, Result<Change, DbError>>;
@@ -148,12 +164,28 @@ impl Db for Node {
         self.commit(write).await
     }
 
-    async fn update<V: Into<Bytes>>(
+    async fn try_update<E: From<DbError>>(
         &self,
         key: &str,
-        change: impl FnMut(Option<&[u8]>) -> Option<V>,
-    ) -> Result<Option<Bytes>, DbError> {
-        self.swap(Key::parse(key)?, change).await
+        change: impl FnMut(Option<&Entry>) -> Result<Update, E>,
+    ) -> Result<Option<Bytes>, E> {
+        update(&self.swapping(), key, change).await
+    }
+
+    async fn try_resolve<E: From<DbError>>(
+        &self,
+        key: &str,
+        merge: impl FnMut(&[Entry]) -> Result<Update, E>,
+    ) -> Result<Option<Bytes>, E> {
+        resolve(&self.swapping(), key, merge).await
+    }
+
+    async fn counter(&self, key: &str) -> Result<i64, DbError> {
+        counters::read(self, &key.parse()?).await
+    }
+
+    async fn add(&self, key: &str, amount: i64) -> Result<Written, DbError> {
+        counters::add(self, &key.parse()?, amount).await
     }
 
     async fn retry(&self, error: &DbError) -> Result<Written, DbError> {
@@ -165,6 +197,31 @@ impl Db for Node {
             durability: Some(durability),
             ..self.clone()
         }
+    }
+
+    fn with_deadline(&self, deadline: Duration) -> Self {
+        Self {
+            deadline: deadline.min(MAX_DEADLINE),
+            ..self.clone()
+        }
+    }
+
+    fn with_confirmed_reads(&self) -> Self {
+        Self {
+            confirms_reads: true,
+            ..self.clone()
+        }
+    }
+
+    fn now(&self) -> SystemTime {
+        self.now()
+    }
+
+    fn random(&self, end: u64) -> u64 {
+        if self.is_swapping {
+            return self.world(|it| it.random.below(end));
+        }
+        self.random(end)
     }
 
     async fn sleep(&self, duration: Duration) {

@@ -2,7 +2,7 @@
 
 use crdt::{Expiry, Key, Prefix};
 use futures::stream::{self, LocalBoxStream, StreamExt as _};
-use hoarder_proto::internal::{db_error, is_repeat, kind_of_read};
+use hoarder_proto::internal::{is_repeat, kind_of_read};
 use hoarder_proto::limits::{RETRY_DELAY, WATCH_FAILOVER_TIMEOUT};
 use hoarder_proto::read::{
     FailureKind, Query, ReadFailure, Record, Request, Response, WatchResume,
@@ -15,7 +15,7 @@ use super::{Change, Db as _, DbError, Entry, ErrorKind, Node};
 use crate::fleet::HostedRead;
 
 fn failed(failure: ReadFailure) -> DbError {
-    db_error(kind_of_read(&failure), failure)
+    DbError::new(kind_of_read(&failure), failure)
 }
 
 fn label(verb: &str, path: &str) -> (Vec<String>, String, ErrorKind) {
@@ -70,7 +70,11 @@ impl Node {
     }
 
     fn request(&self, query: Query) -> Request {
-        Request::new(self.shared.name.clone(), query)
+        Request {
+            confirmed: self.confirms_reads,
+            timeout: self.deadline,
+            ..Request::new(self.shared.name.clone(), query)
+        }
     }
 
     async fn open(&self, request: Request) -> Result<HostedRead, ReadFailure> {
@@ -114,7 +118,8 @@ impl Watch {
     async fn deliver(&mut self) -> Result<Change, DbError> {
         let (node, process) = (self.node.clone(), self.process);
         let next = node.shared.executor.within(process, self.next()).await;
-        let next = next.unwrap_or_else(|| Err(db_error(ErrorKind::Closed, "the node has crashed")));
+        let next =
+            next.unwrap_or_else(|| Err(DbError::new(ErrorKind::Closed, "the node has crashed")));
         let history: &mut History = &mut node.shared.history.borrow_mut();
         let (path, text) = match &next {
             Ok(Change::Put(it)) => (it.key.as_str(), history.entries(std::slice::from_ref(it))),

@@ -115,6 +115,9 @@ fn cluster(simulation: &Simulation, seed: u64) -> Cluster {
         history,
         name,
         database,
+        writable: simulation
+            .limits_replicas()
+            .then(|| simulation.writable.iter().cloned().collect()),
         randoms: (0..size).map(|_| RefCell::new(streams.split())).collect(),
     }))
 }

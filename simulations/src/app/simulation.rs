@@ -165,6 +165,10 @@ impl Simulation {
         self.peers + self.members + self.replicas
     }
 
+    pub(super) fn limits_replicas(&self) -> bool {
+        !self.writable.is_empty() || !self.add_only.is_empty()
+    }
+
     fn validate(&self, seeds: u64) {
         let size = self.size();
         assert!(seeds > 0, "a simulation needs at least one seed");
@@ -177,7 +181,7 @@ impl Simulation {
             "edge replicas need a fleet; start with `Simulation::fleet`"
         );
         assert!(
-            self.replicas > 0 || (self.writable.is_empty() && self.add_only.is_empty()),
+            self.replicas > 0 || !self.limits_replicas(),
             "`writable` and `add_only` limit edge replicas; add some with `replicas`"
         );
     }

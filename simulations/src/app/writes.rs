@@ -4,16 +4,12 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use crdt::internal::{Action, Write};
-use crdt::{Key, RequestId, VersionVector, WallTime};
-use hoarder_proto::db::Update;
-use hoarder_proto::internal::{
-    Outcome, SWAP_RETRIES, Swap, WriteMode, db_error, kind_of_refusal, kind_of_write, submit_write,
-};
+use crdt::{RequestId, VersionVector, WallTime};
+use hoarder_proto::internal::{Outcome, WriteMode, kind_of_refusal, kind_of_write, submit_write};
 use hoarder_proto::limits::{ANSWER_GRACE, DEFAULT_DEADLINE, MAX_HOLDERS};
 use hoarder_proto::wire::{Answer, Code, Refusal, decode_outcomes};
-use kvdb_proto::internal::{needs_time, write_op_of};
+use kvdb_proto::internal::needs_time;
 use kvdb_proto::replication::internal::confirming;
 
 use super::{Db as _, DbError, Durability, ErrorKind, Node, Written};
@@ -31,24 +27,25 @@ struct Unsettled {
     message: String,
     write: Write,
     durability: Option<Durability>,
+    deadline: Duration,
 }
 
 fn unknown() -> DbError {
     let message = "no response; the write may or may not exist";
-    db_error(ErrorKind::MaybeWritten, message)
+    DbError::new(ErrorKind::MaybeWritten, message)
 }
 
 fn unconfirmed() -> DbError {
-    db_error(ErrorKind::MaybeWritten, "written, but not confirmed")
+    DbError::new(ErrorKind::MaybeWritten, "written, but not confirmed")
 }
 
 fn not_ready() -> DbError {
     let message = "no ready holder was reached; nothing was written";
-    db_error(ErrorKind::Unavailable, message)
+    DbError::new(ErrorKind::Unavailable, message)
 }
 
 fn refused(refusal: Refusal) -> DbError {
-    db_error(kind_of_refusal(&refusal), refusal)
+    DbError::new(kind_of_refusal(&refusal), refusal)
 }
 
 /// Ends a member's call, also if its future is dropped.
@@ -62,70 +59,47 @@ impl Drop for Call<'_> {
 
 impl Node {
     pub(super) async fn commit(&self, mut write: Write) -> Result<Written, DbError> {
-        if self.is_member() || self.durability.is_some_and(|it| it != Durability::Local) {
+        let waits = self.durability.is_some_and(|it| it != Durability::Local);
+        if waits || self.is_member() || self.is_swapping || self.deadline != DEFAULT_DEADLINE {
             write.request = Some(self.new_request());
         }
-        self.send(write, self.durability, false).await
+        self.send(write, false).await
     }
 
     pub(super) async fn repeat(&self, error: &DbError) -> Result<Written, DbError> {
         let Some(it) = error.downcast_ref::<Unsettled>() else {
             let cause = format!("no write can be retried after: {error}");
-            return Err(db_error(ErrorKind::Invalid, cause));
+            return Err(DbError::new(ErrorKind::Invalid, cause));
         };
-        self.send(it.write.clone(), it.durability, true).await
-    }
-
-    pub(super) async fn swap<V: Into<Bytes>>(
-        &self,
-        key: Key,
-        mut change: impl FnMut(Option<&[u8]>) -> Option<V>,
-    ) -> Result<Option<Bytes>, DbError> {
-        let mut swap = Swap::new(key.clone(), 1);
-        loop {
-            let old = self.siblings(key.as_str()).await?;
-            let new = change(old.first().map(|it| &*it.value)).map_or(Update::Keep, Update::put);
-            let Some((op, value)) = swap.attempt(old.iter().map(|it| it.dot).collect(), new) else {
-                return Ok(None);
-            };
-            let write = Write {
-                request: Some(self.new_request()),
-                ops: vec![write_op_of(op)],
-                ..Write::default()
-            };
-            let mut written = self.send(write, self.durability, false).await;
-            for _ in 0..SWAP_RETRIES {
-                match &written {
-                    Err(error) if error.kind() == ErrorKind::MaybeWritten => {
-                        written = self.repeat(error).await;
-                    }
-                    _ => break,
-                }
-            }
-            let Err(error) = written else {
-                return Ok(value);
-            };
-            let most = Time::from_duration(swap.pause_after(error.kind()).ok_or(error)?);
-            let pause = Time(self.world(|it| it.random.below(most.0)));
-            self.sleep(pause.duration()).await;
-        }
+        let original = Self {
+            durability: it.durability,
+            deadline: it.deadline,
+            ..self.clone()
+        };
+        original.send(it.write.clone(), true).await
     }
 
     fn new_request(&self) -> RequestId {
         RequestId(self.world(|it| it.random.id()))
     }
 
-    async fn send(
-        &self,
-        write: Write,
-        durability: Option<Durability>,
-        is_retry: bool,
-    ) -> Result<Written, DbError> {
+    async fn send(&self, write: Write, is_retry: bool) -> Result<Written, DbError> {
+        let Self {
+            durability,
+            deadline,
+            ..
+        } = *self;
+        if deadline.is_zero() {
+            return Err(DbError::new(
+                ErrorKind::Invalid,
+                "the deadline must be longer than zero",
+            ));
+        }
         if let Some(needed) = durability.map(Durability::needed)
             && !(1..=MAX_HOLDERS).contains(&needed)
         {
             let cause = format!("a write must wait for 1 to {MAX_HOLDERS} holders, not {needed}");
-            return Err(db_error(ErrorKind::Invalid, cause));
+            return Err(DbError::new(ErrorKind::Invalid, cause));
         }
         let paths = write.ops.iter().map(|op| op.key.to_string()).collect();
         let ops = self.shared.history.borrow_mut().ops(&write.ops);
@@ -152,8 +126,9 @@ impl Node {
                 message,
                 write,
                 durability,
+                deadline,
             };
-            db_error(ErrorKind::MaybeWritten, unsettled)
+            DbError::new(ErrorKind::MaybeWritten, unsettled)
         })
     }
 
@@ -166,7 +141,7 @@ impl Node {
         let (name, began) = (&self.shared.name, self.shared.executor.now());
         if needs_time(write) && self.world(|it| self.trusted_time(it)).is_none() {
             let ask = |world: &mut World, call| {
-                world.await_time(call, (name, durability), DEFAULT_DEADLINE / 2);
+                world.await_time(call, (name, durability), self.deadline / 2);
             };
             if !matches!(self.ask_member(ask).await, Some((Code::Done, _))) {
                 return Err(not_ready());
@@ -217,7 +192,7 @@ impl Node {
         let (then, reply) = self.callback();
         let call = Call(self, self.world(|it| it.begin_call(then)));
         self.world(|it| submit(it, (self.id, call.1)));
-        self.timeout(DEFAULT_DEADLINE + ANSWER_GRACE, reply).await
+        self.timeout(self.deadline + ANSWER_GRACE, reply).await
     }
 
     async fn write_locally(
@@ -237,7 +212,7 @@ impl Node {
             world.write_locally(copy, write, sync, move |_, result| then(result));
         });
         let written = reply.await;
-        let written = written.map_err(|error| db_error(kind_of_write(&error), error))?;
+        let written = written.map_err(|error| DbError::new(kind_of_write(&error), error))?;
         let Some(durability) = durability.filter(|it| it.needed() > 1) else {
             return Ok(written);
         };
@@ -275,6 +250,7 @@ impl Node {
     }
 
     fn time_left(&self, began: Time) -> Duration {
-        DEFAULT_DEADLINE.saturating_sub(self.shared.executor.now().since(began).duration())
+        self.deadline
+            .saturating_sub(self.shared.executor.now().since(began).duration())
     }
 }

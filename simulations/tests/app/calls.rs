@@ -1,10 +1,9 @@
-//! One function that a simulated node and a real one must both pass. `hoarder/tests/fleet/portable.rs` includes this file too.
+//! One function that every implementation of `Db` must pass. The tests of `hoarder` and `daemon` include this file too.
 
 use std::time::Duration;
 
 use futures::StreamExt as _;
-
-use super::api::{Change, Db, DbError, Durability, Entry, ErrorKind, Key, Op, OpOutcome};
+use kvdb_db::{Change, Db, DbError, Durability, Entry, ErrorKind, Key, Op, OpOutcome, Update};
 
 fn kind<T: std::fmt::Debug>(result: Result<T, DbError>) -> ErrorKind {
     result.unwrap_err().kind()
@@ -20,6 +19,11 @@ pub(super) async fn check_calls(db: impl Db) -> Result<(), DbError> {
     check_keys(&db).await?;
     check_conditions(&db).await?;
     check_updates(&db).await?;
+    check_conflicts(&db).await?;
+    check_json(&db).await?;
+    check_counters(&db).await?;
+    check_claims(&db).await?;
+    check_options(&db).await?;
     check_watch(&db).await
 }
 
@@ -71,6 +75,73 @@ async fn check_updates(db: &impl Db) -> Result<(), DbError> {
     assert!(entry.value == "abb" && entry.expiry == expiry && expiry.is_some());
     db.batch([Op::touch(entry.key, None)]).await?;
     assert_eq!(db.get("/t/u").await?.unwrap().expiry, None);
+    Ok(())
+}
+
+async fn check_conflicts(db: &impl Db) -> Result<(), DbError> {
+    let join = |all: &[Entry]| texts(all).join(" ");
+    assert_eq!(db.get("/t/c").await?.unwrap().siblings, 2);
+    assert_eq!(db.resolve("/t/c", join).await?.unwrap(), "/t/c=3 /t/c=2");
+    assert_eq!(db.resolve("/t/c", join).await?, None);
+    assert_eq!(db.siblings("/t/c").await?.len(), 1);
+    let failing = db.try_update("/t/c", |_| Err(DbError::new(ErrorKind::Failed, "no")));
+    assert_eq!(kind(failing.await), ErrorKind::Failed);
+    db.try_update::<DbError>("/t/c", |_| Ok(Update::Delete))
+        .await?;
+    assert_eq!(db.siblings("/t/c").await?, []);
+    Ok(())
+}
+
+async fn check_json(db: &impl Db) -> Result<(), DbError> {
+    assert_eq!(db.get_json::<u8>("/t/j").await?, None);
+    db.put_json("/t/j", &1).await?;
+    let add = |old: Option<u8>| Some(old? + 1);
+    assert_eq!(db.update_json("/t/j", add).await?, Some(2));
+    assert_eq!(db.get_json("/t/j").await?, Some(2));
+    db.put_json("/t/j", "secret").await?;
+    let error = db.update_json("/t/j", add).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Invalid && !error.to_string().contains("secret"));
+    Ok(())
+}
+
+async fn check_counters(db: &impl Db) -> Result<(), DbError> {
+    assert_eq!(db.counter("/t/n").await?, 0);
+    futures::try_join!(db.add("/t/n", 5), db.add("/t/n", -2))?;
+    assert_eq!(kind(db.add("/t/n", i64::MAX).await), ErrorKind::Invalid);
+    assert_eq!(db.counter("/t/n").await?, 3);
+    assert_eq!(kind(db.counter("/t/a").await), ErrorKind::Invalid);
+    Ok(())
+}
+
+async fn check_claims(db: &impl Db) -> Result<(), DbError> {
+    for claimant in ["b", "a", "b"] {
+        db.claim("/t/r", claimant).await?;
+    }
+    assert_eq!(db.resolve_claims("/t/r").await?.winner(), Some("b"));
+    db.release_claim("/t/r", "b").await?;
+    db.release_claim("/t/r", "nobody").await?;
+    assert_eq!(db.resolve_claims("/t/r").await?.winner(), Some("a"));
+    Ok(())
+}
+
+async fn check_options(db: &impl Db) -> Result<(), DbError> {
+    let hasty = db.with_deadline(Duration::ZERO);
+    assert_eq!(kind(hasty.put("/t/o/k", "").await), ErrorKind::Invalid);
+    let db = db.with_deadline(Duration::MAX).with_confirmed_reads();
+    let centuries = Duration::from_secs(200 * 365 * 86_400);
+    db.put_for("/t/o/k", [0xff], centuries).await?;
+    let entry = db.get("/t/o/k").await?.unwrap();
+    assert_eq!(db.list("/t/o").await?, std::slice::from_ref(&entry));
+    let touch = Op::touch(entry.key, None).if_match(entry.dot);
+    let outdated = db.batch([touch.clone().if_expiry(None)]).await;
+    assert_eq!(kind(outdated), ErrorKind::ConditionFailed);
+    let touched = db.batch([touch.if_expiry(entry.expiry)]).await?;
+    assert_eq!(touched.ops, [OpOutcome::Replaced]);
+    db.put_for("/t/o/k", "", Duration::ZERO).await?;
+    // The members' clocks differ slightly.
+    db.sleep(Duration::from_millis(100)).await;
+    assert_eq!(db.get("/t/o/k").await?, None);
+    assert_eq!([db.random(0), db.random(1)], [0, 0]);
     Ok(())
 }
 

@@ -198,8 +198,8 @@ fn any_k_up_to_five_waits_for_exactly_so_many() {
         }
         assert_eq!(tokens(&barrier.settle(&DB, &holders(5), &holders(5))), [1]);
     }
-    assert_eq!(Durability::from_numbers(0, 6), None);
-    assert_eq!(Durability::from_numbers(1, 0), None);
+    assert_eq!(durability_of(0, 6), None);
+    assert_eq!(durability_of(1, 0), None);
 }
 
 #[test]

@@ -6,6 +6,7 @@ pub(crate) use kvdb_proto::internal::codec::*;
 use kvdb_proto::{Multiaddr, PeerId};
 
 use crate::barrier::Durability;
+use crate::barrier::{durability_numbers, durability_of};
 use crate::limits::{MAX_CALL_BYTES, MAX_FRAME_ENTRIES, MAX_MEMBER_NAME_BYTES, MAX_MEMBERS};
 use crate::names::MemberName;
 use crate::{Epoch, StoreId};
@@ -81,10 +82,10 @@ encodings! { |self, value, out, input|
         };
     Standard => Durability, 2, self.write(&Some(*value), out), required(self, "a durability", input)?;
     Standard => Option<Durability>, 2,
-        DURABILITY.write(&value.map_or(DEFAULT_DURABILITY, Durability::numbers), out),
+        DURABILITY.write(&value.map_or(DEFAULT_DURABILITY, durability_numbers), out),
         match DURABILITY.read(input)? {
             DEFAULT_DURABILITY => None,
-            (mode, k) => Some(Durability::from_numbers(mode, k).ok_or(invalid("a durability"))?),
+            (mode, k) => Some(durability_of(mode, k).ok_or(invalid("a durability"))?),
         };
     Standard => PeerId, 1, "a peer id".write(value, out), "a peer id".read(input)?;
     Standard => Option<PeerId>, 1, "a peer id".write(value, out), "a peer id".read(input)?;

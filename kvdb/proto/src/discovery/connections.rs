@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use libp2p_swarm::ConnectionId;
 use multiaddr::Multiaddr;
 
 use super::limits::CHALLENGE_TIMEOUT;
 use super::{Route, Timer, address};
+use crate::ConnectionId;
 use crate::replication::Moment;
 use crate::replication::limits::STABLE_CONNECTION;
 

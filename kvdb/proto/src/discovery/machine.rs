@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{Backoff, DatabaseId};
 use libp2p_identity::PeerId;
-use libp2p_swarm::ConnectionId;
 use multiaddr::{Multiaddr, Protocol};
 
 use super::address::{circuit, is_loopback, is_quic, is_relayed, ranked, without_peer};
@@ -19,6 +18,7 @@ use super::reach::{Reach, is_public};
 use super::relays::{REFUSED, RelayAddress, RelayState, RelayStatus, Relays};
 use super::seeds::Seeds;
 use super::{Action, DialFailure, DiscoveryOptions, Event, REJECTED, Replication, Route, Timer};
+use crate::ConnectionId;
 use crate::limits::REMEMBERED_REDIAL;
 use crate::replication::Moment;
 use crate::replication::limits::{MAX_REDIAL, SHORT_CONNECTION};

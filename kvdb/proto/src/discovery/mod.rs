@@ -27,11 +27,11 @@ use crdt::DatabaseId;
 pub(crate) use failure::REJECTED;
 pub use failure::{DialFailure, HANDSHAKE_HINT};
 use libp2p_identity::PeerId;
-use libp2p_swarm::ConnectionId;
 pub use machine::Discovery;
 use multiaddr::Multiaddr;
 use relays::RelayAddress;
 
+use crate::ConnectionId;
 use crate::replication::Moment;
 
 /// How a node finds its peers and is found by them.

@@ -3,17 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::{Block, DatabaseId, Digest, Dot, OpOutcome, ReplicaId, Staged, WriteRefusal};
+use crdt::{Block, DatabaseId, Digest, Dot, ReplicaId, Staged, WriteRefusal};
+pub use kvdb_db::Written;
 use thiserror::Error;
-
-/// The result of a write.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Written {
-    /// The block that has it; `None` when there was nothing to write.
-    pub dot: Option<Dot>,
-    /// One outcome for each op, in the caller's order.
-    pub ops: Vec<OpOutcome>,
-}
 
 /// A write error. Each variant states whether the write may exist.
 #[derive(Debug, Clone, Error)]

@@ -3,36 +3,10 @@
 use std::fmt;
 use std::str::FromStr;
 
-use bytes::Bytes;
-use crdt::{Dot, Expiry, Key, KeyError, Order, Prefix, Stamp};
+use crdt::{Key, KeyError, Order, Prefix};
+pub use kvdb_db::Entry;
 
 use crate::pattern::Patterns;
-
-/// A key with a value, as reads return it.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Entry {
-    /// The key.
-    pub key: Key,
-    /// The value; empty in a listing of keys only.
-    pub value: Bytes,
-    /// Length of the value in bytes, even if the value is omitted.
-    pub len: u32,
-    /// The block that put it.
-    pub dot: Dot,
-    /// That block's stamp.
-    pub stamp: Stamp,
-    /// When the value stops being visible, if ever.
-    pub expiry: Option<Expiry>,
-    /// Number of live values at the key. If they differ in their bytes or expiry, they are a conflict that a later write resolves.
-    pub siblings: usize,
-}
-
-impl fmt::Debug for Entry {
-    // Values never appear in logs.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Entry({}, {} bytes, {})", self.key, self.len, self.dot)
-    }
-}
 
 /// One item of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]

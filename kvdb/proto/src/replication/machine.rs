@@ -16,7 +16,6 @@ use crdt::{
     VersionVector,
 };
 use libp2p_identity::PeerId;
-use libp2p_swarm::ConnectionId;
 use multiaddr::Multiaddr;
 use sha2::{Digest as _, Sha256};
 
@@ -30,6 +29,7 @@ use super::sync::{
     self, Holders, OpenedView, RangeReader, ReadChunk, ReadFrom, SessionId, SyncMachine,
 };
 use super::wire::{ChunkName, Frame};
+use crate::ConnectionId;
 use crate::engine::types::{Delivery, EngineEvent, LogChunk};
 use crate::health::Reason;
 

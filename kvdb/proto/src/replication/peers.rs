@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use crdt::Backoff;
 use libp2p_identity::PeerId;
-use libp2p_swarm::ConnectionId;
 use multiaddr::{Multiaddr, Protocol};
 
 use super::Moment;
@@ -14,6 +13,7 @@ use super::limits::{
     MAX_REMEMBERED_PEERS, MIN_PENALTY, MIN_REDIAL, SHORT_CONNECTION, STABLE_CONNECTION,
 };
 use super::machine::Ticket;
+use crate::ConnectionId;
 use crate::discovery::{DialFailure, HANDSHAKE_HINT, REJECTED};
 
 const REDIAL: Backoff = Backoff::new(MIN_REDIAL, MAX_REDIAL);
