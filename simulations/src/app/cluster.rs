@@ -1,10 +1,10 @@
 //! The test's view of a run: it starts the application, scripts faults and waits for convergence.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crdt::{DatabaseId, DatabaseName, Prefix};
 use futures::future::try_join_all;
@@ -12,6 +12,7 @@ use hoarder_proto::internal::Grant;
 
 use super::executor::{Executor, Process};
 use super::history::{History, names, seconds};
+use super::traps::Traps;
 use super::{Node, Result};
 use crate::clock::NodeClock;
 use crate::observe::{End, NodeId};
@@ -22,11 +23,16 @@ use crate::world::World;
 const CHECK_INTERVAL: Time = Time::ms(250);
 /// As for a scenario. Redialling after a long outage takes minutes.
 const MAX_CONVERGENCE: Time = Time::secs(2_400);
+/// How long a restart waits for a wiped member to learn of the database.
+const MAX_REJOIN: Time = Time::secs(60);
 
 /// The state of one run.
 pub(super) struct Shared {
     pub(super) executor: Executor,
     pub(super) history: Rc<RefCell<History>>,
+    pub(super) traps: RefCell<Traps>,
+    /// How many faults cut each link, by its sender and receiver.
+    pub(super) cuts: RefCell<BTreeMap<[NodeId; 2], usize>>,
     pub(super) name: DatabaseName,
     pub(super) database: DatabaseId,
     /// Where edge replicas may overwrite keys, if their grant is limited.
@@ -101,6 +107,7 @@ impl Cluster {
     /// The copies never become equal.
     pub async fn settle(&self) -> Result {
         self.note(&[], "all faults end".to_owned());
+        self.0.traps.borrow_mut().disarm();
         self.0.executor.world(|world| {
             world.heal();
             let right = NodeClock::new(0, 0).system(world.now).0;
@@ -110,6 +117,12 @@ impl Cluster {
             }
         });
         self.converge(|_| true).await
+    }
+
+    /// The true time, which no fault of a node's clock changes.
+    pub fn now(&self) -> SystemTime {
+        let time = NodeClock::new(0, 0).system(self.0.executor.now());
+        SystemTime::UNIX_EPOCH + Duration::from_millis(time.0)
     }
 
     /// Waits in virtual time, for at least a millisecond.
@@ -126,6 +139,7 @@ impl Cluster {
     /// Restores all links.
     pub fn heal(&self) {
         self.note(&[], "all links are restored".to_owned());
+        self.0.cuts.borrow_mut().clear();
         self.0.executor.world(|world| {
             let all = 0..world.nodes.len();
             for from in all.clone() {
@@ -149,11 +163,18 @@ impl Cluster {
         });
     }
 
-    /// Starts a node that is down, and waits until it accepts calls.
+    /// Starts a node that is down, and waits until it accepts calls. A wiped member gets a minute to rejoin its fleet.
     pub async fn restart(&self, id: usize) {
         self.check(id);
         self.0.executor.world(|it| it.boot(id));
         self.until_serving(id).await;
+        let limit = self.0.executor.now() + MAX_REJOIN;
+        let has_rejoined = |world: &mut World| {
+            let member = world.controller(id);
+            let knows = member.is_none_or(|it| it.registry().live(&self.0.database).is_some());
+            (knows || world.now >= limit).then_some(())
+        };
+        self.0.executor.until(has_rejoined).await;
     }
 
     /// Stops a running node's process for a time, with the application and its tasks.
@@ -181,14 +202,20 @@ impl Cluster {
         let what = match (is_cut, is_mutual) {
             (true, true) => "cut off from",
             (true, false) => "unable to send to",
-            (false, _) => "link restored to",
+            (false, _) => "end of the cut from",
         };
         self.note(from, format!("{what} {}", names(to)));
+        let mut cuts = self.0.cuts.borrow_mut();
         self.0.executor.world(|world| {
+            let mut set = |from, to| {
+                let count = cuts.entry([from, to]).or_default();
+                *count = count.saturating_add_signed(if is_cut { 1 } else { -1 });
+                world.cut_path(from, to, *count > 0);
+            };
             for (one, other) in from.iter().flat_map(|a| to.iter().map(move |b| (*a, *b))) {
-                world.cut_path(one, other, is_cut);
+                set(one, other);
                 if is_mutual {
-                    world.cut_path(other, one, is_cut);
+                    set(other, one);
                 }
             }
         });

@@ -1,11 +1,12 @@
 //! Draws the faults of a seed, and injects them.
 //!
-//! Each fault has its own times and nodes, so that removing one leaves the others as they are. Faults of one class never overlap.
+//! Each fault has its own times and nodes, so that removing one leaves the others as they are. Faults of one series never overlap.
 
 use std::fmt;
 
 use super::Cluster;
 use super::history::{names, seconds};
+use super::traps::{Armed, Cut, Trap, Traps};
 use crate::observe::{End, NodeId};
 use crate::random::Random;
 use crate::time::Time;
@@ -22,15 +23,59 @@ pub enum Fault {
     Pause,
     /// A wall clock steps forwards or backwards by up to an hour, and later steps back.
     Clock,
+    /// A fault aims at a call. A write that can time out loses its request or response, also when it is retried, or its node is cut
+    /// off as it begins. A watch misses changes, and is reset. A node pauses between two calls until its lease has expired.
+    Call,
 }
 
-/// Each class, with the mean seconds between two of its faults and the mean seconds that one lasts.
-pub(super) const CLASSES: [(Fault, u64, u64); 4] = [
-    (Fault::Partition, 3, 5),
-    (Fault::Crash, 6, 2),
-    (Fault::Pause, 15, 4),
-    (Fault::Clock, 12, 6),
+impl Fault {
+    pub(super) const ALL: [Self; 5] = [
+        Self::Partition,
+        Self::Crash,
+        Self::Pause,
+        Self::Clock,
+        Self::Call,
+    ];
+}
+
+/// Faults that follow each other.
+struct Series {
+    class: Fault,
+    /// The mean time between two faults.
+    gap: Time,
+    /// The mean time that one lasts, or that a trap is armed.
+    lasts: Time,
+    trap: Option<fn(&mut Random) -> Trap>,
+}
+
+const SERIES: [Series; 8] = [
+    Series::timed(Fault::Partition, 3, 5),
+    Series::timed(Fault::Crash, 6, 2),
+    Series::timed(Fault::Pause, 15, 4),
+    Series::timed(Fault::Clock, 12, 6),
+    Series::traps(Trap::loss, 2, 3),
+    Series::traps(Trap::cut, 15, 6),
+    Series::traps(Trap::pause, 6, 8),
+    Series::traps(Trap::lag, 2, 3),
 ];
+
+impl Series {
+    const fn timed(class: Fault, gap: u64, lasts: u64) -> Self {
+        Self {
+            class,
+            gap: Time::secs(gap),
+            lasts: Time::secs(lasts),
+            trap: None,
+        }
+    }
+
+    const fn traps(draw: fn(&mut Random) -> Trap, gap: u64, armed: u64) -> Self {
+        Self {
+            trap: Some(draw),
+            ..Self::timed(Fault::Call, gap, armed)
+        }
+    }
+}
 
 #[derive(Debug, Clone, Copy)]
 enum Kind {
@@ -40,6 +85,7 @@ enum Kind {
     CrashAtCommit,
     Pause,
     ClockStep(i64),
+    Trap(Trap),
 }
 
 /// One planned fault. Its time counts from the start of the test.
@@ -63,6 +109,7 @@ impl fmt::Display for Strike {
             Kind::CrashAtCommit => write!(f, "killed at the next commit, and down at most"),
             Kind::Pause => write!(f, "paused"),
             Kind::ClockStep(ms) => write!(f, "with a clock that is off by {ms:+} ms"),
+            Kind::Trap(trap) => return trap.fmt(f),
         }?;
         write!(f, " for {} s", seconds(self.lasts))
     }
@@ -71,16 +118,25 @@ impl fmt::Display for Strike {
 /// The faults of a seed by time. All have ended after `window`.
 pub(super) fn draw(seed: u64, nodes: usize, classes: &[Fault], window: Time) -> Vec<Strike> {
     let (mut streams, mut strikes) = (Random::new(!seed), Vec::new());
-    for (class, gap, lasts) in CLASSES {
-        let (random, gap) = (&mut streams.split(), Time::secs(gap));
+    for Series {
+        class,
+        gap,
+        lasts,
+        trap,
+    } in SERIES
+    {
+        let random = &mut streams.split();
         if !classes.contains(&class) || (class == Fault::Partition && nodes < 2) {
             continue;
         }
         // Some begin with the test, which may be short.
         let mut at = Time(random.exponential(gap.0)).since(Time(gap.0 / 2));
         while at < window {
-            let lasts = Time(1 + random.exponential(Time::secs(lasts).0)).min(window.since(at));
-            let (kind, nodes) = draw_kind(class, nodes, random);
+            let lasts = Time(1 + random.exponential(lasts.0)).min(window.since(at));
+            let (kind, nodes) = match trap {
+                Some(draw) => (Kind::Trap(draw(random)), Vec::new()),
+                None => draw_kind(class, nodes, random),
+            };
             strikes.push(Strike {
                 at,
                 lasts,
@@ -111,7 +167,7 @@ fn draw_kind(class: Fault, nodes: usize, random: &mut Random) -> (Kind, Vec<Node
             3 | 4 => (Kind::Crash(End::Process), one),
             _ => (Kind::CrashAtCommit, one),
         },
-        Fault::Pause => (Kind::Pause, one),
+        Fault::Pause | Fault::Call => (Kind::Pause, one),
         Fault::Clock => {
             let ms = i64::try_from(random.between(1, 3_600_000 >> (2 * variant))).unwrap_or(0);
             let sign = if random.below(2) == 0 { 1 } else { -1 };
@@ -120,11 +176,43 @@ fn draw_kind(class: Fault, nodes: usize, random: &mut Random) -> (Kind, Vec<Node
     }
 }
 
+/// The traps among the faults of a test that begins at `start`.
+pub(super) fn arm(strikes: &[Strike], start: Time, window: Time) -> Traps {
+    let armed = strikes.iter().enumerate().filter_map(|(number, it)| {
+        let Kind::Trap(trap) = it.kind else {
+            return None;
+        };
+        let during = start + it.at..start + it.at + it.lasts;
+        Some(Armed {
+            number,
+            during,
+            trap,
+        })
+    });
+    Traps::new(armed.collect(), start + window)
+}
+
+/// Injects the partition that a write has triggered.
+pub(super) fn cut_off(cluster: &Cluster, id: NodeId, cut: Cut) {
+    let strike = Strike {
+        at: cut.delay,
+        lasts: cut.lasts,
+        kind: Kind::Partition,
+        nodes: vec![id],
+    };
+    let target = cluster.clone();
+    cluster.0.executor.spawn(async move {
+        inject(&target, &[strike]).await;
+        Ok(())
+    });
+}
+
 /// Begins and ends each fault on time, until the cluster settles.
 pub(super) async fn inject(cluster: &Cluster, strikes: &[Strike]) {
     let (executor, start) = (&cluster.0.executor, cluster.0.executor.now());
     let edges = strikes
         .iter()
+        .filter(|it| !matches!(it.kind, Kind::Trap(_)))
         .flat_map(|it| [(it.at, true, it), (it.at + it.lasts, false, it)]);
     let mut edges: Vec<_> = edges.collect();
     edges.sort_by_key(|it| it.0);

@@ -9,14 +9,17 @@ use crdt::internal::{Action, Lifetime, WriteOp};
 use crdt::{Condition, DatabaseId, Dot, RowWrite};
 
 use super::Entry;
+use super::coverage::Coverage;
 use crate::observe::{Checker, End, NodeId, Observation, WorldView};
 use crate::time::Time;
 
 /// The most lines of one run.
 pub(super) const MAX_LINES: usize = 200_000;
-/// The bytes of a value, and the items of a list, that a line shows.
+/// The bytes of a value, and the items of a list, that a line shows outside a replay.
 const SHOWN_BYTES: usize = 40;
 const SHOWN_ITEMS: usize = 5;
+/// A replay shows this many bytes of values whole, and cuts later ones.
+pub(super) const MAX_WHOLE_BYTES: usize = 256 << 20;
 /// Equal merges within this time share a line, and a call that takes longer shows its duration.
 const MOMENT: Time = Time::ms(100);
 
@@ -47,17 +50,10 @@ pub(super) fn names(nodes: &[NodeId]) -> String {
     names.join(" ")
 }
 
-fn quoted(value: &[u8]) -> String {
-    match value.get(..SHOWN_BYTES) {
-        Some(start) if value.len() > SHOWN_BYTES => format!("\"{}\"…", start.escape_ascii()),
-        _ => format!("\"{}\"", value.escape_ascii()),
-    }
-}
-
-/// The first few items, or `nothing`.
-fn some(items: impl ExactSizeIterator<Item = String>) -> String {
-    let more = items.len().saturating_sub(SHOWN_ITEMS);
-    let shown = items.take(SHOWN_ITEMS).collect::<Vec<_>>().join(", ");
+/// The first `most` items, or `nothing`.
+fn some(most: usize, items: impl ExactSizeIterator<Item = String>) -> String {
+    let more = items.len().saturating_sub(most);
+    let shown = items.take(most).collect::<Vec<_>>().join(", ");
     match more {
         0 if shown.is_empty() => "nothing".to_owned(),
         0 => shown,
@@ -72,6 +68,9 @@ pub(super) struct History {
     pub(super) lines: Vec<Line>,
     /// The paths of the call that began or ended last.
     pub(super) last_paths: Vec<String>,
+    /// How many more bytes of values are shown whole.
+    pub(super) whole_bytes: usize,
+    pub(super) coverage: Coverage,
     /// Short names for dots, in the order of their appearance.
     numbers: BTreeMap<Dot, usize>,
 }
@@ -113,21 +112,45 @@ impl History {
         format!("#{}", self.numbers.entry(dot).or_insert(next))
     }
 
+    fn shown_items(&self) -> usize {
+        if self.whole_bytes > 0 {
+            usize::MAX
+        } else {
+            SHOWN_ITEMS
+        }
+    }
+
+    fn quoted(&mut self, value: &[u8]) -> String {
+        let most = self.whole_bytes.max(SHOWN_BYTES);
+        // A short value also costs its key and dot.
+        self.whole_bytes = self
+            .whole_bytes
+            .saturating_sub(value.len().max(SHOWN_BYTES));
+        match value.get(..most) {
+            Some(start) if value.len() > most => format!("\"{}\"…", start.escape_ascii()),
+            _ => format!("\"{}\"", value.escape_ascii()),
+        }
+    }
+
     fn value(&mut self, value: &[u8], dot: Dot) -> String {
-        format!("{} {}", quoted(value), self.dot(dot))
+        format!("{} {}", self.quoted(value), self.dot(dot))
     }
 
     pub(super) fn values(&mut self, entries: &[Entry]) -> String {
-        some(entries.iter().map(|it| self.value(&it.value, it.dot)))
+        some(
+            self.shown_items(),
+            entries.iter().map(|it| self.value(&it.value, it.dot)),
+        )
     }
 
     pub(super) fn entries(&mut self, entries: &[Entry]) -> String {
+        let most = self.shown_items();
         let show = |it: &Entry| format!("{} = {}", it.key, self.value(&it.value, it.dot));
-        some(entries.iter().map(show))
+        some(most, entries.iter().map(show))
     }
 
     pub(super) fn ops(&mut self, ops: &[WriteOp]) -> String {
-        some(ops.iter().map(|op| self.op(op)))
+        some(self.shown_items(), ops.iter().map(|op| self.op(op)))
     }
 
     fn op(&mut self, op: &WriteOp) -> String {
@@ -137,8 +160,10 @@ impl History {
             Lifetime::For(ms) => format!(" for {ms} ms"),
         };
         let mut text = match &op.action {
-            Action::Put(value, it) => format!("put {} {}{}", op.key, quoted(value), lifetime(it)),
-            Action::Update(value) => format!("put {} {}", op.key, quoted(value)),
+            Action::Put(value, it) => {
+                format!("put {} {}{}", op.key, self.quoted(value), lifetime(it))
+            }
+            Action::Update(value) => format!("put {} {}", op.key, self.quoted(value)),
             Action::Touch(it) => format!("touch {}{}", op.key, lifetime(it)),
             Action::Delete => format!("delete {}", op.key),
         };
@@ -146,7 +171,11 @@ impl History {
             (Some(Condition::IfAbsent), _) => write!(text, " if absent"),
             (Some(Condition::IfMatch(dot)), _) => write!(text, " if {}", self.dot(dot)),
             (None, Some(seen)) => {
-                write!(text, " seen {}", some(seen.iter().map(|it| self.dot(*it))))
+                write!(
+                    text,
+                    " seen {}",
+                    some(self.shown_items(), seen.iter().map(|it| self.dot(*it)))
+                )
             }
             (None, None) => Ok(()),
         };
@@ -155,9 +184,12 @@ impl History {
 
     fn merged(&mut self, now: Time, id: NodeId, RowWrite { key, row, .. }: &RowWrite) {
         let Some(start) = self.start else { return };
-        let siblings = row.siblings().iter();
+        let (most, siblings) = (self.shown_items(), row.siblings().iter());
         let values = siblings.map(|it| self.value(it.value.as_deref().unwrap_or_default(), it.dot));
-        let (at, text) = (now.since(start), format!("merged {key} = {}", some(values)));
+        let (at, text) = (
+            now.since(start),
+            format!("merged {key} = {}", some(most, values)),
+        );
         let recent = self.lines.iter_mut().rev();
         let mut recent = recent.take_while(|it| it.is_merge && at.since(it.at) < MOMENT);
         match recent.find(|it| it.paths.iter().any(|path| path == key.as_str())) {
@@ -210,6 +242,7 @@ impl Checker for Recorder {
             },
             _ => return Ok(()),
         };
+        history.coverage.crashes += u64::from(matches!(seen, Observation::Ended { .. }));
         history.add(at, &[node], Vec::new(), text.to_owned());
         Ok(())
     }

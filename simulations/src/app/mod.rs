@@ -16,6 +16,7 @@
 
 mod cluster;
 mod counters;
+mod coverage;
 mod executor;
 mod faults;
 mod history;
@@ -24,6 +25,7 @@ mod reads;
 mod report;
 mod run;
 mod simulation;
+mod traps;
 mod writes;
 
 pub use cluster::Cluster;

@@ -13,6 +13,7 @@ use hoarder_proto::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
 use kvdb_db::internal::{resolve, update, write_op_of};
 
 use super::cluster::Shared;
+use super::coverage::Coverage;
 use super::history::{History, MAX_LINES};
 use super::{
     Change, Cluster, Db, DbError, Durability, Entry, ErrorKind, Op, Result, Update, Written,
@@ -24,6 +25,13 @@ use crate::world::World;
 
 /// The least and the most microseconds before a call reaches its node. A loop of calls thus advances the time.
 const CALL_DELAY: (u64, u64) = (20, 200);
+
+/// A call as the history shows it.
+pub(super) struct Label {
+    pub(super) paths: Vec<String>,
+    pub(super) text: String,
+    pub(super) is_read: bool,
+}
 
 /// The database on one simulated node; [`Db`] has its calls. Cloning is cheap.
 #[derive(Clone)]
@@ -107,10 +115,14 @@ impl Node {
         self.world(|it| it.fleet.members.contains(&self.id))
     }
 
-    /// Runs a call in the node's process, and records it. If the process ends meanwhile, the error has the kind `lost`.
+    /// Runs a call in the node's process, and records it.
     pub(super) async fn call<T>(
         &self,
-        (paths, text, lost): (Vec<String>, String, ErrorKind),
+        Label {
+            paths,
+            text,
+            is_read,
+        }: Label,
         call: impl Future<Output = Result<T, DbError>>,
         show: impl FnOnce(&mut History, &T) -> String,
     ) -> Result<T, DbError> {
@@ -122,18 +134,56 @@ impl Node {
             line < MAX_LINES,
             "the run has more than {MAX_LINES} calls and merges; let loops sleep, or make the test shorter"
         );
+        let lost = if is_read {
+            self.count(|it| it.reads += 1);
+            ErrorKind::Closed
+        } else {
+            self.count(|it| it.writes += 1);
+            ErrorKind::MaybeWritten
+        };
         let result = match self.world(|it| self.shared.serving(it, self.id)) {
             Some(process) => (executor.within(process, call).await)
                 .unwrap_or_else(|| Err(DbError::new(lost, "the node crashed during the call"))),
             None => Err(DbError::new(ErrorKind::Closed, "the node is down")),
         };
-        let mut history = history.borrow_mut();
         let shown = match &result {
-            Ok(value) => show(&mut history, value),
+            Ok(value) => show(&mut history.borrow_mut(), value),
             Err(error) => format!("{:?}", error.kind()),
         };
-        history.end(executor.now(), line, &text, &shown);
+        history
+            .borrow_mut()
+            .end(executor.now(), line, &text, &shown);
+        match &result {
+            Ok(_) => self.pause_past_lease(is_read).await,
+            // The failure of a retry can change its kind.
+            Err(_) if !is_read => {}
+            Err(error) => self.count(|it| it.failed(error.kind())),
+        }
         result
+    }
+
+    /// If a trap says so, the process pauses before the application sees a call's result.
+    async fn pause_past_lease(&self, is_read: bool) {
+        let executor = &self.shared.executor;
+        let pause = self
+            .shared
+            .traps
+            .borrow_mut()
+            .pause(executor.now(), self.id, is_read);
+        if let Some(length) = pause {
+            self.count(|it| it.outlasted_leases += 1);
+            self.cluster().pause(self.id, length.duration());
+            let process = (self.id, self.world(|it| it.incarnation(self.id)));
+            executor.within(process, async {}).await;
+        }
+    }
+
+    pub(super) fn count(&self, count: impl FnOnce(&mut Coverage)) {
+        count(&mut self.shared.history.borrow_mut().coverage);
+    }
+
+    pub(super) fn cluster(&self) -> Cluster {
+        Cluster(Rc::clone(&self.shared))
     }
 }
 
@@ -225,6 +275,6 @@ impl Db for Node {
     }
 
     async fn sleep(&self, duration: Duration) {
-        Cluster(Rc::clone(&self.shared)).sleep(duration).await;
+        self.cluster().sleep(duration).await;
     }
 }

@@ -11,6 +11,7 @@ use kvdb_proto::{ListItem, ListOptions, WatchChange, WatchFrom, WatchOptions, Wa
 
 use super::executor::Process;
 use super::history::History;
+use super::node::Label;
 use super::{Change, Db as _, DbError, Entry, ErrorKind, Node};
 use crate::fleet::HostedRead;
 
@@ -18,9 +19,12 @@ fn failed(failure: ReadFailure) -> DbError {
     DbError::new(kind_of_read(&failure), failure)
 }
 
-fn label(verb: &str, path: &str) -> (Vec<String>, String, ErrorKind) {
-    let text = format!("{verb} {path}");
-    (vec![path.to_owned()], text, ErrorKind::Closed)
+fn label(verb: &str, path: &str) -> Label {
+    Label {
+        paths: vec![path.to_owned()],
+        text: format!("{verb} {path}"),
+        is_read: true,
+    }
 }
 
 impl Node {
@@ -65,6 +69,8 @@ impl Node {
                 _ => {}
             }
         }
+        let has_siblings = entries.iter().any(|it| it.siblings > 1);
+        self.count(|it| it.conflicts += u64::from(has_siblings));
         entries.truncate(count);
         Ok(entries)
     }
@@ -127,6 +133,7 @@ impl Watch {
             Ok(other) => (self.prefix.as_str(), format!("{other:?}")),
             Err(error) => (self.prefix.as_str(), format!("{:?}", error.kind())),
         };
+        history.coverage.resets += u64::from(matches!(next, Ok(Change::Reset)));
         history.last_paths = vec![path.to_owned()];
         let (now, text) = (node.shared.executor.now(), format!("watch event: {text}"));
         history.add(now, &[node.id], vec![path.to_owned()], text);
@@ -154,6 +161,11 @@ impl Watch {
             if is_member && is_repeat(&mut self.resume, &update) {
                 continue;
             }
+            if let Some(change) = &update.change
+                && self.falls_behind(change).await
+            {
+                break;
+            }
             match update.change {
                 Some(WatchChange::Put(put)) => {
                     if let Some(entry) = self.entry(put, update.expiry).await? {
@@ -168,6 +180,23 @@ impl Watch {
         }
         *self = Self::open(self.node.clone(), self.prefix.clone()).await?;
         Ok(Change::Reset)
+    }
+
+    /// Returns whether a trap has made the watch miss this change and the following ones.
+    async fn falls_behind(&self, change: &WatchChange) -> bool {
+        let (shared, is_delete) = (&self.node.shared, matches!(change, WatchChange::Deleted(_)));
+        let Some(end) = shared
+            .traps
+            .borrow_mut()
+            .lag(shared.executor.now(), is_delete)
+        else {
+            return false;
+        };
+        shared
+            .executor
+            .until(|it| (it.healed || it.now >= end).then_some(()))
+            .await;
+        true
     }
 
     /// Returns whether a holder continues from the watch's position.

@@ -1,6 +1,7 @@
 //! One run of a test: builds the cluster, executes the test, and catches how it ends.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Once;
 use std::time::Duration;
@@ -13,8 +14,8 @@ use kvdb_proto::expiry::CleanupOptions;
 
 use super::cluster::Shared;
 use super::executor::{Executor, Halt};
-use super::faults::{Strike, inject};
-use super::history::{History, Recorder, seconds};
+use super::faults::{Strike, arm, inject};
+use super::history::{History, MAX_WHOLE_BYTES, Recorder, seconds};
 use super::{Cluster, Result, Simulation};
 use crate::random::Random;
 use crate::scenario::{Faults, FleetSpec, Scenario, Upkeep, Workload};
@@ -32,7 +33,7 @@ const FOREIGN: &str = "the application waits for something that the simulation d
 /// Why a run failed.
 #[derive(Debug, Clone)]
 pub(super) struct Cause {
-    /// Equal for two runs that fail in the same way: the place of a panic, or else the class of the failure.
+    /// Equal for two runs that fail in the same way: the place of a panic, the wording of an error, or else the class of the failure.
     pub(super) identity: String,
     pub(super) message: String,
 }
@@ -41,6 +42,8 @@ pub(super) struct Run {
     pub(super) cause: Option<Cause>,
     pub(super) history: History,
     pub(super) trace: TraceHash,
+    /// The positions of the faults that had no effect.
+    pub(super) unused: BTreeSet<usize>,
 }
 
 thread_local! {
@@ -113,6 +116,8 @@ fn cluster(simulation: &Simulation, seed: u64) -> Cluster {
     Cluster(Rc::new(Shared {
         executor: Executor::new(world),
         history,
+        traps: RefCell::default(),
+        cuts: RefCell::default(),
         name,
         database,
         writable: simulation
@@ -142,10 +147,17 @@ impl Run {
     ) -> Self {
         let cluster = cluster(simulation, seed);
         let (executor, history) = (&cluster.0.executor, &cluster.0.history);
+        if simulation.selected().is_some() {
+            history.borrow_mut().whole_bytes = MAX_WHOLE_BYTES;
+        }
         let main = async {
             cluster.form(&grant(simulation, &cluster.0.name)).await?;
             history.borrow_mut().start = Some(executor.now());
             (executor.time_limit).set(executor.now() + simulation.time_limit);
+            cluster
+                .0
+                .traps
+                .replace(arm(&strikes, executor.now(), simulation.fault_time));
             let target = cluster.clone();
             executor.spawn(async move {
                 inject(&target, &strikes).await;
@@ -166,6 +178,7 @@ impl Run {
             cause,
             history: history.take(),
             trace: executor.world(|it| it.trace()),
+            unused: cluster.0.traps.borrow().unused(),
         }
     }
 
@@ -191,8 +204,23 @@ impl Run {
     }
 }
 
+/// The plain words of a message. Its numbers, keys and quoted values change as faults are removed.
+fn wording(message: &str) -> BTreeSet<&str> {
+    let words = message
+        .split('"')
+        .step_by(2)
+        .flat_map(str::split_whitespace);
+    let words = words.map(|it| it.trim_end_matches([',', '.', ':', ';']));
+    words
+        .filter(|it| !it.is_empty() && it.chars().all(char::is_alphabetic))
+        .collect()
+}
+
 fn halted(halt: Halt, limit: Time) -> Cause {
-    let identity = format!("{:?}", std::mem::discriminant(&halt));
+    let identity = match &halt {
+        Halt::Error(message) => format!("{:?}", wording(message)),
+        other => format!("{:?}", std::mem::discriminant(other)),
+    };
     let message = match halt {
         Halt::Error(message) => message,
         Halt::Foreign => FOREIGN.to_owned(),

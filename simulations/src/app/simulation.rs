@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use crdt::Prefix;
 
-use super::faults::{self, CLASSES, Strike};
+use super::coverage::Coverage;
+use super::faults::{self, Strike};
 use super::report::Replay;
 use super::run::Run;
 use super::{Cluster, Failure, Fault, Result};
@@ -30,7 +31,7 @@ pub struct Simulation {
     pub(super) writable: Vec<Prefix>,
     pub(super) add_only: Vec<Prefix>,
     faults: Vec<Fault>,
-    fault_time: Time,
+    pub(super) fault_time: Time,
     pub(super) time_limit: Time,
     seeds: u64,
     replay: Option<Replay>,
@@ -57,7 +58,7 @@ impl Simulation {
             replicas: 0,
             writable: Vec::new(),
             add_only: Vec::new(),
-            faults: CLASSES.map(|it| it.0).into(),
+            faults: Fault::ALL.into(),
             fault_time: Time::secs(30),
             time_limit: Time::secs(600),
             seeds: 20,
@@ -96,7 +97,8 @@ impl Simulation {
         Self { faults, ..self }
     }
 
-    /// Sets the virtual time from the start of the test until the last random fault has ended; 30 s by default.
+    /// Sets the virtual time from the start of the test until the last random fault has ended; 30 s by default. Only a pause
+    /// that outlasts a lease can end later.
     pub fn fault_time(self, duration: Duration) -> Self {
         let fault_time = Time::from_duration(duration);
         Self { fault_time, ..self }
@@ -114,14 +116,15 @@ impl Simulation {
     }
 
     /// Selects one seed, such as `7`. With the list of faults from a [`Failure`], such as `7/0,3`, the test runs exactly once, and
-    /// a failure shows all lines of its keys.
+    /// a failure shows all lines of its keys. Either form shows whole values.
     pub fn replay(self, seed: &str) -> Self {
         let replay = Some(parsed("seed", seed));
         Self { replay, ..self }
     }
 
     /// Calls the test with a new cluster for each seed, and panics with the report of the first failure. The cluster has formed by
-    /// then, and its database is empty. The test must keep no state from one call to the next.
+    /// then, and its database is empty. The test must keep no state from one call to the next. If all seeds pass, one line
+    /// on standard error counts the calls, errors and faults that the application met.
     #[track_caller]
     pub fn run(&self, test: impl AsyncFn(Cluster) -> Result) {
         if let Err(failure) = self.try_run(test) {
@@ -136,20 +139,25 @@ impl Simulation {
     pub fn try_run(&self, test: impl AsyncFn(Cluster) -> Result) -> Result<(), Failure> {
         let seeds = variable("SIM_SEEDS").unwrap_or(self.seeds);
         self.validate(seeds);
-        let seeds = match variable("SIM_SEED").or_else(|| self.replay.clone()) {
+        let seeds = match self.selected() {
             Some(replay) if replay.faults.is_some() => {
                 let (strikes, drawn) = self.strikes(&replay);
                 let run = Run::of(self, (replay.seed, strikes.clone()), &test, false);
+                if run.cause.is_none() {
+                    run.history.coverage.print(1);
+                }
                 return Failure::of(&replay, (&strikes, drawn), &run, usize::MAX)
                     .map_or(Ok(()), Err);
             }
             Some(replay) => replay.seed..=replay.seed,
             None => 0..=seeds - 1,
         };
-        let mut passed = Vec::new();
+        let (mut passed, mut coverage) = (Vec::new(), Coverage::default());
+        let count = seeds.end() - seeds.start() + 1;
         for seed in seeds {
             let whole = Replay { seed, faults: None };
             let run = self.run_once(&whole, &test);
+            coverage.include(&run.history.coverage);
             if run.cause.is_some() {
                 self.check_replay(&whole, &run, &test)?;
                 return self.explain(whole, run, &test).map_or(Ok(()), Err);
@@ -158,7 +166,13 @@ impl Simulation {
             }
         }
         // Replaying last gives the real clock the most time to change.
-        (passed.iter()).try_for_each(|(whole, run)| self.check_replay(whole, run, &test))
+        (passed.iter()).try_for_each(|(whole, run)| self.check_replay(whole, run, &test))?;
+        coverage.print(count);
+        Ok(())
+    }
+
+    pub(super) fn selected(&self) -> Option<Replay> {
+        variable("SIM_SEED").or_else(|| self.replay.clone())
     }
 
     pub(super) fn size(&self) -> usize {
@@ -221,6 +235,7 @@ impl Simulation {
     ) -> Option<Failure> {
         let with = |faults: Option<Vec<usize>>| Replay { seed, faults };
         let (drawn, mut tries) = (self.strikes(&with(None)).1, MAX_SHRINK_RUNS);
+        let used = (0..drawn).filter(|it| !run.unused.contains(it)).collect();
         let mut fails = |kept: &[usize]| {
             let smaller = self.run_once(&with(Some(kept.to_vec())), test);
             let is_same = smaller.identity() == run.identity();
@@ -232,7 +247,7 @@ impl Simulation {
         let kept = if drawn == 0 || fails(&[]) {
             Vec::new()
         } else {
-            shrink((0..drawn).collect(), &mut tries, fails)
+            shrink(used, &mut tries, fails)
         };
         let replay = with(Some(kept));
         let strikes = self.strikes(&replay).0;

@@ -12,6 +12,8 @@ use hoarder_proto::wire::{Answer, Code, Refusal, decode_outcomes};
 use kvdb_proto::internal::needs_time;
 use kvdb_proto::replication::internal::confirming;
 
+use super::faults::cut_off;
+use super::node::Label;
 use super::{Db as _, DbError, Durability, ErrorKind, Node, Written};
 use crate::observe::NodeId;
 use crate::time::Time;
@@ -19,6 +21,8 @@ use crate::world::World;
 
 /// How long an edge replica waits to learn the time.
 const TIME_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a write waits after it has lost its connection, or if its node knows that it is cut off.
+const EARLY_FAILURE: Duration = Duration::from_millis(250);
 
 /// A write that may exist.
 #[derive(Debug, thiserror::Error)]
@@ -104,19 +108,16 @@ impl Node {
         let paths = write.ops.iter().map(|op| op.key.to_string()).collect();
         let ops = self.shared.history.borrow_mut().ops(&write.ops);
         let text = format!("{}{ops}", if is_retry { "retry: " } else { "" });
-        let attempt = async {
-            if self.is_member() {
-                self.write_in_fleet(&write, durability, is_retry).await
-            } else {
-                self.write_locally(write.clone(), durability).await
-            }
+        let attempt = self.attempt(&write, is_retry);
+        let label = Label {
+            paths,
+            text,
+            is_read: false,
         };
-        let label = (paths, text, ErrorKind::MaybeWritten);
         let result = self.call(label, attempt, |history, written: &Written| {
             written.dot.map_or("no change".into(), |it| history.dot(it))
         });
-        let result = result.await;
-        result.map_err(|error| {
+        let result = result.await.map_err(|error| {
             let message = match error.kind() {
                 ErrorKind::MaybeWritten if write.request.is_some() => error.to_string(),
                 kind if !is_retry || kind == ErrorKind::ConditionFailed => return error,
@@ -129,7 +130,40 @@ impl Node {
                 deadline,
             };
             DbError::new(ErrorKind::MaybeWritten, unsettled)
+        });
+        result.inspect_err(|error| {
+            let is_unsettled = is_retry && error.kind() == ErrorKind::MaybeWritten;
+            self.count(|it| it.unsettled_retries += u64::from(is_unsettled));
+            self.count(|it| it.failed(error.kind()));
         })
+    }
+
+    /// One attempt, under the traps that it triggers.
+    async fn attempt(&self, write: &Write, is_retry: bool) -> Result<Written, DbError> {
+        let (traps, now) = (&self.shared.traps, self.shared.executor.now());
+        let (durability, is_member) = (self.durability, self.is_member());
+        let waits = durability.map_or(is_member, |it| it.needed() > 1) && self.cluster().size() > 1;
+        if waits && let Some(cut) = traps.borrow_mut().cut(now, self.id) {
+            cut_off(&self.cluster(), self.id, cut);
+        }
+        let can_time_out = self.deadline != DEFAULT_DEADLINE
+            || (waits && !matches!(durability, Some(Durability::Prefer(_))));
+        let request = write.request.filter(|_| can_time_out);
+        let loss = request.and_then(|it| traps.borrow_mut().loss(now, it));
+        let result = match loss {
+            Some(loss) if !loss.is_applied => Err(unknown()),
+            _ if is_member => self.write_in_fleet(write, durability, is_retry).await,
+            _ => self.write_locally(write.clone(), durability).await,
+        };
+        if result.is_ok() {
+            let (now, wall) = self.world(|it| (it.now, it.view().wall(self.id, it.now)));
+            traps.borrow_mut().wrote(now, wall, self.id, write);
+        }
+        if loss.is_none() || matches!(&result, Err(error) if error.kind() == ErrorKind::Invalid) {
+            return result;
+        }
+        self.sleep(EARLY_FAILURE.min(self.time_left(now))).await;
+        Err(unknown())
     }
 
     async fn write_in_fleet(
@@ -231,7 +265,12 @@ impl Node {
             );
             (holders.len() >= durability.needed().into()).then_some(())
         });
-        match (self.timeout(self.time_left(began), held).await, durability) {
+        let mut left = self.time_left(began);
+        let early = executor.now() + Time::from_duration(EARLY_FAILURE);
+        if self.shared.traps.borrow().is_cut_noticed(early, self.id) {
+            left = left.min(EARLY_FAILURE);
+        }
+        match (self.timeout(left, held).await, durability) {
             (None, Durability::Require(_)) => Err(unconfirmed()),
             _ => Ok(written),
         }

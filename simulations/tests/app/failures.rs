@@ -85,6 +85,65 @@ fn a_long_history_is_cut_and_follows_the_keys_that_the_message_names() {
 }
 
 #[test]
+fn a_replay_shows_whole_values_and_lists() {
+    let test = async |cluster: Cluster| {
+        for number in 0..7 {
+            cluster
+                .node(0)
+                .put(&format!("/a/{number}"), format!("{:100}end", ""))
+                .await?;
+        }
+        cluster.node(0).list("/a").await?;
+        Err("wrong".into())
+    };
+    let failure = failure(test);
+    assert_has(&failure, &["…", "and 2 more"]);
+    let replay = scripted(Simulation::peers(2)).replay(failure.replay());
+    let whole = replay.try_run(test).unwrap_err().to_string();
+    assert!(
+        whole.contains(" end\" #7") && !whole.contains('…') && !whole.contains("more"),
+        "{whole}"
+    );
+}
+
+#[test]
+fn shrinking_does_not_end_at_another_error() {
+    let failure = Simulation::peers(1)
+        .faults(&[Fault::Clock])
+        .fault_time(200 * SECOND)
+        .try_run(async |cluster| {
+            let node = cluster.node(0);
+            for second in 0..200 {
+                let expected = node.now() + SECOND;
+                cluster.sleep(SECOND).await;
+                if node.now() != expected {
+                    return Err(format!("the clock stepped after {second} s").into());
+                }
+            }
+            Err("nothing happened".into())
+        });
+    assert_has(
+        &failure.unwrap_err(),
+        &["the clock stepped", "it needs 1 of"],
+    );
+}
+
+#[test]
+fn a_passing_test_prints_what_it_covered() {
+    let test = "app::a_deadline_ends_a_write_and_its_retry_by_the_true_clock";
+    let mut command = std::process::Command::new(std::env::current_exe().unwrap());
+    let output = command
+        .args(["--exact", test])
+        .env_remove("SIM_SEEDS")
+        .output()
+        .unwrap();
+    let printed = String::from_utf8(output.stderr).unwrap();
+    let expected =
+        "passed 1 seed: 2 writes, 0 reads (0 with siblings), 2 MaybeWritten (1 on a retry)";
+    assert!(printed.contains(expected), "{printed}");
+}
+
+#[test]
 fn errors_and_panics_of_tasks_name_their_node() {
     let error = failure(async |cluster| {
         cluster.node(1).spawn(async { Err("broken".into()) });

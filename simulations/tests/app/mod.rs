@@ -1,5 +1,6 @@
 //! Applications in the simulator.
 
+mod bugs;
 mod calls;
 mod failures;
 mod first;
@@ -11,7 +12,9 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::{join, try_join};
-use simulations::app::{self as api, Change, Db, Durability, ErrorKind, Node, Op, Simulation};
+use simulations::app::{
+    self as api, Change, Db, DbError, Durability, ErrorKind, Node, Op, Simulation, Written,
+};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -97,6 +100,7 @@ fn an_edge_replica_keeps_to_its_grant_while_offline() {
         till.put("/sales/1", "tea").await?;
         for refused in [
             till.put("/prices/tea", "0").await,
+            till.add("/sales/count", 1).await,
             till.delete("/sales/1").await,
         ] {
             assert_eq!(refused.unwrap_err().kind(), ErrorKind::Invalid);
@@ -141,6 +145,73 @@ fn a_crash_ends_tasks_and_restarts_the_application_and_a_pause_delays_them() {
         assert_eq!(join(app, script).await.0?, 2);
         Ok(())
     });
+}
+
+#[test]
+fn a_wiped_member_serves_reads_once_its_restart_returns() {
+    scripted(Simulation::fleet(3)).run(async |cluster| {
+        cluster.node(0).put("/k", "kept").await?;
+        cluster.wipe(0);
+        cluster.restart(0).await;
+        assert_eq!(cluster.node(0).get("/k").await?.unwrap().value, "kept");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_deadline_ends_a_write_and_its_retry_by_the_true_clock() {
+    scripted(Simulation::peers(2)).run(async |cluster| {
+        let (node, began) = (cluster.node(0), cluster.now());
+        cluster.cut(&[0], &[1]);
+        cluster.step_clock(0, 60_000);
+        let db = node
+            .with_durability(Durability::Require(2))
+            .with_deadline(SECOND);
+        let error = db.put("/k", "").await.unwrap_err();
+        assert_eq!(
+            node.retry(&error).await.unwrap_err().kind(),
+            ErrorKind::MaybeWritten
+        );
+        assert_eq!(cluster.now().duration_since(began)?.as_secs(), 2);
+        Ok(())
+    });
+}
+
+/// Retries a write until its outcome is known.
+async fn settled(db: &impl Db, mut result: Result<Written, DbError>) -> Result<Written, DbError> {
+    while let Err(error) = &result
+        && error.kind() == ErrorKind::MaybeWritten
+    {
+        db.sleep(SECOND / 10).await;
+        result = db.retry(error).await;
+    }
+    result
+}
+
+#[test]
+fn adds_count_once_under_random_faults() {
+    for simulation in [Simulation::peers(3), Simulation::fleet(3).replicas(1)] {
+        simulation.seeds(3).run(async |cluster| {
+            let (done, not_failed) = (Cell::new(0), Cell::new(0));
+            let adding = cluster.run_on_all(async |node| {
+                let db = node.with_deadline(3 * SECOND);
+                for _ in 0..5 {
+                    node.sleep_up_to(3 * SECOND).await;
+                    not_failed.set(not_failed.get() + 1);
+                    match settled(&db, db.add("/n", 1).await).await {
+                        Ok(_) => done.set(done.get() + 1),
+                        Err(_) => not_failed.set(not_failed.get() - 1),
+                    }
+                }
+                Ok(())
+            });
+            adding.await?;
+            cluster.settle().await?;
+            let count = cluster.node(0).counter("/n").await?;
+            assert!((done.get()..=not_failed.get()).contains(&count), "{count}");
+            Ok(())
+        });
+    }
 }
 
 /// Adds one, exactly once if it returns.
