@@ -1,5 +1,8 @@
 //! The application API in each mode, and the examples.
 
+#[path = "../../examples/shopping/main.rs"]
+#[expect(unreachable_pub, reason = "the example's `main`")]
+mod shopping;
 #[path = "../../examples/tickets.rs"]
 #[expect(dead_code, reason = "the example's `main`")]
 mod tickets;
@@ -212,6 +215,11 @@ async fn new_database_counts_every_member_that_has_opened() {
     for member in members {
         member.close().await.unwrap();
     }
+}
+
+#[test]
+fn shopping_example_resolves_its_conflict() {
+    shopping::main().unwrap();
 }
 
 #[test]

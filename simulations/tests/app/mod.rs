@@ -4,6 +4,8 @@ mod bugs;
 mod calls;
 mod failures;
 mod first;
+#[path = "../../../hoarder/examples/shopping/test.rs"]
+mod shopping;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
