@@ -727,6 +727,20 @@ impl Group {
         plan
     }
 
+    /// After [`Self::observe`], neither that nor [`Self::rollback`] depends on the copy while it has only these blocks. They
+    /// include the future blocks of the unrestricted writers, so an ordinary write costs the group nothing.
+    pub fn routine_blocks(&self, copy: &LocalCopy) -> VersionVector {
+        let has_target = *self.target() != VersionVector::default();
+        let last = |(id, seq)| (id, if has_target { seq } else { u64::MAX });
+        let all = copy.merged.iter().map(last).collect();
+        let mut routine = copy.counted(&all, &block_rules(self.roster()));
+        // These nodes undo nothing.
+        if self.is_writer() || self.right() == Right::Removed {
+            routine.merge(&copy.merged);
+        }
+        routine
+    }
+
     /// The rollback has succeeded or failed.
     pub fn end_rollback(&mut self) {
         self.rollback = RollbackState::Idle;

@@ -164,6 +164,7 @@ impl World {
         let result = call(group, &mut host);
         if let Some(group) = group {
             group.observe(ACTIVE, &host);
+            assert_routine_blocks_change_nothing(group, &mut host);
             for (id, _) in copy
                 .merged
                 .beyond(&self.accepted)
@@ -852,4 +853,23 @@ fn ticket_and_record_keep_their_bytes() {
     let messages = [shorten(&messages[0], 1), shorten(&messages[1], 2)];
     assert!(messages.iter().all(|it| read_any(it) == 1));
     assert_pinned(&messages, "d454027fb595fa94");
+}
+
+fn assert_routine_blocks_change_nothing(group: &Group, host: &mut Host<'_>) {
+    let mut copy = host.copy.unwrap().clone();
+    let routine = group.routine_blocks(&copy);
+    if !routine.dominates(&copy.merged) {
+        return;
+    }
+    copy.merged = routine;
+    let (mut later, verifier) = (group.clone(), &mut *host.verifier);
+    later.observe(
+        ACTIVE,
+        &Host {
+            copy: Some(&copy),
+            verifier,
+            ..*host
+        },
+    );
+    assert_eq!(later.record, group.record);
 }
