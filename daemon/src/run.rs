@@ -215,6 +215,7 @@ impl Daemon {
     /// # Errors
     /// If the configuration turns TLS on or off. Nothing is changed then.
     pub fn reload(&self, config: &DaemonConfig) -> Result<(), String> {
+        kvdb::internal::note_activity();
         self.server.reload(config)
     }
 

@@ -32,6 +32,7 @@ pub mod engine;
 #[doc(hidden)]
 pub mod error;
 mod fs;
+mod idle;
 mod maintenance;
 #[doc(hidden)]
 pub mod options;
@@ -78,6 +79,7 @@ pub mod internal {
     pub use crate::api::watch::{QuorumCheck, ServedWatch};
     pub use crate::batch::internal::{batch_of, durability_of, ops_mut, write_of};
     pub use crate::clock::node::Clock;
+    pub use crate::idle::{note_activity, pause as idle_pause};
     pub use crate::maintenance::backup::restore::restore_while;
     pub use crate::shards::{IndexedDirectory, indexed_directories};
     pub use crate::transport::{

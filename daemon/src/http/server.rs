@@ -140,6 +140,7 @@ async fn accept(
                 Ok::<_, io::Error>((shared.slot().await, stream, client))
             } => accepted,
         };
+        kvdb::internal::note_activity();
         match accepted {
             Ok((slot, stream, client)) => {
                 // Responses are written whole, so Nagle's algorithm would only delay them.

@@ -74,6 +74,8 @@ pub(super) async fn renew(config: watch::Sender<TlsConfig>, service: &Service) -
             defect: current.chain.defect(),
             refusal: refusal.clone(),
         };
+        // No event announces a renewal or an expiry.
+        kvdb::internal::note_activity();
         sleep(MONITOR_INTERVAL).await;
         let (files, loaded) = {
             let current = config.borrow();

@@ -99,6 +99,7 @@ async fn accept(
                 continue;
             }
         };
+        kvdb::internal::note_activity();
         // The semaphores are never closed.
         let seat = Arc::clone(&lobby).acquire_owned().await;
         let slot = Arc::clone(&slots).acquire_owned().await;

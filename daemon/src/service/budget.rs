@@ -306,6 +306,7 @@ impl Charge {
     }
 
     fn resize(&mut self, amount: usize) -> bool {
+        kvdb::internal::note_activity();
         let budget = &self.caller.unauthenticated().budget;
         let capacity = budget.capacity(self.resource);
         let amount = match self.resource {

@@ -9,7 +9,7 @@ use hoarder::group::{
     GroupError, Groups, Link, ShareOptions, SubscribeOptions, Subscriber, Subscription,
     SubscriptionState,
 };
-use hoarder::internal::{Subscribed, confirmed_status};
+use hoarder::internal::{Subscribed, confirmed_status, obstacles};
 use kvdb::{DatabaseName, PeerId};
 use kvdb_client::api;
 
@@ -340,14 +340,13 @@ pub(super) async fn not_caught_up(service: &Service) -> BTreeMap<String, Vec<Str
 /// One finding for each reason, about the first database with that obstacle.
 pub(super) async fn findings(service: &Service) -> Vec<Finding> {
     let mut findings = BTreeMap::new();
-    // The store reports an unavailable copy itself, with the cause.
-    let available = subscriptions(service)
-        .await
-        .into_iter()
-        .filter(|it| it.state != SubscriptionState::Unavailable);
-    for obstacle in available.filter_map(|it| it.obstacle) {
-        findings.entry(obstacle.reason).or_insert(obstacle.message);
+    if let Ok(groups) = service.kvdb.groups() {
+        for obstacle in obstacles(groups).await {
+            findings.entry(obstacle.reason).or_insert(obstacle.message);
+        }
     }
+    // The store reports an unavailable copy itself, with the cause.
+    findings.remove(&kvdb::health::Reason::DatabaseUnavailable);
     findings.into_iter().collect()
 }
 

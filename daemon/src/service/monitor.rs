@@ -48,7 +48,7 @@ async fn report(service: &Service) -> Infallible {
         ];
         let findings = findings.into_iter().flatten().chain(obstacles.clone());
         service.node.set_findings(findings.collect());
-        tokio::time::sleep(MONITOR_INTERVAL).await;
+        kvdb::internal::idle_pause(MONITOR_INTERVAL).await;
     }
 }
 

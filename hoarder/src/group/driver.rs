@@ -327,7 +327,7 @@ impl Driver {
         }
         if let Some((before, after)) = changes {
             log_changes(name, &before, &after);
-            self.is_changed.store(true, SeqCst);
+            self.mark_changed();
             if before.is_empty() {
                 self.wake.notify_one();
             }
@@ -379,8 +379,14 @@ impl Driver {
         applied.kept = wanted;
     }
 
-    pub(super) fn hurry(&self) {
+    /// Makes the next tick look for due requests.
+    pub(super) fn mark_changed(&self) {
         self.is_changed.store(true, SeqCst);
+        kvdb::internal::note_activity();
+    }
+
+    pub(super) fn hurry(&self) {
+        self.mark_changed();
         self.wake.notify_one();
     }
 

@@ -1,6 +1,5 @@
 //! Carries the groups' requests and responses.
 
-use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -95,7 +94,7 @@ async fn respond(
         Response::Admitted(..) => driver.hurry(),
         // The peer's stream waits for this node's own call.
         Response::Equal if is_due => driver.hurry(),
-        Response::Roster(_) | Response::Removed(..) => driver.is_changed.store(true, SeqCst),
+        Response::Roster(_) | Response::Removed(..) => driver.mark_changed(),
         _ => {}
     }
     Some(response)

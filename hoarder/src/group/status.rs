@@ -145,6 +145,16 @@ impl Subscription {
     }
 }
 
+/// The obstacles of all subscriptions. Unlike [`Groups::status`], it does not compare the roster for each subscriber.
+pub async fn obstacles(groups: &Groups) -> Vec<Obstacle> {
+    let mut all = Vec::new();
+    for name in groups.names().await {
+        let found = groups.0.inspect(&name, |view| obstacle(view, &name)).await;
+        all.extend(found.ok().flatten());
+    }
+    all
+}
+
 /// As [`Groups::status`], but it asks the peers before it reports that the node has caught up, so that covers their earlier writes.
 ///
 /// # Errors

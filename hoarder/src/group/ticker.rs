@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use crdt::VersionVector;
 use hoarder_proto::internal::group::{Group, GroupError, Rollback};
-use kvdb::internal::Sharing;
+use kvdb::internal::{Sharing, idle_pause, note_activity};
 use kvdb::{DatabaseId, DatabaseName, Multiaddr, PeerId};
 use kvdb_proto::internal::StreamNumber;
 use kvdb_proto::replication::internal::PeerConnection;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::driver::Driver;
 use super::messages::exchange;
@@ -21,7 +21,7 @@ use super::state::failed;
 use crate::driver::now;
 use crate::salvage::SalvageFile;
 
-/// Between looks at the node. It also gathers the changes that a node forwards.
+/// Between looks at an active node. It also gathers the changes that a node forwards.
 const TICK: Duration = Duration::from_millis(500);
 /// After a failed exchange.
 const BACKOFF: Duration = Duration::from_secs(3);
@@ -38,7 +38,6 @@ struct GroupSummary {
     name: DatabaseName,
     id: DatabaseId,
     is_subscribed: bool,
-    is_writer: bool,
 }
 
 impl GroupSummary {
@@ -47,7 +46,6 @@ impl GroupSummary {
             name: group.database().0.clone(),
             id: group.database_id(),
             is_subscribed: group.is_subscribed(),
-            is_writer: group.is_writer(),
         }
     }
 }
@@ -58,8 +56,8 @@ pub(super) struct Ticker {
     /// The node at the last tick.
     connections: BTreeMap<PeerId, PeerConnection>,
     addresses: Vec<Multiaddr>,
-    /// The blocks of each copy at the last tick, if it was open.
-    blocks: BTreeMap<DatabaseName, Option<VersionVector>>,
+    /// See [`Group::routine_blocks`]. `None` if the copy was not open.
+    routine: BTreeMap<DatabaseName, Option<VersionVector>>,
 }
 
 impl Drop for Ticker {
@@ -75,7 +73,7 @@ impl Ticker {
             jobs: BTreeMap::new(),
             connections: BTreeMap::new(),
             addresses: Vec::new(),
-            blocks: BTreeMap::new(),
+            routine: BTreeMap::new(),
         }
     }
 
@@ -83,8 +81,10 @@ impl Ticker {
         while let Some(driver) = driver.upgrade() {
             let has_groups = self.tick(&driver).await;
             drop(driver);
-            let pause = if has_groups { TICK } else { Duration::MAX };
-            drop(timeout(pause, wake.notified()).await);
+            tokio::select! {
+                () = idle_pause(TICK), if has_groups => {}
+                () = wake.notified() => {}
+            }
         }
     }
 
@@ -100,28 +100,40 @@ impl Ticker {
             || running != self.jobs.len()
             || connections != self.connections
             || addresses != self.addresses;
+        // A peer that has just left was connected until now, however long ago the last tick was.
+        let seen: Vec<_> = self
+            .connections
+            .keys()
+            .chain(connections.keys())
+            .copied()
+            .collect();
+        driver.note_seen(seen.into_iter()).await;
         (self.connections, self.addresses) = (connections, addresses);
-        driver.note_seen(self.connections.keys().copied()).await;
         let groups = driver.map_groups(GroupSummary::of).await;
         for GroupSummary {
             name,
             id,
             is_subscribed,
-            is_writer,
         } in &groups
         {
-            let is_due = may_call
-                || (*is_subscribed && (!is_writer || self.has_advanced(driver, name).await));
+            let is_due = may_call || (*is_subscribed && !self.is_settled(driver, name).await);
+            if is_due || !self.jobs.is_empty() {
+                note_activity();
+            }
             if is_due && self.observe(driver, name, *id, may_call).await.is_err() {
-                driver.is_changed.store(true, SeqCst);
+                driver.mark_changed();
             }
         }
         !groups.is_empty()
     }
 
-    async fn has_advanced(&mut self, driver: &Driver, name: &DatabaseName) -> bool {
-        let blocks = driver.copies.open(name).await.ok().map(|it| it.merged());
-        self.blocks.insert(name.clone(), blocks.clone()) != Some(blocks)
+    /// Whether the group need not see the copy again.
+    async fn is_settled(&self, driver: &Driver, name: &DatabaseName) -> bool {
+        match (driver.copies.open(name).await, self.routine.get(name)) {
+            (Ok(copy), Some(Some(routine))) => routine.dominates(&copy.merged()),
+            (Err(_), Some(None)) => true,
+            _ => false,
+        }
     }
 
     async fn observe(
@@ -136,9 +148,11 @@ impl Ticker {
             group.observe(presence, host);
             let mut due = host.peers.connections.clone();
             due.retain(|peer, _| may_call && group.request(peer).is_some());
-            Ok((due, group.rollback(host, now)))
+            let routine = host.copy.map(|it| group.routine_blocks(it));
+            Ok((due, routine, group.rollback(host, now)))
         });
-        let (due, rollback) = observed.await?;
+        let (due, routine, rollback) = observed.await?;
+        self.routine.insert(name.clone(), routine);
         for (peer, connection) in due {
             let calls = exchange(Arc::clone(driver), name.clone(), peer);
             let job = async {

@@ -8,8 +8,8 @@ use crate::shards::DiskStats;
 
 impl Node {
     /// Whether this node replicates as it should, why not, and its lag with each peer. On a fleet
-    /// member, this includes membership and quorums. Returns the latest sample, which is normally
-    /// at most a second old.
+    /// member, this includes membership and quorums. Returns the latest sample, which normally
+    /// shows a change within two seconds.
     ///
     /// ```no_run
     /// # fn show(node: &kvdb::Node) {
@@ -19,7 +19,7 @@ impl Node {
     /// # }
     /// ```
     pub fn health(&self) -> Health {
-        self.inner().health.latest.borrow().clone()
+        self.inner().health.latest.borrow().current()
     }
 
     /// The disk of each data directory that could be opened, in the order of
@@ -31,7 +31,11 @@ impl Node {
     /// Replaces the problems that the program around the node adds to [`Self::health`].
     #[doc(hidden)]
     pub fn set_findings(&self, findings: Vec<(Reason, String)>) {
-        self.inner().health.application.send_replace(findings);
+        let current = &self.inner().health.application;
+        if *current.borrow() != findings {
+            current.send_replace(findings);
+            crate::idle::note_activity();
+        }
     }
 
     /// A node without access that has connected recently.

@@ -203,6 +203,11 @@ impl Node {
             .await
             .map_err(|error| OpenError::Thread(error.into()))??;
         let (shards, peer_id) = (Arc::new(shards), keypair.public().to_peer_id());
+        let clocks = Arc::<Clocks>::default();
+        crate::idle::note_activity();
+        crate::maintenance::idle_watch::start(&shards, clocks.own.clone())
+            .inspect_err(|_| shards.stop())
+            .map_err(OpenError::Thread)?;
         let backend = EngineBackend::new(Arc::clone(&shards));
         let listeners = network.as_ref().map_or(0, |it| it.listeners().count());
         let start = |(net, first): (_, &Arc<Shard>)| {
@@ -218,7 +223,6 @@ impl Node {
             net.listening(listeners).await;
             restore_peers(net, &home).await?;
         }
-        let clocks = Arc::<Clocks>::default();
         clocks.own.inherit_offset(&home);
         for shard in shards.all() {
             shard.engine.use_clock(&clocks.own);

@@ -196,7 +196,7 @@ pub(crate) async fn run(clock: Clock) {
         } else {
             SAVED_AGE / 2
         };
-        tokio::time::sleep_until((began + pause).into()).await;
+        crate::idle::pause(pause.saturating_sub(began.elapsed())).await;
     }
 }
 

@@ -72,7 +72,12 @@ impl Cleanup {
                         let started = super::lifetimes::start(&self.shards, &self.clocks, database);
                         changed.extend(started.await.is_none().then_some(database));
                     }
-                    tokio::time::sleep(pause).await;
+                    if first.is_some_and(|it| Duration::from_millis(it) < soon + crate::idle::ROUND)
+                    {
+                        tokio::time::sleep(pause).await;
+                    } else {
+                        crate::idle::pause(pause).await;
+                    }
                 }
                 CleanupAction::Scan(scan) => {
                     let scanned = self.scan(scan).await;

@@ -190,11 +190,12 @@ impl Clocks {
                 } else if self.own.is_edge() || self.problem().is_none() {
                     (interval * 2).min(MAX_INTERVAL)
                 } else {
+                    crate::idle::note_activity();
                     (interval * 2).min(INTERVAL)
                 };
             }
             tokio::select! {
-                () = tokio::time::sleep(if is_doubted { URGENT_POLL } else { POLL }) => {}
+                () = crate::idle::pause(if is_doubted { URGENT_POLL } else { POLL }) => {}
                 () = self.role_changed.notified() => {}
             }
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use kvdb_proto::engine::history::HistoryOptions;
-use kvdb_proto::health::internal::GenerationCheck;
+use kvdb_proto::health::internal::{GenerationCheck, aged, is_settled};
 use kvdb_proto::health::{FleetSample, Health, Monitor, Reason, Sample, Subject, sample_interval};
 use kvdb_proto::limits::HEALTH_TIMEOUT;
 use libp2p::Multiaddr;
@@ -20,9 +20,25 @@ use crate::transport::NetHandle;
 /// The node's ends of the channels to its [`HealthTask`].
 #[derive(Debug)]
 pub(crate) struct HealthHandle {
-    pub(crate) latest: watch::Receiver<Health>,
+    pub(crate) latest: watch::Receiver<Report>,
     pub(crate) fleet: watch::Sender<Option<FleetSample>>,
     pub(crate) application: watch::Sender<Vec<(Reason, String)>>,
+}
+
+/// The result of a sample.
+#[derive(Debug, Default)]
+pub(crate) struct Report {
+    health: Health,
+    taken_at: Option<Instant>,
+}
+
+impl Report {
+    pub(crate) fn current(&self) -> Health {
+        aged(
+            self.health.clone(),
+            self.taken_at.map(|it| it.elapsed()).unwrap_or_default(),
+        )
+    }
 }
 
 /// The options that determine what is healthy.
@@ -65,7 +81,7 @@ pub(crate) struct HealthTask {
     monitor: Monitor,
     generations: GenerationCheck,
     started: Instant,
-    latest: watch::Sender<Health>,
+    latest: watch::Sender<Report>,
     fleet: watch::Receiver<Option<FleetSample>>,
     clocks: Arc<super::clocks::Clocks>,
     application: watch::Sender<Vec<(Reason, String)>>,
@@ -110,11 +126,18 @@ impl HealthTask {
             let sessions = self
                 .latest
                 .borrow()
+                .health
                 .peers
                 .iter()
                 .map(|peer| peer.databases)
                 .sum();
-            tokio::time::sleep(sample_interval(sessions)).await;
+            let interval = sample_interval(sessions);
+            if self.clocks.own.has_fleet()
+                || !is_settled(&self.monitor, &self.latest.borrow().health)
+            {
+                crate::idle::stay_active(interval);
+            }
+            crate::idle::pause(interval).await;
             self.update().await;
         }
     }
@@ -204,6 +227,9 @@ impl HealthTask {
             );
         }
         let health = self.monitor.update(sample, self.started.elapsed());
-        self.latest.send_replace(health);
+        self.latest.send_replace(Report {
+            health,
+            taken_at: Some(crate::clock::now()),
+        });
     }
 }

@@ -5,6 +5,7 @@ pub(crate) mod cleanup;
 pub(crate) mod clocks;
 pub(crate) mod compaction;
 pub(crate) mod health;
+pub(crate) mod idle_watch;
 mod lifetimes;
 pub(crate) mod peer_addresses;
 pub(crate) mod peer_progress;

@@ -72,7 +72,7 @@ pub(crate) async fn run(
         let mut sessions = Vec::new();
         tokio::select! {
             _ = new_peers.recv_many(&mut sessions, usize::MAX) => {}
-            () = tokio::time::sleep(KNOWN_INTERVAL) => {}
+            () = crate::idle::pause(KNOWN_INTERVAL) => {}
             () = net.ended() => return,
         }
         // With thousands of databases looking at all of them takes a while.

@@ -31,7 +31,7 @@ async fn repeat(
     job: fn(&RocksStore) -> Result<(), StoreError>,
 ) {
     loop {
-        tokio::time::sleep(interval).await;
+        crate::idle::pause(interval).await;
         for shard in shards.all().iter().map(Arc::clone) {
             let run = move || {
                 shard.read(|store| match store.failure() {

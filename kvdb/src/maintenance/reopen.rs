@@ -45,7 +45,7 @@ pub(crate) async fn run(
     let mut backoff = Backoff::new(HEAL_INTERVAL, MAX_HEAL_INTERVAL);
     let mut held = [0; kvdb_proto::limits::MAX_SHARDS];
     loop {
-        tokio::time::sleep(backoff.delay()).await;
+        crate::idle::pause(backoff.delay()).await;
         let mut ill = false;
         for (shard, held) in shards.all().iter().zip(&mut held) {
             if !needs_reopening(shard) {

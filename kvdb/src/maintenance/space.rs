@@ -6,13 +6,13 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use kvdb_proto::ReadError;
 use kvdb_proto::engine::internal::Level;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::blocking;
 use super::compaction::Compactor;
-use crate::clock;
 use crate::shards::{Shard, Shards};
 use crate::store::RocksStore;
+use crate::{clock, idle};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Time between passes while puts pass and little is written.
@@ -26,7 +26,10 @@ pub(crate) async fn run(shards: Arc<Shards>, compactor: Arc<Compactor>) {
         loop {
             // Directories may have been added.
             watched.extend(shards.all().iter().skip(watched.len()).map(watch));
-            drop(timeout(INTERVAL, watched.next()).await);
+            tokio::select! {
+                () = idle::pause(INTERVAL) => {}
+                _ = watched.next() => {}
+            }
         }
     };
     tokio::join!(watch_all, compactor.track_replication());
@@ -35,7 +38,7 @@ pub(crate) async fn run(shards: Arc<Shards>, compactor: Arc<Compactor>) {
 /// Other programs and compactions change the free space too.
 async fn measure(shard: &Arc<Shard>) {
     loop {
-        sleep(INTERVAL).await;
+        idle::pause(INTERVAL).await;
         let shard = Arc::clone(shard);
         let adapt = move || {
             shard.engine.gauge().measure_inodes();
@@ -52,7 +55,10 @@ async fn relieve(shard: &Arc<Shard>, compactor: &Compactor) {
     let gauge = shard.engine.gauge();
     let (mut last_pass, mut last_accepting) = (clock::now(), clock::now());
     loop {
-        let is_filling = timeout(INTERVAL, gauge.filling.notified()).await.is_ok();
+        let is_filling = tokio::select! {
+            () = gauge.filling.notified() => true,
+            () = idle::pause(INTERVAL) => false,
+        };
         let space = gauge.space();
         if space.level < Level::Full {
             last_accepting = clock::now();

@@ -22,7 +22,7 @@ const PAUSE_FACTOR: u32 = 50;
 pub(crate) async fn run(shards: Arc<Shards>, net: Option<NetHandle>, needed: usize) {
     let mut took = Duration::ZERO;
     loop {
-        tokio::time::sleep((PAUSE_FACTOR * took).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+        crate::idle::pause((PAUSE_FACTOR * took).clamp(MIN_PAUSE, MAX_PAUSE)).await;
         let began = clock::now();
         for id in shards.open_databases() {
             let Some(shard) = shards.of(&id) else {

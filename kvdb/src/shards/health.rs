@@ -125,12 +125,22 @@ impl Shards {
         exhausted
     }
 
-    /// Adds the open databases and the known faults. Never waits for a disk.
-    pub(crate) fn observe(&self, history: &HistoryOptions, sample: &mut Sample) {
-        self.observe_space(&mut sample.findings);
-        let without_inodes = self.observe_inodes(&mut sample.findings);
+    /// Measures the disks, and may wait for them.
+    pub(crate) fn has_disk_problem(&self) -> bool {
+        for shard in self.all() {
+            shard.engine.gauge().measure_inodes();
+            shard.engine.gauge().measure();
+        }
+        let mut findings = Findings::default();
+        self.observe_disks(&mut findings);
+        findings.count() > 0
+    }
+
+    fn observe_disks(&self, findings: &mut Findings) {
+        self.observe_space(findings);
+        let without_inodes = self.observe_inodes(findings);
         if let Some(cause) = self.not_added.lock().clone() {
-            sample.findings.add_node(Reason::DiskFault, cause);
+            findings.add_node(Reason::DiskFault, cause);
         }
         for status in self.status() {
             if without_inodes.contains(&status.directory.as_path()) {
@@ -154,23 +164,32 @@ impl Shards {
                 Some(format!("cannot {verb} {directory}: {}; {advice}", cause?))
             });
             if let Some(message) = message {
-                sample.findings.add(Reason::DiskFault, || {
+                findings.add(Reason::DiskFault, || {
                     (Subject::location(&directory), message)
                 });
             }
         }
         for shard in self.all() {
             let busy = shard.store.try_read(RocksStore::busy_for).flatten();
+            if busy.is_some() {
+                // The write may be the start of a stall.
+                crate::idle::note_activity();
+            }
             if let Some(busy) = busy.filter(|busy| *busy >= DISK_STALL_TIMEOUT) {
                 let (directory, seconds) = (shard.directory.display(), busy.as_secs());
                 let message = format!(
                     "a write to {directory} has not returned for {seconds} s; check the disk"
                 );
-                sample.findings.add(Reason::DiskStalled, || {
+                findings.add(Reason::DiskStalled, || {
                     (Subject::location(&directory), message)
                 });
             }
         }
+    }
+
+    /// Adds the open databases and the known faults. Never waits for a disk.
+    pub(crate) fn observe(&self, history: &HistoryOptions, sample: &mut Sample) {
+        self.observe_disks(&mut sample.findings);
         for id in self.open_databases() {
             let replica = self.of(&id).and_then(|shard| shard.engine.shared(&id));
             let Some(replica) = replica else { continue };

@@ -2,6 +2,7 @@
 //!
 //! It is a part of the [event loop](super::EventLoop), and never blocks. Log reads run on blocking threads.
 
+mod activity;
 mod catch_up;
 mod discovery;
 #[cfg(test)]
@@ -404,11 +405,13 @@ impl<B: Backend> Driver<B> {
         let longer = STATUS_PAUSE_PER_DATABASE * u32::try_from(databases).unwrap_or(u32::MAX);
         self.status_pause = (STATUS_PAUSE + longer).min(MAX_STATUS_PAUSE);
         let mut shared = self.shared.lock();
+        activity::note_peers(&shared.peers, &peers);
         shared.set_peers(peers, self.started + now);
         shared.paths = self.network.paths();
         shared.met = machine.sync_machine().met();
         let failures = machine.dial_failures();
-        shared.dial_failures = failures.chain(self.discovery.failures()).collect();
+        let failures = failures.chain(self.discovery.failures()).collect();
+        activity::set_status(&mut shared.dial_failures, failures);
         if std::mem::take(&mut self.identified) {
             shared.identified.notify_one();
         }
@@ -417,6 +420,7 @@ impl<B: Backend> Driver<B> {
     /// Runs the machine and executes its outputs.
     fn input(&mut self, input: Input<OwnedSemaphorePermit>) {
         if let Input::News(EngineEvent::Opened(database, _)) = &input {
+            crate::idle::note_activity();
             self.discover(DiscoveryEvent::Opened(*database));
         }
         let durable = input.tells_durable();
@@ -731,6 +735,7 @@ impl<B: Backend> Driver<B> {
     }
 
     fn stream_event(&mut self, peer: PeerId, epoch: u64, report: Report) {
+        activity::note_report(&report);
         self.touch_status();
         match report {
             Report::Sync(event) => self.input(Input::Stream(peer, epoch, event)),
@@ -777,13 +782,17 @@ impl<B: Backend> Driver<B> {
     }
 
     fn network_event(&mut self, event: Event) {
+        activity::note_event(&event);
         let is_routine = match &event {
             Event::Gossip { .. } | Event::Discovery(DiscoveryEvent::Pong(..)) => true,
             Event::Input(input) => matches!(**input, Input::Ping(..)),
             _ => false,
         };
-        let pauses = if is_routine { ROUTINE_STATUS_PAUSES } else { 1 };
-        self.publish_status_within(self.status_pause * pauses);
+        self.publish_status_within(match is_routine {
+            true if crate::idle::is_idle() => crate::idle::ROUND,
+            true => self.status_pause * ROUTINE_STATUS_PAUSES,
+            false => self.status_pause,
+        });
         match event {
             Event::Discovery(event) => self.discover(event),
             Event::Change(change) => self.apply(change),
@@ -852,6 +861,7 @@ impl<B: Backend> Driver<B> {
 
     /// Updates the gate and the machine in one step.
     fn change_access(&mut self, change: impl FnOnce(&mut Policy)) {
+        crate::idle::note_activity();
         let mut policy = self.machine.lock().access().clone();
         let listed = policy.allow.clone();
         change(&mut policy);

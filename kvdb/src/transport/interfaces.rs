@@ -6,7 +6,7 @@ use std::time::Duration;
 use kvdb_proto::internal::{HostNetwork, Interface};
 use tokio::sync::watch;
 
-/// libp2p reports neither links nor routes, and polling works on every system.
+/// The least time between two readings.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Documentation addresses, which only a default route covers.
 const ELSEWHERE: [IpAddr; 2] = [
@@ -50,12 +50,47 @@ pub(super) fn read() -> Option<HostNetwork> {
 
 /// Publishes each change, until the receivers are gone.
 pub(super) async fn follow(host: watch::Sender<HostNetwork>) {
+    #[cfg(target_os = "linux")]
+    let notices = netlink::subscribe();
     while !host.is_closed() {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        // libp2p reports neither links nor routes, so other systems poll.
+        let pause = tokio::time::sleep(POLL_INTERVAL);
+        #[cfg(target_os = "linux")]
+        if let Ok(socket) = &notices {
+            tokio::select! {
+                // A change has several steps.
+                () = netlink::changed(socket) => tokio::time::sleep(POLL_INTERVAL / 2).await,
+                () = crate::idle::pause(POLL_INTERVAL) => {}
+            }
+        }
+        pause.await;
         if let Ok(Some(now)) = crate::task::spawn_blocking(read).await
             && now != *host.borrow()
         {
             host.send_replace(now);
         }
+    }
+}
+
+#[cfg(target_os = "linux")]
+mod netlink {
+    use futures::FutureExt as _;
+    use netlink_sys::protocols::NETLINK_ROUTE;
+    use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr, TokioSocket};
+
+    /// The `RTNLGRP_*` numbers of links, and of the addresses, routes and rules of IPv4 and IPv6.
+    const GROUPS: [u32; 7] = [1, 5, 7, 8, 9, 11, 19];
+
+    pub(super) fn subscribe() -> std::io::Result<TokioSocket> {
+        let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
+        let groups = GROUPS.iter().map(|it| 1_u32 << (it - 1)).sum();
+        socket.socket_mut().bind(&SocketAddr::new(0, groups))?;
+        Ok(socket)
+    }
+
+    /// Waits for notices, and discards them. An error means that some were lost.
+    pub(super) async fn changed(socket: &TokioSocket) {
+        drop(socket.recv_from_full().await);
+        while let Some(Ok(_)) = socket.recv_from_full().now_or_never() {}
     }
 }

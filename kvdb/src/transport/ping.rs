@@ -307,7 +307,12 @@ async fn run(
         let edge_interval = schedule.edge_interval.filter(|_| may_idle);
         let interval = edge_interval.or(usual).unwrap_or(PING_INTERVAL);
         let pause = async {
-            sleep(until_next_round(origin.elapsed(), interval)).await;
+            let round = sleep(until_next_round(origin.elapsed(), interval));
+            if may_idle {
+                // First, so that an idle node does not wake up for the round.
+                schedule.idle.wait((peer, id)).await;
+            }
+            round.await;
             if usual.is_some() && schedule.idle.wait_for_silence((peer, id)).await {
                 origin = Instant::now();
             }

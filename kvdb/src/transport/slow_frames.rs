@@ -62,7 +62,11 @@ impl<R: AsyncRead + Unpin> AsyncRead for SlowFrames<R> {
     ) -> Poll<std::io::Result<usize>> {
         let read = ready!(Pin::new(&mut self.inner).poll_read(context, buffer));
         let mut frame = self.progress.0.lock();
-        frame.began.get_or_insert_with(Instant::now);
+        let now = Instant::now();
+        if now >= *frame.began.get_or_insert(now) + SLOW {
+            // The health samples collect the progress.
+            crate::idle::note_activity();
+        }
         frame.has_grown = true;
         Poll::Ready(read)
     }

@@ -3,6 +3,8 @@
 mod addresses;
 mod expired;
 mod fleets;
+#[cfg(target_os = "linux")]
+mod idle;
 mod locks;
 mod pauses;
 mod rollback;

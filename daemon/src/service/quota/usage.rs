@@ -67,7 +67,7 @@ impl Quotas {
 pub(in crate::service) async fn run(service: &Service) -> Infallible {
     let mut pause = INTERVAL;
     loop {
-        tokio::time::sleep(pause).await;
+        kvdb::internal::idle_pause(pause).await;
         let began = Instant::now();
         if let Err(problem) = refresh(service).await {
             tracing::debug!(problem.detail, "cannot measure the usage of quotas");

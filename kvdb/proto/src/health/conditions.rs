@@ -126,6 +126,11 @@ struct Tracked {
 }
 
 impl Conditions {
+    /// Whether a finding is in its grace period.
+    pub(super) fn has_pending(&self) -> bool {
+        self.0.values().any(|it| !it.reported)
+    }
+
     pub(super) fn update(&mut self, findings: &Findings, now: Moment) -> Health {
         self.0.retain(|key @ (reason, subject), tracked| {
             let listed = findings.listed.contains_key(key);

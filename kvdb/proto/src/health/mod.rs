@@ -5,6 +5,7 @@
 
 mod conditions;
 mod generations;
+mod idle;
 mod impairment;
 mod lag;
 mod monitor;
@@ -30,6 +31,7 @@ pub use sample::{
 #[doc(hidden)]
 pub mod internal {
     pub use super::generations::GenerationCheck;
+    pub use super::idle::{aged, is_settled};
     pub use super::impairment::{Impact, Impairment};
     pub use super::monitor::set_moving_links;
     pub use super::sample::is_shut_out;

@@ -38,7 +38,7 @@ pub fn sample_interval(replicas: usize) -> Duration {
 /// The health state machine of one node.
 #[derive(Debug, Default)]
 pub struct Monitor {
-    conditions: Conditions,
+    pub(super) conditions: Conditions,
     peers: BTreeMap<PeerId, PeerHistory>,
     /// The databases that no connected peer needs to have.
     pub(super) exempt: BTreeSet<DatabaseId>,

@@ -297,3 +297,22 @@ fn failed_handshake_is_a_fault_only_with_an_expected_peer() {
     });
     assert_eq!(rig.reasons(5), [Reason::Isolated, Reason::HandshakeFailed]);
 }
+
+#[test]
+fn samples_may_stop_only_while_aging_the_report_gives_the_same_result() {
+    let is_settled = |rig: &mut Rig, seconds| {
+        let health = rig.run(seconds);
+        let is_settled = idle::is_settled(&rig.monitor, &health);
+        if is_settled {
+            assert_eq!(idle::aged(health, Duration::from_secs(60)), rig.run(60));
+        }
+        is_settled
+    };
+    let mut rig = Rig::new();
+    assert!(is_settled(&mut rig, 1));
+    rig.set(2, 1);
+    assert!(!is_settled(&mut rig, 1));
+    rig.peer.connected = false;
+    assert!(!is_settled(&mut rig, 5));
+    assert!(is_settled(&mut rig, 10));
+}

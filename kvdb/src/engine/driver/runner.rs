@@ -200,6 +200,10 @@ impl<S: Store + Clone> Runner<S> {
 
     /// Commits work without publishing the outcome.
     pub(super) fn run_turn(&self, engine: &mut Engine<S>, mut works: Vec<Task>) -> TurnOutcome {
+        // Compaction syncs a store about a minute after its last write.
+        if !matches!(works[..], [Task::Work(Work::Sync)]) {
+            crate::idle::note_activity();
+        }
         let mut random = rand::random::<u64>;
         let now = *self.turn_time.lock().insert(self.now());
         let mut env = TurnEnv {

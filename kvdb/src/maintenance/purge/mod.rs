@@ -129,7 +129,10 @@ impl Purger {
                 tasks.spawn(Arc::clone(self).perform(action));
             }
             while tasks.try_join_next().is_some() {}
-            drop(tokio::time::timeout(pause, self.wake.notified()).await);
+            tokio::select! {
+                () = crate::idle::pause(pause) => {}
+                () = self.wake.notified() => {}
+            }
         }
     }
 
@@ -141,6 +144,10 @@ impl Purger {
             }
             (Action::Send(..), None) => PurgeState::Unreachable,
         };
+        if state != PurgeState::Done {
+            // The retry must not wait for the next round.
+            crate::idle::stay_active(crate::idle::ROUND);
+        }
         let recorded = self.update(move |scheduler, _, now| {
             scheduler.completed(&action, state, now);
             Ok(())

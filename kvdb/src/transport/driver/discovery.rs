@@ -56,7 +56,7 @@ impl<B: Backend> Driver<B> {
     fn publish_relays(&mut self) {
         let relays = relay_statuses(&self.discovery);
         let ids = relays.iter().map(|it| it.address.id).collect();
-        self.shared.lock().relays = relays;
+        super::activity::set_status(&mut self.shared.lock().relays, relays);
         if *relays_of(&self.network.gate().policy()) != ids {
             self.change_access(|policy| set_relays(policy, ids));
         }

@@ -42,6 +42,7 @@ pub(crate) struct Sighting(Mutex<Option<(PeerId, Instant)>>);
 impl Sighting {
     pub(in crate::transport) fn record(&self, peer: PeerId) {
         *self.0.lock() = Some((peer, Instant::now()));
+        crate::idle::note_activity();
     }
 
     /// The peer, unless it would have dialled again by now.

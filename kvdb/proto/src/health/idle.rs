@@ -1,0 +1,38 @@
+//! Decides when a node may stop taking samples, and keeps its last report current meanwhile.
+
+use std::time::Duration;
+
+use super::{Health, Monitor, Reason};
+
+/// The conditions that a working device may have for days, and that only an event ends.
+const LASTING: &[Reason] = &[
+    Reason::DatabaseUnshared,
+    Reason::Isolated,
+    Reason::OpenAccess,
+    Reason::Paused,
+    Reason::PeerUnreachable,
+    Reason::Removed,
+    Reason::SeedUnreachable,
+];
+
+/// Whether only an event can change the monitor's last report, apart from its durations.
+pub fn is_settled(monitor: &Monitor, health: &Health) -> bool {
+    let mut connected = health.peers.iter().filter(|it| it.connected);
+    !monitor.conditions.has_pending()
+        && health.counts.keys().all(|it| LASTING.contains(it))
+        && connected.all(|it| it.ahead_blocks == 0 && it.behind_blocks == 0 && it.lag.is_zero())
+}
+
+/// A report after a time without events.
+pub fn aged(mut health: Health, age: Duration) -> Health {
+    for condition in &mut health.conditions {
+        condition.duration += age;
+    }
+    for peer in health.peers.iter_mut().filter(|it| !it.connected) {
+        peer.last_sync = peer.last_sync.map(|it| it + age);
+        if !peer.lag.is_zero() {
+            peer.lag += age;
+        }
+    }
+    health
+}
