@@ -119,8 +119,8 @@ pub enum OpOutcome {
     Absent,
     /// A later op on the same key in the same batch took precedence.
     Overridden,
-    /// Another caller's put in the same group commit replaced the value at once. The dot identifies that other value. For a
-    /// touch: the expiry was replaced, and the value keeps its dot.
+    /// A touch replaced the expiry, and the value keeps its dot. A holder of a release before 0.7.0 also reports this for a put
+    /// that a simultaneous put replaced; the dot then identifies that other value.
     Replaced,
     /// The write is a retry. Its first attempt was committed with the outcome's dot.
     Repeated,

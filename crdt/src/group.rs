@@ -1,7 +1,7 @@
 //! Group commit: combines queued local writes into one block where possible.
 //!
-//! Waiting writes share a block, with one op per key. Of several plain puts to a key, all but the last get `replaced`. A write
-//! with a precondition never shares an op: the group is sealed first, so that a dot at a key always identifies one value. Request
+//! Waiting writes share a block, with one op per key. A put or a write with a precondition never takes the place of another write's
+//! op: the group is sealed first, so that a write's dot never identifies another caller's value. Request
 //! ids travel in the block, so that every node can recognize a retry. The writes of a block have one [`Role`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -93,23 +93,25 @@ struct Joined {
     terms: Kind,
     /// It answers a request.
     asked: bool,
-    /// Whose it is, and which of that write's ops.
-    caller: usize,
-    index: usize,
 }
 
 impl Joined {
-    /// A surplus copy is removed for all writes that share its op. Only requests with the same kind of change can stand for each other.
+    /// Only a delete may take an op's place. A surplus copy is removed for all writes that share its op, so a request shares
+    /// only with another that deletes.
     fn may_share(&self, op: &WriteOp, asked: bool) -> bool {
         let is_put = matches!(self.op.change, Change::Put { .. });
-        self.asked == asked && (!asked || is_put == op.action.value().is_some())
+        if Defect::CopiesByValue.is_active() && is_put && op.action.value().is_some() {
+            // That defect needs the shared puts of release 0.6.0.
+            return self.asked == asked;
+        }
+        op.action.value().is_none() && self.asked == asked && !(asked && is_put)
     }
 }
 
 /// What an op's terms ask of the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    /// Nothing: a later op on the key may take its place.
+    /// Nothing: a later delete of the key may take its place.
     Plain,
     /// Nobody else's value may come to stand under its dot: who compares and then writes compares by dot.
     Conditional,
@@ -392,28 +394,9 @@ impl Group {
         self.updates.extend(plan.updates);
         self.roles.block = self.roles.block.or(plan.roles.block);
         self.roles.unordered.extend(plan.roles.unordered);
-        let caller = self.callers.len();
-        for (index, op, terms) in plan.ops {
-            let puts = matches!(op.change, Change::Put { .. });
-            let before = self.ops.insert(
-                op.key.clone(),
-                Joined {
-                    op,
-                    terms,
-                    asked: request.is_some(),
-                    caller,
-                    index,
-                },
-            );
-            // Whoever put the value that is replaced must not take the dot for its own value's.
-            if let Some(before) = before
-                && puts
-                && matches!(before.op.change, Change::Put { .. })
-                && let Some(caller) = self.callers.get_mut(before.caller)
-                && let Some(outcome) = caller.ops.get_mut(before.index)
-            {
-                *outcome = OpOutcome::Replaced;
-            }
+        for (_, op, terms) in plan.ops {
+            let asked = request.is_some();
+            self.ops.insert(op.key.clone(), Joined { op, terms, asked });
         }
         self.callers.push(Caller {
             token,

@@ -250,40 +250,21 @@ fn conditions_in_a_group_see_what_stands_before_them_under_its_dot() {
 }
 
 #[test]
-fn of_plain_puts_that_share_a_block_all_but_the_last_are_told_so() {
+fn simultaneous_puts_of_a_key_get_different_dots() {
     let mut node = Node::new(1);
+    node.put("/k", "0");
     let effects = node.group(alone(vec![
         put("/k", "1"),
         put("/j", "1"),
         put("/k", "2"),
+        delete("/k"),
         put("/k", "3"),
     ]));
-    assert_eq!(sealed(&effects).len(), 1);
-    let ops: Vec<OpOutcome> = outcomes(&effects)
+    let seqs = outcomes(&effects)
         .into_values()
-        .map(|outcome| outcome.ops[0])
-        .collect();
-    assert_eq!(
-        ops,
-        [
-            OpOutcome::Replaced,
-            OpOutcome::Put,
-            OpOutcome::Replaced,
-            OpOutcome::Put
-        ]
-    );
-    // So nobody takes another's value for its own: the dot is the last one's.
-    let (last, dot) = (
-        outcomes(&effects)[&4].clone(),
-        node.row("/k").siblings()[0].dot,
-    );
-    assert_eq!(
-        last,
-        WriteOutcome {
-            dot: Some(dot),
-            ops: vec![OpOutcome::Put]
-        }
-    );
+        .map(|it| it.dot.unwrap().seq);
+    assert_eq!(seqs.collect::<Vec<_>>(), [2, 2, 3, 3, 4]);
+    assert_eq!(node.get("/k").unwrap(), "3");
     node.check();
 }
 

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 
 use crdt::testing::{MemoryStore, Reference};
 use crdt::{
-    Block, Effect, Input, LocalOp, OpOutcome, PendingLimits, RequestId, Row, Sibling, Source,
-    Terms, VersionVector, WallTime,
+    Block, Effect, Input, LocalOp, PendingLimits, RequestId, Row, Sibling, Source, Terms,
+    VersionVector, WallTime,
 };
 use quickcheck::{Arbitrary, Gen, QuickCheck};
 
@@ -391,23 +391,7 @@ fn a_group_does_what_its_writes_do_one_by_one() {
         let together = outcomes(&grouped.group(writes.clone()));
         for (token, write) in (1..).zip(writes) {
             let alone = outcomes(&single.group(vec![write])).remove(&1).unwrap();
-            // Alone nothing shares its block.
-            let replaced = |op: &OpOutcome| {
-                if *op == OpOutcome::Replaced {
-                    OpOutcome::Put
-                } else {
-                    *op
-                }
-            };
-            assert_eq!(
-                alone.ops,
-                together[&token]
-                    .ops
-                    .iter()
-                    .map(replaced)
-                    .collect::<Vec<_>>(),
-                "write {token}"
-            );
+            assert_eq!(alone.ops, together[&token].ops, "write {token}");
             assert_eq!(
                 alone.dot.is_some(),
                 together[&token].dot.is_some(),

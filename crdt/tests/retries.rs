@@ -11,10 +11,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use crdt::testing::Reference;
+use crdt::testing::{FakeSigner, Reference};
 use crdt::{
-    Block, Change, Dot, Expiry, Input, LocalOp, RequestId, Stamp, Store as _, Token, View as _,
-    WallTime,
+    Answer, Block, Change, Dot, Draft, Expiry, Input, LocalOp, RequestId, Stamp, Store as _, Token,
+    View as _, WallTime,
 };
 
 use crate::snapshot::sync_requests;
@@ -41,6 +41,47 @@ struct History<'a> {
     /// The holder of each commit, in the order of the stamps.
     schedule: &'a [usize],
     has_value: bool,
+}
+
+impl History<'_> {
+    /// Splits a group, and keeps consecutive puts together.
+    fn runs<'g>(&self, group: &'g [u8]) -> impl Iterator<Item = &'g [u8]> {
+        group.chunk_by(|a, b| [a, b].map(|it| self.kinds[usize::from(*it)]) == [Put; 2])
+    }
+
+    /// Makes the op of a run's last put answer the whole run, as a holder of release 0.6.0 does.
+    fn share_ops(&self, plan: &Plan, chain: &mut [Block], holder: u8) {
+        for at in 0..chain.len() {
+            let block = &chain[at];
+            let (mut answers, mut parents) = (block.answers().to_vec(), block.parents().to_vec());
+            for (last, others) in plan
+                .iter()
+                .flat_map(|it| self.runs(it))
+                .filter_map(<[u8]>::split_last)
+            {
+                if answers.iter().any(|it| it.request == id(*last)) {
+                    answers.extend(others.iter().map(|it| Answer {
+                        request: id(*it),
+                        ops: vec![0],
+                    }));
+                }
+            }
+            for parent in &mut parents {
+                let resealed = chain.iter().find(|it| it.dot() == parent.dot);
+                parent.hash = resealed.map_or(parent.hash, Block::hash);
+            }
+            let draft = Draft {
+                database: database(),
+                author: block.author(),
+                seq: block.dot().seq,
+                stamp: block.stamp(),
+                parents,
+                ops: block.ops().to_vec(),
+                answers,
+            };
+            chain[at] = Block::seal(draft, &FakeSigner([holder; 32])).unwrap();
+        }
+    }
 }
 
 fn id(request: u8) -> RequestId {
@@ -120,8 +161,12 @@ impl<'a> Check<'a> {
                 (Some(id(request)), vec![op, LocalOp::attempt(now)])
             };
             holders[at].pull(&first);
-            let writes = groups[at].next().unwrap().iter().map(write).collect();
+            let runs = history.runs(groups[at].next().unwrap());
+            let writes = runs.filter_map(<[u8]>::last).map(write).collect();
             chains[at].extend(sealed(&holders[at].group(writes)));
+        }
+        for ((number, plan), chain) in (1..).zip(history.plans).zip(&mut chains) {
+            history.share_ops(plan, chain, number);
         }
         let mut check = Self {
             history,

@@ -177,8 +177,7 @@ impl Database {
 
     /// Writes a batch or a single [`crate::Op`] in one block, which becomes visible atomically on every node.
     ///
-    /// The returned dot identifies the block. It identifies an op's value only if the outcome is [`crate::OpOutcome::Put`]:
-    /// when concurrent puts to one key share a block, the last wins and the others return [`crate::OpOutcome::Replaced`].
+    /// The returned dot identifies the block. Concurrent puts of one key get different dots.
     ///
     /// # Errors
     /// See [`WriteError`]. A batch is limited to 16,384 ops and a 4 MiB block. A failed precondition rejects the whole batch
