@@ -297,14 +297,10 @@ fn watches_add_up_to_the_listing_under_random_faults() {
                 cluster.settle().await?;
                 cluster.sleep(30 * SECOND).await;
                 for id in 0..cluster.size() {
-                    // A clock that was set back shows values again that a watch has reported as expired.
                     let mut listed = cluster.node(id).list("/k").await?;
                     let mut mirror = mirrors.borrow()[id].clone();
                     listed.retain(|it| mirror.remove(&it.key) != Some(it.dot));
-                    assert!(
-                        listed.iter().all(|it| it.expiry.is_some()),
-                        "n{id}: {listed:?}"
-                    );
+                    assert!(listed.is_empty(), "n{id}: {listed:?}");
                     assert!(mirror.is_empty(), "n{id}: {mirror:?}");
                 }
                 cluster.node(0).put_for("/k/end", "", 5 * SECOND).await?;

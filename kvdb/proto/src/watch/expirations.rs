@@ -2,6 +2,9 @@
 //!
 //! Values expire by the reader's clock, without a write, so the log cannot announce them. Each watcher scans the index when its
 //! next entry is due. A renewal only makes that scan find nothing, so watchers need not hear of it. Unwatched databases cost nothing.
+//!
+//! If the clock is set back, reads show an expired value again unless it has its tombstone. The watcher then scans the time that
+//! the clock has gone back over, and reports those values.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +15,17 @@ use crate::purge::Selection;
 
 /// Minimum milliseconds from a scan to one that only looks for shortened lifetimes.
 const RESCAN_INTERVAL_MS: u64 = 500;
+/// Milliseconds between the scans that check whether expired values still await their tombstones. A driver reads the clock only while
+/// a scan is scheduled.
+const EXPIRED_INTERVAL_MS: u64 = 60_000;
+
+/// The part of the index whose values had expired before the clock was set back, and that is still to be scanned.
+#[derive(Debug)]
+struct Revival {
+    from: WallTime,
+    key: Option<Key>,
+    until: WallTime,
+}
 
 #[derive(Debug)]
 pub(super) struct Expirations {
@@ -19,6 +33,9 @@ pub(super) struct Expirations {
     cursor: (WallTime, Option<Key>),
     /// When to scan next; `None` while nothing is known to expire.
     due: Option<WallTime>,
+    /// The time by which expiry was last judged.
+    judged: WallTime,
+    revival: Option<Revival>,
     /// The winner last reported for each key that awaits its tombstone, which must not repeat the event.
     reported: BTreeMap<Key, Option<Dot>>,
     reported_bytes: usize,
@@ -30,6 +47,8 @@ impl Expirations {
         Self {
             cursor: (WallTime(time.0.saturating_add(1)), None),
             due: Some(WallTime(0)),
+            judged: time,
+            revival: None,
             reported: BTreeMap::new(),
             reported_bytes: 0,
         }
@@ -51,11 +70,29 @@ impl Expirations {
         self.due.is_none_or(|due| soon < due).then_some(soon)
     }
 
-    /// Whether a scan is due. One that is pending also is if the clock was set back behind the last scan.
+    /// Whether a scan is due. One that is pending also is if the clock was set back.
     pub(super) fn is_due(&self, now: WallTime) -> bool {
-        let (WallTime(unscanned), _) = self.cursor;
-        self.due
-            .is_some_and(|due| due <= now || now.0.saturating_add(1) < unscanned)
+        self.due.is_some_and(|due| due <= now || now < self.judged)
+    }
+
+    fn judge_at(&mut self, now: WallTime) {
+        let before = std::mem::replace(&mut self.judged, now);
+        if now < before {
+            let from = WallTime(now.0.saturating_add(1));
+            let until = self
+                .revival
+                .as_ref()
+                .map_or(before, |it| it.until.max(before));
+            self.revival = Some(Revival {
+                from,
+                key: None,
+                until,
+            });
+            if from <= self.cursor.0 {
+                self.cursor = (from, None);
+            }
+            self.due = Some(WallTime(0));
+        }
     }
 
     /// Forgets what was reported, because the reader starts from a listing.
@@ -65,7 +102,7 @@ impl Expirations {
         self.reported_bytes = 0;
     }
 
-    /// Scans a bounded part of the index, if due, and returns the keys whose winner has expired.
+    /// Scans a bounded part of the index, if due, and returns the keys whose winner has expired or is visible again.
     pub(super) fn scan<V: View>(
         &mut self,
         view: &V,
@@ -73,12 +110,16 @@ impl Expirations {
         now: WallTime,
     ) -> Result<Vec<Key>, V::Error> {
         let mut keys = Vec::new();
+        self.judge_at(now);
         if !self.is_due(now) {
             return Ok(keys);
         }
+        if let Some(revival) = self.revival.take() {
+            return self.scan_revived(revival, view, scope);
+        }
         self.due = None;
         let end = (WallTime(now.0.saturating_add(1)), None);
-        let (time, key) = std::mem::replace(&mut self.cursor, end.clone()).min(end);
+        let (time, key) = std::mem::replace(&mut self.cursor, end);
         for (scanned, entry) in view.expiring_from(time, key).enumerate() {
             let (expiry, key) = entry?;
             let time = WallTime(expiry.unix_ms());
@@ -99,16 +140,68 @@ impl Expirations {
                 }
             }
         }
+        if self.due.is_none()
+            && view
+                .expiring_from(WallTime(0), None)
+                .next()
+                .transpose()?
+                .is_some()
+        {
+            self.await_tombstones();
+        }
         Ok(keys)
+    }
+
+    /// The next scan stays due.
+    fn scan_revived<V: View>(
+        &mut self,
+        revival: Revival,
+        view: &V,
+        scope: &Selection,
+    ) -> Result<Vec<Key>, V::Error> {
+        let (Revival { from, key, until }, mut keys) = (revival, Vec::new());
+        for (scanned, entry) in view.expiring_from(from, key).enumerate() {
+            let (expiry, key) = entry?;
+            let from = WallTime(expiry.unix_ms());
+            if from > until {
+                break;
+            }
+            if scanned == MAX_WATCH_KEYS {
+                self.revival = Some(Revival {
+                    from,
+                    key: Some(key),
+                    until,
+                });
+                break;
+            }
+            if scope.covers(&key)
+                && view
+                    .row(&key)?
+                    .winner(self.judged)
+                    .is_some_and(|it| it.expiry == Some(expiry))
+            {
+                keys.push(key);
+            }
+        }
+        Ok(keys)
+    }
+
+    fn await_tombstones(&mut self) {
+        self.due
+            .get_or_insert(WallTime(self.judged.0.saturating_add(EXPIRED_INTERVAL_MS)));
     }
 
     /// Records that a row is being reported. Returns `false` if the reader already has this winner.
     pub(super) fn report(&mut self, key: &Key, row: &Row, now: WallTime) -> bool {
+        self.judge_at(now);
         let winner = row.winner(now);
         if let Some(expiry) = winner.and_then(|winner| winner.expiry) {
             self.schedule(expiry, now);
         }
         let winner = winner.map(|winner| winner.dot);
+        if row.dots().next() != winner {
+            self.await_tombstones();
+        }
         let cost = key.as_bytes().len() + size_of::<(Key, Option<Dot>)>();
         let previous = self.reported.remove(key);
         if previous.is_some() {

@@ -41,9 +41,11 @@ fn expiry_is_reported_once_and_on_time() {
         node.now.0 += 1;
         assert_eq!(node.told(&mut watcher), [event]);
     }
-    assert_eq!(watcher.deadline(), None);
     node.delete_expired();
     assert_eq!(node.told(&mut watcher), ["/a/gone-"]);
+    node.now = watcher.deadline().unwrap();
+    assert!(node.told(&mut watcher).is_empty());
+    assert_eq!(watcher.deadline(), None);
 }
 
 #[test]
@@ -89,7 +91,25 @@ fn expiry_is_reported_after_the_clock_was_set_back() {
 }
 
 #[test]
-fn events_reproduce_the_listing_while_values_expire() {
+fn values_that_a_corrected_clock_revives_are_reported() {
+    let mut node = Node::new(1);
+    let count = 2 * MAX_WATCH_KEYS + 7;
+    node.put_for((0..count).map(|n| format!("/{n}")), 1_000);
+    node.put_for(["/never-expired"], 9_000);
+    node.now.0 += 2_000;
+    let mut map = node.list();
+    let mut watcher = node.watcher("/").expiring_after(node.now);
+    assert!(node.told(&mut watcher).is_empty());
+    for ms in [0, 1_000] {
+        node.now.0 = NOW.0 + ms;
+        let events = node.events(&mut watcher);
+        apply(&mut map, &events);
+        assert_eq!((events.len(), &map), (count, &node.list()));
+    }
+}
+
+#[test]
+fn events_reproduce_the_listing_while_values_expire_and_the_clock_steps_back() {
     use rand::{RngExt as _, SeedableRng as _};
     let mut random = rand::rngs::SmallRng::seed_from_u64(5);
     let mut nodes = [Node::new(1), Node::new(2)];
@@ -101,13 +121,18 @@ fn events_reproduce_the_listing_while_values_expire() {
         peer.now.0 = node.now.0 - 1_000;
         let at = format!("/{}", random.random_range(0..4));
         let ms = random.random_range(0..4_000);
-        match random.random_range(0..6) {
+        match random.random_range(0..7) {
             0 | 1 => drop(node.put_for([at], ms)),
             2 | 3 => node.receive(peer.put_for([at], ms)),
             4 => drop(node.write(&[(&at, None)])),
+            5 => {
+                node.now.0 -= ms / 2;
+                apply(&mut map, &node.events(&mut watcher));
+            }
             _ => {
                 let resumed = node.resume(watcher.token().unwrap()).unwrap();
                 watcher = resumed.expiring_after(WallTime(0));
+                apply(&mut map, &node.events(&mut watcher));
             }
         }
         if random.random_bool(0.5) {
