@@ -219,6 +219,10 @@ impl TurnRow {
                 .is_some_and(|expiry| expiry.unix_ms() <= now.0)
     }
 
+    fn has_other_siblings(&self) -> bool {
+        !self.row.dots().eq(self.stored.iter().map(|it| it.dot))
+    }
+
     /// The earliest expiry among the stored siblings that now expire sooner.
     fn shortened(&self) -> Option<Expiry> {
         let siblings = self.row.siblings().iter();
@@ -253,7 +257,7 @@ impl Step {
         let mut rows = std::mem::take(&mut spare.rows);
         rows.reserve_exact(turn.rows.len());
         let mut changed = turn.watched.map(|_| Vec::new());
-        let mut shortened = false;
+        let mut has_minor_change = false;
         for (key, entry) in drain(&mut turn.rows) {
             if !entry.changed {
                 continue;
@@ -271,12 +275,12 @@ impl Step {
                 if entry.shows_another(now) {
                     changed.push(key.clone());
                 } else {
-                    shortened |= entry.shortened().is_some();
+                    has_minor_change |= entry.shortened().is_some() || entry.has_other_siblings();
                 }
             }
             rows.push(RowWrite::replacing(key, entry.stored, entry.row));
         }
-        if let Some(changed) = changed.as_mut().filter(|_| shortened) {
+        if let Some(changed) = changed.as_mut().filter(|_| has_minor_change) {
             changed.insert(0, Key::ballots());
         }
         let writes = WriteSet {
@@ -436,6 +440,6 @@ pub struct Changes {
     /// The block at that revision.
     pub dot: Dot,
     /// The keys whose winner has changed, ascending. A merged sibling that loses changes none. The
-    /// [reserved](Key::is_reserved) key stands for values that now expire sooner.
+    /// [reserved](Key::is_reserved) key stands for values that now expire sooner, and for losing siblings that came or went.
     pub keys: Vec<Key>,
 }

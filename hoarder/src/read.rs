@@ -54,6 +54,8 @@ enum Only {
     All,
     /// A watch of the local replica reports this key; another holder reports the whole prefix.
     Key(Key),
+    /// As `All` or `Key`, and the watch also reports losing siblings.
+    WithSiblings(Option<Key>),
     /// A listing has these keys, on any holder.
     Keys(Arc<[Key]>),
     /// A watch reports its position and ends once it has caught up. On a holder of an earlier release, it reports the position
@@ -61,6 +63,16 @@ enum Only {
     Backlog,
     /// A watch is one partition of a wide watch, and shares its streams to other members.
     Partition(Arc<channels::SharedStreams>),
+}
+
+impl Only {
+    /// The one key that a watch reports.
+    fn key(&self) -> Option<&Key> {
+        match self {
+            Self::Key(key) | Self::WithSiblings(Some(key)) => Some(key),
+            _ => None,
+        }
+    }
 }
 
 /// A result and the node that produced it.
@@ -148,6 +160,7 @@ impl Fleet {
             options,
             wait: options.deadline,
             max_forwarded: MAX_FORWARDED_READS,
+            sibling_events: false,
         }
     }
 
@@ -174,6 +187,7 @@ pub struct Reader {
     wait: Duration,
     /// A read is forwarded only while fewer others are.
     max_forwarded: usize,
+    sibling_events: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -195,6 +209,7 @@ impl Reader {
             options: ReadOptions::default(),
             wait: Duration::ZERO,
             max_forwarded: MAX_FORWARDED_READS,
+            sibling_events: false,
         }
     }
 
@@ -343,6 +358,15 @@ impl Reader {
         Ok(self.open(Query::List(options)).await?.items())
     }
 
+    /// Sets whether a watch also reports a key's winner again when a losing sibling arrives or is removed.
+    #[must_use]
+    pub fn with_sibling_events(self, sibling_events: bool) -> Self {
+        Self {
+            sibling_events,
+            ..self
+        }
+    }
+
     /// Watches from `resume`, which may come from any replica, or else from `options.from`. The
     /// first update reports only the position, as do periodic updates while the watch is idle.
     ///
@@ -389,6 +413,11 @@ impl Reader {
         resume: Option<WatchCursor>,
         only: Only,
     ) -> Result<Served<ReadStream<Served<WatchUpdate>>>, ReadFailure> {
+        let only = if self.sibling_events {
+            Only::WithSiblings(only.key().cloned())
+        } else {
+            only
+        };
         if let Source::AnyHolder(fleet) = &self.source {
             let resume = WatchResume::new(options, resume, true);
             let request = self.request(resume.query());

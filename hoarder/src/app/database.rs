@@ -366,6 +366,16 @@ impl Database {
         Watch::open(self.reader().await?, Prefix::parse(prefix)?, None, start).await
     }
 
+    /// As [`Self::watch_from`], but also reports a key's winner again when a losing sibling arrives or is removed.
+    pub async fn watch_with_siblings(
+        &self,
+        prefix: &str,
+        start: Start,
+    ) -> Result<Stream<Event>, Error> {
+        let reader = self.reader().await?.with_sibling_events(true);
+        Watch::open(reader, Prefix::parse(prefix)?, None, start).await
+    }
+
     /// As [`Self::watch`], for exactly one key.
     pub async fn watch_key(&self, key: &str) -> Result<Stream<Change>, Error> {
         self.watch_key_from(key, Start::List).await.map(changes)

@@ -49,6 +49,7 @@ impl LocalCopies {
             options: ReadOptions::default(),
             wait: Duration::ZERO,
             max_forwarded: MAX_FORWARDED_READS,
+            sibling_events: false,
         }
     }
 }

@@ -18,7 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time;
 
 use super::liveness::Silence;
-use super::server::{BACKLOG_PROTOCOL, BUFFER_BYTES, PROTOCOL};
+use super::server::{BACKLOG_PROTOCOL, BUFFER_BYTES, PROTOCOL, SIBLINGS_PROTOCOL};
 use super::{FailureKind, Only, Opened, ReadFailure, Served, snapshot};
 use crate::Fleet;
 use crate::driver::{self, put, receive};
@@ -228,7 +228,7 @@ impl Fleet {
         }))
     }
 
-    /// Fails with [`FailureKind::Legacy`] if the holder cannot take a request that is narrowed to these keys.
+    /// Fails with [`FailureKind::Legacy`] if the holder cannot take a request that is narrowed to keys, or asks for siblings.
     async fn send_request(
         &self,
         holder: PeerId,
@@ -244,13 +244,14 @@ impl Fleet {
                 (snapshot::PROTOCOL, Some(keys))
             }
             Only::Backlog => (BACKLOG_PROTOCOL, None),
+            Only::WithSiblings(_) => (SIBLINGS_PROTOCOL, None),
             _ => (PROTOCOL, None),
         };
         let mut streams = self.reads.streams.clone()?;
         for _ in 0..MAX_SENDS {
             let Ok(stream) = streams.open_passive(holder, protocol).await else {
                 if protocol != PROTOCOL && lacks_protocol(&mut streams, holder, protocol).await {
-                    if keys.is_some() {
+                    if protocol != BACKLOG_PROTOCOL {
                         return Some(Err(ReadFailure::legacy(holder)));
                     }
                     protocol = PROTOCOL;

@@ -59,10 +59,8 @@ pub(super) async fn open(
             let until_idle = matches!(only, Only::Backlog);
             let watch = ServedWatch {
                 until_idle,
-                key: match only {
-                    Only::Key(key) => Some(key),
-                    _ => None,
-                },
+                key: only.key().cloned(),
+                siblings: matches!(only, Only::WithSiblings(_)),
                 check,
                 on_queued: Some(Arc::new(move || queued.want(StreamKind::Watch))),
             };

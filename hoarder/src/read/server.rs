@@ -26,6 +26,8 @@ use crate::{Fleet, FleetError};
 pub(super) const PROTOCOL: &str = "/kvdb/fleet-read/1";
 /// As [`PROTOCOL`], with [`Only::Backlog`].
 pub(super) const BACKLOG_PROTOCOL: &str = "/kvdb/fleet-backlog/1";
+/// As [`PROTOCOL`], with [`Only::WithSiblings`].
+pub(super) const SIBLINGS_PROTOCOL: &str = "/kvdb/fleet-siblings/1";
 /// Records are sent when this buffer fills or no further record is ready.
 pub(super) const BUFFER_BYTES: usize = 64 << 10;
 
@@ -46,7 +48,7 @@ impl Fleet {
             };
             let narrowed = select(accept(snapshot::PROTOCOL)?, accept(BACKLOG_PROTOCOL)?);
             let whole = select(accept(PROTOCOL)?, accept(channels::PROTOCOL)?);
-            Some(select(whole, narrowed))
+            Some(select(whole, select(narrowed, accept(SIBLINGS_PROTOCOL)?)))
         });
         let incoming = incoming.ok_or_else(|| FleetError::Start {
             cause: "a fleet is already running on this node".to_owned(),
@@ -117,6 +119,8 @@ async fn serve(
         (Only::Keys(keys), MAX_DEADLINE)
     } else if protocol == BACKLOG_PROTOCOL {
         (Only::Backlog, Duration::MAX)
+    } else if protocol == SIBLINGS_PROTOCOL {
+        (Only::WithSiblings(None), Duration::MAX)
     } else {
         (Only::All, Duration::MAX)
     };

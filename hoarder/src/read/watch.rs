@@ -61,8 +61,13 @@ impl Failover {
                 Some(WatchChange::Deleted(key)) => key,
                 _ => return Ok(update),
             };
-            if !matches!(&self.only, Only::Key(only) if only != key)
-                && !is_repeat(&mut self.resume, &update)
+            // The event for a losing sibling repeats the winner.
+            let may_repeat = matches!(
+                (&self.only, &update.change),
+                (Only::WithSiblings(_), Some(WatchChange::Put(_)))
+            );
+            if self.only.key().is_none_or(|only| only == key)
+                && (!is_repeat(&mut self.resume, &update) || may_repeat)
             {
                 return Ok(update);
             }

@@ -30,8 +30,8 @@ pub struct Idle<W> {
     parked: BTreeMap<Ticket, Parked<W>>,
     /// The sleeping watchers by [`path`].
     by_path: BTreeMap<String, BTreeSet<Ticket>>,
-    /// The sleeping watchers whose deadline depends on shortened lifetimes.
-    by_deadline: BTreeSet<Ticket>,
+    /// The sleeping watchers that a shortened lifetime or a losing sibling may affect.
+    by_minor_change: BTreeSet<Ticket>,
     issued: u64,
 }
 
@@ -40,7 +40,7 @@ impl<W> Default for Idle<W> {
         Self {
             parked: BTreeMap::new(),
             by_path: BTreeMap::new(),
-            by_deadline: BTreeSet::new(),
+            by_minor_change: BTreeSet::new(),
             issued: 0,
         }
     }
@@ -72,8 +72,8 @@ impl<W> Idle<W> {
         self.issued += 1;
         let (ticket, scope) = (Ticket(self.issued), watcher.scope().clone());
         self.by_path.entry(path(&scope)).or_default().insert(ticket);
-        if watcher.awaits_shortening() {
-            self.by_deadline.insert(ticket);
+        if watcher.awaits_minor_change() {
+            self.by_minor_change.insert(ticket);
         }
         let phase = Phase::Asleep(waker);
         self.parked.insert(ticket, Parked { scope, phase });
@@ -111,7 +111,7 @@ impl<W> Idle<W> {
         let mut affected = BTreeSet::new();
         for key in &changes.keys {
             if key.is_reserved() {
-                affected.append(&mut self.by_deadline);
+                affected.append(&mut self.by_minor_change);
             } else {
                 let tickets = paths(key).filter_map(|path| self.by_path.remove(path));
                 affected.extend(tickets.flatten());
@@ -148,7 +148,7 @@ impl<W> Idle<W> {
     }
 
     fn unindex(&mut self, ticket: Ticket, path: &str) {
-        self.by_deadline.remove(&ticket);
+        self.by_minor_change.remove(&ticket);
         if let Some(tickets) = self.by_path.get_mut(path) {
             tickets.remove(&ticket);
             if tickets.is_empty() {

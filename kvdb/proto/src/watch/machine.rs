@@ -39,11 +39,21 @@ pub struct Watcher {
     /// Log resets that were reported.
     resets: u64,
     reset: bool,
-    /// [`Recent::shortenings`] at the last look.
-    shortenings: u64,
+    /// [`Recent::minor_changes`] at the last look.
+    minor_changes: u64,
     /// Some of `keys` have been reported. No more are added until all are, so that the position advances.
     in_round: bool,
     expirations: Option<Expirations>,
+    losers: Losers,
+}
+
+/// How a watcher treats the siblings that do not win. [`Recent`] only counts their changes, so their keys come from the log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Losers {
+    Ignored,
+    Reported,
+    /// The log after the watcher's position may have some.
+    InLog,
 }
 
 impl Watcher {
@@ -63,9 +73,10 @@ impl Watcher {
             seen: None,
             resets,
             reset: false,
-            shortenings: recent.shortenings(),
+            minor_changes: recent.minor_changes(),
             in_round: false,
             expirations: None,
+            losers: Losers::Ignored,
         }
     }
 
@@ -190,11 +201,13 @@ impl Watcher {
         &self.scope
     }
 
-    /// Whether a shortened lifetime would advance the deadline.
-    pub(super) fn awaits_shortening(&self) -> bool {
-        self.expirations
-            .as_ref()
-            .is_some_and(|it| it.rescan().is_some())
+    /// Whether a shortened lifetime would advance the deadline, or a losing sibling be an event.
+    pub(super) fn awaits_minor_change(&self) -> bool {
+        self.losers != Losers::Ignored
+            || self
+                .expirations
+                .as_ref()
+                .is_some_and(|it| it.rescan().is_some())
     }
 
     /// Whether values are left out.
@@ -219,20 +232,28 @@ impl Watcher {
             self.resets = recent.resets();
             self.start_over(recent.latest());
         }
-        if std::mem::replace(&mut self.shortenings, recent.shortenings()) != recent.shortenings()
-            && let Some(expirations) = &mut self.expirations
-        {
-            expirations.reschedule();
+        if self.minor_changes != recent.minor_changes() {
+            self.minor_changes = recent.minor_changes();
+            if let Some(expirations) = &mut self.expirations {
+                expirations.reschedule();
+            }
+            if self.losers == Losers::Reported {
+                self.losers = Losers::InLog;
+            }
         }
         if self.reset || self.behind.is_some() || !self.keys.is_empty() {
             return true;
         }
         let latest = recent.latest();
         self.latest = latest;
+        let needs_log = self.losers == Losers::InLog;
+        if needs_log {
+            self.losers = Losers::Reported;
+        }
         if latest.revision <= self.at.revision {
             return false;
         }
-        match recent.since(self.at.revision) {
+        match recent.since(self.at.revision).filter(|_| !needs_log) {
             Some(keys) => {
                 self.keys
                     .extend(keys.filter(|key| self.scope.covers(key)).cloned());
@@ -313,6 +334,7 @@ impl Watcher {
             }
             if let Some(expirations) = &mut self.expirations
                 && !expirations.report(&key, &row, now)
+                && (self.losers == Losers::Ignored || row.winner(now).is_none())
             {
                 continue;
             }
@@ -431,6 +453,11 @@ impl Watcher {
             key,
         }))
     }
+}
+
+/// Makes a watcher also report a key's winner again when a losing sibling arrives or is removed.
+pub fn report_losers(watcher: &mut Watcher) {
+    watcher.losers = Losers::InLog;
 }
 
 /// The result of [`read_checked`].

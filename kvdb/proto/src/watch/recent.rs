@@ -22,8 +22,8 @@ pub struct Recent {
     bytes: usize,
     /// How often the log was reset.
     resets: u64,
-    /// The number of turns that shortened a lifetime.
-    shortenings: u64,
+    /// The number of turns that shortened a lifetime, or added or removed a losing sibling.
+    minor_changes: u64,
 }
 
 impl Recent {
@@ -58,7 +58,7 @@ impl Recent {
         };
         if changes.keys.first().is_some_and(Key::is_reserved) {
             changes.keys.remove(0);
-            self.shortenings += 1;
+            self.minor_changes += 1;
         }
         if changes.keys.is_empty() {
             return;
@@ -120,8 +120,8 @@ impl Recent {
         self.resets
     }
 
-    pub(super) fn shortenings(&self) -> u64 {
-        self.shortenings
+    pub(super) fn minor_changes(&self) -> u64 {
+        self.minor_changes
     }
 
     /// The keys changed after a revision; `None` when the memory does not reach so far, and in the middle of a turn: a key that was

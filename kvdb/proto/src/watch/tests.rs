@@ -762,3 +762,18 @@ fn malformed_cursors_are_rejected() {
         assert_eq!(text.parse::<WatchCursor>(), Err(WatchTokenError), "{text}");
     }
 }
+
+#[test]
+fn losing_sibling_is_an_event_only_on_request() {
+    let (mut node, mut loser) = (Node::new(1), Node::new(2));
+    loser.now.0 -= 1;
+    node.put("/k", "winner");
+    let (mut plain, mut asking) = (node.watcher("/"), node.watcher("/"));
+    super::machine::report_losers(&mut asking);
+    assert!(node.told(&mut asking).is_empty());
+    for value in [Some("first"), Some("second"), None] {
+        node.receive(loser.write(&[("/k", value)]));
+        assert_eq!(node.told(&mut asking), ["/k=winner"]);
+        assert!(node.told(&mut plain).is_empty());
+    }
+}

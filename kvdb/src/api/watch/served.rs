@@ -30,6 +30,8 @@ pub struct ServedWatch {
     pub on_queued: Option<Arc<dyn Fn() + Send + Sync>>,
     /// Ends the watch once it has no further event. Its token is then the latest position.
     pub until_idle: bool,
+    /// Also reports a key when a losing sibling arrives or is removed.
+    pub siblings: bool,
 }
 
 impl ServedWatch {

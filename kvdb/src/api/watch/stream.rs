@@ -12,7 +12,7 @@ use futures::Stream;
 use kvdb_proto::error::{ReadError, read_error};
 use kvdb_proto::limits::{MAX_WATCH_SLEEP, MAX_WATCH_VALUE_BYTES, MAX_WATCHERS};
 use kvdb_proto::list::{Entry, ListItem, ListOptions, visible};
-use kvdb_proto::watch::internal::{Events, read_checked};
+use kvdb_proto::watch::internal::{Events, read_checked, report_losers};
 use kvdb_proto::watch::{
     Position, WatchChange, WatchError, WatchEvent, WatchFrom, WatchOptions, WatchPut, WatchToken,
     Watcher,
@@ -162,6 +162,7 @@ impl Database {
             check,
             on_queued,
             until_idle,
+            siblings,
         } = served;
         let now = self.watch_time();
         // Asked first, so that the view is at least as new.
@@ -207,6 +208,9 @@ impl Database {
         };
         if let Some(key) = &key {
             watcher = watcher.only(key.clone());
+        }
+        if siblings {
+            report_losers(&mut watcher);
         }
         let mut stream = WatchStream {
             database: self.clone(),
