@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crdt::DatabaseName;
 use serde::Serialize;
@@ -11,6 +11,7 @@ use ureq::http::{Method, Request, Response};
 use ureq::{Agent, AsSendBody, Body, Error, SendBody};
 
 use crate::database::{Database, SERVED_BY, header};
+use crate::deadline::Deadline;
 use crate::delay::{NOT_AFTER, not_after, retry_age};
 use crate::error::ClientError;
 use crate::fleet_id::FleetId;
@@ -18,7 +19,7 @@ use crate::holder::HolderSearch;
 use crate::limits::{
     IDLE_TIMEOUT, MAX_LINE_BYTES, PROBE_TIMEOUT, RESPONSE_TIMEOUT, SOLE_SERVER_PROBE_TIMEOUT,
 };
-use crate::retry::{Attempts, CurrentServer, Retry};
+use crate::retry::{Attempts, CurrentServer, Retry, Timing};
 use crate::tls::TlsOptions;
 use crate::transport::{Timeouts, agent, unsent_cause};
 
@@ -237,7 +238,8 @@ impl Client {
     /// Makes one attempt at a write with a JSON body.
     pub(crate) fn post_once(
         &self,
-        (at, began): (usize, Option<Instant>),
+        at: usize,
+        timing: Timing,
         path: &str,
         body: &[u8],
     ) -> Result<Vec<u8>, ClientError> {
@@ -249,13 +251,14 @@ impl Client {
             header: None,
             body,
         };
-        read_body(self.attempt((at, began), &call)?, false)
+        read_body(self.attempt(at, timing, &call)?, false)
     }
 
     /// Makes one attempt at a touch.
     pub(crate) fn patch_once(
         &self,
-        at: (usize, Option<Instant>),
+        at: usize,
+        timing: Timing,
         path: &str,
         header: Option<(&str, &str)>,
     ) -> Result<Response<Body>, ClientError> {
@@ -267,7 +270,7 @@ impl Client {
             header,
             body: &[],
         };
-        self.attempt(at, &call)
+        self.attempt(at, timing, &call)
     }
 
     /// Makes one attempt at a write with a body of any size.
@@ -286,12 +289,21 @@ impl Client {
             header: Some(("expect", "100-continue")),
             body: &[],
         };
-        let at = (self.current_server(), None);
-        self.attempt_with(at, &call, SendBody::from_reader(body))
+        self.attempt_with(
+            self.current_server(),
+            Timing::default(),
+            &call,
+            SendBody::from_reader(body),
+        )
     }
 
     /// Makes one attempt at a read without a body.
-    pub(crate) fn get_once(&self, at: usize, path: &str) -> Result<Response<Body>, ClientError> {
+    pub(crate) fn get_once(
+        &self,
+        at: usize,
+        timing: Timing,
+        path: &str,
+    ) -> Result<Response<Body>, ClientError> {
         let call = Call {
             reads: true,
             method: Method::GET,
@@ -300,39 +312,39 @@ impl Client {
             header: None,
             body: &[],
         };
-        self.attempt((at, None), &call)
+        self.attempt(at, timing, &call)
     }
 
-    pub(crate) fn attempts(&self, idempotent: bool) -> Attempts {
-        Attempts::new(idempotent, self.servers.len(), self.retry_for)
+    pub(crate) fn attempts(&self, url: &str, idempotent: bool) -> Attempts {
+        Attempts::new(url, idempotent, self.servers.len(), self.retry_for)
     }
 
     fn run(&self, call: &Call<'_>) -> Result<Response<Body>, ClientError> {
         let idempotent = call.reads || call.path.contains("request=");
-        self.retry(call.path, idempotent, |at| {
-            let response = self.attempt(at, call)?;
+        self.retry(call.path, idempotent, |at, timing| {
+            let response = self.attempt(at, timing, call)?;
             // The header is a precondition. A lock alone gains nothing from a move, and a member fails over sooner than the client.
             if !call.reads && call.header.is_none() {
-                self.follow(at.0, header(response.headers(), SERVED_BY).as_deref());
+                self.follow(at, header(response.headers(), SERVED_BY).as_deref());
             }
             Ok(response)
         })
     }
 
-    /// Repeats an attempt, which gets the index of its server and [`Attempts::in_doubt_since`], as the retry rules allow.
+    /// Repeats an attempt, which gets the index of its server, as the retry rules allow.
     pub(crate) fn retry<T>(
         &self,
         path: &str,
         idempotent: bool,
-        mut attempt: impl FnMut((usize, Option<Instant>)) -> Result<T, ClientError>,
+        mut attempt: impl FnMut(usize, Timing) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
-        let mut attempts = self.attempts(idempotent);
+        let mut attempts = self.attempts(path, idempotent);
         if !path.contains("deadline_ms=") {
             attempts.not_ready_for = self.not_ready_for;
         }
         loop {
             let at = self.current_server();
-            let error = match attempt((at, attempts.in_doubt_since())) {
+            let error = match attempt(at, attempts.timing()) {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
@@ -348,28 +360,31 @@ impl Client {
 
     fn attempt(
         &self,
-        at: (usize, Option<Instant>),
+        at: usize,
+        timing: Timing,
         call: &Call<'_>,
     ) -> Result<Response<Body>, ClientError> {
-        self.attempt_with(at, call, call.body)
+        self.attempt_with(at, timing, call, call.body)
     }
 
     fn attempt_with(
         &self,
-        (at, began): (usize, Option<Instant>),
+        at: usize,
+        timing: Timing,
         call: &Call<'_>,
         body: impl AsSendBody,
     ) -> Result<Response<Body>, ClientError> {
         let server = self.servers.get(at).map_or("", String::as_str);
         let reads = call.reads;
-        let mut request = Request::builder()
-            .method(call.method.clone())
-            .uri(format!("{server}{}", call.path));
+        let mut request = Request::builder().method(call.method.clone()).uri(format!(
+            "{server}{}",
+            Deadline::apply(timing.deadline, call.path)
+        ));
         if let Some((name, value)) = call.header {
             request = request.header(name, value);
         }
         if let Some(delay) = self.max_delay.filter(|_| !reads) {
-            let health = self.get_once(at, "/healthz")?;
+            let health = self.get_once(at, timing, "/healthz")?;
             request = request.header(NOT_AFTER, not_after(health.headers(), delay)?);
             read_body(health, true)?;
         }
@@ -381,7 +396,7 @@ impl Client {
         }
         if let Some(headers) = request.headers_mut() {
             self.fleet.expect(headers);
-            headers.extend(began.filter(|_| !reads).map(retry_age));
+            headers.extend(timing.began.filter(|_| !reads).map(retry_age));
         }
         let bad = |error| {
             ClientError::bad_input(format!(
@@ -389,11 +404,11 @@ impl Client {
             ))
         };
         let sent = if matches!(call.method, Method::GET | Method::HEAD) {
-            self.agent.run(request.body(()).map_err(bad)?)
+            self.exchange(call, timing, request.body(()).map_err(bad)?)
         } else {
-            self.agent.run(request.body(body).map_err(bad)?)
+            self.exchange(call, timing, request.body(body).map_err(bad)?)
         };
-        let response = sent.map_err(|error| unreached(server, &error, reads))?;
+        let response = sent.map_err(|error| unreached(server, &error, reads, timing.deadline))?;
         self.fleet.observe(&response);
         if response.status().is_success() {
             Ok(response)
@@ -401,7 +416,8 @@ impl Client {
             // Only a body tells an absent key from an absent database.
             drop(response);
             self.attempt(
-                (at, None),
+                at,
+                timing,
                 &Call {
                     method: Method::GET,
                     ..*call
@@ -410,6 +426,33 @@ impl Client {
         } else {
             Err(refused(response, reads))
         }
+    }
+
+    fn exchange(
+        &self,
+        call: &Call<'_>,
+        timing: Timing,
+        request: Request<impl AsSendBody>,
+    ) -> Result<Response<Body>, Error> {
+        let Some(limit) = timing.deadline.map(Deadline::timeout) else {
+            return self.agent.run(request);
+        };
+        let config = self.agent.configure_request(request);
+        let is_stream = matches!(
+            crate::url::route(call.path),
+            Some("list" | "conflicts" | "watch")
+        );
+        // A deadline limits only the start of a stream.
+        let config = if is_stream {
+            let limit = Some(limit.min(self.timeouts.response));
+            config
+                .timeout_resolve(limit)
+                .timeout_connect(limit)
+                .timeout_recv_response(limit)
+        } else {
+            config.timeout_global(Some(limit))
+        };
+        self.agent.run(config.build())
     }
 
     /// Gets a JSON document.
@@ -463,7 +506,7 @@ impl Client {
     }
 }
 
-fn unreached(server: &str, error: &Error, reads: bool) -> ClientError {
+fn unreached(server: &str, error: &Error, reads: bool, deadline: Option<Deadline>) -> ClientError {
     let unsent = unsent_cause(error);
     let error = unsent.unwrap_or(error);
     if matches!(error, Error::BadUri(_) | Error::InvalidProxyUrl) {
@@ -480,7 +523,9 @@ fn unreached(server: &str, error: &Error, reads: bool) -> ClientError {
         error.kind(),
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::ConnectionAborted | ErrorKind::BrokenPipe
     ));
-    let mut failure = ClientError::unreached(server, error, reads, unsent.is_none());
+    let passed = deadline.filter(|it| !is_closed && it.left().is_zero());
+    let cause = passed.map_or_else(|| error.to_string(), Deadline::passed);
+    let mut failure = ClientError::unreached(server, cause, reads, unsent.is_none());
     failure.is_silence = !is_closed;
     failure
 }

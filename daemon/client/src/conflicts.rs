@@ -1,10 +1,12 @@
 //! Helpers for concurrent writers: decoded siblings, and [`Claims`].
 
 use crdt::{Claims, Dot, Key};
+use ureq::http::{HeaderMap, Method};
 
-use crate::api::{Sibling, Siblings};
+use crate::api::internal::{Sibling, Siblings};
+use crate::database::{header, key_path};
 use crate::problem::{Code, Outcome};
-use crate::{ClientError, Database, ReadOptions, WriteOptions};
+use crate::{ClientError, Database, Entry, ReadOptions, WriteOptions, read_body};
 
 /// One of a key's concurrent values.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,6 +20,8 @@ pub struct Version {
     pub expires_ms: Option<u64>,
     /// The peer id of the node that wrote it, if known.
     pub author: Option<String>,
+    /// That node's name, if it is known and the key has several values. A peer chooses its own, which need not be unique.
+    pub author_name: Option<String>,
 }
 
 impl Version {
@@ -39,6 +43,7 @@ impl Version {
                 value: sibling.encoding.decode(sibling.value.clone()).ok()?,
                 expires_ms: sibling.expires_ms,
                 author: sibling.author.clone(),
+                author_name: sibling.author_name.clone(),
             })
         };
         let versions: Option<_> = found.siblings.iter().map(decode).collect();
@@ -46,13 +51,52 @@ impl Version {
     }
 }
 
+pub(crate) fn count_siblings(headers: &HeaderMap) -> usize {
+    header(headers, "kvdb-siblings")
+        .and_then(|it| it.parse().ok())
+        .unwrap_or(1)
+}
+
+impl Entry {
+    pub(crate) fn of_get(key: &Key, headers: &HeaderMap, value: Vec<u8>) -> Self {
+        Self {
+            key: key.as_str().to_owned(),
+            value,
+            dot: header(headers, "kvdb-dot").unwrap_or_default(),
+            siblings: count_siblings(headers),
+        }
+    }
+}
+
 impl Database {
+    /// As [`Self::get`], with the number of the key's siblings. A plain put replaces them all; see [`Self::resolve`].
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    pub fn entry(&self, key: &Key, options: &ReadOptions) -> Result<Option<Entry>, ClientError> {
+        let path = format!("{}?{}", key_path(key), options.query());
+        let mut response = match self.send(Method::GET, &path, "", &[]) {
+            Err(error) if error.code() == Some(Code::KeyNotFound) => return Ok(None),
+            response => response?,
+        };
+        let headers = std::mem::take(response.headers_mut());
+        Ok(Some(Entry::of_get(
+            key,
+            &headers,
+            read_body(response, true)?,
+        )))
+    }
+
     /// As [`Self::siblings`], decoded. The result is empty if the key is absent.
     ///
     /// # Errors
     /// If no server completes the read.
     pub fn versions(&self, key: &Key, options: &ReadOptions) -> Result<Vec<Version>, ClientError> {
-        Version::all(self.siblings(key, options).as_deref())
+        let url = self
+            .url("/siblings")
+            .with("key", key)
+            .query(&options.query());
+        Version::all(self.client().get_json(&url).as_ref())
     }
 
     /// Claims a resource, then reads its claims. Claiming again keeps the claimant's place and renews a TTL.

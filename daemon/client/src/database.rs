@@ -13,6 +13,7 @@ use ureq::http::{HeaderMap, Method, Response};
 use crate::admin::Document;
 use crate::api::{BatchOp, BatchRequest, Heads, KeyHistory, Siblings, Waited};
 use crate::client::{Client, read_body, read_json};
+use crate::deadline::Deadline;
 use crate::encoding::Encoding;
 use crate::error::ClientError;
 use crate::problem::Code;
@@ -84,7 +85,7 @@ pub enum Condition {
 pub struct WriteOptions {
     /// Overrides the default durability of the node or database.
     pub durability: Option<Durability>,
-    /// How long to wait for confirmation.
+    /// Ends the call, with its retries. The client waits another 0.5 s for the response that says whether the write exists.
     pub deadline: Option<Duration>,
     /// Write even if too few holders are ready to confirm, as a node outside a fleet always does.
     pub attempt: bool,
@@ -159,7 +160,7 @@ pub struct ReadOptions {
     pub at: Option<Dot>,
     /// How long to wait for [`Self::at`].
     pub wait: Option<Duration>,
-    /// Fleet only: timeout for reaching a holder and getting its response. Defaults to the node's setting.
+    /// Ends the call, with its retries, or the opening of a listing or watch. [`Self::wait`] adds to it.
     pub deadline: Option<Duration>,
     /// In a fleet: check the set of holders with the other members instead of relying on a lease.
     pub confirmed: bool,
@@ -168,6 +169,15 @@ pub struct ReadOptions {
 }
 
 impl ReadOptions {
+    /// The options of one of a call's requests.
+    pub(crate) fn until(&self, deadline: Option<Deadline>) -> Result<Self, ClientError> {
+        let deadline = deadline.map(Deadline::for_next_request).transpose()?;
+        Ok(Self {
+            deadline,
+            ..self.clone()
+        })
+    }
+
     /// Encodes the options as query parameters, each preceded by `&`.
     #[must_use]
     pub fn query(&self) -> String {

@@ -16,7 +16,8 @@ impl Client {
         self.call_with(Method::POST, "/v1/tickets", request)
     }
 
-    /// Subscribes to a database, and returns once the download can begin. [`Database::subscription`] reports its progress.
+    /// Subscribes to a database, and returns once the download can begin. [`Database::subscription`] reports its progress,
+    /// and [`Database::wait_caught_up`] waits for its end.
     pub fn subscribe(
         &self,
         request: &api::SubscribeRequest,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::Client;
 use crate::database::{SERVED_BY, header};
-use crate::retry::{DISCOVERY_INTERVAL, DISCOVERY_TIMEOUT};
+use crate::retry::{DISCOVERY_INTERVAL, DISCOVERY_TIMEOUT, Timing};
 
 /// A program that ends sooner would gain nothing from a search.
 const FIRST_SEARCH: Duration = Duration::from_secs(1);
@@ -82,7 +82,7 @@ impl Client {
 
     /// The peer id of a server that is a ready member of this fleet.
     fn identify(&self, server: usize) -> Option<String> {
-        let response = self.get_once(server, "/readyz").ok();
+        let response = self.get_once(server, Timing::default(), "/readyz").ok();
         let id = response.and_then(|it| header(it.headers(), SERVED_BY));
         self.search.state().peer_ids.insert(server, id.clone());
         id

@@ -39,7 +39,7 @@ impl Host {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn resolve(self: &Arc<Self>) -> io::Result<Vec<SocketAddr>> {
+    pub(crate) fn resolve(self: &Arc<Self>, timeout: Duration) -> io::Result<Vec<SocketAddr>> {
         if let Ok(address) = self.name_and_port.parse() {
             return Ok(vec![address]);
         }
@@ -54,7 +54,7 @@ impl Host {
         } else {
             SLOW_LOOKUP
         };
-        let left = limit.saturating_sub(started.elapsed());
+        let left = limit.saturating_sub(started.elapsed()).min(timeout);
         let (state, wait) = self
             .finished
             .wait_timeout_while(state, left, |it| it.running_since == Some(started))
@@ -74,7 +74,7 @@ impl Host {
             return Ok(vec![address]);
         }
         let host = Arc::clone(self);
-        tokio::task::spawn_blocking(move || host.resolve()).await?
+        tokio::task::spawn_blocking(move || host.resolve(LOOKUP_TIMEOUT)).await?
     }
 
     fn look_up(&self) {

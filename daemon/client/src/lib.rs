@@ -17,7 +17,7 @@
 //! # }
 //! ```
 //!
-//! The `async` feature adds `AsyncClient` for tokio, which coalesces concurrent calls. The types in
+//! The `async` feature adds `AsyncClient` for tokio. The types in
 //! [`api`], [`problem`] and [`encoding`] are shared with the daemon.
 
 mod admin;
@@ -26,11 +26,13 @@ pub mod api;
 mod asynchronous;
 mod backlog;
 mod car;
+mod catch_up;
 mod client;
 mod compat;
 mod conflicts;
 mod counter;
 mod database;
+mod deadline;
 mod delay;
 pub mod encoding;
 mod error;

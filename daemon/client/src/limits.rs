@@ -14,9 +14,9 @@ pub const MAX_QUERY_BYTES: usize = 8 << 10;
 pub const MAX_LINE_BYTES: usize = 10 * (6 * (MAX_VALUE_BYTES + MAX_KEY_BYTES) + 4_096);
 /// Maximum keys or writes in a `get-many` or `write-many` request.
 pub const MAX_MANY_ITEMS: usize = 256;
-/// Maximum concurrent requests of an async client, excluding open listings and watches. Further calls wait.
+/// Maximum concurrent requests for similar calls of an async client, excluding open listings and watches. Further calls wait.
 pub const MAX_ASYNC_REQUESTS: usize = 256;
-/// Maximum size of the calls that an async client has queued for coalescing. Further calls wait.
+/// Has no effect; [`MAX_ASYNC_REQUESTS`] limits an async client's calls.
 pub const MAX_QUEUED_BYTES: usize = 16 << 20;
 /// Timeout for establishing a connection.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

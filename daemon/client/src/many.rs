@@ -4,6 +4,7 @@ use crdt::Key;
 
 use crate::api::{GetMany, GetResult, GetResults};
 use crate::database::{SERVED_BY, header};
+use crate::deadline::Deadline;
 use crate::limits::MAX_MANY_ITEMS;
 use crate::problem::Code;
 use crate::{ClientError, Database, ReadOptions, Value, read_json};
@@ -20,16 +21,19 @@ impl Database {
         keys: &[Key],
         options: &ReadOptions,
     ) -> Result<Vec<Option<Value>>, ClientError> {
-        let url = self.url("/get-many").query(&options.query());
+        let deadline = options.deadline.map(Deadline::after);
         let mut values = Vec::with_capacity(keys.len());
         while values.len() < keys.len() {
+            let url = self
+                .url("/get-many")
+                .query(&options.until(deadline)?.query());
             let page = keys.iter().skip(values.len()).take(MAX_MANY_ITEMS);
             let keys = page.clone().map(ToString::to_string).collect();
             let body = serde_json::to_vec(&GetMany { keys }).map_err(ClientError::bad_input)?;
             let response = match self.client().post_read(&url, &body) {
                 Err(error) if lacks_route(&error) => {
                     for key in page {
-                        values.push(self.get(key, options)?);
+                        values.push(self.get(key, &options.until(deadline)?)?);
                     }
                     continue;
                 }

@@ -3,6 +3,7 @@
 use crdt::Key;
 use ureq::http::{HeaderMap, Method};
 
+use crate::conflicts::count_siblings;
 use crate::database::{header, key_path};
 use crate::problem::Code;
 use crate::{ClientError, Database, ReadOptions};
@@ -17,6 +18,8 @@ pub struct Metadata {
     pub size: usize,
     /// The expiry in Unix milliseconds.
     pub expires_ms: Option<u64>,
+    /// The number of live values at the key.
+    pub siblings: usize,
 }
 
 impl Metadata {
@@ -32,6 +35,7 @@ impl Metadata {
             dot: header(&headers, "kvdb-dot")
                 .ok_or_else(|| ClientError::invalid(true, "no dot"))?,
             size: size.unwrap_or_default(),
+            siblings: count_siblings(&headers),
             expires_ms: header(&headers, "kvdb-expires-ms").and_then(|it| it.parse().ok()),
         }))
     }

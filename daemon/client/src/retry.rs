@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use crdt::Backoff;
 
+use crate::deadline::Deadline;
 use crate::error::ClientError;
 use crate::problem::{Code, Outcome};
 
@@ -47,6 +48,14 @@ pub(crate) enum Retry {
     After(Duration),
 }
 
+/// How the call's past affects an attempt.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Timing {
+    /// The start of the call, once an attempt may have been written.
+    pub(crate) began: Option<Instant>,
+    pub(crate) deadline: Option<Deadline>,
+}
+
 /// The retry state of one call.
 pub(crate) struct Attempts {
     /// The call is a read or has a request id.
@@ -59,6 +68,7 @@ pub(crate) struct Attempts {
     /// An earlier attempt may have been written.
     unknown: bool,
     started: Instant,
+    deadline: Option<Deadline>,
     retry_for: Duration,
     /// The least `retry_for` once a server has responded `not_ready`.
     pub(crate) not_ready_for: Duration,
@@ -66,7 +76,7 @@ pub(crate) struct Attempts {
 }
 
 impl Attempts {
-    pub(crate) fn new(idempotent: bool, servers: usize, retry_for: Duration) -> Self {
+    pub(crate) fn new(url: &str, idempotent: bool, servers: usize, retry_for: Duration) -> Self {
         Self {
             idempotent,
             servers,
@@ -74,15 +84,18 @@ impl Attempts {
             misconfigured: BTreeSet::new(),
             unknown: false,
             started: Instant::now(),
+            deadline: Deadline::of(url),
             retry_for,
             not_ready_for: Duration::ZERO,
             backoff: BACKOFF,
         }
     }
 
-    /// The start of the call, once an attempt may have been written.
-    pub(crate) fn in_doubt_since(&self) -> Option<Instant> {
-        self.unknown.then_some(self.started)
+    pub(crate) fn timing(&self) -> Timing {
+        Timing {
+            began: self.unknown.then_some(self.started),
+            deadline: self.deadline,
+        }
     }
 
     /// Decides how to continue after a failed attempt, or returns the call's final error.
@@ -95,12 +108,14 @@ impl Attempts {
             self.retry_for = self.retry_for.max(self.not_ready_for);
         }
         let safe = self.idempotent || error.outcome == Outcome::NotWritten;
-        let has_time = self.started.elapsed() + self.backoff.delay() < self.retry_for;
+        let left = self.deadline.map_or(Duration::MAX, Deadline::left);
+        let has_time = self.backoff.delay() < left
+            && self.started.elapsed() + self.backoff.delay() < self.retry_for;
         self.unknown |= error.outcome != Outcome::NotWritten;
         self.tried += 1;
         self.misconfigured
             .extend(error.misconfigured.then_some(server));
-        if safe && self.tried < self.servers && error.is_server_specific() {
+        if safe && !left.is_zero() && self.tried < self.servers && error.is_server_specific() {
             Ok(Retry::FailOver)
         } else if safe && error.retry && has_time && self.misconfigured.len() < self.servers {
             self.tried = 0;

@@ -4,6 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use crdt::{Backoff, Key};
 
+use crate::deadline::Deadline;
 use crate::problem::{Code, Outcome};
 use crate::{ClientError, Condition, Database, ReadOptions, Version, WriteOptions, Written};
 
@@ -15,6 +16,7 @@ const CONTENTION: Backoff = Backoff::new(Duration::from_millis(1), Duration::fro
 pub(crate) struct Swap<'a> {
     options: &'a WriteOptions,
     attempts: u32,
+    deadline: Option<Deadline>,
     /// The server keeps the expiry. One of release 0.3.0 cannot, and gets the remaining time by this machine's clock.
     keeps_ttl: bool,
 }
@@ -29,13 +31,14 @@ impl<'a> Swap<'a> {
         Ok(Self {
             options,
             attempts: 0,
+            deadline: options.deadline.map(Deadline::after),
             keeps_ttl: options.ttl.is_none(),
         })
     }
 
     pub(crate) fn read(&self) -> ReadOptions {
         ReadOptions {
-            deadline: self.options.deadline,
+            deadline: self.deadline.map(Deadline::for_server),
             ..ReadOptions::default()
         }
     }
@@ -54,6 +57,7 @@ impl<'a> Swap<'a> {
             condition: Some(winner.unwrap_or(Condition::IfAbsent)),
             seen: old.iter().map(|it| it.dot).collect(),
             ttl: self.options.ttl.or(remaining.filter(|_| !self.keeps_ttl)),
+            deadline: self.deadline.map(Deadline::for_server),
             ..self.options.clone()
         };
         let query = options.query() + if self.keeps_ttl { "&keep_ttl=true" } else { "" };
@@ -76,12 +80,12 @@ impl<'a> Swap<'a> {
         // After an attempt with an unknown outcome, the value that won may be this one.
         let lost =
             error.code() == Some(Code::ConditionFailed) && error.outcome == Outcome::NotWritten;
-        if !lost || self.attempts == MAX_ATTEMPTS {
+        let pause = CONTENTION.after(self.attempts).mul_f64(rand::random());
+        let is_late = self.deadline.is_some_and(|it| it.left() <= pause);
+        if !lost || is_late || self.attempts == MAX_ATTEMPTS {
             return Err(error);
         }
-        Ok(Some(
-            CONTENTION.after(self.attempts).mul_f64(rand::random()),
-        ))
+        Ok(Some(pause))
     }
 }
 

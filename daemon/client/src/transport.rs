@@ -75,7 +75,12 @@ pub(crate) fn unsent_cause(error: &Error) -> Option<&Error> {
 struct Lookup(Mutex<BTreeMap<String, Arc<Host>>>);
 
 impl Resolver for Lookup {
-    fn resolve(&self, uri: &Uri, _: &Config, _: NextTimeout) -> Result<ResolvedSocketAddrs, Error> {
+    fn resolve(
+        &self,
+        uri: &Uri,
+        _: &Config,
+        timeout: NextTimeout,
+    ) -> Result<ResolvedSocketAddrs, Error> {
         let name = (uri.scheme().zip(uri.authority()))
             .and_then(|(scheme, authority)| DefaultResolver::host_and_port(scheme, authority))
             .ok_or_else(|| Error::BadUri("no host".to_owned()))?;
@@ -86,7 +91,10 @@ impl Resolver for Lookup {
                 .or_insert_with_key(|name| Host::new(name.clone())),
         );
         drop(hosts);
-        let found = host.resolve().map_err(Error::Io).map_err(not_sent)?;
+        let found = host
+            .resolve(*timeout.after)
+            .map_err(Error::Io)
+            .map_err(not_sent)?;
         let mut addresses = self.empty();
         for address in found.into_iter().take(MAX_ADDRESSES) {
             addresses.push(address);
@@ -148,7 +156,7 @@ impl Connector for Dialer {
         details: &ConnectionDetails<'_>,
         _: Option<()>,
     ) -> Result<Option<Connection>, Error> {
-        let share = CONNECT_TIMEOUT
+        let share = CONNECT_TIMEOUT.min(*details.timeout.after)
             / u32::try_from(details.addrs.len())
                 .unwrap_or(u32::MAX)
                 .max(1);

@@ -1,9 +1,20 @@
-//! Builds a request's path and query.
+//! Builds and reads a request's path and query.
 
 use std::fmt::Display;
 use std::ops::Deref;
 
 use crate::encode;
+
+/// The encoded value of a query parameter.
+pub(crate) fn parameter<'a>(url: &'a str, name: &str) -> Option<&'a str> {
+    let mut all = url.split_once('?')?.1.split('&');
+    all.find_map(|it| it.strip_prefix(name)?.strip_prefix('='))
+}
+
+/// The first segment below a database, such as `keys`.
+pub(crate) fn route(url: &str) -> Option<&str> {
+    url.strip_prefix("/v1/databases/")?.split(['/', '?']).nth(1)
+}
 
 pub(crate) struct Url(String);
 

@@ -108,6 +108,14 @@ impl Watch {
         }
     }
 
+    /// Also reports a key's winner again, with the new count, when a losing sibling arrives or is removed. Call it before the watch
+    /// connects. It needs a server of release 0.7.0.
+    #[must_use]
+    pub fn with_siblings(mut self) -> Self {
+        self.state.siblings = true;
+        self
+    }
+
     /// Blocks until the next notification, without a timeout.
     ///
     /// # Errors
@@ -170,6 +178,7 @@ pub(crate) fn defer_reset(error: ClientError) -> Result<(), ClientError> {
 /// The position and reconnection rules of a blocking or async watch.
 pub(crate) struct WatchState {
     query: String,
+    pub(crate) siblings: bool,
     from: String,
     /// `None` between connections.
     events: Option<Events>,
@@ -190,6 +199,7 @@ impl WatchState {
         let values = if keys_only { "&keys_only=true" } else { "" };
         Self {
             query: format!("watch?{scope}={}{values}{}", encode(path), options.query()),
+            siblings: false,
             from: from.to_owned(),
             events: None,
             was_connected: false,
@@ -200,7 +210,8 @@ impl WatchState {
 
     /// The route and query to connect to, relative to the database.
     pub(crate) fn url(&self) -> String {
-        format!("{}&from={}", self.query, encode(&self.from))
+        let siblings = if self.siblings { "&siblings=true" } else { "" };
+        format!("{}{siblings}&from={}", self.query, encode(&self.from))
     }
 
     /// How long to wait before connecting.

@@ -6,6 +6,7 @@ use serde::Deserialize;
 
 use crate::api::{BatchOp, SingleWrite, WriteResponse};
 use crate::client::parse_json;
+use crate::deadline::Deadline;
 use crate::error::WriteProblem;
 use crate::limits::MAX_MANY_ITEMS;
 use crate::problem::Outcome;
@@ -25,14 +26,14 @@ impl Database {
         options: &WriteOptions,
     ) -> Result<Vec<Result<Written, ClientError>>, ClientError> {
         let (client, mut writes) = (self.client(), Writes::new(ops, options)?);
-        let url = self.url("/write-many").query(&options.confirmation_query());
-        while writes.next_page() {
-            let attempt = |at: (usize, _)| {
+        while let Some(query) = writes.next_page() {
+            let url = self.url("/write-many").query(&query);
+            let attempt = |at, timing| {
                 let response = writes
                     .body()
-                    .and_then(|body| client.post_once(at, &url, &body));
+                    .and_then(|body| client.post_once(at, timing, &url, &body));
                 writes.record(response)?;
-                client.follow(at.0, writes.served_by());
+                client.follow(at, writes.served_by());
                 Ok(())
             };
             if client.retry(&url, true, attempt).is_err() {
@@ -72,6 +73,8 @@ impl Write {
 pub(crate) struct Writes {
     all: Vec<Write>,
     page: Range<usize>,
+    options: WriteOptions,
+    deadline: Option<Deadline>,
 }
 
 impl Writes {
@@ -95,16 +98,26 @@ impl Writes {
                 json: serde_json::to_string(&write).map_err(ClientError::bad_input)?,
                 request,
                 result: Err(ClientError::retry(
-                    "not sent, because earlier writes of the call kept failing",
+                    "not sent, because earlier writes of the call kept failing or used up its deadline",
                 )),
             })
         };
         let all = ops.iter().map(encode).collect::<Result<_, ClientError>>()?;
-        Ok(Self { all, page: 0..0 })
+        Ok(Self {
+            all,
+            page: 0..0,
+            options: options.clone(),
+            deadline: options.deadline.map(Deadline::after),
+        })
     }
 
-    /// Moves on to the writes of the next request, if any are left.
-    pub(crate) fn next_page(&mut self) -> bool {
+    /// Moves on to the writes of the next request, if any are left and there is time, and returns its query.
+    pub(crate) fn next_page(&mut self) -> Option<String> {
+        self.options.deadline = self
+            .deadline
+            .map(Deadline::for_next_request)
+            .transpose()
+            .ok()?;
         let (start, mut bytes) = (self.page.end, 0);
         let rest = self.all.iter().skip(start).take(MAX_MANY_ITEMS);
         let fitting = rest.take_while(|write| {
@@ -112,7 +125,7 @@ impl Writes {
             bytes <= MAX_PAGE_BYTES
         });
         self.page = start..start + fitting.count().max(1);
-        start < self.all.len()
+        (start < self.all.len()).then(|| self.options.confirmation_query())
     }
 
     fn pending(&mut self) -> impl Iterator<Item = &mut Write> {
@@ -154,7 +167,7 @@ impl Writes {
 }
 
 /// Parses [`WriteResults`](crate::api::WriteResults), and whether each failed condition is final.
-pub(crate) fn decode_results(
+fn decode_results(
     body: &[u8],
     count: usize,
 ) -> Result<Vec<Result<Written, ClientError>>, ClientError> {

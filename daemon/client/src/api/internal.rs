@@ -1,4 +1,4 @@
-//! Write requests with every field that the server accepts. The released types of the same names cannot gain fields.
+//! Documents with every field that the server knows. The released types of the same names cannot gain fields.
 //!
 //! No part of the API: any release may change it.
 
@@ -34,6 +34,28 @@ pub fn retrying_not_ready(mut client: crate::Client, limit: Duration) -> crate::
 /// The range of absolute expiries: the years 1973 to 5138. It excludes times in seconds or microseconds.
 pub const MIN_EXPIRES_MS: u64 = 100_000_000_000;
 pub const MAX_EXPIRES_MS: u64 = 1_000 * MIN_EXPIRES_MS;
+
+/// All live values at a key, winner first.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct Siblings {
+    pub key: String,
+    pub siblings: Vec<Sibling>,
+}
+
+/// One of the concurrent values at a key.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct Sibling {
+    /// The peer id of the writer, if known.
+    pub author: Option<String>,
+    /// The writer's name, if it is known and the key has several values. A peer chooses its own, which need not be unique.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub author_name: Option<String>,
+    pub dot: String,
+    pub encoding: Encoding,
+    pub expires_ms: Option<u64>,
+    pub stamp: String,
+    pub value: String,
+}
 
 /// The settings of a database to create. Only a fleet accepts `durability` and `holders`.
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]

@@ -4,61 +4,53 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
 use crdt::{Key, Prefix};
-use futures::future::try_join_all;
-use hyper::Method;
+use hyper::{HeaderMap, Method};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
-use super::coalesce::{Coalescer, LaneId, MAX_ITEM_BYTES};
 use super::router::{Attempt, Router};
 use super::server::Call;
 use super::streams::{AsyncListing, AsyncWatch};
 use crate::api::internal::{Counter, CounterAdd};
-use crate::api::{BatchOp, BatchRequest, ListPage, PrefixDeleted, SingleWrite};
+use crate::api::{BatchOp, BatchRequest, GetMany, GetResults, ListPage, PrefixDeleted};
 use crate::client::parse_json;
 use crate::counter::{add_path, read_path};
-use crate::database::key_path;
-use crate::encoding::Encoding;
+use crate::database::{SERVED_BY, header, key_path};
+use crate::deadline::Deadline;
 use crate::limits::MAX_MANY_ITEMS;
+use crate::many::lacks_route;
 use crate::problem::Code;
+use crate::retry::Timing;
 use crate::swap::Swap;
 use crate::url::Url;
 use crate::watch::WatchState;
 use crate::writes::Writes;
 use crate::{
-    ClientError, Condition, ListOptions, Metadata, Op, ReadOptions, Value, Version, WriteOptions,
-    Written, new_request,
+    Backlog, ClientError, Entry, ListOptions, Metadata, Op, ReadOptions, Value, Version,
+    WriteOptions, Written, backlog,
 };
 
 /// An async handle to a database. Its methods have the results and errors of [`crate::Database`].
 ///
-/// Concurrent calls run in no particular order. A deadline counts from when the server receives
-/// the call; use `tokio::time::timeout` to include the time in the client's queue.
+/// Concurrent calls run in no particular order.
 ///
 /// # Cancel safety
 /// Dropping a call affects no other call. A dropped write is not retried, but may be committed.
 #[derive(Clone)]
 pub struct AsyncDatabase {
     pub(super) router: Arc<Router>,
-    gets: Arc<Coalescer<Option<Value>>>,
-    writes: Arc<Coalescer<Written>>,
 }
 
 impl AsyncDatabase {
     pub(super) fn new(router: Arc<Router>) -> Self {
-        Self {
-            gets: Coalescer::new(&router),
-            writes: Coalescer::new(&router),
-            router,
-        }
+        Self { router }
     }
 
     pub(super) fn is_shared(&self) -> bool {
-        Arc::strong_count(&self.gets) > 1
+        Arc::strong_count(&self.router) > 1
     }
 
     /// Returns a key's value, or `None` if the key is absent.
@@ -67,7 +59,18 @@ impl AsyncDatabase {
         key: &Key,
         options: &ReadOptions,
     ) -> Result<Option<Value>, ClientError> {
-        self.router.retry(|| self.attempt_get(key, options)).await
+        let found = self.read_key(key, options).await?;
+        Ok(found.map(|(headers, body)| Value::new(&headers, body)))
+    }
+
+    /// As [`Self::get`], with the number of the key's siblings: see [`crate::Database::entry`].
+    pub async fn entry(
+        &self,
+        key: &Key,
+        options: &ReadOptions,
+    ) -> Result<Option<Entry>, ClientError> {
+        let found = self.read_key(key, options).await?;
+        Ok(found.map(|(headers, body)| Entry::of_get(key, &headers, body)))
     }
 
     /// As [`Self::get`], without transferring the value.
@@ -80,7 +83,7 @@ impl AsyncDatabase {
             method: Method::HEAD,
             ..Call::get(self.key_url(key, &options.query()))
         };
-        let response = self.router.retry(|| self.router.fetch(&call)).await;
+        let response = self.router.read(&call).await;
         Metadata::read(response.map(|(headers, _)| headers))
     }
 
@@ -91,10 +94,28 @@ impl AsyncDatabase {
         options: &ReadOptions,
     ) -> Result<Vec<Option<Value>>, ClientError> {
         let mut values = Vec::with_capacity(keys.len());
-        for page in keys.chunks(MAX_MANY_ITEMS) {
-            let gets = try_join_all(page.iter().map(|key| self.get(key, options)));
-            // The scheduler's budget would otherwise split the page into several requests.
-            values.extend(tokio::task::unconstrained(gets).await?);
+        let deadline = options.deadline.map(Deadline::after);
+        while let Some(page) = keys
+            .get(values.len()..)
+            .and_then(|rest| rest.chunks(MAX_MANY_ITEMS).next())
+        {
+            let url = Url::new("get-many").query(&options.until(deadline)?.query());
+            let keys = page.iter().map(ToString::to_string).collect();
+            let body = serde_json::to_vec(&GetMany { keys }).map_err(ClientError::bad_input)?;
+            let call = Call::post(self.router.path(&url), body, true);
+            let (headers, body) = match self.router.read(&call).await {
+                Err(error) if lacks_route(&error) => {
+                    for key in page {
+                        values.push(self.get(key, &options.until(deadline)?).await?);
+                    }
+                    continue;
+                }
+                response => response?,
+            };
+            let results: GetResults = parse_json(&body, true)?;
+            for value in results.values(page.len(), header(&headers, SERVED_BY))? {
+                values.push(value?);
+            }
         }
         Ok(values)
     }
@@ -127,15 +148,15 @@ impl AsyncDatabase {
             path: self.key_url(key, &options.touch_query(ttl)),
             header: options.header(),
             body: Bytes::new(),
-            began: None,
+            timing: Timing::default(),
         };
-        self.write_alone(&call).await
+        self.send(&call).await
     }
 
     /// Returns a counter's value, which is 0 before the first add.
     pub async fn counter(&self, key: &Key, options: &ReadOptions) -> Result<i64, ClientError> {
         let call = Call::get(self.router.path(&read_path(key, options)));
-        let (_, body) = self.router.retry(|| self.router.fetch(&call)).await?;
+        let (_, body) = self.router.read(&call).await?;
         parse_json::<Counter>(&body, true).map(|it| it.value)
     }
 
@@ -149,10 +170,10 @@ impl AsyncDatabase {
         let body =
             serde_json::to_vec(&CounterAdd { add: amount }).map_err(ClientError::bad_input)?;
         let path = self.router.path(&add_path(key, options)?);
-        self.write_alone(&Call::post(path, body, false)).await
+        self.send(&Call::post(path, body, false)).await
     }
 
-    /// Applies ops atomically, in a request of their own.
+    /// Applies ops atomically.
     pub async fn batch(&self, ops: &[Op], options: &WriteOptions) -> Result<Written, ClientError> {
         let batch = BatchRequest {
             ops: ops.iter().map(Op::document).collect(),
@@ -170,7 +191,7 @@ impl AsyncDatabase {
         let body = serde_json::to_vec(batch).map_err(ClientError::bad_input)?;
         let path = self.router.path("batch?") + &options.batch_query()?;
         let call = Call::post(path, body, false);
-        self.write_alone(&call).await
+        self.send(&call).await
     }
 
     /// Applies independent ops: see [`crate::Database::write_many`].
@@ -180,15 +201,13 @@ impl AsyncDatabase {
         options: &WriteOptions,
     ) -> Result<Vec<Result<Written, ClientError>>, ClientError> {
         let writes = Mutex::new(Writes::new(ops, options)?);
-        let url = Url::new("write-many").query(&options.confirmation_query());
-        let (url, pending) = (&url, &writes);
-        let attempt = |began| async move {
+        let pending = &writes;
+        let attempt = |url: String, timing| async move {
             let body = pending.lock().body();
-            let (server, response) =
-                match body.map(|it| Call::post(self.router.path(url), it, false)) {
-                    Ok(call) => self.router.fetch(&Call { began, ..call }).await,
-                    Err(error) => (self.router.server().index, Err(error)),
-                };
+            let (server, response) = match body.map(|it| Call::post(url, it, false)) {
+                Ok(call) => self.router.fetch(Call { timing, ..call }).await,
+                Err(error) => (self.router.server().index, Err(error)),
+            };
             let result = pending.lock().record(response.map(|(_, body)| body));
             if let Some(server) = self.router.servers.all.get(server) {
                 self.router.observe(server, pending.lock().served_by());
@@ -198,8 +217,11 @@ impl AsyncDatabase {
                 result.inspect_err(|error| self.router.failed(server, error)),
             )
         };
-        while writes.lock().next_page() {
-            if self.router.retry_with(true, attempt).await.is_err() {
+        let next_page = || writes.lock().next_page();
+        while let Some(query) = next_page() {
+            let url = self.router.path(&Url::new("write-many").query(&query));
+            let attempt = |timing| attempt(url.clone(), timing);
+            if self.router.retry(&url, true, attempt).await.is_err() {
                 break;
             }
         }
@@ -211,7 +233,7 @@ impl AsyncDatabase {
         let url = Url::new("delete-prefix").with("prefix", prefix);
         let call = Call::post(self.router.path(&url), Vec::new(), false);
         self.router
-            .retry_with(false, |_| self.send_write(&call))
+            .retry(&call.path, false, |_| self.attempt_write(call.clone()))
             .await
     }
 
@@ -225,7 +247,7 @@ impl AsyncDatabase {
             .with("key", key)
             .query(&options.query());
         let call = Call::get(self.router.path(&url));
-        let found = self.router.retry(|| self.router.fetch(&call)).await;
+        let found = self.router.read(&call).await;
         Version::all(found.and_then(|(_, body)| parse_json(&body, true)).as_ref())
     }
 
@@ -277,9 +299,9 @@ impl AsyncDatabase {
                 path: self.key_url(key, &query),
                 header: options.header(),
                 body: Bytes::copy_from_slice(&value),
-                began: None,
+                timing: Timing::default(),
             };
-            let written = self.write_alone(&call).await;
+            let written = self.send(&call).await;
             match swap.pause(written)? {
                 Some(pause) => tokio::time::sleep(pause).await,
                 None => return Ok(Some(value)),
@@ -319,7 +341,7 @@ impl AsyncDatabase {
 
     async fn page(&self, options: &ListOptions) -> Result<ListPage, ClientError> {
         let call = Call::get(self.router.path(&options.page_url("list-page")?));
-        let (_, body) = self.router.retry(|| self.router.fetch(&call)).await?;
+        let (_, body) = self.router.read(&call).await?;
         parse_json(&body, true)
     }
 
@@ -353,22 +375,27 @@ impl AsyncDatabase {
         AsyncWatch::new(Arc::clone(&self.router), state)
     }
 
-    async fn attempt_get(&self, key: &Key, options: &ReadOptions) -> Attempt<Option<Value>> {
-        let lane = LaneId {
-            query: options.query(),
-            conditional: false,
-            is_retry: false,
-        };
-        if let Ok(json) = serde_json::to_vec(key.as_str())
-            && let Some(attempt) = self.gets.attempt(lane, json, None).await
-        {
-            return attempt;
+    /// Waits until the server has sent its earlier writes: see [`crate::Database::wait_sent`].
+    pub async fn wait_sent(&self, timeout: std::time::Duration) -> Result<Backlog, ClientError> {
+        let servers = &self.router.servers;
+        match servers.ask_only(backlog::path(Some(timeout))).await {
+            Err(refusal) if backlog::may_be_peer(&refusal) => {
+                let path = self.router.path(&backlog::peer_path(timeout));
+                backlog::of_peer(servers.ask_only(path).await, refusal)
+            }
+            result => result,
         }
+    }
+
+    pub(super) async fn read_key(
+        &self,
+        key: &Key,
+        options: &ReadOptions,
+    ) -> Result<Option<(HeaderMap, Vec<u8>)>, ClientError> {
         let call = Call::get(self.key_url(key, &options.query()));
-        match self.router.fetch(&call).await {
-            (server, Ok((headers, body))) => (server, Ok(Some(Value::new(&headers, body)))),
-            (server, Err(error)) if error.code() == Some(Code::KeyNotFound) => (server, Ok(None)),
-            (server, Err(error)) => (server, Err(error)),
+        match self.router.read(&call).await {
+            Err(error) if error.code() == Some(Code::KeyNotFound) => Ok(None),
+            response => response.map(Some),
         }
     }
 
@@ -378,61 +405,25 @@ impl AsyncDatabase {
         value: Option<&[u8]>,
         options: &WriteOptions,
     ) -> Result<Written, ClientError> {
-        let mut options = options.clone();
-        options.request.get_or_insert_with(new_request);
-        self.router
-            .retry_with(true, |began| {
-                self.attempt_write(key, value, &options, began)
-            })
-            .await
-            .map_err(|error| error.of_write(&options.query()))
-    }
-
-    async fn attempt_write(
-        &self,
-        key: &Key,
-        value: Option<&[u8]>,
-        options: &WriteOptions,
-        began: Option<Instant>,
-    ) -> Attempt<Written> {
-        let lane = LaneId {
-            query: options.confirmation_query(),
-            conditional: options.condition.is_some(),
-            is_retry: began.is_some(),
-        };
-        if let Some(json) = encode_write(key, value, options)
-            && let Some(attempt) = self.writes.attempt(lane, json, began).await
-        {
-            return attempt;
-        }
         let call = Call {
             reads: false,
             method: value.map_or(Method::DELETE, |_| Method::PUT),
             path: self.key_url(key, &options.query()),
             header: options.header(),
             body: Bytes::copy_from_slice(value.unwrap_or_default()),
-            began,
+            timing: Timing::default(),
         };
-        self.send_write(&call).await
+        self.send(&call).await
     }
 
-    /// Sends a write in a request of its own, with retries.
-    pub(super) async fn write_alone<T: DeserializeOwned>(
-        &self,
-        call: &Call,
-    ) -> Result<T, ClientError> {
-        let attempt = |began| async move {
-            self.send_write(&Call {
-                began,
-                ..call.clone()
-            })
-            .await
-        };
-        let written = self.router.retry_with(true, attempt).await;
+    /// Sends a write that has a request id, with retries.
+    pub(super) async fn send<T: DeserializeOwned>(&self, call: &Call) -> Result<T, ClientError> {
+        let attempt = |timing| self.attempt_write(call.timed(timing));
+        let written = self.router.retry(&call.path, true, attempt).await;
         written.map_err(|error| error.of_write(&call.path))
     }
 
-    async fn send_write<T: DeserializeOwned>(&self, call: &Call) -> Attempt<T> {
+    async fn attempt_write<T: DeserializeOwned>(&self, call: Call) -> Attempt<T> {
         let (server, response) = self.router.fetch(call).await;
         (
             server,
@@ -443,35 +434,6 @@ impl AsyncDatabase {
     pub(super) fn key_url(&self, key: &Key, query: &str) -> String {
         self.router.path(&key_path(key)) + "?" + query
     }
-}
-
-/// The write as an item of a multi-key request, unless it is too large for one.
-fn encode_write(key: &Key, value: Option<&[u8]>, options: &WriteOptions) -> Option<Vec<u8>> {
-    const USUAL_ENVELOPE_BYTES: usize = 192;
-    if value.is_some_and(|value| value.len() > MAX_ITEM_BYTES) {
-        return None;
-    }
-    let (encoding, value) = value.map(Encoding::encode).unzip();
-    let mut json = Vec::with_capacity(value.as_ref().map_or(0, String::len) + USUAL_ENVELOPE_BYTES);
-    let seen = &options.seen;
-    let op = BatchOp {
-        put: value.is_some().then(|| key.as_str().to_owned()),
-        delete: value.is_none().then(|| key.as_str().to_owned()),
-        encoding,
-        value,
-        ttl_ms: options
-            .ttl
-            .map(|ttl| ttl.as_millis().try_into().unwrap_or(u64::MAX)),
-        if_absent: options.condition == Some(Condition::IfAbsent),
-        if_match: match options.condition {
-            Some(Condition::IfMatch(dot)) => Some(dot.to_string()),
-            _ => None,
-        },
-        seen: (!seen.is_empty()).then(|| seen.iter().map(ToString::to_string).collect()),
-    };
-    let request = options.request.clone();
-    serde_json::to_writer(&mut json, &SingleWrite { op, request }).ok()?;
-    Some(json)
 }
 
 impl fmt::Debug for AsyncDatabase {

@@ -16,12 +16,14 @@ use super::server::Call;
 use crate::api::{BatchOp, BatchRequest};
 use crate::client::parse_json;
 use crate::lease::counter::Counter;
+use crate::lease::orphan::Orphan;
 use crate::lease::race::Race;
 use crate::lease::tenure::{
     Action, CLEANUP_TIME, Kind, RETRY, Reply, Spec, Tenure, Write, unless_taken,
 };
 use crate::lease::waiter::Waiter;
 use crate::lease::{now, warn_if_shared};
+use crate::retry::Timing;
 use crate::{ClientError, Method, ReadOptions, WriteOptions, new_request};
 
 impl AsyncDatabase {
@@ -249,22 +251,42 @@ impl Cleanup<'_> {
 impl Drop for Cleanup<'_> {
     fn drop(&mut self) {
         if let (Some(write), Ok(runtime)) = (self.1, tokio::runtime::Handle::try_current()) {
-            runtime.spawn(free(self.0.clone(), write.clone()));
+            let (database, write) = (self.0.clone(), write.clone());
+            runtime.spawn(async move {
+                keep_freeing(&database, &write, &free(&database, &write).await)
+            });
         }
     }
 }
 
 /// Repeats a delete, or repeats a put to learn its dot and deletes that value. Succeeds if the value is certain to be gone.
-async fn free(database: AsyncDatabase, write: Write) -> Result<(), ClientError> {
+async fn free(database: &AsyncDatabase, write: &Write) -> Result<(), ClientError> {
+    // The deadline also ends the request, which would outlive the timeout.
+    let send = |mut write: Write| {
+        write.options.deadline = Some(CLEANUP_TIME);
+        send(database, write)
+    };
     let delete = async {
-        let receipt = send(&database, write.clone()).await?;
+        let receipt = send(write.clone()).await?;
         if write.method == Method::PUT {
-            send(&database, write.inverse(&receipt)?).await?;
+            send(write.inverse(&receipt)?).await?;
         }
         Ok(())
     };
     let deleted = timeout(CLEANUP_TIME, delete).await;
     unless_taken(deleted.map_err(ClientError::retry)?).map(drop)
+}
+
+/// Repeats [`free`] in the background, if its last attempt has failed.
+fn keep_freeing(database: &AsyncDatabase, write: &Write, attempt: &Result<(), ClientError>) {
+    if let Some(mut orphan) = Orphan::after(attempt) {
+        let (database, write) = (database.clone(), write.clone());
+        tokio::spawn(async move {
+            while let Some(pause) = orphan.pause(free(&database, &write).await) {
+                sleep(pause).await;
+            }
+        });
+    }
 }
 
 /// A failed attempt tries to free its lock for all of `wait`, since the next would only wait for that to expire.
@@ -277,11 +299,12 @@ async fn acquire(
     let mut on_cancel = Cleanup(database, spec.is_lock().then_some(&put));
     let result = match obtain(database, spec, put.clone()).await {
         Err(cause) if spec.needs_undo(&cause) => loop {
-            let freed = free(database.clone(), put.clone()).await;
-            match freed.map_err(|error| waiter.failed(error)) {
-                Err(Ok(pause)) => sleep(pause).await,
-                undone => break Err(spec.after_undo(cause, undone.is_ok())),
-            }
+            let freed = free(database, &put).await;
+            let Err(Ok(pause)) = freed.clone().map_err(|error| waiter.failed(error)) else {
+                keep_freeing(database, &put, &freed);
+                break Err(spec.after_undo(cause, freed.is_ok()));
+            };
+            sleep(pause).await;
         },
         result => result,
     };
@@ -318,7 +341,7 @@ async fn renew(database: &AsyncDatabase, touch: Write, race: Race) -> Reply {
         Box::pin(async move {
             if !is_first {
                 turn.notified().await;
-                call.began = Some(began);
+                call.timing.began = Some(began);
             }
             let head_start = async {
                 sleep(race.head_start).await;
@@ -334,7 +357,7 @@ async fn renew(database: &AsyncDatabase, touch: Write, race: Race) -> Reply {
                         return (server.index, reply);
                     }
                     next.notify_one();
-                    call.began = Some(began);
+                    call.timing.began = Some(began);
                     sleep(backoff.next_delay()).await;
                 }
             };
@@ -353,7 +376,7 @@ async fn renew(database: &AsyncDatabase, touch: Write, race: Race) -> Reply {
 }
 
 async fn send(database: &AsyncDatabase, write: Write) -> Reply {
-    database.write_alone(&call(database, write)).await
+    database.send(&call(database, write)).await
 }
 
 fn call(database: &AsyncDatabase, write: Write) -> Call {
@@ -363,6 +386,6 @@ fn call(database: &AsyncDatabase, write: Write) -> Call {
         path: database.key_url(&write.key, &write.options.query()),
         header: write.options.header(),
         body: write.value.into(),
-        began: None,
+        timing: Timing::default(),
     }
 }

@@ -1,7 +1,7 @@
-//! The async client. Each call runs its own retry loop; only single attempts share requests.
+//! The async client. Each call has its own requests and retry loop.
 
-mod coalesce;
 mod database;
+mod lanes;
 mod lease;
 mod local_map;
 mod response;
@@ -17,10 +17,8 @@ use std::time::Duration;
 use crdt::DatabaseName;
 use parking_lot::Mutex;
 
-use crate::client::parse_json;
 use crate::{Backlog, Client, ClientError, backlog};
 use router::{Router, Servers};
-use server::Call;
 
 pub use database::AsyncDatabase;
 pub use lease::{AsyncLease, AsyncRegistration};
@@ -29,16 +27,15 @@ pub use streams::{AsyncListing, AsyncWatch};
 /// Beyond this many databases, the client forgets the placement of unused ones.
 const MAX_CACHED_DATABASES: usize = 4_096;
 
-/// A client for tokio that coalesces concurrent calls and sends them to a holder of the database.
+/// A client for tokio that sends calls to a holder of the database.
 /// Clones are cheap and share connections and queues.
 ///
 /// | Topic | Behaviour |
 /// | --- | --- |
-/// | Coalescing | Calls share a request if their options are equal, without a timer. Batches and writes over 32 KiB travel alone |
-/// | Outcomes | Each call has its own result, request id and retries. A get never joins a request that was already sent |
+/// | Independence | Each call has its own request, connection and retries. `get_many` and `write_many` need much less CPU per key |
 /// | Placement | When a member forwards a call without a precondition, the client moves that database to a holder among its configured servers |
 /// | Cancellation | Dropping a call affects no other. A dropped write may still be committed |
-/// | Backpressure | Calls wait at the client's limits. `deadline` excludes time in the client's queue; `tokio::time::timeout` covers both |
+/// | Backpressure | Up to 256 similar calls run at a time, or 32 with requests over 32 KiB. Further ones wait, which counts toward their `deadline` |
 #[derive(Clone)]
 pub struct AsyncClient {
     servers: Arc<Servers>,
@@ -99,7 +96,7 @@ impl AsyncClient {
     /// # Errors
     /// As [`Client::backlog`].
     pub async fn backlog(&self) -> Result<Backlog, ClientError> {
-        self.ask_replica(None).await
+        self.servers.ask_only(backlog::path(None)).await
     }
 
     /// Waits until the fleet has confirmed all earlier writes of the server, an edge replica.
@@ -107,13 +104,7 @@ impl AsyncClient {
     /// # Errors
     /// As [`Client::wait_sent`].
     pub async fn wait_sent(&self, timeout: Duration) -> Result<Backlog, ClientError> {
-        self.ask_replica(Some(timeout)).await
-    }
-
-    async fn ask_replica(&self, wait: Option<Duration>) -> Result<Backlog, ClientError> {
-        let server = backlog::only(&self.servers.all)?;
-        let (_, body) = server.fetch(&Call::get(backlog::path(wait))).await?;
-        parse_json(&body, true)
+        self.servers.ask_only(backlog::path(Some(timeout))).await
     }
 }
 

@@ -7,22 +7,22 @@ use crdt::DatabaseName;
 use futures::future::join_all;
 use hyper::HeaderMap;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 
+use super::lanes::Lanes;
 use super::response::Response;
 use super::server::{Call, Server};
 use crate::api::Placement;
+use crate::client::parse_json;
 use crate::database::{SERVED_BY, header};
-use crate::limits::{MAX_ASYNC_REQUESTS, MAX_QUEUED_BYTES};
-use crate::retry::{CurrentServer, DISCOVERY_INTERVAL, DISCOVERY_TIMEOUT, Retry};
+use crate::retry::{CurrentServer, DISCOVERY_INTERVAL, DISCOVERY_TIMEOUT, Retry, Timing};
 use crate::{Client, ClientError};
 
 /// The state that all databases of a client share.
 pub(super) struct Servers {
     pub(super) settings: Client,
-    pub(super) requests: Arc<Semaphore>,
-    pub(super) queued_bytes: Arc<Semaphore>,
+    lanes: Lanes,
     pub(super) all: Vec<Arc<Server>>,
 }
 
@@ -32,10 +32,20 @@ impl Servers {
         let all = urls.map(|(index, url)| Server::new(index, url, settings).map(Arc::new));
         Ok(Self {
             settings: settings.clone(),
-            requests: Arc::new(Semaphore::new(MAX_ASYNC_REQUESTS)),
-            queued_bytes: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
+            lanes: Lanes::default(),
             all: all.collect::<Result<_, _>>()?,
         })
+    }
+
+    /// Reads a document once from the client's only server.
+    pub(super) async fn ask_only<T: DeserializeOwned>(
+        &self,
+        path: String,
+    ) -> Result<T, ClientError> {
+        let (_, body) = crate::backlog::only(&self.all)?
+            .fetch(&Call::get(path))
+            .await?;
+        parse_json(&body, true)
     }
 }
 
@@ -83,24 +93,25 @@ impl Router {
         self.servers.settings.settle(first, responded);
     }
 
-    /// Repeats a read as the retry rules allow.
-    pub(super) fn retry<T, F: Future<Output = Attempt<T>>>(
-        &self,
-        attempt: impl Fn() -> F,
-    ) -> impl Future<Output = Result<T, ClientError>> {
-        self.retry_with(true, move |_| attempt())
+    /// Sends a read, with retries.
+    pub(super) async fn read(
+        self: &Arc<Self>,
+        call: &Call,
+    ) -> Result<(HeaderMap, Vec<u8>), ClientError> {
+        self.retry(&call.path, true, |timing| self.fetch(call.timed(timing)))
+            .await
     }
 
-    /// A call that is not idempotent is repeated only while no attempt may have been written. Once one may have, the next gets the
-    /// start of the call.
-    pub(super) async fn retry_with<T, F: Future<Output = Attempt<T>>>(
+    /// Repeats an attempt as the retry rules allow. A call that is not idempotent is repeated only while none may have been written.
+    pub(super) async fn retry<T, F: Future<Output = Attempt<T>>>(
         &self,
+        url: &str,
         idempotent: bool,
-        attempt: impl Fn(Option<Instant>) -> F,
+        attempt: impl Fn(Timing) -> F,
     ) -> Result<T, ClientError> {
-        let mut attempts = self.servers.settings.attempts(idempotent);
+        let mut attempts = self.servers.settings.attempts(url, idempotent);
         loop {
-            match attempt(attempts.in_doubt_since()).await {
+            match attempt(attempts.timing()).await {
                 (_, Ok(value)) => return Ok(value),
                 (server, Err(error)) => match attempts.failed(server, error)? {
                     Retry::FailOver => self.fail_over(server),
@@ -110,8 +121,8 @@ impl Router {
         }
     }
 
-    /// Makes one attempt in a request of its own.
-    pub(super) async fn fetch(self: &Arc<Self>, call: &Call) -> Attempt<(HeaderMap, Vec<u8>)> {
+    /// Makes one attempt.
+    pub(super) async fn fetch(self: &Arc<Self>, call: Call) -> Attempt<(HeaderMap, Vec<u8>)> {
         let router = Arc::clone(self);
         let fetch = |server: Arc<Server>, call: Call| async move {
             let (headers, body) = server.fetch(&call).await?;
@@ -129,31 +140,37 @@ impl Router {
     pub(super) async fn stream(self: &Arc<Self>, below: &str) -> Result<Response, ClientError> {
         let call = Call::get(self.path(below));
         let open = |server: Arc<Server>, call| async move { server.open(&call).await };
-        self.retry(|| self.spawn(&call, open)).await
+        self.retry(&call.path, true, |timing| {
+            self.spawn(call.timed(timing), open)
+        })
+        .await
     }
 
     /// Sends a request from a task that outlives a cancelled caller. Otherwise callers with short
     /// timeouts would never detect a frozen server.
     async fn spawn<T, F>(
         self: &Arc<Self>,
-        call: &Call,
+        call: Call,
         send: impl FnOnce(Arc<Server>, Call) -> F,
     ) -> Attempt<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, ClientError>> + Send + 'static,
     {
-        let slot = Arc::clone(&self.servers.requests).acquire_owned().await;
+        let slot = match self.servers.lanes.enter(&call).await {
+            Ok(slot) => slot,
+            Err(error) => return (self.server().index, Err(error)),
+        };
         let (router, server) = (Arc::clone(self), self.server());
-        let index = server.index;
-        let request = Box::pin(send(Arc::clone(server), call.clone()));
+        let (index, reads) = (server.index, call.reads);
+        let request = Box::pin(send(Arc::clone(server), call));
         let task = tokio::spawn(async move {
             let _slot = slot;
             request
                 .await
                 .inspect_err(|error| router.failed(index, error))
         });
-        let stopped = |error| Err(ClientError::unanswered(call.reads, error));
+        let stopped = |error| Err(ClientError::unanswered(reads, error));
         (index, task.await.unwrap_or_else(stopped))
     }
 

@@ -21,18 +21,18 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::response::Response;
+use crate::deadline::Deadline;
 use crate::delay::{NOT_AFTER, not_after, retry_age};
 use crate::fleet_id::FleetId;
 use crate::host::Host;
 use crate::limits::{CONNECT_TIMEOUT, PROBE_AFTER};
+use crate::retry::Timing;
 use crate::socket::explain_handshake;
 use crate::transport::{Timeouts, judge_probe, probe_interval, probe_timeout};
 use crate::{Client, ClientError, tls};
 
 /// Well below the time after which a node closes an idle connection.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(15);
-/// How long a server without the multi-key routes is assumed not to have been upgraded.
-const LEGACY_RECHECK: Duration = Duration::from_secs(60);
 
 pub(super) struct Connection {
     sender: http1::SendRequest<Full<Bytes>>,
@@ -61,8 +61,7 @@ pub(super) struct Call {
     pub(super) path: String,
     pub(super) header: Option<(&'static str, String)>,
     pub(super) body: Bytes,
-    /// The start of the write that this request retries.
-    pub(super) began: Option<Instant>,
+    pub(super) timing: Timing,
 }
 
 impl Call {
@@ -79,6 +78,24 @@ impl Call {
         matches!(self.header, Some(("if-match" | "if-none-match", _)))
     }
 
+    pub(super) fn timed(&self, timing: Timing) -> Self {
+        Self {
+            timing,
+            ..self.clone()
+        }
+    }
+
+    /// Ends a step of the request at the deadline.
+    async fn limit<T>(&self, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+        let Some(deadline) = self.timing.deadline else {
+            return step.await;
+        };
+        let passed = |_| Err(io::Error::new(ErrorKind::TimedOut, deadline.passed()));
+        Box::pin(timeout(deadline.timeout(), step))
+            .await
+            .unwrap_or_else(passed)
+    }
+
     pub(super) fn post(path: String, json: Vec<u8>, reads: bool) -> Self {
         Self {
             reads,
@@ -86,7 +103,7 @@ impl Call {
             path,
             header: Some(("content-type", "application/json".to_owned())),
             body: json.into(),
-            began: None,
+            timing: Timing::default(),
         }
     }
 }
@@ -107,7 +124,6 @@ pub(super) struct Server {
     max_delay: Option<Duration>,
     tls: Option<TlsConnector>,
     idle: Mutex<Vec<(Connection, Instant)>>,
-    legacy_since: Mutex<Option<Instant>>,
 }
 
 impl Server {
@@ -149,18 +165,7 @@ impl Server {
             max_delay: settings.max_delay,
             tls: tls.map_err(ClientError::bad_input)?.map(Into::into),
             idle: Mutex::default(),
-            legacy_since: Mutex::default(),
         })
-    }
-
-    /// Whether the server recently lacked the multi-key routes.
-    pub(super) fn is_legacy(&self) -> bool {
-        let since = *self.legacy_since.lock();
-        since.is_some_and(|since| since.elapsed() < LEGACY_RECHECK)
-    }
-
-    pub(super) fn mark_legacy(&self) {
-        *self.legacy_since.lock() = Some(Instant::now());
     }
 
     /// Sends a request once and reads the whole response.
@@ -168,7 +173,7 @@ impl Server {
         self: &Arc<Self>,
         call: &Call,
     ) -> Result<(HeaderMap, Vec<u8>), ClientError> {
-        let response = self.open(call).await?.collect().await;
+        let response = call.limit(self.open(call).await?.collect()).await;
         response.map_err(|error| self.unreached(&error, call, true))
     }
 
@@ -180,14 +185,17 @@ impl Server {
         ClientError::check_body(&call.body)?;
         let mut bound = None;
         if let Some(delay) = self.max_delay.filter(|_| !call.reads) {
-            let health = Call::get("/healthz".to_owned());
+            let health = Call::get("/healthz".to_owned()).timed(Timing {
+                began: None,
+                ..call.timing
+            });
             let (headers, _) = Box::pin(self.fetch(&health)).await?;
             bound = Some((NOT_AFTER, not_after(&headers, delay)?));
         }
         let (response, connection) = loop {
             let mut request = self.request(call).map_err(malformed)?;
             request.headers_mut().extend(bound.clone());
-            let checkout = self.checkout().await;
+            let checkout = call.limit(self.checkout()).await;
             let (mut connection, reused) =
                 checkout.map_err(|error| self.unreached(&error, call, false))?;
             let sent = self.guard(
@@ -195,7 +203,7 @@ impl Server {
                 call.body.len(),
                 connection.sender.try_send_request(request),
             );
-            let mut failure = match sent.await {
+            let mut failure = match call.limit(sent).await {
                 Ok(Ok(response)) => break (response, connection),
                 Ok(Err(failure)) => failure,
                 Err(stall) => return Err(self.unreached(&stall, call, true)),
@@ -213,10 +221,10 @@ impl Server {
         if status.is_success() {
             return Ok(response);
         }
-        let (_, body) = response.collect().await.unwrap_or_default();
+        let (_, body) = call.limit(response.collect()).await.unwrap_or_default();
         if call.method == Method::HEAD {
             // Only a body tells an absent key from an absent database.
-            return Box::pin(self.open(&Call::get(call.path.clone()))).await;
+            return Box::pin(self.open(&Call::get(call.path.clone()).timed(call.timing))).await;
         }
         Err(ClientError::refused(status, &body, call.reads))
     }
@@ -224,10 +232,17 @@ impl Server {
     fn request(&self, call: &Call) -> hyper::http::Result<Request<Full<Bytes>>> {
         let mut request = Request::new(Full::new(call.body.clone()));
         *request.method_mut() = call.method.clone();
-        *request.uri_mut() = [&*self.base, &call.path].concat().try_into()?;
+        *request.uri_mut() = [
+            &*self.base,
+            &Deadline::apply(call.timing.deadline, &call.path),
+        ]
+        .concat()
+        .try_into()?;
         *request.headers_mut() = self.headers.clone();
         self.fleet.expect(request.headers_mut());
-        request.headers_mut().extend(call.began.map(retry_age));
+        request
+            .headers_mut()
+            .extend(call.timing.began.map(retry_age));
         if let Some((name, value)) = &call.header {
             request.headers_mut().insert(*name, value.parse()?);
         }

@@ -78,6 +78,14 @@ impl AsyncWatch {
         }
     }
 
+    /// Also reports a key's winner again, with the new count, when a losing sibling arrives or is removed. Call it before the watch
+    /// connects. It needs a server of release 0.7.0.
+    #[must_use]
+    pub fn with_siblings(mut self) -> Self {
+        self.state.siblings = true;
+        self
+    }
+
     /// Connects now instead of in the first [`Self::next`], so that a watch from `now` reports every later write.
     ///
     /// # Errors

@@ -1,6 +1,7 @@
 //! Locks and service registrations of the blocking client. A thread drives each [`Tenure`].
 
 pub(crate) mod counter;
+pub(crate) mod orphan;
 pub(crate) mod race;
 pub(crate) mod tenure;
 pub(crate) mod waiter;
@@ -15,6 +16,7 @@ use crate::api::{BatchOp, BatchRequest};
 use crate::watch::WatchState;
 use crate::{ClientError, Database, Lines, Method, ReadOptions, WriteOptions, new_request};
 use counter::Counter;
+use orphan::Orphan;
 use tenure::{
     Action, CLEANUP_TIME, Kind, Moment, Receipt, Reply, Spec, Tenure, Write, unless_taken,
 };
@@ -65,7 +67,7 @@ impl Database {
     ///
     /// # Errors
     /// As [`Self::put`], or if the TTL is under a second, or a fleet database's durability is not `require(k)`. A failed call
-    /// frees the lock that it may have taken. If that fails too, the error's outcome says so, and the lock expires.
+    /// frees the lock that it may have taken. If that fails too, the error's outcome says so, and a thread keeps trying.
     pub fn lock(&self, key: &Key, ttl: Duration) -> Result<Lease, ClientError> {
         loop {
             if let Some(lease) = self.try_lock(key, ttl, Duration::MAX)? {
@@ -340,10 +342,21 @@ fn acquire(database: &Database, spec: &Spec, wait: Duration) -> Result<Tenure, C
     let (put, mut waiter) = (spec.put(new_request()), Waiter::new(wait));
     match obtain(database, spec, &put) {
         Err(cause) if spec.needs_undo(&cause) => loop {
-            match undo(database, &put).map_err(|error| waiter.failed(error)) {
-                Err(Ok(pause)) => std::thread::sleep(pause),
-                undone => break Err(spec.after_undo(cause, undone.is_ok())),
+            let undone = undo(database, &put);
+            if let Err(Ok(pause)) = undone.clone().map_err(|error| waiter.failed(error)) {
+                std::thread::sleep(pause);
+                continue;
             }
+            if let Some(mut orphan) = Orphan::after(&undone) {
+                let database = database.clone();
+                // Without a thread, the lock expires.
+                drop(std::thread::Builder::new().spawn(move || {
+                    while let Some(pause) = orphan.pause(undo(&database, &put)) {
+                        std::thread::sleep(pause);
+                    }
+                }));
+            }
+            break Err(spec.after_undo(cause, undone.is_ok()));
         },
         result => result,
     }

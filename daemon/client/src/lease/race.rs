@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use super::tenure::{RETRY, Reply, Write};
 use crate::client::read_json;
 use crate::problem::Code;
+use crate::retry::Timing;
 use crate::{ClientError, Database};
 
 /// The timing of one renewal.
@@ -50,7 +51,7 @@ impl Race {
                 let attempts = move || {
                     let (mut backoff, mut since) = (RETRY, (place > 0).then_some(began));
                     while !is_over.load(Relaxed) {
-                        let reply = attempt(&database, ((first + place) % count, since), &touch);
+                        let reply = attempt(&database, (first + place) % count, since, &touch);
                         let is_result = Self::is_result(&reply, place == 0);
                         if sender.send((place, is_result.then_some(reply))).is_err() || is_result {
                             return;
@@ -80,9 +81,16 @@ impl Race {
     }
 }
 
-fn attempt(database: &Database, at: (usize, Option<Instant>), touch: &Write) -> Reply {
+fn attempt(database: &Database, at: usize, began: Option<Instant>, touch: &Write) -> Reply {
     let path = database.write_path(&touch.key, &touch.options);
     let header = touch.options.header();
     let header = header.as_ref().map(|(name, value)| (*name, value.as_str()));
-    read_json(database.client().patch_once(at, &path, header)?, false)
+    let timing = Timing {
+        began,
+        deadline: None,
+    };
+    read_json(
+        database.client().patch_once(at, timing, &path, header)?,
+        false,
+    )
 }

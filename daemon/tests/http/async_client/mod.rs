@@ -113,7 +113,6 @@ fn every_call_works(mode: Mode) {
         let mut watch = database.watch("/rack", "list", false);
         assert_eq!(event(&mut watch).await, "listed");
         let odd = key("/a \"b\"/%2F?é");
-        // The last value is too large to be coalesced.
         for value in [vec![], vec![0, 0xff], vec![7; 100_000]] {
             let create = only(Condition::IfAbsent);
             let rivals = join_all((0..4).map(|_| database.put(&odd, &value, &create))).await;
@@ -160,7 +159,7 @@ fn calls_move_to_the_holder() {
     let was_called = |node: &TestNode| {
         node.send("GET", "/metrics", &[], b"")
             .text()
-            .contains("route=\"write_many\",status=\"200\"")
+            .contains("route=\"put\",status=\"200\"")
     };
     run(async {
         while !was_called(&holder) {
