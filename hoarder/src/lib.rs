@@ -52,7 +52,7 @@ pub mod internal {
     pub use crate::fleet::replicas::change_grant;
     pub use crate::fleet::tolerance::LeastTolerance;
     pub use crate::fleet::writes::WriteFailure;
-    pub use crate::group::status::{Subscribed, confirmed_status, obstacles};
+    pub use crate::group::status::{Subscribed, confirmed_status, obstacles, wait_sent};
     pub use crate::handle::{
         CallError, Committed, Databases, Handle, Location, Split, Summary, Width,
     };

@@ -700,6 +700,9 @@ pub(super) struct WatchArgs {
     /// List the current keys first
     #[arg(long)]
     pub(super) list: bool,
+    /// Also print a put when a key gains or loses a sibling that does not win
+    #[arg(long)]
+    pub(super) siblings: bool,
     /// Exit after this many lines
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) limit: Option<u64>,

@@ -41,7 +41,7 @@ pub(super) fn heads(args: &HeadsArgs) -> Result<(), Failure> {
         return print_lines(found.heads.iter().map(line));
     }
     let mut table = Table::new(["WRITTEN", "AUTHOR", "DOT", "CID"]);
-    let names = Names::fetch(&args.client.server);
+    let names = Names::of_authors(&args.client);
     for head in &found.heads {
         let written = stamp_date(&head.stamp);
         let author = names.author(head.author.as_deref());
@@ -69,7 +69,7 @@ pub(super) fn history(args: &HistoryArgs) -> Result<(), Failure> {
     }
     if is_terminal() {
         let mut table = Table::new(["WRITTEN", "OP", ">SIZE", "AUTHOR", "CID"]);
-        let names = Names::fetch(&client.server);
+        let names = Names::of_authors(client);
         for change in &history.changes {
             let block = &change.block;
             let written = stamp_date(&block.stamp);

@@ -1,8 +1,8 @@
-//! The names of members and edge replicas, which replace peer ids on a terminal.
+//! The names of nodes, which replace peer ids on a terminal.
 
 use std::collections::BTreeMap;
 
-use super::args::ServerArgs;
+use super::args::{ClientArgs, ServerArgs};
 use super::output::is_terminal;
 
 /// Names by peer id.
@@ -27,6 +27,22 @@ impl Names {
             names = progress.names;
         }
         Self(names)
+    }
+
+    /// As [`Self::fetch`], or on a standalone peer the names of the database's subscribers.
+    pub(super) fn of_authors(client: &ClientArgs) -> Self {
+        let mut names = Self::fetch(&client.server);
+        if names.0.is_empty()
+            && is_terminal()
+            && let Ok(database) = client.database()
+            && let Ok(status) = database.subscription()
+        {
+            let subscribers = status.subscribers.iter();
+            names
+                .0
+                .extend(subscribers.filter_map(|it| Some((it.peer_id.clone(), it.name.clone()?))));
+        }
+        names
     }
 
     /// Replaces the ids in a message, except those in addresses and commands.

@@ -24,10 +24,11 @@ struct Saved {
 pub(super) fn watch(args: &WatchArgs, prefix: &Prefix) -> Result<(), Failure> {
     if args.key.is_some()
         || args.from.is_some()
+        || args.siblings
         || args.read.options() != kvdb_client::ReadOptions::default()
     {
         return Err(Failure::bad_input(
-            "--key, --from, --stale, --confirmed and --deadline need a single database; to resume a pattern, use --cursors FILE",
+            "--key, --from, --siblings, --stale, --confirmed and --deadline need a single database; to resume a pattern, use --cursors FILE",
         ));
     }
     let (file, prefix) = (args.cursors.as_deref(), prefix.as_str());

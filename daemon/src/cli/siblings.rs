@@ -66,7 +66,7 @@ pub(super) fn siblings(args: &SiblingsArgs) -> Result<(), Failure> {
 }
 
 fn table(siblings: &[Sibling], client: &ClientArgs) -> Result<(), Failure> {
-    let names = Names::fetch(&client.server);
+    let names = Names::of_authors(client);
     let mut table = Table::new([
         ">#", "DOT", "WRITTEN", "AUTHOR", "EXPIRES", ">SIZE", "VALUE",
     ]);

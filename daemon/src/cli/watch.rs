@@ -40,6 +40,9 @@ pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
             database.watch_with(prefix.as_str(), from, keys_only, &options)
         }
     };
+    if args.siblings {
+        watch = watch.with_siblings();
+    }
     let mut left = args.limit.unwrap_or(u64::MAX);
     while left > 0 {
         let next = watch.next()?;

@@ -254,6 +254,7 @@ fn sources<'a>(
 
 async fn open(space: Keyspace<'_>) -> Result<BoxStream<'static, Event>, Problem> {
     let watch = Watch {
+        siblings: false,
         selection: space.caller.readable_prefix(space.database)?.into(),
         values: Values::Omitted,
         from: WatchFrom::Now,

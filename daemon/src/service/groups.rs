@@ -182,6 +182,31 @@ pub(crate) async fn status(
     Ok(document)
 }
 
+/// Waits until other writers have all that this peer has now.
+pub(crate) async fn wait_sent(
+    caller: &Caller,
+    name: &DatabaseName,
+    timeout: Duration,
+) -> Result<api::Waited, Problem> {
+    let service = caller.authorize_in(Scope::Read, name, Target::NoKeys)?;
+    let groups = service.kvdb.groups()?;
+    let _slot = caller.slot(Resource::Waits).await?;
+    match hoarder::internal::wait_sent(groups, name, timeout).await? {
+        0 => Ok(api::Waited {
+            covered: true,
+            dot: None,
+            holders: None,
+            peer: None,
+        }),
+        unsent => Err(Problem::new(
+            Code::NotHeld,
+            format!(
+                "no other writer has {unsent} blocks of {name}; check that one is connected, and neither is paused"
+            ),
+        )),
+    }
+}
+
 pub(crate) async fn pause(
     caller: &Caller,
     name: DatabaseName,

@@ -5,6 +5,7 @@
 //! a problem. Front ends never branch on the mode.
 
 mod auth;
+mod authors;
 mod backend;
 pub(crate) mod budget;
 pub(crate) mod car;

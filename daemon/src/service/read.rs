@@ -115,7 +115,10 @@ impl Read<'_> {
         Ok(items.map(|items| list_lines(charged(items, charges), limit, values, offset)))
     }
 
-    pub(crate) async fn siblings(&self, key: &Key) -> ReadResult<BoxStream<'static, api::Sibling>> {
+    pub(crate) async fn siblings(
+        &self,
+        key: &Key,
+    ) -> ReadResult<BoxStream<'static, api::internal::Sibling>> {
         let (service, reader) = self.open_for(Target::Key(key)).await?;
         // The values are read together, so their memory is reserved first.
         let count = self
@@ -128,9 +131,21 @@ impl Read<'_> {
         let found = self.served(service, found)?;
         memory.try_set(found.value.iter().map(|it| it.entry.value.len()).sum())?;
         let offset = node::offset(self.caller);
-        let encode = move |one| {
+        // Most reads are those of `update` and find one value, so they skip the lookup.
+        let authors = found
+            .value
+            .iter()
+            .filter(|_| found.value.len() > 1)
+            .filter_map(|it| it.author)
+            .collect();
+        let names = super::authors::names(&service.kvdb, &self.database, authors).await;
+        let encode = move |one: read::Sibling| {
             let _held_by_the_stream = &memory;
-            sibling(&one, offset)
+            sibling(
+                &one,
+                one.author.and_then(|it| names.get(&it).cloned()),
+                offset,
+            )
         };
         Ok(found.map(|all| stream::iter(all).map(encode).boxed()))
     }
@@ -317,10 +332,15 @@ pub(crate) fn list_line(item: ListItem, values: Values, offset: Offset) -> ListL
     }
 }
 
-fn sibling(read::Sibling { entry, author }: &read::Sibling, offset: Offset) -> api::Sibling {
+fn sibling(
+    read::Sibling { entry, author }: &read::Sibling,
+    author_name: Option<String>,
+    offset: Offset,
+) -> api::internal::Sibling {
     let (encoding, value) = Encoding::encode(&entry.value);
-    api::Sibling {
+    api::internal::Sibling {
         author: author.map(|peer| peer.to_string()),
+        author_name,
         dot: entry.dot.to_string(),
         encoding,
         expires_ms: offset.shown(entry.expiry),

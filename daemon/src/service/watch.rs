@@ -1,7 +1,7 @@
 //! Watches: resumption, event ids and shutdown.
 
 use futures::stream::{self, BoxStream, StreamExt as _};
-use hoarder::read::{FailureKind, ReadStream, Served, WatchUpdate};
+use hoarder::read::{FailureKind, ReadStream, Reader, Served, WatchUpdate};
 use kvdb::{Prefix, Selection, WatchChange, WatchCursor, WatchFrom, WatchOptions};
 use kvdb_client::api::{DeletedKey, KeyRecord, Reason, WatchData};
 use tokio::sync::watch;
@@ -16,6 +16,8 @@ use kvdb::internal::{Clock, clock_of};
 pub(crate) struct Watch {
     pub(crate) selection: Selection,
     pub(crate) values: Values,
+    /// Also report a key when a losing sibling arrives or is removed.
+    pub(crate) siblings: bool,
     /// Where to start without `resume`.
     pub(crate) from: WatchFrom,
     pub(crate) resume: Option<EventId>,
@@ -60,13 +62,19 @@ pub(crate) async fn open(read: &Read<'_>, watch: Watch) -> ReadResult<BoxStream<
         Selection::Prefix(prefix) => (Target::Prefix(prefix), prefix.clone()),
     };
     let (service, reader) = read.open_for(target).await?;
+    let reader = Reader::clone(&reader).with_sibling_events(watch.siblings);
     let open = async |options, cursor| match &watch.selection {
         Selection::Key(key) => reader.watch_key(key, options, cursor).await,
         Selection::Prefix(_) => reader.watch(options, cursor).await,
     };
     let in_fleet = service.member_id().is_some();
     let database = service.database(&read.database);
-    let width = database.watch_width(&watch.selection);
+    // With siblings, the partitions share no stream to their holders.
+    let width = if watch.siblings {
+        database.width(&watch.selection)
+    } else {
+        database.watch_width(&watch.selection)
+    };
     let options = WatchOptions {
         prefix,
         from: watch.from,

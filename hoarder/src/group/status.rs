@@ -187,6 +187,28 @@ pub async fn confirmed_status(
     }
 }
 
+/// Waits until other writers have the blocks that this node has now. Returns how many they still lack after the timeout.
+///
+/// # Errors
+/// As [`Groups::status`].
+pub async fn wait_sent(
+    groups: &Groups,
+    name: &DatabaseName,
+    timeout: Duration,
+) -> Result<u64, GroupError> {
+    let (driver, began) = (&groups.0, now());
+    // Reports a missing database by its own error.
+    groups.status(name).await?;
+    let merged = driver.copies.open(name).await.map_err(failed)?.merged();
+    loop {
+        let unsent = driver.inspect(name, |view| view.unsent_of(&merged)).await?;
+        if unsent == 0 || began.elapsed() >= timeout {
+            return Ok(unsent);
+        }
+        tokio::time::sleep(began.elapsed().clamp(POLL_INTERVAL, 10 * POLL_INTERVAL)).await;
+    }
+}
+
 /// What the caller of a subscription waits for.
 #[derive(Debug)]
 pub struct Subscribed {

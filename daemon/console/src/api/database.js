@@ -12,7 +12,8 @@ const MAX_BLOCKS = 250;
 
 /**
  * @typedef {{path: string, dot?: string, length?: number, siblings?: number}} Entry A key, or a folder without a dot.
- * @typedef {{dot: string, stamp: string, author: string | null, expires_ms: number | null, bytes: Bytes}} Version
+ * @typedef {{dot: string, stamp: string, author: string | null, author_name?: string,
+ *   expires_ms: number | null, bytes: Bytes}} Version
  * @typedef {{block: {dot: string, stamp: string, author: string | null, cid: string}, parents: string[],
  *   head: boolean, ops: number, bytes: number, keys?: {key: string, op: string}[]}} DagNode
  */

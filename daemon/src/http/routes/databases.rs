@@ -11,7 +11,7 @@ use utoipa_axum::routes;
 use super::options::{CONSISTENCY, PAGE, page, read};
 use crate::config::Scope::{Admin, Read};
 use crate::http::call::Call;
-use crate::http::params::Kind::{Number, Text};
+use crate::http::params::Kind::{Flag, Number, Text};
 use crate::http::params::{Param, param};
 use crate::http::response::Reply;
 use crate::http::route::{Route, route};
@@ -22,6 +22,11 @@ use crate::service::{ReadProblem, databases, partitions};
 
 const DOT: Param = param("dot", Text, "The write to wait for");
 const HOLDERS: Param = param("holders", Number(1, MAX_HOLDERS), "Copies of it on disk");
+const SENT: Param = param(
+    "sent",
+    Flag,
+    "On a peer: wait until other writers have all current writes",
+);
 const PEER: Param = param("peer", Text, "Wait until this peer has all current writes");
 pub(super) const TIMEOUT: Param = param("timeout_ms", Number(0, MAX_WAIT_MS), "How long to wait");
 
@@ -37,7 +42,7 @@ pub(super) fn all() -> Vec<Route> {
         route("drop_database", Admin, routes!(drop_database)),
         route("wait", Read, routes!(wait))
             .with(CONSISTENCY)
-            .with(&[DOT, HOLDERS, PEER, TIMEOUT]),
+            .with(&[DOT, HOLDERS, PEER, SENT, TIMEOUT]),
     ]
 }
 
@@ -114,6 +119,15 @@ async fn wait(call: Call) -> Result<Response, ReadProblem> {
     let read = read(&call)?;
     let timeout = Duration::from_millis(call.params.number(TIMEOUT).unwrap_or(DEFAULT_WAIT_MS));
     let holders = call.params.number(HOLDERS);
+    if call.params.flag(SENT) {
+        if holders.is_some() || call.params.text(DOT).or(call.params.text(PEER)).is_some() {
+            let detail = "sent= cannot be combined with dot=, holders= or peer=";
+            return Err(Problem::bad_request(detail).into());
+        }
+        let waited =
+            crate::service::groups::wait_sent(&call.caller, &call.database()?, timeout).await?;
+        return Ok(Json(waited).into_response());
+    }
     let Some(peer) = call.params.text(PEER) else {
         let waited = read.wait(call.params.required(DOT)?, holders, timeout);
         return Ok(waited.await?.map(Json).into_response());

@@ -262,12 +262,12 @@ async fn blocks(call: Call) -> ReadResult<Json<internal::RecentBlocks>> {
 
 /// Reads all live values of a key.
 #[utoipa::path(get, path = "/v1/databases/{db}/siblings",
-    responses((status = 200, body = api::Siblings)))]
+    responses((status = 200, body = api::internal::Siblings)))]
 async fn siblings(call: Call) -> ReadResult<Response> {
     let key = key(&call)?;
     let siblings = read(&call)?.siblings(&key).await?;
     let key = key.as_str().to_owned();
-    let empty = api::Siblings {
+    let empty = api::internal::Siblings {
         key,
         siblings: Vec::new(),
     };

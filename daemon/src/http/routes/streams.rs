@@ -36,6 +36,11 @@ const REVERSE: Param = param("reverse", Flag, "Descending order");
 const DELIMITER: Param = param("delimiter", OneOf(&["/"]), "Group deeper keys by prefix");
 const REGEX: Param = param("regex", RepeatedText, "Filter keys by regular expression");
 const FROM: Param = param("from", Text, "`now`, `list`, or the id of an event");
+const SIBLINGS: Param = param(
+    "siblings",
+    Flag,
+    "Also send a `put` when a losing sibling arrives or is removed",
+);
 const LAST_EVENT: Param = param("Last-Event-ID", Header, "Resume here; overrides `from`");
 const DATABASES: Param = param(
     "databases",
@@ -55,7 +60,7 @@ pub(super) fn all() -> Vec<Route> {
         route("list_page", Read, routes!(list_page))
             .with(&[AFTER, PAGE_LIMIT, REVERSE, DELIMITER, REGEX]),
         route("conflicts", Read, routes!(conflicts)).with(&listing),
-        route("watch", Read, routes!(watch)).with(&[KEY, FROM, LAST_EVENT]),
+        route("watch", Read, routes!(watch)).with(&[KEY, FROM, SIBLINGS, LAST_EVENT]),
     ];
     let shared = [READ, &[PREFIX, VALUES, KEYS_ONLY]].concat();
     let mut routes = Vec::from(routes.map(|route| route.with(&shared)));
@@ -136,6 +141,7 @@ async fn watch(call: Call) -> ReadResult<Response> {
     let watch = Watch {
         selection,
         values: values(&call.params),
+        siblings: call.params.flag(SIBLINGS),
         from,
         // A browser reconnects by itself, but gives up for good on an error status.
         reset_if_too_old: last_event.is_some(),

@@ -195,11 +195,15 @@ impl SubscriptionView<'_> {
 
     /// The number of blocks that the group would lose with this copy, by the peers' last acknowledgements.
     pub fn unsent(&self) -> u64 {
+        self.copy.map_or(0, |it| self.unsent_of(&it.merged))
+    }
+
+    /// As [`Self::unsent`], among the blocks that the copy had at an earlier time.
+    pub fn unsent_of(&self, merged: &VersionVector) -> u64 {
         let copies = self
             .keepers()
             .into_iter()
             .filter_map(|it| self.last_acknowledged(&it));
-        self.copy
-            .map_or(0, |it| missing(&it.merged, &union(copies)))
+        missing(merged, &union(copies))
     }
 }
