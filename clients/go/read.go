@@ -21,6 +21,8 @@ type Entry struct {
 	Expires time.Time
 	// Author is the peer id of the node that wrote the value. Only [Client.Siblings] and [Client.Resolve] report it.
 	Author string
+	// AuthorName is that node's name, if it is known and the key has several values. A peer's name need not be unique.
+	AuthorName string
 	// Size is the length of the stored value, even where [Client.Head] or [KeysOnly] leaves Value nil.
 	Size int
 	// Siblings counts the key's concurrent values, including this one. A plain put replaces them all; see [Client.Resolve].
@@ -40,6 +42,7 @@ type record struct{ Entry }
 func (r *record) UnmarshalJSON(text []byte) (err error) {
 	var fields struct {
 		Key, Dot, Author, Encoding string
+		AuthorName                 string `json:"author_name"`
 		Value                      *string
 		Length, Siblings           int
 		ExpiresMS                  *int64 `json:"expires_ms"`
@@ -48,6 +51,7 @@ func (r *record) UnmarshalJSON(text []byte) (err error) {
 		return err
 	}
 	r.Key, r.Dot, r.Author, r.Siblings = fields.Key, fields.Dot, fields.Author, fields.Siblings
+	r.AuthorName = fields.AuthorName
 	if fields.ExpiresMS != nil {
 		r.Expires = time.UnixMilli(*fields.ExpiresMS)
 	}

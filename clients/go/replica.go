@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"net/http"
+	"net/url"
 	"time"
 )
 
@@ -26,33 +27,30 @@ func (c *Client) Backlog(ctx context.Context) (Backlog, error) {
 }
 
 // WaitSent waits until the fleet has confirmed all earlier writes of the server, an edge replica.
-// On a standalone peer, it waits until other writers have all of this database's writes, and returns an empty backlog.
+// On a standalone peer, it waits until other writers have this database's earlier writes, and returns an empty backlog.
 // It fails with the code "not_held" after the timeout, which can be up to a minute.
 func (c *Client) WaitSent(ctx context.Context, timeout time.Duration) (Backlog, error) {
-	giveUp := time.Now().Add(timeout)
-	backlog, refusal := c.askReplica(ctx, "/v1/replica/wait", duration("timeout_ms", "timeout", timeout, 0, time.Minute))
+	limit := duration("timeout_ms", "timeout", timeout, 0, time.Minute)
+	backlog, refusal := c.askReplica(ctx, "/v1/replica/wait", limit)
 	// A token for one database may ask only about its group.
 	if refusal == nil || (asError(refusal).Code != "no_fleet" && asError(refusal).Code != "forbidden") {
 		return backlog, refusal
 	}
-	for {
-		switch status, err := c.Subscribers(ctx); {
-		case err != nil && asError(err).Code == "no_network":
-			return Backlog{}, refusal
-		case err != nil:
-			return Backlog{}, err
-		case status.UnsentBlocks == 0:
-			return Backlog{UnsentWrites: new(int64), ExcludedWrites: map[string]int64{}}, nil
-		case !time.Now().Before(giveUp):
-			const format = "no other writer has %d blocks of %s; check that one is connected, and neither is paused"
-			unsent := temporary(NotWritten, format, status.UnsentBlocks, status.Database)
-			unsent.Code = "not_held"
-			return Backlog{}, unsent
+	params := url.Values{"sent": {"true"}, limit.name: {limit.value}}
+	err := c.fetch(ctx, call{method: http.MethodGet, route: "wait", params: params, repeat: never, urgent: true}, func(_ http.Header, body []byte) error {
+		var waited struct{ Covered bool }
+		if json.Unmarshal(body, &waited) != nil || !waited.Covered {
+			return errNotKvdb
 		}
-		if !sleep(ctx, min(pollInterval, time.Until(giveUp))) {
-			return Backlog{}, ended(ctx)
-		}
+		return nil
+	})
+	switch {
+	case err == nil:
+		return Backlog{UnsentWrites: new(int64), ExcludedWrites: map[string]int64{}}, nil
+	case asError(err).Code == "no_network":
+		return Backlog{}, refusal
 	}
+	return Backlog{}, err
 }
 
 func (c *Client) askReplica(ctx context.Context, route string, options ...Option) (backlog Backlog, err error) {

@@ -44,7 +44,7 @@ type Watch struct {
 }
 
 // Watch lists the keys below a prefix and then reports their changes, until the context ends or the watch is closed.
-// It takes [From] and [Exact]. A resumed watch may repeat events.
+// It takes [From], [Exact] and [Siblings]. A resumed watch may repeat events.
 //
 // A prefix excludes the key of its name: without [Exact], a watch of /leader reports /leader/a, but never /leader.
 func (c *Client) Watch(ctx context.Context, prefix string, options ...Option) (*Watch, error) {
@@ -52,7 +52,7 @@ func (c *Client) Watch(ctx context.Context, prefix string, options ...Option) (*
 }
 
 func (c *Client) watch(ctx context.Context, prefix string, options []Option, onConnection func(bool)) (*Watch, error) {
-	params, err := collect(append([]Option{From("list")}, options...), "from exact")
+	params, err := collect(append([]Option{From("list")}, options...), "from exact siblings")
 	if err != nil {
 		return nil, err
 	}

@@ -21,8 +21,7 @@ const maxSwapAttempts = 200
 
 // Result describes a successful write.
 type Result struct {
-	// Dot identifies the write; empty if it changed nothing. If a simultaneous put replaced a value of this write, it ends in
-	// "-replaced". It then works with [At], but matches no value in [IfMatch] or [Seen].
+	// Dot identifies the write; empty if it changed nothing.
 	Dot string
 	// Confirmed is false if a write with the durability prefer(k) reached fewer holders.
 	Confirmed bool
@@ -50,8 +49,6 @@ func (r receipt) result() Result {
 	}
 	if r.Op == "absent" {
 		r.Dot = ""
-	} else if r.Op == "replaced" || slices.Contains(r.Ops, "replaced") {
-		r.Dot += replacedSuffix
 	}
 	return Result{r.Dot, r.Confirmed == nil || *r.Confirmed, r.Durability}
 }

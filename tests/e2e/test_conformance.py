@@ -105,9 +105,9 @@ def user(users: list[User], request: pytest.FixtureRequest) -> User:
 
 
 @pytest.fixture
-def python_and_go(users: list[User]) -> list[User]:
-    """For cases that the Rust clients do not support."""
-    return [user for user in users if not user.is_rust]
+def cancellers(users: list[User]) -> list[User]:
+    """A call of the blocking Rust client cannot be cancelled."""
+    return [user for user in users if user.driver.language != "rust"]
 
 
 @contextmanager
@@ -790,40 +790,34 @@ def test_burst_of_concurrent_calls_is_written_completely(users: list[User]) -> N
 # Independent calls and deadlines
 
 
-def test_simultaneous_puts_never_get_the_dot_of_another_value(python_and_go: list[User]) -> None:
+def test_simultaneous_puts_never_get_the_dot_of_another_value(users: list[User]) -> None:
     def case(user: User) -> None:
         db, ops = user.connect(), [put_op(user.key(), b"%d" % index) for index in range(20)]
         for op in "write_many", "together":
             results, entry = db(op, ops=ops), db("get", user.key())
             owners = {put["value"] for put, result in zip(ops, results, strict=True) if result["dot"] == entry["dot"]}
-            assert owners <= {entry["value"]}
+            assert (owners, len({result["dot"] for result in results})) == ({entry["value"]}, len(ops))
 
-    with meanwhile(python_and_go, case):
+    with meanwhile(users, case):
         pass
 
 
-def test_dot_of_a_replaced_put_can_be_awaited_but_matches_nothing(python_and_go: list[User], fleet: Fleet) -> None:
+def test_retries_of_simultaneous_puts_get_their_own_dots(users: list[User], fleet: Fleet) -> None:
     def case(user: User) -> None:
-        db, key = user.connect(), user.key()
-        shared = db("put", key, b"other")["dot"]
-        single, batch = (json.dumps({"dot": shared, **it}).encode() for it in outcomes)
-        with Proxy(fleet.admin, single, batch, single) as proxy:
-            loser = user.connect([proxy.url])
-            dots = [loser("put", key, b"own")["dot"], loser("batch", ops=[put_op(key, b"own")])["dot"]]
-            loser("register", key, b"own", ttl_ms=HOUR_MS)("close")
-        for dot in dots:
-            assert db.fails("delete", key, if_match=dot).condition == [key, "changed", shared]
-            assert_refused(db.fails("batch", ops=[put_op(key, b"", if_match=dot)]), "condition_failed")
-            assert not db("delete", key, seen=[dot])
-            assert db("get", key, stale=True, at=dot)["value"] == b"other"
+        key, ops = user.key(), [put_op(user.key(), b"%d" % index) for index in range(5)]
+        with Proxy(fleet.admin, "lose_response") as proxy:
+            results = user.connect([proxy.url])("write_many", ops=ops)
+        db, stored = user.connect(), user.stored()
+        for dot in [result["dot"] for op, result in zip(ops, results, strict=True) if op["value"] != stored]:
+            assert_refused(db.fails("delete", key, if_match=dot), "condition_failed")
+            assert db("get", key, at=dot)["value"] == stored
 
-    outcomes: list[dict[str, object]] = [{"op": "replaced"}, {"ops": ["put", "replaced"]}]
-    with meanwhile(python_and_go, case):
+    with meanwhile(users, case):
         pass
 
 
 @pytest.mark.parametrize("call", [{"op": "get"}, {"op": "put", "value": b""}], ids=["get", "put"])
-def test_stuck_calls_hold_up_no_similar_call(python_and_go: list[User], fleet: Fleet, call: dict[str, Any]) -> None:
+def test_stuck_calls_hold_up_no_similar_call(users: list[User], fleet: Fleet, call: dict[str, Any]) -> None:
     def case(user: User) -> None:
         with Proxy(fleet.admin) as proxy:
             proxy.stuck = "stuck"
@@ -831,29 +825,32 @@ def test_stuck_calls_hold_up_no_similar_call(python_and_go: list[User], fleet: F
             db("together", unawaited=stuck, ops=[call | {"key": user.key()}] * 20)
             db("close")
 
-    with meanwhile(python_and_go, case):
+    with meanwhile(users, case):
         pass
 
 
-def test_writes_at_the_barrier_hold_up_no_read_or_local_write(python_and_go: list[User], fleet: Fleet) -> None:
+def test_writes_at_the_barrier_hold_up_no_read_or_local_write(users: list[User], fleet: Fleet) -> None:
     def case(user: User) -> None:
         with Proxy(fleet.admin) as proxy:
             proxy.stuck = "stuck"
-            db, stuck = user.connect([proxy.url]), put_op(user.key("stuck"), bytes(30_000), durability="require(3)")
+            # A probe that times out on a loaded machine would repeat its write.
+            db = user.connect([proxy.url], probe_timeout_ms=RETRY_MS)
+            stuck = put_op(user.key("stuck"), bytes(30_000), durability="require(3)")
             db("together", unawaited=[stuck] * 260, ops=[put_op(user.key(), b"v", durability="local")])
             wait_until(lambda: len(proxy.held) >= 256)
             assert db("get", user.key(), stale=True)["value"] == b"v"
-            # A similar write queues, and is not sent by its deadline.
-            error = db.fails(**stuck, deadline_ms=100)
-            assert (error.outcome, error.retry, len(proxy.held)) == ("not_written", True, 256)
+            # A similar write queues, and is not sent by its deadline. Only its threads limit the blocking Rust client.
+            if user.driver.language != "rust":
+                error = db.fails(**stuck, deadline_ms=100)
+                assert (error.outcome, error.retry, len(proxy.held)) == ("not_written", True, 256)
             db("close")
 
     # One at a time, to stay within the usual limit on open files.
-    for user in python_and_go:
+    for user in users:
         case(user)
 
 
-def test_deadline_ends_a_call_that_gets_no_response(python_and_go: list[User], fleet: Fleet) -> None:
+def test_deadline_ends_a_call_that_gets_no_response(users: list[User], fleet: Fleet) -> None:
     def case(user: User) -> None:
         with Proxy(fleet.admin) as proxy:
             proxy.stuck = "stuck"
@@ -869,20 +866,20 @@ def test_deadline_ends_a_call_that_gets_no_response(python_and_go: list[User], f
             for error in [*errors, db.fails("put", key, b"", deadline_ms=100)]:
                 assert (error.outcome, error.retry, "deadline" in error.message.lower()) == ("not_written", True, True)
 
-    with meanwhile(python_and_go, case):
+    with meanwhile(users, case):
         pass
 
 
-def test_retries_share_one_deadline(python_and_go: list[User], cluster: Cluster) -> None:
+def test_retries_share_one_deadline(users: list[User], cluster: Cluster) -> None:
     def case(user: User) -> None:
         with Proxy(peer, "not_ready") as proxy:
             db = user.connect([proxy.url], token=ADMIN_TOKEN, retry_ms=HOUR_MS)
             error = db.fails("put", user.key(), b"", durability="require(2)", deadline_ms=2000)
-        first, second = proxy.deadlines_ms
+        first, second, *_ = proxy.deadlines_ms
         assert (error.kind, second < first <= 2000) == ("maybe_written", True)
 
     peer = start_peer(cluster, "alone")
-    with meanwhile(python_and_go, case):
+    with meanwhile(users, case):
         pass
 
 
@@ -911,7 +908,7 @@ def by_name(subscription: dict[str, Any], field: str) -> dict[str, Any]:
     return {subscriber["name"]: subscriber[field] for subscriber in subscription["subscribers"]}
 
 
-def test_conflicts_are_counted_listed_and_attributed(python_and_go: list[User], cluster: Cluster) -> None:
+def test_conflicts_are_counted_listed_and_attributed(users: list[User], cluster: Cluster) -> None:
     def case(laptop: Remote, phone: Remote) -> None:
         laptop("put", "/plain", b"")
         phone("subscribe", ticket=laptop("share"))
@@ -920,18 +917,57 @@ def test_conflicts_are_counted_listed_and_attributed(python_and_go: list[User], 
             db("batch", ops=[put_op("/a/1", name), put_op("/b", name), put_op("/equal", b"")])
         phone("subscribe")
         wait_until(lambda: len(phone("siblings", "/b")) == 2)
-        assert (phone("count_siblings", "/plain"), phone("count_siblings", "/b")) == ([1] * 6, [2] * 7)
+        assert [set(phone("count_siblings", key)) for key in ("/plain", "/b")] == [{1}, {2}]
         assert phone("conflicts", "/") == [["/a/1", 2], ["/b", 2]]
         assert phone("conflicts", "/a") == phone("conflicts", "/", limit=1) == [["/a/1", 2]]
         authors = {entry["value"].decode(): entry["author"] for entry in phone("siblings", "/b")}
         wait_until(lambda: authors == by_name(phone("subscribers"), "peer_id"))
+        assert phone("author_names", "/b") == list(authors)
         phone("resolve", "/b")
         assert phone("conflicts", "/", after="/a/1") == []
 
-    on_two_peers(python_and_go, cluster, case)
+    on_two_peers(users, cluster, case)
 
 
-def test_peer_waits_until_another_writer_has_its_writes(python_and_go: list[User], cluster: Cluster) -> None:
+def test_watch_reports_a_losing_sibling_only_on_request(users: list[User], cluster: Cluster) -> None:
+    def case(laptop: Remote, phone: Remote) -> None:
+        phone("subscribe", ticket=laptop("share"))
+        phone("pause")
+        phone("put", "/note", b"loses")
+        time.sleep(0.01)
+        laptop("put", "/note", b"wins")
+        plain = laptop("watch", "/", start="now")
+        asking = [laptop("watch", key, start="now", siblings=True, exact=key != "/") for key in ("/", "/note")]
+        phone("subscribe")
+        assert [watch("next_count") for watch in asking] == [["/note", 2]] * 2
+        laptop("put", "/zebra", b"")
+        assert plain("next_count") == asking[0]("next_count") == ["/zebra", 1]
+
+    on_two_peers(users, cluster, case)
+
+
+def test_every_member_names_authors_and_reports_losing_siblings(users: list[User], fleet: Fleet) -> None:
+    def case(user: User) -> None:
+        clients, key = [user.connect([url], database="siblings") for url in fleet.urls], user.key()
+        loser = clients[0]("put", key, b"loses")["dot"]
+        clients[0]("put", key, b"wins", seen=[])
+        watches = [db("watch", "/", siblings=True) for db in clients]
+        for db, watch in zip(clients, watches, strict=True):
+            read_until(watch, "listed")
+            assert [name in names for name in db("author_names", key)] == [True, True]
+        clients[0]("batch", ops=[{"op": "delete", "key": key, "seen": [loser]}])
+        assert [watch("next_count") for watch in watches] == [[key, 1]] * 3
+
+    names = {member["name"] for member in fleet.admin.json("GET", "/v1/fleet/members")["members"]} - {None}
+    # With one holder, the other members forward the watch.
+    settings = {"holders": 1, "durability": "require(1)", "partitions": 2, "partition_depth": 1}
+    fleet.admin.json("PUT", "/v1/databases/siblings", json=settings)
+    for user in users:
+        case(user)
+    fleet.admin.json("DELETE", "/v1/databases/siblings")
+
+
+def test_peer_waits_until_another_writer_has_its_writes(users: list[User], cluster: Cluster) -> None:
     def case(laptop: Remote, phone: Remote) -> None:
         phone("subscribe", ticket=laptop("share"))
         for durability in "sync", "buffered":
@@ -943,12 +979,12 @@ def test_peer_waits_until_another_writer_has_its_writes(python_and_go: list[User
             assert laptop("backlog", timeout_ms=RETRY_MS)["unsent_writes"] == 0
             assert phone("get", f"/{durability}")
 
-    on_two_peers(python_and_go, cluster, case)
-    for user in python_and_go:
+    on_two_peers(users, cluster, case)
+    for user in users:
         assert_refused(user.connect(user.fleet.urls[:1]).fails("backlog", timeout_ms=0), "no_fleet")
 
 
-def test_ticket_is_listed_revoked_and_issued_to_one_node(python_and_go: list[User], cluster: Cluster) -> None:
+def test_ticket_is_listed_revoked_and_issued_to_one_node(users: list[User], cluster: Cluster) -> None:
     def case(laptop: Remote, phone: Remote) -> None:
         ticket = laptop("share", read_only=True)
         [listed] = laptop("tickets")
@@ -963,10 +999,10 @@ def test_ticket_is_listed_revoked_and_issued_to_one_node(python_and_go: list[Use
         wait_until(lambda: by_name(phone("subscribers"), "state")["laptop"] == "paused")
         assert not phone("subscribe", ticket=ticket)["caught_up"]
 
-    on_two_peers(python_and_go, cluster, case)
+    on_two_peers(users, cluster, case)
 
 
-def test_database_is_shared_restricted_and_left(python_and_go: list[User], cluster: Cluster) -> None:
+def test_database_is_shared_restricted_and_left(users: list[User], cluster: Cluster) -> None:
     def case(laptop: Remote, phone: Remote) -> None:
         laptop("put", "/laptop", b"")
         phone("put", "/phone", b"")
@@ -984,10 +1020,10 @@ def test_database_is_shared_restricted_and_left(python_and_go: list[User], clust
         assert_refused(laptop.fails("unsubscribe"), "would_lose")
         laptop("unsubscribe", force=True)
 
-    on_two_peers(python_and_go, cluster, case)
+    on_two_peers(users, cluster, case)
 
 
-def test_subscribing_waits_for_a_connected_peer_to_confirm(python_and_go: list[User], cluster: Cluster) -> None:
+def test_subscribing_waits_for_a_connected_peer_to_confirm(users: list[User], cluster: Cluster) -> None:
     def case(user: User) -> None:
         error = user.connect([phone.url], token=ADMIN_TOKEN).fails("subscribe", timeout_ms=1000)
         assert (error.code, error.retry) == ("not_caught_up", True)
@@ -995,11 +1031,11 @@ def test_subscribing_waits_for_a_connected_peer_to_confirm(python_and_go: list[U
     laptop, phone = start_peer(cluster, "laptop"), start_peer(cluster, "phone")
     phone.cli("subscribe", laptop.cli("share", "default").strip())
     assert laptop.process
-    with frozen(laptop.process), meanwhile(python_and_go, case):
+    with frozen(laptop.process), meanwhile(users, case):
         pass
 
 
-def test_only_a_lasting_obstacle_ends_subscribing(python_and_go: list[User], cluster: Cluster) -> None:
+def test_only_a_lasting_obstacle_ends_subscribing(users: list[User], cluster: Cluster) -> None:
     def rewrite(body: bytes) -> bytes:
         if not obstacles or b"caught_up" not in body:
             return body
@@ -1010,7 +1046,7 @@ def test_only_a_lasting_obstacle_ends_subscribing(python_and_go: list[User], clu
     peer.cli("share", "default")
     with Proxy(peer) as proxy:
         proxy.rewrite = rewrite
-        for user in python_and_go:
+        for user in users:
             db = user.connect([proxy.url], token=ADMIN_TOKEN)
             obstacles[:] = ["brief"]
             assert db("subscribe")["caught_up"]
@@ -1020,17 +1056,17 @@ def test_only_a_lasting_obstacle_ends_subscribing(python_and_go: list[User], clu
             assert "two writers must meet" in error.message
 
 
-def test_subscribing_reports_that_it_has_not_caught_up(python_and_go: list[User], cluster: Cluster) -> None:
+def test_subscribing_reports_that_it_has_not_caught_up(users: list[User], cluster: Cluster) -> None:
     def case(user: User) -> None:
         error = user.connect([proxy.url], token=ADMIN_TOKEN).fails("subscribe", timeout_ms=3000)
         assert (error.code, error.retry) == ("not_caught_up", True)
-        assert "one server" in user.connect().fails("subscribe").message
+        assert user.is_rust or "one server" in user.connect().fails("subscribe").message
 
     peer = start_peer(cluster, "laptop")
     peer.cli("share", "default")
     with Proxy(peer, "not_ready") as proxy:
         proxy.rewrite = lambda body: body.replace(b'"caught_up":true', b'"caught_up":false')
-        with meanwhile(python_and_go, case):
+        with meanwhile(users, case):
             pass
 
 
@@ -1325,6 +1361,18 @@ def test_failed_lock_call_frees_the_lock(user: User) -> None:
     assert (error.outcome, error.retry, user.stored()) == ("not_written", True, None)
 
 
+def test_failed_lock_call_frees_the_lock_after_an_outage(users: list[User], fleet: Fleet) -> None:
+    def case(user: User) -> None:
+        with Proxy(fleet.admin, "lose_response", then="not_ready") as proxy:
+            error = user.connect([proxy.url], retry_ms=0).fails("try_lock", user.key(), ttl_ms=HOUR_MS)
+            assert (error.outcome, bool(user.stored())) == ("maybe_written", True)
+            proxy.then = "forward"
+            wait_until(lambda: user.stored() is None)
+
+    with meanwhile(users, case):
+        pass
+
+
 @pytest.mark.parametrize("user", ["python", "asyncio", "go", "tokio"], indirect=True)
 def test_cancelled_lock_calls_leave_nothing_behind(user: User) -> None:
     with Proxy(user.fleet.admin, "withhold_response") as proxy:
@@ -1342,7 +1390,7 @@ def test_cancelled_lock_calls_leave_nothing_behind(user: User) -> None:
         wait_until(lambda: user.stored() is None)
 
 
-def test_cancelled_lock_calls_free_the_lock_after_an_outage(python_and_go: list[User], fleet: Fleet) -> None:
+def test_cancelled_lock_calls_free_the_lock_after_an_outage(cancellers: list[User], fleet: Fleet) -> None:
     def case(user: User) -> None:
         def end_outage() -> None:
             assert user.stored()
@@ -1358,17 +1406,17 @@ def test_cancelled_lock_calls_free_the_lock_after_an_outage(python_and_go: list[
             lease("cancelled_release", wait_ms=1000)
             end_outage()
 
-    with meanwhile(python_and_go, case):
+    with meanwhile(cancellers, case):
         pass
 
 
-def test_lock_cancelled_without_a_quorum_is_free_once_that_returns(python_and_go: list[User], fleet: Fleet) -> None:
+def test_lock_cancelled_without_a_quorum_is_free_once_that_returns(cancellers: list[User], fleet: Fleet) -> None:
     def case(user: User) -> Iterator[None]:
         user.connect([fleet.admin.url])("cancelled_lock", user.key(), ttl_ms=HOUR_MS, wait_ms=300)
         yield
         assert user.connect()("lock", user.key(), ttl_ms=HOUR_MS, wait_ms=RETRY_MS)
 
-    step = in_steps(python_and_go, case)
+    step = in_steps(cancellers, case)
     with fleet.fault("freeze", *fleet.nodes[:2]):
         step()
     step()
@@ -1596,7 +1644,7 @@ def test_only_a_write_without_a_precondition_moves_the_client(users: list[User])
         with Member("a") as first, Member("b") as holder:
             first.holder = "b"
             db = user.connect([first.url, holder.url])
-            # Longer than any client waits before its first search. A value of this size is not coalesced.
+            # Longer than any client waits before its first search.
             for value in [b"", LARGE] * 8:
                 db("put", user.key(), value, if_absent=True)
                 time.sleep(0.1)

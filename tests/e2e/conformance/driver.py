@@ -26,16 +26,18 @@ A request has an `op`, and `on` names the object to call. A result with a `handl
 | | resolve: key | Concatenates the sorted siblings: {value}, or null |
 | | put_all: keys | Puts each key as its own value, concurrently |
 | | cancelled_get: key wait_ms | Whether a get finished before it was cancelled |
-| | watch: key start exact; local_map: key; register: key value ttl_ms | {handle} |
+| | watch: key start exact siblings; local_map: key; register: key value ttl_ms | {handle} |
 | | try_lock: key value ttl_ms; lock: key value ttl_ms wait_ms | {handle, dot}, or null if it is taken |
 | | cancelled_lock: key ttl_ms wait_ms | Cancels the call after that time |
 | | together: unawaited ops | Starts all these requests at once; the results of `ops` |
 | | conflicts: key after limit READ | [[key, number of siblings]] |
-| | count_siblings: key | The counts from get, head, get_many, siblings, a listing of `/` and a watch |
+| | count_siblings: key | The counts from each read that has one, such as get, head, a listing of `/` and a watch |
+| | author_names: key | The name of each sibling's author |
 | | share: read_only ttl_ms peer; pause; unsubscribe: force | The ticket; null |
 | | tickets; revoke_ticket: ticket | [{id, right, expires_ms}]; the subscription |
 | | subscribe: ticket merge timeout_ms; subscribers; make_read_only, remove_subscriber: peer | The subscription |
 | watch | next | {kind, key, value, dot, expires_ms, cursor}, or null at the end |
+| | next_count | [key, number of siblings] of the next event |
 | map | snapshot | [{key, value}] |
 | lease | held; wait_lost: until_ms; release | Whether it is held; whether the owner was told by that Unix time |
 | | fencing_number: key; cancelled_release: wait_ms | The number; cancels the call after that time |
@@ -43,8 +45,7 @@ A request has an `op`, and `on` names the object to call. A result with a `handl
 | all but a lease | close | |
 
 READ is `stale confirmed at deadline_ms`, WRITE is `request durability deadline_ms`, and ENTRY is
-`{key, value, dot, expires_ms, author}`. A field that has no value is null. The Rust driver lacks the client's ops from
-`together` on.
+`{key, value, dot, expires_ms, author}`. A field that has no value is null.
 """
 
 import base64

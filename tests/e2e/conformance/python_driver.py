@@ -138,6 +138,11 @@ async def execute(op: str, on: Any, given: dict[str, Any]) -> Any:
             return [[entry.key, entry.siblings] for entry in await collect(on.conflicts(given.pop("key"), **given))]
         case "count_siblings":
             return await count_siblings(on, **given)
+        case "author_names":
+            return [entry.author_name for entry in await done(on.siblings(**given))]
+        case "next_count":
+            event = await execute("next", on, {})
+            return [event.key, event.siblings]
         case "touch":
             return await done(on.touch(**{"ttl": None, **given}))
         case "list":
@@ -206,7 +211,11 @@ def describe(error: Exception) -> dict[str, Any]:
 def encode(result: Any) -> Any:
     if isinstance(result, bytes):
         return base64.b64encode(result).decode()
-    return {name: field for name, field in dataclasses.asdict(result).items() if name not in ("size", "siblings")}
+    return {
+        name: field
+        for name, field in dataclasses.asdict(result).items()
+        if name not in ("size", "siblings", "author_name")
+    }
 
 
 async def main() -> None:

@@ -5,13 +5,13 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
-use kvdb_client::api::{BatchOp, BatchRequest};
+use kvdb_client::api::{BatchOp, BatchRequest, ShareRequest, SubscribeRequest};
 use kvdb_client::encoding::Encoding;
 use kvdb_client::problem::{Code, Outcome, Problem};
 use kvdb_client::{
     AsyncClient, AsyncDatabase, AsyncLease, AsyncRegistration, AsyncWatch, Client, ClientError,
-    Condition, Database, Durability, Key, Lease, ListOptions, LocalMap, Next, Prefix, ReadOptions,
-    Record, Registration, TlsOptions, Version, Watch, WatchEvent, WriteOptions,
+    Condition, Database, DatabaseName, Durability, Key, Lease, ListOptions, LocalMap, Next, Prefix,
+    ReadOptions, Record, Registration, TlsOptions, Version, Watch, WatchEvent, WriteOptions,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -29,9 +29,16 @@ enum Either<B, A> {
 
 type Db = Either<Database, AsyncDatabase>;
 
+struct Connection {
+    client: Either<Client, AsyncClient>,
+    /// Only the blocking client has the calls for sharing.
+    admin: Client,
+    name: DatabaseName,
+}
+
 #[expect(clippy::large_enum_variant, reason = "a test creates few")]
 enum Object {
-    Database(Db, Box<Either<Client, AsyncClient>>),
+    Database(Db, Box<Connection>),
     Watch(Box<Either<Watch, AsyncWatch>>),
     Map(LocalMap),
     Lease(Either<Lease, AsyncLease>),
@@ -100,7 +107,7 @@ impl<'a> Request<'a> {
     fn write(self) -> WriteOptions {
         let mut levels = (1..=3)
             .flat_map(|k| [Durability::Require(k), Durability::Prefer(k)])
-            .chain([Durability::Local]);
+            .chain([Durability::Local, Durability::Sync, Durability::Buffered]);
         let if_match = self.text("if_match").parse().ok().map(Condition::IfMatch);
         WriteOptions {
             durability: levels.find(|it| it.to_string() == self.text("durability")),
@@ -136,13 +143,56 @@ fn connect(request: Request<'_>) -> Result<Object> {
         .unwrap_or("default")
         .parse()
         .unwrap();
-    Ok(match std::env::args().nth(1).as_deref() {
+    let admin = client.clone();
+    let (db, client) = match std::env::args().nth(1).as_deref() {
         Some("async") => {
             let client = client.to_async()?;
-            Object::Database(Async(client.database(&name)), Async(client).into())
+            (Async(client.database(&name)), Async(client))
         }
-        _ => Object::Database(Blocking(client.database(&name)), Blocking(client).into()),
-    })
+        _ => (Blocking(client.database(&name)), Blocking(client)),
+    };
+    Ok(Object::Database(
+        db,
+        Connection {
+            client,
+            admin,
+            name,
+        }
+        .into(),
+    ))
+}
+
+/// Returns `None` for other ops.
+fn on_group(
+    Connection { admin, name, .. }: &Connection,
+    request: Request<'_>,
+) -> Result<Option<Value>> {
+    let db = admin.database(name);
+    Ok(Some(match request.text("op") {
+        "share" => {
+            let mut share = ShareRequest::new(name);
+            share.read_only = request.flag("read_only");
+            (share.ttl_ms, share.peer_id) = (request.get("ttl_ms"), request.get("peer"));
+            json!(admin.share(&share)?.ticket)
+        }
+        "subscribe" => {
+            let mut subscribe =
+                SubscribeRequest::new(request.get("ticket").unwrap_or(name.as_str()));
+            subscribe.merge = request.flag("merge");
+            match admin.subscribe(&subscribe)? {
+                status if status.offline => json!(status),
+                _ => json!(db.wait_caught_up(request.time("timeout_ms").unwrap_or(Duration::MAX))?),
+            }
+        }
+        "pause" => json!(db.pause().map(drop)?),
+        "unsubscribe" => json!(db.unsubscribe(request.flag("force")).map(drop)?),
+        "tickets" => json!(db.tickets()?.tickets),
+        "revoke_ticket" => json!(db.revoke_ticket(request.text("ticket"))?),
+        "subscribers" => json!(db.subscription()?),
+        "make_read_only" => json!(db.make_read_only(request.text("peer"))?),
+        "remove_subscriber" => json!(db.remove_subscriber(request.text("peer"))?),
+        _ => return Ok(None),
+    }))
 }
 
 fn entry(record: Record) -> Value {
@@ -156,6 +206,7 @@ fn list_options(request: Request<'_>) -> ListOptions {
     options.prefix = request.get("key").unwrap();
     options.after = request.get("after");
     options.reverse = request.flag("reverse");
+    options.conflicts = request.text("op") == "conflicts";
     options.read = request.read();
     options.limit = request.get("limit");
     options.keys_only = request.flag("keys_only");
@@ -214,16 +265,15 @@ async fn churn(db: &Db, request: Request<'_>) -> Result {
     Ok(Value::Null)
 }
 
-async fn list(db: &Db, request: Request<'_>) -> Result {
-    let options = list_options(request);
+async fn list(db: &Db, options: ListOptions) -> Result<Vec<Record>> {
     let (mut records, mut entries) = (create!(db, scan(&options)), Vec::new());
     while let Next::Record(record, _) = match &mut records {
         Blocking(records) => records.next()?,
         Async(records) => records.next_record().await?,
     } {
-        entries.push(entry(record));
+        entries.push(record);
     }
-    Ok(entries.into())
+    Ok(entries)
 }
 
 async fn on_key(db: &Db, request: Request<'_>) -> Result {
@@ -254,6 +304,11 @@ async fn on_key(db: &Db, request: Request<'_>) -> Result {
             let show = |it: Version| show(&it.value, it.dot.to_string(), it.expires_ms, it.author);
             siblings().await?.into_iter().map(show).collect()
         }
+        ("author_names", _) => siblings()
+            .await?
+            .into_iter()
+            .map(|it| json!(it.author_name))
+            .collect(),
         ("put", _) => json!(call!(db, put(&key, &value, &write))?),
         ("delete", _) => json!(call!(db, delete(&key, &write))?.dot.is_some()),
         ("touch", _) => json!(call!(db, touch(&key, write.ttl, &write))?.dot.is_some()),
@@ -296,6 +351,67 @@ async fn put_all(db: &Db, keys: Vec<&str>) -> Result {
         .into_iter()
         .map(|put| Ok(json!(put?)))
         .collect()
+}
+
+async fn together(db: &Db, request: Request<'_>) -> Result {
+    let start = |op: Value| {
+        let (db, is_blocking) = (db.clone(), matches!(db, Blocking(_)));
+        let call = async move { on_key(&db, Request(&op)).await };
+        if is_blocking {
+            tokio::task::spawn_blocking(|| tokio::runtime::Handle::current().block_on(call))
+        } else {
+            tokio::spawn(call)
+        }
+    };
+    let ops = |name| {
+        request
+            .get::<Vec<Value>>(name)
+            .unwrap_or_default()
+            .into_iter()
+    };
+    ops("unawaited").map(start).for_each(drop);
+    let results = futures::future::join_all(ops("ops").map(start)).await;
+    results
+        .into_iter()
+        .map(std::result::Result::unwrap)
+        .collect()
+}
+
+async fn count_siblings(db: &Db, request: Request<'_>) -> Result {
+    let (key, read) = (request.key()?, request.read());
+    let mut watch = create!(db, watch_key(&key, "list", true, &read).connect());
+    let mut listed = list(db, ListOptions::default()).await?.into_iter();
+    Ok(json!([
+        call!(db, entry(&key, &read))?.unwrap().siblings,
+        call!(db, head(&key, &read))?.unwrap().siblings,
+        listed
+            .find(|it| it.key == request.get("key"))
+            .unwrap()
+            .siblings,
+        call!(&mut watch, next())?.record().unwrap().siblings,
+    ]))
+}
+
+async fn watch(db: &Db, request: Request<'_>) -> Result<Either<Watch, AsyncWatch>> {
+    let start = request.get("start").unwrap_or("list");
+    macro_rules! open {
+        ($db:expr) => {{
+            let watch = if request.flag("exact") {
+                $db.watch_key(&request.key()?, start, false, &request.read())
+            } else {
+                $db.watch(request.text("key"), start, false)
+            };
+            if request.flag("siblings") {
+                watch.with_siblings().connect()
+            } else {
+                watch.connect()
+            }
+        }};
+    }
+    Ok(match db {
+        Blocking(db) => Blocking(open!(db)?),
+        Async(db) => Async(open!(db).await?),
+    })
 }
 
 async fn next(watch: &mut Either<Watch, AsyncWatch>) -> Result {
@@ -362,17 +478,13 @@ impl Driver {
     }
 
     async fn on_database(&mut self, db: &Db, request: Request<'_>) -> Result {
-        let (path, start) = (request.text("key"), request.get("start").unwrap_or("list"));
+        let path = request.text("key");
         let (ttl, wait) = (
             request.time("ttl_ms").unwrap_or_default(),
             request.time("wait_ms"),
         );
         let object = match request.text("op") {
-            "watch" if request.flag("exact") => {
-                let (key, read) = (request.key()?, request.read());
-                Object::Watch(create!(db, watch_key(&key, start, false, &read).connect()).into())
-            }
-            "watch" => Object::Watch(create!(db, watch(path, start, false).connect()).into()),
+            "watch" => Object::Watch(watch(db, request).await?.into()),
             "local_map" => Object::Map(call!(db, local_map(path))?),
             "register" => Object::Registration(create!(
                 db,
@@ -400,7 +512,22 @@ impl Driver {
                 let wait = wait.unwrap_or_default();
                 return Ok(self.keep_lease(create!(db, try_lock(&request.key()?, ttl, wait))));
             }
-            "list" => return list(db, request).await,
+            "list" => {
+                return Ok(list(db, list_options(request))
+                    .await?
+                    .into_iter()
+                    .map(entry)
+                    .collect());
+            }
+            "conflicts" => {
+                let found = list(db, list_options(request)).await?;
+                return Ok(found
+                    .iter()
+                    .map(|it| json!([it.key, it.siblings]))
+                    .collect());
+            }
+            "count_siblings" => return count_siblings(db, request).await,
+            "together" => return together(db, request).await,
             "scan" => return scan(db, request).await,
             "get_many" => return get_many(db, request).await,
             "churn" => return churn(db, request).await,
@@ -444,18 +571,26 @@ impl Driver {
         let until = request.time("until_ms").unwrap_or_default();
         let left = until.saturating_sub(UNIX_EPOCH.elapsed().unwrap());
         Ok(match (&mut self.0[on], request.text("op")) {
-            (Object::Database(_, client), "backlog") => {
+            (Object::Database(db, connection), "backlog") => {
                 let it = match request.time("timeout_ms") {
-                    Some(limit) => call!(&**client, wait_sent(limit))?,
-                    None => call!(&**client, backlog())?,
+                    Some(limit) => call!(db, wait_sent(limit))?,
+                    None => call!(&connection.client, backlog())?,
                 };
                 json!({"unsent_writes": it.unsent_writes, "offline_seconds": it.offline_seconds, "excluded_writes": it.excluded_writes, "dropped_values": it.dropped_values})
             }
-            (Object::Database(db, _), _) => {
+            (Object::Database(db, connection), op) if op != "close" => {
+                if let Some(result) = on_group(connection, request)? {
+                    return Ok(result);
+                }
                 let db = db.clone();
                 Box::pin(self.on_database(&db, request)).await?
             }
             (Object::Watch(watch), "next") => next(watch).await?,
+            (Object::Watch(watch), "next_count") => json!(
+                call!(&mut **watch, next())?
+                    .record()
+                    .map(|it| (it.key, it.siblings))
+            ),
             (Object::Map(map), "snapshot") => {
                 let show = |(key, value): (Key, Vec<u8>)| json!({"key": key.as_str(), "value": BASE64.encode(value)});
                 map.snapshot()?.into_iter().map(show).collect()

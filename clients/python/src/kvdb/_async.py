@@ -59,14 +59,18 @@ class AsyncClient(Keys, Backlogs):
         max_delay = None if max_delay is None else seconds("max_delay", max_delay, 0, MAX_TTL)
         super().__init__(Transport(servers, database, token, tls, retry_for, probe_timeout, max_delay))
 
-    async def watch(self, prefix: str = "/", *, start: str = "list", exact: bool = False) -> AsyncWatch:
+    async def watch(
+        self, prefix: str = "/", *, start: str = "list", exact: bool = False, siblings: bool = False
+    ) -> AsyncWatch:
         """Watches the keys below a prefix, or with `exact` the one key of that name.
 
         A prefix excludes the key of its name: `watch("/leader")` reports `/leader/a`, but never `/leader`.
 
         `start` is `list` to begin with a listing, `now`, or the cursor of an event. A resumed watch may repeat events.
+        With `siblings`, a `put` also repeats a key's winner when a losing sibling arrives or is removed.
         """
-        return await AsyncWatch(self._transport, {"key" if exact else "prefix": checked_key(prefix)}, start)._open()
+        params = {"key" if exact else "prefix": checked_key(prefix), "siblings": siblings or None}
+        return await AsyncWatch(self._transport, params, start)._open()
 
     async def watch_databases(
         self,

@@ -1,11 +1,9 @@
 """The writes that an edge replica or a standalone peer has yet to send."""
 
-import asyncio
 import json
-from time import monotonic
 
 from ._errors import Error
-from ._groups import POLL_INTERVAL, Groups
+from ._groups import Groups
 from ._model import Backlog, Duration, seconds
 from ._server import Headers
 from ._transport import Call, Params
@@ -28,28 +26,24 @@ class Backlogs(Groups):
     async def wait_sent(self, timeout: Duration) -> Backlog:  # noqa: ASYNC109 (the server applies it)
         """Waits until the fleet has confirmed all earlier writes of the server, an edge replica.
 
-        On a standalone peer, it waits until other writers have all of this database's writes, and returns an empty backlog.
+        On a standalone peer, it waits until other writers have this database's earlier writes, and returns an empty backlog.
 
         Raises an `Error` with the code `not_held` after the timeout, which can be up to 60 s.
         """
-        limit = seconds("timeout", timeout, 0, 60)
-        give_up = monotonic() + limit
+        params = {"timeout_ms": round(seconds("timeout", timeout, 0, 60) * 1000)}
         try:
-            return await self._ask_replica("/v1/replica/wait", {"timeout_ms": round(limit * 1000)})
+            return await self._ask_replica("/v1/replica/wait", params)
         except Error as error:
             # A token for one database may ask only about its group.
-            if error.code not in ("no_fleet", "forbidden") or not await self._wait_for_group(give_up):
+            if error.code not in ("no_fleet", "forbidden") or not await self._wait_for_group(params):
                 raise
         return Backlog(0, None, {})
 
-    async def _wait_for_group(self, give_up: float) -> bool:
+    async def _wait_for_group(self, params: Params) -> bool:
         """Returns False if the server is not a standalone peer."""
         try:
-            while (status := await self.subscribers()).unsent_blocks:
-                if (left := give_up - monotonic()) <= 0:
-                    unsent = f"no other writer has {status.unsent_blocks} blocks of {status.database}"
-                    raise Error(f"{unsent}; check that one is connected, and neither is paused", "not_held", retry=True)
-                await asyncio.sleep(min(POLL_INTERVAL, left))
+            call = Call("GET", "wait", {"sent": True, **params}, urgent=True, repeat="never")
+            await self._transport.fetch(call, lambda _, body: json.loads(body)["covered"])
         except Error as error:
             if error.code == "no_network":
                 return False

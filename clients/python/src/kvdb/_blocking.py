@@ -346,7 +346,13 @@ class Client(Blocking[AsyncClient]):
         return None
 
     def watch(
-        self, prefix: str = "/", *, start: str = "list", exact: bool = False, timeout: Duration | None = None
+        self,
+        prefix: str = "/",
+        *,
+        start: str = "list",
+        exact: bool = False,
+        siblings: bool = False,
+        timeout: Duration | None = None,
     ) -> Watch:
         """Watches the keys below a prefix, or with `exact` the one key of that name; see `AsyncClient.watch`.
 
@@ -354,7 +360,8 @@ class Client(Blocking[AsyncClient]):
         """
         limit, name = time_limit(timeout), normal_key(prefix)
         hint = "" if exact or name == "/" else f" below {name}; to watch that key itself, pass exact=True"
-        return Watch(self._runner, self._runner.run(self._inner.watch(prefix, start=start, exact=exact)), limit, hint)
+        inner = self._runner.run(self._inner.watch(prefix, start=start, exact=exact, siblings=siblings))
+        return Watch(self._runner, inner, limit, hint)
 
     def watch_databases(
         self,

@@ -16,18 +16,14 @@ Value = bytes | str
 """Text is stored as UTF-8."""
 
 MAX_TTL = 100 * 365 * 86_400
-# Simultaneous puts of a key can share a commit, and thus a dot. This marks the dot of each put whose value did not stay.
-# None would not do, since `if_match=None` is no condition at all.
-REPLACED = "-replaced"
-# The protocol has no other way to state a condition that never holds.
-UNMATCHED_DOT = "0" * 32 + "-1"
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
     """A value. `dot` identifies its write in conditions, and `expires_ms` is Unix time by the server's clock.
 
-    `author` is the peer id of the node that wrote it. Only `siblings` and `resolve` report it.
+    `author` is the peer id of the node that wrote it. Only `siblings` and `resolve` report it, and if the key has
+    several values, that node's `author_name` too. A peer chooses its own name, which need not be unique.
     `size` is the length of the stored value, even where `head` or `keys_only` leaves `value` empty.
     `siblings` counts the key's concurrent values, including this one. A plain `put` replaces them all; see `resolve`.
     """
@@ -39,6 +35,7 @@ class Entry:
     author: str | None = None
     size: int = field(default=0, compare=False)
     siblings: int = field(default=1, compare=False)
+    author_name: str | None = field(default=None, compare=False)
 
     @property
     def is_prefix(self) -> bool:
@@ -68,9 +65,6 @@ class Written:
 
     `dot` is None if it changed nothing. `confirmed` is False if a `prefer(k)` write reached fewer holders. `durability`
     is the level that applied; outside a fleet, it is None unless that is `require(k)` or `prefer(k)`.
-
-    If a simultaneous put replaced a value of this write, `dot` ends in `-replaced`. It then works with `at`, but matches
-    no value in `if_match` or `seen`.
     """
 
     dot: str | None
@@ -84,7 +78,7 @@ class Event:
 
     `listed` ends a listing. After `reset`, discard what earlier events built: a new listing follows.
     A `put` omits a value over 64 KiB. `cursor` resumes a watch after this event, and is None within a listing.
-    In a `put`, `siblings` is as in `Entry`. A new sibling that does not win causes no event.
+    In a `put`, `siblings` is as in `Entry`.
     """
 
     kind: Literal["put", "delete", "listed", "reset"]
@@ -152,15 +146,15 @@ def normal_key(key: str) -> str:
 
 
 def checked_dot(dot: str) -> str:
-    if not isinstance(dot, str) or not re.fullmatch(f"[0-9a-f]+-[0-9]+({REPLACED})?", dot):
+    if not isinstance(dot, str) or not re.fullmatch("[0-9a-f]+-[0-9]+", dot):
         raise ValueError(f"{dot!r} is not a dot; pass the dot of an entry or of a write")
-    return UNMATCHED_DOT if dot.endswith(REPLACED) else dot
+    return dot
 
 
 def checked_dots(dots: Sequence[str]) -> list[str]:
     if isinstance(dots, str):
         raise TypeError("seen must be a sequence of dots, not one str")
-    return [dot for dot in map(checked_dot, dots) if dot != UNMATCHED_DOT]
+    return [checked_dot(dot) for dot in dots]
 
 
 def encode_op(op: Put | Delete) -> dict[str, Any]:
@@ -190,7 +184,8 @@ def decode_value(record: Any) -> bytes:
 def decode_entry(key: str, record: Any) -> Entry:
     value = decode_value(record) if "value" in record else b""
     size, siblings = record.get("length", len(value)), record.get("siblings", 1)
-    return Entry(normal_key(key), value, record["dot"], record.get("expires_ms"), record.get("author"), size, siblings)
+    author, name = record.get("author"), record.get("author_name")
+    return Entry(normal_key(key), value, record["dot"], record.get("expires_ms"), author, size, siblings, name)
 
 
 @cache
@@ -206,6 +201,4 @@ def decode_written(result: Any) -> Written:
     if result.get("shared"):
         warn_of_shared_lock()
     dot = None if result.get("op") == "absent" else result["dot"]
-    if "replaced" in result.get("ops", [result.get("op")]):
-        dot = f"{dot}{REPLACED}"
     return Written(dot, result.get("confirmed", True), result.get("durability"))

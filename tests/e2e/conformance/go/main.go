@@ -30,6 +30,7 @@ type request struct {
 	Database, Token, CA, Cert             string
 	At, After, Start, Request, Durability *string
 	Stale, Confirmed, Reverse, Exact      bool
+	Siblings                              bool
 	Regex                                 *string
 	Delimiter, Paged                      bool
 	Limit                                 int
@@ -118,6 +119,7 @@ func (r request) options() (options []kvdb.Option) {
 	flag(r.Confirmed, kvdb.Confirmed())
 	flag(r.Reverse, kvdb.Reverse())
 	flag(r.Exact, kvdb.Exact())
+	flag(r.Siblings, kvdb.Siblings())
 	flag(r.IfAbsent, kvdb.IfAbsent())
 	flag(r.Seen != nil, kvdb.Seen(r.Seen...))
 	flag(r.KeysOnly, kvdb.KeysOnly())
@@ -189,6 +191,9 @@ func (r request) execute() (any, error) {
 	switch on := objects[r.On].(type) {
 	case *kvdb.Watch:
 		event, open := <-on.Events()
+		if open && r.Op == "next_count" {
+			return []any{event.Key, event.Siblings}, nil
+		}
 		if open {
 			result := entry(event.Entry)
 			result["kind"], result["cursor"] = event.Kind, orNull(event.Cursor)
@@ -271,6 +276,13 @@ func (r request) onClient(db *kvdb.Client) (any, error) {
 			entries = append(entries, entry(sibling))
 		}
 		return entries, err
+	case "author_names":
+		siblings, err := db.Siblings(ctx, r.Key)
+		names := []any{}
+		for _, sibling := range siblings {
+			names = append(names, orNull(sibling.AuthorName))
+		}
+		return names, err
 	case "list", "scan":
 		entries := []any{}
 		for found, err := range db.List(ctx, r.Key, r.options()...) {
