@@ -7,7 +7,7 @@ use crate::ClientError;
 use crate::url::{parameter, route};
 
 /// A server accepts no shorter deadline.
-const MIN_DEADLINE: Duration = Duration::from_millis(100);
+pub(crate) const MIN_DEADLINE: Duration = Duration::from_millis(100);
 /// A server responds at the deadline, and only that response says whether the write exists.
 const RESPONSE_GRACE: Duration = Duration::from_millis(500);
 

@@ -11,6 +11,7 @@ use hyper::{HeaderMap, Method};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
+use super::defaults::Defaults;
 use super::router::{Attempt, Router};
 use super::server::Call;
 use super::streams::{AsyncListing, AsyncWatch};
@@ -35,6 +36,8 @@ use crate::{
 
 /// An async handle to a database. Its methods have the results and errors of [`crate::Database`].
 ///
+/// It also implements [`kvdb_db::Db`], whose `with_` methods set defaults for all calls except locks and registrations.
+///
 /// Concurrent calls run in no particular order.
 ///
 /// # Cancel safety
@@ -42,11 +45,15 @@ use crate::{
 #[derive(Clone)]
 pub struct AsyncDatabase {
     pub(super) router: Arc<Router>,
+    pub(super) defaults: Defaults,
 }
 
 impl AsyncDatabase {
     pub(super) fn new(router: Arc<Router>) -> Self {
-        Self { router }
+        Self {
+            router,
+            defaults: Defaults::default(),
+        }
     }
 
     pub(super) fn is_shared(&self) -> bool {
@@ -79,6 +86,7 @@ impl AsyncDatabase {
         key: &Key,
         options: &ReadOptions,
     ) -> Result<Option<Metadata>, ClientError> {
+        let options = &self.defaults.read(options);
         let call = Call {
             method: Method::HEAD,
             ..Call::get(self.key_url(key, &options.query()))
@@ -93,6 +101,7 @@ impl AsyncDatabase {
         keys: &[Key],
         options: &ReadOptions,
     ) -> Result<Vec<Option<Value>>, ClientError> {
+        let options = &self.defaults.read(options);
         let mut values = Vec::with_capacity(keys.len());
         let deadline = options.deadline.map(Deadline::after);
         while let Some(page) = keys
@@ -142,6 +151,7 @@ impl AsyncDatabase {
         ttl: Option<std::time::Duration>,
         options: &WriteOptions,
     ) -> Result<Written, ClientError> {
+        let options = &self.defaults.write(options);
         let call = Call {
             reads: false,
             method: Method::PATCH,
@@ -155,6 +165,7 @@ impl AsyncDatabase {
 
     /// Returns a counter's value, which is 0 before the first add.
     pub async fn counter(&self, key: &Key, options: &ReadOptions) -> Result<i64, ClientError> {
+        let options = &self.defaults.read(options);
         let call = Call::get(self.router.path(&read_path(key, options)));
         let (_, body) = self.router.read(&call).await?;
         parse_json::<Counter>(&body, true).map(|it| it.value)
@@ -167,6 +178,7 @@ impl AsyncDatabase {
         amount: i64,
         options: &WriteOptions,
     ) -> Result<Written, ClientError> {
+        let options = &self.defaults.write(options);
         let body =
             serde_json::to_vec(&CounterAdd { add: amount }).map_err(ClientError::bad_input)?;
         let path = self.router.path(&add_path(key, options)?);
@@ -188,6 +200,7 @@ impl AsyncDatabase {
         batch: &BatchRequest,
         options: &WriteOptions,
     ) -> Result<Written, ClientError> {
+        let options = &self.defaults.write(options);
         let body = serde_json::to_vec(batch).map_err(ClientError::bad_input)?;
         let path = self.router.path("batch?") + &options.batch_query()?;
         let call = Call::post(path, body, false);
@@ -200,6 +213,7 @@ impl AsyncDatabase {
         ops: &[BatchOp],
         options: &WriteOptions,
     ) -> Result<Vec<Result<Written, ClientError>>, ClientError> {
+        let options = &self.defaults.write(options);
         let writes = Mutex::new(Writes::new(ops, options)?);
         let pending = &writes;
         let attempt = |url: String, timing| async move {
@@ -230,7 +244,13 @@ impl AsyncDatabase {
 
     /// Deletes all keys below a prefix. A failed call may have deleted some of them.
     pub async fn delete_prefix(&self, prefix: &Prefix) -> Result<PrefixDeleted, ClientError> {
-        let url = Url::new("delete-prefix").with("prefix", prefix);
+        let query = self
+            .defaults
+            .write(&WriteOptions::default())
+            .confirmation_query();
+        let url = Url::new("delete-prefix")
+            .with("prefix", prefix)
+            .query(&query);
         let call = Call::post(self.router.path(&url), Vec::new(), false);
         self.router
             .retry(&call.path, false, |_| self.attempt_write(call.clone()))
@@ -243,6 +263,7 @@ impl AsyncDatabase {
         key: &Key,
         options: &ReadOptions,
     ) -> Result<Vec<Version>, ClientError> {
+        let options = &self.defaults.read(options);
         let url = Url::new("siblings")
             .with("key", key)
             .query(&options.query());
@@ -285,6 +306,7 @@ impl AsyncDatabase {
         count: usize,
         mut change: impl FnMut(&[Version]) -> Option<Vec<u8>>,
     ) -> Result<Option<Vec<u8>>, ClientError> {
+        let options = &self.defaults.write(options);
         let mut swap = Swap::new(options)?;
         loop {
             let mut old = self.siblings(key, &swap.read()).await?;
@@ -320,6 +342,7 @@ impl AsyncDatabase {
 
     /// Streams a filtered or paged listing.
     pub async fn scan(&self, options: &ListOptions) -> Result<AsyncListing, ClientError> {
+        let options = &self.defaults.list(options);
         self.router
             .stream(&options.url())
             .await
@@ -340,6 +363,7 @@ impl AsyncDatabase {
     }
 
     async fn page(&self, options: &ListOptions) -> Result<ListPage, ClientError> {
+        let options = &self.defaults.list(options);
         let call = Call::get(self.router.path(&options.page_url("list-page")?));
         let (_, body) = self.router.read(&call).await?;
         parse_json(&body, true)
@@ -359,6 +383,7 @@ impl AsyncDatabase {
         keys_only: bool,
         options: &ReadOptions,
     ) -> AsyncWatch {
+        let options = &self.defaults.read(options);
         let state = WatchState::new(("prefix", prefix), from, keys_only, options);
         AsyncWatch::new(Arc::clone(&self.router), state)
     }
@@ -371,6 +396,7 @@ impl AsyncDatabase {
         keys_only: bool,
         options: &ReadOptions,
     ) -> AsyncWatch {
+        let options = &self.defaults.read(options);
         let state = WatchState::new(("key", key.as_str()), from, keys_only, options);
         AsyncWatch::new(Arc::clone(&self.router), state)
     }
@@ -392,6 +418,7 @@ impl AsyncDatabase {
         key: &Key,
         options: &ReadOptions,
     ) -> Result<Option<(HeaderMap, Vec<u8>)>, ClientError> {
+        let options = &self.defaults.read(options);
         let call = Call::get(self.key_url(key, &options.query()));
         match self.router.read(&call).await {
             Err(error) if error.code() == Some(Code::KeyNotFound) => Ok(None),
@@ -405,6 +432,7 @@ impl AsyncDatabase {
         value: Option<&[u8]>,
         options: &WriteOptions,
     ) -> Result<Written, ClientError> {
+        let options = &self.defaults.write(options);
         let call = Call {
             reads: false,
             method: value.map_or(Method::DELETE, |_| Method::PUT),

@@ -93,7 +93,7 @@ pub struct AsyncLease(Arc<Keeper>);
 impl AsyncLease {
     fn start(database: &AsyncDatabase, tenure: Tenure) -> Self {
         let keeper = Arc::new(Keeper {
-            database: database.clone(),
+            database: AsyncDatabase::new(Arc::clone(&database.router)),
             tenure: Mutex::new(tenure),
             changed: Notify::new(),
         });

@@ -1,9 +1,11 @@
 //! The async client. Each call has its own requests and retry loop.
 
 mod database;
+mod defaults;
 mod lanes;
 mod lease;
 mod local_map;
+mod portable;
 mod response;
 mod router;
 mod server;

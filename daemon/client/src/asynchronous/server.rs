@@ -80,7 +80,11 @@ impl Call {
 
     pub(super) fn timed(&self, timing: Timing) -> Self {
         Self {
-            timing,
+            // A retry by the application has begun before its first attempt.
+            timing: Timing {
+                began: self.timing.began.or(timing.began),
+                ..timing
+            },
             ..self.clone()
         }
     }

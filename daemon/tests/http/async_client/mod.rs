@@ -1,5 +1,6 @@
 //! The async client against real nodes.
 
+mod portable;
 mod scripted;
 
 use std::time::Duration;
