@@ -1,8 +1,9 @@
 use std::time::Duration;
 
-use simulations::app::{Db, DbError, Simulation};
+use kvdb_db::{Db, DbError};
+use simulations::app::Simulation;
 
-/// The application. In production, `db` is a `hoarder::Database`.
+/// The application. In production, `db` is an embedded database or a client.
 async fn join(db: &impl Db, name: &str) -> Result<(), DbError> {
     db.put(&format!("/teams/ops/{name}"), "member").await?;
     Ok(())
