@@ -174,7 +174,7 @@ check-release: ## run every check, against every release (needs Linux and root)
 	scripts/setup.sh --ci
 	$(MAKE) -k check test-fleet $(SUITES) bench-quick test-git
 
-check-quick: lint-format lint-clippy lint-api lint-mutations lint-peers lint-fuzz lint-doc lint-wasm lint-shell lint-alerts lint-lua lint-web lint-python lint-clients ## check formatting, lints, the list of public items and rustdoc; runs no tests
+check-quick: lint-format lint-clippy lint-api lint-first-test lint-mutations lint-peers lint-fuzz lint-doc lint-wasm lint-shell lint-alerts lint-lua lint-web lint-python lint-clients ## check formatting, lints, the list of public items and rustdoc; runs no tests
 
 lint-format: setup
 	cargo fmt --all --check
@@ -186,6 +186,10 @@ lint-clippy: setup
 
 lint-api: setup
 	scripts/compat.sh check-list
+
+lint-first-test: setup
+	scripts/test-git.sh --count-only
+	cargo check -p simulations --no-default-features --locked
 
 lint-mutations: setup
 	cargo clippy --bin simulations --features simulations/mutations --locked -- -D warnings

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # Tests the last commit through a git URL: `cargo install` gives a working binary, and a separate project can use the libraries.
 # Another project runs the first test of docs/testing.md without RocksDB; --simulation-only stops after that.
-# With --resolve-only, compiles nothing.
+# With --resolve-only, compiles nothing. With --count-only, only checks which crates that first test needs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
+readonly MAX_CRATES=110
 repo=$PWD
 url=file://$(realpath "$(git rev-parse --git-common-dir)")
 rev=$(git rev-parse HEAD)
@@ -22,16 +23,20 @@ printf '[package]\nname = "application"\nedition = "2024"\n\n[workspace]\n\n' >C
 first_block toml docs/testing.md | sed "s|git = \"URL\"|git = \"$url\", rev = \"$rev\"|" >>Cargo.toml
 first_block rust docs/testing.md >tests/first.rs
 git -C "$repo" show "$rev:Cargo.lock" >Cargo.lock
-cargo tree --edges all --prefix none >dependencies
+cargo tree --prefix none | cut -d' ' -f1,2 | grep -v '^application ' | sort -u >dependencies
 grep -q '^simulations ' dependencies
-if grep -i rocksdb dependencies; then
-  echo 'the simulator must not depend on RocksDB' >&2
+if grep -E '^(cc|cmake|clap|tokio|rocksdb) ' dependencies; then
+  echo "an application's first test must not build these; make them optional" >&2
   exit 1
 fi
+count=$(wc -l <dependencies)
+echo "an application's first test builds $count crates; the limit is $MAX_CRATES"
+[ "$count" -le "$MAX_CRATES" ]
+[ "${1:-}" != --count-only ] || exit 0
 if [ "${1:-}" != --resolve-only ]; then
-  CARGO_PROFILE_DEV_DEBUG=false cargo test --target-dir target | tee results
+  CC=false CXX=false cargo test --target-dir target | tee results
   grep -q '^test result: ok. 1 passed' results
-  echo 'ok: a separate project runs a simulation by git URL, without RocksDB'
+  echo 'ok: a separate project runs a simulation by git URL, without a C compiler'
 fi
 [ "${1:-}" != --simulation-only ] || exit 0
 
