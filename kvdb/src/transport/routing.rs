@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use crdt::DatabaseId;
-use kvdb_proto::discovery::limits::{MAX_PROVIDER_KEYS, PROVIDER_TTL, SMALL_NETWORK};
+use kvdb_proto::discovery::limits::{MAX_PROVIDER_KEYS, PROVIDER_TTL};
 use kvdb_proto::discovery::{Event, address};
 use kvdb_proto::internal::may_route;
 use kvdb_proto::replication::access::{Access, Policy};
@@ -88,11 +88,10 @@ impl Routing {
         self.kad.kbuckets().map(|bucket| bucket.num_entries()).sum()
     }
 
-    /// Kademlia looks up a key in every bucket whenever its table gains a peer, and has no option against that. In a small
-    /// network, each of those lookups would only repeat the refresh. Returns whether the query has ended.
+    /// Kademlia looks up a key in every bucket whenever its table gains a peer, and has no option against that. The
+    /// refreshes find the same peers with far fewer requests. Returns whether the query has ended.
     fn cancel_if_redundant(&mut self, query: kad::QueryId) -> bool {
-        if self.entries() < SMALL_NETWORK
-            && let Some(mut query) = self.kad.query_mut(&query)
+        if let Some(mut query) = self.kad.query_mut(&query)
             && matches!(query.info(), kad::QueryInfo::Bootstrap { .. })
         {
             query.finish();
@@ -100,10 +99,11 @@ impl Routing {
         self.kad.query(&query).is_none()
     }
 
-    /// Looks up this node's neighbours and, in a larger network, a random key. Kademlia itself fills a small table.
+    /// Looks up this node's neighbours or, once it knows them, a random key.
     pub(super) fn refresh(&mut self) {
-        self.lookup(self.me);
-        if self.entries() >= kad::K_VALUE.get() && self.has_capacity() {
+        if self.entries() < kad::K_VALUE.get() {
+            self.lookup(self.me);
+        } else if self.has_capacity() {
             self.kad
                 .get_closest_peers(rand::random::<[u8; 32]>().to_vec());
         }

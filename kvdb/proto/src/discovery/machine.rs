@@ -13,6 +13,7 @@ use super::limits::{
     DISCOVERED_PEERS, MAX_CANDIDATES, MAX_DIALS, MAX_DISCOVERED_PEERS, MAX_RELAYS,
     PEERS_PER_DATABASE, PRUNE_AFTER, SMALL_NETWORK,
 };
+use super::pace::DialPace;
 use super::privacy::relay_of;
 use super::reach::{Reach, is_public};
 use super::relays::{REFUSED, RelayAddress, RelayState, RelayStatus, Relays};
@@ -700,6 +701,13 @@ impl Discovery {
     }
 
     fn dial(&mut self, node: &dyn Replication, timer: &mut Timer) {
+        let missing = self.peers.iter().filter(|(id, it)| {
+            it.is_wanted()
+                && it.session.is_none()
+                && it.dialer.absence(timer.now) < STARTUP
+                && node.is_standalone_link(id)
+        });
+        let mut pace = DialPace::of(missing.map(|(_, it)| &it.dialer));
         let (routers, relays) = (self.routers(), relay_statuses(self));
         let mut pending: usize = self.peers.values().map(|peer| peer.dialer.pending()).sum();
         let peers = self.peers.iter_mut();
@@ -730,17 +738,23 @@ impl Discovery {
                     (false, true) if node.is_standalone_link(id) => {
                         let longest = dialer.absence(timer.now) / 10;
                         let longest = longest.clamp(MAX_KEPT_REDIAL, MAX_ABSENT_REDIAL);
-                        Backoff::new(MIN_KEPT_REDIAL, longest)
+                        Backoff::new(pace.first_retry(MIN_KEPT_REDIAL), longest)
                     }
                     (false, true) => Backoff::new(MIN_KEPT_REDIAL, MAX_KEPT_REDIAL),
                     (false, false) => REDIAL,
                 };
                 dialer.circuits = circuits_to(id, &relays, node);
-                dialer.start(first_attempt(self.me, *id, timer.now));
-                dialer.back_off(backoff, timer.now);
+                let start = if is_relay {
+                    timer.now
+                } else {
+                    timer.now + pace.delay(self.me > *id)
+                };
+                dialer.start(first_attempt(self.me, *id, start));
+                dialer.back_off(backoff, start);
                 if routers > 0 && !relayed && !is_relay {
                     // A node that has just started is itself the one that must connect.
-                    let waits = routers >= SMALL_NETWORK && timer.now >= STARTUP;
+                    let waits =
+                        pace.is_slow() || (routers >= SMALL_NETWORK && timer.now >= STARTUP);
                     let delay = LOOKUP_DELAY * u32::from(waits);
                     peer.lookup.get_or_insert(timer.now + delay);
                 }
@@ -877,6 +891,12 @@ impl Discovery {
                     self.searches.extend(node.databases());
                 }
             }
+        }
+        if timer.now < SLOW_REFRESH.delay() && !self.searches.is_empty() {
+            // A search costs dozens of requests. If it can lead to no dial, it only publishes this node, which can wait.
+            let sharers = self.sharers(node);
+            self.searches
+                .retain(|it| sharers.get(it) < Some(&PEERS_PER_DATABASE));
         }
         if !by_database {
             self.searches.clear();

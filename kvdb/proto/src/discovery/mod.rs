@@ -13,6 +13,7 @@ mod failure;
 pub(crate) mod idle;
 pub mod limits;
 pub(crate) mod machine;
+mod pace;
 pub(crate) mod privacy;
 pub(crate) mod reach;
 pub(crate) mod relays;

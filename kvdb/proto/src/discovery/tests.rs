@@ -17,6 +17,7 @@ const RARE: DatabaseId = DatabaseId([1; 32]);
 const RESTRICTED: usize = 9_999;
 const SLOW_SEED: usize = 9_997;
 const STANDALONE: usize = 9_998;
+const LARGE_GROUP: std::ops::Range<usize> = 20_000..20_039;
 
 /// The peers that share [`RARE`].
 struct Sharers(Vec<PeerId>);
@@ -47,7 +48,7 @@ impl Replication for Sharers {
     }
 
     fn is_standalone_link(&self, peer: &PeerId) -> bool {
-        *peer == id(STANDALONE)
+        *peer == id(STANDALONE) || *peer >= id(LARGE_GROUP.start)
     }
 }
 
@@ -306,6 +307,20 @@ fn discovered_peers_are_bounded_and_pruning_spares_those_with_a_shared_database(
     let pruned = rig.run(60_000);
     assert_eq!(pruned.len(), MAX_DISCOVERED_PEERS - DISCOVERED_PEERS);
     assert!(!pruned.contains(&Action::Disconnect(sharer)));
+}
+
+#[test]
+fn large_group_that_starts_at_once_is_dialled_without_a_storm() {
+    // The smallest id dials first, and the largest waits to be dialled.
+    for (me, expected) in [(0, [4, 35, 0]), (LARGE_GROUP.end, [4, 0, 35])] {
+        let mut rig = Rig::new();
+        rig.machine = Discovery::new(id(me), DiscoveryOptions::default(), Vec::new());
+        for n in LARGE_GROUP {
+            rig.outcomes.insert(at(n), Err("refused"));
+            rig.send(Event::Keep(id(n), vec![at(n)]));
+        }
+        assert_eq!([900; 3].map(|millis| rig.dials(millis).len()), expected);
+    }
 }
 
 #[test]
