@@ -181,10 +181,12 @@ impl Database {
             return Err(HoldersError::Closed);
         }
         let net = self.node().net().ok_or(HoldersError::NoNetwork)?;
+        let merged = self.merged();
+        net.hurry(self.id(), &merged).await;
         if net.gate.policy().rules.role != crate::LocalRole::Full {
-            hurry(self).await;
+            self.sync_soon();
         }
-        let covered = net.until_covered(self.id(), peer, self.shared().vv());
+        let covered = net.until_covered(self.id(), peer, merged);
         match tokio::time::timeout(timeout, covered).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(HoldersError::Closed),

@@ -283,6 +283,7 @@ impl Database {
         let purpose = match loss {
             RepairLoss::Accept => Purpose::ReplaceAndLose,
             RepairLoss::Refuse => {
+                net.hurry(self.id(), &self.merged()).await;
                 let covered = net.until_covered(self.id(), from, self.shared().vv());
                 // If it does not come to that, the join finds what the peer lacks.
                 drop(tokio::time::timeout(REPAIR_COVER_WAIT, covered).await);

@@ -458,7 +458,9 @@ impl NetHandle {
 
     /// See [`kvdb_proto::replication::internal::hurry`].
     pub(crate) async fn hurry(&self, database: DatabaseId, blocks: &VersionVector) {
-        if self.gate.policy().rules.role != crate::LocalRole::Full {
+        let rules = &self.gate.policy().rules;
+        // A member's peers delay no acknowledgement that it waits for.
+        if rules.role != crate::LocalRole::Full || rules.peers.is_empty() {
             let command = Command::Hurry(database, blocks.clone());
             drop(self.commands.send(command).await);
         }

@@ -103,7 +103,7 @@ impl Lag {
 }
 
 /// The number of blocks in `all` that `have` lacks. Saturates, since peers supply the numbers.
-pub(super) fn blocks_beyond(all: &VersionVector, have: &VersionVector) -> u64 {
+pub(crate) fn blocks_beyond(all: &VersionVector, have: &VersionVector) -> u64 {
     all.beyond(have)
         .iter()
         .map(|(replica, seq)| seq - have.get(&replica))

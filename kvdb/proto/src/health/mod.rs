@@ -21,6 +21,7 @@ use std::time::Duration;
 use libp2p_identity::PeerId;
 
 pub use conditions::{Condition, Findings, Subject};
+pub(crate) use lag::blocks_beyond;
 pub use monitor::{Monitor, sample_interval};
 pub use reason::{Reason, Severity};
 pub use sample::{

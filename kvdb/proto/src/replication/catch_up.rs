@@ -8,6 +8,7 @@ use super::machine::{Epoch, NetMachine, Output};
 pub use super::sync::catch_up::model::check as check_model;
 pub use super::sync::catch_up::{Action, Event, Survey, Verify};
 pub use super::wire::catch_up::{AnyFrame, CatchUpFrame};
+pub use super::wire::spread::SpreadFrame;
 
 /// The default for [`enable`]: the longest history that a newcomer is sent as blocks.
 pub const NEWCOMER_BYTES: usize = 64 << 10;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::{DatabaseId, VersionVector, WallTime};
 
 use super::Moment;
-use super::access::{LocalRole, Policy};
+use super::access::Policy;
 use super::machine::{NetMachine, Output};
 pub use super::sync::catch_up::{Transfer, TransferPhase};
 pub use super::sync::contacts::Contact;
@@ -56,6 +56,14 @@ pub fn assume_merged<R>(
     machine.sync.assume_merged(&peer, &database, dot);
 }
 
+/// The peer of a session whose blocks are gossip: this node has chosen its feed, and is not pulling from it.
+pub fn gossiping_peer<R>(
+    machine: &NetMachine<R>,
+    session: super::sync::SessionId,
+) -> Option<PeerId> {
+    machine.sync.gossiping_peer(session)
+}
+
 /// Downloads a holder's copy for a rebase, or without a holder discards the download.
 pub fn download<R>(
     machine: &mut NetMachine<R>,
@@ -84,7 +92,7 @@ pub fn send_interval_to<R>(machine: &NetMachine<R>, peer: &PeerId) -> Option<Mom
     machine.sync.send_interval_to(peer)
 }
 
-/// On an edge replica, a caller waits for the members to acknowledge these blocks. They do so at once if the blocks are durable here.
+/// A caller waits for these blocks, so the peers that delay their acknowledgements are asked for them.
 pub fn hurry<R>(
     machine: &mut NetMachine<R>,
     database: DatabaseId,
@@ -247,9 +255,8 @@ pub fn isolation(policy: &Policy, database: &DatabaseId) -> Option<Isolation> {
     if rules.groups.paused.contains(database) {
         return Some(Isolation::Paused);
     }
-    let needs_ticket = rules.role == LocalRole::Full
-        && rules.peers.is_empty()
-        && policy.allow.as_ref().is_some_and(BTreeSet::is_empty);
+    let needs_ticket =
+        policy.is_standalone() && policy.allow.as_ref().is_some_and(BTreeSet::is_empty);
     (needs_ticket && !rules.groups.is_shared(database)).then_some(Isolation::Private)
 }
 

@@ -239,6 +239,8 @@ pub const RELAY_DELAY: Duration = Duration::from_millis(25);
 pub(crate) const WIDE_PEERS: usize = 2 * MAX_FEEDS_PER_DATABASE;
 /// In a wide database, the time between acknowledgements that no write or relay waits for.
 pub(crate) const WIDE_ACK_DELAY: Duration = Duration::from_secs(2);
+/// The time between the acknowledgements that a selective node sends to a peer that waits for none.
+pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a session that has relayed a block keeps the short delays.
 pub(crate) const RELAY_MEMORY: Duration = Duration::from_secs(5);
 /// The time between an edge replica's rounds while it is in sync. Each of its partitions has its own.
@@ -253,7 +255,7 @@ pub(crate) const REPLICA_ACK_GAP: Duration = Duration::from_secs(10);
 pub(crate) const STANDBY_ACK_GAP: Duration = Duration::from_secs(12);
 /// The acknowledgements that go without those gaps after an idle period.
 pub(crate) const ACK_BURST: u32 = 8;
-/// How long credit waits on an edge replica's link for the acknowledgement that follows the disk sync.
+/// How long credit waits on an edge replica's link, or at a selective node, for the acknowledgement that follows the disk sync.
 pub(crate) const PACED_CREDIT_DELAY: Duration = Duration::from_millis(500);
 /// How long an edge replica's source may make no progress.
 pub(crate) const SOURCE_CHECK: Duration = Duration::from_secs(3);

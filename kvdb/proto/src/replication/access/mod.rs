@@ -234,8 +234,12 @@ impl Policy {
 
     /// Whether this node keeps history and expired values for a former peer. A standalone node does so only if the peer may return.
     pub(crate) fn awaits(&self, peer: &PeerId, database: &DatabaseId) -> bool {
-        let is_standalone = self.rules.role == LocalRole::Full && self.rules.peers.is_empty();
-        !is_standalone || self.admits(peer, database)
+        !self.is_standalone() || self.admits(peer, database)
+    }
+
+    /// Whether this node is neither a fleet member nor an edge replica.
+    pub(crate) fn is_standalone(&self) -> bool {
+        self.rules.role == LocalRole::Full && self.rules.peers.is_empty()
     }
 
     /// Whether the peer's acknowledgements count toward durability. Those of replicas and removed nodes do not.

@@ -56,6 +56,12 @@ impl Liveness {
         self.connected.contains(peer)
     }
 
+    pub(super) fn is_subscribed(&self, peer: &PeerId, database: &DatabaseId) -> bool {
+        self.until
+            .get(peer)
+            .is_some_and(|it| it.contains_key(database))
+    }
+
     pub(super) fn subscribed(&mut self, peer: PeerId, database: DatabaseId, now: Moment) {
         self.set(peer, database, self.interval, now);
     }
@@ -97,11 +103,7 @@ impl Liveness {
         interval: Duration,
         now: Moment,
     ) {
-        if self
-            .until
-            .get(&peer)
-            .is_some_and(|databases| databases.contains_key(&database))
-        {
+        if self.is_subscribed(&peer, &database) {
             self.set(
                 peer,
                 database,

@@ -1,4 +1,5 @@
-//! The gossip state machine: publishing, validation and detection of silent subscribers.
+//! The gossipsub state machine: publishing, validation and detection of silent subscribers. It serves fleets, and the standalone
+//! peers of earlier releases; the others use `sync::spread`.
 //!
 //! The driver supplies messages, engine events and the time, and executes the outputs.
 //!
@@ -288,6 +289,10 @@ impl GossipMachine {
     /// Peers that are subscribed to the topic of a database.
     pub fn subscribers(&self, database: &DatabaseId) -> impl Iterator<Item = PeerId> + '_ {
         self.liveness.subscribers(*database)
+    }
+
+    pub(crate) fn is_subscribed(&self, peer: &PeerId, database: &DatabaseId) -> bool {
+        self.liveness.is_subscribed(peer, database)
     }
 
     fn opened(&mut self, database: DatabaseId, now: Moment) {

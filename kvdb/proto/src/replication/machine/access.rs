@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crdt::{DatabaseId, VersionVector};
 
-use super::{Moment, NetMachine, Output, gossip};
+use super::{Moment, NetMachine, Output, PeerId, gossip};
 use crate::replication::access::{Access, Policy};
 
 impl<R> NetMachine<R> {
@@ -40,22 +40,42 @@ impl<R> NetMachine<R> {
     pub fn set_access(&mut self, policy: Arc<Policy>, now: Moment) -> Vec<Output<R>> {
         self.now = self.now.max(now);
         self.gossip.is_in_fleet = policy.rules.peers.values().any(|it| *it == Access::Member);
-        let mut changes = Vec::new();
-        for (peer, topics) in &self.subscriptions {
-            for database in topics.iter().filter_map(|topic| self.topics.get(topic)) {
-                match [self.access(), &policy].map(|policy| policy.may_gossip(peer, database)) {
-                    [false, true] => changes.push(gossip::Input::Subscribed(*peer, *database)),
-                    [true, false] => changes.push(gossip::Input::Unsubscribed(*peer, *database)),
-                    _ => {}
-                }
-            }
-        }
         for output in self.sync.set_access(policy, self.now) {
             self.sync_output(output);
         }
-        for change in changes {
-            self.gossip(change);
+        for database in self
+            .access()
+            .rules
+            .groups
+            .shared
+            .keys()
+            .copied()
+            .collect::<Vec<_>>()
+        {
+            self.topics.remove(&gossip::topic(&database));
+            self.gossip(gossip::Input::Closed(database));
+        }
+        for peer in self.subscriptions.keys().copied().collect::<Vec<_>>() {
+            self.review_subscriptions(peer);
         }
         std::mem::take(&mut self.out)
+    }
+
+    /// Starts or stops gossipsub with a peer whose rights or features may have changed.
+    pub(super) fn review_subscriptions(&mut self, peer: PeerId) {
+        let topics = self.subscriptions.get(&peer).into_iter().flatten();
+        let databases: Vec<_> = topics
+            .filter_map(|it| self.topics.get(it).copied())
+            .collect();
+        for database in databases {
+            match (
+                self.gossip.is_subscribed(&peer, &database),
+                self.sync.uses_gossipsub(&peer, &database),
+            ) {
+                (false, true) => self.gossip(gossip::Input::Subscribed(peer, database)),
+                (true, false) => self.gossip(gossip::Input::Unsubscribed(peer, database)),
+                _ => {}
+            }
+        }
     }
 }

@@ -171,6 +171,10 @@ impl<R> NetMachine<R> {
             return;
         }
         match event {
+            StreamEvent::Frame(hello @ Frame::Hello(_)) => {
+                self.sync(sync::Input::Frame(peer, hello));
+                self.review_subscriptions(peer);
+            }
             StreamEvent::Frame(frame) => self.sync(sync::Input::Frame(peer, frame)),
             StreamEvent::Chunk(database, name, chunk, room) => {
                 self.sync(sync::Input::Chunk(peer, database, name, chunk));

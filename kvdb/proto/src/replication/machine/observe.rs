@@ -42,7 +42,7 @@ impl<R> NetMachine<R> {
             self.book.is_refused(peer, now)
                 || (now < *at + 2 * MAX_REDIAL && !self.sync.is_established(peer))
         });
-        let mut peers = self.sync.observe();
+        let mut peers = self.sync.observe(self.now);
         for (id, record) in self.book.connected_peers() {
             let peer = peers.entry(*id).or_default();
             if !peer.connected && record.outgoing {

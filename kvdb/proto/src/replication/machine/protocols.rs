@@ -54,11 +54,14 @@ impl<R> NetMachine<R> {
         }
     }
 
-    /// Subscriptions and announcements would be most of the cost of a member's idle databases.
+    /// Subscriptions and announcements would be most of the cost of a member's idle databases. A subscription to a database that
+    /// is shared by tickets would show it to peers outside its group.
     fn skips_gossip(&self, database: &DatabaseId) -> bool {
-        self.gossip.is_in_fleet
-            && self.gossip.topics() >= MAX_MEMBER_TOPICS
-            && !self.access().rules.reserved.contains(database)
+        let rules = &self.access().rules;
+        rules.groups.is_shared(database)
+            || (self.gossip.is_in_fleet
+                && self.gossip.topics() >= MAX_MEMBER_TOPICS
+                && !rules.reserved.contains(database))
     }
 
     pub(super) fn gossip_delivered(
@@ -237,7 +240,7 @@ impl<R> NetMachine<R> {
     pub(super) fn gossip(&mut self, input: gossip::Input<'_>) {
         let message = match input {
             gossip::Input::Subscribed(peer, database)
-                if !self.access().may_gossip(&peer, &database) =>
+                if !self.sync.uses_gossipsub(&peer, &database) =>
             {
                 return;
             }
@@ -278,6 +281,9 @@ impl<R> NetMachine<R> {
                 self.out.push(Output::Unsubscribe(gossip::topic(&database)));
             }
             gossip::Output::Publish(database, _) if !self.access().is_gossiped(&database) => {}
+            gossip::Output::Publish(database, _)
+                if self.sync.spreads_blocks()
+                    && self.gossip.subscribers(&database).next().is_none() => {}
             gossip::Output::Publish(database, data) => self
                 .out
                 .push(Output::Publish(gossip::topic(&database), data)),
@@ -345,6 +351,7 @@ impl<R> NetMachine<R> {
             return;
         }
         self.gossip_deliveries += 1;
+        self.sync.block_arrived(from, &block);
         self.sync.await_block(author, database, block.dot());
         self.out.push(Output::DeliverGossip {
             database,

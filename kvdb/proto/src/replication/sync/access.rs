@@ -56,6 +56,11 @@ impl SyncMachine {
             self.withdraw_offer(peer, database);
             self.offer_new(peer, database);
         }
+        if before.is_standalone() != self.access.is_standalone() {
+            for database in self.ranks.keys().copied().collect::<Vec<_>>() {
+                self.rank(database);
+            }
+        }
         // A subscriber that returns has lost its copy, so its old progress must not count.
         for (database, subscribers) in &self.access.rules.groups.shared {
             self.offline.retain(database, &subscribers.peers);

@@ -1,6 +1,8 @@
 //! Delayed acknowledgements. A peer learns at once that the blocks it sent are durable, since a
 //! write may wait for that. Credit and other progress share frames, for up to [`ACK_DELAY`], or
-//! [`WIDE_ACK_DELAY`] among many peers.
+//! [`WIDE_ACK_DELAY`] among many members.
+//!
+//! A selective node (see `spread`) *reports* that other progress once a minute, or when the peer requests it.
 //!
 //! On an edge replica's link, a token bucket *paces* the acknowledgements that control no transfer: a standby member's, and the
 //! replica's of its own blocks. A member on standby responds to the replica's acknowledgement as soon as it has the blocks that are
@@ -8,10 +10,12 @@
 
 use crdt::{Dot, ReplicaId, VersionVector};
 
+use super::round::raise_bounded;
 use crate::replication::Moment;
 use crate::replication::limits::{
-    ACK_BURST, ACK_DELAY, PACED_CREDIT_DELAY, RELAY_MEMORY, WIDE_ACK_DELAY,
+    ACK_BURST, ACK_DELAY, PACED_CREDIT_DELAY, RELAY_MEMORY, REPORT_INTERVAL, WIDE_ACK_DELAY,
 };
+use crate::replication::local::Local;
 
 /// What a session has yet to acknowledge.
 #[derive(Debug, Default)]
@@ -28,6 +32,10 @@ pub(super) struct PendingAck {
     pub(super) gap: Option<Moment>,
     /// When the bucket is full again.
     refilled_at: Moment,
+    /// On a selective node, the time of its reports within each [`REPORT_INTERVAL`].
+    pub(super) report_offset: Option<Moment>,
+    /// The peer wants a report as soon as any of these blocks is durable here.
+    requested: VersionVector,
 }
 
 impl PendingAck {
@@ -38,6 +46,18 @@ impl PendingAck {
     /// The peer has sent a block of another author.
     pub(super) fn relayed(&mut self, now: Moment) {
         self.prompt_until = now + RELAY_MEMORY + WIDE_ACK_DELAY;
+    }
+
+    pub(super) fn requested(
+        &mut self,
+        blocks: impl IntoIterator<Item = (ReplicaId, u64)>,
+        local: &Local,
+    ) {
+        for (writer, seq) in blocks {
+            if local.durable().get(&writer) < seq {
+                raise_bounded(&mut self.requested, writer, seq, local);
+            }
+        }
     }
 
     /// Adds newly durable entries, and returns whether to send them now.
@@ -54,8 +74,26 @@ impl PendingAck {
         } else {
             ACK_DELAY
         };
-        let idle_at = self.sent_at.map_or(now, |at| at + delay);
-        let urgent = self.awaited.is_some() || now >= idle_at;
+        let idle_at = match self.report_offset {
+            Some(offset) => next_report(offset, now),
+            None => self.sent_at.map_or(now, |at| at + delay),
+        };
+        if self.durable.len() > 2 * all.len() {
+            keep_highest(&mut self.durable);
+        }
+        let is_requested = entries
+            .iter()
+            .any(|(writer, seq)| (1..=*seq).contains(&self.requested.get(writer)));
+        if is_requested {
+            self.requested = self.requested.beyond(all);
+        }
+        // A selective node that is catching up holds a new block of every active peer, and must not report each step to all.
+        let is_awaited = self.awaited.is_some_and(|dot| {
+            self.report_offset.is_none()
+                || all.covers(&dot)
+                || entries.iter().any(|(writer, _)| *writer == dot.replica)
+        });
+        let urgent = is_awaited || is_requested || now >= idle_at;
         self.awaited.take_if(|dot| all.covers(dot));
         self.send_by(idle_at);
         urgent
@@ -88,7 +126,14 @@ impl PendingAck {
     /// Leaves credit to the acknowledgement that follows the next disk sync, if one is expected.
     pub(super) fn defer_credit(&mut self, now: Moment) -> bool {
         if self.awaited.is_some() {
-            self.send_by(now + self.gap.map_or(ACK_DELAY, |_| PACED_CREDIT_DELAY));
+            let saves_frames = self.gap.is_some() || self.report_offset.is_some();
+            self.send_by(
+                now + if saves_frames {
+                    PACED_CREDIT_DELAY
+                } else {
+                    ACK_DELAY
+                },
+            );
         }
         self.awaited.is_some()
     }
@@ -114,6 +159,11 @@ impl PendingAck {
         keep_highest(&mut entries);
         entries
     }
+}
+
+fn next_report(offset: Moment, now: Moment) -> Moment {
+    let intervals = (now + offset).as_secs() / REPORT_INTERVAL.as_secs() + 1;
+    Moment::from_secs(intervals * REPORT_INTERVAL.as_secs()).saturating_sub(offset)
 }
 
 fn keep_highest(entries: &mut Vec<(ReplicaId, u64)>) {

@@ -132,6 +132,9 @@ impl SyncMachine {
             }
         }
         self.compared(id, &ours, theirs);
+        if self.sessions.get(&id).is_some_and(Session::is_selective) {
+            self.flush_ack(id);
+        }
         if repeat {
             self.schedule_round(id, self.now);
         }
@@ -167,7 +170,12 @@ impl SyncMachine {
         }
         if ours.vv_hash != theirs.vv_hash {
             session.round.equal = false;
-            let gap = session.round.backoff.delay();
+            // A selective node pulls what it lacks, and would otherwise repeat rounds with all peers under constant writes.
+            let gap = if session.is_selective() {
+                MAX_SYNC_GAP
+            } else {
+                session.round.backoff.delay()
+            };
             self.send_list(id);
             self.schedule_round(id, self.now + gap);
             return;
@@ -178,6 +186,9 @@ impl SyncMachine {
         session.round.due = None;
         session.reported.clone_from(local.vv());
         session.sender.restart(local.vv().clone(), local, self.now);
+        if session.is_selective() {
+            session.ack.requested(local.vv().iter(), local);
+        }
         (session.below_floor, session.offered) = (false, None);
         session.refuses_rows = false;
         session.round.completed = session.round.responded;
@@ -270,16 +281,31 @@ impl SyncMachine {
         session.refuses_rows = theirs.below_floor && !session.below_floor;
         let (below_floor, is_synced) = (session.below_floor, session.is_synced());
         session.reported.clone_from(&theirs.vector.entries);
+        if !session.sender.knows_peer() {
+            self.spreads.met(session, local.vv(), self.now);
+        }
+        self.spreads
+            .reported(session, session.reported.iter(), local.vv(), self.now);
         session
             .sender
-            .restart(theirs.vector.entries, local, self.now);
-        session.sender.catching_up |= !session.sender.at_end() && !self.access.is_read_only();
+            .compared(theirs.vector.entries, local, self.now);
+        session.sender.catching_up &= !self.access.is_read_only();
+        let mut repeat_at = None;
+        if session.is_selective() {
+            session.ack.requested(session.reported.iter(), local);
+            repeat_at = session
+                .needs_round()
+                .then(|| self.now + session.round.backoff.delay());
+        }
         let database = session.database;
         if session.sender.needs_snapshot() && !before.needs_snapshot {
             self.report(Report::NeedsSnapshot(peer, database));
         }
         if below_floor && !before.below_floor {
             self.report(Report::BelowFloor(peer, database));
+        }
+        if let Some(at) = repeat_at {
+            self.schedule_round(id, at);
         }
         // If the replicas diverged after the summaries matched, the peer still needs this list.
         self.send_list(id);
@@ -332,6 +358,7 @@ impl SyncMachine {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };
+        self.spreads.retry(&database, id, self.now);
         if announced.is_none() || announced != session.round.compared.map(|(_, theirs)| theirs) {
             session.round.backoff.reset();
         }
@@ -430,6 +457,7 @@ impl SyncMachine {
             return;
         };
         session.round.equal = false;
+        self.spreads.apply_feed(session, progress);
         session.sender.advance(local, progress, next, self.now);
         self.make_ready(id);
     }

@@ -176,6 +176,8 @@ impl SyncMachine {
                 session.sender.assumed.raise(*replica, *seq);
             }
         }
+        self.spreads
+            .reported(session, durable.iter().copied(), local.vv(), self.now);
         let (database, pulls) = (session.database, session.pulls);
         let must_respond = session.responds() && !durable.is_empty();
         let is_first = !std::mem::replace(&mut session.has_acknowledged, true);
@@ -253,6 +255,12 @@ impl SyncMachine {
                 }
             }
         }
+        for last in blocks
+            .chunk_by(|a, b| a.dot().replica == b.dot().replica)
+            .filter_map(<[_]>::last)
+        {
+            self.block_arrived(from, last);
+        }
         self.out.push(Output::Deliver {
             session: id,
             database,
@@ -302,15 +310,25 @@ impl SyncMachine {
         };
         let (peer, database) = (session.peer, session.database);
         let deferred = std::mem::take(&mut session.receiver.deferred_blocks);
-        let unready = (deferred + delivery.held + delivery.dropped) as u64;
-        let all = unready + (delivery.merged + delivery.duplicates) as u64;
+        // A selective node gets a block's dependencies from other peers, so some blocks arrive early through no fault of the sender.
+        let early = if session.is_selective() {
+            delivery.held
+        } else {
+            0
+        };
+        let unready = (deferred + delivery.held - early + delivery.dropped) as u64;
+        let all = unready + (early + delivery.merged + delivery.duplicates) as u64;
+        if let Some(local) = self.locals.get(&database).filter(|_| early > 0) {
+            self.spreads
+                .reported(session, session.reported.iter(), local.vv(), self.now);
+        }
         if delivery.duplicates > 0 {
             session.sender.relay.saw_other_source();
         }
         if unready > 0 {
             self.count_unready(id, bytes * unready / all);
             self.give_credit(id);
-        } else if delivery.merged > 0
+        } else if delivery.merged + early > 0
             && !session.receiver.owes_quarter()
             && session.ack.defer_credit(self.now)
         {

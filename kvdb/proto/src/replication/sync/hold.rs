@@ -65,7 +65,7 @@ impl SyncMachine {
             .then_some(self.holds.interval)
     }
 
-    /// A caller waits for the members to acknowledge these blocks, of which the engine may not have reported all yet.
+    /// A caller waits for the peers to acknowledge these blocks, of which the engine may not have reported all yet.
     pub(crate) fn hurry(
         &mut self,
         database: DatabaseId,
@@ -73,7 +73,9 @@ impl SyncMachine {
         now: Moment,
     ) -> Vec<Output> {
         self.now = self.now.max(now);
-        if self.locals.contains_key(&database) {
+        if self.access.is_standalone() {
+            self.request_reports(&database, Some(blocks));
+        } else if self.locals.contains_key(&database) {
             let hold = self.holds.copies.entry(database).or_default();
             hold.urgent.merge(blocks);
             self.release(database);

@@ -31,6 +31,7 @@ mod session;
 mod slow_links;
 mod snapshot;
 mod source;
+mod spread;
 #[cfg(test)]
 mod tests;
 
@@ -341,6 +342,7 @@ pub struct SyncMachine {
     /// This node has asked a member for standby. That binds it for the stream, even if its role changes.
     wants_standby: bool,
     holds: Holds,
+    spreads: spread::Spreads,
     comparisons: Comparisons,
     admission: Admission,
     /// The virtual time of the rate limit on returning edge replicas.
@@ -375,6 +377,7 @@ impl SyncMachine {
             sources: BTreeMap::new(),
             wants_standby: false,
             holds: Holds::default(),
+            spreads: spread::Spreads::default(),
             comparisons: Comparisons::default(),
             admission: Admission::default(),
             replicas_started: Moment::ZERO,
@@ -410,6 +413,7 @@ impl SyncMachine {
             Input::Tick => {
                 self.hold_tick();
                 self.flush_tick();
+                self.pull_tick();
                 self.tick();
                 self.offer_tick();
                 self.release_credit_tick();
@@ -435,6 +439,7 @@ impl SyncMachine {
             .chain(self.flushes.first().map(|(at, _)| *at))
             .chain(self.admission.wake())
             .chain(self.holds.due)
+            .chain(self.spreads.due)
             .chain(self.sources.values().filter_map(|it| it.due))
             .chain(self.catch_up.wake())
             .chain(self.snapshots.wake(|it| self.is_staging(it)));
@@ -559,6 +564,8 @@ impl SyncMachine {
         let is_asked =
             |it: &Session| it.responds() && firsts.iter().any(|dot| it.durable.entries.covers(dot));
         let next = local.revision() + 1;
+        self.spreads
+            .advance(&database, local.vv(), progress, self.now);
         local.advance(progress);
         for id in self.ranked_sessions(&database) {
             if !progress.floors.is_empty() {
@@ -574,6 +581,7 @@ impl SyncMachine {
         if is_urgent {
             self.release(database);
         }
+        self.request_reports(&database, None);
         self.review_source(database);
     }
 

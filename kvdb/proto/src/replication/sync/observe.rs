@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use libp2p_identity::PeerId;
 
-use super::SyncMachine;
+use super::{Moment, SyncMachine};
 use crate::health::{PeerSample, ReplicaPair};
 
 impl SyncMachine {
@@ -16,7 +16,7 @@ impl SyncMachine {
     }
 
     /// The sessions of connected peers, and the last known progress of the others.
-    pub(crate) fn observe(&self) -> BTreeMap<PeerId, PeerSample> {
+    pub(crate) fn observe(&self, now: Moment) -> BTreeMap<PeerId, PeerSample> {
         let mut peers = BTreeMap::<PeerId, PeerSample>::new();
         for id in self.peers.keys() {
             peers.entry(*id).or_default().connected = self.is_established(id);
@@ -41,6 +41,8 @@ impl SyncMachine {
                             pair.ours = local.vv().iter().map(shown).collect();
                         }
                         theirs.merge(&session.reported);
+                        self.spreads
+                            .add_unreported(session, &mut theirs, &pair.ours, now);
                         if !super::edge::wants_all(
                             &self.access,
                             (&id, database),

@@ -31,6 +31,7 @@ const FETCHES_ROWS: u64 = 8;
 const PACES_ACKS: u64 = 16;
 const READS_PACKED: u64 = 32;
 const READS_LINKS: u64 = 64;
+const SPREADS: u64 = 128;
 
 /// The stream with one peer.
 #[derive(Debug, Default)]
@@ -125,7 +126,8 @@ impl SyncMachine {
         } else {
             0
         };
-        let features = READS_FORMAT_2 | READS_LINKS | standby | rows | metered;
+        let spreads = if self.spreads_blocks() { SPREADS } else { 0 };
+        let features = READS_FORMAT_2 | READS_LINKS | standby | rows | metered | spreads;
         self.last_stream.0 += 1;
         let peer = Peer {
             stream: self.last_stream,
@@ -142,6 +144,18 @@ impl SyncMachine {
                 credit_bytes: SYNC_CREDIT_BYTES,
             }),
         );
+    }
+
+    /// Whether this node offers to spread blocks without gossipsub.
+    pub(crate) fn spreads_blocks(&self) -> bool {
+        self.catch_up.newcomer_bytes.is_some() && self.access.is_standalone()
+    }
+
+    /// Whether the peer takes part in a database's gossipsub topic, as fleet members and earlier releases do.
+    pub(crate) fn uses_gossipsub(&self, id: &PeerId, database: &DatabaseId) -> bool {
+        let spreads =
+            self.spreads_blocks() && self.peers.get(id).is_some_and(|it| it.shares(SPREADS));
+        !spreads && self.access.may_gossip(id, database)
     }
 
     pub(crate) fn packs_for(&self, id: &PeerId) -> bool {
@@ -457,6 +471,7 @@ impl SyncMachine {
         session.pulls = agrees(WANTS_STANDBY, OFFERS_STANDBY);
         session.only_acknowledges = self.access.rules.groups.only_acknowledges(&database);
         session.fetches_rows = peer.fetches_rows();
+        session.spreads = peer.shares(SPREADS);
         session.sender.unreadable = (!peer.shares(READS_LINKS)).then(VersionVector::default);
         session.began_after = self.contacts.time;
         let is_standby = session.pulls || agrees(OFFERS_STANDBY, WANTS_STANDBY);
@@ -490,6 +505,9 @@ impl SyncMachine {
             session.sender.live = !self.access.is_read_only();
         }
         self.send_durable(id, &durable);
+        if self.sessions.get(&id).is_some_and(Session::is_selective) {
+            self.flush_ack(id);
+        }
         if is_standby {
             if durable.is_empty() {
                 self.send_ack(id);
@@ -545,23 +563,27 @@ impl SyncMachine {
         }
     }
 
-    /// Chooses the live feeds: the peers nearest to this one, and all sessions of edge replicas, which have no gossip.
-    fn rank(&mut self, database: DatabaseId) {
+    /// Chooses the live feeds: the peers nearest to this one, and all that have no gossipsub.
+    pub(super) fn rank(&mut self, database: DatabaseId) {
         let (mut feeds, ranked) = (0, self.ranked_sessions(&database));
+        self.review_spread(database);
         let gossips = |id: &&SessionId| {
             let session = self.sessions.get(*id);
-            session.is_some_and(|it| self.access.may_gossip(&it.peer, &database))
+            session.is_some_and(|it| self.uses_gossipsub(&it.peer, &database))
         };
         let is_wide = self.access.rules.role == LocalRole::Full
             && ranked.iter().filter(gossips).count() > WIDE_PEERS;
         for id in ranked {
+            let gossips = self
+                .sessions
+                .get(&id)
+                .is_some_and(|it| self.uses_gossipsub(&it.peer, &database));
             let Some(session) = self.sessions.get_mut(&id) else {
                 continue;
             };
-            session.sender.relay.is_wide =
-                is_wide && self.access.may_gossip(&session.peer, &database);
+            session.sender.relay.is_wide = is_wide && gossips;
             let live = match self.access.rules.role {
-                LocalRole::Full if self.access.may_gossip(&session.peer, &database) => {
+                LocalRole::Full if gossips => {
                     feeds += 1;
                     feeds <= MAX_FEEDS_PER_DATABASE
                 }

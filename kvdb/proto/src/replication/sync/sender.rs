@@ -17,10 +17,11 @@ use crate::replication::limits::{
     BELOW_FLOOR_READ_INTERVAL, BLOCKS_FRAME_BYTES, MAX_FRAME_BLOCKS, MAX_START_LOOKUPS,
 };
 use crate::replication::local::Local;
+use crate::replication::wire::spread::Feed;
 
 #[derive(Debug, Default)]
 pub(super) struct Sender {
-    /// Blocks that the peer has, or that are in flight to it.
+    /// Blocks that the peer has, that are in flight to it, or that it has chosen to get elsewhere.
     pub(super) assumed: VersionVector,
     pub(super) window: SendWindow,
     pub(super) relay: Relay,
@@ -28,6 +29,12 @@ pub(super) struct Sender {
     pub(super) live: bool,
     /// A round found blocks that the peer lacks; another follows once they are acknowledged.
     pub(super) catching_up: bool,
+    /// The new blocks that the peer has asked for.
+    pub(super) feed: Feed,
+    /// A selective peer wants the blocks that the next round finds missing.
+    pub(super) is_pulled: bool,
+    /// The blocks that it has pulled.
+    owed: VersionVector,
     peer: PeerPosition,
     /// Blocks read and not yet sent.
     queue: VecDeque<(Dot, Bytes)>,
@@ -152,8 +159,53 @@ impl Sender {
         !self.live && !self.catching_up && self.window.in_flight() == 0
     }
 
+    /// Whether the peer chooses what it is sent; see `spread`.
+    pub(super) fn is_selected(&self) -> bool {
+        self.feed != Feed::All
+    }
+
+    /// A peer that becomes selective no longer needs the same backlog from each of its first sessions.
+    pub(super) fn set_feed(&mut self, feed: Feed, local: &Local, now: Moment) {
+        let was_selected = self.is_selected();
+        self.feed = feed;
+        if !was_selected && self.is_selected() && self.catching_up && !self.needs_snapshot() {
+            self.restart(local.vv().clone(), local, now);
+        }
+    }
+
+    /// Leaves a writer's blocks up to this one to another peer, unless some of them were pulled.
+    pub(super) fn skip(&mut self, Dot { replica, seq }: Dot) {
+        if self.assumed.get(&replica) >= self.owed.get(&replica) {
+            self.assumed.raise(replica, seq);
+        }
+    }
+
+    /// Handles the version vector of a round. A selective peer gets the missing blocks only if it has pulled them, or must catch up
+    /// by rows.
+    pub(super) fn compared(&mut self, mut theirs: VersionVector, local: &Local, now: Moment) {
+        let is_pulled = std::mem::take(&mut self.is_pulled);
+        if !self.is_selected()
+            || is_pulled
+            || self.is_withholding()
+            || !theirs.dominates(local.floors())
+        {
+            self.restart(theirs, local, now);
+            self.catching_up |= !self.at_end();
+        } else if self.peer == PeerPosition::AboveFloor {
+            for (replica, seq) in local.vv().iter() {
+                self.assumed.raise(replica, seq.min(theirs.get(&replica)));
+            }
+        } else {
+            theirs.merge(local.vv());
+            self.restart(theirs, local, now);
+        }
+    }
+
     /// Restarts from the peer's reported version vector plus the blocks still in flight.
     pub(super) fn restart(&mut self, theirs: VersionVector, local: &Local, now: Moment) {
+        if self.is_selected() {
+            self.owed = local.vv().beyond(&theirs);
+        }
         if matches!(self.offer, Offer::Made(dot) if theirs.covers(&dot)) {
             self.offer = Offer::None;
         }
@@ -201,7 +253,7 @@ impl Sender {
         let all_local = !sealed.is_empty()
             && !progress.sealed_overflow
             && next + sealed.len() as u64 == progress.revision + 1;
-        let may_defer = all_remote || !self.live;
+        let may_defer = (all_remote && !self.is_selected()) || !self.live;
         if !progress.vv.iter().any(is_missing)
             || (may_defer && self.relay.defer(at, &progress.vv, self.live, now))
         {

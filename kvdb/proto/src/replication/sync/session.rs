@@ -12,6 +12,7 @@ use super::sender::Sender;
 use crate::replication::Moment;
 use crate::replication::limits::MAX_SYNC_GAP;
 use crate::replication::local::Local;
+use crate::replication::wire::spread::Feed;
 
 /// What a session carries; see `source`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,11 +55,15 @@ pub(super) struct Session {
     pub(super) refuses_rows: bool,
     /// Both sides can catch up by comparing ranges.
     pub(super) fetches_rows: bool,
+    /// Both sides were standalone when their stream began, and read the frames of `spread`.
+    pub(super) spreads: bool,
+    /// What this node has asked the peer to push.
+    pub(super) requested_feed: Feed,
     /// The peer withholds this block, and offers rows instead. That counts as `below_floor`.
     pub(super) offered: Option<Dot>,
     /// The blocks that the peer has acknowledged as durable.
     pub(super) durable: PeerVector,
-    /// The blocks that the peer has listed or sent, durable or not. Used only to measure lag.
+    /// The blocks that the peer has listed or sent, durable or not.
     pub(super) reported: VersionVector,
     /// The blocks of an edge replica that have passed its grant, merged or not.
     pub(super) admitted: VersionVector,
@@ -86,6 +91,8 @@ impl Session {
             below_floor: false,
             refuses_rows: false,
             fetches_rows: false,
+            spreads: false,
+            requested_feed: Feed::All,
             offered: None,
             durable: PeerVector::default(),
             reported: VersionVector::default(),
@@ -106,6 +113,11 @@ impl Session {
         self.duty == Duty::Standby && !self.pulls && self.ack.gap.is_some()
     }
 
+    /// Whether this node chooses what the peer sends it; see `spread`.
+    pub(super) fn is_selective(&self) -> bool {
+        self.ack.report_offset.is_some()
+    }
+
     pub(super) fn is_synced(&self) -> bool {
         self.lag == Lag::Synced
     }
@@ -114,6 +126,15 @@ impl Session {
     pub(super) fn is_healthy(&self) -> bool {
         let status = self.status();
         status.synced && status.live && !status.needs_snapshot && !self.durable.truncated
+    }
+
+    /// Whether the last round has left a state that only another round can end.
+    pub(super) fn needs_round(&self) -> bool {
+        self.lag == Lag::Unknown
+            || self.below_floor
+            || self.refuses_rows
+            || self.sender.needs_snapshot()
+            || self.durable.truncated
     }
 
     pub(super) fn status(&self) -> SessionStatus {

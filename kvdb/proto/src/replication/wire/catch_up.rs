@@ -26,6 +26,7 @@ use crdt::internal::mirror::{
 use crdt::limits::{MAX_BLOCK_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crdt::{DatabaseId, Dot, Key, ReplicaId, SnapshotHead, SnapshotId, WallTime};
 
+use super::spread::{self, SpreadFrame};
 use super::{Frame, WireError, packed};
 use crate::codec::{self, Decoded, Field, Messages as _, OneOf, Standard, invalid, number};
 use crate::replication::limits::{MAX_ASKED_BYTES, MAX_ASKED_ITEMS, MAX_SNAPSHOT_HEAD_BYTES};
@@ -80,6 +81,8 @@ pub enum CatchUpFrame {
     Held(Option<usize>),
     /// An edge replica has no renewal to send for a value that expired by this time.
     Release(WallTime),
+    /// Chooses what the receiver sends in a large group.
+    Spread(SpreadFrame),
 }
 
 /// Any frame of a sync stream. [`Frame`] is a released type that cannot grow.
@@ -109,7 +112,7 @@ impl AnyFrame {
         if (kind, width) == (packed::KIND, 1) {
             return packed::read(&mut input).map(Self::Packed);
         }
-        if !KINDS.contains(&kind) {
+        if !KINDS.contains(&kind) && !spread::KINDS.contains(&kind) {
             return Frame::decode(body).map(Self::Sync);
         }
         if body.len() > MAX_BYTES {
@@ -154,6 +157,7 @@ impl AnyFrame {
             Self::CatchUp(_, CatchUpFrame::Data(_, response, _)) => 160 + response.size_hint(),
             Self::CatchUp(_, CatchUpFrame::Ask(.., request)) => 160 + 64 * items(request),
             Self::CatchUp(_, CatchUpFrame::Piece(.., piece)) => 160 + piece.len(),
+            Self::CatchUp(_, CatchUpFrame::Spread(frame)) => 160 + frame.size_hint(),
             Self::CatchUp(..) => 160,
         }
     }
@@ -181,6 +185,7 @@ impl CatchUpFrame {
             Self::Piece(..) => (31, 5),
             Self::Held(_) => (32, 1),
             Self::Release(_) => (33, 1),
+            Self::Spread(frame) => frame.shape(),
         }
     }
 
@@ -188,6 +193,7 @@ impl CatchUpFrame {
         match self {
             Self::Offer(dot) => _ = out.bytes(&dot.replica.0).uint(dot.seq),
             Self::Decline => {}
+            Self::Spread(frame) => frame.write(out),
             Self::Release(time) => _ = out.uint(time.0),
             Self::Open(number) => _ = out.uint(*number),
             Self::Opened(number, head) => _ = out.uint(*number).bytes(&head.encode()),
@@ -224,6 +230,9 @@ impl CatchUpFrame {
                 ));
             }
             33 => return Ok(Self::Release(WallTime(input.uint("a time")?))),
+            _ if spread::KINDS.contains(&kind) => {
+                return SpreadFrame::read(kind, input).map(Self::Spread);
+            }
             _ => {}
         }
         let asked = input.uint("a number")?;

@@ -6,6 +6,7 @@ mod message;
 mod packed;
 mod ranges;
 mod snapshot;
+pub(crate) mod spread;
 
 use crdt::codec::cbor::CborError;
 use thiserror::Error;

@@ -261,6 +261,7 @@ impl SyncMachine {
     }
 
     pub(crate) fn take_actions(&mut self) -> Vec<Action> {
+        self.request_feeds();
         std::mem::take(&mut self.catch_up.actions)
     }
 
@@ -286,6 +287,7 @@ impl SyncMachine {
         let awaiting = |number| fetch.filter(|it| it.awaits(&peer, number));
         let taken = match frame {
             CatchUpFrame::Offer(dot) => return self.rows_offered(id, dot),
+            CatchUpFrame::Spread(frame) => return self.spread_frame(id, frame),
             CatchUpFrame::Decline => return self.rows_declined(id),
             CatchUpFrame::Piece(dot, len, offset, piece) => {
                 return self.piece_received(client, (dot, len), offset, &piece);

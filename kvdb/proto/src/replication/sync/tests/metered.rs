@@ -61,7 +61,7 @@ impl Device {
             self.world.pass(SECOND);
             for (node, monitor) in self.world.nodes.iter().zip(&mut self.monitors) {
                 let network = NetworkSample {
-                    peers: node.machine.observe(),
+                    peers: node.machine.observe(node.machine.now),
                     ..NetworkSample::default()
                 };
                 let sample = Sample {

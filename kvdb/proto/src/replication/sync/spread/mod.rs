@@ -1,0 +1,351 @@
+//! Spreads blocks among standalone peers, so that each block reaches a node about once.
+//!
+//! A node with few peers acknowledges every block to all of them, and any of them sends what it lacks. That costs the group a frame
+//! for each pair and write. So a node with more than [`FEW_PEERS`] is *selective*:
+//!
+//! - it asks one peer for each author's new blocks (`sources`), and fetches the rest from one peer at a time (`pulls`);
+//! - it acknowledges a block at once to its author and its sender, and to the others once a minute or on request (`acks`).
+//!
+//! All of that happens within sync sessions, so it shows nothing to a node that may not read the database.
+
+mod origins;
+mod pulls;
+mod sources;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crdt::mutation::{Mutation, active};
+use crdt::{Block, DatabaseId, Dot, ReplicaId, VersionVector};
+
+use super::catch_up::Action;
+use super::session::Session;
+use super::{Moment, PeerId, Progress, SessionId, SyncMachine};
+use crate::replication::limits::{MAX_FRAME_ENTRIES, REPORT_INTERVAL};
+use crate::replication::wire::catch_up::CatchUpFrame;
+use crate::replication::wire::spread::{Feed, SpreadFrame};
+use origins::Origins;
+use pulls::{Pulls, Supplier};
+use sources::{Sources, tag};
+
+/// With this many peers, prompt acknowledgements to all cost as much as the reports of a group of forty.
+const FEW_PEERS: usize = 4;
+
+/// The state of a database that has sessions with standalone peers.
+#[derive(Debug, Default)]
+struct Spread {
+    origins: Origins,
+    sources: Sources,
+    pulls: Pulls,
+    /// A caller waits for the peers to acknowledge these blocks, of which the engine has not reported all yet.
+    urgent: VersionVector,
+}
+
+/// The state of all databases.
+#[derive(Debug, Default)]
+pub(super) struct Spreads {
+    databases: BTreeMap<DatabaseId, Spread>,
+    /// The databases whose feeds may have changed.
+    changed: BTreeSet<DatabaseId>,
+    /// The earliest time at which a database's pulls are due.
+    pub(super) due: Option<Moment>,
+}
+
+impl Spreads {
+    fn change_pulls(&mut self, database: &DatabaseId, change: impl FnOnce(&mut Pulls)) {
+        if let Some(Spread { pulls, .. }) = self.databases.get_mut(database) {
+            change(pulls);
+            self.due = self.due.into_iter().chain(pulls.due).min();
+        }
+    }
+
+    /// A peer has shown that it has these blocks.
+    pub(super) fn reported(
+        &mut self,
+        session: &Session,
+        mut blocks: impl Iterator<Item = (ReplicaId, u64)>,
+        local: &VersionVector,
+        now: Moment,
+    ) {
+        if session.is_selective() && blocks.any(|(writer, seq)| local.get(&writer) < seq) {
+            self.change_pulls(&session.database, |it| it.reported(now));
+        }
+    }
+
+    /// A session's first round has ended.
+    pub(super) fn met(&mut self, session: &Session, local: &VersionVector, now: Moment) {
+        if session.is_selective() && !local.dominates(&session.reported) {
+            self.change_pulls(&session.database, |it| {
+                it.met(&session.reported.beyond(local), now)
+            });
+        }
+    }
+
+    /// Blocks that this node has refused from a peer may count now.
+    pub(super) fn retry(&mut self, database: &DatabaseId, session: SessionId, now: Moment) {
+        self.change_pulls(database, |it| it.retry(session, now));
+    }
+
+    pub(super) fn advance(
+        &mut self,
+        database: &DatabaseId,
+        before: &VersionVector,
+        progress: &Progress,
+        now: Moment,
+    ) {
+        if let Some(spread) = self.databases.get_mut(database) {
+            spread.origins.advance(before, progress, now);
+        }
+    }
+
+    /// Marks the new blocks that are not in a peer's feed as sent.
+    pub(super) fn apply_feed(&self, session: &mut Session, progress: &Progress) {
+        let spread = self.databases.get(&session.database);
+        for &(replica, seq) in &progress.vv {
+            let dot = Dot { replica, seq };
+            let is_fed = match (
+                &session.sender.feed,
+                spread.and_then(|it| it.origins.remote_author(&dot)),
+            ) {
+                (Feed::All, _) => return,
+                (_, None) => true,
+                (Feed::Own, Some(_)) => false,
+                (Feed::AllBut(excluded), Some(author)) => !excluded.contains(&tag(author)),
+            };
+            if !is_fed || active(Mutation::GossipBlockLost) {
+                session.sender.skip(dot);
+            }
+        }
+    }
+
+    /// Keeps a selective peer from seeming to lag until its report is due.
+    pub(super) fn add_unreported(
+        &self,
+        session: &Session,
+        theirs: &mut VersionVector,
+        ours: &VersionVector,
+        now: Moment,
+    ) {
+        if let Some(spread) = self
+            .databases
+            .get(&session.database)
+            .filter(|_| session.sender.is_selected())
+        {
+            spread.origins.add_unreported(theirs, ours, now);
+        }
+    }
+}
+
+impl SyncMachine {
+    /// Decides whether this node is selective, after a database's sessions or the policy have changed.
+    pub(super) fn review_spread(&mut self, database: DatabaseId) {
+        let mut ids = self.ranked_sessions(&database);
+        ids.retain(|id| self.sessions.get(id).is_some_and(|it| it.spreads));
+        if ids.is_empty() {
+            self.spreads.databases.remove(&database);
+            return;
+        }
+        let is_selective = ids.len() > FEW_PEERS && self.access.is_standalone();
+        self.spreads.databases.entry(database).or_default();
+        self.spreads.changed.insert(database);
+        self.spreads
+            .change_pulls(&database, |it| it.reported(self.now));
+        for id in ids {
+            let Some(session) = self.sessions.get_mut(&id) else {
+                continue;
+            };
+            // Each pair has its own time, so a node of a large group hears from some peer every few seconds.
+            let [ours, theirs] = [&self.me, &session.peer].map(|it| u32::from_be_bytes(tag(it)));
+            let offset = REPORT_INTERVAL * (ours ^ theirs) / u32::MAX;
+            let was_selective = session.is_selective();
+            session.ack.report_offset = is_selective.then_some(offset);
+            if was_selective && !is_selective {
+                self.flush_ack(id);
+                self.schedule_round(id, self.now);
+            }
+        }
+    }
+
+    /// Asks for the feeds that have changed. It runs once after each call of the machine, so each frame is for a current session.
+    pub(super) fn request_feeds(&mut self) {
+        while let Some(database) = self.spreads.changed.pop_first() {
+            let ids = self.ranked_sessions(&database);
+            let sessions = || ids.iter().filter_map(|id| self.sessions.get_key_value(id));
+            let direct = sessions()
+                .map(|(_, it)| &it.peer)
+                .chain([&self.me])
+                .map(tag)
+                .collect();
+            let candidates = sessions()
+                .filter(|(_, it)| it.is_selective())
+                .map(|(id, _)| *id)
+                .collect();
+            let spread = self.spreads.databases.get_mut(&database);
+            let mut feeds = spread
+                .map(|it| it.sources.feeds(&candidates, &direct))
+                .unwrap_or_default();
+            for id in ids {
+                let feed = feeds.remove(&id).unwrap_or_default();
+                if let Some(session) = self
+                    .sessions
+                    .get_mut(&id)
+                    .filter(|it| it.requested_feed != feed)
+                {
+                    session.requested_feed = feed.clone();
+                    self.send_spread(id, SpreadFrame::Feed(feed));
+                }
+            }
+        }
+    }
+
+    fn send_spread(&mut self, id: SessionId, frame: SpreadFrame) {
+        if let Some(session) = self.sessions.get(&id) {
+            self.catch_up.actions.push(Action::Send(
+                session.peer,
+                session.database,
+                CatchUpFrame::Spread(frame),
+            ));
+        }
+    }
+
+    pub(super) fn spread_frame(&mut self, id: SessionId, frame: SpreadFrame) {
+        let Some(session) = self.sessions.get_mut(&id).filter(|it| it.spreads) else {
+            return;
+        };
+        let Some(local) = self.locals.get(&session.database) else {
+            return;
+        };
+        match frame {
+            SpreadFrame::Feed(feed) => session.sender.set_feed(feed, local, self.now),
+            SpreadFrame::Pull => session.sender.is_pulled = true,
+            SpreadFrame::Report(blocks) => session.ack.requested(blocks, local),
+        }
+        // After a change of its feed, this shows the peer the blocks that the old feed has left out.
+        self.flush_ack(id);
+    }
+
+    /// Notes the last of a writer's blocks that have just arrived from a peer.
+    pub(crate) fn block_arrived(&mut self, from: PeerId, block: &Block) -> Option<()> {
+        let database = block.database();
+        let author = self
+            .spreads
+            .databases
+            .get_mut(&database)?
+            .origins
+            .receive(block)?;
+        if self.session_id(&author, &database).is_some() {
+            self.await_block(author, database, block.dot());
+            return Some(());
+        }
+        let id = self.session_id(&from, &database)?;
+        if self.sessions.get(&id)?.is_selective()
+            && self
+                .spreads
+                .databases
+                .get_mut(&database)?
+                .sources
+                .delivered(&author, id)
+        {
+            self.spreads.changed.insert(database);
+        }
+        Some(())
+    }
+
+    /// A caller waits for the peers to acknowledge these blocks. Without any, it resumes a request that was waiting for the engine.
+    pub(super) fn request_reports(
+        &mut self,
+        database: &DatabaseId,
+        blocks: Option<&VersionVector>,
+    ) -> Option<()> {
+        let Spread {
+            urgent, origins, ..
+        } = self.spreads.databases.get_mut(database)?;
+        if let Some(blocks) = blocks {
+            urgent.merge(blocks);
+        }
+        (!urgent.is_empty() && self.locals.get(database)?.vv().dominates(urgent)).then_some(())?;
+        let blocks: VersionVector = std::mem::take(urgent)
+            .iter()
+            .filter(|(writer, _)| origins.own_writer != Some(*writer))
+            .collect();
+        for id in self.ranked_sessions(database) {
+            if let Some(session) = self.sessions.get(&id).filter(|it| it.sender.is_selected()) {
+                let unreported: Vec<_> = blocks.beyond(&session.durable.entries).iter().collect();
+                for part in unreported.chunks(MAX_FRAME_ENTRIES) {
+                    self.send_spread(id, SpreadFrame::Report(part.to_vec()));
+                }
+            }
+        }
+        Some(())
+    }
+
+    pub(crate) fn gossiping_peer(&self, id: SessionId) -> Option<PeerId> {
+        let session = self.sessions.get(&id).filter(|it| it.is_selective())?;
+        (!self
+            .spreads
+            .databases
+            .get(&session.database)?
+            .pulls
+            .is_from(id))
+        .then_some(session.peer)
+    }
+
+    pub(super) fn pull_tick(&mut self) {
+        if self.spreads.due.is_none_or(|at| self.now < at) {
+            return;
+        }
+        let due = self
+            .spreads
+            .databases
+            .iter()
+            .filter(|(_, it)| it.pulls.due.is_some_and(|at| at <= self.now));
+        for database in due.map(|(id, _)| *id).collect::<Vec<_>>() {
+            if let Some(id) = self.choose_supplier(database) {
+                self.send_spread(id, SpreadFrame::Pull);
+                self.start_round(id);
+            }
+        }
+        self.spreads.due = self
+            .spreads
+            .databases
+            .values()
+            .filter_map(|it| it.pulls.due)
+            .min();
+    }
+
+    fn choose_supplier(&mut self, database: DatabaseId) -> Option<SessionId> {
+        let mut spread = self.spreads.databases.remove(&database)?;
+        let local = self.locals.get(&database)?.vv();
+        let supplier = |id| {
+            let session = self
+                .sessions
+                .get(&id)
+                .filter(|it| it.is_selective() && !it.only_acknowledges)?;
+            let mut missing = session.reported.beyond(local);
+            missing.merge(&session.durable.entries.beyond(local));
+            (!missing.is_empty() && !active(Mutation::AnnouncementIgnored)).then(|| Supplier {
+                session: id,
+                missing,
+                is_moving: self.is_within_frame(&session.peer) || self.takes_snapshot(&database),
+                is_reader: !self.access.is_writer(&session.peer, &database),
+            })
+        };
+        let suppliers: Vec<_> = self
+            .ranked_sessions(&database)
+            .into_iter()
+            .filter_map(supplier)
+            .collect();
+        let is_arriving = |dot: &Dot| {
+            spread
+                .origins
+                .author(&dot.replica)
+                .is_some_and(|it| self.is_within_frame(it))
+        };
+        let chosen = spread.pulls.check(local, &suppliers, is_arriving, self.now);
+        if chosen.is_some() {
+            spread.sources.last_pulled = chosen;
+            self.spreads.changed.insert(database);
+        }
+        self.spreads.databases.insert(database, spread);
+        chosen
+    }
+}
