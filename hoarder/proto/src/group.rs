@@ -6,6 +6,7 @@
 //!
 //! `tests.rs` is the model, and `docs/design/groups.md` has the reasons.
 
+mod abridged;
 mod addresses;
 mod clash;
 mod codec;
@@ -14,6 +15,7 @@ mod departure;
 mod dispute;
 mod error;
 mod exchange;
+mod forwarding;
 mod issuer;
 mod machine;
 mod obstacle;

@@ -93,8 +93,10 @@ async fn respond(
     match response {
         Response::Admitted(..) => driver.hurry(),
         // The peer's stream waits for this node's own call.
-        Response::Equal if is_due => driver.hurry(),
-        Response::Roster(_) | Response::Removed(..) => driver.mark_changed(),
+        Response::Equal | Response::Agreed(_) if is_due => driver.hurry(),
+        Response::Roster(_) | Response::Difference { .. } | Response::Removed(..) => {
+            driver.mark_changed();
+        }
         _ => {}
     }
     Some(response)

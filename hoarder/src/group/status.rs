@@ -106,7 +106,7 @@ impl Subscription {
                 _ if peer == me => Link::Local,
                 _ if !peers.connections.contains_key(&peer) => Link::Offline,
                 Some(group) if group.is_refused_by(&peer) => Link::Refuses,
-                Some(group) if !group.agrees_with(&peer) => Link::Differs,
+                Some(group) if !group.is_up_to_date(&peer) => Link::Differs,
                 _ => Link::Connected,
             };
             let theirs = view.state_of(&peer).unwrap_or(SubscriptionState::Active);

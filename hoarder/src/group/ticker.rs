@@ -146,6 +146,7 @@ impl Ticker {
         let (presence, now) = (driver.presence(name, id).await, self.started.elapsed());
         let observed = driver.update_group(name, |group, host| {
             group.observe(presence, host);
+            driver.is_changed.fetch_or(group.forward(now), SeqCst);
             let mut due = host.peers.connections.clone();
             due.retain(|peer, _| may_call && group.request(peer).is_some());
             let routine = host.copy.map(|it| group.routine_blocks(it));

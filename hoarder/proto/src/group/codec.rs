@@ -1,13 +1,14 @@
 //! The messages of `/kvdb/group/1` and `/kvdb/group/2`, one request and one response per stream, and the stored form of a group.
 //!
 //! ```text
-//! request  = [0, group, digest] | [1, group, roster] | [2, group, ticket id, proof] | [3, group, issuer, voucher] (version 2 only)
+//! request  = [0, group, digest] | [1, group, roster] | [2, group, ticket id, proof] | [3, group, issuer, voucher] | [4, group, abridged]
 //! response = [0] (equal) | [1, roster] | [2] (unknown node) | [3, roster, version vector] (admitted) | [4, refusal]
-//!          | [5] (no open copy) | [6, roster, version vector] (removed; version 2 only)
+//!          | [5] (no open copy) | [6, roster, version vector] (removed) | [7, [position, …]] (agreed) | [8, abridged, merged]
 //! roster   = [peer, admission, step, right, signer, signature, …], [[peer, version, state, name, [address, …], signature], …]
 //! ticket   = "kvdbticket1_" + base64url(secret, group, database, generation, read-only, issuer, [address, …], signed?, 4 bytes of SHA-256)
 //! record   = 2, group, database, generation, phase, version vector, [ticket id, verifier, right, expiry, …], roster, review, extension, disputes, used ticket id?
 //!
+//! abridged    = digest, [part id, …], roster, extension
 //! review      = term + 1 or 0, [change id, …], cutoffs, [version vector?], [[peer, version vector], …]
 //! extension   = [[change id, term, [lifted change id, …], signature], …], [[peer, declaration, signature], …], [revocation, …]
 //! revocation  = signer, [0, ticket id] | [1, time], signature
@@ -18,6 +19,9 @@
 //! cutoffs     = [[writer id, seq], …]
 //! ```
 //!
+//! Requests from 3 on and responses from 6 on need version 2 of the protocol. A part id is the first 4 bytes of the digest of a roster
+//! with only one node's changes, bases, presence, declaration and revocations. A position counts the roster's presences from 0.
+//!
 //! In version 2 of the protocol, a roster's extension follows its message, unless it is empty. A record of version 1 ends with its roster.
 //! Revocations and disputes that are missing at the end are empty.
 //!
@@ -25,10 +29,13 @@
 //! the change's signature; then the group; and then the items before it, without a map's key. A change's id is the first 16 bytes of its
 //! signature. A digest is the first 16 bytes of a SHA-256, and that of a roster includes its extension.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use crdt::VersionVector;
 use kvdb_proto::PeerId;
 
+use super::abridged::AbridgedRoster;
 use super::declaration::{CopyReview, Declaration, SignedDeclaration};
 use super::dispute::{Dispute, Disputes, MAX_DISPUTES};
 use super::issuer::{IssuedTicket, StoredTicket};
@@ -81,6 +88,8 @@ pub enum Request {
     Redeem(GroupId, InvitationProof),
     /// Redeems the ticket of another issuer.
     Present(GroupId, PeerId, Voucher),
+    /// As `Merge` if the receiver can restore the roster, and otherwise as `Compare`.
+    Update(GroupId, AbridgedRoster),
 }
 
 /// The outcome of a request.
@@ -100,6 +109,15 @@ pub enum Response {
     Unavailable,
     /// As `Roster`, for a removed node, with the blocks that the responder had when it last heard of a restriction.
     Removed(Roster, VersionVector),
+    /// As `Equal`, for an `Update`. The subscribers at these positions among the roster's presences have that roster too.
+    Agreed(BTreeSet<usize>),
+    /// As `Roster`, for an `Update`.
+    Difference {
+        /// The responder's roster, without the parts that the request had or named.
+        roster: AbridgedRoster,
+        /// The responder could restore the request's roster, and has accepted what it would.
+        has_merged: bool,
+    },
 }
 
 const ADDRESSES: Addresses = Addresses(MAX_ADDRESSES, MAX_ADDRESS_BYTES);
@@ -126,6 +144,7 @@ messages! { Request:
     1 (Self::Merge(group, roster)) [group: "a group", roster]
     2 (Self::Redeem(group, InvitationProof { id, masked_key })) [group: "a group", id, masked_key: "a proof"]
     3 (Self::Present(group, issuer, voucher)) [group: "a group", issuer, voucher]
+    4 (Self::Update(group, roster)) [group: "a group", roster]
 }
 
 messages! { TicketExtension:
@@ -153,6 +172,8 @@ messages! { Response:
     4 (Self::Refused(refusal)) [refusal: OneOf("a refusal", &REFUSALS)]
     5 (Self::Unavailable) []
     6 (Self::Removed(roster, held)) [roster, held]
+    7 (Self::Agreed(positions)) [positions: Set("subscribers", MAX_CHANGES, "a position")]
+    8 (Self::Difference { roster, has_merged }) [roster, has_merged: "a flag"]
 }
 
 encodings! { |self, value, out, input|
@@ -177,6 +198,7 @@ records! {
     Presence [state: OneOf("a state", &STATES), name, addresses: ADDRESSES];
     SignedPresence [version: "a version", presence, signature: "a signature"];
     Roster [changes: Set("changes", MAX_CHANGES, Standard), presences: Map("presences", MAX_CHANGES, Standard, Standard), extension: Omitted];
+    AbridgedRoster [digest: "a digest", omitted: Set("parts", MAX_CHANGES, "a part"), enclosed: Extended];
     Basis [term: "a term", lifts: CHANGE_IDS, signature: "a signature"];
     Declaration [is_readable: "a state", term: Capped("a term"), heard: "a digest", cutoffs: CUTOFFS];
     SignedDeclaration [version: Capped("a version"), declaration, signature: "a signature"];
@@ -258,6 +280,7 @@ impl Request {
     pub fn group(&self) -> &GroupId {
         let (Self::Compare(group, _)
         | Self::Merge(group, _)
+        | Self::Update(group, _)
         | Self::Redeem(group, _)
         | Self::Present(group, ..)) = self;
         group

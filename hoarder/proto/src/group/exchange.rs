@@ -3,11 +3,17 @@
 //! **The rule.** A sync stream carries the database only after an exchange that began during that stream, in which this node has
 //! merged the peer's roster, and the peer has received this node's current declaration.
 
+use std::sync::Arc;
+
+use kvdb_proto::PeerId;
 use kvdb_proto::internal::StreamNumber;
 use kvdb_proto::replication::internal::PeerConnection;
 
+use super::abridged::{AbridgedRoster, part_ids};
+use super::forwarding::urgent_parts;
 use super::roster::Digest;
-use super::{GroupId, GroupProtocol, Request, Roster};
+use super::{GroupId, GroupProtocol, Request, Response, Right, Roster};
+use crate::Moment;
 
 /// A request that is due.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,6 +24,32 @@ pub struct RosterCall {
     pub request: Request,
     /// The connection when the call began.
     pub(super) connection: PeerConnection,
+    /// The roster that the request describes.
+    pub(super) roster: Roster,
+}
+
+impl RosterCall {
+    /// Restores an abridged response. Also returns whether the peer has received this node's whole roster.
+    pub(super) fn interpret(&self, response: Response) -> (Response, bool) {
+        match response {
+            Response::Difference { roster, has_merged } => match roster.restore(&self.roster) {
+                Some(theirs) => (Response::Roster(theirs), has_merged),
+                None => (Response::Unknown, false),
+            },
+            Response::Agreed(_) => (Response::Equal, true),
+            other => (other, matches!(self.request, Request::Merge(..))),
+        }
+    }
+}
+
+/// What the group knows of a peer, as far as it decides on a call.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Relation {
+    pub(super) me: PeerId,
+    /// Both nodes have a copy for the group.
+    pub(super) syncs: bool,
+    /// Changes that are not urgent wait for `forwarding`.
+    pub(super) may_wait: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,6 +72,12 @@ pub(super) struct RosterExchange {
     pub(super) outcome: Option<Outcome>,
     /// The stream that may carry the database.
     pub(super) completed: Option<StreamNumber>,
+    /// The peer's roster in the last exchange.
+    pub(super) theirs: Option<Arc<Roster>>,
+    /// Another subscriber has said that the peer has the roster with this digest.
+    pub(super) reported: Option<Digest>,
+    /// When `forwarding` last allowed a call.
+    pub(super) released_at: Option<Moment>,
 }
 
 impl RosterExchange {
@@ -56,33 +94,97 @@ impl RosterExchange {
         self.outcome.as_ref().filter(|_| self.digest == digest)
     }
 
-    /// `syncs` says that both nodes have a copy for the group.
-    pub(super) fn due(&self, group: GroupId, roster: Roster, syncs: bool) -> Option<RosterCall> {
-        let digest = roster.digest();
+    /// Whether the peer has the roster with this digest, by its own word or another subscriber's.
+    pub(super) fn has(&self, digest: Digest) -> bool {
+        self.outcome == Some(Outcome::Equal)
+            && (self.digest == digest || self.reported == Some(digest))
+    }
+
+    /// Whether the peer had this node's roster, and may lack the one with this digest.
+    pub(super) fn is_waiting(&self, digest: Digest) -> bool {
+        self.completed.is_some()
+            && self.protocol == GroupProtocol::V2
+            && self.outcome == Some(Outcome::Equal)
+            && !self.has(digest)
+    }
+
+    /// Whether no call can be due. It spares the digest in the common case.
+    pub(super) fn is_settled(&self, roster: &Roster) -> bool {
+        self.outcome == Some(Outcome::Equal)
+            && self.completed == self.connection.stream
+            && self.theirs.as_deref() == Some(roster)
+    }
+
+    /// Makes a call due.
+    pub(super) fn release(&mut self, now: Moment) {
+        (self.outcome, self.released_at) = (None, Some(now));
+    }
+
+    pub(super) fn due(
+        &self,
+        group: GroupId,
+        roster: Roster,
+        Relation {
+            me,
+            syncs,
+            may_wait,
+        }: Relation,
+    ) -> Option<RosterCall> {
+        let (digest, is_abridged) = (
+            roster.digest(),
+            self.protocol == GroupProtocol::V2 && roster.right(&me).is_some(),
+        );
         let blocks_stream = syncs
             && self
                 .connection
                 .stream
                 .is_some_and(|it| Some(it) != self.completed);
-        let request = match self.outcome_at(digest) {
-            None => Request::Compare(group, digest),
-            Some(Outcome::Behind) => Request::Merge(group, roster),
-            Some(Outcome::Equal | Outcome::Differs(_)) if blocks_stream => {
-                Request::Compare(group, digest)
+        let request = match (self.outcome_at(digest), &self.theirs) {
+            (Some(Outcome::Refuses), _) => return None,
+            (Some(Outcome::Equal | Outcome::Differs(_)), _) if !blocks_stream => return None,
+            (Some(Outcome::Behind), Some(theirs))
+                if is_abridged && theirs.right(&me) != Some(Right::Removed) =>
+            {
+                let known = part_ids(theirs);
+                Request::Update(
+                    group,
+                    AbridgedRoster::of(&roster, |_, id| known.contains(id)),
+                )
             }
-            Some(_) => return None,
+            (Some(Outcome::Behind), _) => Request::Merge(group, roster.clone()),
+            _ if !is_abridged => Request::Compare(group, digest),
+            (_, theirs) => {
+                let urgent = theirs
+                    .as_ref()
+                    .map_or_else(|| [me].into(), |it| urgent_parts(me, &roster, it));
+                if may_wait
+                    && !blocks_stream
+                    && urgent.is_empty()
+                    && (self.is_waiting(digest) || self.has(digest))
+                {
+                    return None;
+                }
+                Request::Update(
+                    group,
+                    AbridgedRoster::of(&roster, |peer, _| !urgent.contains(peer)),
+                )
+            }
         };
         Some(RosterCall {
             protocol: self.protocol,
             request,
             connection: self.connection,
+            roster,
         })
     }
 
     /// Notes a request of the peer, with the digests of both rosters.
-    pub(super) fn requested(&mut self, ours: Digest, theirs: Digest) {
+    pub(super) fn requested(&mut self, roster: &Roster, ours: Digest, theirs: Digest) {
         match &self.outcome {
-            _ if ours == theirs => (self.digest, self.outcome) = (ours, Some(Outcome::Equal)),
+            _ if ours == theirs => {
+                (self.digest, self.outcome) = (ours, Some(Outcome::Equal));
+                (self.theirs, self.reported) = (Some(roster.clone().into()), None);
+            }
             // What the peer had said no longer holds, unless it merely repeats it.
             Some(Outcome::Differs(known)) if known.digest() == theirs => {}
             _ => self.outcome = None,

@@ -12,7 +12,8 @@ use kvdb_proto::{Multiaddr, PeerId};
 use super::codec::RECORD_VERSION;
 use super::declaration::{CopyReview, LocalCopy, block_rules};
 use super::dispute::Disputes;
-use super::exchange::{Outcome, RosterCall, RosterExchange};
+use super::exchange::{Outcome, Relation, RosterCall, RosterExchange};
+use super::forwarding::{FEW_PEERS, Forwarding};
 use super::issuer::StoredTicket;
 use super::rollback::{Rollback, RollbackState};
 use super::roster::{RosterExtension, with_write_right};
@@ -82,6 +83,7 @@ pub struct Group {
     pub(super) me: PeerId,
     pub(super) record: Record,
     exchanges: BTreeMap<PeerId, RosterExchange>,
+    forwarding: Forwarding,
     rollback: RollbackState,
 }
 
@@ -109,6 +111,7 @@ impl Group {
             me,
             record,
             exchanges: BTreeMap::new(),
+            forwarding: Forwarding::default(),
             rollback: RollbackState::default(),
         }
     }
@@ -300,6 +303,14 @@ impl Group {
     /// Whether a connected peer has this node's roster.
     pub fn agrees_with(&self, peer: &PeerId) -> bool {
         self.outcome(peer) == Some(&Outcome::Equal)
+    }
+
+    /// As [`Self::agrees_with`], but another subscriber's word is enough.
+    pub fn is_up_to_date(&self, peer: &PeerId) -> bool {
+        self.exchanges
+            .get(peer)
+            .is_some_and(|it| it.has(self.roster().digest()))
+            || self.agrees_with(peer)
     }
 
     /// Whether a connected peer does not accept this node as a subscriber.
@@ -549,9 +560,30 @@ impl Group {
         {
             return None;
         }
-        let exchange = self.exchanges.get(peer)?;
+        let exchange = self
+            .exchanges
+            .get(peer)
+            .filter(|it| !it.is_settled(self.roster()))?;
         let roster = self.roster_for(peer, exchange.protocol)?;
-        exchange.due(self.record.id, roster, self.syncing_peers().contains(peer))
+        // A node that is leaving counts as paused, and needs each peer's own word.
+        let may_wait = self.streams().count() > FEW_PEERS
+            && self.roster().state(&self.me) == Some(SubscriptionState::Active);
+        let syncs = self.syncing_peers().contains(peer);
+        exchange.due(
+            self.record.id,
+            roster,
+            Relation {
+                me: self.me,
+                syncs,
+                may_wait,
+            },
+        )
+    }
+
+    /// Lets the calls that could wait become due. While it returns `true`, repeat it every second, followed by [`Self::request`].
+    pub fn forward(&mut self, now: Moment) -> bool {
+        let digest = self.roster().digest();
+        self.forwarding.step(&mut self.exchanges, digest, now)
     }
 
     /// The peer lacks the protocol of a call, so the next one tries the other version.
@@ -572,11 +604,17 @@ impl Group {
         response: Response,
         host: &mut Host<'_>,
     ) {
-        let (mut digest, sent) = match &call.request {
-            Request::Compare(_, digest) => (*digest, None),
-            Request::Merge(_, roster) => (roster.digest(), Some(roster)),
-            Request::Redeem(..) | Request::Present(..) => return,
-        };
+        let mut digest = call.roster.digest();
+        if let Response::Agreed(positions) = &response {
+            let subscribers = call.roster.presences.keys().enumerate();
+            for (_, holder) in subscribers.filter(|(position, _)| positions.contains(position)) {
+                self.exchanges
+                    .entry(*holder)
+                    .and_modify(|it| it.reported = Some(digest));
+            }
+        }
+        let (response, is_sent) = call.interpret(response);
+        let sent = is_sent.then_some(&call.roster);
         match &response {
             Response::Roster(theirs) => self.merge(&peer, theirs, host),
             Response::Removed(theirs, held) => {
@@ -588,6 +626,11 @@ impl Group {
             _ => self.refresh(host),
         }
         let ours = self.roster_for(&peer, call.protocol).unwrap_or_default();
+        let known = match &response {
+            Response::Equal => Some(call.roster.clone()),
+            Response::Roster(theirs) | Response::Removed(theirs, _) => Some(theirs.clone()),
+            _ => None,
+        };
         let outcome = match response {
             Response::Equal => Outcome::Equal,
             Response::Roster(theirs) | Response::Removed(theirs, _) => {
@@ -619,6 +662,7 @@ impl Group {
             .filter(|it| it.connection == call.connection)
         {
             (exchange.digest, exchange.outcome) = (digest, Some(outcome));
+            (exchange.theirs, exchange.reported) = (known.map(Arc::new), None);
             if is_complete {
                 exchange.completed = call.connection.stream;
             }
@@ -635,7 +679,17 @@ impl Group {
         host: &mut Host<'_>,
     ) -> Response {
         self.refresh(host);
+        let mut has_merged = false;
         let theirs = match request {
+            Request::Update(_, abridged) => {
+                // A stranger learns the outcome only if its roster admits it.
+                let known = self.roster_for(&peer, protocol);
+                if let Some(roster) = abridged.restore(known.as_ref().unwrap_or(self.roster())) {
+                    self.merge(&peer, &roster, host);
+                    has_merged = true;
+                }
+                abridged.digest
+            }
             Request::Compare(_, digest) => *digest,
             Request::Merge(_, roster) => {
                 self.merge(&peer, roster, host);
@@ -655,13 +709,28 @@ impl Group {
         };
         let ours = roster.digest();
         if let Some(exchange) = self.exchanges.get_mut(&peer) {
-            exchange.requested(ours, theirs);
+            exchange.requested(&roster, ours, theirs);
             if protocol == GroupProtocol::V2 {
                 exchange.protocol = protocol;
             }
         }
         let is_removed =
             protocol == GroupProtocol::V2 && roster.right(&peer) == Some(Right::Removed);
+        if let (Request::Update(_, abridged), false) = (request, is_removed) {
+            if ours != theirs {
+                return Response::Difference {
+                    roster: abridged.response(&roster),
+                    has_merged,
+                };
+            }
+            let has_it = |peer| self.exchanges.get(peer).is_some_and(|it| it.has(ours));
+            let holders = roster
+                .presences
+                .keys()
+                .enumerate()
+                .filter(|(_, peer)| has_it(*peer));
+            return Response::Agreed(holders.map(|(position, _)| position).collect());
+        }
         match &self.record.review.heard_at {
             _ if ours == theirs => Response::Equal,
             Some(held) if is_removed => {
@@ -680,7 +749,11 @@ impl Group {
 
     fn merge(&mut self, sender: &PeerId, theirs: &Roster, host: &mut Host<'_>) {
         let record = &mut self.record;
+        let before = record.roster.clone();
         record.change_roster(|id, roster| roster.merge(id, Some(sender), theirs, host.verifier));
+        if record.roster != before {
+            self.forwarding.source = Some(*sender);
+        }
         if record.roster.right(sender).is_some() {
             record
                 .disputes
@@ -712,6 +785,10 @@ impl Group {
             roster.changes.retain(|it| !refused.contains(it));
             roster.prune();
             review.term = review.term.min(Some(roster.term(&self.me)));
+            // The roster may be an earlier one again, of which other subscribers have outdated reports.
+            for exchange in self.exchanges.values_mut() {
+                exchange.outcome.take_if(|it| *it == Outcome::Equal);
+            }
             self.refresh(host);
         }
     }

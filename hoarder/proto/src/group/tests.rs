@@ -503,6 +503,11 @@ impl World {
     fn run(&mut self, nodes: &[usize]) {
         for _ in 0..100 {
             let mut is_busy = false;
+            for group in self.nodes.iter_mut().filter_map(|it| it.group.as_mut()) {
+                while group.forward(self.now) {
+                    self.now += Duration::from_secs(1);
+                }
+            }
             for (&a, &b) in nodes.iter().flat_map(|a| nodes.iter().map(move |b| (a, b))) {
                 // A removed node dials nobody, and is only told of its removal if it connects.
                 let wants = |from: usize, to| {

@@ -1,0 +1,122 @@
+//! Shortens a roster for a peer that has most of it.
+//!
+//! A roster has one *part* for each node: the changes of its right, and what it has signed about itself. A message names a part by
+//! its hash if the receiver is likely to have it. The receiver restores the whole roster, or else uses none of it, so it never
+//! merges an admission without the restrictions that came with it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvdb_proto::PeerId;
+
+use super::Roster;
+use super::roster::Digest;
+
+/// The start of a part's digest. After a collision, the roster's digest does not match, and the nodes exchange whole rosters.
+pub(super) type PartId = [u8; 4];
+
+/// A roster without some of its parts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AbridgedRoster {
+    /// That of the whole roster.
+    pub(super) digest: Digest,
+    pub(super) omitted: BTreeSet<PartId>,
+    pub(super) enclosed: Roster,
+}
+
+impl AbridgedRoster {
+    pub(super) fn of(roster: &Roster, omits: impl Fn(&PeerId, &PartId) -> bool) -> Self {
+        let (mut omitted, mut enclosed) = (BTreeSet::new(), Roster::default());
+        for (peer, part) in parts(roster) {
+            let id = id_of(&part);
+            if omits(&peer, &id) {
+                omitted.insert(id);
+            } else {
+                append(&mut enclosed, part);
+            }
+        }
+        Self {
+            digest: roster.digest(),
+            omitted,
+            enclosed,
+        }
+    }
+
+    /// The whole roster, if `ours` has all the omitted parts.
+    pub(super) fn restore(&self, ours: &Roster) -> Option<Roster> {
+        let mut roster = self.enclosed.clone();
+        for part in parts(ours)
+            .into_values()
+            .filter(|it| self.omitted.contains(&id_of(it)))
+        {
+            append(&mut roster, part);
+        }
+        (roster.digest() == self.digest).then_some(roster)
+    }
+
+    /// Abridges a roster for the sender of this one.
+    pub(super) fn response(&self, ours: &Roster) -> Self {
+        let theirs = &self.omitted | &part_ids(&self.enclosed);
+        Self::of(ours, |_, id| theirs.contains(id))
+    }
+}
+
+pub(super) fn part_ids(roster: &Roster) -> BTreeSet<PartId> {
+    parts(roster).values().map(id_of).collect()
+}
+
+fn id_of(part: &Roster) -> PartId {
+    part.digest().first_chunk().copied().unwrap_or_default()
+}
+
+fn parts(roster: &Roster) -> BTreeMap<PeerId, Roster> {
+    let (mut parts, extension) = (BTreeMap::<PeerId, Roster>::new(), &roster.extension);
+    for change in &roster.changes {
+        let part = parts.entry(change.peer).or_default();
+        part.changes.insert(change.clone());
+        part.extension.bases.extend(
+            extension
+                .bases
+                .get(&change.id())
+                .map(|it| (change.id(), it.clone())),
+        );
+    }
+    for (peer, part) in &mut parts {
+        part.presences
+            .extend(roster.presences.get(peer).map(|it| (*peer, it.clone())));
+        part.extension.declarations.extend(
+            extension
+                .declarations
+                .get(peer)
+                .map(|it| (*peer, it.clone())),
+        );
+    }
+    for revocation in &extension.revocations.all {
+        parts
+            .entry(revocation.by)
+            .or_default()
+            .extension
+            .revocations
+            .all
+            .insert(revocation.clone());
+    }
+    parts
+}
+
+fn append(
+    roster: &mut Roster,
+    Roster {
+        changes,
+        presences,
+        extension,
+    }: Roster,
+) {
+    roster.changes.extend(changes);
+    roster.presences.extend(presences);
+    roster.extension.bases.extend(extension.bases);
+    roster.extension.declarations.extend(extension.declarations);
+    roster
+        .extension
+        .revocations
+        .all
+        .extend(extension.revocations.all);
+}

@@ -1,0 +1,87 @@
+//! Keeps every pair of a large group from comparing rosters after each change.
+//!
+//! **The rule.** A node sends its own changes, and all restrictions and revocations, to every peer at once. It forwards other changes
+//! to a few peers at a time, starting with the peer that sent them. Each response names the subscribers that have that roster
+//! already, and those are skipped.
+//!
+//! For example, A gets a new address and tells its 39 peers. Each of them then asks A, hears that all have it, and is done.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvdb_proto::PeerId;
+
+use super::Roster;
+use super::exchange::RosterExchange;
+use super::roster::Digest;
+use crate::Moment;
+
+/// A node with at most this many peers forwards every change at once.
+pub(super) const FEW_PEERS: usize = 4;
+/// The time before each batch of calls.
+const PAUSE: Moment = Moment::from_secs(2);
+
+/// The nodes whose parts of `ours` a peer with the roster `theirs` must get at once.
+pub(super) fn urgent_parts(me: PeerId, ours: &Roster, theirs: &Roster) -> BTreeSet<PeerId> {
+    let changes = ours
+        .changes
+        .difference(&theirs.changes)
+        .filter(|it| it.by == me || it.is_restriction());
+    let revocations = ours
+        .extension
+        .revocations
+        .all
+        .difference(&theirs.extension.revocations.all);
+    let is_current = ours.presences.get(&me) == theirs.presences.get(&me)
+        && ours.extension.declarations.get(&me) == theirs.extension.declarations.get(&me);
+    changes
+        .map(|it| it.peer)
+        .chain(revocations.map(|it| it.by))
+        .chain((!is_current).then_some(me))
+        .collect()
+}
+
+/// The schedule of the calls that can wait.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Forwarding {
+    /// The peer that has last changed the roster, until it has been asked.
+    pub(super) source: Option<PeerId>,
+    due: Option<Moment>,
+    /// The roster that `batches` counts for.
+    digest: Digest,
+    batches: u32,
+}
+
+impl Forwarding {
+    /// Releases the next batch if it is due, and returns whether any call was waiting.
+    pub(super) fn step(
+        &mut self,
+        exchanges: &mut BTreeMap<PeerId, RosterExchange>,
+        digest: Digest,
+        now: Moment,
+    ) -> bool {
+        let mut waiting: Vec<_> = exchanges
+            .iter_mut()
+            .filter(|(_, it)| it.is_waiting(digest))
+            .collect();
+        if waiting.is_empty() {
+            self.due = None;
+            return false;
+        }
+        if std::mem::replace(&mut self.digest, digest) != digest {
+            self.batches = 0;
+        }
+        if *self.due.get_or_insert(now + PAUSE) <= now {
+            let source = self.source.take();
+            waiting.sort_by_key(|(peer, it)| (Some(**peer) != source, it.released_at));
+            // Batches of 1, 1, 4, 16 and 64 let a hub whose peers cannot reach each other finish in five steps.
+            for (_, exchange) in waiting
+                .into_iter()
+                .take(4_usize.saturating_pow(self.batches.saturating_sub(1)))
+            {
+                exchange.release(now);
+            }
+            (self.due, self.batches) = (Some(now + PAUSE), self.batches.saturating_add(1));
+        }
+        true
+    }
+}
