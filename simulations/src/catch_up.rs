@@ -6,7 +6,7 @@ use kvdb_proto::engine::internal::{MirrorTask, Task};
 use kvdb_proto::engine::machine::Reply;
 use kvdb_proto::replication::backend::PlainView;
 use kvdb_proto::replication::internal::catch_up::{
-    self, Action, AnyFrame, Event, NEWCOMER_BYTES, RESPONSE_FRAME_BYTES,
+    self, Action, AnyFrame, CatchUpFrame, Event, NEWCOMER_BYTES, RESPONSE_FRAME_BYTES, SpreadFrame,
 };
 use kvdb_proto::replication::machine::Epoch;
 
@@ -28,6 +28,7 @@ impl World {
             .to_bytes()
             .last_chunk::<2>()
             .copied()?;
+        let is_earlier = self.fleet.directives.gossipsub && id.is_multiple_of(2);
         let process = self.process_mut(id)?;
         catch_up::verify_pieces_with(&mut process.machine, |bytes| {
             crdt::Block::verify(bytes, &mut crdt::testing::FakeVerifier)
@@ -35,7 +36,7 @@ impl World {
         if kind % 4 == 0 {
             kvdb_proto::engine::internal::limit_in_place(&mut process.engine, 0);
         }
-        if other % 6 != 0 || chunk_bytes >= RESPONSE_FRAME_BYTES {
+        if !is_earlier && (other % 6 != 0 || chunk_bytes >= RESPONSE_FRAME_BYTES) {
             catch_up::enable(&mut process.machine, NEWCOMER_BYTES.min(chunk_bytes * 8));
         }
         Some(())
@@ -66,8 +67,11 @@ impl World {
         let event = match action {
             Action::Send(peer, database, frame) => {
                 self.audit_catch_up(id, &peer, &frame);
-                if matches!(frame, catch_up::CatchUpFrame::Piece(..)) {
-                    self.count("block_pieces");
+                match &frame {
+                    CatchUpFrame::Piece(..) => self.count("block_pieces"),
+                    CatchUpFrame::Spread(SpreadFrame::Pull) => self.count("blocks_pulled"),
+                    CatchUpFrame::Spread(SpreadFrame::Feed(_)) => self.count("feeds_chosen"),
+                    _ => {}
                 }
                 self.send(id, peer, AnyFrame::CatchUp(database, frame));
                 return Some(());

@@ -154,7 +154,8 @@ impl World {
                     Sender::Stage(database, snapshot, write),
                 );
             }
-            Output::Deliver(load) => {
+            Output::Deliver(mut load) => {
+                self.lose_gossip(id, &mut load);
                 let (count, needs_check) = (load.blocks.len(), needs_quorum_check(&load.blocks));
                 let (session, bytes, room, database) =
                     (load.session, load.bytes, load.room, load.database);

@@ -9,6 +9,8 @@ use crdt::testing::FakeVerifier;
 use crdt::{Block, BlockError};
 use kvdb_proto::PeerId;
 use kvdb_proto::replication::internal::catch_up::{self, AnyFrame};
+use kvdb_proto::replication::internal::gossiping_peer;
+use kvdb_proto::replication::lanes::Load;
 use kvdb_proto::replication::limits::{
     FAREWELL, PEER_UNMERGED_BYTES, WRITE_QUEUE_BYTES, WRITE_TIMEOUT,
 };
@@ -265,6 +267,7 @@ impl World {
         match &frame {
             AnyFrame::Sync(Frame::Blocks { database, blocks })
             | AnyFrame::Packed(Frame::Blocks { database, blocks }) => {
+                *self.counters.entry("blocks_streamed").or_default() += blocks.len() as u64;
                 if self.is_edge(id) && !self.is_edge(other) {
                     self.count("blocks_from_edges");
                 }
@@ -309,6 +312,16 @@ impl World {
         self.write(stream, side);
     }
 
+    /// A stream loses nothing, so the receiver discards the blocks that a silent path has pushed.
+    pub(crate) fn lose_gossip(&mut self, id: NodeId, load: &mut Load<Reservation>) -> Option<()> {
+        let from = self.node_of(&gossiping_peer(&self.process(id)?.machine, load.session)?)?;
+        if self.net.path(from, id)?.silent {
+            load.blocks.clear();
+            self.count("gossip_lost");
+        }
+        Some(())
+    }
+
     /// Writes while the window is open.
     fn write(&mut self, id: StreamId, side: Side) {
         let now = self.now;
@@ -348,6 +361,7 @@ impl World {
                 };
                 flow.in_flight += bytes.len() as u64;
                 let len = bytes.len() + 4;
+                *self.counters.entry("frame_bytes").or_default() += len as u64;
                 written = self.carry(id, side, len, Event::Frame(id, side, bytes));
             }
             if blocks && let (Some(epoch), Some(peer)) = (epoch, self.peer_of(to)) {

@@ -19,6 +19,7 @@
 //! level-3 2               # node 2 runs at protocol level 3, that of 0.3.0, until it restarts
 //! level-4 2               # likewise for level 4, that of 0.4.0
 //! outdated 2              # node 2 runs at level 2 until it restarts, and no node above level 3
+//! gossipsub               # the nodes with even numbers run an earlier release, which spreads blocks by gossipsub
 //! explicit-quorum         # conditional writes ask for the `quorum` with require(k), instead of by default
 //! default-durability      # no client asks for one disk
 //! edge 3 writable         # node 3 is an edge replica of all databases; or read-only
@@ -93,6 +94,7 @@ pub(crate) struct Directives {
     pub(crate) mix: bool,
     pub(crate) partitioned: bool,
     pub(crate) chain: bool,
+    pub(crate) gossipsub: bool,
     pub(crate) locks: bool,
     pub(crate) lock_seconds: Option<u64>,
     pub(crate) explicit_quorum: bool,
@@ -150,6 +152,7 @@ impl Directives {
             ["locks", seconds] => {
                 (self.locks, self.lock_seconds) = (true, Some(seconds.parse().ok()?));
             }
+            ["gossipsub"] => self.gossipsub = true,
             ["chain"] => self.chain = true,
             ["explicit-quorum"] => self.explicit_quorum = true,
             ["level-4", node] => self.level_4.push(node.parse().ok()?),

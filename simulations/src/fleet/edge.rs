@@ -92,7 +92,7 @@ impl World {
         database: DatabaseId,
         blocks: &VersionVector,
     ) -> Option<()> {
-        let now = self.is_edge(id).then(|| self.since_start(id).duration())?;
+        let now = (!self.fleet.members.contains(&id)).then(|| self.since_start(id).duration())?;
         for output in hurry(&mut self.process_mut(id)?.machine, database, blocks, now) {
             self.output(id, output);
         }

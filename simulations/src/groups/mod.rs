@@ -7,6 +7,8 @@ mod checks;
 mod disks;
 mod operations;
 mod rights;
+#[cfg(test)]
+mod tests;
 mod tickets;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,6 +66,8 @@ pub(crate) struct Groups {
     rates: Vec<(Operation, Time)>,
     nodes: BTreeMap<NodeId, Subscriber>,
     tickets: Vec<tickets::TicketAudit>,
+    /// No request is lost.
+    is_calm: bool,
     audit: checks::Audit,
     rights: rights::RightsAudit,
 }
@@ -295,8 +299,12 @@ impl World {
             name: None,
             addresses: vec![self.nodes.get(id)?.address.clone()],
         };
+        let now = self.process(id)?.uptime(self.now).duration();
         self.update_group(id, |group, host| {
-            group.as_mut().map(|it| it.observe(presence, host))
+            let group = group.as_mut()?;
+            group.observe(presence, host);
+            group.forward(now);
+            Some(())
         })?
     }
 
@@ -305,7 +313,8 @@ impl World {
         self.net.conns_of(id, other).next()?;
         self.net.conns_of(other, id).next()?;
         let is_lost = |world: &mut Self, from, to| {
-            world.net.is_cut(from, to) || (!world.healed && world.random.millionths(LOSS))
+            world.net.is_cut(from, to)
+                || (!world.healed && !world.groups.is_calm && world.random.millionths(LOSS))
         };
         if self.nodes.get(other)?.frozen.is_some() || is_lost(self, id, other) {
             return None;
@@ -318,6 +327,9 @@ impl World {
         if matches!(response, Response::Admitted(..)) {
             self.audit_admission(other, &me);
         }
+        self.count("roster_calls");
+        *self.counters.entry("roster_bytes").or_default() +=
+            (request.encode().len() + response.encode().len()) as u64;
         Response::decode(response.encode()).filter(|_| !is_lost(self, other, id))
     }
 

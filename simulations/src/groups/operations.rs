@@ -118,7 +118,7 @@ impl World {
         Some(())
     }
 
-    fn issue_ticket(&mut self, id: NodeId, right: Right) -> Option<Ticket> {
+    pub(super) fn issue_ticket(&mut self, id: NodeId, right: Right) -> Option<Ticket> {
         let secret = InvitationSecret(self.random.id());
         let ttl = Time::secs(self.random.between(2, 30)).duration();
         let addresses = [self.nodes.get(id)?.address.clone()];
@@ -240,7 +240,12 @@ impl World {
         self.redeem(id, &ticket, merge)
     }
 
-    fn redeem(&mut self, id: NodeId, ticket: &Ticket, merge: bool) -> Option<&'static str> {
+    pub(super) fn redeem(
+        &mut self,
+        id: NodeId,
+        ticket: &Ticket,
+        merge: bool,
+    ) -> Option<&'static str> {
         let copy = self.local_copy(id)?;
         let me = self.peer_of(id).filter(|it| *it != ticket.issuer)?;
         let Redeemer {
