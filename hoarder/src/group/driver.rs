@@ -86,20 +86,17 @@ impl Driver {
         if let (Some(name), Err(error)) = (shared, driver.check_private()) {
             return Err(format!("{name} is shared by tickets, but {error}"));
         }
+        // The rules admit connections. A peer that then found no listener would take this node for release 0.6.0.
+        let listeners = [GroupProtocol::V2, GroupProtocol::V1]
+            .map(|it| Some((it, driver.node.streams()?.accept_queued(it.name())?)));
         driver.apply(&mut *driver.applied.lock().await).await;
         driver
             .void_restored_tickets()
             .await
             .map_err(|it| it.to_string())?;
-        for protocol in [GroupProtocol::V2, GroupProtocol::V1] {
-            if let Some(incoming) = driver
-                .node
-                .streams()
-                .and_then(|it| it.accept_queued(protocol.name()))
-            {
-                let server = kvdb::task::spawn(serve(Arc::downgrade(&driver), protocol, incoming));
-                driver.tasks.lock().push(server.abort_handle());
-            }
+        for (protocol, incoming) in listeners.into_iter().flatten() {
+            let server = kvdb::task::spawn(serve(Arc::downgrade(&driver), protocol, incoming));
+            driver.tasks.lock().push(server.abort_handle());
         }
         for (name, group) in groups.iter().filter(|it| it.1.is_subscribed()) {
             match driver.node.database_at(name, group.database().1).await {
