@@ -146,9 +146,15 @@ impl Ticker {
         let (presence, now) = (driver.presence(name, id).await, self.started.elapsed());
         let observed = driver.update_group(name, |group, host| {
             group.observe(presence, host);
-            driver.is_changed.fetch_or(group.forward(now), SeqCst);
+            if group.forward(now) {
+                driver.mark_changed();
+            }
             let mut due = host.peers.connections.clone();
-            due.retain(|peer, _| may_call && group.request(peer).is_some());
+            due.retain(|peer, it| {
+                may_call
+                    && !self.jobs.contains_key(&Job::Exchange(id, *peer, it.stream))
+                    && group.request(peer).is_some()
+            });
             let routine = host.copy.map(|it| group.routine_blocks(it));
             Ok((due, routine, group.rollback(host, now)))
         });

@@ -653,9 +653,16 @@ impl Group {
                 && sent.extension.declarations.get(&self.me)
                     == ours.extension.declarations.get(&self.me)
         };
-        let is_complete = matches!(outcome, Outcome::Equal | Outcome::Differs(_))
-            && (digest == ours.digest() || sent.is_some_and(is_told))
-            && self.syncing_peers().contains(&peer);
+        let is_informed = match outcome {
+            Outcome::Equal | Outcome::Differs(_) => {
+                digest == ours.digest() || sent.is_some_and(is_told)
+            }
+            Outcome::Behind => known
+                .as_ref()
+                .is_some_and(|it| is_told(it) && it.extension.bases == ours.extension.bases),
+            Outcome::Refuses => false,
+        };
+        let is_complete = is_informed && self.syncing_peers().contains(&peer);
         if let Some(exchange) = self
             .exchanges
             .get_mut(&peer)
