@@ -366,7 +366,7 @@ pub(super) struct FleetWriteArgs {
     /// Write even if too few holders are ready to confirm it, as a standalone peer or edge replica always does
     #[arg(long)]
     pub(super) attempt: bool,
-    /// Timeout for confirmation, at most 1m [default: the node's setting]
+    /// Timeout of the write and its retries, at most 1m [default: the node's setting]
     #[arg(long, value_name = "TIME", value_parser = request_timeout)]
     pub(super) deadline: Option<Duration>,
 }
@@ -497,7 +497,7 @@ pub(super) struct ReadArgs {
     /// In a fleet: read the nearest copy without a quorum check; it may lack confirmed writes
     #[arg(long)]
     stale: bool,
-    /// In a fleet: timeout for a holder's response, at most 1m [default: the node's setting]
+    /// Timeout of the read and its retries, at most 1m [default: the node's setting]
     #[arg(long, value_name = "TIME", value_parser = request_timeout)]
     deadline: Option<Duration>,
 }
