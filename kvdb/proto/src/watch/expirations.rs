@@ -34,7 +34,7 @@ pub(super) struct Expirations {
     /// When to scan next; `None` while nothing is known to expire.
     due: Option<WallTime>,
     /// The time by which expiry was last judged.
-    judged: WallTime,
+    pub(super) judged: WallTime,
     revival: Option<Revival>,
     /// The winner last reported for each key that awaits its tombstone, which must not repeat the event.
     reported: BTreeMap<Key, Option<Dot>>,

@@ -460,6 +460,13 @@ pub fn report_losers(watcher: &mut Watcher) {
     watcher.losers = Losers::InLog;
 }
 
+/// Makes a resumed watcher report the values that had expired by `latest`, and that a corrected clock shows again.
+pub fn report_revived(watcher: &mut Watcher, latest: WallTime) {
+    if let Some(expirations) = &mut watcher.expirations {
+        expirations.judged = latest;
+    }
+}
+
 /// The result of [`read_checked`].
 #[derive(Debug)]
 pub struct Events {

@@ -29,7 +29,7 @@ pub use token::{Position, VvSum, WatchToken, WatchTokenError};
 pub mod internal {
     pub use super::cursor::{join_cursors, split_cursor};
     pub use super::idle::{Idle, Ticket};
-    pub use super::machine::{Events, read_checked, report_losers};
+    pub use super::machine::{Events, read_checked, report_losers, report_revived};
     pub use super::token::{checksum, token_checksum};
 }
 

@@ -12,7 +12,7 @@ use futures::Stream;
 use kvdb_proto::error::{ReadError, read_error};
 use kvdb_proto::limits::{MAX_WATCH_SLEEP, MAX_WATCH_VALUE_BYTES, MAX_WATCHERS};
 use kvdb_proto::list::{Entry, ListItem, ListOptions, visible};
-use kvdb_proto::watch::internal::{Events, read_checked, report_losers};
+use kvdb_proto::watch::internal::{Events, read_checked, report_losers, report_revived};
 use kvdb_proto::watch::{
     Position, WatchChange, WatchError, WatchEvent, WatchFrom, WatchOptions, WatchPut, WatchToken,
     Watcher,
@@ -212,9 +212,14 @@ impl Database {
         if siblings {
             report_losers(&mut watcher);
         }
+        watcher = watcher.expiring_after(since);
+        if let (WatchFrom::Token(_), Some(latest)) = (from, self.node().clocks.own.set_back_from())
+        {
+            report_revived(&mut watcher, latest);
+        }
         let mut stream = WatchStream {
             database: self.clone(),
-            watcher: Some(watcher.expiring_after(since)),
+            watcher: Some(watcher),
             ready: VecDeque::new(),
             expiry: None,
             phase,
