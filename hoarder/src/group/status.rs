@@ -199,7 +199,9 @@ pub async fn wait_sent(
     let (driver, began) = (&groups.0, now());
     // Reports a missing database by its own error.
     groups.status(name).await?;
-    let merged = driver.copies.open(name).await.map_err(failed)?.merged();
+    let copy = driver.copies.open(name).await.map_err(failed)?;
+    let merged = copy.merged();
+    kvdb::internal::hurry(&copy).await;
     loop {
         let unsent = driver.inspect(name, |view| view.unsent_of(&merged)).await?;
         if unsent == 0 || began.elapsed() >= timeout {

@@ -216,7 +216,7 @@ pub async fn holders_within(
     Ok(holders)
 }
 
-/// Makes an edge replica send its blocks now, and ask all holders to acknowledge them.
+/// Sends the blocks that an edge replica holds, and asks the peers for the acknowledgements that they delay.
 pub async fn hurry(database: &Database) {
     if let Some(net) = database.node().net() {
         net.hurry(database.id(), &database.merged()).await;
