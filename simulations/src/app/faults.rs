@@ -56,7 +56,7 @@ const SERIES: [Series; 8] = [
     Series::traps(Trap::loss, 2, 3),
     Series::traps(Trap::cut, 15, 6),
     Series::traps(Trap::pause, 6, 8),
-    Series::traps(Trap::lag, 2, 3),
+    Series::traps(Trap::lag, 1, 3),
 ];
 
 impl Series {

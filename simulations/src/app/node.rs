@@ -154,7 +154,7 @@ impl Node {
             .borrow_mut()
             .end(executor.now(), line, &text, &shown);
         match &result {
-            Ok(_) => self.pause_past_lease(is_read).await,
+            Ok(_) => self.pause_past_lease(None).await,
             // The failure of a retry can change its kind.
             Err(_) if !is_read => {}
             Err(error) => self.count(|it| it.failed(error.kind())),
@@ -162,14 +162,14 @@ impl Node {
         result
     }
 
-    /// If a trap says so, the process pauses before the application sees a call's result.
-    async fn pause_past_lease(&self, is_read: bool) {
+    /// If a trap says so, the process pauses before the write `next`, or before the application sees a call's result.
+    pub(super) async fn pause_past_lease(&self, next: Option<&Write>) {
         let executor = &self.shared.executor;
         let pause = self
             .shared
             .traps
             .borrow_mut()
-            .pause(executor.now(), self.id, is_read);
+            .pause(executor.now(), self.id, next);
         if let Some(length) = pause {
             self.count(|it| it.outlasted_leases += 1);
             self.cluster().pause(self.id, length.duration());

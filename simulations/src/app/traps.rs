@@ -37,9 +37,9 @@ pub(super) struct Cut {
 pub(super) enum Trap {
     Loss(Loss),
     Cut(Cut),
-    /// A node that holds a lease pauses after a call, until `beyond` after the lease's end.
+    /// A node that holds a lease pauses until `beyond` after the lease's end: just before it writes another key, or else after any call.
     Pause {
-        only_reads: bool,
+        before_write: bool,
         beyond: Time,
     },
     /// A watch stops before an event, and is reset after `lasts`.
@@ -102,14 +102,14 @@ impl Trap {
 
     pub(super) fn pause(random: &mut Random) -> Self {
         Self::Pause {
-            only_reads: random.below(4) > 0,
+            before_write: random.below(4) > 0,
             beyond: Time::ms(random.between(1_000, 15_000)),
         }
     }
 
     pub(super) fn lag(random: &mut Random) -> Self {
         Self::Lag {
-            only_deletes: random.below(2) == 0,
+            only_deletes: random.below(4) > 0,
             lasts: Time::ms(random.between(1, 5_000)),
         }
     }
@@ -238,13 +238,20 @@ impl Traps {
         }
     }
 
-    /// How long a node pauses after a successful call.
-    pub(super) fn pause(&mut self, now: Time, node: NodeId, is_read: bool) -> Option<Time> {
+    /// How long a node pauses before the write `next`, or with `None` after a successful call.
+    pub(super) fn pause(&mut self, now: Time, node: NodeId, next: Option<&Write>) -> Option<Time> {
         self.leases.retain(|_, it| now < it.until.min(self.end));
+        let is_renewal = |it: &Write| it.ops.iter().all(|op| self.leases.contains_key(&op.key));
+        if next.is_some_and(is_renewal) {
+            return None;
+        }
         let held = self.leases.values().filter(|it| it.holder == node);
         let left = held.map(|it| it.until).max()?.since(now);
         self.trigger(now, |trap| match trap {
-            Trap::Pause { only_reads, beyond } if is_read || !only_reads => Some(left + beyond),
+            Trap::Pause {
+                before_write,
+                beyond,
+            } if before_write == next.is_some() => Some(left + beyond),
             _ => None,
         })
     }

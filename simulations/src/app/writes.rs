@@ -67,6 +67,7 @@ impl Node {
         if waits || self.is_member() || self.is_swapping || self.deadline != DEFAULT_DEADLINE {
             write.request = Some(self.new_request());
         }
+        self.pause_past_lease(Some(&write)).await;
         self.send(write, false).await
     }
 

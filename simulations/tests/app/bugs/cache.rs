@@ -41,13 +41,11 @@ fn simulate(simulation: &Simulation, version: Version) -> Result<(), Failure> {
         let following = cluster.run_on(0, async |node| follow(&node, version, &cache).await);
         let checking = async {
             let writers = cluster.run_on_all(async |node| {
-                for _ in 0..10 {
+                for round in 0..8 {
+                    let key = |round: u32| format!("/items/{}-{round}", node.id());
                     node.sleep_up_to(3 * SECOND).await;
-                    let key = format!("/items/{}", node.random(8));
-                    _ = match node.random(2) {
-                        0 => node.delete(&key).await,
-                        _ => node.put(&key, "").await,
-                    };
+                    _ = node.put(&key(round + 1), "").await;
+                    _ = node.delete(&key(round)).await;
                 }
                 Ok(())
             });
