@@ -212,14 +212,7 @@ impl Compactor {
                 && replica.stats().meta.history_bytes > limit.bytes
                 && let Ok(_one) = replica.compacting.try_lock()
                 && let Err(error) = self
-                    .discard(
-                        shard,
-                        id,
-                        &replica,
-                        &options,
-                        Some(limit.bytes),
-                        &mut |_| {},
-                    )
+                    .discard(shard, id, &replica, &options, Some(limit), &mut |_| {})
                     .await
             {
                 tracing::debug!(database = %id, %error, "cannot discard history");
@@ -269,14 +262,14 @@ impl Compactor {
         Ok(done)
     }
 
-    /// Discards history. Only its last `recent_bytes` are kept for their age. The caller holds the `compacting` lock.
+    /// Discards history. The caller holds the `compacting` lock.
     async fn discard(
         &self,
         shard: &Arc<Shard>,
         id: DatabaseId,
         replica: &Shared,
         options: &CompactOptions,
-        recent_bytes: Option<u64>,
+        limit: Option<HistoryLimit>,
         progress: &mut (impl FnMut(CompactProgress) + Send),
     ) -> Result<Compacted, CompactError> {
         let before = replica.stats().meta;
@@ -285,7 +278,7 @@ impl Compactor {
             shard.engine.sync().await?;
             replica.history().synced = before.revision;
         }
-        let (plan, retention) = self.plan(shard, id, replica, options, recent_bytes).await?;
+        let (plan, retention) = self.plan(shard, id, replica, options, limit).await?;
         let mut done = truncate(shard, id, before.log_floor, &plan, progress).await?;
         if retention.holders > 0 && !options.alone {
             done.unsafe_bytes = before.history_bytes.saturating_sub(plan.safe_bytes);
@@ -310,7 +303,7 @@ impl Compactor {
         id: DatabaseId,
         replica: &Shared,
         options: &CompactOptions,
-        recent_bytes: Option<u64>,
+        limit: Option<HistoryLimit>,
     ) -> Result<(Plan, Retention), ReadError> {
         let limits = self.history.clone();
         let meta = replica.stats().meta;
@@ -321,7 +314,7 @@ impl Compactor {
             ages.older_than(now, options.min_age.unwrap_or(limits.min_age))
         };
         let vv = replica.vv();
-        let ([mut peers, mut replicas], pinned) = match &self.net {
+        let ([peers, mut replicas], pinned) = match &self.net {
             Some(net) => {
                 // A stopped network must not pass for a node without peers.
                 let peers = net.copies_and_replicas(id).await.ok_or(ReadError::Closed)?;
@@ -329,12 +322,23 @@ impl Compactor {
             }
             None => Default::default(),
         };
+        let remaining = match self.net.as_ref().zip(limit) {
+            // A member or an edge replica looks standalone until it has its rules.
+            Some((net, limit)) if !net.gate.is_paused() => net
+                .call(move |it| limit.remaining_peers(it, &id))
+                .await
+                .flatten(),
+            _ => None,
+        };
         let shard = Arc::clone(shard);
         let options = options.clone();
         blocking(move || {
             shard.read(|store| {
                 let retention = Retention::new(&limits, peers.len(), store.stats(&id)?.rows);
-                if let Some(recent) = recent_bytes {
+                let is_alone = options.alone || remaining.is_some();
+                let holders = if is_alone { 0 } else { retention.holders };
+                let mut peers = remaining.unwrap_or(peers);
+                if let Some(limit) = limit {
                     // A peer whose next block is gone needs a snapshot, whatever else is kept.
                     let can_catch_up = |peer: &VersionVector| {
                         vv.beyond(peer).iter().all(|(replica, _)| {
@@ -346,12 +350,12 @@ impl Compactor {
                         })
                     };
                     replicas.retain(can_catch_up);
-                    if peers.iter().filter(|it| can_catch_up(it)).count() >= retention.holders {
+                    if peers.iter().filter(|it| can_catch_up(it)).count() >= holders {
                         peers.retain(can_catch_up);
                     }
                     let mut left = meta.history_bytes;
                     for entry in store.view(&id)?.log(0) {
-                        if left <= recent {
+                        if left <= limit.bytes {
                             break;
                         }
                         let entry = entry?;
@@ -361,7 +365,7 @@ impl Compactor {
                 }
                 let inputs = RetentionInputs {
                     peers: &peers,
-                    holders: if options.alone { 0 } else { retention.holders },
+                    holders,
                     aged,
                     history_bytes: meta.history_bytes,
                     max_bytes: options.max_bytes.unwrap_or(retention.max_bytes),

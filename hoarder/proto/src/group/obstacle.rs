@@ -84,6 +84,7 @@ pub fn obstacle(view: &SubscriptionView<'_>, name: &DatabaseName) -> Option<Obst
                 active.refused_restriction(),
                 compared.flatten(),
                 active.refused_node(),
+                active.stranded_writer(),
             ];
             return all.into_iter().flatten().min_by_key(|it| !it.ends_wait);
         }
@@ -168,6 +169,27 @@ impl ActiveSubscription<'_> {
              {remedy}, so start a writer that has them. If none has, as after a restore, let {reader} subscribe with a write ticket{option}"
         );
         Some(Obstacle::blocking(Reason::WritersMustMeet, message))
+    }
+
+    /// This reader has discarded blocks that an absent writer lacked when it was last connected.
+    fn stranded_writer(&self) -> Option<Obstacle> {
+        let (name, peers) = (self.name, self.view.peers);
+        let roster = (!self.group.is_writer()).then(|| self.group.roster())?;
+        let discarded = self.copy.counted(&peers.floors, &block_rules(roster));
+        let writer = self.group.other_writers().into_iter().find(|writer| {
+            // A writer has its own blocks, even if it left before it acknowledged them.
+            let is_foreign = |(id, _)| self.copy.authors.get(&id) != Some(writer);
+            !peers.sessions.contains_key(writer)
+                && (peers.remembered.get(writer))
+                    .is_some_and(|it| discarded.beyond(it).iter().any(is_foreign))
+        })?;
+        let message = format!(
+            "{} is absent, and may lack values of {name} that this node cannot forward, because it is read-only and no longer has their \
+             history; two writers must meet, so start it while another writer runs. If it is gone for good, run \
+             `kvdb subscribers {name} --remove {writer}` on a writer",
+            self.label(&writer)
+        );
+        Some(Obstacle::warning(Reason::WritersMustMeet, message))
     }
 
     /// This node or a connected reader waits for a writer before it undoes refused blocks.

@@ -9,7 +9,9 @@ use std::time::Duration;
 use crdt::internal::Write;
 use crdt::internal::mirror::Goal;
 use crdt::snapshot::{Purpose, SnapshotHead};
-use crdt::{Block, Change, DatabaseId, Dot, Replica, SnapshotWrite, Source, Store, View as _};
+use crdt::{
+    Block, Change, DatabaseId, Dot, Replica, SnapshotWrite, Source, Store, VersionVector, View as _,
+};
 
 use super::internal::{MirrorTask, Task};
 use super::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
@@ -17,7 +19,7 @@ use super::mirror::MirrorStep;
 use super::oversized::Oversized;
 use super::types::WriteError;
 use crate::replication::access::{LocalRole, Policy};
-use crate::replication::machine::source;
+use crate::replication::machine::{NetMachine, source};
 
 const MIN_RESERVE_BYTES: u64 = 32 << 20;
 const MAX_RESERVE_BYTES: u64 = 1 << 30;
@@ -46,13 +48,31 @@ pub fn replica_advice(policy: &Policy, database: Option<&DatabaseId>) -> Option<
     }
 }
 
-/// A lower limit on history than the options set. It never discards unreplicated blocks.
+/// A lower limit on history than the options set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HistoryLimit {
     /// The newest blocks are kept up to this size.
     pub bytes: u64,
     /// Blocks that a known peer lacks are kept too.
     pub waits_for_peers: bool,
+    /// The disk is within half a reserve of refusing puts.
+    pub is_nearly_full: bool,
+}
+
+impl HistoryLimit {
+    /// A standalone node with a nearly full disk keeps history only for its connected peers, even if no other node has the blocks,
+    /// because its rows have every write. Returns what those peers have, or `None` if the usual rules apply.
+    pub fn remaining_peers<R>(
+        self,
+        net: &NetMachine<R>,
+        database: &DatabaseId,
+    ) -> Option<Vec<VersionVector>> {
+        (self.is_nearly_full && net.access().is_standalone()).then(|| {
+            let mut peers = net.holders(database);
+            peers.retain(|peer, _| net.durable_of(peer, database).is_some());
+            peers.into_values().collect()
+        })
+    }
 }
 
 /// How short of space a disk is.
@@ -192,6 +212,7 @@ impl Space {
                 self.step()
             },
             waits_for_peers: full_for < LAGGING_PEER_GRACE,
+            is_nearly_full: self.free < self.reserve + self.reserve / 2,
         }
     }
 

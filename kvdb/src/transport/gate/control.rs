@@ -88,6 +88,11 @@ impl GateControl {
         self.paused.send_replace(paused);
     }
 
+    /// Whether the node still waits for its first access rules.
+    pub(crate) fn is_paused(&self) -> bool {
+        *self.paused.borrow()
+    }
+
     /// Delays a transport's new connections while the gate is paused. Refusing them would put members into dial backoff.
     pub(in crate::transport) fn pausable<T: Send + 'static>(
         &self,

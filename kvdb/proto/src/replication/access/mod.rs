@@ -124,6 +124,12 @@ impl Policy {
         self.allow.is_none() && self.rules.role == LocalRole::Full
     }
 
+    /// Whether this node is neither a member nor an edge replica.
+    pub(crate) fn is_standalone(&self) -> bool {
+        let rules = &self.rules;
+        rules.role == LocalRole::Full && rules.peers.is_empty() && rules.reserved.is_empty()
+    }
+
     /// Whether this node is a read-only replica.
     #[must_use]
     pub fn is_read_only(&self) -> bool {

@@ -49,6 +49,8 @@ pub struct PeerStates {
     pub sessions: BTreeMap<PeerId, PeerCopy>,
     /// The last acknowledgements of all known peers, which may have lost their disks since.
     pub remembered: BTreeMap<PeerId, VersionVector>,
+    /// The blocks that this node has merged and can no longer send.
+    pub floors: VersionVector,
 }
 
 impl SyncMachine {
@@ -115,6 +117,7 @@ impl SyncMachine {
             offering: offering.map(|(peer, _)| *peer).collect(),
             sessions: sessions.collect(),
             remembered: self.holders(database),
+            floors: (self.locals.get(database).map(|it| it.floors().clone())).unwrap_or_default(),
         }
     }
 }
