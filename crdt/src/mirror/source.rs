@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::entry::{Entry, Span};
+use super::entry::{Entry, Span, sibling_position};
 use super::header::Goal;
 use super::slots::{Mirror, MirrorError, Read, Record};
 use crate::limits::MAX_JOIN_BYTES;
@@ -104,7 +104,38 @@ impl Source {
     }
 }
 
+fn key_at(position: &[u8]) -> Option<Key> {
+    Key::from_stored(position.get(1..)?.split(|it| *it == 0).next()?).ok()
+}
+
 impl<V: View> Mirror<'_, V> {
+    /// Whether a join removes at least as many bytes of keys and values as it adds.
+    pub fn frees_space(&self) -> Read<bool, V> {
+        let size = |position: &[u8], it: &Sibling| position.len() as u64 + u64::from(it.len);
+        let (theirs, mut growth) = (self.blocks()?, 0);
+        for found in self.records(&Span::ROWS) {
+            if let (position, Record::Present(Entry::Sibling(key, sibling, _), _)) = found?
+                && self.needs_value(&key, &sibling)
+            {
+                growth += size(&position, &sibling);
+            }
+        }
+        let mut records = self.records(&Span::ROWS);
+        while growth > 0
+            && let Some(found) = records.next()
+        {
+            if let (position, Record::Hidden) = found? {
+                let key = key_at(&position).ok_or(MirrorError::Corrupt)?;
+                let row = self.view.row(&key)?;
+                // The join keeps a value that the sender has never seen.
+                let mut seen = row.siblings().iter().filter(|it| theirs.covers(&it.dot));
+                let removed = seen.find(|it| sibling_position(&key, &it.dot) == position);
+                growth = growth.saturating_sub(removed.map_or(0, |it| size(&position, it)));
+            }
+        }
+        Ok(growth == 0)
+    }
+
     /// The keys with staged records, unless changing their rows would take more than `max_bytes`.
     pub(crate) fn staged_keys(&self, max_bytes: u64) -> Read<Option<BTreeSet<Key>>, V> {
         let (mut keys, mut bytes) = (BTreeSet::new(), 0);
@@ -119,12 +150,7 @@ impl<V: View> Mirror<'_, V> {
             if bytes > max_bytes {
                 return Ok(None);
             }
-            let key = position
-                .get(1..)
-                .and_then(|it| it.split(|it| *it == 0).next());
-            keys.insert(
-                Key::from_stored(key.unwrap_or_default()).map_err(|_| MirrorError::Corrupt)?,
-            );
+            keys.insert(key_at(&position).ok_or(MirrorError::Corrupt)?);
         }
         Ok(Some(keys))
     }

@@ -141,6 +141,16 @@ impl<S: Store> Engine<S> {
         Ok(())
     }
 
+    /// See [`Mirror::frees_space`].
+    pub(super) fn pass_frees_space(&self, database: &DatabaseId) -> Option<bool> {
+        let mirror = Mirror {
+            view: &self.store.view(database).ok()?,
+            goal: self.passes.get(database)?.goal,
+            merged: &self.open.get(database)?.vv(),
+        };
+        mirror.frees_space().ok()
+    }
+
     fn start_pass(
         &mut self,
         database: DatabaseId,

@@ -28,6 +28,8 @@ struct Transfer {
     keys: u64,
     failures: u32,
     phase: Phase,
+    /// It began on a full disk, and is not known to add more than it removes.
+    may_free_space: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -91,9 +93,20 @@ impl Oversized {
                 keys,
                 failures,
                 phase,
+                may_free_space: false,
             },
         );
         true
+    }
+
+    pub(super) fn may_free_space(&self, database: &DatabaseId) -> bool {
+        self.0.get(database).is_some_and(|it| it.may_free_space)
+    }
+
+    pub(super) fn set_may_free_space(&mut self, database: &DatabaseId, may: bool) {
+        if let Some(last) = self.0.get_mut(database) {
+            last.may_free_space = may;
+        }
     }
 
     /// The snapshot is still being received or applied.
@@ -110,6 +123,7 @@ impl Oversized {
         let Some(last) = self.0.get_mut(&database) else {
             return;
         };
+        last.may_free_space = false;
         match last.phase {
             Phase::Running { is_alone: true, .. } => {
                 last.phase = Phase::TooLarge {

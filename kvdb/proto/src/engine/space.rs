@@ -2,6 +2,9 @@
 //!
 //! New values stop at a reserve. Values that another node has already accepted may use half of it, so that the copies stay equal.
 //! The rest is for what frees space: deletes, drops, compaction and a restart.
+//!
+//! Only a whole pass shows whether a catch-up frees space. A full standalone node therefore stages one down to a quarter of the
+//! reserve, and applies it below half of the reserve only if it removes at least as much as it adds.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -216,6 +219,11 @@ impl Space {
         }
     }
 
+    fn ends_download(self, oversized: &Oversized, database: &DatabaseId) -> bool {
+        self.level == Level::Exhausted
+            && (self.free < self.reserve / 4 || !oversized.may_free_space(database))
+    }
+
     /// Takes the work that the disk has no space for out of a turn.
     pub fn screen<S: Store>(
         self,
@@ -267,16 +275,22 @@ impl Space {
                     }
                 }
                 Task::Mirror(MirrorTask {
+                    database,
                     step: MirrorStep::Finish(_, in_place_bytes),
                     ..
                 }) if self.reserve > 0 => {
                     // One commit goes to the log and then to a table, and cannot be stopped halfway.
                     *in_place_bytes = (self.free / 3).min(*in_place_bytes);
+                    let frees = oversized.may_free_space(database)
+                        && engine.pass_frees_space(database) == Some(true);
+                    oversized.set_may_free_space(database, frees);
                 }
                 _ => {}
             }
             match Download::of(&task) {
-                Some((database, Download::Part)) if is_exhausted && is_limited(&database) => {
+                Some((database, Download::Part))
+                    if self.ends_download(oversized, &database) && is_limited(&database) =>
+                {
                     // What has arrived cannot be applied, and only takes space.
                     let write = SnapshotWrite::Discard;
                     task = Work::Stage { database, write }.into();
@@ -298,14 +312,20 @@ impl Space {
                             .push((index, Reply::Done(Err(error(&database)))));
                         continue;
                     }
+                    let is_pass = matches!(task, Task::Mirror(_));
+                    oversized.set_may_free_space(
+                        &database,
+                        is_full && is_pass && policy.is_standalone(),
+                    );
                 }
                 None => {}
             }
             tasks.push(task);
         }
         // A turn without tasks would copy a piece of the first staged snapshot.
-        if is_exhausted && tasks.is_empty() {
-            screened.abandoned = engine.joins.keys().next().copied().filter(is_limited);
+        if tasks.is_empty() {
+            let first = engine.joins.keys().next().copied().filter(is_limited);
+            screened.abandoned = first.filter(|it| self.ends_download(oversized, it));
             if let Some(database) = screened.abandoned {
                 screened.behind.insert(database);
                 oversized.failed(copy(database), now);

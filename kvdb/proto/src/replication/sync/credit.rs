@@ -85,6 +85,8 @@ pub(super) struct ReceiveWindow {
     /// Backpressure: no credit is returned before this time.
     pub(super) withheld_until: Option<Moment>,
     pub(super) received_at: Option<Moment>,
+    /// When the store first refused blocks, if it has merged none since.
+    pub(super) refused_at: Option<Moment>,
 }
 
 impl ReceiveWindow {

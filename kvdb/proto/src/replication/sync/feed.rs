@@ -306,8 +306,9 @@ impl SyncMachine {
             // Keep the stream for the other databases, and slow down the peer's retries.
             self.delay_credit(id, MAX_CREDIT_DELAY);
             self.mark_unsynced(id);
-            return;
+            return self.blocks_refused(id);
         };
+        session.receiver.refused_at.take_if(|_| delivery.merged > 0);
         let (peer, database) = (session.peer, session.database);
         let deferred = std::mem::take(&mut session.receiver.deferred_blocks);
         // A selective node gets a block's dependencies from other peers, so some blocks arrive early through no fault of the sender.

@@ -3,6 +3,8 @@
 //! **The rule.** A sender withholds its blocks and offers rows if the peer lacks all of a long history, or if the link was
 //! cut twice during the same large block. The peer declines if it may not take rows from that sender, or if that has failed.
 //! A node whose own rows would be refused gets the blocks if it may have to relay them.
+//!
+//! A standalone node also fetches rows if its store keeps refusing blocks: on a full disk, deletes wait behind the refused puts.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +13,9 @@ use crdt::{DatabaseId, Dot};
 use super::super::session::Session;
 use super::{Action, CatchUpFrame, SessionId, SyncMachine};
 use crate::PeerId;
-use crate::edge::scope::own_scope;
+use crate::edge::scope::{may_replace, own_scope};
 use crate::replication::access::LocalRole;
-use crate::replication::limits::{BLOCKS_FRAME_BYTES, MAX_REMEMBERED_PEERS};
+use crate::replication::limits::{BLOCKS_FRAME_BYTES, MAX_REMEMBERED_PEERS, SNAPSHOT_PATIENCE};
 use crate::replication::sync::edge::wants_all;
 
 /// One cut is more likely a restart than a link that cannot carry the block.
@@ -116,6 +118,19 @@ impl SyncMachine {
             self.below_floor(id);
         } else {
             self.decline(id);
+        }
+    }
+
+    /// Runs when the store has refused a session's blocks. A burst of writes can fill a disk for a moment, so the first refusal
+    /// changes nothing.
+    pub(in super::super) fn blocks_refused(&mut self, id: SessionId) {
+        if let Some(session) = self.sessions.get_mut(&id)
+            && *session.receiver.refused_at.get_or_insert(self.now) + SNAPSHOT_PATIENCE <= self.now
+            && session.fetches_rows
+            && self.access.is_standalone()
+            && may_replace(&self.access, &session.peer, &session.database)
+        {
+            self.below_floor(id);
         }
     }
 
