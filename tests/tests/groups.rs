@@ -605,21 +605,6 @@ fn reader_confirms_no_write_and_merges_no_values_even_offline() {
 }
 
 #[test]
-fn new_reader_relays_a_long_history_to_a_writer_that_was_away() {
-    let [mut a, b, mut c] = peers(["a", "b", "c"]);
-    form(&[&a, &c]);
-    c.stop();
-    let value = "x".repeat(40_000);
-    for key in 1..=3 {
-        ok(&a, &format!("put /{key} {value}"));
-    }
-    subscribe(&b, &ok(&a, "share notes --read-only"));
-    a.kill();
-    start(&mut c);
-    wait_keys(&[&b, &c], "1 2 3");
-}
-
-#[test]
 fn wait_fails_while_only_a_reader_has_values_that_it_cannot_relay() {
     let [mut a, b, mut c] = peers(["a", "b", "c"]);
     form(&[&a, &c]);
@@ -638,14 +623,15 @@ fn wait_fails_while_only_a_reader_has_values_that_it_cannot_relay() {
 }
 
 #[test]
-fn new_reader_gets_rows_if_the_absent_subscriber_lacks_nothing() {
-    let [a, b, mut c] = peers(["a", "b", "c"]);
+fn new_reader_gets_no_history_from_a_writer_or_a_reader_while_a_subscriber_is_absent() {
+    let [a, b, mut c, reader] = peers(["a", "b", "c", "reader"]);
     form(&[&a, &c]);
-    for _ in 0..3 {
+    subscribe(&reader, &ok(&a, "share notes --read-only"));
+    c.stop();
+    for _ in 0..20 {
         ok(&a, &format!("put /k {}", "x".repeat(40_000)));
     }
-    wait_synced(&[&a, &c]);
-    c.stop();
+    wait_synced(&[&a, &reader]);
     subscribe(&b, &ok(&a, "share notes --read-only"));
     assert_eq!(keys(&b), "k");
     assert_eq!(b.json(NOTES).unwrap()["history_bytes"], 0);

@@ -2,7 +2,7 @@
 //!
 //! **The rule.** A sender withholds its blocks and offers rows if the peer lacks all of a long history, or if the link was
 //! cut twice during the same large block. The peer declines if it may not take rows from that sender, or if that has failed.
-//! A node whose own rows would be refused gets the blocks if it may have to relay them.
+//! A subscriber declines a reader's offer only once it has what the connected writers have.
 //!
 //! A standalone node also fetches rows if its store keeps refusing blocks: on a full disk, deletes wait behind the refused puts.
 
@@ -61,9 +61,9 @@ impl SyncMachine {
         // A fleet wants a replica's signed blocks, and its watchers every change.
         let is_upload =
             self.access.rules.role != LocalRole::Full && self.access.counts_as_copy(&session.peer);
-        let is_relay = self.is_relaying_reader(session);
-        let (history, cut) = (self.catch_up.newcomer_bytes, cut.filter(|_| !is_relay));
-        let history = history.filter(|_| !is_upload && !is_relay);
+        // Nobody takes a reader's rows, so one that may have to relay the block gets it in pieces.
+        let cut = cut.filter(|_| !self.is_relaying_reader(session));
+        let history = self.catch_up.newcomer_bytes.filter(|_| !is_upload);
         if let Some(session) = self.sessions.get_mut(&id)
             && let Some(local) = self.locals.get(&session.database)
             && let Some(dot) = session.sender.withhold(local, history, cut)
@@ -93,7 +93,26 @@ impl SyncMachine {
         })
     }
 
+    /// Whether the peer only reads a shared database, and a writer's rows may make its history needless.
+    fn prefers_writer(&self, Session { peer, database, .. }: &Session) -> bool {
+        let is_writer = |peer| may_replace(&self.access, peer, database);
+        let ids = self.ranked_sessions(database).into_iter();
+        let mut sessions = ids.filter_map(|id| self.sessions.get(&id));
+        self.access.rules.groups.is_shared(database)
+            && !is_writer(peer)
+            && !self.catch_up.declining.contains(database)
+            && sessions.any(|it| is_writer(&it.peer) && !it.is_synced())
+    }
+
     pub(super) fn rows_offered(&mut self, id: SessionId, dot: Dot) {
+        if self
+            .sessions
+            .get(&id)
+            .is_some_and(|it| self.prefers_writer(it))
+        {
+            // Each round repeats the offer.
+            return;
+        }
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };
