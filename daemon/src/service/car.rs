@@ -101,7 +101,7 @@ pub(crate) async fn import(
         length += chunk.len() as u64;
         if length > free / IMPORT_COPIES {
             let detail = format!(
-                "an import needs {IMPORT_COPIES} times the size of its file, and the data directory has {free} bytes free"
+                "an import needs {IMPORT_COPIES} times the size of its file, and the data directory has {free} bytes free; free or add disk space"
             );
             return Err(Problem::new(Code::DiskFull, detail));
         }

@@ -248,7 +248,8 @@ impl Node {
         let health = HealthTask::new(shards.clone(), net.clone(), health, clocks.clone());
         let (monitor, health) = health.await;
         let compactor = Compactor::start(Arc::clone(&shards), net.clone(), history);
-        let space = crate::maintenance::space::run(Arc::clone(&shards), Arc::clone(&compactor));
+        let space =
+            crate::maintenance::space::run(shards.clone(), compactor.clone(), clocks.clone());
         let upkeep = crate::task::spawn(async {
             let (upkeep, monitor) = (upkeep.run(), monitor.run());
             let disks = async { tokio::join!(heal, removal, space, moves) };

@@ -32,6 +32,8 @@ pub(crate) struct Gauge {
     changes: AtomicU64,
     /// Notified whenever a step has been written to a disk that is short of space.
     pub(crate) filling: Notify,
+    /// Why dead values keep their space, as clauses to append to a message. Current only while the disk is short of space.
+    pub(crate) retained: Mutex<String>,
 }
 
 #[derive(Default)]
@@ -143,6 +145,7 @@ impl Gauge {
             let mut oversized = self.oversized.lock().clone();
             screened = space.screen(tasks, engine, &policy, (&mut oversized, self.uptime()));
             *self.oversized.lock() = oversized;
+            screened.explain(&self.retained.lock());
             if let Some(database) = screened.abandoned {
                 tracing::warn!(%database, "no space to apply a snapshot; will retry");
             }

@@ -6,13 +6,14 @@
 //! Compaction runs at each interval, and as soon as local writes add another `history.max_mib`. Closing waits up to 3 s for an
 //! overdue one, so short-lived programs compact too.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use crdt::{DatabaseId, Dot, Store as _, VersionVector, View as _};
+use crdt::{DatabaseId, Dot, Store as _, VersionVector, View as _, WallTime};
 use kvdb_proto::engine::growth::{Pressure, Retention};
 use kvdb_proto::engine::history::{HistoryOptions, Plan, RetentionInputs, plan_with_replicas};
-use kvdb_proto::engine::internal::HistoryLimit;
+use kvdb_proto::engine::internal::{HistoryLimit, compaction_advice, expired_values_advice};
 use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::error::ReadError;
 use kvdb_proto::internal::is_in_site;
@@ -218,6 +219,36 @@ impl Compactor {
                 tracing::debug!(database = %id, %error, "cannot discard history");
             }
         }
+    }
+
+    /// Finds out why a disk keeps dead values, for its errors and conditions.
+    pub(crate) async fn explain(&self, shard: &Arc<Shard>, now: WallTime) {
+        let (gauge, reader) = (shard.engine.gauge(), Arc::clone(shard));
+        let expired = async {
+            let net = self.net.as_ref()?;
+            let databases = shard.engine.open_databases().into_iter();
+            let advised: BTreeMap<_, _> = net
+                .call(|it| {
+                    databases
+                        .filter_map(|id| Some((id, expired_values_advice(it, id)?)))
+                        .collect()
+                })
+                .await?;
+            let has_expired = move |id: &DatabaseId| {
+                let found = reader.read(|store| Ok(store.view(id)?.expired(now).next().is_some()));
+                found.unwrap_or_default()
+            };
+            let find = move || {
+                Ok(advised
+                    .into_iter()
+                    .find_map(|(id, text)| has_expired(&id).then_some(text)))
+            };
+            blocking(find).await.ok()?
+        };
+        let manual = (self.history.interval.is_none())
+            .then(|| compaction_advice(&gauge.policy().unwrap_or_default()));
+        let clauses = [Some(String::new()), expired.await, manual];
+        *gauge.retained.lock() = clauses.into_iter().flatten().collect::<Vec<_>>().join("; ");
     }
 
     /// Compacts one open database.

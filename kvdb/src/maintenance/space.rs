@@ -9,6 +9,7 @@ use kvdb_proto::engine::internal::Level;
 use tokio::time::sleep;
 
 use super::blocking;
+use super::clocks::Clocks;
 use super::compaction::Compactor;
 use crate::shards::{Shard, Shards};
 use crate::store::RocksStore;
@@ -19,8 +20,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const LOW_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs until it is aborted.
-pub(crate) async fn run(shards: Arc<Shards>, compactor: Arc<Compactor>) {
-    let watch = |shard| futures::future::join(measure(shard), relieve(shard, &compactor));
+pub(crate) async fn run(shards: Arc<Shards>, compactor: Arc<Compactor>, clocks: Arc<Clocks>) {
+    let watch = |shard| futures::future::join(measure(shard), relieve(shard, &compactor, &clocks));
     let watch_all = async {
         let mut watched = FuturesUnordered::new();
         loop {
@@ -51,7 +52,7 @@ async fn measure(shard: &Arc<Shard>) {
     }
 }
 
-async fn relieve(shard: &Arc<Shard>, compactor: &Compactor) {
+async fn relieve(shard: &Arc<Shard>, compactor: &Compactor, clocks: &Clocks) {
     let gauge = shard.engine.gauge();
     let (mut last_pass, mut last_accepting) = (clock::now(), clock::now());
     loop {
@@ -71,6 +72,7 @@ async fn relieve(shard: &Arc<Shard>, compactor: &Compactor) {
         if !is_due || shard.engine.poison().is_some() {
             continue;
         }
+        compactor.explain(shard, clocks.own.now()).await;
         compactor
             .shed(shard, space.history_limit(last_accepting.elapsed()))
             .await;

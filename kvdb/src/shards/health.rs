@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use crdt::{DatabaseId, DatabaseName};
 use kvdb_proto::engine::growth::Pressure;
 use kvdb_proto::engine::history::HistoryOptions;
-use kvdb_proto::engine::internal::{Level, replica_advice};
+use kvdb_proto::engine::internal::{Level, advice};
 use kvdb_proto::health::{Findings, Reason, Sample, Subject};
 use kvdb_proto::histogram::Histogram;
 use kvdb_proto::limits::{DISK_STALL_TIMEOUT, HEAL_PROBE_BYTES, MAX_OPEN_DATABASES};
@@ -62,8 +62,8 @@ impl Shards {
                 continue;
             }
             let policy = shard.engine.gauge().policy().unwrap_or_default();
-            let advice = replica_advice(&policy, None)
-                .unwrap_or("delete keys, drop a database or add space");
+            let advice = advice(&policy, None, space.level).to_owned()
+                + &shard.engine.gauge().retained.lock();
             let (needed, least) = (
                 space.needed().div_ceil(1 << 20),
                 self.warn_below.load(Relaxed),
@@ -82,7 +82,7 @@ impl Shards {
                 report(
                     Reason::DiskFull,
                     format!(
-                        "database {name} needs twice its size, including its history, to catch up by snapshot; {advice}"
+                        "database {name} has too little space to catch up by snapshot, which takes three times the missing values and can take a second copy; {advice}"
                     ),
                 );
             } else if space.level >= Level::Full {

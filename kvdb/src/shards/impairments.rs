@@ -75,7 +75,10 @@ impl Shard {
             add(
                 Impact::Full,
                 everything(),
-                format!("{free} MiB free, and puts need {needed}"),
+                format!(
+                    "{free} MiB free, and puts need {needed}{}",
+                    self.engine.gauge().retained.lock()
+                ),
             );
             let behind = self.engine.gauge().behind().into_iter().filter(is_stored);
             add(

@@ -3,14 +3,13 @@
 use crdt::internal::{Write, WriteOp};
 use crdt::{DatabaseId, Dot, Durability, Store};
 
+pub use super::advice::{advice, compaction_advice, expired_values_advice};
 use super::events::EventBuffer;
 use super::machine::{Engine, Few, TurnOutcome, Work};
 pub use super::mirror::{MirrorStep, MirrorTask, Received, Taken};
 pub use super::oversized::Oversized;
 use super::queue::{self, WorkQueue};
-pub use super::space::{
-    HistoryLimit, Level, MAX_STEP_BYTES, Screened, Space, is_retry, replica_advice,
-};
+pub use super::space::{HistoryLimit, Level, MAX_STEP_BYTES, Screened, Space, is_retry};
 use crate::format::watermark::Watermark;
 
 /// [`Work`], with writes in the form that has every kind of op.

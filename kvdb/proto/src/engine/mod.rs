@@ -1,5 +1,6 @@
 //! The engine's state machine: the single serialized path for every change to a database.
 
+mod advice;
 pub mod events;
 pub mod growth;
 pub mod history;

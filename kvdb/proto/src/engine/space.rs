@@ -16,12 +16,13 @@ use crdt::{
     Block, Change, DatabaseId, Dot, Replica, SnapshotWrite, Source, Store, VersionVector, View as _,
 };
 
+use super::advice::advice;
 use super::internal::{MirrorTask, Task};
 use super::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
 use super::mirror::MirrorStep;
 use super::oversized::Oversized;
 use super::types::WriteError;
-use crate::replication::access::{LocalRole, Policy};
+use crate::replication::access::Policy;
 use crate::replication::machine::{NetMachine, source};
 
 const MIN_RESERVE_BYTES: u64 = 32 << 20;
@@ -34,22 +35,6 @@ pub const MAX_STEP_BYTES: u64 = MAX_RESERVE_BYTES / STEPS_PER_RESERVE;
 const MIN_HISTORY_BYTES: u64 = 64 << 10;
 /// A peer that loses its history needs space for a snapshot, which a disk of the same size lacks.
 const LAGGING_PEER_GRACE: Duration = Duration::from_secs(30);
-
-const ADVICE: &str = "delete keys, drop a database or add disk space (a deleted value keeps its space while it waits for replication, unless it is purged)";
-
-/// What frees space on an edge replica, under its grant for one database or under any. `None` on other nodes.
-pub fn replica_advice(policy: &Policy, database: Option<&DatabaseId>) -> Option<&'static str> {
-    let may_delete = |id| (policy.rules.edge.own.get(id)).is_none_or(|it| !it.prefixes.is_empty());
-    match policy.rules.role {
-        LocalRole::Full => None,
-        LocalRole::Replica if database.is_some_and(may_delete) => {
-            Some("delete keys within this replica's grant or let values expire, or add disk space")
-        }
-        _ => Some(
-            "let values expire, remove keys on a member while this replica is connected, or add disk space (expired values go sooner once you reconnect or remove absent replicas)",
-        ),
-    }
-}
 
 /// A lower limit on history than the options set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -238,7 +223,8 @@ impl Space {
         let error = |database: &DatabaseId| WriteError::DiskFull {
             free: self.free,
             needed: self.needed_with(set_aside(engine)),
-            advice: replica_advice(policy, Some(database)).unwrap_or(ADVICE),
+            advice: advice(policy, Some(database), self.level),
+            retained: String::new(),
         };
         // A drop is a put in the fleet's registry.
         let is_limited = |database: &DatabaseId| !policy.rules.reserved.contains(database);
@@ -432,6 +418,15 @@ pub struct Screened {
 }
 
 impl Screened {
+    /// Tells the refused writers which dead values the disk retains.
+    pub fn explain(&mut self, text: &str) {
+        for (_, reply) in &mut self.removed {
+            if let Reply::Written(Err(WriteError::DiskFull { retained, .. })) = reply {
+                text.clone_into(retained);
+            }
+        }
+    }
+
     /// Runs the turn on the remaining tasks. The outcome has a reply for each original task.
     pub fn turn<S: Store>(
         self,

@@ -26,8 +26,8 @@ pub enum WriteError {
     },
     /// Nothing was written: unreplicated history, which cannot be compacted, has reached its limit.
     #[error(
-        "{bytes} bytes of history are on no other node, the limit is {limit}; nothing was written. Start the database's peers, \
-         or forget those that will not return (`kvdb known-peers DATABASE --forget PEER`, `Database::forget_peer`)"
+        "{bytes} bytes of history are on no other node, the limit is {limit}; nothing was written. Connect the database's peers, \
+         or raise history.hard_mib. Except on an edge replica, you can also forget the peers that will not return (`kvdb known-peers DATABASE --forget PEER`, `Database::forget_peer`)"
     )]
     HistoryFull {
         /// Bytes of blocks that too few other nodes have.
@@ -78,7 +78,7 @@ pub enum WriteError {
     TimeUnknown,
     /// Nothing was written: the remaining disk space is reserved for deletes, drops and compaction. Puts resume by themselves.
     #[error(
-        "no space for new values: {} MiB free, and puts need {}; nothing was written; {advice}",
+        "no space for new values: {} MiB free, and puts need {}; nothing was written; {advice}{retained}",
         free >> 20,
         needed.div_ceil(1 << 20)
     )]
@@ -90,6 +90,9 @@ pub enum WriteError {
         needed: u64,
         /// What frees space on this node.
         advice: &'static str,
+        /// The end of the message, which says why dead values keep their space. No part of the API.
+        #[doc(hidden)]
+        retained: String,
     },
     /// Nothing was written: the write is outside this edge replica's grant.
     #[error(

@@ -169,7 +169,9 @@ impl Diagnosis<'_> {
         let full = self.impairments(holders, database, Impact::Full);
         let parts: Vec<_> = full.chain(self.missing_holders(database)).collect();
         let is_away = |peer| cx.membership.is_member(peer) && !cx.is_reachable(peer);
-        let start = if registry.claims(database).keys().any(is_away) {
+        let start = if Obstacles(self.0).lacks_write_quorum(database) {
+            "start the unreachable holders, and then "
+        } else if registry.claims(database).keys().any(is_away) {
             "start the unreachable holders, or "
         } else {
             ""

@@ -73,6 +73,11 @@ impl Obstacles<'_> {
         shortage(impacts, needed, limit).or_else(|| self.blocking_write_back(database, operation))
     }
 
+    /// Whether too few holders respond for any write.
+    pub(crate) fn lacks_write_quorum(&self, database: &DatabaseId) -> bool {
+        self.holders(database).count() < self.required(database, None)
+    }
+
     /// The impact that keeps a delete from reaching the write quorum.
     pub(crate) fn blocking_deletes(&self, database: &DatabaseId) -> Option<Impact> {
         let impacts = self

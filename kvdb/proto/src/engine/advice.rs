@@ -1,0 +1,84 @@
+//! Says what frees space on a full disk, which depends on the node's role and on what it must keep.
+
+use std::collections::BTreeSet;
+
+use crdt::DatabaseId;
+
+use super::space::Level;
+use crate::PeerId;
+use crate::expiry::internal::writable_replicas;
+use crate::replication::access::{LocalRole, Policy};
+use crate::replication::machine::NetMachine;
+
+/// The remedies that this node permits, under an edge replica's grant for one database or under any.
+pub fn advice(policy: &Policy, database: Option<&DatabaseId>, level: Level) -> &'static str {
+    let (groups, grants) = (&policy.rules.groups, &policy.rules.edge.own);
+    let may_delete = |id| grants.get(id).is_none_or(|it| !it.prefixes.is_empty());
+    // The fleet's deletes wait behind the puts that this node has refused.
+    let is_behind = level == Level::Exhausted && !policy.is_standalone();
+    match policy.rules.role {
+        LocalRole::Full if is_behind => "drop a database or add disk space",
+        LocalRole::Full if !groups.read_only.is_empty() => {
+            "delete keys (on a connected writer, where this node only reads), unsubscribe from a database or add disk space"
+        }
+        LocalRole::Full if groups.shared.keys().any(|it| groups.is_subscribed(it)) => {
+            "delete keys or add disk space"
+        }
+        LocalRole::Full => "delete keys, drop a database or add disk space",
+        LocalRole::Replica if database.is_some_and(may_delete) => {
+            "delete keys within this replica's grant or add disk space (expired values can stay until you reconnect or remove absent replicas)"
+        }
+        _ if is_behind => "add disk space",
+        _ => {
+            "delete keys on a member while this replica is connected, or add disk space (expired values can stay until you reconnect or remove absent replicas)"
+        }
+    }
+}
+
+/// Names an absent node for which a database's expired values stay, and the command that gives it up. The text leaves out the
+/// database, because the clients of other databases see it too.
+pub fn expired_values_advice<R>(net: &NetMachine<R>, database: DatabaseId) -> Option<String> {
+    let (policy, groups) = (net.access(), &net.access().rules.groups);
+    let (mut absent, command): (BTreeSet<PeerId>, _) = if groups.is_shared(&database) {
+        let all = groups.subscribers(&database).copied();
+        (
+            all.collect(),
+            "run `kvdb subscribers DATABASE --remove PEER` on a writer",
+        )
+    } else if policy.is_standalone() {
+        let all = net.holders(&database).into_keys();
+        (
+            all.collect(),
+            "run `kvdb known-peers DATABASE --forget PEER` on every peer",
+        )
+    } else if policy.rules.role == LocalRole::Full {
+        let all = writable_replicas(net, database).into_iter();
+        (
+            all.map(|(peer, _)| peer).collect(),
+            "run `kvdb replicas remove PEER`",
+        )
+    } else {
+        return None;
+    };
+    absent.retain(|it| net.durable_of(it, &database).is_none());
+    let first = absent.pop_first()?;
+    let others = match absent.len() {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    Some(format!(
+        "expired values stay for the absent peer {first}{others}; reconnect it or, if it is gone for good, {command}"
+    ))
+}
+
+/// For a node that discards no history by itself.
+pub fn compaction_advice(policy: &Policy) -> String {
+    let alone = if policy.is_standalone() {
+        " --alone"
+    } else {
+        ""
+    };
+    format!(
+        "automatic compaction is off, so deleted values stay until `kvdb compact --max-bytes 0{alone}`"
+    )
+}
