@@ -1,6 +1,6 @@
 //! Drives a node's engine: its inbox, the duration of turns and syncs, and its replies.
 
-use kvdb_proto::engine::internal::{self, Screened, Task};
+use kvdb_proto::engine::internal::{self, Task};
 use kvdb_proto::engine::machine::{Engine, Entries, Reply, TurnEnv, TurnOutcome, Work};
 use kvdb_proto::engine::queue::inbox_cost;
 use kvdb_proto::engine::types::{SnapshotOutcome, WriteError};
@@ -147,7 +147,8 @@ impl World {
         }
     }
 
-    pub(crate) fn turn(&mut self, id: NodeId, tasks: Vec<Task>, senders: Vec<(usize, Sender)>) {
+    pub(crate) fn turn(&mut self, id: NodeId, mut tasks: Vec<Task>, senders: Vec<(usize, Sender)>) {
+        let screened = self.screen(id, &mut tasks).unwrap_or_default();
         let (now, incarnation) = (self.now, self.incarnation(id));
         let is_holder = self.fleet.is_enabled() && !self.is_edge(id);
         let Some(node) = self.nodes.get_mut(id) else {
@@ -171,7 +172,7 @@ impl World {
         if !is_holder {
             kvdb_proto::internal::follow_edge_rules(&mut process.engine, process.machine.access());
         }
-        let outcome = Screened::default().turn(&mut process.engine, tasks, &mut env);
+        let outcome = screened.turn(&mut process.engine, tasks, &mut env);
         process.random = random;
         process.busy = false;
         let disk = process.engine.store();
@@ -194,6 +195,7 @@ impl World {
         for (_, joined) in &outcome.snapshots {
             *self.counters.entry(snapshot_mark(joined)).or_default() += 1;
         }
+        self.observe_joins(id, &outcome);
         let owes = outcome.owes_sync;
         for ((cost, sender), reply) in senders.into_iter().zip(outcome.replies) {
             if let Some(process) = self.process_mut(id) {

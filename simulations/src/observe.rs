@@ -64,7 +64,7 @@ pub enum Watched<'a> {
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Observation<'a> {
-    /// A node plans a compaction while it knows no peer of the database.
+    /// A node plans a compaction while it knows no peer of the database, or is standalone and nearly full.
     CompactsAlone {
         /// The node.
         node: NodeId,

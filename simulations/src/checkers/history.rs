@@ -1,4 +1,5 @@
-//! A node compacts a block only once enough other nodes have acknowledged it as durable, or while it knows no peers.
+//! A node compacts a block only once enough other nodes have acknowledged it as durable, while it knows no peers, or while it is
+//! standalone and nearly full.
 //!
 //! The `acks` checker verifies that honest acknowledgements are true. A node cannot detect a forged one, nor a disk that is
 //! lost afterwards, so those count too, but only for the blocks that they name.
@@ -15,7 +16,7 @@ pub(super) struct History {
     holders: usize,
     /// The highest seq of each writer that each node has acknowledged.
     acked: BTreeMap<(DatabaseId, ReplicaId), BTreeMap<NodeId, u64>>,
-    /// The blocks that each node had when it last compacted without known peers.
+    /// The blocks that each node had when it last compacted under one of those exceptions.
     alone: BTreeMap<(NodeId, DatabaseId), BTreeSet<Dot>>,
     dropped: u64,
 }

@@ -9,6 +9,7 @@ mod operations;
 mod rights;
 #[cfg(test)]
 mod tests;
+mod space;
 mod tickets;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,6 +53,8 @@ struct Subscriber {
     departure: Option<Departure>,
     /// The database's disk is gone, and the user has not yet abandoned it.
     lacks_disk: bool,
+    /// `None` while the disk has no limit.
+    gauge: Option<space::Gauge>,
     /// The node has not started since a restore.
     is_restored: bool,
     backups: Vec<disks::RecordBackup>,

@@ -40,6 +40,8 @@ pub(crate) enum Operation {
     Misbehave,
     /// Gives up a lost disk, so that the node starts with an empty copy.
     AbandonDisk,
+    /// Another program takes or frees disk space.
+    ChangeSpace,
 }
 
 impl Operation {
@@ -61,6 +63,7 @@ impl Operation {
             "make-read-only" => Self::Restrict(Right::Read),
             "misbehave" => Self::Misbehave,
             "abandon-disk" => Self::AbandonDisk,
+            "change-space" => Self::ChangeSpace,
             _ => return None,
         };
         Some((operation, time(interval)?))
@@ -86,9 +89,10 @@ impl World {
         }
     }
 
-    /// Ends pauses and misbehaviour, and abandons a lost disk.
+    /// Ends pauses and misbehaviour, frees space, and abandons a lost disk.
     fn tidy_group(&mut self, id: NodeId) {
         let node = self.groups.node(id);
+        node.gauge = None;
         if std::mem::take(&mut node.is_paused) | std::mem::take(&mut node.is_rogue) {
             self.apply_rules(id);
         }
@@ -206,6 +210,7 @@ impl World {
                 self.open_shared(id);
                 "group_disk_abandoned"
             }
+            Operation::ChangeSpace => self.change_free_space(id)?,
             Operation::Misbehave => {
                 self.groups.node(id).is_rogue ^= true;
                 self.apply_rules(id);

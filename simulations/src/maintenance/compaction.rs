@@ -61,6 +61,7 @@ impl World {
     fn droppable(&mut self, id: NodeId, database: DatabaseId, max_bytes: u64) -> Option<u64> {
         let (now, history) = (self.now, &self.scenario.history);
         let (min_age, holders) = (Time::ms(history.min_age_ms).duration(), history.holders);
+        let limit = self.history_limit(id);
         let process = self.nodes.get_mut(id)?.process_mut()?;
         let uptime = process.uptime(now).duration();
         let meta = *process.engine.replica(&database)?.meta();
@@ -73,9 +74,11 @@ impl World {
             holders,
             ..HistoryOptions::default()
         };
+        let remaining = limit.and_then(|it| it.remaining_peers(&process.machine, &database));
+        let usual = Retention::new(&options, peers.len(), 0).holders;
         let known = RetentionInputs {
-            peers: &peers,
-            holders: Retention::new(&options, peers.len(), 0).holders,
+            peers: remaining.as_ref().unwrap_or(&peers),
+            holders: if remaining.is_some() { 0 } else { usual },
             aged,
             history_bytes: meta.history_bytes,
             max_bytes,
@@ -83,8 +86,12 @@ impl World {
         };
         let view = process.engine.store().contents().view(&database).ok()?;
         let plan = plan_with_replicas(view.log(0), &known, &replicas).ok()?;
-        if peers.is_empty() && plan.blocks > 0 {
-            self.count("compacted_alone");
+        if (peers.is_empty() || remaining.is_some()) && plan.blocks > 0 {
+            self.count(if known.peers.len() < peers.len() {
+                "absent_history_dropped"
+            } else {
+                "compacted_alone"
+            });
             self.observe(&Observation::CompactsAlone { node: id, database });
         }
         (plan.blocks > 0).then_some(plan.through)
