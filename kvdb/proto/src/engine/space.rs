@@ -204,6 +204,15 @@ impl Space {
         }
     }
 
+    fn refusal<S: Store>(self, engine: &Engine<S>, policy: &Policy, id: &DatabaseId) -> WriteError {
+        WriteError::DiskFull {
+            free: self.free,
+            needed: self.needed_with(set_aside(engine)),
+            advice: advice(policy, Some(id), self.level),
+            retained: String::new(),
+        }
+    }
+
     fn ends_download(self, oversized: &Oversized, database: &DatabaseId) -> bool {
         self.level == Level::Exhausted
             && (self.free < self.reserve / 4 || !oversized.may_free_space(database))
@@ -220,12 +229,7 @@ impl Space {
         let (mut screened, mut admitted) = (Screened::default(), BTreeSet::new());
         let is_full = self.level >= Level::Full;
         let copy = |id: DatabaseId| (id, engine.replica(&id).map_or(0, |it| it.meta().revision));
-        let error = |database: &DatabaseId| WriteError::DiskFull {
-            free: self.free,
-            needed: self.needed_with(set_aside(engine)),
-            advice: advice(policy, Some(database), self.level),
-            retained: String::new(),
-        };
+        let error = |database: &DatabaseId| self.refusal(engine, policy, database);
         // A drop is a put in the fleet's registry.
         let is_limited = |database: &DatabaseId| !policy.rules.reserved.contains(database);
         let is_exhausted = self.level == Level::Exhausted;
