@@ -1,5 +1,6 @@
 //! Standalone peers that share databases by tickets, on real processes and in the library.
 
+mod full_disk;
 mod last_copy;
 mod removals;
 mod tickets;
