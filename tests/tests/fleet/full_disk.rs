@@ -313,3 +313,24 @@ fn low_disk_keeps_no_history_for_a_peer_that_needs_a_snapshot() {
             < 5 << 20
     });
 }
+
+#[test]
+#[ignore = "needs root to mount a file system"]
+fn full_member_keeps_the_history_that_no_other_holder_has() {
+    let (mut fleet, _mounts) = start(&[64, 256, 256]);
+    fleet[0].confirm("/all", "v", "?durability=require(3)");
+    fleet.nodes[1..].iter_mut().for_each(Node::kill);
+    for _ in 0..12 {
+        fleet[0].confirm("/k", noise(), "?durability=local");
+    }
+    std::fs::write(fleet[0].path("data/other"), vec![1; 32 << 20]).unwrap();
+    fleet[0].wait_condition("disk_full");
+    // A standalone peer would discard it within a second.
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    wait_for("advice that needs a quorum first", || {
+        let text = fleet[0].put("/k", noise(), "?durability=local")?.text();
+        text.contains("holders, and then delete keys").then_some(())
+    });
+    let kept = fleet[0].status()["databases"][0]["history_bytes"].as_u64();
+    assert!(kept >= Some(12 * VALUE_BYTES as u64), "{kept:?}");
+}
