@@ -63,6 +63,8 @@ use presence::{Presence, direct_listeners, offer_quic};
 pub(super) const FAMILY: &str = "kvdb/1";
 /// Gossipsub passes over all topics and peers at this interval.
 const MESH_UPKEEP: Duration = Duration::from_secs(5);
+/// The same on a standalone node, which may run on a battery. It publishes to all its peers, whatever the state of the mesh.
+const STANDALONE_MESH_UPKEEP: Duration = Duration::from_secs(15);
 /// How long message ids are kept for deduplication.
 const DUPLICATE_CACHE: Duration = Duration::from_secs(120);
 // An honest node is never above the limit of its peers.
@@ -220,7 +222,7 @@ impl Network {
         );
         let behaviour = Behaviour {
             limits,
-            gossipsub: Throttled::new(gossipsub().map_err(setup)?),
+            gossipsub: Throttled::new(gossipsub(discovery.is_standalone).map_err(setup)?),
             identify: Identity::new(about_us),
             routing: discovery.enabled.then(|| Routing::new(peer)).into(),
             relay: relays.then(|| relay::Behaviour::new(peer, service)).into(),
@@ -607,8 +609,20 @@ impl Network {
     }
 }
 
-fn gossipsub() -> Result<gossipsub::Behaviour<gossipsub::IdentityTransform, Filter>, String> {
-    let config = gossipsub::ConfigBuilder::default()
+fn gossipsub(
+    is_standalone: bool,
+) -> Result<gossipsub::Behaviour<gossipsub::IdentityTransform, Filter>, String> {
+    let mut builder = gossipsub::ConfigBuilder::default();
+    if is_standalone {
+        // The message cache counts in heartbeats.
+        builder
+            .heartbeat_interval(STANDALONE_MESH_UPKEEP)
+            .history_length(2)
+            .history_gossip(1);
+    } else {
+        builder.heartbeat_interval(MESH_UPKEEP);
+    }
+    let config = builder
         .validation_mode(ValidationMode::Anonymous)
         .validate_messages()
         .message_id_fn(|message| MessageId::new(&Sha256::digest(&message.data)))
@@ -622,7 +636,6 @@ fn gossipsub() -> Result<gossipsub::Behaviour<gossipsub::IdentityTransform, Filt
         .mesh_n(6)
         .mesh_n_high(12)
         .mesh_outbound_min(1)
-        .heartbeat_interval(MESH_UPKEEP)
         .heartbeat_initial_delay(Duration::from_millis(200))
         .build()
         .map_err(|error| error.to_string())?;
