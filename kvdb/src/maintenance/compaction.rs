@@ -361,6 +361,10 @@ impl Compactor {
                 .flatten(),
             _ => None,
         };
+        if let Some(net) = self.net.as_ref().filter(|_| remaining.is_some()) {
+            // The next pass must not wait a minute for the reports of a large group.
+            net.hurry(id, &vv).await;
+        }
         let shard = Arc::clone(shard);
         let options = options.clone();
         blocking(move || {

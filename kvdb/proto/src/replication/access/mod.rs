@@ -243,11 +243,6 @@ impl Policy {
         !self.is_standalone() || self.admits(peer, database)
     }
 
-    /// Whether this node is neither a fleet member nor an edge replica.
-    pub(crate) fn is_standalone(&self) -> bool {
-        self.rules.role == LocalRole::Full && self.rules.peers.is_empty()
-    }
-
     /// Whether the peer's acknowledgements count toward durability. Those of replicas and removed nodes do not.
     #[must_use]
     pub fn counts_as_copy(&self, peer: &PeerId) -> bool {
