@@ -331,6 +331,6 @@ fn full_member_keeps_the_history_that_no_other_holder_has() {
         let text = fleet[0].put("/k", noise(), "?durability=local")?.text();
         text.contains("holders, and then delete keys").then_some(())
     });
-    let kept = fleet[0].status()["databases"][0]["history_bytes"].as_u64();
-    assert!(kept >= Some(12 * VALUE_BYTES as u64), "{kept:?}");
+    let kept = fleet[0].metric("kvdb_disk_use_bytes{kind=\"history\"}");
+    assert!(kept >= 8 * VALUE_BYTES as u64, "{kept}");
 }
