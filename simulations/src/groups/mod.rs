@@ -7,9 +7,9 @@ mod checks;
 mod disks;
 mod operations;
 mod rights;
+mod space;
 #[cfg(test)]
 mod tests;
-mod space;
 mod tickets;
 
 use std::collections::{BTreeMap, BTreeSet};
