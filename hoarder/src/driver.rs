@@ -227,7 +227,7 @@ pub(crate) fn now() -> std::time::Instant {
     clippy::disallowed_methods,
     reason = "the driver is where time comes from"
 )]
-fn wall_time() -> Duration {
+pub(crate) fn wall_time() -> Duration {
     std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .unwrap_or_default()

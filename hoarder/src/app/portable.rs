@@ -107,7 +107,7 @@ impl Db for Database {
     }
 
     fn now(&self) -> SystemTime {
-        SystemTime::now()
+        SystemTime::UNIX_EPOCH + crate::driver::wall_time()
     }
 
     fn random(&self, end: u64) -> u64 {

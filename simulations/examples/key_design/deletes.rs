@@ -46,7 +46,7 @@ pub(crate) fn simulate(layout: Layout, seeds: u64) -> Result<(), Failure> {
             }
             Ok(())
         });
-        let (last, ()) = try_join(producer, consumer).await?;
+        let (last, ()) = Box::pin(try_join(producer, consumer)).await?;
         cluster.settle().await?;
         let waiting = cluster.node(1).get(INBOX).await?;
         if waiting.is_some_and(|it| it.value == last)

@@ -43,7 +43,7 @@ pub(crate) fn simulate(layout: Layout, seeds: u64) -> Result<(), Failure> {
             }
             Ok(())
         });
-        try_join(office, shop).await?;
+        Box::pin(try_join(office, shop)).await?;
         cluster.settle().await?;
         if is_valid(&cluster.node(0)).await? {
             return Err(format!("{SESSION} was revoked, and is valid again").into());

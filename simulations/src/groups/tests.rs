@@ -244,8 +244,10 @@ fn late_report_is_no_lag_but_a_missing_one_is() {
         let now = group.0.now + Time::secs(later);
         let process = group.0.process_mut(1).unwrap();
         let now = process.uptime(now).duration();
-        let mut sample = Sample::default();
-        sample.network = Some(process.machine.observe(now));
+        let sample = Sample {
+            network: Some(process.machine.observe(now)),
+            ..Sample::default()
+        };
         monitor
             .update(sample, now)
             .peers

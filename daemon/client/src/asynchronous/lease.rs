@@ -253,7 +253,7 @@ impl Drop for Cleanup<'_> {
         if let (Some(write), Ok(runtime)) = (self.1, tokio::runtime::Handle::try_current()) {
             let (database, write) = (self.0.clone(), write.clone());
             runtime.spawn(async move {
-                keep_freeing(&database, &write, &free(&database, &write).await)
+                keep_freeing(&database, &write, &free(&database, &write).await);
             });
         }
     }

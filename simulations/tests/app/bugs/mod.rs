@@ -8,6 +8,7 @@ mod queue;
 
 use simulations::app::Failure;
 
+#[cfg(test)]
 #[track_caller]
 fn assert_found(result: Result<(), Failure>, reason: &str) {
     let failure = result.expect_err("the default seeds miss the bug");

@@ -36,7 +36,7 @@ pub enum Feed {
 /// A request about one session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SpreadFrame {
-    /// Replaces the sender's feed. Unless that is [`Feed::All`], the sender delays its acknowledgements.
+    /// Replaces the sender's feed. Unless it asks for all blocks, the sender delays its acknowledgements.
     Feed(Feed),
     /// Asks for all blocks that the next round finds missing.
     Pull,

@@ -75,7 +75,7 @@ impl Spreads {
     pub(super) fn met(&mut self, session: &Session, local: &VersionVector, now: Moment) {
         if session.is_selective() && !local.dominates(&session.reported) {
             self.change_pulls(&session.database, |it| {
-                it.met(&session.reported.beyond(local), now)
+                it.met(&session.reported.beyond(local), now);
             });
         }
     }
