@@ -4,13 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crdt::limits::MAX_VALUE_BYTES;
-use crdt::{Block, BlockHash, Change, View as _};
+use crdt::{Block, Change, View as _};
 use harness::embedded::{connect, eventually, key, network};
 use harness::{TIMEOUT, scale};
-use kvdb::net::limits::MAX_FEEDS_PER_DATABASE;
 use kvdb::{
-    Batch, Database, Dot, Keypair, NetworkKey, NetworkOptions, Node, NodeOptions, Op, OpOutcome,
-    PeerId, RequestId,
+    Batch, Database, Dot, NetworkKey, NetworkOptions, Node, NodeOptions, Op, OpOutcome, PeerId,
+    RequestId,
 };
 use tempfile::TempDir;
 
@@ -102,31 +101,14 @@ async fn small_meshes_replicate_between_every_pair() {
     }
 }
 
-/// Whether a node's hashed id is in the lower half. Feeds go to the nearest peers by those hashes.
-fn is_low(peer: &PeerId) -> bool {
-    BlockHash::of(&peer.to_bytes()).0[0] < 128
-}
-
-/// The nodes of the lower half fill each other's feeds, so their writes reach the others only by
-/// gossip.
+/// Each node has enough peers to choose its sources.
 #[tokio::test(flavor = "multi_thread")]
-async fn large_meshes_reach_peers_without_a_feed_by_gossip() {
+async fn writes_reach_every_peer_of_a_large_mesh() {
     let sizes = scale(&[13][..], &[13, 30]);
     for size in sizes {
         let mut peers: Vec<Peer> = Vec::new();
-        for n in 0..*size {
-            let mut identities = std::iter::repeat_with(Keypair::generate_ed25519);
-            let low = n <= MAX_FEEDS_PER_DATABASE;
-            let identity = identities
-                .find(|identity| is_low(&identity.public().to_peer_id()) == low)
-                .unwrap();
-            let dir = tempfile::tempdir().unwrap();
-            std::fs::write(
-                dir.path().join("identity.key"),
-                identity.to_protobuf_encoding().unwrap(),
-            )
-            .unwrap();
-            let peer = start_in(dir, quiet_network()).await;
+        for _ in 0..*size {
+            let peer = start(quiet_network()).await;
             for other in &peers {
                 peer.connect(other).await;
             }
@@ -135,17 +117,6 @@ async fn large_meshes_reach_peers_without_a_feed_by_gossip() {
         // Otherwise the first anti-entropy round could deliver the writes.
         for peer in &peers {
             wait_synced(peer, size - 1).await;
-        }
-        for peer in peers.iter().filter(|peer| is_low(&peer.node.peer_id())) {
-            let fed = peer
-                .node
-                .peers()
-                .into_iter()
-                .filter(|other| other.databases.iter().any(|database| database.feeding));
-            assert!(
-                fed.map(|other| other.peer).all(|other| is_low(&other)),
-                "the others are fed"
-            );
         }
         meet(&peers).await;
         for peer in peers {
