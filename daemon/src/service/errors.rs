@@ -152,9 +152,9 @@ impl From<ReadFailure> for Problem {
             FailureKind::QueueFull => problem(Code::QueueFull),
             FailureKind::TooManyStreams(limit) => problem(Code::TooManyStreams).with_limit(limit),
             FailureKind::TooManyWatchers(limit) => problem(Code::TooManyWatchers).with_limit(limit),
-            FailureKind::Poisoned if disk_full(&message) => problem(Code::DiskFull),
+            FailureKind::Poisoned if disk_full(&message) => out_of_space(&message),
             FailureKind::CommitFailed if disk_full(&message) => {
-                problem(Code::DiskFull).maybe_written()
+                out_of_space(&message).maybe_written()
             }
             FailureKind::Poisoned => problem(Code::Poisoned),
             FailureKind::CommitFailed => problem(Code::CommitFailed),
@@ -200,13 +200,11 @@ impl From<WriteError> for Problem {
             WriteError::Repairing => Self::new(Code::Repairing, detail),
             WriteError::Dropped => Self::new(Code::Dropped, detail),
             WriteError::Closed => Self::new(Code::Closed, detail),
-            WriteError::Poisoned { cause } if disk_full(&cause) => {
-                Self::new(Code::DiskFull, detail)
-            }
+            WriteError::Poisoned { cause } if disk_full(&cause) => out_of_space(&detail),
             WriteError::Poisoned { .. } => Self::new(Code::Poisoned, detail),
             WriteError::Read { .. } => Self::new(Code::ReadFailed, detail),
             WriteError::Unknown { cause } if disk_full(&cause) => {
-                Self::new(Code::DiskFull, detail).maybe_written()
+                out_of_space(&detail).maybe_written()
             }
             WriteError::Unknown { .. } => Self::new(Code::CommitFailed, detail),
             // An unknown failure may have written.
@@ -277,9 +275,7 @@ impl From<OpenDatabaseError> for Problem {
             OpenDatabaseError::Closed => Self::new(Code::Closed, detail),
             OpenDatabaseError::Unavailable { .. } => Self::new(Code::DirectoryUnavailable, detail),
             OpenDatabaseError::Damaged { .. } => Self::new(Code::DatabaseDamaged, detail),
-            OpenDatabaseError::Store { cause } if disk_full(&cause) => {
-                Self::new(Code::DiskFull, detail)
-            }
+            OpenDatabaseError::Store { cause } if disk_full(&cause) => out_of_space(&detail),
             _ => Self::new(Code::Internal, detail),
         }
     }
@@ -292,7 +288,7 @@ impl From<DropError> for Problem {
             DropError::Partition(error) => error.into(),
             DropError::NotFound(_) => Self::new(Code::DatabaseNotFound, detail),
             DropError::Store { cause } if disk_full(&cause) => {
-                Self::new(Code::DiskFull, detail).maybe_written()
+                out_of_space(&detail).maybe_written()
             }
             DropError::Subscribed(_) => Self::bad_request(detail),
             DropError::Closed => Self::new(Code::Closed, detail),
@@ -494,6 +490,14 @@ impl From<WaitError> for Problem {
     }
 }
 
+/// The file system has refused a write. The reserve is gone then, so a delete may fail too.
+fn out_of_space(detail: &str) -> Problem {
+    Problem::new(
+        Code::DiskFull,
+        format!("{detail}; remove other files from that disk or enlarge it, and retry"),
+    )
+}
+
 fn disk_full(cause: &str) -> bool {
     let cause = cause.to_lowercase();
     cause.contains("no space") || cause.contains("quota exceeded")
@@ -596,6 +600,10 @@ mod tests {
             ),
         ] {
             let problem = Problem::from(error);
+            assert_eq!(
+                problem.detail.contains("enlarge it"),
+                code == Code::DiskFull
+            );
             assert_eq!(
                 (problem.status, problem.code, problem.outcome, problem.retry),
                 (status, code, outcome, retry)
