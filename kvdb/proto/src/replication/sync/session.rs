@@ -61,6 +61,8 @@ pub(super) struct Session {
     pub(super) requested_feed: Feed,
     /// The peer withholds this block, and offers rows instead. That counts as `below_floor`.
     pub(super) offered: Option<Dot>,
+    /// When the peer first offered rows.
+    pub(super) offered_at: Option<Moment>,
     /// The blocks that the peer has acknowledged as durable.
     pub(super) durable: PeerVector,
     /// The blocks that the peer has listed or sent, durable or not.
@@ -94,6 +96,7 @@ impl Session {
             spreads: false,
             requested_feed: Feed::All,
             offered: None,
+            offered_at: None,
             durable: PeerVector::default(),
             reported: VersionVector::default(),
             admitted: VersionVector::default(),

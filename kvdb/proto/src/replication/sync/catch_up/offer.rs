@@ -2,7 +2,7 @@
 //!
 //! **The rule.** A sender withholds its blocks and offers rows if the peer lacks all of a long history, or if the link was
 //! cut twice during the same large block. The peer declines if it may not take rows from that sender, or if that has failed.
-//! A subscriber declines a reader's offer only once it has what the connected writers have.
+//! A subscriber declines a reader's offer only once it has what the connected writers have, or no writer connects in time.
 //!
 //! A standalone node also fetches rows if its store keeps refusing blocks: on a full disk, deletes wait behind the refused puts.
 
@@ -14,12 +14,15 @@ use super::super::session::Session;
 use super::{Action, CatchUpFrame, SessionId, SyncMachine};
 use crate::PeerId;
 use crate::edge::scope::{may_replace, own_scope};
+use crate::replication::Moment;
 use crate::replication::access::LocalRole;
 use crate::replication::limits::{BLOCKS_FRAME_BYTES, MAX_REMEMBERED_PEERS, SNAPSHOT_PATIENCE};
 use crate::replication::sync::edge::wants_all;
 
 /// One cut is more likely a restart than a link that cannot carry the block.
 const MAX_CUTS: u8 = 2;
+/// How long a reader's offer waits for a session with a writer. A newcomer's sessions begin in any order.
+const WRITER_WAIT: Moment = Moment::from_secs(2);
 
 /// For each peer and database, the large block that was in flight when its last sessions ended, and how often.
 #[derive(Debug, Default)]
@@ -94,24 +97,40 @@ impl SyncMachine {
     }
 
     /// Whether the peer only reads a shared database, and a writer's rows may make its history needless.
-    fn prefers_writer(&self, Session { peer, database, .. }: &Session) -> bool {
+    fn prefers_writer(
+        &self,
+        Session {
+            peer,
+            database,
+            offered_at,
+            ..
+        }: &Session,
+    ) -> bool {
         let is_writer = |peer| may_replace(&self.access, peer, database);
         let ids = self.ranked_sessions(database).into_iter();
-        let mut sessions = ids.filter_map(|id| self.sessions.get(&id));
+        let writers: Vec<_> = ids
+            .filter_map(|id| self.sessions.get(&id))
+            .filter(|it| is_writer(&it.peer))
+            .collect();
+        let awaits_writer =
+            writers.is_empty() && offered_at.is_some_and(|at| self.now < at + WRITER_WAIT);
         self.access.rules.groups.is_shared(database)
             && !is_writer(peer)
             && !self.catch_up.declining.contains(database)
-            && sessions.any(|it| is_writer(&it.peer) && !it.is_synced())
+            && (awaits_writer || writers.iter().any(|it| !it.is_synced()))
     }
 
     pub(super) fn rows_offered(&mut self, id: SessionId, dot: Dot) {
+        if let Some(session) = self.sessions.get_mut(&id) {
+            session.offered_at.get_or_insert(self.now);
+        }
         if self
             .sessions
             .get(&id)
             .is_some_and(|it| self.prefers_writer(it))
         {
             // Each round repeats the offer.
-            return;
+            return self.schedule_round(id, self.now + WRITER_WAIT);
         }
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
