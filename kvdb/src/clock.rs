@@ -2,6 +2,7 @@
 
 pub(crate) mod node;
 pub(crate) mod saved;
+pub(crate) mod setbacks;
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -3,8 +3,10 @@
 //! Every node reports the version vector checksums of its copies, open or closed. Whenever a holder's checksum differs from the one
 //! in a database's cursor, a *visit* reads that database from the cursor with an ordinary watch, and closes it again. A database
 //! without a reporting holder is polled. Reports only decide when to read, so a lost or late report cannot make a cursor skip a change.
+//! A step of the clock expires or revives values without a write, so it causes a visit of every database.
 
 mod catalog;
+mod clock;
 mod cursor;
 pub(crate) mod feed;
 mod visit;
@@ -26,6 +28,7 @@ use crate::limits::WATCH_POSITION_INTERVAL;
 use crate::local::LocalCopies;
 use crate::{Fleet, driver};
 use catalog::{Catalog, incarnation};
+use clock::ClockSteps;
 pub use cursor::DatabaseCursor;
 use cursor::Position;
 use visit::{Progress, Target, Visit};
@@ -109,6 +112,7 @@ impl PatternWatch {
         }
         let (output, mut updates) = mpsc::channel(MAX_QUEUED_EVENTS);
         let mut scheduler = Scheduler {
+            clock: ClockSteps::new(&self.copies.node),
             watch: Arc::new(self),
             output,
             catalog,
@@ -141,6 +145,8 @@ struct Followed {
     cursor: DatabaseCursor,
     /// The first visit takes a position instead of listing.
     starts_now: bool,
+    /// [`ClockSteps::count`] at the start of the last complete visit.
+    clock_steps: u64,
     phase: Phase,
     backoff: Duration,
     failures: u32,
@@ -163,6 +169,7 @@ impl Followed {
         Self {
             cursor,
             starts_now: false,
+            clock_steps: 0,
             phase: Phase::Idle(driver::now() + REPORT_GRACE),
             backoff: TICK,
             failures: 0,
@@ -224,6 +231,7 @@ struct Scheduler {
     watch: Arc<PatternWatch>,
     output: Output,
     catalog: Catalog,
+    clock: ClockSteps,
     databases: BTreeMap<DatabaseName, Followed>,
     /// Each ends with `None`.
     feeds: SelectAll<BoxStream<'static, (PeerId, Option<ChecksumReport>)>>,
@@ -272,6 +280,9 @@ impl Scheduler {
     async fn tick(&mut self) -> Result<(), ReadFailure> {
         let has_changed = self.catalog.refresh(&self.watch).await?;
         self.open_feeds();
+        if self.clock.has_stepped(&self.watch.copies.node) {
+            self.is_settled = false;
+        }
         if has_changed || !self.is_settled {
             self.reconcile().await;
             self.scan();
@@ -294,9 +305,10 @@ impl Scheduler {
                 self.is_settled = false;
                 continue;
             };
-            if behind(&self.reports, parts, &it.cursor).any(|it| it) {
+            let has_stepped = it.clock_steps != self.clock.count;
+            if has_stepped || behind(&self.reports, parts, &it.cursor).any(|it| it) {
                 self.is_settled = false;
-                if now >= due || it.is_unlisted() && it.failures == 0 {
+                if now >= due || (has_stepped || it.is_unlisted()) && it.failures == 0 {
                     it.phase = Phase::Queued { has_changed: false };
                     self.background.queue.push_back(name.clone());
                 }
@@ -398,7 +410,7 @@ impl Scheduler {
         let targets = parts.iter().zip(behind(&self.reports, parts, &it.cursor));
         let targets = targets.map(|(part, is_behind)| Target {
             name: part.name.clone(),
-            is_behind,
+            is_behind: is_behind || it.clock_steps != self.clock.count,
             reported: reported(&self.reports, part).collect(),
         });
         let targets: Vec<_> = targets.collect();
@@ -413,6 +425,7 @@ impl Scheduler {
             database: name,
             cursor: it.cursor.clone(),
             starts_now: it.starts_now,
+            clock_steps: self.clock.count,
         };
         Some((visit, targets))
     }
@@ -428,6 +441,9 @@ impl Scheduler {
         it.failures = result.as_ref().map_or(it.failures.saturating_add(1), |_| 0);
         // `Ready` no longer waits for an unavailable database, so a later position could skip changes.
         it.starts_now &= (1..MAX_FAILURES).contains(&it.failures);
+        if matches!(result, Ok(Progress::CaughtUp)) {
+            it.clock_steps = visit.clock_steps;
+        }
         self.checkpoint = None;
         match result {
             Ok(Progress::CaughtUp) if !has_changed => {}

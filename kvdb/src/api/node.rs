@@ -224,6 +224,7 @@ impl Node {
             restore_peers(net, &home).await?;
         }
         clocks.own.inherit_offset(&home);
+        clocks.setbacks.load(&home);
         for shard in shards.all() {
             shard.engine.use_clock(&clocks.own);
         }

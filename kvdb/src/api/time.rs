@@ -20,6 +20,12 @@ pub fn clock_of(node: &Node) -> &Clock {
     &node.inner().clocks.own
 }
 
+/// Whether the node's time is behind an expiry that one of its watches has acted on.
+pub fn is_clock_set_back(node: &Node) -> bool {
+    let latest = node.inner().clocks.setbacks.state.lock().latest();
+    node.time() < latest
+}
+
 /// A handle whose reads judge expiry by this time.
 pub fn as_of(mut database: Database, time: WallTime) -> Database {
     database.1 = Some(time);

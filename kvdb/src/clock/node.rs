@@ -1,7 +1,7 @@
 //! Drives a node's [`NodeTime`].
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -29,8 +29,6 @@ struct Inner {
     is_in_use: AtomicBool,
     /// A value has an expiry, or was written since the last save.
     is_needed: AtomicBool,
-    /// The highest result of [`Clock::now`] or [`Clock::for_reads`].
-    latest_read: AtomicU64,
 }
 
 fn read() -> Reading {
@@ -48,31 +46,24 @@ fn read() -> Reading {
 impl Clock {
     /// The time for stamps, conditions and deletions.
     pub fn now(&self) -> WallTime {
-        self.note(self.0.time.read().now(read()))
+        self.0.time.read().now(read())
     }
 
     /// The time by which reads hide values. An edge replica may be unable to resolve a doubt, and hides what may have expired.
     pub(crate) fn for_reads(&self) -> WallTime {
         let time = self.0.time.read();
-        let now = if self.is_edge() {
+        if self.is_edge() {
             time.latest(read())
         } else {
             time.now(read())
-        };
-        self.note(now)
-    }
-
-    fn note(&self, now: WallTime) -> WallTime {
-        // Most reads of a busy node share a millisecond, and need not write.
-        if self.0.latest_read.load(Relaxed) < now.0 {
-            self.0.latest_read.fetch_max(now.0, Relaxed);
         }
-        now
     }
 
-    /// The latest time by which this process may have hidden values, if the clock is behind that now.
-    pub(crate) fn set_back_from(&self) -> Option<WallTime> {
-        Some(WallTime(self.0.latest_read.load(Relaxed))).filter(|it| self.for_reads() < *it)
+    /// [`Self::for_reads`], if that is ahead of [`Self::now`].
+    pub(crate) fn ahead(&self) -> Option<WallTime> {
+        self.0.edge.get()?;
+        let (time, at) = (self.0.time.read(), read());
+        Some(time.latest(at)).filter(|it| time.now(at) < *it)
     }
 
     /// The time that a lifetime would count from. It is ahead of [`Self::now`] only while expiry is held back.

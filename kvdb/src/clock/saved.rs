@@ -113,7 +113,7 @@ fn save(home: &Path, anchor: &Anchor) -> std::io::Result<()> {
 }
 
 /// A node must start without these files too, so a failure is only logged.
-fn read(path: &Path) -> Option<Vec<u8>> {
+pub(super) fn read(path: &Path) -> Option<Vec<u8>> {
     let report = |error: &std::io::Error| {
         if error.kind() != std::io::ErrorKind::NotFound {
             tracing::warn!(path = %path.display(), %error, "cannot read the saved time; expiries may shift");

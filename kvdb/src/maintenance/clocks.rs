@@ -37,6 +37,7 @@ pub type ExpiryCheck = Box<dyn Fn(DatabaseId) -> BoxFuture<'static, Option<bool>
 #[derive(Default)]
 pub(crate) struct Clocks {
     pub(crate) own: Clock,
+    pub(crate) setbacks: clock::setbacks::SavedSetbacks,
     pub(crate) fleet: parking_lot::RwLock<Option<Arc<ExpiryCheck>>>,
     /// How many milliseconds the system clock was ahead of the peers' at the last comparison.
     ahead_ms: AtomicI64,

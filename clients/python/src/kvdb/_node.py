@@ -33,7 +33,7 @@ REPLICA_FILE = "replica.state"
 MEMBER_FILES = ("fleet.state", "fleet.roster")
 # The node's entries in its directory (docs/reference/formats.md), and their drafts.
 OWN_FILES = (
-    r"(store|identity|peers|holders|purges|shards|drops|fleet-time|replica|rebase|excluded|salvage|backup-view)"
+    r"(store|identity|peers|holders|purges|shards|drops|(fleet|watch)-time|replica|rebase|excluded|salvage|backup-view)"
     r"(\.(key|state|past|new))?"
 )
 # With such an invitation, `kvdb up` would add a member to the fleet. The CBOR array of hoarder/proto/src/join/token.rs

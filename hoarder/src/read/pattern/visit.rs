@@ -30,6 +30,7 @@ pub(super) struct Visit {
     pub(super) database: DatabaseName,
     pub(super) cursor: DatabaseCursor,
     pub(super) starts_now: bool,
+    pub(super) clock_steps: u64,
 }
 
 /// How a successful visit has ended.

@@ -36,6 +36,10 @@ pub(super) struct Expirations {
     /// The time by which expiry was last judged.
     pub(super) judged: WallTime,
     revival: Option<Revival>,
+    /// The last scan found revived values, or left some to find.
+    pub(super) is_reviving: bool,
+    /// The expiry of a losing sibling counts too.
+    pub(super) with_losers: bool,
     /// The winner last reported for each key that awaits its tombstone, which must not repeat the event.
     reported: BTreeMap<Key, Option<Dot>>,
     reported_bytes: usize,
@@ -49,6 +53,8 @@ impl Expirations {
             due: Some(WallTime(0)),
             judged: time,
             revival: None,
+            is_reviving: false,
+            with_losers: false,
             reported: BTreeMap::new(),
             reported_bytes: 0,
         }
@@ -75,6 +81,11 @@ impl Expirations {
         self.due.is_some_and(|due| due <= now || now < self.judged)
     }
 
+    /// Whether revived values remain to be scanned.
+    pub(super) fn has_revival(&self) -> bool {
+        self.revival.is_some()
+    }
+
     fn judge_at(&mut self, now: WallTime) {
         let before = std::mem::replace(&mut self.judged, now);
         if now < before {
@@ -98,6 +109,7 @@ impl Expirations {
     /// Forgets what was reported, because the reader starts from a listing.
     pub(super) fn restart(&mut self) {
         self.due = Some(WallTime(0));
+        self.is_reviving = false;
         self.reported.clear();
         self.reported_bytes = 0;
     }
@@ -111,11 +123,14 @@ impl Expirations {
     ) -> Result<Vec<Key>, V::Error> {
         let mut keys = Vec::new();
         self.judge_at(now);
+        self.is_reviving = false;
         if !self.is_due(now) {
             return Ok(keys);
         }
         if let Some(revival) = self.revival.take() {
-            return self.scan_revived(revival, view, scope);
+            keys = self.scan_revived(revival, view, scope)?;
+            self.is_reviving = !keys.is_empty() || self.revival.is_some();
+            return Ok(keys);
         }
         self.due = None;
         let end = (WallTime(now.0.saturating_add(1)), None);
@@ -135,7 +150,7 @@ impl Expirations {
             if scope.covers(&key) {
                 let row = view.row(&key)?;
                 let winner = row.winner(WallTime(time.0.saturating_sub(1)));
-                if winner.is_some_and(|winner| winner.expiry == Some(expiry)) {
+                if self.with_losers || winner.is_some_and(|winner| winner.expiry == Some(expiry)) {
                     keys.push(key);
                 }
             }
@@ -175,10 +190,11 @@ impl Expirations {
                 break;
             }
             if scope.covers(&key)
-                && view
-                    .row(&key)?
-                    .winner(self.judged)
-                    .is_some_and(|it| it.expiry == Some(expiry))
+                && (self.with_losers
+                    || view
+                        .row(&key)?
+                        .winner(self.judged)
+                        .is_some_and(|it| it.expiry == Some(expiry)))
             {
                 keys.push(key);
             }
@@ -195,7 +211,8 @@ impl Expirations {
     pub(super) fn report(&mut self, key: &Key, row: &Row, now: WallTime) -> bool {
         self.judge_at(now);
         let winner = row.winner(now);
-        if let Some(expiry) = winner.and_then(|winner| winner.expiry) {
+        let watched = if self.with_losers { usize::MAX } else { 1 };
+        for expiry in row.visible(now).take(watched).filter_map(|it| it.expiry) {
             self.schedule(expiry, now);
         }
         let winner = winner.map(|winner| winner.dot);

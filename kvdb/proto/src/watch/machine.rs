@@ -45,6 +45,17 @@ pub struct Watcher {
     in_round: bool,
     expirations: Option<Expirations>,
     losers: Losers,
+    source: Source,
+    /// The position after the last round that left no revived value unreported. Tokens stay there during a revival.
+    settled: Position,
+}
+
+/// Where a watcher finds the changed keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Recent,
+    /// The watcher's time is ahead of the engine's, so [`Recent`] omits the touches that revive a value only for the watcher.
+    Log,
 }
 
 /// How a watcher treats the siblings that do not win. [`Recent`] only counts their changes, so their keys come from the log.
@@ -77,6 +88,8 @@ impl Watcher {
             in_round: false,
             expirations: None,
             losers: Losers::Ignored,
+            source: Source::Recent,
+            settled: at,
         }
     }
 
@@ -181,7 +194,9 @@ impl Watcher {
 
     /// The token after [`Self::skip_to`].
     pub(super) fn token_at(&self, to: Position) -> Option<WatchToken> {
-        let at = if to.revision > self.at.revision {
+        let at = if self.expirations.as_ref().is_some_and(|it| it.is_reviving) {
+            self.settled
+        } else if to.revision > self.at.revision && self.source == Source::Recent {
             to
         } else {
             self.at
@@ -192,7 +207,7 @@ impl Watcher {
 
     /// Skips commits that changed no key in the scope. Nothing may be pending.
     pub(super) fn skip_to(&mut self, to: Position) {
-        if to.revision > self.at.revision {
+        if to.revision > self.at.revision && self.source == Source::Recent {
             (self.at, self.to) = (to, to);
         }
     }
@@ -223,7 +238,7 @@ impl Watcher {
             expirations.restart();
         }
         (self.behind, self.seen) = (None, None);
-        (self.at, self.to) = (at, at);
+        (self.at, self.to, self.settled) = (at, at, at);
     }
 
     /// Collects recent changes and returns whether to call [`Watcher::read`].
@@ -253,7 +268,10 @@ impl Watcher {
         if latest.revision <= self.at.revision {
             return false;
         }
-        match recent.since(self.at.revision).filter(|_| !needs_log) {
+        match recent
+            .since(self.at.revision)
+            .filter(|_| !needs_log && self.source == Source::Recent)
+        {
             Some(keys) => {
                 self.keys
                     .extend(keys.filter(|key| self.scope.covers(key)).cloned());
@@ -308,6 +326,7 @@ impl Watcher {
             return Ok(Events {
                 events: vec![(event, None)],
                 needs_check: false,
+                has_expired: false,
             });
         }
         if !self.in_round
@@ -321,7 +340,7 @@ impl Watcher {
             self.seen = Some(end_of(view, self.latest)?);
         }
         let mut events = Vec::new();
-        let (mut bytes, mut needs_check) = (0, false);
+        let (mut bytes, mut needs_check, mut has_expired) = (0, false, false);
         while events.len() < MAX_WATCH_BATCH_EVENTS && bytes < MAX_WATCH_BATCH_BYTES {
             let Some(key) = self.keys.pop_first() else {
                 break;
@@ -332,6 +351,7 @@ impl Watcher {
                 needs_check = true;
                 break;
             }
+            has_expired |= row.siblings().iter().any(|it| it.is_expired(now));
             if let Some(expirations) = &mut self.expirations
                 && !expirations.report(&key, &row, now)
                 && (self.losers == Losers::Ignored || row.winner(now).is_none())
@@ -355,6 +375,12 @@ impl Watcher {
         self.in_round = !self.keys.is_empty();
         if self.keys.is_empty() {
             self.at = self.to;
+            if let Some(expirations) = &mut self.expirations {
+                expirations.is_reviving = expirations.has_revival();
+                if !expirations.is_reviving {
+                    self.settled = self.at;
+                }
+            }
             if let Some((last, _)) = events.last_mut() {
                 last.token = self.token();
             }
@@ -362,6 +388,7 @@ impl Watcher {
         Ok(Events {
             events,
             needs_check,
+            has_expired,
         })
     }
 
@@ -455,9 +482,34 @@ impl Watcher {
     }
 }
 
-/// Makes a watcher also report a key's winner again when a losing sibling arrives or is removed.
+/// Makes a watcher also report a key's winner again when a losing sibling arrives, expires or is removed. Call it after
+/// [`Watcher::expiring_after`].
 pub fn report_losers(watcher: &mut Watcher) {
     watcher.losers = Losers::InLog;
+    if let Some(expirations) = &mut watcher.expirations {
+        expirations.with_losers = true;
+    }
+}
+
+/// As [`Watcher::look`]. `is_ahead` says that the watcher judges expiry by a later time than the engine does.
+pub fn look_ahead(watcher: &mut Watcher, recent: &Recent, is_ahead: bool) -> bool {
+    let needs_log = is_ahead && watcher.deadline().is_some();
+    if needs_log {
+        watcher.source = Source::Log;
+    }
+    let has_changes = watcher.look(recent);
+    if !needs_log && !has_changes {
+        watcher.source = Source::Recent;
+    }
+    has_changes
+}
+
+/// Whether the watcher has yet to look for the values that a corrected clock shows again. Its token must not advance until then.
+pub fn is_set_back(watcher: &Watcher, now: WallTime) -> bool {
+    watcher
+        .expirations
+        .as_ref()
+        .is_some_and(|it| it.due().is_some() && now < it.judged)
 }
 
 /// Makes a resumed watcher report the values that had expired by `latest`, and that a corrected clock shows again.
@@ -474,6 +526,8 @@ pub struct Events {
     pub events: Vec<(WatchEvent, Option<Expiry>)>,
     /// The next event depends on an expiry that no check has covered.
     pub needs_check: bool,
+    /// A reported key has an expired value.
+    pub has_expired: bool,
 }
 
 /// As [`Watcher::read_with_expiry`], for a replica that may lack the touches confirmed after `checked`. Stops at a value that

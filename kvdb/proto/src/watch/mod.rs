@@ -10,6 +10,7 @@ mod expirations;
 mod idle;
 mod machine;
 mod recent;
+mod setbacks;
 #[cfg(test)]
 mod tests;
 mod token;
@@ -29,7 +30,10 @@ pub use token::{Position, VvSum, WatchToken, WatchTokenError};
 pub mod internal {
     pub use super::cursor::{join_cursors, split_cursor};
     pub use super::idle::{Idle, Ticket};
-    pub use super::machine::{Events, read_checked, report_losers, report_revived};
+    pub use super::machine::{
+        Events, is_set_back, look_ahead, read_checked, report_losers, report_revived,
+    };
+    pub use super::setbacks::{Setbacks, latest_expired};
     pub use super::token::{checksum, token_checksum};
 }
 

@@ -44,8 +44,7 @@ impl Follower {
     /// Whether changes or expirations may be pending. Performs no I/O.
     pub fn has_changes(&mut self) -> bool {
         let watcher = &mut self.watcher;
-        self.database.shared().recent(|recent| watcher.look(recent))
-            || watcher.is_due(self.database.watch_time())
+        self.database.look(watcher) || watcher.is_due(self.database.watch_time())
     }
 
     /// Returns the current state of each key changed before the call, or [`WatchChange::Reset`] if the caller must list

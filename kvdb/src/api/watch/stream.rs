@@ -12,7 +12,9 @@ use futures::Stream;
 use kvdb_proto::error::{ReadError, read_error};
 use kvdb_proto::limits::{MAX_WATCH_SLEEP, MAX_WATCH_VALUE_BYTES, MAX_WATCHERS};
 use kvdb_proto::list::{Entry, ListItem, ListOptions, visible};
-use kvdb_proto::watch::internal::{Events, read_checked, report_losers, report_revived};
+use kvdb_proto::watch::internal::{
+    Events, is_set_back, look_ahead, read_checked, report_losers, report_revived,
+};
 use kvdb_proto::watch::{
     Position, WatchChange, WatchError, WatchEvent, WatchFrom, WatchOptions, WatchPut, WatchToken,
     Watcher,
@@ -209,14 +211,14 @@ impl Database {
         if let Some(key) = &key {
             watcher = watcher.only(key.clone());
         }
+        watcher = watcher.expiring_after(since);
         if siblings {
             report_losers(&mut watcher);
         }
-        watcher = watcher.expiring_after(since);
-        if let (WatchFrom::Token(_), Some(latest)) = (from, self.node().clocks.own.set_back_from())
-        {
-            report_revived(&mut watcher, latest);
+        if let (WatchFrom::Token(_), Some(until)) = (from, self.revived_since(watcher.position())) {
+            report_revived(&mut watcher, until);
         }
+        self.with_view(|view| self.node().clocks.setbacks.record(view, now))?;
         let mut stream = WatchStream {
             database: self.clone(),
             watcher: Some(watcher),
@@ -265,9 +267,26 @@ impl Database {
         ))
     }
 
-    /// See [`EngineHandle::watch_time`].
+    /// The time up to which a watch from this position must report the values that a corrected clock shows again.
+    fn revived_since(&self, from: Position) -> Option<WallTime> {
+        let clocks = &self.node().clocks;
+        // Read under the lock, so that an outdated time is not taken for a correction.
+        let (mut setbacks, now) = (clocks.setbacks.state.lock(), clocks.own.for_reads());
+        let latest = self.shared().recent(kvdb_proto::watch::Recent::latest);
+        setbacks.revived(self.id(), from.revision, latest.revision, now)
+    }
+
+    /// Collects recent changes, and returns whether the watcher has any to read.
+    pub(super) fn look(&self, watcher: &mut Watcher) -> bool {
+        let is_ahead = self.node().clocks.own.ahead().is_some();
+        self.shared()
+            .recent(|recent| look_ahead(watcher, recent, is_ahead))
+    }
+
+    /// [`EngineHandle::watch_time`], unless reads hide values by a later time.
     pub(super) fn watch_time(&self) -> WallTime {
-        self.shard().engine.watch_time()
+        let ahead = self.node().clocks.own.ahead();
+        ahead.unwrap_or_else(|| self.shard().engine.watch_time())
     }
 
     /// From now on the engine remembers what changes.
@@ -316,6 +335,7 @@ impl WatchStream {
     pub fn token(&self) -> Option<WatchToken> {
         let watcher = self.watcher.as_ref().filter(|_| self.ready.is_empty());
         let here = watcher.and_then(|watcher| match &self.phase {
+            _ if is_set_back(watcher, self.database.watch_time()) => None,
             Phase::Look => watcher.token(),
             Phase::Waiting(parked, _) => parked.token(watcher),
             _ => None,
@@ -376,7 +396,7 @@ impl WatchStream {
             return self.phase = Phase::Ended;
         };
         let (shared, now) = (self.database.shared(), self.database.watch_time());
-        if shared.recent(|recent| watcher.look(recent)) || watcher.is_due(now) {
+        if self.database.look(watcher) || watcher.is_due(now) {
             return self.read(now);
         }
         if self.until_idle {
@@ -410,7 +430,13 @@ impl WatchStream {
         });
         let database = self.database.clone();
         self.phase = Phase::Reading(crate::task::spawn_blocking(move || {
-            let events = database.with_view(|view| read_checked(&mut watcher, view, now, checked));
+            let events = database.with_view(|view| {
+                let events = read_checked(&mut watcher, view, now, checked)?;
+                if events.has_expired {
+                    database.node().clocks.setbacks.record(view, now)?;
+                }
+                Ok(events)
+            });
             (watcher, events)
         }));
     }

@@ -143,3 +143,25 @@ fn events_reproduce_the_listing_while_values_expire_and_the_clock_steps_back() {
         }
     }
 }
+
+#[test]
+fn token_stays_behind_until_all_revived_values_are_reported() {
+    let mut node = Node::new(1);
+    let count = 2 * MAX_WATCH_KEYS + 7;
+    node.put_for((0..count).map(|n| format!("/{n}")), 1_000);
+    node.now.0 += 1_000;
+    let mut watcher = node.watcher("/").expiring_after(node.now);
+    assert!(node.told(&mut watcher).is_empty());
+    let before = watcher.position().revision;
+    node.now = NOW;
+    node.put("/later", "x");
+    let mut events = node.events(&mut watcher);
+    assert!(events.pop().unwrap().token.unwrap().revision() > before);
+    assert_eq!(events.len(), count);
+    assert!(
+        events
+            .iter()
+            .filter_map(|it| it.token)
+            .all(|it| it.revision() == before)
+    );
+}

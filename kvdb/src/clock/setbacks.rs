@@ -1,0 +1,65 @@
+//! Keeps a node's [`Setbacks`] across restarts.
+
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use crdt::{View, WallTime};
+use kvdb_proto::error::{ReadError, read_error};
+use kvdb_proto::watch::internal::{Setbacks, latest_expired};
+use parking_lot::Mutex;
+
+/// See `docs/reference/formats.md`.
+const FILE: &str = "watch-time";
+/// Only an advance of this size is synced, so that frequent expiries do not wait for the disk.
+const SYNCED_ADVANCE_MS: u64 = 60_000;
+
+#[derive(Debug, Default)]
+pub(crate) struct SavedSetbacks {
+    pub(crate) state: Mutex<Setbacks>,
+    path: OnceLock<PathBuf>,
+    /// The time in the file. Its lock orders the writes.
+    saved: Mutex<WallTime>,
+}
+
+impl SavedSetbacks {
+    /// Blocks on disk I/O.
+    pub(crate) fn load(&self, home: &Path) {
+        let text = super::saved::read(self.path.get_or_init(|| home.join(FILE)));
+        if let Some(time) = text.and_then(|it| str::from_utf8(&it).ok()?.trim().parse().ok()) {
+            self.state.lock().hide_until(WallTime(time));
+            *self.saved.lock() = WallTime(time);
+        }
+    }
+
+    /// Records the expired values of a view, before a watch reports them or leaves them out. Blocks on disk I/O.
+    pub(crate) fn record(&self, view: &impl View, now: WallTime) -> Result<(), ReadError> {
+        let known = self.state.lock().hidden();
+        let Some(expiry) = latest_expired(view, known, now).map_err(|it| read_error(&it))? else {
+            return Ok(());
+        };
+        let mut saved = self.saved.lock();
+        if let Some(path) = self.path.get().filter(|_| *saved < expiry) {
+            // Watches must keep working on a full disk.
+            match save(path, expiry, expiry.0 - saved.0 >= SYNCED_ADVANCE_MS) {
+                Ok(()) => *saved = expiry,
+                Err(error) => tracing::debug!(%error, "cannot save `{FILE}`"),
+            }
+        }
+        self.state.lock().hide_until(expiry);
+        Ok(())
+    }
+}
+
+/// Overwrites the file within one sector, which is atomic.
+fn save(path: &Path, time: WallTime, sync: bool) -> std::io::Result<()> {
+    let mut options = std::fs::File::options();
+    let file = options
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(path)?;
+    file.write_all_at(format!("{:020}\n", time.0).as_bytes(), 0)?;
+    if sync { file.sync_all() } else { Ok(()) }
+}
