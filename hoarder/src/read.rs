@@ -54,8 +54,11 @@ enum Only {
     All,
     /// A watch of the local replica reports this key; another holder reports the whole prefix.
     Key(Key),
-    /// As `All` or `Key`, and the watch also reports losing siblings.
-    WithSiblings(Option<Key>),
+    /// As `All`, `Key` or `Partition`, and the watch also reports losing siblings.
+    WithSiblings {
+        key: Option<Key>,
+        streams: Arc<channels::SharedStreams>,
+    },
     /// A listing has these keys, on any holder.
     Keys(Arc<[Key]>),
     /// A watch reports its position and ends once it has caught up. On a holder of an earlier release, it reports the position
@@ -66,10 +69,19 @@ enum Only {
 }
 
 impl Only {
+    fn with_siblings(self) -> Self {
+        let key = self.key().cloned();
+        let streams = match self {
+            Self::Partition(streams) => streams,
+            _ => Arc::default(),
+        };
+        Self::WithSiblings { key, streams }
+    }
+
     /// The one key that a watch reports.
     fn key(&self) -> Option<&Key> {
         match self {
-            Self::Key(key) | Self::WithSiblings(Some(key)) => Some(key),
+            Self::Key(key) | Self::WithSiblings { key: Some(key), .. } => Some(key),
             _ => None,
         }
     }
@@ -414,7 +426,7 @@ impl Reader {
         only: Only,
     ) -> Result<Served<ReadStream<Served<WatchUpdate>>>, ReadFailure> {
         let only = if self.sibling_events {
-            Only::WithSiblings(only.key().cloned())
+            only.with_siblings()
         } else {
             only
         };

@@ -69,12 +69,7 @@ pub(crate) async fn open(read: &Read<'_>, watch: Watch) -> ReadResult<BoxStream<
     };
     let in_fleet = service.member_id().is_some();
     let database = service.database(&read.database);
-    // With siblings, the partitions share no stream to their holders.
-    let width = if watch.siblings {
-        database.width(&watch.selection)
-    } else {
-        database.watch_width(&watch.selection)
-    };
+    let width = database.watch_width(&watch.selection);
     let options = WatchOptions {
         prefix,
         from: watch.from,

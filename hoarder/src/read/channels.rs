@@ -30,6 +30,8 @@ use crate::driver::{put, receive};
 use crate::fleet::WeakFleet;
 
 pub(super) const PROTOCOL: &str = "/kvdb/fleet-watches/1";
+/// As [`PROTOCOL`], with [`Only::WithSiblings`]. A watch of a plain database uses it too, with one channel.
+pub(super) const SIBLINGS_PROTOCOL: &str = "/kvdb/fleet-siblings/1";
 /// Enough for each channel's request, two credits and close.
 const MAX_QUEUED_REQUESTS: usize = 4 * MAX_PARTITIONS as usize;
 /// Their credit is spent, so this only batches writes.
@@ -77,10 +79,11 @@ impl SharedStreams {
         &self,
         fleet: &Fleet,
         holder: PeerId,
+        protocol: &'static str,
         request: &Request,
         limit: usize,
     ) -> Result<(BoxStream<'static, Bytes>, watch::Receiver<Silence>), ReadFailure> {
-        let stream = self.stream(fleet, holder, limit)?;
+        let stream = self.stream(fleet, holder, protocol, limit)?;
         let silence = stream.silence.clone();
         let (sender, responses) = mpsc::unbounded_channel();
         let channel = Channel {
@@ -103,6 +106,7 @@ impl SharedStreams {
         &self,
         fleet: &Fleet,
         holder: PeerId,
+        protocol: &'static str,
         limit: usize,
     ) -> Result<Arc<SharedStream>, ReadFailure> {
         let mut all = self.0.lock();
@@ -126,7 +130,7 @@ impl SharedStreams {
                 }
             };
             tokio::select! {
-                ended = exchange(streams?, holder, queued) => ended,
+                ended = exchange(streams?, holder, protocol, queued) => ended,
                 never = probing => never,
             }
         };
@@ -167,9 +171,10 @@ impl Drop for Channel {
 async fn exchange(
     mut streams: Streams,
     holder: PeerId,
+    protocol: &'static str,
     mut requests: mpsc::Receiver<(ChannelFrame, Option<Inbox>)>,
 ) -> Option<()> {
-    let (reader, writer) = streams.open_passive(holder, PROTOCOL).await.ok()?.split();
+    let (reader, writer) = streams.open_passive(holder, protocol).await.ok()?.split();
     let inboxes = Mutex::new(BTreeMap::<u64, Inbox>::new());
     let requests = stream::poll_fn(|cx| requests.poll_recv(cx)).map(|(frame, inbox)| {
         let mut inboxes = inboxes.lock();
@@ -245,9 +250,15 @@ impl Outlet for ChannelOutlet {
 /// Runs the holder's end of a stream, until the requester closes it or violates the protocol.
 pub(super) async fn serve(
     fleet: WeakFleet,
+    protocol: &str,
     peer: PeerId,
     stream: impl AsyncRead + AsyncWrite,
 ) -> io::Result<()> {
+    let only = if protocol == SIBLINGS_PROTOCOL {
+        Only::All.with_siblings()
+    } else {
+        Only::All
+    };
     let (reader, writer) = stream.split();
     let (frames, mut queued) = mpsc::channel(MAX_QUEUED_RESPONSES);
     let receiving = async {
@@ -261,9 +272,9 @@ pub(super) async fn serve(
                         credit: Arc::clone(&credit),
                         frames: frames.clone(),
                     };
-                    let fleet = fleet.clone();
+                    let (fleet, only) = (fleet.clone(), only.clone());
                     let task = spawn_owned(async move {
-                        serve_watch(fleet, peer, request, &mut outlet).await;
+                        serve_watch(fleet, peer, request, &only, &mut outlet).await;
                         drop(outlet.frames.send(ChannelFrame::Close(number)).await);
                     });
                     channels.insert(number, (credit, task));
@@ -289,6 +300,7 @@ async fn serve_watch(
     fleet: WeakFleet,
     peer: PeerId,
     request: Bytes,
+    only: &Only,
     outlet: &mut ChannelOutlet,
 ) -> Option<()> {
     let fleet = fleet.upgrade()?;
@@ -299,5 +311,5 @@ async fn serve_watch(
     let request = kvdb::task::spawn_blocking(|| Request::decode(request)).await;
     let request = request.ok()?.ok()?;
     matches!(request.query, Query::Watch(..)).then_some(())?;
-    respond(fleet, &request, &Only::All, outlet).await.ok()
+    respond(fleet, &request, only, outlet).await.ok()
 }

@@ -18,8 +18,8 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time;
 
 use super::liveness::Silence;
-use super::server::{BACKLOG_PROTOCOL, BUFFER_BYTES, PROTOCOL, SIBLINGS_PROTOCOL};
-use super::{FailureKind, Only, Opened, ReadFailure, Served, snapshot};
+use super::server::{BACKLOG_PROTOCOL, BUFFER_BYTES, PROTOCOL};
+use super::{FailureKind, Only, Opened, ReadFailure, Served, channels, snapshot};
 use crate::Fleet;
 use crate::driver::{self, put, receive};
 use crate::fleet::WeakFleet;
@@ -180,9 +180,25 @@ impl Fleet {
         if self.predates_0_5(holder) {
             return Ok(Some(Err(ReadFailure::legacy(holder))));
         }
-        if let Only::Partition(shared) = only {
-            let (mut frames, silence) = shared.open(self, holder, &request, limit).await?;
+        if let Only::Partition(shared)
+        | Only::WithSiblings {
+            streams: shared, ..
+        } = only
+        {
+            let protocol = match only {
+                Only::Partition(_) => channels::PROTOCOL,
+                _ => channels::SIBLINGS_PROTOCOL,
+            };
+            let (mut frames, silence) =
+                shared.open(self, holder, protocol, &request, limit).await?;
             let first = frames.next().await.and_then(|it| Response::decode(it).ok());
+            if first.is_none()
+                && protocol == channels::SIBLINGS_PROTOCOL
+                && let Some(mut streams) = self.reads.streams.clone()
+                && lacks_protocol(&mut streams, holder, protocol).await
+            {
+                return Ok(Some(Err(ReadFailure::legacy(holder))));
+            }
             return Ok(first.and_then(|first| self.started(holder, first, frames, Some(silence))));
         }
         let slot = self.forwarding_slot(limit)?;
@@ -228,7 +244,7 @@ impl Fleet {
         }))
     }
 
-    /// Fails with [`FailureKind::Legacy`] if the holder cannot take a request that is narrowed to keys, or asks for siblings.
+    /// Fails with [`FailureKind::Legacy`] if the holder cannot take a request that is narrowed to these keys.
     async fn send_request(
         &self,
         holder: PeerId,
@@ -244,14 +260,13 @@ impl Fleet {
                 (snapshot::PROTOCOL, Some(keys))
             }
             Only::Backlog => (BACKLOG_PROTOCOL, None),
-            Only::WithSiblings(_) => (SIBLINGS_PROTOCOL, None),
             _ => (PROTOCOL, None),
         };
         let mut streams = self.reads.streams.clone()?;
         for _ in 0..MAX_SENDS {
             let Ok(stream) = streams.open_passive(holder, protocol).await else {
                 if protocol != PROTOCOL && lacks_protocol(&mut streams, holder, protocol).await {
-                    if protocol != BACKLOG_PROTOCOL {
+                    if keys.is_some() {
                         return Some(Err(ReadFailure::legacy(holder)));
                     }
                     protocol = PROTOCOL;

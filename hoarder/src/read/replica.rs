@@ -60,7 +60,7 @@ pub(super) async fn open(
             let watch = ServedWatch {
                 until_idle,
                 key: only.key().cloned(),
-                siblings: matches!(only, Only::WithSiblings(_)),
+                siblings: matches!(only, Only::WithSiblings { .. }),
                 check,
                 on_queued: Some(Arc::new(move || queued.want(StreamKind::Watch))),
             };

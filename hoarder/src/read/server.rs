@@ -26,8 +26,6 @@ use crate::{Fleet, FleetError};
 pub(super) const PROTOCOL: &str = "/kvdb/fleet-read/1";
 /// As [`PROTOCOL`], with [`Only::Backlog`].
 pub(super) const BACKLOG_PROTOCOL: &str = "/kvdb/fleet-backlog/1";
-/// As [`PROTOCOL`], with [`Only::WithSiblings`].
-pub(super) const SIBLINGS_PROTOCOL: &str = "/kvdb/fleet-siblings/1";
 /// Records are sent when this buffer fills or no further record is ready.
 pub(super) const BUFFER_BYTES: usize = 64 << 10;
 
@@ -48,7 +46,10 @@ impl Fleet {
             };
             let narrowed = select(accept(snapshot::PROTOCOL)?, accept(BACKLOG_PROTOCOL)?);
             let whole = select(accept(PROTOCOL)?, accept(channels::PROTOCOL)?);
-            Some(select(whole, select(narrowed, accept(SIBLINGS_PROTOCOL)?)))
+            Some(select(
+                whole,
+                select(narrowed, accept(channels::SIBLINGS_PROTOCOL)?),
+            ))
         });
         let incoming = incoming.ok_or_else(|| FleetError::Start {
             cause: "a fleet is already running on this node".to_owned(),
@@ -92,10 +93,10 @@ async fn serve(
         tracing::warn!(%peer, "rejecting a read from a non-member");
         return Ok(());
     }
-    if protocol == channels::PROTOCOL {
+    if matches!(protocol, channels::PROTOCOL | channels::SIBLINGS_PROTOCOL) {
         let weak = WeakFleet::new(&fleet);
         drop(fleet);
-        return channels::serve(weak, peer, stream).await;
+        return channels::serve(weak, protocol, peer, stream).await;
     }
     fleet.reads.stats.lock().accepted += 1;
     let (mut reader, writer) = stream.split();
@@ -119,8 +120,6 @@ async fn serve(
         (Only::Keys(keys), MAX_DEADLINE)
     } else if protocol == BACKLOG_PROTOCOL {
         (Only::Backlog, Duration::MAX)
-    } else if protocol == SIBLINGS_PROTOCOL {
-        (Only::WithSiblings(None), Duration::MAX)
     } else {
         (Only::All, Duration::MAX)
     };

@@ -64,7 +64,7 @@ impl Failover {
             // The event for a losing sibling repeats the winner.
             let may_repeat = matches!(
                 (&self.only, &update.change),
-                (Only::WithSiblings(_), Some(WatchChange::Put(_)))
+                (Only::WithSiblings { .. }, Some(WatchChange::Put(_)))
             );
             if self.only.key().is_none_or(|only| only == key)
                 && (!is_repeat(&mut self.resume, &update) || may_repeat)
