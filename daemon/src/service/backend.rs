@@ -97,6 +97,20 @@ impl Service {
         self.stopping.send_replace(true);
     }
 
+    /// Runs a wait that must not delay the shutdown.
+    pub(super) async fn unless_stopping<T>(
+        &self,
+        wait: impl Future<Output = T>,
+    ) -> Result<T, Problem> {
+        let mut stopping = self.stopping.subscribe();
+        let detail = "the node is stopping; wait again after it has restarted";
+        tokio::select! {
+            biased;
+            done = wait => Ok(done),
+            _ = stopping.wait_for(|it| *it) => Err(Problem::new(Code::Closed, detail)),
+        }
+    }
+
     /// This node's id, if it is a fleet member.
     pub(crate) fn member_id(&self) -> Option<PeerId> {
         self.kvdb.fleet().map(|_| self.id)

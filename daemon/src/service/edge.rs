@@ -65,7 +65,9 @@ pub(super) async fn describe(replica: &Replica) -> Result<ReplicaProgress, Probl
 pub(crate) async fn wait(caller: &Caller, timeout: Duration) -> Result<ReplicaProgress, Problem> {
     let replica = replica(caller, Scope::Read)?;
     let _slot = caller.slot(Resource::Waits).await?;
-    let (sent, progress) = (replica.sent(timeout).await, describe(replica).await?);
+    let service = caller.authorize(Scope::Read)?;
+    let sent = service.unless_stopping(replica.sent(timeout)).await?;
+    let progress = describe(replica).await?;
     match sent {
         Ok(()) => Ok(progress),
         Err(error @ NotSent::TimedOut) => {

@@ -191,17 +191,22 @@ pub(crate) async fn wait_sent(
     let service = caller.authorize_in(Scope::Read, name, Target::NoKeys)?;
     let groups = service.kvdb.groups()?;
     let _slot = caller.slot(Resource::Waits).await?;
-    match hoarder::internal::wait_sent(groups, name, timeout).await? {
-        0 => Ok(api::Waited {
+    let sent = hoarder::internal::wait_sent(groups, name, timeout);
+    match service.unless_stopping(sent).await? {
+        Err(GroupError::NotWriter(_)) => Err(not_writer(format!(
+            "this node may only read {name}, so it moves any unsent writes to salvage/{name}-*.ndjson in its data directory; repeat them on a node that may write"
+        ))),
+        Err(error) => Err(error.into()),
+        Ok(0) => Ok(api::Waited {
             covered: true,
             dot: None,
             holders: None,
             peer: None,
         }),
-        unsent => Err(Problem::new(
+        Ok(unsent) => Err(Problem::new(
             Code::NotHeld,
             format!(
-                "no other writer has {unsent} blocks of {name}; check that one is connected, and neither is paused"
+                "no other writer has acknowledged {unsent} blocks of {name}, written or received here; check that one is connected, and neither is paused"
             ),
         )),
     }

@@ -190,20 +190,29 @@ pub async fn confirmed_status(
 /// Waits until other writers have the blocks that this node has now. Returns how many they still lack after the timeout.
 ///
 /// # Errors
-/// As [`Groups::status`].
+/// As [`Groups::status`]. A node that may not write gets [`GroupError::NotWriter`], because it discards its unsent writes.
 pub async fn wait_sent(
     groups: &Groups,
     name: &DatabaseName,
     timeout: Duration,
 ) -> Result<u64, GroupError> {
     let (driver, began) = (&groups.0, now());
-    // Reports a missing database by its own error.
-    groups.status(name).await?;
+    let check = |state, right| match (state, right) {
+        (SubscriptionState::Left, _) => Err(GroupError::NotFound(name.clone())),
+        (_, Right::Write) => Ok(()),
+        (_, Right::Removed) => Err(GroupError::Removed(name.clone())),
+        _ => Err(GroupError::NotWriter(name.clone())),
+    };
+    let status = groups.status(name).await?;
+    check(status.state, status.right)?;
     let copy = driver.copies.open(name).await.map_err(failed)?;
     let merged = copy.merged();
     kvdb::internal::hurry(&copy).await;
     loop {
-        let unsent = driver.inspect(name, |view| view.unsent_of(&merged)).await?;
+        let unsent = driver.inspect(name, |view| {
+            check(view.state(), view.right()).map(|()| view.unsent_of(&merged))
+        });
+        let unsent = unsent.await??;
         if unsent == 0 || began.elapsed() >= timeout {
             return Ok(unsent);
         }
