@@ -99,6 +99,8 @@ pub(crate) const BUDGET_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) const CROWDED_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a stopping server waits for a client that does not read, or does not finish the head of its request.
 pub(crate) const STOPPING_STALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// HTTP connections that the kernel queues until they are accepted. It may apply a lower limit.
+pub(crate) const LISTEN_BACKLOG: i32 = 4_096;
 /// How long a new connection is spared when clients wait for one, so that it can send its request.
 pub(crate) const NEW_CONNECTION_GRACE: Duration = Duration::from_millis(250);
 /// How long a stalled client gets to read the error after its token has ended.

@@ -129,6 +129,8 @@ impl Connection {
             .serve_connection(TokioIo::new(stream), service);
         let mut connection = std::pin::pin!(connection);
         let ended = tokio::select! {
+            // A request that has arrived is read first, so that it is served before the connection closes.
+            biased;
             ended = connection.as_mut() => ended,
             () = self.closing() => {
                 // Closes after the current request, or at once if there is none.

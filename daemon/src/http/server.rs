@@ -15,7 +15,7 @@ use super::connection::{Connection, Shared, StallPolicy};
 use super::stall::Timeouts;
 use super::tls;
 use crate::config::{DaemonConfig, TlsConfig};
-use crate::limits::DRAIN_TIMEOUT;
+use crate::limits::{DRAIN_TIMEOUT, LISTEN_BACKLOG};
 use crate::service::monitor;
 
 /// A running HTTP interface.
@@ -52,6 +52,8 @@ impl Server {
         policy: StallPolicy,
     ) -> io::Result<Self> {
         let address = listener.local_addr()?;
+        // With the default of 128, a burst loses handshakes, and clients take the second until a retransmission for a frozen server.
+        drop(socket2::SockRef::from(&listener).listen(LISTEN_BACKLOG));
         let (stop, stopped) = watch::channel(false);
         let slots = Arc::new(Semaphore::new(app.service.budget.connections));
         let shared = Shared {

@@ -128,6 +128,8 @@ pub(super) struct Server {
     max_delay: Option<Duration>,
     tls: Option<TlsConnector>,
     idle: Mutex<Vec<(Connection, Instant)>>,
+    /// When a probe last had a response. A probe holds the lock, so waiting calls share one connection for it.
+    probed: tokio::sync::Mutex<Option<Instant>>,
 }
 
 impl Server {
@@ -169,6 +171,7 @@ impl Server {
             max_delay: settings.max_delay,
             tls: tls.map_err(ClientError::bad_input)?.map(Into::into),
             idle: Mutex::default(),
+            probed: tokio::sync::Mutex::default(),
         })
     }
 
@@ -328,13 +331,19 @@ impl Server {
         loop {
             let addresses = self.addresses.resolve_async().await;
             let probe = timeout(limit, async {
+                let (asked, mut probed) = (Instant::now(), self.probed.lock().await);
+                if *probed >= Some(asked) {
+                    return Ok(());
+                }
                 let request = self.request(&call).map_err(io::Error::other)?;
                 self.connect(&addresses?)
                     .await?
                     .sender
                     .send_request(request)
                     .await
-                    .map_err(io_error)
+                    .map_err(io_error)?;
+                *probed = Some(Instant::now());
+                Ok(())
             });
             if let Err(error) = judge_probe(probe.await.map_err(Into::into).flatten(), limit) {
                 return error;
