@@ -366,7 +366,7 @@ pub(super) struct FleetWriteArgs {
     /// Write even if too few holders are ready to confirm it, as a standalone peer or edge replica always does
     #[arg(long)]
     pub(super) attempt: bool,
-    /// Timeout of the write and its retries, at most 1m [default: the node's setting]
+    /// Timeout of the write and its retries, at most 1m; for `rm -r`, only of the confirmation [default: the node's setting]
     #[arg(long, value_name = "TIME", value_parser = request_timeout)]
     pub(super) deadline: Option<Duration>,
 }
