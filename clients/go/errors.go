@@ -141,6 +141,11 @@ func (p *problem) asError() *Error {
 	detail := creationPattern.ReplaceAllString(p.Detail, "create it with CreateDatabase")
 	err := &Error{Code: p.Code, Outcome: p.Outcome, Retry: retry, cause: errors.New(detail)}
 	err.Final = p.Final && p.Code == "condition_failed"
+	if p.Detail == `unknown parameter "siblings"` || p.Detail == `unknown parameter "sent"` {
+		// Another server may have been upgraded.
+		err.Retry, err.misconfigured = true, true
+		err.cause = errors.New(detail + "; this call needs a server of release 0.7.0 or later")
+	}
 	if named := conditionPattern.FindStringSubmatch(p.Detail); named != nil {
 		err.Key, err.Reason, err.Current = named[1], ReasonChanged, p.Current
 		if p.Current == "" {

@@ -9,7 +9,13 @@ import (
 	"time"
 )
 
-const maxTTL = 100 * 365 * 24 * time.Hour
+const (
+	maxTTL = 100 * 365 * 24 * time.Hour
+	// Before release 0.7.0, simultaneous puts of a key can share a dot. This marks the dot of each put whose value did not stay.
+	replacedSuffix = "-replaced"
+	// The protocol has no other way to state a condition that never holds.
+	unmatchedDot = "00000000000000000000000000000000-1"
+)
 
 var (
 	dotPattern     = regexp.MustCompile(`^[0-9a-f]+-[0-9]+$`)
@@ -36,10 +42,17 @@ func TTL(ttl time.Duration) Option { return duration("ttl_ms", "TTL", ttl, time.
 func IfAbsent() Option { return Option{name: "if_absent", value: "true"} }
 
 // IfMatch makes a write succeed only if the key's winning value has this dot.
-func IfMatch(dot string) Option { return dots("if_match", dot) }
+func IfMatch(dot string) Option {
+	if isReplaced(dot) {
+		dot = unmatchedDot
+	}
+	return dots("if_match", dot)
+}
 
 // Seen makes a put or delete replace only the values with these dots. Others remain as siblings.
-func Seen(replaced ...string) Option { return dots("seen", replaced...) }
+func Seen(replaced ...string) Option {
+	return dots("seen", slices.DeleteFunc(slices.Clone(replaced), isReplaced)...)
+}
 
 // Request sets the id of a write, 32 hex digits, in place of a new one.
 // An error's outcome covers only the attempts of its own call.
@@ -66,7 +79,7 @@ func Stale() Option { return Option{name: "stale", value: "true"} }
 func Confirmed() Option { return Option{name: "confirmed", value: "true"} }
 
 // At makes a read wait for the write with this dot.
-func At(dot string) Option { return dots("at", dot) }
+func At(dot string) Option { return dots("at", strings.TrimSuffix(dot, replacedSuffix)) }
 
 // After starts a listing after this key.
 func After(key string) Option { return Option{name: "after", value: key} }
@@ -109,7 +122,7 @@ func From(cursor string) Option { return Option{name: "from", value: cursor} }
 // Exact watches one key in place of the keys below it.
 func Exact() Option { return Option{name: "exact", value: "true"} }
 
-// Siblings makes a watch also repeat a key's winner when a losing sibling arrives or is removed.
+// Siblings makes a watch also repeat a key's winner when a losing sibling arrives, expires or is removed.
 func Siblings() Option { return Option{name: "siblings", value: "true"} }
 
 func duration(name, label string, value, least, most time.Duration) Option {
@@ -117,6 +130,11 @@ func duration(name, label string, value, least, most time.Duration) Option {
 		return Option{err: invalid("the %s must be between %v and %v, not %v", label, least, most, value)}
 	}
 	return Option{name: name, value: strconv.FormatInt((value + time.Millisecond - 1).Milliseconds(), 10)}
+}
+
+func isReplaced(dot string) bool {
+	plain, found := strings.CutSuffix(dot, replacedSuffix)
+	return found && dotPattern.MatchString(plain)
 }
 
 func dots(name string, dots ...string) Option {

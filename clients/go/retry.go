@@ -176,7 +176,7 @@ func (c *Client) retry(ctx context.Context, call call, attempt func(*server) (er
 		if err == nil || errors.Is(err, errDeadline) {
 			return err
 		}
-		isDown := err.Code == "not_ready" || err.Code == "closed" || (err.Code == "" && err.Retry)
+		isDown := err.misconfigured || err.Code == "not_ready" || err.Code == "closed" || (err.Code == "" && err.Retry)
 		// Overload, a full disk or a lost link may affect only this member.
 		if isDown || (err.Retry && c.fleet.Load() != nil) {
 			c.failOver(server)

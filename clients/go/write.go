@@ -21,7 +21,8 @@ const maxSwapAttempts = 200
 
 // Result describes a successful write.
 type Result struct {
-	// Dot identifies the write; empty if it changed nothing.
+	// Dot identifies the write; empty if it changed nothing. If a server before 0.7.0 reports that a simultaneous put
+	// replaced the value, it ends in "-replaced". It then works with [At], but matches no value in [IfMatch] or [Seen].
 	Dot string
 	// Confirmed is false if a write with the durability prefer(k) reached fewer holders.
 	Confirmed bool
@@ -49,6 +50,8 @@ func (r receipt) result() Result {
 	}
 	if r.Op == "absent" {
 		r.Dot = ""
+	} else if r.Op == "replaced" || slices.Contains(r.Ops, "replaced") {
+		r.Dot += replacedSuffix
 	}
 	return Result{r.Dot, r.Confirmed == nil || *r.Confirmed, r.Durability}
 }

@@ -268,7 +268,7 @@ pub(crate) fn header(headers: &HeaderMap, name: &str) -> Option<String> {
 /// One op of a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Op {
-    /// Puts a value.
+    /// Puts a value. The result has no dot if a server before release 0.7.0 reports that a simultaneous put has `replaced` the value.
     Put(Key, Vec<u8>),
     /// Deletes a key.
     Delete(Key),
@@ -323,6 +323,21 @@ pub struct Written {
     /// Fleet only: the write's latency in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub took_ms: Option<f64>,
+}
+
+impl Written {
+    /// Before release 0.7.0, a put that a simultaneous put has replaced gets the dot of that other value.
+    pub(crate) fn without_foreign_dot(mut self) -> Self {
+        if self
+            .op
+            .iter()
+            .chain(self.ops.iter().flatten())
+            .any(|it| it == "replaced")
+        {
+            self.dot = None;
+        }
+        self
+    }
 }
 
 /// A handle to a database on a node or in a fleet.
@@ -407,6 +422,7 @@ impl Database {
             value,
             options,
         )
+        .map(Written::without_foreign_dot)
     }
 
     /// Deletes a key. Deleting an absent key succeeds and writes nothing.
@@ -465,7 +481,9 @@ impl Database {
     ) -> Result<Written, ClientError> {
         let url = self.batch_url(options)?;
         let written = self.client.call_with(Method::POST, &url, batch);
-        written.map_err(|error| error.of_write(&url))
+        written
+            .map(Written::without_foreign_dot)
+            .map_err(|error| error.of_write(&url))
     }
 
     /// As [`Self::apply`], for NDJSON with one [`BatchOp`] per line.

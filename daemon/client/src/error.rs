@@ -126,7 +126,7 @@ impl ClientError {
     /// The server or a proxy responded with an error status.
     pub(crate) fn refused(status: StatusCode, body: &[u8], reads: bool) -> Self {
         match serde_json::from_slice::<WriteProblem>(body) {
-            Ok(problem) => problem.into_error(),
+            Ok(problem) => problem.into_error().or_outdated_server(),
             // A proxy may have forwarded the request.
             Err(_) if status.is_server_error() && !reads => Self {
                 is_silence: status == StatusCode::GATEWAY_TIMEOUT,
@@ -146,6 +146,17 @@ impl ClientError {
                 ))
             },
         }
+    }
+
+    /// Recognizes a server that predates a parameter. The error is retryable, so that the call goes to an upgraded server.
+    fn or_outdated_server(mut self) -> Self {
+        if let Some(r#""siblings""# | r#""sent""#) = self.message.strip_prefix("unknown parameter ")
+        {
+            self.message
+                .push_str("; this call needs a server of release 0.7.0 or later");
+            (self.retry, self.misconfigured) = (true, true);
+        }
+        self
     }
 
     /// A successful response could not be parsed.
@@ -207,10 +218,10 @@ impl ClientError {
         self
     }
 
-    /// Whether failing over can help: this server is unreachable, stopping or cut off from its fleet.
+    /// Whether failing over can help: this server is unreachable, outdated, stopping or cut off from its fleet.
     pub(crate) fn is_server_specific(&self) -> bool {
         self.code().map_or(self.retry, |code| {
-            matches!(code, Code::NotReady | Code::Closed)
+            self.misconfigured || matches!(code, Code::NotReady | Code::Closed)
         })
     }
 

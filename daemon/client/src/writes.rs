@@ -186,7 +186,7 @@ fn decode_results(
         return Err(ClientError::invalid(false, "wrong number of results"));
     }
     let decode = |result| match result {
-        Item::Written(response) => Ok(response.written),
+        Item::Written(response) => Ok(response.written.without_foreign_dot()),
         Item::Error(problem) => Err(problem.into_error()),
     };
     Ok(results.into_iter().map(decode).collect())

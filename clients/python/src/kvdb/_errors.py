@@ -70,6 +70,10 @@ def is_tls_refusal(error: OSError) -> bool:
 def from_problem(problem: Any) -> Error:
     status = problem["status"]
     retry = problem["retry"] or (status >= 500 and status != 501)
+    if problem["detail"] in ('unknown parameter "siblings"', 'unknown parameter "sent"'):
+        # Another server may have been upgraded.
+        detail = f"{problem['detail']}; this call needs a server of release 0.7.0 or later"
+        return Misconfigured(detail, problem["code"], retry=True)
     if problem["code"] != "condition_failed":
         detail = re.sub(
             r"create it with PUT /v1/databases/[\w.-]+", "create it with create_database()", problem["detail"]

@@ -14,6 +14,7 @@ from ._errors import ConditionFailed, Error, from_problem
 from ._listing import Listing
 from ._many import MAX_MANY_ITEMS, Write, write_all
 from ._model import (
+    REPLACED,
     Delete,
     Duration,
     Entry,
@@ -84,6 +85,8 @@ def option_params(options: ReadOptions | WriteOptions, kind: type) -> dict[str, 
     params: dict[str, Any] = dict(options)
     if (deadline := params.pop("deadline", None)) is not None:
         params["deadline_ms"] = Deadline(seconds("deadline", deadline, MIN_DEADLINE, 60))
+    if isinstance(at := params.get("at"), str):
+        params["at"] = at.removesuffix(REPLACED)
     return params
 
 

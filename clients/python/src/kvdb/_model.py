@@ -16,6 +16,11 @@ Value = bytes | str
 """Text is stored as UTF-8."""
 
 MAX_TTL = 100 * 365 * 86_400
+# Before release 0.7.0, simultaneous puts of a key can share a dot. This marks the dot of each put whose value did not stay.
+# None would not do, since `if_match=None` is no condition at all.
+REPLACED = "-replaced"
+# The protocol has no other way to state a condition that never holds.
+UNMATCHED_DOT = "0" * 32 + "-1"
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +70,9 @@ class Written:
 
     `dot` is None if it changed nothing. `confirmed` is False if a `prefer(k)` write reached fewer holders. `durability`
     is the level that applied; outside a fleet, it is None unless that is `require(k)` or `prefer(k)`.
+
+    If a server before 0.7.0 reports that a simultaneous put replaced the value, `dot` ends in `-replaced`. It then works
+    with `at`, but matches no value in `if_match` or `seen`.
     """
 
     dot: str | None
@@ -146,15 +154,15 @@ def normal_key(key: str) -> str:
 
 
 def checked_dot(dot: str) -> str:
-    if not isinstance(dot, str) or not re.fullmatch("[0-9a-f]+-[0-9]+", dot):
+    if not isinstance(dot, str) or not re.fullmatch(f"[0-9a-f]+-[0-9]+({REPLACED})?", dot):
         raise ValueError(f"{dot!r} is not a dot; pass the dot of an entry or of a write")
-    return dot
+    return UNMATCHED_DOT if dot.endswith(REPLACED) else dot
 
 
 def checked_dots(dots: Sequence[str]) -> list[str]:
     if isinstance(dots, str):
         raise TypeError("seen must be a sequence of dots, not one str")
-    return [checked_dot(dot) for dot in dots]
+    return [dot for dot in map(checked_dot, dots) if dot != UNMATCHED_DOT]
 
 
 def encode_op(op: Put | Delete) -> dict[str, Any]:
@@ -201,4 +209,6 @@ def decode_written(result: Any) -> Written:
     if result.get("shared"):
         warn_of_shared_lock()
     dot = None if result.get("op") == "absent" else result["dot"]
+    if "replaced" in result.get("ops", [result.get("op")]):
+        dot = f"{dot}{REPLACED}"
     return Written(dot, result.get("confirmed", True), result.get("durability"))

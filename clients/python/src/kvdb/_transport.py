@@ -333,6 +333,7 @@ class Transport:
                 except Error as error:
                     tried += 1
                     is_down = error.code in ("not_ready", "closed") or (error.code is None and error.retry)
+                    is_down |= isinstance(error, Misconfigured)
                     # Overload, a full disk or a lost link may affect only this member.
                     if is_down or (error.retry and self.has_other_members):
                         self.fail_over(server)

@@ -204,7 +204,7 @@ impl AsyncDatabase {
         let body = serde_json::to_vec(batch).map_err(ClientError::bad_input)?;
         let path = self.router.path("batch?") + &options.batch_query()?;
         let call = Call::post(path, body, false);
-        self.send(&call).await
+        self.send(&call).await.map(Written::without_foreign_dot)
     }
 
     /// Applies independent ops: see [`crate::Database::write_many`].
@@ -441,7 +441,7 @@ impl AsyncDatabase {
             body: Bytes::copy_from_slice(value.unwrap_or_default()),
             timing: Timing::default(),
         };
-        self.send(&call).await
+        self.send(&call).await.map(Written::without_foreign_dot)
     }
 
     /// Sends a write that has a request id, with retries.

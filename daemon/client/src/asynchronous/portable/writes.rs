@@ -123,6 +123,7 @@ pub(super) async fn send(db: &AsyncDatabase, mut call: Call) -> Result<Written, 
     let result = db
         .send(&call)
         .await
+        .map(crate::Written::without_foreign_dot)
         .and_then(|it| written(it).ok_or_else(malformed));
     result.map_err(|mut cause| {
         if call.timing.began.is_some() || cause.code() == Some(Code::RequestArriving) {
