@@ -787,7 +787,28 @@ def test_burst_of_concurrent_calls_is_written_completely(users: list[User]) -> N
         pass
 
 
+def test_node_queues_a_burst_of_connections(node: Node) -> None:
+    assert node.process
+    with frozen(node.process), ExitStack() as connections:
+        for _ in range(300):
+            connections.enter_context(socket.create_connection(("127.0.0.1", int(node.url.split(":")[2])), 5))
+
+
 # Independent calls and deadlines
+
+
+def test_put_that_an_older_server_reports_as_replaced_has_no_usable_dot(user: User) -> None:
+    with Proxy(user.fleet.admin) as proxy:
+        proxy.rewrite = lambda body: body.replace(b'"put"', b'"replaced"')
+        db, ops = user.connect([proxy.url]), [put_op(user.key(), b"x")]
+        for op in "together", "write_many", "batch":
+            result = db(op, ops=ops)
+            dot = (result if op == "batch" else result[0])["dot"]
+            if user.is_rust:
+                assert dot is None
+            else:
+                assert db.fails("delete", user.key(), if_match=dot).code == "condition_failed"
+                assert db("get", user.key(), at=dot)
 
 
 def test_simultaneous_puts_never_get_the_dot_of_another_value(users: list[User]) -> None:
@@ -965,6 +986,68 @@ def test_every_member_names_authors_and_reports_losing_siblings(users: list[User
     for user in users:
         case(user)
     fleet.admin.json("DELETE", "/v1/databases/siblings")
+
+
+def test_sibling_watch_reports_the_expiry_of_a_loser(users: list[User]) -> None:
+    def case(user: User) -> None:
+        db = user.connect([node.url])
+        watch = db("watch", user.prefix, start="now", siblings=True)
+        db("put", user.key(), b"loses", ttl_ms=SHORT_TTL_MS)
+        assert watch("next_count") == [user.key(), 1]
+        db("put", user.key(), b"wins", seen=[])
+        assert watch("next_count") == [user.key(), 2]
+        wait_until(lambda: len(db("siblings", user.key())) == 1)
+        time.sleep(1)
+        db("put", user.key("later"), b"")
+        assert watch("next_count") == [user.key(), 1]
+
+    node = users[0].fleet.admin
+    with meanwhile(users, case):
+        pass
+
+
+def test_wide_sibling_watches_leave_streams_for_other_calls(users: list[User], fleet: Fleet) -> None:
+    settings = {"holders": 1, "durability": "require(1)", "partitions": 16, "partition_depth": 1}
+    fleet.admin.json("PUT", "/v1/databases/wide", json=settings)
+    db = users[0].connect([fleet.admin.url], database="wide")
+    for _ in range(20):
+        read_until(db("watch", "/", siblings=True), "listed")
+    assert db("list", "/") == []
+    fleet.admin.json("DELETE", "/v1/databases/wide")
+
+
+def test_new_calls_skip_an_older_server_or_name_the_release(users: list[User], cluster: Cluster) -> None:
+    with Proxy(users[0].fleet.admin) as member, Proxy(start_peer(cluster, "laptop")) as peer:
+        member.unknown_parameters = peer.unknown_parameters = {"siblings", "sent"}
+        for user in users:
+            read_until(user.connect([member.url, user.fleet.urls[0]])("watch", user.prefix, siblings=True), "listed")
+            db = user.connect([peer.url], token=ADMIN_TOKEN, retry_ms=HOUR_MS)
+            assert "0.7.0" in db.fails("watch", "/", siblings=True).message
+            assert "0.7.0" in db.fails("backlog", timeout_ms=0).message
+
+
+def test_wait_for_a_discarded_write_fails(users: list[User], cluster: Cluster) -> None:
+    def case(laptop: Remote, phone: Remote) -> None:
+        phone("subscribe", ticket=laptop("share"))
+        phone("pause")
+        phone("put", "/late", b"")
+        laptop("make_read_only", peer="phone")
+        phone("subscribe")
+        wait_until(lambda: not phone("get", "/late"))
+        error = phone.fails("backlog", timeout_ms=RETRY_MS)
+        assert (error.code, "salvage/" in error.message) == ("forbidden", True)
+        phone("unsubscribe", force=True)
+        assert phone.fails("backlog", timeout_ms=0).code == "database_not_found"
+
+    on_two_peers(users, cluster, case)
+
+
+def test_stopping_peer_ends_a_wait_for_its_writes(cluster: Cluster) -> None:
+    peer = start_peer(cluster, "laptop")
+    peer.put("/unsent", b"")
+    assert peer.process
+    threading.Timer(2, peer.process.terminate).start()
+    assert peer.request("GET", "wait", params={"sent": "true", "timeout_ms": RETRY_MS}).json()["code"] == "closed"
 
 
 def test_peer_waits_until_another_writer_has_its_writes(users: list[User], cluster: Cluster) -> None:

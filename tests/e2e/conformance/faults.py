@@ -122,6 +122,8 @@ class Proxy(ThreadingHTTPServer):
         self.held: list[str] = []
         """The paths of those requests."""
         self.deadlines_ms: list[int] = []
+        self.unknown_parameters: set[str] = set()
+        """They are refused, as by an earlier release."""
         self.probe_delay = 0.0
         self.download_time = 0.0
         self.after_read: Callable[[], object] = lambda: None
@@ -149,6 +151,8 @@ class ProxyHandler(BaseHTTPRequestHandler):
         if url.path == "/healthz" and proxy.health != "forward":
             proxy.closed.wait(proxy.probe_delay)
             return self.respond(200 if proxy.health == "respond" else 502, {}, b"")
+        if unknown := proxy.unknown_parameters & parse_qs(url.query).keys():
+            return self.refuse(400, "bad_request", f'unknown parameter "{unknown.pop()}"')
         if url.path.endswith("/watch"):
             return self.relay_watch()
         is_write = self.command != "GET" and not url.path.endswith("/get-many")
@@ -161,8 +165,7 @@ class ProxyHandler(BaseHTTPRequestHandler):
         if action == "redirect":
             return self.respond(308, {"location": proxy.url}, b"")
         if action == "not_ready":
-            problem = {"type": "", "title": "", "detail": "paused", "outcome": "not_written", "retry": True}
-            return self.respond(503, {}, json.dumps(problem | {"code": action, "status": 503}).encode())
+            return self.refuse(503, action, "paused")
         if action == "hang":
             proxy.closed.wait()
             return None
@@ -186,6 +189,10 @@ class ProxyHandler(BaseHTTPRequestHandler):
         return None
 
     do_GET = do_PUT = do_POST = do_PATCH = do_DELETE = forward
+
+    def refuse(self, status: int, code: str, detail: str) -> None:
+        problem = {"type": "", "title": "", "detail": detail, "outcome": "not_written", "retry": status >= 500}
+        self.respond(status, {}, json.dumps(problem | {"code": code, "status": status}).encode())
 
     def relay_watch(self) -> None:
         """Copies the node's response until either side disconnects."""
