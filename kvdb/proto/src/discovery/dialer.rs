@@ -92,6 +92,11 @@ impl Dialer {
         !self.queue.is_empty() || !self.pending.is_empty()
     }
 
+    /// Whether a round with this address has yet to make its first attempt.
+    pub(super) fn is_about_to_try(&self, address: &Multiaddr) -> bool {
+        self.rounds <= 1 && self.queue.contains(address) && self.queue == self.plan()
+    }
+
     pub(super) fn pending(&self) -> usize {
         self.pending.len()
     }

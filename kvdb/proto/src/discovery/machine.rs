@@ -497,7 +497,9 @@ impl Discovery {
             } else if peer.kept && peer.session.is_none() && node.is_standalone_link(id) {
                 let circuits = circuits_to(id, &relays, node);
                 let mut all = circuits.iter().chain(peer.dialer.known());
-                if let Some(circuit) = all.find(|it| relay_of(it) == Some(relay)).cloned() {
+                if let Some(circuit) = all.find(|it| relay_of(it) == Some(relay)).cloned()
+                    && !peer.dialer.is_about_to_try(&circuit)
+                {
                     peer.dialer.try_first(circuit, now);
                 }
             }
