@@ -48,6 +48,17 @@ fn database(key: &kad::RecordKey) -> Option<DatabaseId> {
     key.as_ref().try_into().ok().map(DatabaseId)
 }
 
+/// Removes each peer's id from the end of its addresses, where it takes almost half of a response. The receiver appends it again.
+fn shorten(message: &mut THandlerInEvent<Routing>) {
+    if let THandlerInEvent::<Routing>::FindNodeRes { closer_peers, .. }
+    | THandlerInEvent::<Routing>::GetProvidersRes { closer_peers, .. } = message
+    {
+        for address in closer_peers.iter_mut().flat_map(|it| &mut it.multiaddrs) {
+            *address = address::without_peer(address);
+        }
+    }
+}
+
 impl Routing {
     pub(super) fn new(me: PeerId) -> Self {
         let mut config = kad::Config::new(PROTOCOL);
@@ -255,8 +266,9 @@ impl NetworkBehaviour for Routing {
                 ToSwarm::NotifyHandler {
                     peer_id,
                     handler,
-                    event,
+                    mut event,
                 } => {
+                    shorten(&mut event);
                     return Poll::Ready(ToSwarm::NotifyHandler {
                         peer_id,
                         handler,

@@ -53,6 +53,8 @@ const RESERVE_AGAIN: Moment = Moment::from_secs(5);
 /// A reservation also ends with its connection, and the relay may have another.
 const RESERVE_LOST: Moment = Moment::from_millis(500);
 const SEARCH_GAP: Moment = Moment::from_millis(200);
+/// After the start, or the opening of a database, the connected peers have this long to offer it, which spares the search.
+const SEARCH_DELAY: Moment = Moment::from_secs(2);
 /// Between lookups of missing peers. One lookup finds up to 20 of them, and costs as many requests.
 const LOOKUP_GAP: Moment = Moment::from_millis(50);
 /// In a large network, a missing peer has this long to connect by itself before every node looks it up.
@@ -264,7 +266,7 @@ impl Discovery {
             refreshed_with: 0,
             refreshed_at: Moment::ZERO,
             searches: BTreeSet::new(),
-            next_search: Moment::ZERO,
+            next_search: SEARCH_DELAY,
             next_lookup: Moment::ZERO,
             polled_at: Moment::ZERO,
             wake: Some(Moment::ZERO),
@@ -330,7 +332,12 @@ impl Discovery {
                 }
             }
             Event::Providers(database, providers) => self.providers(database, providers, node),
-            Event::Opened(database) => drop(self.searches.insert(database)),
+            Event::Opened(database) => {
+                if self.searches.is_empty() {
+                    self.next_search = now + SEARCH_DELAY;
+                }
+                self.searches.insert(database);
+            }
             Event::ReservationEnded(id) => self.reservation_ended(id, now),
             Event::Resolved(name, result) => {
                 self.seeds.resolved(&name, result, now);
