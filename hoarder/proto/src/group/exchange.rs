@@ -48,8 +48,6 @@ pub(super) struct Relation {
     pub(super) me: PeerId,
     /// Both nodes have a copy for the group.
     pub(super) syncs: bool,
-    /// Changes that are not urgent wait for `forwarding`.
-    pub(super) may_wait: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -115,6 +113,18 @@ impl RosterExchange {
             && self.theirs.as_deref() == Some(roster)
     }
 
+    /// Whether the peer lacks only changes that `forwarding` may delay.
+    pub(super) fn can_wait(&self, me: PeerId, roster: &Roster) -> bool {
+        self.completed.is_some()
+            && self.completed == self.connection.stream
+            && self.protocol == GroupProtocol::V2
+            && self.outcome == Some(Outcome::Equal)
+            && self
+                .theirs
+                .as_ref()
+                .is_some_and(|it| urgent_parts(me, roster, it).is_empty())
+    }
+
     /// Makes a call due.
     pub(super) fn release(&mut self, now: Moment) {
         (self.outcome, self.released_at) = (None, Some(now));
@@ -124,11 +134,7 @@ impl RosterExchange {
         &self,
         group: GroupId,
         roster: Roster,
-        Relation {
-            me,
-            syncs,
-            may_wait,
-        }: Relation,
+        Relation { me, syncs }: Relation,
     ) -> Option<RosterCall> {
         let (digest, is_abridged) = (
             roster.digest(),
@@ -157,13 +163,6 @@ impl RosterExchange {
                 let urgent = theirs
                     .as_ref()
                     .map_or_else(|| [me].into(), |it| urgent_parts(me, &roster, it));
-                if may_wait
-                    && !blocks_stream
-                    && urgent.is_empty()
-                    && (self.is_waiting(digest) || self.has(digest))
-                {
-                    return None;
-                }
                 Request::Update(
                     group,
                     AbridgedRoster::of(&roster, |peer, _| !urgent.contains(peer)),

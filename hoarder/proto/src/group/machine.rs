@@ -564,20 +564,15 @@ impl Group {
             .exchanges
             .get(peer)
             .filter(|it| !it.is_settled(self.roster()))?;
-        let roster = self.roster_for(peer, exchange.protocol)?;
         // A node that is leaving counts as paused, and needs each peer's own word.
         let may_wait = self.streams().count() > FEW_PEERS
             && self.roster().state(&self.me) == Some(SubscriptionState::Active);
+        if may_wait && exchange.can_wait(self.me, self.roster()) {
+            return None;
+        }
+        let roster = self.roster_for(peer, exchange.protocol)?;
         let syncs = self.syncing_peers().contains(peer);
-        exchange.due(
-            self.record.id,
-            roster,
-            Relation {
-                me: self.me,
-                syncs,
-                may_wait,
-            },
-        )
+        exchange.due(self.record.id, roster, Relation { me: self.me, syncs })
     }
 
     /// Lets the calls that could wait become due. While it returns `true`, repeat it every second, followed by [`Self::request`].
