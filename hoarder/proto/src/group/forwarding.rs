@@ -17,7 +17,9 @@ use crate::Moment;
 
 /// A node with at most this many peers forwards every change at once.
 pub(super) const FEW_PEERS: usize = 4;
-/// The time before each batch of calls.
+/// The time before the first batch of calls. By then, a newcomer has reached all its peers.
+const FIRST_PAUSE: Moment = Moment::from_secs(4);
+/// The time between batches.
 const PAUSE: Moment = Moment::from_secs(2);
 
 /// The nodes whose parts of `ours` a peer with the roster `theirs` must get at once.
@@ -70,7 +72,7 @@ impl Forwarding {
         if std::mem::replace(&mut self.digest, digest) != digest {
             self.batches = 0;
         }
-        if *self.due.get_or_insert(now + PAUSE) <= now {
+        if *self.due.get_or_insert(now + FIRST_PAUSE) <= now {
             let source = self.source.take();
             waiting.sort_by_key(|(peer, it)| (Some(**peer) != source, it.released_at));
             // Batches of 1, 1, 4, 16 and 64 let a hub whose peers cannot reach each other finish in five steps.
