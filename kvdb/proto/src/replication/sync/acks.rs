@@ -2,7 +2,8 @@
 //! write may wait for that. Credit and other progress share frames, for up to [`ACK_DELAY`], or
 //! [`WIDE_ACK_DELAY`] among many members.
 //!
-//! A selective node (see `spread`) *reports* that other progress once a minute, or when the peer requests it.
+//! A selective node (see `spread`) *reports* that other progress once a minute, or when the peer requests it. The few peers that
+//! have chosen it as a forwarder get a report within [`FORWARDER_REPORT_DELAY`].
 //!
 //! On an edge replica's link, a token bucket *paces* the acknowledgements that control no transfer: a standby member's, and the
 //! replica's of its own blocks. A member on standby responds to the replica's acknowledgement as soon as it has the blocks that are
@@ -16,6 +17,9 @@ use crate::replication::limits::{
     ACK_BURST, ACK_DELAY, PACED_CREDIT_DELAY, RELAY_MEMORY, REPORT_INTERVAL, WIDE_ACK_DELAY,
 };
 use crate::replication::local::Local;
+
+/// Bounds the time in which a node notices that an author's blocks do not reach it.
+const FORWARDER_REPORT_DELAY: Moment = Moment::from_secs(3);
 
 /// What a session has yet to acknowledge.
 #[derive(Debug, Default)]
@@ -34,6 +38,8 @@ pub(super) struct PendingAck {
     refilled_at: Moment,
     /// On a selective node, the time of its reports within each [`REPORT_INTERVAL`].
     pub(super) report_offset: Option<Moment>,
+    /// The peer has asked this node to forward blocks.
+    pub(super) is_forwarder: bool,
     /// The peer wants a report as soon as any of these blocks is durable here.
     requested: VersionVector,
 }
@@ -75,6 +81,7 @@ impl PendingAck {
             ACK_DELAY
         };
         let idle_at = match self.report_offset {
+            Some(_) if self.is_forwarder => now + FORWARDER_REPORT_DELAY,
             Some(offset) => next_report(offset, now),
             None => self.sent_at.map_or(now, |at| at + delay),
         };

@@ -215,7 +215,10 @@ impl SyncMachine {
             return;
         };
         match frame {
-            SpreadFrame::Feed(feed) => session.sender.set_feed(feed, local, self.now),
+            SpreadFrame::Feed(feed) => {
+                session.ack.is_forwarder = matches!(feed, Feed::AllBut(_));
+                session.sender.set_feed(feed, local, self.now);
+            }
             SpreadFrame::Pull => session.sender.is_pulled = true,
             SpreadFrame::Report(blocks) => session.ack.requested(blocks, local),
         }
@@ -232,19 +235,16 @@ impl SyncMachine {
             .get_mut(&database)?
             .origins
             .receive(block)?;
-        if self.session_id(&author, &database).is_some() {
-            self.await_block(author, database, block.dot());
-            return Some(());
-        }
+        self.await_block(author, database, block.dot());
         let id = self.session_id(&from, &database)?;
-        if self.sessions.get(&id)?.is_selective()
-            && self
-                .spreads
-                .databases
-                .get_mut(&database)?
-                .sources
-                .delivered(&author, id)
-        {
+        let is_selective = self.sessions.get(&id)?.is_selective();
+        let sources = &mut self.spreads.databases.get_mut(&database)?.sources;
+        let has_changed = if author == from {
+            sources.delivered_directly(&author)
+        } else {
+            is_selective && author != self.me && sources.delivered(&author, id)
+        };
+        if has_changed {
             self.spreads.changed.insert(database);
         }
         Some(())
