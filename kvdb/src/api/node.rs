@@ -700,6 +700,7 @@ impl Node {
             .finish(&self.0.shards.open_databases())
             .await;
         if let Some(net) = &self.0.net {
+            net.exchange_reports().await;
             peer_progress::save_last(net, &self.0.home).await;
             crate::clock::saved::save_last(&self.0.clocks.own).await;
             net.close().await;

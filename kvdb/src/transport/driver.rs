@@ -28,8 +28,8 @@ use kvdb_proto::replication::internal::catch_up::{
     AnyFrame, Event as CatchUpEvent, NEWCOMER_BYTES, enable, take_actions,
 };
 use kvdb_proto::replication::internal::{
-    abort_interrupted_snapshots, ask_peers, dial_added_peers, download, frames_arriving, hurry,
-    moving_links, outgoing, postpone_challenges, send_interval_to,
+    abort_interrupted_snapshots, ask_peers, dial_added_peers, download, exchange_reports,
+    frames_arriving, hurry, moving_links, outgoing, postpone_challenges, send_interval_to,
 };
 use kvdb_proto::replication::limits::{EVENT_QUEUE, MAX_DURABLE_CHANGES};
 use kvdb_proto::replication::machine::{Input, NetMachine, NetMachineOptions, Output, Ticket};
@@ -934,6 +934,11 @@ impl<B: Backend> Driver<B> {
             }
             Command::Hurry(database, blocks) => {
                 let outputs = hurry(&mut self.machine.lock(), database, &blocks, self.now());
+                self.execute(outputs);
+            }
+            Command::ExchangeReports(reply) => {
+                let outputs = exchange_reports(&mut self.machine.lock(), self.now());
+                let _ = reply.send(!outputs.is_empty());
                 self.execute(outputs);
             }
             Command::AskPeers(database, since, reply) => {

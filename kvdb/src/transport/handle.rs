@@ -167,6 +167,8 @@ pub(super) enum Command {
     AbortInterruptedSnapshots,
     Download(DatabaseId, Option<PeerId>),
     Hurry(DatabaseId, VersionVector),
+    /// The reply says whether anything was sent.
+    ExchangeReports(oneshot::Sender<bool>),
     AskPeers(DatabaseId, Instant, oneshot::Sender<Duration>),
     /// Schedules anti-entropy rounds and takes a health sample.
     Observe(Vec<(PeerId, DatabaseId)>, oneshot::Sender<NetworkSample>),
@@ -607,6 +609,14 @@ impl NetHandle {
     /// Resolves when the network has ended.
     pub(crate) async fn ended(&self) {
         self.commands.closed().await;
+    }
+
+    /// Exchanges the delayed acknowledgements of large groups with the peers that respond quickly.
+    pub(crate) async fn exchange_reports(&self) {
+        const ROUND_TRIP: Duration = Duration::from_millis(400);
+        if self.request(Command::ExchangeReports).await == Some(true) {
+            tokio::time::sleep(ROUND_TRIP).await;
+        }
     }
 
     /// Disconnects gracefully and waits for the network to stop.

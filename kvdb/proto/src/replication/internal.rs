@@ -102,6 +102,11 @@ pub fn hurry<R>(
     machine.call_sync(now, |sync| sync.hurry(database, blocks, now))
 }
 
+/// Before a node stops, tells it and its peers what the other side has. Both remember that for the whole absence.
+pub fn exchange_reports<R>(machine: &mut NetMachine<R>, now: Moment) -> Vec<Output<R>> {
+    machine.call_sync(now, super::sync::SyncMachine::exchange_reports)
+}
+
 /// Chooses the encoding of [`Output::Send`].
 pub fn outgoing<R>(machine: &NetMachine<R>, peer: &PeerId, frame: Frame) -> AnyFrame {
     match &frame {

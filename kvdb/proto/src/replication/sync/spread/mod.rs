@@ -19,7 +19,7 @@ use crdt::{Block, DatabaseId, Dot, ReplicaId, VersionVector};
 
 use super::catch_up::Action;
 use super::session::Session;
-use super::{Moment, PeerId, Progress, SessionId, SyncMachine};
+use super::{Moment, Output, PeerId, Progress, SessionId, SyncMachine};
 use crate::replication::limits::{MAX_FRAME_ENTRIES, REPORT_INTERVAL};
 use crate::replication::wire::catch_up::CatchUpFrame;
 use crate::replication::wire::spread::{Feed, SpreadFrame};
@@ -276,6 +276,20 @@ impl SyncMachine {
             }
         }
         Some(())
+    }
+
+    /// Sends the reports that are not due yet, and asks for those of the peers.
+    pub(crate) fn exchange_reports(&mut self) -> Vec<Output> {
+        for database in self.spreads.databases.keys().copied().collect::<Vec<_>>() {
+            let blocks = self.locals.get(&database).map(|it| it.vv().clone());
+            self.request_reports(&database, blocks.as_ref());
+            for id in self.ranked_sessions(&database) {
+                if self.sessions.get(&id).is_some_and(Session::is_selective) {
+                    self.flush_ack(id);
+                }
+            }
+        }
+        std::mem::take(&mut self.out)
     }
 
     pub(crate) fn gossiping_peer(&self, id: SessionId) -> Option<PeerId> {
