@@ -96,7 +96,7 @@ fn reader_that_discards_history_says_that_two_writers_must_meet() {
     subscribe(&reader, &ok(&a, "share notes --read-only"));
     wait_synced(&[&a, &b, &reader]);
     b.kill();
-    (0..TOO_MANY / 3).for_each(|_| put(&a, "k"));
+    (0..TOO_MANY / 2).for_each(|_| put(&a, "k"));
     wait_advice(&reader, "writers_must_meet", "b (…");
     crash(&mut reader);
     wait_advice(&reader, "writers_must_meet", "two writers must meet");
@@ -116,7 +116,7 @@ fn reader_undoes_a_removed_writers_blocks_after_it_has_discarded_them() {
     wait_synced(&[&a, &x, &reader]);
     a.stop();
     ok(&x, "rm /kept");
-    (0..TOO_MANY / 3).for_each(|_| put(&x, "refused"));
+    (0..TOO_MANY / 2).for_each(|_| put(&x, "refused"));
     wait_advice(&reader, "writers_must_meet", "a (…");
     x.kill();
     reader.kill();

@@ -166,7 +166,8 @@ impl ActiveSubscription<'_> {
         let (name, reader, receiver) = (self.name, self.label(&reader), self.label(&receiver));
         let message = format!(
             "{receiver} lacks values of {name} that {reader} cannot forward, because it is read-only and no longer has their history; \
-             {remedy}, so start a writer that has them. If none has, as after a restore, let {reader} subscribe with a write ticket{option}"
+             {remedy}, so start a writer that has them. If none has, as after a restore, let {reader} subscribe with a write ticket{option}. \
+             Do that before you remove their author, because a removal undoes the writes that no writer has"
         );
         Some(Obstacle::blocking(Reason::WritersMustMeet, message))
     }

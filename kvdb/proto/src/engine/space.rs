@@ -45,17 +45,26 @@ pub struct HistoryLimit {
     pub waits_for_peers: bool,
     /// The disk is within half a reserve of refusing puts.
     pub is_nearly_full: bool,
+    /// The disk refuses puts.
+    pub is_full: bool,
 }
 
 impl HistoryLimit {
     /// A standalone node with a nearly full disk keeps history only for its connected peers, even if no other node has the blocks,
-    /// because its rows have every write. Returns what those peers have, or `None` if the usual rules apply.
+    /// because its rows have every write. A reader waits until its disk is full, because no node takes its rows.
+    /// Returns what those peers have, or `None` if the usual rules apply.
     pub fn remaining_peers<R>(
         self,
         net: &NetMachine<R>,
         database: &DatabaseId,
     ) -> Option<Vec<VersionVector>> {
-        (self.is_nearly_full && net.access().is_standalone()).then(|| {
+        let is_reader = net.access().rules.groups.read_only.contains_key(database);
+        let is_short = if is_reader {
+            self.is_full
+        } else {
+            self.is_nearly_full
+        };
+        (is_short && net.access().is_standalone()).then(|| {
             let mut peers = net.holders(database);
             peers.retain(|peer, _| net.durable_of(peer, database).is_some());
             peers.into_values().collect()
@@ -201,6 +210,7 @@ impl Space {
             },
             waits_for_peers: full_for < LAGGING_PEER_GRACE,
             is_nearly_full: self.free < self.reserve + self.reserve / 2,
+            is_full: self.level >= Level::Full,
         }
     }
 
