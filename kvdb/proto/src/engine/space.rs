@@ -31,6 +31,9 @@ const STEPS_PER_RESERVE: u64 = 16;
 /// The [step](Space::step) on a disk of 8 GiB or more.
 pub const MAX_STEP_BYTES: u64 = MAX_RESERVE_BYTES / STEPS_PER_RESERVE;
 
+/// What a pass takes to stage one added or removed key, with the store's log and compactions.
+const STAGED_KEY_BYTES: u64 = 256;
+
 /// Lets watches that are slightly behind continue.
 const MIN_HISTORY_BYTES: u64 = 64 << 10;
 /// A peer that loses its history needs space for a snapshot, which a disk of the same size lacks.
@@ -223,6 +226,11 @@ impl Space {
         }
     }
 
+    /// Whether the difference to a sender with this many keys can fit into a quarter of the reserve.
+    fn can_stage(self, copy: Option<&Replica>, keys: u64) -> bool {
+        copy.is_some_and(|it| it.meta().keys.abs_diff(keys) <= self.reserve / 4 / STAGED_KEY_BYTES)
+    }
+
     fn ends_download(self, oversized: &Oversized, database: &DatabaseId) -> bool {
         self.level == Level::Exhausted
             && (self.free < self.reserve / 4 || !oversized.may_free_space(database))
@@ -315,7 +323,10 @@ impl Space {
                     let is_pass = matches!(task, Task::Mirror(_));
                     oversized.set_may_free_space(
                         &database,
-                        is_full && is_pass && policy.is_standalone(),
+                        is_full
+                            && is_pass
+                            && policy.is_standalone()
+                            && self.can_stage(engine.replica(&database), keys),
                     );
                 }
                 None => {}
