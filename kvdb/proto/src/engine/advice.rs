@@ -19,10 +19,10 @@ pub fn advice(policy: &Policy, database: Option<&DatabaseId>, level: Level) -> &
     match policy.rules.role {
         LocalRole::Full if is_behind => "drop a database or add disk space",
         LocalRole::Full if !groups.read_only.is_empty() => {
-            "delete keys (on a connected writer, where this node only reads), unsubscribe from a database or add disk space"
+            "unsubscribe from a database, add disk space, or delete keys (where this node only reads: on a connected writer; if it stays full, then unsubscribe and subscribe again)"
         }
         LocalRole::Full if groups.shared.keys().any(|it| groups.is_subscribed(it)) => {
-            "delete keys or add disk space"
+            "delete keys on this node or add disk space"
         }
         LocalRole::Full => "delete keys, drop a database or add disk space",
         LocalRole::Replica if database.is_some_and(may_delete) => {
@@ -67,7 +67,7 @@ pub fn expired_values_advice<R>(net: &NetMachine<R>, database: DatabaseId) -> Op
         more => format!(" and {more} more"),
     };
     Some(format!(
-        "expired values stay for the absent peer {first}{others}; reconnect it or, if it is gone for good, {command}"
+        "expired values stay for the absent peer {first}{others}; let it sync or, if it is gone for good, {command}"
     ))
 }
 
