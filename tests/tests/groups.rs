@@ -636,6 +636,7 @@ fn new_reader_gets_no_history_from_a_writer_or_a_reader_while_a_subscriber_is_ab
     subscribe(&b, &ok(&a, "share notes --read-only"));
     assert_eq!(keys(&b), "k");
     assert_eq!(b.json(NOTES).unwrap()["history_bytes"], 0);
+    wait_advice(&b, "writers_must_meet", "c (…");
 }
 
 #[test]

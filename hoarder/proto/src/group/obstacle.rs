@@ -172,7 +172,7 @@ impl ActiveSubscription<'_> {
         Some(Obstacle::blocking(Reason::WritersMustMeet, message))
     }
 
-    /// This reader has discarded blocks that an absent writer lacked when it was last connected.
+    /// This reader has discarded blocks that an absent writer lacked when it was last connected, or has never met that writer.
     fn stranded_writer(&self) -> Option<Obstacle> {
         let (name, peers) = (self.name, self.view.peers);
         let roster = (!self.group.is_writer()).then(|| self.group.roster())?;
@@ -181,8 +181,14 @@ impl ActiveSubscription<'_> {
             // A writer has its own blocks, even if it left before it acknowledged them.
             let is_foreign = |(id, _)| self.copy.authors.get(&id) != Some(writer);
             !peers.sessions.contains_key(writer)
-                && (peers.remembered.get(writer))
-                    .is_some_and(|it| discarded.beyond(it).iter().any(is_foreign))
+                && match peers.remembered.get(writer) {
+                    Some(theirs) => discarded.beyond(theirs).iter().any(is_foreign),
+                    None => {
+                        peers.has_settled
+                            && !peers.connections.contains_key(writer)
+                            && discarded.iter().any(is_foreign)
+                    }
+                }
         })?;
         let message = format!(
             "{} is absent, and may lack values of {name} that this node cannot forward, because it is read-only and no longer has their \

@@ -232,7 +232,7 @@ pub fn peer_connections<R>(machine: &NetMachine<R>) -> BTreeMap<PeerId, PeerConn
 pub fn peer_states<R>(machine: &NetMachine<R>, database: &DatabaseId) -> PeerStates {
     machine
         .sync
-        .peer_states(database, peer_connections(machine))
+        .peer_states(database, peer_connections(machine), machine.now)
 }
 
 /// Asks a database's peers what they have, so that each [`PeerCopy::known_at`] reaches `since`. Repeat the call until then.

@@ -10,6 +10,9 @@ use crate::replication::access::Tier;
 /// Keeps the rounds that callers start well below the peer's rate limit.
 const MIN_ROUND_GAP: Moment = Moment::from_millis(200);
 
+/// The time in which a newcomer reaches the peers of a large group.
+const SETTLING: Moment = Moment::from_secs(10);
+
 /// A connected peer that is not a guest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PeerConnection {
@@ -51,6 +54,8 @@ pub struct PeerStates {
     pub remembered: BTreeMap<PeerId, VersionVector>,
     /// The blocks that this node has merged and can no longer send.
     pub floors: VersionVector,
+    /// Some connection is old enough that the peers without one are absent, rather than about to connect.
+    pub has_settled: bool,
 }
 
 impl SyncMachine {
@@ -90,6 +95,7 @@ impl SyncMachine {
         &self,
         database: &DatabaseId,
         connections: BTreeMap<PeerId, PeerConnection>,
+        now: Moment,
     ) -> PeerStates {
         let offering = self
             .peers
@@ -113,6 +119,7 @@ impl SyncMachine {
                 (session.peer, copy)
             });
         PeerStates {
+            has_settled: connections.values().any(|it| it.since + SETTLING <= now),
             connections,
             offering: offering.map(|(peer, _)| *peer).collect(),
             sessions: sessions.collect(),
