@@ -644,17 +644,10 @@ fn peer_of_a_large_group_reports_its_blocks_when_it_stops() {
     let [a, b, c, d, e, mut last] = peers(["a", "b", "c", "d", "e", "last"]);
     form(&[&a, &b, &c, &d, &e, &last]);
     ok(&a, "put /k x --require 6");
-    wait_seen(&e, &last, |it| it["link"] == "connected");
-    let id = last.peer_id();
     last.stop();
     for node in [&b, &c, &d, &e] {
-        wait_for("the last report", || {
-            let status = node.json(&format!("{NOTES}/subscribers"))?;
-            let peer = status["subscribers"]
-                .as_array()?
-                .iter()
-                .find(|it| it["peer"] == id)?;
-            (peer["link"] != "connected" && peer["lacks_blocks"] == 0).then_some(())
+        wait_seen(node, &last, |it| {
+            it["link"] != "connected" && it["lacks_blocks"] == 0
         });
     }
 }

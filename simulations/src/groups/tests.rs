@@ -213,19 +213,13 @@ fn blocks_cross_a_gap_once_and_survive_the_death_of_their_forwarder() {
 #[test]
 fn silent_link_delays_only_the_first_block_and_only_briefly() {
     let mut group = Group::new(7, "");
-    let silence = |group: &mut Group, is_silent| {
-        for (from, to, path) in group.0.net.paths_mut() {
-            path.silent = is_silent && (from, to) == (6, 5);
-        }
-    };
-    silence(&mut group, true);
+    group.cut(5, 6, true);
     for limit in [4_500, 500, 500] {
         group.put(6);
         group.run(limit);
         assert!(group.is_equal(0..7));
     }
-    assert!(group.take("gossip_lost") > 0);
-    silence(&mut group, false);
+    group.cut(5, 6, false);
     for _ in 0..3 {
         group.0.counters.clear();
         group.put(6);

@@ -324,6 +324,21 @@ fn large_group_that_starts_at_once_is_dialled_without_a_storm() {
 }
 
 #[test]
+fn reservation_does_not_make_a_newcomer_dial_its_whole_group_at_once() {
+    let mut rig = Rig::new();
+    rig.connect(1, Route::Dialled(at(1)));
+    for n in LARGE_GROUP {
+        rig.send(Event::Keep(
+            id(n),
+            vec![at(n), super::address::circuit(id(1), &at(1))],
+        ));
+    }
+    assert_eq!(rig.dials(100).len(), 4);
+    rig.change(Change::Reserved(id(1)));
+    assert_eq!(rig.dials(100).len(), 4);
+}
+
+#[test]
 fn concurrent_dials_are_bounded() {
     let mut rig = Rig::new();
     (1..200).for_each(|n| rig.send(Event::Keep(id(n), vec![at(n)])));
