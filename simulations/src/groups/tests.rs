@@ -116,8 +116,17 @@ impl Group {
     }
 
     fn join(&mut self, node: NodeId) {
-        let ticket = self.0.issue_ticket(0, Right::Write).unwrap();
-        assert_eq!(self.0.redeem(node, &ticket, true), Some("group_subscribed"));
+        // The issuer evicts idle guests, and a ticket may name a writer that is not connected.
+        let (issuer, address) = (self.0.nodes[0].peer, self.0.nodes[0].address.clone());
+        for _ in 0..50 {
+            let ticket = self.0.issue_ticket(0, Right::Write).unwrap();
+            if self.0.redeem(node, &ticket, true) == Some("group_subscribed") {
+                return;
+            }
+            drop(self.0.dial(node, Some(issuer), &address));
+            self.run(300);
+        }
+        panic!("n{node} cannot subscribe");
     }
 }
 
@@ -149,6 +158,7 @@ fn assert_cheap_join(nodes: usize) -> Group {
     }
     let (calls, bytes) = (group.0.counters["roster_calls"], group.take_bytes());
     println!("{calls} calls and {bytes} bytes for the join");
+    assert!(calls <= 8 * nodes as u64);
     assert!(bytes <= 1_000_000 * nodes as u64 / MAX_SUBSCRIBERS as u64);
     group
 }

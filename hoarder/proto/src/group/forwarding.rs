@@ -47,6 +47,8 @@ pub(super) fn urgent_parts(me: PeerId, ours: &Roster, theirs: &Roster) -> BTreeS
 pub(super) struct Forwarding {
     /// The peer that has last changed the roster, until it has been asked.
     pub(super) source: Option<PeerId>,
+    /// The last batch began with the source. The next does not, so that constant changes cannot starve the other peers.
+    has_asked_source: bool,
     due: Option<Moment>,
     /// The roster that `batches` counts for.
     digest: Digest,
@@ -61,19 +63,22 @@ impl Forwarding {
         digest: Digest,
         now: Moment,
     ) -> bool {
-        let mut waiting: Vec<_> = exchanges
-            .iter_mut()
-            .filter(|(_, it)| it.is_waiting(digest))
-            .collect();
-        if waiting.is_empty() {
-            self.due = None;
+        if !exchanges.values().any(|it| it.is_waiting(digest)) {
+            (self.due, self.has_asked_source) = (None, false);
             return false;
         }
         if std::mem::replace(&mut self.digest, digest) != digest {
             self.batches = 0;
         }
         if *self.due.get_or_insert(now + FIRST_PAUSE) <= now {
-            let source = self.source.take();
+            let source = self.source.take_if(|_| !self.has_asked_source);
+            self.has_asked_source = source.is_some();
+            let mut waiting: Vec<_> = exchanges
+                .iter_mut()
+                .filter(|(peer, it)| {
+                    it.is_waiting(digest) || (Some(**peer) == source && it.has(digest))
+                })
+                .collect();
             waiting.sort_by_key(|(peer, it)| (Some(**peer) != source, it.released_at));
             // Batches of 1, 1, 4, 16 and 64 let a hub whose peers cannot reach each other finish in five steps.
             for (_, exchange) in waiting
