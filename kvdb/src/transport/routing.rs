@@ -25,6 +25,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_QUERIES: usize = 256;
 /// More than one, because a lookup may be waiting for a silent node.
 const MAX_LOOKUPS_PER_PEER: usize = 2;
+/// Keys are hashed, so a distant one has to be found by trial.
+const FAR_KEY_SAMPLES: usize = 256;
 /// Fits 20 peers and 20 providers with all of their addresses.
 const MAX_MESSAGE_BYTES: usize = 128 << 10;
 
@@ -34,6 +36,7 @@ pub(super) struct Routing {
     kad: kad::Behaviour<MemoryStore>,
     /// The providers that each search has reported. Most responses repeat them.
     searches: BTreeMap<DatabaseId, BTreeSet<PeerId>>,
+    has_looked_far: bool,
 }
 
 fn store(me: PeerId) -> MemoryStore {
@@ -78,6 +81,7 @@ impl Routing {
             policy: Arc::default(),
             kad,
             searches: BTreeMap::new(),
+            has_looked_far: false,
         }
     }
 
@@ -110,13 +114,22 @@ impl Routing {
         self.kad.query(&query).is_none()
     }
 
-    /// Looks up this node's neighbours or, once it knows them, a random key.
+    /// Looks up this node's neighbours, then the nodes that are farthest from it, and then random keys. The first two cover a group of forty.
     pub(super) fn refresh(&mut self) {
         if self.entries() < kad::K_VALUE.get() {
             self.lookup(self.me);
         } else if self.has_capacity() {
-            self.kad
-                .get_closest_peers(rand::random::<[u8; 32]>().to_vec());
+            let samples = if std::mem::replace(&mut self.has_looked_far, true) {
+                1
+            } else {
+                FAR_KEY_SAMPLES
+            };
+            let me = kad::KBucketKey::from(self.me);
+            let keys =
+                (0..samples).map(|_| kad::KBucketKey::new(rand::random::<[u8; 32]>().to_vec()));
+            if let Some(key) = keys.max_by_key(|it| me.distance(it)) {
+                self.kad.get_closest_peers(key.into_preimage());
+            }
         }
     }
 

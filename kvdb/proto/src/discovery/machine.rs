@@ -41,6 +41,8 @@ const UPGRADE: Backoff = Backoff::new(Moment::from_secs(5), Moment::from_secs(60
 const REFRESH: Backoff = Backoff::new(Moment::from_millis(500), Moment::from_secs(300));
 const REFRESH_AFTER_ABSENCE: Backoff = Backoff::new(Moment::from_secs(8), Moment::from_secs(300));
 const SLOW_REFRESH: Backoff = Backoff::new(Moment::from_secs(300), Moment::from_secs(300));
+/// A refresh has usually ended after this time.
+const REFRESH_TIME: Moment = Moment::from_secs(1);
 /// Between the refreshes of a node that has enough peers for each of its databases.
 const IDLE_REFRESH: Moment = Moment::from_secs(3_600);
 /// The larger peer id waits this long before it dials, so that a pair rarely opens two connections.
@@ -316,6 +318,10 @@ impl Discovery {
             } => {
                 let full = node.is_full_peer(&peer);
                 self.identified(peer, &addresses, routes && full, relays && full, now);
+                if self.refreshed_with > 0 && node.is_standalone_link(&peer) {
+                    // The running refresh has probably found this peer, and asks it too.
+                    self.next_refresh = self.next_refresh.max(self.refreshed_at + REFRESH.delay());
+                }
             }
             Event::Dialling(id, address, Ok(connection)) => {
                 self.dials.insert(connection, (id, address));
@@ -881,7 +887,7 @@ impl Discovery {
         });
         let by_database = routers >= SMALL_NETWORK && strangers;
         if routers > 0 && timer.is_due(self.next_refresh) {
-            let is_idle = by_database
+            let mut is_idle = by_database
                 && self.refresh.delay() == SLOW_REFRESH.delay()
                 && timer.now < self.refreshed_at + IDLE_REFRESH
                 && self.has_enough_peers(node);
@@ -889,6 +895,8 @@ impl Discovery {
             if std::mem::replace(&mut self.refreshed_with, routers) == routers
                 && routers >= SMALL_NETWORK
             {
+                is_idle |= (REFRESH_TIME..SLOW_REFRESH.delay())
+                    .contains(&timer.now.saturating_sub(self.refreshed_at));
                 self.refresh = SLOW_REFRESH;
             }
             self.next_refresh = timer.now + self.refresh.next_delay();
