@@ -107,12 +107,13 @@ impl Group {
             self.run(1_000);
             assert_eq!(self.copies(number % nodes), nodes);
         }
+        let bytes = self.take_bytes() / (WRITES * nodes) as u64;
         self.run(60_000);
         assert!((0..nodes).all(|it| self.copies(it) == nodes));
         assert_eq!(self.take("blocks_streamed"), (WRITES * (nodes - 1)) as u64);
-        let bytes = self.take_bytes() / (WRITES * nodes) as u64;
-        println!("{bytes} bytes per write and peer");
-        assert!(bytes <= 2_400);
+        let with_reports = bytes + self.take_bytes() / (WRITES * nodes) as u64;
+        println!("{bytes} bytes per write and peer, and {with_reports} with the next minute");
+        assert!(bytes <= 2_400 && with_reports <= 2_600);
     }
 
     fn join(&mut self, node: NodeId) {
