@@ -643,7 +643,9 @@ fn new_reader_gets_no_history_from_a_writer_or_a_reader_while_a_subscriber_is_ab
 fn peer_of_a_large_group_reports_its_blocks_when_it_stops() {
     let [a, b, c, d, e, mut last] = peers(["a", "b", "c", "d", "e", "last"]);
     form(&[&a, &b, &c, &d, &e, &last]);
-    ok(&a, "put /k x --require 6");
+    ok(&a, "put /k x");
+    wait_seen(&a, &last, |it| it["lacks_blocks"] == 0);
+    wait_keys(&[&b, &c, &d, &e, &last], "k");
     last.stop();
     for node in [&b, &c, &d, &e] {
         wait_seen(node, &last, |it| {
