@@ -137,7 +137,15 @@ fn check_expired_values_are_freed(grant: &str) {
     assert!(String::from_utf8_lossy(&status).contains("160 dropped unsent"));
     field.put("/7/late");
     let (count, refusal) = field.fill();
-    assert_eq!(refusal.contains("delete"), grant != ADD_ONLY, "{refusal}");
+    let place = if grant == ADD_ONLY {
+        "on a member"
+    } else {
+        "within this replica's grant"
+    };
+    assert!(
+        refusal.contains(&format!("delete keys {place}")),
+        "{refusal}"
+    );
     assert!(!refusal.contains("purge") && !refusal.contains("drop"));
     field.reconnect(count + 19);
     assert_eq!(field.device.sh("replicas excluded --others"), "");
