@@ -641,13 +641,13 @@ fn new_reader_gets_no_history_from_a_writer_or_a_reader_while_a_subscriber_is_ab
 
 #[test]
 fn peer_of_a_large_group_reports_its_blocks_when_it_stops() {
-    let [a, b, c, d, e, mut last] = peers(["a", "b", "c", "d", "e", "last"]);
-    form(&[&a, &b, &c, &d, &e, &last]);
+    let [a, b, c, d, fifth, mut last] = peers(["a", "b", "c", "d", "fifth", "last"]);
+    form(&[&a, &b, &c, &d, &fifth, &last]);
     ok(&a, "put /k x");
     wait_seen(&a, &last, |it| it["lacks_blocks"] == 0);
-    wait_keys(&[&b, &c, &d, &e, &last], "k");
+    wait_keys(&[&b, &c, &d, &fifth, &last], "k");
     last.stop();
-    for node in [&b, &c, &d, &e] {
+    for node in [&b, &c, &d, &fifth] {
         wait_seen(node, &last, |it| {
             it["link"] != "connected" && it["lacks_blocks"] == 0
         });
