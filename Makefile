@@ -55,10 +55,10 @@ help: ## show this list
 setup: ## install missing build dependencies other than Rust (Debian, Ubuntu)
 	@scripts/setup.sh
 
-demo: setup ## start a local three-node fleet, load data, kill a node and print the longest write pause
+demo: setup ## on loopback, let peers share a database and lose a disk, then kill a member of a fleet under load
 	@scripts/demo.sh start
 
-demo-stop: ## stop the demo fleet
+demo-stop: ## stop the demo's nodes
 	@scripts/demo.sh stop
 
 test: setup ## run the quick tests

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# A fleet of three nodes on this machine, of which one is killed: `demo.sh start`, `demo.sh stop`.
+# Standalone peers and then a fleet of three, all on loopback: `demo.sh start`, `demo.sh stop`. It fails if a result that it prints does
+# not hold. Keep the output within two screens of 80 by 24.
 #
 # KVDB_DEMO_DIR        where data, logs and process ids go (.demo)
-# KVDB_DEMO_HTTP_PORT  port of node 1's HTTP; nodes 2 and 3 take the next two (7101)
+# KVDB_DEMO_HTTP_PORT  port of node 1's HTTP; nodes 2 to 6 take the next five (7101)
 # KVDB_DEMO_PEER_PORT  port of node 1 for peers; likewise (7201)
-# KVDB_DEMO_REDIS_PORT port of node 1 for Redis clients; likewise (7301)
+# KVDB_DEMO_REDIS_PORT port of node 1 for Redis clients; nodes 2 and 3 take the next two (7301)
 # KVDB_DEMO_BINARY     absolute path of a kvdb binary to run instead of building one
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -14,7 +15,9 @@ readonly HTTP_PORT="${KVDB_DEMO_HTTP_PORT:-7101}"
 readonly PEER_PORT="${KVDB_DEMO_PEER_PORT:-7201}"
 readonly REDIS_PORT="${KVDB_DEMO_REDIS_PORT:-7301}"
 readonly DATABASE=debian
-readonly NODES="1 2 3"
+readonly MEMBERS="1 2 3" LAPTOP=4 DESKTOP=5 SPARE=6
+readonly NODES="$MEMBERS $LAPTOP $DESKTOP $SPARE"
+readonly NAMES=([1]=node-1 node-2 node-3 laptop desktop spare)
 readonly READY_SECONDS=60 EQUAL_SECONDS=90
 # Confirmed writes through each node before the kill.
 readonly WRITES_BEFORE_KILL=20
@@ -35,7 +38,31 @@ die() { printf '\ndemo: %s\n' "$*" >&2; exit 1; }
 http_port() { echo $((HTTP_PORT + $1 - 1)); }
 peer_port() { echo $((PEER_PORT + $1 - 1)); }
 redis_port() { echo $((REDIS_PORT + $1 - 1)); }
-kvdb_at() { KVDB_SERVER="http://127.0.0.1:$(http_port "$1")" KVDB_DB="$DATABASE" "$KVDB" "${@:2}"; }
+
+kvdb_at() {
+  local database=$DATABASE
+  if [ "$1" -ge "$LAPTOP" ]; then database=notes; fi
+  KVDB_SERVER="http://127.0.0.1:$(http_port "$1")" KVDB_DB="$database" "$KVDB" "${@:2}"
+}
+
+# Runs a command at a node, and shows its standard error only if it fails.
+run() { kvdb_at "$@" 2>"$DIR/command.log" || die "kvdb $2 failed at ${NAMES[$1]}: $(cat "$DIR/command.log")"; }
+
+# Prints a command, and runs it.
+show() {
+  prompt "$@"
+  run "$@" >/dev/null
+}
+
+prompt() { printf '   %8s$ kvdb %s\n' "${NAMES[$1]}" "${*:2}"; }
+
+# Fails unless a command's output matches a pattern. Arguments: the pattern, the node and the command.
+expect() {
+  local output
+  output=$(run "${@:2}")
+  # shellcheck disable=SC2053
+  [[ $output = $1 ]] || die "kvdb ${*:3} at ${NAMES[$2]} printed '$output', expected '$1'"
+}
 
 # --- processes --------------------------------------------------------------------------------------------------------
 
@@ -55,24 +82,39 @@ id_of() { sed -n 's/^ready .* //p' "$DIR/node-$1.log" | tail -n 1; }
 # The node with this identity.
 node_of() {
   local node
-  for node in $NODES; do
+  for node in $MEMBERS; do
     if [ "$(id_of "$node")" = "$1" ]; then echo "$node"; fi
   done
 }
 
+# Arguments: the node, the command and its flags.
 start_node() {
   local node=$1
-  nohup "$KVDB" up --data-dir "$DIR/node-$node" --databases '' --fleet-name "node-$node" \
+  nohup "$KVDB" "${@:2}" --data-dir "$DIR/node-$node" --databases '' --fleet-name "${NAMES[node]}" \
     --http-listen "127.0.0.1:$(http_port "$node")" --p2p-listen "/ip4/127.0.0.1/tcp/$(peer_port "$node")" \
-    --redis-listen "127.0.0.1:$(redis_port "$node")" --redis-databases "$DATABASE" \
-    "${@:2}" </dev/null >>"$DIR/node-$node.log" 2>&1 &
+    --p2p-mdns false </dev/null >>"$DIR/node-$node.log" 2>&1 &
   echo $! >"$DIR/node-$node.pid"
   disown
+  wait_ready "$node"
+}
+
+start_member() { start_node "$1" up --redis-listen "127.0.0.1:$(redis_port "$1")" --redis-databases "$DATABASE"; }
+
+kill_nodes() {
+  local node pids=() end=$((SECONDS + READY_SECONDS))
+  for node in "$@"; do pids+=("$(pid_of "$node")"); done
+  kill -KILL "${pids[@]}"
+  for node in "$@"; do
+    while pid_of "$node" >/dev/null || port_is_taken "$(http_port "$node")"; do
+      [ "$SECONDS" -lt "$end" ] || die "node $node still runs $READY_SECONDS s after SIGKILL"
+      sleep 0.1
+    done
+  done
 }
 
 wait_ready() {
   local node=$1 end=$((SECONDS + READY_SECONDS))
-  until http_get "$node" /readyz | head -n 1 | grep -q ' 200 '; do
+  until serves "$node" /readyz; do
     # Not pid_of: until the new process has called exec, it still has this script's command line.
     kill -0 "$(cat "$DIR/node-$node.pid")" 2>/dev/null || die "node $node exited; see the end of $DIR/node-$node.log"
     [ "$SECONDS" -lt "$end" ] || die "node $node is not ready after $READY_SECONDS s; see $DIR/node-$node.log"
@@ -82,10 +124,10 @@ wait_ready() {
 
 stop_nodes() {
   local node pid
-  for node in $NODES; do
+  for node in "$@"; do
     if pid=$(pid_of "$node"); then kill -TERM "$pid" || true; fi
   done
-  for node in $NODES; do
+  for node in "$@"; do
     for _ in {1..100}; do
       pid_of "$node" >/dev/null || break
       sleep 0.1
@@ -97,6 +139,9 @@ stop_nodes() {
     rm -f "$DIR/node-$node.pid"
   done
 }
+
+# shellcheck disable=SC2086
+stop_all() { stop_nodes $NODES; }
 
 # --- what the nodes hold ----------------------------------------------------------------------------------------------
 
@@ -111,6 +156,8 @@ http_get() {
   ) 2>/dev/null || true
 }
 
+serves() { [[ $(http_get "$@") = HTTP/1.?' 200 '* ]]; }
+
 port_is_taken() { (exec 9<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }
 
 # The nodes that serve the database, by the view of the given one.
@@ -122,13 +169,12 @@ holders() {
 
 wait_for_three_holders() {
   local node end=$((SECONDS + EQUAL_SECONDS))
-  for node in $NODES; do
+  for node in $MEMBERS; do
     until [ "$(holders "$node" | wc -w)" -eq 3 ]; do
       [ "$SECONDS" -lt "$end" ] || die "node $node sees only holders '$(holders "$node")' after $EQUAL_SECONDS s, expected three"
       sleep 0.2
     done
   done
-  note "served by nodes $(holders 1)"
 }
 
 # A node's "keys digest", of what it holds itself.
@@ -143,22 +189,16 @@ state_of() {
 
 # Waits until the given nodes have the same number of keys, the expected one, and the same digest.
 wait_equal() {
-  local expected=$1 node state states row last_row='' end=$((SECONDS + EQUAL_SECONDS))
+  local expected=$1 node state states end=$((SECONDS + EQUAL_SECONDS))
   shift
   while :; do
-    states='' row=''
+    states=''
     for node in "$@"; do
       state=$(state_of "$node") || state='- -'
       states+="$state"$'\n'
-      row+=$(printf 'node %s: %6s keys %.8s   ' "$node" "${state% *}" "${state#* }")
     done
-    if [ "$row" != "$last_row" ]; then note "$row"; fi
-    last_row=$row
-    if [ "$(sort -u <<<"${states%$'\n'}")" = "$expected ${state#* }" ]; then
-      note "equal: $expected keys, digest ${state#* }"
-      return
-    fi
-    [ "$SECONDS" -lt "$end" ] || die "nodes $* did not converge on $expected keys within $EQUAL_SECONDS s"
+    if [ "$(sort -u <<<"${states%$'\n'}")" = "$expected ${state#* }" ]; then return; fi
+    [ "$SECONDS" -lt "$end" ] || die "nodes $* did not converge on $expected keys within $EQUAL_SECONDS s:"$'\n'"$states"
     sleep 0.2
   done
 }
@@ -190,12 +230,14 @@ write_until_stopped() {
 # --- the demonstration ------------------------------------------------------------------------------------------------
 
 prepare() {
-  local node port
+  local node port ports
   for node in $NODES; do
     if pid_of "$node" >/dev/null; then
       die "a demo is already running (node $node, $DIR); stop it with: make demo-stop"
     fi
-    for port in "$(http_port "$node")" "$(peer_port "$node")" "$(redis_port "$node")"; do
+    ports=("$(http_port "$node")" "$(peer_port "$node")")
+    if [ "$node" -lt "$LAPTOP" ]; then ports+=("$(redis_port "$node")"); fi
+    for port in "${ports[@]}"; do
       if port_is_taken "$port"; then
         die "port $port is in use by another program; choose others with KVDB_DEMO_HTTP_PORT, KVDB_DEMO_PEER_PORT and KVDB_DEMO_REDIS_PORT"
       fi
@@ -210,74 +252,131 @@ prepare() {
   : >"$DIR/made-by-kvdb-demo"
 }
 
-import_data() {
-  local keys started elapsed_ms
-  scripts/demo-data.sh >"$DIR/data.ndjson"
-  keys=$(($(wc -l <"$DIR/data.ndjson") - 1))
-  note "$keys keys, for instance $(sed -n '1s/^{"key":"\([^"]*\)".*/\1/p' "$DIR/data.ndjson")"
-  started=$(now_ms)
-  kvdb_at 1 import --progress <"$DIR/data.ndjson"
-  elapsed_ms=$(($(now_ms) - started + 1))
-  note "imported into node 1 in $elapsed_ms ms, $((keys * 1000 / elapsed_ms)) keys/s"
-  KEYS=$keys
-  mapfile -t -n "$keys" RECORDS <"$DIR/data.ndjson"
+# Arguments: the peer that shares, and the peer that subscribes.
+share() { run "$1" share notes | run "$2" subscribe - --timeout "${READY_SECONDS}s" >/dev/null; }
+
+share_by_ticket() {
+  start_node "$LAPTOP" peer
+  start_node "$DESKTOP" peer
+  prompt "$LAPTOP" share notes
+  prompt "$DESKTOP" subscribe TICKET
+  share "$LAPTOP" "$DESKTOP"
+  show "$LAPTOP" put /todo bread --db notes
+  wait_equal 1 "$LAPTOP" "$DESKTOP"
+  expect bread "$DESKTOP" get /todo
+  note 'The desktop reads "bread" from its own copy.'
+}
+
+write_apart() {
+  local node value
+  stop_nodes "$DESKTOP"
+  show "$LAPTOP" put /todo milk --db notes
+  stop_nodes "$LAPTOP"
+  start_node "$DESKTOP" peer
+  expect bread "$DESKTOP" get /todo
+  show "$DESKTOP" put /todo tea --db notes
+  start_node "$LAPTOP" peer
+  wait_equal 1 "$LAPTOP" "$DESKTOP"
+  for node in "$LAPTOP" "$DESKTOP"; do
+    for value in milk tea; do expect "*\"$value\"*" "$node" siblings /todo --json; done
+    expect /todo "$node" conflicts
+    expect tea "$node" get /todo
+  done
+  note 'They reconnect and converge: both keep both values, and both read "tea".'
+}
+
+resolve_conflict() {
+  local node
+  show "$LAPTOP" resolve /todo --value milk,tea --db notes
+  wait_equal 1 "$LAPTOP" "$DESKTOP"
+  for node in "$LAPTOP" "$DESKTOP"; do
+    expect '' "$node" conflicts
+    expect milk,tea "$node" get /todo
+  done
+  note 'Both read "milk,tea", and no conflict is left.'
+}
+
+lose_a_disk() {
+  show "$LAPTOP" put /rent paid --require 2 --db notes
+  kill_nodes "$LAPTOP" "$DESKTOP"
+  rm -r "$DIR/node-$LAPTOP"
+  note "Both peers are killed (SIGKILL), and the laptop's data is deleted."
+  start_node "$DESKTOP" peer
+  expect paid "$DESKTOP" get /rent
+  note 'The desktop restarts alone, and reads "paid".'
+  show "$DESKTOP" subscribers notes --remove laptop
+  start_node "$SPARE" peer
+  share "$DESKTOP" "$SPARE"
+  wait_equal 2 "$DESKTOP" "$SPARE"
+  note 'A spare machine subscribes with a new ticket, and has both keys.'
 }
 
 form_fleet() {
-  local node token
-  for node in $NODES; do
-    if [ "$node" = 1 ]; then
-      note 'kvdb up'
-      start_node 1
-    else
-      token=$(kvdb_at 1 invite) || die 'node 1 created no invitation'
-      note "kvdb up --join \"\$(kvdb invite)\""
-      start_node "$node" --join "$token"
-    fi
-    wait_ready "$node"
-    note "  node $node: http://127.0.0.1:$(http_port "$node"), data in $DIR/node-$node"
+  local node invitation
+  start_member 1
+  for node in 2 3; do
+    invitation=$(run 1 invite)
+    KVDB_FLEET_JOIN=$invitation start_member "$node"
   done
+  run 3 database create "$DATABASE" >/dev/null
+  wait_for_three_holders
+  expect '*"require(2)"*' 3 placement "$DATABASE" --json
+  expect '*"confirmed":true*' 3 put /greetings/hello 'Hello, fleet' --json
+  expect 'Hello, fleet' 1 get /greetings/hello
+  note 'All three hold the database, and a write waits for two disks by default.'
 }
 
-create_database() {
-  local output
-  output=$(kvdb_at 3 database create "$DATABASE") || die 'cannot create the database'
-  note "$output"
-}
-
-put_one() {
-  local said
-  said=$(kvdb_at 3 put /greetings/hello 'Hello, fleet') || die 'the put was not confirmed'
-  note "kvdb put /greetings/hello 'Hello, fleet'   at node 3 prints:"
-  note "$said"
+import_data() {
+  scripts/demo-data.sh >"$DIR/data.ndjson"
+  KEYS=$(($(wc -l <"$DIR/data.ndjson") - 1))
+  mapfile -t -n "$KEYS" RECORDS <"$DIR/data.ndjson"
+  run 1 import <"$DIR/data.ndjson" >/dev/null
+  expect $((KEYS + 1)) 2 count /
+  note "This machine's software inventory is imported: $KEYS keys."
 }
 
 kill_a_holder_during_writes() {
-  local node pause writers=()
-  VICTIM=$(holders 1 | cut -d' ' -f1) LONGEST_PAUSE_MS=0
-  for node in $NODES; do
+  local node pause longest=0 writers=()
+  VICTIM=$(holders 1 | cut -d' ' -f1)
+  for node in $MEMBERS; do
     : >"$DIR/confirmed-$node"
     write_until_stopped "$node" &
     writers[node]=$!
   done
-  for node in $NODES; do
+  for node in $MEMBERS; do
     until [ "$(confirmed_writes "$node")" -ge "$WRITES_BEFORE_KILL" ]; do
       kill -0 "${writers[node]}" 2>/dev/null || die "the writer at node $node failed; see $DIR/writers.log"
       sleep 0.1
     done
   done
-  kill -KILL "$(pid_of "$VICTIM")"
-  note "killed node $VICTIM; the other two keep writing for $SECONDS_AFTER_KILL s"
+  kill_nodes "$VICTIM"
+  note "${NAMES[VICTIM]} is killed (SIGKILL) while clients write through all three members."
   sleep "$SECONDS_AFTER_KILL"
   : >"$DIR/stop-writers"
   wait "${writers[VICTIM]}" || true
-  for node in $NODES; do
+  for node in $MEMBERS; do
     [ "$node" != "$VICTIM" ] || continue
     wait "${writers[node]}" || die "the writer at node $node failed; see $DIR/writers.log"
     pause=$(longest_pause_ms "$node")
-    note "node $node: $(confirmed_writes "$node") confirmed writes, at most $pause ms apart"
-    LONGEST_PAUSE_MS=$((pause > LONGEST_PAUSE_MS ? pause : LONGEST_PAUSE_MS))
+    longest=$((pause > longest ? pause : longest))
   done
+  note "The other two keep confirming writes, at most $longest ms apart."
+}
+
+restart_the_holder() {
+  local writes end
+  start_member "$VICTIM"
+  # The write that the kill interrupted may or may not exist. Repeating it makes the key count exact.
+  write_record "$VICTIM" "$(confirmed_writes "$VICTIM")" || die "the write at node $VICTIM failed; see $DIR/writers.log"
+  writes=$(cat "$DIR"/confirmed-* | wc -l)
+  # shellcheck disable=SC2086
+  wait_equal $((KEYS + 1 + writes)) $MEMBERS
+  end=$((SECONDS + EQUAL_SECONDS))
+  while [[ $(http_get 1 /v1/health) =~ member_down|under_replicated ]]; do
+    [ "$SECONDS" -lt "$end" ] || die "node 1 still misses a member after $EQUAL_SECONDS s"
+    sleep 0.2
+  done
+  note "${NAMES[VICTIM]} restarts. All copies are equal, with all $writes confirmed writes."
 }
 
 on_exit() {
@@ -286,10 +385,11 @@ on_exit() {
   # Before the nodes are started there is nothing to tidy up, and another demonstration must not be stopped.
   if [ "${STARTED:-no}" = yes ]; then
     for node in $NODES; do
+      [ -e "$DIR/node-$node.log" ] || continue
       printf '\n-- last lines of %s\n' "$DIR/node-$node.log" >&2
       tail -n 5 "$DIR/node-$node.log" >&2 || true
     done
-    stop_nodes
+    stop_all
     printf '\ndemo: FAILED; the nodes are stopped, data and logs are in %s\n' "$DIR" >&2
   fi
 }
@@ -305,54 +405,41 @@ start() {
   trap on_exit EXIT
   trap 'exit 130' INT TERM
   STARTED=yes
-  say 'Starting a private fleet of three nodes'
+  say 'Two peers share a database by ticket'
+  share_by_ticket
+
+  say 'Each writes the same key while the other is switched off'
+  write_apart
+  resolve_conflict
+
+  say 'A write that is confirmed on both disks survives the loss of one'
+  lose_a_disk
+
+  say 'A fleet of three keeps writing when a member dies'
   form_fleet
-
-  say 'Creating a database with default settings: three holders, two of which confirm each write'
-  create_database
-  wait_for_three_holders
-
-  say 'Writing through any node: the response lists the holders that have the write on disk'
-  put_one
-
-  say 'Importing the local software inventory through node 1, each batch confirmed by two holders'
   import_data
-
-  say 'Killing the first holder (SIGKILL) while copies of these records are written through all three nodes'
   kill_a_holder_during_writes
-
-  say "Restarting node $VICTIM: it catches up, and all three copies converge"
-  start_node "$VICTIM"
-  wait_ready "$VICTIM"
-  # The write that the kill interrupted may or may not exist. Repeating it makes the key count exact.
-  write_record "$VICTIM" "$(confirmed_writes "$VICTIM")" || die "the write at node $VICTIM failed; see $DIR/writers.log"
-  # shellcheck disable=SC2086
-  wait_equal $((KEYS + 1 + $(cat "$DIR"/confirmed-* | wc -l))) $NODES
-
-  say "Longest pause of confirmed writes across the kill: $LONGEST_PAUSE_MS ms. No confirmed write was lost."
+  restart_the_holder
 
   farewell
 }
 
 farewell() {
+  local node
+  for node in $MEMBERS "$DESKTOP" "$SPARE"; do
+    serves "$node" /ui/ || die "${NAMES[node]} serves no console; see $DIR/node-$node.log"
+  done
   cat <<EOF
 
-== Done: a fleet of three nodes is running, with its console at http://127.0.0.1:$(http_port 1)/ui
-
-   To try next:
+== Two peers and the fleet are still running
+   The desktop's console: http://127.0.0.1:$(http_port "$DESKTOP")/ui
+   The fleet's console:   http://127.0.0.1:$(http_port 1)/ui
 
    alias kvdb='$KVDB'
-   export KVDB_SERVER=http://127.0.0.1:$(http_port 1) KVDB_DB=$DATABASE
-   kvdb put /greetings/hello 'Hello, world' --require 3
-   kvdb get /greetings/hello --server http://127.0.0.1:$(http_port 3)
-   kvdb ls /debian/shells
-   kvdb members
-   kvdb placement $DATABASE
-   kvdb claims
-   kvdb status
-   curl http://127.0.0.1:$(http_port 2)/v1/databases/$DATABASE/keys/greetings/hello
+   kvdb put /todo jam --db notes --require 2 --server 127.0.0.1:$(http_port "$DESKTOP")
+   kvdb get /todo --db notes --server 127.0.0.1:$(http_port "$SPARE")
+   kvdb status --server 127.0.0.1:$(http_port 1)
    redis-cli -p $(redis_port 2) get greetings/hello
-
    make demo-stop
 EOF
 }
@@ -366,7 +453,7 @@ stop() {
     echo 'demo: nothing is running'
     return
   fi
-  stop_nodes
+  stop_all
   echo "demo: stopped $running nodes; data and logs stay in $DIR until the next demonstration"
 }
 
