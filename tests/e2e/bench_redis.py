@@ -4,8 +4,9 @@ import argparse
 import csv
 import statistics
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -42,36 +43,9 @@ def fill(port: int) -> None:
         assert connection.pipeline(commands) == [(b"+", b"OK")] * KEYS
 
 
-def compare(systems: list[list[int]], seconds: float, rounds: int) -> None:
-    print("| Command | Pipeline | Keys | kvdb, per second | Redis, per second | Ratio | kvdb p99 | Redis p99 |")
-    print("| --- |" + " ---: |" * 7)
-    for ports in systems:
-        fill(ports[0])
-    for row in ROWS:
-        batch = CLIENTS_PER_PROCESS * row[1]
-        rates = [measure(ports, row, 100 * batch)[0] for ports in systems]
-        sizes = [batch * (1 + int(rate * seconds / 3 / batch)) for rate in rates]
-        # The systems alternate, so that other load on the machine affects both.
-        runs = [[measure(ports, row, size) for ports, size in zip(systems, sizes, strict=True)] for _ in range(rounds)]
-        (ours, our_p99), (theirs, their_p99) = (
-            map(statistics.median, zip(*results, strict=True)) for results in zip(*runs, strict=True)
-        )
-        cells = [
-            *row,
-            f"{ours:,.0f}",
-            f"{theirs:,.0f}",
-            f"{ours / theirs:.2f}",
-            f"{our_p99:.1f} ms",
-            f"{their_p99:.1f} ms",
-        ]
-        print("| " + " | ".join(map(str, cells)) + " |", flush=True)
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=4, help="approximate length of each run")
-    parser.add_argument("--rounds", type=int, default=3, help="runs of which the median is reported")
-    args = parser.parse_args()
+@contextmanager
+def new_clusters() -> Iterator[list[list[int]]]:
+    """Yields the ports to call, for kvdb and for Redis."""
     with (
         TemporaryDirectory(prefix="kvdb-bench-") as directory,
         closing(Cluster(Path(directory))) as cluster,
@@ -83,7 +57,44 @@ def main() -> None:
         members = [node.redis_port for node in cluster.fleet(3)]
         wait_until(lambda: str(connection.call("INFO replication")).count("state=online") == 2)
         # Only the primary's reads observe every acknowledged write.
-        compare([members, [primary] * 3], args.seconds, args.rounds)
+        yield [members, [primary] * 3]
+
+
+def compare(systems: list[list[int]], row: tuple[str, int, int], seconds: float, rounds: int) -> str:
+    for ports in systems:
+        fill(ports[0])
+    batch = CLIENTS_PER_PROCESS * row[1]
+    rates = [measure(ports, row, 100 * batch)[0] for ports in systems]
+    sizes = [batch * (1 + int(rate * seconds / 3 / batch)) for rate in rates]
+    # The systems alternate, so that other load on the machine affects both.
+    runs = [[measure(ports, row, size) for ports, size in zip(systems, sizes, strict=True)] for _ in range(rounds)]
+    (ours, our_p99), (theirs, their_p99) = (
+        map(statistics.median, zip(*results, strict=True)) for results in zip(*runs, strict=True)
+    )
+    cells = [
+        *row,
+        f"{ours:,.0f}",
+        f"{theirs:,.0f}",
+        f"{ours / theirs:.2f}",
+        f"{our_p99:.1f} ms",
+        f"{their_p99:.1f} ms",
+    ]
+    return "| " + " | ".join(map(str, cells)) + " |"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seconds", type=float, default=4, help="approximate length of each run")
+    parser.add_argument("--rounds", type=int, default=3, help="runs of which the median is reported")
+    args = parser.parse_args()
+    lines = []
+    for row in ROWS:
+        with new_clusters() as systems:
+            lines.append(compare(systems, row, args.seconds, args.rounds))
+    # The nodes log to the same terminal, so the table comes last.
+    print("| Command | Pipeline | Keys | kvdb, per second | Redis, per second | Ratio | kvdb p99 | Redis p99 |")
+    print("| --- |" + " ---: |" * 7)
+    print("\n".join(lines))
 
 
 if __name__ == "__main__":

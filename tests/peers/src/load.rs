@@ -16,7 +16,7 @@ use crate::systems::{Client, Cluster, Consistency, System, WATCHED_KEY};
 use crate::{Args, data, go};
 
 pub const WARM_UP: Duration = Duration::from_millis(300);
-/// Lets every replica apply the preloaded keys and become idle before reads begin.
+/// Lets every node become idle after the start, and after the keys are preloaded.
 const SETTLE: Duration = Duration::from_millis(1_500);
 const WATCH_INTERVAL: Duration = Duration::from_millis(2);
 const FAILOVER_INTERVAL: Duration = Duration::from_millis(10);
@@ -70,6 +70,7 @@ pub async fn measure(
     row: Row,
     args: &Args,
 ) -> Result<Sample> {
+    sleep(SETTLE).await;
     let leader = cluster.leader().await?;
     let mut clients = cluster.clients.clone();
     clients.rotate_left(leader);
@@ -81,7 +82,7 @@ pub async fn measure(
             _ => failover(cluster, leader, &follower).await,
         };
     };
-    if matches!(mix, Mix::Get(_) | Mix::Zipf) && cluster.preloaded.insert(size) {
+    if matches!(mix, Mix::Get(_) | Mix::Zipf) {
         preload(&*clients[0], size).await?;
     }
     if args.leader {

@@ -51,7 +51,7 @@ struct Args {
     /// Measured time per row, system and round
     #[arg(long = "seconds", value_name = "SECONDS", default_value = "5", value_parser = seconds)]
     duration: Duration,
-    /// Rounds, each with new clusters
+    /// Rounds, each with a new cluster for every row and system
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u8).range(1..))]
     rounds: u8,
     /// Threads of the load generator
@@ -126,21 +126,14 @@ async fn run(args: &Args) -> Result<()> {
     let mut report = Report::new(args)?;
     let mut order = args.systems.clone();
     for round in 1..=args.rounds {
-        for (is_wan, &system) in [false, true]
-            .into_iter()
-            .flat_map(|it| std::iter::repeat(it).zip(&order))
-        {
-            let applies = |row: &&Row| row.applies_to(system) && row.is_wan() == is_wan;
-            let rows: Vec<Row> = args.rows.iter().filter(applies).copied().collect();
-            if rows.is_empty() {
-                continue;
-            }
-            let name = system.name();
-            let mut cluster = system
-                .start(args, is_wan)
-                .await
-                .with_context(|| format!("cannot start {name}"))?;
-            for row in rows {
+        for &row in &args.rows {
+            for &system in order.iter().filter(|system| row.applies_to(**system)) {
+                let name = system.name();
+                // In a shared cluster, a row would pay for flushing the data of the rows before it.
+                let mut cluster = system
+                    .start(args, row.is_wan())
+                    .await
+                    .with_context(|| format!("cannot start {name}"))?;
                 let label = format!("round {round}, {name}, {}", row.title());
                 let sample = load::measure(&mut cluster, system, row, args);
                 let (periods, period) = row.periods(args.duration);

@@ -131,7 +131,9 @@ impl Report {
     }
 
     fn summary(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let ours = || self.systems.iter().filter(|system| system.is_kvdb());
+        // The manual omits the ratios.
+        let has_ratios = !f.alternate();
+        let ours = || self.systems.iter().filter(|it| has_ratios && it.is_kvdb());
         let mut titles = vec!["Operations a second".to_owned()];
         titles.extend(self.systems.iter().map(|system| system.name().to_owned()));
         titles.extend(ours().map(|system| format!("{} against the better peer", system.name())));

@@ -22,7 +22,7 @@ pub const LARGE: usize = 4_096;
 /// Puts in a batch.
 pub const BATCH: usize = 16;
 
-/// In running order. Reads come first, so that every system serves them from the same data.
+/// In the order of the table.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Row {
     GetStale,

@@ -1,4 +1,4 @@
-//! The workloads, which run in this order on one group of peers.
+//! The workloads, each of which runs on a new group of peers.
 
 use std::collections::BTreeMap;
 use std::thread::ScopedJoinHandle;
@@ -33,7 +33,7 @@ struct Run<'a> {
     peers: Vec<Peer>,
     /// Everything that was put.
     expected: BTreeMap<String, String>,
-    /// Values that arrived only after a repair, summed over the peers.
+    /// Values that arrived only after a repair, summed over the peers of all groups.
     repaired: u64,
     figures: Vec<Figure>,
 }
@@ -47,17 +47,13 @@ pub fn measure(system: System, args: &Args) -> Result<Vec<Figure>> {
         repaired: 0,
         figures: Vec::new(),
     };
-    run.meet()?;
-    run.idle()?;
-    run.delay()?;
-    run.puts()?;
-    run.listing()?;
-    run.first_copy()?;
-    run.missed_keys()?;
-    for peer in &run.peers {
-        peer.verify(&run.expected)?;
-    }
-    let title = "Values that arrived only after a repair by hand";
+    run.in_new_group(Run::idle)?;
+    run.in_new_group(Run::delay)?;
+    run.in_new_group(Run::puts)?;
+    run.in_new_group(Run::listing)?;
+    run.in_new_group(Run::first_copy)?;
+    run.in_new_group(Run::missed_keys)?;
+    let title = "Values that arrived only after a repair by hand, in all rows";
     run.add(title, run.repaired.to_string(), true);
     Ok(run.figures)
 }
@@ -92,6 +88,17 @@ impl Run<'_> {
 
     fn count(&mut self, title: &'static str, value: f64) {
         self.add(title, number(value), true);
+    }
+
+    fn in_new_group(&mut self, workload: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
+        self.meet()?;
+        workload(self)?;
+        for peer in &self.peers {
+            peer.verify(&self.expected)?;
+        }
+        self.peers.clear();
+        self.expected.clear();
+        Ok(())
     }
 
     fn join(&mut self) -> Result<()> {
@@ -136,12 +143,11 @@ impl Run<'_> {
             self.expected.insert(key, value);
             self.converge()?;
         }
-        wait_idle()?;
-        self.cost("Resident MiB per peer, idle", resident_mib(&self.peers));
-        Ok(())
+        wait_idle().map(drop)
     }
 
     fn idle(&mut self) -> Result<()> {
+        self.cost("Resident MiB per peer, idle", resident_mib(&self.peers));
         let period = Duration::from_secs(self.args.idle_seconds.into());
         if period.is_zero() {
             return Ok(());
@@ -172,7 +178,8 @@ impl Run<'_> {
         self.converge().map(drop)
     }
 
-    fn puts(&mut self) -> Result<()> {
+    /// Puts the keys, with one caller at each peer. Returns the counters before the first put.
+    fn put_keys(&mut self) -> Result<Reading> {
         let entries: Vec<_> = (0..self.args.keys)
             .map(|at| (key(if at % 2 == 0 { "/a" } else { "/b" }), value()))
             .collect();
@@ -188,6 +195,17 @@ impl Run<'_> {
             results.try_for_each(|result| result.map_err(|_| anyhow!("a caller panicked"))?)
         })?;
         self.expected.extend(entries);
+        Ok(start)
+    }
+
+    fn preload(&mut self) -> Result<()> {
+        self.put_keys()?;
+        self.converge()?;
+        wait_idle().map(drop)
+    }
+
+    fn puts(&mut self) -> Result<()> {
+        let start = self.put_keys()?;
         let (used, puts) = (self.converge()?.since(&start), f64::from(self.args.keys));
         self.cost("Puts a second, until all agree", puts / used.seconds);
         self.cost(
@@ -203,6 +221,7 @@ impl Run<'_> {
     }
 
     fn listing(&mut self) -> Result<()> {
+        self.preload()?;
         let time = |_| {
             let start = Instant::now();
             self.peers[0].list("/a")?;
@@ -214,6 +233,7 @@ impl Run<'_> {
     }
 
     fn first_copy(&mut self) -> Result<()> {
+        self.preload()?;
         let (start, repaired) = (Reading::now(&self.peers)?, self.repaired);
         self.join()?;
         let mut end = self.converge()?;
@@ -230,6 +250,10 @@ impl Run<'_> {
 
     /// The fourth peer is stopped while keys from all over the key space change.
     fn missed_keys(&mut self) -> Result<()> {
+        self.preload()?;
+        self.join()?;
+        self.converge()?;
+        wait_idle()?;
         self.peers[PEERS].node.stop();
         let keys = self.expected.keys().cloned();
         let spread = keys.step_by(self.expected.len() / MISSED_KEYS);

@@ -5,7 +5,6 @@ mod http;
 mod kvdb;
 mod nats;
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,8 +81,6 @@ pub struct Cluster {
     pub clients: Vec<Arc<dyn Client>>,
     /// Empty for a fleet that was already running.
     pub nodes: Vec<Node>,
-    /// The value sizes whose keys have been loaded.
-    pub preloaded: BTreeSet<usize>,
     /// The proxies between the nodes of a WAN cluster.
     _links: Option<Links>,
 }
@@ -166,7 +163,6 @@ impl System {
         Ok(Cluster {
             clients,
             nodes,
-            preloaded: BTreeSet::new(),
             _links: links,
         })
     }
