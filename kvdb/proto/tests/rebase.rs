@@ -13,6 +13,7 @@ mod in_place;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::ballots::Ballots;
@@ -660,12 +661,7 @@ fn block_may_record_only_its_own_sites_requests() {
     assert_eq!(permitted, [false, false, true]);
 }
 
-#[test]
-fn manifest_affects_neither_other_keys_nor_later_writes() {
-    let [mut holder, ..] = nodes(0);
-    holder.write("/out/a", put("outside"));
-    let replica = holder.blocks()[0].dot().replica;
-    let originals: Vec<_> = (1..9).map(|seq| (Dot { replica, seq }, false)).collect();
+fn manifest_of(originals: &[(Dot, bool)]) -> Block {
     let draft = Draft {
         database: *DB,
         author: Author {
@@ -675,10 +671,19 @@ fn manifest_affects_neither_other_keys_nor_later_writes() {
         seq: 1,
         stamp: Manifest::STAMP,
         parents: Vec::new(),
-        ops: vec![Manifest::op(&scope("/in").prefixes, &originals)],
+        ops: vec![Manifest::op(&scope("/in").prefixes, originals)],
         answers: Vec::new(),
     };
-    let forged = Block::seal(draft, &FakeSigner([9; 32])).unwrap();
+    Block::seal(draft, &FakeSigner([9; 32])).unwrap()
+}
+
+#[test]
+fn manifest_affects_neither_other_keys_nor_later_writes() {
+    let [mut holder, ..] = nodes(0);
+    holder.write("/out/a", put("outside"));
+    let replica = holder.blocks()[0].dot().replica;
+    let originals: Vec<_> = (1..9).map(|seq| (Dot { replica, seq }, false)).collect();
+    let forged = manifest_of(&originals);
     assert_eq!(
         ["/in", "/in/a", "/i"].map(|it| scope(it).permits(&forged)),
         [true, false, false]
@@ -817,11 +822,42 @@ fn quota_limits_only_the_manifests_of_one_replica() {
     till.rebase(&holder, "/in");
     let (blocks, mut quota) = (till.blocks(), ManifestQuota::default());
     let [greedy, other] = [1, 2].map(|it| PeerId::from_bytes(&[0, 1, it]).unwrap());
-    assert_eq!(
-        (0..300).filter(|_| quota.admit(greedy, &blocks[0])).count(),
-        256
+    for (now, admitted) in [(Duration::ZERO, 256), (Duration::from_secs(3_600), 6)] {
+        let taken = (0..300).filter(|_| quota.admit(greedy, &blocks[0], now));
+        assert_eq!(taken.count(), admitted);
+    }
+    assert!(quota.admit(greedy, blocks.last().unwrap(), Duration::ZERO));
+    assert!(quota.admit(other, &blocks[0], Duration::ZERO));
+}
+
+#[test]
+fn quota_admits_a_long_rebase_whose_live_and_dead_originals_alternate() {
+    let [holder, _, mut till, ..] = nodes(0);
+    till.write("/in/a", put("v"));
+    till.rebase(&holder, "/in");
+    let reissue = till.blocks().pop().unwrap();
+    let originals = (1 << 40..).map(|seq| {
+        (
+            Dot {
+                seq,
+                ..reissue.dot()
+            },
+            seq % 2 == 0,
+        )
+    });
+    let manifest = manifest_of(&Vec::from_iter(originals.take(Manifest::MAX_ORIGINALS)));
+    let (mut quota, peer) = (
+        ManifestQuota::default(),
+        PeerId::from_bytes(&[0, 1, 1]).unwrap(),
     );
-    assert!(quota.admit(greedy, blocks.last().unwrap()) && quota.admit(other, &blocks[0]));
+    for _ in 0..300 {
+        assert!(quota.admit(peer, &manifest, Duration::ZERO));
+        assert!((0..Manifest::MAX_ORIGINALS / 2).all(|_| quota.admit(
+            peer,
+            &reissue,
+            Duration::ZERO
+        )));
+    }
 }
 
 /// The values that remain when each holder hears first from another till, with and without rebases.

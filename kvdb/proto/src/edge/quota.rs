@@ -1,32 +1,69 @@
 //! Limits the manifests that a member takes from each replica, since every copy keeps them in memory for good.
+//!
+//! **The rule.** A manifest is a debt, which the replica's other blocks repay. The reissues of a rebase repay the size of its
+//! manifests, however live and dead originals alternate. Time repays the rest, so a replica at the limit is only delayed.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crdt::Block;
 
 use crate::PeerId;
 
-const MAX_BYTES: usize = 2 << 20;
+const MAX_BYTES: u64 = 2 << 20;
 /// Each manifest also ends a term of agreement, so small ones are limited in number.
-const MAX_MANIFESTS: usize = 256;
+const MAX_MANIFESTS: u64 = 256;
+/// The most that one reissue adds to its manifest: a run of live originals and a run of dead ones.
+const REISSUE_BYTES: u64 = 64;
+/// The bytes of other blocks that repay one of [`MAX_MANIFESTS`].
+const DATA_PER_MANIFEST: u64 = 1 << 20;
+/// The time that repays one manifest of average size.
+const PERIOD: Duration = Duration::from_secs(600);
 
-/// The bytes charged to each replica since startup. The sender pays, because it can invent signers.
 #[derive(Debug, Default)]
-pub struct ManifestQuota(BTreeMap<PeerId, usize>);
+struct Debt {
+    manifest_bytes: u64,
+    data_bytes: u64,
+    /// The number of the last period that has repaid its share.
+    period: u64,
+}
+
+impl Debt {
+    fn repay(&mut self, manifest_bytes: u64, data_bytes: u64) {
+        self.manifest_bytes = self.manifest_bytes.saturating_sub(manifest_bytes);
+        self.data_bytes = self.data_bytes.saturating_sub(data_bytes);
+    }
+
+    fn is_at_limit(&self) -> bool {
+        self.manifest_bytes >= MAX_BYTES || self.data_bytes >= MAX_MANIFESTS * DATA_PER_MANIFEST
+    }
+}
+
+/// The debt of each replica. The sender pays, because it can invent signers.
+#[derive(Debug, Default)]
+pub struct ManifestQuota(BTreeMap<PeerId, Debt>);
 
 impl ManifestQuota {
-    /// Charges a new block that the grant permits, and returns whether to take it.
-    pub fn admit(&mut self, peer: PeerId, block: &Block) -> bool {
+    /// Accounts for a new block that the grant permits, and returns whether to take it.
+    pub fn admit(&mut self, peer: PeerId, block: &Block, now: Duration) -> bool {
+        let (debt, bytes) = (self.0.entry(peer).or_default(), block.bytes().len() as u64);
         if !block.ops().first().is_some_and(|it| it.key.is_reserved()) {
+            debt.repay(REISSUE_BYTES, bytes);
             return true;
         }
-        let used = self.0.entry(peer).or_default();
-        if *used >= MAX_BYTES {
+        let periods = (now.as_secs() / PERIOD.as_secs()).saturating_sub(debt.period);
+        debt.period += periods;
+        debt.repay(
+            periods * (MAX_BYTES / MAX_MANIFESTS),
+            periods * DATA_PER_MANIFEST,
+        );
+        if debt.is_at_limit() {
             return false;
         }
-        *used += block.bytes().len().max(MAX_BYTES / MAX_MANIFESTS);
-        if *used >= MAX_BYTES {
-            tracing::error!(%peer, "the replica has sent {MAX_MANIFESTS} manifests or {MAX_BYTES} bytes of them; refusing its further rebases until this member restarts; remove it if it is compromised");
+        debt.manifest_bytes += bytes;
+        debt.data_bytes += DATA_PER_MANIFEST;
+        if debt.is_at_limit() {
+            tracing::warn!(%peer, "the replica sends far more manifests than writes; delaying its rebases; remove it if it is compromised");
         }
         true
     }

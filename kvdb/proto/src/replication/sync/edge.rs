@@ -70,7 +70,7 @@ impl SyncMachine {
             is_early |= !is_ready;
             let is_free = scope.is_none() || local.vv().covers(&block.dot());
             is_ready
-                && (is_free || self.manifests.admit(*peer, block))
+                && (is_free || self.manifests.admit(*peer, block, self.now))
                 && raise_bounded(&mut session.admitted, replica, seq, local)
         });
         if let Some(scope) = scope {
