@@ -14,6 +14,8 @@ pub struct Omit {
     pub expired_by: WallTime,
     /// Also those of the blocks that the copy has merged.
     pub merged: bool,
+    /// Also those at keys that the copy lacks.
+    pub new_keys: bool,
 }
 
 /// How a complete mirror is applied.
@@ -80,7 +82,10 @@ impl Header {
         }
         out.bytes(&self.sender);
         match self.goal {
-            Goal::RebaseInPlace(it) => out.uint(1).uint(it.expired_by.0).uint(it.merged.into()),
+            Goal::RebaseInPlace(it) => out
+                .uint(1)
+                .uint(it.expired_by.0)
+                .uint(u64::from(it.merged) | u64::from(it.new_keys) << 1),
             _ => out.uint(0),
         };
         match self.goal {
@@ -109,9 +114,12 @@ impl Header {
             sender: input.bytes("a sender", input.left()).ok()?,
         };
         if input.uint("a flag").ok()? > 0 {
+            let expired_by = WallTime(input.uint("a time").ok()?);
+            let flags = input.uint("flags").ok()?;
             this.goal = Goal::RebaseInPlace(Omit {
-                expired_by: WallTime(input.uint("a time").ok()?),
-                merged: input.uint("a flag").ok()? > 0,
+                expired_by,
+                merged: flags & 1 > 0,
+                new_keys: flags & 2 > 0,
             });
         }
         Some(this)

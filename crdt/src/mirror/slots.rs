@@ -113,6 +113,12 @@ impl<'a, V: View> Mirror<'a, V> {
     }
 
     pub(super) fn downloads(&self, key: &Key, value: &Sibling) -> Read<bool, V> {
+        if matches!(self.goal, Goal::RebaseInPlace(omit) if omit.new_keys)
+            && !key.is_reserved()
+            && self.view.row(key)?.is_empty()
+        {
+            return Ok(false);
+        }
         Ok(self.needs_value(key, value) && self.local_source(key, value)?.is_none())
     }
 
@@ -226,7 +232,7 @@ impl<'a, V: View> Mirror<'a, V> {
                 ),
                 _,
             )) => it,
-            // The value was not downloaded because the copy had it then.
+            // The value was not downloaded because the copy had it then, or lacked its key.
             Some(Record::Present(_, 0)) if matches!(self.goal, Goal::RebaseInPlace(_)) => {
                 return Ok(());
             }

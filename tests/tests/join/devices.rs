@@ -284,3 +284,24 @@ fn centre_deletes_expired_values_after_brief_syncs() {
         stats(&centre)["keys"] == 2
     });
 }
+
+#[test]
+#[ignore = "needs root for mounts"]
+fn evicted_device_delivers_its_readings_although_the_centres_data_does_not_fit() {
+    let mut field = Field::new(PREFIX);
+    field.centre.0.stop();
+    field.put("/7/reading");
+    (0..OVERFLOW).for_each(|it| field.put(&format!("/7/brief/{it}?ttl_ms=1")));
+    field.device.0.stop();
+    field.centre.start(&["up"]);
+    for number in 0..2 * OVERFLOW {
+        assert!(
+            put_large(&field.centre, &format!("/feed/{number}"))
+                .ok()
+                .is_some()
+        );
+    }
+    field.device.start(&["up"]);
+    wait_for("the reading", || field.centre.has("/7/reading"));
+    assert!(field.device.has("/config"));
+}

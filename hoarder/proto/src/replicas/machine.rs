@@ -155,7 +155,7 @@ impl EdgeMachine {
     /// Samples the replica's health. `connected` are the members that it syncs with.
     pub fn health(&self, connected: &BTreeSet<PeerId>, records: &CopyRecords) -> FleetSample {
         let mut sample = self.edge.observe(connected, self.is_online(), records);
-        for (id, cause) in &self.rebaser.stuck {
+        for (id, cause) in &self.rebaser.causes {
             if let Some(name) = records.get(id).map(|it| base_name(&it.name)) {
                 let is_refill = records.get(id).is_some_and(|it| {
                     it.eviction.is_none() && it.omissions.as_ref().is_some_and(|it| it.is_due)
@@ -228,6 +228,7 @@ impl EdgeMachine {
         edge_rules(&mut rules)
             .stuck
             .extend(self.rebaser.muted(&seen.samples));
+        edge_rules(&mut rules).sends_first = self.rebaser.sends_first(&seen.samples);
         if self.rules.replace(rules.clone()).as_ref() != Some(&rules) {
             actions.insert(0, EdgeAction::SetAccess(rules));
         }
@@ -611,7 +612,7 @@ impl EdgeMachine {
     ) -> Option<EdgeAction> {
         let Err(cause) = result else {
             self.pause = PAUSE;
-            self.rebaser.switched();
+            self.rebaser.switched(&database);
             return None;
         };
         self.rebaser.failed(database, cause, now);

@@ -1,6 +1,6 @@
 //! Decides when a replica rebases a copy. It rebases one at a time, and takes turns with the others of its site.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{Backoff, DatabaseId, Dot};
 use kvdb_proto::PeerId;
@@ -19,6 +19,8 @@ const SITE_TIMEOUT: Moment = Moment::from_secs(45);
 const RETRY: Backoff = Backoff::new(Moment::from_secs(4), Moment::from_secs(300));
 /// The pause after a rebase that only fetched omitted values. Each may add a manifest, which the fleet keeps for good.
 const REFILL_PAUSE: Backoff = Backoff::new(Moment::from_secs(4), Moment::from_secs(24 * 3_600));
+
+const DISCARDED: &str = "its download was discarded, probably for lack of space; add disk space, or delete keys on a member";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -52,7 +54,9 @@ pub(super) struct Rebaser {
     downloads: BTreeMap<DatabaseId, (Moment, Moment)>,
     turn: Option<Turn>,
     /// Why the last rebase failed, for each copy that still needs one.
-    pub(super) stuck: BTreeMap<DatabaseId, String>,
+    pub(super) causes: BTreeMap<DatabaseId, String>,
+    /// Those of these copies that are not downloading again.
+    stuck: BTreeSet<DatabaseId>,
     pub(super) failures: u32,
     /// For each copy that omits values, the number of its refills and the earliest time of the next.
     refills: BTreeMap<DatabaseId, (u32, Moment)>,
@@ -91,8 +95,9 @@ impl Rebaser {
                 .is_none_or(|it| it.download == Download::None)
         });
         let may_be_blocked = |it: &CopySample| it.base.is_none() || it.needs_rebase();
-        self.stuck
+        self.causes
             .retain(|id, _| samples.get(id).is_some_and(may_be_blocked));
+        self.stuck.retain(|id| self.causes.contains_key(id));
         let mut steps = self.abandon_useless(samples, now);
         if let Some(turn) = self.turn.take()
             && let Some(sample) = samples
@@ -108,7 +113,7 @@ impl Rebaser {
                     (!is_sent(&database) && !blocked.contains(&database)).then_some(Phase::Sending)
                 }
                 (Phase::Downloading, Download::None) => {
-                    self.failed(database, "its download was discarded".into(), now);
+                    self.failed(database, DISCARDED.into(), now);
                     None
                 }
                 (Phase::Starting, Download::None) => {
@@ -182,7 +187,17 @@ impl Rebaser {
 
     /// Whether a copy cannot send its writes, because its rebase has failed.
     pub(super) fn is_stuck(&self, database: &DatabaseId, sample: &CopySample) -> bool {
-        self.stuck.contains_key(database) && !sample.obstacles.is_empty()
+        self.stuck.contains(database) && !sample.obstacles.is_empty()
+    }
+
+    /// The copies whose writes still wait after a failed rebase.
+    pub(super) fn sends_first(
+        &self,
+        samples: &BTreeMap<DatabaseId, CopySample>,
+    ) -> BTreeSet<DatabaseId> {
+        let is_blocked =
+            |id: &DatabaseId| samples.get(id).is_some_and(|it| !it.obstacles.is_empty());
+        self.causes.keys().copied().filter(is_blocked).collect()
     }
 
     fn may_refill(&self, database: &DatabaseId, now: Moment) -> bool {
@@ -212,7 +227,7 @@ impl Rebaser {
             .turn
             .filter(|it| it.phase != Phase::Sending)
             .map(|it| it.database);
-        let stuck = self.stuck.keys().copied().filter(|it| !can_send(it));
+        let stuck = self.stuck.iter().copied().filter(|it| !can_send(it));
         stuck.chain(turn.filter(can_send)).collect()
     }
 
@@ -231,7 +246,8 @@ impl Rebaser {
         }
     }
 
-    pub(super) fn switched(&mut self) {
+    pub(super) fn switched(&mut self, database: &DatabaseId) {
+        self.causes.remove(database);
         self.failures = 0;
         self.obstacles.clear();
         self.turn = self.turn.map(|it| Turn {
@@ -241,7 +257,8 @@ impl Rebaser {
     }
 
     pub(super) fn failed(&mut self, database: DatabaseId, cause: String, now: Moment) {
-        self.stuck.insert(database, cause);
+        self.causes.insert(database, cause);
+        self.stuck.insert(database);
         self.turn = None;
         self.not_before = now + RETRY.after(self.failures);
         self.failures = self.failures.saturating_add(1);

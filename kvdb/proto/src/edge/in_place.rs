@@ -26,7 +26,7 @@ use super::rows::{ImageRow, is_same, retained, row_of, union, with_values};
 const COMMIT_BYTES: usize = 1 << 20;
 /// What a row counts toward that, besides its key and values.
 const ROW_BYTES: usize = 128;
-/// The most expired values that a copy omits. It keeps their list in memory.
+/// The most expired and new values that a copy omits. It keeps their list in memory.
 const MAX_OMITTED: usize = 1 << 20;
 
 /// Rows to write in one commit.
@@ -60,7 +60,7 @@ pub(super) struct Planner<'a, V> {
     pub(super) horizon: WallTime,
     fleet: VersionVector,
     manifests: Manifests,
-    expired: usize,
+    omitted: usize,
     /// The bytes of omitted values that the patch may still take. The others stay omitted until the next rebase.
     pub(super) refill_bytes: u64,
 }
@@ -84,7 +84,7 @@ impl<'a, V: View> Planner<'a, V> {
             fleet: mirror.blocks()?,
             mirror,
             manifests,
-            expired: 0,
+            omitted: 0,
             refill_bytes: u64::MAX,
         }))
     }
@@ -114,12 +114,13 @@ impl<'a, V: View> Planner<'a, V> {
             if it.value.is_some() {
                 written.push(it);
             } else {
-                self.expired += usize::from(it.is_expired(self.horizon));
+                let is_new = !self.mirror.merged.covers(&it.dot);
+                self.omitted += usize::from(is_new || it.is_expired(self.horizon));
                 omitted.push(it);
             }
         }
-        if self.expired > MAX_OMITTED {
-            return Err(format!("the holders keep over {MAX_OMITTED} expired values; reconnect or remove the absent replicas").into());
+        if self.omitted > MAX_OMITTED {
+            return Err(format!("the holders keep over {MAX_OMITTED} expired or new values that this replica lacks; add disk space, or reconnect or remove the absent replicas").into());
         }
         Ok([written, omitted].map(|it| row_of(it, new)))
     }

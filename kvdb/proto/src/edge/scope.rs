@@ -101,6 +101,8 @@ pub struct EdgeRules {
     pub discarded: BTreeSet<Dot>,
     /// The copies whose rebase has failed. This replica sends members none of their blocks, which they would refuse again.
     pub stuck: BTreeSet<DatabaseId>,
+    /// The copies whose writes still wait after a failed rebase. A rebase in place then leaves the fleet's new keys for later.
+    pub sends_first: BTreeSet<DatabaseId>,
     /// The evicted copies. No peer gets their blocks or rows.
     pub evicted: BTreeMap<DatabaseId, Eviction>,
     /// The values that each copy omits, and the time by which they had expired.

@@ -268,9 +268,9 @@ impl Space {
                     database,
                     blocks,
                     source,
-                }) if is_full && is_limited(database) => {
-                    let is_edge = is_edge_replica(policy, *source);
-                    if (is_exhausted || is_edge)
+                }) if self.refuses_puts(engine) && is_limited(database) => {
+                    let is_edge = is_full && is_edge_replica(policy, *source);
+                    if (is_exhausted || is_edge || awaits_rebase(policy, database))
                         && let Some(replica) = engine.replica(database)
                         && let Some(first) = first_refused(blocks, replica, is_edge, &mut admitted)
                     {
@@ -352,6 +352,11 @@ fn set_aside<S: Store>(engine: &Engine<S>) -> u64 {
     open.map(|it| it.1).sum()
 }
 
+/// Such a copy takes no replicated values from the reserve, which it needs to send its own writes.
+fn awaits_rebase(policy: &Policy, database: &DatabaseId) -> bool {
+    policy.is_evicted(database) || policy.rules.edge.sends_first.contains(database)
+}
+
 /// A step of a snapshot or a pass that needs space.
 enum Download {
     /// The start of a join or a rebase. An operator's repair is always tried.
@@ -365,6 +370,11 @@ impl Download {
     fn of(task: &Task) -> Option<(DatabaseId, Self)> {
         Some(match task {
             Task::Mirror(MirrorTask { database, step, .. }) => match *step {
+                // It adds no keys, so it may fit although the whole download did not.
+                MirrorStep::Start {
+                    goal: Goal::RebaseInPlace(omit),
+                    ..
+                } if omit.new_keys => (*database, Self::Join { keys: 0 }),
                 MirrorStep::Start {
                     goal: Goal::Join | Goal::Rebase | Goal::RebaseInPlace(_),
                     keys,

@@ -13,6 +13,13 @@ use super::*;
 /// The time of each eviction. A [`put`] has expired by then.
 const HORIZON: WallTime = WallTime(6_000);
 
+/// What a rebase omits after its download did not fit.
+const SENDS_FIRST: Omit = Omit {
+    expired_by: HORIZON,
+    merged: true,
+    new_keys: true,
+};
+
 fn lasting(value: &str) -> Action {
     Action::Put(value.to_owned().into(), None.into())
 }
@@ -41,6 +48,7 @@ impl Node {
         let omit = Omit {
             expired_by: HORIZON,
             merged: self.is_evicted(),
+            new_keys: false,
         };
         let (excluded, peak) = self.rebase_in_place(holder, grant, omit);
         assert_eq!(excluded, []);
@@ -127,6 +135,9 @@ fn check_history(seed: u64) {
             6 | 7 if is_replica => node.evict(confirmed.collect(), "/"),
             8..11 if node.would_split_batch(other) => {}
             8 if is_replica && meets_holder => assert_eq!(node.rebase(other, "/"), []),
+            9 if is_replica && meets_holder && seed % 2 == 1 => {
+                assert_eq!(node.rebase_in_place(other, "/", SENDS_FIRST).0, []);
+            }
             9 | 10 if is_replica && meets_holder => _ = node.reconnect(other, "/"),
             _ if !other.is_evicted() && (meets_holder || !node.is_evicted()) => {
                 if other.record().omissions.is_some() {
@@ -378,4 +389,23 @@ fn site_pins_a_batch_that_arrives_after_the_first_eviction() {
     till.pull(&holder);
     till.evict(VersionVector::default(), "/in");
     assert_eq!(till.values(), ["expired", "live"]);
+}
+
+#[test]
+fn unsent_writes_leave_before_the_fleets_new_keys_arrive() {
+    let ([mut holder, _, mut till, ..], large) = (nodes(0), "x".repeat(10_000));
+    holder.write("/out/config", lasting("old"));
+    till.pull(&holder);
+    till.write("/in/a", lasting("reading"));
+    till.evict(holder.replica.vv(), "/in");
+    holder.write("/out/config", lasting("new"));
+    holder.write("/in/large", lasting(&large));
+    let (excluded, peak) = till.rebase_in_place(&holder, "/in", SENDS_FIRST);
+    assert!(excluded.is_empty() && peak < large.len());
+    assert_eq!(till.values(), ["new", "reading"]);
+    assert!(holder.fetch(&till, usize::MAX));
+    assert_eq!(holder.values(), ["new", "reading", &large]);
+    assert!(till.omissions("/in").unwrap().is_due);
+    till.reconnect(&holder, "/in");
+    assert_eq!(till.replica.meta().digest, holder.replica.meta().digest);
 }

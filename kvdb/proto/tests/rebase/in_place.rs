@@ -135,6 +135,7 @@ impl Node {
         let omit = |merged| Omit {
             expired_by: WallTime(0),
             merged,
+            new_keys: false,
         };
         let mut excluded = self.rebase_in_place(holder, grant, omit(true)).0;
         if self.record().omissions.is_some() {

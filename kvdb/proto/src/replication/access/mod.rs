@@ -216,6 +216,7 @@ impl Policy {
         Some(crdt::internal::mirror::Omit {
             expired_by: evicted.max(omitted)?,
             merged: evicted.is_some(),
+            new_keys: self.rules.edge.sends_first.contains(database),
         })
     }
 
