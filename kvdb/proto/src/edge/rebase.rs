@@ -415,6 +415,12 @@ impl<'a, V: View> Rebase<'a, V> {
                 carried.insert(original);
             }
         }
+        // If the fleet has lost an original that this copy has only in part, a reissue would delete the rest. It is set aside.
+        carried.retain(|original| {
+            let mut speakers = self.manifests.speakers(*original);
+            !evicted.omitted_originals.contains(original)
+                || speakers.any(|(dot, it)| !it.prefixes.is_empty() && self.current.covers(&dot))
+        });
         Ok(carried)
     }
 

@@ -29,8 +29,7 @@ impl Node {
         self.record().eviction.is_some()
     }
 
-    /// Whether a rebase would reissue part of a batch whose other part is omitted, which deletes that part. This known limit needs a
-    /// fleet that has lost the batch.
+    /// Whether a rebase would set part of a batch aside, because the holder lacks the batch and the other part is omitted.
     fn would_split_batch(&self, holder: &Self) -> bool {
         let (view, mut all) = (self.view(), crdt::internal::Manifests::default());
         all.read(&view.row(&crdt::Key::ballots()).unwrap(), &view)
@@ -408,4 +407,29 @@ fn unsent_writes_leave_before_the_fleets_new_keys_arrive() {
     assert!(till.omissions("/in").unwrap().is_due);
     till.reconnect(&holder, "/in");
     assert_eq!(till.replica.meta().digest, holder.replica.meta().digest);
+}
+
+#[test]
+fn renewal_survives_when_an_evicting_replica_returns_its_batch_to_a_restored_fleet() {
+    for has_batch in [true, false] {
+        let [mut lost, mut restored, mut till, mut renewer, _] = nodes(0);
+        let ops = [("/in/a", put("renewed")), ("/in/b", lasting("live"))];
+        lost.batch(
+            None,
+            ops.map(|(key, it)| WriteOp::new(key.parse().unwrap(), it))
+                .into(),
+        );
+        renewer.pull(&lost);
+        renewer.write("/in/a", touch(9_000));
+        if has_batch {
+            till.pull(&lost);
+        }
+        till.evict(lost.replica.vv(), "/in");
+        till.reconnect(&lost, "/in");
+        let (listed, _) = till.rebase_in_place(&restored, "/in", SENDS_FIRST);
+        assert!(restored.fetch(&till, usize::MAX));
+        restored.pull(&renewer);
+        assert_eq!(restored.values(), ["live", "renewed"]);
+        assert_eq!(listed.len(), usize::from(!has_batch));
+    }
 }

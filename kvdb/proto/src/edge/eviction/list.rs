@@ -70,7 +70,7 @@ pub(in crate::edge) struct EvictedList<'a> {
     records: &'a dyn Records,
     database: DatabaseId,
     omitted: Omitted,
-    omitted_originals: BTreeSet<Dot>,
+    pub(in crate::edge) omitted_originals: BTreeSet<Dot>,
 }
 
 impl<'a> EvictedList<'a> {

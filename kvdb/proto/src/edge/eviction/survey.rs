@@ -42,8 +42,8 @@ pub(super) struct Selection {
     elapsed: Elapsed,
     pub(super) confirmed: VersionVector,
     includes_confirmed: bool,
-    /// Originals with a live value that the site may have. Their reissues would declare an evicted value deleted, although another
-    /// replica may have renewed it.
+    /// The originals that still have a live value, if the fleet has confirmed them or the site may have them. A reissue of the live
+    /// part would declare the evicted part deleted, although another replica may have renewed it.
     pinned: BTreeSet<Dot>,
 }
 
@@ -344,7 +344,7 @@ impl Survey {
                 || exposed.iter().flatten().all(|it| it.covers(&value.dot));
             if is_shared && !has_outlived(value, now) && self.scope.covers(key) {
                 has_renewals |= row.generation(&value.dot) > 0;
-                if !is_confirmed && self.record.site.len() > 1 {
+                if is_confirmed || self.record.site.len() > 1 {
                     pinned.insert(all.original(key, value.dot));
                 }
             }
