@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::duplicates::Twin;
 use crate::omitted::Omitted;
+use crate::write::{Origin, Write};
 use crate::{Block, Change, Dot, Key, Op, Row, Touch, Turn, VersionVector, View};
 use manifest::{Fate, Manifest, Manifests, greatest};
 
@@ -85,6 +86,34 @@ impl Reissues {
 
     pub(crate) fn is_reissue(&self, dot: Dot) -> bool {
         self.manifests.get(&dot.replica).is_some()
+    }
+
+    /// Replaces each dot that a caller has seen by the dot that the same value has now.
+    pub(crate) fn follow_seen<V: View>(
+        &mut self,
+        write: &mut Write,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<(), V::Error> {
+        for op in write
+            .ops
+            .iter_mut()
+            .filter(|_| write.origin != Origin::Local)
+        {
+            for seen in op.seen.iter_mut().flatten() {
+                let row = &turn.row(view, &op.key)?.row;
+                if !row.is_empty() && row.dots().all(|it| it != *seen) {
+                    self.load(view)?;
+                    let first = |dot| {
+                        self.manifests
+                            .first_added(self.manifests.original(&op.key, dot))
+                    };
+                    let reissues = row.dots().filter(|it| first(*it) == first(*seen));
+                    *seen = reissues.max().unwrap_or(*seen);
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Inspects a block before it is merged.

@@ -67,7 +67,7 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
         );
         self.may_link = writes.iter().all(|it| it.1.may_link);
         let mut group = Group::default();
-        for (token, write) in writes {
+        for (token, mut write) in writes {
             let began = write.began();
             if let Some(request) = write.request {
                 if group.answers(&request) {
@@ -93,6 +93,9 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
                     continue;
                 }
             }
+            self.replica
+                .reissues
+                .follow_seen(&mut write, self.view, self.turn)?;
             let judged = loop {
                 let own = self.replica.writer.id();
                 match group.judge(&write, own, self.view, self.turn, self.env.now)? {

@@ -160,9 +160,10 @@ impl Service {
         dot: Dot,
     ) -> Result<(), Problem> {
         let is_discarded = self.edge().is_some_and(|it| has_discarded(it, dot));
-        if is_discarded && !self.replica(name).await?.merged().covers(&dot) {
+        let has_dot = |copy: &kvdb::Database| copy.merged().covers(&dot);
+        if is_discarded && !self.replicas(name).await?.iter().any(has_dot) {
             return Err(refused(format!(
-                "a rebase has reissued or excluded {dot}; run `kvdb wait` without a dot"
+                "a rebase has reissued or excluded {dot}; read or run `kvdb wait` without a dot"
             )));
         }
         Ok(())

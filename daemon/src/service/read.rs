@@ -224,6 +224,7 @@ impl Read<'_> {
         let mut reader = service.reader(&self.database, &self.options).await?;
         let mut wait = None;
         if let Some(dot) = self.options.at {
+            Box::pin(service.check_not_rebased(&self.database, dot)).await?;
             wait = Some(self.admit(Call::Wait, Prefix::root()).await?);
             reader = reader.at(dot, self.dot_wait());
         }

@@ -845,7 +845,7 @@ fn quota_admits_a_long_rebase_whose_live_and_dead_originals_alternate() {
             seq % 2 == 0,
         )
     });
-    let manifest = manifest_of(&Vec::from_iter(originals.take(Manifest::MAX_ORIGINALS)));
+    let manifest = manifest_of(&originals.take(Manifest::MAX_ORIGINALS).collect::<Vec<_>>());
     let (mut quota, peer) = (
         ManifestQuota::default(),
         PeerId::from_bytes(&[0, 1, 1]).unwrap(),
@@ -1044,4 +1044,24 @@ fn record_that_was_reissued_without_its_value_hides_no_attempt() {
         restored.pull(till);
     }
     assert_eq!(restored.values(), ["v"]);
+}
+
+#[test]
+fn seen_dot_still_names_its_value_after_a_rebase() {
+    for (seed, at_holder) in [(0, false), (0, true), (2, false)] {
+        let [mut holder, _, mut till, ..] = nodes(seed);
+        let ops = [("/in/a", Action::Delete), ("/in/b", put("new"))].map(|(key, action)| {
+            till.write(key, put("old"));
+            WriteOp {
+                seen: Some(vec![till.blocks().pop().unwrap().dot()]),
+                ..WriteOp::new(key.parse().unwrap(), action)
+            }
+        });
+        holder.write("/in/a", put("unseen"));
+        till.rebase(&holder, "/in");
+        holder.pull(&till);
+        let node = if at_holder { &mut holder } else { &mut till };
+        node.batch(None, ops.into());
+        assert_eq!(node.values(), ["new", "unseen"]);
+    }
 }
