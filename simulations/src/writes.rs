@@ -7,7 +7,9 @@ use crdt::{DatabaseId, Durability, Key, LocalOp, RequestId, Row, Store as _, Vie
 use kvdb_proto::engine::internal::Task;
 use kvdb_proto::engine::machine::Reply;
 use kvdb_proto::engine::types::{WriteError, Written};
-use kvdb_proto::internal::{needs_time, postpone_lifetimes, prepare_at_edge, prepare_standalone};
+use kvdb_proto::internal::{
+    may_miss, needs_time, postpone_lifetimes, prepare_at_edge, prepare_standalone,
+};
 
 use crate::maintenance::Callback;
 use crate::node::Sender;
@@ -96,7 +98,10 @@ impl World {
             let entry = *view.state().ok()?.vv.get(&dot.replica)?;
             (dot.seq <= entry.seq).then_some(entry.author.public_key)
         };
-        prepare_at_edge(write, (name, database), policy, |it| Ok(author(it)))
+        prepare_at_edge(write, (name, database), policy, |it| Ok(author(it)))?;
+        let refusal =
+            may_miss(write, policy, database).then(|| self.refuse_missed(id, *database, write));
+        refusal.flatten().map_or(Ok(()), Err)
     }
 
     /// A key's row on a node's disk.

@@ -77,6 +77,7 @@ pub mod internal {
     };
     pub use crate::edge::held::{Discarded, HeldDeletes};
     pub use crate::edge::image::{ImagePlan, prepare_image};
+    pub use crate::edge::missed::{may_miss, refuse_missed};
     pub use crate::edge::omissions::Omissions;
     pub use crate::edge::pending::{postpone_lifetimes, start_lifetimes};
     pub use crate::edge::quota::ManifestQuota;

@@ -95,7 +95,7 @@ impl Database {
     }
 
     /// Checks and marks a caller's writes.
-    async fn prepare(&self, batches: &mut [Batch]) -> Result<(), WriteError> {
+    pub(super) async fn prepare(&self, batches: &mut [Batch]) -> Result<(), WriteError> {
         let clock = &self.0.node.clocks.own;
         if !clock.is_edge() {
             for batch in batches {
@@ -192,6 +192,11 @@ impl Database {
         let mut batch = batch.into();
         self.check_writable()?;
         self.prepare(std::slice::from_mut(&mut batch)).await?;
+        let _no_eviction = self.lock_unmissed(std::slice::from_ref(&batch)).await?;
+        self.commit_prepared(batch).await
+    }
+
+    pub(super) async fn commit_prepared(&self, batch: Batch) -> Result<Written, WriteError> {
         let durability = batch.durability.unwrap_or(self.0.node.durability);
         let _pinned = self.pin().await;
         let written = self
@@ -213,7 +218,11 @@ impl Database {
         if let Err(error) = self.check_writable() {
             return batches.iter().map(|_| Err(error.clone())).collect();
         }
-        if self.prepare(&mut batches).await.is_err() {
+        let no_eviction = match self.prepare(&mut batches).await {
+            Ok(()) => self.lock_unmissed(&batches).await,
+            Err(error) => Err(error),
+        };
+        if no_eviction.is_err() {
             // The others must not fail with it.
             return Box::pin(futures::future::join_all(
                 batches.into_iter().map(|it| self.batch(it)),

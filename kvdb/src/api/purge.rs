@@ -145,8 +145,11 @@ impl Database {
     async fn delete_selection(&self, selection: &Selection) -> Result<u64, DeleteError> {
         let mut deletion = Deletion::new(selection);
         let mut deleted = 0;
-        while let Some(batch) = self.next_deletes(&mut deletion).await? {
-            let ops = self.batch(batch).await?.ops;
+        while let Some(mut batch) = self.next_deletes(&mut deletion).await? {
+            // A full edge replica must be able to delete the values that it has, whatever it has evicted.
+            self.check_writable()?;
+            self.prepare(std::slice::from_mut(&mut batch)).await?;
+            let ops = self.commit_prepared(batch).await?.ops;
             deleted += ops.iter().filter(|op| **op == OpOutcome::Deleted).count() as u64;
         }
         self.sync().await?;

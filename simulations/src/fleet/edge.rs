@@ -17,7 +17,7 @@ use kvdb_proto::engine::internal::Space;
 use kvdb_proto::engine::machine::Work;
 use kvdb_proto::internal::{
     Authors, CopyPhase, CopyRecord, Evictor, HeldDeletes, Omissions, Records, Survey, Switch,
-    SwitchPlan, Update, excluded_page, is_built, prepare_image,
+    SwitchPlan, Update, excluded_page, is_built, prepare_image, refuse_missed,
 };
 use kvdb_proto::replication::access::Access;
 use kvdb_proto::replication::internal::{download, hurry, sessions, set_send_interval};
@@ -57,6 +57,16 @@ impl World {
         let mut all = edge.follower().databases();
         let found = all.find(|(name, generation)| DatabaseId::of(name, *generation) == *database);
         found.map(|(name, _)| name)
+    }
+
+    pub(crate) fn refuse_missed(
+        &self,
+        id: NodeId,
+        database: DatabaseId,
+        write: &crdt::internal::Write,
+    ) -> Option<kvdb_proto::WriteError> {
+        let view = self.nodes.get(id)?.disk().contents().view(&database).ok()?;
+        refuse_missed(write, &*self.fleet.edges.get(&id)?.records, database, &view).ok()?
     }
 
     fn edge_machine(&mut self, id: NodeId) -> Option<&mut EdgeMachine> {

@@ -7,6 +7,7 @@ pub(crate) mod excluded;
 pub(crate) mod held;
 pub(crate) mod image;
 mod in_place;
+pub(crate) mod missed;
 pub(crate) mod omissions;
 pub(crate) mod pending;
 pub(crate) mod quota;

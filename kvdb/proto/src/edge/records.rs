@@ -82,6 +82,8 @@ pub(super) enum List {
     Patch = 8,
     /// [`Omissions::values`], apart because they rarely change.
     Omitted = 9,
+    /// The hashes of the keys in [`Self::Evicted`].
+    EvictedKeys = 10,
 }
 
 impl List {
@@ -174,6 +176,7 @@ impl<'a> Update<'a> {
             (List::Omitted, is_gone || record.omissions.is_none()),
             (List::Held, is_gone),
             (List::Evicted, is_gone || record.eviction.is_none()),
+            (List::EvictedKeys, is_gone || record.eviction.is_none()),
             (List::Excluded, record.excluded == 0),
             (List::Lost, record.lost == 0),
             (

@@ -6,7 +6,7 @@ use crdt::internal::mirror::Omit;
 use kvdb_proto::clock::internal::Elapsed;
 use kvdb_proto::engine::internal::Space;
 use kvdb_proto::engine::machine::Work;
-use kvdb_proto::internal::{CopyPhase, Survey};
+use kvdb_proto::internal::{CopyPhase, Survey, refuse_missed};
 
 use super::*;
 
@@ -25,6 +25,17 @@ fn lasting(value: &str) -> Action {
 }
 
 impl Node {
+    fn refuses_delete(&self, key: &str, seen: Option<Dot>) -> bool {
+        let mut write = Write::default();
+        write.push(WriteOp {
+            seen: seen.map(|it| vec![it]),
+            ..WriteOp::new(key.parse().unwrap(), Action::Delete)
+        });
+        refuse_missed(&write, &self.records, *DB, &self.view())
+            .unwrap()
+            .is_some()
+    }
+
     fn is_evicted(&self) -> bool {
         self.record().eviction.is_some()
     }
@@ -432,4 +443,35 @@ fn renewal_survives_when_an_evicting_replica_returns_its_batch_to_a_restored_fle
         assert_eq!(restored.values(), ["live", "renewed"]);
         assert_eq!(listed.len(), usize::from(!has_batch));
     }
+}
+
+#[test]
+fn delete_is_refused_while_the_fleet_may_have_an_evicted_value_of_its_key() {
+    let [mut holder, _, mut till, ..] = nodes(0);
+    holder.write("/in/session", put("renewed"));
+    till.pull(&holder);
+    let dot = holder.blocks()[0].dot();
+    holder.write("/in/session", touch(9_000));
+    till.evict(holder.replica.vv(), "/in");
+    // The value is evicted, then omitted, and then back.
+    for is_refused in [true, true, false] {
+        for seen in [None, Some(dot)] {
+            assert_eq!(till.refuses_delete("/in/session", seen), is_refused);
+            assert!(!till.refuses_delete("/in/other", seen));
+        }
+        till.reconnect(&holder, "/in");
+    }
+}
+
+#[test]
+fn seen_dot_is_refused_if_a_second_rebase_has_discarded_its_manifest() {
+    let [holder, _, mut till, ..] = nodes(0);
+    till.write("/in/a", lasting("v"));
+    let [original, reissue] = [(); 2].map(|()| {
+        let dot = till.blocks().pop().unwrap().dot();
+        till.reconnect(&holder, "/in");
+        dot
+    });
+    assert!(!till.refuses_delete("/in/a", Some(original)));
+    assert!(till.refuses_delete("/in/a", Some(reissue)));
 }

@@ -4,15 +4,18 @@ use crdt::internal::{Write, encloses};
 use crdt::{Key, RequestId, Store as _, View as _};
 use kvdb_proto::error::read_error;
 use kvdb_proto::internal::{
-    Scope, check_grant, has_record, may_lack_selected, own_scope, prepare_at_edge,
+    Scope, check_grant, has_record, may_lack_selected, may_miss, own_scope, prepare_at_edge,
+    refuse_missed,
 };
 use kvdb_proto::purge::Selection;
 use kvdb_proto::replication::access::LocalRole;
 use kvdb_proto::{ReadError, WriteError};
 use parking_lot::RwLockReadGuard;
+use tokio::sync::MutexGuard;
 
 use super::{CHECK_INTERVAL, EdgeCopy};
 use crate::api::database::Database;
+use crate::batch::Batch;
 
 impl EdgeCopy {
     /// [`has_record`] for each request, in one snapshot. A standalone node's copy can answer too.
@@ -65,6 +68,35 @@ impl Database {
                 cause: error.to_string(),
             })
         })
+    }
+
+    /// See [`refuse_missed`]. Evictions wait for the result.
+    pub(crate) async fn lock_unmissed(
+        &self,
+        batches: &[Batch],
+    ) -> Result<Option<MutexGuard<'_, ()>>, WriteError> {
+        if !self.node().clocks.own.is_edge() {
+            return Ok(None);
+        }
+        let (net, id) = (self.node().net(), self.id());
+        let policy = net.map(|it| it.gate.policy()).unwrap_or_default();
+        let mut lock = None;
+        for batch in batches {
+            if !may_miss(&batch.write, &policy, &id) {
+                continue;
+            }
+            if lock.is_none() {
+                lock = Some(self.shared().compacting.lock().await);
+            }
+            let (copy, write) = (EdgeCopy::new(self), batch.write.clone());
+            let store = copy.store();
+            let refusal = copy.view(move |view| refuse_missed(&write, &store.open()?, id, view));
+            let refusal = Box::pin(refusal).await.map_err(|error| WriteError::Read {
+                cause: error.to_string(),
+            })?;
+            refusal.map_or(Ok(()), Err)?;
+        }
+        Ok(lock)
     }
 
     /// Fails unless this node may write all the keys. `None` stands for the whole database.

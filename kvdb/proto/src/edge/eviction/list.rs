@@ -36,6 +36,7 @@ impl Update<'_> {
             out.uint(generation).uint(expiry.map_or(0, Expiry::unix_ms));
         }
         self.put_last(List::Evicted, &suffix(key, original), out.into_bytes());
+        self.put_last(List::EvictedKeys, &key_hash(key), bytes::Bytes::new());
     }
 }
 
@@ -111,6 +112,12 @@ impl<'a> EvictedList<'a> {
         }
         let touch = greatest(touch.into_iter().chain(omitted.and_then(|it| it.1)));
         Ok(Some(Evicted { touch }))
+    }
+
+    /// Whether it has any value of a key.
+    pub(in crate::edge) fn has_key(&self, key: &Key) -> Result<bool, RebaseError> {
+        let name = List::EvictedKeys.key(&self.database, &key_hash(key));
+        Ok(self.records.scan(name).next().transpose()?.is_some() || self.omitted.has_key(key))
     }
 
     /// Whether it has any value of a block.
