@@ -9,6 +9,7 @@
 //! - Members agree on every add, so the request's record stops the retry whatever its key.
 //! - Other nodes record the request under an id of each writer's own, and look for it under all of them. With a common id, a node
 //!   that has compacted one attempt would take another for a copy of the same put, and remove a whole subtotal as surplus.
+//! - A holder refuses an add that it has received from an edge replica, and an edge replica one that it has received from a member.
 //!
 //! **An add skips the small subtotals of other runs, unless it is a retry or the sum is near overflow.** A small subtotal is too small
 //! to cause an overflow, and each add to it has also recorded a *marker*: an id that is common to all attempts, but has no ops that
@@ -22,10 +23,10 @@ use crdt::internal::Write;
 use crdt::internal::partition::partitioning_of;
 use futures::TryStreamExt as _;
 use hoarder_proto::internal::{
-    LAST_SMALL_WRITER, LocalWriter, Tally, add_marker, local_request, lookup, small_writer,
-    subtotal_key,
+    LAST_SMALL_WRITER, LocalWriter, Tally, add_marker, local_request, lookup, markers_at_replicas,
+    small_writer, subtotal_key,
 };
-use kvdb::internal::{EdgeCopy, batch_of};
+use kvdb::internal::{EdgeCopy, batch_of, clock_of};
 use kvdb::{
     After, Batch, Database, DatabaseName, Dot, Entry, Key, KeyError, ListItem, ListOptions, Prefix,
     RequestId,
@@ -78,6 +79,10 @@ pub enum CounterError {
         "an earlier attempt of this add may have reached another node, and this node has no record of it; repeat the request id at that node alone"
     )]
     Elsewhere,
+    #[error(
+        "another node has already applied this request id, so this node has not added again; do not repeat the add"
+    )]
+    Counted,
     #[error(transparent)]
     Call(Box<CallError>),
     #[error(transparent)]
@@ -180,6 +185,41 @@ async fn attempted(
     }
     let found = has_records(copy, requests).await?.into_iter().zip(writers);
     Ok(found.filter(|it| it.0).map(|it| it.1).collect())
+}
+
+/// Whether a holder's copy has an edge replica's attempt of an add, or an edge replica's copy a member's. Members record the
+/// caller's `request` as `scoped`.
+async fn is_counted(
+    database: &Handle<'_>,
+    part: &DatabaseName,
+    counter: &Key,
+    request: RequestId,
+    scoped: RequestId,
+) -> Result<bool, CounterError> {
+    let copies = &database.all.copies;
+    let (copy, ids) = if let Some(fleet) = &database.fleet {
+        let (name, subtotal) = (part.clone(), subtotal_key(counter, 0)?);
+        let marker = add_marker(request, counter);
+        let ids = fleet.look(move |it, _| markers_at_replicas(it, &name, &subtotal, marker));
+        let ids = tokio::time::timeout(ANSWER_GRACE, ids).await;
+        let ids = ids.map_err(|_| FleetError::NotReady)??;
+        if ids.is_empty() {
+            return Ok(false);
+        }
+        let Some(copy) = fleet.served(part).await? else {
+            return Ok(false);
+        };
+        (copy, ids)
+    } else if clock_of(&copies.node).is_edge() {
+        (
+            copies.open(part).await.map_err(CallError::from)?,
+            [scoped].into(),
+        )
+    } else {
+        return Ok(false);
+    };
+    let requests = ids.into_iter().map(|id| (id, None)).collect();
+    Ok(has_records(&copy, requests).await?.contains(&true))
 }
 
 /// A counter's value, which is 0 before the first add.
@@ -324,7 +364,12 @@ impl CounterWriter {
                 };
                 commit(batch_of(write), id_of(writer), options)
             };
+            let is_counted = match add.request {
+                Some(id) => is_counted(database, &part, add.key, id, scoped(id)).await?,
+                None => false,
+            };
             let put = match tally.add(key_of(writer)?, writer, add.amount) {
+                _ if is_counted => Err(CounterError::Counted),
                 _ if is_local && add.may_be_elsewhere => Err(CounterError::Elsewhere),
                 put => put.ok_or_else(|| CounterError::Overflow(add.key.clone())),
             };

@@ -111,6 +111,7 @@ impl From<CounterError> for Problem {
             CounterError::Read(failure) => return failure.into(),
             CounterError::Fleet(error) => return error.into(),
             CounterError::ForeignKey { .. }
+            | CounterError::Counted
             | CounterError::Overflow(_)
             | CounterError::OutOfRange { .. }
             | CounterError::Durability(_) => Code::BadRequest,

@@ -41,8 +41,8 @@ pub mod internal {
 
     pub use crate::controller::causes::{explain, is_futile, report_impairments};
     pub use crate::controller::edge::{
-        change_grant, replica_states, replica_vitals, replicas_with_copy, report_copies,
-        report_vitals, respond_to_poll, site_grant,
+        change_grant, markers_at_replicas, replica_states, replica_vitals, replicas_with_copy,
+        report_copies, report_vitals, respond_to_poll, site_grant,
     };
     pub use crate::controller::slow_disk::report_sync_time;
     pub use crate::counter::{

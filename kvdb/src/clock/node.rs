@@ -124,7 +124,8 @@ impl Clock {
         self.0.home.get().is_some()
     }
 
-    pub(crate) fn is_edge(&self) -> bool {
+    /// Whether the node is an edge replica.
+    pub fn is_edge(&self) -> bool {
         self.0.edge.get().is_some()
     }
 

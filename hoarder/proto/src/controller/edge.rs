@@ -1,7 +1,9 @@
 //! The controller's calls for edge replicas that are no part of the API.
 
-use crdt::DatabaseName;
+use std::collections::BTreeSet;
+
 use crdt::internal::partition::{base_name, is_partition};
+use crdt::{DatabaseName, Key, RequestId};
 use kvdb_proto::PeerId;
 
 use super::changes::access;
@@ -100,4 +102,25 @@ pub fn change_grant(
         .changes
         .submit(&mut controller.cx, token, deadline, proposal);
     controller.cx.out.take()
+}
+
+/// The ids under which the replicas that may write a subtotal record an add's marker.
+pub fn markers_at_replicas(
+    controller: &Controller,
+    database: &DatabaseName,
+    subtotal: &Key,
+    marker: RequestId,
+) -> BTreeSet<RequestId> {
+    let (name, mut ids) = (base_name(database), BTreeSet::new());
+    for (peer, grant) in controller.cx.registry.replicas.iter() {
+        let mut writable = grant.writable.iter();
+        if grant.base.databases.contains(&name)
+            && (grant.is_whole(&name)
+                || writable.any(|(of, prefix)| *of == name && prefix.covers(subtotal)))
+        {
+            let scope = grant.scope_of(peer, BTreeSet::new());
+            ids.extend([marker, scope.request(marker, &[])]);
+        }
+    }
+    ids
 }
