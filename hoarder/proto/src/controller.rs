@@ -829,6 +829,7 @@ impl Controller {
                 self.call_path().reauthorize();
             }
         }
+        changes::access::note_grants(&mut self.cx, entries);
         let replicas = &self.cx.registry.replicas;
         self.cx.replicas_read_links = replicas.iter().all(|it| replicas.vitals.contains_key(it.0));
         if databases.remove(&self.cx.registry_id) || !members.is_empty() {
@@ -885,6 +886,7 @@ impl Controller {
     }
 
     fn advance_changes(&mut self, now: Moment) {
+        changes::access::confirm_grants(&mut self.cx);
         self.admissions
             .advance(&mut self.cx, &mut self.changes, now);
         self.changes.advance(&mut self.cx, now);

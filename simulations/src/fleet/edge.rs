@@ -149,7 +149,6 @@ impl World {
     }
 
     fn plan_edge(&mut self, id: NodeId) -> Option<()> {
-        self.note_admission(id);
         let (seen, now) = (self.observe_edge(id)?, self.since_start(id).duration());
         let mut may_save = true;
         for action in self.edge_machine(id)?.plan(&seen, now) {

@@ -54,8 +54,6 @@ struct Sale {
 
 #[derive(Debug, Default)]
 pub(crate) struct Site {
-    /// The tills whose lasting grant has reached a majority of the members.
-    admitted: BTreeSet<NodeId>,
     sales: Vec<Sale>,
     /// The keys that somebody has tried to delete.
     voided: BTreeSet<Key>,
@@ -189,37 +187,13 @@ impl World {
         })
     }
 
-    /// Whether a till must wait for its grant to be confirmed, as an invitation does. Until then, the other members may enforce
-    /// the previous grant, which would make the till set its sales aside.
-    fn awaits_admission(&self, id: NodeId) -> bool {
-        self.fleet.directives.site.contains(&id) && !self.fleet.site.admitted.contains(&id)
-    }
-
-    pub(super) fn note_admission(&mut self, id: NodeId) {
-        let Some(till) = self.peer_of(id).filter(|_| self.awaits_admission(id)) else {
-            return;
-        };
-        let members = &self.fleet.members;
-        let known = members
-            .iter()
-            .filter_map(|it| self.controller(*it))
-            .flat_map(replica_states);
-        if known
-            .filter(|it| it.0 == till && it.1.site.is_some())
-            .count()
-            > members.len() / 2
-        {
-            self.fleet.site.admitted.insert(id);
-        }
-    }
-
     /// The site's database, if this till is ready to write to it.
     pub(crate) fn till_database(&self, id: NodeId) -> Option<DatabaseId> {
         let (process, name) = (self.process(id)?, self.fleet.names.first()?);
         let (database, policy) = (DatabaseId::of(name, 0), process.machine.access());
         process.engine.replica(&database)?;
         own_scope(policy, &database).filter(|it| !it.is_empty())?;
-        (!self.awaits_admission(id)).then_some(database)
+        Some(database)
     }
 
     fn run_till(&mut self, id: NodeId) {

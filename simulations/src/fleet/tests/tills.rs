@@ -628,3 +628,27 @@ fn idle_till_polls_each_member_every_two_minutes_and_learns_of_a_change_at_once(
             .covers(&key)
     });
 }
+
+#[test]
+fn till_learns_a_grant_only_once_a_majority_stores_it() {
+    let mut shop = Shop::open();
+    let (sales, key) = (shop.sales, "/new/a".parse().unwrap());
+    let may_write = |fleet: &Harness| {
+        let policy = fleet.world.process(TILLS[0]).unwrap().machine.access();
+        own_scope(policy, &sales).unwrap().covers(&key)
+    };
+    (1..MEMBERS).for_each(|it| shop.fleet.cut(0, it));
+    let (token, wider) = (
+        shop.fleet.world.fleet.number(),
+        grant("sales", &["/in", "/new"]),
+    );
+    shop.fleet.world.run_controller(0, |it, now| {
+        ((), change_grant(it, token, (None, &wider), now + TIMEOUT))
+    });
+    for _ in 0..10 {
+        shop.fleet.run(SECOND);
+        assert!(!may_write(&shop.fleet));
+    }
+    shop.fleet.reconnect();
+    shop.fleet.until(60, may_write);
+}

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use crdt::internal::partition::is_partition;
 use crdt::{DatabaseName, Key};
@@ -168,6 +170,16 @@ pub(crate) fn standing_of(cx: &Context, peer: &PeerId) -> Standing {
     let Some(grant) = cx.registry.replicas.get(peer).filter(|_| is_current) else {
         return Standing::Unknown;
     };
+    // The other members would refuse the writes that the replica accepts under a grant that they lack.
+    let site = grant.site.as_ref().and_then(|it| site_key(it.as_str()));
+    let mut records = replica_key(peer).into_iter().chain(site);
+    if records.any(|key| {
+        cx.unconfirmed_grants
+            .get(&key)
+            .is_some_and(|it| !cx.is_durable(it))
+    }) {
+        return Standing::Unknown;
+    }
     let members = cx.membership.others().chain([cx.me]);
     let granted = |name: &DatabaseName| (name.clone(), granted(cx, name));
     let mut copies: Vec<_> = grant
@@ -189,6 +201,24 @@ pub(crate) fn standing_of(cx: &Context, peer: &PeerId) -> Standing {
             .map(granted)
             .collect(),
     })
+}
+
+/// Withholds the grants in newly merged entries from their replicas, until a majority stores them.
+pub(crate) fn note_grants(cx: &mut Context, entries: &crate::registry::Entries) {
+    let mut mark = None;
+    for (key, _) in entries {
+        if key.as_str().starts_with("/replica/") || key.as_str().starts_with("/site/") {
+            let mark = mark.get_or_insert_with(|| Arc::new(cx.registry_mark()));
+            cx.unconfirmed_grants.insert(key.clone(), Arc::clone(mark));
+        }
+    }
+}
+
+/// Stops tracking the grants that a majority stores.
+pub(crate) fn confirm_grants(cx: &mut Context) {
+    let mut grants = std::mem::take(&mut cx.unconfirmed_grants);
+    grants.retain(|_, mark| !cx.is_durable(mark));
+    cx.unconfirmed_grants = grants;
 }
 
 fn granted(cx: &Context, name: &DatabaseName) -> Granted {

@@ -96,6 +96,8 @@ pub(crate) struct Context {
     pub(crate) configuration_id: std::cell::Cell<Option<(DatabaseId, [u8; 16])>>,
     pub(crate) registry_id: DatabaseId,
     pub(crate) registry_merged: VersionVector,
+    /// The records of grants that a majority may lack, each with a registry state that includes it.
+    pub(crate) unconfirmed_grants: BTreeMap<crdt::Key, std::sync::Arc<VersionVector>>,
     /// What each member has on disk, and the writes that wait for it.
     pub(crate) barrier: Barrier,
     pub(crate) debts: debts::Debts,
@@ -145,6 +147,7 @@ impl Context {
             registry: Registry::default(),
             registry_id: registry_id(),
             registry_merged: VersionVector::default(),
+            unconfirmed_grants: BTreeMap::new(),
             barrier: Barrier::new(me),
             debts: debts::Debts::default(),
             reconcile: Reconcile::default(),
