@@ -25,8 +25,10 @@ struct Schedule {
     could_send_at: Moment,
     /// Since when it has been connected and has refused puts.
     refusing_since: Moment,
-    /// The number of evictions while it was connected, and the earliest time of the next.
-    connected: (u32, Moment),
+    /// The number of evictions while it was connected, since it last recovered.
+    connected_evictions: u32,
+    /// The earliest time of the next such eviction.
+    paused_until: Moment,
     /// The last survey was for such an eviction.
     is_connected_survey: bool,
     /// The start and the end of the last survey.
@@ -86,7 +88,7 @@ impl Evictions {
                 }
                 // The holders may be full too, or keep its expired values for an absent replica.
                 None if copy.is_connected_survey => {
-                    now >= (copy.refusing_since + INTERVAL).max(copy.connected.1)
+                    now >= (copy.refusing_since + INTERVAL).max(copy.paused_until)
                 }
                 None if is_urgent && !is_online => true,
                 None => is_short && now >= copy.could_send_at + INTERVAL,
@@ -108,12 +110,19 @@ impl Evictions {
         Some((id, others))
     }
 
+    /// The holders have taken a copy's writes and deleted its evicted values, so the next full disk starts with a short pause.
+    pub(super) fn recovered(&mut self, database: &DatabaseId) {
+        if let Some(copy) = self.copies.get_mut(database) {
+            (copy.connected_evictions, copy.paused_until) = (0, Moment::ZERO);
+        }
+    }
+
     pub(super) fn surveyed(&mut self, database: DatabaseId, evictor: Option<Evictor>, now: Moment) {
         if let Some(copy) = self.copies.get_mut(&database) {
             copy.surveyed = copy.surveyed.map(|(start, _)| (start, now));
             if copy.is_connected_survey && evictor.is_some() {
-                let count = copy.connected.0;
-                copy.connected = (count.saturating_add(1), now + CONNECTED_PAUSE.after(count));
+                copy.paused_until = now + CONNECTED_PAUSE.after(copy.connected_evictions);
+                copy.connected_evictions = copy.connected_evictions.saturating_add(1);
             }
         }
         self.planned = evictor.map(|it| (database, it));

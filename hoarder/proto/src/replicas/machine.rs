@@ -411,6 +411,11 @@ impl EdgeMachine {
             self.pause = PAUSE;
             return Some(EdgeAction::Evict(id, Box::new(evictor)));
         }
+        for (id, copy) in &self.copies {
+            if copy.is_sent && records.get(id).is_some_and(|it| !it.lacks_values()) {
+                self.evictions.recovered(id);
+            }
+        }
         let link = (self.is_online(), &self.rebaser);
         let (id, set_aside) = self.evictions.next(seen, link, now)?;
         let (record, sample) = (records.get(&id)?.clone(), seen.samples.get(&id)?);

@@ -309,7 +309,7 @@ impl CopyRecord {
     }
 
     /// Whether its rows may lack values that no write has removed.
-    pub(super) fn lacks_values(&self) -> bool {
+    pub fn lacks_values(&self) -> bool {
         self.eviction.is_some() || self.omissions.is_some()
     }
 
