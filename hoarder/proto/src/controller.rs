@@ -23,6 +23,7 @@ mod options;
 mod ring;
 pub(crate) mod slow_disk;
 mod status;
+mod stuck_replicas;
 mod timekeeping;
 mod voters;
 

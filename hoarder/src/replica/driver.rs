@@ -172,7 +172,11 @@ impl Driver {
             // The store reports its own failures.
             samples.extend(sample.await.ok().map(|it| (*id, it)));
         }
+        let peers = self.node.peers().into_iter();
+        let neighbours =
+            peers.filter(|it| it.syncing && self.node.access(&it.peer) != Access::Member);
         Ok(EdgeObservation {
+            neighbours: neighbours.map(|it| it.peer).collect(),
             vitals: Vitals::of(
                 self.node.health().counts.into_keys(),
                 Disks(&self.node).least_free_bytes(),

@@ -137,11 +137,12 @@ impl World {
             (0..self.nodes.len()).filter(|it| self.net.conns_of(id, *it).next().is_some());
         let peers = connected.filter_map(|it| self.peer_of(it));
         let samples: BTreeMap<_, _> = edge.follower().databases().filter_map(sample).collect();
+        let (members, neighbours) =
+            peers.partition(|it| *process.machine.access().of(it) == Access::Member);
         Some(EdgeObservation {
             vitals: Vitals::of([], None, samples.values().map(CopySample::backlog).sum()),
-            members: peers
-                .filter(|it| *process.machine.access().of(it) == Access::Member)
-                .collect(),
+            members,
+            neighbours,
             samples,
             records,
             is_awaited: false,

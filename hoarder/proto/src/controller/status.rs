@@ -285,6 +285,7 @@ impl Controller {
         if let Some(message) = self.slow_disk.problem() {
             sample.findings.add_node(Reason::DiskSlow, message);
         }
+        self.observe_replicas(&mut sample.findings);
         sample
     }
 

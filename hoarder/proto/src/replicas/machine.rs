@@ -38,6 +38,8 @@ pub type CopyRecords = BTreeMap<DatabaseId, CopyRecord>;
 pub struct EdgeObservation {
     /// The connected members.
     pub members: BTreeSet<PeerId>,
+    /// The other peers that have a sync stream.
+    pub neighbours: BTreeSet<PeerId>,
     /// What the polls report of the node.
     pub vitals: Vitals,
     /// The stored records.
@@ -103,6 +105,8 @@ struct Progress {
     settled_at: Option<Moment>,
     /// The blocks at the last search for regained writes.
     searched: VersionVector,
+    /// A connected replica of the site that does not sync it.
+    split_from: Option<PeerId>,
 }
 
 /// An edge replica. Times count from its start.
@@ -177,14 +181,46 @@ impl EdgeMachine {
             && let Some(name) = records.get(&id).map(|it| base_name(&it.name))
         {
             let message = format!(
-                "this replica refuses puts until {} MiB are free, which it needs to send its writes to {name}; reconnect it, let values expire, or add disk space",
+                "this replica refuses puts until {} MiB are free, which it needs to send its writes to {name}; connect it to a member, or add disk space; if it is connected, `kvdb status` on a member names any absent replica for which its expired values stay",
                 needed.div_ceil(1 << 20)
             );
             sample
                 .findings
                 .add(Reason::DiskFull, || (Subject::database(&name), message));
         }
+        for record in records.values() {
+            if let Some(message) = self.site_split(record) {
+                sample.findings.add(Reason::SiteSplit, || {
+                    (Subject::database(&record.name), message)
+                });
+            }
+        }
         sample
+    }
+
+    /// Why a copy does not sync with the site. Both sides report it, because only one of them may reach the fleet.
+    fn site_split(&self, record: &CopyRecord) -> Option<String> {
+        let name = base_name(&record.name);
+        if record.phase != CopyPhase::Granted
+            || self.edge.site().is_empty()
+            || self.edge.grant()?.base.read_only
+        {
+            return None;
+        }
+        if record.eviction.is_some() {
+            return Some(format!(
+                "this replica has evicted values of {name} for lack of space, and does not sync it with its site until it has rebased; connect it to the members, since neither free space nor a restart ends this"
+            ));
+        }
+        let peer = self.copies.get(&record.id())?.split_from?;
+        let peer = self
+            .edge
+            .names()
+            .remove(&peer)
+            .unwrap_or_else(|| peer.to_string());
+        Some(format!(
+            "replica {peer} of this site is connected but does not sync {name}, probably because it has evicted values; connect it to the members, and run `kvdb status` on it"
+        ))
     }
 
     /// When each copy was last up to date, with no held delete to repeat.
@@ -331,6 +367,7 @@ impl EdgeMachine {
         self.copies.retain(|id, _| seen.records.contains_key(id));
         for record in seen.records.values() {
             let copy = self.copies.entry(record.id()).or_default();
+            copy.split_from = None;
             if !granted.contains(&record.id()) {
                 continue;
             }
@@ -339,6 +376,10 @@ impl EdgeMachine {
                 copy.is_sent = false;
                 continue;
             };
+            let is_split = |it: &PeerId| {
+                seen.neighbours.contains(it) && !sample.sessions.open.contains_key(it)
+            };
+            copy.split_from = self.edge.site().into_keys().find(is_split);
             // A rebase gives the writes new dots.
             let awaited = copy.awaited.take().filter(|it| sample.merged.dominates(it));
             let due = sample.sessions.due(&sample.unsent);

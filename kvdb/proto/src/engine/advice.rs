@@ -26,11 +26,11 @@ pub fn advice(policy: &Policy, database: Option<&DatabaseId>, level: Level) -> &
         }
         LocalRole::Full => "delete keys, drop a database or add disk space",
         LocalRole::Replica if database.is_some_and(may_delete) => {
-            "delete keys within this replica's grant or add disk space (expired values can stay until you reconnect or remove absent replicas)"
+            "delete keys within this replica's grant or add disk space (expired values can stay until you reconnect or remove absent replicas, which `kvdb replicas` on a member lists)"
         }
         _ if is_behind => "add disk space",
         _ => {
-            "delete keys on a member while this replica is connected, or add disk space (expired values can stay until you reconnect or remove absent replicas)"
+            "delete keys on a member while this replica is connected, or add disk space (expired values can stay until you reconnect or remove absent replicas, which `kvdb replicas` on a member lists)"
         }
     }
 }

@@ -153,4 +153,8 @@ reasons! {
     RefusedWrites = "refused_writes", Warning, after 3 s;
     /// A subscriber keeps its right, because the writer that restricted it was itself restricted.
     RefusedRestriction = "refused_restriction", Warning, after 3 s;
+    /// This edge replica does not sync a database with another replica of its site, because one of them has evicted values.
+    SiteSplit = "site_split", Critical, after 10 s;
+    /// An edge replica has reported to this member's fleet that it refuses puts or cannot sync.
+    ReplicaStuck = "replica_stuck", Warning, after 0 s;
 }

@@ -104,6 +104,16 @@ impl Shop {
             .remove(&self.sales)
     }
 
+    fn reports_split(&self, till: NodeId) -> bool {
+        let edge = &self.fleet.world.fleet.edges[&till];
+        let records = CopyRecord::all(&*edge.records).unwrap();
+        let health = edge
+            .machine
+            .as_ref()
+            .map(|it| it.health(&[].into(), &records));
+        format!("{health:?}").contains("SiteSplit")
+    }
+
     fn count(&self, mark: &str) -> u64 {
         self.fleet.world.counters.get(mark).copied().unwrap_or(0)
     }
@@ -366,10 +376,12 @@ fn full_till_evicts_and_returns_with_a_power_failure_at_any_step() {
         edge.space = Space::default().measured(30 << 20, 64 << 20);
         edge.writes_left = Some(step);
         shop.until(60, |it| it.record(till).unwrap().dropped > 0);
+        shop.until(60, |it| TILLS.iter().all(|till| it.reports_split(*till)));
         shop.fleet.world.fleet.edges.get_mut(&till).unwrap().space = Space::default();
         shop.set_all_online(true);
         shop.until(120, |it| it.record(till).unwrap().eviction.is_none());
         shop.settle();
+        shop.until(60, |it| !TILLS.iter().any(|till| it.reports_split(*till)));
         assert_eq!(shop.siblings(&key), 1, "the other till has delivered it");
         let record = shop.record(till).unwrap();
         assert_eq!((record.dropped, record.excluded, record.lost), (1, 0, 0));

@@ -72,6 +72,11 @@ impl Polls {
         recorded(cx, peer).merge(self.heard.get(peer).map(|it| it.0).unwrap_or_default())
     }
 
+    /// Whether a replica is polling this member.
+    pub(crate) fn hears(&self, peer: &PeerId) -> bool {
+        self.heard.contains_key(peer)
+    }
+
     pub(crate) fn last_vitals(&self, cx: &Context, peer: &PeerId) -> Option<LastVitals> {
         let known = [self.vitals.get(peer), cx.registry.replicas.vitals.get(peer)];
         known
