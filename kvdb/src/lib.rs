@@ -74,7 +74,7 @@ pub mod internal {
     pub use crate::api::selection::SelectedKeys;
     pub use crate::api::space::Disks;
     pub use crate::api::time::{as_of, clock_of, hides_expired, is_clock_set_back};
-    pub use crate::api::transfers::transfers;
+    pub use crate::api::transfers::{lacks_space, transfers};
     pub use crate::api::unreplicated::unreplicated_bytes;
     pub use crate::api::watch::{QuorumCheck, ServedWatch};
     pub use crate::batch::internal::{batch_of, durability_of, ops_mut, write_of};

@@ -66,6 +66,9 @@ pub(super) fn line(transfer: &Transfer) -> String {
         Size(transfer.bytes_per_second),
     );
     let state = match (transfer.phase.as_str(), peer) {
+        _ if transfer.lacks_space => {
+            ": it does not fit on this node's disk; add disk space, or delete keys".to_owned()
+        }
         ("waiting", Some(peer)) => format!(": {left}waiting for {peer}"),
         ("waiting", None) => format!(": {left}waiting for a peer that can send it"),
         ("applying", _) => format!("{from}: {received} received, applying"),
@@ -84,6 +87,13 @@ mod tests {
             "peer_id": "12D3KooWaaaaaaaa", "peer_name": "node-2", "phase": phase, "received_bytes": 1 << 20,
         });
         serde_json::from_value(document).unwrap()
+    }
+
+    #[test]
+    fn copy_that_does_not_fit_names_the_disk_instead_of_its_sender() {
+        let mut stuck = transfer("waiting");
+        stuck.lacks_space = true;
+        assert!(line(&stuck).contains("disk") && !line(&stuck).contains("node-2"));
     }
 
     #[test]

@@ -29,6 +29,7 @@ pub(crate) async fn list(kvdb: &Kvdb) -> Vec<api::Transfer> {
         (document.database, document.phase) = (database, phase(it.phase).to_owned());
         document.peer_id = it.peer.map(|peer| peer.to_string());
         document.peer_name = it.peer.and_then(|peer| names.get(&peer).cloned());
+        document.lacks_space = kvdb::internal::lacks_space(kvdb.node(), &it.database);
         document.keys = it.keys;
         document.keys_left = it.keys_left;
         document.received_bytes = it.received_bytes;

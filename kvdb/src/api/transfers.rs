@@ -10,3 +10,9 @@ pub fn transfers(node: &Node) -> Vec<Transfer> {
     let net = node.inner().net();
     net.map(NetHandle::transfers).unwrap_or_default()
 }
+
+/// Whether a copy cannot catch up, because what it lacks does not fit on its disk.
+pub fn lacks_space(node: &Node, database: &crdt::DatabaseId) -> bool {
+    let shard = node.inner().shards.of(database);
+    shard.is_some_and(|it| it.oversized().any(|id| id == *database))
+}

@@ -86,7 +86,7 @@ impl Gauge {
     }
 
     /// See [`Oversized::waiting`].
-    pub(crate) fn oversized(&self) -> Vec<(DatabaseId, u64)> {
+    pub(crate) fn oversized(&self) -> Vec<(DatabaseId, Option<crdt::Dot>)> {
         self.oversized.lock().waiting(self.uptime())
     }
 

@@ -34,10 +34,13 @@ impl Shards {
 
 impl Shard {
     /// The copies that cannot catch up, because their snapshots do not fit.
-    pub(super) fn oversized(&self) -> impl Iterator<Item = DatabaseId> {
+    pub(crate) fn oversized(&self) -> impl Iterator<Item = DatabaseId> {
         let waiting = self.engine.gauge().oversized().into_iter();
-        waiting.filter_map(|(id, revision)| {
-            (self.engine.shared(&id)?.stats().meta.revision == revision).then_some(id)
+        waiting.filter_map(|(id, witness)| {
+            let copy = self.engine.shared(&id)?;
+            witness
+                .is_none_or(|it| !copy.vv().covers(&it))
+                .then_some(id)
         })
     }
 

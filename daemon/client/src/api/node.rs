@@ -71,6 +71,9 @@ pub struct Transfer {
     pub keys: u64,
     /// The keys still to compare or fetch.
     pub keys_left: u64,
+    /// The last attempt did not fit on this node's disk.
+    #[serde(default)]
+    pub lacks_space: bool,
     /// The sender, or the peer that this node waits for. Null if no connected peer can send the copy.
     pub peer_id: Option<String>,
     /// That peer's name, if it is a member.

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crdt::{Backoff, DatabaseId};
+use crdt::{Backoff, DatabaseId, Dot};
 
 const PAUSE: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(24 * 3_600));
 /// Replication repeats a refused request every minute while a peer offers the snapshot.
@@ -27,6 +27,8 @@ struct Transfer {
     free: u64,
     keys: u64,
     failures: u32,
+    /// A block that the last sender had and the copy lacked.
+    witness: Option<Dot>,
     phase: Phase,
     /// It began on a full disk, and is not known to add more than it removes.
     may_free_space: bool,
@@ -37,21 +39,24 @@ enum Phase {
     Running {
         progressed_at: Duration,
         is_alone: bool,
+        /// Only the pause has ended since the last failure, so the copy is still reported.
+        is_repeat: bool,
     },
     /// It ran out of space beside others.
     AwaitsTurn,
     TooLarge {
         retry_at: Duration,
-        /// When the snapshot was last refused, and the copy's revision then.
-        refused: (Duration, u64),
+        /// When the snapshot was last refused.
+        refused: Duration,
     },
 }
 
 impl Oversized {
-    /// Whether a copy at `revision` may start to receive a snapshot with this many keys.
+    /// Whether a copy that lacks the `witness` may start to receive a snapshot with this many keys.
     pub(super) fn admit(
         &mut self,
-        (database, revision): (DatabaseId, u64),
+        database: DatabaseId,
+        witness: Option<Dot>,
         keys: u64,
         free: u64,
         now: Duration,
@@ -62,16 +67,18 @@ impl Oversized {
             }
             _ => true,
         });
-        let mut failures = 0;
+        let (mut failures, mut is_repeat) = (0, false);
         if let Some(last) = self.0.get_mut(&database) {
             let may_fit =
                 free.saturating_sub(last.free) > last.free / 8 || keys < last.keys - last.keys / 8;
+            last.witness = witness;
+            is_repeat = !may_fit && last.failures > 0;
             match &mut last.phase {
                 Phase::AwaitsTurn if !is_alone => return false,
                 Phase::TooLarge { retry_at, refused }
                     if !is_alone || (!may_fit && now < *retry_at) =>
                 {
-                    *refused = (now, revision);
+                    *refused = now;
                     return false;
                 }
                 _ => failures = last.failures,
@@ -85,6 +92,7 @@ impl Oversized {
         let phase = Phase::Running {
             progressed_at: now,
             is_alone,
+            is_repeat,
         };
         self.0.insert(
             database,
@@ -92,6 +100,7 @@ impl Oversized {
                 free,
                 keys,
                 failures,
+                witness,
                 phase,
                 may_free_space: false,
             },
@@ -119,7 +128,7 @@ impl Oversized {
     }
 
     /// The transfer ran out of space.
-    pub(super) fn failed(&mut self, (database, revision): (DatabaseId, u64), now: Duration) {
+    pub(super) fn failed(&mut self, database: DatabaseId, now: Duration) {
         let Some(last) = self.0.get_mut(&database) else {
             return;
         };
@@ -128,7 +137,7 @@ impl Oversized {
             Phase::Running { is_alone: true, .. } => {
                 last.phase = Phase::TooLarge {
                     retry_at: now + PAUSE.after(last.failures),
-                    refused: (now, revision),
+                    refused: now,
                 };
                 last.failures += 1;
             }
@@ -142,14 +151,19 @@ impl Oversized {
         self.0.retain(|database, _| is_needed(database));
     }
 
-    /// The copies that wait for space, each with its revision. One that has passed that revision catches up by other means.
-    pub fn waiting(&self, now: Duration) -> Vec<(DatabaseId, u64)> {
+    /// The copies that wait for space, each with a block that it lacked. One that has merged it has caught up by other means.
+    pub fn waiting(&self, now: Duration) -> Vec<(DatabaseId, Option<Dot>)> {
         let waiting = self.0.iter().filter_map(|(database, last)| {
-            let Phase::TooLarge { refused, .. } = last.phase else {
-                return None;
+            let until = match last.phase {
+                Phase::TooLarge { refused, .. } => refused + REPORT_LIFETIME,
+                Phase::Running {
+                    progressed_at,
+                    is_repeat: true,
+                    ..
+                } => progressed_at + IDLE_TIMEOUT,
+                _ => return None,
             };
-            let (at, revision) = refused;
-            (now < at + REPORT_LIFETIME).then_some((*database, revision))
+            (now < until).then_some((*database, last.witness))
         });
         waiting.collect()
     }
@@ -159,18 +173,23 @@ impl Oversized {
 mod tests {
     use super::*;
 
-    const COPY: (DatabaseId, u64) = (DatabaseId([1; 32]), 7);
+    const COPY: DatabaseId = DatabaseId([1; 32]);
+    const WITNESS: Option<Dot> = Some(Dot {
+        replica: crdt::ReplicaId([1; 16]),
+        seq: 7,
+    });
 
     #[test]
     fn unchanged_snapshot_is_transferred_ever_more_rarely() {
         let (mut oversized, mut transfers) = (Oversized::default(), Vec::new());
         for minute in 0..100 {
             let now = Duration::from_secs(60 * minute);
-            if oversized.admit(COPY, 800, 800, now) {
+            if oversized.admit(COPY, WITNESS, 800, 800, now) {
+                assert_eq!(oversized.waiting(now).is_empty(), minute == 0);
                 oversized.failed(COPY, now);
                 transfers.push(minute);
             }
-            assert_eq!(oversized.waiting(now), [COPY]);
+            assert_eq!(oversized.waiting(now), [(COPY, WITNESS)]);
         }
         assert_eq!(transfers, [0, 1, 3, 7, 15, 31, 63]);
         assert_eq!(oversized.waiting(Duration::from_secs(60 * 103)), []);
@@ -178,25 +197,27 @@ mod tests {
 
     #[test]
     fn snapshots_that_fail_together_take_turns() {
-        let (mut oversized, other) = (Oversized::default(), (DatabaseId([2; 32]), 0));
+        let (mut oversized, other) = (Oversized::default(), DatabaseId([2; 32]));
         let now = Duration::ZERO;
-        assert!(oversized.admit(COPY, 8, 8, now) && oversized.admit(other, 8, 8, now));
+        assert!(
+            oversized.admit(COPY, WITNESS, 8, 8, now) && oversized.admit(other, None, 8, 8, now)
+        );
         oversized.failed(COPY, now);
         oversized.failed(other, now);
-        assert!(oversized.admit(COPY, 8, 8, now));
-        oversized.progressed(&COPY.0, IDLE_TIMEOUT);
-        assert!(!oversized.admit(other, 8, 8, IDLE_TIMEOUT));
+        assert!(oversized.admit(COPY, WITNESS, 8, 8, now));
+        oversized.progressed(&COPY, IDLE_TIMEOUT);
+        assert!(!oversized.admit(other, None, 8, 8, IDLE_TIMEOUT));
         assert_eq!(oversized.waiting(IDLE_TIMEOUT), []);
-        assert!(oversized.admit(other, 8, 8, 2 * IDLE_TIMEOUT));
+        assert!(oversized.admit(other, None, 8, 8, 2 * IDLE_TIMEOUT));
     }
 
     #[test]
     fn more_space_or_fewer_keys_end_the_pause() {
         for (keys, free, is_admitted) in [(700, 900, false), (699, 800, true), (800, 901, true)] {
             let (mut oversized, now) = (Oversized::default(), Duration::ZERO);
-            assert!(oversized.admit(COPY, 800, 800, now));
+            assert!(oversized.admit(COPY, WITNESS, 800, 800, now));
             oversized.failed(COPY, now);
-            assert_eq!(oversized.admit(COPY, keys, free, now), is_admitted);
+            assert_eq!(oversized.admit(COPY, WITNESS, keys, free, now), is_admitted);
             assert_eq!(oversized.waiting(now).is_empty(), is_admitted);
         }
     }

@@ -246,7 +246,6 @@ impl Space {
     ) -> Screened {
         let (mut screened, mut admitted) = (Screened::default(), BTreeSet::new());
         let is_full = self.level >= Level::Full;
-        let copy = |id: DatabaseId| (id, engine.replica(&id).map_or(0, |it| it.meta().revision));
         let error = |database: &DatabaseId| self.refusal(engine, policy, database);
         // A drop is a put in the fleet's registry.
         let is_limited = |database: &DatabaseId| !policy.rules.reserved.contains(database);
@@ -306,15 +305,15 @@ impl Space {
                         .failed
                         .push((tasks.len(), Reply::Done(Err(error(&database)))));
                     screened.behind.insert(database);
-                    oversized.failed(copy(database), now);
+                    oversized.failed(database, now);
                 }
                 Some((database, Download::Part)) => oversized.progressed(&database, now),
-                Some((database, Download::Join { keys })) => {
+                Some((database, Download::Join { keys, witness })) => {
                     oversized.retain(|it| engine.replica(it).is_some());
                     for joining in engine.joins.keys() {
                         oversized.progressed(joining, now);
                     }
-                    if !oversized.admit(copy(database), keys, self.free, now) {
+                    if !oversized.admit(database, witness, keys, self.free, now) {
                         screened
                             .removed
                             .push((index, Reply::Done(Err(error(&database)))));
@@ -339,7 +338,7 @@ impl Space {
             screened.abandoned = first.filter(|it| self.ends_download(oversized, it));
             if let Some(database) = screened.abandoned {
                 screened.behind.insert(database);
-                oversized.failed(copy(database), now);
+                oversized.failed(database, now);
             }
         }
         screened
@@ -362,6 +361,7 @@ enum Download {
     /// The start of a join or a rebase. An operator's repair is always tried.
     Join {
         keys: u64,
+        witness: Option<Dot>,
     },
     Part,
 }
@@ -374,12 +374,19 @@ impl Download {
                 MirrorStep::Start {
                     goal: Goal::RebaseInPlace(omit),
                     ..
-                } if omit.new_keys => (*database, Self::Join { keys: 0 }),
+                } if omit.new_keys => (
+                    *database,
+                    Self::Join {
+                        keys: 0,
+                        witness: None,
+                    },
+                ),
                 MirrorStep::Start {
                     goal: Goal::Join | Goal::Rebase | Goal::RebaseInPlace(_),
                     keys,
+                    witness,
                     ..
-                } => (*database, Self::Join { keys }),
+                } => (*database, Self::Join { keys, witness }),
                 MirrorStep::Take(_) => (*database, Self::Part),
                 _ => return None,
             },
@@ -387,7 +394,13 @@ impl Download {
                 SnapshotWrite::Begin { head } => {
                     let (purpose, head) = Purpose::unwrap(head.clone()).ok()?;
                     let keys = SnapshotHead::decode(head).ok()?.keys;
-                    (purpose == Purpose::Join).then_some((*database, Self::Join { keys }))?
+                    (purpose == Purpose::Join).then_some((
+                        *database,
+                        Self::Join {
+                            keys,
+                            witness: None,
+                        },
+                    ))?
                 }
                 SnapshotWrite::Chunk { .. } => (*database, Self::Part),
                 _ => return None,

@@ -14,7 +14,9 @@ export function transfersCard(transfers, session) {
     key: transfer.database,
     cells: [
       transfer.database,
-      badge(transfer.phase === "waiting" ? "neutral" : "info", transfer.phase),
+      transfer.lacks_space
+        ? badge("warning", "disk too small")
+        : badge(transfer.phase === "waiting" ? "neutral" : "info", transfer.phase),
       transfer.peer_id ? session.nameOf(transfer.peer_id) : muted("no peer can send it"),
       transfer.keys > 0 ? `${integer(transfer.keys_left)} of ${integer(transfer.keys)}` : NONE,
       size(transfer.received_bytes),
