@@ -15,6 +15,10 @@ use crate::time::Time;
 
 /// A node of the world, from 0.
 pub type NodeId = usize;
+
+/// The values that each replica has set aside at a key; none for a delete.
+pub(crate) type Excluded =
+    std::collections::BTreeMap<(NodeId, crdt::Key), std::collections::BTreeSet<bytes::Bytes>>;
 /// A client of the world, from 0.
 pub type ClientId = usize;
 
@@ -311,7 +315,7 @@ pub struct WorldView<'a> {
     /// Empty without a fleet.
     pub(crate) members: &'a std::collections::BTreeSet<NodeId>,
     pub(crate) exact_ops: &'a crate::writes::ExactOps,
-    pub(crate) excluded_keys: &'a std::collections::BTreeSet<(NodeId, crdt::Key)>,
+    pub(crate) excluded: &'a Excluded,
 }
 
 impl<'a> WorldView<'a> {

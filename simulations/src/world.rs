@@ -425,7 +425,7 @@ impl World {
             databases: &self.databases,
             members: &self.fleet.members,
             exact_ops: &self.fleet.exact_ops,
-            excluded_keys: &self.fleet.excluded_keys,
+            excluded: &self.fleet.excluded,
         }
     }
 

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::{Block, DatabaseId, Dot, Durability, Op, WriteSet};
+use bytes::Bytes;
+use crdt::{Block, Change, DatabaseId, Dot, Durability, Op, WriteSet};
 
 use super::model::{aliases, replaces};
 use super::{Check, Copy, Model, Verdict, lacking};
@@ -22,6 +23,37 @@ fn has_arrived(database: DatabaseId, dot: Dot, world: &WorldView<'_>, model: &Mo
     let dots = aliases(dot, blocks, |_| true);
     dots.iter()
         .any(|it| lacking(database, it, world, model).is_none())
+}
+
+/// Whether a discarded put has reached every node in some block, or a later write has replaced it.
+fn is_delivered_or_replaced(block: &Block, put: &Op, world: &WorldView<'_>, model: &Model) -> bool {
+    let database = block.database();
+    let blocks = || model.blocks.values().filter(|it| it.database() == database);
+    let ops = || {
+        blocks().flat_map(|it| {
+            it.ops()
+                .iter()
+                .filter(|op| op.key == put.key)
+                .map(|op| (it.dot(), op))
+        })
+    };
+    let copies: Vec<_> = ops()
+        .filter(|(_, op)| value(op) == value(put))
+        .map(|(dot, _)| dot)
+        .collect();
+    copies
+        .iter()
+        .any(|it| lacking(database, it, world, model).is_none())
+        || ops().any(|(_, op)| {
+            op.touch().is_none() && op.superseded.iter().any(|it| copies.contains(it))
+        })
+}
+
+fn value(op: &Op) -> Option<&Bytes> {
+    match &op.change {
+        Change::Put { value, .. } => Some(value),
+        Change::Tombstone => None,
+    }
 }
 
 impl Check for Confirmed {
@@ -112,14 +144,25 @@ impl Check for Confirmed {
             }
         }
         for &(by, database, dot) in self.discarded.iter().filter(|it| world.is_up(it.0)) {
-            // No manifest lists a writer whose unsent blocks are all outside the grant.
-            let is_excluded = |op: &Op| world.excluded_keys.contains(&(by, op.key.clone()));
-            let ops = model.blocks.get(&(database, dot)).map(Block::ops);
-            let is_set_aside = ops.is_some_and(|it| !it.is_empty() && it.iter().all(is_excluded));
-            if !is_set_aside && !has_arrived(database, dot, world, model) {
-                return Err(format!(
-                    "n{by} confirmed {dot}, and discarded it without a reissue"
-                ));
+            let Some(block) = model.blocks.get(&(database, dot)) else {
+                return Err(format!("n{by} confirmed the unknown block {dot}"));
+            };
+            for op in block.ops() {
+                let excluded = world.excluded.get(&(by, op.key.clone()));
+                let has_survived = match value(op) {
+                    Some(value) => {
+                        excluded.is_some_and(|it| it.contains(value))
+                            || is_delivered_or_replaced(block, op, world, model)
+                    }
+                    // A rebase keeps only the net effect of deletes and touches.
+                    None => excluded.is_some() || has_arrived(database, dot, world, model),
+                };
+                if !has_survived {
+                    return Err(format!(
+                        "n{by} confirmed {dot}, and discarded its write of {} without a reissue",
+                        op.key
+                    ));
+                }
             }
         }
         Ok(())

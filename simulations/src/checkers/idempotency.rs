@@ -1,31 +1,41 @@
 //! A request is applied once on one node, and every retry gets the highest copy that the node knows.
 
 use crdt::internal::{Manifest, is_derived};
-use crdt::{Block, DatabaseId, Dot, RequestId, Store as _, View as _};
+use crdt::{Block, DatabaseId, Dot, Key, RequestId, Store as _, View as _};
 
+use super::model::aliases;
 use super::{Check, Merging, Model, Verdict};
 use crate::observe::{NodeId, Observation, WorldView};
 
 #[derive(Debug)]
 pub(super) struct Idempotency;
 
-/// Whether a node has only the record of a reissued request. A rebase carries add-only puts in later blocks, and the node cannot
-/// know that one will follow.
+/// Whether a node has only the record of a reissued request, and none of its ops: the reissue has left out a key of the original
+/// that is add-only or was outside the grant. The node is then in the position of one that has never received the first attempt.
 fn precedes_its_put(record: Dot, request: RequestId, merging: &Merging<'_>, model: &Model) -> bool {
-    let first = model
-        .blocks
-        .get(&(merging.database, Dot { seq: 1, ..record }));
-    let is_merged_attempt = |block: &&Block| {
-        merging.before.covers(&block.dot())
-            && block.answers().iter().any(|it| it.request == request)
+    let block = |dot| model.blocks.get(&(merging.database, dot));
+    let Some(manifest) = block(Dot { seq: 1, ..record }).and_then(Manifest::of) else {
+        return false;
     };
-    let is_left_out = |it: Manifest| merging.block.ops().iter().any(|op| !it.covers(&op.key));
-    first.and_then(Manifest::of).is_some_and(is_left_out)
-        && model
+    let Some(original) = manifest.carried_by(record.seq).and_then(block) else {
+        return false;
+    };
+    let writes = |it: &Block, key: &Key| it.ops().iter().any(|op| op.key == *key);
+    let copies = aliases(record, model.blocks.values(), |_| true);
+    let merged = || {
+        model
             .blocks
             .values()
-            .filter(is_merged_attempt)
-            .all(|it| it.ops().is_empty())
+            .filter(|it| merging.before.covers(&it.dot()))
+    };
+    let is_left_out = |key: &Key| {
+        !manifest.covers(key)
+            && writes(original, key)
+            && !merged().any(|it| copies.contains(&it.dot()) && writes(it, key))
+    };
+    let mut attempts = merged().filter(|it| it.answers().iter().any(|it| it.request == request));
+    merging.block.ops().iter().any(|op| is_left_out(&op.key))
+        && attempts.all(|it| it.ops().is_empty())
 }
 
 impl Check for Idempotency {

@@ -305,7 +305,10 @@ impl World {
     fn note_excluded(&mut self, id: NodeId, records: &dyn Records) -> Option<()> {
         let copies: Vec<_> = CopyRecord::all(records).ok()?.into_values().collect();
         let writes = excluded_page(records, &copies, Authors::Site, 0).ok()?;
-        (self.fleet.excluded_keys).extend(writes.into_iter().map(|it| (id, it.key)));
+        for write in writes {
+            let values = self.fleet.excluded.entry((id, write.key)).or_default();
+            values.extend(write.value);
+        }
         Some(())
     }
 

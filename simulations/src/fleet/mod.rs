@@ -194,7 +194,7 @@ pub(crate) struct Fleet {
     joins: invitations::Joins,
     edges: BTreeMap<NodeId, edge::SimEdge>,
     /// The keys of the writes that each edge replica has set aside.
-    pub(crate) excluded_keys: BTreeSet<(NodeId, crdt::Key)>,
+    pub(crate) excluded: crate::observe::Excluded,
     /// Nodes that are told to hold nothing.
     pub(crate) draining: BTreeSet<NodeId>,
 
