@@ -181,3 +181,18 @@ fn imports_from_two_tills_of_a_site_do_not_set_the_stock_back() {
         assert!(others.contains(r#""value":"-5""#), "{others}");
     }
 }
+
+#[test]
+fn office_and_till_refuse_an_add_that_the_other_has_counted() {
+    for writable in ["default", "default:/stock"] {
+        let (office, [till]) = office_and_tills(writable);
+        till.add(-5, 1);
+        till.run(&WAIT);
+        for (host, request) in [(&till, 0), (&office, 1)] {
+            let request = format!("{request:032x}");
+            let add = ["counter", "add", "/stock/tea", "1", "--request", &request];
+            host.assert_fails(&add, "already applied");
+            assert_eq!(host.stock(), "92");
+        }
+    }
+}

@@ -305,3 +305,17 @@ fn evicted_device_delivers_its_readings_although_the_centres_data_does_not_fit()
     wait_for("the reading", || field.centre.has("/7/reading"));
     assert!(field.device.has("/config"));
 }
+
+#[test]
+#[ignore = "needs root for mounts"]
+fn centre_names_the_absent_replica_while_a_device_is_full() {
+    let field = Field::new(WHOLE);
+    drop(Host::started(&join(
+        &field.centre.sh(&format!("invite {WHOLE}")),
+    )));
+    wait_for("the advice", || {
+        field.try_put(&format!("/7/{}", rand::random::<u64>()));
+        let status = field.centre.output(&["status", "--json"]).stdout;
+        String::from_utf8_lossy(&status).contains("kvdb replicas remove")
+    });
+}
