@@ -9,7 +9,7 @@ use super::output::is_terminal;
 pub(super) struct Names(BTreeMap<String, String>);
 
 impl Names {
-    /// Empty for piped output, on a node outside a fleet, or if the requests fail.
+    /// Empty for piped output, or if the requests fail.
     pub(super) fn fetch(server: &ServerArgs) -> Self {
         let mut names = BTreeMap::new();
         if is_terminal()
@@ -25,11 +25,16 @@ impl Names {
             && let Some(progress) = super::replicas::progress(server)
         {
             names = progress.names;
+        } else if is_terminal()
+            && let Ok(client) = server.client()
+            && let Ok(status) = client.full_status()
+        {
+            names.clone_from(&status.names);
         }
         Self(names)
     }
 
-    /// As [`Self::fetch`], or on a standalone peer the names of the database's subscribers.
+    /// As [`Self::fetch`], or with a token for only this database the names of its subscribers.
     pub(super) fn of_authors(client: &ClientArgs) -> Self {
         let mut names = Self::fetch(&client.server);
         if names.0.is_empty()

@@ -10,6 +10,7 @@ use kvdb_client::api::{DatabaseStats, PurgeReport};
 
 use super::args::{ClientArgs, RmArgs, duration};
 use super::failure::Failure;
+use super::names::Names;
 use super::output::{is_terminal, note, print, print_json};
 use super::progress::Progress;
 use super::repeat::repeat;
@@ -115,8 +116,9 @@ pub(super) fn purge(args: &PurgeArgs) -> Result<(), Failure> {
         if !args.status {
             print(format!("deleted={}", report.deleted))?;
         }
+        let names = Names::fetch(&args.client.server);
         for node in &report.nodes {
-            print(format!("{} {}", node.peer_id, node.state))?;
+            print(format!("{} {}", names.peer(&node.peer_id), node.state))?;
         }
     }
     if report.nodes.is_empty() {

@@ -11,6 +11,7 @@ use kvdb_client::{ClientError, Database, Lines, Method, encode};
 
 use super::args::VerifyArgs;
 use super::failure::Failure;
+use super::names::Names;
 use super::output::{fields, note, or, print, print_lines};
 use super::progress::Progress;
 use super::stored::{missing_partitions, open};
@@ -46,7 +47,11 @@ pub(super) fn verify(args: &VerifyArgs) -> Result<(), Failure> {
         };
         let counts = fields!(report => keys, values, blocks);
         print(format!("database {name} {counts} {verdict}"))?;
-        print_lines(findings(report).iter().map(|line| format!("  {line}")))?;
+        print_lines(
+            findings(report, args)
+                .iter()
+                .map(|line| format!("  {line}")),
+        )?;
     }
     let differs = |report: &Verified| report.compared.as_ref().is_some_and(|peer| !peer.equal);
     if let Some((name, _)) = verified.iter().find(|(_, report)| differs(report)) {
@@ -69,22 +74,27 @@ pub(super) fn verify(args: &VerifyArgs) -> Result<(), Failure> {
 /// The result for each database, by name.
 type Reports = Vec<(String, Result<Verified, Failure>)>;
 
-fn findings(report: &Verified) -> Vec<String> {
+fn findings(report: &Verified, args: &VerifyArgs) -> Vec<String> {
     let mut lines = report.damages.clone();
     if report.more > 0 {
         lines.push(format!("and {} more", report.more));
     }
-    lines.extend(report.compared.iter().flat_map(differences));
+    if let Some(compared) = &report.compared {
+        lines.extend(differences(compared, &Names::fetch(&args.server)));
+    }
     lines
 }
 
-fn differences(compared: &Comparison) -> Vec<String> {
+fn differences(compared: &Comparison, names: &Names) -> Vec<String> {
     let verdict = if compared.equal {
         "equal".to_owned()
     } else {
         format!("NOT EQUAL, {}", compared.state)
     };
-    let mut lines = vec![format!("compared with {}: {verdict}", compared.peer_id)];
+    let mut lines = vec![format!(
+        "compared with {}: {verdict}",
+        names.peer(&compared.peer_id)
+    )];
     for key in &compared.keys {
         lines.push(format!("{} differs, at {}", key.key, key.at));
     }

@@ -24,14 +24,19 @@ use crate::problem::{Code, Problem};
 /// Most waiting databases listed in the status.
 const MAX_WAITING_SHOWN: usize = 1_000;
 
-/// Parses a peer id or, in a fleet, a member's name. The caller must already be authorized for the
+/// Parses a peer id or a member's or subscriber's name. The caller must already be authorized for the
 /// operation that takes the peer.
 pub(crate) async fn resolve_peer(caller: &Caller, text: &str) -> Result<PeerId, Problem> {
     let invalid = match text.parse::<PeerId>() {
         Ok(peer) => return Ok(peer),
         Err(error) => Problem::bad_request(format!("{text:?} is not a peer id: {error}")),
     };
-    let fleet = caller.unauthenticated().fleet().map_err(|_| invalid)?;
+    let service = caller.unauthenticated();
+    let Ok(fleet) = service.fleet() else {
+        let names = kvdb::internal::Sharing(&service.node).names();
+        let found = names.iter().find(|(_, name)| *name == text);
+        return found.map(|(peer, _)| *peer).ok_or(invalid);
+    };
     fleet.member_names().await?.resolve(text).map_err(|error| {
         Problem::bad_request(format!(
             "{text:?} is not a peer id, and {error}; see `kvdb members`"

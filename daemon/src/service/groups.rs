@@ -267,7 +267,9 @@ fn find<'a>(
     let part = text.trim_start_matches('…');
     let matches = |(peer, name): &(PeerId, Option<&str>)| {
         let id = peer.to_string();
+        let is_qualified = |(plain, end): (&str, &str)| *name == Some(plain) && id.ends_with(end);
         *name == Some(text)
+            || text.split_once('~').is_some_and(is_qualified)
             || (part.len() >= MIN_ID_CHARS && (id.starts_with(part) || id.ends_with(part)))
     };
     let found: Vec<_> = subscribers.filter(matches).map(|it| it.0).collect();
@@ -394,6 +396,7 @@ mod tests {
         for text in ["a", &a, &a[..20], &a[44..], &format!("…{}", &a[44..])] {
             assert_eq!(lookup(text), Ok(ids[0]), "{text}");
         }
+        assert_eq!(lookup(&format!("twin~{}", &b[46..])), Ok(ids[1]));
         for text in ["twin", "12D3KooW", &b[40..]] {
             assert_eq!(lookup(text), Err(Code::BadRequest), "{text}");
         }

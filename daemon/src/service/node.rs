@@ -103,6 +103,9 @@ async fn status(caller: &Caller) -> Result<api::StatusResponse, Problem> {
         watchers: status.watchers,
     });
     response.disk_by_database = disk_by_database;
+    for (peer, name) in kvdb::internal::Sharing(&service.node).names().iter() {
+        response.names.insert(peer.to_string(), name.clone());
+    }
     response.not_caught_up = super::groups::not_caught_up(service).await;
     response.status.caught_up &= response.not_caught_up.is_empty();
     response.transfers = super::transfers::list(&service.kvdb).await;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use hoarder::Kvdb;
 use hoarder::internal::edge_of;
 use kvdb::PeerId;
-use kvdb::internal::{Transfer, TransferPhase};
+use kvdb::internal::{Sharing, Transfer, TransferPhase};
 use kvdb_client::api;
 
 use super::errors::blocking;
@@ -21,7 +21,7 @@ pub(crate) async fn list(kvdb: &Kvdb) -> Vec<api::Transfer> {
     let stored = blocking(move || Ok(node.databases()?)).await;
     let stored = stored.unwrap_or_default().into_iter();
     let databases: BTreeMap<_, _> = stored.map(|it| (it.id, it.name)).collect();
-    let names = member_names(kvdb, &transfers).await;
+    let names = sender_names(kvdb, &transfers).await;
     let describe = |it: &Transfer| {
         let name = databases.get(&it.database);
         let database = name.map_or_else(|| it.database.to_string(), ToString::to_string);
@@ -41,7 +41,7 @@ pub(crate) async fn list(kvdb: &Kvdb) -> Vec<api::Transfer> {
     documents
 }
 
-async fn member_names(kvdb: &Kvdb, transfers: &[Transfer]) -> BTreeMap<PeerId, String> {
+async fn sender_names(kvdb: &Kvdb, transfers: &[Transfer]) -> BTreeMap<PeerId, String> {
     if let Some(fleet) = kvdb.fleet()
         && let Ok(names) = fleet.member_names().await
     {
@@ -49,7 +49,7 @@ async fn member_names(kvdb: &Kvdb, transfers: &[Transfer]) -> BTreeMap<PeerId, S
         return peers.filter_map(|it| Some((it, names.get(&it)?))).collect();
     }
     let names = kvdb.replica().map(|it| edge_of(it).names());
-    names.unwrap_or_default()
+    names.unwrap_or_else(|| BTreeMap::clone(&Sharing(kvdb.node()).names()))
 }
 
 fn phase(phase: TransferPhase) -> &'static str {

@@ -9,7 +9,7 @@ use crdt::internal::partition::is_partition;
 use crdt::{VersionVector, Zip215};
 use hoarder_proto::internal::group::{
     Departure, Group, GroupError, GroupId, GroupProtocol, Host, LocalCopy, Presence, Right,
-    SubscriptionState, SubscriptionView,
+    SubscriptionState, SubscriptionView, distinct_names,
 };
 use kvdb::backup::{clear_restored, restored_from};
 use kvdb::internal::Sharing;
@@ -346,7 +346,9 @@ impl Driver {
     }
 
     async fn apply(&self, applied: &mut Applied) {
-        let (node, rules) = (&self.node, applied.state.rules());
+        let (node, mut rules) = (&self.node, applied.state.rules());
+        let groups = applied.state.groups.values();
+        rules.names = distinct_names(node.peer_id(), self.name.as_ref(), groups).into();
         if applied.rules.as_ref() != Some(&rules) {
             if !applied.state.groups.is_empty() {
                 node.admit_guests(true).await;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crdt::{DatabaseId, Durability};
 use kvdb_proto::error::{ReadError, read_error};
 use kvdb_proto::expiry::due;
-use kvdb_proto::internal::{GroupRules, last_dead_value, set_group_rules};
+use kvdb_proto::internal::{GroupRules, group_rules, last_dead_value, set_group_rules};
 use kvdb_proto::replication::access::Policy;
 use kvdb_proto::replication::internal::{
     Isolation, PeerConnection, PeerStates, isolation, peer_connections, peer_states,
@@ -37,6 +37,11 @@ impl Sharing<'_> {
         net.change_access(|policy| set_group_rules(&mut policy.rules, rules))
             .await;
         net.gate.set_paused(false);
+    }
+
+    /// See [`GroupRules::names`].
+    pub fn names(self) -> Arc<BTreeMap<PeerId, String>> {
+        Arc::clone(&group_rules(&self.0.inner().gate.policy().rules).names)
     }
 
     /// The peers of a database.

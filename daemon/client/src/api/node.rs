@@ -44,6 +44,10 @@ pub struct StatusResponse {
     /// Each open database's part of `disk`. Closed databases and a fleet's registry use the rest.
     #[serde(default)]
     pub disk_by_database: BTreeMap<String, DiskUse>,
+    /// On a standalone peer: its name and those of all subscribers, connected or not, by peer id. A name that several nodes have
+    /// chosen is followed by `~` and the end of the id.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub names: BTreeMap<String, String>,
     /// The databases that this peer shares by tickets or has paused, and that have not caught up, each with the peer ids of its subscribers.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub not_caught_up: BTreeMap<String, Vec<String>>,
@@ -76,7 +80,7 @@ pub struct Transfer {
     pub lacks_space: bool,
     /// The sender, or the peer that this node waits for. Null if no connected peer can send the copy.
     pub peer_id: Option<String>,
-    /// That peer's name, if it is a member.
+    /// That peer's name, if it has one.
     pub peer_name: Option<String>,
     /// `waiting`, `receiving` or `applying`.
     pub phase: String,
@@ -103,6 +107,7 @@ impl From<Status> for StatusResponse {
         Self {
             conflicts: BTreeMap::new(),
             disk_by_database: BTreeMap::new(),
+            names: BTreeMap::new(),
             not_caught_up: BTreeMap::new(),
             quotas: Vec::new(),
             status,

@@ -1,6 +1,7 @@
 //! Diagnoses replication from a sequence of samples.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crdt::DatabaseId;
@@ -44,6 +45,8 @@ pub struct Monitor {
     pub(super) exempt: BTreeSet<DatabaseId>,
     /// What to say of each subscriber that is absent, in place of the advice for a listed peer.
     pub(super) absences: BTreeMap<PeerId, String>,
+    /// The names of subscribers.
+    pub(super) names: Arc<BTreeMap<PeerId, String>>,
     /// See [`set_moving_links`].
     moving: BTreeSet<PeerId>,
 }
@@ -79,7 +82,8 @@ impl Monitor {
             let alone = !network.peers.values().any(|peer| peer.connected);
             for (id, peer) in &network.peers {
                 let history = self.peers.entry(*id).or_default();
-                let health = history.update(*id, peer, &sample, now);
+                let mut health = history.update(*id, peer, &sample, now);
+                health.name = health.name.or_else(|| self.names.get(id).cloned());
                 // An edge replica exchanges blocks with one member, and the others wait for that.
                 let is_moving = moving.contains(id) || (network.edge_replica && !moving.is_empty());
                 if is_moving {

@@ -13,6 +13,7 @@ pub fn apply_subscriptions(monitor: &mut Monitor, sample: &mut Sample, policy: &
         return;
     };
     let rules = group_rules(&policy.rules);
+    monitor.names.clone_from(&rules.names);
     network.peers.retain(|id, peer| {
         peer.databases.retain(|it, _| !rules.paused.contains(it));
         // A subscriber refuses through its roster, so a silent connection is only a dead one.
@@ -31,8 +32,13 @@ pub fn apply_subscriptions(monitor: &mut Monitor, sample: &mut Sample, policy: &
         let mut shared = rules.shared.keys().filter(|it| policy.may_read(id, it));
         if let Some(name) = shared.find_map(|it| sample.databases.get(it)) {
             let cause = peer.fault.as_ref().map(|it| format!(": {}", it.cause));
+            let label = rules
+                .names
+                .get(id)
+                .cloned()
+                .unwrap_or_else(|| id.to_string());
             let message = format!(
-                "peer {id} is not connected{}; check that it runs and is reachable. If its address has changed, run \
+                "peer {label} is not connected{}; check that it runs and is reachable. If its address has changed, run \
                  `kvdb peers --dial ADDRESS`; if it is on another network, both peers need a working relay (--relay). \
                  Until it returns, this node keeps history and \
                  expired values of {name} for it. If it is gone for good, run `kvdb subscribers {name} --remove {id}` on a \

@@ -63,6 +63,8 @@ pub struct GroupRules {
     pub leaving: BTreeSet<DatabaseId>,
     /// The writer ids that this node must not continue, because they have a cutoff.
     pub ended_writers: Arc<BTreeSet<ReplicaId>>,
+    /// The distinct names of this node and of all subscribers, for people to read. They grant nothing.
+    pub names: Arc<BTreeMap<PeerId, String>>,
 }
 
 impl GroupRules {
