@@ -68,6 +68,10 @@ impl Failure {
     /// Adds the request id to retry with, if the write may exist.
     pub(super) fn of_request(self, id: &str) -> Self {
         match self.exit {
+            // No peer can confirm the write until the user has acted.
+            Exit::Unknown if self.message.contains("the write stays on this node") => self.and(
+                &format!("; after that, the same command with --request {id} confirms it"),
+            ),
             Exit::Unknown => self.and(&format!(
                 "; retry with --request {id} to avoid a duplicate write"
             )),

@@ -389,7 +389,9 @@ impl From<FleetError> for Problem {
                     took_ms,
                 };
                 let detail = match unconfirmed.reason {
-                    UnconfirmedReason::Paused | UnconfirmedReason::Private => detail,
+                    UnconfirmedReason::Paused
+                    | UnconfirmedReason::Private
+                    | UnconfirmedReason::OnlyWriter => detail,
                     _ => format!("{detail}; the write is committed and will keep replicating"),
                 };
                 Self::new(Code::Unconfirmed, detail).with_write(write)

@@ -62,6 +62,11 @@ pub enum UnconfirmedReason {
         "the database is private, so the write stays on this node until `kvdb share` gives it a subscriber"
     )]
     Private,
+    /// A standalone peer is the only subscriber that may write.
+    #[error(
+        "this node is the only writer, and read-only subscribers confirm nothing; the write stays on this node, and `kvdb share` admits another writer"
+    )]
+    OnlyWriter,
 }
 
 /// The result of waiting at the barrier.

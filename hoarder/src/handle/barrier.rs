@@ -2,8 +2,8 @@
 //!
 //! **The rule.** A write is committed locally first. Under `require(k)` or `prefer(k)`, it then waits until k nodes, including this
 //! one, have its block on disk. A write without a block waits for the state that it observed, so the retry of an unconfirmed delete
-//! waits for that delete. In a paused or private database, it waits only for this node's disk. Results and errors have the
-//! form of a fleet's.
+//! waits for that delete. In a paused or private database, or as the only writer, it waits only for this node's disk. Results
+//! and errors have the form of a fleet's.
 
 use std::time::{Duration, Instant};
 
@@ -68,6 +68,7 @@ impl Barrier {
                 reason: match Sharing::isolation(copy).filter(|_| needed > 1) {
                     Some(Isolation::Paused) => UnconfirmedReason::Paused,
                     Some(Isolation::Private) => UnconfirmedReason::Private,
+                    Some(Isolation::OnlyWriter) => UnconfirmedReason::OnlyWriter,
                     None => UnconfirmedReason::Deadline,
                 },
                 request,

@@ -6,14 +6,17 @@ use super::{peers, run, subscribe};
 
 #[track_caller]
 fn assert_stays_local(node: &Node, cause: &str) {
-    let line = format!("put /{cause} x --db notes --require 2 --deadline 1m");
+    let key = cause.replace(' ', "-");
+    let line = format!("put /{key} x --db notes --require 2 --deadline 1m");
     let began = std::time::Instant::now();
     let done = output(&mut node.cli(&line.split(' ').collect::<Vec<_>>()), "");
     assert!(began.elapsed().as_secs() < 60, "it waited for the deadline");
     let error = String::from_utf8_lossy(&done.stderr);
     assert_eq!(done.status.code(), Some(4), "{error}");
     assert!(
-        error.contains(&format!("is {cause}")) && !error.contains("keep replicating"),
+        error.contains(&format!("is {cause}"))
+            && !error.contains("keep replicating")
+            && !error.contains("retry"),
         "{error}"
     );
 }
@@ -29,6 +32,15 @@ fn write_that_no_peer_may_confirm_names_the_cause_and_replicates_later() {
     subscribe(&a, "notes");
     run(&a, "put /shared x --require 2 --deadline 1m");
     assert_eq!(run(&b, "count /"), "3");
+}
+
+#[test]
+fn only_writer_does_not_wait_for_a_confirmation() {
+    let [a, b] = peers();
+    let ticket = run(&a, "share notes");
+    assert_stays_local(&a, "the only writer");
+    subscribe(&b, &ticket);
+    run(&a, "put /shared x --require 2 --deadline 1m");
 }
 
 #[test]

@@ -252,6 +252,8 @@ pub enum Isolation {
     Paused,
     /// The database is not shared, and the node admits only subscribers.
     Private,
+    /// The database is shared, but no other subscriber may write.
+    OnlyWriter,
 }
 
 /// Why the barrier outside a fleet would wait in vain.
@@ -260,9 +262,12 @@ pub fn isolation(policy: &Policy, database: &DatabaseId) -> Option<Isolation> {
     if rules.groups.paused.contains(database) {
         return Some(Isolation::Paused);
     }
+    if rules.groups.is_shared(database) {
+        return (!rules.groups.has_other_writer(database)).then_some(Isolation::OnlyWriter);
+    }
     let needs_ticket =
         policy.is_standalone() && policy.allow.as_ref().is_some_and(BTreeSet::is_empty);
-    (needs_ticket && !rules.groups.is_shared(database)).then_some(Isolation::Private)
+    needs_ticket.then_some(Isolation::Private)
 }
 
 /// The barrier outside a fleet: those of [`NetMachine::durable`] that confirm these blocks. A read-only subscriber confirms nothing,

@@ -99,6 +99,13 @@ impl GroupRules {
             .flat_map(|it| &it.peers)
     }
 
+    /// Whether another node that may write a shared database has a copy, or is expected to fetch one.
+    pub(crate) fn has_other_writer(&self, database: &DatabaseId) -> bool {
+        self.shared
+            .get(database)
+            .is_some_and(|it| !it.writers.is_disjoint(&self.peers))
+    }
+
     /// Whether a database is limited to its subscribers.
     pub fn is_shared(&self, database: &DatabaseId) -> bool {
         self.shared.contains_key(database)
