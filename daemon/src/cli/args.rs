@@ -9,7 +9,8 @@ use kvdb::{DatabaseName, Dot};
 use kvdb_client::api::internal::retrying_not_ready;
 use kvdb_client::{Client, Condition, Database, Durability, ReadOptions, WriteOptions};
 
-use super::failure::Failure;
+use super::failure::{Exit, Failure};
+use super::signals::note_on_interrupt;
 use super::{groups, help};
 use crate::config::{Mode, Settings};
 use crate::limits::{MAX_WAIT_MS, WORK_TIMEOUT};
@@ -411,11 +412,15 @@ pub(super) struct RequestArgs {
 }
 
 impl RequestArgs {
-    /// The given id or a new one, so that every write can be retried safely.
-    pub(super) fn id(&self) -> String {
-        self.request
+    /// Returns the given id or a new one, so that every write can be retried safely. From now on, Ctrl-C reports that id.
+    pub(super) fn begin(&self) -> String {
+        let id = self
+            .request
             .clone()
-            .unwrap_or_else(kvdb_client::new_request)
+            .unwrap_or_else(kvdb_client::new_request);
+        let interrupted = Failure::new(Exit::Unknown, "interrupted; the write may exist");
+        note_on_interrupt(interrupted.of_request(&id).message);
+        id
     }
 }
 

@@ -24,7 +24,7 @@ pub(super) fn batch(args: &BatchArgs) -> Result<(), Failure> {
     } else {
         ops.to_vec()
     };
-    let id = args.request.id();
+    let id = args.request.begin();
     let options = args.write.options(Some(id.clone()));
     let written = args.client.database()?.apply_lines(&lines, &options);
     let written = written.map_err(|error| Failure::from(error).of_request(&id))?;

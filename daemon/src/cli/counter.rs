@@ -71,7 +71,7 @@ pub(super) fn counter(command: CounterCommand) -> Result<(), Failure> {
             print(value)
         }
         CounterCommand::Add(args) => {
-            let (key, id) = (parse(&args.key)?, args.request.id());
+            let (key, id) = (parse(&args.key)?, args.request.begin());
             let options = args.write.options(Some(id.clone()));
             let database = args.client.database()?;
             let written = database.add(&key, args.amount, &options);

@@ -24,7 +24,7 @@ pub(super) fn put(args: &PutArgs) -> Result<(), Failure> {
             "the value exceeds the limit of {MAX_VALUE_BYTES} bytes"
         )));
     }
-    let id = args.conditions.request.id();
+    let id = args.conditions.request.begin();
     let mut options = args.conditions.apply(args.write.options(Some(id.clone())));
     options.ttl = args.ttl;
     let written = args.client.database()?.put(&key, &value, &options);
@@ -106,7 +106,7 @@ pub(super) fn get(args: &GetArgs) -> Result<(), Failure> {
 
 /// `kvdb touch`
 pub(super) fn touch(args: &TouchArgs) -> Result<(), Failure> {
-    let (key, id) = (parse(&args.key)?, args.request.id());
+    let (key, id) = (parse(&args.key)?, args.request.begin());
     let mut options = args.write.options(Some(id.clone()));
     options.condition = args.if_match.map(Condition::IfMatch);
     let database = args.client.database()?;
@@ -121,7 +121,7 @@ pub(super) fn touch(args: &TouchArgs) -> Result<(), Failure> {
 /// `kvdb rm`
 pub(super) fn rm(args: &RmArgs) -> Result<(), Failure> {
     let key = parse(&args.key)?;
-    let id = args.conditions.request.id();
+    let id = args.conditions.request.begin();
     let options = args.conditions.apply(args.write.options(Some(id.clone())));
     let database = args.client.database()?;
     let written = database.delete(&key, &options);

@@ -95,10 +95,8 @@ pub(super) fn is_conflict(siblings: &[Sibling]) -> bool {
 pub(super) fn resolve(args: &ResolveArgs) -> Result<(), Failure> {
     let key = parse(&args.key)?;
     let database = args.client.database()?;
-    let id = args.request.id();
-    let options = args.write.options(Some(id.clone()));
     let read = ReadOptions {
-        deadline: options.deadline,
+        deadline: args.write.fleet.deadline,
         ..ReadOptions::default()
     };
     let siblings = &database.siblings(&key, &read)?.siblings;
@@ -129,6 +127,8 @@ pub(super) fn resolve(args: &ResolveArgs) -> Result<(), Failure> {
             op.if_expires_ms = siblings.first().map(|it| it.expires_ms.unwrap_or(0));
         }
     }
+    let id = args.request.begin();
+    let options = args.write.options(Some(id.clone()));
     let written = database.apply_lines(&BatchRequest::from(vec![op]).to_lines()?, &options);
     let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
     show(&written, args.json)

@@ -35,6 +35,23 @@ impl Interruption {
     }
 }
 
+/// Makes Ctrl-C print a note before it ends the process. As for [`Interruption::defer`], no other thread may be running.
+pub(super) fn note_on_interrupt(message: String) {
+    let signals = SigSet::from(Signal::SIGINT);
+    if !ignored().is_ok_and(|it| !it.contains(Signal::SIGINT)) || signals.thread_block().is_err() {
+        return;
+    }
+    let waiter = thread::Builder::new().spawn(move || {
+        if let Ok(signal) = signals.wait() {
+            super::output::note(message);
+            die_of(signal);
+        }
+    });
+    if waiter.is_err() {
+        let _ = signals.thread_unblock();
+    }
+}
+
 /// Ends this process with a signal, which tells a calling script to stop too.
 pub(super) fn die_of(signal: Signal) -> ExitCode {
     let _ = SigSet::from(signal)
