@@ -57,12 +57,14 @@ pub(super) fn history(args: &HistoryArgs) -> Result<(), Failure> {
     let database = client.work_database()?;
     let history = database.history(&key, args.limit, &read.options())?;
     if history.changes.is_empty() && !history.more {
-        let cause = if history.compacted {
-            "has no changes in the retained history; older history was compacted"
+        let place = super::hints::searched(&client.db);
+        return Err(Failure::absent(if history.compacted {
+            format!(
+                "key {key} has no changes in the retained history of {place}; older history was compacted"
+            )
         } else {
-            "has no history"
-        };
-        return Err(Failure::absent(format!("key {key} {cause}")));
+            format!("key {key} has no history in {place}")
+        }));
     }
     if *json {
         return print_json(&history);

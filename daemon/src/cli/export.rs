@@ -79,7 +79,13 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
                 "no keys below {prefix}: the argument is a key prefix; to write a file, use `kvdb export > FILE`"
             )
         } else {
-            empty_prefix(source.database(), prefix, &options.read, "kvdb get")
+            empty_prefix(
+                source.database(),
+                &args.source.client.db,
+                prefix,
+                &options.read,
+                "kvdb get",
+            )
         };
         note(format!("nothing was exported; {cause}"));
     }

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use kvdb::Key;
 use kvdb::internal::is_subtotal;
+use kvdb::{DatabaseName, Key};
 use kvdb_client::{ClientError, Database, ListOptions, Next, ReadOptions};
 
 use super::failure::Failure;
@@ -42,6 +42,13 @@ pub(super) fn first_below(
     })
 }
 
+/// Names the database of a miss. A person who searched the default one may have forgotten the flag.
+pub(super) fn searched(name: &DatabaseName) -> String {
+    let hint =
+        (is_terminal() && name.as_str() == "default").then_some(" (select another with --db)");
+    format!("database {name}{}", or(hint, ""))
+}
+
 /// Says that a prefix is itself a key, on which `command` would act.
 pub(super) fn uncovered_key(prefix: &str, command: &str) -> String {
     format!(
@@ -52,6 +59,7 @@ pub(super) fn uncovered_key(prefix: &str, command: &str) -> String {
 /// Says that a prefix covers no keys, and the likely cause. `command` acts on a single key.
 pub(super) fn empty_prefix(
     database: Option<&Database>,
+    name: &DatabaseName,
     prefix: &str,
     read: &ReadOptions,
     command: &str,
@@ -66,11 +74,16 @@ pub(super) fn empty_prefix(
         "a prefix matches whole path segments; search for part of one with `kvdb ls --regex`"
             .to_owned()
     };
-    format!("no keys below {prefix}: {cause}")
+    format!("no keys below {prefix} in {}: {cause}", searched(name))
 }
 
 /// The failure for an absent key. Scripts test for keys often, so only a terminal gets the request for a hint.
-pub(super) fn not_found(database: &Database, key: &Key, read: &ReadOptions) -> Failure {
+pub(super) fn not_found(
+    database: &Database,
+    name: &DatabaseName,
+    key: &Key,
+    read: &ReadOptions,
+) -> Failure {
     let below = is_terminal().then(|| first_below(database, key.as_str(), read).ok().flatten());
     let hint = below.flatten().map(|first| {
         if Key::parse(&first).is_ok_and(|it| is_subtotal(&it))
@@ -83,5 +96,9 @@ pub(super) fn not_found(database: &Database, key: &Key, read: &ReadOptions) -> F
             "; it is a prefix of other keys, see `kvdb ls`"
         }
     });
-    Failure::absent(format!("key {key} not found{}", or(hint, "")))
+    Failure::absent(format!(
+        "key {key} not found in {}{}",
+        searched(name),
+        or(hint, "")
+    ))
 }

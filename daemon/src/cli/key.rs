@@ -78,7 +78,7 @@ pub(super) fn get(args: &GetArgs) -> Result<(), Failure> {
     let database = args.client.database()?;
     let (found, expires_ms) = database
         .get_with_expiry(&key, &options)?
-        .ok_or_else(|| not_found(&database, &key, &options))?;
+        .ok_or_else(|| not_found(&database, &args.client.db, &key, &options))?;
     if !args.json {
         print_value(&found.bytes)?;
         if is_terminal()
@@ -113,7 +113,12 @@ pub(super) fn touch(args: &TouchArgs) -> Result<(), Failure> {
     let written = database.touch(&key, args.ttl, &options);
     let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
     if written.dot.is_none() {
-        return Err(not_found(&database, &key, &ReadOptions::default()));
+        return Err(not_found(
+            &database,
+            &args.client.db,
+            &key,
+            &ReadOptions::default(),
+        ));
     }
     show(&written, args.json)
 }
@@ -127,7 +132,12 @@ pub(super) fn rm(args: &RmArgs) -> Result<(), Failure> {
     let written = database.delete(&key, &options);
     let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
     if written.dot.is_none() {
-        return Err(not_found(&database, &key, &ReadOptions::default()));
+        return Err(not_found(
+            &database,
+            &args.client.db,
+            &key,
+            &ReadOptions::default(),
+        ));
     }
     show(&written, args.json)
 }

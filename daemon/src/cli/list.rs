@@ -2,13 +2,13 @@
 
 use std::io::{BufWriter, Write as _};
 
-use kvdb::{After, Prefix};
+use kvdb::{After, DatabaseName, Prefix};
 use kvdb_client::api::KeyRecord;
 use kvdb_client::{Database, End, ListOptions, Next, Record};
 
 use super::args::{ConflictsArgs, CountArgs, LsArgs, ReadArgs, SourceArgs};
 use super::failure::Failure;
-use super::hints::empty_prefix;
+use super::hints::{empty_prefix, searched};
 use super::output::{escape_field, is_terminal, note, or, print, printable, printable_json};
 use super::progress::Progress;
 use super::stored::StoredDatabase;
@@ -62,7 +62,7 @@ pub(super) fn ls(args: &LsArgs) -> Result<(), Failure> {
         show(&source, &options, args.json, args.null)?
     };
     if end.count == 0 {
-        note_empty(source.database(), &options);
+        note_empty(source.database(), &args.source.client.db, &options);
     }
     suggest_next_page(end);
     Ok(())
@@ -81,16 +81,17 @@ pub(super) fn count(args: &CountArgs) -> Result<(), Failure> {
     })?;
     drop(progress);
     if end.count == 0 {
-        note_empty(source.database(), &options);
+        note_empty(source.database(), &args.source.client.db, &options);
     }
     print(end.count)
 }
 
 /// Explains an empty listing on a terminal, unless a filter may be the cause.
-pub(super) fn note_empty(database: Option<&Database>, options: &ListOptions) {
+pub(super) fn note_empty(database: Option<&Database>, name: &DatabaseName, options: &ListOptions) {
     if is_terminal() && options.regex.is_empty() && options.after.is_none() {
         note(empty_prefix(
             database,
+            name,
             &options.prefix,
             &options.read,
             "kvdb get",
@@ -104,13 +105,27 @@ pub(super) fn conflicts(args: &ConflictsArgs) -> Result<(), Failure> {
     options.limit = args.limit;
     options.conflicts = true;
     options.keys_only = !args.json;
-    show(
+    let end = show(
         &Source::Server(args.client.database()?.into()),
         &options,
         args.json,
         false,
-    )
-    .map(suggest_next_page)
+    )?;
+    if is_terminal() && options.after.is_none() {
+        let name = &args.client.db;
+        note(match end.count {
+            0 => format!(
+                "no conflicts below {} in {}",
+                options.prefix,
+                searched(name)
+            ),
+            _ => format!(
+                "`kvdb resolve KEY --db {name}` shows who wrote each value, and asks which to keep"
+            ),
+        });
+    }
+    suggest_next_page(end);
+    Ok(())
 }
 
 /// Visits each record, parsed and as it was sent.

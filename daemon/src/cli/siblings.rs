@@ -9,7 +9,7 @@ use kvdb_client::api::internal::{BatchOp, BatchRequest};
 
 use super::args::{ClientArgs, RequestArgs, SiblingsArgs, WriteArgs};
 use super::failure::Failure;
-use super::hints::not_found;
+use super::hints::{not_found, searched};
 use super::key::{parse, show};
 use super::names::Names;
 use super::output::{is_terminal, or, print_bytes, print_json, print_lines};
@@ -46,7 +46,7 @@ pub(super) fn siblings(args: &SiblingsArgs) -> Result<(), Failure> {
     let database = args.client.database()?;
     let found = database.siblings(&key, &options)?;
     if found.siblings.is_empty() {
-        return Err(not_found(&database, &key, &options));
+        return Err(not_found(&database, &args.client.db, &key, &options));
     }
     if args.json {
         return print_json(&found);
@@ -101,11 +101,12 @@ pub(super) fn resolve(args: &ResolveArgs) -> Result<(), Failure> {
     };
     let siblings = &database.siblings(&key, &read)?.siblings;
     if siblings.is_empty() {
-        return Err(not_found(&database, &key, &read));
+        return Err(not_found(&database, &args.client.db, &key, &read));
     }
     if !is_conflict(siblings) {
         return Err(Failure::absent(format!(
-            "key {key} has no conflict; nothing was written"
+            "key {key} has no conflict in {}; nothing was written",
+            searched(&args.client.db)
         )));
     }
     let mut op = BatchOp {

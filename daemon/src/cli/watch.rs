@@ -36,7 +36,8 @@ pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
             // On its own thread, so that the watch starts no later.
             let (other, path) = (args.server.client()?.database(&name), prefix.to_string());
             let read = args.read.options();
-            std::thread::spawn(move || note_exact_key(&other, &path, &read));
+            let name = args.db.clone();
+            std::thread::spawn(move || note_exact_key(&other, &name, &path, &read));
             database.watch_with(prefix.as_str(), from, keys_only, &options)
         }
     };
@@ -72,7 +73,7 @@ pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
 }
 
 /// Other stores watch the exact key by default, which need not exist yet.
-fn note_exact_key(database: &Database, prefix: &str, read: &ReadOptions) {
+fn note_exact_key(database: &Database, name: &str, prefix: &str, read: &ReadOptions) {
     if hints::is_key(database, prefix, read) {
         note(hints::uncovered_key(prefix, "kvdb watch --key"));
     } else if prefix != "/"
@@ -80,7 +81,7 @@ fn note_exact_key(database: &Database, prefix: &str, read: &ReadOptions) {
         && matches!(hints::first_below(database, prefix, read), Ok(None))
     {
         note(format!(
-            "no keys below {prefix} yet; to watch the key {prefix} itself, use `kvdb watch --key`"
+            "no keys below {prefix} in database {name} yet; to watch the key {prefix} itself, use `kvdb watch --key`"
         ));
     }
 }
