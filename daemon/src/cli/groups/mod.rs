@@ -62,20 +62,39 @@ pub(super) struct SubscribeArgs {
     show: ShowArgs,
 }
 
+/// The database of a sharing command. Unlike in the key commands, it has no default.
+#[derive(Args)]
+struct DatabaseArgs {
+    /// The database
+    #[arg(value_parser = name, required_unless_present = "db")]
+    name: Option<DatabaseName>,
+    /// The database, if the argument is omitted
+    #[arg(long, env = "KVDB_DB", value_name = "NAME")]
+    db: Option<String>,
+}
+
+impl DatabaseArgs {
+    fn name(&self) -> Result<DatabaseName, Failure> {
+        match &self.name {
+            Some(name) => Ok(name.clone()),
+            None => name(self.db.as_deref().unwrap_or_default())
+                .map_err(|error| Failure::bad_input(format!("--db: {error}"))),
+        }
+    }
+}
+
 #[derive(Args)]
 pub(super) struct PauseArgs {
-    /// The database
-    #[arg(value_parser = name)]
-    name: DatabaseName,
+    #[command(flatten)]
+    database: DatabaseArgs,
     #[command(flatten)]
     server: ServerArgs,
 }
 
 #[derive(Args)]
 pub(super) struct UnsubscribeArgs {
-    /// The database
-    #[arg(value_parser = name)]
-    name: DatabaseName,
+    #[command(flatten)]
+    database: DatabaseArgs,
     /// Remove the copy even if it is the last copy of some writes; save it with `kvdb export` first
     #[arg(long)]
     force: bool,
@@ -85,9 +104,8 @@ pub(super) struct UnsubscribeArgs {
 
 #[derive(Args)]
 pub(super) struct SubscribersArgs {
-    /// The database
-    #[arg(value_parser = name)]
-    name: DatabaseName,
+    #[command(flatten)]
+    database: DatabaseArgs,
     /// Remove this subscriber from the group; it keeps the data that it has
     #[arg(long, value_name = "PEER", value_parser = no_ticket, conflicts_with = "read_only")]
     remove: Option<String>,
@@ -195,7 +213,7 @@ pub(super) fn subscribe(args: &SubscribeArgs) -> Result<(), Failure> {
 
 /// `kvdb pause`
 pub(super) fn pause(args: &PauseArgs) -> Result<(), Failure> {
-    let name = &args.name;
+    let name = &args.database.name()?;
     database(&args.server, name)?.pause()?;
     print(format!("database {name} paused"))?;
     if is_terminal() {
@@ -206,13 +224,14 @@ pub(super) fn pause(args: &PauseArgs) -> Result<(), Failure> {
 
 /// `kvdb unsubscribe`
 pub(super) fn unsubscribe(args: &UnsubscribeArgs) -> Result<(), Failure> {
-    database(&args.server, &args.name)?.unsubscribe(args.force)?;
-    print(format!("database {} unsubscribed", args.name))
+    let name = args.database.name()?;
+    database(&args.server, &name)?.unsubscribe(args.force)?;
+    print(format!("database {name} unsubscribed"))
 }
 
 /// `kvdb subscribers`
 pub(super) fn subscribers(args: &SubscribersArgs) -> Result<(), Failure> {
-    let database = database(&args.show.server, &args.name)?;
+    let database = database(&args.show.server, &args.database.name()?)?;
     let (status, change) = match (&args.remove, &args.read_only) {
         (Some(peer), _) => (database.remove_subscriber(peer)?, Some((peer, "removed"))),
         (_, Some(peer)) => (database.make_read_only(peer)?, Some((peer, "is read-only"))),

@@ -5,10 +5,9 @@ use std::time::Duration;
 use clap::Args;
 use hoarder::group::{ShareOptions, Ticket};
 use hoarder::internal::TicketReach;
-use kvdb::DatabaseName;
 use kvdb_client::api::ShareRequest;
 
-use super::{client, database, labels, name, no_ticket, others, read_ticket};
+use super::{DatabaseArgs, client, database, labels, no_ticket, others, read_ticket};
 use crate::cli::args::{ShowArgs, duration};
 use crate::cli::failure::Failure;
 use crate::cli::output::{fields, is_terminal, note, print, print_json, print_lines};
@@ -26,9 +25,8 @@ Examples:
 
 #[derive(Args)]
 pub(in crate::cli) struct ShareArgs {
-    /// The database
-    #[arg(value_parser = name)]
-    name: DatabaseName,
+    #[command(flatten)]
+    database: DatabaseArgs,
     /// Let the ticket's bearers read, but not write
     #[arg(long)]
     read_only: bool,
@@ -47,9 +45,8 @@ pub(in crate::cli) struct ShareArgs {
 
 #[derive(Args)]
 pub(in crate::cli) struct TicketsArgs {
-    /// The database
-    #[arg(value_parser = name)]
-    name: DatabaseName,
+    #[command(flatten)]
+    database: DatabaseArgs,
     /// Revoke a listed ticket by its id, or any writer's by its text; `-` is standard input. Admitted nodes stay
     #[arg(long, value_name = "ID|TICKET")]
     revoke: Option<String>,
@@ -59,7 +56,8 @@ pub(in crate::cli) struct TicketsArgs {
 
 /// `kvdb share`
 pub(in crate::cli) fn share(args: &ShareArgs) -> Result<(), Failure> {
-    let mut request = ShareRequest::new(&args.name);
+    let name = args.database.name()?;
+    let mut request = ShareRequest::new(&name);
     (request.read_only, request.leave_peers) = (args.read_only, args.leave_peers);
     request.ttl_ms = args
         .ttl
@@ -85,14 +83,13 @@ pub(in crate::cli) fn share(args: &ShareArgs) -> Result<(), Failure> {
         ));
     } else if is_terminal() {
         note(format!(
-            "for {}, any node with this ticket can join to {} {}; on another peer, run: kvdb subscribe TICKET",
+            "for {}, any node with this ticket can join to {} {name}; on another peer, run: kvdb subscribe TICKET",
             humantime::format_duration(args.ttl.unwrap_or(ShareOptions::default().ttl)),
             if args.read_only {
                 "read"
             } else {
                 "read and write"
-            },
-            args.name
+            }
         ));
     }
     reach(&shared.ticket)
@@ -120,7 +117,8 @@ pub(super) fn reach(ticket: &str) -> Option<TicketReach> {
 
 /// `kvdb tickets`
 pub(in crate::cli) fn tickets(args: &TicketsArgs) -> Result<(), Failure> {
-    let database = database(&args.show.server, &args.name)?;
+    let name = args.database.name()?;
+    let database = database(&args.show.server, &name)?;
     if let Some(text) = &args.revoke {
         let status = database.revoke_ticket(&read_ticket(text)?)?;
         let unaware = labels(
@@ -151,8 +149,7 @@ pub(in crate::cli) fn tickets(args: &TicketsArgs) -> Result<(), Failure> {
     }
     if list.tickets.is_empty() {
         return print(format!(
-            "this node has no valid tickets for {}; each writer lists its own",
-            args.name
+            "this node has no valid tickets for {name}; each writer lists its own"
         ));
     }
     let mut table = Table::new(["ID", "RIGHT", "EXPIRES"]);
