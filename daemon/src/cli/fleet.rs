@@ -195,7 +195,10 @@ pub(super) fn placement(args: &PlacementArgs) -> Result<(), Failure> {
         return print_json_list("databases", &databases);
     }
     if is_terminal() {
-        return placement_table(&databases);
+        let fleet = client.members();
+        let members = fleet.iter().flat_map(|it| &it.members);
+        let absent: Vec<_> = members.filter(|it| it.standing != "live").collect();
+        return placement_table(&databases, &absent);
     }
     print_lines(
         databases
@@ -204,8 +207,18 @@ pub(super) fn placement(args: &PlacementArgs) -> Result<(), Failure> {
     )
 }
 
-/// One row for each member that votes for, holds, should hold or has declined a database.
-fn placement_table(databases: &[Document<PlacementResponse>]) -> Result<(), Failure> {
+/// One row for each member that votes for, holds, should hold or has declined a database. A claim outlasts its member, so an
+/// absent member's row has that member's state instead.
+fn placement_table(
+    databases: &[Document<PlacementResponse>],
+    absent: &[&Member],
+) -> Result<(), Failure> {
+    let absence = |id: &str| {
+        absent
+            .iter()
+            .find(|it| it.peer_id == id)
+            .map(|it| it.standing.as_str())
+    };
     let mut table = Table::new([
         "DATABASE",
         "READY",
@@ -220,7 +233,8 @@ fn placement_table(databases: &[Document<PlacementResponse>]) -> Result<(), Fail
         let db = &full.placement;
         let survives = or(full.survives.map(|it| or(it, "no quorum")), "-");
         let voters: BTreeSet<_> = full.voters.iter().flat_map(|it| &it.peer_ids).collect();
-        let ready = format!("{}/{}", db.ready.len(), db.holders);
+        let ready = db.ready.iter().filter(|it| absence(it).is_none()).count();
+        let ready = format!("{ready}/{}", db.holders);
         let mut members: BTreeSet<_> = db.desired.iter().chain(&db.declined).collect();
         members.extend(db.claims.iter().map(|claim| &claim.peer_id));
         members.extend(&voters);
@@ -242,6 +256,7 @@ fn placement_table(databases: &[Document<PlacementResponse>]) -> Result<(), Fail
                 None if db.declined.contains(member) => "low on disk",
                 None => "no claim",
             };
+            let state = absence(member).unwrap_or(state);
             let wanted = yes_no(db.desired.contains(member));
             let voter = full
                 .survives
