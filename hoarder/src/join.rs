@@ -84,7 +84,7 @@ pub enum JoinError {
     Refused(#[from] JoinRefusal),
     /// The token's issuer did not admit this node in time.
     #[error(
-        "cannot join through the member that issued the token: {cause}; the same token can be tried again"
+        "cannot join through the member that issued the invitation: {cause}; the same invitation can be tried again"
     )]
     Unavailable {
         /// The last failure.
@@ -92,17 +92,17 @@ pub enum JoinError {
     },
     /// The data directory belongs to a fleet that the token's issuer is not known in.
     #[error(
-        "this data directory already belongs to a fleet that did not issue the token; use an empty directory to join, or omit the token to restart"
+        "this data directory already belongs to a fleet that did not issue the invitation; use an empty directory to join, or omit the invitation to restart"
     )]
     OtherFleet,
     /// A member's token or directory was used for an edge replica, or the reverse.
     #[error(
-        "members and edge replicas cannot use each other's tokens or data directories; use a matching token and an empty directory"
+        "members and edge replicas cannot use each other's invitations or data directories; use a matching invitation and an empty directory"
     )]
     WrongRole,
     /// The data directory belongs to a fleet that does not list this node.
     #[error(
-        "this data directory has a fleet's data, but this identity never served in that fleet; restore with --keep-identity, set fleet.members, or run `kvdb init --new-identity` on it and join that fleet with a token"
+        "this data directory has a fleet's data, but this identity never served in that fleet; restore with --keep-identity, set fleet.members, or run `kvdb init --new-identity` on it and join that fleet with an invitation"
     )]
     UnknownIdentity,
     /// The node's state could not be read or written.

@@ -375,7 +375,7 @@ def test_bad_invitations_are_reported_without_their_secret(directory: Path, memb
     for invitation, cause in [
         (None, "needs an invitation"),
         (" \n", "needs an invitation"),
-        ("nonsense", "not an invitation token"),
+        ("nonsense", "not an invitation"),
         (used[:-9], "truncated or mistyped"),
         (used, "cannot join: .*used"),
         (member.cli("invite"), "the invitation is for a member"),

@@ -144,7 +144,7 @@ fn bad_tokens_are_refused_with_their_reason_and_change_nothing() {
     assert_eq!(states, ["expired", "used", "revoked", "active"]);
     let mut joiner = Host::new();
     for (token, reason) in [
-        ("hello", "not an invitation token"),
+        ("hello", "not an invitation"),
         (&good[..60], "truncated or mistyped"),
         (&wrong.reveal(), "not a known invitation"),
         (&expired, "has expired"),

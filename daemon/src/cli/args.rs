@@ -54,7 +54,7 @@ pub(super) enum Command {
     /// Run a node of a private fleet: found one, join one, or restart
     #[command(after_help = help::UP)]
     Up(Box<UpArgs>),
-    /// Print a token with which another node can join the fleet
+    /// Print an invitation with which another node can join the fleet
     #[command(after_help = super::invite::EXAMPLES)]
     Invite(super::invite::InviteArgs),
     /// Run a node that is standalone unless it has a fleet, and by default admits any peer

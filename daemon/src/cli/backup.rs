@@ -133,19 +133,19 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<ExitCode, Failure> {
 /// How to start the restored node.
 fn next_step(args: &RestoreArgs) -> Option<String> {
     let stores: Result<Vec<_>, _> = args.directories.iter().map(|it| stored::open(it)).collect();
-    let join = "KVDB_FLEET_JOIN=TOKEN kvdb up";
+    let join = "KVDB_FLEET_JOIN=INVITATION kvdb up";
     let (command, more) = match (Origin::of(&stores.ok()?).ok()?, args.keep_identity) {
         (Origin::Standalone, _) => ("kvdb peer", ", or `kvdb run` if the node used that"),
         (Origin::Member | Origin::ListedMember, true) => ("kvdb up", ""),
         (Origin::Member, false) => (
             join,
-            " with a token from `kvdb invite`; if the fleet no longer runs, restore into an empty directory with --keep-identity instead",
+            " with an invitation from `kvdb invite`; if the fleet no longer runs, restore into an empty directory with --keep-identity instead",
         ),
         (Origin::ListedMember, false) => (
             "kvdb init",
             ", which prints the new peer id for fleet.members",
         ),
-        (Origin::EdgeReplica, _) => (join, " with a token from `kvdb invite --replica`"),
+        (Origin::EdgeReplica, _) => (join, " with an invitation from `kvdb invite --replica`"),
     };
     let dir = args.directories.first()?.display();
     Some(format!(

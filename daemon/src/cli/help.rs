@@ -172,8 +172,8 @@ Once it belongs to a fleet, the same command restarts the node.
 It takes all the settings that `kvdb run --help` lists.
 
 Examples:
-  kvdb up                         # first machine
-  KVDB_FLEET_JOIN=TOKEN kvdb up   # other machines, with a token from `kvdb invite`
+  kvdb up                              # first machine
+  KVDB_FLEET_JOIN=INVITATION kvdb up   # other machines, after `kvdb invite`
   kvdb up --fleet-secret-file secret --fleet-seeds kv1,kv2,kv3 --fleet-expect 3";
 
 pub(super) const RUN: &str = "\

@@ -13,10 +13,10 @@ use super::output::{is_terminal, note, print, print_json, print_lines};
 use super::table::{Table, date};
 
 pub(super) const EXAMPLES: &str = "\
-The member that creates a token must be reachable when it is used.
+The member that creates an invitation must be reachable when it is used.
 
 Examples:
-  kvdb invite                      # then, on the new machine: KVDB_FLEET_JOIN=TOKEN kvdb up
+  kvdb invite                      # then, on the new machine: KVDB_FLEET_JOIN=INVITATION kvdb up
   kvdb invite --uses 5 --ttl 1d
   kvdb invite --replica inventory --read-only
   kvdb invite --replica prices,sales --writable sales:/shops/7 --site shop-7 --uses 3
@@ -28,10 +28,10 @@ Examples:
 pub(super) struct InviteArgs {
     #[command(subcommand)]
     command: Option<InviteCommand>,
-    /// How long the token is valid [default: 1h]
+    /// How long the invitation is valid [default: 1h]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     ttl: Option<Duration>,
-    /// How many nodes may join with the token [default: 1]
+    /// How many nodes may join with the invitation [default: 1]
     #[arg(long, value_name = "N")]
     uses: Option<u32>,
     /// Admit an edge replica of these databases instead of a member
@@ -70,11 +70,11 @@ pub(super) struct InviteArgs {
 
 #[derive(Subcommand)]
 enum InviteCommand {
-    /// List invitations, without their tokens
+    /// List invitations, without their secrets
     List(ShowArgs),
     /// Revoke an invitation; nodes that have used it stay
     Revoke {
-        /// The invitation's id or token
+        /// The invitation's id or text
         invitation: String,
         #[command(flatten)]
         server: ServerArgs,
@@ -91,7 +91,7 @@ pub(super) fn invite(args: InviteArgs) -> Result<(), Failure> {
                 .parse::<InvitationId>()
                 .or_else(|_| invitation.parse::<Token>().map(|token| token.id()))
                 .map_err(|_| {
-                    Failure::bad_input("expected a token, or an id from `kvdb invite list`")
+                    Failure::bad_input("expected an invitation, or an id from `kvdb invite list`")
                 })?;
             server.client()?.revoke_invitation(&id.to_string())?;
             print(format!("invitation {id} revoked"))
@@ -119,7 +119,7 @@ fn create(args: InviteArgs) -> Result<(), Failure> {
     print(&invited.token)?;
     if is_terminal() {
         note(format!(
-            "invitation {} is valid for {}; on the new machine, run: KVDB_FLEET_JOIN=TOKEN kvdb up",
+            "invitation {} is valid for {}; on the new machine, run: KVDB_FLEET_JOIN=INVITATION kvdb up",
             invited.id,
             humantime::format_duration(ttl)
         ));

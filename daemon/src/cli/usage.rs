@@ -8,6 +8,8 @@ use clap::{Arg, Args as _, Command, CommandFactory as _};
 use super::args::{Cli, ClientArgs};
 use crate::service::groups::has_ticket;
 
+const INVITATION_PREFIX: &str = "kvdb1_";
+
 /// Moves the flags that select a node and database behind the command. Like their variables, they are defaults: a command that
 /// lacks one ignores it, and a later flag overrides it.
 pub(super) fn move_leading_flags(
@@ -50,9 +52,13 @@ fn flags(command: &Command) -> impl Iterator<Item = String> {
         .map(|it| format!("--{it}"))
 }
 
-/// The parser's error as one line. Clap quotes the argument that it rejects, which may be a ticket or a piece of one.
+/// The parser's error as one line. Clap quotes the argument that it rejects, which may be a secret or a piece of one.
 pub(super) fn explain(error: &clap::Error, args: &[OsString]) -> String {
-    let is_secret = args.get(1).is_some_and(|it| it == "subscribe")
+    let has_invitation = args
+        .iter()
+        .any(|it| it.to_string_lossy().contains(INVITATION_PREFIX));
+    let is_secret = has_invitation
+        || args.get(1).is_some_and(|it| it == "subscribe")
         || args.iter().any(|it| has_ticket(&it.to_string_lossy()));
     let problem = match (error.kind(), error.get(ContextKind::InvalidArg)) {
         _ if !is_secret => return one_line(error, args),
@@ -67,14 +73,28 @@ pub(super) fn explain(error: &clap::Error, args: &[OsString]) -> String {
         {
             return one_line(error, args);
         }
+        (ErrorKind::UnknownArgument, Some(word))
+            if has_invitation && is_flag(&word.to_string()) =>
+        {
+            return one_line(error, args);
+        }
         (ErrorKind::ValueValidation | ErrorKind::InvalidValue, Some(argument)) => {
             format!("invalid value for '{argument}'")
         }
         _ => "unexpected argument".to_owned(),
     };
+    if has_invitation {
+        return format!(
+            "{problem}, not shown because it may be an invitation; to join a fleet, run `KVDB_FLEET_JOIN=INVITATION kvdb up`"
+        );
+    }
     format!(
         "{problem}, not shown because it may be a ticket; a ticket is one word, see `kvdb subscribe --help`"
     )
+}
+
+fn is_flag(word: &str) -> bool {
+    word.starts_with("--") && !word.contains(INVITATION_PREFIX) && !has_ticket(word)
 }
 
 fn one_line(error: &clap::Error, args: &[OsString]) -> String {
@@ -148,7 +168,7 @@ fn foreign_command(word: &str) -> Option<&'static str> {
         "delete" | "remove" => "kvdb rm",
         "list" | "keys" | "scan" => "kvdb ls",
         "start" | "serve" | "server" | "agent" => "kvdb up` for a fleet, or `kvdb peer",
-        "join" => "KVDB_FLEET_JOIN=TOKEN kvdb up` for a fleet, or `kvdb subscribe TICKET",
+        "join" => "KVDB_FLEET_JOIN=INVITATION kvdb up` for a fleet, or `kvdb subscribe TICKET",
         "leave" => "kvdb unsubscribe",
         "resume" | "unpause" => "kvdb subscribe NAME",
         "incr" | "decr" => "kvdb counter add",

@@ -179,10 +179,10 @@ settings! {
     }
 
     fleet: Fleet = "fleet." {
-        /// Token from `kvdb invite`; prefer the variable or a file, because other local users can see flags.
+        /// Invitation from `kvdb invite`; prefer the variable or a file, because other local users can see flags.
         /// It is redeemed only at the first start.
-        join: String, secret(), flag("join"), value_name("TOKEN"), example(r#""kvdb1_...""#);
-        /// A file that contains the token.
+        join: String, secret(), flag("join"), value_name("INVITATION"), example(r#""kvdb1_...""#);
+        /// A file that contains the invitation.
         join_file: PathBuf, example(r#""join.token""#);
         /// Random secret of at least 16 bytes with which identically configured nodes form a fleet; prefer a file.
         /// Any node that knows it can join. Requires seeds and expect.

@@ -30,7 +30,7 @@ impl Service {
     pub(crate) fn check_fleet(&self, expected: Option<&str>) -> Result<Option<String>, Problem> {
         let ids = self.kvdb.fleet().map(ids).unwrap_or_default();
         if !ids.is_empty() && expected.is_some_and(|expected| ids.iter().all(|id| id != expected)) {
-            let detail = "this node is in another fleet than the client's other servers; if its disk was wiped, empty it and join with a token from `kvdb invite`";
+            let detail = "this node is in another fleet than the client's other servers; if its disk was wiped, empty it and join with an invitation from `kvdb invite`";
             return Err(Problem::new(Code::NotReady, detail));
         }
         Ok(ids.into_iter().next())

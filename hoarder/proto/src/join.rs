@@ -32,7 +32,7 @@ pub const MAX_REQUEST_BYTES: u64 = 32 << 10;
 #[non_exhaustive]
 pub enum JoinRefusal {
     /// The member did not issue this token.
-    #[error("the token is not a known invitation; create a new one with `kvdb invite`")]
+    #[error("this is not a known invitation; create a new one with `kvdb invite`")]
     Unknown,
     /// The invitation has expired.
     #[error("the invitation has expired; create a new one with `kvdb invite`")]

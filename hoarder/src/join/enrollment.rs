@@ -279,7 +279,7 @@ async fn add_issuer(node: &Node, mut roster: Roster, token: &Token) -> Result<Ro
         return Err(JoinError::WrongRole);
     }
     tracing::info!(
-        "the token is not redeemed, because this data directory is already a member's; if it is a copy, stop this node and run `kvdb init --new-identity` on it"
+        "the invitation is not redeemed, because this data directory is already a member's; if it is a copy, stop this node and run `kvdb init --new-identity` on it"
     );
     roster.insert(token.issuer, token.addresses.clone());
     Ok(roster)

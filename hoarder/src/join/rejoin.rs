@@ -40,7 +40,7 @@ pub(super) async fn rejoin(
             let cause = cause.as_deref().unwrap_or("its issuer does not respond");
             tracing::warn!(
                 cause,
-                "the token was not redeemed; restarting with the previous grant"
+                "the invitation was not redeemed; restarting with the previous grant"
             );
             return Ok(());
         };

@@ -121,14 +121,14 @@ fn copied_member_is_named_on_both_sides_and_joins_with_a_new_identity() {
     copy.spawn(&join(&token));
     copy.0.wait_condition("duplicate_identity");
     third.0.wait_condition("duplicate_identity");
-    assert!(copy.0.log().contains("token is not redeemed"));
+    assert!(copy.0.log().contains("invitation is not redeemed"));
     wait_for("a write to the copy", || {
         copy.output(&["put", "/local", "v", "--local"])
             .status
             .success()
     });
     copy.take_new_identity();
-    copy.assert_refused(&["up"], "join that fleet with a token");
+    copy.assert_refused(&["up"], "join that fleet with an invitation");
     copy.start(&join(&token));
     wait_for("the copy's write", || first.has("/local"));
     assert_eq!(first.members().1, 4);

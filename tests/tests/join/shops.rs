@@ -196,7 +196,7 @@ fn new_invitation_returns_a_replica_and_its_writes_to_a_restored_fleet() {
     office.start(&["up"]);
     till.assert_refused(
         &join(&stranger.sh("invite --replica default")),
-        "did not issue the token",
+        "did not issue the invitation",
     );
     assert_eq!(stranger.keys(), ["/price"]);
     let token = office.sh("invite --replica default --writable default:/7,default:/8");

@@ -26,7 +26,7 @@ for name in migrate.sh make server; do program $name ran; done
 
 /// What stands for the placeholders, and for the paths and addresses that are not the test's own.
 const REPLACEMENTS: &[(&str, &str)] = &[
-    ("=TOKEN", "=$(kvdb invite)"),
+    ("=INVITATION", "=$(kvdb invite)"),
     ("TICKET", "$(cat ticket)"),
     ("subscribe -", "subscribe - < ticket"),
     ("NEW_PEER", "$(cat id)"),
@@ -200,8 +200,8 @@ fn every_example_in_the_help_succeeds() {
     for line in [
         "kvdb up --fleet-name node-1 --databases default,inventory,prices,sales,sales-7",
         "kvdb put /rack/7 up",
-        "KVDB_FLEET_JOIN=TOKEN kvdb up --fleet-name node-2",
-        "KVDB_FLEET_JOIN=TOKEN kvdb up --fleet-name node-3",
+        "KVDB_FLEET_JOIN=INVITATION kvdb up --fleet-name node-2",
+        "KVDB_FLEET_JOIN=INVITATION kvdb up --fleet-name node-3",
         "kvdb members can-stop node-1 --wait 2m",
     ] {
         fleet.run(line);

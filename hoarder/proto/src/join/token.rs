@@ -33,10 +33,12 @@ pub struct Token {
 #[non_exhaustive]
 pub enum TokenError {
     /// The prefix is missing.
-    #[error("not an invitation token; `kvdb invite` prints one that starts with {PREFIX}")]
+    #[error("not an invitation; `kvdb invite` prints one that starts with {PREFIX}")]
     Prefix,
     /// The checksum or encoding is wrong.
-    #[error("the token is truncated or mistyped; copy the whole line that `kvdb invite` printed")]
+    #[error(
+        "the invitation is truncated or mistyped; copy the whole line that `kvdb invite` printed"
+    )]
     Corrupt,
 }
 

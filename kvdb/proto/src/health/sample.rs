@@ -127,7 +127,7 @@ pub struct Fault {
 
 impl Fault {
     pub(crate) fn refused() -> Self {
-        let cause = "it refuses this node; add this node to its p2p.allow or, if this node was removed or never invited, join with a token from `kvdb invite`";
+        let cause = "it refuses this node; add this node to its p2p.allow or, if this node was removed or never invited, join with an invitation from `kvdb invite`";
         Self {
             reason: Reason::Refused,
             cause: cause.to_owned(),
