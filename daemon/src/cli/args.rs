@@ -28,7 +28,7 @@ pub(super) struct Cli {
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Create a node's data directory, identity and configuration file
+    /// Write a configuration file and an identity before a node's first start; `peer` and `up` also work without
     Init(InitArgs),
     /// Run a standalone peer, which admits no node without a ticket
     #[command(after_help = help::PEER, mut_arg("fleet.name", |name| name.visible_alias("name")))]
@@ -51,13 +51,13 @@ pub(super) enum Command {
     /// List a database's subscribers, remove one or make it read-only
     #[command(after_help = groups::SUBSCRIBERS)]
     Subscribers(groups::SubscribersArgs),
-    /// Run a node of a private fleet: found one, join one, or restart
+    /// Run a node of a fleet: found one, join one, or restart
     #[command(after_help = help::UP)]
     Up(Box<UpArgs>),
     /// Print an invitation with which another node can join the fleet
     #[command(after_help = super::invite::EXAMPLES)]
     Invite(super::invite::InviteArgs),
-    /// Run a node that is standalone unless it has a fleet, and by default admits any peer
+    /// Run a node whose peers you configure yourself; unless restricted, it admits any node
     #[command(after_help = help::RUN)]
     Run(Box<RunArgs>),
     /// Write a value from an argument, a file or standard input
@@ -110,14 +110,15 @@ pub(super) enum Command {
     Dag(super::car::DagCommand),
     /// Show the node's addresses, databases and peers
     Status(StatusArgs),
-    /// List peers or connect to one
+    /// List the connected peers or those that history is kept for, or connect to one
     Peers(PeersArgs),
     /// Create, list or revoke API tokens
     #[command(subcommand, arg_required_else_help = false, after_help = super::token::EXAMPLES)]
     Token(super::token::TokenCommand),
     /// Show or discard blocks that cannot be merged
     Quarantine(QuarantineArgs),
-    /// List or forget the peers that history is kept for
+    /// The same as `kvdb peers --known`
+    #[command(hide = true)]
     KnownPeers(KnownPeersArgs),
     /// Discard unneeded history and reclaim disk space
     Compact(CompactArgs),
@@ -144,7 +145,8 @@ pub(super) enum Command {
     Replicas(super::replicas::ReplicasArgs),
     /// Show the desired and actual holders of databases
     Placement(PlacementArgs),
-    /// Show which member claims which database
+    /// The claims of `kvdb placement` alone
+    #[command(hide = true)]
     Claims(ShowArgs),
     /// Move all databases off a member
     #[command(after_help = help::MEMBERS)]
@@ -841,6 +843,12 @@ pub(super) struct PeersArgs {
     /// Connect to this peer first; data syncs in the background, see `kvdb wait --help`
     #[arg(long, value_name = "MULTIADDR")]
     pub(super) dial: Option<String>,
+    /// List the peers, connected or not, for which this node keeps the history of this database
+    #[arg(long, value_name = "DB", conflicts_with = "dial")]
+    pub(super) known: Option<DatabaseName>,
+    /// Stop keeping that history for a peer that will not return
+    #[arg(long, value_name = "PEER", requires = "known", conflicts_with = "dial")]
+    pub(super) forget: Option<String>,
     #[command(flatten)]
     pub(super) show: ShowArgs,
 }

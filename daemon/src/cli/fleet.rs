@@ -348,6 +348,7 @@ pub(super) fn drain(args: &DrainArgs) -> Result<(), Failure> {
             "holds nothing any more"
         }
         None if args.undo => "may hold databases again",
+        None if is_terminal() => "is draining; `kvdb placement` shows what it still holds",
         None => "is to hold nothing: see kvdb claims for what is left",
     };
     let names = Names::fetch(&args.server);
@@ -407,7 +408,7 @@ fn wait_until_empty(client: &Client, peer: &str, timeout: Duration) -> Result<()
         }
         if start.elapsed() >= timeout {
             let detail =
-                "each is released once enough other members have a full copy; see `kvdb claims`";
+                "each is released once enough other members have a full copy; see `kvdb placement`";
             return Err(Failure::retry(format!(
                 "member {peer} still holds {left} databases after {timeout:?}; {detail}"
             )));

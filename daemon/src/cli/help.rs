@@ -2,66 +2,20 @@
 
 use clap::Command;
 
-const GROUPS: &[(&str, &[&str])] = &[
-    (
-        "Node",
-        &["peer", "up", "invite", "init", "run", "status", "peers"],
-    ),
-    (
-        "Sharing",
-        &[
-            "share",
-            "subscribe",
-            "pause",
-            "unsubscribe",
-            "subscribers",
-            "relay",
-            "tickets",
-        ],
-    ),
-    (
-        "Key",
-        &[
-            "put",
-            "get",
-            "touch",
-            "rm",
-            "purge",
-            "ls",
-            "tree",
-            "count",
-            "lint",
-            "watch",
-            "batch",
-            "counter",
-            "lock",
-            "history",
-            "siblings",
-            "conflicts",
-            "resolve",
-            "wait",
-        ],
-    ),
-    ("Database", &["db", "databases", "heads", "dag", "drop"]),
-    (
-        "Fleet",
-        &[
-            "members",
-            "replicas",
-            "placement",
-            "claims",
-            "drain",
-            "fleet",
-        ],
-    ),
-    ("Access", &["token"]),
-    ("Backup", &["backup", "restore", "export", "import"]),
-    (
-        "Maintenance",
-        &["verify", "compact", "quarantine", "known-peers"],
-    ),
-    ("Testing", &["test-cluster"]),
-    ("Shell", &["completions", "man"]),
+/// The commands that a new user needs, in that order.
+const COMMON: &str = "peer put get ls rm share subscribe subscribers conflicts resolve status up";
+
+/// The other commands, by task.
+const GROUPS: &[(&str, &str)] = &[
+    ("Read", "watch tree count history siblings"),
+    ("Write", "batch touch counter lock purge wait"),
+    ("Sharing", "tickets pause unsubscribe peers relay"),
+    ("Fleet", "invite members replicas placement drain fleet"),
+    ("Databases", "db databases drop heads dag"),
+    ("Backup", "backup restore export import"),
+    ("Maintenance", "verify compact quarantine"),
+    ("Setup", "init run token completions man"),
+    ("Testing", "lint test-cluster"),
 ];
 
 /// The settings that every command which starts a node shows. `kvdb run --help` and the man pages show all.
@@ -110,7 +64,7 @@ fn page(command: Command) -> Command {
     })
 }
 
-/// Replaces the flat command list with [`GROUPS`]. Clap itself supports only one heading for subcommands.
+/// Replaces the flat command list with [`COMMON`] and [`GROUPS`]. Clap itself supports only one heading for subcommands.
 fn grouped(root: Command) -> Command {
     let header = root.get_styles().get_header();
     let literal = root.get_styles().get_literal();
@@ -120,17 +74,20 @@ fn grouped(root: Command) -> Command {
         .max()
         .unwrap_or(0);
     let mut lines = vec!["{about}\n\n{usage-heading} {usage}".to_owned()];
+    lines.push(format!("\n{header}Common commands:{header:#}"));
+    for command in COMMON.split(' ').filter_map(|it| root.find_subcommand(it)) {
+        let (name, summary) = (
+            command.get_name(),
+            super::output::or(command.get_about(), ""),
+        );
+        lines.push(format!("  {literal}{name:width$}{literal:#}  {summary}"));
+    }
+    lines.push(format!("\n{header}More commands:{header:#}"));
     for (task, names) in GROUPS {
-        lines.push(format!("\n{header}{task} commands:{header:#}"));
-        for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
-            let name = command.get_name();
-            let mut summary = Vec::from_iter(command.get_about().map(ToString::to_string));
-            for alias in command.get_visible_aliases() {
-                summary.push(format!("[alias: {alias}]"));
-            }
-            let summary = summary.join(" ");
-            lines.push(format!("  {literal}{name:width$}{literal:#}  {summary}"));
-        }
+        lines.push(format!(
+            "  {task:width$}  {literal}{}{literal:#}",
+            names.replace(' ', ", ")
+        ));
     }
     lines.push(format!(
         "\n{header}Options:{header:#}\n{{options}}{{after-help}}"
@@ -147,7 +104,7 @@ Examples:
 
 Select a node and database with --server, --db and --token, before or after the command,
 or with KVDB_SERVER, KVDB_DB and KVDB_TOKEN.
-Run `kvdb help COMMAND` for a command's options.
+`kvdb help COMMAND` describes a command and its options.
 
 Exit codes:
   0  success
@@ -179,7 +136,8 @@ Examples:
 pub(super) const RUN: &str = "\
 Flags override KVDB_ environment variables, which override the configuration file.
 The file that `kvdb init` writes lists each setting's default and range.
-For a standalone node that admits nobody without a ticket, use `kvdb peer`.
+Most users need `kvdb peer`, which admits nobody without a ticket, or `kvdb up` for a fleet.
+This node is standalone, unless its settings or its data directory name a fleet.
 
 Examples:
   kvdb run --data-dir data --p2p-enabled false
@@ -335,10 +293,15 @@ mod tests {
     #[test]
     fn every_command_is_in_exactly_one_group() {
         let root = Cli::command();
-        let mut commands: Vec<_> = root.get_subcommands().map(Command::get_name).collect();
+        let mut commands: Vec<_> = root
+            .get_subcommands()
+            .filter(|it| !it.is_hide_set())
+            .map(Command::get_name)
+            .collect();
         let mut listed: Vec<_> = GROUPS
             .iter()
-            .flat_map(|(_, names)| names.iter().copied())
+            .flat_map(|(_, names)| names.split(' '))
+            .chain(COMMON.split(' '))
             .collect();
         commands.sort_unstable();
         listed.sort_unstable();

@@ -129,13 +129,18 @@ fn execute(command: Command) -> Result<ExitCode, Failure> {
             Some(name) => partitions::show(name, &args.show),
             None => status::status(&args.show),
         },
-        Command::Peers(args) => node::peers(&args),
+        Command::Peers(args) => match &args.known {
+            Some(name) => quarantine::known_peers(name, args.forget.as_deref(), &args.show),
+            None => node::peers(&args),
+        },
         Command::Token(command) => token::token(command),
         Command::Backup(args) => backup::backup(&args),
         Command::Restore(args) => return backup::restore(&args),
         Command::Compact(args) => compact::compact(&args),
         Command::Quarantine(args) => quarantine::quarantine(&args),
-        Command::KnownPeers(args) => quarantine::known_peers(&args),
+        Command::KnownPeers(args) => {
+            quarantine::known_peers(&args.name, args.forget.as_deref(), &args.show)
+        }
         Command::Verify(args) => verify::verify(&args),
         Command::Drop(args) => database::drop_database(&args),
         Command::Db(args) => database::db(args),

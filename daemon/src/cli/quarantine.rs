@@ -1,11 +1,12 @@
-//! The `quarantine` and `known-peers` commands.
+//! The `quarantine` and `peers --known` commands.
 
 use std::fmt::Display;
 
+use kvdb::DatabaseName;
 use kvdb_client::api::QuarantinedBlock;
 use kvdb_client::{Client, Database};
 
-use super::args::{KnownPeersArgs, QuarantineArgs};
+use super::args::{QuarantineArgs, ShowArgs};
 use super::failure::Failure;
 use super::names::Names;
 use super::output::{is_terminal, or, print, print_json, print_lines};
@@ -58,30 +59,33 @@ fn reason(block: &QuarantinedBlock) -> String {
     }
 }
 
-/// `kvdb known-peers`
-pub(super) fn known_peers(args: &KnownPeersArgs) -> Result<(), Failure> {
-    let client = args.show.server.client()?;
-    let database = client.database(&args.name);
-    if let Some(peer) = &args.forget {
-        args.show.server.one()?;
+/// `kvdb peers --known`
+pub(super) fn known_peers(
+    name: &DatabaseName,
+    forget: Option<&str>,
+    show: &ShowArgs,
+) -> Result<(), Failure> {
+    let client = show.server.client()?;
+    let database = client.database(name);
+    if let Some(peer) = forget {
+        show.server.one()?;
         let is_forgotten = database.forget_peer(peer)?.forgotten;
-        let id = || member_id(&client, peer).unwrap_or_else(|| peer.clone());
+        let id = || peer_id(&client, peer).unwrap_or_else(|| peer.to_owned());
         if !is_forgotten && is_known(&database, &id()) {
             return Err(Failure::absent(format!(
-                "cannot forget {peer}, because it is connected and replicates {}; stop it first or, on a standalone node, \
-                 remove it from p2p.allow and send SIGHUP",
-                args.name
+                "cannot forget {peer}, because it is connected and replicates {name}; stop it first or, on a standalone node, \
+                 remove it from p2p.allow and send SIGHUP"
             )));
         }
         return forgotten(is_forgotten, true);
     }
     let known = database.known_peers()?;
-    if args.show.json {
+    if show.json {
         return print_json(&known);
     }
     if is_terminal() {
         let mut table = Table::new(["PEER", ">MISSING BLOCKS"]);
-        let names = Names::fetch(&args.show.server);
+        let names = Names::fetch(&show.server);
         for peer in &known.peers {
             table.row([&names.peer(&peer.peer_id), &Count(peer.lacks_blocks)])?;
         }
@@ -95,8 +99,15 @@ pub(super) fn known_peers(args: &KnownPeersArgs) -> Result<(), Failure> {
     )
 }
 
-fn member_id(client: &Client, name: &str) -> Option<String> {
-    let fleet = client.members().ok()?;
+fn peer_id(client: &Client, name: &str) -> Option<String> {
+    let Ok(fleet) = client.members() else {
+        let status = client.full_status().ok()?;
+        return status
+            .names
+            .iter()
+            .find(|it| it.1 == name)
+            .map(|it| it.0.clone());
+    };
     let mut members = fleet.members.iter();
     let member = members.find(|it| it.name.as_deref() == Some(name))?;
     Some(member.peer_id.clone())

@@ -107,7 +107,7 @@ impl Cleanup {
                     if absent.is_empty() {
                         waiting.remove(&database);
                     } else if waiting.insert(database) {
-                        tracing::warn!(%database, ?absent, "keeping expired values that absent peers may have renewed; start them, or see `kvdb known-peers --forget`");
+                        tracing::warn!(%database, ?absent, "keeping expired values that absent peers may have renewed; start them, or see `kvdb peers --known DATABASE`");
                     }
                     let absent = absent.into_iter().map(|peer| (peer, None));
                     internal::replicas_consulted(

@@ -321,7 +321,7 @@ impl Compactor {
             tracing::warn!(
                 database = %id, bytes = done.unsafe_bytes, limit = self.history.hard_bytes,
                 "history is not replicating, and puts will fail at the limit; start the database's peers, \
-                 or run `kvdb known-peers DATABASE --forget PEER` for those that will not return"
+                 or run `kvdb peers --known DATABASE --forget PEER` for those that will not return"
             );
         }
         Ok(done)

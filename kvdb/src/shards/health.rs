@@ -210,8 +210,8 @@ impl Shards {
             if replica.history_pressure(history) == Pressure::Full {
                 sample.findings.add(Reason::HistoryFull, || {
                     let message = format!(
-                        "database {name} rejects puts until its history is replicated; start a peer that `kvdb known-peers {name}` lists, \
-                         or run `kvdb known-peers {name} --forget PEER` for each one that is gone for good"
+                        "database {name} rejects puts until its history is replicated; start a peer that `kvdb peers --known {name}` lists, \
+                         or run `kvdb peers --known {name} --forget PEER` for each one that is gone for good"
                     );
                     (Subject::database(name), message)
                 });

@@ -33,6 +33,15 @@ fn help(name: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
+/// A line has a command and its summary, or a capitalized task and its commands.
+fn listed_commands(line: &str) -> Vec<&str> {
+    let mut words = line.split([' ', ',']).filter(|it| !it.is_empty());
+    match words.next() {
+        Some(task) if task.starts_with(char::is_uppercase) => words.collect(),
+        command => Vec::from_iter(command),
+    }
+}
+
 /// Every command with its help text.
 pub(super) fn commands() -> BTreeMap<String, String> {
     let mut commands = BTreeMap::new();
@@ -46,7 +55,7 @@ pub(super) fn commands() -> BTreeMap<String, String> {
             .filter(|(heading, _)| heading.to_lowercase().ends_with("commands"))
             .flat_map(|(_, list)| list.lines());
         let children = listed
-            .filter_map(|line| line.split_whitespace().next())
+            .flat_map(listed_commands)
             .filter(|child| *child != "help");
         pending.extend(children.map(|child| format!("{name} {child}")));
         commands.insert(name, text);

@@ -49,7 +49,7 @@ pub fn expired_values_advice<R>(net: &NetMachine<R>, database: DatabaseId) -> Op
         let all = net.holders(&database).into_keys();
         (
             all.collect(),
-            "run `kvdb known-peers DATABASE --forget PEER` on every peer",
+            "run `kvdb peers --known DATABASE --forget PEER` on every peer",
         )
     } else if policy.rules.role == LocalRole::Full {
         let all = writable_replicas(net, database).into_iter();

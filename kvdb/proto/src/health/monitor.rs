@@ -280,7 +280,7 @@ fn retention(health: &PeerHealth, peer: &PeerSample, sample: &Sample) -> Option<
     };
     Some(format!(
         ". Until it returns, this node keeps history for it (blocks that it lacks: {}) and deletes no expired values in {databases}. \
-         If it is gone for good, run `kvdb known-peers {name} --forget {}` on every node{each}, or remove it from p2p.allow",
+         If it is gone for good, run `kvdb peers --known {name} --forget {}` on every node{each}, or remove it from p2p.allow",
         health.ahead_blocks, health.peer
     ))
 }

@@ -268,7 +268,7 @@ fn absent_peer_is_reported_with_what_is_kept_for_it() {
     (rig.peer.connected, rig.peer.wanted) = (false, true);
     rig.set(501, 1);
     let message = rig.run(11).conditions.remove(1).message;
-    let forget = format!("`kvdb known-peers d --forget {}`", rig.id);
+    let forget = format!("`kvdb peers --known d --forget {}`", rig.id);
     for part in ["lacks: 500", "expired values", &forget] {
         assert!(message.contains(part), "{message}");
     }
