@@ -9,7 +9,7 @@ use hoarder::group::{
     GroupError, Groups, Link, ShareOptions, SubscribeOptions, Subscriber, Subscription,
     SubscriptionState,
 };
-use hoarder::internal::{Subscribed, confirmed_status, obstacles};
+use hoarder::internal::{Subscribed, TicketReach, confirmed_status, obstacles};
 use kvdb::{DatabaseName, PeerId};
 use kvdb_client::api;
 
@@ -114,6 +114,10 @@ pub(crate) async fn share(
     caller.check_valid()?;
     let mut shared = api::Shared::default();
     (shared.database, shared.ticket) = (request.database, ticket.reveal());
+    shared.notes = TicketReach::of(&ticket)
+        .iter()
+        .flat_map(TicketReach::notes)
+        .collect();
     Ok(shared)
 }
 

@@ -41,6 +41,9 @@ impl ShareRequest {
 #[non_exhaustive]
 pub struct Shared {
     pub database: String,
+    /// From where the ticket works, for people to read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
     /// The secret for `kvdb subscribe`. It cannot be retrieved again.
     pub ticket: String,
 }
