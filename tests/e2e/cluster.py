@@ -168,6 +168,12 @@ class Cluster:
         node.start()
         return node
 
+    def peer(self, name: str, token: str | None = None) -> Node:
+        node = self.add(token)
+        node.flags += ["--name", name, "--p2p-mdns", "false"]
+        node.start(command="peer")
+        return node
+
     def fleet(self, size: int, token: str | None = None, launcher: Sequence[str | Path] = (BINARY,)) -> list[Node]:
         """Returns once the default database has all its holders."""
         nodes = [self.add(token) for _ in range(size)]

@@ -1,0 +1,82 @@
+"""What the command line tells a person."""
+
+import re
+import shlex
+import signal
+import subprocess
+
+from cluster import BINARY, ENVIRONMENT, TIMEOUT, Cluster, Node, program, run, wait_until
+
+
+def terminal(node: Node, line: str) -> str:
+    command = f"{shlex.quote(str(BINARY))} {line}; true"
+    return run(program("script"), "-qec", command, "/dev/null", KVDB_SERVER=node.url)
+
+
+def pair(cluster: Cluster, first: str, second: str) -> tuple[Node, Node]:
+    a, b = cluster.peer(first), cluster.peer(second)
+    b.cli("subscribe", a.cli("share", "default").strip())
+    b.cli("put", "/k", "v", "--require", "2", "--deadline", "1m")
+    return a, b
+
+
+def test_terminal_names_peers_and_pipes_keep_their_ids(cluster: Cluster) -> None:
+    laptop, phone = pair(cluster, "laptop", "phone")
+    peer_id = phone.json("GET", "/v1/status")["peer_id"]
+    lines = ["status", "peers", "peers --known default", "siblings /k", "history /k", "verify --from phone", "purge /k"]
+    for line in lines:
+        shown, piped = terminal(laptop, line), laptop.cli(*line.split())
+        assert ("phone" in shown, peer_id in shown) == (True, False), shown
+        assert ("phone" in piped, peer_id in piped) == (False, True), piped
+    assert peer_id in laptop.cli("known-peers", "default")
+    assert "is connected" in terminal(laptop, "peers --known default --forget phone")
+    phone.kill()
+    laptop.kill()
+    laptop.start(command="peer")
+    wait_until(lambda: "peer phone is not connected" in laptop.request("GET", "/v1/health").text)
+
+
+def test_peers_with_one_name_are_told_apart(cluster: Cluster) -> None:
+    a, b = pair(cluster, "twin", "twin")
+    (name,) = re.findall(r"twin~\w+", terminal(a, "history /k"))
+    a.cli("subscribers", "default", "--read-only", name)
+    wait_until(lambda: b.json("GET", "subscribers")["right"] == "read")
+
+
+def test_miss_names_the_database(node: Node) -> None:
+    for line in ["get /k", "rm /k", "siblings /k", "resolve /k", "history /k", "ls", "tree", "conflicts", "rm -r /k"]:
+        assert "in database default (select another with --db)" in terminal(node, line), line
+    assert node.cli("conflicts") == ""
+
+
+def test_sharing_commands_take_the_database_as_a_flag(cluster: Cluster) -> None:
+    node = cluster.peer("laptop")
+    for command in ["share", "tickets", "subscribers", "pause"]:
+        assert node.cli(command, "--db", "notes")
+    assert "required" in terminal(node, "unsubscribe")
+    assert node.cli("--db", "other-*", "pause", "notes") == "database notes paused\n"
+
+
+def test_misplaced_invitation_is_not_shown(node: Node) -> None:
+    for line in ["up", "peer", "join", "", "up --fleet-expect"]:
+        shown = terminal(node, f"{line} kvdb1_secret")
+        assert ("kvdb1_secret" in shown, "KVDB_FLEET_JOIN" in shown) == (False, True), shown
+
+
+def test_interrupted_write_reports_its_request_id(cluster: Cluster) -> None:
+    laptop, phone = pair(cluster, "laptop", "phone")
+    phone.kill()
+    # A test that runs in the background inherits an ignored SIGINT.
+    command = ["env", "--default-signal=INT", str(BINARY), "put", "/new", "v", "--require=2", "--deadline=1m"]
+    with subprocess.Popen(command, env=ENVIRONMENT | {"KVDB_SERVER": laptop.url}, stderr=subprocess.PIPE) as put:
+        wait_until(lambda: laptop.get("/new").ok)
+        put.send_signal(signal.SIGINT)
+        assert re.search(rb"may exist; retry with --request \w{32}", put.communicate(timeout=TIMEOUT)[1])
+    assert put.returncode == -signal.SIGINT
+
+
+def test_placement_shows_a_dead_holder(cluster: Cluster) -> None:
+    first, _, third = cluster.fleet(3)
+    assert first.cli("claims").startswith("claim ")
+    third.kill()
+    wait_until(lambda: re.search("2/3.*node-3 +dead", terminal(first, "placement")))
