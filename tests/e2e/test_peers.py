@@ -1,4 +1,4 @@
-"""Ticket groups through Python's own peers, and in the console."""
+"""Ticket groups through Python's own peers."""
 
 import os
 from contextlib import suppress
@@ -6,10 +6,8 @@ from pathlib import Path
 
 import kvdb
 import pytest
-from playwright.sync_api import Page, expect
 
-from cluster import BINARY, TIMEOUT, Api, Cluster, free_port, wait_until
-from console import link, region, visit
+from cluster import BINARY, TIMEOUT, Api, free_port, wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -65,18 +63,3 @@ def test_embedded_node_has_the_given_history_retention(tmp_path: Path) -> None:
         return False
 
     assert [retains("long", 86_400, 512), retains("young", 0, 512), retains("small", 86_400, 0)] == [True, False, False]
-
-
-def test_console_shows_the_subscribers(page: Page, cluster: Cluster) -> None:
-    a, b = cluster.add(), cluster.add()
-    for node in (a, b):
-        node.flags += ["--name", node.directory.name]
-        node.start(command="peer")
-    visit(page, a)
-    link(page, "Subscribers").click()
-    expect(region(page, "Subscribers")).to_contain_text("kvdb share NAME")
-    b.cli("subscribe", a.cli("share", "default", "--read-only").strip())
-    row = region(page, "Subscribers").get_by_role("row").filter(has_text="node-2")
-    expect(row.get_by_role("cell")).to_contain_text(["node-2", "read-only", "active", "connected"])
-    b.kill()
-    expect(row).to_contain_text("offline")

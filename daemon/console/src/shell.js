@@ -66,7 +66,7 @@ export class Shell {
     const database = new Database(route.db ?? "", Boolean(route.stale));
     const page = h("div", { class: "stack" }, perDatabase && route.stale && staleNotice(route));
     if (!view) page.append(empty("No access", "The console needs a token with the read scope."));
-    else if (perDatabase && !route.db) page.append(noDatabases());
+    else if (perDatabase && !route.db && view.id !== "subscribers") page.append(noDatabases());
     else page.append(view.page({ session, route, database, traffic: this.#traffic, signal }));
     transition(this.#content, page, signal);
   }

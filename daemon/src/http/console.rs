@@ -21,6 +21,7 @@ const FILES: &[(&str, &str)] = embed![
     "api/database.js",
     "api/http.js",
     "api/session.js",
+    "api/sharing.js",
     "api/traffic.js",
     "api/watch.js",
     "components/chart.js",
@@ -63,9 +64,12 @@ const FILES: &[(&str, &str)] = embed![
     "views/overview/quotas.js",
     "views/overview/replicas.js",
     "views/overview/transfers.js",
+    "views/sharing/page.js",
+    "views/sharing/subscribers.js",
+    "views/sharing/subscription.js",
+    "views/sharing/tickets.js",
     "views/sidebar.js",
     "views/sign-in.js",
-    "views/subscribers.js",
     "views/tokens.js",
 ];
 

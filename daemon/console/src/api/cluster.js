@@ -23,10 +23,6 @@ import { getJson } from "./http.js";
  *   claims: {id: string, name: string, peer_id: string, state: string}[]}} Placement
  * @typedef {{database: string, limit_bytes: number, used_bytes: number | null, refusals: number,
  *   missing: boolean}} Quota
- * @typedef {{peer_id: string, name: string | null, right: string, state: string, link: string,
- *   lacks_blocks: number | null}} Subscriber
- * @typedef {{has_tickets: boolean, right: string, state: string, caught_up: boolean, missing_blocks: number,
- *   obstacle?: string, subscribers: Subscriber[]}} Subscription
  * @typedef {{database: string, peer_id: string | null, phase: string, keys: number, keys_left: number,
  *   received_bytes: number, bytes_per_second: number}} Transfer
  * @typedef {{live_bytes: number, history_bytes: number, engine_bytes: number}} DiskUse
@@ -48,16 +44,13 @@ export const listMembers = () => getList("v1/fleet/members", "members");
 /** @type {() => Promise<Replica[]>} */
 export const listReplicas = () => getList("v1/fleet/replicas", "replicas");
 
-/** @type {(database: string, signal: AbortSignal) => Promise<Subscription>} */
-export const readSubscription = (database, signal) =>
-  getJson(`v1/databases/${encodeURIComponent(database)}/subscribers`, { signal });
-
 /** @type {(query: Page) => Promise<Placement[]>} */
 const listPlacements = (query) => getList("v1/fleet/placement", "databases", query);
 
 /** @type {() => Promise<{health: Health, peers: Connection[], conflicts: Record<string, number>,
  *   quotas?: Quota[], transfers?: Transfer[], replica?: object, listen: string[], disk: DiskUse,
- *   not_caught_up?: Record<string, string[]>, directories: {free_bytes: number | null}[]}>} */
+ *   not_caught_up?: Record<string, string[]>, names?: Record<string, string>,
+ *   directories: {free_bytes: number | null}[]}>} */
 export const readStatus = () => getJson("v1/status");
 
 /**
@@ -82,5 +75,6 @@ export async function readCluster(fleet, page) {
   const progress = status.replica ? await getJson("v1/replica") : null;
   const node = { health, connections, listen, disk, directories, conflicts, quotas, transfers, progress };
   const unsynced = new Set(Object.values(status.not_caught_up ?? {}).flat());
-  return { fleet, unsynced, ...node, ...databases, members, replicas, placements: all };
+  const behind = Object.keys(status.not_caught_up ?? {});
+  return { fleet, unsynced, behind, ...node, ...databases, members, replicas, placements: all };
 }

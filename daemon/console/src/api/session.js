@@ -3,7 +3,7 @@
 /** @import { Database, Entry } from "./database.js" */
 /** @import { Query } from "./http.js" */
 import { asFolder } from "../lib/paths.js";
-import { listDatabases, listMembers, listReplicas } from "./cluster.js";
+import { listDatabases, listMembers, listReplicas, readStatus } from "./cluster.js";
 import { getJson } from "./http.js";
 
 const PROBE_TIMEOUT_MS = 5000;
@@ -59,6 +59,10 @@ export class Session {
       /** @type {{names: Record<string, string>}} */
       const { names } = await getJson("v1/replica");
       this.#names = new Map(Object.entries(names));
+    } else if (this.node) {
+      // The status fails while a disk is stalled, and reads may still work then.
+      const status = await readStatus().catch(() => null);
+      if (status) this.#names = new Map(Object.entries(status.names ?? {}));
     }
     if (this.grant.database) {
       this.databases = [this.grant.database];
@@ -85,15 +89,18 @@ export class Session {
   }
 
   /**
-   * Replaces the peer ids of named nodes.
+   * Replaces the peer ids of named nodes, except in commands.
    * @param {string} message
    */
   withNames(message) {
-    return message.replace(/(?<=^| )\w+/g, (word) => this.#names.get(word) ?? word);
+    return message.replace(/`[^`]*`|(?<=^| )\w+/g, (word) => this.#names.get(word) ?? word);
   }
 
-  /** @param {string | null} peerId */
-  nameOf(peerId) {
-    return peerId ? (this.#names.get(peerId) ?? `…${peerId.slice(-8)}`) : "unknown";
+  /**
+   * @param {string | null} peerId
+   * @param {string | null} [ownName] The name that the node gives itself, which need not be unique.
+   */
+  nameOf(peerId, ownName) {
+    return peerId ? (this.#names.get(peerId) ?? ownName ?? `…${peerId.slice(-8)}`) : "unknown";
   }
 }

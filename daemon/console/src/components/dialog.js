@@ -11,14 +11,15 @@ import { button, notice, withCode } from "./widgets.js";
  * @param {Child[]} options.body
  * @param {HTMLButtonElement} options.action The submit button.
  * @param {() => Promise<void>} options.submit The dialog closes if this succeeds.
+ * @param {string} [options.dismiss] The label of the other button.
  */
-export function openDialog({ title, body, action, submit }) {
+export function openDialog({ title, body, action, submit, dismiss = "Cancel" }) {
   const dialog = h("dialog", { "aria-label": title });
   const failure = h("div");
   const footer = h(
     "footer",
     {},
-    button("Cancel", () => dialog.close()),
+    button(dismiss, () => dialog.close()),
     action,
   );
   const form = h("form", { class: "stack" }, h("h2", {}, title), body, failure, footer);

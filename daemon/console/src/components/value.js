@@ -53,7 +53,7 @@ function highlighted(text) {
 export function versionFacts(version, session) {
   const facts = Object.entries({
     Size: size(version.bytes.length),
-    Written: `${stampDate(version.stamp)} on ${version.author_name ?? session.nameOf(version.author)}`,
+    Written: `${stampDate(version.stamp)} on ${session.nameOf(version.author, version.author_name)}`,
     Expires: version.expires_ms !== null && date(version.expires_ms),
     Dot: h("code", {}, version.dot),
   });

@@ -38,6 +38,9 @@ export const empty = (title, hint) => h("div", { class: "empty" }, h("strong", {
 /** @type {(label: string, control: HTMLElement) => HTMLElement} */
 export const field = (label, control) => h("label", { class: "field" }, h("span", {}, label), control);
 
+/** @type {(box: HTMLInputElement, label: string) => HTMLElement} */
+export const checkField = (box, label) => h("label", {}, box, " ", withCode(label));
+
 /** @type {(title: string, aside: Child, ...children: Children) => HTMLElement} */
 export const card = (title, aside, ...children) =>
   h("section", { class: "card", "aria-label": title }, h("header", {}, h("h2", {}, title), aside), ...children);

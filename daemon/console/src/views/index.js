@@ -9,7 +9,7 @@ import { conflictsPage } from "./conflicts.js";
 import { dagPage } from "./dag/page.js";
 import { keysPage } from "./keys/page.js";
 import { overviewPage } from "./overview/page.js";
-import { subscribersPage } from "./subscribers.js";
+import { sharingPage } from "./sharing/page.js";
 import { tokensPage } from "./tokens.js";
 
 /**
@@ -25,7 +25,7 @@ const VIEWS = [
   { id: "keys", title: "Keys", icon: "folder", needs: "canRead", page: keysPage },
   { id: "conflicts", title: "Conflicts", icon: "conflicts", needs: "canRead", page: conflictsPage },
   { id: "dag", title: "DAG", icon: "dag", needs: "seesAllKeys", page: dagPage },
-  { id: "subscribers", title: "Subscribers", icon: "subscribers", needs: "seesSubscribers", page: subscribersPage },
+  { id: "subscribers", title: "Sharing", icon: "subscribers", needs: "seesSubscribers", page: sharingPage },
   { id: "tokens", title: "Tokens", icon: "tokens", needs: "isAdmin", page: tokensPage },
 ];
 

@@ -14,9 +14,12 @@ export const noDatabases = () => empty("No databases", "Create one with `kvdb da
 export function databasesCard(cluster, session, route) {
   const rows = cluster.databases.map(({ name, keys, unavailable }) => {
     const placement = cluster.placements.find((other) => other.name === name);
+    const sync = cluster.behind.includes(name)
+      ? link({ view: "subscribers", db: name }, badge("warning", "not caught up"))
+      : badge("ok", "available");
     const state = placement
       ? placementCells(placement, cluster.members, session)
-      : [unavailable ? badge("critical", unavailable) : badge("ok", "available")];
+      : [unavailable ? badge("critical", unavailable) : sync];
     const count = cluster.conflicts.get(name);
     const conflicts = count
       ? link({ view: "conflicts", db: name }, badge("warning", integer(count)))

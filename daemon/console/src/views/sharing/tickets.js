@@ -1,0 +1,118 @@
+// Creates, lists and revokes tickets.
+
+/** @import { Session } from "../../api/session.js" */
+/** @import { IssuedTicket, Shared } from "../../api/sharing.js" */
+import { revokeTicket, share } from "../../api/sharing.js";
+import { openDialog } from "../../components/dialog.js";
+import { describe, toast } from "../../components/feedback.js";
+import { button, card, checkField, empty, field, muted, table, withCode } from "../../components/widgets.js";
+import { h } from "../../lib/dom.js";
+import { date } from "../../lib/format.js";
+import { navigate } from "../../lib/route.js";
+import { RIGHTS, unaware } from "./subscribers.js";
+
+const HOUR_MS = 3_600_000;
+
+/** @type {(database: string, tickets: IssuedTicket[], session: Session) => HTMLElement} */
+export function ticketsCard(database, tickets, session) {
+  const rows = tickets.map(({ id, right, expires_ms }) => ({
+    key: id,
+    cells: [
+      h("code", {}, id),
+      RIGHTS[right] ?? right,
+      date(expires_ms),
+      button("Revoke", () => confirmRevoke(database, id, session), "danger"),
+    ],
+  }));
+  const none = empty("No valid tickets", "Share the database to admit another peer.");
+  return card(
+    "Tickets",
+    muted("Each writer lists its own"),
+    rows.length > 0 ? table(["Id", "Right", "Expires", ""], rows) : none,
+  );
+}
+
+/** @param {string} selected */
+export function openShare(selected) {
+  // Every node has its own `default`, and a name belongs to one group.
+  const database = h("input", { required: true, value: selected === "default" ? "" : selected });
+  const hours = h("input", { required: true, type: "number", min: 1, max: 365 * 24, value: 24 });
+  const readOnly = h("input", { type: "checkbox" });
+  const leavePeers = h("input", { type: "checkbox" });
+  const override = h("div");
+  database.oninput = () => {
+    leavePeers.checked = false;
+    override.replaceChildren();
+  };
+  openDialog({
+    title: "Share a database",
+    body: [
+      field("Database", database),
+      muted("It is created if necessary. Choose a name that the other peers do not use yet."),
+      field("Hours for which the ticket admits nodes", hours),
+      checkField(readOnly, "Read-only"),
+      override,
+    ],
+    action: h("button", { class: "primary" }, "Create ticket"),
+    async submit() {
+      const shared = await share({
+        database: database.value.trim(),
+        read_only: readOnly.checked,
+        ttl_ms: hours.valueAsNumber * HOUR_MS,
+        leave_peers: leavePeers.checked,
+      }).catch((error) => {
+        if (describe(error).includes("`--leave-peers`"))
+          override.replaceChildren(
+            checkField(leavePeers, "Stop syncing with peers that have no ticket (`--leave-peers`)"),
+          );
+        throw error;
+      });
+      navigate({ view: "subscribers", db: shared.database });
+      showTicket(shared);
+    },
+  });
+}
+
+/** @param {Shared} shared */
+function showTicket({ database, ticket, notes = [] }) {
+  const text = h("textarea", { readonly: true, rows: 5, spellcheck: "false" }, ticket);
+  openDialog({
+    title: `Ticket for ${database}`,
+    body: [
+      field("This secret is shown only once, and admits any node that has it", text),
+      h("p", {}, withCode("On the other peer, choose Sharing and Subscribe, or run `kvdb subscribe TICKET`.")),
+      ...notes.map((note) => muted(withCode(describe(note)))),
+    ],
+    action: h("button", { class: "primary" }, "Copy and close"),
+    dismiss: "Close",
+    async submit() {
+      text.select();
+      // Browsers offer the clipboard API only on localhost and over HTTPS.
+      if (!document.execCommand("copy")) await navigator.clipboard.writeText(ticket);
+      toast("ok", "Copied the ticket");
+    },
+  });
+  text.select();
+}
+
+/** @type {(database: string, id: string, session: Session) => void} */
+function confirmRevoke(database, id, session) {
+  openDialog({
+    title: "Revoke ticket",
+    body: [
+      h(
+        "p",
+        {},
+        "Revoke ",
+        h("code", {}, id),
+        "? The nodes that it has admitted stay, and another writer still accepts it until it hears of this.",
+      ),
+    ],
+    action: h("button", { class: "danger" }, "Revoke"),
+    async submit() {
+      const { subscribers } = await revokeTicket(database, id);
+      const writers = subscribers.filter(({ right }) => right === "write");
+      toast("ok", `Revoked the ticket${unaware(writers, session)}`);
+    },
+  });
+}

@@ -1,0 +1,154 @@
+"""The console on standalone peers."""
+
+import re
+
+from playwright.sync_api import Locator, Page, expect
+
+from cluster import ADMIN_TOKEN, Cluster, Node, wait_until
+from console import button, entries, link, region, sign_in, visit
+
+
+def group(cluster: Cluster, *names: str) -> list[Node]:
+    nodes = [cluster.peer(name) for name in names]
+    for node in nodes[1:]:
+        node.cli("subscribe", nodes[0].cli("share", "default").strip())
+    return nodes
+
+
+def subscriber(page: Page, name: str) -> Locator:
+    return region(page, "Subscribers").get_by_role("row").filter(has_text=name)
+
+
+def confirm(scope: Page | Locator, action: str) -> None:
+    button(scope, action).click()
+    button((scope if isinstance(scope, Page) else scope.page).get_by_role("dialog"), action).click()
+
+
+def subscribe(page: Page, node: Node, ticket: str) -> Locator:
+    visit(page, node, view="subscribers")
+    button(page, "Subscribe").click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_role("textbox").fill(ticket)
+    button(dialog, "Subscribe").click()
+    return dialog
+
+
+def test_ticket_from_one_console_subscribes_another_until_it_is_revoked(page: Page, cluster: Cluster) -> None:
+    laptop, phone, late = map(cluster.peer, ["laptop", "phone", "late"])
+    urls: list[str] = []
+    page.on("request", lambda request: urls.append(request.url))
+    page.context.grant_permissions(["clipboard-read"])
+    visit(page, laptop)
+    link(page, "Sharing").click()
+    button(page, "Share").click()
+    page.get_by_role("textbox", name="Database").fill("notes")
+    page.get_by_label("Read-only").check()
+    button(page, "Create ticket").click()
+    expect(page.get_by_role("dialog", name="Ticket for notes")).to_contain_text("The ticket works")
+    button(page, "Copy and close").click()
+    ticket = page.evaluate("navigator.clipboard.readText()")
+    laptop.cli("put", "/todo", "milk", "--db", "notes")
+
+    subscribe(page, phone, ticket)
+    expect(subscriber(page, "phone")).to_contain_text("read-only")
+    expect(region(page, "Subscribers").get_by_role("button")).to_have_text(["Pause", "Unsubscribe"])
+    link(page, "Keys").click()
+    expect(entries(page)).to_have_text(["todo"])
+
+    visit(page, laptop, view="subscribers", db="notes")
+    confirm(region(page, "Tickets"), "Revoke")
+    expect(region(page, "Tickets")).to_contain_text("No valid tickets")
+    expect(subscribe(page, late, ticket).get_by_role("alert")).to_contain_text("revoked")
+    assert not any("kvdbticket" in url for url in urls)
+
+
+def test_conflict_after_a_pause_names_both_peers(page: Page, cluster: Cluster) -> None:
+    laptop, phone = group(cluster, "laptop", "phone")
+    visit(page, laptop, view="subscribers")
+    button(page, "Pause").click()
+    expect(page.get_by_role("alert")).to_contain_text("default is paused")
+    laptop.put("/todo", b"milk")
+    phone.put("/todo", b"tea")
+    link(page, "Overview").click()
+    expect(region(page, "Nodes").locator("strong")).to_have_text(["laptop", "phone"])
+    link(page, "not caught up").click()
+    button(page, "Resume").click()
+    link(page, "DAG").click()
+    expect(page.locator("main")).to_contain_text("phone")
+    link(page, "Conflicts").click()
+    button(page.get_by_role("article").filter(has_text="on laptop"), "Keep this value").click()
+    wait_until(lambda: phone.get("/todo").content == b"milk")
+
+
+def test_unsubscribing_deletes_the_last_copy_only_if_forced(page: Page, cluster: Cluster) -> None:
+    laptop, phone = group(cluster, "laptop", "phone")
+    laptop.put("/kept", b"v")
+    visit(page, phone, view="subscribers")
+    confirm(page, "Unsubscribe")
+    button(page, "Subscribe again").click()
+    wait_until(lambda: phone.get("/kept").ok)
+
+    laptop.kill()
+    phone.put("/only", b"v")
+    confirm(page, "Unsubscribe")
+    dialog = page.get_by_role("dialog")
+    expect(dialog.get_by_role("alert")).to_contain_text("last copy")
+    assert phone.get("/only").ok
+    dialog.get_by_label("Delete it anyway").check()
+    button(dialog, "Unsubscribe").click()
+    expect(region(page, "Subscribers")).to_contain_text("has no copy")
+    visit(page, phone, view="subscribers")
+    expect(region(page, "Subscribers")).to_contain_text("No databases")
+
+
+def test_own_values_enter_a_group_only_with_merge(page: Page, cluster: Cluster) -> None:
+    laptop, phone = cluster.peer("laptop"), cluster.peer("phone")
+    phone.put("/own", b"v")
+    dialog = subscribe(page, phone, laptop.cli("share", "default"))
+    expect(dialog.get_by_role("alert")).to_contain_text("has its own database")
+    dialog.get_by_label("--merge").check()
+    button(dialog, "Subscribe").click()
+    wait_until(lambda: laptop.get("/own").ok)
+
+
+def test_sharing_leaves_listed_peers_only_after_a_confirmation(page: Page, cluster: Cluster) -> None:
+    a, b = cluster.add(), cluster.add()
+    for node, other in [(a, b), (b, a)]:
+        node.flags += ["--p2p-allow", other.init(), "--p2p-bootstrap", other.address]
+    a.start()
+    b.start()
+    a.cli("put", "/k", "v", "--require", "2", "--deadline", "1m")
+    visit(page, a, view="subscribers")
+    button(page, "Share").click()
+    page.get_by_role("textbox", name="Database").fill("default")
+    button(page, "Create ticket").click()
+    page.get_by_label("Stop syncing").check()
+    button(page, "Create ticket").click()
+    expect(page.get_by_role("dialog", name="Ticket for default")).to_be_visible()
+
+
+def test_subscriber_is_restricted_last_seen_and_removed(page: Page, cluster: Cluster) -> None:
+    laptop, phone = group(cluster, "laptop", "phone")
+    visit(page, laptop, view="subscribers")
+    row = subscriber(page, "phone")
+    confirm(row, "Make read-only")
+    expect(row.get_by_role("cell")).to_contain_text(["phone", "read-only", "active", "connected", "now"])
+    phone.kill()
+    expect(row).to_contain_text(re.compile(r"offline.*\d:\d\d:\d\d"))
+    link(page, "Overview").click()
+    expect(region(page, "Health")).to_contain_text(re.compile("peer phone is not connected.*--remove 12D3"))
+    link(page, "Sharing").click()
+    confirm(row, "Remove")
+    expect(row).to_contain_text("removed")
+
+
+def test_reader_gets_no_controls_and_markup_stays_text(page: Page, cluster: Cluster) -> None:
+    node = cluster.peer("laptop", ADMIN_TOKEN)
+    node.cli("share", "default")
+    visit(page, node, view="subscribers")
+    sign_in(page, node.json("POST", "/v1/tokens/viewer", json={"scopes": ["read"]})["secret"])
+    expect(subscriber(page, "laptop")).to_be_visible()
+    expect(page.get_by_role("button")).to_have_text(["Sign out"])
+    visit(page, node, view="subscribers", db="<img src=x>")
+    expect(page.locator("main")).to_contain_text("<img src=x>")
+    expect(page.locator("main img")).to_have_count(0)
