@@ -35,6 +35,14 @@ cd "$work"
 # Writes standard input to a file.
 put() { install -D -m 0644 /dev/stdin "$1"; }
 
+# Writes both units below $1, for a binary in $2. The peer's is derived from the fleet's, so that they have one sandbox.
+units() {
+  local directory=$1/lib/systemd/system
+  sed "s|/usr/bin/kvdb|$2/kvdb|" "$repo/packaging/kvdb.service" | put "$directory/kvdb.service"
+  sed -E 's/^(Description=).*/\1kvdb standalone peer/; s/(kvdb[ -])up/\1peer/; s/kvdb\.toml/peer.toml/; s/^StateDirectory=.*/&-peer/' \
+    "$directory/kvdb.service" | put "$directory/kvdb-peer.service"
+}
+
 stage() {
   install -D -s --strip-program=$strip "$binary" "$name/bin/kvdb"
   "${kvdb[@]}" man "$name/share/man/man1"
@@ -42,8 +50,8 @@ stage() {
   "${kvdb[@]}" completions bash | put "$name/share/bash-completion/completions/kvdb"
   "${kvdb[@]}" completions zsh | put "$name/share/zsh/site-functions/_kvdb"
   "${kvdb[@]}" completions fish | put "$name/share/fish/vendor_completions.d/kvdb.fish"
-  sed 's|/usr/bin/kvdb|/usr/local/bin/kvdb|' "$repo/packaging/kvdb.service" | put "$name/lib/systemd/system/kvdb.service"
-  put "$name/share/doc/kvdb/examples/kvdb.toml" <"$repo/packaging/kvdb.toml"
+  units "$name" /usr/local/bin
+  install -D -m 0644 -t "$name/share/doc/kvdb/examples" "$repo"/packaging/{kvdb,peer}.toml
   cp -r --no-preserve=mode "$repo"/{*.md,LICENSE-*,docs,monitoring} "$name/share/doc/kvdb"
   "$repo/scripts/notices.sh" "$arch-unknown-linux-gnu" | put "$name/share/doc/kvdb/THIRD-PARTY-NOTICES"
   put "$name/share/doc/kvdb/packaging/kubernetes.yaml" <"$repo/packaging/kubernetes.yaml"
@@ -98,9 +106,9 @@ debian_package() {
   mv "$name" $root/usr
   mv $root/usr/share/zsh/{site-functions,vendor-completions}
   rm -r "${root:?}/usr/lib"
-  put $root/lib/systemd/system/kvdb.service <"$repo/packaging/kvdb.service"
-  put $root/etc/kvdb/kvdb.toml <"$repo/packaging/kvdb.toml"
-  echo /etc/kvdb/kvdb.toml >$root/DEBIAN/conffiles
+  units $root /usr/bin
+  install -D -m 0644 -t $root/etc/kvdb "$repo"/packaging/{kvdb,peer}.toml
+  printf '%s\n' /etc/kvdb/{kvdb,peer}.toml >$root/DEBIAN/conffiles
   {
     printf 'Licensed under Apache 2.0 (/usr/share/common-licenses/Apache-2.0) or MIT, at your option.\n\n'
     cat "$repo/LICENSE-MIT"

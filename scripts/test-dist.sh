@@ -7,7 +7,7 @@ scripts=$(realpath "$(dirname "$0")")
 
 if [ $$ -ne 1 ] || [ "$1" != --isolated ]; then
   [ "$(id -u)" -eq 0 ] || { echo 'test-dist: run as root' >&2 && exit 2; }
-  for path in /etc/kvdb /var/lib/kvdb /var/backups/kvdb; do
+  for path in /etc/kvdb /var/lib/kvdb /var/lib/kvdb-peer /var/backups/kvdb; do
     [ ! -e $path ] || { echo "test-dist: $path exists; use a machine without kvdb" >&2 && exit 2; }
   done
   work=$(mktemp -d)
@@ -51,7 +51,7 @@ has_notices() {
 has_manual() (
   cd "$1"
   [ -s README.md ]
-  find . -regextype posix-extended -type f ! -regex '.*(\.(md|png|svg|json|ya?ml)|/kvdb\.toml)' \
+  find . -regextype posix-extended -type f ! -regex '.*(\.(md|png|svg|json|ya?ml)|/(kvdb|peer)\.toml)' \
     ! -regex '\./(LICENSE-.*|THIRD-PARTY-NOTICES|copyright|changelog\.gz)' | diff /dev/null -
   grep -roE --include='*.md' '\]\([^):# ]*[./][^):# ]*[)#]' . | sed -E 's|[^/]*:\]\(||; s|.$||' | xargs ls -d >/dev/null
 )
@@ -119,6 +119,14 @@ start_service
 [ "$(/usr/bin/kvdb get /kept --token 0123456789abcdef)" = value ]
 stop_service
 
+unit=/lib/systemd/system/kvdb-peer.service
+systemd-analyze verify --man=no --recursive-errors=no $unit
+start_service
+[[ $(/usr/bin/kvdb share notes) = kvdbticket* ]]
+MAINPID=$service sh -ec "$(setting ExecReload)"
+stop_service
+[ -s "/var/lib/$(setting StateDirectory)/identity.key" ]
+
 dpkg --purge kvdb
 for path in /usr/bin/kvdb /etc/kvdb $unit; do [ ! -e "$path" ]; done
 [ -s /var/lib/kvdb/identity.key ]
@@ -127,5 +135,5 @@ tar -xf kvdb-*.tar.gz -C /usr/local --strip-components=1 --no-overwrite-dir
 /usr/local/bin/kvdb --version
 has_notices /usr/local/share/doc/kvdb
 has_manual /usr/local/share/doc/kvdb
-systemd-analyze verify --man=no --recursive-errors=no /usr/local$unit
+systemd-analyze verify --man=no --recursive-errors=no /usr/local/lib/systemd/system/kvdb{,-peer}.service
 echo 'ok: the wheel, the Debian package and the tarball install and run'
