@@ -44,7 +44,8 @@ systemctl() {
 }
 
 boot() {
-  hostname "$1"
+  # As on a cloud machine, it differs from the name in DNS.
+  hostname "host-$1"
   for directory in /etc /usr /var; do
     mkdir -p /run/"$1"/{upper,work}$directory
     mount -t overlay overlay -o "lowerdir=$directory,upperdir=/run/$1/upper$directory,workdir=/run/$1/work$directory" $directory

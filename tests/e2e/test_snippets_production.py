@@ -28,6 +28,8 @@ def test_application_on_another_host_calls_the_fleet_over_tls_with_a_token(packa
     script += [
         on("app", application, "healthy"),
         on("app", REFUSALS, "refusals"),
+        on("admin", "kvdb token create status --scope read >status.token; scp status.token kv1:"),
+        on("kv1", "KVDB_TOKEN=$(cat status.token) kvdb status --server kv1:7070 --ca-cert ca.pem"),
         on("kv1", 'kill -9 "$(cat kvdb.pid)"'),
         on("app", application, "degraded"),
     ]
