@@ -159,10 +159,10 @@ impl HealthTask {
         if let Some(message) = self.clocks.problem() {
             sample.findings.add_node(Reason::ClockSkew, message);
         }
-        if self.shards.has_unopenable(&sample) {
+        if self.shards.has_unusable(&sample) {
             let (shards, mut copy) = (Arc::clone(&self.shards), sample.clone());
             let read = crate::task::spawn_blocking(move || {
-                shards.observe_closed(&mut copy);
+                shards.observe_unusable(&mut copy);
                 copy
             });
             sample = read.await.unwrap_or(sample);

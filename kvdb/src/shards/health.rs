@@ -234,24 +234,30 @@ impl Shards {
             .collect()
     }
 
-    /// Whether [`Self::observe_closed`] may find anything.
-    pub(crate) fn has_unopenable(&self, sample: &Sample) -> bool {
+    /// Whether [`Self::observe_unusable`] may find anything.
+    pub(crate) fn has_unusable(&self, sample: &Sample) -> bool {
         is_at_limit(sample)
             || self
                 .open
                 .iter()
-                .any(|shard| !shard.damaged.lock().is_empty())
+                .any(|shard| !shard.damaged.lock().is_empty() || !shard.corrupt().is_empty())
     }
 
-    /// Adds the databases that cannot be opened. May wait for a disk.
-    pub(crate) fn observe_closed(&self, sample: &mut Sample) {
+    /// Adds the databases that are corrupt or cannot be opened. May wait for a disk.
+    pub(crate) fn observe_unusable(&self, sample: &mut Sample) {
         let mut closed = 0;
         for shard in self.all() {
+            let corrupt = shard.corrupt();
             for record in shard.read(RocksStore::databases).unwrap_or_default() {
                 let name = record.name;
                 if let Some(cause) = shard.damage(&record.id) {
                     sample.findings.add(Reason::DatabaseUnavailable, || {
                         let message = format!("cannot open database {name}: {cause}; replace it with `kvdb verify --from PEER --repair --lose`");
+                        (Subject::database(&name), message)
+                    });
+                } else if let Some(cause) = corrupt.get(&record.id) {
+                    sample.findings.add(Reason::DatabaseCorrupt, || {
+                        let message = format!("this copy of database {name} is corrupt: {cause}; check the disk, and run `kvdb verify --db {name} --from PEER --repair` on this node");
                         (Subject::database(&name), message)
                     });
                 } else if !sample.databases.contains_key(&record.id) {

@@ -172,6 +172,11 @@ impl Shard {
         self.damaged.lock().get(database).cloned()
     }
 
+    /// The databases in which corruption was found, each with the cause. Never waits for a disk.
+    pub(crate) fn corrupt(&self) -> BTreeMap<DatabaseId, String> {
+        self.store.try_read(RocksStore::corrupt).unwrap_or_default()
+    }
+
     /// Puts an empty database in the place of one that cannot be read.
     pub(crate) fn begin_anew(&self, record: &DatabaseRecord) -> Result<(), ReadError> {
         self.read(|store| store.begin_anew(record))?;

@@ -148,6 +148,16 @@ pub enum StoreError {
 }
 
 impl StoreError {
+    /// Whether stored bytes are wrong or the disk cannot return them, as opposed to a lack of resources.
+    pub(super) fn is_corruption(&self) -> bool {
+        match self {
+            Self::RocksDb(it) => {
+                it.cause.starts_with("Corruption") || it.cause.contains("While pread")
+            }
+            other => matches!(other, Self::Corrupt { .. }),
+        }
+    }
+
     pub(super) fn directory(error: impl fmt::Display) -> Self {
         Self::Directory(error.to_string())
     }

@@ -11,7 +11,7 @@
 //! | `store/wal_padding.rs` | The WAL is opened without `O_APPEND`, and replay skips zeros |
 //! | `store/wal_padding.rs` | The newest WAL is the live one, which `async_wal_precreate` would change |
 //! | `format/wal.rs` | Record kinds 9, 10 and from 128 up hold no data, and no new manifest tag precedes the last sequence number |
-//! | `store/files.rs`, `store/recovery.rs` | The wording of a debug property and of two errors |
+//! | `store/files.rs`, `store/recovery.rs`, `store/error.rs` | The wording of a debug property and of some errors |
 //! | `store/recovery.rs` | After opening, new files get higher numbers than all files in the directory |
 
 mod blobs;
@@ -19,6 +19,7 @@ mod catalog;
 mod checkpoint;
 mod commit;
 mod conflicts;
+mod corruption;
 mod departures;
 mod directory;
 pub(crate) mod edge_records;

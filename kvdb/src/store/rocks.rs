@@ -14,6 +14,7 @@ use rocksdb::{
     WriteBatch, WriteOptions,
 };
 
+use super::corruption::Corruption;
 use super::error::{Failure, FailureKind, Locate as _, StoreError};
 use super::expiry_gaps::ExpiryGaps;
 use super::staging::StagingArea;
@@ -40,6 +41,7 @@ pub(super) struct Inner {
     read: ReadOptions,
     cache_only: ReadOptions,
     poison: OnceLock<Failure>,
+    pub(super) corruption: Corruption,
     staging_area: StagingArea,
     pub(super) expiry_gaps: ExpiryGaps,
     pub(super) row_gaps: RwLock<RowGaps>,
@@ -67,6 +69,7 @@ impl Inner {
             padding: WalPadding::default(),
             read: ReadOptions::default(),
             poison: OnceLock::new(),
+            corruption: Corruption::default(),
             fsync_times: SyncTimes::default(),
             in_progress: Mutex::default(),
             staging_area: StagingArea::default(),

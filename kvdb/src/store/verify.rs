@@ -21,12 +21,14 @@ impl RocksStore {
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Verified, StoreError> {
         match self.snapshot(database) {
-            Ok(view) => Ok(verify_reporting(
-                &view,
-                database,
-                &mut Zip215(rand::rng()),
-                progress,
-            )),
+            Ok(view) => {
+                let found = verify_reporting(&view, database, &mut Zip215(rand::rng()), progress);
+                match found.damages.first() {
+                    Some(damage) => self.0.inner.corruption.record(view.numbers.rows, damage),
+                    None => self.0.inner.corruption.clear(view.numbers.rows),
+                }
+                Ok(found)
+            }
             Err(error @ StoreError::DamagedEntry(_)) => {
                 let mut found = Verified::default();
                 found.damages.push(Damage::Unreadable {

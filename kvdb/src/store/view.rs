@@ -39,7 +39,7 @@ fn with_key_buffer<T>(read: impl FnOnce(&mut Writer) -> T) -> T {
 /// Reads of one database: either live, where each read sees the commits made before it, or all from one snapshot.
 pub struct RocksView<'a> {
     inner: &'a Inner,
-    numbers: Arc<Numbers>,
+    pub(super) numbers: Arc<Numbers>,
     snapshot: Option<Snapshot<'a>>,
     /// Only with a snapshot, because a later commit may fill a gap.
     gaps: Option<Arc<Gaps>>,
@@ -78,6 +78,15 @@ impl<'a> RocksView<'a> {
         }
     }
 
+    fn note_corruption<T>(&self, read: Result<T, StoreError>) -> Result<T, StoreError> {
+        if let Err(error) = &read
+            && error.is_corruption()
+        {
+            self.inner.corruption.record(self.numbers.rows, error);
+        }
+        read
+    }
+
     pub(super) fn row_gaps(&self) -> Option<&PinnedGaps> {
         self.row_gaps.as_ref()
     }
@@ -110,6 +119,7 @@ impl<'a> RocksView<'a> {
             Some(plain) => plain.next(),
             None => jumping.as_mut()?.next(),
         })
+        .map(|it| self.note_corruption(it))
     }
 
     fn get<T>(
@@ -120,8 +130,8 @@ impl<'a> RocksView<'a> {
     ) -> Result<Option<T>, StoreError> {
         with_key_buffer(|buffer| {
             key(buffer);
-            self.inner
-                .get_at(self.snapshot.as_ref(), family, buffer.bytes(), decode)
+            let snapshot = self.snapshot.as_ref();
+            self.note_corruption(self.inner.get_at(snapshot, family, buffer.bytes(), decode))
         })
     }
 
@@ -153,6 +163,7 @@ impl<'a> RocksView<'a> {
     ) -> impl Iterator<Item = Result<T, StoreError>> {
         self.inner
             .scan_at(self.snapshot.as_ref(), family, range, order, decode)
+            .map(|it| self.note_corruption(it))
     }
 
     /// A range of the expiry index. Ends after the first error.
@@ -267,8 +278,8 @@ impl<'a> RocksView<'a> {
         let mut key = Writer::with_capacity(KEY_CAPACITY);
         write_key(&mut key);
         let decode = |record: &[u8]| layout::read_state(key.bytes(), record);
-        self.inner
-            .get_at(self.snapshot.as_ref(), Family::State, key.bytes(), decode)
+        let snapshot = self.snapshot.as_ref();
+        self.note_corruption((self.inner).get_at(snapshot, Family::State, key.bytes(), decode))
     }
 
     /// The number of requests whose outcomes are kept.
@@ -327,7 +338,8 @@ impl<'a> RocksView<'a> {
                 key.block_key(self.numbers.number, &dot);
                 let stored = blocks.get(key.bytes(), |record| {
                     Ok(Bytes::copy_from_slice(layout::read_block(record)?.bytes))
-                })?;
+                });
+                let stored = self.note_corruption(stored)?;
                 match stored.map_or(Ok(None), |it| self.whole(&dot, it))? {
                     // Dropped since the log was read.
                     None if self.floor(&dot.replica)? >= dot.seq => {}
@@ -383,14 +395,16 @@ impl View for RocksView<'_> {
         let keys: Vec<_> = keys.iter().map(encode).collect();
         let decode = |bytes: &[u8]| layout::read_row(bytes, Projection::Rows);
         let snapshot = self.snapshot.as_ref();
-        let rows = self.inner.get_many(snapshot, Family::Rows, &keys, decode)?;
+        let rows =
+            self.note_corruption(self.inner.get_many(snapshot, Family::Rows, &keys, decode))?;
         Ok(rows.into_iter().map(Option::unwrap_or_default).collect())
     }
 
     fn value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, StoreError> {
         let retained = [&retained_prefix(self.numbers.rows, dot), key.as_bytes()].concat();
         let snapshot = self.snapshot.as_ref();
-        match (self.inner).get_at(snapshot, Family::Values, &retained, |_| Ok(()))? {
+        let found = (self.inner).get_at(snapshot, Family::Values, &retained, |_| Ok(()));
+        match self.note_corruption(found)? {
             Some(()) => Ok(None),
             None => self.stored_value(key, dot),
         }

@@ -157,4 +157,6 @@ reasons! {
     SiteSplit = "site_split", Critical, after 10 s;
     /// An edge replica has reported to this member's fleet that it refuses puts or cannot sync.
     ReplicaStuck = "replica_stuck", Warning, after 0 s;
+    /// A read or a verification has found corruption in this node's copy of a database.
+    DatabaseCorrupt = "database_corrupt", Critical, after 0 s;
 }
