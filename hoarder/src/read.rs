@@ -251,16 +251,22 @@ impl Reader {
 
     async fn get_plain(&self, key: &Key) -> Result<Served<Option<Entry>>, ReadFailure> {
         let query = Query::Get(key.clone());
+        let streamed = |query| async move {
+            let entries = self.open_plain(query, &Only::All).await?.entries().await?;
+            Ok(entries.map(|entries| entries.into_iter().next()))
+        };
         let (Source::AnyHolder(fleet), None) = (&self.source, self.options.at) else {
             // Boxed, like forwarding, to keep the future of a local get small.
-            let entries =
-                async { self.open_plain(query, &Only::All).await?.entries().await }.boxed();
-            return Ok(entries.await?.map(|entries| entries.into_iter().next()));
+            return streamed(query).boxed().await;
         };
         let started = driver::now();
         let request = self.request(query);
         match fleet.get_here(&request, key).await {
             Err(failure) if matches!(failure.kind, FailureKind::NotHolder(_)) => {}
+            // Unlike a forwarded call, this keeps the cause if no holder can read the value.
+            Err(failure) if failure.kind == FailureKind::ReadFailed => {
+                return streamed(request.query).boxed().await;
+            }
             served => return served,
         }
         let deadline = request.timeout.saturating_sub(started.elapsed());

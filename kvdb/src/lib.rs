@@ -67,7 +67,7 @@ pub mod internal {
     pub use crate::api::groups::Sharing;
     pub use crate::api::holders::{all_known_peers, holders_within, hurry, may_leave_peers};
     pub use crate::api::local_records::has_local_flag;
-    pub use crate::api::maintenance::{verify_database, verify_stored};
+    pub use crate::api::maintenance::{is_corrupt, verify_database, verify_stored};
     pub use crate::api::member::{Replication, commit_group, plan_and_deliver, stored_ballots};
     pub use crate::api::node::PARTITION_STREAMS_FACTOR;
     pub use crate::api::partitions::Partitions;

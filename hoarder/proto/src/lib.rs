@@ -39,7 +39,7 @@ pub mod internal {
         pub use crate::group::*;
     }
 
-    pub use crate::controller::causes::{explain, is_futile, report_impairments};
+    pub use crate::controller::causes::{explain, is_futile, report_impairments, sound_holders};
     pub use crate::controller::edge::{
         change_grant, markers_at_replicas, replica_states, replica_vitals, replicas_with_copy,
         report_copies, report_vitals, respond_to_poll, site_grant,

@@ -28,7 +28,7 @@ pub enum CanStop {
 
 impl Fleet {
     /// Checks whether the fleet and every database that a member votes for keep their quorums if it stops now. Only members that
-    /// respond and have caught up count. The check reserves nothing, so stop one member at a time.
+    /// respond, have caught up and report no problem count. The check reserves nothing, so stop one member at a time.
     ///
     /// # Errors
     /// [`FleetError::Registry`], with [`RegistryError::NotThere`] if there is no such member.

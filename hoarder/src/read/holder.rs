@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 use crdt::Key;
 use futures::FutureExt as _;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use hoarder_proto::internal::sound_holders;
 use hoarder_proto::read::{Query, Record, Request, needs_recheck};
-use kvdb::internal::{as_of, hides_expired};
+use kvdb::internal::{as_of, hides_expired, is_corrupt};
 use kvdb::{Batch, Database, Entry, ListItem, WatchCursors};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -47,6 +48,7 @@ impl Fleet {
             let records = self.read_and_recheck(request, stale, read, bytes).await?;
             return Ok(served(stream::iter(records).map(Ok).boxed(), stale));
         }
+        let unsuspected = self.avoid_corruption(&request.query, &database).await?;
         let located = driver::now();
         let cursors = is_watch.then(|| cursors(&database, request));
         let opened = replica::open(
@@ -62,10 +64,36 @@ impl Fleet {
         if must_recheck(request, stale, located) {
             self.recheck(request).boxed().await?;
         }
+        if let Some(copy) = unsuspected {
+            records = records
+                .map_err(move |it| retry_if_corrupt(it, &copy))
+                .boxed();
+        }
         if is_watch && !request.allows_stale() {
             records = until(records, self.cut_off(&request.database));
         }
         Ok(served(records, stale))
+    }
+
+    /// An open stream cannot move, so a corrupt copy serves one only as the last resort. Returns the copy if the stream may be
+    /// the first to find corruption in it.
+    async fn avoid_corruption(
+        &self,
+        query: &Query,
+        copy: &Database,
+    ) -> Result<Option<Database>, ReadFailure> {
+        let is_stream = matches!(
+            query,
+            Query::List(_) | Query::Watch(..) | Query::History(..) | Query::Deletes(_)
+        );
+        if !is_stream || !is_corrupt(copy) {
+            return Ok(is_stream.then(|| copy.clone()));
+        }
+        let id = copy.id();
+        match self.look(move |it, _| sound_holders(it, &id)).await? {
+            holders if holders.is_empty() => Ok(None),
+            holders => Err(ReadFailure::not_holder(holders)),
+        }
     }
 
     /// As [`Self::open_here`] for a get that waits for no write, but without the cost of a stream.
@@ -222,6 +250,13 @@ fn redirect_if_closed(failure: ReadFailure) -> ReadFailure {
         FailureKind::Closed | FailureKind::Dropped => ReadFailure::not_holder(Vec::new()),
         _ => failure,
     }
+}
+
+fn retry_if_corrupt(failure: ReadFailure, copy: &Database) -> ReadFailure {
+    if failure.kind == FailureKind::ReadFailed && is_corrupt(copy) {
+        return FailureKind::Interrupted.because(format!("{failure}; retry to use another holder"));
+    }
+    failure
 }
 
 /// Delays events until they have replicated, unless the requester has no use for that.

@@ -92,9 +92,16 @@ impl Fleet {
             }
             let attempt = match step {
                 Step::Local { request, timeout } => {
-                    time::timeout(timeout, self.open_here(&request, only).boxed())
-                        .await
-                        .ok()
+                    let opened =
+                        time::timeout(timeout, self.open_here(&request, only).boxed()).await;
+                    if matches!(&opened, Ok(Err(it)) if it.kind == FailureKind::ReadFailed) {
+                        let others = self.look(move |it, _| {
+                            let (id, _) = it.registry().current(&request.database)?;
+                            Some(it.other_holders(&id))
+                        });
+                        search.failed(ReadFailure::not_holder(others.await?.unwrap_or_default()));
+                    }
+                    opened.ok()
                 }
                 Step::Remote {
                     holder,

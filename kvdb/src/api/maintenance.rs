@@ -86,6 +86,11 @@ pub fn verify_stored(
     store.verify_reporting(database, progress)
 }
 
+/// Whether a read or a verification has found corruption in this copy. Never waits for a disk.
+pub fn is_corrupt(database: &Database) -> bool {
+    database.shard().corrupt().contains_key(&database.id())
+}
+
 /// Clears a flag that the backup thread polls.
 struct CancelOnDrop(Arc<AtomicBool>);
 

@@ -95,6 +95,9 @@ impl Shard {
             Some(self.oversized().collect()),
             format!("{} MiB free, too little for a snapshot", space.free >> 20),
         );
+        // A corrupt copy still stores writes and serves its other keys, so no call may be refused for it.
+        let corrupt = self.corrupt().into_keys().collect();
+        add(Impact::Delayed, Some(corrupt), "the copy is corrupt".into());
         let damaged = self.damaged.lock().clone();
         for (id, cause) in damaged.into_iter().filter(|(id, _)| is_stored(id)) {
             add(

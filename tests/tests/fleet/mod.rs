@@ -3,6 +3,7 @@
 mod commands;
 mod composition;
 mod connectivity;
+mod corruption;
 mod deciders;
 mod discovery;
 mod disk_space;

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::DatabaseName;
+use crdt::{DatabaseId, DatabaseName};
+use kvdb_proto::PeerId;
 use kvdb_proto::health::internal::{Impact, Impairment};
 
 use super::Controller;
@@ -121,4 +122,11 @@ pub fn explain(
         }
     }
     (!parts.is_empty()).then(|| controller.member_names().substitute(parts.join("; ")))
+}
+
+/// The holders that serve streams in place of this member's corrupt copy: those that are reachable and report no problem.
+pub fn sound_holders(controller: &Controller, database: &DatabaseId) -> Vec<PeerId> {
+    let (cx, mut holders) = (&controller.cx, controller.other_holders(database));
+    holders.retain(|it| cx.is_reachable(it) && cx.impairments.of(it, database).is_none());
+    holders
 }

@@ -7,7 +7,7 @@ use crdt::DatabaseId;
 /// What a copy cannot do. Each kind includes those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Impact {
-    /// Calls may have to wait.
+    /// Calls may have to wait, or go to another holder.
     Delayed,
     /// The disk has no space for new values.
     Full,

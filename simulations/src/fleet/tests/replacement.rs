@@ -205,6 +205,9 @@ fn member_can_stop_only_while_the_other_holders_are_up_and_have_caught_up() {
     assert!(is_needed(can_stop(&mut fleet, 1)));
     fleet.faults().copying.clear();
     fleet.until(30, |it| passes_probe(it, 2));
+    impair(&mut fleet, &[2], Impact::Delayed, db);
+    assert!(is_needed(can_stop(&mut fleet, 1)) && can_stop(&mut fleet, 2).is_ok());
+    impair(&mut fleet, &[], Impact::Delayed, db);
     assert!(can_stop(&mut fleet, 1).is_ok());
 }
 

@@ -156,8 +156,11 @@ impl Removal {
                 }
             };
             return match all.find(|id| {
-                view.survives(id, |it| remains(it) && has_caught_up(it, id))
-                    .is_none()
+                let is_sound = |it: &PeerId| cx.impairments.of(it, id).is_none();
+                view.survives(id, |it| {
+                    remains(it) && has_caught_up(it, id) && is_sound(it)
+                })
+                .is_none()
             }) {
                 Some(database) => Err(RegistryError::NeededHolder { database }),
                 None if !cx.membership.is_share(majority, remains) => {

@@ -1,0 +1,93 @@
+//! A member whose disk has changed a stored value.
+
+use std::fs;
+
+use harness::{Node, wait_for, wait_ok};
+
+use super::DemoFleet;
+
+const LIST: &str = "/v1/databases/demo/list";
+
+fn value() -> String {
+    (0..10_000).map(|it: u32| it.to_string()).collect()
+}
+
+/// Three members, of which the second cannot read `/k`, and does not know that yet.
+fn start() -> DemoFleet {
+    let mut fleet = DemoFleet::with_defaults(3);
+    fleet.spawn_all();
+    fleet.wait_holders(3);
+    fleet[0].confirm("/k", value(), "");
+    fleet.0.wait_converged("demo");
+    assert!(fleet[1].client(&["compact"]).status.success());
+    fleet[1].stop();
+    let files = fs::read_dir(fleet[1].path("data/store")).unwrap();
+    let blob = files
+        .map(|it| it.unwrap().path())
+        .filter(|it| it.extension().is_some_and(|it| it == "blob"))
+        .max_by_key(|it| it.metadata().unwrap().len())
+        .unwrap();
+    let mut bytes = fs::read(&blob).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(blob, bytes).unwrap();
+    fleet[1].start();
+    fleet.wait_can_stop(0);
+    fleet
+}
+
+fn assert_lists(node: &Node) {
+    let listing = node.get(LIST).unwrap().text();
+    assert!(listing.contains("\"end\""), "{listing}");
+}
+
+#[test]
+fn member_reads_a_corrupt_value_elsewhere_and_reports_it_until_a_repair() {
+    let fleet = start();
+    assert_eq!(fleet[1].read("/k").unwrap().text(), value());
+    let siblings = fleet[1].get("/v1/databases/demo/siblings?key=/k");
+    assert_eq!(siblings.unwrap().status, 200);
+    assert_lists(&fleet[1]);
+    fleet[1].wait_condition("database_corrupt");
+    wait_for("a refusal", || {
+        let verdict = fleet[2].client(&["members", "can-stop", &fleet.ids[0]]);
+        verdict.status.code() == Some(3)
+    });
+    fleet.wait_can_stop(1);
+
+    let repair = fleet[1].client(&[
+        "verify",
+        "--db",
+        "demo",
+        "--from",
+        &fleet.ids[0],
+        "--repair",
+    ]);
+    assert!(repair.status.success(), "{repair:?}");
+    wait_for("the condition to end", || {
+        let health = fleet[1].json("/v1/health");
+        health.is_some_and(|it| it["counts"]["database_corrupt"].is_null())
+    });
+    fleet.wait_can_stop(0);
+}
+
+#[test]
+fn listing_that_finds_corruption_succeeds_when_repeated() {
+    let fleet = start();
+    let first = fleet[1].get(LIST).unwrap().text();
+    assert!(first.contains("\"retry\":true"), "{first}");
+    assert_lists(&fleet[1]);
+}
+
+#[test]
+fn corrupt_copy_still_counts_for_writes_and_serves_as_the_last_resort() {
+    let mut fleet = start();
+    assert_eq!(fleet[1].client(&["verify"]).status.code(), Some(1));
+    fleet[1].wait_condition("database_corrupt");
+    fleet[0].kill();
+    fleet[2].confirm("/other/key", "1", "");
+    fleet[2].kill();
+    let path = format!("{LIST}?prefix=/other&stale=true");
+    let listing = wait_ok("a stale listing", || fleet[1].get(&path)).text();
+    assert!(listing.contains("/other/key"), "{listing}");
+}
