@@ -1,4 +1,4 @@
-//! Frees the space of replaced rows and values in the background.
+//! Frees the space of replaced rows and values, and merges small files, in the background.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +8,8 @@ use kvdb_proto::limits::{COMPACT_INTERVAL, REMOVAL_INTERVAL};
 
 use crate::shards::Shards;
 use crate::store::{RocksStore, StoreError};
+
+const MERGE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs until it is aborted.
 pub(crate) async fn run(shards: Arc<Shards>) {
@@ -21,6 +23,7 @@ pub(crate) async fn run(shards: Arc<Shards>) {
     tokio::join!(
         repeat(&shards, REMOVAL_INTERVAL, rows),
         repeat(&shards, COMPACT_INTERVAL, RocksStore::limit_blob_garbage),
+        repeat(&shards, MERGE_INTERVAL, RocksStore::merge_small_files),
     );
 }
 

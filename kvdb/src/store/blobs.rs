@@ -10,7 +10,7 @@ use kvdb_proto::format::layout::Family;
 use kvdb_proto::limits::{DROP_PIECE_BYTES, MAX_BLOB_GARBAGE_PERCENT};
 
 use super::error::{Failure, FailureKind, StoreError};
-use super::reclaim::{Rewrite, key_range};
+use super::reclaim::{Rewrite, SMALL_FILES, key_range};
 use super::{RocksStore, files};
 
 /// The fraction of the files from which background compactions move values, if the disk has space for that.
@@ -94,6 +94,20 @@ impl RocksStore {
         let _one = self.0.reclaiming.lock();
         let (live, _) = self.blob_bytes()?;
         self.collect_blobs_above(live.max(DROP_PIECE_BYTES as u64))
+    }
+
+    /// RocksDB rewrites blob files only from the oldest on, so a merge moves all values. It therefore waits until there are
+    /// enough small files to share that cost.
+    pub(super) fn merge_small_blobs(&self) -> Result<(), StoreError> {
+        let _one = self.0.reclaiming.lock();
+        let (space, (live, _)) = (self.space()?, self.blob_bytes()?);
+        let limit = (space.step() / SMALL_FILES as u64).max(1);
+        let files = files::blobs(&self.0.inner)?;
+        let small = files.iter().filter(|it| it.live() < limit).count() as u64;
+        if small >= SMALL_FILES as u64 + live / limit && live <= space.for_rewrites() {
+            self.rewrite_blobs()?;
+        }
+        Ok(())
     }
 
     /// Moves every live blob of the store into new files.

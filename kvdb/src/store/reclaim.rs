@@ -49,13 +49,29 @@ pub(super) enum Rewrite {
 /// Tables are rewritten for their tombstones if these are one in so many records.
 const TOMBSTONE_SHARE: u64 = 100;
 
-/// So many adjacent tables are merged if they are small together.
-const SMALL_TABLES: usize = 16;
-/// The most that such a merge rewrites, which bounds the delay of a start.
+/// So many small files are merged.
+pub(super) const SMALL_FILES: usize = 16;
+/// The most that a merge of adjacent tables rewrites, which bounds the delay of a start.
 const SMALL_TABLES_BYTES: u64 = 4 << 20;
 
 impl RocksStore {
-    /// Merges one run of small tables in each family. Every stop leaves a table, and if keys ascend, RocksDB only moves it down.
+    /// Bounds the number of small files. Every stop and backup leaves some, and if keys ascend, RocksDB never merges them.
+    pub(crate) fn merge_small_files(&self) -> Result<(), StoreError> {
+        // A compaction that meets corruption stops all writes to the store.
+        if !self.corrupt().is_empty() {
+            return Ok(());
+        }
+        let mut before = usize::MAX;
+        loop {
+            let tables = self.0.inner.rocks().live_files()?.len();
+            if tables >= std::mem::replace(&mut before, tables) {
+                return self.merge_small_blobs();
+            }
+            self.merge_small_tables()?;
+        }
+    }
+
+    /// Merges one run of small tables in each family.
     pub(super) fn merge_small_tables(&self) -> Result<(), StoreError> {
         let space = self.space()?;
         if space.free < space.reserve {
@@ -69,7 +85,9 @@ impl RocksStore {
                 .iter()
                 .filter(|it| it.column_family_name == family.name());
             let tables: Vec<_> = tables.collect();
-            let range = tables.windows(SMALL_TABLES).find_map(|run| {
+            let range = tables.windows(SMALL_FILES).find_map(|run| {
+                let limit = SMALL_TABLES_BYTES.min(space.step());
+                (run.iter().map(|it| it.size as u64).sum::<u64>() <= limit).then_some(())?;
                 let (start, end) = (
                     &run.first()?.start_key,
                     run.iter().map(|it| &it.end_key).max()?,
@@ -78,8 +96,7 @@ impl RocksStore {
                     .iter()
                     .filter(|it| it.start_key <= *end && *start <= it.end_key);
                 let bytes: u64 = overlapping.map(|it| it.size as u64).sum();
-                (bytes <= SMALL_TABLES_BYTES.min(space.step()))
-                    .then_some(start.clone()?..end.clone()?)
+                (bytes <= limit).then_some(start.clone()?..end.clone()?)
             });
             if let Some(range) = range {
                 self.rewrite(family, range, Rewrite::Tables)?;

@@ -248,3 +248,21 @@ fn short_runs_leave_a_bounded_number_of_tables() {
     assert!(tables.len() < 16, "{} tables", tables.len());
     assert!(store.verify(&database).unwrap().is_sound());
 }
+
+#[test]
+fn backups_leave_a_bounded_number_of_small_files() {
+    let (mut fixture, backups) = (Fixture::new(), tempfile::tempdir().unwrap());
+    for n in 0..60 {
+        fixture.put(&format!("/{n:02}"), &noise(n, 2_000));
+        let path = backups.path().join(n.to_string());
+        fixture.store.checkpoint(&path).unwrap();
+    }
+    let store = &fixture.store;
+    let count = || crate::store::files::live(&store.0.inner).unwrap().len();
+    assert!(count() > 200, "{}", count());
+    store.merge_small_files().unwrap();
+    assert!(count() < 80, "{}", count());
+    assert!(crate::store::files::blobs(&store.0.inner).unwrap().len() < 16);
+    let database = fixture.writer.replica.database();
+    assert!(store.verify(&database).unwrap().is_sound());
+}
