@@ -292,7 +292,7 @@ pub(crate) const CATCH_UP_SYNC_GAP: Duration = Duration::from_secs(5);
 pub(crate) const MAX_CATCH_UP_READS: usize = 3;
 /// The open views for passes. Beyond it, a copy evicts an edge replica's view, and a replica shares one or waits.
 pub(crate) const MAX_VIEWS: usize = 256;
-/// With this many views of a database, edge replicas share the newest.
+/// With this many views of a database, edge replicas share the newest, or wait if they have all its blocks.
 pub(crate) const MAX_VIEWS_PER_DATABASE: usize = 4;
 /// The receivers that a node keeps views or history for, beyond which it accepts only copies.
 pub(crate) const MAX_LEASES: usize = 4_096;

@@ -148,8 +148,8 @@ impl Server {
                 && effects.now < newest.began + VIEW_LIFETIME / 2;
             let is_crowded = is_full || own().count() >= MAX_VIEWS_PER_DATABASE;
             let is_useful = (newest.opened.as_ref()).is_some_and(|it| !theirs.dominates(&it.vv));
-            if is_current || (is_crowded && is_useful && !is_copy) {
-                return Some(*id);
+            if is_current || (is_crowded && !is_copy) {
+                return (is_current || is_useful).then_some(*id);
             }
         }
         if is_full {

@@ -172,6 +172,8 @@ struct Sender {
     actions: Vec<Action>,
     now: Moment,
     views: u64,
+    /// The blocks that new clients have.
+    theirs: VersionVector,
 }
 
 impl Sender {
@@ -199,7 +201,7 @@ impl Sender {
                 view: self.views,
             },
         );
-        let choice = (revision, &VersionVector::default(), id);
+        let choice = (revision, &self.theirs.clone(), id);
         self.call(|it, effects| it.open((client, 1, is_copy), choice, effects));
         if self.server.has_view(&id) {
             let head = snapshot_head(id, &ReplicaState::default());
@@ -244,6 +246,17 @@ fn any_number_of_replicas_share_a_few_views_and_never_delay_a_copy() {
     assert_eq!(started.count(), 2);
     let copy = sender.open(0, true).unwrap();
     assert_eq!(sender.ask(copy), Ok(true));
+}
+
+#[test]
+fn replica_that_is_ahead_of_four_views_waits_until_one_ends() {
+    let mut sender = Sender::default();
+    let [(client, view), ..] = [(); 4].map(|()| sender.open(0, false).unwrap());
+    sender.theirs.raise(ReplicaId([1; 16]), 4);
+    assert_eq!(sender.open(0, false), Err(Refusal::Busy));
+    sender.call(|it, effects| it.release_view(client, view, effects));
+    assert!(sender.open(0, false).is_ok());
+    assert_eq!(sender.open_views(), 4);
 }
 
 #[test]
