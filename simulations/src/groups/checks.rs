@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{Dot, SnapshotWrite, Store as _, VersionVector, View as _, WriteSet};
-use hoarder_proto::internal::group::{Group, Right, Rollback, Roster, obstacle, union};
+use hoarder_proto::internal::group::{
+    Group, Right, Rollback, Roster, SubscriptionState, obstacle, union,
+};
 use kvdb_proto::replication::internal::catch_up::CatchUpFrame;
 use kvdb_proto::replication::machine::Output;
 use kvdb_proto::replication::wire::{Frame, SnapshotFrame};
@@ -33,8 +35,7 @@ pub(super) struct Audit {
     bans: BTreeMap<Dot, BTreeSet<NodeId>>,
     /// What each writer has had on disk since it became one.
     kept: BTreeMap<NodeId, VersionVector>,
-    /// The blocks that a user's `--force`, a disk fault or a rollback has taken from a node, by time.
-    forfeited: BTreeMap<Time, VersionVector>,
+    losses: Vec<Loss>,
     /// For how many ticks each node has wrongly reported that it has caught up.
     false_claims: BTreeMap<NodeId, u32>,
     /// A rollback can complete after a restart.
@@ -46,9 +47,32 @@ pub(super) struct Audit {
     is_settled: bool,
 }
 
+/// Blocks that a node no longer has.
+#[derive(Debug)]
+struct Loss {
+    node: NodeId,
+    blocks: VersionVector,
+    /// When `--force`, a disk fault or a rollback took them. `None` if the node handed them over and left.
+    forced_at: Option<Time>,
+}
+
+/// What a node could rely on when it decided to leave.
+#[derive(Debug)]
+pub(super) struct Reliance {
+    began: Time,
+    /// The nodes whose acknowledgements count.
+    keepers: BTreeSet<NodeId>,
+    /// Those of them that it did not have to ask again.
+    absent: BTreeSet<NodeId>,
+}
+
 impl Audit {
-    fn forfeit(&mut self, blocks: &VersionVector, now: Time) {
-        self.forfeited.entry(now).or_default().merge(blocks);
+    fn record_loss(&mut self, node: NodeId, blocks: VersionVector, forced_at: Option<Time>) {
+        self.losses.push(Loss {
+            node,
+            blocks,
+            forced_at,
+        });
     }
 }
 
@@ -211,16 +235,47 @@ impl World {
         }
     }
 
-    /// Runs before a node removes its copy. `began` is `None` if the user forces that.
-    pub(super) fn audit_removal(&mut self, id: NodeId, began: Option<Time>) {
+    /// A writer must ask its peers again, whereas a reader cannot know what an absent writer has lost.
+    pub(super) fn reliance(&self, id: NodeId, began: Time) -> Option<Reliance> {
+        let others = (0..self.nodes.len()).filter(|it| *it != id);
+        let mut keepers: BTreeSet<_> = others
+            .clone()
+            .filter(|it| self.right_at(id, *it) == Some(Right::Write))
+            .collect();
+        let may_trust = !self.groups.is_writer(id) && !keepers.is_empty();
+        if keepers.is_empty() {
+            keepers.extend(others);
+        }
+        let absent = self.inspect_group(id, |view| {
+            let can_ask = |peer| {
+                view.peers.connections.contains_key(&peer)
+                    && view.group.is_some_and(|it| {
+                        it.right() != Right::Removed
+                            && it.roster().state(&peer) == Some(SubscriptionState::Active)
+                    })
+            };
+            let is_absent = |it: &NodeId| may_trust && !self.peer_of(*it).is_some_and(can_ask);
+            keepers.iter().copied().filter(is_absent).collect()
+        })?;
+        Some(Reliance {
+            began,
+            keepers,
+            absent,
+        })
+    }
+
+    /// Runs before a node removes its copy. `reliance` is `None` if the user forces that.
+    pub(super) fn audit_removal(&mut self, id: NodeId, reliance: Option<Reliance>) {
         let (copy, is_writer) = (self.shared_blocks(id), self.groups.is_writer(id));
-        self.groups.audit.kept.remove(&id);
-        let Some(began) = began else {
-            return self.groups.audit.forfeit(&copy, self.now);
-        };
-        // A writer must have asked again, whereas a reader cannot know what an absent writer has lost.
-        let since = if is_writer { began } else { Time::ZERO };
-        let mut elsewhere = union(self.groups.audit.forfeited.range(since..).map(|(_, it)| it));
+        let audit = &mut self.groups.audit;
+        audit.kept.remove(&id);
+        audit.record_loss(id, copy.clone(), reliance.is_none().then_some(self.now));
+        let Some(reliance) = reliance else { return };
+        let unknowable = audit.losses.iter().filter(|it| {
+            reliance.absent.contains(&it.node)
+                || (reliance.keepers.contains(&it.node) && it.forced_at >= Some(reliance.began))
+        });
+        let mut elsewhere = union(unknowable.map(|it| &it.blocks));
         // A returning writer could not fetch a reader's copy.
         let counts = |it| {
             !is_writer || !self.groups.has_tickets() || self.right_at(id, it) == Some(Right::Write)
@@ -238,7 +293,7 @@ impl World {
     pub(crate) fn audit_disk_fault(&mut self, id: NodeId, how: End) {
         if self.groups.is_enabled() && matches!(how, End::Disk | End::Restored) {
             let (copy, audit) = (self.shared_blocks(id), &mut self.groups.audit);
-            audit.forfeit(&copy, self.now);
+            audit.record_loss(id, copy, Some(self.now));
             audit.kept.remove(&id);
             if how == End::Restored && audit.rolled_back.contains(&id) {
                 audit.rollbacks.insert(id);
@@ -267,7 +322,7 @@ impl World {
             .shared_blocks(id)
             .beyond(&counted)
             .beyond(&plan.accepted);
-        self.groups.audit.forfeit(&undone, self.now);
+        self.groups.audit.record_loss(id, undone, Some(self.now));
         for other in (0..self.nodes.len()).filter(|it| *it != id) {
             elsewhere.merge(&self.shared_blocks(other));
         }

@@ -317,8 +317,9 @@ impl World {
     /// `began` is `None` if the user forces it. A crash between the steps leaves the node subscribed, with an empty copy.
     fn remove_shared(&mut self, id: NodeId, began: Option<Time>) -> Option<()> {
         let (database, sent) = (self.shared()?, began.map(|_| self.shared_blocks(id)));
+        let reliance = began.and_then(|it| self.reliance(id, it));
         self.submit_then(id, Work::Close(database), move |world, _| {
-            world.audit_removal(id, began);
+            world.audit_removal(id, reliance);
             if let Some(node) = world.nodes.get_mut(id) {
                 node.disk_mut().drop_database(database);
             }
