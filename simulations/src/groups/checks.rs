@@ -419,18 +419,13 @@ impl World {
         self.right_at(other, writer) != Some(Right::Write) && !(0..self.nodes.len()).any(is_common)
     }
 
-    /// Whether a node of the writer's roster does not accept it as a subscriber, as after an admission by a former writer.
-    fn is_refused(&self, writer: NodeId) -> bool {
-        let refuses = |it| {
-            self.groups.group(it).is_some()
-                && self
-                    .right_at(writer, it)
-                    .is_some_and(|it| it != Right::Removed)
-                && self
-                    .right_at(it, writer)
-                    .is_none_or(|it| it == Right::Removed)
+    /// Whether this subscriber of the writer's roster does not accept the writer, as after an admission by a former writer.
+    fn is_refused_by(&self, writer: NodeId, other: NodeId) -> bool {
+        let lists = |viewer, of| {
+            self.right_at(viewer, of)
+                .is_some_and(|it| it != Right::Removed)
         };
-        (0..self.nodes.len()).any(refuses)
+        lists(writer, other) && !lists(other, writer)
     }
 
     fn oldest_revision(&self, id: NodeId) -> Option<u64> {
@@ -450,10 +445,9 @@ impl World {
             let other = self.node_of(peer).unwrap_or(writer);
             let differ = |what: &str| Err((CONVERGE, format!("n{writer} and n{other} {what}")));
             let theirs = self.shared_blocks(other);
-            let differs = rights(other) != rights(writer) || theirs != blocks;
             if self.groups.group(other).is_none() {
                 // Its admission was lost on the way, which must hold up no other node.
-            } else if self.is_split(writer, other) || (differs && self.is_refused(writer)) {
+            } else if self.is_split(writer, other) || self.is_refused_by(writer, other) {
                 is_whole &= !listed.contains_key(peer);
             } else if self.groups.subscribed(other).is_none() {
                 if listed.contains_key(peer) {
