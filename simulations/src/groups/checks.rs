@@ -438,6 +438,7 @@ impl World {
     fn part_of(&self, writer: NodeId) -> Result<BTreeSet<NodeId>, (&'static str, String)> {
         let roster = |id| self.groups.group(id).map(Group::roster);
         let rights = |id| roster(id).map(Roster::rights).unwrap_or_default();
+        let digest = |id| self.shared_state(id).unwrap_or_default().meta.digest;
         let listed = roster(writer).map(Roster::subscribers).unwrap_or_default();
         let (blocks, mut part) = (self.shared_blocks(writer), BTreeSet::new());
         let mut is_whole = true;
@@ -458,6 +459,8 @@ impl World {
             } else if theirs != blocks {
                 let only = [blocks.beyond(&theirs), theirs.beyond(&blocks)];
                 return differ(&format!("have different blocks: {only:?}"));
+            } else if digest(other) != digest(writer) {
+                return differ("have the same blocks, but different rows");
             } else {
                 part.insert(other);
             }
