@@ -101,10 +101,14 @@ impl RocksStore {
     pub(super) fn merge_small_blobs(&self) -> Result<(), StoreError> {
         let _one = self.0.reclaiming.lock();
         let (space, (live, _)) = (self.space()?, self.blob_bytes()?);
-        let limit = (space.step() / SMALL_FILES as u64).max(1);
+        // The size of new files was fixed at opening, and the disk may have grown since.
+        let mut at_opening = space;
+        at_opening.reserve = self.reserve();
+        let limit = at_opening.step() / SMALL_FILES as u64;
         let files = files::blobs(&self.0.inner)?;
         let small = files.iter().filter(|it| it.live() < limit).count() as u64;
         if small >= SMALL_FILES as u64 + live / limit && live <= space.for_rewrites() {
+            self.check_values()?;
             self.rewrite_blobs()?;
         }
         Ok(())

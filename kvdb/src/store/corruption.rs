@@ -5,9 +5,10 @@
 use std::collections::BTreeMap;
 
 use crdt::DatabaseId;
+use kvdb_proto::format::layout::{Family, number_range};
 use parking_lot::Mutex;
 
-use super::RocksStore;
+use super::{RocksStore, StoreError};
 
 /// The first cause for each number of rows.
 #[derive(Debug, Default)]
@@ -24,6 +25,25 @@ impl Corruption {
 }
 
 impl RocksStore {
+    /// Reads all large values, since a compaction that meets corruption stops all writes to the store.
+    pub(super) fn check_values(&self) -> Result<(), StoreError> {
+        let all: Vec<_> = self.0.numbers.read().values().map(|it| it.rows).collect();
+        let inner = &self.0.inner;
+        for rows in all {
+            let values = inner.scan(Family::Values, number_range(rows), |_, _| Ok(()));
+            if let Some(error) = values
+                .take_while(|_| !self.is_stopping())
+                .find_map(Result::err)
+            {
+                if error.is_corruption() {
+                    inner.corruption.record(rows, &error);
+                }
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
     /// The databases that are known to be corrupt, each with the cause. Empty instead of waiting for a snapshot's commit.
     pub(crate) fn corrupt(&self) -> BTreeMap<DatabaseId, String> {
         let mut causes = self.0.inner.corruption.0.lock();

@@ -266,3 +266,22 @@ fn backups_leave_a_bounded_number_of_small_files() {
     let database = fixture.writer.replica.database();
     assert!(store.verify(&database).unwrap().is_sound());
 }
+
+#[test]
+fn merge_reports_a_corrupt_blob_and_leaves_the_store_writable() {
+    let mut fixture = Fixture::new();
+    for n in 0..20 {
+        fixture.put(&format!("/{n:02}"), &noise(n, 2_000));
+        fixture.store.0.flush().unwrap();
+    }
+    let (_, blob) = on_disk(fixture.store.path(), "blob")
+        .unwrap()
+        .pop_first()
+        .unwrap();
+    let mut bytes = std::fs::read(&blob).unwrap();
+    bytes[1_000] ^= 1;
+    std::fs::write(blob, bytes).unwrap();
+    assert!(fixture.store.merge_small_files().is_err());
+    assert_eq!(fixture.store.corrupt().len(), 1);
+    fixture.put("/later", b"1");
+}
