@@ -124,7 +124,7 @@ pub(crate) async fn full_status(caller: &Caller) -> Result<api::StatusResponse, 
         }
         Ok(response)
     };
-    unless_stalled(service, collect).await?
+    Box::pin(unless_stalled(service, collect)).await?
 }
 
 /// The conflict count of each local replica. A count that needs a long scan is left to a later call.
