@@ -158,7 +158,7 @@ pub(crate) async fn can_stop(caller: &Caller, peer: PeerId) -> Result<api::CanSt
         CanStop::NeededBy(name) => {
             response.database = Some(name.to_string());
             response.reason = Some(format!(
-                "database {name} would lack a quorum; wait until its other holders are healthy and have caught up, or give it more holders; see `kvdb members` and `kvdb placement {name}`"
+                "database {name} would lack a quorum; wait until its other holders are healthy and have caught up, or give it more holders; see `kvdb placement {name}`, and `kvdb status` on each holder"
             ));
         }
         _ => {
