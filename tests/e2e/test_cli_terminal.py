@@ -80,3 +80,11 @@ def test_placement_shows_a_dead_holder(cluster: Cluster) -> None:
     assert first.cli("claims").startswith("claim ")
     third.kill()
     wait_until(lambda: re.search("2/3.*node-3 +dead", terminal(first, "placement")))
+
+
+def test_only_writer_confirms_its_write_as_advised_once_it_has_a_subscriber(cluster: Cluster) -> None:
+    laptop, phone = cluster.peer("laptop"), cluster.peer("phone")
+    ticket, put = laptop.cli("share", "default").strip(), "put /k v --if-absent --require 2 --deadline 1m"
+    (request,) = re.findall(r"only writer.*(--request \w+)", terminal(laptop, put))
+    phone.cli("subscribe", ticket)
+    assert "2 copies" in terminal(laptop, f"{put} {request}")
