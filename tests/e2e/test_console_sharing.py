@@ -139,7 +139,8 @@ def test_subscriber_is_restricted_last_seen_and_removed(page: Page, cluster: Clu
     expect(region(page, "Health")).to_contain_text(re.compile("peer phone is not connected.*--remove 12D3"))
     link(page, "Sharing").click()
     confirm(row, "Remove")
-    expect(row).to_contain_text("removed")
+    expect(row).to_have_count(0)
+    assert [it["name"] for it in laptop.json("GET", "subscribers")["subscribers"]] == ["laptop"]
 
 
 def test_reader_gets_no_controls_and_markup_stays_text(page: Page, cluster: Cluster) -> None:

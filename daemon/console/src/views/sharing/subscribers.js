@@ -28,11 +28,10 @@ const REMOVAL = { label: "Remove", effect: "keeps the data that it has", done: "
 /** @type {(subscription: Subscription, session: Session, manages: boolean) => HTMLElement} */
 export function subscribersTable({ database, subscribers }, session, manages) {
   const all = subscribers.map((it) => ({ ...it, name: session.nameOf(it.peer_id, it.name) }));
-  all.sort((a, b) => Number(a.right === "removed") - Number(b.right === "removed") || a.name.localeCompare(b.name));
+  all.sort((a, b) => a.name.localeCompare(b.name));
   const rows = all.map((it) => {
     const actions = row(
-      it.right !== "removed" &&
-        button(REMOVAL.label, () => confirmRestriction(REMOVAL, database, it, session), "danger"),
+      button(REMOVAL.label, () => confirmRestriction(REMOVAL, database, it, session), "danger"),
       it.right === "write" && button(READ_ONLY.label, () => confirmRestriction(READ_ONLY, database, it, session)),
     );
     return { key: it.peer_id, cells: [...cells(it), manages && it.link !== "local" && actions] };
@@ -47,7 +46,7 @@ function cells({ name, right, state, link, lacks_blocks, last_seen_ms, peer_id, 
   return [
     row(name !== id.textContent && h("strong", {}, name), id, outdated && badge("warning", "needs an upgrade")),
     RIGHTS[right] ?? right,
-    right === "removed" ? NONE : state,
+    state,
     badge(tone, text),
     lacks_blocks === null ? NONE : integer(lacks_blocks),
     link !== "offline" ? "now" : last_seen_ms ? date(last_seen_ms) : NONE,
@@ -81,9 +80,7 @@ function confirmRestriction({ label, effect, done, apply }, database, { name, pe
  */
 export function unaware(subscribers, session) {
   const names = subscribers
-    .filter(
-      ({ right, state, link }) => right !== "removed" && state !== "left" && !["local", "connected"].includes(link),
-    )
+    .filter(({ state, link }) => state !== "left" && !["local", "connected"].includes(link))
     .map((it) => session.nameOf(it.peer_id, it.name));
   return names.length > 0 ? `. Not heard yet by ${names.join(", ")}.` : "";
 }
