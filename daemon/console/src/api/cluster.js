@@ -24,7 +24,7 @@ import { getJson } from "./http.js";
  * @typedef {{database: string, limit_bytes: number, used_bytes: number | null, refusals: number,
  *   missing: boolean}} Quota
  * @typedef {{database: string, peer_id: string | null, phase: string, keys: number, keys_left: number,
- *   received_bytes: number, bytes_per_second: number}} Transfer
+ *   received_bytes: number, bytes_per_second: number, lacks_space?: boolean}} Transfer
  * @typedef {{live_bytes: number, history_bytes: number, engine_bytes: number}} DiskUse
  * @typedef {{after?: string, limit: number}} Page
  * @typedef {Awaited<ReturnType<typeof readCluster>>} Cluster
