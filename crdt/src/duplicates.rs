@@ -26,6 +26,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::ended::AttemptPair;
 use crate::limits::REPEATED_WITHIN_MS;
 use crate::mutation::Defect;
 use crate::precedence::{Role, last_put};
@@ -130,6 +131,8 @@ pub(crate) struct Duplicates {
     doubtful: Vec<(Key, Rank)>,
     /// Touches of surplus copies.
     touches: Vec<(Key, Dot, Touch)>,
+    /// The copies that a holder has yet to record.
+    pub(crate) unrecorded: Vec<AttemptPair>,
 }
 
 /// Evicts the lowest rank from a full set.
@@ -206,6 +209,7 @@ impl Duplicates {
                 continue;
             };
             if let Some(top) = others.iter().max().filter(|top| **top > rank) {
+                self.note_pairs(&op.key, rank, others);
                 self.yield_to(&op.key, rank.1, *top, view, turn)?;
                 self.unresolved.insert(rank.1);
                 continue;
@@ -225,6 +229,15 @@ impl Duplicates {
         Ok(())
     }
 
+    fn note_pairs(&mut self, key: &Key, copy: Rank, others: &[Rank]) {
+        self.unrecorded
+            .extend(others.iter().map(|other| AttemptPair {
+                key: key.clone(),
+                higher: copy.max(*other),
+                lower: copy.min(*other),
+            }));
+    }
+
     /// Compares the put `copy` with the `others` of its requests. Requests that share an op were concurrent, so each may stand for it.
     fn compare<V: View>(
         &mut self,
@@ -241,6 +254,7 @@ impl Duplicates {
         if let Some(removed) = turn.repeated.get(key) {
             alive.retain(|(_, dot)| !removed.contains(dot));
         }
+        self.note_pairs(key, copy, others);
         let top = others.iter().fold(copy, |top, other| top.max(*other));
         if top != copy {
             self.yield_to(key, copy.1, top, view, turn)?;
@@ -352,7 +366,7 @@ impl Duplicates {
             // A holder that has an agreed write also has the copy that it replaced, and so commits no other.
             let replaces_copy = |(_, copy): &Rank| {
                 let is_meant = |it: &Dot| trace.surplus.get(it) == Some(copy);
-                op.superseded.iter().any(is_meant) && Role::of(block).0 == Role::Agreed
+                op.superseded.iter().any(is_meant) && Role::of(block).0.is_agreed()
             };
             let meant = meant.map(|it| (*it, rank > *it || is_unseen(it) || replaces_copy(it)));
             for (copy, removes) in meant.collect::<BTreeMap<_, _>>() {

@@ -235,6 +235,20 @@ impl Group {
         self.answers.insert(id, SmallVec::new());
     }
 
+    /// Adds an agreed delete that has no caller, and names only `dot`.
+    pub(crate) fn add_agreed_delete(&mut self, key: &Key, dot: Dot) {
+        let op = Op {
+            key: key.clone(),
+            change: Change::Tombstone,
+            superseded: vec![dot],
+            kept: Vec::new(),
+        };
+        self.bytes += op_bytes(&op);
+        self.roles.block = Some(Role::Agreed);
+        let (terms, asked) = (Kind::Seen, false);
+        self.ops.insert(key.clone(), Joined { op, terms, asked });
+    }
+
     /// Judges a write against the rows and what earlier writes of the group leave of them. The group is to be sealed by the
     /// writer `own`; `None` if that has not written anything yet.
     pub(crate) fn judge<V: View>(

@@ -17,6 +17,7 @@ pub mod database;
 pub mod dot;
 mod duplicates;
 pub mod effect;
+mod ended;
 mod group;
 pub mod heads;
 mod inheritance;
@@ -36,6 +37,7 @@ mod reissue;
 mod replacement;
 mod replica;
 pub mod row;
+mod settlement;
 mod sha256;
 pub mod sign;
 pub mod snapshot;
@@ -60,9 +62,10 @@ pub mod internal {
     pub use crate::replica::{
         Site, end_writers, handle_writes, rewrite_rows, set_omitted, set_site,
     };
+    pub use crate::settlement::{retried_id, settled_id};
     pub use crate::snapshot::purpose::{is_rebase, rebase_head};
     pub use crate::snapshot::switch::{built_vv, is_in_place, join_mirror, switch_steps};
-    pub use crate::write::{Action, IfExpiry, Lifetime, Origin, Write, WriteOp};
+    pub use crate::write::{Action, IfExpiry, Lifetime, OrderVersion, Origin, Write, WriteOp};
 
     /// Blocks of version 3.
     pub mod links {

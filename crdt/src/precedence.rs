@@ -1,7 +1,8 @@
 //! Orders a fleet's plain puts against the agreed writes that they overlap with, as Gryff does (Burke et al., NSDI 2020).
 //!
 //! **The rule.** Quorum puts take effect in the order of their ranks. An agreed write comes directly after the last put that it, or
-//! an agreed write before it, has replaced. A value that is overwritten in this order never becomes the winner.
+//! an agreed write before it, has replaced. A value that is overwritten in this order never becomes the winner. A put that the
+//! agreed write has not seen still comes before it if the put had expired, is an hour older, or was [settled](crate::settlement).
 //!
 //! Reads select the unexpired sibling with the highest rank. A holder therefore removes an overwritten sibling that outranks or outlives
 //! the current value, with an ordinary tombstone in the commit that finds it. Other nodes just merge that tombstone.
@@ -16,9 +17,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::duplicates::Rank;
+use crate::ended::{self, AttemptPair};
 use crate::limits::REPEATED_WITHIN_MS;
 use crate::mutation::Defect;
-use crate::records::Records;
+use crate::records::{Records, derived_id};
+use crate::settlement;
 use crate::sha256::Sha256;
 use crate::touch::Kind;
 use crate::{
@@ -28,6 +31,8 @@ use crate::{
 
 /// No block has an op with this index, so no request that a client names can pass for the record of a last put.
 pub(crate) const NO_OP: u32 = u32::MAX;
+/// A put with a short lifetime can expire on its way to the holders and still be confirmed, so it keeps its place for this long.
+const IN_FLIGHT_MS: u64 = 1_000;
 /// Bounds the memory of a snapshot join. Another holder applies the rule to the rest.
 const MAX_JOINED: usize = 65_536;
 
@@ -40,19 +45,28 @@ pub enum Role {
     Quorum,
     /// The holders agreed on them.
     Agreed,
+    /// As `Agreed`, and the block's stamp is the fleet's time, so it can be compared with expiries.
+    Timed,
 }
 
 impl Role {
+    /// Whether the holders agreed on the writes.
+    pub fn is_agreed(self) -> bool {
+        matches!(self, Self::Agreed | Self::Timed)
+    }
+
     /// The ids under which a block lists each role.
-    fn ids(block: Dot) -> [(Self, RequestId); 2] {
+    fn ids(block: Dot) -> [(Self, RequestId); 3] {
         let hash = Sha256::new_with_prefix(b"kvdb/role/1")
             .chain_update(block.replica.0)
             .chain_update(block.seq.to_be_bytes())
             .finalize();
         let id = |half: Option<&[u8; 16]>| RequestId(half.copied().unwrap_or_default());
+        let agreed = id(hash.last_chunk());
         [
             (Self::Quorum, id(hash.first_chunk())),
-            (Self::Agreed, id(hash.last_chunk())),
+            (Self::Agreed, agreed),
+            (Self::Timed, RequestId(agreed.0.map(|byte| !byte))),
         ]
     }
 
@@ -78,6 +92,17 @@ impl Role {
         found.unwrap_or((Self::Unordered, &[]))
     }
 
+    /// The stamp of a merged block, if it has quorum puts.
+    pub(crate) fn quorum_stamp<V: View>(
+        block: Dot,
+        view: &V,
+        turn: &Turn,
+    ) -> Result<Option<Stamp>, V::Error> {
+        let [(_, id), ..] = Self::ids(block);
+        let record = turn.request(view, &id)?;
+        Ok(record.filter(|it| it.dot == block).map(|it| it.stamp))
+    }
+
     /// The role of a merged value. If its block has unordered ops and is discarded, the value may be one of them.
     pub(crate) fn recorded<E>(
         (key, dot): (&Key, Dot),
@@ -101,10 +126,7 @@ impl Role {
 }
 
 fn last_put_id(key: &Key) -> RequestId {
-    let hash = Sha256::new_with_prefix(b"kvdb/last-put/1")
-        .chain_update(key.as_bytes())
-        .finalize();
-    RequestId(hash.first_chunk().copied().unwrap_or_default())
+    derived_id(b"kvdb/last-put/1", key.as_bytes())
 }
 
 /// Whether a holder has derived a record, such as that of a key's last put, so that no block lists it.
@@ -129,14 +151,24 @@ pub(crate) fn outlives(sibling: &Sibling, expiry: Option<Expiry>) -> bool {
 /// The siblings that are overwritten, and would be the winner now or after an expiry. `siblings` are in descending rank.
 fn overwritten(siblings: &[(&Sibling, Role)], last_put: Option<Rank>) -> Vec<Dot> {
     let rank = |it: &Sibling| (it.stamp, it.dot);
-    let highest = |role| siblings.iter().find(|it| it.1 == role).map(|it| it.0);
-    let put = highest(Role::Quorum).filter(|it| Some(rank(it)) >= last_put);
+    let agreed = siblings.iter().find(|(_, role)| role.is_agreed());
+    let had_expired = |put: &Sibling| {
+        agreed.is_some_and(|(agreed, role)| {
+            let time = agreed.stamp.unix_ms();
+            *role == Role::Timed
+                && put.is_expired(WallTime(time))
+                && time > put.stamp.unix_ms() + IN_FLIGHT_MS
+        })
+    };
+    let mut puts = siblings.iter().filter(|(_, role)| *role == Role::Quorum);
+    let put = puts.find(|(put, _)| !had_expired(put)).map(|(put, _)| *put);
+    let put = put.filter(|it| Some(rank(it)) >= last_put);
     // No retry can still confirm a put that is so much older, so it need not undo the updates since.
     let is_abandoned = |put: &Sibling, agreed: &Sibling| {
         agreed.stamp.unix_ms() > put.stamp.unix_ms() + REPEATED_WITHIN_MS
             || Defect::UnseenPutReplaced.is_active()
     };
-    let current = match (put, highest(Role::Agreed)) {
+    let current = match (put, agreed.map(|(agreed, _)| *agreed)) {
         (Some(put), Some(agreed)) if is_abandoned(put, agreed) => Some(agreed),
         (put, agreed) => put.or(agreed),
     };
@@ -150,13 +182,44 @@ fn overwritten(siblings: &[(&Sibling, Role)], last_put: Option<Rank>) -> Vec<Dot
         .collect()
 }
 
+/// A value that a block has ended.
+#[derive(Debug)]
+struct Ended {
+    key: Key,
+    dot: Dot,
+    /// A tombstone without a role has removed it after its expiry.
+    is_cleanup: bool,
+}
+
+/// Whether a key has a quorum put above this rank.
+fn has_put_above<V: View>(
+    key: &Key,
+    rank: Rank,
+    view: &V,
+    turn: &mut Turn,
+) -> Result<bool, V::Error> {
+    let siblings = turn.row(view, key)?.row.siblings().iter();
+    let higher: Vec<Dot> = siblings
+        .filter(|it| (it.stamp, it.dot) > rank)
+        .map(|it| it.dot)
+        .collect();
+    for dot in higher {
+        if Role::quorum_stamp(dot, view, turn)?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Applies the rule at a holder.
 #[derive(Debug)]
 pub(crate) struct Precedence {
-    /// No last put has a higher stamp, so most puts need no lookup.
+    /// No last put has a higher stamp, nor does a settled attempt, so most puts need no lookup.
     bound: Stamp,
     /// The values that the block being merged has ended.
-    ended: Vec<(Key, Dot)>,
+    ended: Vec<Ended>,
+    /// The keys of that block's agreed puts and deletes.
+    agreed: Vec<Key>,
     /// The keys that may have an overwritten sibling.
     contested: BTreeSet<Key>,
 }
@@ -167,6 +230,7 @@ impl Precedence {
         Self {
             bound: clock,
             ended: Vec::new(),
+            agreed: Vec::new(),
             contested: BTreeSet::new(),
         }
     }
@@ -187,15 +251,24 @@ impl Precedence {
         if op.key.is_reserved() {
             return;
         }
-        let keyed = |dot: &Dot| (op.key.clone(), *dot);
+        let ended = |dot, is_cleanup| Ended {
+            key: op.key.clone(),
+            dot,
+            is_cleanup,
+        };
         match (op.kind(), role) {
             // A quorum put stays in the row, where it outranks what it replaced.
             (Kind::Touch(_), _) | (Kind::Put, Role::Quorum | Role::Unordered) => {}
             (Kind::Delete, Role::Unordered) => {
                 let expired = dropped.iter().filter(|it| it.is_expired(now));
-                self.ended.extend(expired.map(|it| keyed(&it.dot)));
+                self.ended.extend(expired.map(|it| ended(it.dot, true)));
             }
-            _ => self.ended.extend(op.superseded.iter().map(keyed)),
+            _ => self
+                .ended
+                .extend(op.superseded.iter().map(|it| ended(*it, false))),
+        }
+        if role.is_agreed() && op.touch().is_none() {
+            self.agreed.push(op.key.clone());
         }
         let is_contested = match row.siblings() {
             [] => false,
@@ -208,25 +281,57 @@ impl Precedence {
         }
     }
 
-    /// Records the quorum puts among the values that a block has ended.
-    pub(crate) fn record<V: View>(&mut self, records: &mut Records<'_, V>) -> Result<(), V::Error> {
+    /// Records the quorum puts among the values that the block of this rank has ended, and the settlements that it follows.
+    pub(crate) fn record<V: View>(
+        &mut self,
+        block: Rank,
+        records: &mut Records<'_, V>,
+    ) -> Result<(), V::Error> {
+        for key in self.agreed.drain(..) {
+            if settlement::close(&key, block, records)? {
+                self.bound = self.bound.max(block.0);
+            }
+        }
         let mut stamps = BTreeMap::new();
-        for (key, dot) in std::mem::take(&mut self.ended) {
+        for Ended {
+            key,
+            dot,
+            is_cleanup,
+        } in std::mem::take(&mut self.ended)
+        {
             let stamp = match stamps.get(&dot) {
                 Some(known) => *known,
-                None => {
-                    let [(_, id), _] = Role::ids(dot);
-                    let role = records.turn.request(records.view, &id)?;
-                    role.filter(|it| it.dot == dot).map(|it| it.stamp)
-                }
+                None => Role::quorum_stamp(dot, records.view, records.turn)?,
             };
             stamps.insert(dot, stamp);
             if let Some(stamp) = stamp {
+                let put = (stamp, dot);
+                // The higher put may be a later attempt with a new lifetime, which must not end with this one.
+                if is_cleanup && has_put_above(&key, put, records.view, records.turn)? {
+                    continue;
+                }
                 self.bound = self.bound.max(stamp);
-                let ops = vec![NO_OP];
-                records.offer(last_put_id(&key), RequestRecord { dot, ops, stamp })?;
+                // Most puts race with no other and become the last put, so few need a record of their own.
+                match records.derive(last_put_id(&key), put)? {
+                    Some(last) if last > put => ended::record(&key, put, records)?,
+                    Some(last) if last < put && stamps.contains_key(&last.1) => {
+                        ended::record(&key, last, records)?;
+                    }
+                    _ => {}
+                }
             }
         }
+        Ok(())
+    }
+
+    /// Records that two values are attempts of one put.
+    pub(crate) fn link<V: View>(
+        &mut self,
+        attempts: AttemptPair,
+        records: &mut Records<'_, V>,
+    ) -> Result<(), V::Error> {
+        attempts.record(records)?;
+        self.contested.insert(attempts.key);
         Ok(())
     }
 
@@ -254,17 +359,23 @@ impl Precedence {
         while let Some(key) = self.contested.pop_first() {
             let row = turn.row(view, &key)?.row.clone();
             let mut siblings = Vec::with_capacity(row.siblings().len());
+            let mut dots = Vec::new();
             for it in row.siblings() {
-                siblings.push((
-                    it,
-                    Role::recorded(
-                        (&key, it.dot),
-                        |id| turn.request(view, id),
-                        || turn.block(view, &it.dot),
-                    )?,
-                ));
+                let role = Role::recorded(
+                    (&key, it.dot),
+                    |id| turn.request(view, id),
+                    || turn.block(view, &it.dot),
+                )?;
+                if role == Role::Quorum
+                    && (ended::has_ended_attempt(&key, (it.stamp, it.dot), view, turn)?
+                        || settlement::is_late_attempt(&key, it.dot, view, turn)?)
+                {
+                    dots.push(it.dot);
+                } else {
+                    siblings.push((it, role));
+                }
             }
-            let dots = overwritten(&siblings, last_put(&key, view, turn)?);
+            dots.extend(overwritten(&siblings, last_put(&key, view, turn)?));
             if !dots.is_empty() {
                 turn.repeated.entry(key).or_default().extend(dots);
             }

@@ -2,7 +2,7 @@
 //!
 //! A record names the highest merged copy of its request, so it does not depend on the order of arrival.
 
-use crate::duplicates::Twin;
+use crate::duplicates::{Rank, Twin};
 use crate::mutation::{Mutation, active};
 use crate::precedence::NO_OP;
 use crate::sha256::Sha256;
@@ -39,6 +39,14 @@ pub fn refusal_id(request: RequestId, ops: &[WriteOp]) -> Option<RequestId> {
         }
     }
     hash.finalize().first_chunk().copied().map(RequestId)
+}
+
+/// The id of a record that is no request: a hash of the record's kind and subject.
+pub(crate) fn derived_id(kind: &[u8], subject: &[u8]) -> RequestId {
+    let hash = Sha256::new_with_prefix(kind)
+        .chain_update(subject)
+        .finalize();
+    RequestId(hash.first_chunk().copied().unwrap_or_default())
 }
 
 /// The id under which a holder records the attempt that a block has displaced from its request's record.
@@ -83,13 +91,23 @@ impl<V: View> Records<'_, V> {
         twins: &[Twin<'_>],
     ) -> Result<(), V::Error> {
         let others = twins.iter().filter(|it| !it.ops.is_empty());
-        if let Some((stamp, dot)) = others.map(|it| it.record.rank()).min()
-            && (stamp, dot) < (block.stamp(), block.dot())
+        if let Some(oldest) = others.map(|it| it.record.rank()).min()
+            && oldest < (block.stamp(), block.dot())
         {
-            let ops = vec![NO_OP];
-            self.offer(displaced_id(block.dot()), RequestRecord { dot, ops, stamp })?;
+            self.derive(displaced_id(block.dot()), oldest)?;
         }
         Ok(())
+    }
+
+    /// As [`Self::offer`], for a record that no block lists.
+    pub(crate) fn derive(
+        &mut self,
+        id: RequestId,
+        (stamp, dot): Rank,
+    ) -> Result<Option<Rank>, V::Error> {
+        let ops = vec![NO_OP];
+        let previous = self.offer(id, RequestRecord { dot, ops, stamp })?;
+        Ok(previous.map(|it| it.rank()))
     }
 
     /// Stores a record unless a higher copy is known, and returns the previous record.

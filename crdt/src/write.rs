@@ -25,6 +25,18 @@ pub struct Write {
     pub marker: Option<RequestId>,
     /// Its block may have version 3.
     pub may_link: bool,
+    /// The version of the rules that all holders apply.
+    pub order: OrderVersion,
+}
+
+/// A version of the rules that order the writes of a key in a fleet. Blocks show which one applies to them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum OrderVersion {
+    /// That of release 0.6.0.
+    #[default]
+    V1,
+    /// Adds settlements of retried puts, and agreed writes that come after expired puts.
+    V2,
 }
 
 /// The role in which a node commits a write.
@@ -279,9 +291,17 @@ impl Write {
     pub(crate) fn role(&self) -> Role {
         match self.origin {
             Origin::Checked(_) => Role::Quorum,
+            // Such a write depends on no value, so an older put that arrives late need not overwrite it.
+            Origin::Proposal(_) if self.only_overwrites() => Role::Quorum,
             Origin::Proposal(_) => Role::Agreed,
             Origin::Local | Origin::Edge | Origin::Attempt(_) => Role::Unordered,
         }
+    }
+
+    /// Whether it consists of puts without a condition or `seen`.
+    pub(crate) fn only_overwrites(&self) -> bool {
+        let overwrites = |op: &WriteOp| op.is_blind() && op.action != Action::Delete;
+        !self.ops.is_empty() && self.ops.iter().all(overwrites)
     }
 
     /// Checks the limits that do not depend on stored rows.

@@ -4,10 +4,12 @@
 //! at a quorum, and merged in later steps. Meanwhile values expire and are cleaned up, holders restart, and they catch up through blocks
 //! or snapshots. `KVDB_TEST_FULL` raises the number of histories from 1,000 to 50,000.
 
+mod outages;
+
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use crdt::internal::{Action, Lifetime, Origin, Write, WriteOp, handle_writes};
+use crdt::internal::{Action, Lifetime, OrderVersion, Origin, Write, WriteOp, handle_writes};
 use crdt::testing::FakeSigner;
 use crdt::{
     Block, Condition, Dot, Durability, Effect, Env, Expiry, PendingLimits, Replica, RequestId,
@@ -134,6 +136,7 @@ struct Fleet {
     decider: usize,
     is_deciding: bool,
     retries: bool,
+    order: OrderVersion,
 }
 
 impl Fleet {
@@ -146,6 +149,7 @@ impl Fleet {
             decider: 0,
             is_deciding: false,
             retries: false,
+            order: OrderVersion::V2,
         }
     }
 
@@ -188,7 +192,8 @@ impl Fleet {
     /// Seals a write as a decider does, without merging it.
     fn propose(&mut self, at: usize, request: u8, op: WriteOp) -> Vec<Effect> {
         let (node, nonce) = (&self.nodes[at], self.random.next());
-        let write = write(request, op, Origin::Proposal(node.now));
+        let mut write = write(request, op, Origin::Proposal(node.now));
+        write.order = self.order;
         let step = run(&mut resumed(node), node, write, nonce);
         let mut scratch = node.store.clone();
         let mut committed = Step::commit_all(vec![step], &mut scratch, Durability::Buffered);
@@ -396,13 +401,17 @@ impl Fleet {
     }
 }
 
-fn check(kinds: &[(Kind, u8)], retries: bool) {
+fn histories() -> u64 {
     let is_full = std::env::var_os("KVDB_TEST_FULL").is_some();
+    if is_full { 50_000 } else { 1_000 }
+}
+
+fn check(kinds: &[(Kind, u8)], retries: bool) {
     let history = |seed| {
         let fleet = Fleet::new(seed);
         (seed, Fleet { retries, ..fleet }.run(kinds))
     };
-    let histories = (0..if is_full { 50_000 } else { 1_000 }).map(history);
+    let histories = (0..histories()).map(history);
     let wrong: Vec<_> = histories
         .filter(|(_, calls)| !is_linearizable(calls, None))
         .collect();
@@ -449,6 +458,66 @@ fn only_a_quorum_put_of_the_last_hour_overwrites_an_update() {
     for offline in [Origin::Edge, Origin::Attempt(WallTime(START))] {
         assert_eq!(after_absence(offline, 10, update), [&[3][..], &[2]]);
     }
+}
+
+/// Holder 0 commits a put that expires after 2 s, and is cut off. Returns what remains of a create that comes `delay` later.
+fn after_expiring_put(delay: u64, order: OrderVersion, fast_clock: u64) -> Option<Bytes> {
+    let mut fleet = Fleet {
+        order,
+        ..Fleet::new(1)
+    };
+    let checked = Origin::Checked(WallTime(START));
+    fleet.commit(0, write(1, put(1, START + 2_000), checked));
+    fleet.advance(delay);
+    let mut device = Node::new(9);
+    device.now = WallTime(fleet.now + fast_clock);
+    device.put("/other", "x");
+    fleet.nodes[1].pull(&device);
+    let blocks = sealed(&fleet.propose(1, 2, if_match(put(2, u64::MAX), None)));
+    fleet.nodes[1].deliver(blocks, 1);
+    fleet.advance(15_000);
+    fleet.settle();
+    fleet.nodes[2].get(KEY)
+}
+
+#[test]
+fn a_put_that_had_expired_comes_before_an_agreed_write() {
+    let created = Some(Bytes::from(vec![2]));
+    assert_eq!(after_expiring_put(2_010, OrderVersion::V2, 0), created);
+    assert_eq!(after_expiring_put(1_990, OrderVersion::V2, 0), None);
+}
+
+#[test]
+fn expiry_orders_no_block_of_an_earlier_release_or_with_a_raised_stamp() {
+    assert_eq!(after_expiring_put(2_010, OrderVersion::V1, 0), None);
+    assert_eq!(after_expiring_put(10, OrderVersion::V2, 30_000), None);
+}
+
+#[test]
+fn an_agreed_batch_of_plain_puts_outranks_an_older_stranded_put() {
+    let checked = Origin::Checked(WallTime(START));
+    let values = after_absence(checked, 10, |_| put(3, u64::MAX));
+    assert_eq!(values, [&[3][..], &[2]]);
+}
+
+#[test]
+fn a_put_over_an_imported_value_from_the_future_keeps_its_place() {
+    let (mut fleet, mut imported) = (Fleet::new(1), Node::new(9));
+    imported.now = WallTime(START + 24 * HOUR);
+    imported.put(KEY, "imported");
+    fleet.nodes[0].pull(&imported);
+    fleet.settle();
+    let checked = Origin::Checked(WallTime(START));
+    fleet.commit(0, write(1, put(1, u64::MAX), checked));
+    for request in [2, 3] {
+        fleet.advance(10);
+        let version = fleet.winner(1, START).map(|it| it.1);
+        let update = if_match(put(request, u64::MAX), version);
+        let blocks = sealed(&fleet.propose(1, request, update));
+        fleet.nodes[1].deliver(blocks, 1);
+    }
+    fleet.settle();
+    assert_eq!(fleet.nodes[2].get(KEY).unwrap(), [1][..]);
 }
 
 #[test]
@@ -593,6 +662,18 @@ fn a_retry_survives_although_its_first_attempt_lost_to_a_deleted_put() {
     fleet.advance(10);
     let checked = Origin::Checked(WallTime(fleet.now));
     fleet.commit(1, write(1, put(1, u64::MAX), checked));
+    fleet.settle();
+    assert_eq!(fleet.nodes[2].get(KEY).unwrap(), [1][..]);
+}
+
+#[test]
+fn a_retry_survives_the_expiry_of_its_stranded_first_attempt() {
+    let mut fleet = Fleet::new(1);
+    for at in [0, 1] {
+        let checked = Origin::Checked(WallTime(fleet.now));
+        fleet.commit(at, write(1, put(1, fleet.now + 5_000), checked));
+        fleet.advance(3_000);
+    }
     fleet.settle();
     assert_eq!(fleet.nodes[2].get(KEY).unwrap(), [1][..]);
 }

@@ -313,7 +313,7 @@ impl<V: View> Merger<'_, V> {
             }
         }
         let (precedence, mut records) = self.replica.precedence(self.view, self.turn);
-        precedence.record(&mut records)?;
+        precedence.record((stamp, dot), &mut records)?;
         Ok(replaced)
     }
 

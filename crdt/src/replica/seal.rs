@@ -10,18 +10,23 @@ use crate::group::{Gathered, Group, Judged};
 use crate::inheritance::updates_id;
 use crate::input::Token;
 use crate::key::Key;
-use crate::limits::MAX_OP_SUPERSEDED;
+use crate::limits::{MAX_CLOCK_DRIFT_MS, MAX_OP_SUPERSEDED};
 use crate::mutation::{Defect, Mutation, active};
 use crate::precedence::{Role, last_put};
 use crate::records::refusal_id;
 use crate::replacement::seen_all;
 use crate::row::Row;
+use crate::settlement::{retried_id, settled_id};
 use crate::step::Turn;
 use crate::store::View;
-use crate::write::{Action, Write, WriteOp};
+use crate::write::{Action, OrderVersion, Origin, Write, WriteOp};
 
 /// Keys in one block that takes back what requests have put a second time: a megabyte of keys at most.
 const MAX_TAKEN_BACK: usize = 1_024;
+/// Keys in one block of a settlement, which lists a request and may have an op for each.
+const MAX_SETTLED_KEYS: usize = 1_024;
+/// How far the stamp of a [`Role::Timed`] block may lead the fleet's time. A node with a fast clock can raise stamps by much more.
+const MAX_TIMED_LEAD_MS: u64 = 100;
 
 /// A replica within one turn, with the means to sign blocks.
 pub(super) struct Sealer<'a, 'e, V> {
@@ -30,6 +35,7 @@ pub(super) struct Sealer<'a, 'e, V> {
     view: &'a V,
     turn: &'a mut Turn,
     may_link: bool,
+    order: OrderVersion,
 }
 
 impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
@@ -46,6 +52,7 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             view,
             turn,
             may_link: false,
+            order: OrderVersion::V1,
         }
     }
 
@@ -69,11 +76,19 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
         let mut group = Group::default();
         for (token, mut write) in writes {
             let began = write.began();
+            if write.order == OrderVersion::V2 {
+                self.order = write.order;
+            }
             if let Some(request) = write.request {
                 if group.answers(&request) {
                     self.seal(&mut group)?;
                 }
                 if let Some(effect) = self.answered(token, &write, request)? {
+                    if let Effect::Written { outcome, .. } = &effect
+                        && let Some(attempt) = outcome.dot
+                    {
+                        self.settle(&write, request, attempt, &mut group)?;
+                    }
                     self.turn.effect(effect);
                     continue;
                 }
@@ -96,6 +111,12 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             self.replica
                 .reissues
                 .follow_seen(&mut write, self.view, self.turn)?;
+            if let Some(began) = began
+                && write.role() == Role::Quorum
+                && self.is_outranked(&write)?
+            {
+                write.origin = Origin::Attempt(began);
+            }
             let judged = loop {
                 let own = self.replica.writer.id();
                 match group.judge(&write, own, self.view, self.turn, self.env.now)? {
@@ -181,6 +202,57 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
         }))
     }
 
+    /// Seals the [settlement](crate::settlement) of a proposed put whose recorded attempt is `attempt`.
+    fn settle(
+        &mut self,
+        write: &Write,
+        request: RequestId,
+        attempt: Dot,
+        group: &mut Group,
+    ) -> Result<(), V::Error> {
+        let (Origin::Proposal(began), OrderVersion::V2) = (write.origin, write.order) else {
+            return Ok(());
+        };
+        let id = settled_id(request);
+        if !write.only_overwrites() || self.turn.request(self.view, &id)?.is_some() {
+            return Ok(());
+        }
+        self.seal(group)?;
+        group.record(id, began);
+        for ops in write.ops.chunks(MAX_SETTLED_KEYS) {
+            for WriteOp { key, .. } in ops {
+                group.record(retried_id(key), began);
+                let row = &self.turn.row(self.view, key)?.row;
+                // An expired attempt stays, since an absent edge replica may have renewed it.
+                if row.winner(self.env.now).is_none() && row.dots().all(|it| it != attempt) {
+                    group.add_agreed_delete(key, attempt);
+                }
+            }
+            self.seal(group)?;
+        }
+        Ok(())
+    }
+
+    /// Whether a key of the write has a quorum put that is too far in the future for any new stamp to exceed it. The holders would
+    /// remove a new quorum put there as overwritten.
+    fn is_outranked(&mut self, write: &Write) -> Result<bool, V::Error> {
+        let limit = Stamp(WallTime(self.env.now.0.saturating_add(MAX_CLOCK_DRIFT_MS)).stamp());
+        if self.replica.clock.last() <= limit {
+            return Ok(false);
+        }
+        for WriteOp { key, .. } in &write.ops {
+            let mut highest = last_put(key, self.view, self.turn)?.map(|(stamp, _)| stamp);
+            let dots: Vec<Dot> = self.turn.row(self.view, key)?.row.dots().collect();
+            for dot in dots {
+                highest = highest.max(Role::quorum_stamp(dot, self.view, self.turn)?);
+            }
+            if highest > Some(limit) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Makes a block of the group and merges it like any other.
     fn seal(&mut self, group: &mut Group) -> Result<(), V::Error> {
         if group.is_empty() {
@@ -210,16 +282,14 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
         let mut draft = self.draft(ops, answers, began);
         let is_late =
             has_attempts && self.replica.removes_all_duplicates && draft.stamp.unix_ms() > began.0;
-        if is_late || (role == Role::Quorum && draft.stamp <= clock.last()) {
+        if is_late {
             let highest = self.highest_stamp(&draft.ops, began)?;
-            if is_late {
-                (draft.stamp, self.replica.clock) =
-                    (clock.stamp_attempts(began, highest, self.env.now), clock);
-            }
-            // A stamp far in the future cannot be exceeded, and the holders would remove the put as overwritten.
-            if role == Role::Quorum && draft.stamp <= highest {
-                role = Role::Unordered;
-            }
+            (draft.stamp, self.replica.clock) =
+                (clock.stamp_attempts(began, highest, self.env.now), clock);
+        }
+        let lead = (draft.stamp.unix_ms()).saturating_sub(began.max(self.env.now).0);
+        if role == Role::Agreed && self.order == OrderVersion::V2 && lead <= MAX_TIMED_LEAD_MS {
+            role = Role::Timed;
         }
         if let Some(replica) = self.replica.writer.id() {
             let dot = Dot {
@@ -326,6 +396,12 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             self.view,
             self.turn,
         )?;
+        for attempts in std::mem::take(&mut self.replica.duplicates.unrecorded) {
+            if self.replica.removes_all_duplicates {
+                let (precedence, mut records) = self.replica.precedence(self.view, self.turn);
+                precedence.link(attempts, &mut records)?;
+            }
+        }
         while let Some(touch) = self.next_touch()? {
             let draft = self.draft(vec![touch], Vec::new(), self.upkeep_time(self.env.now));
             if let Ok(block) = Block::seal(draft, self.env.signer) {

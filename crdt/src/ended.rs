@@ -1,0 +1,70 @@
+//! Keeps the facts for one rule in request records: **an agreed write that ends any attempt of a put also ends the higher ones.**
+//!
+//! [`Duplicates`](crate::duplicates) finds the same in the log and in memory, but a restart, a snapshot or a compaction loses those.
+//! One holder would then remove the higher attempt, and another the agreed value that this attempt seems to overwrite.
+//!
+//! Each attempt has a record that names the next lower one. A put that was ended is the key's last put, or has a record that says so.
+
+use crate::duplicates::Rank;
+use crate::precedence::last_put;
+use crate::records::{Records, derived_id};
+use crate::{Dot, Key, RequestId, Turn, View};
+
+const ENDED: &[u8] = b"kvdb/ended/1";
+const LOWER: &[u8] = b"kvdb/lower-attempt/1";
+
+fn id(kind: &[u8], key: &Key, put: Dot) -> RequestId {
+    let subject = [&put.replica.0[..], &put.seq.to_be_bytes(), key.as_bytes()];
+    derived_id(kind, &subject.concat())
+}
+
+/// Two attempts of one put.
+#[derive(Debug)]
+pub(crate) struct AttemptPair {
+    pub(crate) key: Key,
+    pub(crate) higher: Rank,
+    pub(crate) lower: Rank,
+}
+
+impl AttemptPair {
+    /// Inserts the lower attempt into the chain of records below the higher one.
+    pub(crate) fn record<V: View>(&self, records: &mut Records<'_, V>) -> Result<(), V::Error> {
+        let (mut higher, mut lower) = (self.higher, self.lower);
+        while let Some(known) = records.derive(id(LOWER, &self.key, higher.1), lower)?
+            && known != lower
+            && known < higher
+        {
+            (higher, lower) = (known.max(lower), known.min(lower));
+        }
+        Ok(())
+    }
+}
+
+/// Records that a quorum put has been ended, although it is not the key's last put.
+pub(crate) fn record<V: View>(
+    key: &Key,
+    put: Rank,
+    records: &mut Records<'_, V>,
+) -> Result<(), V::Error> {
+    records.derive(id(ENDED, key, put.1), put).map(drop)
+}
+
+/// Whether an agreed write, a delete or an expiry has ended a lower attempt of this put.
+pub(crate) fn has_ended_attempt<V: View>(
+    key: &Key,
+    mut put: Rank,
+    view: &V,
+    turn: &Turn,
+) -> Result<bool, V::Error> {
+    while let Some(lower) = turn.request(view, &id(LOWER, key, put.1))?
+        && lower.rank() < put
+    {
+        put = lower.rank();
+        if last_put(key, view, turn)? == Some(put)
+            || turn.request(view, &id(ENDED, key, put.1))?.is_some()
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

@@ -1,0 +1,198 @@
+//! A random model of one put whose attempts are stranded at holders that are cut off, one holder at a time.
+//!
+//! Other clients put, update, delete and read between the attempts and after the confirmation. Holders restart, discard all history
+//! after a sync with another holder, and catch up by snapshot.
+//!
+//! Each attempt may take effect while the put is unconfirmed. Afterwards, a stranded attempt may only replace a value that was
+//! written before the confirmation.
+
+use crdt::{Input, OpOutcome};
+
+use super::*;
+
+const REQUEST: u8 = 200;
+
+struct Outages {
+    fleet: Fleet,
+    cut: Option<usize>,
+    order: OrderVersion,
+}
+
+impl Outages {
+    /// A connected holder other than `at`.
+    fn peer(&mut self, at: usize) -> usize {
+        let other = self.fleet.other(at);
+        if Some(other) == self.cut {
+            3 - at - other
+        } else {
+            other
+        }
+    }
+
+    fn connected(&mut self) -> usize {
+        match self.cut {
+            Some(cut) => self.fleet.other(cut),
+            None => self.fleet.random.below(3),
+        }
+    }
+
+    /// A quorum check at a connected holder.
+    fn check(&mut self) -> usize {
+        self.fleet.advance(3);
+        let at = self.connected();
+        let other = self.peer(at);
+        self.fleet.pull(at, other);
+        at
+    }
+
+    fn replicate(&mut self, at: usize) {
+        let other = self.peer(at);
+        self.fleet.pull(other, at);
+        self.fleet.advance(3);
+    }
+
+    fn agree(&mut self, at: usize, request: u8, op: WriteOp) {
+        self.fleet.order = self.order;
+        let blocks = sealed(&self.fleet.propose(at, request, op));
+        self.fleet.nodes[at].deliver(blocks, 1);
+    }
+
+    /// A call of another client, which completes. Returns whether the key had a value, and whether the call wrote.
+    fn call(&mut self, kind: usize) -> (bool, bool) {
+        let at = self.check();
+        let (start, request) = (self.fleet.now, self.fleet.history.len());
+        let request = u8::try_from(request).unwrap();
+        let winner = self.fleet.winner(at, start);
+        let (version, value) = (winner.map(|it| it.1), Some((request, u64::MAX)));
+        let found = Some((winner.map(|it| it.0), start));
+        let (found, leaves) = match kind {
+            0 => {
+                let checked = Origin::Checked(WallTime(start));
+                (self.fleet).commit(at, write(request, put(request, u64::MAX), checked));
+                (None, Some(value))
+            }
+            1 => {
+                self.agree(at, request, if_match(put(request, u64::MAX), version));
+                (found, Some(value))
+            }
+            2 if winner.is_some() => {
+                self.agree(at, request, delete());
+                (found, Some(None))
+            }
+            _ => (found, None),
+        };
+        self.replicate(at);
+        let end = self.fleet.now;
+        self.fleet.history.push(Call {
+            start,
+            end,
+            found,
+            leaves,
+        });
+        (winner.is_some(), leaves.is_some())
+    }
+
+    /// What happens without a client.
+    fn background(&mut self) {
+        let at = self.connected();
+        let other = self.peer(at);
+        match self.fleet.random.below(6) {
+            0 | 1 => self.fleet.pull(at, other),
+            2 => {
+                self.fleet.nodes[at].reopen();
+                self.fleet.nodes[at].replica.remove_all_duplicates(true);
+            }
+            3 => {
+                self.fleet.pull(other, at);
+                self.fleet.pull(at, other);
+                self.fleet.nodes[at].turn(vec![Input::Truncate {
+                    token: Token(0),
+                    through: u64::MAX,
+                    limit: usize::MAX,
+                }]);
+            }
+            _ => {}
+        }
+    }
+
+    /// Up to three calls. Returns when the first of them that wrote began.
+    fn calls(&mut self) -> Option<u64> {
+        let mut first = None;
+        for _ in 0..self.fleet.random.below(4) {
+            let (kind, start) = (self.fleet.random.below(4), self.fleet.now);
+            if self.call(kind).1 {
+                first.get_or_insert(start);
+            }
+            self.background();
+        }
+        first
+    }
+
+    /// Commits an attempt, and returns its holder and whether that had an earlier one.
+    fn attempt(&mut self) -> (usize, bool) {
+        let at = self.check();
+        let checked = Origin::Checked(WallTime(self.fleet.now));
+        let effects = (self.fleet).commit(at, write(REQUEST, put(REQUEST, u64::MAX), checked));
+        let is_repeated = |it: &Effect| matches!(it, Effect::Written { outcome, .. } if outcome.ops == [OpOutcome::Repeated]);
+        (at, effects.iter().any(is_repeated))
+    }
+
+    /// Whether the history is allowed.
+    fn run(mut self) -> Result<(), Vec<Call>> {
+        self.calls();
+        let (start, stranded) = (self.fleet.now, self.fleet.random.below(3));
+        for _ in 0..stranded {
+            self.cut = Some(self.attempt().0);
+            self.calls();
+        }
+        let (at, is_repeated) = self.attempt();
+        self.replicate(at);
+        if is_repeated {
+            let at = self.check();
+            self.agree(at, REQUEST, put(REQUEST, u64::MAX));
+            self.replicate(at);
+        }
+        let attempt = Call {
+            start,
+            end: self.fleet.now,
+            found: None,
+            leaves: Some(Some((REQUEST, u64::MAX))),
+        };
+        self.fleet.history.push(attempt);
+        let mut last_effect = (!self.call(3).0).then_some(attempt.end);
+        last_effect = last_effect.or(self.calls());
+        self.cut = None;
+        self.calls();
+        self.fleet.settle();
+        let end = last_effect.unwrap_or(self.fleet.now);
+        self.call(3);
+        let mut history = self.fleet.history;
+        for _ in 0..=stranded {
+            if is_linearizable(&history, None) {
+                return Ok(());
+            }
+            history.push(Call { end, ..attempt });
+        }
+        Err(history)
+    }
+}
+
+fn wrong_histories(order: OrderVersion) -> Vec<(u64, Vec<Call>)> {
+    let run = |seed| {
+        let (fleet, cut) = (Fleet::new(seed), None);
+        Some((seed, Outages { fleet, cut, order }.run().err()?))
+    };
+    (0..histories()).filter_map(run).collect()
+}
+
+#[test]
+fn a_stranded_attempt_undoes_nothing_that_follows_the_confirmation() {
+    let wrong = wrong_histories(OrderVersion::V2);
+    let shortest = wrong.iter().min_by_key(|(_, calls)| calls.len());
+    assert!(wrong.is_empty(), "{} fail: {shortest:?}", wrong.len());
+}
+
+#[test]
+fn the_model_finds_that_an_unsettled_retry_takes_effect_again() {
+    assert!(!wrong_histories(OrderVersion::V1).is_empty());
+}
