@@ -151,7 +151,7 @@ pub(crate) async fn start(
     Disks(&node).warn_below(options.reserve);
     let mut controller = new_controller(&node, &state, options);
     controller.import_with(imports.settings);
-    hoarder_proto::internal::enable_links_level(&mut controller);
+    hoarder_proto::internal::enable_order_level(&mut controller);
     let saved = counters.clock.join_fleet(node.data_dir());
     hoarder_proto::internal::resume_time(&mut controller, saved, started.elapsed());
     // An empty controller has no actions yet.

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use crdt::internal::partition::Layouts;
 use crdt::{DatabaseId, DatabaseName, PartitionError, Partitioning, Prefix, WallTime};
 use futures::future::{join_all, try_join_all};
-use hoarder_proto::internal::Outcome;
+use hoarder_proto::internal::{Ordering, Outcome};
 use kvdb::internal::{Partitions, clock_of};
 use kvdb::{
     Batch, Database, DeleteError, DropError, HoldersError, OpenDatabaseError, PurgeReport,
@@ -337,15 +337,15 @@ impl Handle<'_> {
         })
     }
 
-    /// Writes a batch atomically. With `ordered`, a fleet's holders agree on it even if it has no conditions.
+    /// Writes a batch atomically. `ordering` applies in a fleet.
     pub async fn write(
         &self,
         batch: Batch,
         options: WriteOptions,
-        ordered: bool,
+        ordering: Ordering,
     ) -> Result<Committed, CallError> {
         if let Some(fleet) = &self.fleet {
-            let result = fleet.write(self.name, batch, options, ordered).await;
+            let result = fleet.write(self.name, batch, options, ordering).await;
             return self.confirmed(fleet, result).await;
         }
         self.write_locally(batch, options).await
@@ -358,7 +358,9 @@ impl Handle<'_> {
         options: WriteOptions,
     ) -> Vec<Result<Committed, CallError>> {
         let Some(fleet) = &self.fleet else {
-            let writes = batches.into_iter().map(|it| self.write(it, options, false));
+            let writes = batches
+                .into_iter()
+                .map(|it| self.write(it, options, Ordering::Default));
             // The scheduler's budget would otherwise interrupt the submission of a large request.
             return tokio::task::unconstrained(join_all(writes)).await;
         };

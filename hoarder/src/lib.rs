@@ -66,7 +66,7 @@ pub mod internal {
     pub use hoarder_proto::internal::group::{OBSTACLE_GRACE, TicketReach};
     pub use hoarder_proto::internal::{Fault, Offer, Resolution, Round, Sequel, Ticket, Verdict};
     pub use hoarder_proto::internal::{
-        Grant, LastSync, LastVitals, Outcome, replica_states, replica_vitals, site_grant,
+        Grant, LastSync, LastVitals, Ordering, Outcome, replica_states, replica_vitals, site_grant,
     };
     pub use hoarder_proto::internal::{survives, voters};
     pub use hoarder_proto::registry::registry_name;

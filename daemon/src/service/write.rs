@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crdt::internal::{Action, IfExpiry, Lifetime, WriteOp};
-use hoarder::internal::{CallError, Committed, Handle, Outcome};
+use hoarder::internal::{CallError, Committed, Handle, Ordering, Outcome};
 use hoarder::limits::MAX_HOLDERS;
 use hoarder::{FleetError, WriteDone};
 use kvdb::internal::{all_known_peers, ops_mut, write_of};
@@ -57,17 +57,22 @@ impl Write<'_> {
         let service = self.admit(&batch).await?;
         let is_lock = takes_lock(service, &batch);
         let mut receipt = self
-            .submit(service, self.in_fleet_time(batch), false)
+            .submit(service, self.in_fleet_time(batch), Ordering::Default)
             .await?;
         receipt.shared = is_lock && Box::pin(is_shared(service, &self.database)).await;
         Ok(single(receipt))
     }
 
     /// Writes a batch atomically.
-    pub(crate) async fn batch(&self, batch: Batch) -> Result<Receipt, WriteProblem> {
+    pub(crate) async fn batch(
+        &self,
+        batch: Batch,
+        ordering: Ordering,
+    ) -> Result<Receipt, WriteProblem> {
         self.caller.after_first_sync(self.deadline).await?;
         let service = self.admit(&batch).await?;
-        self.submit(service, self.in_fleet_time(batch), false).await
+        self.submit(service, self.in_fleet_time(batch), ordering)
+            .await
     }
 
     /// Converts a client's absolute times.
@@ -92,7 +97,7 @@ impl Write<'_> {
     pub(crate) async fn ordered(&self, batch: Batch) -> Result<Receipt, Problem> {
         self.caller.after_first_sync(self.deadline).await?;
         let service = self.admit(&batch).await?;
-        let written = self.submit(service, batch, true).await;
+        let written = self.submit(service, batch, Ordering::Agreed).await;
         let written = written.map_err(|it| *it.problem)?;
         let is_short = written.fleet.as_ref().is_some_and(|it| !it.confirmed);
         if is_short && service.member_id().is_some() {
@@ -107,12 +112,12 @@ impl Write<'_> {
         &self,
         service: &Service,
         batch: Batch,
-        ordered: bool,
+        ordering: Ordering,
     ) -> Result<Receipt, WriteProblem> {
         let (began, options) = (Instant::now(), self.options(service)?);
         let database = self.caller.guard(&self.database);
         let (request, batch) = self.identify(&database, &options, batch, self.request);
-        let result = database.write(batch, options, ordered).await;
+        let result = database.write(batch, options, ordering).await;
         self.respond(service, (request, began), result).await
     }
 
@@ -155,7 +160,7 @@ impl Write<'_> {
     }
 
     /// As [`Self::batch`], but atomic only within each partition.
-    pub(crate) async fn split(&self, batch: Batch) -> Result<Receipt, Problem> {
+    pub(crate) async fn split(&self, batch: Batch, ordering: Ordering) -> Result<Receipt, Problem> {
         let (caller, name) = (
             self.caller.after_first_sync(self.deadline).await?,
             &self.database,
@@ -169,7 +174,7 @@ impl Write<'_> {
             .split(&self.in_fleet_time(batch.clone()), &empty)
             .await;
         let Some(split) = split.map_err(|it| service.problem(name, it))? else {
-            return self.batch(batch).await.map_err(|it| *it.problem);
+            return self.batch(batch, ordering).await.map_err(|it| *it.problem);
         };
         if write_of(&batch).ops.iter().any(WriteOp::is_conditional) {
             let detail = "a split batch cannot have conditions; send one batch for each entity";
@@ -179,7 +184,9 @@ impl Write<'_> {
         for part in split.batches() {
             self.admit(part).await?;
         }
-        let result = database.write_split(split, self.options(service)?).await;
+        let result = database
+            .write_split(split, self.options(service)?, ordering)
+            .await;
         let is_begun = matches!(result, Err((_, true)));
         let receipt = self.respond(service, (request, began), result.map_err(|it| it.0));
         receipt.await.map_err(|WriteProblem { mut problem, .. }| {

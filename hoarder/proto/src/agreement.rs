@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use crdt::ballots::{Ballot, Ballots, Term};
-use crdt::internal::{Origin, Write, WriteOp, ballots_of, propose, vote};
+use crdt::internal::{OrderVersion, Origin, Write, WriteOp, ballots_of, propose, vote};
 use crdt::{
     Block, DatabaseId, Dot, Env, LocalOp, Replica, Source, Token, VersionVector, View, WallTime,
 };
@@ -24,6 +24,7 @@ pub struct Task {
     /// The fleet's time, for the stamps of proposed writes.
     pub(crate) began: Option<WallTime>,
     pub(crate) may_link: bool,
+    pub(crate) order: OrderVersion,
 }
 
 #[derive(Debug)]
@@ -182,6 +183,7 @@ impl Task {
                                 request: Some(*request),
                                 ops,
                                 origin: Origin::Proposal(self.began.unwrap_or(env.now)),
+                                order: self.order,
                                 ..Write::default()
                             };
                             writes.push((Token(*call), write));

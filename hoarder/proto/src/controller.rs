@@ -30,6 +30,7 @@ mod voters;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crdt::internal::OrderVersion;
 use crdt::mutation::{Defect, Mutation, active};
 use crdt::{DatabaseId, DatabaseName, Dot, RequestId, Signer, Verifier, VersionVector, WallTime};
 use kvdb_proto::PeerId;
@@ -265,14 +266,14 @@ impl Controller {
         self.cx.debts.inherit(database, last);
     }
 
-    /// See [`calls::order_delete`].
-    pub(crate) fn order_delete(
+    /// See [`calls::require_agreement`].
+    pub(crate) fn require_agreement(
         &self,
         database: &DatabaseId,
         operation: &mut crate::wire::Operation,
     ) {
         if !self.has_format_1_members() {
-            calls::order_delete(self.view(), database, operation);
+            calls::require_agreement(self.view(), database, operation);
         }
     }
 
@@ -317,6 +318,15 @@ impl Controller {
     /// Whether to write blocks of version 3. A node that cannot read them would need a snapshot after each.
     pub(crate) fn may_link(&self) -> bool {
         self.cx.replicas_read_links && self.cx.supports(crate::registry::LINKS_LEVEL)
+    }
+
+    /// The version of the order of a key that every member applies.
+    pub(crate) fn order_version(&self) -> OrderVersion {
+        if self.cx.supports(crate::registry::ORDER_LEVEL) {
+            OrderVersion::V2
+        } else {
+            OrderVersion::V1
+        }
     }
 
     pub(crate) fn next_merged(&mut self) -> Option<(PeerId, DatabaseId, Dot)> {

@@ -66,8 +66,8 @@ pub mod internal {
     pub use crate::wire::ops::{decode_write, encode_write};
     pub use crate::wire::selection::{decode_keys, encode_keys};
     pub use crate::writes::{
-        COMMIT_DURABILITY, CommitMode, WriteMode, answer_commit, decode_commit, refuse_malformed,
-        submit_write,
+        COMMIT_DURABILITY, CommitMode, Ordering, WriteMode, answer_commit, decode_commit,
+        refuse_malformed, submit_write,
     };
 
     use std::collections::{BTreeMap, BTreeSet};
@@ -208,9 +208,9 @@ pub mod internal {
         controller.set_level(crate::registry::EXPIRY_LEVEL);
     }
 
-    /// Announces protocol level 6, whose driver must also use [`found_unfinished`], and drain [`next_merged`] after each poll.
-    pub fn enable_links_level(controller: &mut Controller) {
-        controller.set_level(crate::registry::LINKS_LEVEL);
+    /// Announces protocol level 7, whose driver must also use [`found_unfinished`], and drain [`next_merged`] after each poll.
+    pub fn enable_order_level(controller: &mut Controller) {
+        controller.set_level(crate::registry::ORDER_LEVEL);
     }
 
     /// The voters of a database or of the registry, each set with its write quorum. There are two sets during a change.

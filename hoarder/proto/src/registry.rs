@@ -96,6 +96,8 @@ pub(crate) const EXPIRY_LEVEL: u64 = 4;
 pub(crate) const VOTERS_LEVEL: u64 = 5;
 /// The level from which members read blocks of version 3, and take the report of a merged proposal for a vote.
 pub(crate) const LINKS_LEVEL: u64 = 6;
+/// The level from which holders apply [`OrderVersion::V2`](crdt::internal::OrderVersion).
+pub(crate) const ORDER_LEVEL: u64 = 7;
 
 /// [`REGISTRY_NAME`], parsed.
 #[must_use]

@@ -17,13 +17,25 @@ use crate::{Durability, Input};
 /// The block replicates during the local fsync, so the holders' fsyncs overlap.
 pub const COMMIT_DURABILITY: crdt::Durability = crdt::Durability::Buffered;
 
+/// When the holders agree on a write whose ops do not depend on the current values.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ordering {
+    /// If it needs a quorum anyway, and deletes a key or writes several. A plain delete would miss the value of a concurrent
+    /// conditional write. A plain batch could come before another batch at one key, and after it at the next.
+    Default,
+    /// Always.
+    Agreed,
+    /// As `Default`, but not for writing several keys: the keys of an import are unrelated.
+    Import,
+}
+
 /// What a caller asks of the holders.
 #[derive(Debug, Clone, Copy)]
 pub struct WriteMode {
     /// The database's default if `None`.
     pub durability: Option<Durability>,
-    /// The holders agree on the write even if none of its ops requires that.
-    pub is_ordered: bool,
+    /// When the holders agree on the write.
+    pub ordering: Ordering,
     /// A holder commits it even if too few are live.
     pub attempt: bool,
     /// A holder that is not ready may commit it.
@@ -50,16 +62,19 @@ pub fn submit_write(
     }
     let operation = Operation::Write {
         durability: mode.durability,
-        conditional: mode.is_ordered || write.ops.iter().any(WriteOp::depends_on_version),
+        conditional: mode.ordering == Ordering::Agreed
+            || write.ops.iter().any(WriteOp::depends_on_version),
         attempt: mode.attempt,
         stale: mode.stale,
         payload,
     };
+    let deletes = write.ops.iter().any(|it| it.action == Action::Delete);
+    let has_several_keys = write.ops.windows(2).any(|it| it[0].key != it[1].key);
     Ok(Submission {
         name: name.clone(),
         request,
         operation,
-        deletes: write.ops.iter().any(|it| it.action == Action::Delete),
+        prefers_agreement: deletes || (has_several_keys && mode.ordering != Ordering::Import),
         age: None,
         is_revocable: false,
     })

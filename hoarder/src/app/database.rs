@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
-use hoarder_proto::internal::Outcome;
+use hoarder_proto::internal::{Ordering, Outcome};
 use kvdb::{
     Batch, DatabaseName, Entry, Key, ListItem, ListOptions, Op, PeerId, Prefix, RequestId,
     WriteError, WriteRefusal, Written,
@@ -193,7 +193,10 @@ impl Database {
         is_retry: bool,
     ) -> Result<Written, Error> {
         let earlier = batch.request_id().filter(|_| is_retry);
-        let mut result = self.handle()?.write(batch, options, false).await;
+        let mut result = self
+            .handle()?
+            .write(batch, options, Ordering::Default)
+            .await;
         if let (Some(request), Err(CallError::Fleet(failure, _))) = (earlier, &mut result)
             && failure.outcome == Outcome::NotWritten
             && let FleetError::Refused(Refusal::Write(WriteRefusal::Condition { .. })) =

@@ -41,7 +41,7 @@ impl Fleet {
                 confirmed: options.confirmed,
                 payload: get.encode(),
             },
-            deletes: false,
+            prefers_agreement: false,
             age: None,
             is_revocable: false,
         };

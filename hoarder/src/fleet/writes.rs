@@ -8,7 +8,7 @@ use crdt::internal::Action;
 use crdt::internal::partition::is_partition;
 use crdt::{DatabaseName, Key, RequestId, WallTime};
 use futures::future::{FutureExt as _, MaybeDone, OptionFuture, join_all, maybe_done};
-use hoarder_proto::internal::{Outcome, Submission, WriteMode, submit_write};
+use hoarder_proto::internal::{Ordering, Outcome, Submission, WriteMode, submit_write};
 use hoarder_proto::wire::{Code, decode_outcomes};
 use kvdb::internal::write_of;
 use kvdb::{Batch, Op};
@@ -84,8 +84,9 @@ impl Fleet {
     /// A batch without a request id gets a random one. Any holder that has the first attempt returns its outcome to a retry. If a
     /// retry is committed a second time, the holders remove the surplus copy as they merge it.
     ///
-    /// With the database's durability, the holders agree on a batch with conditions, deletes, touches or kept expiries before it
-    /// takes effect. Such batches and confirmed reads are linearizable, except that a concurrent plain put can remain as a sibling.
+    /// With the database's durability, the holders agree on a batch with several keys, conditions, deletes, touches or kept expiries
+    /// before it takes effect. Such batches and confirmed reads are linearizable, except that a concurrent plain put can remain as a
+    /// sibling.
     ///
     /// # Errors
     /// See [`FleetError`]; each variant says whether the write may exist.
@@ -101,7 +102,7 @@ impl Fleet {
         batch: impl Into<Batch>,
         options: impl Into<WriteOptions>,
     ) -> Result<WriteDone, FleetError> {
-        let written = self.write(database, batch.into(), options.into(), false);
+        let written = self.write(database, batch.into(), options.into(), Ordering::Default);
         written.await.map_err(|it| it.error)
     }
 
@@ -116,7 +117,7 @@ impl Fleet {
         batch: impl Into<Batch>,
         options: impl Into<WriteOptions>,
     ) -> Result<WriteDone, FleetError> {
-        let written = self.write(database, batch.into(), options.into(), true);
+        let written = self.write(database, batch.into(), options.into(), Ordering::Agreed);
         written.await.map_err(|it| it.error)
     }
 
@@ -125,12 +126,12 @@ impl Fleet {
         database: &DatabaseName,
         batch: Batch,
         options: WriteOptions,
-        ordered: bool,
+        ordering: Ordering,
     ) -> Result<WriteDone, WriteFailure> {
         let (batch, options) = (&batch, &options);
         self.routed(database, WriteFailure::is_missing, |parts| async move {
             let call = Call::new(self, parts.of_batch(batch)?, options.deadline)?;
-            let write = self.prepare(batch, options, ordered, &call).await?;
+            let write = self.prepare(batch, options, ordering, &call).await?;
             let _turn = call.enter_window(&[&write.operation]).await?;
             written(write.request, call.run(write).await?)
         })
@@ -142,7 +143,7 @@ impl Fleet {
         &self,
         batch: &Batch,
         options: &WriteOptions,
-        ordered: bool,
+        ordering: Ordering,
         call: &Call<'_>,
     ) -> Result<Submission, FleetError> {
         let (ops, mut now) = (&write_of(batch).ops, WallTime(0));
@@ -159,7 +160,7 @@ impl Fleet {
                 return Err(FleetError::NotReady);
             }
         }
-        encode(call.database, batch, options, ordered, now)
+        encode(call.database, batch, options, ordering, now)
     }
 
     /// A handle whose writes fail with `NoDatabase` if their database was dropped and created again after `began`.
@@ -232,7 +233,7 @@ impl Fleet {
         batches: &[Batch],
         options: WriteOptions,
     ) -> Vec<Result<WriteDone, WriteFailure>> {
-        let alone = |batch: &Batch| self.write(database, batch.clone(), options, false);
+        let alone = |batch: &Batch| self.write(database, batch.clone(), options, Ordering::Default);
         let is_plain = |parts: Result<Parts, _>| parts.is_ok_and(|it| it.layout.is_none());
         if !is_plain(self.parts(database)) || is_partition(database) {
             return join_all(batches.iter().map(alone)).await;
@@ -266,7 +267,7 @@ impl Fleet {
         let mut calls = Vec::with_capacity(batches.len());
         let mut admitted = Vec::with_capacity(batches.len());
         for batch in batches {
-            admitted.push(self.prepare(batch, options, false, &call).await);
+            admitted.push(self.prepare(batch, options, Ordering::Default, &call).await);
         }
         let operations: Vec<_> = admitted.iter().flatten().map(|it| &it.operation).collect();
         let _turn = match call.enter_window(&operations).await {
@@ -336,12 +337,12 @@ fn encode(
     database: &DatabaseName,
     batch: &Batch,
     options: &WriteOptions,
-    is_ordered: bool,
+    ordering: Ordering,
     now: WallTime,
 ) -> Result<Submission, FleetError> {
     let mode = WriteMode {
         durability: options.durability,
-        is_ordered,
+        ordering,
         attempt: options.attempt,
         stale: options.stale,
     };

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crdt::DatabaseName;
 use futures::future::join_all;
+use hoarder_proto::internal::Ordering;
 use kvdb::internal::{op_of, write_of};
 use kvdb::{Batch, Written};
 
@@ -44,12 +45,13 @@ impl Handle<'_> {
         &self,
         Split { batches, order }: Split,
         options: WriteOptions,
+        ordering: Ordering,
     ) -> Result<Committed, (CallError, bool)> {
         let (names, batches): (Vec<_>, Vec<_>) = batches.into_iter().unzip();
         let write = |(name, batch)| async move {
             let (all, fleet) = (self.all, self.fleet.clone());
             Handle { all, fleet, name }
-                .write(batch, options, false)
+                .write(batch, options, ordering)
                 .await
         };
         let results = join_all(names.iter().zip(batches).map(write)).await;

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use crdt::internal::{Action, Write};
 use crdt::{RequestId, VersionVector, WallTime};
-use hoarder_proto::internal::{Outcome, WriteMode, kind_of_refusal, kind_of_write, submit_write};
+use hoarder_proto::internal::{
+    Ordering, Outcome, WriteMode, kind_of_refusal, kind_of_write, submit_write,
+};
 use hoarder_proto::limits::{ANSWER_GRACE, DEFAULT_DEADLINE, MAX_HOLDERS};
 use hoarder_proto::wire::{Answer, Code, Refusal, decode_outcomes};
 use kvdb_proto::internal::needs_time;
@@ -189,7 +191,7 @@ impl Node {
         }
         let mode = WriteMode {
             durability,
-            is_ordered: false,
+            ordering: Ordering::Default,
             attempt: false,
             stale: true,
         };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use crdt::internal::{Write, WriteOp};
 use crdt::{DatabaseName, RequestId, WallTime};
-use hoarder_proto::internal::{Submission, WriteMode, forwarded_operation, submit_write};
+use hoarder_proto::internal::{Ordering, Submission, WriteMode, forwarded_operation, submit_write};
 use hoarder_proto::wire::{Answer, Code, Get, Operation};
 
 use super::clients::SCRIPTED;
@@ -140,14 +140,18 @@ impl Calls {
                     confirmed: asked.is_confirmed_read(),
                     payload,
                 },
-                deletes: false,
+                prefers_agreement: false,
                 age: None,
                 is_revocable: false,
             });
         }
         let mode = WriteMode {
             durability: asked.durability,
-            is_ordered: asked.conditional,
+            ordering: if asked.conditional {
+                Ordering::Agreed
+            } else {
+                Ordering::Default
+            },
             attempt: false,
             stale,
         };

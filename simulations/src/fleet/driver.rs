@@ -284,7 +284,7 @@ impl World {
         } else if was_level_4 && !has_restarted {
             hoarder_proto::internal::enable_expiry_level(controller);
         } else {
-            hoarder_proto::internal::enable_links_level(controller);
+            hoarder_proto::internal::enable_order_level(controller);
             if was_level_3 || was_level_4 {
                 self.count("members_upgraded");
             }

@@ -19,6 +19,27 @@ pub use crate::lease::attempt_lock;
 use crate::limits::MAX_MANY_ITEMS;
 use crate::problem::{Code, Problem};
 
+/// The content type of an import's batches, which a fleet commits without agreement. Earlier releases ignore its parameter.
+pub const IMPORT_LINES: &str = "application/x-ndjson; profile=import";
+
+/// As [`crate::Database::apply_lines`] or its split variant, for one batch of an import.
+///
+/// # Errors
+/// As [`crate::Database::batch`].
+pub fn import_lines(
+    database: &crate::Database,
+    lines: &[u8],
+    is_split: bool,
+    options: &crate::WriteOptions,
+) -> Result<crate::Document<crate::Written>, crate::ClientError> {
+    let mut url = database.batch_url(options)?;
+    if is_split {
+        url = url.with("split", true);
+    }
+    let method = ureq::http::Method::POST;
+    database.write(method, &url, IMPORT_LINES, lines, options)
+}
+
 /// Whether the blocking client gave up on a server that may still be working on the request.
 pub fn is_silence(error: &crate::ClientError) -> bool {
     error.is_silence

@@ -6,10 +6,13 @@ use axum::response::{IntoResponse as _, Response};
 use crdt::Condition;
 use crdt::internal::{Action, Lifetime, WriteOp};
 use crdt::limits::MAX_UINT;
+use hoarder::internal::Ordering;
 use kvdb::internal::op_of;
 use kvdb::{Batch, Dot, Entry, Expiry, Key, Op};
 use kvdb_client::api;
-use kvdb_client::api::internal::{self, BatchOp, BatchRequest, MAX_EXPIRES_MS, MIN_EXPIRES_MS};
+use kvdb_client::api::internal::{
+    self, BatchOp, BatchRequest, IMPORT_LINES, MAX_EXPIRES_MS, MIN_EXPIRES_MS,
+};
 use utoipa_axum::routes;
 
 use super::options::{READ, WRITE, read, write};
@@ -183,7 +186,13 @@ async fn delete(call: Call) -> Result<Response, WriteProblem> {
 async fn batch(call: Call) -> Result<Response, WriteProblem> {
     let mut write = write(&call)?;
     let kind = call.headers.get(header::CONTENT_TYPE);
-    let parse = match kind.map_or("application/json", |kind| kind.to_str().unwrap_or("?")) {
+    let kind = kind.map_or("application/json", |kind| kind.to_str().unwrap_or("?"));
+    let ordering = if kind == IMPORT_LINES {
+        Ordering::Import
+    } else {
+        Ordering::Default
+    };
+    let parse = match kind {
         kind if kind.starts_with("application/json") => BatchRequest::read,
         kind if kind.starts_with(NDJSON) => BatchRequest::read_lines,
         kind => {
@@ -212,9 +221,9 @@ async fn batch(call: Call) -> Result<Response, WriteProblem> {
         }
     }
     if call.params.flag(SPLIT) {
-        return Ok(written(Box::pin(write.split(batch)).await?));
+        return Ok(written(Box::pin(write.split(batch, ordering)).await?));
     }
-    write.batch(batch).await.map(written)
+    write.batch(batch, ordering).await.map(written)
 }
 
 /// Reads a counter, which is 0 before the first add.

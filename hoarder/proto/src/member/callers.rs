@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use crdt::internal::OrderVersion;
 use crdt::{DatabaseId, DatabaseName, RequestId};
 
 use super::queue::Step;
 use super::{Action, Member};
 use crate::controller::causes::is_futile;
 use crate::limits::{RETRY_DELAY, WAY_BACK};
-use crate::wire::{Answer, Code, Operation};
+use crate::wire::{Answer, Code, Operation, is_repeated};
 use crate::{Durability, Input, Moment};
 
 /// The first delay of a write that waits for a registry lease.
@@ -53,8 +54,8 @@ pub struct Submission {
     pub request: RequestId,
     /// What to do.
     pub operation: Operation,
-    /// It is a write that deletes a key.
-    pub deletes: bool,
+    /// It is a write that the holders agree on if it needs a quorum, even without a condition.
+    pub prefers_agreement: bool,
     /// It repeats or continues a write that began this long ago, and must not reach a database that was created again since.
     pub age: Option<Duration>,
     /// It is a write whose credential is in the registry, and so needs a registry lease whatever its durability.
@@ -221,9 +222,9 @@ impl<H: Clone> Callers<'_, H> {
             self.0.callers.calls.insert(token, caller);
             return;
         }
-        if caller.call.deletes {
+        if caller.call.prefers_agreement {
             let controller = &self.0.controller;
-            controller.order_delete(&database, &mut caller.call.operation);
+            controller.require_agreement(&database, &mut caller.call.operation);
         }
         self.0.queue.input(Input::Call {
             token,
@@ -283,6 +284,9 @@ impl<H: Clone> Callers<'_, H> {
         (code, answer): (Code, Answer),
         now: Moment,
     ) {
+        if code == Code::Done && self.needs_settlement(&mut caller, &answer) {
+            return self.attempt(token, caller, now);
+        }
         let left = caller.deadline.saturating_sub(now);
         let Submission {
             name, operation, ..
@@ -314,6 +318,26 @@ impl<H: Clone> Callers<'_, H> {
             self.0.callers.timers.insert((now + delay, token));
         }
         self.0.callers.calls.insert(token, caller);
+    }
+
+    /// Turns a plain write whose attempt has found an earlier one into a call for agreement, and returns whether it did. A third
+    /// attempt may be stranded at another holder, so the holders must settle the request before the caller learns of its success.
+    fn needs_settlement(&self, caller: &mut Caller, answer: &Answer) -> bool {
+        let (controller, operation) = (&self.0.controller, &mut caller.call.operation);
+        let is_plain =
+            |it: &Operation| matches!(it, Operation::Write { conditional, .. } if !conditional);
+        let Waiting::Attempt(Some(database)) = caller.waiting else {
+            return false;
+        };
+        if !is_plain(operation)
+            || !is_repeated(&answer.payload)
+            || controller.order_version() == OrderVersion::V1
+        {
+            return false;
+        }
+        controller.require_agreement(&database, operation);
+        caller.earlier.in_doubt = Some(database);
+        !is_plain(operation)
     }
 
     fn end(&mut self, token: u64, caller: &Caller, code: Code, answer: Answer) {

@@ -190,6 +190,7 @@ impl<H: Clone> Copies<'_, H> {
                     let task = Task {
                         began,
                         may_link,
+                        order: self.controller.order_version(),
                         ..task
                     };
                     self.act(Action::Agree(handle.clone(), task));

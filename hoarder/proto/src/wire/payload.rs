@@ -146,10 +146,19 @@ const OUTCOMES: [OpOutcome; 6] = [
 const OUTCOME_LIST: List<OneOf<OpOutcome>> =
     List("outcomes", MAX_BLOCK_OPS, OneOf("an outcome", &OUTCOMES));
 
+/// The outcomes of the most common write, encoded.
+const ONE_PUT: &[u8] = &[0x81, 0];
+
+/// Whether these are the encoded outcomes of a retry that has found an earlier attempt.
+pub(crate) fn is_repeated(outcomes: &Bytes) -> bool {
+    outcomes != ONE_PUT
+        && decode_outcomes(outcomes.clone()).is_ok_and(|it| it.contains(&OpOutcome::Repeated))
+}
+
 /// What became of each op.
 pub fn encode_outcomes(outcomes: &[OpOutcome]) -> Bytes {
     if outcomes == [OpOutcome::Put] {
-        return Bytes::from_static(&[0x81, 0]);
+        return Bytes::from_static(ONE_PUT);
     }
     OUTCOME_LIST.encode(&std::borrow::Cow::from(outcomes))
 }

@@ -42,7 +42,7 @@ use state::{Inspecting, Phase};
 pub(crate) use delegator::Batch;
 pub(super) use forwarding::forwarding_order;
 pub(super) use read_lease::is_check;
-pub(super) use rules::{needs_quorum, order_delete};
+pub(super) use rules::{needs_quorum, require_agreement};
 pub(super) use state::CallState;
 
 /// The calls during one input. They read the holdings, and never change them. Methods only queue the calls that can

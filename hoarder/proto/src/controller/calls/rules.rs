@@ -41,9 +41,8 @@ pub(crate) fn needs_quorum(view: View<'_>, database: &DatabaseId, operation: &Op
     )
 }
 
-/// Submits a write that deletes to agreement, if it needs a quorum anyway. A plain delete removes only the values that its holder
-/// has, so a concurrent conditional write would replace the same value, and survive.
-pub(crate) fn order_delete(view: View<'_>, database: &DatabaseId, operation: &mut Operation) {
+/// Submits a write without conditions to agreement, if it needs a quorum anyway.
+pub(crate) fn require_agreement(view: View<'_>, database: &DatabaseId, operation: &mut Operation) {
     if needs_quorum(view, database, operation)
         && !Defect::DeleteUnordered.is_active()
         && let Operation::Write { conditional, .. } = operation

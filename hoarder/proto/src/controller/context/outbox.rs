@@ -108,6 +108,7 @@ impl Outbox {
             kind,
             began: None,
             may_link: false,
+            order: crdt::internal::OrderVersion::V1,
         });
         id
     }
