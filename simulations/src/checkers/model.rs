@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use crdt::internal::{Manifest, Write, WriteOp, refusal_id};
+use crdt::internal::{Manifest, Write, WriteOp, refusal_id, retried_id};
 use crdt::testing::Reference;
 use crdt::{
     Block, Change, DatabaseId, Dot, Expiry, Key, LocalOp, ReplicaId, RequestId, SnapshotWrite,
@@ -263,6 +263,10 @@ pub struct Model {
     folded: RefCell<BTreeMap<DatabaseId, Folded>>,
     empty: Copy,
     exact_ops: ExactOps,
+    /// The keys that a fleet's clients have written.
+    asked_keys: FxHashSet<Key>,
+    /// The ids under which settlements list those keys.
+    retried_ids: FxHashSet<RequestId>,
     pub(super) quorums: super::fleet::quorums::Quorums,
 }
 
@@ -284,12 +288,24 @@ impl Model {
     pub(super) fn learn_ops(&mut self, seen: &Observation<'_>, world: &WorldView<'_>) {
         let request = match seen {
             Observation::Asked { request, .. } => *request,
-            Observation::Fleet(FleetObservation::Asked { asked, .. }) => asked.request,
+            Observation::Fleet(FleetObservation::Asked { asked, .. }) => {
+                for op in &asked.ops {
+                    if self.asked_keys.insert(op.key.clone()) {
+                        self.retried_ids.insert(retried_id(&op.key));
+                    }
+                }
+                asked.request
+            }
             _ => return,
         };
         if let Some(ops) = world.exact_ops.get(&request) {
             self.exact_ops.insert(request, ops.clone());
         }
+    }
+
+    /// Whether an id names a key of a settlement. It is no request, and each settlement of that key lists it.
+    pub(super) fn is_retried_key(&self, id: &RequestId) -> bool {
+        self.retried_ids.contains(id)
     }
 
     /// The ops of a request that keeps an expiry or depends on one. Empty for other requests.

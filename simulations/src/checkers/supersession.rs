@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::internal::Role;
+use crdt::internal::{Role, retried_id};
 use crdt::limits::MAX_OP_SUPERSEDED;
 use crdt::{Block, Change, DatabaseId, Dot, Key, Op};
 
@@ -37,6 +37,20 @@ fn is_cleanup(op: &Op, before: &Copy, model: &Model, database: DatabaseId) -> bo
     op.change == Change::Tombstone
         && !op.superseded.is_empty()
         && values.all(|it| it.is_some_and(|it| is_removable(it) || has_other_dot(it)))
+}
+
+/// Whether an op is the delete with which a settlement closes a key that has no value. It must remove nothing.
+fn settles_absent_key(op: &Op, at: &Merging<'_>) -> bool {
+    let mut answers = at.block.answers().iter();
+    op.change == Change::Tombstone
+        && Role::of(at.block).0.is_agreed()
+        && at.before.winner(&op.key, at.wall).is_none()
+        && at
+            .before
+            .row(&op.key)
+            .iter()
+            .all(|it| !op.superseded.contains(it))
+        && answers.any(|it| it.request == retried_id(&op.key))
 }
 
 /// The siblings among the `seen` dots, and the unexpired ones with the bytes and the expiry of such a sibling.
@@ -83,6 +97,9 @@ impl Check for Supersession {
             let named: BTreeSet<Dot> = op.superseded.iter().copied().collect();
             let had: BTreeSet<Dot> = before.row(&op.key).into_iter().collect();
             if block.answers().is_empty() && is_cleanup(op, before, model, block.database()) {
+                continue;
+            }
+            if settles_absent_key(op, merging) {
                 continue;
             }
             let lost = |own: &&Dot| {

@@ -199,7 +199,9 @@ impl Check for Once {
         for block in model.blocks.values().filter(|it| !is_reissue(it)) {
             // The attempts of a counter's add have different ids, but one marker, which has no ops.
             let is_lost_marker = |it: &Answer| it.ops.is_empty() && is_lost_at_edge(block);
-            for answer in block.answers().iter().filter(|it| !is_lost_marker(it)) {
+            let is_request =
+                |it: &&Answer| !is_lost_marker(it) && !model.is_retried_key(&it.request);
+            for answer in block.answers().iter().filter(is_request) {
                 if let Some(other) = answers.insert(answer.request, block)
                     && !self.may_repeat(&answer.request)
                     && !(self.is_retried(&answer.request) && are_two_edges(block, other))
