@@ -102,6 +102,13 @@ impl Links {
         self.directions[from][to].update(|fault| fault.delay = delay);
     }
 
+    /// Removes the cuts and delays between two members.
+    pub fn restore(&self, one: usize, other: usize) {
+        for (from, to) in [(one, other), (other, one)] {
+            self.directions[from][to].update(|fault| *fault = Fault::default());
+        }
+    }
+
     /// Removes all cuts and delays.
     pub fn heal(&self) {
         for direction in self.directions.iter().flatten() {

@@ -33,6 +33,7 @@ mod replacement;
 mod restarts;
 mod snapshots;
 mod status;
+mod stranded;
 mod voters;
 mod watchers;
 mod wide_watches;

@@ -1,0 +1,196 @@
+//! Writes that pass their quorum check, and then reach only one holder until its links return.
+
+use std::thread;
+use std::time::Duration;
+
+use harness::http::Response;
+use harness::{Links, Node, http, key_path, wait_for, wait_ok};
+use serde_json::json;
+
+use super::DemoFleet;
+
+const REQUEST: &str = "request=00000000000000000000000000000001";
+const BATCH: &str = "/v1/databases/demo/batch";
+/// A holder delegates no write of this size.
+const LARGE: usize = 300_000;
+
+fn three_members() -> (DemoFleet, Links) {
+    let mut fleet = DemoFleet::with_defaults(3);
+    let links = Links::install(&mut fleet);
+    fleet.spawn_all();
+    fleet.wait_settled(3);
+    fleet[0].confirm("/ready", "", "?durability=require(3)");
+    (fleet, links)
+}
+
+fn has_large_value(node: &Node, key: &str) -> bool {
+    let read = node.get(&(key_path(key) + "?stale=true"));
+    read.is_some_and(|it| it.text().len() == LARGE)
+}
+
+/// Puts a large value at `/k` through a holder, and isolates it while the block is on its way. `None` if the block got through.
+fn strand(fleet: &DemoFleet, links: &Links, at: usize, query: &str) -> Option<()> {
+    for other in fleet.members() {
+        links.delay(at, other, Duration::from_millis(300));
+    }
+    let query = format!("?{query}&deadline_ms=4000");
+    let is_stranded = thread::scope(|scope| {
+        let put = scope.spawn(|| fleet[at].put("/k", "x".repeat(LARGE), &query));
+        let is_committed = wait_for("the commit", || {
+            let is_committed = has_large_value(&fleet[at], "/k");
+            (is_committed || put.is_finished()).then_some(is_committed)
+        });
+        links.isolate(at);
+        is_committed
+            && put
+                .join()
+                .unwrap()
+                .is_some_and(|it| it.code() == "unconfirmed")
+    });
+    is_stranded.then_some(())
+}
+
+/// Reads `/k` and replaces what it finds, as a compare-and-swap.
+fn swap(node: &Node, value: &str) {
+    wait_ok("a conditional put", || {
+        let read = node.read("/k").filter(|it| it.status < 500)?;
+        let condition = match read.header("etag") {
+            Some(etag) => ("if-match", etag),
+            None => ("if-none-match", "*"),
+        };
+        let (url, path) = (node.url(), key_path("/k"));
+        http::request(&url, "PUT", &path, &[condition], value.as_bytes())
+    });
+}
+
+fn confirmed_read(node: &Node, key: &str) -> Response {
+    let read = || node.get(&(key_path(key) + "?confirmed=true"));
+    wait_for("a read", || read().filter(|it| it.status < 500))
+}
+
+/// Heals the links, and asserts the value of `/k` once the members have exchanged everything.
+#[track_caller]
+fn assert_ends_with(fleet: &DemoFleet, links: &Links, value: Option<&str>) {
+    links.heal();
+    for node in fleet.nodes.iter().chain(&fleet.nodes) {
+        node.confirm("/exchanged", "", "?durability=require(3)");
+    }
+    for node in &fleet.nodes {
+        let found = confirmed_read(node, "/k").ok().map(|it| it.text());
+        let shown = found.as_deref().map(|it| &it[..it.len().min(10)]);
+        assert_eq!(shown, value);
+    }
+}
+
+/// Strands two attempts of a put around `between`, and confirms the first. Member 0 stays cut off with the second.
+fn confirm_first_of_two_attempts(between: impl Fn(&Node)) -> (DemoFleet, Links) {
+    let (fleet, links) = wait_for("two stranded attempts", || {
+        let (fleet, links) = three_members();
+        strand(&fleet, &links, 1, REQUEST)?;
+        between(&fleet[2]);
+        strand(&fleet, &links, 0, REQUEST)?;
+        Some((fleet, links))
+    });
+    links.restore(1, 2);
+    fleet[2].confirm("/k", "x".repeat(LARGE), &format!("?{REQUEST}"));
+    (fleet, links)
+}
+
+fn put_and_delete(node: &Node) {
+    node.confirm("/k", "y", "");
+    wait_ok("a delete", || node.request("DELETE", &key_path("/k"), ""));
+}
+
+#[test]
+#[ignore = "slow"]
+fn stranded_attempt_of_a_confirmed_put_leaves_the_key_absent() {
+    let (fleet, links) = confirm_first_of_two_attempts(put_and_delete);
+    assert_eq!(confirmed_read(&fleet[2], "/k").status, 404);
+    assert_ends_with(&fleet, &links, None);
+}
+
+#[test]
+#[ignore = "slow"]
+fn stranded_attempt_of_a_confirmed_put_undoes_no_later_update() {
+    let cases: [fn(&Node); 2] = [put_and_delete, |it| drop(it.confirm("/k", "y", ""))];
+    for between in cases {
+        let (fleet, links) = confirm_first_of_two_attempts(between);
+        for value in ["1", "2", "3"] {
+            swap(&fleet[2], value);
+        }
+        for node in &fleet.nodes[1..] {
+            assert!(
+                node.client(&["compact", "--max-bytes", "0"])
+                    .status
+                    .success()
+            );
+        }
+        assert_ends_with(&fleet, &links, Some("3"));
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn failed_put_that_has_expired_deletes_no_later_value() {
+    let (fleet, links) = wait_for("a stranded put", || {
+        let (fleet, links) = three_members();
+        strand(&fleet, &links, 0, "ttl_ms=3000").map(|()| (fleet, links))
+    });
+    wait_for("its expiry", || !has_large_value(&fleet[0], "/k"));
+    swap(&fleet[1], "permanent");
+    assert_ends_with(&fleet, &links, Some("permanent"));
+}
+
+#[test]
+#[ignore = "slow"]
+fn one_of_two_batches_is_the_last_for_all_of_their_keys() {
+    let (fleet, links) = three_members();
+    let large = "1".repeat(LARGE);
+    let first =
+        json!({ "ops": [{ "put": "/x", "value": large }, { "put": "/k", "value": large }] });
+    let send_first = || {
+        let path = format!("{BATCH}?{REQUEST}&deadline_ms=3000");
+        let json = [("content-type", "application/json")];
+        http::request(
+            &fleet[0].url(),
+            "POST",
+            &path,
+            &json,
+            first.to_string().as_bytes(),
+        )
+    };
+    for other in fleet.members() {
+        links.delay(0, other, Duration::from_millis(300));
+    }
+    thread::scope(|scope| {
+        let batch = scope.spawn(send_first);
+        wait_for("the batch", || {
+            batch.is_finished() || has_large_value(&fleet[0], "/k")
+        });
+        links.isolate(0);
+    });
+    fleet[1].confirm("/x", "single", "");
+    wait_ok("the second batch", || {
+        let read = fleet[1].read("/x")?.ok()?;
+        let x = json!({ "put": "/x", "value": "two", "if_match": read.header("kvdb-dot")? });
+        let ops = json!({ "ops": [x, { "put": "/k", "value": "two" }] });
+        fleet[1].request("POST", BATCH, ops.to_string())
+    });
+    links.heal();
+    wait_ok("the first batch", send_first);
+    fleet.wait_converged("demo");
+    let [x, k] = ["/x", "/k"].map(|key| confirmed_read(&fleet[2], key).text().len());
+    assert_eq!(x, k, "the keys have the values of different batches");
+}
+
+#[test]
+#[ignore = "slow"]
+fn batch_of_the_largest_size_passes_agreement() {
+    let (fleet, _links) = three_members();
+    let put = |n| json!({ "put": format!("/{n}"), "value": "v".repeat(1_040_000) });
+    let ops = json!({ "ops": (0..4).map(put).collect::<Vec<_>>() });
+    wait_ok("the batch", || {
+        fleet[0].request("POST", BATCH, ops.to_string())
+    });
+    assert_eq!(confirmed_read(&fleet[1], "/3").text().len(), 1_040_000);
+}
