@@ -12,20 +12,24 @@ use crate::fleet::FleetObservation;
 use crate::observe::{NodeId, Observation};
 
 /// Whether an op only removes values that a holder may remove unasked: those that another merged block has put for the same request,
-/// ordered values at a key that another writer has an ordered write of, and values that are also merged under another dot.
+/// ordered values that leave another ordered value or are below a quorum put that has ended, and values that are also merged under another dot.
 fn is_cleanup(op: &Op, before: &Copy, model: &Model, database: DatabaseId) -> bool {
     let block = |dot: &Dot| model.blocks.get(&(database, *dot));
     let is_ordered = |it: &Block| Role::of(it).0 != Role::Unordered;
+    let row = before.row(&op.key);
+    let mut survivors = row.iter().filter(|it| !op.superseded.contains(it));
+    let has_survivor = survivors.any(|it| block(it).is_some_and(is_ordered));
+    let rank = |it: &Block| (it.stamp(), it.dot());
     let is_removable = |own: &Block| {
         let mut others = before.order.iter().filter_map(block);
         others.any(|other| {
             let mut requests = other.answers().iter().map(|it| it.request);
             let is_twin = requests.any(|it| own.answers().iter().any(|own| own.request == it));
-            let is_rival = other.dot().replica != own.dot().replica
-                && other.ops().iter().any(|it| it.key == op.key)
-                && is_ordered(own)
-                && is_ordered(other);
-            other.dot() != own.dot() && (is_twin || is_rival)
+            let is_last_put = Role::of(other).0 == Role::Quorum
+                && rank(other) > rank(own)
+                && before.dead.contains(&(op.key.clone(), other.dot()));
+            let is_overwritten = is_ordered(own) && (has_survivor || is_last_put);
+            other.dot() != own.dot() && (is_twin || is_overwritten)
         })
     };
     let has_other_dot = |own: &Block| {
