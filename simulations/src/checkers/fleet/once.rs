@@ -1,7 +1,7 @@
 //! A holder that knows a request's outcome responds to retries with it. A request has one outcome, with three exceptions:
 //!
 //! - It skips the quorum check: the retry of a local write, or of one below the write quorum, can overtake its block.
-//! - After a fault, it reached two engines without agreement.
+//! - It reached two runs of an engine without agreement, and a fault came before its confirmation.
 //! - Two edge replicas were each asked for it. A rebase also repeats a request, with the same outcome under another dot.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,8 +28,14 @@ pub(super) struct Once {
     /// The database of each request's first attempt.
     databases: BTreeMap<RequestId, DatabaseId>,
     faults: bool,
+    /// The requests that were confirmed before the first fault.
+    undisturbed: BTreeSet<RequestId>,
+    /// How often each node has ended.
+    runs: BTreeMap<NodeId, u64>,
     /// How often engines were asked to commit each request. Proposals are not counted.
     submissions: BTreeMap<RequestId, u64>,
+    /// The node and run of each of those engines.
+    engines: BTreeMap<RequestId, BTreeSet<(NodeId, u64)>>,
     /// Conditional writes that may do without agreement, and may be in a proposal too.
     proposed: BTreeSet<RequestId>,
     /// Each outcome that a node has recorded for one of those.
@@ -61,8 +67,10 @@ impl Once {
     }
 
     fn may_repeat(&self, request: &RequestId) -> bool {
+        let has_failed_over = self.engines.get(request).is_some_and(|it| it.len() > 1);
+        let is_disturbed = self.faults && !self.undisturbed.contains(request);
         self.exempt.contains(request)
-            || (self.faults && (self.is_retried(request) || self.proposed.contains(request)))
+            || (is_disturbed && (has_failed_over || self.proposed.contains(request)))
     }
 }
 
@@ -90,8 +98,17 @@ impl Check for Once {
 
     fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         match seen {
-            Observation::Fault { .. } | Observation::Ended { .. } => self.faults = true,
-            Observation::Asked { request, .. } => {
+            Observation::Fault { .. } => self.faults = true,
+            Observation::Ended { node, .. } => {
+                self.faults = true;
+                *self.runs.entry(*node).or_default() += 1;
+            }
+            Observation::Asked { node, request, .. } => {
+                let run = self.runs.get(node).copied().unwrap_or_default();
+                self.engines
+                    .entry(*request)
+                    .or_default()
+                    .insert((*node, run));
                 *self.submissions.entry(*request).or_default() += 1;
             }
             Observation::Answered {
@@ -160,6 +177,9 @@ impl Check for Once {
                 answer,
                 ..
             }) => {
+                if !self.faults {
+                    self.undisturbed.insert(asked.request);
+                }
                 let Some(dot) = answer.dot else { return Ok(()) };
                 let first = *self.outcomes.entry(asked.request).or_insert(dot);
                 if first != dot && !self.may_repeat(&asked.request) {
