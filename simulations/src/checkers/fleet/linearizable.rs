@@ -1,4 +1,4 @@
-//! The winners that default calls find at a key have one order. Keys that were written with another durability are left out.
+//! The winners that default calls find at a key have one order. A key's history ends at its first write below the write quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,8 @@ use crate::observe::{Observation, WorldView};
 /// What the clients have seen of one key. Only the disks tell which value a dot stands for.
 #[derive(Debug, Default)]
 struct History {
-    is_exempt: bool,
+    /// A write outside the guarantee has begun, so later responses prove nothing.
+    has_ended: bool,
     writers: BTreeMap<Bytes, u64>,
     conditions: BTreeMap<u64, Dot>,
     confirmed: Vec<(u64, Position, Position)>,
@@ -43,7 +44,7 @@ impl Linearizable {
         self.starts.entry(asked.request).or_insert(start);
         for op in &asked.ops {
             let key = self.key(database, &op.key);
-            key.is_exempt |= asked.durability.is_some() || model.quorums.is_outdated;
+            key.has_ended |= !model.quorums.needs_agreement(&database, asked);
             if let Change::Put { value, .. } = &op.change {
                 key.writers.insert(value.clone(), asked.number);
             }
@@ -53,11 +54,13 @@ impl Linearizable {
         }
     }
 
-    fn response(&mut self, asked: &Asked, code: Code, answer: &Answer) {
+    fn response(&mut self, asked: &Asked, code: Code, answer: &Answer, model: &Model) {
         let Some(&(database, start)) = self.starts.get(&asked.request) else {
             return;
         };
         let end = self.position;
+        // The write quorum may have risen since the call began.
+        self.request(database, asked, model);
         match (&asked.read, code) {
             (Some(_), Code::Done) if !asked.stale => {
                 let versions = listing::decode(&answer.payload).unwrap_or_default();
@@ -67,14 +70,17 @@ impl Linearizable {
                         continue;
                     };
                     let key = self.key(database, &winner.key);
-                    key.winners.push((winner.dot, start, end));
-                    self.conflicts += u64::from(!key.is_exempt && siblings.len() > 1);
+                    if !key.has_ended {
+                        key.winners.push((winner.dot, start, end));
+                        self.conflicts += u64::from(siblings.len() > 1);
+                    }
                 }
             }
             (None, Code::Done) => {
                 for op in asked.ops.iter().filter(|op| op.touches().is_none()) {
                     let key = self.key(database, &op.key);
-                    key.confirmed.push((asked.number, start, end));
+                    let confirmed = (!key.has_ended).then_some((asked.number, start, end));
+                    key.confirmed.extend(confirmed);
                 }
             }
             (None, Code::Refused) => {
@@ -84,7 +90,8 @@ impl Linearizable {
                 })) = Refusal::decode(answer.payload.clone())
                 {
                     let key = self.key(database, &key);
-                    key.winners.push((dot, start, Some(end)));
+                    let winner = (!key.has_ended).then_some((dot, start, Some(end)));
+                    key.winners.extend(winner);
                 }
             }
             _ => {}
@@ -113,7 +120,7 @@ impl Check for Linearizable {
                 code,
                 answer,
                 ..
-            } => self.response(asked, *code, answer),
+            } => self.response(asked, *code, answer, model),
             FleetObservation::Drops { database } => drop(self.dropped.insert(*database)),
             _ => {}
         }
@@ -122,7 +129,7 @@ impl Check for Linearizable {
 
     fn finish(&mut self, _: &WorldView<'_>, model: &Model) -> Verdict {
         for ((database, key), history) in &self.keys {
-            if history.is_exempt || self.dropped.contains(database) {
+            if self.dropped.contains(database) {
                 continue;
             }
             let writer = |dot: Dot| {

@@ -106,14 +106,14 @@ impl Recency {
         }
     }
 
-    fn response(&mut self, asked: &Asked, code: Code, answer: &Answer) -> Verdict {
+    fn response(&mut self, asked: &Asked, code: Code, answer: &Answer, model: &Model) -> Verdict {
         let Some(&(database, start)) = self.calls.get(&(asked.number, asked.request)) else {
             return Ok(());
         };
         let promised = if asked.read.is_some() {
             !asked.stale
         } else {
-            asked.durability.is_none()
+            asked.durability.is_none() || model.quorums.needs_agreement(&database, asked)
         };
         if !promised || self.dropped.contains(&database) {
             return Ok(());
@@ -261,7 +261,7 @@ impl Check for Recency {
                 answer,
                 ..
             } => {
-                self.response(asked, *code, answer)
+                self.response(asked, *code, answer, model)
                     .map_err(|what| format!("{} through n{node} {what}", asked.text()))?;
             }
             // Holders mark attempts only once every member is upgraded.
