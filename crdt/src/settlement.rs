@@ -5,7 +5,7 @@
 //! before they confirm such a retry.
 //!
 //! **The rule.** An agreed write of a key comes after every attempt of the requests that were settled before it. A settlement that
-//! finds the key absent is such a write itself.
+//! finds the key absent is such a write itself. So is one whose attempt has lost a race, and that also adds a [`Spare`].
 //!
 //! Agreed blocks form one chain, so a holder that has the agreed write also has the settlement, and all holders judge alike. The rule
 //! needs no history, only these request records:
@@ -17,8 +17,10 @@
 //! | `closed_id` of a key | The first agreed write of the key from that block on. Each holder derives it |
 
 use crate::duplicates::Rank;
+use crate::limits::MAX_WRITER_SIBLINGS;
+use crate::precedence::{Role, last_put};
 use crate::records::{Records, derived_id};
-use crate::{Dot, Key, RequestId, Turn, View};
+use crate::{Change, Dot, Key, RequestId, Stamp, Turn, View, WallTime};
 
 /// The id under which a block lists that it settles a request.
 #[must_use]
@@ -34,6 +36,61 @@ pub fn retried_id(key: &Key) -> RequestId {
 
 fn closed_id(key: &Key) -> RequestId {
     derived_id(b"kvdb/closed/1", key.as_bytes())
+}
+
+/// A copy of a key's value, as an equal sibling just below it.
+///
+/// A stranded attempt may have replaced that value, and merging cannot be undone. The spare then becomes the value. Until then, the
+/// original keeps its dot, so conditions on it still hold.
+#[derive(Debug)]
+pub(crate) struct Spare {
+    pub(crate) key: Key,
+    pub(crate) change: Change,
+    pub(crate) stamp: Stamp,
+    pub(crate) role: Role,
+}
+
+impl Spare {
+    /// `None` unless the recorded `attempt` has lost a race. A value that has simply replaced it is safe from the other attempts.
+    pub(crate) fn of<V: View>(
+        key: &Key,
+        attempt: Dot,
+        now: WallTime,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<Option<Self>, V::Error> {
+        let row = turn.row(view, key)?.row.clone();
+        let Some(winner) = row.winner(now).filter(|it| it.dot != attempt) else {
+            return Ok(None);
+        };
+        let Some(stamp) = Role::quorum_stamp(attempt, view, turn)? else {
+            return Ok(None);
+        };
+        let is_overtaken = last_put(key, view, turn)? > Some((stamp, attempt));
+        let role = Role::recorded(
+            (key, winner.dot),
+            |id| turn.request(view, id),
+            || turn.block(view, &winner.dot),
+        )?;
+        let siblings = row.siblings().len();
+        let has_raced = siblings > 1 || is_overtaken;
+        if !has_raced || role == Role::Unordered || siblings >= MAX_WRITER_SIBLINGS {
+            return Ok(None);
+        }
+        let value = match &winner.value {
+            Some(value) => Some(value.clone()),
+            None => view.value(key, &winner.dot)?,
+        };
+        Ok(value.map(|value| Self {
+            key: key.clone(),
+            change: Change::Put {
+                value,
+                expiry: winner.expiry,
+            },
+            stamp: Stamp(winner.stamp.0.saturating_sub(1)),
+            role,
+        }))
+    }
 }
 
 /// Records an agreed write of a key if it is the first since a settlement, and returns whether it is.

@@ -16,7 +16,7 @@ use crate::precedence::{Role, last_put};
 use crate::records::refusal_id;
 use crate::replacement::seen_all;
 use crate::row::Row;
-use crate::settlement::{retried_id, settled_id};
+use crate::settlement::{Spare, retried_id, settled_id};
 use crate::step::Turn;
 use crate::store::View;
 use crate::write::{Action, OrderVersion, Origin, Write, WriteOp};
@@ -218,19 +218,45 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             return Ok(());
         }
         self.seal(group)?;
+        let spare = match &write.ops[..] {
+            [op] => Spare::of(&op.key, attempt, self.env.now, self.view, self.turn)?,
+            _ => None,
+        };
         group.record(id, began);
         for ops in write.ops.chunks(MAX_SETTLED_KEYS) {
             for WriteOp { key, .. } in ops {
                 group.record(retried_id(key), began);
                 let row = &self.turn.row(self.view, key)?.row;
                 // An expired attempt stays, since an absent edge replica may have renewed it.
-                if row.winner(self.env.now).is_none() && row.dots().all(|it| it != attempt) {
+                let is_absent =
+                    row.winner(self.env.now).is_none() && row.dots().all(|it| it != attempt);
+                if is_absent || spare.is_some() {
                     group.add_agreed_delete(key, attempt);
                 }
             }
             self.seal(group)?;
         }
-        Ok(())
+        // Only now, or a holder would remove the spare as overwritten by its stranded attempt.
+        spare.map_or(Ok(()), |it| self.seal_spare(it))
+    }
+
+    fn seal_spare(&mut self, spare: Spare) -> Result<(), V::Error> {
+        let mut draft = self.draft(Vec::new(), Vec::new(), UNTIMED);
+        let dot = Dot {
+            replica: draft.author.replica(&draft.database),
+            seq: draft.seq,
+        };
+        let dots = self.turn.row(self.view, &spare.key)?.row.dots();
+        let kept = dots.filter(|it| it.replica == dot.replica).map(|it| it.seq);
+        draft.ops.push(Op {
+            key: spare.key,
+            change: spare.change,
+            superseded: Vec::new(),
+            kept: kept.collect(),
+        });
+        draft.answers.extend(spare.role.entry(dot, Vec::new()));
+        draft.stamp = spare.stamp;
+        Block::seal(draft, self.env.signer).map_or(Ok(()), |it| self.merger().merge_local(it))
     }
 
     /// Whether a key of the write has a quorum put that is too far in the future for any new stamp to exceed it. The holders would

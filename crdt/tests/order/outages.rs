@@ -3,8 +3,7 @@
 //! Other clients put, update, delete and read between the attempts and after the confirmation. Holders restart, discard all history
 //! after a sync with another holder, and catch up by snapshot.
 //!
-//! Each attempt may take effect while the put is unconfirmed. Afterwards, a stranded attempt may only replace a value that was
-//! written before the confirmation.
+//! Each attempt may take effect while the put is unconfirmed, and none afterwards.
 
 use crdt::{Input, OpOutcome};
 
@@ -57,8 +56,8 @@ impl Outages {
         self.fleet.nodes[at].deliver(blocks, 1);
     }
 
-    /// A call of another client, which completes. Returns whether the key had a value, and whether the call wrote.
-    fn call(&mut self, kind: usize) -> (bool, bool) {
+    /// A call of another client, which completes. `kind` selects a put, an update, a delete or a read.
+    fn call(&mut self, kind: usize) {
         let at = self.check();
         let (start, request) = (self.fleet.now, self.fleet.history.len());
         let request = u8::try_from(request).unwrap();
@@ -89,7 +88,6 @@ impl Outages {
             found,
             leaves,
         });
-        (winner.is_some(), leaves.is_some())
     }
 
     /// What happens without a client.
@@ -115,17 +113,13 @@ impl Outages {
         }
     }
 
-    /// Up to three calls. Returns when the first of them that wrote began.
-    fn calls(&mut self) -> Option<u64> {
-        let mut first = None;
+    /// Up to three calls.
+    fn calls(&mut self) {
         for _ in 0..self.fleet.random.below(4) {
-            let (kind, start) = (self.fleet.random.below(4), self.fleet.now);
-            if self.call(kind).1 {
-                first.get_or_insert(start);
-            }
+            let kind = self.fleet.random.below(4);
+            self.call(kind);
             self.background();
         }
-        first
     }
 
     /// Commits an attempt, and returns its holder and whether that had an earlier one.
@@ -159,19 +153,18 @@ impl Outages {
             leaves: Some(Some((REQUEST, u64::MAX))),
         };
         self.fleet.history.push(attempt);
-        let mut last_effect = (!self.call(3).0).then_some(attempt.end);
-        last_effect = last_effect.or(self.calls());
+        self.call(3);
+        self.calls();
         self.cut = None;
         self.calls();
         self.fleet.settle();
-        let end = last_effect.unwrap_or(self.fleet.now);
         self.call(3);
         let mut history = self.fleet.history;
         for _ in 0..=stranded {
             if is_linearizable(&history, None) {
                 return Ok(());
             }
-            history.push(Call { end, ..attempt });
+            history.push(attempt);
         }
         Err(history)
     }
@@ -186,7 +179,7 @@ fn wrong_histories(order: OrderVersion) -> Vec<(u64, Vec<Call>)> {
 }
 
 #[test]
-fn a_stranded_attempt_undoes_nothing_that_follows_the_confirmation() {
+fn a_confirmed_put_never_takes_effect_again() {
     let wrong = wrong_histories(OrderVersion::V2);
     let shortest = wrong.iter().min_by_key(|(_, calls)| calls.len());
     assert!(wrong.is_empty(), "{} fail: {shortest:?}", wrong.len());

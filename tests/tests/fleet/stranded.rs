@@ -111,6 +111,20 @@ fn stranded_attempt_of_a_confirmed_put_leaves_the_key_absent() {
 
 #[test]
 #[ignore = "slow"]
+fn stranded_attempt_of_a_confirmed_put_leaves_the_value_that_it_had_replaced() {
+    let version = std::cell::RefCell::new(String::new());
+    let (fleet, links) = confirm_first_of_two_attempts(|node| {
+        node.confirm("/k", "y", "");
+        swap(node, "1");
+        version.replace(confirmed_read(node, "/k").header("etag").unwrap().into());
+    });
+    let read = confirmed_read(&fleet[2], "/k");
+    assert_eq!(read.header("etag"), Some(version.take().as_str()));
+    assert_ends_with(&fleet, &links, Some("1"));
+}
+
+#[test]
+#[ignore = "slow"]
 fn stranded_attempt_of_a_confirmed_put_undoes_no_later_update() {
     let cases: [fn(&Node); 2] = [put_and_delete, |it| drop(it.confirm("/k", "y", ""))];
     for between in cases {
