@@ -8,13 +8,13 @@ use bytes::Bytes;
 use crdt::internal::{Manifest, Write, WriteOp, refusal_id, retried_id};
 use crdt::testing::Reference;
 use crdt::{
-    Block, Change, DatabaseId, Dot, Expiry, Key, LocalOp, ReplicaId, RequestId, SnapshotWrite,
+    Block, Change, DatabaseId, Dot, Expiry, Key, LocalOp, Op, ReplicaId, RequestId, SnapshotWrite,
     Stamp, WallTime, WriteSet,
 };
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::disk::Batch;
-use crate::fleet::FleetObservation;
+use crate::fleet::{Asked, FleetObservation};
 use crate::observe::{NodeId, Observation, WorldView};
 use crate::time::Time;
 use crate::writes::ExactOps;
@@ -263,6 +263,8 @@ pub struct Model {
     folded: RefCell<BTreeMap<DatabaseId, Folded>>,
     empty: Copy,
     exact_ops: ExactOps,
+    /// The keys that edge replicas have written, which the histories of a fleet's calls do not show.
+    edge_keys: FxHashSet<Key>,
     /// The keys that a fleet's clients have written.
     asked_keys: FxHashSet<Key>,
     /// The ids under which settlements list those keys.
@@ -287,7 +289,14 @@ impl Model {
     /// Keeps those ops of a request that its observation cannot show.
     pub(super) fn learn_ops(&mut self, seen: &Observation<'_>, world: &WorldView<'_>) {
         let request = match seen {
-            Observation::Asked { request, .. } => *request,
+            Observation::Asked {
+                node, request, ops, ..
+            } => {
+                if !world.members.is_empty() && !world.members.contains(node) {
+                    self.edge_keys.extend(ops.iter().map(|op| op.key.clone()));
+                }
+                *request
+            }
             Observation::Fleet(FleetObservation::Asked { asked, .. }) => {
                 for op in &asked.ops {
                     if self.asked_keys.insert(op.key.clone()) {
@@ -301,6 +310,34 @@ impl Model {
         if let Some(ops) = world.exact_ops.get(&request) {
             self.exact_ops.insert(request, ops.clone());
         }
+    }
+
+    /// Whether a write names at least the write quorum, and no edge replica has written its keys.
+    pub(super) fn names_quorum(&self, database: &DatabaseId, asked: &Asked) -> bool {
+        asked.durability.is_some()
+            && self.quorums.needs_agreement(database, asked)
+            && asked.ops.iter().all(|op| !self.edge_keys.contains(&op.key))
+    }
+
+    /// Whether a block is a decider's spare of a value: it replaces nothing, and is stamped just below an equal put.
+    pub(super) fn is_spare(&self, block: &Block) -> bool {
+        let [op] = block.ops() else {
+            return false;
+        };
+        let Change::Put { value, .. } = &op.change else {
+            return false;
+        };
+        let is_equal = |it: &Op| {
+            it.key == op.key
+                && matches!(&it.change, Change::Put { value: other, .. } if other == value)
+        };
+        let is_original =
+            |it: &Block| it.stamp().0 == block.stamp().0 + 1 && it.ops().iter().any(is_equal);
+        op.superseded.is_empty()
+            && !op.key.is_reserved()
+            && block.answers().len() == 1
+            && self.is_term(block)
+            && self.blocks.values().any(is_original)
     }
 
     /// Whether an id names a key of a settlement. It is no request, and each settlement of that key lists it.

@@ -93,7 +93,7 @@ impl Check for Supersession {
 
     fn merging(&mut self, merging: &Merging<'_>, model: &Model) -> Verdict {
         let (node, block, before) = (merging.node, merging.block, merging.before);
-        if !merging.local {
+        if !merging.local || model.is_spare(block) {
             return Ok(());
         }
         let ops = (0..).zip(block.ops());

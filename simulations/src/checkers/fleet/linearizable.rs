@@ -44,7 +44,8 @@ impl Linearizable {
         self.starts.entry(asked.request).or_insert(start);
         for op in &asked.ops {
             let key = self.key(database, &op.key);
-            key.has_ended |= !model.quorums.needs_agreement(&database, asked);
+            key.has_ended |= model.quorums.is_outdated
+                || (asked.durability.is_some() && !model.names_quorum(&database, asked));
             if let Change::Put { value, .. } = &op.change {
                 key.writers.insert(value.clone(), asked.number);
             }

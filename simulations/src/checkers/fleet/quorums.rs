@@ -72,7 +72,11 @@ impl Quorums {
         }
     }
 
-    pub(super) fn needs_agreement(&self, database: &DatabaseId, asked: &Asked) -> bool {
+    pub(in crate::checkers) fn needs_agreement(
+        &self,
+        database: &DatabaseId,
+        asked: &Asked,
+    ) -> bool {
         !self.early.contains(&asked.request)
             && match asked.durability {
                 None => true,
