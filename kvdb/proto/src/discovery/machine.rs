@@ -43,6 +43,8 @@ const REFRESH_AFTER_ABSENCE: Backoff = Backoff::new(Moment::from_secs(8), Moment
 const SLOW_REFRESH: Backoff = Backoff::new(Moment::from_secs(300), Moment::from_secs(300));
 /// A refresh has usually ended after this time.
 const REFRESH_TIME: Moment = Moment::from_secs(1);
+/// A refresh that keeps finding peers delays the next one for at most this long.
+const MAX_REFRESH_TIME: Moment = Moment::from_secs(3);
 /// Between the refreshes of a node that has enough peers for each of its databases.
 const IDLE_REFRESH: Moment = Moment::from_secs(3_600);
 /// The larger peer id waits this long before it dials, so that a pair rarely opens two connections.
@@ -316,11 +318,17 @@ impl Discovery {
                 routes,
                 relays,
             } => {
-                let full = node.is_full_peer(&peer);
+                let (full, routers) = (node.is_full_peer(&peer), self.routers());
                 self.identified(peer, &addresses, routes && full, relays && full, now);
                 if self.refreshed_with > 0 && node.is_standalone_link(&peer) {
                     // The running refresh has probably found this peer, and asks it too.
-                    self.next_refresh = self.next_refresh.max(self.refreshed_at + REFRESH.delay());
+                    let quiet = (now + REFRESH.delay()).min(self.refreshed_at + MAX_REFRESH_TIME);
+                    self.next_refresh = self.next_refresh.max(quiet);
+                    // No refresh has found a peer that dialled this node, so it does not prolong the quick ones.
+                    let has_dialled_in = self.session(&peer).is_some_and(|it| !it.initiated);
+                    if has_dialled_in && routers >= SMALL_NETWORK {
+                        self.refreshed_with += self.routers().saturating_sub(routers);
+                    }
                 }
             }
             Event::Dialling(id, address, Ok(connection)) => {
