@@ -163,6 +163,31 @@ fn refusal_names_the_peer_for_which_expired_values_stay_and_its_remedies_work() 
 
 #[test]
 #[ignore = "needs root to mount a file system"]
+fn refusal_names_the_returned_peer_whose_writes_do_not_fit_beside_expired_values() {
+    let ((mut a, _disk), [mut b]) = (small(), peers(["b"]));
+    form(&[&a, &b]);
+    let (returned, mut count) = (b.peer_id(), 0);
+    let mut refusal_with = |node: &Node, text: &str| {
+        wait_for(text, || {
+            count += 1;
+            let path = format!("{NOTES}/keys/old/{count}?ttl_ms=1000");
+            Some(node.request("PUT", &path, noise())?.text()).filter(|it| it.contains(text))
+        })
+    };
+    b.kill();
+    refusal_with(&a, "absent peer");
+    a.kill();
+    start(&mut b);
+    (0..200).for_each(|n| put(&b, &format!("offline/{n}")));
+    start(&mut a);
+    let refusal = refusal_with(&a, "`kvdb rm -r PREFIX` on this node");
+    assert!(refusal.contains(&returned), "{refusal}");
+    delete_prefix(&a, "/old");
+    assert_eq!(value(&a, "offline/199").len(), VALUE_BYTES);
+}
+
+#[test]
+#[ignore = "needs root to mount a file system"]
 fn full_reader_catches_up_once_that_frees_space() {
     for is_history_gone in [false, true] {
         let ((mut reader, _disk), [a]) = (small(), peers(["a"]));

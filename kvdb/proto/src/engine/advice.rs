@@ -35,7 +35,7 @@ pub fn advice(policy: &Policy, database: Option<&DatabaseId>, level: Level) -> &
     }
 }
 
-/// Names an absent node for which a database's expired values stay, and the command that gives it up. The text leaves out the
+/// Names a node for which a database's expired values stay, and the remedies. The text leaves out the
 /// database, because the clients of other databases see it too.
 pub fn expired_values_advice<R>(net: &NetMachine<R>, database: DatabaseId) -> Option<String> {
     let (policy, groups) = (net.access(), &net.access().rules.groups);
@@ -60,8 +60,20 @@ pub fn expired_values_advice<R>(net: &NetMachine<R>, database: DatabaseId) -> Op
     } else {
         return None;
     };
+    let own = net.sync_machine().locals().get(&database);
+    let differs = |it: &&PeerId| {
+        net.durable_of(it, &database)
+            .is_some_and(|vv| own.is_some_and(|it| it.vv() != vv))
+    };
+    let behind = absent.iter().find(differs).copied();
     absent.retain(|it| net.durable_of(it, &database).is_none());
-    let first = absent.pop_first()?;
+    let Some(first) = absent.pop_first() else {
+        // The sync itself may need the space that the expired values take.
+        let peer = behind.filter(|_| policy.is_standalone())?;
+        return Some(format!(
+            "expired values stay until peer {peer} has synced; listings hide them, but `kvdb rm -r PREFIX` on this node deletes them"
+        ));
+    };
     let others = match absent.len() {
         0 => String::new(),
         more => format!(" and {more} more"),
