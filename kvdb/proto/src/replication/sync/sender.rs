@@ -40,6 +40,8 @@ pub(super) struct Sender {
     queue: VecDeque<(Dot, Bytes)>,
     cursor: LogCursor,
     read: LogRead,
+    /// The revision of the block that did not fit into the last read.
+    left_over: Option<u64>,
     /// When the log was last scanned for a peer below the floor.
     below_floor_read_at: Option<Moment>,
     offer: Offer,
@@ -126,7 +128,9 @@ impl Sender {
         let missing = || self.queue.iter().filter(|it| !self.assumed.covers(&it.0));
         let is_newcomer = || local.vv().iter().all(|it| self.assumed.get(&it.0) == 0);
         let bytes: usize = missing().map(|it| it.1.len()).sum();
-        let is_long = newcomer_bytes.is_some_and(|it| bytes > it) && is_newcomer();
+        // A read that stops at a large block can be short, although the history is long.
+        let is_long = newcomer_bytes.is_some_and(|it| bytes > it || self.left_over.is_some())
+            && is_newcomer();
         let dot = missing().find(|it| is_long || Some(it.0) == cut)?.0;
         self.queue.clear();
         (self.offer, self.cursor) = (Offer::Made(dot), LogCursor::FirstMissing);
@@ -355,6 +359,7 @@ impl Sender {
         if std::mem::take(&mut self.read) == LogRead::Stale {
             return;
         }
+        self.left_over = (!chunk.end).then_some(chunk.next);
         self.queue
             .extend(chunk.blocks.into_iter().map(|(_, dot, bytes)| (dot, bytes)));
         self.cursor = if chunk.end && revision < chunk.next {
