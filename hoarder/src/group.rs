@@ -269,6 +269,11 @@ impl Groups {
         name: DatabaseName,
         options: SubscribeOptions,
     ) -> Result<DatabaseName, GroupError> {
+        let is_paused = self.0.inspect(&name, |it| it.is_paused).await == Ok(true);
+        if !is_paused && self.0.group(&name).await.is_none() {
+            // Changes of other databases must not wait for the network.
+            self.offered_generation(&name).await?;
+        }
         self.change(|this| async move {
             match this.0.group(&name).await {
                 Some(mut group) => {
@@ -329,6 +334,14 @@ impl Groups {
 
     /// Subscribes without a ticket, to the generation that most connected peers have.
     async fn follow_peers(&self, name: &DatabaseName) -> Result<(), GroupError> {
+        let generation = self.offered_generation(name).await?;
+        self.clear_name(name, generation, Right::Write, true)
+            .await?;
+        self.open(name, generation).await
+    }
+
+    /// Waits until a connected peer offers the database.
+    async fn offered_generation(&self, name: &DatabaseName) -> Result<u64, GroupError> {
         let own = self
             .info(name)
             .await?
@@ -345,12 +358,9 @@ impl Groups {
                 }
             }
         });
-        let generation = offered.await.map_err(|_| GroupError::Unreachable {
+        offered.await.map_err(|_| GroupError::Unreachable {
             cause: format!("no connected peer offers {name}; start one, or subscribe with a ticket from `kvdb share`"),
-        })?;
-        self.clear_name(name, generation, Right::Write, true)
-            .await?;
-        self.open(name, generation).await
+        })
     }
 
     /// Waits until this node has what the group had when it subscribed, and what its connected subscribers have. There is no timeout,

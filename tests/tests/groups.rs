@@ -640,6 +640,36 @@ fn new_reader_gets_no_history_from_a_writer_or_a_reader_while_a_subscriber_is_ab
 }
 
 #[test]
+fn search_for_an_unknown_name_does_not_block_sharing() {
+    let [a] = peers(["a"]);
+    std::thread::scope(|scope| {
+        let search = scope.spawn(|| a.client(&["subscribe", "unknown"]));
+        // The search takes 10 s, and each of these would wait for its end.
+        let mut shares = 0;
+        while !search.is_finished() {
+            ok(&a, "share notes");
+            shares += 1;
+            std::thread::sleep(std::time::Duration::from_millis(500));
+        }
+        assert!(shares > 3, "only {shares} shares during the search");
+    });
+}
+
+#[test]
+fn newcomer_gets_no_history_that_begins_with_a_small_block_before_large_ones() {
+    let [a, b] = peers(["a", "b"]);
+    let ticket = ok(&a, "share notes");
+    ok(&a, "put /k small");
+    for _ in 0..5 {
+        let put = a.request("PUT", &format!("{NOTES}/keys/k"), "x".repeat(300_000));
+        assert_eq!(put.unwrap().status, 200);
+    }
+    subscribe(&b, &ticket);
+    assert_eq!(keys(&b), "k");
+    assert_eq!(b.json(NOTES).unwrap()["history_bytes"], 0);
+}
+
+#[test]
 fn peer_of_a_large_group_reports_its_blocks_when_it_stops() {
     let [a, b, c, d, fifth, mut last] = peers(["a", "b", "c", "d", "fifth", "last"]);
     form(&[&a, &b, &c, &d, &fifth, &last]);
