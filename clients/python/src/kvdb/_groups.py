@@ -9,7 +9,7 @@ from time import monotonic
 from typing import Any
 from urllib.parse import quote
 
-from ._errors import Error
+from ._errors import Error, MaybeWritten
 from ._model import Duration, seconds, ttl_ms
 from ._transport import JSON, Call, Params, Transport
 
@@ -126,11 +126,18 @@ class Groups:
         """
         limit = math.inf if timeout is None else seconds("timeout", timeout, 0, math.inf)
         request = {"ticket_or_name": self._transport.database if ticket is None else ticket, "merge": merge}
-        response = await self._ask_peer("POST", "/v1/subscriptions", body=request)
+        give_up = monotonic() + limit
+        try:
+            # A timeout of 0 only skips the wait to catch up.
+            async with asyncio.timeout(max(limit, MIN_CONFIRM_TIME) if 0 < limit < math.inf else None):
+                response = await self._ask_peer("POST", "/v1/subscriptions", body=request)
+        except TimeoutError:
+            message = f"not subscribed within {limit} s, but that may still succeed; check that a writer is reachable"
+            raise MaybeWritten(message, None, "maybe_written", True) from None
         status = decode_subscription(response)
         if response.get("offline"):
             return status
-        name, give_up = status.database, monotonic() + limit
+        name = status.database
         unblocked = monotonic()
         while True:
             if status.right == "removed":
