@@ -68,6 +68,8 @@ type Error struct {
 	Final bool
 
 	cause error
+	// dot is that of an unconfirmed write.
+	dot string
 	// misconfigured means that the attempt would fail again at this server until an operator acts.
 	misconfigured bool
 }
@@ -127,6 +129,7 @@ type problem struct {
 	Code, Detail, Current string
 	Outcome               Outcome
 	Retry, Final          bool
+	Write                 struct{ Dot string }
 }
 
 func (p *problem) Error() string { return p.Detail }
@@ -139,7 +142,7 @@ var creationPattern = regexp.MustCompile(`create it with PUT /v1/databases/[\w.-
 func (p *problem) asError() *Error {
 	retry := p.Retry || (p.Status >= 500 && p.Status != http.StatusNotImplemented)
 	detail := creationPattern.ReplaceAllString(p.Detail, "create it with CreateDatabase")
-	err := &Error{Code: p.Code, Outcome: p.Outcome, Retry: retry, cause: errors.New(detail)}
+	err := &Error{Code: p.Code, Outcome: p.Outcome, Retry: retry, cause: errors.New(detail), dot: p.Write.Dot}
 	err.Final = p.Final && p.Code == "condition_failed"
 	if p.Detail == `unknown parameter "siblings"` || p.Detail == `unknown parameter "sent"` {
 		// Another server may have been upgraded.

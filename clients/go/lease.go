@@ -148,7 +148,11 @@ func (c *Client) acquire(ctx context.Context, key string, value []byte, ttl time
 	failure, state := *asError(err), "may stay taken until the client can free it, or it expires"
 	// Repeating the put reveals its dot.
 	undo := c.cleanUp(func(ctx context.Context) error {
-		written, err := put(ctx)
+		written, err := c.Put(ctx, key, value, append(slices.Clip(options), Deadline(cleanupTime*2/3))...)
+		// A peer shows an unconfirmed value, and the confirmation may never come.
+		if err != nil && asError(err).dot != "" {
+			written.Dot, err = asError(err).dot, nil
+		}
 		if err == nil {
 			_, err = c.Delete(ctx, key, IfMatch(written.Dot))
 		}

@@ -1118,6 +1118,13 @@ def test_subscribing_waits_for_a_connected_peer_to_confirm(users: list[User], cl
         pass
 
 
+@pytest.mark.parametrize("user", ["python", "asyncio"], indirect=True)
+def test_timeout_ends_subscribing_to_a_name_that_no_peer_offers(user: User, cluster: Cluster) -> None:
+    peer = start_peer(cluster, "laptop")
+    error = user.connect([peer.url], token=ADMIN_TOKEN).fails("subscribe", timeout_ms=1000)
+    assert error.outcome == "maybe_written"
+
+
 def test_only_a_lasting_obstacle_ends_subscribing(users: list[User], cluster: Cluster) -> None:
     def rewrite(body: bytes) -> bytes:
         if not obstacles or b"caught_up" not in body:
@@ -1490,6 +1497,23 @@ def test_cancelled_lock_calls_free_the_lock_after_an_outage(cancellers: list[Use
             end_outage()
 
     with meanwhile(cancellers, case):
+        pass
+
+
+def test_lock_cancelled_on_a_peer_is_freed_while_its_barrier_cannot_be_met(
+    cancellers: list[User], cluster: Cluster
+) -> None:
+    def case(user: User) -> None:
+        db = user.connect([laptop.url], token=ADMIN_TOKEN)
+        db("cancelled_lock", user.key(), ttl_ms=HOUR_MS, wait_ms=1000)
+        wait_until(lambda: db("get", user.key()) is None)
+
+    laptop, phone = cluster.add(ADMIN_TOKEN), start_peer(cluster, "phone")
+    laptop.flags += ["--durability", "require(2)"]
+    laptop.start(command="peer")
+    laptop.cli("subscribe", phone.cli("share", "default").strip())
+    assert phone.process
+    with frozen(phone.process), meanwhile(cancellers, case):
         pass
 
 

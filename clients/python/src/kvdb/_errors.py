@@ -33,6 +33,8 @@ class Error(Exception):
         self.retry = retry
         self.request = request
         self.final = False
+        # The dot of an unconfirmed write.
+        self._dot: str | None = None
 
 
 class ConditionFailed(Error):
@@ -78,7 +80,9 @@ def from_problem(problem: Any) -> Error:
         detail = re.sub(
             r"create it with PUT /v1/databases/[\w.-]+", "create it with create_database()", problem["detail"]
         )
-        return Error(detail, problem["code"], problem["outcome"], retry)
+        failure = Error(detail, problem["code"], problem["outcome"], retry)
+        failure._dot = (problem.get("write") or {}).get("dot")
+        return failure
     error = ConditionFailed(problem["detail"], problem["code"], problem["outcome"], retry)
     error.final = problem.get("final") is True
     # Servers name the key only in the text.
@@ -106,7 +110,9 @@ def final(last: Error, request: str | None, unknown: bool) -> Error:
     if request is None:
         return Error(str(last), last.code, retry=last.retry)
     if unknown and last.outcome == "written":
-        return MaybeWritten(str(last), last.code, "written", last.retry, request)
+        written = MaybeWritten(str(last), last.code, "written", last.retry, request)
+        written._dot = last._dot
+        return written
     if unknown and not last.final:
         # Any other refusal says nothing about an earlier attempt that is still in transit.
         message = f"{last}; request {request} may have been written"

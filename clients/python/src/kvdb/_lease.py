@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple, Self
 
-from ._cleanup import clean_up
+from ._cleanup import CLEANUP_TIME, clean_up
 from ._errors import ConditionFailed, Error, LeaseLost, MaybeWritten
 from ._keys import Keys, condition, new_request, parse_written
 from ._model import Delete, Written, normal_key, ttl_ms
@@ -80,12 +80,18 @@ class AsyncLease:
     ) -> Self:
         request = new_request()
 
-        def put() -> Awaitable[Written]:
-            return keys.put(key, value, ttl=ttl, if_absent=exclusive, request=request)
+        def put(deadline: float | None = None) -> Awaitable[Written]:
+            return keys.put(key, value, ttl=ttl, if_absent=exclusive, request=request, deadline=deadline)
 
         async def undo() -> None:
             """Repeats the put to learn its dot, and deletes that value."""
-            if (dot := (await put()).dot) is not None:
+            try:
+                dot = (await put(CLEANUP_TIME * 2 / 3)).dot
+            except MaybeWritten as error:
+                # A peer shows an unconfirmed value, and the confirmation may never come.
+                if (dot := error._dot) is None:
+                    raise
+            if dot is not None:
                 await keys.delete(key, if_match=dot)
 
         try:

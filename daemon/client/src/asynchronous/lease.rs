@@ -262,16 +262,14 @@ impl Drop for Cleanup<'_> {
 /// Repeats a delete, or repeats a put to learn its dot and deletes that value. Succeeds if the value is certain to be gone.
 async fn free(database: &AsyncDatabase, write: &Write) -> Result<(), ClientError> {
     // The deadline also ends the request, which would outlive the timeout.
-    let send = |mut write: Write| {
-        write.options.deadline = Some(CLEANUP_TIME);
-        send(database, write)
-    };
     let delete = async {
-        let receipt = send(write.clone()).await?;
-        if write.method == Method::PUT {
-            send(write.inverse(&receipt)?).await?;
-        }
-        Ok(())
+        let mut delete = if write.method == Method::PUT {
+            write.inverse(send(database, write.probe()).await)?
+        } else {
+            write.clone()
+        };
+        delete.options.deadline = Some(CLEANUP_TIME);
+        send(database, delete).await.map(drop)
     };
     let deleted = timeout(CLEANUP_TIME, delete).await;
     unless_taken(deleted.map_err(ClientError::retry)?).map(drop)

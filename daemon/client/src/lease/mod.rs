@@ -366,7 +366,8 @@ fn acquire(database: &Database, spec: &Spec, wait: Duration) -> Result<Tenure, C
 fn undo(database: &Database, put: &Write) -> Result<(), ClientError> {
     let database = database.clone().with_retries(CLEANUP_TIME);
     let database = database.with_timeouts(CLEANUP_TIME, CLEANUP_TIME);
-    let deleted = send(&database, put).and_then(|receipt| send(&database, &put.inverse(&receipt)?));
+    let delete = put.inverse(send(&database, &put.probe()));
+    let deleted = delete.and_then(|delete| send(&database, &delete));
     unless_taken(deleted).map(drop)
 }
 

@@ -58,9 +58,22 @@ pub(crate) struct Write {
 }
 
 impl Write {
-    /// The delete of the value that this put wrote.
-    pub(crate) fn inverse(&self, receipt: &Receipt) -> Result<Self, ClientError> {
-        Ok(Self::delete(&self.key, receipt.dot()?))
+    /// The repetition of this put that reveals its dot. It leaves time for the delete.
+    pub(crate) fn probe(&self) -> Self {
+        let mut put = self.clone();
+        put.options.deadline = Some(CLEANUP_TIME / 3 * 2);
+        put
+    }
+
+    /// The delete of the value that this put wrote. An unconfirmed value counts, since a peer shows it already.
+    pub(crate) fn inverse(&self, reply: Reply) -> Result<Self, ClientError> {
+        let dot = reply.and_then(|it| it.dot()).or_else(|error| {
+            let write = error.problem.as_ref().and_then(|it| it.write.as_ref());
+            write
+                .and_then(|it| it.dot.as_ref()?.parse().ok())
+                .ok_or(error)
+        });
+        Ok(Self::delete(&self.key, dot?))
     }
 
     fn delete(key: &Key, dot: Dot) -> Self {
