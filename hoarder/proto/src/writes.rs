@@ -69,7 +69,8 @@ pub fn submit_write(
         payload,
     };
     let deletes = write.ops.iter().any(|it| it.action == Action::Delete);
-    let has_several_keys = write.ops.windows(2).any(|it| it[0].key != it[1].key);
+    let first_key = write.ops.first().map(|it| &it.key);
+    let has_several_keys = write.ops.iter().any(|it| Some(&it.key) != first_key);
     Ok(Submission {
         name: name.clone(),
         request,

@@ -196,7 +196,7 @@ impl Driver {
     ) -> Result<(), RebaseError> {
         let record_of = |id| records.get(&id).ok_or("the copy has no record");
         match action {
-            EdgeAction::SetAccess(rules) => self.node.set_access(rules).await,
+            EdgeAction::SetAccess(rules) => self.node.set_access(*rules).await,
             EdgeAction::Connect(targets) => self.connect(targets).await,
             EdgeAction::Poll(member, poll) => self.poll(member, poll),
             EdgeAction::Store(record) => self.store.store(record).await?,

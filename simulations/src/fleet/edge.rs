@@ -200,7 +200,7 @@ impl World {
         match action {
             // Simulated replicas start no purges.
             EdgeAction::RenewPurge(_) => {}
-            EdgeAction::SetAccess(rules) => self.set_access(id, rules),
+            EdgeAction::SetAccess(rules) => self.set_access(id, *rules),
             // A scenario's topology makes the connections.
             EdgeAction::Connect(_) if self.is_scripted_edge(id) => {}
             EdgeAction::Connect(targets) => {

@@ -54,7 +54,7 @@ pub struct EdgeObservation {
 #[derive(Debug)]
 pub enum EdgeAction {
     /// Apply these rules.
-    SetAccess(AccessRules),
+    SetAccess(Box<AccessRules>),
     /// Stay connected to exactly these peers.
     Connect(Roster),
     /// Cancel the open poll at this member, send this one, and call [`EdgeMachine::responded`].
@@ -266,7 +266,7 @@ impl EdgeMachine {
             .extend(self.rebaser.muted(&seen.samples));
         edge_rules(&mut rules).sends_first = self.rebaser.sends_first(&seen.samples);
         if self.rules.replace(rules.clone()).as_ref() != Some(&rules) {
-            actions.insert(0, EdgeAction::SetAccess(rules));
+            actions.insert(0, EdgeAction::SetAccess(Box::new(rules)));
         }
         for (id, copy) in &mut self.copies {
             copy.has_renewed_purge &= !records.get(id).is_some_and(|it| it.is_rebasing);
