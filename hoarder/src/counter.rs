@@ -188,13 +188,13 @@ async fn attempted(
 }
 
 /// Whether a holder's copy has an edge replica's attempt of an add, or an edge replica's copy a member's. Members record the
-/// caller's `request` as `scoped`.
+/// caller's `request` under its `scoped` id.
 async fn is_counted(
     database: &Handle<'_>,
     part: &DatabaseName,
     counter: &Key,
     request: RequestId,
-    scoped: RequestId,
+    scoped: impl Fn(RequestId) -> RequestId,
 ) -> Result<bool, CounterError> {
     let copies = &database.all.copies;
     let (copy, ids) = if let Some(fleet) = &database.fleet {
@@ -213,7 +213,7 @@ async fn is_counted(
     } else if clock_of(&copies.node).is_edge() {
         (
             copies.open(part).await.map_err(CallError::from)?,
-            [scoped].into(),
+            [scoped(request)].into(),
         )
     } else {
         return Ok(false);
@@ -365,7 +365,7 @@ impl CounterWriter {
                 commit(batch_of(write), id_of(writer), options)
             };
             let is_counted = match add.request {
-                Some(id) => is_counted(database, &part, add.key, id, scoped(id)).await?,
+                Some(id) => is_counted(database, &part, add.key, id, &scoped).await?,
                 None => false,
             };
             let put = match tally.add(key_of(writer)?, writer, add.amount) {
