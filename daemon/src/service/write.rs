@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crdt::internal::{Action, IfExpiry, Lifetime, WriteOp};
-use hoarder::internal::{CallError, Committed, Handle, Ordering, Outcome};
+use hoarder::internal::{CallError, Committed, Handle, Outcome};
 use hoarder::limits::MAX_HOLDERS;
 use hoarder::{FleetError, WriteDone};
 use kvdb::internal::{all_known_peers, ops_mut, write_of};
@@ -19,6 +19,8 @@ use super::receipt::{Form, Receipt};
 use super::timeliness::dropped;
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
+
+pub(crate) use hoarder::internal::Ordering;
 
 /// A caller's write to one database.
 pub(crate) struct Write<'a> {

@@ -6,7 +6,6 @@ use axum::response::{IntoResponse as _, Response};
 use crdt::Condition;
 use crdt::internal::{Action, Lifetime, WriteOp};
 use crdt::limits::MAX_UINT;
-use hoarder::internal::Ordering;
 use kvdb::internal::op_of;
 use kvdb::{Batch, Dot, Entry, Expiry, Key, Op};
 use kvdb_client::api;
@@ -29,7 +28,7 @@ use crate::problem::{Code, Problem};
 use crate::service::node;
 use crate::service::read::ReadResult;
 use crate::service::receipt::{Form, Receipt};
-use crate::service::write::{WriteProblem, parse_durability};
+use crate::service::write::{Ordering, WriteProblem, parse_durability};
 use kvdb::internal::Offset;
 
 const SEEN: Param = param("seen", Text, "Comma-separated dots to replace");
