@@ -320,6 +320,10 @@ impl Controller {
         self.cx.replicas_read_links && self.cx.supports(crate::registry::LINKS_LEVEL)
     }
 
+    pub(crate) fn is_only_member(&self) -> bool {
+        self.cx.membership.others().next().is_none()
+    }
+
     /// The version of the order of a key that every member applies.
     pub(crate) fn order_version(&self) -> OrderVersion {
         if self.cx.supports(crate::registry::ORDER_LEVEL) {

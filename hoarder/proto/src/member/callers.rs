@@ -332,6 +332,7 @@ impl<H: Clone> Callers<'_, H> {
         if !is_plain(operation)
             || !is_repeated(&answer.payload)
             || controller.order_version() == OrderVersion::V1
+            || controller.is_only_member()
         {
             return false;
         }
