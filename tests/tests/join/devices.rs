@@ -120,6 +120,19 @@ impl Field {
     }
 }
 
+#[test]
+#[ignore = "needs root for mounts"]
+fn centre_reports_a_full_device_and_a_remedy() {
+    let field = Field::new(PREFIX);
+    field.fill();
+    let health = wait_for("the centre's condition", || {
+        let health = field.centre.0.json("/v1/health")?.to_string();
+        health.contains("replica_stuck").then_some(health)
+    });
+    assert!(health.contains("its disk is full; add space"), "{health}");
+    assert!(!health.contains("replicas remove"), "{health}");
+}
+
 fn check_expired_values_are_freed(grant: &str) {
     let mut field = Field::new(grant);
     // The device must evict these too, and they would not fit into its rebase.

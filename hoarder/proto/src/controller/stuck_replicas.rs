@@ -8,7 +8,7 @@ use crate::registry::replicas::Grant;
 
 impl Controller {
     pub(super) fn observe_replicas(&self, findings: &mut Findings) {
-        let names = self.member_names();
+        let names = self.replica_names();
         let label = |peer: &PeerId| names.get(peer).unwrap_or_else(|| peer.to_string());
         for (peer, grant) in self.cx.registry.replicas.iter() {
             let last = self
@@ -18,7 +18,7 @@ impl Controller {
             let reasons = last.map(|it| it.vitals.reasons()).unwrap_or_default();
             let is_full = reasons.contains(&Reason::DiskFull);
             let problem = if is_full {
-                "its disk is full; add space there, or delete keys of its databases"
+                "its disk is full; add space there, or see `kvdb status` on that replica for other remedies"
             } else if reasons.contains(&Reason::SyncStalled) {
                 "it cannot sync; `kvdb status` on that replica names the cause"
             } else if reasons.contains(&Reason::SiteSplit) {
@@ -28,7 +28,7 @@ impl Controller {
             };
             findings.add(Reason::ReplicaStuck, || {
                 let absent = self.absent_writer(peer, grant).filter(|_| is_full);
-                let cause = absent.map(label).map(|it| format!("; its expired values stay until replica {it} has synced, so start that one or, if it is gone for good, run `kvdb replicas remove {it}`"));
+                let cause = absent.map(label).map(|it| format!("; if it has expired values, they stay until replica {it} has synced, so start that one or, if it is gone for good, run `kvdb replicas remove {it}`"));
                 let (name, cause) = (label(peer), cause.unwrap_or_default());
                 (Subject::peer(*peer), format!("replica {name} last reported that {problem}{cause}"))
             });
