@@ -72,7 +72,8 @@ impl RocksStore {
     /// Removes the garbage if it exceeds this many bytes and the disk has space for that.
     pub(super) fn collect_blobs_above(&self, tolerated: u64) -> Result<(), StoreError> {
         let (_, garbage) = self.blob_bytes()?;
-        if garbage <= tolerated {
+        // A compaction that meets corruption stops all writes to the store.
+        if garbage <= tolerated || !self.corrupt().is_empty() {
             return Ok(());
         }
         let last = files::blobs(&self.0.inner)?
