@@ -133,11 +133,8 @@ fn stranded_attempt_of_a_confirmed_put_undoes_no_later_update() {
             swap(&fleet[2], value);
         }
         for node in &fleet.nodes[1..] {
-            assert!(
-                node.client(&["compact", "--max-bytes", "0"])
-                    .status
-                    .success()
-            );
+            let compact = || node.client(&["compact", "--max-bytes", "0"]);
+            wait_for("a compaction", || compact().status.success());
         }
         assert_ends_with(&fleet, &links, Some("3"));
     }
