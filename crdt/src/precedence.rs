@@ -366,10 +366,10 @@ impl Precedence {
                     |id| turn.request(view, id),
                     || turn.block(view, &it.dot),
                 )?;
-                if role == Role::Quorum
+                let is_late = role == Role::Quorum
                     && (ended::has_ended_attempt(&key, (it.stamp, it.dot), view, turn)?
-                        || settlement::is_late_attempt(&key, it.dot, view, turn)?)
-                {
+                        || settlement::is_late_attempt(&key, it.dot, view, turn)?);
+                if is_late || settlement::is_needless_spare(it, &siblings, view, turn)? {
                     dots.push(it.dot);
                 } else {
                     siblings.push((it, role));

@@ -20,7 +20,7 @@ use crate::duplicates::Rank;
 use crate::limits::MAX_WRITER_SIBLINGS;
 use crate::precedence::{Role, last_put};
 use crate::records::{Records, derived_id};
-use crate::{Change, Dot, Key, RequestId, Stamp, Turn, View, WallTime};
+use crate::{Change, Dot, Key, RequestId, Sibling, Stamp, Turn, View, WallTime};
 
 /// The id under which a block lists that it settles a request.
 #[must_use]
@@ -41,13 +41,40 @@ fn closed_id(key: &Key) -> RequestId {
 /// A copy of a key's value, as an equal sibling just below it.
 ///
 /// A stranded attempt may have replaced that value, and merging cannot be undone. The spare then becomes the value. Until then, the
-/// original keeps its dot, so conditions on it still hold.
+/// original keeps its dot, so conditions on it still hold. If any other write replaces the original, the holders remove the spare.
 #[derive(Debug)]
 pub(crate) struct Spare {
     pub(crate) key: Key,
     pub(crate) change: Change,
     pub(crate) stamp: Stamp,
     pub(crate) role: Role,
+    /// An earlier settlement has already added it.
+    pub(crate) exists: bool,
+}
+
+/// The id under which a block lists that its put is a spare.
+pub(crate) fn spare_id(block: Dot) -> RequestId {
+    let subject = [&block.replica.0[..], &block.seq.to_be_bytes()];
+    derived_id(b"kvdb/spare/1", &subject.concat())
+}
+
+/// Whether a sibling is a spare whose original has given way to one of the `higher` siblings.
+pub(crate) fn is_needless_spare<V: View>(
+    sibling: &Sibling,
+    higher: &[(&Sibling, Role)],
+    view: &V,
+    turn: &Turn,
+) -> Result<bool, V::Error> {
+    let has_original = higher.iter().any(|(it, _)| is_just_below(sibling, it));
+    Ok(
+        !higher.is_empty()
+            && !has_original
+            && turn.request(view, &spare_id(sibling.dot))?.is_some(),
+    )
+}
+
+fn is_just_below(spare: &Sibling, original: &Sibling) -> bool {
+    original.stamp.0.checked_sub(1) == Some(spare.stamp.0) && original.len == spare.len
 }
 
 impl Spare {
@@ -77,6 +104,10 @@ impl Spare {
         if !has_raced || role == Role::Unordered || siblings >= MAX_WRITER_SIBLINGS {
             return Ok(None);
         }
+        let mut exists = false;
+        for it in row.siblings().iter().filter(|it| is_just_below(it, winner)) {
+            exists |= turn.request(view, &spare_id(it.dot))?.is_some();
+        }
         let value = match &winner.value {
             Some(value) => Some(value.clone()),
             None => view.value(key, &winner.dot)?,
@@ -89,6 +120,7 @@ impl Spare {
             },
             stamp: Stamp(winner.stamp.0.saturating_sub(1)),
             role,
+            exists,
         }))
     }
 }

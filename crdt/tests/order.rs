@@ -679,6 +679,36 @@ fn a_retry_survives_the_expiry_of_its_stranded_first_attempt() {
 }
 
 #[test]
+fn a_spare_is_added_once_and_goes_with_the_value_that_it_copies() {
+    let mut fleet = Fleet::new(1);
+    for at in 0..3 {
+        fleet.advance(10);
+        let (value, checked) = (
+            u8::try_from(at).unwrap(),
+            Origin::Checked(WallTime(fleet.now)),
+        );
+        fleet.commit(at, write(value, put(value, u64::MAX), checked));
+    }
+    fleet.settle();
+    let version = fleet.winner(1, START);
+    for retried in [0, 1] {
+        let blocks = sealed(&fleet.propose(1, retried, put(retried, u64::MAX)));
+        fleet.nodes[1].deliver(blocks, 1);
+    }
+    let values = |node: &Node| {
+        let siblings = node.row(KEY).into_siblings().into_iter();
+        siblings.filter_map(|it| it.value).collect::<Vec<_>>()
+    };
+    assert_eq!(values(&fleet.nodes[1]), [&[2][..], &[2]]);
+    assert_eq!(fleet.winner(1, START), version);
+    fleet.advance(10);
+    let checked = Origin::Checked(WallTime(fleet.now));
+    fleet.commit(0, write(3, put(3, u64::MAX), checked));
+    fleet.settle();
+    assert_eq!(values(&fleet.nodes[2]), [&[3][..]]);
+}
+
+#[test]
 fn an_update_of_one_attempt_also_replaces_a_later_one() {
     let mut fleet = Fleet::new(1);
     let checked = Origin::Checked(WallTime(fleet.now));

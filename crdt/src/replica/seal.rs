@@ -16,7 +16,7 @@ use crate::precedence::{Role, last_put};
 use crate::records::refusal_id;
 use crate::replacement::seen_all;
 use crate::row::Row;
-use crate::settlement::{Spare, retried_id, settled_id};
+use crate::settlement::{Spare, retried_id, settled_id, spare_id};
 use crate::step::Turn;
 use crate::store::View;
 use crate::write::{Action, OrderVersion, Origin, Write, WriteOp};
@@ -237,7 +237,9 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             self.seal(group)?;
         }
         // Only now, or a holder would remove the spare as overwritten by its stranded attempt.
-        spare.map_or(Ok(()), |it| self.seal_spare(it))
+        spare
+            .filter(|it| !it.exists)
+            .map_or(Ok(()), |it| self.seal_spare(it))
     }
 
     fn seal_spare(&mut self, spare: Spare) -> Result<(), V::Error> {
@@ -255,6 +257,10 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             kept: kept.collect(),
         });
         draft.answers.extend(spare.role.entry(dot, Vec::new()));
+        draft.answers.push(Answer {
+            request: spare_id(dot),
+            ops: Vec::new(),
+        });
         draft.stamp = spare.stamp;
         Block::seal(draft, self.env.signer).map_or(Ok(()), |it| self.merger().merge_local(it))
     }

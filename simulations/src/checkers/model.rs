@@ -335,7 +335,7 @@ impl Model {
             |it: &Block| it.stamp().0 == block.stamp().0 + 1 && it.ops().iter().any(is_equal);
         op.superseded.is_empty()
             && !op.key.is_reserved()
-            && block.answers().len() == 1
+            && block.answers().len() == 2
             && self.is_term(block)
             && self.blocks.values().any(is_original)
     }

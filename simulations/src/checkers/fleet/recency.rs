@@ -125,7 +125,7 @@ impl Recency {
         };
         match (&asked.read, code) {
             (Some(path), Code::Done | Code::Absent) => {
-                self.read(database, path, observer, &answer.payload, model)
+                self.read(database, path, observer, &answer.payload)
             }
             (None, Code::Done) => self.confirmed(database, asked, observer, answer.dot),
             (None, Code::Refused) => match Refusal::decode(answer.payload.clone()) {
@@ -145,7 +145,6 @@ impl Recency {
         path: &Key,
         observer: Observer,
         payload: &[u8],
-        model: &Model,
     ) -> Verdict {
         let versions = listing::decode(payload).ok_or("has a malformed response")?;
         let registers = self.registers.entry(database).or_default();
@@ -163,15 +162,7 @@ impl Recency {
                 .collect();
             duplicates += check_siblings(register, &siblings, observer)
                 .map_err(|what| format!("{what} at {key}"))?;
-            // A put that overlaps with a settlement leaves its spare as a losing sibling.
-            let is_spare = |dot| {
-                model
-                    .blocks
-                    .get(&(database, dot))
-                    .is_some_and(|it| model.is_spare(it))
-            };
-            let losers = siblings.iter().skip(1).filter(|it| !is_spare(it.dot));
-            for Version { dot, value, .. } in siblings.iter().take(1).chain(losers) {
+            for Version { dot, value, .. } in &siblings {
                 let started = register.put_of(value).ok().map(|it| it.started);
                 if self.upgraded.is_some() && started >= self.upgraded {
                     register
