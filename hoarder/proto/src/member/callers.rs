@@ -332,7 +332,9 @@ impl<H: Clone> Callers<'_, H> {
         if !is_plain(operation)
             || !is_repeated(&answer.payload)
             || controller.order_version() == OrderVersion::V1
-            || controller.is_only_member()
+            || answer
+                .dot
+                .is_none_or(|it| controller.has_all_attempts(&database, it))
         {
             return false;
         }
