@@ -375,7 +375,9 @@ impl Precedence {
                     siblings.push((it, role));
                 }
             }
-            dots.extend(overwritten(&siblings, last_put(&key, view, turn)?));
+            let last = last_put(&key, view, turn)?;
+            let last = last.map(|it| settlement::last_put_below_spares(it, &siblings, view, turn));
+            dots.extend(overwritten(&siblings, last.transpose()?));
             if !dots.is_empty() {
                 turn.repeated.entry(key).or_default().extend(dots);
             }

@@ -73,6 +73,22 @@ pub(crate) fn is_needless_spare<V: View>(
     )
 }
 
+/// The last put as it applies to these siblings. A spare counts with its original's stamp, which may equal that of the last put.
+pub(crate) fn last_put_below_spares<V: View>(
+    mut last: Rank,
+    siblings: &[(&Sibling, Role)],
+    view: &V,
+    turn: &Turn,
+) -> Result<Rank, V::Error> {
+    let lowest = last.0.0.saturating_sub(1);
+    for (it, _) in siblings.iter().filter(|(it, _)| it.stamp.0 >= lowest) {
+        if (it.stamp, it.dot) < last && turn.request(view, &spare_id(it.dot))?.is_some() {
+            last = (it.stamp, it.dot);
+        }
+    }
+    Ok(last)
+}
+
 fn is_just_below(spare: &Sibling, original: &Sibling) -> bool {
     original.stamp.0.checked_sub(1) == Some(spare.stamp.0) && original.len == spare.len
 }
@@ -87,7 +103,7 @@ impl Spare {
         turn: &mut Turn,
     ) -> Result<Option<Self>, V::Error> {
         let row = turn.row(view, key)?.row.clone();
-        let Some(winner) = row.winner(now).filter(|it| it.dot != attempt) else {
+        let Some(winner) = row.winner(now) else {
             return Ok(None);
         };
         let Some(stamp) = Role::quorum_stamp(attempt, view, turn)? else {

@@ -23,8 +23,6 @@ use crate::write::{Action, OrderVersion, Origin, Write, WriteOp};
 
 /// Keys in one block that takes back what requests have put a second time: a megabyte of keys at most.
 const MAX_TAKEN_BACK: usize = 1_024;
-/// Keys in one block of a settlement, which lists a request and may have an op for each.
-const MAX_SETTLED_KEYS: usize = 1_024;
 /// How far the stamp of a [`Role::Timed`] block may lead the fleet's time. A node with a fast clock can raise stamps by much more.
 const MAX_TIMED_LEAD_MS: u64 = 100;
 
@@ -213,29 +211,29 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
         let (Origin::Proposal(began), OrderVersion::V2) = (write.origin, write.order) else {
             return Ok(());
         };
+        let [WriteOp { key, .. }] = &write.ops[..] else {
+            return Ok(());
+        };
         let id = settled_id(request);
         if !write.only_overwrites() || self.turn.request(self.view, &id)?.is_some() {
             return Ok(());
         }
         self.seal(group)?;
-        let spare = match &write.ops[..] {
-            [op] => Spare::of(&op.key, attempt, self.env.now, self.view, self.turn)?,
-            _ => None,
-        };
-        group.record(id, began);
-        for ops in write.ops.chunks(MAX_SETTLED_KEYS) {
-            for WriteOp { key, .. } in ops {
-                group.record(retried_id(key), began);
-                let row = &self.turn.row(self.view, key)?.row;
-                // An expired attempt stays, since an absent edge replica may have renewed it.
-                let is_absent =
-                    row.winner(self.env.now).is_none() && row.dots().all(|it| it != attempt);
-                if is_absent || spare.is_some() {
-                    group.add_agreed_delete(key, attempt);
-                }
-            }
-            self.seal(group)?;
+        let row = &self.turn.row(self.view, key)?.row;
+        let winner = row.winner(self.env.now).map(|it| it.dot);
+        // The rule would remove this attempt too, and the others can only replace it with the same value.
+        if winner == Some(attempt) {
+            return Ok(());
         }
+        // An expired attempt stays, since an absent edge replica may have renewed it.
+        let is_absent = winner.is_none() && row.dots().all(|it| it != attempt);
+        let spare = Spare::of(key, attempt, self.env.now, self.view, self.turn)?;
+        group.record(id, began);
+        group.record(retried_id(key), began);
+        if is_absent || spare.is_some() {
+            group.add_agreed_delete(key, attempt);
+        }
+        self.seal(group)?;
         // Only now, or a holder would remove the spare as overwritten by its stranded attempt.
         spare
             .filter(|it| !it.exists)

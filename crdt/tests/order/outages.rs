@@ -185,6 +185,46 @@ fn a_confirmed_put_never_takes_effect_again() {
     assert!(wrong.is_empty(), "{} fail: {shortest:?}", wrong.len());
 }
 
+/// Puts race within the same milliseconds, are committed at several holders, and are settled at any time.
+#[test]
+fn settlements_of_racing_puts_never_lose_the_key() {
+    for seed in 0..histories() {
+        let mut fleet = Fleet::new(seed);
+        let has_twins = seed % 2 == 0;
+        for step in 0..14 {
+            let (at, ms) = (fleet.random.below(3), fleet.random.below(3) / 2);
+            let other = fleet.other(at);
+            let earlier = u8::try_from(fleet.random.below(usize::from(step) + 1)).unwrap();
+            let checked = Origin::Checked(WallTime(fleet.now));
+            let is_recorded = |fleet: &Fleet| {
+                let view = fleet.nodes[at].store.view(&database()).unwrap();
+                view.request(&RequestId([earlier; 16])).unwrap().is_some()
+            };
+            match fleet.random.below(6) {
+                0 | 1 => drop(fleet.commit(at, write(step, put(step, u64::MAX), checked))),
+                2 if has_twins => {
+                    fleet.commit(at, write(earlier, put(earlier, u64::MAX), checked));
+                }
+                3 | 4 if is_recorded(&fleet) => {
+                    fleet.pull(at, fleet.decider);
+                    fleet.decider = at;
+                    let before = fleet.winner(at, START);
+                    let blocks = sealed(&fleet.propose(at, earlier, put(earlier, u64::MAX)));
+                    fleet.nodes[at].deliver(blocks, 1);
+                    let after = fleet.winner(at, START);
+                    assert_eq!(before.map(|it| it.0), after.map(|it| it.0), "seed {seed}");
+                    assert!(has_twins || before == after, "seed {seed}");
+                }
+                _ => fleet.pull(at, other),
+            }
+            fleet.advance(ms as u64);
+        }
+        fleet.settle();
+        let has_written = !fleet.nodes[0].blocks().is_empty();
+        assert_eq!(fleet.winner(0, START).is_some(), has_written, "seed {seed}");
+    }
+}
+
 #[test]
 fn the_model_finds_that_an_unsettled_retry_takes_effect_again() {
     assert!(!wrong_histories(OrderVersion::V1).is_empty());
