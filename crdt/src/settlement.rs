@@ -65,12 +65,10 @@ pub(crate) fn is_needless_spare<V: View>(
     view: &V,
     turn: &Turn,
 ) -> Result<bool, V::Error> {
+    // A sibling with the spare's own stamp had lost to the original.
+    let has_newer = higher.iter().any(|(it, _)| it.stamp > sibling.stamp);
     let has_original = higher.iter().any(|(it, _)| is_just_below(sibling, it));
-    Ok(
-        !higher.is_empty()
-            && !has_original
-            && turn.request(view, &spare_id(sibling.dot))?.is_some(),
-    )
+    Ok(has_newer && !has_original && turn.request(view, &spare_id(sibling.dot))?.is_some())
 }
 
 /// The last put as it applies to these siblings. A spare counts with its original's stamp, which may equal that of the last put.

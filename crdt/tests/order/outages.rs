@@ -212,7 +212,8 @@ fn settlements_of_racing_puts_never_lose_the_key() {
                     let blocks = sealed(&fleet.propose(at, earlier, put(earlier, u64::MAX)));
                     fleet.nodes[at].deliver(blocks, 1);
                     let after = fleet.winner(at, START);
-                    assert_eq!(before.map(|it| it.0), after.map(|it| it.0), "seed {seed}");
+                    assert_eq!(before.is_some(), after.is_some(), "seed {seed}");
+                    // A late attempt of another settled put may be the value, and then goes.
                     assert!(has_twins || before == after, "seed {seed}");
                 }
                 _ => fleet.pull(at, other),
