@@ -540,9 +540,9 @@ fn retried_request_is_written_once(mode: Mode) {
             .map(|attempt| attempt.join().unwrap())
             .collect()
     });
-    let revision =
-        |node: &TestNode| node.send("GET", "/v1/databases/d", &[], b"").json()["revision"].clone();
-    assert_eq!((dots.len(), revision(&node)), (1, json!(1)));
+    let history = node.db("GET", "history?key=/a", b"").json();
+    let changes = history["changes"].as_array().unwrap();
+    assert_eq!((dots.len(), changes.len()), (1, 1));
     let again = node.db("PUT", &format!("keys/a?request={id}"), b"again");
     assert_eq!(
         (again.json()["op"].as_str(), again.header("etag")),
