@@ -37,10 +37,14 @@ fn is_cleanup(op: &Op, before: &Copy, model: &Model, database: DatabaseId) -> bo
         let dots = aliases(own.dot(), merged, |it| it.covers(&op.key));
         dots.iter().any(|it| *it != own.dot() && before.covers(it))
     };
+    // Any write that replaces a spare's original ends the spare, even one without a quorum.
+    let is_left_spare = |own: &Block| row.len() > op.superseded.len() && model.is_spare(own);
     let mut values = op.superseded.iter().map(block);
     op.change == Change::Tombstone
         && !op.superseded.is_empty()
-        && values.all(|it| it.is_some_and(|it| is_removable(it) || has_other_dot(it)))
+        && values.all(|it| {
+            it.is_some_and(|it| is_removable(it) || has_other_dot(it) || is_left_spare(it))
+        })
 }
 
 /// Whether an op is the delete with which a settlement closes a key that has no value. It must remove nothing.
