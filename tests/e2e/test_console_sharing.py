@@ -44,7 +44,7 @@ def test_ticket_from_one_console_subscribes_another_until_it_is_revoked(page: Pa
     page.get_by_role("textbox", name="Database").fill("notes")
     page.get_by_label("Read-only").check()
     button(page, "Create ticket").click()
-    expect(page.get_by_role("dialog", name="Ticket for notes")).to_contain_text("The ticket works")
+    expect(page.get_by_role("dialog", name="Ticket for notes (read-only)")).to_contain_text("The ticket works")
     button(page, "Copy and close").click()
     ticket = page.evaluate("navigator.clipboard.readText()")
     laptop.cli("put", "/todo", "milk", "--db", "notes")
@@ -153,3 +153,19 @@ def test_reader_gets_no_controls_and_markup_stays_text(page: Page, cluster: Clus
     visit(page, node, view="subscribers", db="<img src=x>")
     expect(page.locator("main")).to_contain_text("<img src=x>")
     expect(page.locator("main img")).to_have_count(0)
+
+
+def test_share_dialog_says_what_it_shares(page: Page, cluster: Cluster) -> None:
+    laptop = cluster.peer("laptop")
+    laptop.put("/todo", b"milk")
+    visit(page, laptop, view="subscribers")
+    button(page, "Share").click()
+    dialog = page.get_by_role("dialog")
+    name = dialog.get_by_role("textbox", name="Database")
+    expect(name).to_have_value("default")
+    expect(dialog).to_contain_text("default exists on this node, with 1 key.")
+    name.fill("<b>new")
+    expect(dialog).to_contain_text("<b>new does not exist on this node, and will be created empty.")
+    name.fill("default")
+    button(dialog, "Create ticket").click()
+    expect(page.get_by_role("dialog", name="Ticket for default (read and write)")).to_be_visible()

@@ -24,6 +24,8 @@ export class Session {
   node;
   /** @type {string[]} */
   databases = [];
+  /** @type {Map<string, number | null>} The number of keys in each listed database, if the node knows it. */
+  keyCounts = new Map();
   /** @type {Map<string, string | null>} */
   #names = new Map();
   /** @type {{id: string, reuseUntil: number, entries: Entry[], next: string | null} | undefined} */
@@ -49,6 +51,10 @@ export class Session {
     return this.node !== undefined && !this.node.fleet && !this.node.replica;
   }
 
+  get listsAllDatabases() {
+    return this.databases.length < MAX_MENU_DATABASES;
+  }
+
   /** Updates the names of databases and nodes. */
   async refresh() {
     if (this.seesCluster) this.node ??= await getJson("v1/status");
@@ -69,6 +75,7 @@ export class Session {
     } else if (this.canRead) {
       const { databases } = await listDatabases({ limit: MAX_MENU_DATABASES });
       this.databases = databases.map(({ name }) => name);
+      this.keyCounts = new Map(databases.map(({ name, keys }) => [name, keys]));
     }
   }
 

@@ -19,7 +19,7 @@ export function sharingPage(context) {
   const { session, route, signal } = context;
   const actions = session.isAdmin
     ? row(
-        button("Share", () => openShare(route.db ?? ""), "primary"),
+        button("Share", () => openShare(route.db ?? "", session), "primary"),
         button("Subscribe", openSubscribe),
       )
     : muted("Changes need a token with the admin scope.");

@@ -6,8 +6,8 @@ import { revokeTicket, share } from "../../api/sharing.js";
 import { openDialog } from "../../components/dialog.js";
 import { describe, toast } from "../../components/feedback.js";
 import { button, card, checkField, empty, field, muted, table, withCode } from "../../components/widgets.js";
-import { h } from "../../lib/dom.js";
-import { date } from "../../lib/format.js";
+import { h, render } from "../../lib/dom.js";
+import { date, plural } from "../../lib/format.js";
 import { navigate } from "../../lib/route.js";
 import { RIGHTS, unaware } from "./subscribers.js";
 
@@ -32,15 +32,27 @@ export function ticketsCard(database, tickets, session) {
   );
 }
 
-/** @param {string} selected */
-export function openShare(selected) {
-  // Every node has its own `default`, and a name belongs to one group.
-  const database = h("input", { required: true, value: selected === "default" ? "" : selected });
+/** @type {(name: string, session: Session) => string} */
+function whatIsShared(name, session) {
+  if (!name) return "Enter the name of an existing or a new database.";
+  const keys = session.keyCounts.get(name);
+  if (keys === null) return `${name} exists on this node.`;
+  if (keys !== undefined) return `${name} exists on this node, with ${plural(keys, "key")}.`;
+  return session.listsAllDatabases
+    ? `${name} does not exist on this node, and will be created empty.`
+    : `${name} will be created empty if it does not exist.`;
+}
+
+/** @type {(selected: string, session: Session) => void} */
+export function openShare(selected, session) {
+  const database = h("input", { required: true, value: selected });
+  const contents = h("p", { role: "status" }, whatIsShared(selected, session));
   const hours = h("input", { required: true, type: "number", min: 1, max: 365 * 24, value: 24 });
   const readOnly = h("input", { type: "checkbox" });
   const leavePeers = h("input", { type: "checkbox" });
   const override = h("div");
   database.oninput = () => {
+    render(contents, whatIsShared(database.value.trim(), session));
     leavePeers.checked = false;
     override.replaceChildren();
   };
@@ -48,16 +60,18 @@ export function openShare(selected) {
     title: "Share a database",
     body: [
       field("Database", database),
-      muted("It is created if necessary. Choose a name that the other peers do not use yet."),
+      contents,
+      muted("A peer that has its own values under this name can subscribe only by merging them."),
       field("Hours for which the ticket admits nodes", hours),
       checkField(readOnly, "Read-only"),
       override,
     ],
     action: h("button", { class: "primary" }, "Create ticket"),
     async submit() {
+      const read_only = readOnly.checked;
       const shared = await share({
         database: database.value.trim(),
-        read_only: readOnly.checked,
+        read_only,
         ttl_ms: hours.valueAsNumber * HOUR_MS,
         leave_peers: leavePeers.checked,
       }).catch((error) => {
@@ -68,16 +82,16 @@ export function openShare(selected) {
         throw error;
       });
       navigate({ view: "subscribers", db: shared.database });
-      showTicket(shared);
+      showTicket(shared, read_only ? "read" : "write");
     },
   });
 }
 
-/** @param {Shared} shared */
-function showTicket({ database, ticket, notes = [] }) {
+/** @type {(shared: Shared, right: string) => void} */
+function showTicket({ database, ticket, notes = [] }, right) {
   const text = h("textarea", { readonly: true, rows: 5, spellcheck: "false" }, ticket);
   openDialog({
-    title: `Ticket for ${database}`,
+    title: `Ticket for ${database} (${RIGHTS[right]})`,
     body: [
       field("This secret is shown only once, and admits any node that has it", text),
       h("p", {}, withCode("On the other peer, choose Sharing and Subscribe, or run `kvdb subscribe TICKET`.")),
