@@ -9,7 +9,8 @@ const CHANGE_TIMEOUT_MS = 120_000;
  * @typedef {{peer_id: string, name: string | null, right: string, state: string, link: string,
  *   lacks_blocks: number | null, last_seen_ms?: number, outdated: boolean}} Subscriber
  * @typedef {{database: string, has_tickets: boolean, right: string, state: string, caught_up: boolean,
- *   missing_blocks: number, refused_blocks: number, obstacle?: string, subscribers: Subscriber[]}} Subscription
+ *   missing_blocks: number, refused_blocks: number, unsent_blocks: number, obstacle?: string,
+ *   subscribers: Subscriber[]}} Subscription
  * @typedef {{id: string, right: string, expires_ms: number}} IssuedTicket
  * @typedef {{database: string, ticket: string, notes?: string[]}} Shared
  */
@@ -23,7 +24,7 @@ function change(method, path, body) {
   return getJson(path, { method, timeoutMs: CHANGE_TIMEOUT_MS, ...json });
 }
 
-/** @type {(database: string, signal: AbortSignal) => Promise<Subscription>} */
+/** @type {(database: string, signal?: AbortSignal) => Promise<Subscription>} */
 export const readSubscription = (database, signal) => getJson(path(database, "subscribers"), { signal });
 
 /** @type {(database: string, signal: AbortSignal) => Promise<{tickets: IssuedTicket[]}>} */

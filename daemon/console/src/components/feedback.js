@@ -2,17 +2,31 @@
 
 import { ApiError, hasCode } from "../api/http.js";
 import { h } from "../lib/dom.js";
-import { withCode } from "./widgets.js";
+import { button, withCode } from "./widgets.js";
 
 const TOAST_MS = 6000;
 
-export const toasts = h("div", { class: "toasts", role: "status" });
+export const toasts = h("div", { class: "toasts stack", role: "status" });
+/** @type {HTMLElement | undefined} */
+let latest;
 
 /** @type {(tone: "ok" | "critical", text: string) => void} */
 export function toast(tone, text) {
   const element = h("div", { class: `notice ${tone}` }, tone === "critical" ? withCode(text) : text);
-  toasts.replaceChildren(element);
+  latest?.remove();
+  latest = element;
+  toasts.append(element);
   setTimeout(() => element.remove(), TOAST_MS);
+}
+
+/**
+ * Stays until the user dismisses it.
+ * @type {(tone: "warning" | "critical", text: string) => void}
+ */
+export function lastingToast(tone, text) {
+  const dismiss = button("Dismiss", () => element.remove());
+  const element = h("div", { class: `notice ${tone}` }, h("p", {}, withCode(text)), h("footer", {}, dismiss));
+  toasts.append(element);
 }
 
 /** @param {unknown} error */

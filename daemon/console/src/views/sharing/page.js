@@ -20,7 +20,7 @@ export function sharingPage(context) {
   const actions = session.isAdmin
     ? row(
         button("Share", () => openShare(route.db ?? "", session), "primary"),
-        button("Subscribe", openSubscribe),
+        button("Subscribe", () => openSubscribe(route.db)),
       )
     : muted("Changes need a token with the admin scope.");
   return h(
