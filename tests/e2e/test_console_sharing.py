@@ -196,3 +196,28 @@ def test_removed_node_is_warned_before_and_after_its_writes_are_undone(page: Pag
     expect(undone).to_be_visible()
     button(page, "Dismiss").click()
     expect(undone).to_have_count(0)
+
+
+def test_keys_and_conflicts_show_that_the_node_is_paused_read_only_or_removed(page: Page, cluster: Cluster) -> None:
+    laptop, phone = group(cluster, "laptop", "phone")
+    for value in [b"milk", b"tea"]:
+        laptop.put("/todo", value, seen="")
+    wait_until(lambda: phone.get("/todo").content == b"tea")
+    phone.cli("pause", "default")
+    visit(page, phone, view="keys")
+    banner = page.locator("main").get_by_role("alert")
+    expect(banner).to_contain_text("default is paused")
+    expect(button(page, "New key")).to_be_enabled()
+
+    phone.cli("subscribe", "default")
+    laptop.cli("subscribers", "default", "--read-only", "phone")
+    expect(banner).to_contain_text("read-only subscriber of default")
+    expect(button(page, "New key")).to_be_disabled()
+    link(page, "Conflicts").click()
+    disabled = page.get_by_role("button", disabled=True)
+    expect(disabled).to_have_text(["Merge", "Delete", "Keep this value", "Keep this value"])
+    expect(banner).to_contain_text("read-only subscriber of default")
+
+    laptop.cli("subscribers", "default", "--remove", "phone")
+    expect(banner).to_contain_text("removed from the group of default")
+    expect(disabled).to_have_count(4)

@@ -10,8 +10,9 @@ import { href } from "../lib/route.js";
 /** @type {(tone: Tone, text: string) => HTMLElement} */
 export const badge = (tone, text) => h("span", { class: `badge ${tone}` }, text);
 
-/** @type {(label: string, onclick: () => unknown, style?: "primary" | "danger") => HTMLButtonElement} */
-export const button = (label, onclick, style) => h("button", { type: "button", class: style, onclick }, label);
+/** @type {(label: string, onclick: () => unknown, style?: "primary" | "danger", disabled?: boolean) => HTMLButtonElement} */
+export const button = (label, onclick, style, disabled) =>
+  h("button", { type: "button", class: style, onclick, disabled }, label);
 
 /** @type {(route: Route, ...children: Children) => HTMLElement} */
 export const link = (route, ...children) => h("a", { href: href(route) }, ...children);

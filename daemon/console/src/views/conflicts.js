@@ -9,6 +9,7 @@ import { card, empty, link, notice, pager } from "../components/widgets.js";
 import { h } from "../lib/dom.js";
 import { plural } from "../lib/format.js";
 import { keyDetail } from "./keys/detail.js";
+import { readRestriction } from "./sharing/subscription.js";
 
 const PAGE_CONFLICTS = 100;
 
@@ -19,7 +20,10 @@ export function conflictsPage(context) {
   const query = { prefix: session.root, after: route.after, limit: PAGE_CONFLICTS };
 
   async function load() {
-    const found = await session.scan(database, "conflicts", query, signal);
+    const [found, { readOnly, banner }] = await Promise.all([
+      session.scan(database, "conflicts", query, signal),
+      readRestriction(context),
+    ]);
     // The selection never moves by itself, or a click could resolve a key that the user has not read.
     route.key ??= found.entries[0]?.path;
     const versions = route.key ? await database.versions(route.key, signal) : [];
@@ -27,8 +31,8 @@ export function conflictsPage(context) {
     const { entries, next } = found;
     const none = empty(`No conflicts in ${route.db}`, "Concurrent writes to the same key appear here.");
     const list = card("Unresolved", null, entries.length > 0 ? entryList(entries, route) : none, pager(route, next));
-    if (route.key) return [h("div", { class: "split" }, list, keyDetail({ ...context, route }, versions))];
-    return [list, ...(await elsewhere(context))];
+    if (!route.key) return [banner, list, ...(await elsewhere(context))];
+    return [banner, h("div", { class: "split" }, list, keyDetail({ ...context, route }, versions, readOnly))];
   }
 
   return live(signal, load, { database, folder: session.root });

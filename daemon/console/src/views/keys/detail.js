@@ -11,8 +11,8 @@ import { h } from "../../lib/dom.js";
 import { integer, printable } from "../../lib/format.js";
 import { openEditor } from "./editor.js";
 
-/** @type {(context: Context, versions: Version[]) => HTMLElement} */
-export function keyDetail(context, versions) {
+/** @type {(context: Context, versions: Version[], readOnly: boolean) => HTMLElement} */
+export function keyDetail(context, versions, readOnly) {
   const { session, database, route } = context;
   const { key } = route;
   const [winner] = versions;
@@ -22,12 +22,12 @@ export function keyDetail(context, versions) {
   const actions = row(
     !conflict && downloadButton(key, winner.bytes),
     session.canWrite && [
-      button(conflict ? "Merge" : "Edit", () => openEditor(database, { key, versions })),
-      button("Delete", () => confirmDelete(database, key, versions), "danger"),
+      button(conflict ? "Merge" : "Edit", () => openEditor(database, { key, versions }), undefined, readOnly),
+      button("Delete", () => confirmDelete(database, key, versions), "danger", readOnly),
     ],
   );
   const body = conflict
-    ? h("div", { class: "siblings padded" }, siblingPanels(context, key, versions))
+    ? h("div", { class: "siblings padded" }, siblingPanels(context, key, versions, readOnly))
     : h("div", { class: "stack padded" }, valuePreview(winner.bytes), versionFacts(winner, session));
   return card(printable(key), actions, body);
 }
@@ -41,8 +41,8 @@ export async function counterCard({ database, signal }, key) {
   return card(`Counter ${printable(key)}`, muted("The sum of its subtotals"), h("p", { class: "padded" }, sum));
 }
 
-/** @type {(context: Context, key: string, versions: Version[]) => HTMLElement[]} */
-function siblingPanels({ session, database }, key, versions) {
+/** @type {(context: Context, key: string, versions: Version[], readOnly: boolean) => HTMLElement[]} */
+function siblingPanels({ session, database }, key, versions, readOnly) {
   return versions.map((version, index) => {
     const requestId = newRequestId();
     const keep = () =>
@@ -56,7 +56,7 @@ function siblingPanels({ session, database }, key, versions) {
       row(index === 0 ? badge("info", "winner") : badge("neutral", "sibling")),
       valuePreview(version.bytes),
       versionFacts(version, session),
-      row(session.canWrite && button("Keep this value", keep, "primary"), downloadButton(key, version.bytes)),
+      row(session.canWrite && button("Keep this value", keep, "primary", readOnly), downloadButton(key, version.bytes)),
     );
   });
 }

@@ -10,6 +10,7 @@ import { h } from "../../lib/dom.js";
 import { printable } from "../../lib/format.js";
 import { asFolder, folderOf, normalize } from "../../lib/paths.js";
 import { navigate } from "../../lib/route.js";
+import { readRestriction } from "../sharing/subscription.js";
 import { counterCard, keyDetail } from "./detail.js";
 import { openEditor } from "./editor.js";
 
@@ -28,18 +29,22 @@ export function keysPage(context) {
   const folder = asFolder(route.folder ?? session.root);
   const query = { prefix: folder, after: route.after, limit: PAGE_ENTRIES };
   const regex = route.search && `^${literal(folder)}(?s:.*)(?i:${literal(route.search)})`;
+  const create = () => openEditor(database, { key: folder, onSaved: (key) => goTo(context, key).catch(report) });
+  const newKey = button("New key", create, "primary");
 
   async function previousPage() {
     navigate({ ...route, after: await entryBefore(database, folder, route.after, PAGE_ENTRIES) });
   }
 
   async function load() {
-    const [{ entries, next }, versions] = await Promise.all([
+    const [{ entries, next }, versions, { readOnly, banner }] = await Promise.all([
       regex
         ? session.scan(database, "list", { ...query, regex }, signal)
         : database.list("list", { ...query, delimiter: "/" }, signal),
       route.key ? database.versions(route.key, signal) : [],
+      readRestriction(context),
     ]);
+    newKey.disabled = readOnly;
     const none = regex
       ? empty("No matches", "No key below this folder contains that text.")
       : empty("No keys here", "New keys appear as they are written.");
@@ -54,17 +59,13 @@ export function keysPage(context) {
     const isCounter =
       folder !== "/" && entries.length > 0 && entries.every(({ path }) => SUBTOTAL.test(path.slice(folder.length)));
     return [
+      banner,
       isCounter && (await counterCard(context, folder.slice(0, -1))),
-      h("div", { class: route.key ? "split selected" : "split" }, contents, keyDetail(context, versions)),
+      h("div", { class: route.key ? "split selected" : "split" }, contents, keyDetail(context, versions, readOnly)),
     ];
   }
 
-  const create = () => openEditor(database, { key: folder, onSaved: (key) => goTo(context, key).catch(report) });
-  const toolbar = [
-    breadcrumbs(context, folder),
-    searchForm(context),
-    session.canWrite && button("New key", create, "primary"),
-  ];
+  const toolbar = [breadcrumbs(context, folder), searchForm(context), session.canWrite && newKey];
   return h("div", { class: "stack" }, h("div", { class: "row" }, toolbar), live(signal, load, { database, folder }));
 }
 

@@ -1,18 +1,45 @@
 // This node's subscription: its state, and subscribing, pausing and leaving.
 
 /** @import { Subscription } from "../../api/sharing.js" */
+/** @import { Context } from "../index.js" */
 import { readStatus } from "../../api/cluster.js";
 import { hasCode } from "../../api/http.js";
 import { pause, readSubscription, subscribe, unsubscribe } from "../../api/sharing.js";
 import { openDialog } from "../../components/dialog.js";
 import { describeWrite, lastingToast, toast } from "../../components/feedback.js";
-import { badge, button, checkField, field, muted, notice, row } from "../../components/widgets.js";
+import { badge, button, checkField, field, link, muted, notice, row } from "../../components/widgets.js";
 import { h, render } from "../../lib/dom.js";
 import { plural } from "../../lib/format.js";
 import { navigate } from "../../lib/route.js";
 
+const RESTRICTION_TIMEOUT_MS = 2000;
 const MAX_CHECKED_DATABASES = 20;
 const SALVAGE = "in salvage/ in its data directory";
+
+/** @param {string} database */
+const pausedText = (database) =>
+  `${database} is paused on this node. It does not sync with the other subscribers until it is resumed.`;
+
+/**
+ * Whether the group refuses this node's writes to the selected database, and a banner if it does or the node is paused.
+ * @type {(context: Context) => Promise<{readOnly: boolean, banner?: HTMLElement}>}
+ */
+export async function readRestriction({ session, database: { name }, signal }) {
+  // Keys must stay readable if this fails, as it does on a node without a network.
+  const limited = AbortSignal.any([signal, AbortSignal.timeout(RESTRICTION_TIMEOUT_MS)]);
+  const found = session.seesSubscribers ? await readSubscription(name, limited).catch(() => null) : null;
+  if (!found) return { readOnly: false };
+  const { right, state } = found;
+  const sentences = [
+    right === "removed" && `This node was removed from the group of ${name}. Its copy is read-only and does not sync.`,
+    right === "read" && `This node is a read-only subscriber of ${name}. Make changes on a peer that may write.`,
+    right !== "removed" && state === "paused" && pausedText(name),
+  ];
+  const text = sentences.filter(Boolean).join(" ");
+  const tone = right === "removed" ? "critical" : state === "paused" ? "warning" : "info";
+  const banner = text ? notice(tone, text, " ", link({ view: "subscribers", db: name }, "Open Sharing")) : undefined;
+  return { readOnly: right !== "write", banner };
+}
 
 /** @type {(subscription: Subscription, isAdmin: boolean) => HTMLElement} */
 export function subscriptionControls(subscription, isAdmin) {
