@@ -5,7 +5,7 @@ import re
 from playwright.sync_api import Locator, Page, expect
 
 from cluster import ADMIN_TOKEN, Cluster, Node, wait_until
-from console import button, entries, link, region, sign_in, visit
+from console import button, draft, entries, link, region, sign_in, visit
 
 
 def group(cluster: Cluster, *names: str) -> list[Node]:
@@ -221,3 +221,17 @@ def test_keys_and_conflicts_show_that_the_node_is_paused_read_only_or_removed(pa
     laptop.cli("subscribers", "default", "--remove", "phone")
     expect(banner).to_contain_text("removed from the group of default")
     expect(disabled).to_have_count(4)
+
+
+def test_refused_draft_says_once_that_nothing_was_written(page: Page, cluster: Cluster) -> None:
+    laptop, phone = group(cluster, "laptop", "phone")
+    visit(page, phone, view="keys")
+    button(page, "New key").click()
+    page.get_by_role("textbox", name="Name").fill("late")
+    draft(page).fill("v")
+    laptop.cli("subscribers", "default", "--remove", "phone")
+    wait_until(lambda: phone.json("GET", "subscribers")["right"] == "removed")
+    button(page, "Save").click()
+    failure = page.get_by_role("dialog").get_by_role("alert")
+    expect(failure).to_contain_text("removed")
+    assert failure.inner_text().lower().count("nothing was written") == 1

@@ -42,5 +42,7 @@ export function describe(error) {
 export function describeWrite(error) {
   if (hasCode(error, "condition_failed")) return "Another client changed this key, so nothing was written.";
   const uncertain = error instanceof ApiError && error.outcome !== "not_written";
-  return `${describe(error)} ${uncertain ? "The change may have been applied; it is safe to try again." : "Nothing was written."}`;
+  const text = describe(error);
+  if (uncertain) return `${text} The change may have been applied; it is safe to try again.`;
+  return /nothing was written/i.test(text) ? text : `${text} Nothing was written.`;
 }
