@@ -235,3 +235,17 @@ def test_refused_draft_says_once_that_nothing_was_written(page: Page, cluster: C
     failure = page.get_by_role("dialog").get_by_role("alert")
     expect(failure).to_contain_text("removed")
     assert failure.inner_text().lower().count("nothing was written") == 1
+
+
+def test_removal_is_shown_as_unheard_until_the_absent_subscriber_connects(page: Page, cluster: Cluster) -> None:
+    laptop, _, tablet = group(cluster, "laptop", "phone", "tablet")
+    tablet.kill()
+    visit(page, laptop, view="subscribers")
+    expect(subscriber(page, "tablet")).to_contain_text("offline")
+    confirm(subscriber(page, "phone"), "Remove")
+    expect(page.get_by_role("dialog")).to_have_count(0)
+    page.reload()
+    expect(page.get_by_role("alert")).to_contain_text("phone was removed. Not heard yet by tablet.")
+    tablet.start(command="peer")
+    expect(subscriber(page, "tablet")).to_contain_text("connected")
+    expect(page.get_by_role("alert")).to_have_count(0)

@@ -8,7 +8,7 @@ import { describe } from "../../components/feedback.js";
 import { live } from "../../components/live.js";
 import { button, card, empty, link, muted, notice, row, withCode } from "../../components/widgets.js";
 import { h } from "../../lib/dom.js";
-import { subscribersTable } from "./subscribers.js";
+import { subscribersTable, unheardNotices } from "./subscribers.js";
 import { openSubscribe, subscriptionControls } from "./subscription.js";
 import { openShare, ticketsCard } from "./tickets.js";
 
@@ -35,6 +35,7 @@ export function sharingPage(context) {
 async function load(context) {
   const { session, route, signal } = context;
   if (!route.db) return unshared(context);
+  const requestedMs = Date.now();
   const found = await readSubscription(route.db, signal).catch((error) => {
     if (hasCode(error, "no_network", "bad_request", "database_not_found")) return describe(error);
     throw error;
@@ -50,6 +51,7 @@ async function load(context) {
       : subscribersTable(found, session, manages);
   return [
     obstacle && notice("warning", withCode(obstacle)),
+    unheardNotices(found, session, requestedMs),
     card("Subscribers", subscriptionControls(found, session.isAdmin), body),
     !has_tickets && muted("Without tickets, peers sync through a network key or an allow list."),
     manages && ticketsCard(database, (await listTickets(database, signal)).tickets, session),
