@@ -249,3 +249,12 @@ def test_removal_is_shown_as_unheard_until_the_absent_subscriber_connects(page: 
     tablet.start(command="peer")
     expect(subscriber(page, "tablet")).to_contain_text("connected")
     expect(page.get_by_role("alert")).to_have_count(0)
+
+
+def test_badge_says_what_the_node_waits_for(page: Page, cluster: Cluster) -> None:
+    laptop, phone = group(cluster, "laptop", "phone")
+    phone.cli("pause", "default")
+    visit(page, laptop, view="subscribers")
+    expect(region(page, "Subscribers")).to_contain_text("waiting for a subscriber to resume syncing")
+    phone.kill()
+    expect(region(page, "Subscribers")).to_contain_text("waiting for a subscriber to connect")

@@ -56,12 +56,23 @@ export function subscriptionControls(subscription, isAdmin) {
 }
 
 /** @param {Subscription} subscription */
-function summary({ right, state, caught_up, missing_blocks }) {
+function summary({ right, state, caught_up, missing_blocks, refused_blocks, subscribers }) {
   if (right === "removed") return badge("critical", "this node was removed");
   if (state === "left") return badge("neutral", "unsubscribed");
   if (state !== "active") return badge("warning", state);
   if (missing_blocks > 0) return badge("info", `${plural(missing_blocks, "block")} to fetch`);
-  return caught_up ? badge("ok", "caught up") : badge("warning", "waiting for subscribers");
+  if (refused_blocks > 0) return badge("warning", `${plural(refused_blocks, "refused write")} to undo`);
+  return caught_up ? badge("ok", "caught up") : badge("warning", `waiting for ${awaited(subscribers)}`);
+}
+
+/** @param {Subscription["subscribers"]} subscribers */
+function awaited(subscribers) {
+  const connected = subscribers.filter(({ link, state }) => !["local", "offline"].includes(link) && state !== "left");
+  const accepting = connected.filter(({ link }) => link !== "refuses");
+  if (connected.length === 0) return "a subscriber to connect";
+  if (accepting.length === 0) return "a subscriber that accepts this node";
+  if (accepting.every(({ state }) => state !== "active")) return "a subscriber to resume syncing";
+  return "the connected subscribers' writes";
 }
 
 /** @type {(change: Promise<unknown>, done: string) => Promise<void>} */
