@@ -258,3 +258,17 @@ def test_badge_says_what_the_node_waits_for(page: Page, cluster: Cluster) -> Non
     expect(region(page, "Subscribers")).to_contain_text("waiting for a subscriber to resume syncing")
     phone.kill()
     expect(region(page, "Subscribers")).to_contain_text("waiting for a subscriber to connect")
+
+
+def test_sidebar_counts_conflicts_until_they_are_merged(page: Page, cluster: Cluster) -> None:
+    laptop = cluster.peer("laptop")
+    visit(page, laptop, view="subscribers")
+    conflicts = link(page, "Conflicts")
+    expect(conflicts).to_have_text("Conflicts")
+    for value in [b"milk", b"tea"]:
+        laptop.put("/todo", value, seen="")
+    expect(conflicts.locator(".badge")).to_have_text("1")
+    conflicts.click()
+    button(page, "Merge").click()
+    button(page, "Save").click()
+    expect(conflicts).to_have_text("Conflicts")

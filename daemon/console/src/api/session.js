@@ -26,6 +26,8 @@ export class Session {
   databases = [];
   /** @type {Map<string, number | null>} The number of keys in each listed database, if the node knows it. */
   keyCounts = new Map();
+  /** The conflicts in all open databases. Only a standalone node has a count, because its status is polled anyway. */
+  conflicts = 0;
   /** @type {Map<string, string | null>} */
   #names = new Map();
   /** @type {{id: string, reuseUntil: number, entries: Entry[], next: string | null} | undefined} */
@@ -68,7 +70,10 @@ export class Session {
     } else if (this.node) {
       // The status fails while a disk is stalled, and reads may still work then.
       const status = await readStatus().catch(() => null);
-      if (status) this.#names = new Map(Object.entries(status.names ?? {}));
+      if (status) {
+        this.#names = new Map(Object.entries(status.names ?? {}));
+        this.conflicts = Object.values(status.conflicts).reduce((sum, count) => sum + count, 0);
+      }
     }
     if (this.grant.database) {
       this.databases = [this.grant.database];

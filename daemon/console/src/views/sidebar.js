@@ -7,6 +7,7 @@ import { icon } from "../components/icons.js";
 import { themeMenu } from "../components/theme.js";
 import { badge, button, muted, row } from "../components/widgets.js";
 import { h } from "../lib/dom.js";
+import { integer, plural } from "../lib/format.js";
 import { href } from "../lib/route.js";
 import { viewsFor } from "./index.js";
 
@@ -15,7 +16,16 @@ export function sidebar(session, route) {
   const { node, grant } = session;
   const links = viewsFor(session).map((view) => {
     const target = href({ view: view.id, db: route.db, stale: route.stale });
-    return h("a", { href: target, "aria-current": view.id === route.view && "page" }, icon(view.icon), view.title);
+    const count = view.id === "conflicts" ? session.conflicts : 0;
+    // Screen readers get the count from the title, so that the link keeps its name.
+    const title = count > 0 && `${plural(count, "conflict")} on this node`;
+    return h(
+      "a",
+      { href: target, title, "aria-current": view.id === route.view && "page" },
+      icon(view.icon),
+      view.title,
+      count > 0 && h("span", { class: "badge warning", "aria-hidden": "true" }, integer(count)),
+    );
   });
   return [
     h("div", { class: "row brand" }, h("img", { src: "icon.svg", alt: "", width: 28 }), "kvdb"),
