@@ -272,3 +272,14 @@ def test_sidebar_counts_conflicts_until_they_are_merged(page: Page, cluster: Clu
     button(page, "Merge").click()
     button(page, "Save").click()
     expect(conflicts).to_have_text("Conflicts")
+
+
+def test_subscriber_buttons_fit_beside_a_date(page: Page, cluster: Cluster) -> None:
+    laptop, phone = group(cluster, "laptop", "phone-in-the-kitchen")
+    phone.kill()
+    page.set_viewport_size({"width": 1200, "height": 850})
+    visit(page, laptop, view="subscribers")
+    row = subscriber(page, "phone")
+    expect(row).to_contain_text(re.compile(r"offline.*\d:\d\d:\d\d"))
+    for name in ["Remove", "Make read-only"]:
+        expect(button(row, name)).to_be_in_viewport(ratio=1)

@@ -42,7 +42,8 @@ export function subscribersTable({ database, subscribers }, session, manages) {
     );
     return { key: it.peer_id, cells: [...cells(it), manages && it.link !== "local" && actions] };
   });
-  return table(["Name", "Right", "State", "Link", "Blocks behind", "Last seen", ""], rows);
+  const headings = ["Name", "Right", "State", "Link", "Blocks behind", "Last seen", ""];
+  return h("div", { class: "subscribers" }, table(headings, rows));
 }
 
 /** @param {Subscriber} subscriber */
@@ -55,7 +56,7 @@ function cells({ name, right, state, link, lacks_blocks, last_seen_ms, peer_id, 
     state,
     badge(tone, text),
     lacks_blocks === null ? NONE : integer(lacks_blocks),
-    link !== "offline" ? "now" : last_seen_ms ? date(last_seen_ms) : NONE,
+    link !== "offline" ? "now" : last_seen_ms ? h("time", {}, date(last_seen_ms)) : NONE,
   ];
 }
 
