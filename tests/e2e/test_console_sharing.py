@@ -283,3 +283,14 @@ def test_subscriber_buttons_fit_beside_a_date(page: Page, cluster: Cluster) -> N
     expect(row).to_contain_text(re.compile(r"offline.*\d:\d\d:\d\d"))
     for name in ["Remove", "Make read-only"]:
         expect(button(row, name)).to_be_in_viewport(ratio=1)
+
+
+def test_overview_explains_the_only_absent_peer_once(page: Page, cluster: Cluster) -> None:
+    laptop, phone = group(cluster, "laptop", "phone")
+    phone.kill()
+    both = {"isolated", "peer_unreachable"}
+    wait_until(lambda: both <= {it["reason"] for it in laptop.json("GET", "/v1/status")["health"]["conditions"]})
+    visit(page, laptop)
+    conditions = region(page, "Health").get_by_role("listitem")
+    expect(conditions.filter(has_text="phone is not connected")).to_have_text([re.compile("not replicating")])
+    expect(conditions.filter(has_text=re.compile(r"and \d+ more"))).to_have_count(0)

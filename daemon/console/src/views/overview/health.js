@@ -21,9 +21,11 @@ export function healthCard({ fleet, health, members, connections, conflicts, pro
   const problem = (message) => message.replace(/^database \S+/, "");
   // A database without a quorum is also under-replicated, which needs no second row.
   const unavailable = health.conditions.filter((it) => it.reason === "no_quorum").map((it) => it.database);
-  const causes = health.conditions.filter(
-    (it) => it.reason !== "under_replicated" || !unavailable.includes(it.database),
-  );
+  // The message of an isolated node quotes the condition that causes it.
+  const isolated = health.conditions.find((it) => it.reason === "isolated");
+  const causes = health.conditions
+    .filter((it) => it.reason !== "under_replicated" || !unavailable.includes(it.database))
+    .filter((it) => it === isolated || !isolated?.message.endsWith(it.message));
   const implied = health.conditions.length - causes.length;
   const shown = causes
     .filter(({ message }, index, all) => all.findIndex((it) => problem(it.message) === problem(message)) === index)
