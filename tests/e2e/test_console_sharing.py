@@ -2,7 +2,7 @@
 
 import re
 
-from playwright.sync_api import Locator, Page, expect
+from playwright.sync_api import Locator, Page, Route, expect
 
 from cluster import ADMIN_TOKEN, Cluster, Node, wait_until
 from console import button, draft, entries, link, region, sign_in, visit
@@ -294,3 +294,18 @@ def test_overview_explains_the_only_absent_peer_once(page: Page, cluster: Cluste
     conditions = region(page, "Health").get_by_role("listitem")
     expect(conditions.filter(has_text="phone is not connected")).to_have_text([re.compile("not replicating")])
     expect(conditions.filter(has_text=re.compile(r"and \d+ more"))).to_have_count(0)
+
+
+def test_subscribe_dialog_closes_while_the_node_goes_on_trying(page: Page, cluster: Cluster) -> None:
+    laptop, phone = cluster.peer("laptop"), cluster.peer("phone")
+    held: list[Route] = []
+    page.route("**/v1/subscriptions", lambda route: held.append(route))
+    dialog = subscribe(page, phone, laptop.cli("share", "notes"))
+    expect(dialog).to_contain_text("the node goes on trying for a while")
+    expect(button(dialog, "Close")).to_have_css("opacity", "1")
+    button(dialog, "Close").click()
+    link(page, "Keys").click()
+    expect(page.get_by_role("heading", level=1)).to_have_text("Keys")
+    held[0].continue_()
+    expect(page.get_by_text("Subscribed to notes")).to_be_visible()
+    assert "view=keys" in page.url

@@ -2,7 +2,7 @@
 
 /** @import { Child } from "../lib/dom.js" */
 import { h, render } from "../lib/dom.js";
-import { describeWrite, toast } from "./feedback.js";
+import { describeWrite, lastingToast } from "./feedback.js";
 import { button, notice, withCode } from "./widgets.js";
 
 /**
@@ -16,12 +16,8 @@ import { button, notice, withCode } from "./widgets.js";
 export function openDialog({ title, body, action, submit, dismiss = "Cancel" }) {
   const dialog = h("dialog", { "aria-label": title });
   const failure = h("div");
-  const footer = h(
-    "footer",
-    {},
-    button(dismiss, () => dialog.close()),
-    action,
-  );
+  const close = button(dismiss, () => dialog.close());
+  const footer = h("footer", {}, close, action);
   const form = h("form", { class: "stack" }, h("h2", {}, title), body, failure, footer);
   const open = new AbortController();
   let edited = false;
@@ -36,15 +32,18 @@ export function openDialog({ title, body, action, submit, dismiss = "Cancel" }) 
     event.preventDefault();
     if (form.ariaBusy) return;
     form.ariaBusy = "true";
+    // Closing does not cancel a request that has been sent.
+    close.textContent = "Close";
     render(failure);
     try {
       await submit();
       dialog.close();
     } catch (error) {
       if (dialog.open) render(failure, notice("critical", withCode(describeWrite(error))));
-      else toast("critical", describeWrite(error));
+      else lastingToast("critical", `${title}: ${describeWrite(error)}`);
     }
     form.ariaBusy = null;
+    close.textContent = dismiss;
   };
   dialog.oncancel = () => !edited || confirm("Discard your changes?");
   dialog.onclose = () => {

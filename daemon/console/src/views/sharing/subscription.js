@@ -128,7 +128,8 @@ export function openSubscribe(selected) {
     ],
     action: h("button", { class: "primary" }, "Subscribe"),
     async submit() {
-      render(progress, muted("Contacting the group…"));
+      const wait = "If you close this dialog, the node goes on trying for a while, and the console shows the result.";
+      render(progress, muted("Contacting the group… ", wait));
       const merges = merge.checked;
       const { database, refused_blocks } = await subscribe(ticket.value, merges).finally(() => render(progress));
       const done = `Subscribed to ${database}`;
@@ -137,7 +138,8 @@ export function openSubscribe(selected) {
       const writes = refused_blocks > 0 ? plural(refused_blocks, "refused write") : "any refused writes";
       if (mayUndo) lastingToast("warning", `${done}. The node undoes ${writes}, and saves the values ${SALVAGE}.`);
       else toast("ok", done);
-      navigate({ view: "subscribers", db: database });
+      // A user who has closed the dialog may be working on another page.
+      if (ticket.isConnected) navigate({ view: "subscribers", db: database });
     },
   });
 }
