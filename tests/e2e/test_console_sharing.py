@@ -270,6 +270,7 @@ def test_sidebar_counts_conflicts_until_they_are_merged(page: Page, cluster: Clu
     expect(conflicts.locator(".badge")).to_have_text("1")
     conflicts.click()
     button(page, "Merge").click()
+    expect(page.get_by_role("dialog")).to_contain_text("Saving replaces all of these values")
     button(page, "Save").click()
     expect(conflicts).to_have_text("Conflicts")
 

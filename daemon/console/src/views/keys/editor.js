@@ -33,6 +33,7 @@ export function openEditor(database, { key, versions, onSaved }) {
     render(
       current,
       h("strong", {}, seen.length > 0 ? "Currently stored" : "The key was deleted."),
+      seen.length > 1 && h("p", {}, "Saving replaces all of these values with the one that you enter above."),
       h("div", { class: "siblings" }, previews),
     );
   }
