@@ -67,6 +67,7 @@ def test_conflict_after_a_pause_names_both_peers(page: Page, cluster: Cluster) -
     visit(page, laptop, view="subscribers")
     button(page, "Pause").click()
     expect(page.get_by_role("alert")).to_contain_text("default is paused")
+    expect(page.get_by_role("alert")).not_to_contain_text("kvdb subscribe")
     laptop.put("/todo", b"milk")
     phone.put("/todo", b"tea")
     link(page, "Overview").click()

@@ -9,7 +9,7 @@ import { live } from "../../components/live.js";
 import { button, card, empty, link, muted, notice, row, withCode } from "../../components/widgets.js";
 import { h } from "../../lib/dom.js";
 import { subscribersTable, unheardNotices } from "./subscribers.js";
-import { openSubscribe, subscriptionControls } from "./subscription.js";
+import { openSubscribe, pausedText, subscriptionControls } from "./subscription.js";
 import { openShare, ticketsCard } from "./tickets.js";
 
 const MAX_LINKS = 10;
@@ -49,8 +49,10 @@ async function load(context) {
     state === "left"
       ? empty(`This node has no copy of ${database}`, "The other subscribers keep theirs.")
       : subscribersTable(found, session, manages);
+  // The node's message advises a command, whereas this page has a button.
+  const problem = state === "paused" && right !== "removed" ? pausedText(database) : obstacle;
   return [
-    obstacle && notice("warning", withCode(obstacle)),
+    problem && notice("warning", withCode(problem)),
     unheardNotices(found, session, requestedMs),
     card("Subscribers", subscriptionControls(found, session.isAdmin), body),
     !has_tickets && muted("Without tickets, peers sync through a network key or an allow list."),

@@ -17,7 +17,7 @@ const MAX_CHECKED_DATABASES = 20;
 const SALVAGE = "in salvage/ in its data directory";
 
 /** @param {string} database */
-const pausedText = (database) =>
+export const pausedText = (database) =>
   `${database} is paused on this node. It does not sync with the other subscribers until it is resumed.`;
 
 /**
