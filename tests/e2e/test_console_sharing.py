@@ -190,6 +190,7 @@ def test_removed_node_is_warned_before_and_after_its_writes_are_undone(page: Pag
 
     undone = page.get_by_text("Subscribed to default. The node undoes")
     expect(undone).to_be_visible()
+    expect(page.get_by_role("combobox", name="Database")).to_have_value("default")
     wait_until(lambda: phone.get("/unsent").status_code == 404)
     button(page, "Pause").click()
     expect(page.get_by_text("Paused default")).to_be_visible()

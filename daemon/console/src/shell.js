@@ -54,6 +54,9 @@ export class Shell {
       h("h1", {}, view?.title),
       perDatabase && route.db && databaseMenu(session.databases, route.db),
     );
+    // Moving options into the menu can select the wrong one.
+    const menu = this.#heading.querySelector("select");
+    if (menu && route.db && href(route) !== this.#shown) menu.value = route.db;
     // Pins the defaults, which would otherwise change when a database is created.
     if (href(route) !== href(wanted)) history.replaceState(null, "", href(route));
     if (href(route) === this.#shown) return;
