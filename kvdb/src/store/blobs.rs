@@ -24,10 +24,16 @@ impl RocksStore {
         };
         let (live, _) = self.blob_bytes()?;
         let fits = live > 0 && (space.reserve == 0 || space.free > live / 2 + 2 * space.reserve);
-        if self.0.collects_blobs.swap(fits, Relaxed) != fits {
+        let collects = fits && self.may_move_blobs();
+        if self.0.collects_blobs.swap(collects, Relaxed) != collects {
             self.set_blob_cutoff(self.background_cutoff())?;
         }
         Ok(())
+    }
+
+    /// A compaction that reads a corrupt blob stops all writes to the store, including those of a repair.
+    fn may_move_blobs(&self) -> bool {
+        self.corrupt().is_empty()
     }
 
     fn background_cutoff(&self) -> f64 {
@@ -52,6 +58,7 @@ impl RocksStore {
         cutoff: f64,
         compact: impl FnOnce(),
     ) -> Result<(), StoreError> {
+        let cutoff = if self.may_move_blobs() { cutoff } else { 0.0 };
         // Setting an option writes a file.
         if cutoff == 0.0 && self.background_cutoff() == 0.0 {
             compact();
@@ -72,8 +79,7 @@ impl RocksStore {
     /// Removes the garbage if it exceeds this many bytes and the disk has space for that.
     pub(super) fn collect_blobs_above(&self, tolerated: u64) -> Result<(), StoreError> {
         let (_, garbage) = self.blob_bytes()?;
-        // A compaction that meets corruption stops all writes to the store.
-        if garbage <= tolerated || !self.corrupt().is_empty() {
+        if garbage <= tolerated || !self.may_move_blobs() {
             return Ok(());
         }
         let last = files::blobs(&self.0.inner)?
@@ -108,7 +114,10 @@ impl RocksStore {
         let limit = at_opening.step() / SMALL_FILES as u64;
         let files = files::blobs(&self.0.inner)?;
         let small = files.iter().filter(|it| it.live() < limit).count() as u64;
-        if small >= SMALL_FILES as u64 + live / limit && live <= space.for_rewrites() {
+        if small >= SMALL_FILES as u64 + live / limit
+            && live <= space.for_rewrites()
+            && self.may_move_blobs()
+        {
             self.check_values()?;
             self.rewrite_blobs()?;
         }

@@ -15,7 +15,8 @@ impl RocksStore {
     /// # Errors
     /// When the store cannot write what is still in memory, or a link.
     pub(crate) fn checkpoint(&self, to: &Path) -> Result<(), StoreError> {
-        Ok(Checkpoint::new(self.0.inner.rocks())?.create_checkpoint(to)?)
+        Checkpoint::new(self.0.inner.rocks())?.create_checkpoint(to)?;
+        self.copy_corruption(to).map_err(StoreError::directory)
     }
 
     /// Makes a store, of the format that it had, of a directory into which the files of a checkpoint were copied. It draws a new id when it is opened.

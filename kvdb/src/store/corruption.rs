@@ -1,8 +1,12 @@
 //! Remembers the databases in which a read or a verification has found corruption.
 //!
-//! A finding belongs to one set of rows, so it ends when a repair replaces them or the copy is removed.
+//! A finding belongs to one set of rows, so it ends when a repair replaces them or the copy is removed. Findings are also kept in a
+//! file, since a restart repairs nothing, and neither does a backup.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::io;
+use std::path::{Path, PathBuf};
 
 use crdt::DatabaseId;
 use kvdb_proto::format::layout::{Family, number_range};
@@ -10,21 +14,84 @@ use parking_lot::Mutex;
 
 use super::{RocksStore, StoreError};
 
-/// The first cause for each number of rows.
+/// Has a line for each finding: the number of the rows, a space and the cause. A store without findings has no such file.
+pub(crate) const CORRUPTION_FILE: &str = "kvdb.corrupt";
+
 #[derive(Debug, Default)]
-pub(super) struct Corruption(Mutex<BTreeMap<u32, String>>);
+pub(super) struct Corruption {
+    /// The first cause for each number of rows.
+    causes: Mutex<BTreeMap<u32, String>>,
+    /// `None` in a read-only store. Locked while the file is written, so that readers of `causes` do not wait for the disk.
+    directory: Mutex<Option<PathBuf>>,
+}
 
 impl Corruption {
     pub(super) fn record(&self, rows: u32, cause: &impl ToString) {
-        (self.0.lock().entry(rows)).or_insert_with(|| cause.to_string());
+        let mut causes = self.causes.lock();
+        if let Entry::Vacant(entry) = causes.entry(rows) {
+            entry.insert(cause.to_string().replace('\n', " "));
+            drop(causes);
+            self.save();
+        }
     }
 
     pub(super) fn clear(&self, rows: u32) {
-        self.0.lock().remove(&rows);
+        let removed = self.causes.lock().remove(&rows);
+        if removed.is_some() {
+            self.save();
+        }
+    }
+
+    fn save(&self) {
+        if let Some(directory) = &*self.directory.lock()
+            && let Err(error) = self.write(directory)
+        {
+            tracing::warn!(%error, "cannot update {CORRUPTION_FILE}; run `kvdb verify` after the next start");
+        }
+    }
+
+    fn write(&self, directory: &Path) -> io::Result<()> {
+        let line = |(rows, cause): (&u32, &String)| format!("{rows} {cause}\n");
+        let text: String = self.causes.lock().iter().map(line).collect();
+        let path = directory.join(CORRUPTION_FILE);
+        if !text.is_empty() {
+            crate::fs::write_synced(directory, &path, text.as_bytes())
+        } else if path.exists() {
+            std::fs::remove_file(path)
+        } else {
+            Ok(())
+        }
     }
 }
 
 impl RocksStore {
+    /// Adopts the findings of earlier runs, and saves all further ones. Skips unreadable lines, since reads find corruption again.
+    pub(super) fn load_corruption(&self) {
+        let bytes = std::fs::read(self.path().join(CORRUPTION_FILE)).unwrap_or_default();
+        let text = String::from_utf8_lossy(&bytes);
+        let findings = text.lines().filter_map(|line| {
+            let (rows, cause) = line.split_once(' ')?;
+            Some((rows.parse().ok()?, cause.to_owned()))
+        });
+        let corruption = &self.0.inner.corruption;
+        corruption.causes.lock().extend(findings);
+        *corruption.directory.lock() = Some(self.path().to_owned());
+        self.forget_replaced_rows();
+        corruption.save();
+    }
+
+    /// Adds the findings to a checkpoint.
+    pub(super) fn copy_corruption(&self, checkpoint: &Path) -> io::Result<()> {
+        self.forget_replaced_rows();
+        self.0.inner.corruption.write(checkpoint)
+    }
+
+    fn forget_replaced_rows(&self) {
+        let all = self.0.numbers.read();
+        let mut causes = self.0.inner.corruption.causes.lock();
+        causes.retain(|rows, _| all.values().any(|it| it.rows == *rows));
+    }
+
     /// Reads all large values, since a compaction that meets corruption stops all writes to the store.
     pub(super) fn check_values(&self) -> Result<(), StoreError> {
         let all: Vec<_> = self.0.numbers.read().values().map(|it| it.rows).collect();
@@ -46,19 +113,13 @@ impl RocksStore {
 
     /// The databases that are known to be corrupt, each with the cause. Empty instead of waiting for a snapshot's commit.
     pub(crate) fn corrupt(&self) -> BTreeMap<DatabaseId, String> {
-        let mut causes = self.0.inner.corruption.0.lock();
-        let mut found = BTreeMap::new();
-        if !causes.is_empty()
-            && let Some(all) = self.0.numbers.try_read()
-        {
-            let earlier = std::mem::take(&mut *causes);
-            for (id, numbers) in all.iter() {
-                if let Some(cause) = earlier.get(&numbers.rows) {
-                    causes.insert(numbers.rows, cause.clone());
-                    found.insert(*id, cause.clone());
-                }
-            }
+        let causes = self.0.inner.corruption.causes.lock();
+        if causes.is_empty() {
+            return BTreeMap::new();
         }
-        found
+        let all = self.0.numbers.try_read();
+        let all = all.iter().flat_map(|it| it.iter());
+        all.filter_map(|(id, numbers)| Some((*id, causes.get(&numbers.rows)?.clone())))
+            .collect()
     }
 }

@@ -57,10 +57,6 @@ const SMALL_TABLES_BYTES: u64 = 4 << 20;
 impl RocksStore {
     /// Bounds the number of small files. Every stop and backup leaves some, and if keys ascend, RocksDB never merges them.
     pub(crate) fn merge_small_files(&self) -> Result<(), StoreError> {
-        // A compaction that meets corruption stops all writes to the store.
-        if !self.corrupt().is_empty() {
-            return Ok(());
-        }
         let mut before = usize::MAX;
         loop {
             let tables = self.0.inner.rocks().live_files()?.len();
@@ -74,7 +70,8 @@ impl RocksStore {
     /// Merges one run of small tables in each family.
     pub(super) fn merge_small_tables(&self) -> Result<(), StoreError> {
         let space = self.space()?;
-        if space.free < space.reserve {
+        // A compaction that meets corruption stops all writes to the store.
+        if space.free < space.reserve || !self.corrupt().is_empty() {
             return Ok(());
         }
         let mut all = self.0.inner.rocks().live_files()?;

@@ -21,7 +21,7 @@ use thiserror::Error;
 use crate::clock::wall_time;
 use crate::shards::markers::{CHECKPOINT, remove_checkpoint};
 use crate::shards::{Shard, Shards, identity};
-use crate::store::STORE_FORMAT;
+use crate::store::{CORRUPTION_FILE, STORE_FORMAT};
 use kvdb_proto::clock::internal::Offset;
 
 pub use kvdb_proto::format::manifest::BACKUP_FORMAT;
@@ -177,6 +177,11 @@ fn info(number: u64, manifest: &Manifest) -> BackupInfo {
     }
 }
 
+/// Whether the node knew of corruption in one of its databases when it took the backup.
+fn has_corrupt_copy(manifest: &Manifest) -> bool {
+    manifest.files().any(|it| it.name == CORRUPTION_FILE)
+}
+
 /// Backs up all data directories. Blocks the thread.
 pub(crate) fn back_up(
     shards: &Shards,
@@ -205,7 +210,14 @@ pub(crate) fn back_up(
     // After a failure the manifest may exist, and pruning then keeps its files.
     let added = target.add(&manifest);
     let number = added.inspect_err(|_| drop(target.prune(usize::MAX)))?;
-    target.prune(keep)?;
+    if has_corrupt_copy(&manifest) {
+        tracing::warn!(
+            number,
+            "the backup contains a corrupt database, so all older backups are kept"
+        );
+    } else {
+        target.prune(keep)?;
+    }
     Ok(BackupInfo {
         copied,
         ..info(number, &manifest)

@@ -223,6 +223,11 @@ pub fn verify(
                 .push(format!("what backup {number} says of itself is damaged"));
             continue;
         };
+        if super::has_corrupt_copy(&manifest) {
+            verified.damages.push(format!(
+                "backup {number} contains a database that was already corrupt on the node; repair it there and take a new backup"
+            ));
+        }
         needed.extend(manifest.objects().map(|(hash, len)| (hash, (len, number))));
         verified.backups.push(super::info(number, &manifest));
     }
