@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use harness::{Node, wait_for, wait_ok};
+use harness::{Node, program, stdout, wait_for, wait_ok};
 
 use super::DemoFleet;
 
@@ -90,4 +90,52 @@ fn corrupt_copy_still_counts_for_writes_and_serves_as_the_last_resort() {
     let path = format!("{LIST}?prefix=/other&stale=true");
     let listing = wait_ok("a stale listing", || fleet[1].get(&path)).text();
     assert!(listing.contains("/other/key"), "{listing}");
+}
+
+#[test]
+fn known_corruption_outlasts_a_restart_and_stops_no_write_after_a_compaction() {
+    let mut fleet = start();
+    assert_eq!(fleet[1].read("/k").unwrap().text(), value());
+    fleet[1].kill();
+    fleet[1].start();
+    fleet[1].wait_condition("database_corrupt");
+    fleet[0].confirm("/other", value(), "");
+    fleet.0.wait_converged("demo");
+    fleet[1].client(&["compact"]);
+    fleet[0].kill();
+    fleet[2].confirm("/after", "1", "");
+}
+
+#[test]
+fn backup_of_a_corrupt_copy_fails_verification_and_replaces_no_older_one() {
+    let mut fleet = start();
+    let node = &mut fleet[1];
+    let backup = node.path("backup");
+    let backup = backup.to_str().unwrap();
+    stdout(&mut node.cli(&["backup", backup]));
+    assert_eq!(node.client(&["verify"]).status.code(), Some(1));
+    stdout(&mut node.cli(&["backup", backup, "--keep", "1"]));
+    let verified = node.cli(&["backup", "verify", backup]).output().unwrap();
+    let text = String::from_utf8([verified.stdout, verified.stderr].concat()).unwrap();
+    assert!(text.contains("backup 1 taken_ms"), "{text}");
+    assert!(text.contains("backup 2 contains a database that was already corrupt"));
+    assert_eq!(verified.status.code(), Some(1));
+
+    node.kill();
+    fs::remove_dir_all(node.path("data")).unwrap();
+    stdout(&mut node.cli(&["restore", backup, "data", "--keep-identity"]));
+    node.spawn();
+    node.wait_condition("database_corrupt");
+}
+
+#[test]
+fn new_edge_replica_leaves_a_source_that_cannot_read_its_rows() {
+    let mut fleet = start();
+    // Its first source is the member that admits it.
+    let invitation = stdout(&mut fleet[1].cli(&["invite", "--replica", "demo"]));
+    fleet[2].kill();
+    let mut replica = Node::new(program());
+    replica.spawn_command(&mut replica.server(&["up", "--join", invitation.trim()]));
+    replica.wait_ready();
+    assert_eq!(replica.read("/k").unwrap().text(), value());
 }

@@ -766,10 +766,11 @@ impl SyncMachine {
             Ending::Disconnected => (RepairFailure::NotConnected, now),
             Ending::Stalled => (RepairFailure::PeerUnable, now),
             Ending::Busy => (RepairFailure::PeerBusy, now + SNAPSHOT_PATIENCE),
-            Ending::Unable => (
-                RepairFailure::PeerUnable,
-                self.snapshots.refuse(database, now),
-            ),
+            Ending::Unable => {
+                let retry = self.snapshots.refuse(database, now);
+                self.leave_unreadable_source(database, peer);
+                (RepairFailure::PeerUnable, retry)
+            }
             Ending::Invalid(cause) => {
                 self.misbehaved(peer, Misbehaviour::Snapshot(cause.clone()));
                 (RepairFailure::Invalid(cause), now + SNAPSHOT_PATIENCE)

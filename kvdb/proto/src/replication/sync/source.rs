@@ -3,9 +3,10 @@
 //! **The rule.** A session between an edge replica and a member starts on *standby*, where it carries only acknowledgements. The
 //! replica starts rounds with one holder of each database, its *source*, and the members spread its blocks among themselves. It
 //! changes the source if that makes no progress from one check to the next, but not in the middle of a frame, because the
-//! old source would still send the rest.
+//! old source would still send the rest. It also leaves a source that cannot read its rows.
 
 use crdt::{Backoff, DatabaseId, VersionVector};
+use libp2p_identity::PeerId;
 
 use super::session::{Duty, Lag, Session};
 use super::{Moment, SessionId, SyncMachine};
@@ -190,6 +191,15 @@ impl SyncMachine {
         }
         watch.due = Some(self.now + watch.interval.delay() + transfer);
         self.sources.insert(database, watch);
+    }
+
+    /// Leaves a source that cannot read its rows. The checks would keep it, because each attempt delivers some rows first.
+    pub(super) fn leave_unreadable_source(&mut self, database: DatabaseId, peer: PeerId) {
+        if let Some((id, session)) = self.source(&database)
+            && session.peer == peer
+        {
+            self.change_source(database, id);
+        }
     }
 
     fn change_source(&mut self, database: DatabaseId, old: SessionId) {
