@@ -49,6 +49,23 @@ def test_miss_names_the_database(node: Node) -> None:
     assert node.cli("conflicts") == ""
 
 
+def test_mistaken_database_names_get_the_right_advice(cluster: Cluster) -> None:
+    node = cluster.peer("laptop")
+    assert "created notes as an empty database" in terminal(node, "share notes")
+    assert "created" not in terminal(node, "share notes")
+    for command in ["conflicts", "ls", "tree", "export", "rm -r"]:
+        assert "use `--db notes`" in terminal(node, f"{command} notes"), command
+    assert "--db other" not in terminal(node, "ls other")
+    assert "`kvdb subscribe`" in terminal(node, "get /k --db note")
+
+
+def test_removed_peer_is_told_in_its_list_of_subscribers(cluster: Cluster) -> None:
+    laptop, phone = pair(cluster, "laptop", "phone")
+    laptop.cli("subscribers", "default", "--remove", "phone")
+    wait_until(lambda: "this node was removed" in terminal(phone, "subscribers default"))
+    assert "copy is deleted" in terminal(phone, "unsubscribe default --force")
+
+
 def test_sharing_commands_take_the_database_as_a_flag(cluster: Cluster) -> None:
     node = cluster.peer("laptop")
     for command in ["share", "tickets", "subscribers", "pause"]:

@@ -81,7 +81,7 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
         } else {
             empty_prefix(
                 source.database(),
-                &args.source.client.db,
+                &args.source.client,
                 prefix,
                 &options.read,
                 "kvdb get",

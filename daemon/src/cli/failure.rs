@@ -103,7 +103,14 @@ fn with_next_step(error: &ClientError) -> String {
     let message = error.to_string();
     match (error.code(), message.split_once("PUT /v1/databases/")) {
         (Some(Code::DatabaseNotFound), Some((start, name))) => {
-            format!("{start}`kvdb db create {name}`")
+            let shared = if start.contains("in the fleet") {
+                ""
+            } else {
+                ", or get a shared one with `kvdb subscribe`"
+            };
+            format!(
+                "{start}`kvdb db create {name}`{shared}; `kvdb databases` lists the existing ones"
+            )
         }
         (Some(Code::DatabaseExists), _) => message.replace(" or PATCH", ""),
         (None, _) if message.contains("Connection refused") => {

@@ -55,10 +55,19 @@ pub(super) fn conditions(health: &Health, per_reason: usize) -> Vec<String> {
                 .collect();
             let others = (!names.is_empty()).then(|| format!(" (also {})", names.join(", ")));
             let (severity, time) = (one.severity.to_uppercase(), age(one.seconds));
+            // `isolated` ends with the whole message of its cause.
+            let is_repeated = per_reason < usize::MAX
+                && one.severity != "critical"
+                && (health.conditions.iter())
+                    .any(|it| it.reason == "isolated" && it.message.ends_with(&one.message));
+            let message = if is_repeated {
+                "see above"
+            } else {
+                &one.message
+            };
             lines.push(format!(
-                "{severity} {} for {time}: {}{}",
+                "{severity} {} for {time}: {message}{}",
                 one.reason,
-                one.message,
                 or(others, "")
             ));
         }

@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use kvdb::internal::is_subtotal;
 use kvdb::{DatabaseName, Key};
+use kvdb_client::api::DatabaseStats;
 use kvdb_client::{ClientError, Database, ListOptions, Next, ReadOptions};
 
+use super::args::ClientArgs;
 use super::failure::Failure;
 use super::output::{is_terminal, or};
 
@@ -49,6 +51,22 @@ pub(super) fn searched(name: &DatabaseName) -> String {
     format!("database {name}{}", or(hint, ""))
 }
 
+/// Says that a prefix is the name of another database. The sharing commands take a database as their argument, so that is an easy slip.
+pub(super) fn meant_database(client: &ClientArgs, prefix: &str) -> Option<String> {
+    let name = DatabaseName::parse(prefix.trim_matches('/')).ok()?;
+    (name != client.db).then_some(())?;
+    let path = format!("/v1/databases/{name}");
+    (client
+        .server
+        .client()
+        .ok()?
+        .get_json::<DatabaseStats>(&path))
+    .ok()?;
+    Some(format!(
+        "the argument is a key prefix; for the database {name}, use `--db {name}`"
+    ))
+}
+
 /// Says that a prefix is itself a key, on which `command` would act.
 pub(super) fn uncovered_key(prefix: &str, command: &str) -> String {
     format!(
@@ -59,7 +77,7 @@ pub(super) fn uncovered_key(prefix: &str, command: &str) -> String {
 /// Says that a prefix covers no keys, and the likely cause. `command` acts on a single key.
 pub(super) fn empty_prefix(
     database: Option<&Database>,
-    name: &DatabaseName,
+    client: &ClientArgs,
     prefix: &str,
     read: &ReadOptions,
     command: &str,
@@ -68,13 +86,18 @@ pub(super) fn empty_prefix(
         "the database is empty".to_owned()
     } else if database.is_some_and(|it| is_key(it, prefix, read)) {
         uncovered_key(prefix, command)
+    } else if let Some(hint) = database.and_then(|_| meant_database(client, prefix)) {
+        hint
     } else if prefix.contains(['*', '?']) {
         "a prefix has no wildcards; leave them out, or use `kvdb ls --regex`".to_owned()
     } else {
         "a prefix matches whole path segments; search for part of one with `kvdb ls --regex`"
             .to_owned()
     };
-    format!("no keys below {prefix} in {}: {cause}", searched(name))
+    format!(
+        "no keys below {prefix} in {}: {cause}",
+        searched(&client.db)
+    )
 }
 
 /// The failure for an absent key. Scripts test for keys often, so only a terminal gets the request for a hint.

@@ -2,13 +2,13 @@
 
 use std::io::{BufWriter, Write as _};
 
-use kvdb::{After, DatabaseName, Prefix};
+use kvdb::{After, Prefix};
 use kvdb_client::api::KeyRecord;
 use kvdb_client::{Database, End, ListOptions, Next, Record};
 
-use super::args::{ConflictsArgs, CountArgs, LsArgs, ReadArgs, SourceArgs};
+use super::args::{ClientArgs, ConflictsArgs, CountArgs, LsArgs, ReadArgs, SourceArgs};
 use super::failure::Failure;
-use super::hints::{empty_prefix, searched};
+use super::hints::{empty_prefix, meant_database, searched};
 use super::output::{escape_field, is_terminal, note, or, print, printable, printable_json};
 use super::progress::Progress;
 use super::stored::StoredDatabase;
@@ -62,7 +62,7 @@ pub(super) fn ls(args: &LsArgs) -> Result<(), Failure> {
         show(&source, &options, args.json, args.null)?
     };
     if end.count == 0 {
-        note_empty(source.database(), &args.source.client.db, &options);
+        note_empty(source.database(), &args.source.client, &options);
     }
     suggest_next_page(end);
     Ok(())
@@ -81,17 +81,17 @@ pub(super) fn count(args: &CountArgs) -> Result<(), Failure> {
     })?;
     drop(progress);
     if end.count == 0 {
-        note_empty(source.database(), &args.source.client.db, &options);
+        note_empty(source.database(), &args.source.client, &options);
     }
     print(end.count)
 }
 
 /// Explains an empty listing on a terminal, unless a filter may be the cause.
-pub(super) fn note_empty(database: Option<&Database>, name: &DatabaseName, options: &ListOptions) {
+pub(super) fn note_empty(database: Option<&Database>, client: &ClientArgs, options: &ListOptions) {
     if is_terminal() && options.regex.is_empty() && options.after.is_none() {
         note(empty_prefix(
             database,
-            name,
+            client,
             &options.prefix,
             &options.read,
             "kvdb get",
@@ -115,9 +115,11 @@ pub(super) fn conflicts(args: &ConflictsArgs) -> Result<(), Failure> {
         let name = &args.client.db;
         note(match end.count {
             0 => format!(
-                "no conflicts below {} in {}",
+                "no conflicts below {} in {}{}",
                 options.prefix,
-                searched(name)
+                searched(name),
+                meant_database(&args.client, &options.prefix)
+                    .map_or_else(String::new, |it| format!(": {it}"))
             ),
             _ => format!(
                 "`kvdb resolve KEY --db {name}` shows who wrote each value, and asks which to keep"

@@ -91,7 +91,7 @@ pub(super) fn purge(args: &PurgeArgs) -> Result<(), Failure> {
     match (below.as_ref().map(Prefix::as_str), &key) {
         (Some(prefix), _) if report.deleted == 0 => note(hints::empty_prefix(
             Some(&database),
-            &args.client.db,
+            &args.client,
             prefix,
             read,
             "kvdb purge KEY",
@@ -159,7 +159,7 @@ pub(super) fn rm_recursive(args: &RmArgs) -> Result<(), Failure> {
     if done.deleted == 0 && !is_repeated {
         return Err(Failure::absent(hints::empty_prefix(
             Some(&database),
-            &args.client.db,
+            &args.client,
             prefix,
             read,
             "kvdb rm KEY",

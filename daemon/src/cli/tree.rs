@@ -72,7 +72,7 @@ pub(super) fn tree(args: &TreeArgs) -> Result<(), Failure> {
         indent.push(below);
     }
     if tree.lines.is_empty() {
-        list::note_empty(Some(&database), &args.client.db, &options);
+        list::note_empty(Some(&database), &args.client, &options);
     } else if tree.lines.len() > limit {
         note("more results; use --depth, a longer prefix or a higher --limit");
     }

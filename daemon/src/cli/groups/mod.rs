@@ -95,7 +95,7 @@ pub(super) struct PauseArgs {
 pub(super) struct UnsubscribeArgs {
     #[command(flatten)]
     database: DatabaseArgs,
-    /// Remove the copy even if it is the last copy of some writes; save it with `kvdb export` first
+    /// Remove the copy even if it is the last copy of some writes; first run `kvdb export --db NAME > FILE`
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -226,7 +226,11 @@ pub(super) fn pause(args: &PauseArgs) -> Result<(), Failure> {
 pub(super) fn unsubscribe(args: &UnsubscribeArgs) -> Result<(), Failure> {
     let name = args.database.name()?;
     database(&args.server, &name)?.unsubscribe(args.force)?;
-    print(format!("database {name} unsubscribed"))
+    print(format!("database {name} unsubscribed"))?;
+    if is_terminal() {
+        note("this node's copy is deleted");
+    }
+    Ok(())
 }
 
 /// `kvdb subscribers`
@@ -241,6 +245,9 @@ pub(super) fn subscribers(args: &SubscribersArgs) -> Result<(), Failure> {
         _ if args.show.json => print_json(&status)?,
         Some((peer, change)) => print(format!("subscriber {peer} {change}"))?,
         None => list(&status)?,
+    }
+    if status.right == "removed" {
+        status.obstacle.iter().for_each(note);
     }
     let unaware = labels(others(&status).filter(|it| it.link != "connected"));
     if change.is_some() && !unaware.is_empty() {
@@ -323,7 +330,8 @@ fn labels<'a>(subscribers: impl Iterator<Item = &'a Subscriber>) -> String {
 /// For the prompt of `kvdb drop`, if the node is a standalone peer that shares the database.
 pub(super) fn advice_against_drop(server: &ServerArgs, name: &DatabaseName) -> Option<String> {
     let status = database(server, name).ok()?.subscription().ok()?;
-    (status.has_tickets || others(&status).next().is_some()).then(|| {
+    let is_shared = status.has_tickets || others(&status).next().is_some();
+    (is_shared && status.state != "left").then(|| {
         format!(
             ". This node shares it with peers: to remove only its copy and be able to return, run `kvdb unsubscribe {name}` instead"
         )

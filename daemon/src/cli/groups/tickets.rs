@@ -5,13 +5,16 @@ use std::time::Duration;
 use clap::Args;
 use hoarder::group::{ShareOptions, Ticket};
 use hoarder::internal::TicketReach;
-use kvdb_client::api::ShareRequest;
+use kvdb::DatabaseName;
+use kvdb_client::Client;
+use kvdb_client::api::{DatabaseStats, ShareRequest};
 
 use super::{DatabaseArgs, client, database, labels, no_ticket, others, read_ticket};
 use crate::cli::args::{ShowArgs, duration};
 use crate::cli::failure::Failure;
 use crate::cli::output::{fields, is_terminal, note, print, print_json, print_lines};
 use crate::cli::table::{Table, date};
+use crate::problem::Code;
 
 pub(in crate::cli) const SHARE: &str = "\
 The ticket is a secret. It admits any number of nodes until it expires, while this node or another
@@ -64,12 +67,14 @@ pub(in crate::cli) fn share(args: &ShareArgs) -> Result<(), Failure> {
         .map(|it| it.as_millis().try_into().unwrap_or(u64::MAX));
     request.peer_id.clone_from(&args.peer);
     let client = client(&args.show.server)?;
+    let creation = creation_note(&client, &name);
     let shared = client.share(&request)?;
     if args.show.json {
         print_json(&shared)?;
     } else {
         print(&shared.ticket)?;
     }
+    creation.into_iter().for_each(note);
     if let Some(peer) = &args.peer {
         let is_reader = shared.ticket.parse::<Ticket>().is_ok_and(|it| it.read_only);
         let role = if is_reader { "reader" } else { "writer" };
@@ -109,6 +114,16 @@ pub(in crate::cli) fn share(args: &ShareArgs) -> Result<(), Failure> {
         ));
     }
     Ok(())
+}
+
+/// `None` if the database exists. Otherwise a mistyped name would share an empty database unnoticed.
+fn creation_note(client: &Client, name: &DatabaseName) -> Option<String> {
+    let stats = client.get_json::<DatabaseStats>(&format!("/v1/databases/{name}"));
+    (stats.err()?.code() == Some(Code::DatabaseNotFound)).then(|| {
+        format!(
+            "created {name} as an empty database; if you meant another one, see `kvdb databases`"
+        )
+    })
 }
 
 pub(super) fn reach(ticket: &str) -> Option<TicketReach> {
