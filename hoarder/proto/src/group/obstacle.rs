@@ -98,7 +98,7 @@ fn ways_out(name: &DatabaseName, leaves_freely: bool) -> String {
         return format!("subscribe again with a new ticket, or run `kvdb unsubscribe {name}`");
     }
     format!(
-        "it may have the last copy of some writes, so save them with `kvdb export --db {name}`; then subscribe again with a new ticket, \
+        "it may have the last copy of some writes, so save them with `kvdb export --db {name} > FILE`; then subscribe again with a new ticket, \
          or delete the copy with `kvdb unsubscribe {name} --force`"
     )
 }
@@ -208,7 +208,8 @@ impl ActiveSubscription<'_> {
             .collect();
         let waits = |reader: &PeerId| {
             format!(
-                "{} has writes to {name} from a restricted node, and undoes them once every writer has heard of the restriction; start {}, \
+                "{} cannot tell yet which writes to {name} the group has kept from a node that was removed or made read-only, and will \
+                 undo only those that no writer has; it waits for every writer, so start {}, \
                  or run `kvdb subscribers {name} --remove PEER` on a writer if it is gone for good",
                 self.label(reader),
                 awaited.join(" and ")
@@ -230,7 +231,7 @@ impl ActiveSubscription<'_> {
         } else {
             format!(
                 "this node has writes to {name} that the group has refused, and needs a writer's copy to undo them; start or resume a writer. \
-                 Behind an air gap, this is their last copy: save it with `kvdb export`, and set the node up again"
+                 Behind an air gap, this is their last copy: save it with `kvdb export --db {name} > FILE`, and set the node up again"
             )
         };
         Some(Obstacle::blocking(Reason::RefusedWrites, message))
