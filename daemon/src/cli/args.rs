@@ -882,7 +882,7 @@ pub(super) struct CompactArgs {
     /// Keep at most this many bytes of history [default: the node's setting]
     #[arg(long, value_name = "BYTES")]
     pub(super) max_bytes: Option<u64>,
-    /// Also discard history that no other node has; nodes that join later need a snapshot. A site's replicas ignore it
+    /// Also discard history that no other node has; nodes that join later need a snapshot. Ignored in a site, and among a fleet's members
     #[arg(long)]
     pub(super) alone: bool,
     #[command(flatten)]

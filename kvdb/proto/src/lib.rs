@@ -88,7 +88,7 @@ pub mod internal {
         Completeness, CopyPhase, CopyRecord, RecordBatch, RecordScan, Records, Update,
     };
     pub use crate::edge::scope::{
-        EdgeRules, Scope, edge_rules, follow_edge_rules, has_record, is_in_site, may_replace,
+        EdgeRules, Scope, edge_rules, follow_edge_rules, has_record, keeps_unsent, may_replace,
         own_scope,
     };
     pub use crate::edge::switch::{Switch, SwitchPlan, is_built};

@@ -16,7 +16,7 @@ use kvdb_proto::engine::history::{HistoryOptions, Plan, RetentionInputs, plan_wi
 use kvdb_proto::engine::internal::{HistoryLimit, compaction_advice, expired_values_advice};
 use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::error::ReadError;
-use kvdb_proto::internal::is_in_site;
+use kvdb_proto::internal::keeps_unsent;
 use kvdb_proto::limits::{COMPACT_PIECE_BLOCKS, RECLAIM_BYTES};
 use thiserror::Error;
 use tokio::sync::Notify;
@@ -43,7 +43,7 @@ pub struct CompactOptions {
     /// Maximum bytes of history to retain.
     pub max_bytes: Option<u64>,
     /// Also discard unreplicated history. No rows are lost, but nodes that join later need a snapshot. A replica of a site
-    /// ignores this.
+    /// and a member of a fleet with other members ignore this.
     pub alone: bool,
 }
 
@@ -261,10 +261,7 @@ impl Compactor {
         reclaim: Reclaim,
         progress: &mut (impl FnMut(CompactProgress) + Send),
     ) -> Result<Compacted, CompactError> {
-        let keeps_unsent = self
-            .net
-            .as_ref()
-            .is_some_and(|it| is_in_site(&it.gate.policy()));
+        let keeps_unsent = (self.net.as_ref()).is_some_and(|it| keeps_unsent(&it.gate.policy()));
         let options = &CompactOptions {
             alone: options.alone && !keeps_unsent,
             ..*options

@@ -9,7 +9,7 @@ use sha2::{Digest as _, Sha256};
 use super::eviction::Eviction;
 use crate::PeerId;
 use crate::engine::machine::Engine;
-use crate::replication::access::{AccessRules, Policy};
+use crate::replication::access::{Access, AccessRules, LocalRole, Policy};
 
 /// What a replica may write in one database. The default permits nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -134,8 +134,16 @@ pub fn follow_edge_rules<S: crdt::Store>(engine: &mut Engine<S>, policy: &Policy
 }
 
 /// Whether other replicas may have attempts of this node's requests. A rebase needs the unsent blocks to match them.
-pub fn is_in_site(policy: &Policy) -> bool {
+fn is_in_site(policy: &Policy) -> bool {
     policy.rules.edge.is_in_site
+}
+
+/// Whether the node keeps a block until another node has it, even if an operator says otherwise. Another replica of the site or another
+/// member may have an attempt of the same request, and only the block shows that.
+pub fn keeps_unsent(policy: &Policy) -> bool {
+    let mut peers = policy.rules.peers.values();
+    is_in_site(policy)
+        || (policy.rules.role == LocalRole::Full && peers.any(|it| *it == Access::Member))
 }
 
 /// The limit on this node's own writes, if there is one.
