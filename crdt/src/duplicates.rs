@@ -3,7 +3,7 @@
 //! **The rule.** Of a request's copies, the one with the highest rank (stamp, then dot) counts, and the others are surplus. A
 //! write that replaces or deletes any copy also means the one that counts, if it outranks that copy or is a delete that the copy
 //! has not seen. The copy may have seen any write that was itself retried. An agreed write or a touch of any copy also means the one
-//! that counts.
+//! that counts, but an agreed write of a copy's successor does not.
 //!
 //! Ranks have no cycles, so replicas that know different blocks never remove all values of a key between them.
 //! `crdt/tests/retries.rs` is the model.
@@ -42,8 +42,8 @@ const MAX_TRACES: usize = 16_384;
 const MAX_TRACED: usize = 256;
 
 /// How much of the log one input searches for the writes that superseded an alias.
-const MAX_REPLAYED_BLOCKS: usize = 4_096;
-const MAX_REPLAYED_BYTES: u64 = 16 << 20;
+pub(crate) const MAX_REPLAYED_BLOCKS: usize = 4_096;
+pub(crate) const MAX_REPLAYED_BYTES: u64 = 16 << 20;
 
 /// The order of blocks that also picks the winner among siblings.
 pub(crate) type Rank = (Stamp, Dot);
@@ -362,13 +362,19 @@ impl Duplicates {
             let meant = named
                 .map(|(_, copy)| copy)
                 .chain(trace.orphans.range(..rank));
-            let is_unseen = |copy| is_delete(op) && !is_retried && !trace.orphans.contains(copy);
+            let is_unseen =
+                |copy: &Rank| is_delete(op) && !is_retried && !trace.orphans.contains(copy);
             // A holder that has an agreed write also has the copy that it replaced, and so commits no other.
             let replaces_copy = |(_, copy): &Rank| {
                 let is_meant = |it: &Dot| trace.surplus.get(it) == Some(copy);
                 op.superseded.iter().any(is_meant) && Role::of(block).0.is_agreed()
             };
-            let meant = meant.map(|it| (*it, rank > *it || is_unseen(it) || replaces_copy(it)));
+            // A holder without the log cannot follow a copy's successors, and would remove the agreed value instead of the copy.
+            let follows_successors = || !matches!(Role::of(block).0, Role::Timed | Role::Untimed);
+            let removes = |copy: &Rank| {
+                replaces_copy(copy) || ((rank > *copy || is_unseen(copy)) && follows_successors())
+            };
+            let meant = meant.map(|it| (*it, removes(it)));
             for (copy, removes) in meant.collect::<BTreeMap<_, _>>() {
                 if removes {
                     remove(&op.key, copy.1, turn);

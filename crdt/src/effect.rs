@@ -187,6 +187,13 @@ pub enum WriteRefusal {
         /// The block that applied the request.
         dot: Dot,
     },
+    /// Between a fleet's decider and its store: a retried put exists, but another of its attempts could still replace the key's value.
+    #[doc(hidden)]
+    #[error("the request was already committed as {dot}, but cannot be confirmed yet")]
+    Unsettled {
+        /// The recorded attempt.
+        dot: Dot,
+    },
     /// The block could not be sealed.
     #[error("the block cannot be sealed: {0}")]
     Block(#[from] BlockError),

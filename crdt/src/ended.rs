@@ -49,6 +49,19 @@ pub(crate) fn record<V: View>(
     records.derive(id(ENDED, key, put.1), put).map(drop)
 }
 
+/// Whether an agreed write, a delete or an expiry has ended this put.
+pub(crate) fn is_ended<V: View>(
+    key: &Key,
+    put: Dot,
+    view: &V,
+    turn: &Turn,
+) -> Result<bool, V::Error> {
+    Ok(
+        last_put(key, view, turn)?.is_some_and(|(_, dot)| dot == put)
+            || turn.request(view, &id(ENDED, key, put))?.is_some(),
+    )
+}
+
 /// Whether an agreed write, a delete or an expiry has ended a lower attempt of this put.
 pub(crate) fn has_ended_attempt<V: View>(
     key: &Key,
@@ -60,9 +73,7 @@ pub(crate) fn has_ended_attempt<V: View>(
         && lower.rank() < put
     {
         put = lower.rank();
-        if last_put(key, view, turn)? == Some(put)
-            || turn.request(view, &id(ENDED, key, put.1))?.is_some()
-        {
+        if is_ended(key, put.1, view, turn)? {
             return Ok(true);
         }
     }

@@ -235,8 +235,8 @@ impl Group {
         self.answers.insert(id, SmallVec::new());
     }
 
-    /// Adds an agreed delete that has no caller, and names only `dot`.
-    pub(crate) fn add_agreed_delete(&mut self, key: &Key, dot: Dot) {
+    /// Adds a delete that has no caller, and names only `dot`. It is the only op of its block.
+    pub(crate) fn add_delete(&mut self, key: &Key, dot: Dot, role: Role) {
         let op = Op {
             key: key.clone(),
             change: Change::Tombstone,
@@ -244,7 +244,7 @@ impl Group {
             kept: Vec::new(),
         };
         self.bytes += op_bytes(&op);
-        self.roles.block = Some(Role::Agreed);
+        self.roles.block = Some(role);
         let (terms, asked) = (Kind::Seen, false);
         self.ops.insert(key.clone(), Joined { op, terms, asked });
     }

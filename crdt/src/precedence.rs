@@ -21,7 +21,7 @@ use crate::ended::{self, AttemptPair};
 use crate::limits::REPEATED_WITHIN_MS;
 use crate::mutation::Defect;
 use crate::records::{Records, derived_id};
-use crate::settlement;
+use crate::settlement::{self, Verdict};
 use crate::sha256::Sha256;
 use crate::touch::Kind;
 use crate::{
@@ -45,28 +45,33 @@ pub enum Role {
     Quorum,
     /// The holders agreed on them.
     Agreed,
-    /// As `Agreed`, and the block's stamp is the fleet's time, so it can be compared with expiries.
+    /// As `Agreed`, while all holders applied the second version of the rules. The block's stamp is the fleet's time, so it can be
+    /// compared with expiries.
     Timed,
+    /// As `Timed`, but a fast clock has raised the stamp above the fleet's time.
+    Untimed,
 }
 
 impl Role {
     /// Whether the holders agreed on the writes.
     pub fn is_agreed(self) -> bool {
-        matches!(self, Self::Agreed | Self::Timed)
+        matches!(self, Self::Agreed | Self::Timed | Self::Untimed)
     }
 
     /// The ids under which a block lists each role.
-    fn ids(block: Dot) -> [(Self, RequestId); 3] {
+    fn ids(block: Dot) -> [(Self, RequestId); 4] {
         let hash = Sha256::new_with_prefix(b"kvdb/role/1")
             .chain_update(block.replica.0)
             .chain_update(block.seq.to_be_bytes())
             .finalize();
         let id = |half: Option<&[u8; 16]>| RequestId(half.copied().unwrap_or_default());
-        let agreed = id(hash.last_chunk());
+        let inverted = |id: RequestId| RequestId(id.0.map(|byte| !byte));
+        let (quorum, agreed) = (id(hash.first_chunk()), id(hash.last_chunk()));
         [
-            (Self::Quorum, id(hash.first_chunk())),
+            (Self::Quorum, quorum),
             (Self::Agreed, agreed),
-            (Self::Timed, RequestId(agreed.0.map(|byte| !byte))),
+            (Self::Timed, inverted(agreed)),
+            (Self::Untimed, inverted(quorum)),
         ]
     }
 
@@ -180,6 +185,40 @@ fn overwritten(siblings: &[(&Sibling, Role)], last_put: Option<Rank>) -> Vec<Dot
         .filter(|it| would_win(it.0))
         .map(|it| it.0.dot)
         .collect()
+}
+
+/// The late attempts among a key's siblings, and the siblings that are overwritten without those.
+fn to_remove<V: View>(
+    key: &Key,
+    mut siblings: Vec<(&Sibling, Role)>,
+    view: &V,
+    turn: &Turn,
+) -> Result<Vec<Dot>, V::Error> {
+    // A holder of release 0.6.0 may remove such a value as overwritten by the attempt, and the key would have neither.
+    let has_old_value = siblings.iter().any(|(_, role)| *role == Role::Agreed);
+    let (mut removed, mut replaced) = (Vec::new(), Vec::new());
+    for (put, _) in siblings.iter().filter(|(_, role)| *role == Role::Quorum) {
+        let rank = (put.stamp, put.dot);
+        let is_ended = !has_old_value && ended::has_ended_attempt(key, rank, view, turn)?;
+        match settlement::verdict(key, put.dot, view, turn)? {
+            Verdict::Replaced if !is_ended => replaced.push(put.dot),
+            Verdict::Open if !is_ended => {}
+            _ => removed.push(put.dot),
+        }
+    }
+    siblings.retain(|(it, _)| !removed.contains(&it.dot));
+    let last = last_put(key, view, turn)?;
+    if !replaced.is_empty() {
+        let mut others = siblings.clone();
+        others.retain(|(it, _)| !replaced.contains(&it.dot));
+        let losers = overwritten(&others, last);
+        if (others.iter()).any(|(it, role)| !role.is_agreed() && !losers.contains(&it.dot)) {
+            removed.extend(replaced);
+            siblings = others;
+        }
+    }
+    removed.extend(overwritten(&siblings, last));
+    Ok(removed)
 }
 
 /// A value that a block has ended.
@@ -359,25 +398,15 @@ impl Precedence {
         while let Some(key) = self.contested.pop_first() {
             let row = turn.row(view, &key)?.row.clone();
             let mut siblings = Vec::with_capacity(row.siblings().len());
-            let mut dots = Vec::new();
             for it in row.siblings() {
                 let role = Role::recorded(
                     (&key, it.dot),
                     |id| turn.request(view, id),
                     || turn.block(view, &it.dot),
                 )?;
-                let is_late = role == Role::Quorum
-                    && (ended::has_ended_attempt(&key, (it.stamp, it.dot), view, turn)?
-                        || settlement::is_late_attempt(&key, it.dot, view, turn)?);
-                if is_late || settlement::is_needless_spare(it, &siblings, view, turn)? {
-                    dots.push(it.dot);
-                } else {
-                    siblings.push((it, role));
-                }
+                siblings.push((it, role));
             }
-            let last = last_put(&key, view, turn)?;
-            let last = last.map(|it| settlement::last_put_below_spares(it, &siblings, view, turn));
-            dots.extend(overwritten(&siblings, last.transpose()?));
+            let dots = to_remove(&key, siblings, view, turn)?;
             if !dots.is_empty() {
                 turn.repeated.entry(key).or_default().extend(dots);
             }

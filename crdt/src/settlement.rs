@@ -4,23 +4,26 @@
 //! attempt with a higher stamp may still exist, and would be ordered by that stamp. The holders therefore agree on a *settlement*
 //! before they confirm such a retry.
 //!
-//! **The rule.** An agreed write of a key comes after every attempt of the requests that were settled before it. A settlement that
-//! finds the key absent is such a write itself. So is one whose attempt has lost a race, and that also adds a [`Spare`].
+//! **The rule.** An agreed write of a key comes after every attempt of the requests that were settled before it. A retry is
+//! confirmed only once no other attempt can replace the key's value; see [`Standing`].
 //!
-//! Agreed blocks form one chain, so a holder that has the agreed write also has the settlement, and all holders judge alike. The rule
-//! needs no history, only these request records:
+//! Agreed blocks form one chain, so a holder that has the agreed write also has the settlement, and all holders judge alike. They
+//! need no history for that, only these request records:
 //!
 //! | Record | Names |
 //! | --- | --- |
 //! | [`settled_id`] of a request | The block that settled it |
+//! | [`replaced_id`] of a request | The block that found its put [replaced](Standing::Replaced) |
 //! | [`retried_id`] of a key | The last block that settled a put of the key |
 //! | `closed_id` of a key | The first agreed write of the key from that block on. Each holder derives it |
 
-use crate::duplicates::Rank;
-use crate::limits::MAX_WRITER_SIBLINGS;
-use crate::precedence::{Role, last_put};
+use std::collections::BTreeMap;
+
+use crate::duplicates::{MAX_REPLAYED_BLOCKS, MAX_REPLAYED_BYTES, Rank};
+use crate::ended::is_ended;
+use crate::precedence::Role;
 use crate::records::{Records, derived_id};
-use crate::{Change, Dot, Key, RequestId, Sibling, Stamp, Turn, View, WallTime};
+use crate::{Dot, Key, RequestId, Turn, View, WallTime};
 
 /// The id under which a block lists that it settles a request.
 #[must_use]
@@ -34,109 +37,123 @@ pub fn retried_id(key: &Key) -> RequestId {
     derived_id(b"kvdb/retried/1", key.as_bytes())
 }
 
+/// The id under which a block lists that a plain put has replaced a request's put.
+pub(crate) fn replaced_id(request: RequestId) -> RequestId {
+    derived_id(b"kvdb/replaced/1", &request.0)
+}
+
 fn closed_id(key: &Key) -> RequestId {
     derived_id(b"kvdb/closed/1", key.as_bytes())
 }
 
-/// A copy of a key's value, as an equal sibling just below it.
-///
-/// A stranded attempt may have replaced that value, and merging cannot be undone. The spare then becomes the value. Until then, the
-/// original keeps its dot, so conditions on it still hold. If any other write replaces the original, the holders remove the spare.
+/// A retried put, of which the decider has an earlier attempt.
 #[derive(Debug)]
-pub(crate) struct Spare {
-    pub(crate) key: Key,
-    pub(crate) change: Change,
-    pub(crate) stamp: Stamp,
-    pub(crate) role: Role,
-    /// An earlier settlement has already added it.
-    pub(crate) exists: bool,
+pub(crate) struct Retry<'a> {
+    pub(crate) key: &'a Key,
+    pub(crate) request: RequestId,
+    /// The recorded attempt.
+    pub(crate) attempt: Dot,
+    /// The put has a time to live.
+    pub(crate) expires: bool,
 }
 
-/// The id under which a block lists that its put is a spare.
-pub(crate) fn spare_id(block: Dot) -> RequestId {
-    let subject = [&block.replica.0[..], &block.seq.to_be_bytes()];
-    derived_id(b"kvdb/spare/1", &subject.concat())
+/// What a stranded attempt of a retried put could still do to its key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Standing {
+    /// No harm: the value is the put itself, or was written after its settlement.
+    Final,
+    /// No harm while the key stays as it is: the put has expired, or an agreed write has [ended](crate::ended) it.
+    Ended,
+    /// It could restore a deleted key. The settlement therefore includes an agreed delete.
+    Absent,
+    /// It could outrank the plain put that has replaced the recorded attempt. It cannot have superseded that put, since a holder
+    /// that has both commits no other attempt. The settlement therefore tells the holders to remove it.
+    Replaced,
+    /// It may have superseded the value, or its holder may remove the value before it hears of the settlement. Neither can be
+    /// undone, so the retry stays unconfirmed.
+    Exposed,
 }
 
-/// Whether a sibling is a spare whose original has given way to one of the `higher` siblings.
-pub(crate) fn is_needless_spare<V: View>(
-    sibling: &Sibling,
-    higher: &[(&Sibling, Role)],
-    view: &V,
-    turn: &Turn,
-) -> Result<bool, V::Error> {
-    // A sibling with the spare's own stamp had lost to the original.
-    let has_newer = higher.iter().any(|(it, _)| it.stamp > sibling.stamp);
-    let has_original = higher.iter().any(|(it, _)| is_just_below(sibling, it));
-    Ok(has_newer && !has_original && turn.request(view, &spare_id(sibling.dot))?.is_some())
-}
-
-/// The last put as it applies to these siblings. A spare counts with its original's stamp, which may equal that of the last put.
-pub(crate) fn last_put_below_spares<V: View>(
-    mut last: Rank,
-    siblings: &[(&Sibling, Role)],
-    view: &V,
-    turn: &Turn,
-) -> Result<Rank, V::Error> {
-    let lowest = last.0.0.saturating_sub(1);
-    for (it, _) in siblings.iter().filter(|(it, _)| it.stamp.0 >= lowest) {
-        if (it.stamp, it.dot) < last && turn.request(view, &spare_id(it.dot))?.is_some() {
-            last = (it.stamp, it.dot);
-        }
-    }
-    Ok(last)
-}
-
-fn is_just_below(spare: &Sibling, original: &Sibling) -> bool {
-    original.stamp.0.checked_sub(1) == Some(spare.stamp.0) && original.len == spare.len
-}
-
-impl Spare {
-    /// `None` unless the recorded `attempt` has lost a race. A value that has simply replaced it is safe from the other attempts.
-    pub(crate) fn of<V: View>(
-        key: &Key,
-        attempt: Dot,
+impl Retry<'_> {
+    pub(crate) fn standing<V: View>(
+        &self,
         now: WallTime,
         view: &V,
         turn: &mut Turn,
-    ) -> Result<Option<Self>, V::Error> {
-        let row = turn.row(view, key)?.row.clone();
-        let Some(winner) = row.winner(now) else {
-            return Ok(None);
+    ) -> Result<Standing, V::Error> {
+        let row = turn.row(view, self.key)?.row.clone();
+        let has_attempt = row.dots().any(|it| it == self.attempt);
+        let Some(value) = row.winner(now) else {
+            // An expired attempt stays, since an absent edge replica may have renewed it.
+            return Ok(if has_attempt {
+                Standing::Ended
+            } else {
+                Standing::Absent
+            });
         };
-        let Some(stamp) = Role::quorum_stamp(attempt, view, turn)? else {
-            return Ok(None);
-        };
-        let is_overtaken = last_put(key, view, turn)? > Some((stamp, attempt));
+        let settled = turn.request(view, &settled_id(self.request))?;
+        if value.dot == self.attempt || settled.is_some_and(|it| value.stamp > it.stamp) {
+            return Ok(Standing::Final);
+        }
         let role = Role::recorded(
-            (key, winner.dot),
+            (self.key, value.dot),
             |id| turn.request(view, id),
-            || turn.block(view, &winner.dot),
+            || turn.block(view, &value.dot),
         )?;
-        let siblings = row.siblings().len();
-        let has_raced = siblings > 1 || is_overtaken;
-        if !has_raced || role == Role::Unordered || siblings >= MAX_WRITER_SIBLINGS {
-            return Ok(None);
-        }
-        let mut exists = false;
-        for it in row.siblings().iter().filter(|it| is_just_below(it, winner)) {
-            exists |= turn.request(view, &spare_id(it.dot))?.is_some();
-        }
-        let value = match &winner.value {
-            Some(value) => Some(value.clone()),
-            None => view.value(key, &winner.dot)?,
-        };
-        Ok(value.map(|value| Self {
-            key: key.clone(),
-            change: Change::Put {
-                value,
-                expiry: winner.expiry,
-            },
-            stamp: Stamp(winner.stamp.0.saturating_sub(1)),
-            role,
-            exists,
-        }))
+        // An expiry at the stranded holder would end the higher of the two puts, and the other with it.
+        let is_permanent = !self.expires && value.expiry.is_none();
+        Ok(match role {
+            Role::Timed | Role::Untimed if is_ended(self.key, self.attempt, view, turn)? => {
+                Standing::Ended
+            }
+            Role::Quorum | Role::Unordered
+                if is_permanent
+                    && !has_attempt
+                    && follows(value.dot, self.attempt, view, turn)? =>
+            {
+                Standing::Replaced
+            }
+            _ => Standing::Exposed,
+        })
     }
+}
+
+/// Whether the author of `block` had merged `earlier`. Also `false` if a bounded search of the log does not show it.
+fn follows<V: View>(block: Dot, earlier: Dot, view: &V, turn: &Turn) -> Result<bool, V::Error> {
+    if block.replica == earlier.replica {
+        return Ok(block.seq > earlier.seq);
+    }
+    let Some(start) = view.block(&earlier)? else {
+        return Ok(false);
+    };
+    // For each writer, the seq from which its blocks follow `earlier`.
+    let mut first_seqs = BTreeMap::from([(earlier.replica, earlier.seq)]);
+    let mut bytes = 0;
+    for entry in view.log(start.revision).take(MAX_REPLAYED_BLOCKS) {
+        let entry = entry?;
+        if first_seqs.contains_key(&entry.dot.replica) {
+            continue;
+        }
+        bytes += u64::from(entry.bytes);
+        if bytes > MAX_REPLAYED_BYTES {
+            break;
+        }
+        let is_later = |dot: &Dot| {
+            first_seqs
+                .get(&dot.replica)
+                .is_some_and(|it| dot.seq >= *it)
+        };
+        let is_follower = turn.block(view, &entry.dot)?.is_some_and(|it| {
+            let superseded = it.ops().iter().flat_map(|op| &op.superseded);
+            (it.parents().iter().map(|it| &it.dot).chain(superseded)).any(is_later)
+        });
+        if is_follower && entry.dot.replica == block.replica {
+            return Ok(entry.dot.seq <= block.seq);
+        } else if is_follower {
+            first_seqs.insert(entry.dot.replica, entry.dot.seq);
+        }
+    }
+    Ok(false)
 }
 
 /// Records an agreed write of a key if it is the first since a settlement, and returns whether it is.
@@ -156,30 +173,44 @@ pub(crate) fn close<V: View>(
     Ok(true)
 }
 
-/// Whether a value is an attempt of a settled request, and an agreed write of its key has followed the settlement.
-///
-/// Only the attempt's block names its request. The holder has that block, since it keeps a stranded block until others have it, and
+/// What settlements say about a value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// Nothing.
+    Open,
+    /// It is an attempt of a replaced put, and goes if the key keeps a plain value without it. The replacement may be gone, if a
+    /// stranded attempt of its own was superseded.
+    Replaced,
+    /// It is an attempt of a settled request, and an agreed write of its key has followed the settlement.
+    Late,
+}
+
+/// Only the value's block names its request. The holder has that block, since it keeps a stranded block until others have it, and
 /// those apply the rule as they merge it.
-pub(crate) fn is_late_attempt<V: View>(
+pub(crate) fn verdict<V: View>(
     key: &Key,
     value: Dot,
     view: &V,
     turn: &Turn,
-) -> Result<bool, V::Error> {
-    let Some(closed) = turn.request(view, &closed_id(key))? else {
-        return Ok(false);
-    };
+) -> Result<Verdict, V::Error> {
+    if turn.request(view, &retried_id(key))?.is_none() {
+        return Ok(Verdict::Open);
+    }
     let Some(block) = turn.block(view, &value)? else {
-        return Ok(false);
+        return Ok(Verdict::Open);
     };
     let Some((at, _)) = (0..).zip(block.ops()).find(|(_, op)| op.key == *key) else {
-        return Ok(false);
+        return Ok(Verdict::Open);
     };
+    let (closed, mut verdict) = (turn.request(view, &closed_id(key))?, Verdict::Open);
     for answer in block.answers().iter().filter(|it| it.ops.contains(&at)) {
         let settled = turn.request(view, &settled_id(answer.request))?;
-        if settled.is_some_and(|it| it.rank() <= closed.rank()) {
-            return Ok(true);
+        if (settled.zip(closed.as_ref())).is_some_and(|(settled, it)| settled.rank() <= it.rank()) {
+            return Ok(Verdict::Late);
+        }
+        if turn.request(view, &replaced_id(answer.request))?.is_some() {
+            verdict = Verdict::Replaced;
         }
     }
-    Ok(false)
+    Ok(verdict)
 }

@@ -678,34 +678,91 @@ fn a_retry_survives_the_expiry_of_its_stranded_first_attempt() {
     assert_eq!(fleet.nodes[2].get(KEY).unwrap(), [1][..]);
 }
 
-#[test]
-fn a_spare_is_added_once_and_goes_with_the_value_that_it_copies() {
+/// Commits the plain puts, each given by its holder and its request. Holder 1 then gets those of holder 0, and settles request 1.
+fn after_settlement(puts: &[(usize, u8)], expiry: u64) -> (Fleet, bool) {
     let mut fleet = Fleet::new(1);
-    for at in 0..3 {
+    for &(at, request) in puts {
         fleet.advance(10);
-        let (value, checked) = (
-            u8::try_from(at).unwrap(),
-            Origin::Checked(WallTime(fleet.now)),
-        );
-        fleet.commit(at, write(value, put(value, u64::MAX), checked));
+        let checked = Origin::Checked(WallTime(fleet.now));
+        fleet.commit(at, write(request, put(request, expiry), checked));
     }
+    fleet.advance(10);
+    fleet.pull(1, 0);
+    let effects = fleet.propose(1, 1, put(1, expiry));
+    fleet.nodes[1].deliver(sealed(&effects), 1);
+    let is_confirmed = (effects.iter()).any(|it| matches!(it, Effect::Written { .. }));
+    (fleet, is_confirmed)
+}
+
+#[test]
+fn a_settled_attempt_does_not_outrank_the_put_that_replaced_its_twin() {
+    for first in [1, 2] {
+        let (mut fleet, is_confirmed) = after_settlement(&[(0, 1), (0, 2), (2, 1)], u64::MAX);
+        assert!(is_confirmed);
+        fleet.pull(first, 3 - first);
+        assert_eq!(fleet.nodes[first].get(KEY).unwrap(), [2][..]);
+    }
+}
+
+#[test]
+fn a_settled_attempt_stays_if_it_has_superseded_its_replacement() {
+    let (mut fleet, _) = after_settlement(&[(0, 1), (0, 2), (2, 2), (2, 1)], u64::MAX);
     fleet.settle();
-    let version = fleet.winner(1, START);
-    for retried in [0, 1] {
-        let blocks = sealed(&fleet.propose(1, retried, put(retried, u64::MAX)));
-        fleet.nodes[1].deliver(blocks, 1);
-    }
-    let values = |node: &Node| {
-        let siblings = node.row(KEY).into_siblings().into_iter();
-        siblings.filter_map(|it| it.value).collect::<Vec<_>>()
-    };
-    assert_eq!(values(&fleet.nodes[1]), [&[2][..], &[2]]);
-    assert_eq!(fleet.winner(1, START), version);
+    assert_eq!(fleet.nodes[0].get(KEY).unwrap(), [1][..]);
+}
+
+#[test]
+fn a_retry_is_unconfirmed_while_another_attempt_could_end_the_value() {
+    assert!(!after_settlement(&[(0, 1), (0, 2)], START + HOUR).1);
+    let (mut fleet, is_confirmed) = after_settlement(&[(0, 1), (1, 2)], u64::MAX);
+    assert!(!is_confirmed);
     fleet.advance(10);
     let checked = Origin::Checked(WallTime(fleet.now));
-    fleet.commit(0, write(3, put(3, u64::MAX), checked));
-    fleet.settle();
-    assert_eq!(values(&fleet.nodes[2]), [&[3][..]]);
+    fleet.commit(1, write(3, put(3, u64::MAX), checked));
+    let effects = fleet.propose(1, 1, put(1, u64::MAX));
+    assert!(matches!(effects[..], [Effect::Written { .. }]));
+}
+
+#[test]
+fn a_late_attempt_is_not_removed_for_a_value_that_an_older_holder_would_remove() {
+    for (order, left) in [(OrderVersion::V1, 1), (OrderVersion::V2, 2)] {
+        let mut fleet = Fleet::new(1);
+        fleet.order = order;
+        for at in [0, 1] {
+            fleet.advance(10);
+            let checked = Origin::Checked(WallTime(fleet.now));
+            fleet.commit(at, write(1, put(1, u64::MAX), checked));
+        }
+        fleet.pull(1, 0);
+        fleet.nodes[1].reopen();
+        fleet.nodes[1].replica.remove_all_duplicates(true);
+        let version = fleet.winner(0, START).map(|it| it.1);
+        let blocks = sealed(&fleet.propose(0, 2, if_match(put(2, u64::MAX), version)));
+        fleet.nodes[1].deliver(blocks, 1);
+        assert_eq!(fleet.nodes[1].get(KEY).unwrap(), [left][..], "{order:?}");
+    }
+}
+
+#[test]
+fn holders_with_and_without_the_log_judge_an_update_of_an_attempts_successor_alike() {
+    for (order, value) in [(OrderVersion::V1, None), (OrderVersion::V2, Some(1))] {
+        let mut fleet = Fleet::new(1);
+        fleet.order = order;
+        for (at, request) in [(0, 1), (0, 2), (2, 1)] {
+            let checked = Origin::Checked(WallTime(fleet.now));
+            fleet.commit(at, write(request, put(request, u64::MAX), checked));
+            fleet.advance(10);
+        }
+        let version = fleet.winner(0, START).map(|it| it.1);
+        let blocks = sealed(&fleet.propose(0, 3, if_match(put(3, u64::MAX), version)));
+        fleet.nodes[0].deliver(blocks, 1);
+        let late = fleet.nodes[2].blocks();
+        let [source, _, node] = &mut fleet.nodes;
+        sync_as_engine(node, source, 1);
+        source.deliver(late, 1);
+        fleet.settle();
+        assert_eq!(fleet.winner(1, START).map(|it| it.0), value, "{order:?}");
+    }
 }
 
 #[test]

@@ -16,10 +16,10 @@ use crate::precedence::{Role, last_put};
 use crate::records::refusal_id;
 use crate::replacement::seen_all;
 use crate::row::Row;
-use crate::settlement::{Spare, retried_id, settled_id, spare_id};
+use crate::settlement::{Retry, Standing, replaced_id, retried_id, settled_id};
 use crate::step::Turn;
 use crate::store::View;
-use crate::write::{Action, OrderVersion, Origin, Write, WriteOp};
+use crate::write::{Action, Lifetime, OrderVersion, Origin, Write, WriteOp};
 
 /// Keys in one block that takes back what requests have put a second time: a megabyte of keys at most.
 const MAX_TAKEN_BACK: usize = 1_024;
@@ -81,11 +81,13 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
                 if group.answers(&request) {
                     self.seal(&mut group)?;
                 }
-                if let Some(effect) = self.answered(token, &write, request)? {
+                if let Some(mut effect) = self.answered(token, &write, request)? {
                     if let Effect::Written { outcome, .. } = &effect
-                        && let Some(attempt) = outcome.dot
+                        && let Some(dot) = outcome.dot
+                        && self.settle(&write, request, dot, &mut group)? == Standing::Exposed
                     {
-                        self.settle(&write, request, attempt, &mut group)?;
+                        let refusal = WriteRefusal::Unsettled { dot };
+                        effect = Effect::Refused { token, refusal };
                     }
                     self.turn.effect(effect);
                     continue;
@@ -200,67 +202,50 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
         }))
     }
 
-    /// Seals the [settlement](crate::settlement) of a proposed put whose recorded attempt is `attempt`.
+    /// Seals the [settlement](crate::settlement) of a proposed put whose recorded attempt is `attempt`. Other writes are final.
     fn settle(
         &mut self,
         write: &Write,
         request: RequestId,
         attempt: Dot,
         group: &mut Group,
-    ) -> Result<(), V::Error> {
-        let (Origin::Proposal(began), OrderVersion::V2) = (write.origin, write.order) else {
-            return Ok(());
+    ) -> Result<Standing, V::Error> {
+        let (Origin::Proposal(began), OrderVersion::V2, [op]) =
+            (write.origin, write.order, &write.ops[..])
+        else {
+            return Ok(Standing::Final);
         };
-        let [WriteOp { key, .. }] = &write.ops[..] else {
-            return Ok(());
-        };
-        let id = settled_id(request);
-        if !write.only_overwrites() || self.turn.request(self.view, &id)?.is_some() {
-            return Ok(());
+        if !write.only_overwrites() {
+            return Ok(Standing::Final);
         }
         self.seal(group)?;
-        let row = &self.turn.row(self.view, key)?.row;
-        let winner = row.winner(self.env.now).map(|it| it.dot);
-        // The rule would remove this attempt too, and the others can only replace it with the same value.
-        if winner == Some(attempt) {
-            return Ok(());
+        let retry = Retry {
+            key: &op.key,
+            request,
+            attempt,
+            expires: !matches!(op.action, Action::Put(_, Lifetime::Forever)),
+        };
+        let standing = retry.standing(self.env.now, self.view, self.turn)?;
+        let mut ids = match standing {
+            Standing::Final => Vec::new(),
+            Standing::Replaced => vec![settled_id(request), replaced_id(request)],
+            Standing::Ended | Standing::Absent | Standing::Exposed => vec![settled_id(request)],
+        };
+        for id in std::mem::take(&mut ids) {
+            ids.extend(self.turn.request(self.view, &id)?.is_none().then_some(id));
         }
-        // An expired attempt stays, since an absent edge replica may have renewed it.
-        let is_absent = winner.is_none() && row.dots().all(|it| it != attempt);
-        let spare = Spare::of(key, attempt, self.env.now, self.view, self.turn)?;
-        group.record(id, began);
-        group.record(retried_id(key), began);
-        if is_absent || spare.is_some() {
-            group.add_agreed_delete(key, attempt);
+        match standing {
+            Standing::Absent => group.add_delete(&op.key, attempt, Role::Agreed),
+            _ if ids.is_empty() => return Ok(standing),
+            // It removes nothing, but makes the holder of a stranded attempt examine the key.
+            Standing::Replaced => group.add_delete(&op.key, attempt, Role::Unordered),
+            _ => {}
+        }
+        for id in ids.into_iter().chain([retried_id(&op.key)]) {
+            group.record(id, began);
         }
         self.seal(group)?;
-        // Only now, or a holder would remove the spare as overwritten by its stranded attempt.
-        spare
-            .filter(|it| !it.exists)
-            .map_or(Ok(()), |it| self.seal_spare(it))
-    }
-
-    fn seal_spare(&mut self, spare: Spare) -> Result<(), V::Error> {
-        let mut draft = self.draft(Vec::new(), Vec::new(), UNTIMED);
-        let dot = Dot {
-            replica: draft.author.replica(&draft.database),
-            seq: draft.seq,
-        };
-        let dots = self.turn.row(self.view, &spare.key)?.row.dots();
-        let kept = dots.filter(|it| it.replica == dot.replica).map(|it| it.seq);
-        draft.ops.push(Op {
-            key: spare.key,
-            change: spare.change,
-            superseded: Vec::new(),
-            kept: kept.collect(),
-        });
-        draft.answers.extend(spare.role.entry(dot, Vec::new()));
-        draft.answers.push(Answer {
-            request: spare_id(dot),
-            ops: Vec::new(),
-        });
-        draft.stamp = spare.stamp;
-        Block::seal(draft, self.env.signer).map_or(Ok(()), |it| self.merger().merge_local(it))
+        Ok(standing)
     }
 
     /// Whether a key of the write has a quorum put that is too far in the future for any new stamp to exceed it. The holders would
@@ -318,8 +303,12 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
                 (clock.stamp_attempts(began, highest, self.env.now), clock);
         }
         let lead = (draft.stamp.unix_ms()).saturating_sub(began.max(self.env.now).0);
-        if role == Role::Agreed && self.order == OrderVersion::V2 && lead <= MAX_TIMED_LEAD_MS {
-            role = Role::Timed;
+        if role == Role::Agreed && self.order == OrderVersion::V2 {
+            role = if lead <= MAX_TIMED_LEAD_MS {
+                Role::Timed
+            } else {
+                Role::Untimed
+            };
         }
         if let Some(replica) = self.replica.writer.id() {
             let dot = Dot {

@@ -3,9 +3,10 @@
 //! Other clients put, update, delete and read between the attempts and after the confirmation. Holders restart, discard all history
 //! after a sync with another holder, and catch up by snapshot.
 //!
-//! Each attempt may take effect while the put is unconfirmed, and none afterwards.
+//! Each attempt may take effect while the put is unconfirmed, and none afterwards. A retry that the decider refuses is repeated after
+//! more calls, and at last when no holder is cut off.
 
-use crdt::{Input, OpOutcome};
+use crdt::{Input, OpOutcome, WriteRefusal};
 
 use super::*;
 
@@ -15,6 +16,8 @@ struct Outages {
     fleet: Fleet,
     cut: Option<usize>,
     order: OrderVersion,
+    /// That of the retried put. It lies beyond the history, but lets other values outlive the put.
+    expiry: u64,
 }
 
 impl Outages {
@@ -50,10 +53,50 @@ impl Outages {
         self.fleet.advance(3);
     }
 
-    fn agree(&mut self, at: usize, request: u8, op: WriteOp) {
+    /// Returns `false` for a retry that cannot be confirmed.
+    fn agree(&mut self, at: usize, request: u8, op: WriteOp) -> bool {
         self.fleet.order = self.order;
-        let blocks = sealed(&self.fleet.propose(at, request, op));
-        self.fleet.nodes[at].deliver(blocks, 1);
+        let effects = self.fleet.propose(at, request, op);
+        self.fleet.nodes[at].deliver(sealed(&effects), 1);
+        !effects.iter().any(|it| {
+            matches!(
+                it,
+                Effect::Refused {
+                    refusal: WriteRefusal::Unsettled { .. },
+                    ..
+                }
+            )
+        })
+    }
+
+    fn confirm_retry(&mut self) {
+        for _ in 0..2 {
+            let at = self.check();
+            let is_confirmed = self.agree(at, REQUEST, put(REQUEST, self.expiry));
+            self.replicate(at);
+            if is_confirmed {
+                return;
+            }
+            self.calls();
+        }
+        self.cut = None;
+        self.fleet.settle();
+        self.fleet.advance(3);
+    }
+
+    /// A put at the holder that has just been cut off with an attempt. Its client never learns the outcome.
+    fn strand_another_put(&mut self, at: usize) {
+        self.fleet.advance(3);
+        let (start, request) = (self.fleet.now, self.fleet.history.len());
+        let request = u8::try_from(request).unwrap();
+        let checked = Origin::Checked(WallTime(start));
+        (self.fleet).commit(at, write(request, put(request, u64::MAX), checked));
+        self.fleet.history.push(Call {
+            start,
+            end: u64::MAX,
+            found: None,
+            leaves: Some(Some((request, u64::MAX))),
+        });
     }
 
     /// A call of another client, which completes. `kind` selects a put, an update, a delete or a read.
@@ -61,17 +104,20 @@ impl Outages {
         let at = self.check();
         let (start, request) = (self.fleet.now, self.fleet.history.len());
         let request = u8::try_from(request).unwrap();
-        let winner = self.fleet.winner(at, start);
-        let (version, value) = (winner.map(|it| it.1), Some((request, u64::MAX)));
+        let (winner, expiry) = (
+            self.fleet.winner(at, start),
+            distant_expiry(&mut self.fleet),
+        );
+        let (version, value) = (winner.map(|it| it.1), Some((request, expiry)));
         let found = Some((winner.map(|it| it.0), start));
         let (found, leaves) = match kind {
             0 => {
                 let checked = Origin::Checked(WallTime(start));
-                (self.fleet).commit(at, write(request, put(request, u64::MAX), checked));
+                (self.fleet).commit(at, write(request, put(request, expiry), checked));
                 (None, Some(value))
             }
             1 => {
-                self.agree(at, request, if_match(put(request, u64::MAX), version));
+                self.agree(at, request, if_match(put(request, expiry), version));
                 (found, Some(value))
             }
             2 if winner.is_some() => {
@@ -126,7 +172,7 @@ impl Outages {
     fn attempt(&mut self) -> (usize, bool) {
         let at = self.check();
         let checked = Origin::Checked(WallTime(self.fleet.now));
-        let effects = (self.fleet).commit(at, write(REQUEST, put(REQUEST, u64::MAX), checked));
+        let effects = (self.fleet).commit(at, write(REQUEST, put(REQUEST, self.expiry), checked));
         let is_repeated = |it: &Effect| matches!(it, Effect::Written { outcome, .. } if outcome.ops == [OpOutcome::Repeated]);
         (at, effects.iter().any(is_repeated))
     }
@@ -136,21 +182,23 @@ impl Outages {
         self.calls();
         let (start, stranded) = (self.fleet.now, self.fleet.random.below(3));
         for _ in 0..stranded {
-            self.cut = Some(self.attempt().0);
+            let at = self.attempt().0;
+            self.cut = Some(at);
+            if self.fleet.random.below(4) == 0 {
+                self.strand_another_put(at);
+            }
             self.calls();
         }
         let (at, is_repeated) = self.attempt();
         self.replicate(at);
         if is_repeated {
-            let at = self.check();
-            self.agree(at, REQUEST, put(REQUEST, u64::MAX));
-            self.replicate(at);
+            self.confirm_retry();
         }
         let attempt = Call {
             start,
             end: self.fleet.now,
             found: None,
-            leaves: Some(Some((REQUEST, u64::MAX))),
+            leaves: Some(Some((REQUEST, self.expiry))),
         };
         self.fleet.history.push(attempt);
         self.call(3);
@@ -170,10 +218,24 @@ impl Outages {
     }
 }
 
+fn distant_expiry(fleet: &mut Fleet) -> u64 {
+    match fleet.random.below(4) {
+        0 => fleet.now + HOUR,
+        _ => u64::MAX,
+    }
+}
+
 fn wrong_histories(order: OrderVersion) -> Vec<(u64, Vec<Call>)> {
     let run = |seed| {
-        let (fleet, cut) = (Fleet::new(seed), None);
-        Some((seed, Outages { fleet, cut, order }.run().err()?))
+        let mut fleet = Fleet::new(seed);
+        let expiry = distant_expiry(&mut fleet);
+        let outages = Outages {
+            fleet,
+            cut: None,
+            order,
+            expiry,
+        };
+        Some((seed, outages.run().err()?))
     };
     (0..histories()).filter_map(run).collect()
 }

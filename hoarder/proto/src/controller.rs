@@ -320,15 +320,9 @@ impl Controller {
         self.cx.replicas_read_links && self.cx.supports(crate::registry::LINKS_LEVEL)
     }
 
-    /// Whether this member has every attempt of the request that a block records. A holder that has the block commits no other, so
-    /// its report of that block includes its own attempt.
+    /// See [`Context::has_all_attempts`].
     pub(crate) fn has_all_attempts(&self, database: &DatabaseId, block: Dot) -> bool {
-        let (cx, own) = (&self.cx, self.cx.own(database));
-        let is_known = |holder: &PeerId| {
-            let report = cx.barrier.acked(database, holder);
-            report.is_some_and(|it| it.covers(&block) && own.dominates(it))
-        };
-        cx.registry.holders(database).claims.keys().all(is_known)
+        self.cx.has_all_attempts(database, block)
     }
 
     /// The version of the order of a key that every member applies.

@@ -82,8 +82,8 @@ fn assert_ends_with(fleet: &DemoFleet, links: &Links, value: Option<&str>) {
     }
 }
 
-/// Strands two attempts of a put around `between`, and confirms the first. Member 0 stays cut off with the second.
-fn confirm_first_of_two_attempts(between: impl Fn(&Node)) -> (DemoFleet, Links) {
+/// Strands two attempts of a put around `between`, and lets the first replicate. Member 0 stays cut off with the second.
+fn two_attempts(between: impl Fn(&Node)) -> (DemoFleet, Links) {
     let (fleet, links) = wait_for("two stranded attempts", || {
         let (fleet, links) = three_members();
         strand(&fleet, &links, 1, REQUEST)?;
@@ -92,8 +92,21 @@ fn confirm_first_of_two_attempts(between: impl Fn(&Node)) -> (DemoFleet, Links) 
         Some((fleet, links))
     });
     links.restore(1, 2);
-    fleet[2].confirm("/k", "x".repeat(LARGE), &format!("?{REQUEST}"));
     (fleet, links)
+}
+
+fn confirm_retry(node: &Node) {
+    node.confirm("/k", "x".repeat(LARGE), &format!("?{REQUEST}"));
+}
+
+/// Waits until the holders have settled the retry without confirming it.
+fn wait_unconfirmed_retry(node: &Node) {
+    wait_for("an unconfirmed retry", || {
+        let query = format!("?{REQUEST}&deadline_ms=3000");
+        let response = node.put("/k", "x".repeat(LARGE), &query).unwrap();
+        assert_ne!(response.status, 200);
+        response.code() == "unconfirmed" && response.text().contains("another attempt")
+    });
 }
 
 fn put_and_delete(node: &Node) {
@@ -104,36 +117,45 @@ fn put_and_delete(node: &Node) {
 #[test]
 #[ignore = "slow"]
 fn stranded_attempt_of_a_confirmed_put_leaves_the_key_absent() {
-    let (fleet, links) = confirm_first_of_two_attempts(put_and_delete);
+    let (fleet, links) = two_attempts(put_and_delete);
+    confirm_retry(&fleet[2]);
     assert_eq!(confirmed_read(&fleet[2], "/k").status, 404);
     assert_ends_with(&fleet, &links, None);
 }
 
 #[test]
 #[ignore = "slow"]
-fn stranded_attempt_of_a_confirmed_put_leaves_the_value_that_it_had_replaced() {
-    let version = std::cell::RefCell::new(String::new());
-    let (fleet, links) = confirm_first_of_two_attempts(|node| {
-        node.confirm("/k", "y", "");
-        swap(node, "1");
-        version.replace(confirmed_read(node, "/k").header("etag").unwrap().into());
-    });
-    let read = confirmed_read(&fleet[2], "/k");
-    assert_eq!(read.header("etag"), Some(version.take().as_str()));
-    assert_ends_with(&fleet, &links, Some("1"));
+fn retry_is_not_confirmed_while_a_stranded_attempt_can_replace_the_value() {
+    let (fleet, links) = two_attempts(|node| drop(node.confirm("/k", "y", "")));
+    wait_unconfirmed_retry(&fleet[2]);
+    links.heal();
+    confirm_retry(&fleet[2]);
+    let value = confirmed_read(&fleet[2], "/k").text();
+    assert_ends_with(&fleet, &links, Some(&value[..value.len().min(10)]));
 }
 
 #[test]
 #[ignore = "slow"]
-fn stranded_attempt_of_a_confirmed_put_undoes_no_later_update() {
-    let cases: [fn(&Node); 2] = [put_and_delete, |it| drop(it.confirm("/k", "y", ""))];
-    for between in cases {
-        let (fleet, links) = confirm_first_of_two_attempts(between);
+fn stranded_attempt_of_a_retried_put_undoes_no_later_update() {
+    for is_deleted in [true, false] {
+        let (fleet, links) = two_attempts(|node| {
+            if is_deleted {
+                put_and_delete(node);
+            } else {
+                node.confirm("/k", "y", "");
+            }
+        });
+        if is_deleted {
+            confirm_retry(&fleet[2]);
+        } else {
+            wait_unconfirmed_retry(&fleet[2]);
+        }
         for value in ["1", "2", "3"] {
             swap(&fleet[2], value);
         }
-        for node in &fleet.nodes[1..] {
-            let compact = || node.client(&["compact", "--max-bytes", "0"]);
+        confirm_retry(&fleet[2]);
+        for node in &fleet.nodes {
+            let compact = || node.client(&["compact", "--max-bytes", "0", "--alone"]);
             wait_for("a compaction", || compact().status.success());
         }
         assert_ends_with(&fleet, &links, Some("3"));

@@ -9,6 +9,7 @@ use crdt::{DatabaseId, DatabaseName, RequestId};
 
 use super::queue::Step;
 use super::{Action, Member};
+use crate::barrier::UnconfirmedReason;
 use crate::controller::causes::is_futile;
 use crate::limits::{RETRY_DELAY, WAY_BACK};
 use crate::wire::{Answer, Code, Operation, is_repeated};
@@ -306,7 +307,10 @@ impl<H: Clone> Callers<'_, H> {
             let is_futile =
                 code.is_retried() && is_futile(&self.0.controller, name, operation, now);
             let gives_up = std::mem::replace(&mut caller.was_futile, is_futile) && is_futile;
-            if !(code == Code::Behind || code.is_retried()) || gives_up || left <= caller.reserve {
+            // The absent holder may return, or the key may be written again.
+            let may_settle = answer.reason == Some(UnconfirmedReason::OtherAttempt);
+            let may_succeed = code == Code::Behind || code.is_retried() || may_settle;
+            if !may_succeed || gives_up || left <= caller.reserve {
                 return self.end(token, &caller, code, answer);
             }
             caller.waiting = Waiting::Retry(code);

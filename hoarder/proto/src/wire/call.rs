@@ -10,7 +10,7 @@ use super::disk_speed::DiskSpeed;
 use super::impairments::Impairments;
 use super::{Delegation, Message, TimeMessage, WireError};
 use crate::barrier::Durability;
-use crate::barrier::UnconfirmedReason::{self, Deadline, Dropped, Views};
+use crate::barrier::UnconfirmedReason::{self, Deadline, Dropped, OtherAttempt, Views};
 
 /// The body of a `Call` frame. Only an operation gets a reply.
 #[derive(Debug, PartialEq)]
@@ -182,7 +182,7 @@ pub struct Answer {
 messages! { Answer:
     0 (Self { served_by, stale, dot, holders, reason, payload }) [
         served_by, stale: "stale", dot, holders,
-        reason: OneOf("a reason", &[None, Some(Deadline), Some(Dropped), Some(Views)]),
+        reason: OneOf("a reason", &[None, Some(Deadline), Some(Dropped), Some(Views), Some(OtherAttempt)]),
         payload: PAYLOAD
     ]
 }

@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 use crdt::mutation::{Mutation, active};
-use crdt::{DatabaseId, Dot, VersionVector};
+use crdt::{DatabaseId, Dot, OpOutcome, VersionVector};
 use kvdb_proto::health::internal::Impact;
 
 use super::format_1;
@@ -17,7 +17,7 @@ use crate::claims::Readiness;
 use crate::controller::context::{Context, Leases};
 use crate::controller::holdings::{Databases, Diagnosis, View};
 use crate::routing::{Call, NOTHING, Origin};
-use crate::wire::{Answer, Code, Refusal};
+use crate::wire::{Answer, Code, Refusal, encode_outcomes};
 
 /// Confirmations and responses during one input.
 pub(crate) struct Confirmer<'a> {
@@ -100,6 +100,29 @@ impl Confirmer<'_> {
             .barrier
             .wait_for_all(database, merged, &holders, token, durability, deadline);
         self.settle(database);
+    }
+
+    /// Ends a retried put whose key another attempt could still change. It succeeds only if no holder can have one.
+    pub(super) fn end_unsettled(&mut self, number: u64, attempt: Dot) {
+        let Some(call) = self.state.calls.get(number) else {
+            return;
+        };
+        let outcomes = encode_outcomes(&[OpOutcome::Repeated]);
+        if self.cx.has_all_attempts(&call.database, attempt) {
+            return self.state.committed(number, attempt, outcomes);
+        }
+        let claims = self.cx.registry.holders(&call.database).claims.keys();
+        let has_attempt = |holder: &_| {
+            let report = self.cx.barrier.acked(&call.database, holder);
+            report.is_some_and(|it| it.covers(&attempt))
+        };
+        let answer = Answer {
+            dot: Some(attempt),
+            holders: claims.copied().filter(has_attempt).collect(),
+            reason: Some(UnconfirmedReason::OtherAttempt),
+            ..Answer::plain(self.cx.me, outcomes)
+        };
+        self.finish(number, Code::Unconfirmed, answer);
     }
 
     /// Default writes that are already waiting need a higher W too.

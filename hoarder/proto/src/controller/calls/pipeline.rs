@@ -3,9 +3,9 @@
 //! A step returns the next phase, or `None` if the group has ended or waits. An input then queues it again; nothing recurses.
 
 use bytes::Bytes;
-use crdt::DatabaseId;
 use crdt::internal::refusal_id;
 use crdt::mutation::{Mutation, active};
+use crdt::{DatabaseId, WriteRefusal};
 use kvdb_proto::PeerId;
 use kvdb_proto::health::internal::Impact;
 
@@ -24,7 +24,7 @@ use crate::controller::holdings::{Databases, View};
 use crate::registry::FORMAT_2_LEVEL;
 use crate::routing::{Call, Check, NOTHING, Route, Waiting};
 use crate::wire::ops::decode_write;
-use crate::wire::{Answer, Code, Message, Operation};
+use crate::wire::{Answer, Code, Message, Operation, Refusal};
 use crate::{Input, Moment, Output};
 
 pub(super) struct Pipeline<'a> {
@@ -353,6 +353,12 @@ impl Pipeline<'_> {
                             .await_state(call, &proposal.merged, None, payload);
                     }
                     Input::Answered(call, Code::Refused, payload) => {
+                        if let Ok(Refusal::Write(WriteRefusal::Unsettled { dot })) =
+                            Refusal::decode(payload.clone())
+                        {
+                            self.confirmer().end_unsettled(call, dot);
+                            continue;
+                        }
                         self.confirmer().await_state(
                             call,
                             &proposal.merged,

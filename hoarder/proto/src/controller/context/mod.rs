@@ -164,6 +164,17 @@ impl Context {
             .unwrap_or_default()
     }
 
+    /// Whether this member has every attempt of the request that a block records. A holder that has the block commits no other, so
+    /// its report of that block includes its own attempt.
+    pub(crate) fn has_all_attempts(&self, database: &DatabaseId, block: crdt::Dot) -> bool {
+        let own = self.own(database);
+        let is_known = |holder: &PeerId| {
+            let report = self.barrier.acked(database, holder);
+            report.is_some_and(|it| it.covers(&block) && own.dominates(it))
+        };
+        self.registry.holders(database).claims.keys().all(is_known)
+    }
+
     /// Whether a majority has this registry state on disk.
     pub(crate) fn is_durable(&self, mark: &VersionVector) -> bool {
         if active(Mutation::FleetClaimHere) {
