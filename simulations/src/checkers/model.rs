@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crdt::internal::{Manifest, Write, WriteOp, refusal_id, retried_id};
 use crdt::testing::Reference;
 use crdt::{
-    Block, Change, DatabaseId, Dot, Expiry, Key, LocalOp, Op, ReplicaId, RequestId, SnapshotWrite,
+    Block, Change, DatabaseId, Dot, Expiry, Key, LocalOp, ReplicaId, RequestId, SnapshotWrite,
     Stamp, WallTime, WriteSet,
 };
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -317,27 +317,6 @@ impl Model {
         asked.durability.is_some()
             && self.quorums.needs_agreement(database, asked)
             && asked.ops.iter().all(|op| !self.edge_keys.contains(&op.key))
-    }
-
-    /// Whether a block is a decider's spare of a value: it replaces nothing, and is stamped just below an equal put.
-    pub(super) fn is_spare(&self, block: &Block) -> bool {
-        let [op] = block.ops() else {
-            return false;
-        };
-        let Change::Put { value, .. } = &op.change else {
-            return false;
-        };
-        let is_equal = |it: &Op| {
-            it.key == op.key
-                && matches!(&it.change, Change::Put { value: other, .. } if other == value)
-        };
-        let is_original =
-            |it: &Block| it.stamp().0 == block.stamp().0 + 1 && it.ops().iter().any(is_equal);
-        op.superseded.is_empty()
-            && !op.key.is_reserved()
-            && block.answers().len() == 2
-            && self.is_term(block)
-            && self.blocks.values().any(is_original)
     }
 
     /// Whether an id names a key of a settlement. It is no request, and each settlement of that key lists it.

@@ -34,7 +34,7 @@ impl Check for Stamps {
 
     fn merging(&mut self, merging: &Merging<'_>, model: &Model) -> Verdict {
         let (node, block, wall) = (merging.node, merging.block, merging.wall);
-        if !merging.local || model.is_spare(block) {
+        if !merging.local {
             return Ok(());
         }
         let (stamp, dot) = (block.stamp().0, block.dot());

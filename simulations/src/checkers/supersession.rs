@@ -37,27 +37,19 @@ fn is_cleanup(op: &Op, before: &Copy, model: &Model, database: DatabaseId) -> bo
         let dots = aliases(own.dot(), merged, |it| it.covers(&op.key));
         dots.iter().any(|it| *it != own.dot() && before.covers(it))
     };
-    // Any write that replaces a spare's original ends the spare, even one without a quorum.
-    let is_left_spare = |own: &Block| row.len() > op.superseded.len() && model.is_spare(own);
     let mut values = op.superseded.iter().map(block);
     op.change == Change::Tombstone
         && !op.superseded.is_empty()
-        && values.all(|it| {
-            it.is_some_and(|it| is_removable(it) || has_other_dot(it) || is_left_spare(it))
-        })
+        && values.all(|it| it.is_some_and(|it| is_removable(it) || has_other_dot(it)))
 }
 
-/// Whether an op is the delete with which a settlement closes a key that has no value. It must remove nothing.
-fn settles_absent_key(op: &Op, at: &Merging<'_>) -> bool {
+/// Whether an op is the delete of a settlement, which must remove nothing. An agreed one also needs a key without a value.
+fn is_settlement(op: &Op, at: &Merging<'_>) -> bool {
     let mut answers = at.block.answers().iter();
+    let row = at.before.row(&op.key);
     op.change == Change::Tombstone
-        && Role::of(at.block).0.is_agreed()
-        && at.before.winner(&op.key, at.wall).is_none()
-        && at
-            .before
-            .row(&op.key)
-            .iter()
-            .all(|it| !op.superseded.contains(it))
+        && Role::of(at.block).0.is_agreed() == at.before.winner(&op.key, at.wall).is_none()
+        && row.iter().all(|it| !op.superseded.contains(it))
         && answers.any(|it| it.request == retried_id(&op.key))
 }
 
@@ -97,7 +89,7 @@ impl Check for Supersession {
 
     fn merging(&mut self, merging: &Merging<'_>, model: &Model) -> Verdict {
         let (node, block, before) = (merging.node, merging.block, merging.before);
-        if !merging.local || model.is_spare(block) {
+        if !merging.local {
             return Ok(());
         }
         let ops = (0..).zip(block.ops());
@@ -107,7 +99,7 @@ impl Check for Supersession {
             if block.answers().is_empty() && is_cleanup(op, before, model, block.database()) {
                 continue;
             }
-            if settles_absent_key(op, merging) {
+            if is_settlement(op, merging) {
                 continue;
             }
             let lost = |own: &&Dot| {
