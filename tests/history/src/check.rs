@@ -285,10 +285,7 @@ impl<'a> KeyHistory<'a> {
         {
             return Err(Anomaly::RetryEvaluated);
         }
-        let mut effects = self.effects(call);
-        // The settlement of another request's retry may add a spare directly below a value.
-        effects.dedup_by(|lower, higher| lower.0 == higher.0 && self.has_retry_besides(lower.0));
-        for (request, dot) in effects {
+        for (request, dot) in self.effects(call) {
             let confirmed = self
                 .register
                 .0
@@ -318,17 +315,6 @@ impl<'a> KeyHistory<'a> {
             }
         }
         Ok(())
-    }
-
-    fn has_retry_besides(&self, request: u64) -> bool {
-        let mut seen = BTreeSet::new();
-        let is_put = |it: &&&Call| matches!(it.op, Op::Put(_) | Op::ExpiringPut(..));
-        let mut puts = self
-            .calls
-            .iter()
-            .filter(is_put)
-            .filter(|it| it.request != request);
-        puts.any(|it| !seen.insert(it.request) || self.may_have_failed_over(it))
     }
 
     pub(crate) fn may_have_failed_over(&self, call: &Call) -> bool {
