@@ -1,12 +1,15 @@
 //! Service continues: every call through a member that has not failed succeeds within the scenario's time limit, retries
 //! included. A scenario can also forbid copying databases, and flapping.
+//!
+//! A settlement without ops can leave a retried put unconfirmed until its key is written again. The put's time limit starts anew then.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::WriteRefusal;
+use crdt::internal::settled_id;
+use crdt::{Key, RequestId, WriteRefusal};
 use hoarder_proto::wire::{Answer, Code, Refusal};
 
-use super::super::{Check, Model, Verdict};
+use super::super::{Check, Merging, Model, Verdict};
 use crate::fleet::{Asked, Directives, Expectations, FleetObservation, WATCH_CLIENT};
 use crate::observe::{NodeId, Observation};
 use crate::scenario::Scenario;
@@ -18,6 +21,11 @@ struct Pending {
     started: Time,
     limit: Time,
     text: String,
+    /// The key of a plain write that has only one.
+    key: Option<Key>,
+    /// The id under which a block would settle the call.
+    settlement: RequestId,
+    awaits_write: bool,
 }
 
 #[derive(Debug, Default)]
@@ -60,6 +68,12 @@ impl Liveness {
                 started,
                 limit,
                 text: asked.text(),
+                key: match &asked.ops[..] {
+                    [op] if !asked.conditional => Some(op.key.clone()),
+                    _ => None,
+                },
+                settlement: settled_id(asked.request),
+                awaits_write: false,
             });
         }
     }
@@ -102,6 +116,19 @@ impl Check for Liveness {
         "service continues"
     }
 
+    fn merging(&mut self, merging: &Merging<'_>, model: &Model) -> Verdict {
+        let (ops, answers) = (merging.block.ops(), merging.block.answers());
+        let is_new = !(model.blocks).contains_key(&(merging.database, merging.block.dot()));
+        for call in self.pending.values_mut().filter(|_| is_new) {
+            if ops.is_empty() && answers.iter().any(|it| it.request == call.settlement) {
+                call.awaits_write = call.key.is_some();
+            } else if call.awaits_write && ops.iter().any(|op| Some(&op.key) == call.key.as_ref()) {
+                (call.started, call.awaits_write) = (model.now, false);
+            }
+        }
+        Ok(())
+    }
+
     fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         let now = model.now;
         if now < self.clients_start {
@@ -112,10 +139,11 @@ impl Check for Liveness {
             started,
             limit,
             text,
+            ..
         }) = self
             .pending
             .values()
-            .find(|call| now > call.started + call.limit)
+            .find(|call| !call.awaits_write && now > call.started + call.limit)
         {
             return Err(format!(
                 "{text} through n{node}, started at {started} s, did not succeed within {limit} s"
