@@ -24,16 +24,11 @@ impl RocksStore {
         };
         let (live, _) = self.blob_bytes()?;
         let fits = live > 0 && (space.reserve == 0 || space.free > live / 2 + 2 * space.reserve);
-        let collects = fits && self.may_move_blobs();
+        let collects = fits && !self.has_corruption();
         if self.0.collects_blobs.swap(collects, Relaxed) != collects {
             self.set_blob_cutoff(self.background_cutoff())?;
         }
         Ok(())
-    }
-
-    /// A compaction that reads a corrupt blob stops all writes to the store, including those of a repair.
-    fn may_move_blobs(&self) -> bool {
-        self.corrupt().is_empty()
     }
 
     fn background_cutoff(&self) -> f64 {
@@ -58,7 +53,7 @@ impl RocksStore {
         cutoff: f64,
         compact: impl FnOnce(),
     ) -> Result<(), StoreError> {
-        let cutoff = if self.may_move_blobs() { cutoff } else { 0.0 };
+        let cutoff = if self.has_corruption() { 0.0 } else { cutoff };
         // Setting an option writes a file.
         if cutoff == 0.0 && self.background_cutoff() == 0.0 {
             compact();
@@ -79,7 +74,7 @@ impl RocksStore {
     /// Removes the garbage if it exceeds this many bytes and the disk has space for that.
     pub(super) fn collect_blobs_above(&self, tolerated: u64) -> Result<(), StoreError> {
         let (_, garbage) = self.blob_bytes()?;
-        if garbage <= tolerated || !self.may_move_blobs() {
+        if garbage <= tolerated || self.has_corruption() {
             return Ok(());
         }
         let last = files::blobs(&self.0.inner)?
@@ -116,7 +111,7 @@ impl RocksStore {
         let small = files.iter().filter(|it| it.live() < limit).count() as u64;
         if small >= SMALL_FILES as u64 + live / limit
             && live <= space.for_rewrites()
-            && self.may_move_blobs()
+            && !self.has_corruption()
         {
             self.check_values()?;
             self.rewrite_blobs()?;

@@ -86,6 +86,12 @@ impl RocksStore {
         self.0.inner.corruption.write(checkpoint)
     }
 
+    /// Whether any copy is known to be corrupt. A compaction that meets corruption stops all writes, including those of a repair.
+    pub(super) fn has_corruption(&self) -> bool {
+        self.forget_replaced_rows();
+        !self.0.inner.corruption.causes.lock().is_empty()
+    }
+
     fn forget_replaced_rows(&self) {
         let all = self.0.numbers.read();
         let mut causes = self.0.inner.corruption.causes.lock();

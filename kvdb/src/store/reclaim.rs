@@ -70,8 +70,7 @@ impl RocksStore {
     /// Merges one run of small tables in each family.
     pub(super) fn merge_small_tables(&self) -> Result<(), StoreError> {
         let space = self.space()?;
-        // A compaction that meets corruption stops all writes to the store.
-        if space.free < space.reserve || !self.corrupt().is_empty() {
+        if space.free < space.reserve || self.has_corruption() {
             return Ok(());
         }
         let mut all = self.0.inner.rocks().live_files()?;
@@ -109,6 +108,9 @@ impl RocksStore {
     /// The database is not in this store, or an option cannot be set. A failed rewrite shows only as unreclaimed space.
     pub fn reclaim(&self, database: &DatabaseId, what: Reclaim) -> Result<(), StoreError> {
         let numbers = self.numbers(database)?;
+        if self.has_corruption() {
+            return Ok(());
+        }
         // One at a time: they share the disk, and an option.
         let _one = self.0.reclaiming.lock();
         let families: &[Family] = match what {
