@@ -225,7 +225,7 @@ pub fn verify(
         };
         if super::has_corrupt_copy(&manifest) {
             verified.damages.push(format!(
-                "backup {number} contains a database that was already corrupt on the node; repair it there and take a new backup"
+                "backup {number} contains a database that was already corrupt on the node; restore another backup if you can"
             ));
         }
         needed.extend(manifest.objects().map(|(hash, len)| (hash, (len, number))));

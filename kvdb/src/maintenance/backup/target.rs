@@ -176,15 +176,18 @@ impl Target {
     /// Removes all backups but the last `keep`, and files that none needs.
     pub(super) fn prune(&self, keep: usize) -> Result<(), BackupError> {
         let manifests = self.manifests()?;
-        let old = manifests.len().saturating_sub(keep);
-        for number in manifests.keys().take(old) {
+        // The backups of a corrupt copy go first, and then the oldest.
+        let mut all: Vec<_> = manifests.iter().collect();
+        all.sort_by_key(|(_, it)| !it.as_ref().is_some_and(super::has_corrupt_copy));
+        let (old, all) = all.split_at(all.len().saturating_sub(keep));
+        for (number, _) in old {
             let path = self.path.join(BACKUPS).join(format!("{number:08}"));
             fs::remove_file(&path).map_err(failed(&path))?;
         }
         // No backup may come back whose files are gone.
         sync_directory(&self.path.join(BACKUPS))?;
-        let kept: Vec<&Manifest> = manifests.values().skip(old).flatten().collect();
-        if manifests.values().skip(old).any(Option::is_none) {
+        let kept: Vec<&Manifest> = all.iter().filter_map(|(_, it)| it.as_ref()).collect();
+        if kept.len() < all.len() {
             // What a damaged one needs is not known.
             return Ok(());
         }
