@@ -370,7 +370,7 @@ impl Duplicates {
                 op.superseded.iter().any(is_meant) && Role::of(block).0.is_agreed()
             };
             // A holder without the log cannot follow a copy's successors, and would remove the agreed value instead of the copy.
-            let follows_successors = || !matches!(Role::of(block).0, Role::Timed | Role::Untimed);
+            let follows_successors = || !Role::of(block).0.is_version_2();
             let removes = |copy: &Rank| {
                 replaces_copy(copy) || ((rank > *copy || is_unseen(copy)) && follows_successors())
             };

@@ -193,6 +193,8 @@ pub enum WriteRefusal {
     Unsettled {
         /// The recorded attempt.
         dot: Dot,
+        /// The time since that attempt's stamp.
+        age_ms: u64,
     },
     /// The block could not be sealed.
     #[error("the block cannot be sealed: {0}")]

@@ -3,10 +3,9 @@
 //! [`Duplicates`](crate::duplicates) finds the same in the log and in memory, but a restart, a snapshot or a compaction loses those.
 //! One holder would then remove the higher attempt, and another the agreed value that this attempt seems to overwrite.
 //!
-//! Each attempt has a record that names the next lower one. A put that was ended is the key's last put, or has a record that says so.
+//! Each attempt has a record that names the next lower one. A put that an agreed write has ended has a record that says so.
 
 use crate::duplicates::Rank;
-use crate::precedence::last_put;
 use crate::records::{Records, derived_id};
 use crate::{Dot, Key, RequestId, Turn, View};
 
@@ -40,7 +39,7 @@ impl AttemptPair {
     }
 }
 
-/// Records that a quorum put has been ended, although it is not the key's last put.
+/// Records that an agreed write has ended a quorum put.
 pub(crate) fn record<V: View>(
     key: &Key,
     put: Rank,
@@ -49,20 +48,17 @@ pub(crate) fn record<V: View>(
     records.derive(id(ENDED, key, put.1), put).map(drop)
 }
 
-/// Whether an agreed write, a delete or an expiry has ended this put.
+/// Whether an agreed write has ended this put.
 pub(crate) fn is_ended<V: View>(
     key: &Key,
     put: Dot,
     view: &V,
     turn: &Turn,
 ) -> Result<bool, V::Error> {
-    Ok(
-        last_put(key, view, turn)?.is_some_and(|(_, dot)| dot == put)
-            || turn.request(view, &id(ENDED, key, put))?.is_some(),
-    )
+    Ok(turn.request(view, &id(ENDED, key, put))?.is_some())
 }
 
-/// Whether an agreed write, a delete or an expiry has ended a lower attempt of this put.
+/// Whether an agreed write has ended a lower attempt of this put.
 pub(crate) fn has_ended_attempt<V: View>(
     key: &Key,
     mut put: Rank,

@@ -58,6 +58,12 @@ impl Role {
         matches!(self, Self::Agreed | Self::Timed | Self::Untimed)
     }
 
+    /// Whether every holder applies the second version of the rules to these agreed writes. A holder of release 0.6.0 could remove
+    /// an agreed value while a newer holder removes the attempt that seemed to overwrite it, and the key would have neither.
+    pub(crate) fn is_version_2(self) -> bool {
+        matches!(self, Self::Timed | Self::Untimed)
+    }
+
     /// The ids under which a block lists each role.
     fn ids(block: Dot) -> [(Self, RequestId); 4] {
         let hash = Sha256::new_with_prefix(b"kvdb/role/1")
@@ -194,12 +200,10 @@ fn to_remove<V: View>(
     view: &V,
     turn: &Turn,
 ) -> Result<Vec<Dot>, V::Error> {
-    // A holder of release 0.6.0 may remove such a value as overwritten by the attempt, and the key would have neither.
-    let has_old_value = siblings.iter().any(|(_, role)| *role == Role::Agreed);
     let (mut removed, mut replaced) = (Vec::new(), Vec::new());
     for (put, _) in siblings.iter().filter(|(_, role)| *role == Role::Quorum) {
         let rank = (put.stamp, put.dot);
-        let is_ended = !has_old_value && ended::has_ended_attempt(key, rank, view, turn)?;
+        let is_ended = ended::has_ended_attempt(key, rank, view, turn)?;
         match settlement::verdict(key, put.dot, view, turn)? {
             Verdict::Replaced if !is_ended => replaced.push(put.dot),
             Verdict::Open if !is_ended => {}
@@ -226,8 +230,8 @@ fn to_remove<V: View>(
 struct Ended {
     key: Key,
     dot: Dot,
-    /// A tombstone without a role has removed it after its expiry.
-    is_cleanup: bool,
+    /// The role of the op that ended it. An unordered op is the removal of an expired value.
+    role: Role,
 }
 
 /// Whether a key has a quorum put above this rank.
@@ -290,21 +294,19 @@ impl Precedence {
         if op.key.is_reserved() {
             return;
         }
-        let ended = |dot, is_cleanup| Ended {
+        let ended = |dot| Ended {
             key: op.key.clone(),
             dot,
-            is_cleanup,
+            role,
         };
         match (op.kind(), role) {
             // A quorum put stays in the row, where it outranks what it replaced.
             (Kind::Touch(_), _) | (Kind::Put, Role::Quorum | Role::Unordered) => {}
             (Kind::Delete, Role::Unordered) => {
                 let expired = dropped.iter().filter(|it| it.is_expired(now));
-                self.ended.extend(expired.map(|it| ended(it.dot, true)));
+                self.ended.extend(expired.map(|it| ended(it.dot)));
             }
-            _ => self
-                .ended
-                .extend(op.superseded.iter().map(|it| ended(*it, false))),
+            _ => self.ended.extend(op.superseded.iter().map(|it| ended(*it))),
         }
         if role.is_agreed() && op.touch().is_none() {
             self.agreed.push(op.key.clone());
@@ -332,12 +334,7 @@ impl Precedence {
             }
         }
         let mut stamps = BTreeMap::new();
-        for Ended {
-            key,
-            dot,
-            is_cleanup,
-        } in std::mem::take(&mut self.ended)
-        {
+        for Ended { key, dot, role } in std::mem::take(&mut self.ended) {
             let stamp = match stamps.get(&dot) {
                 Some(known) => *known,
                 None => Role::quorum_stamp(dot, records.view, records.turn)?,
@@ -346,17 +343,14 @@ impl Precedence {
             if let Some(stamp) = stamp {
                 let put = (stamp, dot);
                 // The higher put may be a later attempt with a new lifetime, which must not end with this one.
-                if is_cleanup && has_put_above(&key, put, records.view, records.turn)? {
+                if role == Role::Unordered && has_put_above(&key, put, records.view, records.turn)?
+                {
                     continue;
                 }
                 self.bound = self.bound.max(stamp);
-                // Most puts race with no other and become the last put, so few need a record of their own.
-                match records.derive(last_put_id(&key), put)? {
-                    Some(last) if last > put => ended::record(&key, put, records)?,
-                    Some(last) if last < put && stamps.contains_key(&last.1) => {
-                        ended::record(&key, last, records)?;
-                    }
-                    _ => {}
+                records.derive(last_put_id(&key), put)?;
+                if role.is_version_2() {
+                    ended::record(&key, put, records)?;
                 }
             }
         }

@@ -91,10 +91,11 @@ impl Retry<'_> {
                 Standing::Absent
             });
         };
-        let settled = turn.request(view, &settled_id(self.request))?;
-        if value.dot == self.attempt || settled.is_some_and(|it| value.stamp > it.stamp) {
+        if value.dot == self.attempt {
             return Ok(Standing::Final);
         }
+        let settled = turn.request(view, &settled_id(self.request))?;
+        let is_newer = settled.is_some_and(|it| value.stamp > it.stamp);
         let role = Role::recorded(
             (self.key, value.dot),
             |id| turn.request(view, id),
@@ -103,6 +104,8 @@ impl Retry<'_> {
         // An expiry at the stranded holder would end the higher of the two puts, and the other with it.
         let is_permanent = !self.expires && value.expiry.is_none();
         Ok(match role {
+            // An offline put may only hide an older value.
+            Role::Quorum | Role::Timed | Role::Untimed if is_newer => Standing::Final,
             Role::Timed | Role::Untimed if is_ended(self.key, self.attempt, view, turn)? => {
                 Standing::Ended
             }

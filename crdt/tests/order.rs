@@ -717,6 +717,11 @@ fn a_retry_is_unconfirmed_while_another_attempt_could_end_the_value() {
     let (mut fleet, is_confirmed) = after_settlement(&[(0, 1), (1, 2)], u64::MAX);
     assert!(!is_confirmed);
     fleet.advance(10);
+    fleet.commit(2, write(4, put(4, u64::MAX), Origin::Edge));
+    fleet.pull(1, 2);
+    let effects = fleet.propose(1, 1, put(1, u64::MAX));
+    assert!(matches!(effects[..], [Effect::Refused { .. }]));
+    fleet.advance(10);
     let checked = Origin::Checked(WallTime(fleet.now));
     fleet.commit(1, write(3, put(3, u64::MAX), checked));
     let effects = fleet.propose(1, 1, put(1, u64::MAX));

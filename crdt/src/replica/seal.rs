@@ -86,7 +86,10 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
                         && let Some(dot) = outcome.dot
                         && self.settle(&write, request, dot, &mut group)? == Standing::Exposed
                     {
-                        let refusal = WriteRefusal::Unsettled { dot };
+                        let record = self.turn.request(self.view, &request)?;
+                        let stamped = record.map_or(0, |it| it.stamp.unix_ms());
+                        let age_ms = self.env.now.0.saturating_sub(stamped);
+                        let refusal = WriteRefusal::Unsettled { dot, age_ms };
                         effect = Effect::Refused { token, refusal };
                     }
                     self.turn.effect(effect);

@@ -69,7 +69,7 @@ pub enum UnconfirmedReason {
     OnlyWriter,
     /// The request was a retry, and a holder that is absent may have another attempt that would replace the key's value.
     #[error(
-        "an absent holder may have another attempt of this request, which could still replace the key's value; a retry succeeds once that holder is back or the key is written again"
+        "an absent holder may have another attempt of this request, which could still replace the key's value; a retry succeeds once that holder is back, or the key has been put or deleted again"
     )]
     OtherAttempt,
 }

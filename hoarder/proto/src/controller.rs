@@ -322,7 +322,7 @@ impl Controller {
 
     /// See [`Context::has_all_attempts`].
     pub(crate) fn has_all_attempts(&self, database: &DatabaseId, block: Dot) -> bool {
-        self.cx.has_all_attempts(database, block)
+        self.cx.has_all_attempts(database, block, None)
     }
 
     /// The version of the order of a key that every member applies.

@@ -227,3 +227,18 @@ fn batch_of_the_largest_size_passes_agreement() {
     });
     assert_eq!(confirmed_read(&fleet[1], "/3").text().len(), 1_040_000);
 }
+
+#[test]
+#[ignore = "slow"]
+fn retry_does_not_wait_for_a_holder_that_was_dead_before_its_first_attempt() {
+    let (mut fleet, _links) = three_members();
+    fleet[0].kill();
+    for node in &fleet.nodes[1..] {
+        node.wait_condition("member_down");
+    }
+    let query = format!("?{REQUEST}&ttl_ms=600000");
+    fleet[1].confirm("/k", "x", &query);
+    fleet[2].confirm("/k", "y", "?ttl_ms=600000");
+    fleet[1].confirm("/k", "x", &query);
+    assert_eq!(confirmed_read(&fleet[2], "/k").text(), "y");
+}

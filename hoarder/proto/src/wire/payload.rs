@@ -98,7 +98,7 @@ messages! { Refusal:
     8 (Self::Write(WriteRefusal::TooManyOps { ops })) [ops: "a size"]
     9 (Self::Write(WriteRefusal::ValueTooLarge { bytes })) [bytes: "a size"]
     10 (Self::Write(WriteRefusal::TooManySeen { dots })) [dots: "a size"]
-    11 (Self::Write(WriteRefusal::Unsettled { dot })) [dot]
+    11 (Self::Write(WriteRefusal::Unsettled { dot, age_ms })) [dot, age_ms: "an age"]
     else Self::Write(other) => Self::Malformed { cause: other.to_string() }
 }
 

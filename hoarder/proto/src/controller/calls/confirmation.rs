@@ -1,6 +1,7 @@
 //! Calls that have been executed, and wait until enough holders have their result on disk. See [`crate::barrier`].
 
 use std::cell::Cell;
+use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::mutation::{Mutation, active};
@@ -103,12 +104,12 @@ impl Confirmer<'_> {
     }
 
     /// Ends a retried put whose key another attempt could still change. It succeeds only if no holder can have one.
-    pub(super) fn end_unsettled(&mut self, number: u64, attempt: Dot) {
+    pub(super) fn end_unsettled(&mut self, number: u64, attempt: Dot, age: Duration) {
         let Some(call) = self.state.calls.get(number) else {
             return;
         };
         let outcomes = encode_outcomes(&[OpOutcome::Repeated]);
-        if self.cx.has_all_attempts(&call.database, attempt) {
+        if self.cx.has_all_attempts(&call.database, attempt, Some(age)) {
             return self.state.committed(number, attempt, outcomes);
         }
         let claims = self.cx.registry.holders(&call.database).claims.keys();

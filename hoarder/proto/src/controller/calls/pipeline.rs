@@ -2,6 +2,8 @@
 //!
 //! A step returns the next phase, or `None` if the group has ended or waits. An input then queues it again; nothing recurses.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use crdt::internal::refusal_id;
 use crdt::mutation::{Mutation, active};
@@ -353,10 +355,14 @@ impl Pipeline<'_> {
                             .await_state(call, &proposal.merged, None, payload);
                     }
                     Input::Answered(call, Code::Refused, payload) => {
-                        if let Ok(Refusal::Write(WriteRefusal::Unsettled { dot })) =
+                        if let Ok(Refusal::Write(WriteRefusal::Unsettled { dot, age_ms })) =
                             Refusal::decode(payload.clone())
                         {
-                            self.confirmer().end_unsettled(call, dot);
+                            self.confirmer().end_unsettled(
+                                call,
+                                dot,
+                                Duration::from_millis(age_ms),
+                            );
                             continue;
                         }
                         self.confirmer().await_state(

@@ -21,7 +21,7 @@ use kvdb_proto::health::internal::Impact;
 use super::options::Options;
 use crate::barrier::Barrier;
 use crate::interface::Start;
-use crate::limits::{BEAT_INTERVAL, MIN_LINK_TIMEOUT};
+use crate::limits::{BEAT_INTERVAL, LEASE_EXPIRY, MIN_LINK_TIMEOUT};
 use crate::links::Links;
 use crate::membership::{Action, Membership};
 use crate::reconcile::Reconcile;
@@ -164,15 +164,27 @@ impl Context {
             .unwrap_or_default()
     }
 
-    /// Whether this member has every attempt of the request that a block records. A holder that has the block commits no other, so
-    /// its report of that block includes its own attempt.
-    pub(crate) fn has_all_attempts(&self, database: &DatabaseId, block: crdt::Dot) -> bool {
+    /// Whether this member has every attempt of the request that a block records, except perhaps some with lower stamps. A holder
+    /// that has the block commits no other, so its report of that block includes its own attempt. A member that was already dead when
+    /// the block was stamped, `age` ago, has passed no later quorum check. Any other dead member may have been a holder then.
+    pub(crate) fn has_all_attempts(
+        &self,
+        database: &DatabaseId,
+        block: crdt::Dot,
+        age: Option<Duration>,
+    ) -> bool {
         let own = self.own(database);
-        let is_known = |holder: &PeerId| {
-            let report = self.barrier.acked(database, holder);
+        // While this member was cut off itself, the others may still have heard the dead one.
+        let (contact, silence) = (self.membership.contact(), age.map(|it| it + LEASE_EXPIRY));
+        let silence = silence.filter(|it| contact.is_some_and(|since| since + *it <= self.last));
+        let is_known = |peer: &PeerId| {
+            let report = self.barrier.acked(database, peer);
             report.is_some_and(|it| it.covers(&block) && own.dominates(it))
+                || silence.is_some_and(|it| self.is_dead_for(peer, it, self.last))
         };
-        self.registry.holders(database).claims.keys().all(is_known)
+        let dead = (self.dead_since.keys()).filter(|it| self.membership.is_member(it));
+        let holders = self.registry.holders(database).claims.keys();
+        holders.chain(dead).all(is_known)
     }
 
     /// Whether a majority has this registry state on disk.
