@@ -10,11 +10,11 @@ use crate::expiry::internal::writable_replicas;
 use crate::replication::access::{LocalRole, Policy};
 use crate::replication::machine::NetMachine;
 
-/// The remedies that this node permits, under an edge replica's grant for one database or under any.
+/// Advice on how to free space, limited to the actions that this node may take. On an edge replica it depends on the grant for `database`.
 pub fn advice(policy: &Policy, database: Option<&DatabaseId>, level: Level) -> &'static str {
     let (groups, grants) = (&policy.rules.groups, &policy.rules.edge.own);
     let may_delete = |id| grants.get(id).is_none_or(|it| !it.prefixes.is_empty());
-    // The fleet's deletes wait behind the puts that this node has refused.
+    // An exhausted member refuses replicated puts, and the fleet's deletes queue behind them, so deleting keys would not help.
     let is_behind = level == Level::Exhausted && !policy.is_standalone();
     match policy.rules.role {
         LocalRole::Full if is_behind => "drop a database or add disk space",
@@ -35,8 +35,8 @@ pub fn advice(policy: &Policy, database: Option<&DatabaseId>, level: Level) -> &
     }
 }
 
-/// Names a node for which a database's expired values stay, and the remedies. The text leaves out the
-/// database, because the clients of other databases see it too.
+/// Names a node that keeps a database's expired values from being removed, and says what to do about it. The text omits the database's
+/// name, because clients of other databases see it too.
 pub fn expired_values_advice<R>(net: &NetMachine<R>, database: DatabaseId) -> Option<String> {
     let (policy, groups) = (net.access(), &net.access().rules.groups);
     let (mut absent, command): (BTreeSet<PeerId>, _) = if groups.is_shared(&database) {
@@ -83,7 +83,7 @@ pub fn expired_values_advice<R>(net: &NetMachine<R>, database: DatabaseId) -> Op
     ))
 }
 
-/// For a node that discards no history by itself.
+/// Advice on how to free space on a node whose automatic compaction is off.
 pub fn compaction_advice(policy: &Policy) -> String {
     let alone = if policy.is_standalone() {
         " --alone"

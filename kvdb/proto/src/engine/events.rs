@@ -12,7 +12,7 @@ use crate::limits::MAX_SEALED_NEWS_BYTES;
 #[derive(Debug, Default)]
 pub struct EventBuffer {
     events: Vec<Item>,
-    /// Per database, the index of the event that absorbs further progress.
+    /// For each database, the index in `events` of the event into which further progress is merged.
     last: BTreeMap<DatabaseId, usize>,
 }
 
@@ -81,7 +81,7 @@ impl EventBuffer {
         }
     }
 
-    /// A sync has brought these entries to disk.
+    /// Records that a disk sync has made these version vector entries durable.
     pub fn synced(&mut self, covered: &Entries) {
         for (database, durable) in covered {
             self.durable(
@@ -101,7 +101,7 @@ impl EventBuffer {
         );
     }
 
-    /// Whether there is nothing new.
+    /// Whether there are no unread events.
     pub fn is_empty(&self) -> bool {
         self.events.is_empty()
     }

@@ -26,7 +26,7 @@ impl Retention {
     }
 }
 
-/// What the size of a database's history calls for.
+/// The action that the size of a database's history requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pressure {
     /// Periodic compaction is enough.
@@ -43,7 +43,7 @@ pub struct Growth {
     unreplicated: UnreplicatedBytes,
     /// The rules that the last compaction applied, and the bytes that it kept.
     last: Option<(Retention, u64)>,
-    /// Quarters of the hard limit that were in use at the last warning check.
+    /// How many quarters of the hard limit were in use at the last warning check.
     quarters: u64,
 }
 
@@ -63,13 +63,13 @@ impl Growth {
         self.last = Some((retention, kept_bytes));
     }
 
-    /// Records a measurement between compactions. No part of the API.
+    /// Records a measurement between compactions. Not part of the public API.
     #[doc(hidden)]
     pub fn measured(&mut self, history_bytes: u64, unreplicated_bytes: u64) {
         self.unreplicated = UnreplicatedBytes::seen(unreplicated_bytes, history_bytes);
     }
 
-    /// An estimate of the history that waits for a peer.
+    /// Estimates the bytes of history that too few peers have acknowledged.
     pub fn unreplicated_bytes(&self, history_bytes: u64) -> u64 {
         match self.last {
             Some((retention, _)) if retention.holders == 0 => 0,

@@ -48,15 +48,15 @@ impl Default for HistoryOptions {
 /// Inputs to a compaction plan.
 #[derive(Debug, Clone)]
 pub struct RetentionInputs<'a> {
-    /// What each known peer has on disk.
+    /// The durable version vector of each known peer.
     pub peers: &'a [VersionVector],
     /// Number of peers that must have a block before it can be discarded.
     pub holders: usize,
-    /// The last revision that is old enough.
+    /// The last revision that has reached the minimum age.
     pub aged: u64,
-    /// Bytes of blocks that are kept now.
+    /// The current size of the history in bytes.
     pub history_bytes: u64,
-    /// Bytes of blocks that may be kept.
+    /// The size limit of the history in bytes.
     pub max_bytes: u64,
     /// The first revision that must be retained.
     pub pinned: Option<u64>,
@@ -67,7 +67,7 @@ pub struct RetentionInputs<'a> {
 pub struct Plan {
     /// The last revision that may be dropped; 0 for none.
     pub through: u64,
-    /// How many blocks that is.
+    /// The number of blocks to drop.
     pub blocks: u64,
     /// Total size of those blocks in bytes.
     pub bytes: u64,
@@ -136,7 +136,7 @@ impl Ages {
         {
             self.0.push_back((now, revision));
         }
-        // Of those that are old enough only the last one says anything.
+        // Of the samples that have reached `age`, only the newest is needed.
         while self.0.len() > 2 * MAX_AGE_MARKS
             || self.0.get(1).is_some_and(|(at, _)| *at + age <= now)
         {
@@ -205,9 +205,9 @@ impl Peak {
 /// Estimates unreplicated history bytes between log scans.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UnreplicatedBytes {
-    /// At the last look.
+    /// The unreplicated bytes at the last log scan.
     bytes: u64,
-    /// The history's bytes then.
+    /// The size of the history at the last log scan.
     history: u64,
 }
 

@@ -1,4 +1,4 @@
-//! The engine's interface for the `kvdb` crate. No part of the API: any release may change it.
+//! The engine's interface for the `kvdb` crate. Not part of the public API: any release may change it.
 
 use crdt::internal::{Write, WriteOp};
 use crdt::{DatabaseId, Dot, Durability, Store};
@@ -12,14 +12,14 @@ use super::queue::{self, WorkQueue};
 pub use super::space::{HistoryLimit, Level, MAX_STEP_BYTES, Screened, Space, is_retry};
 use crate::format::watermark::Watermark;
 
-/// [`Work`], with writes in the form that has every kind of op.
+/// A superset of [`Work`]: it adds mirror steps, and writes with every kind of op.
 #[derive(Debug)]
 pub enum Task {
-    /// Gets the reply of [`Work::Write`].
+    /// A local write. It gets the same reply as [`Work::Write`].
     Write(DatabaseId, Write, Durability),
-    /// Gets [`super::machine::Reply::Done`].
+    /// A step of a mirror pass. It gets [`super::machine::Reply::Done`].
     Mirror(MirrorTask),
-    /// Anything else.
+    /// Any other work.
     Work(Work),
 }
 
@@ -35,7 +35,7 @@ impl Task {
         self.is_staging() || matches!(self, Self::Work(work) if queue::is_received(work))
     }
 
-    /// Whether it belongs to an incoming snapshot or mirror.
+    /// Whether the task belongs to an incoming snapshot or mirror.
     pub fn is_staging(&self) -> bool {
         matches!(self, Self::Mirror(_) | Self::Work(Work::Stage { .. }))
     }
@@ -69,12 +69,12 @@ pub fn take<T, S>(queue: &mut WorkQueue<T>, engine: &mut Engine<S>) -> (Vec<Task
     queue.take_tasks(std::mem::take(&mut engine.spare.tasks))
 }
 
-/// Lowers the size up to which a mirror is applied in place, so that small stores can build new rows too.
+/// Lowers the size up to which a mirror is applied in place, so that tests with small stores also exercise building new rows.
 pub fn limit_in_place<S>(engine: &mut Engine<S>, bytes: u64) {
     engine.max_in_place_bytes = bytes;
 }
 
-/// Gives the memory of an outcome to the next turn.
+/// Recycles an outcome's allocations for the next turn.
 pub fn reuse<S>(engine: &mut Engine<S>, outcome: TurnOutcome) {
     engine.spare.reuse(outcome);
 }

@@ -8,14 +8,14 @@ use crdt::{Committed, DatabaseId, Durability, Effect, Env, SnapshotWrite, Store,
 use super::machine::{Advance, Engine, TurnEnv, TurnOutcome};
 use super::types::{SnapshotOutcome, WriteError};
 
-/// What a part of a snapshot means for the join.
+/// The effect of staging one part of a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Staging {
-    /// What was staged is gone.
+    /// Anything staged earlier was discarded.
     Anew,
-    /// One chunk more.
+    /// A chunk was added, and more will follow.
     Goes,
-    /// The last chunk.
+    /// The last chunk was added, so the join can start.
     Complete,
 }
 
@@ -35,7 +35,7 @@ impl<S: Store> Engine<S> {
         !self.joins.is_empty()
     }
 
-    /// Something of a snapshot is in the store.
+    /// Updates the join state after a part of a snapshot was committed.
     pub(super) fn staged(&mut self, database: DatabaseId, staging: Staging) {
         match staging {
             Staging::Goes => {}
@@ -43,14 +43,14 @@ impl<S: Store> Engine<S> {
                 self.joins.remove(&database);
                 self.passes.remove(&database);
                 self.built.remove(&database);
-                // What was to take its place is gone.
+                // The snapshot that was to replace the copy has been discarded.
                 self.replacing.remove(&database);
             }
             Staging::Complete => drop(self.joins.insert(database, None)),
         }
     }
 
-    /// Discards a staged snapshot and what was built of it. Replication requests another after a pause.
+    /// Discards a staged snapshot and the rows built from it. Replication requests another snapshot after a pause.
     pub(super) fn abandon_join(&mut self, database: DatabaseId) -> TurnOutcome {
         drop(self.discard(database));
         self.staged(database, Staging::Anew);
@@ -61,14 +61,14 @@ impl<S: Store> Engine<S> {
         }
     }
 
-    /// One piece of one join, in a commit of its own.
+    /// Applies the next piece of the first pending join, in a separate commit.
     pub(super) fn join_piece(&mut self, env: &mut TurnEnv<'_>, outcome: &mut TurnOutcome) {
         if let Some((database, join)) = self.joins.pop_first() {
             self.continue_join(database, join, env, outcome);
         }
     }
 
-    /// Replaces a copy by the one that its rebase has built.
+    /// Replaces a copy with the one that its rebase has built.
     pub(crate) fn switch_to_built(
         &mut self,
         database: DatabaseId,
@@ -125,7 +125,7 @@ impl<S: Store> Engine<S> {
             }
             Ok(Some(join)) => drop(self.joins.insert(database, Some(join))),
             Ok(None) => outcome.snapshots.push((database, SnapshotOutcome::Joined)),
-            // From the start: what was built does not know what came meanwhile.
+            // Restart the join: the rows built so far do not reflect the changes made since it began.
             Err(JoinFailure::Stale) => drop(self.joins.insert(database, None)),
             Err(JoinFailure::Rejected(why)) => {
                 let discarded = self.discard(database);
@@ -134,7 +134,7 @@ impl<S: Store> Engine<S> {
             }
             Err(JoinFailure::Store) => {
                 if self.replacing.contains(&database) || self.stages_rebase(&database) {
-                    // At the next start it would take the place of what is written from now on.
+                    // Otherwise the next start would apply the staged snapshot and lose the writes made from now on.
                     drop(self.discard(database));
                 } else {
                     self.forget_built(database);
@@ -146,7 +146,7 @@ impl<S: Store> Engine<S> {
             if !self.built.contains_key(&database) {
                 self.passes.remove(&database);
             }
-            // Replaced, or not to be any more.
+            // The join has ended, so the copy accepts writes again, whether or not it was replaced.
             self.replacing.remove(&database);
         }
     }
@@ -158,7 +158,7 @@ impl<S: Store> Engine<S> {
         env: &mut TurnEnv<'_>,
         outcome: &mut TurnOutcome,
     ) -> Result<Option<SnapshotJoin>, JoinFailure> {
-        // A part in each turn, because the free space is checked between turns.
+        // Prepare the switch one part per turn, because free space is checked between turns.
         if join.is_some()
             && (self.store.prepare_switch(&database)).map_err(|_| JoinFailure::Store)?
         {
@@ -166,7 +166,7 @@ impl<S: Store> Engine<S> {
         }
         let invalid = |cause| JoinFailure::Rejected(SnapshotOutcome::Invalid { cause });
         let replica = self.open.get_mut(&database).ok_or(JoinFailure::Store)?;
-        // The copy may have had no turn since it was opened.
+        // These settings are normally applied by a turn, but the copy may have had none since it was opened.
         replica.remove_all_duplicates(self.removes_all_duplicates);
         set_site(replica, self.site.clone());
         crdt::internal::set_omitted(replica, self.omitted.get(&database));
@@ -241,12 +241,12 @@ impl<S: Store> Engine<S> {
             self.read_anew(database);
             return Err(JoinFailure::Store);
         };
-        // Synced, and with it all that was built and merged before.
+        // This sync also makes all rows built and blocks merged so far durable.
         let committed = self
             .commit(steps.into_iter().collect(), Durability::Sync)
             .map_err(|_| JoinFailure::Store)?;
         if replaces {
-            // Whatever was known of it is void, what waits included.
+            // All in-memory state of the replaced copy is invalid, including its pending blocks, so reload it from the store.
             let mut synced = self.all_synced();
             synced.remove(&database);
             outcome.durable = synced;
@@ -278,8 +278,7 @@ impl<S: Store> Engine<S> {
         outcome.advanced.push(Advance::of(step, sealed));
     }
 
-    /// What was built for a join that has begun is of no use to the next one, and an empty build takes its place. What is staged
-    /// stays.
+    /// Discards the rows of an unfinished join, which the next join cannot reuse, by committing an empty build. Keeps the staged snapshot.
     pub(super) fn forget_built(&mut self, database: DatabaseId) {
         let Some(replica) = self.open.get_mut(&database) else {
             return;

@@ -55,25 +55,25 @@ pub enum Work {
         database: DatabaseId,
         /// The last log revision to drop.
         through: u64,
-        /// Most blocks to drop in this turn.
+        /// The maximum number of blocks to drop in this turn.
         limit: usize,
     },
     /// Stages a verified snapshot header or chunk. After the last chunk, idle turns apply the snapshot.
     Stage {
         /// The database.
         database: DatabaseId,
-        /// The part.
+        /// The header or chunk to stage.
         write: SnapshotWrite,
     },
     /// Forgets the outcomes of requests, as [`Input::Forget`].
     Forget {
         /// The database.
         database: DatabaseId,
-        /// The first stamp that stays.
+        /// Records with an earlier stamp are forgotten.
         before: Stamp,
-        /// How many stay.
+        /// The maximum number of records to keep.
         keep: u64,
-        /// Most to forget in this turn.
+        /// The maximum number of records to forget in this turn.
         limit: usize,
     },
     /// Suspends or resumes writes and block delivery while the replica is replaced.
@@ -83,26 +83,26 @@ pub enum Work {
         /// Whether writes and blocks are rejected.
         frozen: bool,
     },
-    /// Everything committed before must be on disk.
+    /// Syncs all earlier commits to disk.
     Sync,
     /// Opens a database that is in the store's catalogue.
     Open(DatabaseId),
-    /// Closes a database; what waits in its pending pool is dropped, since sync brings it again.
+    /// Closes a database. Its pending blocks are dropped, because replication delivers them again.
     Close(DatabaseId),
 }
 
 /// The result of a work item.
 #[derive(Debug)]
 pub enum Reply {
-    /// To [`Work::Write`].
+    /// The reply to [`Work::Write`].
     Written(Result<Written, WriteError>),
-    /// To [`Work::Blocks`].
+    /// The reply to [`Work::Blocks`].
     Delivered(Result<Delivery, WriteError>),
-    /// To [`Work::Truncate`].
+    /// The reply to [`Work::Truncate`].
     Truncated(Result<Truncated, WriteError>),
-    /// To [`Work::Forget`]: how many were forgotten.
+    /// The reply to [`Work::Forget`]: the number of request records forgotten.
     Forgotten(Result<usize, WriteError>),
-    /// To [`Work::Stage`], [`Work::Freeze`], [`Work::Sync`], [`Work::Open`] and [`Work::Close`].
+    /// The reply to [`Work::Stage`], [`Work::Freeze`], [`Work::Sync`], [`Work::Open`] and [`Work::Close`].
     Done(Result<(), WriteError>),
 }
 
@@ -117,7 +117,7 @@ pub struct TurnOutcome {
     pub closed: Vec<DatabaseId>,
     /// Databases that advanced.
     pub advanced: Vec<Advance>,
-    /// Version vector entries that this turn's sync has brought to disk.
+    /// Version vector entries that this turn's sync made durable.
     pub durable: Entries,
     /// Databases whose replica was replaced; consumers must discard cached state.
     pub replaced: Vec<DatabaseId>,
@@ -186,33 +186,33 @@ pub type Entries = BTreeMap<DatabaseId, BTreeMap<ReplicaId, u64>>;
 pub struct Engine<S> {
     pub(super) store: S,
     pub(super) open: BTreeMap<DatabaseId, Replica>,
-    /// Whom closed databases were written as. Each new writer is one more entry in all version vectors, and a fleet closes and
-    /// opens databases again and again.
+    /// The writer id and last `seq` of each closed database, reused when it is opened again. A fleet closes and opens databases often, and
+    /// each new writer id would add an entry to every version vector.
     pub(super) writers: BTreeMap<DatabaseId, (Author, u64)>,
-    /// Snapshots that are staged, and the joins that have begun.
+    /// The databases with a fully staged snapshot, each with its join once that has begun.
     pub(super) joins: BTreeMap<DatabaseId, Option<SnapshotJoin>>,
     /// The databases whose mirrors must be preserved: from the start of a pass until its join ends.
     pub(super) passes: BTreeMap<DatabaseId, Pass>,
     pub(super) max_in_place_bytes: u64,
-    /// Databases that take nothing in, because somebody wants it so.
+    /// Databases that reject writes and blocks because of a `Work::Freeze`.
     pub(crate) frozen: BTreeSet<DatabaseId>,
-    /// The joins of rebases that lack only their switch. The databases accept writes meanwhile.
+    /// The joins of rebases that are complete except for the switch to the new rows. These databases accept writes meanwhile.
     pub(crate) built: BTreeMap<DatabaseId, SnapshotJoin>,
-    /// Databases that take nothing in, because the process ended when they were about to be replaced.
+    /// Databases that reject writes and blocks because they were opened with a fully staged snapshot that will replace them.
     pub(super) replacing: BTreeSet<DatabaseId>,
-    /// Replaced since the last background sync began. That sync does not cover the blocks that they merge a second time.
+    /// Databases replaced since the last background sync began. That sync does not cover the blocks that they merge a second time.
     pub(super) replaced_during_sync: BTreeSet<DatabaseId>,
     /// Version vector entries committed but not yet synced.
     unsynced: BTreeMap<(DatabaseId, ReplicaId), u64>,
-    /// Whether received blocks are among them, which a peer waits to see acknowledged.
+    /// Whether `unsynced` includes received blocks, for whose acknowledgement a peer is waiting.
     pub(super) owes_sync: bool,
     commits: u64,
     /// The number of the latest commit with a request id.
     awaited_commit: u64,
     poison: Option<String>,
-    /// Databases whose changed keys somebody wants to know.
+    /// Databases for which turns report the changed keys.
     pub(super) watched: BTreeSet<DatabaseId>,
-    /// Rows of a snapshot that are joined in one turn.
+    /// The number of snapshot rows to join in one turn.
     pub(super) join_rows: usize,
     pub(super) removes_all_duplicates: bool,
     pub(crate) site: Option<Site>,
@@ -224,7 +224,7 @@ pub struct Engine<S> {
     pub(super) spare: Spare,
 }
 
-/// Empty collections that the last turn has left for the next.
+/// Empty collections whose allocations the next turn reuses.
 #[derive(Debug, Default)]
 pub(super) struct Spare {
     pub(super) tasks: Vec<Task>,
@@ -299,7 +299,7 @@ impl<S: Store> Engine<S> {
         self.store
     }
 
-    /// Databases that take nothing in, because somebody wants it so.
+    /// Databases that reject writes and blocks because of a `Work::Freeze`.
     pub fn frozen(&self) -> &BTreeSet<DatabaseId> {
         &self.frozen
     }
@@ -363,7 +363,7 @@ impl<S: Store> Engine<S> {
 
     pub(super) fn end_sync(&mut self, mut covered: Unsynced) -> Unsynced {
         covered.retain(|(database, _)| !self.replaced_during_sync.contains(database));
-        // A replica that was replaced, or removed and opened again, has less than was committed before.
+        // A replica that was replaced, or removed and opened again, may no longer have the blocks that the sync covered.
         covered.retain(|(database, dot)| self.open.get(database).is_some_and(|it| it.covers(dot)));
         for (database, dot) in &covered {
             let writer = (*database, dot.replica);
@@ -482,7 +482,7 @@ impl<S: Store> Engine<S> {
             set(&mut replies, index, Reply::Done(Ok(())));
         }
         outcome.owes_sync = self.owes_sync;
-        // Every piece of work has had its answer; one without would be a fault of the code above.
+        // A work item without a reply would be a bug in the code above.
         debug_assert!(replies.iter().all(Option::is_some));
         outcome.replies.extend(
             replies
@@ -596,7 +596,7 @@ impl<S: Store> Engine<S> {
         }
     }
 
-    /// Opens what was open, and keeps what was frozen, on a store that was opened again; what cannot be read there is closed.
+    /// Opens these databases after the store was reopened, and restores the frozen set. An unreadable database is reported as closed.
     pub fn reopen(
         &mut self,
         databases: Vec<DatabaseId>,
@@ -627,7 +627,7 @@ impl<S: Store> Engine<S> {
             .and_then(|view| view.staged())
             .map_err(|error| read_error(&error))?;
         if let Some(staged) = staged.filter(crdt::Staged::is_complete) {
-            // The process ended before it was joined.
+            // The snapshot was fully staged but not yet applied when the database was last closed.
             self.joins.insert(database, None);
             if !crdt::internal::is_rebase(&staged.head)
                 && Purpose::unwrap(staged.head).is_ok_and(|(purpose, _)| purpose.replaces())
@@ -640,7 +640,7 @@ impl<S: Store> Engine<S> {
         Ok(())
     }
 
-    /// A sync has covered everything. Tells what of it counts.
+    /// Records a sync that covered every commit. Returns the newly durable entries that still apply.
     pub(super) fn all_synced(&mut self) -> Entries {
         // A background sync may still be running.
         let replaced = std::mem::take(&mut self.replaced_during_sync);
@@ -665,7 +665,7 @@ impl<S: Store> Engine<S> {
         Ok(Replica::resume(database, state, PendingLimits::default()))
     }
 
-    /// Takes one database's work through its replica, without committing.
+    /// Runs one database's work on its replica, without committing.
     fn step(
         &mut self,
         database: DatabaseId,
@@ -680,7 +680,7 @@ impl<S: Store> Engine<S> {
             return part.fail(&WriteError::Poisoned { cause }, replies);
         }
         if let Some(Some(join)) = self.joins.get(&database) {
-            // It looks at the end at what came since it began, and would else begin again and again.
+            // The join's last step reads the blocks merged since it began. If they were truncated, the join would have to restart.
             let needed = join.needs_after();
             job.truncations
                 .iter_mut()
@@ -715,7 +715,7 @@ impl<S: Store> Engine<S> {
                 }
             }
             Err(error) => {
-                // Nothing of this turn is committed: go on from what the store has.
+                // The replica may hold changes that will not be committed, so reload it from the store.
                 let error = read_error(&error);
                 part.fail(&error, replies);
                 self.read_anew(database);
@@ -749,7 +749,7 @@ impl<S: Store> Engine<S> {
             })
     }
 
-    /// Goes on from what the store has, because a turn of this replica was not committed.
+    /// Reloads a replica from the store, after a turn that changed it in memory but was not committed.
     pub(super) fn read_anew(&mut self, database: DatabaseId) {
         match self.resume(database) {
             Ok(_) if active(Mutation::ReplicaKeptAfterFailedRead) => {}
@@ -758,7 +758,7 @@ impl<S: Store> Engine<S> {
         }
     }
 
-    /// Lets the effects of one committed step out.
+    /// Turns the effects of a committed step into replies and outcome entries.
     fn release(
         &mut self,
         part: Part,
@@ -817,7 +817,7 @@ impl<S: Store> Engine<S> {
                 (Effect::Sealed { block, .. }, _) => sealed.push(block),
                 (Effect::Merged { source, .. }, Some(delivery)) => {
                     delivery.merged += 1;
-                    // No peer has sent the blocks of a proposal, and the member decides when to sync them.
+                    // No peer waits for an acknowledgement of a proposal's blocks; the member decides when to sync them.
                     self.owes_sync |= source != Source::PROPOSAL;
                 }
                 (Effect::Duplicate { .. }, Some(delivery)) => delivery.duplicates += 1,
@@ -826,7 +826,7 @@ impl<S: Store> Engine<S> {
                 (Effect::Disagreement { dot, .. }, Some(delivery)) => {
                     delivery.disagreements.push(dot);
                 }
-                // A local write can set waiting blocks free: nobody waits for an answer about those.
+                // A local write can unblock pending blocks. They belong to no delivery, but still need a sync.
                 (Effect::Merged { .. }, None) => self.owes_sync = true,
                 (_, None) => {}
             }
@@ -861,7 +861,7 @@ struct Job {
     writes: Vec<(Token, Write)>,
     deliveries: Few<Incoming>,
     stages: Vec<(usize, SnapshotWrite)>,
-    /// Token, last revision, most blocks.
+    /// The token, the last revision to drop and the maximum number of blocks.
     truncations: Vec<(Token, u64, usize)>,
     forgets: Vec<(usize, Input)>,
     sync: bool,
@@ -874,14 +874,14 @@ struct Incoming {
     source: Source,
 }
 
-/// Whom a step's effects belong to.
+/// The indexes of the replies that one database's step must fill.
 #[derive(Debug)]
 struct Part {
     writes: Few<usize>,
     truncations: Vec<usize>,
     stages: Vec<(usize, Staging)>,
     forgets: Vec<usize>,
-    /// For each delivery its reply and which of the step's effects are its own.
+    /// For each delivery, the index of its reply and its range in the step's effects.
     deliveries: Few<(usize, Range<usize>)>,
 }
 
@@ -952,7 +952,7 @@ impl Part {
         Ok(())
     }
 
-    /// Takes in neither writes nor blocks; what comes from peers counts as dropped, so that sync brings it again.
+    /// Rejects the job's writes and blocks. The blocks are reported as dropped, so that replication delivers them again.
     fn refuse(&mut self, job: &mut Job, replies: &mut [Option<Reply>]) {
         job.writes.clear();
         for index in std::mem::take(&mut self.writes) {

@@ -1,4 +1,5 @@
-//! Keeps the mirrors of the databases that are catching up: stages what arrives, and preserves it across local commits.
+//! Maintains the mirrors of databases that are catching up. A mirror is this node's reconstruction of the sender's state, and a *pass* is
+//! one comparison with the sender. The engine stages the differences that arrive, and preserves the mirror across local commits.
 
 use std::sync::{Arc, OnceLock};
 
@@ -19,7 +20,7 @@ pub(crate) const MAX_IN_PLACE_BYTES: u64 = 32 << 20;
 /// A part of a sender's response.
 #[derive(Debug, Clone)]
 pub enum Received {
-    /// All entries of a span: the hashes of those that the mirror has, and the others.
+    /// All of the sender's entries in a span: hashes for those that the mirror already has, and the rest in full.
     Listed(Span, Vec<u128>, Vec<Entry>),
     /// The piece of a value at an offset.
     Piece(Wanted, Bytes),
@@ -45,25 +46,25 @@ pub enum MirrorStep {
         witness: Option<Dot>,
         /// See [`Header::sender`].
         sender: Bytes,
-        /// The keys of the sender's copy.
+        /// The number of keys in the sender's copy.
         keys: u64,
-        /// Discards those records.
+        /// Whether to discard the staged records even if the goal is the same.
         is_fresh: bool,
     },
-    /// Corrects the mirror.
+    /// Applies parts of the sender's response to the mirror.
     Take(Vec<Received>),
-    /// The mirror equals the view with this header. Idle turns apply it, in place if that takes at most this many bytes.
+    /// The mirror now equals the sender's state with this header. Idle turns apply it, in place if that takes at most this many bytes.
     Finish(SnapshotHead, u64),
     /// Ends an unfinished pass, and keeps its records.
     Stop,
 }
 
-/// What a step has found.
+/// The result of a step.
 #[derive(Debug, Clone, Default)]
 pub struct Taken {
     /// The values that remain to be fetched.
     pub wanted: Vec<Wanted>,
-    /// What the sender did wrong.
+    /// Why the sender's response is invalid, if it is.
     pub invalid: Option<SnapshotError>,
 }
 
@@ -72,14 +73,14 @@ pub struct Taken {
 pub struct MirrorTask {
     /// The database.
     pub database: DatabaseId,
-    /// What to do.
+    /// The step to run.
     pub step: MirrorStep,
-    /// Set before a successful reply, which has no field for it.
+    /// The step's result, set before a successful reply because `Reply::Done` cannot carry it.
     taken: Arc<OnceLock<Taken>>,
 }
 
 impl MirrorTask {
-    /// Also returns where the engine puts its findings.
+    /// Creates a task, and returns it with the cell in which the engine stores the result.
     pub fn new(database: DatabaseId, step: MirrorStep) -> (Self, Arc<OnceLock<Taken>>) {
         let taken = Arc::default();
         let task = Self {
@@ -104,7 +105,7 @@ pub(super) struct Pass {
     pub(super) goal: Goal,
     /// The arguments of [`MirrorStep::Finish`].
     pub(super) finished: Option<(SnapshotHead, u64)>,
-    /// What to write once the current turn is committed.
+    /// Mirror records to write once the current turn is committed.
     after_commit: Vec<RecordWrite>,
 }
 
@@ -240,7 +241,8 @@ impl<S: Store> Engine<S> {
         })
     }
 
-    /// Runs before a turn's commit. The turn goes on if this fails, and the pass ends.
+    /// Writes the records that keep the mirror unaffected by a turn, before that turn commits. On failure the pass ends, but the turn
+    /// continues.
     pub(super) fn preserve_mirror(
         &mut self,
         database: DatabaseId,
@@ -262,12 +264,12 @@ impl<S: Store> Engine<S> {
         }
     }
 
-    /// Runs after a turn's commit.
+    /// Writes the mirror records that were deferred until after a turn's commit, or drops them if the commit failed.
     pub(super) fn tidy_mirrors(&mut self, is_committed: bool) {
         let all = self.passes.iter_mut();
         let all = all.map(|(database, it)| (*database, std::mem::take(&mut it.after_commit)));
         for (database, records) in all.filter(|_| is_committed).collect::<Vec<_>>() {
-            // A record that stays hides nothing.
+            // These writes only delete records that no longer hide anything, so a failure is harmless.
             drop(self.write_mirror(&database, &records));
         }
     }

@@ -1,10 +1,10 @@
-//! Snapshots that did not fit on the disk.
+//! Rate-limits retries of snapshots that did not fit on the disk.
 //!
 //! A header does not give a snapshot's size, so only a transfer finds out. After one has run out of space, the next is refused
 //! at its header, unless the free space has grown or the number of keys has fallen by an eighth. Values can also shrink, so a
 //! transfer is allowed after a pause that doubles with each failure.
 //!
-//! A failure counts only if the transfer had the disk to itself, so the retries of several databases take turns.
+//! A failure counts only if no other transfer ran at the same time, so databases retry one after another.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,14 +23,14 @@ pub struct Oversized(BTreeMap<DatabaseId, Transfer>);
 
 #[derive(Debug, Clone)]
 struct Transfer {
-    /// The free bytes at its start.
+    /// The free disk space when the transfer started.
     free: u64,
     keys: u64,
     failures: u32,
     /// A block that the last sender had and the copy lacked.
     witness: Option<Dot>,
     phase: Phase,
-    /// It began on a full disk, and is not known to add more than it removes.
+    /// The transfer began on a full disk, and is not yet known to add more data than it removes.
     may_free_space: bool,
 }
 
@@ -39,10 +39,10 @@ enum Phase {
     Running {
         progressed_at: Duration,
         is_alone: bool,
-        /// Only the pause has ended since the last failure, so the copy is still reported.
+        /// This retry runs only because the backoff has elapsed, so the copy is still reported as waiting for space.
         is_repeat: bool,
     },
-    /// It ran out of space beside others.
+    /// The transfer ran out of space while others were running, and may retry once it can run alone.
     AwaitsTurn,
     TooLarge {
         retry_at: Duration,
@@ -118,7 +118,7 @@ impl Oversized {
         }
     }
 
-    /// The snapshot is still being received or applied.
+    /// Records that the snapshot is still being received or applied.
     pub(super) fn progressed(&mut self, database: &DatabaseId, now: Duration) {
         if let Some(last) = self.0.get_mut(database)
             && let Phase::Running { progressed_at, .. } = &mut last.phase
@@ -127,7 +127,7 @@ impl Oversized {
         }
     }
 
-    /// The transfer ran out of space.
+    /// Records that the transfer ran out of space.
     pub(super) fn failed(&mut self, database: DatabaseId, now: Duration) {
         let Some(last) = self.0.get_mut(&database) else {
             return;
@@ -151,7 +151,8 @@ impl Oversized {
         self.0.retain(|database, _| is_needed(database));
     }
 
-    /// The copies that wait for space, each with a block that it lacked. One that has merged it has caught up by other means.
+    /// The copies that wait for space, each with a block that it lacked. A copy that has since merged that block has caught up by other
+    /// means.
     pub fn waiting(&self, now: Duration) -> Vec<(DatabaseId, Option<Dot>)> {
         let waiting = self.0.iter().filter_map(|(database, last)| {
             let until = match last.phase {

@@ -44,12 +44,12 @@ impl<T> WorkQueue<T> {
         queue.push_back((work, bytes, sender));
     }
 
-    /// Whether nothing waits.
+    /// Whether both queues are empty.
     pub fn is_empty(&self) -> bool {
         self.own.is_empty() && self.received.is_empty()
     }
 
-    /// Drops everything that waits.
+    /// Drops all queued work.
     pub fn clear(&mut self) {
         self.own.clear();
         self.received.clear();
@@ -80,7 +80,7 @@ impl<T> WorkQueue<T> {
                 };
                 bytes += size;
                 count += 1;
-                // A turn opens first and closes last: what comes after a close belongs to the next.
+                // A turn runs opens first and closes last, so work queued after a close must go into the next turn.
                 let last = matches!(work, Task::Work(Work::Close(_)));
                 works.push(work);
                 senders.push(sender);
@@ -102,7 +102,7 @@ pub(super) fn has_request_id(work: &Work) -> bool {
     match work {
         Work::Write { request, .. } => request.is_some(),
         Work::Blocks { blocks, .. } => {
-            // Ballots sort first.
+            // Ballots are stored under a reserved key, which sorts first, so only the first op needs checking.
             let is_ballot =
                 |block: &crdt::Block| block.ops().first().is_some_and(|op| op.key.is_reserved());
             blocks
@@ -143,7 +143,7 @@ pub fn work_bytes(work: &Work) -> usize {
 
 /// Bytes of [`inbox_room`] that work of this size occupies until it completes.
 pub fn inbox_cost(bytes: usize) -> usize {
-    // One piece of work may be larger than the rest of the queue, never than the whole.
+    // Cap the cost at the queue's capacity, or oversized work could never be admitted.
     (bytes + WORK_OVERHEAD_BYTES).min(MAX_RECEIVED_INBOX_BYTES)
 }
 

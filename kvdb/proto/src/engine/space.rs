@@ -1,10 +1,11 @@
 //! Admission by free disk space.
 //!
-//! New values stop at a reserve. Values that another node has already accepted may use half of it, so that the copies stay equal.
-//! The rest is for what frees space: deletes, drops, compaction and a restart.
+//! Local puts are refused once free space falls to the reserve. Values that another node has already accepted may use half of the reserve,
+//! so that the copies stay equal. The other half is for operations that free space: deletes, drops, compaction and a restart.
 //!
-//! Only a whole pass shows whether a catch-up frees space. A full standalone node therefore stages one down to a quarter of the
-//! reserve, and applies it below half of the reserve only if it removes at least as much as it adds.
+//! Whether a catch-up frees space is known only after a complete comparison with the sender (a mirror *pass*). A full standalone node
+//! therefore stages a pass until only a quarter of the reserve is free. With less than half of the reserve free, it applies the pass only
+//! if that removes at least as much data as it adds.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -31,15 +32,16 @@ const STEPS_PER_RESERVE: u64 = 16;
 /// The [step](Space::step) on a disk of 8 GiB or more.
 pub const MAX_STEP_BYTES: u64 = MAX_RESERVE_BYTES / STEPS_PER_RESERVE;
 
-/// What a pass takes to stage one added or removed key, with the store's log and compactions.
+/// The disk space that a pass needs to stage one added or removed key, including the store's log and compactions.
 const STAGED_KEY_BYTES: u64 = 256;
 
-/// Lets watches that are slightly behind continue.
+/// The history kept on a full disk, so that watches that are slightly behind can continue.
 const MIN_HISTORY_BYTES: u64 = 64 << 10;
-/// A peer that loses its history needs space for a snapshot, which a disk of the same size lacks.
+/// How long a full disk keeps history for a lagging peer. Without it the peer needs a snapshot, for which an equally full disk has no
+/// space.
 const LAGGING_PEER_GRACE: Duration = Duration::from_secs(30);
 
-/// A lower limit on history than the options set.
+/// A history limit for a disk that is short of space, stricter than the configured one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HistoryLimit {
     /// The newest blocks are kept up to this size.
@@ -53,9 +55,9 @@ pub struct HistoryLimit {
 }
 
 impl HistoryLimit {
-    /// A standalone node with a nearly full disk keeps history only for its connected peers, even if no other node has the blocks,
-    /// because its rows have every write. A reader waits until its disk is full, because no node takes its rows.
-    /// Returns what those peers have, or `None` if the usual rules apply.
+    /// A standalone node with a nearly full disk keeps history only for its connected peers, even if no other node has the blocks, because
+    /// its rows contain every write. A read-only subscriber does so only once its disk is full, because no node accepts its rows. Returns
+    /// the version vectors of those peers, or `None` if the usual rules apply.
     pub fn remaining_peers<R>(
         self,
         net: &NetMachine<R>,
@@ -96,7 +98,7 @@ pub struct Space {
     pub free: u64,
     /// Bytes that new values must leave free; 0 if the size is unknown.
     pub reserve: u64,
-    /// What follows from the two.
+    /// The level that follows from `free` and `reserve`.
     pub level: Level,
     /// The reserve to which the open store has scaled its files, and which it needs even if the disk shrinks.
     store_reserve: u64,
@@ -105,7 +107,8 @@ pub struct Space {
 }
 
 impl Space {
-    /// The state after a measurement. A full disk stays full until two more steps are free, since a flush takes them for a moment.
+    /// The state after a measurement. A full disk counts as full until the reserve plus two `step`s are free, because a flush briefly uses
+    /// that much.
     #[must_use]
     pub fn measured(self, free: u64, total: u64) -> Self {
         let disk_reserve = (total / 8)
@@ -133,7 +136,7 @@ impl Space {
         }
     }
 
-    /// From the next measurement on, the reserve is at least this, for which the store was opened.
+    /// Sets the reserve for which the store was opened. From the next measurement on, the reserve is at least this large.
     #[must_use]
     pub fn of_store(self, store_reserve: u64) -> Self {
         Self {
@@ -148,7 +151,7 @@ impl Space {
         self.level >= Level::Low && 4 * self.disk_reserve <= 3 * self.store_reserve
     }
 
-    /// The free bytes from which puts pass.
+    /// The free bytes required to accept puts.
     pub fn needed(self) -> u64 {
         if self.level >= Level::Full {
             self.kept_by_copies()
@@ -157,8 +160,8 @@ impl Space {
         }
     }
 
-    /// The free bytes with which rebases of this size can run. Small ones may use half of the reserve. A large one
-    /// needs that for the compactions of its own files.
+    /// The free bytes required to run rebases of this size. A small rebase may use half of the reserve. A large one needs that half for the
+    /// compaction of its own files.
     pub fn for_rebases(self, bytes: u64) -> u64 {
         self.reserve / 2 + bytes + bytes.min(self.reserve / 2)
     }
@@ -171,7 +174,7 @@ impl Space {
         }
     }
 
-    /// The free bytes below which such a replica evicts, early enough that steady puts never fail.
+    /// The free bytes below which an edge replica evicts. It starts early enough that a steady stream of puts never fails.
     pub fn evicts_below(self, set_aside: u64) -> u64 {
         self.needed_with(set_aside) + self.reserve / 4
     }
@@ -181,7 +184,7 @@ impl Space {
         self.level >= Level::Full || self.free < self.needed_with(set_aside(engine))
     }
 
-    /// The free bytes that a copy of existing data must leave, such as a backup. Puts then pass also during a flush.
+    /// The free bytes that a copy of existing data, such as a backup, must leave so that puts succeed even during a flush.
     pub fn kept_by_copies(self) -> u64 {
         self.reserve + 2 * self.reserve / STEPS_PER_RESERVE
     }
@@ -203,7 +206,7 @@ impl Space {
         }
     }
 
-    /// The history that each database keeps on a disk that is short of space, and has been full for this long.
+    /// The history limit for each database on a disk that is short of space and has been full for `full_for`.
     pub fn history_limit(self, full_for: Duration) -> HistoryLimit {
         HistoryLimit {
             bytes: if self.level >= Level::Full {
@@ -236,7 +239,7 @@ impl Space {
             && (self.free < self.reserve / 4 || !oversized.may_free_space(database))
     }
 
-    /// Takes the work that the disk has no space for out of a turn.
+    /// Removes from a turn the work for which the disk has no space.
     pub fn screen<S: Store>(
         self,
         tasks: &mut Vec<Task>,
@@ -247,7 +250,7 @@ impl Space {
         let (mut screened, mut admitted) = (Screened::default(), BTreeSet::new());
         let is_full = self.level >= Level::Full;
         let error = |database: &DatabaseId| self.refusal(engine, policy, database);
-        // A drop is a put in the fleet's registry.
+        // Reserved databases are exempt, because dropping a database is a put in the fleet's registry.
         let is_limited = |database: &DatabaseId| !policy.rules.reserved.contains(database);
         let is_exhausted = self.level == Level::Exhausted;
         for (index, mut task) in std::mem::take(tasks).into_iter().enumerate() {
@@ -273,7 +276,7 @@ impl Space {
                         && let Some(replica) = engine.replica(database)
                         && let Some(first) = first_refused(blocks, replica, is_edge, &mut admitted)
                     {
-                        // The deletes before it may free the space.
+                        // Keep the blocks before the first refused one: their deletes may free space.
                         blocks.truncate(first);
                         screened
                             .failed
@@ -286,7 +289,7 @@ impl Space {
                     step: MirrorStep::Finish(_, in_place_bytes),
                     ..
                 }) if self.reserve > 0 => {
-                    // One commit goes to the log and then to a table, and cannot be stopped halfway.
+                    // An in-place commit is written twice, to the log and then to a table, and cannot be stopped halfway.
                     *in_place_bytes = (self.free / 3).min(*in_place_bytes);
                     let frees = oversized.may_free_space(database)
                         && engine.pass_frees_space(database) == Some(true);
@@ -298,7 +301,7 @@ impl Space {
                 Some((database, Download::Part))
                     if self.ends_download(oversized, &database) && is_limited(&database) =>
                 {
-                    // What has arrived cannot be applied, and only takes space.
+                    // The parts staged so far cannot be applied, so free their space.
                     let write = SnapshotWrite::Discard;
                     task = Work::Stage { database, write }.into();
                     screened
@@ -345,20 +348,20 @@ impl Space {
     }
 }
 
-/// The space for the rebases of an engine's evicted copies. The reissues of later writes take the place of their history.
+/// The space set aside for the rebases of evicted copies. Later writes need none, because their reissues replace their history.
 fn set_aside<S: Store>(engine: &Engine<S>) -> u64 {
     let open = (engine.rebase_bytes.iter()).filter(|it| engine.replica(&it.0).is_some());
     open.map(|it| it.1).sum()
 }
 
-/// Such a copy takes no replicated values from the reserve, which it needs to send its own writes.
+/// Whether the copy must rebase or send its own writes first. It needs the reserve for that, so replicated values may not use it.
 fn awaits_rebase(policy: &Policy, database: &DatabaseId) -> bool {
     policy.is_evicted(database) || policy.rules.edge.sends_first.contains(database)
 }
 
 /// A step of a snapshot or a pass that needs space.
 enum Download {
-    /// The start of a join or a rebase. An operator's repair is always tried.
+    /// The start of a join or a rebase. A repair requested by an operator is not screened at its start.
     Join {
         keys: u64,
         witness: Option<Dot>,
@@ -370,7 +373,7 @@ impl Download {
     fn of(task: &Task) -> Option<(DatabaseId, Self)> {
         Some(match task {
             Task::Mirror(MirrorTask { database, step, .. }) => match *step {
-                // It adds no keys, so it may fit although the whole download did not.
+                // This rebase downloads no new keys, so it may fit even though a full download did not.
                 MirrorStep::Start {
                     goal: Goal::RebaseInPlace(omit),
                     ..
@@ -418,8 +421,8 @@ pub fn is_retry(store: &impl Store, database: &DatabaseId, write: &Write) -> boo
     })
 }
 
-/// The first block that a full disk refuses: one with new values, or an edge replica's that would wait for a missing block. If that
-/// replica rebased, the block would wait for good. `admitted` collects the blocks of this turn.
+/// The index of the first block that a full disk refuses: a block with new values, or an edge replica's block with a missing dependency. If
+/// that replica then rebased, the dependency would never arrive. `admitted` collects the blocks accepted in this turn.
 fn first_refused(
     blocks: &[Block],
     replica: &Replica,
@@ -440,13 +443,13 @@ fn first_refused(
     })
 }
 
-/// The records of agreement do not count, because conditional deletes need them.
+/// Whether the block has puts. Agreement records under reserved keys do not count, because conditional deletes need them.
 fn has_values(block: &Block) -> bool {
     let mut ops = block.ops().iter();
     ops.any(|op| matches!(op.change, Change::Put { .. }) && !op.key.is_reserved())
 }
 
-/// An edge replica's values are new to the fleet, and wait at the replica.
+/// Whether the sender is an edge replica. Its values are new to the fleet, so they can wait on the replica until there is space.
 fn is_edge_replica(policy: &Policy, sender: Source) -> bool {
     let mut peers = policy.rules.peers.keys();
     peers.any(|peer| !policy.counts_as_copy(peer) && source(peer) == sender)
@@ -455,9 +458,9 @@ fn is_edge_replica(policy: &Policy, sender: Source) -> bool {
 /// The work that [`Space::screen`] has refused.
 #[derive(Debug, Default)]
 pub struct Screened {
-    /// By position among the remaining tasks.
+    /// Errors that replace the replies of tasks that still run, by index among the remaining tasks.
     failed: Vec<(usize, Reply)>,
-    /// By position among the original tasks.
+    /// The replies of removed tasks, by index among the original tasks.
     removed: Vec<(usize, Reply)>,
     /// The databases that now lack values which other copies have.
     pub behind: BTreeSet<DatabaseId>,
@@ -466,7 +469,7 @@ pub struct Screened {
 }
 
 impl Screened {
-    /// Tells the refused writers which dead values the disk retains.
+    /// Adds `text`, which says why deleted or expired values still take space, to the errors of the refused writes.
     pub fn explain(&mut self, text: &str) {
         for (_, reply) in &mut self.removed {
             if let Reply::Written(Err(WriteError::DiskFull { retained, .. })) = reply {

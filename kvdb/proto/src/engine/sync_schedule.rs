@@ -9,7 +9,7 @@ use crate::limits::{SYNC_DELAY, SYNC_SHARE};
 /// writer waits only for the disk.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SyncSchedule {
-    /// From when on the syncs made so far have not taken too much.
+    /// The earliest time at which another sync stays within the allowed share of time.
     due: Duration,
 }
 

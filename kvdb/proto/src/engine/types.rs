@@ -14,7 +14,7 @@ pub enum WriteError {
     /// Nothing was written: the write breaks a limit.
     #[error(transparent)]
     Refused(#[from] WriteRefusal),
-    /// Nothing was written: the queue stayed full for the time that a caller waits. Try again later.
+    /// Nothing was written: the queue stayed full until the caller's timeout. Try again later.
     #[error(
         "the write queue stayed full ({limit} bytes) for {waited:?}; nothing was written, retry later"
     )]
@@ -86,11 +86,11 @@ pub enum WriteError {
     DiskFull {
         /// Free bytes on the disk.
         free: u64,
-        /// The free bytes from which puts pass.
+        /// The free bytes required to accept puts.
         needed: u64,
-        /// What frees space on this node.
+        /// Advice on how to free space on this node.
         advice: &'static str,
-        /// The end of the message, which says why dead values keep their space. No part of the API.
+        /// The end of the message, which says why deleted or expired values still take space. Not part of the public API.
         #[doc(hidden)]
         retained: String,
     },
@@ -110,7 +110,7 @@ pub enum WriteError {
     },
 }
 
-/// How far history was dropped.
+/// The result of discarding history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Truncated {
     /// Blocks dropped.
@@ -126,7 +126,7 @@ pub struct Truncated {
 pub struct Delivery {
     /// Blocks merged, including previously pending ones.
     pub merged: usize,
-    /// Merged before.
+    /// Blocks that were already merged.
     pub duplicates: usize,
     /// Received blocks waiting for dependencies.
     pub held: usize,
@@ -139,7 +139,7 @@ pub struct Delivery {
 /// Changes to an open database since the consumer's last read, coalesced across turns.
 #[derive(Debug, Clone, Default)]
 pub struct Progress {
-    /// The version vector entries that rose, at their latest.
+    /// The latest values of the version vector entries that advanced.
     pub vv: Vec<(ReplicaId, u64)>,
     /// The last log revision.
     pub revision: u64,
@@ -149,7 +149,7 @@ pub struct Progress {
     pub heads_hash: [u8; 32],
     /// Durable version vector entries that advanced. May lag behind `vv`, because syncs run concurrently with later commits.
     pub durable: Vec<(ReplicaId, u64)>,
-    /// The floors of history that rose, at their latest.
+    /// The latest values of the history floors that advanced.
     pub floors: Vec<(ReplicaId, u64)>,
     /// Staged snapshot progress, reported only on opening.
     pub staged: Option<Staged>,
@@ -162,16 +162,16 @@ pub struct Progress {
 /// The outcome of a staged snapshot. Staging is cleared except after `Failed`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SnapshotOutcome {
-    /// Its rows are this replica's, and its blocks count as merged.
+    /// The snapshot's rows were applied, and its blocks count as merged.
     Joined,
     /// The snapshot did not match its header. The replica is unchanged.
     Invalid {
-        /// What is wrong with it.
+        /// Why the snapshot is invalid.
         cause: String,
     },
     /// A replacement snapshot lacks locally merged blocks. The replica is unchanged.
     Lacking {
-        /// Such a block.
+        /// One of the missing blocks.
         dot: Dot,
     },
     /// Store I/O failed. The staged snapshot is applied when the database is reopened, unless it was discarded for lack of space.
@@ -185,7 +185,7 @@ pub enum EngineEvent {
     Opened(DatabaseId, Progress),
     /// A database has advanced.
     Advanced(DatabaseId, Progress),
-    /// A snapshot that was staged has been joined, or cannot be.
+    /// A staged snapshot was applied, or failed.
     Snapshot(DatabaseId, SnapshotOutcome),
     /// A database was closed.
     Closed(DatabaseId),
