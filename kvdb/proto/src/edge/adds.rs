@@ -1,8 +1,8 @@
 //! The part of a rebase that concerns add-only keys.
 //!
-//! **The rule.** A rebase delivers each of its site's originals once: it adds the keys that the fleet lacks, and lists the original
-//! in a manifest without prefixes. No later rebase adds a listed original's keys, because the fleet may have deleted them since.
-//! A value is set aside unless the fleet has it, or has deleted its key after the site delivered it.
+//! **The rule.** A rebase delivers each of its site's *originals* (the unsent blocks that it replaces) only once: it adds the keys that the
+//! fleet lacks, and lists the original in a manifest without prefixes. No later rebase adds a listed original's keys again, because the
+//! fleet may have deleted them since. A value is set aside unless the fleet has it, or has deleted its key after the site delivered it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,14 +17,14 @@ use super::rebase::{RebaseError, Remains, put, weight};
 pub(super) struct Adds<'a, V> {
     view: &'a V,
     merged: VersionVector,
-    /// The blocks that came in the snapshot, unlike those of this rebase.
+    /// The blocks that came with the snapshot, excluding those that this rebase has issued.
     downloaded: VersionVector,
-    /// The site's writers in the current copy. Another site's manifest must not make this one drop a value.
+    /// The site's writers in the current copy. Only their manifests count, so that another site cannot make this site drop a value.
     trusted: BTreeSet<ReplicaId>,
-    /// The old copy's writers outside the site. Their values may be outdated, so only their authors return them.
+    /// The old copy's writers outside the site. Their values may be outdated here, so only their authors may send them again.
     others: BTreeSet<ReplicaId>,
     originals: BTreeMap<Dot, Remains>,
-    /// Originals from here on are left to a later pass, whole.
+    /// This original and all later ones are left entirely to a later pass, to bound memory.
     postponed: Option<Dot>,
     bytes: usize,
     max_bytes: usize,
@@ -72,7 +72,7 @@ impl<'a, V: View> Adds<'a, V> {
         Ok(false)
     }
 
-    /// Takes the old values of a key that the current copy does not know, winner last.
+    /// Collects the puts for an add-only key. `values` are the old copy's values that the current copy has never seen, winner last.
     pub(super) fn offer(
         &mut self,
         (key, current): (&Key, &Row),
@@ -118,7 +118,8 @@ impl<'a, V: View> Adds<'a, V> {
         self.originals
     }
 
-    /// Those of a key's values that must be set aside at the end. The key may have left the grant since the site delivered them.
+    /// The dots of the `values` that the fleet lacks, and that the rebase must therefore set aside. The key may have left the grant since
+    /// the site delivered them.
     pub(super) fn missing(
         &self,
         (key, current, is_add_only): (&Key, &Row, bool),
@@ -127,7 +128,7 @@ impl<'a, V: View> Adds<'a, V> {
     ) -> Result<Vec<Dot>, RebaseError> {
         let mut missing = Vec::new();
         for value in values {
-            // Another value may be a correction, or the one with which this value has collided.
+            // Only an empty row proves a delete. A different value may be a correction, but may also be one that this value collided with.
             let is_delivered = self.is_delivered(value, all);
             let is_deleted = is_delivered && current.is_empty();
             let is_present = (is_add_only || is_delivered) && self.is_present(key, value)?;

@@ -7,20 +7,20 @@ use super::scope::{Scope, own_scope, recorded_request};
 use crate::WriteError;
 use crate::replication::access::Policy;
 
-/// Prepares a write on a standalone node. One that is marked as an attempt stays so.
+/// Prepares a write on a standalone node. A write that is already marked as an attempt keeps that origin.
 pub fn prepare_standalone(write: &mut Write) {
     if write.origin == Origin::Local {
         write.origin = Origin::Edge;
     }
 }
 
-/// Whether the write depends on the fleet's time. Without that, an edge replica [postpones](super::pending::postpone_lifetimes)
-/// the lifetimes.
+/// Whether the write depends on the fleet's time. An edge replica that does not know that time
+/// [postpones](super::pending::postpone_lifetimes) the lifetimes.
 pub fn needs_time(write: &Write) -> bool {
     write.ops.iter().any(|op| op.action.sets_expiry())
 }
 
-/// Prepares a write on an edge replica, and may be repeated. `author` finds the key that signed a request's merged block.
+/// Prepares a write on an edge replica. Idempotent. `author` returns the public key that signed a request's merged block.
 ///
 /// # Errors
 /// The grant excludes a key, or `author` fails.
@@ -42,7 +42,7 @@ pub fn prepare_at_edge(
     check_grant(scope, name, write.ops.iter().map(|op| Some(&op.key)))
 }
 
-/// Checks that a replica may write these keys. `None` stands for an operation on keys that it cannot name.
+/// Checks that a replica may write these keys. A `None` key stands for an operation whose keys cannot be named, which any scope refuses.
 ///
 /// # Errors
 /// The first key outside the scope.

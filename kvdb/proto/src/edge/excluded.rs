@@ -1,4 +1,5 @@
-//! The writes that an edge replica has set aside: its site's, which the grant excludes, and others', which a restored fleet lacks.
+//! The writes that an edge replica has set aside: its site's writes that the grant excludes, and other nodes' writes that the fleet lost
+//! when it was restored from a backup.
 
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
@@ -14,7 +15,7 @@ use crate::limits::MAX_PAGE_ITEMS;
 
 /// The size at which a page ends.
 const PAGE_BYTES: usize = 1 << 20;
-/// The lost writes that one commit deletes.
+/// The maximum number of entries that one commit removes from the list of lost writes.
 const MAX_REGAINED: usize = 10_000;
 
 /// A write of an edge replica that its grant kept out of the fleet. `Debug` hides the value.
@@ -89,14 +90,15 @@ pub fn decode_excluded(bytes: Bytes) -> Result<ExcludedWrite, RebaseError> {
 /// The last key segment of a counter's subtotal is this, followed by its writer in 16 hex digits.
 pub const SUBTOTAL: &str = "count-";
 
-/// Only its writer lists a subtotal as its own. Another replica of the site may have an earlier value, whose import would undo adds.
+/// Whether the key is a counter's subtotal. Only a subtotal's writer lists it as its own write: another replica of the site may have an
+/// older value, and importing that would undo increments.
 pub fn is_subtotal(key: &Key) -> bool {
     let name = key.as_str().rsplit('/').next().unwrap_or_default();
     name.strip_prefix(SUBTOTAL)
         .is_some_and(|it| it.len() == 16 && it.bytes().all(|it| it.is_ascii_hexdigit()))
 }
 
-/// Whose writes are meant.
+/// Selects set-aside writes by author.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Authors {
     /// This replica and its site.
@@ -106,7 +108,7 @@ pub enum Authors {
 }
 
 impl Update<'_> {
-    /// Sets a write aside that the copy does not have.
+    /// Sets aside a write that the new copy does not contain.
     ///
     /// # Errors
     /// The store cannot be written.
@@ -245,7 +247,8 @@ impl CopyRecord {
     }
 }
 
-/// Some of these copies' writes after the first `skip`; empty at the end. Fails with `Unsupported` at those that cannot be listed.
+/// The next page of these copies' set-aside writes, after the first `skip`; empty at the end. Fails with `Unsupported` when only writes
+/// that cannot be listed remain.
 ///
 /// # Errors
 /// The store cannot be read.

@@ -1,8 +1,9 @@
-//! Deletes that a rebase could neither send nor export, because the fleet lacked the value. Another node may still bring it.
+//! Held deletes: deletes that a rebase could neither send nor export (set aside), because the fleet lacked the deleted value. Another node
+//! may still deliver that value.
 //!
-//! **The rule.** A value that the old copy knew and the new one did not was deleted, unless it was evicted, or its key was
-//! exported with a value, then or later.
-//! If it arrives, the replica deletes it again, or exports that delete. This needs no history, which a purge may have erased.
+//! **The rule.** A value counts as deleted if the old copy had seen it and the new copy had not, unless it was evicted, or that rebase or a
+//! later one exported a value of its key. If the value arrives, the replica deletes it again, or exports the delete if the grant excludes
+//! it. This needs no history, which a purge may have erased.
 
 use std::collections::BTreeSet;
 
@@ -21,13 +22,13 @@ use super::rebase::{RebaseError, delete, seal_ops, weight};
 use super::records::{CopyRecord, List, Records, Update};
 use super::scope::Scope;
 
-/// The oldest is forgotten.
+/// The number of rebases whose deletes are held. Beyond it, the oldest rebase is forgotten.
 const MAX_REBASES: usize = 16;
-/// A rebase that exports so many keys holds no deletes.
+/// A rebase that exports this many keys holds no deletes.
 const MAX_EXPORTED: usize = 1 << 20;
-/// The hashes that all rebases but the last may keep on a small disk.
+/// The maximum number of hashes kept for all rebases but the latest, so that they fit on a small disk.
 const MAX_EARLIER_HASHES: usize = 1 << 18;
-/// The memory for the results of one search.
+/// The memory limit for the results of one search.
 const SEARCH_BYTES: usize = 32 << 20;
 
 /// What one rebase has discarded.
@@ -35,9 +36,9 @@ const SEARCH_BYTES: usize = 32 << 20;
 pub struct Discarded {
     /// The old copy's version vector, where it exceeds `kept`.
     pub(super) lost: VersionVector,
-    /// The new copy's.
+    /// The new copy's version vector.
     pub(super) kept: VersionVector,
-    /// Those that only the old copy had.
+    /// The manifests that only the old copy had.
     pub(super) manifests: Vec<(ReplicaId, Bytes)>,
     /// Hashes of the exported keys and of the evicted values.
     pub(super) exported: BTreeSet<[u8; 8]>,
@@ -112,7 +113,7 @@ impl Discarded {
 pub struct HeldDeletes {
     rebases: Vec<Discarded>,
     manifests: Manifests,
-    /// The merged blocks that can hold a deleted value, and the grant, when a search last found nothing.
+    /// The inputs of the last search, if it found nothing: the merged blocks that may contain a deleted value, and the grant.
     searched: Option<(VersionVector, Option<Scope>)>,
 }
 
@@ -120,7 +121,7 @@ impl HeldDeletes {
     /// Reverses [`Self::records`].
     ///
     /// # Errors
-    /// They are unreadable or malformed.
+    /// The records are unreadable or malformed.
     pub fn read(
         records: impl Iterator<Item = Result<Bytes, RebaseError>>,
     ) -> Result<Self, RebaseError> {
@@ -131,15 +132,15 @@ impl HeldDeletes {
         Ok(this)
     }
 
-    /// Those of a copy.
+    /// Loads a copy's held deletes.
     ///
     /// # Errors
-    /// They are unreadable or malformed.
+    /// The records are unreadable or malformed.
     pub fn load(records: &dyn Records, database: &DatabaseId) -> Result<Self, RebaseError> {
         Self::read(List::Held.values(records, database))
     }
 
-    /// Replaces the stored ones in the update's last commit.
+    /// Replaces the stored held deletes, in the update's last commit.
     pub fn save(&self, update: &mut Update<'_>, record: &mut CopyRecord) {
         update.clear(List::Held, &[]);
         for (number, bytes) in (0_u64..).zip(self.records()) {
@@ -200,9 +201,10 @@ impl HeldDeletes {
         self.is_empty() || self.searched.is_some()
     }
 
-    /// Adds those of a rebase.
+    /// Adds the held deletes of a rebase.
     pub fn add(&mut self, rebase: Discarded) {
-        // A value may have yielded to a copy of its request that a restored fleet has since lost.
+        // Keys exported now are exempt for earlier rebases too: a value may have been removed in favour of a duplicate of its request,
+        // which a restored fleet has since lost.
         for earlier in &mut self.rebases {
             for key in &rebase.exported {
                 earlier.export_hash(*key);
@@ -274,7 +276,8 @@ impl HeldDeletes {
                 let row = view.row(&key)?;
                 let winner = row.siblings().iter().find(|it| !is_deleted(&it.dot));
                 let mut write = ExcludedWrite::of(&key, winner);
-                // As another node's write, it stays listed until these values are gone, however they are touched.
+                // Recorded as another node's write, the delete stays listed until these values are gone. The maximum generation keeps a
+                // touch from clearing it.
                 (write.foreign, write.generation) = (op.superseded, MAX_UINT);
                 write.value = winner
                     .map(|it| crate::list::value(view, &key, it))

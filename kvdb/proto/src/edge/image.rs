@@ -1,4 +1,5 @@
-//! The image: what a rebase keeps of the old copy. It has a header, the rows that may differ from the new copy's, and the requests.
+//! The image: the part of the old copy that a rebase saves. It consists of a header, the rows that may differ from the new copy's, and the
+//! request records.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::iter::Peekable;
@@ -49,11 +50,11 @@ pub(super) struct Header {
     pub(super) others: BTreeSet<ReplicaId>,
     /// The writers of the site's other replicas.
     pub(super) mates: BTreeSet<ReplicaId>,
-    /// Hashes of the keys that the site's retained, unsent blocks change; `None` if the fleet lacks only the site's blocks.
+    /// Hashes of the keys changed by the site's unsent blocks that are still in history; `None` if the fleet lacks only the site's blocks.
     pub(super) own_keys: Option<BTreeSet<[u8; 8]>>,
     /// The old copy's revision, if the copy was evicted or omitted values.
     pub(super) revision: Option<u64>,
-    /// For a rebase in place, the time by which the values that it has not downloaded had expired.
+    /// Set for a rebase in place, which does not download the values that had expired by this time.
     pub(super) in_place: Option<WallTime>,
 }
 
@@ -69,7 +70,7 @@ impl Header {
 
     pub(super) fn encode(&self) -> Bytes {
         let mut writer = Writer::default();
-        // Release 0.4.0 had no keys, and any number in their place.
+        // Release 0.4.0 stored the rebase's number in the position of `own_keys`, so any number decodes as `None`.
         writer.bytes(&self.database.0);
         match &self.own_keys {
             Some(keys) => writer.bytes(&keys.iter().flatten().copied().collect::<Vec<_>>()),
@@ -143,11 +144,11 @@ fn read_prefixes<T: FromIterator<Prefix>>(reader: &mut Reader) -> Result<T, Reba
 
 /// A request that an unsent block has applied.
 pub(super) struct Record {
-    /// `None` stands for the block's puts that keep the expiry of a value that the fleet has.
+    /// `None` marks a record that lists no request, but the block's puts that keep the expiry of a value that the fleet has.
     pub(super) request: Option<RequestId>,
     pub(super) dot: Dot,
     pub(super) stamp: Stamp,
-    /// Those within the grant, ascending. Empty if the block is compacted.
+    /// The record's keys within the grant, ascending. Empty if the block was compacted.
     pub(super) keys: Vec<Key>,
 }
 
@@ -192,13 +193,13 @@ pub(super) fn row_suffix(key: &Key) -> Vec<u8> {
 }
 
 impl Update<'_> {
-    /// `view` supplies the values that the row lacks.
+    /// Saves a row in the image. Values that are not inline in the row are read from `view`.
     fn save_row(&mut self, key: &Key, row: &Row, view: &impl View) -> Result<(), RebaseError> {
         let row = ImageRow::of(with_values(key, row, view)?);
         self.put(List::Image, &row_suffix(key), row.encode())
     }
 
-    /// Starts an image with the old rows that differ from the new ones, or that a manifest concerns.
+    /// Starts an image with the old rows that differ from the new ones, or that a manifest refers to.
     fn save_differences<V: View>(
         &mut self,
         mut old: impl Iterator<Item = Found>,
@@ -318,7 +319,7 @@ pub fn prepare_image(
     Ok(view.state()?.meta.revision)
 }
 
-/// What an image is made for.
+/// The inputs for completing an image.
 #[derive(Debug)]
 pub struct ImagePlan {
     /// The database.
@@ -410,8 +411,8 @@ impl ImagePlan {
         update.put(List::Image, &[HEADER], header.encode())
     }
 
-    /// Without its block, a delete or touch has no known author. It counts as the site's only if the fleet lacks no other node's
-    /// blocks, so that what a restore has lost never fails a wait for the site's writes.
+    /// Computes `Header::own_keys`. Once its block is compacted, a delete or touch has no known author. It counts as the site's only if the
+    /// fleet lacks no other node's blocks, so that writes lost in a restore never fail a wait for the site's writes.
     fn own_keys(
         &self,
         view: &impl View,
@@ -434,7 +435,8 @@ impl ImagePlan {
         Ok(Some(keys))
     }
 
-    /// After a restore, most of the lost writers are other sites', which manifests need not list.
+    /// Computes `Header::writers`. After a restore, most writers that the fleet has lost belong to other sites, and manifests need not list
+    /// them.
     fn writers(
         &self,
         view: &impl View,
@@ -445,7 +447,7 @@ impl ImagePlan {
         for (replica, last) in merged.beyond(&self.fleet).iter() {
             for seq in self.fleet.get(&replica) + 1..=last {
                 let block = block(view, &Dot { replica, seq })?;
-                // A reissue also speaks for the keys that it leaves out.
+                // A block without parents may be a reissue, which also implies that the keys it leaves out were deleted.
                 if block.is_none_or(|it| it.parents().is_empty() || it.ops().iter().any(matters)) {
                     writers.insert(replica);
                     break;
@@ -524,7 +526,7 @@ impl<'a> Image<'a> {
         Ok((header, this))
     }
 
-    /// The next record, if the suffix of its key is wanted.
+    /// The next record, if `is_wanted` accepts the suffix of its key.
     fn next(
         &mut self,
         is_wanted: impl Fn(&[u8]) -> bool,
@@ -556,7 +558,8 @@ impl<'a> Image<'a> {
         Ok(Some((key?, ImageRow::decode(bytes)?)))
     }
 
-    /// The remaining rows, in key order. Those of a rebase in place include the strays in the view.
+    /// The remaining rows, in key order. For a rebase in place they include the view's strays: unsent values that were left in the live
+    /// rows.
     pub(super) fn rows<V: View>(
         &mut self,
         header: &Header,
@@ -576,7 +579,7 @@ impl<'a> Image<'a> {
         Ok(std::iter::from_fn(move || next().transpose()))
     }
 
-    /// Call it after the last row.
+    /// The next request record. Call this only after reading the last row.
     pub(super) fn next_record(&mut self) -> Result<Option<Record>, RebaseError> {
         let Some(mut reader) = self.next(|_| true)?.map(|it| Reader::new(it.1)) else {
             return Ok(None);

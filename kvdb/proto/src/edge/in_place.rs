@@ -24,20 +24,20 @@ use super::rows::{ImageRow, is_same, retained, row_of, union, with_values};
 
 /// The size at which a commit of rows ends.
 const COMMIT_BYTES: usize = 1 << 20;
-/// What a row counts toward that, besides its key and values.
+/// The overhead of a row towards `COMMIT_BYTES`, excluding its key and values.
 const ROW_BYTES: usize = 128;
-/// The most expired and new values that a copy omits. It keeps their list in memory.
+/// The maximum number of expired and new values that a copy omits. Their list is kept in memory.
 const MAX_OMITTED: usize = 1 << 20;
 
 /// Rows to write in one commit.
 pub(super) type Rows = Vec<(Key, Row)>;
 
-/// Whether two dots at a key name one value.
+/// Whether two dots at a key identify the same value, because they stem from the same original block.
 fn are_twins(all: &Manifests, key: &Key, a: Dot, b: Dot) -> bool {
     all.original(key, a) == all.original(key, b) || all.first_added(a) == all.first_added(b)
 }
 
-/// A value that a stored row has under any of its dots.
+/// Finds the value of `dot` in a stored row, even if a rebase has given it another dot.
 pub(super) fn find_value(
     (key, row): (&Key, &Row),
     dot: Dot,
@@ -54,7 +54,7 @@ pub(super) fn find_value(
         .transpose()?)
 }
 
-/// Divides each difference between the image and the patch.
+/// Decides, for each key that differs, what goes into the image and what into the patch.
 pub(super) struct Planner<'a, V> {
     pub(super) mirror: Mirror<'a, V>,
     pub(super) horizon: WallTime,
@@ -89,7 +89,8 @@ impl<'a, V: View> Planner<'a, V> {
         }))
     }
 
-    /// The fleet's siblings that the patch writes, with the values that `old` lacks, and those that the copy omits.
+    /// Splits the fleet's row `new` into the siblings that the patch writes and those that the copy omits. The former carry a value only if
+    /// `old` lacks it.
     fn divide(&mut self, key: &Key, old: &Row, new: &Row) -> Result<[Row; 2], RebaseError> {
         let (mut written, mut omitted) = (Vec::new(), Vec::new());
         for mut it in new.siblings().iter().cloned() {
@@ -125,7 +126,8 @@ impl<'a, V: View> Planner<'a, V> {
         Ok([written, omitted].map(|it| row_of(it, new)))
     }
 
-    /// Stores what the rebase needs at one key. If it `replaces` earlier records of that key, it also stores empty differences.
+    /// Stores the patch and image entries of one key. With `replaces`, it stores them even if they hold no difference, to overwrite earlier
+    /// entries.
     pub(super) fn save(
         &mut self,
         update: &mut Update<'_>,
@@ -148,7 +150,7 @@ impl<'a, V: View> Planner<'a, V> {
         }
         let (mut siblings, mut strays) = (old.siblings().to_vec(), Vec::new());
         for it in &mut siblings {
-            // Its reissue identifies a stray by the stamp.
+            // A stray is matched to its reissue by stamp, so a value can stay in place only if its stamp is unique in the row.
             let may_stay = fate(it.dot, old, self.mirror.merged) == Fate::Alive(it.dot)
                 && (old.siblings().iter())
                     .all(|other| other.dot == it.dot || other.stamp != it.stamp);
@@ -171,7 +173,7 @@ impl<'a, V: View> Planner<'a, V> {
         if replaces || !is_same(&patched, old) {
             update.put(List::Patch, key.as_bytes(), ImageRow::of(patched).encode())?;
         }
-        // Such a stray is its own image, since one reissue leaves no difference.
+        // A lone, untouched stray needs no image entry: it is read from the live row, and its reissue leaves no difference.
         let is_plain = |dot| strays == [dot] && old.generation(&dot) == 0 && !all.concerns(dot);
         if replaces || old.is_empty() || !(new.is_empty() && old.dots().all(is_plain)) {
             update.put(
@@ -189,7 +191,7 @@ fn size(key: &Key, row: &Row) -> usize {
     ROW_BYTES + key.as_bytes().len() + values.map(Bytes::len).sum::<usize>()
 }
 
-/// The next rows of the patch. Writing them again changes nothing, until the first reissue is merged.
+/// The next rows of the patch. Writing them is idempotent until the first reissue is merged.
 pub(super) fn next_patch(
     (records, database): (&dyn Records, DatabaseId),
     after: Option<&Key>,

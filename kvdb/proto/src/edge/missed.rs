@@ -1,7 +1,7 @@
 //! Refuses a caller's write that would silently miss a value, because of an eviction or a rebase.
 //!
-//! **The rule.** A replica refuses to delete a value that it has evicted or omits. It also refuses a seen dot that a rebase has
-//! discarded, unless a manifest says what became of it or the key has no value.
+//! **The rule.** A replica refuses to delete a value that it has evicted or omits. It also refuses a write whose `seen` list names a dot
+//! that a rebase has discarded, unless a manifest refers to that dot or the key has no value.
 
 use crdt::internal::{Action, Manifests, Write};
 use crdt::{DatabaseId, Dot, Key, View};
@@ -35,7 +35,7 @@ pub fn may_miss(write: &Write, policy: &Policy, database: &DatabaseId) -> bool {
     })
 }
 
-/// The refusal of a prepared write, if any. No eviction may run before its commit.
+/// Returns the error with which to refuse a prepared write, if any. No eviction may run between this check and the write's commit.
 ///
 /// # Errors
 /// The records or the view cannot be read.

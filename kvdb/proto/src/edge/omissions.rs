@@ -1,7 +1,7 @@
 //! Tracks the values that a [rebase in place](super::in_place) has neither downloaded nor deleted.
 //!
-//! **The rule.** A copy that omits values exchanges blocks as usual, but gives no node its rows or its digest. A value leaves the
-//! list when a block removes it. If a listed value may be live, the copy first sends its writes, and then rebases again to fetch it.
+//! **The rule.** A copy that omits values exchanges blocks as usual, but sends no node its rows or its digest. A value leaves the list when
+//! a block removes it. If a listed value may be live, the copy first sends its writes, and then rebases again to fetch the value.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,11 +15,11 @@ use super::unsent::block;
 /// The stored state of a copy that omits values.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Omissions {
-    /// The values.
+    /// The omitted values.
     pub values: Omitted,
     /// The copy does not need the values that had expired by this time.
     pub horizon: WallTime,
-    /// The blocks at the end of the rebase.
+    /// The copy's version vector at the end of the rebase.
     pub reissued: VersionVector,
     /// The list reflects the blocks up to this revision.
     pub followed: u64,
@@ -43,7 +43,7 @@ impl Omissions {
         update.commit(&record)
     }
 
-    /// The same, in an update's last commit.
+    /// As `follow`, but stores the result in the last commit of an existing update.
     pub(super) fn follow_in(
         update: &mut Update<'_>,
         record: &mut CopyRecord,
@@ -78,7 +78,7 @@ impl Omissions {
                 self.is_due = true;
                 continue;
             };
-            // A holder's removal of surplus dots leaves their values alive.
+            // Skip a holder's removal of surplus dots: the values stay alive under other dots.
             if (block.ops().first()).is_some_and(|it| it.key.is_reserved() && it.touch().is_some())
             {
                 continue;
@@ -94,7 +94,7 @@ impl Omissions {
                         removed.insert(id);
                     }
                 }
-                // Members refuse an add-only put over the omitted value, and only a rebase gets past that block.
+                // Members refuse an add-only put at the key of an omitted value, and only a rebase can replace the refused block.
                 self.is_due |= op.change != Change::Tombstone
                     && (add_only.covers(key) || find(block.dot()).is_some());
             }

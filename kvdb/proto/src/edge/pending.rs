@@ -1,4 +1,4 @@
-//! Lifetimes that an edge replica grants without knowing the fleet's time.
+//! Lifetimes (TTLs) that an edge replica sets without knowing the fleet's time.
 //!
 //! **The rule.** Such a lifetime is *pending*: the value does not expire until a holder has received it and started the lifetime
 //! with a touch. The replica needs no right to touch, and no record that a crash or a rebase could lose. A replica that is short of
@@ -16,7 +16,7 @@ use crate::limits::UPKEEP_KEYS;
 
 /// A moment in the year 8659, which clients can still show as a date.
 const EPOCH: WallTime = WallTime(3 << 46);
-/// About 139 years. A longer lifetime never starts.
+/// The longest pending lifetime, about 139 years. A longer one is never started.
 const MAX_MS: u64 = 1 << 42;
 
 /// The milliseconds of a pending lifetime; `None` for an ordinary expiry.
@@ -32,11 +32,11 @@ pub(super) fn has_outlived(value: &Sibling, elapsed: Elapsed) -> bool {
     }
 }
 
-/// Makes the lifetimes of a write pending, and may be repeated.
+/// Makes the lifetimes of a write pending. Idempotent.
 ///
 /// # Errors
-/// An expiry is absolute, and so comes from a clock that may be wrong too. Or it is that of a touch, which would win against every
-/// concurrent one, even one that keeps the value longer.
+/// The write has an absolute expiry, which comes from a clock that may also be wrong. Or it is a touch with an expiry: a pending touch
+/// would win against every concurrent touch, even one that keeps the value longer.
 pub fn postpone_lifetimes(write: &mut Write) -> Result<(), WriteError> {
     for op in write.ops.iter_mut().filter(|op| op.action.sets_expiry()) {
         match &mut op.action {

@@ -1,7 +1,7 @@
-//! Limits the manifests that a member takes from each replica, since every copy keeps them in memory for good.
+//! Limits the rebase manifests that a member accepts from each edge replica, because every copy keeps them in memory forever.
 //!
-//! **The rule.** A manifest is a debt, which the replica's other blocks repay. The reissues of a rebase repay the size of its
-//! manifests, however live and dead originals alternate. Time repays the rest, so a replica at the limit is only delayed.
+//! **The rule.** Each manifest adds to its sender's debt, and the sender's other blocks repay it. The reissues of a rebase repay the size
+//! of its manifests, even if live and dead originals alternate. The rest is repaid over time, so a replica at the limit is only delayed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,12 +39,12 @@ impl Debt {
     }
 }
 
-/// The debt of each replica. The sender pays, because it can invent signers.
+/// The debt of each replica. The sending peer is charged, not the signer, because a peer can create any number of signing keys.
 #[derive(Debug, Default)]
 pub struct ManifestQuota(BTreeMap<PeerId, Debt>);
 
 impl ManifestQuota {
-    /// Accounts for a new block that the grant permits, and returns whether to take it.
+    /// Accounts for a new block that the grant permits, and returns whether to accept it.
     pub fn admit(&mut self, peer: PeerId, block: &Block, now: Duration) -> bool {
         let (debt, bytes) = (self.0.entry(peer).or_default(), block.bytes().len() as u64);
         if !block.ops().first().is_some_and(|it| it.key.is_reserved()) {

@@ -1,6 +1,6 @@
-//! Rebase: issues again what an image of the old copy has and the current copy lacks.
+//! Rebase: reissues, as new blocks, the writes that the saved image of the old copy has and the current copy lacks.
 //!
-//! Values are compared by their originals, which the [`Manifests`] of both copies supply.
+//! Values are compared by their *originals*, the dots that they had before any rebase, which the [`Manifests`] of both copies supply.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,7 @@ use super::rows::{ImageRow, row_of, union};
 const OVERHEAD_BYTES: usize = 512;
 /// The size at which a block of deletes and touches ends.
 const BLOCK_BYTES: usize = 1 << 20;
-/// The attempts to draw a writer above the originals' writers.
+/// The maximum number of random draws for a writer id that sorts above the originals' writer ids.
 const MAX_DRAWS: usize = 4_096;
 
 /// A failure to read or write the copy or the image.
@@ -50,12 +50,13 @@ struct Difference<'a> {
     /// The values that neither copy has removed, winner last, each with its original and its current fate.
     alive: Vec<(&'a Sibling, Dot, Fate)>,
     removed: Vec<Dot>,
-    /// With the value, unless it is evicted.
+    /// The touches that the current copy lacks, each with its value unless that was evicted.
     touched: Vec<(Dot, Touch, Option<&'a Sibling>)>,
 }
 
 impl<'a> Difference<'a> {
-    /// Keeps only the deletes and touches of omitted values, or only the others. No row shows whether the former are reissued.
+    /// Keeps only the deletes and touches of omitted values if `is_omitted`, and otherwise only the rest. The two are handled separately
+    /// because no row shows whether a change to an omitted value was already reissued.
     fn retain(&mut self, is_omitted: bool) {
         let is_kept = |dot: Dot| self.omitted.dots().any(|it| it == dot) == is_omitted;
         self.removed.retain(|it| is_kept(*it));
@@ -89,7 +90,7 @@ pub(super) fn put(key: &Key, sibling: &Sibling, superseded: &[Dot]) -> Result<Op
 
 type Requests = BTreeMap<Option<RequestId>, Vec<Key>>;
 
-/// What remains of an original.
+/// The puts and request records of an original block that still need to be reissued.
 #[derive(Default)]
 pub(super) struct Remains {
     pub(super) stamp: Stamp,
@@ -107,7 +108,7 @@ struct Pass {
 }
 
 impl Pass {
-    /// Charges an addition to an original. Leaves the last ones to a later pass if memory is short.
+    /// Charges `bytes` to an original. If the pass exceeds its memory limit, the last originals are left to a later pass.
     fn grow(&mut self, original: Dot, stamp: Stamp, bytes: usize) -> Option<&mut Remains> {
         let remains = self.originals.get_mut(&original)?;
         (remains.stamp, remains.bytes) = (stamp, remains.bytes + bytes);
@@ -166,7 +167,7 @@ impl<'a, V: View> Rebase<'a, V> {
         })
     }
 
-    /// Reports the differences that remain once [`Self::next_blocks`] has none.
+    /// Reports the differences that remain after [`Self::next_blocks`] has returned no more blocks.
     ///
     /// # Errors
     /// The image or the view cannot be read, or `report` fails.
@@ -219,7 +220,7 @@ impl<'a, V: View> Rebase<'a, V> {
         .map(drop)
     }
 
-    /// What the replica must remember once [`Self::next_blocks`] has none.
+    /// The state from which held deletes are derived. Call this after [`Self::next_blocks`] has returned no more blocks.
     ///
     /// # Errors
     /// The image or the view cannot be read.
@@ -251,8 +252,8 @@ impl<'a, V: View> Rebase<'a, V> {
         Ok(discarded)
     }
 
-    /// The next blocks for the differences within the grant, in about `max_bytes` of memory. Merge them and compare again, until
-    /// there are none.
+    /// The next blocks for the differences within the grant, using about `max_bytes` of memory. Merge them and start a new comparison,
+    /// until no blocks are returned.
     ///
     /// # Errors
     /// The image or the view cannot be read.
@@ -298,7 +299,8 @@ impl<'a, V: View> Rebase<'a, V> {
                 .and_then(|it| it.carried_by(dot.seq));
             let bytes = OVERHEAD_BYTES + keys.iter().map(|it| it.as_bytes().len()).sum::<usize>();
             let original = original.unwrap_or(dot);
-            // An attempt that another rebase has left out may have yielded to a later one, and must not pass for deleted.
+            // If another rebase left this attempt out, a later attempt may have replaced it. Reissuing its record would make it look
+            // deleted.
             let omits = |(it, _): (Dot, _)| it.seq == 1 && self.old.merged.covers(&it);
             let is_omitted = self
                 .manifests
@@ -312,7 +314,7 @@ impl<'a, V: View> Rebase<'a, V> {
         self.reissue(&prefixes, pass.originals, env)
     }
 
-    /// The next deletes and touches of omitted values, at the keys after `last`, which it advances. Repeating them changes nothing.
+    /// The next deletes and touches of omitted values, for the keys after `last`. Advances `last`. Repeating these blocks is harmless.
     pub(super) fn next_omitted_blocks(
         &self,
         (last, max_bytes): (&mut Option<Key>, usize),
@@ -346,7 +348,7 @@ impl<'a, V: View> Rebase<'a, V> {
         Ok(blocks)
     }
 
-    /// The omitted values that a reissue can meet at its key.
+    /// The omitted values whose keys also have a value in the image, and so may be the target of a reissue.
     pub(super) fn omitted_siblings(&self) -> Result<Omitted, RebaseError> {
         let (mut values, (_, mut image)) =
             (Vec::new(), Image::open(self.records, &self.old.database)?);
@@ -358,7 +360,7 @@ impl<'a, V: View> Rebase<'a, V> {
         Ok(values.into_iter().collect())
     }
 
-    /// What the copy lacks once all blocks are merged.
+    /// The values that the copy still lacks once all reissues are merged.
     pub(super) fn omissions(&self) -> Result<Omissions, RebaseError> {
         let Some(horizon) = self.old.in_place else {
             return Ok(Omissions::default());
@@ -395,8 +397,8 @@ impl<'a, V: View> Rebase<'a, V> {
         })
     }
 
-    /// The only originals that the manifests of an evicted copy list. Leaving an evicted value out would delete it everywhere, and a
-    /// long outage has too many dead blocks. Held deletes take care of the rest.
+    /// The originals that the manifests of an evicted copy may list. Listing an original without its evicted values would delete them
+    /// everywhere, and a long outage leaves too many dead blocks to list. Held deletes cover the unlisted originals.
     fn carried(&self, evicted: &EvictedList<'_>) -> Result<BTreeSet<Dot>, RebaseError> {
         let (_, mut image) = Image::open(self.records, &self.old.database)?;
         let mut carried = BTreeSet::new();
@@ -415,7 +417,8 @@ impl<'a, V: View> Rebase<'a, V> {
                 carried.insert(original);
             }
         }
-        // If the fleet has lost an original that this copy has only in part, a reissue would delete the rest. It is set aside.
+        // If the fleet has lost an original that this copy has only in part, a reissue would delete the rest, so the original is set aside
+        // instead.
         carried.retain(|original| {
             let mut speakers = self.manifests.speakers(*original);
             !evicted.omitted_originals.contains(original)
@@ -424,7 +427,8 @@ impl<'a, V: View> Rebase<'a, V> {
         Ok(carried)
     }
 
-    /// Originals that the old copy knew below some of the granted prefixes, and the current one does not.
+    /// The originals for the next manifest, with its prefixes: blocks that the old copy had seen below those granted prefixes and the
+    /// current copy has not.
     fn next_originals(
         &self,
         only: Option<&BTreeSet<Dot>>,
@@ -461,7 +465,7 @@ impl<'a, V: View> Rebase<'a, V> {
         (chosen, originals)
     }
 
-    /// Walks the rows of the image in key order, and returns its requests.
+    /// Visits the image's rows below `prefixes` in key order. Returns the image, positioned at its request records.
     fn compare(
         &self,
         prefixes: &BTreeSet<Prefix>,
@@ -513,7 +517,7 @@ impl<'a, V: View> Rebase<'a, V> {
                 .map_or(Ok(None), |it| it.get(key, original))?
             {
                 None => found.removed.push(dot),
-                // The touch that made it expire may be unsent.
+                // The touch that made the evicted value expire may not have been sent yet.
                 Some(evicted) => {
                     let touch = evicted.touch.filter(|it| is_news(it, original));
                     found.touched.extend(touch.map(|it| (dot, it, None)));
@@ -582,7 +586,7 @@ impl<'a, V: View> Rebase<'a, V> {
         Ok(blocks)
     }
 
-    /// The new keys below add-only prefixes, and then the deletes and touches.
+    /// Returns the blocks that add new keys below add-only prefixes or, once there are none left, the deletes and touches.
     fn adds_then_deletes(
         self,
         max_bytes: usize,
@@ -612,7 +616,8 @@ impl<'a, V: View> Rebase<'a, V> {
         if originals.is_empty() {
             return seal_ops(self.old.database, ops, env);
         }
-        // A request with other keys goes with those, or this block would pass for another attempt of it.
+        // A request that also wrote keys outside the add-only prefixes is recorded with those keys. Recording it here too would make this
+        // block look like a second attempt.
         while let Some(record) = image.next_record()? {
             if let Some(remains) = originals.get_mut(&self.manifests.first_added(record.dot))
                 && record.keys.is_empty()
@@ -624,7 +629,7 @@ impl<'a, V: View> Rebase<'a, V> {
     }
 }
 
-/// Adds the requests to a draft with the remaining puts of an original.
+/// Seals a draft with the remaining puts of an original, and adds the original's request records.
 fn seal_reissue(mut draft: Draft, records: &Requests, env: &Env<'_>) -> Result<Block, RebaseError> {
     let (replica, seq) = (draft.author.replica(&draft.database), draft.seq);
     let index = |ops: &[Op], key: &Key| {
@@ -639,7 +644,8 @@ fn seal_reissue(mut draft: Draft, records: &Requests, env: &Env<'_>) -> Result<B
             }));
         Block::seal(draft, env.signer)
     };
-    // Two parts of one batch must not pass for two requests, so a delete of nothing but the manifest names each other key.
+    // Two parts of one batch must not look like two requests, so the block also names each of the batch's other keys. It uses a delete that
+    // supersedes only the manifest's dot, and so removes no value.
     let remains = |key: &Key| index(&draft.ops, key).is_some();
     let batches = records
         .iter()
@@ -655,13 +661,14 @@ fn seal_reissue(mut draft: Draft, records: &Requests, env: &Env<'_>) -> Result<B
     );
     whole.ops.sort_by(|a, b| a.key.cmp(&b.key));
     Ok(seal(whole).or_else(|_| {
-        // The block has outgrown its original. Later deletes supply the rest.
+        // The block has grown too large to seal. Drop its superseded dots; later deletes remove those values.
         draft.ops.iter_mut().for_each(|op| op.superseded.clear());
         seal(draft)
     })?)
 }
 
-/// The empty first block of a new writer. If its id is `above` those of the originals, their late arrival changes no dot.
+/// The empty first block of a new writer. Its id sorts after `above` if possible, so that originals that arrive late do not change any
+/// value's dot.
 fn new_writer(database: DatabaseId, above: Option<ReplicaId>, env: &mut Env<'_>) -> Draft {
     let public_key = env.signer.public_key();
     let mut draw = |_| Author {

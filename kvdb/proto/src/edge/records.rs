@@ -1,6 +1,6 @@
 //! An edge replica's unreplicated records: one [`CopyRecord`] for each database that was granted, and the lists that it counts.
 //!
-//! A key is `list ‖ database ‖ suffix`. A long list is written in several commits, and counts only once the copy's record says so.
+//! A key is `list ‖ database ‖ suffix`. A long list is written in several commits, and is valid only once the copy's record refers to it.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ use super::rebase::RebaseError;
 
 /// The size at which a commit of list entries ends.
 const COMMIT_BYTES: usize = 1 << 20;
-/// The discarded blocks that a record keeps. The oldest are dropped.
+/// The maximum length of `CopyRecord::discarded`. The oldest entries are dropped.
 const MAX_DISCARDED: usize = 1_024;
 
 /// Keys and their records, ascending.
@@ -27,7 +27,7 @@ pub trait Records {
     /// The records whose keys start with a prefix.
     fn scan(&self, prefix: Vec<u8>) -> RecordScan<'_>;
 
-    /// The same, from the key `start` on. Stores override this with a seek.
+    /// As `scan`, but from the key `start` on. Stores override this with a seek.
     fn scan_from(&self, prefix: Vec<u8>, start: Vec<u8>) -> RecordScan<'_> {
         let all = self.scan(prefix);
         Box::new(all.skip_while(move |it| it.as_ref().is_ok_and(|it| it.0 < start)))
@@ -80,7 +80,7 @@ pub(super) enum List {
     Dropped = 7,
     /// The rows that a rebase in place has yet to write.
     Patch = 8,
-    /// [`Omissions::values`], apart because they rarely change.
+    /// [`Omissions::values`], stored apart from the copy's record because they rarely change.
     Omitted = 9,
     /// The hashes of the keys in [`Self::Evicted`].
     EvictedKeys = 10,
@@ -100,7 +100,7 @@ impl List {
     }
 }
 
-/// Writes a copy's lists in bounded commits, the last of them with its record.
+/// Writes a copy's lists in commits of bounded size. The last commit includes the copy's record.
 pub struct Update<'a> {
     records: &'a dyn Records,
     database: DatabaseId,
@@ -134,7 +134,7 @@ impl<'a> Update<'a> {
         self.batch.cleared.push(list.key(&self.database, suffix));
     }
 
-    /// Adds to the last commit, however large that gets.
+    /// Adds an entry without flushing, however large the batch gets.
     pub(super) fn put_last(&mut self, list: List, suffix: &[u8], value: Bytes) {
         self.bytes += suffix.len() + value.len();
         self.batch
@@ -164,7 +164,7 @@ impl<'a> Update<'a> {
         self.records.commit(std::mem::take(&mut self.batch))
     }
 
-    /// Stores the record, and deletes the lists that it has no use for.
+    /// Stores the copy's record, and deletes the lists that the record no longer needs.
     ///
     /// # Errors
     /// The store cannot be written.
@@ -206,26 +206,27 @@ impl<'a> Update<'a> {
 /// A copy's relation to the grant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CopyPhase {
-    /// It was in the grant that the replica last acted on.
+    /// The database was in the grant that the replica last applied.
     Granted,
-    /// The replica has joined again. That voids all confirmations, since the fleet may have been restored.
+    /// The replica has rejoined the fleet. Earlier confirmations are invalid, because the fleet may have been restored from a backup.
     Unconfirmed,
-    /// It has left the grant, and is kept with this many unsent writes.
+    /// The database has left the grant. The copy is kept because it has this many unsent writes.
     Revoked(u64),
-    /// The same with this many commits, whose blocks are gone or whose list did not fit on the disk. Only a rebase can list them.
+    /// As `Revoked`, but with this many unsent commits that are not listed, because their blocks are gone or the list did not fit on the
+    /// disk. Only a rebase can list them.
     Unlisted(u64),
-    /// It is deleted. The writes that its rebases have set aside remain.
+    /// The copy is deleted. The writes that its rebases set aside remain.
     Gone,
 }
 
 /// Whether a copy has ever had all of the fleet's data. The numbers are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Completeness {
-    /// It never has.
+    /// The copy has never caught up with the fleet.
     Partial = 0,
-    /// It has caught up with the fleet since the replica last joined.
+    /// The copy has caught up with the fleet since the replica last joined.
     Complete = 1,
-    /// It had caught up before that, so it is at worst old.
+    /// The copy caught up only before the replica last joined, so it is complete but may be stale.
     BeforeJoin = 2,
 }
 
@@ -234,13 +235,13 @@ pub enum Completeness {
 pub struct CopyRecord {
     /// The database's name.
     pub name: DatabaseName,
-    /// Its generation.
+    /// The database's generation.
     pub generation: u64,
     /// See [`CopyPhase`].
     pub phase: CopyPhase,
     /// See [`Completeness`].
     pub completeness: Completeness,
-    /// An image is stored, whose writes the copy may lack.
+    /// A rebase has stored an image of the old copy, whose writes the current copy may still lack.
     pub is_rebasing: bool,
     /// A rebase has left held deletes.
     pub holds_deletes: bool,
@@ -248,17 +249,17 @@ pub struct CopyRecord {
     pub site: BTreeSet<[u8; 32]>,
     /// Each writer's first block that a rebase has discarded.
     pub discarded: Vec<Dot>,
-    /// The site's writes that rebases have set aside.
+    /// The number of the site's writes that rebases have set aside.
     pub excluded: u64,
-    /// Other nodes' writes that a restored fleet lacks.
+    /// The number of other nodes' writes that are set aside because a restored fleet lacks them.
     pub lost: u64,
-    /// The number of the next of those.
+    /// The sequence number of the next entry in the list of lost writes.
     pub(super) next_lost: u64,
     /// Set from an eviction until the next rebase.
     pub eviction: Option<Eviction>,
     /// Set while the copy lacks values that its last rebase has not downloaded.
     pub omissions: Option<Omissions>,
-    /// This replica's expired and deleted values that evictions have dropped before the fleet confirmed them.
+    /// The number of this replica's expired and deleted values that evictions dropped before the fleet confirmed them.
     pub dropped: u64,
 }
 
@@ -288,7 +289,7 @@ impl CopyRecord {
         DatabaseId::of(&self.name, self.generation)
     }
 
-    /// The site's writes that the grant keeps out of the fleet.
+    /// The number of the site's writes that the grant keeps out of the fleet.
     pub fn own_writes(&self) -> u64 {
         match self.phase {
             CopyPhase::Revoked(count) | CopyPhase::Unlisted(count) => {
@@ -298,17 +299,17 @@ impl CopyRecord {
         }
     }
 
-    /// Whether the copy has all that the fleet had at some time.
+    /// Whether the copy exists and has caught up with the fleet at least once.
     pub fn is_downloaded(&self) -> bool {
         self.phase != CopyPhase::Gone && self.completeness != Completeness::Partial
     }
 
-    /// Whether it has caught up since the replica last joined.
+    /// Whether the copy has caught up since the replica last joined.
     pub fn is_complete(&self) -> bool {
         self.completeness == Completeness::Complete
     }
 
-    /// Whether its rows may lack values that no write has removed.
+    /// Whether the copy's rows may lack values that no write has removed.
     pub fn lacks_values(&self) -> bool {
         self.eviction.is_some() || self.omissions.is_some()
     }
@@ -334,7 +335,7 @@ impl CopyRecord {
     /// All records.
     ///
     /// # Errors
-    /// One is unreadable or malformed.
+    /// A record is unreadable or malformed.
     pub fn all(records: &dyn Records) -> Result<BTreeMap<DatabaseId, Self>, RebaseError> {
         let all = records.scan(vec![List::Copies as u8]);
         all.map(|it| Self::read(records, it?.1).map(|it| (it.id(), it)))
@@ -403,7 +404,7 @@ impl CopyRecord {
         for key in &self.site {
             out.bytes(key);
         }
-        // Release 0.5.0 refuses this record, and so cannot send evictions as deletes.
+        // Release 0.5.0 cannot decode a record with these fields, so a downgraded replica cannot send evictions as deletes.
         if let Some(it) = eviction {
             write_blocks(&mut out, &it.exposed);
             for number in [
@@ -505,7 +506,7 @@ pub(super) fn read_dot(input: &mut Reader) -> Result<Dot, RebaseError> {
     })
 }
 
-/// Reads the rest of a record.
+/// Reads dots until the end of the record.
 pub(super) fn read_dots(input: &mut Reader) -> Result<Vec<Dot>, RebaseError> {
     std::iter::from_fn(|| (input.left() > 0).then(|| read_dot(input))).collect()
 }

@@ -50,7 +50,7 @@ pub(super) fn with_values(key: &Key, row: &Row, view: &impl View) -> Result<Row,
     Ok(row_of(siblings, row))
 }
 
-/// What an image has at one key. It keeps no checks, and no lengths of the values that it lacks.
+/// An image's entry for one key. The encoding omits the siblings' checks, and the lengths of values that are not included.
 #[derive(Default)]
 pub(super) struct ImageRow {
     pub(super) row: Row,

@@ -14,11 +14,12 @@ use crate::replication::access::{Access, AccessRules, LocalRole, Policy};
 /// What a replica may write in one database. The default permits nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Scope {
-    /// It may change the keys below these.
+    /// The replica may change any key below these prefixes.
     pub prefixes: BTreeSet<Prefix>,
-    /// It may create keys below these. They do not overlap `prefixes`, so no manifest can speak for them.
+    /// The replica may only create keys below these prefixes. They do not overlap `prefixes`, so no rebase manifest covers them.
     pub add_only: AddOnly,
-    /// Its request ids start with this. With another writer's id, it could suppress that writer's put at any key.
+    /// The prefix of the replica's request ids. If the replica could use another writer's id, it could suppress that writer's put at any
+    /// key.
     pub(super) tag: [u8; 7],
 }
 
@@ -41,18 +42,18 @@ impl Scope {
         Self { add_only, ..self }
     }
 
-    /// Whether it permits no writes.
+    /// Whether the scope permits no writes.
     pub fn is_empty(&self) -> bool {
         self.prefixes.is_empty() && self.add_only.is_empty()
     }
 
-    /// The id under which a request is recorded. It covers the ascending `keys`, because a rebase or a snapshot leaves nothing else
-    /// to tell a retry from another write under the same id. Mapping it again changes nothing.
+    /// The id under which a request is recorded: the tag, followed by a hash of `id` and the ascending `keys`. The keys are included
+    /// because, after a rebase or a snapshot, nothing else distinguishes a retry from a different write with the same id. Idempotent.
     pub fn request(&self, id: RequestId, keys: &[&Key]) -> RequestId {
         if id.0.starts_with(&self.tag) {
             return id;
         }
-        // Keys contain no NUL.
+        // NUL is a safe separator, because keys cannot contain it.
         let hash = keys
             .iter()
             .fold(Sha256::new_with_prefix(id.0), |hash, key| {
@@ -72,7 +73,7 @@ impl Scope {
         self.covers(key) || self.add_only.covers(key)
     }
 
-    /// Whether a member takes the block from the replica, provided that the keys it adds are new there.
+    /// Whether a member accepts the block from the replica, provided that the keys it adds are new on that member.
     pub fn permits(&self, block: &Block) -> bool {
         let is_within = match Manifest::of(block) {
             Some(manifest) => manifest
@@ -99,15 +100,16 @@ pub struct EdgeRules {
     pub own: BTreeMap<DatabaseId, Scope>,
     /// Blocks that a rebase has discarded. Only a member may bring them back.
     pub discarded: BTreeSet<Dot>,
-    /// The copies whose rebase has failed. This replica sends members none of their blocks, which they would refuse again.
+    /// The copies whose rebase has failed. This replica does not send their blocks to members, which would refuse them again.
     pub stuck: BTreeSet<DatabaseId>,
-    /// The copies whose writes still wait after a failed rebase. A rebase in place then leaves the fleet's new keys for later.
+    /// The copies that still have unsent writes after a failed rebase. Their rebase in place postpones downloading the fleet's new keys.
     pub sends_first: BTreeSet<DatabaseId>,
     /// The evicted copies. No peer gets their blocks or rows.
     pub evicted: BTreeMap<DatabaseId, Eviction>,
     /// The values that each copy omits, and the time by which they had expired.
     pub omitted: BTreeMap<DatabaseId, (Omitted, WallTime)>,
-    /// The copies that are half rebased. They have no sessions, since a peer would conclude that it has all their writes.
+    /// The copies in the middle of a rebase. They have no sync sessions, because a peer would wrongly conclude that it has all their
+    /// writes.
     pub switching: BTreeSet<DatabaseId>,
     /// The empty scope of this replica's site, and the keys that sign its writes.
     pub site: (Scope, Site),
@@ -115,7 +117,7 @@ pub struct EdgeRules {
     pub is_in_site: bool,
 }
 
-/// The limits within a set of rules.
+/// Mutable access to the edge part of the access rules.
 pub fn edge_rules(rules: &mut AccessRules) -> &mut EdgeRules {
     &mut rules.edge
 }
@@ -138,8 +140,8 @@ fn is_in_site(policy: &Policy) -> bool {
     policy.rules.edge.is_in_site
 }
 
-/// Whether the node keeps a block until another node has it, even if an operator says otherwise. Another replica of the site or another
-/// member may have an attempt of the same request, and only the block shows that.
+/// Whether the node keeps a block until another node has it, even if an operator requests compaction. Another replica of the site or
+/// another member may have an attempt of the same request, and only the block reveals the duplicate.
 pub fn keeps_unsent(policy: &Policy) -> bool {
     let mut peers = policy.rules.peers.values();
     is_in_site(policy)
@@ -156,7 +158,7 @@ pub fn may_replace(policy: &Policy, peer: &PeerId, database: &DatabaseId) -> boo
     policy.may_write(peer, database) && policy.scope(peer, database).is_none()
 }
 
-/// The keys that a write puts, which every attempt's block has too; without any, all its keys.
+/// The keys that identify a write: those that it puts, which appear in the block of every attempt, or all its keys if it puts none.
 fn identifying_keys(ops: &[WriteOp]) -> Vec<&Key> {
     let mut last = BTreeMap::new();
     for op in ops {
@@ -171,11 +173,12 @@ fn identifying_keys(ops: &[WriteOp]) -> Vec<&Key> {
     last.into_keys().collect()
 }
 
-/// The id under which this replica records a request. In a site it is always tagged, since the replicas may know different grants.
-/// Elsewhere that depends on the grant, but a retry keeps the id of its first attempt. `author` finds who has applied a request.
+/// The id under which this replica records a request. In a site the id is always tagged, because the replicas may know different grants.
+/// Otherwise it is tagged only if the grant limits writes. A retry keeps the id of its first attempt. `author` returns the public key that
+/// signed a request's block.
 ///
 /// # Errors
-/// Those of `author`.
+/// `author` fails.
 pub(super) fn recorded_request<E>(
     policy: &Policy,
     database: &DatabaseId,
@@ -190,7 +193,7 @@ pub(super) fn recorded_request<E>(
     } else {
         (id, tagged)
     };
-    // A rebase tags a request without keys if it finds none of its puts.
+    // Also try the id without keys, which a rebase assigns if it finds none of the request's puts.
     for earlier in [other, site.request(id, &[])] {
         if author(&earlier)?.is_some_and(|it| signers.contains(&it)) {
             return Ok(earlier);
@@ -199,7 +202,8 @@ pub(super) fn recorded_request<E>(
     Ok(current)
 }
 
-/// Whether a copy has a record under any id that this node or its site may have given a request that puts `key`, or nothing.
+/// Whether a copy has a record of a request, under any id that this node or its site may have given it. `key` is the key that the request
+/// puts, if any.
 ///
 /// # Errors
 /// The view cannot be read.

@@ -17,7 +17,7 @@ use super::records::{CopyRecord, List, Records, Update};
 use super::scope::Scope;
 use crate::engine::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
 
-/// The memory for one pass over the image.
+/// The memory limit for one pass over the image.
 const PASS_BYTES: usize = 32 << 20;
 /// The size at which a commit of reissues ends. A commit is on disk twice until it is flushed.
 const COMMIT_BYTES: usize = 1 << 20;
@@ -33,17 +33,17 @@ pub struct SwitchPlan {
 
 #[derive(Debug)]
 enum Step {
-    /// With the result of `prepare_image`.
+    /// Completes the image that `prepare_image` started at this revision.
     SaveImage(SwitchPlan, u64),
     Replace,
-    /// Finds out from the image and the copy what remains to do.
+    /// Determines from the image and the copy which step comes next.
     Resume,
-    /// Only in place. This and the later steps have the last key that they have handled.
+    /// Only for a rebase in place. This and the later steps carry the last key that they have handled.
     Patch(Option<Key>),
     Reissue,
-    /// Only in place.
+    /// Only for a rebase in place.
     ReissueOmitted(Option<Key>),
-    /// Only in place.
+    /// Only for a rebase in place.
     Sweep(Option<Key>),
     Conclude,
     Done,
@@ -54,11 +54,11 @@ enum Step {
 pub struct Switch {
     database: DatabaseId,
     next: Step,
-    /// The rest of the current pass.
+    /// The blocks of the current pass that are not merged yet.
     sealed: VecDeque<Block>,
     /// The puts that the last commit has reissued in place.
     reissued: Reissued,
-    /// Set after the patch of a rebase in place.
+    /// The omitted values that reissues may refer to. Set once a rebase in place has applied its patch.
     omitted: Option<Omitted>,
     failure: Option<RebaseError>,
 }
@@ -83,7 +83,7 @@ impl Switch {
         }
     }
 
-    /// Whether the copy may lack acknowledged writes. It then refuses new ones.
+    /// Whether the copy may lack writes that were already acknowledged to clients. It refuses new writes meanwhile.
     pub fn is_halfway(&self) -> bool {
         !matches!(self.next, Step::SaveImage(..) | Step::Done)
     }
@@ -199,7 +199,7 @@ impl Switch {
             Update::new(records, self.database).commit(&record)?;
             return Ok(Step::Done);
         }
-        // If the replacement of any other copy has failed, the comparison finds no differences.
+        // If the replacement failed without `is_unreplaced` detecting it, the comparison simply finds no differences.
         Ok(header.in_place.map_or(Step::Reissue, |_| Step::Patch(None)))
     }
 
@@ -216,7 +216,7 @@ impl Switch {
             .get(&database)
             .and_then(built_vv)
             .ok_or("the download was discarded")?;
-        // A block that the fleet has must not pass for unsent.
+        // The download must contain every local block that the fleet has, or that block would be mistaken for unsent.
         let lost = view.state()?.merged().beyond(new);
         if lost
             .iter()
@@ -224,7 +224,7 @@ impl Switch {
         {
             return Err("the download is out of date".into());
         }
-        // After the replacement, this failure would keep the copy unavailable.
+        // Check now that the held deletes load. After the replacement, a failure would leave the copy unavailable.
         HeldDeletes::load(records, &database)?;
         let (mut record, mut update) = (
             CopyRecord::load(records, &database)?,

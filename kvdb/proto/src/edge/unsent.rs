@@ -31,7 +31,8 @@ pub fn unsent_blocks(
         .collect()
 }
 
-/// The blocks that the fleet needs next and will not get. Empty while any other block can be sent.
+/// The blocks that the fleet needs next but cannot get, because they are compacted or members would refuse them. Empty while any other
+/// block can be sent.
 ///
 /// # Errors
 /// The view cannot be read.
@@ -59,7 +60,7 @@ pub fn obstacles(
     Ok(found)
 }
 
-/// Whether another block has also written a key that this one adds. Members take only one of the two.
+/// Whether another block has also written a key that this block adds. Members accept only one of the two.
 fn has_collision(view: &impl View, block: &Block, scope: &Scope) -> Result<bool, RebaseError> {
     for op in block
         .ops()

@@ -1,4 +1,5 @@
-//! The evicted values that other nodes may have. An entry's key is `original ‖ hash`, and its record the value's touch, if any.
+//! The list of evicted values that other nodes may still have. An entry's key is `original ‖ hash`, where `original` is the dot that the
+//! value had before any rebase. The entry holds the value's touch, if any.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,7 @@ fn dot_bytes(dot: Dot) -> Vec<u8> {
     [&dot.replica.0[..], &dot.seq.to_be_bytes()].concat()
 }
 
-/// Names a value without keeping its key on disk.
+/// Identifies a value without storing its key on disk.
 pub(in crate::edge) fn value_hash(key_hash: [u8; 8], original: Dot) -> [u8; 8] {
     let hash = Sha256::new_with_prefix(dot_bytes(original)).chain_update(key_hash);
     hash.finalize().first_chunk().copied().unwrap_or_default()
@@ -40,8 +41,8 @@ impl Update<'_> {
     }
 }
 
-/// Whether other nodes may keep a selected value that a copy has evicted or omits. The lists have only hashes of keys, so any listed
-/// value may be below a prefix.
+/// Whether other nodes may keep a selected value that this copy has evicted or omits. The lists hold only hashes of keys, so any listed
+/// value counts as a match for a prefix.
 ///
 /// # Errors
 /// The records cannot be read.
@@ -114,13 +115,13 @@ impl<'a> EvictedList<'a> {
         Ok(Some(Evicted { touch }))
     }
 
-    /// Whether it has any value of a key.
+    /// Whether the list has any value of this key.
     pub(in crate::edge) fn has_key(&self, key: &Key) -> Result<bool, RebaseError> {
         let name = List::EvictedKeys.key(&self.database, &key_hash(key));
         Ok(self.records.scan(name).next().transpose()?.is_some() || self.omitted.has_key(key))
     }
 
-    /// Whether it has any value of a block.
+    /// Whether the list has any value of this original block.
     pub(in crate::edge) fn has_part_of(&self, original: Dot) -> Result<bool, RebaseError> {
         let mut found = self
             .records

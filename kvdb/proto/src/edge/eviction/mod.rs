@@ -1,7 +1,7 @@
 //! Eviction: frees the expired values and the unsent history of a replica whose disk is full.
 //!
-//! **The rule.** An evicted copy gives no node blocks or rows until it has rebased. It removes expired values with ordinary deletes,
-//! and first lists those that another node may have, so that the rebase can tell them from its clients' deletes.
+//! **The rule.** An evicted copy sends no blocks or rows to any node until it has rebased. It removes expired values with ordinary deletes.
+//! It first lists the values that another node may have, so that the rebase can distinguish evictions from clients' deletes.
 
 pub(crate) mod list;
 pub(crate) mod survey;
@@ -23,21 +23,21 @@ use crate::engine::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
 use crate::limits::{UPKEEP_DOTS, UPKEEP_KEYS, UPKEEP_REQUESTS};
 use survey::Selection;
 
-/// The rows that one step reads.
+/// The maximum number of rows that one step reads.
 const STEP_ROWS: usize = 16_384;
-/// The history that one step discards.
+/// The bytes of history that one step discards.
 const STEP_BYTES: u64 = 1 << 20;
 
 /// The stored state of a copy from its first eviction until its rebase.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Eviction {
-    /// The blocks at the first eviction. No other node has this replica's later ones.
+    /// The version vector at the first eviction. No other node has the blocks that this replica wrote after it.
     pub(super) exposed: VersionVector,
     /// [`CopyRecord::dropped`] includes the deletes up to this revision.
     pub(super) counted: u64,
-    /// The confirmed values that those blocks have removed.
+    /// The number of confirmed values that the blocks up to `counted` have removed.
     pub(super) removed: u64,
-    /// The time up to which values were evicted.
+    /// Values that had expired by this time were evicted.
     pub(crate) horizon: WallTime,
     /// The free space that the rebase needed after the last eviction.
     pub rebase_bytes: u64,
@@ -48,7 +48,7 @@ pub struct Eviction {
 #[derive(Debug)]
 enum Step {
     Mark,
-    /// Discards the history, and then searches the rest of the rows, if there is any.
+    /// Discards the history, and then continues to delete in the remaining key range, if there is one.
     Truncate(Option<KeyRange>),
     Delete(KeyRange),
     Forget,
@@ -60,7 +60,7 @@ enum Step {
 pub struct Evictor {
     database: DatabaseId,
     selection: Selection,
-    /// The sizes and the time to store.
+    /// The state to store in the copy's record. The first step fills in `exposed`, `counted` and `removed`.
     result: Eviction,
     /// The number of request records to discard, and a stamp above theirs.
     old_requests: (usize, Stamp),
@@ -74,8 +74,8 @@ fn is_by(state: &ReplicaState, dot: &Dot, author: &[u8; 32]) -> bool {
 }
 
 impl CopyRecord {
-    /// Counts the replica's unconfirmed values that it has deleted in the next part of an evicted copy's history. Returns whether
-    /// history remains.
+    /// Scans the next part of an evicted copy's history, and adds to `dropped` the replica's own unconfirmed values that it deletes.
+    /// Returns whether more history remains.
     pub(super) fn count_dropped(
         &mut self,
         view: &impl View,
@@ -143,7 +143,7 @@ impl Evictor {
         Ok(Some(outcome))
     }
 
-    /// Stores the records of the next step, and returns its work. The copy must not change before that has run.
+    /// Stores the records of the next step, and returns its work for the engine. The copy must not change until that work has run.
     ///
     /// # Errors
     /// The store has failed.

@@ -21,19 +21,19 @@ use crate::edge::unsent::block;
 use crate::engine::internal::Space;
 use crate::format::layout::is_apart;
 
-/// A stored sibling or request record, besides its key and value.
+/// The overhead of a stored sibling or request record, excluding its key and value.
 const ENTRY_BYTES: u64 = 64;
-/// A block, besides its ops.
+/// The overhead of a block, excluding its ops.
 const BLOCK_BYTES: u64 = 192;
-/// A put in a block, besides its key and value.
+/// The overhead of a put in a block, excluding its key and value.
 const OP_BYTES: u64 = 8;
-/// What a stored sibling takes at least, beyond its put.
+/// The minimum by which a stored sibling is larger than its put.
 const CHECK_BYTES: u64 = 20;
 /// An eviction keeps the request records of this period, as a connected node does.
 const KEPT_REQUESTS_MS: u64 = 2 * REPEATED_WITHIN_MS;
-/// It also keeps this many of the latest, whatever their age.
+/// An eviction also keeps this many of the latest request records, whatever their age.
 const KEPT_REQUESTS: u64 = 4_096;
-/// Less garbage does not justify a rebase.
+/// The minimum reclaimable space that justifies a first eviction, which forces a rebase.
 const MIN_GARBAGE_BYTES: u64 = 64 << 10;
 
 /// The values that an eviction removes.
@@ -42,8 +42,9 @@ pub(super) struct Selection {
     elapsed: Elapsed,
     pub(super) confirmed: VersionVector,
     includes_confirmed: bool,
-    /// The originals that still have a live value, if the fleet has confirmed them or the site may have them. A reissue of the live
-    /// part would declare the evicted part deleted, although another replica may have renewed it.
+    /// Original blocks that must not be evicted in part: they still have a live value, and the fleet has confirmed them or another replica
+    /// of the site may have them. Reissuing only the live part would declare the evicted part deleted, although another replica may have
+    /// renewed it.
     pinned: BTreeSet<Dot>,
 }
 
@@ -96,26 +97,26 @@ fn old_requests(view: &impl View, now: Elapsed) -> Result<(usize, Stamp), Rebase
     Ok(old)
 }
 
-/// The bytes of a copy, once the selected values are gone.
+/// Estimated sizes of a copy's parts, if the selected values are evicted.
 #[derive(Debug, Default)]
 struct Sizes {
     selected: u64,
     selected_confirmed: u64,
     selected_confirmed_values: u64,
     confirmed: u64,
-    /// The part of those that a manifest concerns, and that an ordinary image therefore has.
+    /// The part of `confirmed` that a manifest refers to, which an ordinary rebase therefore saves in its image.
     concerned: u64,
     unsent: u64,
-    /// What even a rebase in place copies, because it will be set aside.
+    /// Unsent values outside the grant. Even a rebase in place copies them, because it sets them aside.
     copied: u64,
     /// The blocks of a rebase, without the large values that they share with the rows.
     reissues: u64,
-    /// The part of those that is not in the rows too.
+    /// The part of `reissues` that is block overhead, and so has no counterpart in the rows.
     envelopes: u64,
 }
 
 impl Sizes {
-    /// The copy takes `stored` bytes of the disk, or 0 if that is unknown.
+    /// `stored` is the copy's size on disk, or 0 if that is unknown.
     fn of(
         view: &impl View,
         selection: &Selection,
@@ -143,7 +144,7 @@ impl Sizes {
                 blocks += u64::from(last.replace(dot) != Some(dot));
             }
         })?;
-        // The puts compress as well as their rows do.
+        // Assume that the puts compress as well as their rows do.
         if let Some(most) = stored.checked_sub(values * CHECK_BYTES) {
             sizes.reissues = sizes.reissues.min(most);
         }
@@ -157,7 +158,7 @@ impl Sizes {
         Ok(sizes)
     }
 
-    /// What a rebase in place needs besides its blocks. A removed value is named in the download and in the image.
+    /// The space that a rebase in place needs besides its blocks. Each removed value is listed twice: in the download and in the image.
     fn lists(&self, removed: u64) -> u64 {
         self.copied + (removed + self.selected_confirmed_values) * 2 * ENTRY_BYTES
     }
@@ -195,16 +196,16 @@ fn refused_adds(
     Ok(bytes)
 }
 
-/// Whether the switch of a rebase fits on the disk. One that ran out of space would leave the copy unavailable.
+/// Whether a rebase's switch to the new copy fits on the disk. Running out of space midway would leave the copy unavailable.
 #[derive(Debug, Clone, Copy)]
 pub struct SwitchSpace {
-    /// The free bytes that the disk lacks.
+    /// The additional free bytes that the switch needs; 0 if it fits.
     pub lacking: u64,
-    /// The bytes of omitted values that it has space to restore.
+    /// The bytes of omitted values that the switch has space to restore.
     pub refill_bytes: u64,
 }
 
-/// Measures the switch of a copy that takes `stored` bytes.
+/// Estimates the space for the switch of a copy that takes `stored` bytes on disk.
 ///
 /// # Errors
 /// The view cannot be read.
@@ -245,7 +246,7 @@ pub fn space_for_switch(
 /// A request to find out whether an eviction would help a copy.
 #[derive(Debug, Clone)]
 pub struct Survey {
-    /// The copy.
+    /// The copy's record.
     pub record: CopyRecord,
     /// The grant.
     pub scope: Scope,
@@ -255,7 +256,7 @@ pub struct Survey {
     pub space: Space,
     /// The free bytes that the rebases of other copies need.
     pub set_aside: u64,
-    /// The only blocks that a peer may have received, if that is known.
+    /// An upper bound on the blocks that peers may have received from this copy, if known.
     pub exposed: Option<VersionVector>,
     /// The copy cannot send its history, and its rebase has failed.
     pub is_stuck: bool,
@@ -282,7 +283,7 @@ impl Survey {
         let (history, removed) = self.unsent_history(view)?;
         let free = |it: &Sizes| space.free + stored.saturating_sub(it.confirmed + it.unsent);
         let rebase = |it: &Sizes| it.reissues + it.lists(removed);
-        // A confirmed value stays listed until the holders delete it, so these go last.
+        // Evict confirmed values only as a last resort, because each stays in the evicted list until the holders delete it.
         if free(&sizes) < space.evicts_below(self.set_aside + rebase(&sizes)) {
             selection.includes_confirmed = true;
             sizes = Sizes::of(view, &selection, &self.scope, stored)?;
@@ -294,7 +295,7 @@ impl Survey {
                 sizes.selected + view.state()?.meta.history_bytes > 0
                     || it.rebase_bytes != rebase(&sizes)
             }
-            // The reissues take the place of the history.
+            // The reissues need no extra space, because they replace the history.
             None => {
                 (self.is_stuck
                     || garbage >= MIN_GARBAGE_BYTES.max((sizes.unsent / 8).min(space.step())))
@@ -321,7 +322,7 @@ impl Survey {
         }))
     }
 
-    /// Selects the unconfirmed values. Also returns whether the site may have renewed a live value that other nodes have.
+    /// Selects the expired, unconfirmed values. Also returns whether the site may have renewed a live value that other nodes have.
     fn select(
         &self,
         view: &impl View,
