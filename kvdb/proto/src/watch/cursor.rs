@@ -24,13 +24,13 @@ pub struct WatchCursor {
     token: WatchToken,
     /// The last block of each recent writer at the token's position, except the token's own block.
     at: Vec<Dot>,
-    /// The same at the later position whose values events may have carried.
+    /// As `at`, but at the later position whose values events may already have carried.
     seen: Vec<Dot>,
     /// For a watch across partitions, the position in each, if it has one.
     partitions: Vec<Option<WatchCursor>>,
 }
 
-/// The text of a cursor must fit in a URL. These are the limit, and generous estimates for a token and a dot.
+/// The length limit of a cursor's text, which must fit in a URL. The next two constants are generous estimates for a token and a dot.
 const MAX_TEXT_BYTES: usize = 7_000;
 const TOKEN_BYTES: usize = 90;
 const DOT_BYTES: usize = 44;
@@ -46,7 +46,7 @@ pub fn join_cursors(mut partitions: Vec<Option<WatchCursor>>) -> WatchCursor {
         dots.truncate(budget);
         budget -= dots.len();
     }
-    // No single log position applies, and the start skips nothing.
+    // No single log position applies to all partitions, so use the start of the log, which skips no change.
     let start = WatchToken {
         at: Position::default(),
         seen: None,
@@ -98,7 +98,8 @@ impl WatchCursor {
         latest: Position,
         view: &V,
     ) -> Result<Option<WatchToken>, ReadError> {
-        // A value from a block that this replica lacks would never be corrected.
+        // The client may have seen values up to `seen`. If this replica lacks their blocks, it could never send the events that correct
+        // them.
         if let Some((_, sum)) = self.token.seen
             && locate(view, latest, sum, &self.seen)?.is_none()
         {
@@ -128,7 +129,7 @@ fn locate<V: View>(
         return Ok(None);
     }
     let (mut revision, mut sum) = (state.meta.revision, VvSum::of(&merged));
-    // The checksum at `revision` with the named entries in place of the local ones. It stays once it matches.
+    // The checksum at `revision`, with the named entries in place of the local ones. It stops changing once it matches `wanted`.
     let mut candidate = named.iter().fold(sum, |sum, (replica, seq)| {
         sum.raised(&replica, merged.get(&replica), seq)
     });
@@ -179,7 +180,7 @@ fn log_window<V: View>(view: &V, after: u64, end: u64) -> Result<Vec<LogEntry>, 
 #[derive(Debug, Clone, Default)]
 pub struct RecentWriters {
     revision: u64,
-    /// The last entry of each, newest first.
+    /// The last log entry of each writer, newest first.
     entries: Vec<LogEntry>,
 }
 

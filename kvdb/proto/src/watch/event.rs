@@ -60,8 +60,8 @@ impl WatchOptions {
 pub struct WatchEvent {
     /// What happened.
     pub change: WatchChange,
-    /// Where to resume once this event has been dealt with; `None` in the middle of a listing, and after a reset until
-    /// the next change.
+    /// The position from which to resume after handling this event; `None` in the middle of a listing, and after a reset until the next
+    /// change.
     pub token: Option<WatchToken>,
 }
 

@@ -1,10 +1,10 @@
 //! A watcher's cursor in the expiry index.
 //!
-//! Values expire by the reader's clock, without a write, so the log cannot announce them. Each watcher scans the index when its
-//! next entry is due. A renewal only makes that scan find nothing, so watchers need not hear of it. Unwatched databases cost nothing.
+//! Values expire by the reader's clock, without a write, so the log cannot announce them. Each watcher scans the index when its next entry
+//! is due. A renewal only makes that scan find nothing, so watchers need not be notified of it. Unwatched databases cost nothing.
 //!
-//! If the clock is set back, reads show an expired value again unless it has its tombstone. The watcher then scans the time that
-//! the clock has gone back over, and reports those values.
+//! If the clock is set back, an expired value that has no tombstone yet is *revived*: reads show it again. The watcher then scans the
+//! interval by which the clock went back, and reports those values.
 
 use std::collections::BTreeMap;
 
@@ -33,14 +33,14 @@ pub(super) struct Expirations {
     cursor: (WallTime, Option<Key>),
     /// When to scan next; `None` while nothing is known to expire.
     due: Option<WallTime>,
-    /// The time by which expiry was last judged.
+    /// The clock reading against which expiry was last evaluated.
     pub(super) judged: WallTime,
     revival: Option<Revival>,
-    /// The last scan found revived values, or left some to find.
+    /// The last scan found revived values, or has not finished looking for them.
     pub(super) is_reviving: bool,
-    /// The expiry of a losing sibling counts too.
+    /// Whether the expiry of a losing sibling is reported too.
     pub(super) with_losers: bool,
-    /// The winner last reported for each key that awaits its tombstone, which must not repeat the event.
+    /// The winner last reported for each key whose expired value awaits its tombstone, so that the tombstone does not repeat the event.
     reported: BTreeMap<Key, Option<Dot>>,
     reported_bytes: usize,
 }
@@ -76,7 +76,7 @@ impl Expirations {
         self.due.is_none_or(|due| soon < due).then_some(soon)
     }
 
-    /// Whether a scan is due. One that is pending also is if the clock was set back.
+    /// Whether a scan is due. A scheduled scan becomes due at once if the clock was set back.
     pub(super) fn is_due(&self, now: WallTime) -> bool {
         self.due.is_some_and(|due| due <= now || now < self.judged)
     }
@@ -167,7 +167,7 @@ impl Expirations {
         Ok(keys)
     }
 
-    /// The next scan stays due.
+    /// Scans a bounded part of the revived interval. Leaves `due` unchanged, so that another scan follows at once.
     fn scan_revived<V: View>(
         &mut self,
         revival: Revival,

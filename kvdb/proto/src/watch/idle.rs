@@ -7,7 +7,7 @@ use crdt::{Changes, Key};
 use super::{Position, Recent, WatchToken, Watcher};
 use crate::purge::Selection;
 
-/// Names a parked watcher.
+/// Identifies a parked watcher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(u64);
 
@@ -24,7 +24,8 @@ enum Phase<W> {
     Woken(Position),
 }
 
-/// Watchers that have nothing to report, each with a waker `W`. It must see every commit before [`Recent`] does.
+/// Watchers that have nothing to report, each with a waker `W`. Every commit must be passed to this index before it is passed to
+/// [`Recent`].
 #[derive(Debug)]
 pub struct Idle<W> {
     parked: BTreeMap<Ticket, Parked<W>>,

@@ -30,23 +30,24 @@ pub struct Watcher {
     keys: BTreeSet<Key>,
     /// The position once `keys` are reported.
     to: Position,
-    /// The log is to be read up to here: the engine's memory does not reach back so far.
+    /// The position up to which the log must be read, because `Recent` does not have all the changes.
     behind: Option<Position>,
-    /// Where the log ended at the last look.
+    /// The end of the log at the last call to `look`.
     latest: Position,
     /// The latest position whose values were reported.
     seen: Option<Seen>,
-    /// Log resets that were reported.
+    /// The value of `Recent::resets` that this watcher has already handled.
     resets: u64,
     reset: bool,
     /// [`Recent::minor_changes`] at the last look.
     minor_changes: u64,
-    /// Some of `keys` have been reported. No more are added until all are, so that the position advances.
+    /// A round, which reports the current `keys`, is partly done. No keys are added until it ends, so that the position can advance.
     in_round: bool,
     expirations: Option<Expirations>,
     losers: Losers,
     source: Source,
-    /// The position after the last round that left no revived value unreported. Tokens stay there during a revival.
+    /// The position after the last round that left no revived value unreported. A value is revived when the clock is set back before its
+    /// expiry. Tokens stay at this position until all such values are reported.
     settled: Position,
 }
 
@@ -63,12 +64,12 @@ enum Source {
 enum Losers {
     Ignored,
     Reported,
-    /// The log after the watcher's position may have some.
+    /// As `Reported`, and the log after the watcher's position may contain such changes.
     InLog,
 }
 
 impl Watcher {
-    /// A watcher of what changes after this position.
+    /// Creates a watcher for the changes after this position.
     #[must_use]
     pub fn new(prefix: Prefix, keys_only: bool, at: Position, recent: &Recent) -> Self {
         let resets = recent.resets();
@@ -123,7 +124,7 @@ impl Watcher {
     /// changes. Read `latest` before opening the view. Scans the log after the token.
     ///
     /// # Errors
-    /// When the view cannot read.
+    /// The view cannot be read.
     pub fn can_resume<V: View>(
         token: &WatchToken,
         latest: Position,
@@ -157,7 +158,7 @@ impl Watcher {
                 return Ok(false);
             }
             if entry.dot.seq == 0 {
-                // Rows were replaced as a whole.
+                // An entry without a block marks a replacement of all rows, which invalidates earlier tokens.
                 return Ok(active(Mutation::TokenAcrossReset));
             }
             (reached, sum) = (revision, sum.with(&entry.dot));
@@ -165,7 +166,7 @@ impl Watcher {
                 return Ok(false);
             }
         }
-        // A log of which nothing is kept ends at once.
+        // If the history after the token was discarded, the loop ended before `latest`.
         Ok(reached == latest.revision)
     }
 
@@ -186,7 +187,7 @@ impl Watcher {
         self.at
     }
 
-    /// The token to resume from here, if there can be one.
+    /// The token for resuming from the current position, if that position has one.
     #[must_use]
     pub fn token(&self) -> Option<WatchToken> {
         self.token_at(self.at)
@@ -216,7 +217,8 @@ impl Watcher {
         &self.scope
     }
 
-    /// Whether a shortened lifetime would advance the deadline, or a losing sibling be an event.
+    /// Whether the watcher must wake for a change that keeps the winner: a shortened lifetime that would advance its deadline, or a losing
+    /// sibling.
     pub(super) fn awaits_minor_change(&self) -> bool {
         self.losers != Losers::Ignored
             || self
@@ -230,7 +232,7 @@ impl Watcher {
         self.keys_only
     }
 
-    /// Goes on from here: everything before was told by a listing.
+    /// Continues from this position, because a listing has reported everything before it.
     pub fn restart(&mut self, at: Position) {
         self.keys.clear();
         self.in_round = false;
@@ -285,10 +287,10 @@ impl Watcher {
         self.behind.is_some() || !self.keys.is_empty()
     }
 
-    /// The next events, some or none; then look again. The last event of a round carries a later token than the others.
+    /// The next events, possibly none. Call `look` again afterwards. The last event of a round carries a later token than the others.
     ///
     /// # Errors
-    /// When the view cannot read. The watcher is of no use then; a new one can resume from the last event's token.
+    /// The view cannot be read. The watcher is then unusable; a new one can resume from the last event's token.
     pub fn read<V: View>(&mut self, view: &V, now: WallTime) -> Result<Vec<WatchEvent>, ReadError> {
         let events = self.read_with_expiry(view, now)?;
         Ok(events.into_iter().map(|(event, _)| event).collect())
@@ -392,13 +394,13 @@ impl Watcher {
         })
     }
 
-    /// From here on, after telling that something was missed.
+    /// Restarts at this position, and emits a `Reset` event next because changes were missed.
     fn start_over(&mut self, at: Position) {
         self.restart(at);
         self.reset = true;
     }
 
-    /// Collects keys from the log. Tells whether the log had every block.
+    /// Collects changed keys from the log. Returns `false` if the log lacks a block that the watcher needs.
     fn gather<V: View>(&mut self, view: &V, latest: Position) -> Result<bool, ReadError> {
         let mut bytes = 0;
         self.to = self.at;
@@ -416,17 +418,17 @@ impl Watcher {
                 continue;
             }
             if dot.seq == 0 {
-                // Rows were replaced as a whole.
+                // An entry without a block marks a replacement of all rows.
                 return Ok(false);
             }
             let stored = view.block(&dot).map_err(|error| read_error(&error))?;
             if stored.is_none()
                 && (view.state().map_err(|error| read_error(&error))?.floors).covers(&dot)
             {
-                // The catch-up that has raised the floor follows in the log.
+                // A catch-up raised the floor past this block, and its entry comes later in the log. This is not corruption.
                 return Ok(false);
             }
-            // Dropped history goes from log and blocks in one batch: this is damage.
+            // Compaction deletes a log entry and its block in one batch, so a missing block means corruption.
             let stored = stored.ok_or_else(|| ReadError::Store {
                 cause: format!("the block {dot} of the log is missing"),
             })?;
@@ -504,7 +506,7 @@ pub fn look_ahead(watcher: &mut Watcher, recent: &Recent, is_ahead: bool) -> boo
     has_changes
 }
 
-/// Whether the watcher has yet to look for the values that a corrected clock shows again. Its token must not advance until then.
+/// Whether the clock was set back and the watcher has yet to scan for values that are visible again. Its token must not advance until then.
 pub fn is_set_back(watcher: &Watcher, now: WallTime) -> bool {
     watcher
         .expirations
@@ -524,14 +526,15 @@ pub fn report_revived(watcher: &mut Watcher, latest: WallTime) {
 pub struct Events {
     /// As from [`Watcher::read_with_expiry`].
     pub events: Vec<(WatchEvent, Option<Expiry>)>,
-    /// The next event depends on an expiry that no check has covered.
+    /// The next event depends on an expiry later than the last quorum check.
     pub needs_check: bool,
     /// A reported key has an expired value.
     pub has_expired: bool,
 }
 
-/// As [`Watcher::read_with_expiry`], for a replica that may lack the touches confirmed after `checked`. Stops at a value that
-/// expired later. The driver then runs a quorum check, and reads with its start as both times, which always makes progress.
+/// As [`Watcher::read_with_expiry`], for a replica that may lack the touches confirmed after `checked`. Stops at a value that expired after
+/// that time. The driver then runs a quorum check and reads again, passing the check's start as both `now` and `checked`, which guarantees
+/// progress.
 ///
 /// # Errors
 /// As [`Watcher::read`].
@@ -544,8 +547,8 @@ pub fn read_checked<V: View>(
     watcher.next_events(view, now, checked)
 }
 
-/// Where the log of a view ends that was opened after `latest` was looked at. After a switch the sum is not known: a token
-/// with it is good nowhere, and the next look is a reset.
+/// The end of the log in a view that was opened after `latest` was read. If a snapshot has replaced the rows meanwhile, the checksum is
+/// wrong: no replica accepts a token with it, and the next `look` causes a reset.
 fn end_of<V: View>(view: &V, latest: Position) -> Result<Seen, ReadError> {
     let mut end = (latest.revision, latest.sum);
     for entry in view.log(latest.revision + 1) {

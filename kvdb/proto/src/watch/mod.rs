@@ -25,7 +25,7 @@ pub use recent::Recent;
 pub use token::read_any;
 pub use token::{Position, VvSum, WatchToken, WatchTokenError};
 
-/// Internals that kvdb's other crates use. They are no part of the API, and may change in any release.
+/// Internals that kvdb's other crates use. They are not part of the public API, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
     pub use super::cursor::{join_cursors, split_cursor};

@@ -10,17 +10,17 @@ use crate::limits::{MAX_RECENT_BYTES, RECENT_TURN_BYTES};
 /// Keys changed by recent turns, up to [`MAX_RECENT_BYTES`]. Watchers that are further behind read the log.
 #[derive(Debug, Default)]
 pub struct Recent {
-    /// The last revision, remembered or not.
+    /// The latest revision, whether or not its changes are buffered.
     latest: u64,
-    /// What is merged there.
+    /// The version vector checksum at `latest`.
     sum: VvSum,
-    /// Everything after this revision, up to `end`, is remembered.
+    /// All changes after this revision, up to `end`, are buffered.
     base: u64,
     end: Position,
-    /// Only those that changed a key, so that renewals displace nothing.
+    /// Only the turns that changed a key, so that renewals evict nothing from the buffer.
     turns: VecDeque<Changes>,
     bytes: usize,
-    /// How often the log was reset.
+    /// The number of times that the log was reset.
     resets: u64,
     /// The number of turns that shortened a lifetime, or added or removed a losing sibling.
     minor_changes: u64,
@@ -48,7 +48,7 @@ impl Recent {
         (self.latest, self.sum) = (self.latest.max(revision), sum);
         let Some(mut changes) = changes else { return };
         if changes.from != self.end.revision {
-            // Turns between were not watched.
+            // The turns since `end` were not watched, so the buffer has a gap.
             self.forget(changes.from);
         }
         self.end = Position {
@@ -114,7 +114,7 @@ impl Recent {
         }
     }
 
-    /// How often the log was reset.
+    /// The number of times that the log was reset.
     #[must_use]
     pub fn resets(&self) -> u64 {
         self.resets
@@ -124,8 +124,8 @@ impl Recent {
         self.minor_changes
     }
 
-    /// The keys changed after a revision; `None` when the memory does not reach so far, and in the middle of a turn: a key that was
-    /// put and deleted in one turn is not among its keys, and whoever stands between the two has it.
+    /// The keys changed after a revision. `None` if the buffer does not reach back that far, or if the revision lies inside a turn: a key
+    /// that one turn put and deleted is not among its keys, but a watcher positioned between the two writes has seen the put.
     pub(super) fn since(&self, revision: u64) -> Option<impl Iterator<Item = &Key>> {
         let first = self
             .turns

@@ -1,8 +1,8 @@
 //! Decides which resumed watches must report the values that a corrected clock shows again.
 //!
-//! A cursor has no time, so the node records the latest expiry that its watches have acted on. A clock behind that expiry was set
-//! back. A cursor then needs those values unless it lies after a write that followed the correction, because a watcher's token
-//! does not advance until it has reported them.
+//! A cursor contains no time, so the node records the latest expiry that its watches have acted on. If the clock is earlier than that
+//! expiry, it was set back. A resumed watch must then report the values that are visible again, unless its cursor lies after a write that
+//! followed the correction: a watcher's token does not advance until it has reported them.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crdt::{DatabaseId, View, WallTime};
 
 use crate::limits::MAX_WATCH_KEYS;
 
-/// In further databases, every resumed watch reports the values.
+/// The number of databases whose revision is recorded. In any further database, every resumed watch reports the values.
 const MAX_DATABASES: usize = 1 << 16;
 
 /// One node's record of the expiries that may have been reported too early.
@@ -18,7 +18,7 @@ const MAX_DATABASES: usize = 1 << 16;
 pub struct Setbacks {
     /// The latest expiry that a watch has acted on since the last correction.
     hidden: WallTime,
-    /// The same before that correction.
+    /// The value of `hidden` before that correction: values expiring up to this time may be visible again.
     revived: WallTime,
     /// Each database's revision when it was first watched after that correction.
     revisions: BTreeMap<DatabaseId, u64>,
@@ -35,7 +35,7 @@ impl Setbacks {
         self.hidden
     }
 
-    /// The latest expiry of all, which a restarted node passes to [`Self::hide_until`].
+    /// The latest expiry that any watch has acted on, which a restarted node passes to [`Self::hide_until`].
     pub fn latest(&self) -> WallTime {
         self.hidden.max(self.revived)
     }

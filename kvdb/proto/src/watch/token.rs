@@ -6,12 +6,12 @@ use std::str::FromStr;
 use crdt::{Dot, ReplicaId, VersionVector};
 use thiserror::Error;
 
-/// A place in a replica's own log: a revision and the block that was merged at it.
+/// A position in a replica's own log: a revision and the block that was merged at it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Position {
     /// The revision; 0 is before the first block.
     pub revision: u64,
-    /// The block at it, as far as it is known.
+    /// The block at that revision, if known.
     pub dot: Option<Dot>,
     /// Checksum of the version vector at this position.
     pub sum: VvSum,
@@ -63,7 +63,8 @@ pub fn token_checksum(token: &WatchToken) -> Option<u64> {
     token.seen.is_none().then_some(token.at.sum.0)
 }
 
-/// Replica ids are hashes already; this mixes the seq in, as splitmix64 does. An entry of 0 is none.
+/// Hashes one version vector entry. Replica ids are already hashes, so this only mixes in `seq`, as splitmix64 does. A `seq` of 0 yields 0,
+/// like a missing entry.
 fn mark(replica: &ReplicaId, seq: u64) -> u64 {
     let id = replica.0.iter().fold(0_u64, |id, byte| {
         id.rotate_left(8).wrapping_mul(0x0100_0000_01b3) ^ u64::from(*byte)
@@ -75,10 +76,10 @@ fn mark(replica: &ReplicaId, seq: u64) -> u64 {
 }
 
 impl Position {
-    /// The token to resume from here, if there can be one.
+    /// The token for resuming from this position, if it has one.
     #[must_use]
     pub fn token(&self) -> Option<WatchToken> {
-        // An entry without a block says that rows were replaced as a whole: nothing goes on from there.
+        // An entry without a block marks a replacement of all rows, from which no watch can resume.
         let dot = self.dot.filter(|dot| dot.seq > 0);
         (self.revision == 0 || dot.is_some()).then_some(WatchToken {
             at: Self { dot, ..*self },
@@ -94,14 +95,14 @@ impl Position {
 /// includes all delivered changes, and retains every later block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WatchToken {
-    /// Without a block only at revision 0.
+    /// The position, whose `dot` is `None` only at revision 0.
     pub(super) at: Position,
-    /// A later place: values as of there may have been told.
+    /// A later position whose values events may already have carried.
     #[doc(hidden)]
     pub seen: Option<Seen>,
 }
 
-/// A revision, and what is merged there.
+/// A revision and its version vector checksum.
 pub(super) type Seen = (u64, VvSum);
 
 impl WatchToken {
@@ -111,7 +112,7 @@ impl WatchToken {
         self.at.revision
     }
 
-    /// The block at it; `None` only at revision 0.
+    /// The block at that revision; `None` only at revision 0.
     #[must_use]
     pub fn dot(&self) -> Option<Dot> {
         self.at.dot
@@ -169,7 +170,7 @@ fn place(revision: &str, replica: &str, seq: &str, sum: &str) -> Result<Position
     })
 }
 
-/// Only the one form that Display writes: no sign, no leading zero.
+/// Accepts only the canonical form that `Display` writes: no sign and no leading zero.
 fn number(text: &str) -> Result<u64, WatchTokenError> {
     if !text.bytes().all(|byte| byte.is_ascii_digit()) || text.starts_with('0') {
         return Err(WatchTokenError);
@@ -190,7 +191,7 @@ fn hex(text: &str) -> Result<VvSum, WatchTokenError> {
         .map_err(|_| WatchTokenError)
 }
 
-/// Any text is refused, or the one form of its token; tells which.
+/// Fuzzing entry point: asserts that the text is either rejected or the canonical form of its token. Returns whether it parsed.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn read_any(text: &str) -> bool {
     let token = text.parse::<WatchToken>();
