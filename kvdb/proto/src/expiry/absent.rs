@@ -1,10 +1,11 @@
 //! Keeps expired values for standalone peers, which may have touched them while away.
 //!
-//! **The rule.** A standalone node deletes an expired value only once it has the blocks of every copy that it reaches, directly or
-//! through others, and none of them knows a peer that is out of reach. It is not enough to keep the values that such a peer has:
-//! its touch also passes to a concurrent update, and to another copy of a request.
+//! **The rule.** A standalone node deletes an expired value only once it has the blocks of every copy that it can reach, directly or
+//! through others, and none of those copies knows an unreachable peer. Keeping only the values that such a peer has would not be enough:
+//! its touch also applies to a concurrent update, and to another attempt of the same request.
 //!
-//! An echo wave finds those copies: each forwards the [`Request`] once, and responds with the sum of the [`Survey`]s.
+//! An echo algorithm finds those copies. In one run, a *wave*, each node forwards the [`Request`] once, and responds with the combined
+//! [`Survey`]s.
 //!
 //! On `/kvdb/copies/1`: one exchange of CBOR sequences per stream, before expired values are deleted. The request is a database
 //! id, a wave id of 8 bytes and the peers not to ask. The response is the merged version vector, the peers reached, the absent
@@ -20,11 +21,11 @@ use crate::codec::{Field as _, Set, Standard, Tail, records};
 use crate::replication::access::Access;
 use crate::replication::machine::NetMachine;
 
-/// A request up to the end of the stream, then a survey.
+/// The stream protocol: the request ends with a half-close, and the response is a survey.
 pub const PROTOCOL: &str = "/kvdb/copies/1";
-/// The limit of an encoded request.
+/// The maximum size of an encoded request.
 pub const MAX_REQUEST_BYTES: u64 = 128 << 10;
-/// The limit of an encoded survey.
+/// The maximum size of an encoded survey.
 pub const MAX_SURVEY_BYTES: u64 = 16 << 20;
 const REMEMBERED_WAVES: usize = 1_024;
 
@@ -39,15 +40,15 @@ pub struct Request {
     pub asked: BTreeSet<PeerId>,
 }
 
-/// What some copies of a database know.
+/// The combined state of the copies of a database that a wave has reached.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Survey {
     /// The blocks of the copies that responded.
     pub merged: VersionVector,
-    /// The blocks that all of them have; `None` if none has told.
+    /// The blocks that all of those copies have; `None` if none has reported them.
     common: Option<VersionVector>,
     reached: BTreeSet<PeerId>,
-    /// The peers that they know, and that did not respond.
+    /// The peers that those copies know, but that did not respond.
     pub absent: BTreeSet<PeerId>,
 }
 
@@ -58,11 +59,11 @@ pub struct Hop {
     pub survey: Survey,
     /// The request to forward.
     pub request: Request,
-    /// Its receivers, each with the survey to use if it predates the protocol.
+    /// The peers to forward to, each with the survey to assume if its release predates the protocol.
     pub peers: Vec<(PeerId, Survey)>,
 }
 
-/// The latest waves that have reached a node. It responds to a repeated request with an empty survey.
+/// The latest waves that have reached this node. The node responds to a repeated request with an empty survey.
 #[derive(Debug, Default)]
 pub struct Waves(VecDeque<[u8; 8]>);
 
@@ -79,8 +80,8 @@ impl Waves {
 }
 
 impl Hop {
-    /// `None` unless the database is open here and, if `from` is a peer, there. Members are left out, since a quorum check finds
-    /// their confirmed touches.
+    /// `None` unless the database is open on this node and, if `from` is a peer, on that peer. Members are left out, because a quorum check
+    /// finds their confirmed touches.
     pub fn new<R>(
         net: &NetMachine<R>,
         me: PeerId,
@@ -124,7 +125,7 @@ impl Survey {
         }
     }
 
-    /// Whether every copy has merged these blocks. Only then has each passed their touches on to its own values.
+    /// Whether every copy has merged these blocks. Only then has each copy applied their touches to its own values.
     pub fn is_everywhere(&self, blocks: &VersionVector) -> bool {
         self.common.as_ref().is_none_or(|it| it.dominates(blocks))
     }
@@ -143,7 +144,7 @@ impl Survey {
         self.absent.retain(|peer| !self.reached.contains(peer));
     }
 
-    /// `merged`, `reached`, `absent`, and `common` if it is known.
+    /// Encodes `merged`, `reached`, `absent` and, if it is known, `common`.
     pub fn encode(&self) -> Bytes {
         Standard.encode(self)
     }
@@ -155,7 +156,7 @@ impl Survey {
 }
 
 impl Request {
-    /// The fields in their order.
+    /// Encodes the fields in declaration order.
     pub fn encode(&self) -> Bytes {
         Standard.encode(self)
     }

@@ -8,7 +8,7 @@ use crdt::{Expiry, Key};
 
 /// Maximum gaps per database. Forgetting one costs time, but changes no result.
 const MAX_GAPS: usize = 32;
-/// The gaps of this many latest surveys are not evicted, because they still collect tombstones.
+/// Gaps found by this many most recent scans are not evicted, because tombstones still accumulate in them.
 const RECENT_SURVEYS: u64 = 8;
 
 /// A position between two entries of the index.
@@ -56,7 +56,7 @@ impl IndexBound {
 #[derive(Debug, Clone)]
 struct Gap {
     range: Range<IndexBound>,
-    /// The number of the survey that found it. Of a split gap, only the wider part keeps it.
+    /// The number of the scan that found this gap. When a gap is split, only the wider part keeps the number.
     survey: Option<u64>,
 }
 
@@ -74,7 +74,7 @@ pub struct Gaps {
 }
 
 impl Gaps {
-    /// Records a range that a survey found empty, in place of the gaps that it overlaps.
+    /// Records a range that a scan found empty, replacing the gaps that it overlaps.
     pub fn insert(&mut self, range: Range<IndexBound>) {
         self.surveys += 1;
         let survey = Some(self.surveys);
@@ -86,7 +86,7 @@ impl Gaps {
         self.evict();
     }
 
-    /// Records that the index gets an entry.
+    /// Records a new index entry, which splits the gap that contains it.
     pub fn occupy(&mut self, expiry: Expiry, key: Key) {
         let Range { start, end } = IndexBound::around((expiry, key));
         let at = self.known.partition_point(|gap| gap.range.end <= start);

@@ -27,7 +27,7 @@ use crate::limits::{EXPIRY_PATIENCE, UPKEEP_DOTS, UPKEEP_KEYS};
 
 pub use schedule::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned};
 
-/// Internals that kvdb's other crates use. They are no part of the API, and may change in any release.
+/// Internals that kvdb's other crates use. They are not part of the public API, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
     pub use super::absent::{
@@ -76,7 +76,7 @@ pub fn cutoff(now: WallTime, grace: Duration, mine: bool) -> WallTime {
 /// A period in which a database needs no cleanup unless it is written to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rest {
-    /// The revision at which it was looked at.
+    /// The database's revision when the period was computed.
     revision: u64,
     until: WallTime,
 }
@@ -112,14 +112,14 @@ impl Rest {
 pub struct Due {
     /// The deletes. Each names its siblings, so concurrent puts survive.
     pub ops: Vec<LocalOp>,
-    /// Whether there is more than fits one write.
+    /// Whether more expired values remain than fit in one write.
     pub more: bool,
 }
 
 /// Finds values that expired by `until`, earliest first. The view must be a snapshot.
 ///
 /// # Errors
-/// When the view cannot read.
+/// The view cannot be read.
 pub fn due<V: View>(view: &V, until: WallTime) -> Result<Due, V::Error> {
     let mut due = Due::default();
     let mut done: BTreeSet<Key> = BTreeSet::new();

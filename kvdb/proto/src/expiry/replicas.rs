@@ -1,7 +1,7 @@
 //! Keeps expired values for edge replicas, which may have touched them while offline.
 //!
-//! **The rule.** A holder deletes an expired value only once it has what every writable replica wrote until that expiry. The value
-//! is hidden meanwhile, and any put or delete of its key replaces it, so a late touch revives only a value that nobody replaced.
+//! **The rule.** A holder deletes an expired value only once it has all writes that every writable replica made up to that expiry. The
+//! value is hidden meanwhile, and any put or delete of its key replaces it, so a late touch can revive only a value that was not replaced.
 
 use std::collections::BTreeMap;
 
@@ -25,9 +25,10 @@ pub fn writable_replicas<R>(
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Progress {
-    /// This node has what the replica wrote until this time.
+    /// This node has all writes that the replica made up to this time.
     merged: WallTime,
-    /// The replica's time at the last contact. Its version vector may have been older, so this counts from the next contact.
+    /// The replica's time at the last contact. Its version vector may have been older than that, so the time counts only from the next
+    /// contact.
     reported: WallTime,
 }
 
@@ -60,7 +61,7 @@ impl ReplicaProgress {
         }
     }
 
-    /// Records that this node lacks no renewal that a replica made until a time.
+    /// Records that this node has every renewal that a replica made up to `time`.
     pub(super) fn raise(&mut self, database: DatabaseId, peer: PeerId, time: WallTime) {
         let progress = self.0.entry(database).or_default().entry(peer).or_default();
         progress.merged = progress.merged.max(time);

@@ -1,12 +1,12 @@
 //! Decides which request records may be discarded.
 //!
-//! A record is *settled* once every peer has its block and this node has every peer's blocks. No second copy of the request can
-//! then arrive. Only settled records go by age. The limit on their number holds for all, but spares the first 65,536 unsettled ones:
-//! a peer can only have committed requests from around the time that it fell behind.
+//! A record is *settled* once every peer has its block and this node has every peer's blocks. No second copy of the request can then
+//! arrive. Only settled records are discarded by age. The limit on the number of records applies to all, but spares the first 65,536
+//! unsettled ones: a peer can only have committed requests from around the time that it fell behind.
 //!
-//! The peers are those known to have the database, and all members of a fleet, since an absent one may have held it before this
-//! node did. A peer that is connected for ten minutes without opening the database is not awaited. The age is judged by a clock
-//! that other nodes have confirmed, and that this node has seen run without a step for the whole retention.
+//! The peers are those known to have the database, and all members of a fleet, because an absent member may have held it before this node
+//! did. A peer that is connected for ten minutes without opening the database is not awaited. Age is measured by a clock that other nodes
+//! have confirmed, and that this node has seen run without a jump for the whole retention period.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,10 +23,10 @@ use crate::replication::status::NetworkView;
 /// A peer that stays connected this long without opening a database on which it lags has handed it off.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A reading that is this much later than expected shows a step.
+/// A clock reading that differs from the last by this much more than the interval counts as a clock jump.
 const STEP: Duration = Duration::from_secs(60);
 
-/// The period in which this node has seen the time run steadily. A record with an earlier stamp may be no older than the period.
+/// The period in which this node has seen the clock run without a jump. A record stamped before it may be no older than the period itself.
 #[derive(Debug, Default)]
 pub(super) struct SteadyTime {
     since: WallTime,
@@ -34,7 +34,7 @@ pub(super) struct SteadyTime {
 }
 
 impl SteadyTime {
-    /// As if the time had never stepped before `now`.
+    /// Assumes that the clock has never jumped before `now`.
     pub(super) fn until(now: WallTime) -> Self {
         Self {
             since: WallTime(0),
@@ -81,7 +81,7 @@ pub fn awaited(
     known.into_values().collect()
 }
 
-/// The next records to discard, of the `requests` that the database has.
+/// The next request records to discard. `requests` is the number of records that the database has.
 pub(super) fn due<V: View>(
     scan: &Scan,
     view: &V,

@@ -124,8 +124,9 @@ pub fn scan<V: View>(
     })
 }
 
-/// Completes [`CleanupAction::Consult`] for the [writable replicas](super::internal::writable_replicas). Each has its current time
-/// if it responds and this node has all its blocks. An [absent](super::internal::Survey) standalone peer counts as one that does not.
+/// Completes [`CleanupAction::Consult`] for the [writable replicas](super::internal::writable_replicas). A replica comes with its current
+/// time if it responded and this node has all its blocks, and otherwise with `None`. An [absent](super::internal::Survey) standalone peer
+/// is passed with `None`.
 pub fn replicas_consulted(
     machine: &mut CleanupMachine,
     replicas: Vec<(PeerId, Option<WallTime>)>,
@@ -135,7 +136,7 @@ pub fn replicas_consulted(
         let now = visit.horizon.unwrap_or_default();
         let grace = u64::try_from(machine.options.grace.as_millis()).unwrap_or(u64::MAX);
         for (peer, Contact { synced, released }) in contacts {
-            // A release names expiries, so it needs no allowance for the replica's clock.
+            // `released` is an expiry, not a reading of the replica's clock, so add the grace period that `cutoff` subtracts again.
             let time = synced.max(WallTime(released.0.saturating_add(grace)));
             machine.replicas.raise(visit.database, peer, time.min(now));
         }
@@ -244,7 +245,7 @@ impl CleanupMachine {
         }
     }
 
-    /// After an error, the database waits for the next pass.
+    /// Unwraps an action's result. After an error, the database is skipped until the next pass.
     fn check<T>(&mut self, result: Result<T, WriteError>) -> Option<(&mut Visit, T)> {
         let visits = self.pass.as_mut()?;
         let error = match result {
