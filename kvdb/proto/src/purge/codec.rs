@@ -73,7 +73,7 @@ impl PurgeMachine {
                     chunk.into_iter().fold(&mut writer, Writer::uint)
                 }
                 Phase::Removed(_) => writer.array(1).uint(0),
-                // An unfinished target may name a revision that a power failure takes back.
+                // An unfinished target is not saved, because a power failure may roll back the revision that it names.
                 Phase::Waiting | Phase::Staged { .. } | Phase::Due(_) => writer.array(0),
             };
             // Earlier releases listed peers here, and skip these strings.
@@ -121,7 +121,7 @@ fn read_purge(reader: &mut Reader) -> Option<Purge> {
         }),
         _ => return None,
     };
-    // Without its stamp, every later retry would pass for a late copy.
+    // If no stamp was saved, default to 0, or every later retry would be mistaken for a late copy of a purged value.
     purge.search.until = matches!(purge.phase, Phase::Erased(_)).then_some(Stamp(0));
     for _ in 0..reader.array("notes", reader.left()).ok()? {
         let note = reader.bytes("a stamp or peer id", reader.left()).ok()?;

@@ -7,7 +7,7 @@ use crdt::{Change, Dot, Key, KeyRange, LocalOp, Order, Prefix, Projection, Terms
 
 /// Maximum keys in one batch.
 const BATCH_KEYS: usize = 1_024;
-/// Siblings after which a batch ends.
+/// A batch ends once it names this many siblings.
 const BATCH_DOTS: usize = 16_384;
 
 /// One key, or the keys below a prefix.

@@ -7,7 +7,7 @@ use crdt::DatabaseId;
 
 use super::{Job, PurgeState};
 
-/// How long connected peers get to fetch the history, which spares them a snapshot.
+/// How long connected peers have to fetch the history before it is truncated, which spares them a snapshot.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Blocks discarded in one engine turn.
 const TRUNCATE_BLOCKS: usize = 256;
@@ -64,7 +64,7 @@ impl Job {
         let floor = match (step, result) {
             (_, StepResult::Failed) => return Break(PurgeState::Failed),
             (Step::Spread(..), StepResult::Done) => 0,
-            // Without progress, a snapshot join needs the rest of the log.
+            // Continue only if the floor has advanced. Otherwise a snapshot join still needs the rest of the log, and the job is blocked.
             (Step::Truncate { floor, .. }, StepResult::Truncated(new)) if new != floor => new,
             (Step::Sync(database), StepResult::Done) => {
                 return Continue(Step::EraseFiles(Some(database)));

@@ -1,10 +1,10 @@
 //! Finds the copies of purged values that arrive after the horizon.
 //!
-//! **The rule.** A *late copy* is merged after this node accepted the horizon, and is another attempt of a put from before
-//! then, or a lost proposal from before then. The node that finds one extends the horizon to its own heads, so that every node
-//! erases again. It first waits until a lost proposal has left its row.
+//! **The rule.** A *late copy* is a block that is merged after this node accepted the horizon, and that is either another attempt of an
+//! earlier put or an earlier proposal that lost its vote. The node that finds a late copy extends the horizon to its own heads, so that
+//! every node erases again. For a lost proposal, it first waits until the proposal has been replaced in its row.
 //!
-//! Ordinary writes that race with a purge are no late copies. They would otherwise extend the horizon for as long as clients write.
+//! Ordinary writes that race with a purge are not late copies. Otherwise they would extend the horizon for as long as clients write.
 
 use std::collections::BTreeSet;
 
@@ -22,13 +22,13 @@ const MAX_RECENT_WRITERS: usize = 4_096;
 pub enum Late {
     /// No late copy has arrived.
     None,
-    /// A lost proposal awaits the one that replaces it. Erasing would leave it in its row.
+    /// A lost proposal is still stored in its row, where erasing would not remove it. The purge waits until another proposal replaces it.
     Unsettled,
     /// This request covers the late copies and their removal.
     Found(Request),
 }
 
-/// Follows the log beyond what an erasure discards.
+/// Searches for late copies in the part of the log that the erasure keeps.
 #[derive(Debug, Default)]
 pub struct LateSearch {
     /// No block that was written before the horizon was accepted has a higher stamp. Set by the first run.
@@ -37,7 +37,7 @@ pub struct LateSearch {
     copy: Option<u64>,
     /// The last revision searched.
     revision: u64,
-    /// Writers whose stamps have passed `until` for good. Their blocks need not be read.
+    /// Writers whose stamps are too far past `until` to fall below it again. Their blocks need not be read.
     recent_writers: BTreeSet<ReplicaId>,
     has_found: bool,
 }

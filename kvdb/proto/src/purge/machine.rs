@@ -142,7 +142,8 @@ impl Purge {
             self.phase = Phase::Waiting;
             return PurgeState::Behind;
         }
-        // A joined snapshot adds no blocks. Truncating again could make peers need snapshots in turn.
+        // Keep the earlier truncation point: a joined snapshot adds no blocks, and truncating again could force peers to fetch snapshots in
+        // turn.
         let through = match self.phase {
             Phase::Staged { target, .. } | Phase::Due(target) | Phase::Erased(target)
                 if target.copy == replica.copy =>
@@ -187,7 +188,7 @@ impl Purge {
     }
 }
 
-/// Progress on the remains of removed replicas, in values of [`Stored::Absent`].
+/// Progress in erasing the remains of removed replicas, measured by the `removals` of [`Stored::Absent`].
 #[derive(Debug, Default)]
 pub(super) struct Remains {
     pub(super) erased: u64,
@@ -267,7 +268,8 @@ impl PurgeMachine {
         }
     }
 
-    /// Adds a merged horizon. Blocks that a repair or restore has lost leave the old one.
+    /// Extends the accepted horizon by one that the replica has merged. Blocks that a repair or restore has lost are dropped from the old
+    /// horizon.
     fn extend(&mut self, request: &Request, replica: &StoredReplica, now: Duration) -> PurgeState {
         let mut purge = Purge::new(request.clone());
         if let Some(old) = self.request(&request.database) {

@@ -125,7 +125,7 @@ impl PurgeScheduler {
                 .peer_state(&database, id, links.contains_key(id))?;
             let state = match state {
                 _ if *id == me => own,
-                // An isolated node would not hear of a later purge.
+                // A node without connected peers would not learn of a later purge, so it reports all others as unreachable.
                 _ if links.is_empty() => PurgeState::Unreachable,
                 state => state,
             };
@@ -162,7 +162,7 @@ impl PurgeScheduler {
         }
     }
 
-    /// Whether the next poll is due ahead of its time.
+    /// Whether the driver should poll now instead of waiting for the interval.
     pub fn needs_poll(&self) -> bool {
         self.needs_poll
     }
