@@ -38,7 +38,7 @@ use readers::{OpenDatabases, stats};
 use runner::{HistoryLimit, Runner};
 use syncer::Syncer;
 
-/// Why writes are refused once a turn has panicked.
+/// The cause that write errors report once a turn has panicked.
 const PANICKED: &str = "the engine panicked";
 
 /// A cheaply cloneable handle to one store's engine.
@@ -56,7 +56,7 @@ impl<S: Store> std::fmt::Debug for EngineHandle<S> {
     }
 }
 
-/// Counts one local write while it lasts.
+/// Counts a local write as in flight until this guard is dropped.
 struct InFlight<'a> {
     count: &'a AtomicUsize,
     others: usize,
@@ -84,7 +84,7 @@ where
     /// Starts the engine of a store.
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// A thread cannot be spawned.
     pub(crate) fn start(store: S, signer: Arc<dyn Signer + Send + Sync>) -> std::io::Result<Self> {
         Self::start_with(store, signer, EventSender::default())
     }
@@ -153,7 +153,7 @@ where
         self.0.removes_all_duplicates.store(true, Ordering::Relaxed);
     }
 
-    /// The time by which blocks are stamped.
+    /// The current time on the clock that stamps blocks.
     pub(crate) fn now(&self) -> crdt::WallTime {
         self.0.now()
     }
@@ -179,7 +179,7 @@ where
             .await
     }
 
-    /// As [`Self::write`].
+    /// As [`Self::write`], for a prepared `Write`.
     pub(crate) async fn commit(
         &self,
         database: DatabaseId,
@@ -188,7 +188,7 @@ where
     ) -> Result<Written, WriteError> {
         self.0.admit(&database, &write)?;
         let alone = InFlight::enter(&self.0.in_flight);
-        // A group costs one signature and one batch for all: with others about, joining one is cheaper for everybody.
+        // Concurrent writes go through the queue, because a group commit shares one signature and one store batch among them.
         let inline = durability == Durability::Buffered
             && alone.others == 0
             && !self.0.slow.load(Ordering::Relaxed);
@@ -199,7 +199,7 @@ where
         }
     }
 
-    /// Commits several writes that came at the same time, in one turn as far as they fit: one outcome for each, in order.
+    /// Commits several writes, in one turn if they fit. Returns one result per write, in order.
     ///
     /// # Cancel safety
     /// As [`Self::write`], for each.
@@ -208,7 +208,7 @@ where
         database: DatabaseId,
         writes: Vec<Batch>,
     ) -> SmallVec<[Result<Written, WriteError>; 1]> {
-        // Whoever comes meanwhile joins them.
+        // Keeps concurrent writes from running inline, so that they join this group commit.
         let _here = InFlight::enter(&self.0.in_flight);
         let mut answers = SmallVec::<[_; 1]>::with_capacity(writes.len());
         let mut coalesced = SmallVec::with_capacity(writes.len());
@@ -221,7 +221,7 @@ where
                 Ok(()) => match self.0.inbox.room_now(bytes, false) {
                     Some(room) => Ok(room),
                     None => {
-                        // What holds room already must not wait for more of it.
+                        // Submit the collected writes first: they hold queue capacity, which is released only when they finish.
                         self.0.submit_all(std::mem::take(&mut coalesced));
                         self.0.inbox.room(bytes, false).await
                     }
@@ -272,7 +272,7 @@ where
         }
     }
 
-    /// As [`Self::deliver`], for blocks of about this size that the engine's thread makes.
+    /// As [`Self::deliver`], but `plan` creates the blocks on the engine's thread. `bytes` is their estimated size.
     pub(crate) async fn deliver_planned(
         &self,
         database: DatabaseId,
@@ -368,7 +368,7 @@ where
         Ok(taken.get().cloned().unwrap_or_default())
     }
 
-    /// Takes no write and no block in from now on, or does so again.
+    /// Freezes or unfreezes a database. A frozen database accepts neither local writes nor received blocks.
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -412,7 +412,8 @@ where
         self.done(Work::Sync).await
     }
 
-    /// Has everything committed before synced soon, beside later commits. News tell when it is on disk.
+    /// Requests a background sync of all earlier commits, which does not block later ones. Engine events report when the blocks are
+    /// durable.
     pub(crate) fn sync_soon(&self) {
         self.0.sync.owe();
     }
@@ -420,7 +421,7 @@ where
     /// Opens a database that the store has in its catalogue.
     ///
     /// # Errors
-    /// When its state cannot be read.
+    /// The database's state cannot be read.
     pub(crate) async fn open(&self, database: DatabaseId) -> Result<Arc<Shared>, WriteError> {
         self.done(Work::Open(database)).await?;
         self.0.open.get(&database).ok_or(WriteError::Closed)
@@ -430,7 +431,7 @@ where
         self.done(Work::Close(database)).await
     }
 
-    /// What is here and not merged of an open database; `None` if it is not open. Waits for a turn.
+    /// The quarantined blocks of a database; `None` if it is not open. Blocks until the current turn ends.
     pub(crate) fn quarantine(&self, database: &DatabaseId) -> Option<Vec<Quarantined>> {
         let engine = self.0.engine.lock().ok()?;
         engine
@@ -439,7 +440,7 @@ where
             .map(|replica| replica.quarantine().collect())
     }
 
-    /// Forgets one block of that, or all. Tells how many.
+    /// Removes one block from a database's quarantine, or all if `which` is `None`. Returns the number removed.
     pub(crate) fn forget_quarantined(
         &self,
         database: &DatabaseId,
@@ -456,7 +457,7 @@ where
 
     /// Subscribes to engine events, starting with `Opened` for each open database. Supports one consumer.
     pub fn news(&self) -> EventReceiver {
-        // Under the engine's lock no turn slips in between.
+        // Hold the engine's lock, so that no turn runs between the subscription and the `Opened` events.
         let engine = self.0.engine.lock().unwrap_or_else(PoisonError::into_inner);
         let feed = self.0.news.feed();
         if let Some(engine) = engine.as_ref() {
@@ -467,29 +468,30 @@ where
         feed
     }
 
-    /// Has the next turn look which databases are watched. Of a turn under way now watchers hear through the log.
+    /// Makes the next turn refresh the set of watched databases. New watchers read the changes of a turn in progress from the log.
     pub(crate) fn watchers_changed(&self) {
         self.0.watchers_changed.store(true, Ordering::Release);
     }
 
-    /// The time by which watchers judge expiry. It stands still during a turn, so a touch is either in a view opened after this
-    /// call, or its turn finds the same values expired and reports their revival.
+    /// The time that watchers use to decide whether a value has expired. During a turn it stays at that turn's time.
+    ///
+    /// This keeps a watcher from missing a concurrent touch. Either a view opened after this call includes the touch, or the touch's turn
+    /// also considers the value expired and reports its revival.
     pub(crate) fn watch_time(&self) -> crdt::WallTime {
         let turn = self.0.turn_time.lock();
         turn.unwrap_or_else(|| self.0.now())
     }
 
-    /// An open database as readers see it.
+    /// The state that an open database shares with its readers.
     pub(crate) fn shared(&self, database: &DatabaseId) -> Option<Arc<Shared>> {
         self.0.open.get(database)
     }
 
-    /// Databases that are open.
     pub(crate) fn open_databases(&self) -> Vec<DatabaseId> {
         self.0.open.0.read().keys().copied().collect()
     }
 
-    /// Why writes are refused, if they are. Never waits for a turn.
+    /// The reason that the store refuses writes, if it is poisoned. Never waits for a turn.
     pub fn poison(&self) -> Option<String> {
         self.0
             .poison
@@ -498,12 +500,14 @@ where
             .or_else(|| self.0.engine.is_poisoned().then(|| PANICKED.to_owned()))
     }
 
-    /// Goes on with another store in the place of one that refuses writes. `exchange` gives the new one, or `None` if that is not to
-    /// be now; what it is handed lets go of the engine's two clones of the old one. Turns wait meanwhile. What is
-    /// open stays open, as the new store has it; what waited for other blocks is dropped, since sync brings it again.
+    /// Replaces a poisoned store. No turn runs meanwhile.
+    ///
+    /// `exchange` returns the new store, or `None` to keep the old one for now. It receives a callback that drops the engine's two handles
+    /// to the old store. Open databases are reloaded from the new store. Blocks that were waiting for dependencies are discarded, since
+    /// replication delivers them again.
     ///
     /// # Errors
-    /// When there is no other store: the engine has ended.
+    /// `exchange` failed to provide a new store. The engine has then stopped.
     pub(crate) fn renew<E>(
         &self,
         exchange: impl FnOnce(&mut dyn FnMut()) -> Option<Result<S, E>>,
@@ -527,7 +531,7 @@ where
         *self.0.poison.lock() = None;
         self.0.watchers_changed.store(true, Ordering::Release);
         self.0.publish(&renewed, &outcome);
-        // The engine's thread, which is to join what is staged, sleeps until something comes. Without room something has come.
+        // Wake the engine's thread, so that it resumes applying the staged snapshot. If the queue is full, the thread is awake already.
         if renewed.joining()
             && let Some(room) = self.0.inbox.room_now(0, false)
         {
@@ -539,12 +543,12 @@ where
         Some(Ok(()))
     }
 
-    /// Bytes that wait for the engine.
+    /// The size of the queued and running work, in bytes.
     pub fn waiting_bytes(&self) -> usize {
         self.0.inbox.waiting_bytes()
     }
 
-    /// Finishes what waits, syncs, and ends the threads. Later calls answer `Closed`.
+    /// Finishes the queued work, syncs, and stops the threads. Later calls fail with `Closed`.
     ///
     /// # Errors
     /// When the last sync failed.
@@ -554,16 +558,16 @@ where
         // Only a runtime that is shutting down drops this task, and then the process ends.
         drop(crate::task::spawn_blocking(move || handle.stop()).await);
         match synced {
-            // Closed already: nothing is left to do.
+            // The engine was already closed, so there is nothing to sync.
             Err(WriteError::Closed) => Ok(()),
             synced => synced,
         }
     }
 
-    /// Finishes what waits, ends the threads and lets go of the store. Blocks meanwhile.
+    /// Finishes the queued work, stops the threads and releases the store. Blocks the calling thread.
     pub(crate) fn stop(&self) {
         self.0.shut();
-        // Held to the end: whoever stops at the same time waits until it is done.
+        // Hold the lock to the end, so that a concurrent call also waits for the shutdown to complete.
         let mut threads = self.0.threads.lock();
         for thread in threads.drain(..) {
             if thread.join().is_err() {
@@ -587,7 +591,7 @@ where
         let room = self.0.inbox.room(bytes, work.is_received()).await?;
         let (caller, answer) = Caller::new(room);
         self.0.submit(work, bytes, caller, inline)?;
-        // The engine answers everything it took, or it has panicked.
+        // The engine replies to all work that it has accepted, unless it panics.
         answer.await.map_err(|_| no_answer())
     }
 }

@@ -30,7 +30,7 @@ struct Waiting {
 pub struct EventReceiver(Arc<Shared>);
 
 impl EventSender {
-    /// The reading side. Databases opened before must be reported again by the caller.
+    /// Creates the receiver and starts buffering. The caller must send `Opened` events for the databases that are already open.
     pub(crate) fn feed(&self) -> EventReceiver {
         self.0.waiting.lock().read = true;
         EventReceiver(Arc::clone(&self.0))

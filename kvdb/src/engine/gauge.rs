@@ -20,7 +20,7 @@ const MEASURE_BYTES: u64 = 128 << 10;
 
 type CurrentPolicy = Box<dyn Fn() -> Arc<Policy> + Send + Sync>;
 
-/// Admits everything until it has a directory.
+/// A store's free-space monitor. It admits all work until `watch` gives it a directory to measure.
 #[derive(Default)]
 pub(crate) struct Gauge {
     directory: OnceLock<PathBuf>,
@@ -30,9 +30,9 @@ pub(crate) struct Gauge {
     started: OnceLock<Instant>,
     work_bytes: AtomicU64,
     changes: AtomicU64,
-    /// Notified whenever a step has been written to a disk that is short of space.
+    /// Notified each time another `Space::step` bytes of work are admitted while the disk is short of space.
     pub(crate) filling: Notify,
-    /// Why dead values keep their space, as clauses to append to a message. Current only while the disk is short of space.
+    /// Why the space of dead values cannot be reclaimed, as clauses to append to a message. Updated only while the disk is short of space.
     pub(crate) retained: Mutex<String>,
 }
 
@@ -44,7 +44,7 @@ struct State {
 }
 
 impl Gauge {
-    /// Runs whenever the store was opened, with the reserve that it needs.
+    /// Sets the directory to measure and the store's reserve. Call it each time the store is opened.
     pub(crate) fn watch(&self, directory: PathBuf, reserve: u64) {
         self.directory.get_or_init(|| directory);
         let mut state = self.state.lock();
@@ -66,7 +66,7 @@ impl Gauge {
         self.state.lock().space
     }
 
-    /// May wait for the disk.
+    /// Measures the number of free inodes. May block on the disk.
     pub(crate) fn measure_inodes(&self) {
         let free = self
             .directory
@@ -75,7 +75,7 @@ impl Gauge {
         self.state.lock().free_inodes = free;
     }
 
-    /// The last measurement, if the file system has a limit.
+    /// The free inodes at the last measurement, if the file system limits them.
     pub(crate) fn free_inodes(&self) -> Option<u64> {
         self.state.lock().free_inodes
     }
@@ -94,7 +94,7 @@ impl Gauge {
         self.started.get_or_init(crate::clock::now).elapsed()
     }
 
-    /// Runs after each turn.
+    /// Runs after each turn. A database whose snapshot was applied no longer waits for space.
     pub(super) fn observe(&self, outcome: &TurnOutcome) {
         for (database, result) in &outcome.snapshots {
             if *result == SnapshotOutcome::Joined {
@@ -103,12 +103,12 @@ impl Gauge {
         }
     }
 
-    /// Rises when the level or [`Self::behind`] changes.
+    /// A counter that increases when the space level or [`Self::behind`] changes.
     pub(crate) fn changes(&self) -> u64 {
         self.changes.load(Relaxed)
     }
 
-    /// May wait for the disk.
+    /// Measures the free space. May block on the disk.
     pub(crate) fn measure(&self) -> Space {
         let disk = self
             .directory
@@ -126,7 +126,8 @@ impl Gauge {
         state.space
     }
 
-    /// Runs before each turn, because the queue can hold more than a small disk's reserve.
+    /// Refuses the tasks for which the disk has no space. This runs before each turn, not when work is queued, because the queue can hold
+    /// more than a small disk's reserve.
     pub(super) fn screen<S: Store>(&self, tasks: &mut Vec<Task>, engine: &Engine<S>) -> Screened {
         let bytes = |tasks: &[Task]| tasks.iter().map(|it| inbox_cost(it.bytes()) as u64).sum();
         let (before, mut added): (u64, u64) = (self.work_bytes.load(Relaxed), bytes(tasks));
@@ -141,7 +142,7 @@ impl Gauge {
         }
         if space.refuses_puts(engine) || is_staging {
             let policy = self.policy().unwrap_or_default();
-            // Screening reads the disk, for which the readers of this lock must not wait.
+            // Work on a clone, so that readers of this lock do not wait while screening reads the disk.
             let mut oversized = self.oversized.lock().clone();
             screened = space.screen(tasks, engine, &policy, (&mut oversized, self.uptime()));
             *self.oversized.lock() = oversized;

@@ -13,7 +13,7 @@ use kvdb_proto::watch::{Recent, VvSum, WatchToken, Watcher};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::{oneshot, watch};
 
-/// The figures of one open database after its last turn.
+/// The statistics of an open database after its last turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct ReplicaStats {
     /// Clock, digest and counters.
@@ -26,7 +26,7 @@ pub(crate) struct ReplicaStats {
     pub pending_bytes: usize,
     /// Contradictions between blocks that are listed in the quarantine.
     pub conflicts: usize,
-    /// Merged blocks stamped far ahead, and who wrote the last one.
+    /// The number of merged blocks that were stamped far ahead of the local clock, and the writer of the latest.
     pub ahead: (u64, Option<ReplicaId>),
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct ReplicaStats {
 pub(crate) struct Shared {
     /// Set by the first handle, since the engine knows databases only by id.
     pub(crate) name: OnceLock<DatabaseName>,
-    /// Set before the name.
+    /// Set before `name`, so a reader that finds the name also finds the generation.
     pub(crate) generation: OnceLock<u64>,
     current: RwLock<State>,
     closed: AtomicBool,
@@ -43,11 +43,12 @@ pub(crate) struct Shared {
     removed: AtomicBool,
     watchers: AtomicUsize,
     history: Mutex<History>,
-    /// Held by the compaction under way.
+    /// Held while the database is being compacted.
     pub(crate) compacting: tokio::sync::Mutex<()>,
-    /// A partition's handles read-lock this while they call the engine, so that it does not change under them.
+    /// Write-locked while a partition moves to another data directory. Its handles read-lock this while they call the engine, so that the
+    /// partition cannot change engines during a call.
     pub(crate) moving: tokio::sync::RwLock<()>,
-    /// The position of the data directory, if it has changed since the opening.
+    /// The index of the database's new data directory, if the database has moved since it was opened.
     pub(crate) moved_to: Mutex<Option<usize>>,
     /// Locked while a rebase replaces the copy. `true` if that has failed halfway, so that the copy lacks acknowledged writes.
     pub(crate) switching: RwLock<bool>,
@@ -60,13 +61,13 @@ struct State {
     vv: VersionVector,
     sum: VvSum,
     stats: ReplicaStats,
-    /// For watchers; empty while there are none.
+    /// The recent changes, for watchers. Empty while the database has no watchers.
     recent: Recent,
-    /// Dropping a sender wakes its watcher.
+    /// The parked watchers. Dropping a sender wakes its watcher.
     idle: Idle<oneshot::Sender<()>>,
 }
 
-/// A watcher's entry among the idle ones.
+/// A watcher's registration in the set of idle watchers. Dropping it removes the registration.
 #[derive(Debug)]
 pub(crate) struct Parked {
     shared: Arc<Shared>,
@@ -92,16 +93,16 @@ impl Drop for Parked {
     }
 }
 
-/// What is known of the history beyond the log.
+/// In-memory bookkeeping for compacting a database's history.
 #[derive(Debug)]
 pub(crate) struct History {
     pub(crate) ages: Ages,
     pub(crate) growth: Growth,
-    /// Bytes dropped since files were rewritten.
+    /// Bytes of history discarded since the store's files were last rewritten.
     pub(crate) garbage: u64,
     pub(crate) peak: Peak,
     pub(crate) schedule: CheckSchedule,
-    /// The revision up to which everything was synced for the sake of other nodes.
+    /// The revision up to which compaction has synced the store. Peers retain this node's writes until it reports them as durable.
     pub(crate) synced: u64,
 }
 
@@ -170,8 +171,8 @@ impl Shared {
         self.signal();
     }
 
-    /// The replica's state was replaced as a whole, and its log begins anew after this revision, which must be higher
-    /// than any before: live watchers are told to list again.
+    /// Publishes a replica whose whole state was replaced, and tells its watchers to list again. The log restarts after the revision in
+    /// `stats`, which must be higher than any earlier revision.
     pub(crate) fn reset(&self, vv: VersionVector, stats: ReplicaStats) {
         let mut current = self.current.write();
         current.sum = VvSum::of(&vv);
@@ -199,17 +200,17 @@ impl Shared {
             .pressure(self.stats().meta.history_bytes, options)
     }
 
-    /// What is known of the history, for a short look.
+    /// Locks the history's bookkeeping. Hold the guard only briefly, because write admission takes the same lock.
     pub(crate) fn history(&self) -> MutexGuard<'_, History> {
         self.history.lock()
     }
 
-    /// One watcher more.
+    /// Registers a watcher.
     pub(crate) fn watch(&self) {
         self.watchers.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// One watcher less; with the last one the memory of changes goes.
+    /// Unregisters a watcher. After the last watcher, the recent changes are discarded.
     pub(crate) fn unwatch(&self) {
         if self.watchers.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.current.write().recent.clear();
@@ -258,17 +259,17 @@ impl Shared {
         self.signal();
     }
 
-    /// The database is being dropped: whoever asks from now on is told so.
+    /// Marks the database as being dropped, so that later calls fail with `Dropped`.
     pub(crate) fn set_dropped(&self) {
         self.dropped.store(true, Ordering::Release);
     }
 
-    /// This node's copy is being deleted: what is read from now on may lack something.
+    /// Marks this node's copy as being deleted. Later reads fail, because they could miss data.
     pub(crate) fn set_removed(&self) {
         self.removed.store(true, Ordering::Release);
     }
 
-    /// It could not be dropped or deleted.
+    /// Clears the marks of `set_dropped` and `set_removed` after the drop or deletion has failed.
     pub(crate) fn keep(&self) {
         self.dropped.store(false, Ordering::Release);
         self.removed.store(false, Ordering::Release);
@@ -278,7 +279,7 @@ impl Shared {
         self.dropped.load(Ordering::Acquire)
     }
 
-    /// Why nothing can be read any more, not even from a snapshot, if the data are going.
+    /// The error for reads, including those from a snapshot, if the database is being dropped or this copy deleted.
     pub(crate) fn gone(&self) -> Option<ReadError> {
         if self.is_dropped() {
             return Some(ReadError::Dropped);

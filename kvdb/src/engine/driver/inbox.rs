@@ -22,14 +22,14 @@ pub(super) struct Queue<S> {
     pub(super) closed: bool,
 }
 
-/// Makes the blocks of a delivery from the state before its turn.
+/// Creates the blocks of a delivery from the engine's state just before the delivery's turn.
 pub(crate) type Plan<S> =
     Box<dyn FnOnce(&Engine<S>, &mut Env<'_>) -> Option<(Vec<Block>, Source)> + Send>;
 
 pub(super) struct Caller<S> {
     pub(super) plan: Option<Plan<S>>,
     pub(super) reply: oneshot::Sender<Reply>,
-    /// Released when the work is done.
+    /// The work's share of the queue's capacity, released when the work is done.
     _room: OwnedSemaphorePermit,
 }
 

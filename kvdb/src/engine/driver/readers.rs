@@ -62,7 +62,7 @@ impl OpenDatabases {
         }
         for database in &outcome.renewed {
             if let Some(shared) = self.get(database) {
-                // Perhaps with the turn whose commit failed; watchers read the log for it.
+                // The reopened store may contain the turn whose commit failed. Watchers read its changes from the log.
                 let vv: Vec<_> = whole_vv(engine, database).iter().collect();
                 shared.advance(&vv, stats(engine, database), None);
             }

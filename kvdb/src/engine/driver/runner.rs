@@ -31,12 +31,13 @@ pub(super) struct Runner<S> {
     /// A `std` mutex, because poisoning keeps the engine from running after a panic in a turn.
     pub(super) engine: std::sync::Mutex<Option<Engine<S>>>,
     pub(super) inbox: Inbox<S>,
-    /// A second way to the same store, to sync it beside the engine.
+    /// A second handle to the store, so that the sync thread does not hold the engine's lock while it waits for the disk.
     pub(super) store: Mutex<Option<S>>,
     pub(super) sync: Syncer,
-    /// Local writes that have been asked for and whose callers have not gone on yet.
+    /// The number of local write calls in progress.
     pub(super) in_flight: AtomicUsize,
-    /// The last turn waited for the disk: callers leave the next one to the engine's thread, since theirs have more to do.
+    /// Whether the last turn was slow enough to suggest a blocked disk. If so, callers queue their writes instead of running a turn inline,
+    /// which would block an async worker thread.
     pub(super) slow: AtomicBool,
     pub(super) signer: Arc<dyn Signer + Send + Sync>,
     pub(super) news: EventSender,
@@ -44,7 +45,7 @@ pub(super) struct Runner<S> {
     /// Why writes are refused. Readable without the engine's lock, which a slow disk can hold.
     pub(super) poison: Mutex<Option<String>>,
     pub(super) open: OpenDatabases,
-    /// Watchers have come or gone since the last turn.
+    /// Whether a watcher was added or removed since the last turn.
     pub(super) watchers_changed: AtomicBool,
     /// The time of the turn in progress.
     pub(super) turn_time: Mutex<Option<crdt::WallTime>>,
@@ -64,7 +65,7 @@ pub(super) struct HistoryLimit {
 }
 
 impl<S: Store + Clone> Runner<S> {
-    /// Applies the history limits to a write. Deletes always pass, since the live data bounds them.
+    /// Applies the history limits to a write. Deletes are always admitted, since the amount of live data bounds their number.
     pub(super) fn admit(&self, database: &DatabaseId, write: &Write) -> Result<(), WriteError> {
         let open = self.open.0.read();
         let (Some(limit), Some(shared)) = (self.history.get(), open.get(database)) else {
@@ -82,7 +83,7 @@ impl<S: Store + Clone> Runner<S> {
             limit: limit.options.hard_bytes,
         };
         drop(open);
-        // Reopening a failed store holds its lock for long.
+        // Skip the retry check on a poisoned store, because reopening it holds the store's lock for a long time.
         if self.poison.lock().is_some() {
             return Err(full);
         }
@@ -120,13 +121,13 @@ impl<S: Store + Clone> Runner<S> {
         Ok(())
     }
 
-    /// Has all of these writes wait for the same turn.
+    /// Queues these writes under one lock, so that they can share a turn.
     pub(super) fn submit_all(&self, writes: SmallVec<[(Task, usize, Caller<S>); 1]>) {
         let mut queue = self.inbox.lock();
         if queue.closed {
             drop(queue);
             for (_, _, caller) in writes {
-                // A caller that has gone does not want its reply.
+                // The caller may have stopped waiting.
                 drop(caller.reply.send(Reply::Written(Err(self.ended()))));
             }
             return;
@@ -138,8 +139,8 @@ impl<S: Store + Clone> Runner<S> {
         self.inbox.notify();
     }
 
-    /// The engine's thread: turns over what waits until the queue is closed and empty. While a snapshot is joined, a piece
-    /// of that after each.
+    /// The loop of the engine's thread: runs turns until the queue is closed and empty. While a snapshot is being applied, each turn of
+    /// queued work is followed by a turn that applies part of the snapshot.
     pub(super) fn run(&self) {
         let _end = QueueEnd(&self.inbox);
         let mut joining = false;
@@ -147,7 +148,7 @@ impl<S: Store + Clone> Runner<S> {
             if !self.inbox.wait(joining) {
                 return;
             }
-            // Taken only once the engine is free: what arrives while a caller's turn runs joins the group.
+            // Lock the engine before taking work from the queue, so that work which arrives during an inline turn joins this group.
             let Ok(mut engine) = self.engine.lock() else {
                 return;
             };
@@ -167,7 +168,7 @@ impl<S: Store + Clone> Runner<S> {
         }
     }
 
-    /// Fills the deliveries that have a plan. One that gets no blocks ends without a commit.
+    /// Runs the `Plan` of each delivery that has one. A delivery whose plan yields no blocks succeeds without a commit.
     fn plan(
         &self,
         engine: &Engine<S>,
@@ -200,7 +201,7 @@ impl<S: Store + Clone> Runner<S> {
 
     /// Commits work without publishing the outcome.
     pub(super) fn run_turn(&self, engine: &mut Engine<S>, mut works: Vec<Task>) -> TurnOutcome {
-        // Compaction syncs a store about a minute after its last write.
+        // A lone sync does not count as activity, because compaction syncs an idle store about a minute after its last write.
         if !matches!(works[..], [Task::Work(Work::Sync)]) {
             crate::idle::note_activity();
         }
@@ -217,7 +218,7 @@ impl<S: Store + Clone> Runner<S> {
         if !is_holder && let Some(policy) = self.gauge.policy() {
             kvdb_proto::internal::follow_edge_rules(engine, &policy);
         }
-        // A plain load in nearly every turn.
+        // Load before swapping, so that most turns avoid the atomic write.
         if self.watchers_changed.load(Ordering::Relaxed)
             && self.watchers_changed.swap(false, Ordering::AcqRel)
         {
@@ -235,7 +236,7 @@ impl<S: Store + Clone> Runner<S> {
                 cause,
                 "a commit failed; the store refuses writes from now on"
             );
-            // The first failure is the cause of all later ones.
+            // Keep the first failure, which causes all later ones.
             self.poison.lock().get_or_insert(cause.to_owned());
         }
         outcome
@@ -262,13 +263,13 @@ impl<S: Store + Clone> Runner<S> {
         }
         self.news.notify();
         for (caller, reply) in callers.into_iter().zip(replies) {
-            // A caller that has gone does not want its reply.
+            // The caller may have stopped waiting.
             drop(caller.reply.send(reply));
         }
         Some(joining)
     }
 
-    /// Why nothing is taken in any more.
+    /// The error for work that is submitted after the queue has closed.
     fn ended(&self) -> WriteError {
         if self.engine.is_poisoned() {
             panicked()
@@ -294,7 +295,8 @@ impl<S: Store + Clone> Runner<S> {
         let mut beside = true;
         match synced {
             Ok(()) => {
-                // Under the lock, so that an opening sees either the debt or the news of its payment.
+                // Hold the engine's lock, so that a concurrent `Opened` event either lists these blocks as durable or is followed by this
+                // sync's event.
                 let mut engine = self.engine.lock().ok()?;
                 if let Some(engine) = engine.as_mut() {
                     let synced = internal::end_sync(engine, unsynced);
@@ -312,7 +314,7 @@ impl<S: Store + Clone> Runner<S> {
                 {
                     engine.set_poison(error.to_string());
                 }
-                // The first failure is the cause of all later ones.
+                // Keep the first failure, which causes all later ones.
                 self.poison.lock().get_or_insert(error.to_string());
             }
         }

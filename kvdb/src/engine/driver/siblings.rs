@@ -25,8 +25,10 @@ impl<S: Store + Clone + Send + 'static> EngineHandle<S> {
         Ok(new)
     }
 
-    /// Runs `switch` between two turns. If it returns `true`, an open database continues in the sibling at `position`, as
-    /// after [`Self::renew`]. If it fails, either store may have the database, so it is closed. `false` means that nothing changed.
+    /// Runs `switch`, which moves a database to another store, between two turns.
+    ///
+    /// If `switch` returns `true`, an open database continues in the engine `to`, as after [`Self::renew`]; `position` is the index of that
+    /// engine's data directory. `false` means that nothing changed. If `switch` fails, either store may have the database, so it is closed.
     ///
     /// The caller must keep the database from being opened.
     pub(crate) fn hand_over(

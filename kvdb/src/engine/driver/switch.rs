@@ -7,13 +7,14 @@ use kvdb_proto::internal::{Evictor, RebaseError, Records, Switch, is_built};
 use super::{EngineHandle, panicked};
 
 impl<S: Store + Clone + Send + 'static> EngineHandle<S> {
-    /// See [`is_built`]. Waits for a turn.
+    /// See [`is_built`]. Blocks until the current turn ends.
     pub(crate) fn is_built(&self, database: &DatabaseId) -> bool {
         let engine = self.0.engine.lock();
         engine.is_ok_and(|it| it.as_ref().is_some_and(|it| is_built(it, database)))
     }
 
-    /// Runs all steps, while other work waits. Reopening a store takes the engine first, so `records` is called after that.
+    /// Runs all steps of a rebase's switch to the new copy, with no turn in between. `records` is called under the engine's lock, to keep
+    /// the lock order that reopening a store uses.
     pub(crate) fn switch<R: Records>(
         &self,
         switch: &mut Switch,
@@ -28,7 +29,7 @@ impl<S: Store + Clone + Send + 'static> EngineHandle<S> {
         Ok(())
     }
 
-    /// Runs one step, and returns whether there was one.
+    /// Runs the next step of an eviction. Returns `false` if no step was left.
     pub(crate) fn evict<R: Records>(
         &self,
         evictor: &mut Evictor,

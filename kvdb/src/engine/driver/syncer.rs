@@ -1,4 +1,4 @@
-//! Wakes and paces the thread that makes received blocks durable.
+//! Wakes and rate-limits the thread that makes received blocks durable.
 
 use std::time::{Duration, Instant};
 
@@ -30,7 +30,8 @@ impl Syncer {
         self.changed.notify_all();
     }
 
-    /// Calls `sync` when one is due, until closed. It returns its start, its duration, and whether it counts toward the rate limit.
+    /// Calls `sync` whenever a sync is due, until the syncer is closed. `sync` returns its start time, its duration, and whether it counts
+    /// toward the rate limit.
     pub(super) fn run(&self, sync: impl Fn() -> Option<(Instant, Duration, bool)>) {
         let (started, mut schedule) = (Instant::now(), SyncSchedule::default());
         loop {
@@ -43,7 +44,7 @@ impl Syncer {
             if state.closed {
                 return;
             }
-            // Before the sync, so that one which cannot succeed is not repeated.
+            // Clear the request before syncing, so that a failing sync is not retried in a loop.
             state.owed = false;
             drop(state);
             if let Some((began, took, counts)) = sync() {
