@@ -20,7 +20,7 @@ use crate::shards::Shards;
 use crate::store::{ExportView, RocksStore, StoreError};
 use crate::transport::EventSource;
 
-/// What replication needs of a node.
+/// Gives replication access to the node's engines and stores.
 #[derive(Debug, Clone)]
 pub(crate) struct EngineBackend(Arc<Shards>);
 
@@ -110,7 +110,7 @@ impl Backend for EngineBackend {
     }
 }
 
-/// A view of the store that stands still.
+/// A point-in-time view of a database, from which a snapshot is sent.
 #[derive(Debug)]
 pub(crate) struct RocksSnapshotView(ExportView);
 

@@ -68,7 +68,7 @@ impl Shards {
                 space.needed().div_ceil(1 << 20),
                 self.warn_below.load(Relaxed),
             );
-            // The preallocated log can hide this from writers for a long time.
+            // Report this before a write fails: the preallocated log can hide a full disk from writers for a long time.
             if space.free < HEAL_PROBE_BYTES as u64 && shard.engine.poison().is_none() {
                 report(
                     Reason::DiskFault,
@@ -125,7 +125,7 @@ impl Shards {
         exhausted
     }
 
-    /// Measures the disks, and may wait for them.
+    /// Measures the disks and returns whether any has a problem. May block on a disk.
     pub(crate) fn has_disk_problem(&self) -> bool {
         for shard in self.all() {
             shard.engine.gauge().measure_inodes();
@@ -172,7 +172,7 @@ impl Shards {
         for shard in self.all() {
             let busy = shard.store.try_read(RocksStore::busy_for).flatten();
             if busy.is_some() {
-                // The write may be the start of a stall.
+                // The write in progress may be the start of a stall, so keep the node from going idle.
                 crate::idle::note_activity();
             }
             if let Some(busy) = busy.filter(|busy| *busy >= DISK_STALL_TIMEOUT) {
@@ -274,7 +274,8 @@ impl Shards {
     }
 }
 
-/// A fleet member opens databases on demand, so the limit does not stop its replication.
+/// Whether a node outside a fleet has reached the limit on open databases. A fleet member opens databases on demand, so the limit does not
+/// stop its replication.
 fn is_at_limit(sample: &Sample) -> bool {
     sample.members.is_none() && sample.databases.len() >= MAX_OPEN_DATABASES
 }

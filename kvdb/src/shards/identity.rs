@@ -45,12 +45,11 @@ impl Signer for BlockSigner {
     }
 }
 
-/// Where the identity of a data directory is.
 pub(crate) fn path(data_dir: &Path) -> PathBuf {
     data_dir.join(FILE)
 }
 
-/// Reads the identity of a data directory, or makes one and has it on disk before it is used.
+/// Reads a data directory's identity, or generates one and syncs it to disk before returning it.
 pub(crate) fn load_or_create(data_dir: &Path) -> Result<Keypair, OpenError> {
     let path = path(data_dir);
     let bad = |reason: String| OpenError::Identity {

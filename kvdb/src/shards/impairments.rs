@@ -10,7 +10,7 @@ use super::{Shard, Shards};
 use crate::store::FailureKind;
 
 impl Shards {
-    /// Never waits for a disk.
+    /// The current problems of all data directories. Never waits for a disk.
     pub(crate) fn impairments(&self) -> Vec<Impairment> {
         let open = self
             .open
@@ -55,7 +55,7 @@ impl Shard {
                 });
             }
         };
-        // A call opens its database, so the closed ones need not be listed.
+        // List only the open databases: a call to a closed database opens it first. `None` covers the whole node.
         let everything = || (!is_only).then(|| self.engine.open_databases().into_iter().collect());
         let is_stored = |id: &DatabaseId| {
             let stored = self.store.try_read(|store| store.try_contains(id));

@@ -19,15 +19,15 @@ use crate::store::{RocksStore, StoreId};
 
 const FILE: &str = "shards";
 
-/// The file, open for adding.
+/// The index file, open for appending.
 #[derive(Debug)]
 pub(super) struct IndexFile {
     file: File,
-    /// Lines that may be added until the file is written anew.
+    /// The number of lines that may still be appended before the file must be rewritten.
     room: usize,
 }
 
-/// Reads the file of a home; `None` when there is none.
+/// Reads the index in the first data directory, `home`; `None` if the file does not exist.
 pub(super) fn read(home: &Path) -> Result<Option<ShardIndex>, String> {
     match std::fs::read_to_string(path(home)) {
         Ok(text) => ShardIndex::decode(&text).map(Some),
@@ -39,7 +39,7 @@ pub(super) fn read(home: &Path) -> Result<Option<ShardIndex>, String> {
 /// A data directory as the index describes it.
 #[derive(Debug)]
 pub struct IndexedDirectory {
-    /// As configured, so possibly relative to the node's working directory.
+    /// The path as configured, so possibly relative to the node's working directory.
     pub path: PathBuf,
     /// The id of its store.
     pub store: StoreId,
@@ -58,7 +58,8 @@ impl IndexedDirectory {
         })
     }
 
-    /// Whether this is the directory's store. One that was repaired, or opened despite a loss, has a new id but the same databases.
+    /// Whether `store` is this directory's store. A store that was repaired, or opened despite lost writes, has a new id, so it also
+    /// matches if it has all the listed databases.
     pub fn matches(&self, store: &RocksStore) -> bool {
         store.id() == self.store
             || self
@@ -83,7 +84,7 @@ pub(super) fn path(home: &Path) -> PathBuf {
 }
 
 impl IndexFile {
-    /// Writes the file anew, whole or not at all.
+    /// Rewrites the file atomically.
     pub(super) fn write(home: &Path, known: &ShardIndex) -> io::Result<Self> {
         Self::stage(home, known)?;
         Self::install(home, known)
@@ -109,17 +110,17 @@ impl IndexFile {
         })
     }
 
-    /// Adds a line and has it on disk.
+    /// Appends a database's location and syncs the file.
     pub(super) fn add(&mut self, name: &DatabaseName, place: &Place) -> io::Result<()> {
         let left = std::mem::take(&mut self.room);
         self.file.write_all(line(name, place).as_bytes())?;
         self.file.sync_data()?;
-        // After a failure a part of the line may be there: then the file is written anew before anything is added.
+        // A failure above may leave a partial line. `room` then stays zero, which forces a rewrite before the next append.
         self.room = left.saturating_sub(1);
         Ok(())
     }
 
-    /// Whether so much was added that the file is to be written anew.
+    /// Whether the file must be rewritten before the next append.
     pub(super) fn is_long(&self) -> bool {
         self.room == 0
     }

@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-/// Keeps every version, so it suits only a few items.
+/// Each push copies the list and keeps the old copy alive, so this suits only a few items.
 #[derive(Debug)]
 pub(super) struct GrowingList<T> {
     items: Vec<T>,
@@ -21,7 +21,7 @@ impl<T> GrowingList<T> {
         self.next.get().map_or(self, |it| it.latest())
     }
 
-    /// One caller at a time.
+    /// Appends an item. Calls must be serialized, or an item may be lost.
     pub(super) fn push(&self, item: T)
     where
         T: Clone,

@@ -1,8 +1,7 @@
 //! A node's data directories (shards), each with a store and an engine, and the placement of databases in them.
 //!
-//! A database stays in one shard, so listings never merge shards and compaction in one cannot stall writes in another. Name
-//! lookups search the catalogues in directory order. If a directory cannot be opened, only its own databases are unavailable
-//! (see `notes`).
+//! A database stays in one shard, so listings never merge shards and compaction in one cannot stall writes in another. Name lookups search
+//! the catalogues in directory order. If a directory cannot be opened, only its own databases are unavailable (see the `index` module).
 //!
 //! A new database goes to the directory with the least data (in 64 MiB steps), then the fewest databases.
 
@@ -55,11 +54,11 @@ pub(crate) struct Shard {
     pub(crate) directory: PathBuf,
     pub(crate) id: StoreId,
     pub(crate) store: StoreSlot,
-    /// Why it could not be read when all were looked at last.
+    /// The read error, if any, from the latest database listing or usage check.
     failing: Mutex<Option<String>>,
-    /// The damage behind which committed writes were lost when it was opened.
+    /// The corruption, if the store was opened despite lost writes.
     lost_writes: Option<String>,
-    /// Databases that could not be opened because what is stored of them cannot be read, and why.
+    /// The databases that failed to open because their stored state is unreadable, each with the cause.
     damaged: Mutex<BTreeMap<DatabaseId, String>>,
     pub(crate) engine: EngineHandle<RocksStore>,
 }
@@ -70,33 +69,33 @@ pub(crate) struct Lost {
     directory: PathBuf,
     id: StoreId,
     cause: String,
-    /// What lived there by the notes.
+    /// The databases that the index lists for this directory.
     places: BTreeMap<DatabaseName, Place>,
 }
 
 /// All data directories of a node.
 #[derive(Debug)]
 pub(crate) struct Shards {
-    /// At least one.
+    /// The directories that were opened. Never empty.
     open: list::GrowingList<Arc<Shard>>,
-    /// For all stores together.
+    /// The options for all stores together; each store gets a share.
     options: crate::store::StoreOptions,
     /// Notified when a directory was added.
     pub(crate) added: tokio::sync::Notify,
     /// Write-locked while a database changes its catalogue, so that a search finds it exactly once. Taken after `notes`.
     switching: parking_lot::RwLock<()>,
     lost: Vec<Lost>,
-    /// Names that are in an earlier directory too, where they are served from; by the place in `open`. Whoever holds this waits for no
-    /// store.
+    /// The copies that are not served, as (index in `open`, name). Either another directory has the same name and takes precedence, or the
+    /// copy's move is in progress or has failed. Never wait for a store while holding this lock.
     shadowed: Mutex<BTreeSet<(usize, DatabaseName)>>,
     home: PathBuf,
-    /// Held while a database is made or dropped; `None` with one directory only, which keeps none.
+    /// The data directory index, locked while a database is created or dropped. `None` if the node has only ever had one directory.
     notes: Mutex<Option<IndexFile>>,
     /// Free bytes below which any disk counts as low.
     pub(crate) warn_below: AtomicU64,
     /// Why a configured directory is not in use.
     pub(crate) not_added: Mutex<Option<String>>,
-    /// Set once the node is a member.
+    /// Set once the node is a fleet member.
     pub(crate) quorum_check: Mutex<Option<ReadQuorumCheck>>,
 }
 
@@ -111,14 +110,14 @@ impl std::fmt::Debug for ReadQuorumCheck {
     }
 }
 
-/// Why a name cannot be looked up or made.
+/// Why a database cannot be looked up or created.
 #[derive(Debug, Clone)]
 pub(crate) enum PlaceError {
-    /// It lives in a directory that could not be opened.
+    /// The database is in a directory that could not be opened.
     Unavailable { directory: PathBuf, cause: String },
     /// A store cannot be read or written.
     Read(ReadError),
-    /// The notes cannot be written.
+    /// The data directory index cannot be written.
     Notes(String),
 }
 
@@ -147,7 +146,6 @@ macro_rules! from_place_error {
 from_place_error!(OpenDatabaseError, DropError);
 
 impl Shard {
-    /// Reads from the store.
     pub(crate) fn read<T>(
         &self,
         read: impl FnOnce(&RocksStore) -> Result<T, StoreError>,
@@ -156,7 +154,7 @@ impl Shard {
             .read(|store| read(store).map_err(|error| read_error(&error)))
     }
 
-    /// Opens a database of this store. Of one that cannot be read the list of databases says so from then on.
+    /// Opens a database of this store. If its state is unreadable, records the cause for database listings.
     pub(crate) async fn open(&self, database: DatabaseId) -> Result<Arc<Shared>, WriteError> {
         let opened = self.engine.open(database).await;
         let mut damaged = self.damaged.lock();
@@ -167,7 +165,7 @@ impl Shard {
         opened
     }
 
-    /// Why a database could not be opened when that was tried last, if what is stored of it cannot be read.
+    /// The cause, if the last attempt to open the database found its stored state unreadable.
     pub(crate) fn damage(&self, database: &DatabaseId) -> Option<String> {
         self.damaged.lock().get(database).cloned()
     }
@@ -177,15 +175,15 @@ impl Shard {
         self.store.try_read(RocksStore::corrupt).unwrap_or_default()
     }
 
-    /// Puts an empty database in the place of one that cannot be read.
+    /// Replaces an unreadable database with an empty one.
     pub(crate) fn begin_anew(&self, record: &DatabaseRecord) -> Result<(), ReadError> {
         self.read(|store| store.begin_anew(record))?;
         self.damaged.lock().remove(&record.id);
         Ok(())
     }
 
-    /// What decides where a new database goes: bytes in coarse steps, so that what is still in memory, or in the log, does
-    /// not send all new ones to one place; then the number of databases.
+    /// The sort key for placing a new database: the store's size in coarse steps, then its number of databases. The size is an estimate
+    /// that lags behind new databases, so exact sizes would send a series of them to one directory.
     fn load(&self) -> Result<(u64, usize), ReadError> {
         self.read(|store| Ok((store.data_bytes()? / SHARD_LOAD_BYTES, store.count())))
     }
@@ -212,7 +210,7 @@ impl Shards {
         &self.open
     }
 
-    /// Where an open database is.
+    /// The shard that has the database open. With a single shard, returns it without checking.
     pub(crate) fn of(&self, database: &DatabaseId) -> Option<&Arc<Shard>> {
         match self.all() {
             [only] => Some(only),
@@ -222,7 +220,6 @@ impl Shards {
         }
     }
 
-    /// Databases that are open.
     pub(crate) fn open_databases(&self) -> Vec<DatabaseId> {
         self.open
             .iter()
@@ -230,7 +227,7 @@ impl Shards {
             .collect()
     }
 
-    /// Where a name is, if it is anywhere. A store that cannot read is told only if no other has the name.
+    /// Finds a database's shard and catalogue record. A store's read error is returned only if no other store has the name.
     pub(crate) fn find(
         &self,
         name: &DatabaseName,
@@ -263,7 +260,7 @@ impl Shards {
         failed.map_or(Ok(None), |error| Err(error.into()))
     }
 
-    /// The generation that a name has, or else the first that it can have.
+    /// The database's current generation or, if it does not exist, the lowest generation in which it can be created.
     pub(crate) fn generation(&self, name: &DatabaseName) -> Result<u64, PlaceError> {
         match self.find(name)? {
             Some((_, record)) => Ok(record.generation),
@@ -279,8 +276,7 @@ impl Shards {
             .try_fold(0, |greatest, next| Ok(greatest.max(next?)))
     }
 
-    /// Where a name is; made in the least loaded directory if it is nowhere, in a generation not below `at_least`. One caller
-    /// at a time.
+    /// Finds a database, or creates it in the least loaded directory with a generation of at least `at_least`. Calls must be serialized.
     pub(crate) fn find_or_make(
         &self,
         name: &DatabaseName,
@@ -290,7 +286,7 @@ impl Shards {
             return Ok(found);
         }
         let mut notes = self.notes.lock();
-        // Somebody may have made it since, for a caller that did not wait for it.
+        // Check again under the lock: an earlier call whose caller stopped waiting may have created the database meanwhile.
         if let Some(found) = self.find(name)? {
             return Ok(found);
         }
@@ -298,7 +294,7 @@ impl Shards {
         let shard = self.least_loaded(name)?;
         if let Some(notes) = notes.as_mut() {
             self.renew(notes)?;
-            // Before it is made: what the notes do not know could be made twice.
+            // Update the index first. A database missing from it could be created again elsewhere while its directory is unavailable.
             let place = Place {
                 store: shard.id,
                 generation,
@@ -312,8 +308,8 @@ impl Shards {
         Ok((shard, record))
     }
 
-    /// Drops a name from a store, which the engine must not have open, or only lets go of this copy, so that no generation ends
-    /// by it. One caller at a time.
+    /// Removes a database from a store. With `drop`, its generation ends; otherwise only this node's copy is removed. The engine must not
+    /// have the database open, and calls must be serialized.
     pub(crate) fn unlink(
         &self,
         shard: &Shard,
@@ -337,7 +333,7 @@ impl Shards {
                 generation: record.generation + u64::from(drop),
                 live: false,
             };
-            // It is dropped whatever the notes say: at worst its name is refused while that directory cannot be opened.
+            // The removal stands even if the index update fails. At worst, the name is refused while this directory is unavailable.
             if let Err(error) = self.renew(notes).and_then(|()| {
                 notes
                     .add(name, &place)
@@ -349,7 +345,7 @@ impl Shards {
         Ok(())
     }
 
-    /// Drops a name wherever it is and is not served from: the next start would serve it from there.
+    /// Drops the unserved duplicates of a database. Otherwise the next start would serve one of them.
     fn drop_shadowed(&self, name: &DatabaseName) -> Result<(), ReadError> {
         for (at, shard) in self.open.iter().enumerate() {
             if self.is_shadowed(at, name) {
@@ -360,7 +356,8 @@ impl Shards {
         Ok(())
     }
 
-    /// The one to which a new database goes: not one that refuses writes, unless all do.
+    /// Chooses the directory for a new database. A poisoned or full store is chosen only as a last resort, and a database's partitions are
+    /// spread evenly.
     fn least_loaded(&self, name: &DatabaseName) -> Result<Arc<Shard>, ReadError> {
         if let [only] = self.all() {
             return Ok(Arc::clone(only));
@@ -390,7 +387,7 @@ impl Shards {
         least.map(Arc::clone).ok_or(ReadError::Closed)
     }
 
-    /// Up to `limit` databases after a name, in order of name over all directories; those that cannot be opened included.
+    /// Lists up to `limit` databases after `after`, sorted by name across all directories. Includes the databases that cannot be opened.
     pub(crate) fn databases_after(
         &self,
         after: Option<&DatabaseName>,
@@ -430,7 +427,7 @@ impl Shards {
         Ok(all.into_values().take(limit).collect())
     }
 
-    /// The databases of a directory whose catalogue cannot be read, by the notes; with one directory there are none.
+    /// Lists a directory's databases from the index, because its catalogue is unreadable. Returns `error` if there is no readable index.
     fn noted(
         &self,
         shard: &Shard,
@@ -489,7 +486,7 @@ impl Shards {
         !shadowed.is_empty() && shadowed.contains(&(at, name.clone()))
     }
 
-    /// The disk of a database, or the emptiest disk if it is nowhere.
+    /// The space on a database's disk or, if the database does not exist, on the disk with the most free space.
     pub(crate) fn space_for(&self, name: &DatabaseName) -> Result<Space, ReadError> {
         let free = |shard: &Shard| shard.read(RocksStore::space);
         for (at, shard) in self.open.iter().enumerate() {
@@ -507,7 +504,7 @@ impl Shards {
             })
     }
 
-    /// What uses the disks, but for those that cannot be read; their directories say so in the status.
+    /// The total disk usage. Skips unreadable directories, whose errors appear in their status, and fails only if all are unreadable.
     pub(crate) fn usage(&self) -> Result<Usage, ReadError> {
         let (mut sum, mut last) = (Usage::default(), None);
         let mut read = 0;
@@ -529,7 +526,7 @@ impl Shards {
         last.filter(|_| read == 0).map_or(Ok(sum), Err)
     }
 
-    /// How often writes had to wait for files to be written, in all directories that say so.
+    /// The total number of write stalls in all readable stores.
     pub(crate) fn write_stalls(&self) -> u64 {
         self.open
             .iter()
@@ -537,7 +534,7 @@ impl Shards {
             .sum()
     }
 
-    /// Every directory and how it is.
+    /// The status of every directory, including those that could not be opened.
     pub(crate) fn status(&self) -> Vec<ShardStatus> {
         let open = self.open.iter().map(|shard| ShardStatus {
             directory: shard.directory.clone(),
@@ -560,7 +557,7 @@ impl Shards {
         open.chain(lost).collect()
     }
 
-    /// Why a store refuses writes, if one does.
+    /// The cause of the first poisoned store, if any.
     pub(crate) fn poison(&self) -> Option<String> {
         let several = self.open.len() > 1;
         self.open.iter().find_map(|shard| {
@@ -573,7 +570,7 @@ impl Shards {
         })
     }
 
-    /// Bytes that wait for the engines.
+    /// The size of all engines' queued and running work, in bytes.
     pub(crate) fn waiting_bytes(&self) -> usize {
         self.open
             .iter()
@@ -591,7 +588,7 @@ impl Shards {
         Ok(ids.concat())
     }
 
-    /// Finishes what waits, syncs, and ends the engines.
+    /// Finishes the queued work, syncs, and stops the engines.
     pub(crate) async fn close(&self) -> Result<(), WriteError> {
         let mut closed = Ok(());
         for shard in self.all() {
@@ -600,7 +597,8 @@ impl Shards {
         closed
     }
 
-    /// As [`Shards::close`]; blocks meanwhile, and lets go of the directories.
+    /// Finishes the queued work, stops the engines and releases the directories. Blocks the calling thread. Unlike [`Shards::close`], it
+    /// requests no final sync.
     pub(crate) fn stop(&self) {
         for shard in self.all() {
             shard.engine.stop();
@@ -608,14 +606,14 @@ impl Shards {
         self.release();
     }
 
-    /// Lets go of the directories once nobody reads.
+    /// Releases the directories once their reads have finished.
     pub(crate) fn release(&self) {
         for shard in self.all() {
             shard.store.release();
         }
     }
 
-    /// Writes the notes anew when they have become long, or when a line could not be added.
+    /// Rewrites the index if it has grown too long or an append has failed.
     fn renew(&self, notes: &mut IndexFile) -> Result<(), PlaceError> {
         if notes.is_long() {
             let known = index_of_shards(&self.open, &self.lost)?;
@@ -627,7 +625,7 @@ impl Shards {
 }
 
 impl Shard {
-    /// One whose figures cannot be read says why, and hides no other.
+    /// Describes a database. A read error is reported in the result, so that one unreadable database does not fail a whole listing.
     fn info(
         &self,
         store: &RocksStore,
@@ -655,13 +653,13 @@ impl Shard {
         }
     }
 
-    /// Remembers why it cannot be read, or that it can.
+    /// Records the directory's latest read error, or clears it with `None`.
     fn note_failure(&self, cause: Option<String>) {
         *self.failing.lock() = cause;
     }
 }
 
-/// A database of which nothing can be read but its name.
+/// Describes an unavailable database, with zeros for its statistics.
 fn unread(
     name: &DatabaseName,
     generation: u64,
@@ -682,7 +680,7 @@ fn unread(
     }
 }
 
-/// What the catalogues say, and of what cannot be opened what was noted before.
+/// Builds the index from the catalogues of the open stores and the previous entries of the lost directories.
 fn index_of_shards(open: &[Arc<Shard>], lost: &[Lost]) -> Result<ShardIndex, ReadError> {
     let stores = open.iter().map(|shard| {
         Ok((
@@ -697,7 +695,7 @@ fn index_of_shards(open: &[Arc<Shard>], lost: &[Lost]) -> Result<ShardIndex, Rea
         known.stores.push((lost.id, lost.directory.clone()));
         for (name, place) in &lost.places {
             let here = known.places.get(name);
-            // The lost directory keeps its databases. Of a name that was dropped in both, the later generation counts.
+            // The lost directory keeps its databases. If both directories have dropped the name, the later generation wins.
             if here.is_none_or(|here| {
                 (place.live, place.generation) > (here.live, here.generation)
                     || (place.live && place.generation == here.generation)
@@ -709,7 +707,7 @@ fn index_of_shards(open: &[Arc<Shard>], lost: &[Lost]) -> Result<ShardIndex, Rea
     Ok(known)
 }
 
-/// What the catalogues of stores say. Of a name in several the first one counts.
+/// Builds the index from the stores' catalogues. If several stores have a database of the same name, the first store wins.
 fn index_of_stores<'a>(
     stores: impl DoubleEndedIterator<Item = (&'a Path, &'a RocksStore)>,
 ) -> Result<ShardIndex, StoreError> {

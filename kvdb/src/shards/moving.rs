@@ -26,11 +26,11 @@ pub enum MoveStep {
     Copying(u64),
     /// The copy is verified; the source is still the active one.
     Compared,
-    /// In both directories; from now on it is served from the new one.
+    /// The database is in both directories, and is served from the new one from now on.
     Arrived,
     /// The data directory index records the new location.
     Noted,
-    /// In the new directory only.
+    /// The database is in the new directory only.
     Left,
     /// The source data is removed.
     Removed,
@@ -49,7 +49,7 @@ pub struct Moved {
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum MoveError {
-    /// A directory cannot be opened; a running node has it open, most likely.
+    /// A directory cannot be opened, most likely because a running node has it open.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// One of the node's directories could not be opened.
@@ -153,7 +153,7 @@ pub fn move_database(
             generation: record.generation,
             live: true,
         };
-        // Before it is gone from where it was: what the notes do not know could be made twice.
+        // Update the index before removing the source. Otherwise the database could be created again while the target is unavailable.
         notes.add(name, &place).map_err(MoveError::Notes)?;
     }
     after(MoveStep::Arrived)?;
@@ -175,7 +175,7 @@ fn copy(
 ) -> Result<Copied, MoveError> {
     let (kept, mut refusal) = (target.space()?.kept_by_copies(), None);
     let copied = target.copy_from(source, record, &mut |bytes| {
-        // The database's size is only an estimate, so it does not decide.
+        // Check the actual free space as the copy grows, because the database's size is only an estimate.
         if crate::fs::check_space(target.path(), 0, kept).is_ok() {
             return progress(bytes);
         }
@@ -202,7 +202,7 @@ fn copy(
     })
 }
 
-/// The notes, written anew as the catalogues are.
+/// Rewrites the index from the catalogues; `None` if the node has only one directory.
 fn known_places(stores: &Stores) -> Result<Option<IndexFile>, MoveError> {
     let known = super::index_of_stores(
         stores
@@ -244,7 +244,7 @@ pub(super) fn finish(
                 tracing::info!(name = %arrived.name(), directory = %directory.display(), "undid an interrupted database move");
                 continue;
             }
-            // A source that is not here may come back, with its copy.
+            // If the source directory is missing, keep the marker: the directory may return with its copy, which must then be removed.
             let Some((at, source)) = open
                 .iter()
                 .find(|(_, source)| source.id() == arrived.from())

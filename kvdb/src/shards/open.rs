@@ -22,19 +22,18 @@ pub(crate) struct Stores {
     pub(super) home: PathBuf,
     pub(super) open: Vec<(PathBuf, RocksStore)>,
     pub(super) lost: Vec<Lost>,
-    /// Whether there are notes, or must be.
+    /// Whether the node keeps a data directory index: it already has one, or it has several directories.
     known: bool,
     options: StoreOptions,
 }
 
-/// Where the store of a data directory is.
 pub(crate) fn store_path(directory: &Path) -> PathBuf {
     directory.join("store")
 }
 
 impl Stores {
-    /// Opens the store in each data directory, the first one being the node's home. A directory that was there before and
-    /// cannot be opened now is left out, if another can.
+    /// Opens the store in each data directory; `home` is the first. An indexed directory that cannot be opened is recorded as lost,
+    /// provided that another directory opens.
     pub(crate) fn open(
         home: &Path,
         others: &[PathBuf],
@@ -99,8 +98,8 @@ impl Stores {
         Ok(stores)
     }
 
-    /// Every store that was there before must be there now, or be known to be lost: a directory that was taken out of the
-    /// configuration, or a disk that was exchanged, is not to be taken for an empty one.
+    /// Checks that every store in the index is now either open or recorded as lost. Otherwise the databases of a replaced disk, or of a
+    /// directory that was removed from the configuration, would silently appear empty.
     fn compare(&self, before: &ShardIndex) -> Result<(), OpenError> {
         let here: BTreeSet<StoreId> = self.open.iter().map(|(_, store)| store.id()).collect();
         let lost: BTreeSet<StoreId> = self.lost.iter().map(|lost| lost.id).collect();
@@ -193,7 +192,8 @@ impl Shard {
 }
 
 impl Shards {
-    /// Adds an empty directory to a running node, unless it has that path. `record` runs before any database can go there.
+    /// Adds an empty directory to a running node, unless the node already uses that path. `record` is called with the new store's id before
+    /// any database can be placed there.
     pub(crate) fn add(
         &self,
         directory: &Path,
@@ -202,7 +202,7 @@ impl Shards {
         let mut notes = self.notes.lock();
         let mut directories: Vec<_> = self.status().into_iter().map(|it| it.directory).collect();
         if directories.iter().any(|it| it == directory) {
-            // Retries a failed move without its backoff.
+            // Adding a known directory again makes the rebalancer retry a failed move without waiting for its backoff.
             self.added.notify_one();
             return Ok(());
         }
@@ -253,7 +253,8 @@ fn damaged(directory: &Path, source: StoreError) -> OpenError {
     .into()
 }
 
-/// Whether another start may find it well; else somebody has to do something first.
+/// Whether the node may start without a directory that failed with this error. Other errors, such as a locked store or a newer format, need
+/// an operator first.
 fn may_heal(error: &OpenError) -> bool {
     let OpenError::Store(error) = error else {
         return matches!(
@@ -300,7 +301,7 @@ fn open_one(
     Ok(store)
 }
 
-/// Faults that can be seen without opening anything.
+/// Rejects too many directories and duplicate paths, before any store is opened.
 fn check(directories: &[PathBuf]) -> Result<(), OpenError> {
     if directories.len() > MAX_SHARDS {
         return Err(OpenError::TooManyDirectories {
@@ -320,7 +321,8 @@ fn check(directories: &[PathBuf]) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Names that an earlier or lost directory has too. That one serves them: nothing is removed, since nobody knows which is right.
+/// Finds the databases whose name also exists in an earlier or a lost directory, which takes precedence. The duplicates are kept but not
+/// served, because the node cannot tell which copy is right.
 fn shadowed(
     open: &[(PathBuf, RocksStore)],
     lost: &[Lost],

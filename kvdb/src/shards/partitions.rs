@@ -13,7 +13,7 @@ use super::index::{self, IndexFile};
 use super::{Shard, Shards, index_of_shards};
 use crate::store::{Copied, DatabaseRecord, RocksStore};
 
-/// Marks the data directories that have received their share.
+/// The name of the local record that marks a data directory as having received its share of the partitions.
 pub(crate) const BALANCED: &str = "partitions.balanced";
 
 pub(crate) struct Move {
@@ -33,7 +33,7 @@ pub(crate) enum Plan {
 }
 
 impl Move {
-    /// Copies the partition while it serves. `None` if the move must start over.
+    /// Copies the partition while the source keeps serving it. `None` if the move must start over.
     pub(crate) fn copy(&self) -> Result<Option<Copied>, ReadError> {
         let (source, target) = (
             self.from.read(|it| Ok(it.clone()))?,
@@ -69,7 +69,7 @@ impl Shard {
         Ok(records)
     }
 
-    /// Whether the disk can take this much without becoming low on space.
+    /// Whether the disk can take `bytes` more without becoming low on space.
     fn fits(&self, bytes: u64) -> bool {
         let space = self.engine.gauge().space();
         self.accepts_data()
@@ -139,7 +139,8 @@ impl Shards {
         Ok(plan)
     }
 
-    /// A partition that fits into a `new` directory with at least two fewer than its own. The emptiest directory is served first.
+    /// Finds a partition of `base` to move into a `new` directory. The partition must fit, and the target must have at least two partitions
+    /// fewer than the source. The target with the fewest partitions is filled first.
     fn next_move(&self, base: &DatabaseName, new: &[&Arc<Shard>]) -> Result<Plan, ReadError> {
         if !self.lost.is_empty() || !self.shadowed.lock().is_empty() {
             let cause = "a data directory is unavailable, or has a duplicate database".to_owned();
@@ -189,13 +190,14 @@ impl Shards {
             .places
             .entry(record.name.clone())
             .and_modify(|place| place.store = to.id);
-        // A full disk fails here, while the original can still continue.
+        // Stage the index first, so that a full disk fails the move while the source can still serve.
         IndexFile::stage(&self.home, &index).map_err(|error| read_error(&error))?;
         let mut switch = || {
             if !matches!(copied.catch_up(), Ok(true)) {
                 return Ok(false);
             }
-            // A failed write may be durable. Neither copy serves then, so they stay equal for a backup and for the next start.
+            // A write that reports failure may still be durable. So neither copy is served until the switch completes, which keeps them
+            // identical for a backup and for the next start.
             let both = [step.source, step.target].map(|at| (at, record.name.clone()));
             self.shadowed.lock().extend(both.clone());
             notes.iter_mut().for_each(IndexFile::invalidate);

@@ -21,7 +21,7 @@ pub struct DatabaseInfo {
     pub keys: u64,
     /// Checksum of all live values; equal on converged replicas.
     pub digest: Digest,
-    /// Blocks merged here.
+    /// The number of blocks merged on this node.
     pub revision: u64,
     /// The data directory that it is in.
     pub directory: PathBuf,
@@ -36,7 +36,7 @@ pub struct ShardStatus {
     pub directory: PathBuf,
     /// The store's id, which identifies this copy of the data.
     pub store_id: StoreId,
-    /// Databases open.
+    /// The number of open databases.
     pub open_databases: usize,
     /// Why its store refuses writes, if it does.
     pub poisoned: Option<String>,
