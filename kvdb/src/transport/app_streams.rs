@@ -16,7 +16,7 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub struct Streams(libp2p_stream::Control, mpsc::WeakSender<Command>, Links);
 
-// Released as unwind safe. A panic cannot leave the shared handles half updated.
+// Earlier releases made this type unwind safe, so it must stay so. A panic cannot leave the shared handles half updated.
 impl std::panic::UnwindSafe for Streams {}
 impl std::panic::RefUnwindSafe for Streams {}
 
@@ -66,7 +66,7 @@ impl Streams {
     pub async fn open(&mut self, peer: PeerId, protocol: &'static str) -> Result<Stream, String> {
         if let Some(commands) = self.1.upgrade() {
             let (reply, dialling) = oneshot::channel();
-            // These fail only if the network has stopped, which opening reports.
+            // Both calls fail only if the network has stopped, which `open_passive` reports.
             let _ = commands.send(Command::Connect(peer, reply)).await;
             let _ = dialling.await;
         }
@@ -124,8 +124,8 @@ pub fn predates_0_5(streams: &Streams, peer: PeerId) -> bool {
         .is_some_and(|link| link.2.get() == Some(&true))
 }
 
-/// Whether a peer is connected and runs release 0.5.0 or later. Until it has identified itself, which can fail, its support for
-/// `protocol`, which is new in that release, is the evidence.
+/// Whether a peer is connected and runs release 0.5.0 or later. `protocol` must be new in that release: if the peer has not identified
+/// itself, which can fail, its support for `protocol` decides.
 pub async fn runs_0_5_or_later(streams: &Streams, peer: PeerId, protocol: &'static str) -> bool {
     let Some(link) = streams.2.newest(peer) else {
         return false;

@@ -74,7 +74,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Coalescing<S> {
         bytes: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         if self.owes_flush {
-            // Waiting for it would deadlock two peers that both write.
+            // Do not wait for the flush: two peers that both write would deadlock if neither read.
             self.owes_flush = Pin::new(&mut self.socket).poll_flush(cx)?.is_pending();
         }
         Pin::new(&mut self.socket).poll_read(cx, bytes)

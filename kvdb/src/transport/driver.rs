@@ -223,14 +223,15 @@ fn accept<V: Send + Sync + 'static>(
 pub(super) struct Driver<B: Backend> {
     backend: B,
     network: Network,
-    /// Handles read the acknowledgements. The lock is held for one call, never while its outputs are executed.
+    /// Shared with the handles, which read acknowledgements from it. The lock is held for one call, never while the machine's outputs are
+    /// executed.
     machine: Arc<Mutex<NetMachine<OwnedSemaphorePermit>>>,
     discovery: Discovery,
     is_standalone: bool,
     /// A peer has announced its addresses since the last status update.
     identified: bool,
     links: BTreeMap<PeerId, Link>,
-    /// Received blocks that are with the engine.
+    /// The deliveries of received blocks that the engine has not finished yet.
     deliveries: FuturesUnordered<BoxFuture<'static, Input<OwnedSemaphorePermit>>>,
     /// A new stream, until the machine accepts or rejects it.
     arriving: Option<Stream>,
@@ -347,7 +348,8 @@ impl<B: Backend> Driver<B> {
     fn timers(&mut self) {
         let now = self.now();
         if self.machine.lock().wake().is_some_and(|at| at <= now) {
-            // The check of a source cannot wait for a health sample, and an edge replica has few links.
+            // An edge replica's liveness check of its source cannot wait for the next health sample. Polling here is cheap, because a
+            // replica has few links.
             if self.machine.lock().access().rules.role != crate::LocalRole::Full {
                 self.report_slow_frames();
             }
@@ -371,7 +373,8 @@ impl<B: Backend> Driver<B> {
         }
     }
 
-    /// Pings and writes can wait for minutes behind the data on a moving link.
+    /// Postpones the ping and write timeouts of links that are transferring data. On a slow link, pings and writes can wait behind that
+    /// data for minutes.
     fn postpone_timeouts(&mut self) {
         let moving = moving_links(&self.machine.lock());
         for (peer, at) in moving {
@@ -448,7 +451,8 @@ impl<B: Backend> Driver<B> {
         }
     }
 
-    /// See [`NetHandle::new_peers`]. A fleet has its peers in the registry.
+    /// Pauses sending to the peer `only`, or to all peers, until they are recorded; see [`NetHandle::new_peers`]. Skips the peers that the
+    /// access rules list, since a fleet records those in its registry.
     fn await_records(&self, only: Option<PeerId>, policy: &Policy) {
         for (peer, link) in &self.links {
             if only.is_none_or(|it| it == *peer)
@@ -542,7 +546,7 @@ impl<B: Backend> Driver<B> {
             }
             Output::CloseView(id) => {
                 if let Some(view) = self.views.remove(&id) {
-                    // Waits for a read under way.
+                    // Dropping the view can block until a read in progress ends.
                     crate::task::spawn_blocking(move || drop(view));
                 }
             }
@@ -652,7 +656,7 @@ impl<B: Backend> Driver<B> {
         }
     }
 
-    /// Views, ranges and staging, in tasks of their own.
+    /// Spawns the store operations of snapshots and range comparisons.
     fn snapshot_work(&mut self, output: Output<OwnedSemaphorePermit>) {
         let backend = self.backend.clone();
         match output {
@@ -771,7 +775,7 @@ impl<B: Backend> Driver<B> {
                 }
             }
         }
-        // A stream that the machine did not want.
+        // Drop the stream if the machine did not accept it.
         self.arriving = None;
     }
 
@@ -818,7 +822,7 @@ impl<B: Backend> Driver<B> {
                 }
                 self.input(*input);
                 if self.machine.lock().is_configured(&peer) {
-                    // A configured address may not include the peer id.
+                    // Exempt the peer now, because its configured address may not have included the peer id.
                     self.network.exempt(&peer);
                 }
                 if let Some(stream) = self.early.remove(&peer) {

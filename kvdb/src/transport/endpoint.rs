@@ -12,12 +12,12 @@ use libp2p::multiaddr::Protocol;
 use libp2p::tcp::tokio::TcpStream as TcpSocket;
 use tokio::net::{TcpStream, lookup_host};
 
-/// Common rules of web firewalls block requests without one.
+/// Common web application firewall rules block requests without a `User-Agent` header.
 pub(super) const USER_AGENT: &str = concat!("kvdb/", env!("CARGO_PKG_VERSION"));
 
-/// Records tried per host name.
+/// DNS records tried per host name.
 const MAX_RECORDS: u32 = 8;
-/// Head start of a record over the next, so that a dead one does not use up the timeout (RFC 8305).
+/// The delay between connection attempts to successive records, so that a dead address does not use up the timeout (RFC 8305).
 const STAGGER: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -115,8 +115,8 @@ pub(super) fn with_timeouts(socket: TcpSocket, keepalive: Duration) -> TcpSocket
     with_keepalive(socket, keepalive)
 }
 
-/// As [`with_timeouts`], but only while the connection is idle. This suits a proxy that forwards to a slow link, because the
-/// other timeout also counts the time for which the proxy's window is closed (tcp(7)).
+/// As [`with_timeouts`], but sets only the keep-alive, which applies while the connection is idle. Use it for a proxy that forwards to a
+/// slow link: `TCP_USER_TIMEOUT` would also count the time for which the proxy's receive window is closed (tcp(7)).
 #[cfg(target_os = "linux")]
 pub(super) fn with_keepalive(socket: TcpSocket, keepalive: Duration) -> TcpSocket {
     let keepalive = socket2::TcpKeepalive::new()

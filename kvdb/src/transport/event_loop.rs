@@ -17,14 +17,14 @@ use libp2p::PeerId;
 use parking_lot::RwLock;
 use tokio::sync::mpsc;
 
-/// Polls its parts in the order in which they become ready. A part must not block.
+/// Runs several futures, called parts, on one task, and polls them in the order in which they become ready. A part must not block.
 #[derive(Debug, Clone)]
 pub struct EventLoop {
     queue: mpsc::UnboundedSender<Ready>,
     policy: Arc<RwLock<Arc<Policy>>>,
 }
 
-/// Each part is queued at most once.
+/// An entry in the loop's run queue. Each part is queued at most once.
 enum Ready {
     New(BoxFuture<'static, ()>, mpsc::UnboundedSender<Ready>),
     Woken(u64),
@@ -50,7 +50,7 @@ impl Wake for Signal {
 }
 
 impl EventLoop {
-    /// The loop ends with its last part and handle.
+    /// Spawns the loop, which ends once all its parts have finished and all handles are dropped.
     pub(super) fn start() -> Self {
         let (queue, ready) = mpsc::unbounded_channel();
         crate::task::spawn(run(ready));
@@ -69,7 +69,7 @@ impl EventLoop {
         drop(self.queue.send(Ready::New(part, self.queue.clone())));
     }
 
-    /// Runs a part of a connection: in its own task, and in the loop once the peer is a member.
+    /// Runs a future that serves a peer's connection. It starts in its own task, and moves into the loop once the peer is a member.
     pub fn serve(
         &self,
         peer: PeerId,
@@ -92,7 +92,8 @@ impl EventLoop {
     }
 }
 
-/// `FuturesUnordered` would reschedule the task whenever one part wakes another, and poll parts after the task's budget is spent.
+/// Polls the parts as they are woken. `FuturesUnordered` does not suit: it would reschedule the task whenever one part wakes another, and
+/// keep polling after the task's cooperative budget is spent.
 async fn run(mut ready: mpsc::UnboundedReceiver<Ready>) {
     let (mut parts, mut last) = (BTreeMap::new(), 0);
     while let Some(next) = ready.recv().await {

@@ -1,4 +1,4 @@
-//! Protocols with one request and one response per stream. Each ends with its direction of the stream.
+//! Protocols with one request and one response per stream. The sender ends each message by closing its direction of the stream.
 
 use std::time::Duration;
 
@@ -12,18 +12,18 @@ use super::{OpenError, Streams};
 /// A protocol and its limits.
 #[derive(Debug, Clone, Copy)]
 pub struct Exchange {
-    /// Its name.
+    /// The protocol's name.
     pub protocol: &'static str,
-    /// The longest request.
+    /// The maximum size of a request.
     pub request_bytes: u64,
-    /// The longest response.
+    /// The maximum size of a response.
     pub response_bytes: u64,
-    /// The time for one exchange.
+    /// The timeout for a whole exchange.
     pub timeout: Duration,
 }
 
 impl Exchange {
-    /// The response is empty if the peer refuses the request.
+    /// Sends a request to a connected peer and returns its response, which is empty if the peer refuses the request.
     ///
     /// # Errors
     /// The peer lacks the protocol, or does not respond.

@@ -1,4 +1,4 @@
-//! Completes the dials of [`super::tunnels`]: names the proxy in their errors, and repeats them without it if that is allowed.
+//! Wraps the dials of [`super::tunnels`]: adds the proxy's name to their errors, and retries without the proxy if that is allowed.
 //!
 //! This wraps all handshakes, because a proxy that inspects TLS accepts a tunnel first, and rejects its contents later.
 
@@ -32,8 +32,8 @@ struct Shared<O> {
     options: Arc<DialOptions>,
     /// Dials the same addresses without the proxy.
     direct: Mutex<Boxed<O>>,
-    /// The errors logged since the last successful dial. Discovery reports only the error of a peer's best address, which behind
-    /// a proxy is often a private one that never works.
+    /// The errors logged since the last successful dial. They are logged here because discovery reports only the error of a peer's best
+    /// address, and behind a proxy that is often a private address that never works.
     logged: Mutex<BTreeSet<String>>,
 }
 

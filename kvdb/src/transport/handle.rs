@@ -140,7 +140,7 @@ impl DurableChanges {
             match self.next().await {
                 Some(DurableChange::Of(databases)) if !databases.contains(database) => {}
                 Some(_) => return,
-                // Only when all handles are gone; but the caller has one.
+                // The channel closes only when all handles are dropped, and the caller holds one.
                 None => std::future::pending().await,
             }
         }
@@ -173,7 +173,7 @@ pub(super) enum Command {
     /// Schedules anti-entropy rounds and takes a health sample.
     Observe(Vec<(PeerId, DatabaseId)>, oneshot::Sender<NetworkSample>),
 
-    /// Whether a comparison with the peer was begun.
+    /// Starts a range comparison with the peer. The reply says whether it started.
     Compare(DatabaseId, PeerId, oneshot::Sender<bool>),
     Repair(
         DatabaseId,
@@ -182,7 +182,7 @@ pub(super) enum Command {
         oneshot::Sender<Result<(), RepairFailure>>,
     ),
     Access(Box<dyn FnOnce(&mut Policy) + Send>, oneshot::Sender<()>),
-    /// Begins to use a ticket's relay, and replies once that has a status.
+    /// Starts using the relay that a ticket names, and replies once the relay has a status.
     Visit(RelayAddress, oneshot::Sender<()>),
     LatestAddress(PeerId, oneshot::Sender<Option<Multiaddr>>),
     Probe(Multiaddr, ProbeReply),
@@ -203,13 +203,13 @@ pub struct NetHandle {
 }
 
 impl NetHandle {
-    /// This node.
+    /// This node's peer id.
     #[must_use]
     pub fn peer_id(&self) -> PeerId {
         self.peer
     }
 
-    /// Where this node listens, ports resolved.
+    /// The addresses on which this node listens, with ephemeral ports resolved.
     #[must_use]
     pub fn listen_addresses(&self) -> Vec<Multiaddr> {
         self.shared.lock().listen.clone()
@@ -349,14 +349,14 @@ impl NetHandle {
         DurableChanges(self.durable.subscribe())
     }
 
-    /// The durable version vector acknowledged by each peer, and this node's own if the database is open.
+    /// The durable version vector acknowledged by each connected peer, and this node's own if the database is open.
     pub async fn durable(&self, database: DatabaseId) -> Vec<(PeerId, VersionVector)> {
         self.call(move |it| it.durable(&database))
             .await
             .unwrap_or_default()
     }
 
-    /// As [`Self::durable`], at once and in an empty list.
+    /// As [`Self::durable`], but bypasses the command queue and reuses the allocation of `spare`, which must be empty.
     pub(crate) fn durable_into(
         &self,
         database: &DatabaseId,
@@ -372,13 +372,13 @@ impl NetHandle {
         }
     }
 
-    /// The copies that are catching up by rows.
+    /// The row-based catch-ups in progress.
     pub(crate) fn transfers(&self) -> Vec<kvdb_proto::replication::internal::Transfer> {
         self.read(kvdb_proto::replication::internal::transfers)
             .unwrap_or_default()
     }
 
-    /// `None` if the network has stopped.
+    /// Queries the state machine directly, under its lock; `None` if the network has stopped.
     pub(crate) fn read<T>(&self, query: impl FnOnce(&Machine) -> T) -> Option<T> {
         Some(query(&self.machine.upgrade()?.lock()))
     }
@@ -414,14 +414,15 @@ impl NetHandle {
             .await
     }
 
-    /// A session with a new standalone peer waits until its sender is dropped, so that the peer is on record before it has any value.
+    /// Yields a sender for each new session with a standalone peer. The session sends nothing until that sender is dropped, so the caller
+    /// can record the peer before the peer receives any value.
     pub(crate) fn new_peers(&self) -> mpsc::Receiver<oneshot::Sender<()>> {
         let (sender, receiver) = mpsc::channel(1 << 14);
         self.shared.lock().new_peers = Some(sender);
         receiver
     }
 
-    /// Rises when there may be a new peer of a database.
+    /// The number of sync sessions started. An increase means that a database may have a new peer.
     pub(crate) fn met(&self) -> u64 {
         self.shared.lock().met
     }
@@ -461,7 +462,7 @@ impl NetHandle {
     /// See [`kvdb_proto::replication::internal::hurry`].
     pub(crate) async fn hurry(&self, database: DatabaseId, blocks: &VersionVector) {
         let rules = &self.gate.policy().rules;
-        // A member's peers delay no acknowledgement that it waits for.
+        // Fleet members skip this, because their peers never delay an acknowledgement that a member waits for.
         if rules.role != crate::LocalRole::Full || rules.peers.is_empty() {
             let command = Command::Hurry(database, blocks.clone());
             drop(self.commands.send(command).await);
@@ -489,13 +490,13 @@ impl NetHandle {
         self.call(move |machine| machine.pinned(&database)).await?
     }
 
-    /// Begins to compare a database with a peer's by ranges; `false` when the peer does not have it open.
+    /// Starts a range comparison of a database with a peer's copy; `false` if the peer does not have the database open.
     pub(crate) async fn compare(&self, database: DatabaseId, peer: PeerId) -> bool {
         let command = |reply| Command::Compare(database, peer, reply);
         self.request(command).await.unwrap_or_default()
     }
 
-    /// Replaces this node's replica by a peer's; resolves when that is done, or has failed.
+    /// Replaces this node's copy with a peer's, and waits for the result.
     pub(crate) async fn repair(
         &self,
         database: DatabaseId,
@@ -508,7 +509,7 @@ impl NetHandle {
             .unwrap_or(Err(RepairFailure::NotConnected))
     }
 
-    /// Whether a peer has the database open now: with this node, if it is open here too.
+    /// Whether a peer has the database open. If this node has it open too, the two must also have a sync session for it.
     pub(crate) async fn has_open(&self, database: DatabaseId, peer: PeerId) -> bool {
         let open = self.call(move |machine| machine.sync_machine().has_open(&peer, &database));
         open.await.unwrap_or_default()
@@ -611,7 +612,8 @@ impl NetHandle {
         self.commands.closed().await;
     }
 
-    /// Exchanges the delayed acknowledgements of large groups with the peers that respond quickly.
+    /// Exchanges the acknowledgements that large groups delay, so that both sides know each other's progress when this node stops. Waits
+    /// only briefly for the responses.
     pub(crate) async fn exchange_reports(&self) {
         const ROUND_TRIP: Duration = Duration::from_millis(400);
         if self.request(Command::ExchangeReports).await == Some(true) {

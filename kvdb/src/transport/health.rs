@@ -30,7 +30,7 @@ impl NetHandle {
         Some(sample)
     }
 
-    /// The peers whose links were moving data at the last sample.
+    /// The peers whose links were transferring data at the last sample.
     pub(crate) async fn moving_links(&self) -> BTreeSet<PeerId> {
         let found = self.call(|machine| moving_links(machine));
         found.await.unwrap_or_default().into_keys().collect()

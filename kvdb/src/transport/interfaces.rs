@@ -6,9 +6,9 @@ use std::time::Duration;
 use kvdb_proto::internal::{HostNetwork, Interface};
 use tokio::sync::watch;
 
-/// The least time between two readings.
+/// The minimum interval between two reads of the interfaces.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Documentation addresses, which only a default route covers.
+/// Addresses reserved for documentation. Only a default route covers them, so routing to them reveals that route's source address.
 const ELSEWHERE: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(203, 0, 113, 254)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1)),
@@ -53,12 +53,12 @@ pub(super) async fn follow(host: watch::Sender<HostNetwork>) {
     #[cfg(target_os = "linux")]
     let notices = netlink::subscribe();
     while !host.is_closed() {
-        // libp2p reports neither links nor routes, so other systems poll.
+        // libp2p reports neither link nor route changes, so systems without netlink poll.
         let pause = tokio::time::sleep(POLL_INTERVAL);
         #[cfg(target_os = "linux")]
         if let Ok(socket) = &notices {
             tokio::select! {
-                // A change has several steps.
+                // A network change produces several notifications, so let it settle.
                 () = netlink::changed(socket) => tokio::time::sleep(POLL_INTERVAL / 2).await,
                 () = crate::idle::pause(POLL_INTERVAL) => {}
             }
@@ -88,7 +88,7 @@ mod netlink {
         Ok(socket)
     }
 
-    /// Waits for notices, and discards them. An error means that some were lost.
+    /// Waits for netlink notifications and discards them. An error means that some were lost, which also indicates a change.
     pub(super) async fn changed(socket: &TokioSocket) {
         drop(socket.recv_from_full().await);
         while let Some(Ok(_)) = socket.recv_from_full().now_or_never() {}

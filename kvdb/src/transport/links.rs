@@ -25,7 +25,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 /// Concurrent negotiations per connection; half of what a swarm accepts.
 const MAX_NEGOTIATIONS: usize = 64;
-/// The time to open a stream, unless the caller gives another.
+/// The default timeout for opening a stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Reply = oneshot::Sender<Result<Stream, OpenError>>;
@@ -42,7 +42,7 @@ pub enum OpenError {
     Unreachable,
 }
 
-/// One connection.
+/// A handle for opening streams on one connection.
 #[derive(Clone)]
 pub(super) struct Link(
     mpsc::Sender<(Request, Duration)>,
@@ -56,7 +56,7 @@ impl Link {
         self.open_within(protocol, OPEN_TIMEOUT).await
     }
 
-    /// Opening takes a round trip, which waits behind the connection's data.
+    /// Opens a stream. That takes a round trip, which queues behind the connection's data, so `timeout` must allow for slow links.
     pub(super) async fn open_within(
         &self,
         protocol: &'static str,
@@ -69,7 +69,7 @@ impl Link {
     }
 }
 
-/// The behaviour, and its handle.
+/// The behaviour that tracks connections and stream listeners. Clones share its state and serve as handles.
 #[derive(Clone, Default)]
 pub(super) struct Links(Arc<Mutex<State>>);
 
@@ -97,7 +97,7 @@ impl Links {
         self.0.lock().to(peer).cloned().collect()
     }
 
-    /// The connection that is the most likely to be alive.
+    /// The peer's newest connection, which is the most likely to be alive.
     pub(super) fn newest(&self, peer: PeerId) -> Option<Link> {
         self.0.lock().to(peer).next_back().cloned()
     }
@@ -134,7 +134,7 @@ impl Links {
         }
     }
 
-    /// Notes the software behind a connection. Releases 0.2.0 and 0.4.0 give the version of the one before.
+    /// Records whether the peer on a connection predates release 0.5.0. Releases 0.2.0 and 0.4.0 report the version of their predecessor.
     pub(super) fn identified(&self, peer: PeerId, id: ConnectionId, agent: &str) {
         if let Some(link) = self.0.lock().to(peer).find(|link| link.1 == id) {
             link.2
@@ -149,7 +149,7 @@ impl Links {
         listeners.keys().copied().collect()
     }
 
-    /// Ends all listeners and waits.
+    /// Closes all listeners, and fails the calls that wait for a connection.
     pub(super) fn close(&self) {
         let mut state = self.0.lock();
         state.is_closed = true;
@@ -157,7 +157,7 @@ impl Links {
         state.awaited.clear();
     }
 
-    /// `None` if the protocol has a listener.
+    /// Registers a listener for a protocol's inbound streams; `None` if the protocol already has one.
     pub(super) fn listen(
         &self,
         protocol: &'static str,
@@ -213,7 +213,7 @@ impl NetworkBehaviour for Links {
     fn on_swarm_event(&mut self, event: FromSwarm<'_>) {
         let (peer, error) = match event {
             FromSwarm::ConnectionEstablished(it) => (Some(it.peer_id), None),
-            // A connection that was closing has prevented the dial.
+            // Wake the waiters to dial again: the closing connection may have prevented their dial.
             FromSwarm::ConnectionClosed(it) => (Some(it.peer_id), None),
             FromSwarm::DialFailure(it)
                 if !matches!(it.error, DialError::DialPeerConditionFalse(_)) =>

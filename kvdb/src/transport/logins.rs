@@ -1,6 +1,8 @@
-//! Limits the logins at a proxy, because directories lock an account after a few wrong passwords, and devices may share one.
+//! Rate-limits logins at an HTTP proxy. Directory services lock an account after a few wrong passwords, and several devices may share the
+//! account.
 //!
-//! Of the logins that are due together, the first has a head start. After a rejection, none is sent for minutes.
+//! When several logins are due together, the first gets a head start, so that a wrong password is usually tried only once. After a
+//! rejection, no login is sent for minutes.
 
 use std::io;
 use std::pin::pin;
@@ -9,11 +11,13 @@ use std::time::{Duration, Instant};
 use crdt::Backoff;
 use parking_lot::Mutex;
 
-/// Allows four failures before the gap exceeds half an hour, after which directories commonly reset their count.
+/// The pause after a rejection. It allows four failures before the gap exceeds half an hour, after which directory services commonly reset
+/// their failure count.
 const PAUSE: Backoff = Backoff::new(Duration::from_secs(300), Duration::from_secs(3_600));
-/// Limited, because the proxy responds to a good login only when it has reached the target.
+/// How long other logins wait for the first. The wait is bounded, because the proxy responds to a valid login only after it has reached the
+/// target.
 const HEAD_START: Duration = Duration::from_secs(3);
-/// How long the logins after a first one need no head start of their own.
+/// For this long after the first login of a burst, further logins need no head start of their own.
 const BURST: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -24,7 +28,8 @@ pub(super) struct Logins {
 }
 
 impl Logins {
-    /// Runs a login that reports a rejection as [`io::ErrorKind::PermissionDenied`], or repeats the last rejection.
+    /// Runs `login`, which must report a rejection as [`io::ErrorKind::PermissionDenied`]. During a pause, returns the last rejection
+    /// without running it.
     pub(super) async fn run<T>(&self, login: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         let mut login = pin!(async {
             let outcome = login.await;
@@ -71,7 +76,7 @@ impl Pause {
     }
 }
 
-/// A local firewall causes the same kind of error.
+/// Whether the proxy rejected the login. A local firewall also causes `PermissionDenied`, but with an OS error code.
 fn is_rejection(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::PermissionDenied && error.raw_os_error().is_none()
 }

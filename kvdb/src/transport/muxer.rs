@@ -1,4 +1,4 @@
-//! Runs a stream multiplexer apart from its connection.
+//! Runs a stream multiplexer outside its connection's task.
 //!
 //! libp2p drives the multiplexer from the connection's task, which polls every protocol handler and
 //! rebuilds the protocol list on each wakeup. Here, data on open streams does not wake that task.
@@ -18,7 +18,8 @@ use tokio::sync::oneshot;
 use super::EventLoop;
 use super::substreams::{Substream, Substreams};
 
-/// For multiplexers whose address never changes. Dropping it drops the connection.
+/// A handle to a multiplexer that runs in another task. It does not forward address changes, so the multiplexer's address must never
+/// change. Dropping the handle drops the connection.
 pub(super) struct SpawnedMuxer {
     task: Task,
     inbound: mpsc::Receiver<Substream>,
@@ -29,7 +30,7 @@ pub(super) struct SpawnedMuxer {
 }
 
 enum Task {
-    /// Nothing is read from a connection until the swarm has admitted it.
+    /// Not started until the first poll, so that nothing is read from a connection before the swarm has admitted it.
     New(BoxFuture<'static, io::Result<()>>, PeerId, EventLoop),
     Running(oneshot::Receiver<io::Result<()>>, AbortHandle),
     Ended,
@@ -98,7 +99,7 @@ async fn run(
                 opening = false;
                 drop(opened.unbounded_send(streams.track(stream)));
             }
-            // Either call moves the data of open streams.
+            // Both branches poll the multiplexer, which also transfers the data of open streams.
             if accepted.poll_ready(cx).is_ready() {
                 let stream = ready!(muxer.poll_inbound_unpin(cx))?;
                 drop(accepted.start_send(streams.track(stream)));
@@ -108,7 +109,7 @@ async fn run(
         }
     });
     serve.await?;
-    // Closing can take long on a dead link.
+    // Fail the streams first, because closing can take long on a dead link.
     drop(streams);
     muxer.close().await
 }

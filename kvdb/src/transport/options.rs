@@ -27,7 +27,7 @@ use super::proxy::Proxy;
 pub struct NetworkKey([u8; 32]);
 
 impl NetworkKey {
-    /// A key of these bytes; they should be random.
+    /// Creates a key from these bytes, which should be random.
     #[must_use]
     pub fn new(bytes: [u8; 32]) -> Self {
         Self(bytes)
@@ -105,7 +105,7 @@ impl Default for NetworkOptions {
     }
 }
 
-/// How a node reaches its peers from a network that lets only HTTPS out.
+/// How a node reaches its peers from a network that allows only outbound HTTPS.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct DialOptions {
@@ -154,14 +154,14 @@ impl DialOptions {
     }
 }
 
-/// As [`DialOptions::trust`], for a bundle that other programs share: skips what is invalid, and returns how many are valid.
+/// As [`DialOptions::trust`], for a bundle that other programs share: skips invalid certificates, and returns the number of valid ones.
 pub fn trust_bundle(options: &mut DialOptions, pem: &[u8]) -> usize {
     let pem = normalized(pem);
     let certificates = CertificateDer::pem_slice_iter(&pem).flatten();
     options.roots.add_parsable_certificates(certificates).0
 }
 
-/// The parser would skip a section that follows a byte order mark or is indented.
+/// Removes byte order marks and indentation, either of which would make the PEM parser skip a section.
 fn normalized(pem: &[u8]) -> Vec<u8> {
     let text = String::from_utf8_lossy(pem).replace('\u{feff}', "");
     let lines: Vec<_> = text.lines().map(str::trim).collect();
@@ -248,7 +248,7 @@ pub enum NetworkError {
 }
 
 impl NetworkOptions {
-    /// The addresses that are listened on: a network key protects TCP only, so that with one QUIC is off.
+    /// The addresses to listen on. QUIC addresses are omitted if a network key is set, because the key protects only TCP.
     pub(crate) fn listeners(&self) -> impl Iterator<Item = &Multiaddr> {
         self.listen
             .iter()
@@ -287,7 +287,7 @@ pub(crate) fn check_advertised(addresses: &[Multiaddr]) -> Result<(), NetworkErr
     Ok(())
 }
 
-/// Checks that the node can use its dedicated relay, and that the relay would get no data.
+/// Checks that the node can use its dedicated relay, and that the allow list would not give the relay access to the databases.
 pub(crate) fn check_relay(
     network: &NetworkOptions,
     discovery: &DiscoveryOptions,
@@ -314,8 +314,8 @@ pub(crate) fn check_relay(
     })
 }
 
-/// libp2p listens with `SO_REUSEPORT`, so that two programs would share a TCP port without noticing, each getting some of
-/// the connections. A plain listener does not get a port that is taken.
+/// Fails if another program listens on the address's TCP port. libp2p sets `SO_REUSEPORT`, so two nodes could silently share a port and
+/// split its connections. A test bind without that option detects the conflict.
 fn check_port(address: &Multiaddr) -> Result<(), NetworkError> {
     let (Some(ip), Some(Protocol::Tcp(port))) = (ip(address), address.iter().nth(1)) else {
         return Ok(());

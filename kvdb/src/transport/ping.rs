@@ -34,11 +34,11 @@ const STREAMS_PER_PEER: usize = 4;
 
 /// The interval at which an edge replica pings members. NAT routers keep a UDP mapping for 30 s.
 const EDGE_INTERVAL: Duration = Duration::from_secs(25);
-/// The same in the other direction.
+/// The interval at which a member pings edge replicas.
 const MEMBER_INTERVAL: Duration = Duration::from_secs(300);
-/// Over TCP, a send interval extends the pause after a frame up to this. HAProxy's usual idle timeout is 50 s.
+/// The longest that an edge replica's send interval can postpone a ping over TCP. HAProxy's usual idle timeout is 50 s.
 pub(super) const MAX_EDGE_SILENCE: Duration = Duration::from_secs(40);
-/// On such a link, a ping may wait behind data.
+/// The ping timeout between an edge replica and a member. It is long because a ping may queue behind data on a slow link.
 const EDGE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// How long the connections to one peer are pinged quickly once there are several, so that discovery can find the dead ones.
@@ -51,7 +51,7 @@ pub(super) type Pong = (PeerId, ConnectionId, Option<Duration>);
 
 /// Pings every connection. Dropping it ends all tasks.
 pub(super) struct Pinger {
-    /// Each connection's interval; `None` while its peer has another. Its task ends when the sender is dropped.
+    /// Each connection's ping interval; `None` while its peer has several connections. Dropping a sender ends that connection's task.
     intervals: BTreeMap<Key, watch::Sender<Option<Duration>>>,
     idle: Arc<Idle>,
     sender: mpsc::Sender<Pong>,
@@ -78,7 +78,8 @@ impl Pinger {
         }
     }
 
-    /// Pings the peer's older connections at once too, because they count as dead if newer ones keep responding before them.
+    /// Starts pinging a new connection. The peer's older connections are pinged at once too, because they count as dead if newer ones keep
+    /// responding before them.
     pub(super) fn connected(&mut self, peer: PeerId, id: ConnectionId, link: Link, is_quic: bool) {
         for (_, older) in self.intervals.iter().filter(|(key, _)| key.0 == peer) {
             older.send_replace(None);
@@ -103,7 +104,7 @@ impl Pinger {
             edge_interval,
             timeout: match edge_interval {
                 Some(_) => EDGE_TIMEOUT,
-                // A QUIC stream does not wait behind the others.
+                // The timeout can be shorter, because QUIC streams have no head-of-line blocking.
                 None if is_quic => UNACKNOWLEDGED_TIMEOUT,
                 None => PING_TIMEOUT,
             },
@@ -117,7 +118,7 @@ impl Pinger {
         self.update_intervals();
     }
 
-    /// Ends the idleness of a peer's connections if it must answer the frame.
+    /// Marks a peer's connections as in use if the frame requires a response, so that they leave the idle ping schedule.
     pub(super) fn sending(&self, peer: PeerId, frame: &Frame) {
         if let Frame::Blocks { .. }
         | Frame::Have {
@@ -133,7 +134,7 @@ impl Pinger {
         }
     }
 
-    /// On an edge replica, a member's acknowledgement does the work of a ping.
+    /// Postpones an edge replica's next ping to a member, because the member's acknowledgement already proves that the link is alive.
     pub(super) fn heard(&self, peer: PeerId, send_interval: Duration) {
         for (_, connection) in self.idle.connections.lock().range_mut(keys_of(peer)) {
             let longest = if connection.is_quic {
@@ -146,7 +147,7 @@ impl Pinger {
         }
     }
 
-    /// Postpones the timeout of the peer's pings, which may wait behind the data that moved at this time.
+    /// Records that the peer's link transferred data at `at`. This postpones the ping timeout, since pings may queue behind that data.
     pub(super) fn link_moved(&self, peer: PeerId, at: Instant) {
         for (_, connection) in self.idle.connections.lock().range_mut(keys_of(peer)) {
             connection.moved_at = Some(at);
@@ -167,14 +168,14 @@ impl Pinger {
             .for_each(|it| it.send_modify(|_| {}));
     }
 
-    /// A connected peer may have become a member.
+    /// Makes all connections re-evaluate their idle schedule, since a connected peer may have become a member.
     pub(super) fn policy_changed(&self) {
         for connection in self.idle.connections.lock().values() {
             connection.changed.notify_one();
         }
     }
 
-    /// A connection whose interval shrinks to the minimum is pinged at once.
+    /// Recomputes the ping intervals from the number of connections. A connection whose interval shrinks to the minimum is pinged at once.
     fn update_intervals(&self) {
         let count = u32::try_from(self.intervals.len()).unwrap_or(u32::MAX);
         let usual =
@@ -205,7 +206,7 @@ struct Idle {
 #[derive(Default)]
 struct Connection {
     pings: IdlePings,
-    /// The next ping may be due earlier.
+    /// Notified when the next ping may be due earlier.
     changed: Arc<Notify>,
     /// See [`Pinger::link_moved`].
     moved_at: Option<Instant>,
@@ -215,7 +216,7 @@ struct Connection {
 }
 
 impl Idle {
-    /// Since when a connection with an unanswered ping has shown no sign of life.
+    /// The start of a ping's timeout: when the first unanswered ping was sent, or when the link last transferred data if that is later.
     fn silent_since(&self, key: Key, unanswered: Instant) -> Instant {
         let moved_at = self.connections.lock().get(&key).and_then(|it| it.moved_at);
         moved_at.map_or(unanswered, |at| at.max(unanswered))
@@ -228,14 +229,15 @@ impl Idle {
         }
     }
 
-    /// A stream does not name its connection, so the ping counts for all. The ends take turns, and each then pings every one.
+    /// Records an inbound ping on all of the peer's connections, because a stream does not identify its connection. The two nodes take
+    /// turns pinging, and each pings every connection on its turn.
     fn received(&self, peer: PeerId) {
         for (_, connection) in self.connections.lock().range_mut(keys_of(peer)) {
             connection.pings.received(self.started.elapsed());
         }
     }
 
-    /// When the next ping is due; `None` unless that is in the future.
+    /// When an idle connection's next ping is due; `None` if it is due already or the idle schedule does not apply.
     fn due(&self, key: Key) -> Option<(Instant, Arc<Notify>)> {
         let policy = self.gate.policy();
         if !policy.is_standalone_link(&key.0) && *policy.of(&key.0) != Access::Relay {
@@ -247,7 +249,7 @@ impl Idle {
         (due > Instant::now()).then(|| (due, Arc::clone(&connection.changed)))
     }
 
-    /// Waits for as long as frames replace the pings, and returns whether any has.
+    /// Waits for as long as acknowledgements keep postponing the next ping, and returns whether any did.
     async fn wait_for_silence(&self, key: Key) -> bool {
         let next = || self.connections.lock().get_mut(&key)?.silent_until.take();
         let mut has_waited = false;
@@ -261,7 +263,7 @@ impl Idle {
     /// Waits for as long as the connection needs no ping.
     async fn wait(&self, key: Key) {
         while let Some((due, changed)) = self.due(key) {
-            // Either way, the schedule decides.
+            // After a timeout or a notification alike, the loop checks the schedule again.
             let _ = timeout_at(due, changed.notified()).await;
         }
     }
@@ -292,7 +294,7 @@ async fn run(
             match timeout_at(deadline(), &mut exchange).await {
                 Ok(time) => break time,
                 Err(_) if Instant::now() < deadline() => {}
-                // This node may have been paused itself.
+                // Allow a grace period, since this process may have been suspended itself.
                 Err(_) => break timeout(PING_INTERVAL, &mut exchange).await.ok().flatten(),
             }
         };
@@ -309,7 +311,7 @@ async fn run(
         let pause = async {
             let round = sleep(until_next_round(origin.elapsed(), interval));
             if may_idle {
-                // First, so that an idle node does not wake up for the round.
+                // Wait for the idle schedule first, so that an idle node does not wake up for the round.
                 schedule.idle.wait((peer, id)).await;
             }
             round.await;
@@ -331,13 +333,13 @@ async fn run(
     }
 }
 
-/// All connections are pinged together, so that an idle node wakes up once for them.
+/// The time until the next multiple of `interval`. This aligns the pings of all connections, so that an idle node wakes up only once.
 fn until_next_round(elapsed: Duration, interval: Duration) -> Duration {
     let phase = elapsed.as_millis() % interval.as_millis().max(1);
     interval.saturating_sub(Duration::from_millis(phase.try_into().unwrap_or(0)))
 }
 
-/// Keeps the stream only if the peer has responded.
+/// Sends one ping and returns its round-trip time. The stream is kept for reuse only if the peer responds.
 async fn ping(link: &Link, kept: &mut Option<Stream>) -> Option<Duration> {
     let mut stream = match kept.take() {
         Some(stream) => stream,
@@ -354,7 +356,7 @@ async fn ping(link: &Link, kept: &mut Option<Stream>) -> Option<Duration> {
     })
 }
 
-/// Responds to pings and reports each, until the result is dropped.
+/// Responds to pings and calls `received` for each, until the returned set is dropped.
 pub(super) fn answer_pings(
     links: &Links,
     received: impl Fn(PeerId) + Clone + Send + 'static,

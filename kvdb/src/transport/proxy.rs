@@ -18,7 +18,7 @@ use super::options::NetworkError;
 /// Longest accepted head of a proxy's response.
 const MAX_RESPONSE_BYTES: usize = 16 << 10;
 
-/// Marks the error of a wrong password, which a restart would only repeat.
+/// Part of the error message for a wrong password. The daemon recognizes the error by it, since a restart would only repeat the login.
 pub const LOGIN_REJECTED: &str =
     "check the user name and password; logins pause for 5 to 60 minutes";
 
@@ -59,7 +59,7 @@ impl Proxy {
         if url.scheme() != "http" {
             return Err(invalid("only the scheme http is supported"));
         }
-        // After an unescaped delimiter in a password, the user name would pass for the host and appear in logs.
+        // After an unescaped delimiter in a password, the user name would be parsed as the host and appear in logs.
         if url.path() != "/" || url.query().is_some() || url.fragment().is_some() {
             return Err(invalid("it has a path, a query or a fragment"));
         }

@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl NetHandle {
-    /// Returns the node at the address, which may be another.
+    /// Connects to `peer` at `address`. Returns the id of the node found there, which may differ from `peer`.
     pub(crate) async fn reach(
         &self,
         peer: PeerId,
@@ -24,7 +24,7 @@ impl NetHandle {
     ) -> Result<PeerId, DialError> {
         let mut address = address.clone();
         if let Some(relay) = relay_of(&address).filter(|_| !self.gate.is_connected(&peer)) {
-            // libp2p would dial the relay itself, but fails all but one of several concurrent circuits.
+            // Connect to the relay first. libp2p would dial it implicitly, but then fails all but one of several concurrent circuits.
             if let Some(relay) = RelayAddress::of(&address) {
                 address = relay.circuit();
                 self.visit(relay).await?;
@@ -99,7 +99,7 @@ impl NetHandle {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        // Both report their own failures.
+        // A timeout is not an error here: the relay and UPnP report their own failures.
         let _ = timeout(SETTLE_TIMEOUT, settled).await;
     }
 }

@@ -1,4 +1,4 @@
-//! A dedicated relay, and the login to one.
+//! The dedicated relay server, and the login that nodes use with it.
 //!
 //! A node sends the relay's secret on [`RELAY_LOGIN`], once the handshake has proved the relay's identity, and gets one byte back.
 //! Until then it is a guest, which gets neither a reservation nor a circuit.
@@ -34,7 +34,7 @@ use super::{
     DialOptions, EventLoop, NetworkError, NetworkOptions, check_advertised, interfaces, stack,
 };
 
-/// The nodes ping more often. This only finds those that have vanished.
+/// The relay's pings only detect vanished nodes, so they can be rare. The nodes ping more often.
 const PING_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Presents the secret; `None` unless the relay accepts it.
@@ -53,7 +53,7 @@ struct Behaviour {
     limits: connection_limits::Behaviour,
     relay: relay::Behaviour,
     identify: identify::Behaviour,
-    /// Precedes `ping` to get the inbound pings, which that can leave unanswered on an idle connection.
+    /// Must precede `ping` so that it receives the inbound pings, which `ping` can leave unanswered on an idle connection.
     links: Links,
     ping: ping::Behaviour,
     /// Unused, but the transport needs it.
@@ -72,7 +72,7 @@ struct Client {
 
 /// A relay without a store.
 pub struct RelayServer {
-    /// What its users need.
+    /// The address, including the secret, that nodes need to use this relay.
     pub address: RelayAddress,
     swarm: Swarm<Behaviour>,
     keeper: Keeper,
@@ -180,8 +180,8 @@ impl RelayServer {
                     .connections
                     .push(connection);
             }
-            // The node may have moved, and circuits must not go to its old reservation. A handshake does not show that: the node
-            // also completes one when it looks for an earlier relay at this address.
+            // Close the node's older connections: it may have moved, and circuits must not go to its old reservation. Wait for identify
+            // rather than the handshake, because a node also completes a handshake when it looks for an earlier relay at this address.
             SwarmEvent::Behaviour(BehaviourEvent::Identify(identify::Event::Received {
                 peer_id,
                 connection_id,
@@ -244,7 +244,7 @@ async fn admit(
     stream.read_exact(&mut given).await.ok()?;
     {
         let keeper = &mut keeper.lock();
-        // The time to compare two hashes reveals nothing about the secret.
+        // Compare hashes, so that the timing reveals nothing about the secret.
         if Sha256::digest(given) != Sha256::digest(secret) || !keeper.is_connected(&peer) {
             return None;
         }

@@ -21,7 +21,7 @@ use libp2p::{Multiaddr, PeerId, StreamProtocol, kad};
 
 pub(super) const PROTOCOL: StreamProtocol = StreamProtocol::new("/kvdb/kad/1");
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Queries in progress. The machine repeats those that are dropped.
+/// The limit on concurrent queries. The discovery machine retries the queries that are dropped.
 const MAX_QUERIES: usize = 256;
 /// More than one, because a lookup may be waiting for a silent node.
 const MAX_LOOKUPS_PER_PEER: usize = 2;
@@ -51,7 +51,7 @@ fn database(key: &kad::RecordKey) -> Option<DatabaseId> {
     key.as_ref().try_into().ok().map(DatabaseId)
 }
 
-/// Removes each peer's id from the end of its addresses, where it takes almost half of a response. The receiver appends it again.
+/// Strips the `/p2p` suffixes, which take almost half of a response, from the addresses in it. The receiver appends them again.
 fn shorten(message: &mut THandlerInEvent<Routing>) {
     if let THandlerInEvent::<Routing>::FindNodeRes { closer_peers, .. }
     | THandlerInEvent::<Routing>::GetProvidersRes { closer_peers, .. } = message
@@ -88,7 +88,7 @@ impl Routing {
     pub(super) fn set_route(&mut self, peer: PeerId, addresses: Vec<Multiaddr>) {
         self.kad.remove_peer(&peer);
         for address in addresses {
-            // A subscriber offers Kademlia if this node is on its allow list.
+            // Keep subscribers out of the table explicitly: a subscriber offers Kademlia if this node is on its allow list.
             if *self.policy.of(&peer) != Access::Subscriber && may_route(&self.policy, &address) {
                 self.kad.add_address(&peer, address);
             }
@@ -103,8 +103,8 @@ impl Routing {
         self.kad.kbuckets().map(|bucket| bucket.num_entries()).sum()
     }
 
-    /// Kademlia looks up a key in every bucket whenever its table gains a peer, and has no option against that. The
-    /// refreshes find the same peers with far fewer requests. Returns whether the query has ended.
+    /// Cancels a query if it is an automatic bootstrap, and returns whether the query has ended. Kademlia looks up a key in every bucket
+    /// whenever its table gains a peer, and has no option to disable that. `refresh` finds the same peers with far fewer requests.
     fn cancel_if_redundant(&mut self, query: kad::QueryId) -> bool {
         if let Some(mut query) = self.kad.query_mut(&query)
             && matches!(query.info(), kad::QueryInfo::Bootstrap { .. })
@@ -114,7 +114,8 @@ impl Routing {
         self.kad.query(&query).is_none()
     }
 
-    /// Looks up this node's neighbours, then the nodes that are farthest from it, and then random keys. The first two cover a group of forty.
+    /// Refreshes the routing table with one lookup. While the table is small, it looks up this node's neighbours; then once the most
+    /// distant nodes; then random keys. The first two kinds of lookup cover a group of forty nodes.
     pub(super) fn refresh(&mut self) {
         if self.entries() < kad::K_VALUE.get() {
             self.lookup(self.me);
@@ -239,9 +240,9 @@ impl NetworkBehaviour for Routing {
     }
 
     fn on_swarm_event(&mut self, event: FromSwarm<'_>) {
-        // One failed address says little: the machine tries the others, and then calls `skip`.
-        // A new listen address would start a bootstrap, which logs a warning on a lone node. Kademlia still gets the
-        // announced addresses, as external ones.
+        // Hide dial failures: the discovery machine tries the peer's other addresses, and calls `skip` if all fail. Hide new listen
+        // addresses too: they would start a bootstrap, which logs a warning on a lone node. Kademlia still gets the announced addresses, as
+        // external ones.
         match event {
             FromSwarm::DialFailure(_) | FromSwarm::NewListenAddr(_) => {}
             FromSwarm::ExternalAddrConfirmed(new) if !may_route(&self.policy, new.addr) => {}

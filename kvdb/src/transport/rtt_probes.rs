@@ -1,7 +1,8 @@
 //! Limits Yamux to one measurement of a connection's round-trip time, by which it sizes its windows.
 //!
-//! Yamux otherwise pings from both ends whenever a connection is used after 10 s, and has no setting for that. Those pings would be
-//! half of an idle edge replica's traffic. Without a response to one, it keeps its last measurement and sends no more.
+//! Yamux otherwise pings from both ends whenever a connection is used after 10 s, and has no setting for that. Those pings would be half of
+//! an idle edge replica's traffic. So its second ping is discarded: while that ping is unanswered, Yamux keeps its last measurement and
+//! sends no more.
 
 /// A header is the version, the type, two bytes of flags, the stream id and the length.
 pub(super) const HEADER_BYTES: usize = 12;
@@ -9,10 +10,10 @@ const DATA: u8 = 0;
 const PING: u8 = 2;
 const SYN: u8 = 1;
 
-/// Follows the frames that Yamux writes. It starts a new write for each header.
+/// Tracks the frame boundaries in Yamux's output. This relies on Yamux starting a new write for each header.
 #[derive(Debug, Default)]
 pub(super) struct RttProbes {
-    /// The rest of the current frame.
+    /// The bytes of the current frame that are still to be written.
     left: usize,
     has_probed: bool,
 }
@@ -26,7 +27,7 @@ impl RttProbes {
             )
     }
 
-    /// Whether the bytes start with a header to discard.
+    /// Whether the bytes start with a repeated ping, which must be discarded.
     pub(super) fn is_surplus(&self, bytes: &[u8]) -> bool {
         self.has_probed && self.is_probe(bytes)
     }
@@ -43,7 +44,7 @@ impl RttProbes {
                 None => usize::MAX,
             };
         }
-        // Should the writes ever not follow the frames, nothing more is discarded.
+        // If a write ever crosses a frame boundary, the position is lost, so stop discarding pings.
         self.left = self.left.checked_sub(count).unwrap_or(usize::MAX);
     }
 }

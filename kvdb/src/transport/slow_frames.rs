@@ -1,4 +1,4 @@
-//! Notices the frames that arrive slowly.
+//! Tracks partially received frames, so that a slow link is not mistaken for a dead one.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -64,7 +64,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for SlowFrames<R> {
         let mut frame = self.progress.0.lock();
         let now = Instant::now();
         if now >= *frame.began.get_or_insert(now) + SLOW {
-            // The health samples collect the progress.
+            // Keep the node from going idle, because its health samples must collect the progress.
             crate::idle::note_activity();
         }
         frame.has_grown = true;

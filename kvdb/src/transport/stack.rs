@@ -28,14 +28,15 @@ use super::tunnels::{self, Route, Tunnels};
 
 /// QUIC's receive window per stream.
 const STREAM_WINDOW_BYTES: u32 = 512 << 10;
-/// Streams that may be left unread before QUIC's connection window stops the others: a member's 512 forwarded reads, and spare.
+/// The number of unread streams that QUIC's connection window can absorb without blocking other streams: a member's 512 forwarded reads,
+/// plus a margin.
 const STALLED_STREAMS: u32 = 640;
 
-/// Longer than the intervals of pings, so that an idle connection of an edge replica carries only those.
+/// The keep-alive interval. It exceeds an edge replica's ping interval, so that its idle connections carry only pings.
 pub(super) const KEEPALIVE: Duration = Duration::from_secs(30);
-/// The same for a standalone node. QUIC uses the shorter idle timeout of the two ends, and that end sends the keep-alives.
+/// The keep-alive interval of a standalone node. QUIC uses the shorter idle timeout of the two ends, and that end sends the keep-alives.
 const STANDALONE_KEEPALIVE: Duration = MAX_IDLE_PING_INTERVAL.saturating_add(KEEPALIVE);
-/// Over TCP, a replica with a send interval stays silent for longer.
+/// The minimum keep-alive time for TCP, over which an edge replica with a send interval stays silent for longer.
 const TCP_KEEPALIVE: Duration = MAX_EDGE_SILENCE.saturating_add(Duration::from_secs(5));
 
 type Stack = Boxed<(PeerId, StreamMuxerBox)>;
@@ -56,7 +57,7 @@ pub(super) fn build(
         KEEPALIVE
     };
     let tcp = tcp.map(move |socket, _| with_timeouts(socket, keepalive.max(TCP_KEEPALIVE)));
-    // Expires before the overall timeout, which therefore means that the host was reached.
+    // The connect timeout expires before the handshake timeout, so a handshake timeout implies that the host was reached.
     let tcp = TransportTimeout::with_outgoing_timeout(tcp, HANDSHAKE_TIMEOUT * 4 / 5)
         .map_err(|error| socket_failed(&error));
     if key.is_some() {
@@ -72,7 +73,7 @@ pub(super) fn build(
     if key.is_none() {
         let mut config = quic::Config::new(identity);
         if is_standalone {
-            // The probes cost 11 kB for each connection, and a returning peer gets several. Larger packets would save 1 %.
+            // MTU probes cost 11 kB per connection, and a returning peer gets several connections. Larger packets would save only 1 %.
             config = config.disable_path_mtu_discovery();
         }
         config.max_concurrent_stream_limit = MAX_STREAMS.into();

@@ -26,8 +26,8 @@ use super::EventLoop;
 use super::slow_frames::{Progress, SlowFrames};
 use super::verifier::BlockVerifier;
 
-/// Written blocks are reported in steps, because each report wakes the driver. The unreported rest
-/// is too small to fill the peer's queue.
+/// Written blocks are reported to the driver in steps of this size, because each report wakes it. The unreported remainder is too small to
+/// fill the peer's queue.
 const REPORT_BYTES: usize = PEER_QUEUE_BYTES / 8;
 
 /// The part of a writer's buffer that is kept for the next frame.
@@ -68,11 +68,11 @@ pub(super) struct Link {
     /// Bytes of multi-frame version vectors queued since the queue was last empty. They are queued at
     /// once, so only the limit for all links applies to them.
     vector_bytes: AtomicUsize,
-    /// What the next frame waits for.
+    /// If set, the next frame is not written until this receiver resolves.
     pub(super) pause: parking_lot::Mutex<Option<oneshot::Receiver<()>>>,
     frames: mpsc::UnboundedSender<(AnyFrame, Queued)>,
     queued: Arc<AtomicUsize>,
-    /// The same of all links.
+    /// Bytes queued on all links together.
     all: Arc<AtomicUsize>,
     reader: AbortHandle,
     pub(super) progress: Progress,
@@ -91,7 +91,7 @@ pub(super) struct QueueFull {
     queued: usize,
 }
 
-/// Counts the bytes of a frame until it is written or given up.
+/// Counts a frame's bytes as queued until the frame is written or discarded.
 #[derive(Debug)]
 struct Queued {
     pause: Option<oneshot::Receiver<()>>,
@@ -113,7 +113,7 @@ pub(super) type Reports = mpsc::Sender<(PeerId, u64, Report)>;
 #[derive(Debug)]
 pub(super) enum Report {
     Sync(StreamEvent),
-    /// It holds part of its peer's memory budget until the driver has taken it.
+    /// A catch-up frame. The permit holds part of its peer's memory budget until the driver has handled the frame.
     CatchUp(crdt::DatabaseId, CatchUpFrame, OwnedSemaphorePermit),
 }
 
@@ -200,7 +200,7 @@ impl Link {
         if queued > WRITE_QUEUE_BYTES + self.vector_bytes.load(Ordering::Relaxed) {
             return Err(QueueFull { queued });
         }
-        // A writer that has ended has reported it.
+        // Fails only if the writer has ended, which it reports itself.
         let _ = self.frames.send((frame, counted));
         Ok(())
     }
@@ -243,7 +243,7 @@ impl Writer {
         gone: oneshot::Receiver<()>,
     ) {
         let late = async {
-            // The sender never sends; an error says that the link was dropped.
+            // The sender never sends, so this resolves when the link is dropped.
             let _ = gone.await;
             tokio::time::sleep(FAREWELL).await;
         };
@@ -464,7 +464,7 @@ async fn read_body<R: AsyncRead + Unpin>(
     while body.len() < len {
         let come = body.len();
         let room = buffer_size(come, len);
-        // `resize` alone might take twice as much.
+        // `resize` alone might allocate twice as much.
         body.reserve_exact(room - come);
         body.resize(room, 0);
         for piece in body

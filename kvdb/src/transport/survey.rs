@@ -1,4 +1,5 @@
-//! Runs the waves that find the copies of a standalone database, before its expired values are deleted.
+//! Surveys the copies of a standalone database before its expired values are deleted. A survey consists of waves: requests that each peer
+//! forwards to its own peers, and whose responses are merged on the way back.
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ const COPIES: Exchange = Exchange {
 };
 /// The peers that one wave asks at a time.
 const FAN_OUT: usize = 4;
-/// Between the waves of one survey.
+/// The pauses between the waves of one survey.
 const PAUSES_MS: [u64; 3] = [100, 1_000, 5_000];
 /// The requests that a node serves at a time.
 const MAX_REQUESTS: usize = 32;
@@ -30,7 +31,8 @@ const MAX_REQUESTS: usize = 32;
 pub(crate) struct Surveys(Mutex<Waves>);
 
 impl Surveys {
-    /// `None` if a connected copy does not respond, or does not catch up with the others.
+    /// Repeats waves until every copy has the blocks that the first wave found, or a copy is known to be absent. `None` if a connected copy
+    /// does not respond, or does not catch up with the others.
     pub(crate) async fn start(&self, net: &NetHandle, database: DatabaseId) -> Option<Survey> {
         let mut survey = self.wave(net, database).await?;
         let (first, mut pauses) = (survey.merged.clone(), PAUSES_MS.into_iter());

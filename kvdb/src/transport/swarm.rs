@@ -61,13 +61,14 @@ use presence::{Presence, direct_listeners, offer_quic};
 
 /// The protocol family, for identify.
 pub(super) const FAMILY: &str = "kvdb/1";
-/// Gossipsub passes over all topics and peers at this interval.
+/// The interval of gossipsub's heartbeat, which visits all topics and peers.
 const MESH_UPKEEP: Duration = Duration::from_secs(5);
-/// The same on a standalone node, which may run on a battery. It publishes to all its peers, whatever the state of the mesh.
+/// The heartbeat interval of a standalone node, which may run on a battery. A slow heartbeat is safe, because the node publishes to all its
+/// peers whatever the state of the mesh.
 const STANDALONE_MESH_UPKEEP: Duration = Duration::from_secs(15);
 /// How long message ids are kept for deduplication.
 const DUPLICATE_CACHE: Duration = Duration::from_secs(120);
-// An honest node is never above the limit of its peers.
+// A node subscribes to one topic per open database, and must stay within its peers' subscription limit.
 const _: () = assert!(kvdb_proto::limits::MAX_OPEN_DATABASES <= MAX_SUBSCRIPTIONS);
 /// Peers announce changes of their addresses at once, so this only repairs a lost announcement.
 const IDENTIFY_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -126,7 +127,7 @@ pub(super) enum Event {
     Announced(Vec<Multiaddr>),
     /// Why UPnP fails now, if it does.
     Upnp(Option<&'static str>),
-    /// A peer named its software. Its addresses went to discovery just before.
+    /// A peer reported its software version. The preceding event passed its addresses to discovery.
     Identified {
         peer: PeerId,
         agent: String,
@@ -134,11 +135,11 @@ pub(super) enum Event {
     },
     /// Passed to the discovery machine.
     Discovery(discovery::Event),
-    /// The same.
+    /// Also passed to the discovery machine.
     Change(Change),
     /// mDNS has found a node.
     Nearby(Neighbour),
-    /// A gossip message, for a verdict.
+    /// A gossip message, which the machine must accept, ignore or reject.
     Gossip {
         from: PeerId,
         id: MessageId,
@@ -162,11 +163,11 @@ pub(super) struct Network {
     presence: Presence,
     lan: Lan,
     paths: Paths,
-    /// Each gives its relay, as an error if that has refused.
+    /// The relay logins in progress. Each returns its relay's address, as `Err` if the login failed.
     logins: JoinSet<Result<RelayAddress, RelayAddress>>,
     pub(super) pinger: Pinger,
     pub(super) event_loop: EventLoop,
-    /// One swarm event can concern both machines.
+    /// Events not yet returned by `next`. One swarm event can yield an event for both the replication and the discovery machine.
     events: VecDeque<Event>,
     /// The checks for duplicate identities, one for each additional connection to a peer.
     checks: JoinSet<ConnectionId>,
@@ -199,7 +200,7 @@ impl Network {
             connection_limits::ConnectionLimits::default()
                 .with_max_pending_outgoing(Some(MAX_PENDING_OUTGOING))
                 .with_max_established(Some(MAX_CONNECTIONS))
-                // The machines must see a surplus connection, which may mean that the others are dead.
+                // Allow surplus connections, so that the state machines see them: a new connection may mean that the older ones are dead.
                 .with_max_established_per_peer(Some(2 * MAX_CONNECTIONS_PER_PEER)),
         );
         for peer in exempt {
@@ -271,7 +272,7 @@ impl Network {
 
     pub(super) fn set_policy(&mut self, policy: &Arc<Policy>) {
         if self.gate().policy().allow != policy.allow {
-            // A neighbour that was ignored may be allowed now.
+            // Restart mDNS, since a neighbour that was ignored may be allowed now.
             self.lan.restart(&direct_listeners(&self.swarm));
         }
         self.gate().set_policy(Arc::clone(policy));
@@ -289,7 +290,7 @@ impl Network {
         self.swarm.behaviour_mut().limits.bypass_peer_id(peer);
     }
 
-    /// Only for the released `Streams::accept`.
+    /// The libp2p-stream control. It is kept only for `Streams::accept`, whose signature is part of the released API.
     pub(super) fn control(&self) -> libp2p_stream::Control {
         self.swarm.behaviour().stream.new_control()
     }
@@ -614,7 +615,7 @@ fn gossipsub(
 ) -> Result<gossipsub::Behaviour<gossipsub::IdentityTransform, Filter>, String> {
     let mut builder = gossipsub::ConfigBuilder::default();
     if is_standalone {
-        // The message cache counts in heartbeats.
+        // The message cache's length is measured in heartbeats, so shorten it to offset the longer interval.
         builder
             .heartbeat_interval(STANDALONE_MESH_UPKEEP)
             .history_length(2)
@@ -665,7 +666,7 @@ fn for_discovery(event: &SwarmEvent<BehaviourEvent>) -> Option<discovery::Event>
             let address = endpoint.get_remote_address().clone();
             let route = match endpoint {
                 _ if endpoint.is_relayed() => Route::Relayed,
-                // Hole punching reuses the listening port.
+                // Only an ordinary dial uses a new port. Hole punching reuses the listening port, and counts as accepted.
                 ConnectedPoint::Dialer {
                     port_use: PortUse::New,
                     ..
@@ -742,7 +743,7 @@ fn translate(event: SwarmEvent<BehaviourEvent>) -> Option<Event> {
             ..
         } if !matches!(error, ListenError::LocalPeerId { .. }) => {
             let (address, cause) = (send_back_addr, explain_listen(&error));
-            // Load balancers check the port every few seconds, and a peer reports the response itself.
+            // Log these quietly: load balancers probe the port every few seconds, and a real peer reports the failure on its own side.
             if cause.contains(WEBSOCKET) {
                 tracing::debug!(%address, cause, "inbound connection is no WebSocket");
                 return None;

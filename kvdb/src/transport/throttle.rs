@@ -158,7 +158,7 @@ impl<B: NetworkBehaviour> NetworkBehaviour for Throttled<B> {
     }
 }
 
-/// One connection's part.
+/// A connection handler that is not polled while its peer is paused.
 pub(super) struct ThrottledHandler<H> {
     inner: H,
     peer: PeerId,

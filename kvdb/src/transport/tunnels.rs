@@ -23,10 +23,10 @@ use super::proxy::Proxy;
 use super::stack::KEEPALIVE;
 use super::websocket::{self, Socket, WebSocket};
 
-/// The time for each of the proxy's response, a direct connection, and the TLS and WebSocket handshakes.
+/// The timeout for each stage of a dial: the proxy's response, a direct connection, and the TLS and WebSocket handshakes together.
 const STEP_TIMEOUT: Duration = Duration::from_secs(8);
-/// The longest that a dial of this transport takes, apart from a wait for another login. With libp2p's handshake, it leaves a
-/// joining node the time for a direct attempt.
+/// The longest that a dial of this transport takes, excluding any wait for another proxy login. Even with libp2p's handshake added, a
+/// joining node has time left for a direct attempt.
 pub(super) const DIAL_TIMEOUT: Duration = STEP_TIMEOUT.saturating_mul(2);
 
 /// How to reach the hosts that the proxy covers.
@@ -36,7 +36,7 @@ pub(super) enum Route {
     Direct,
 }
 
-/// Refuses all other addresses as unsupported, which leaves them to the direct transports.
+/// The transport for proxied and WebSocket addresses. It refuses all others as unsupported, which leaves them to the direct transports.
 pub(super) struct Tunnels {
     options: Arc<DialOptions>,
     route: Route,
@@ -121,7 +121,7 @@ impl Transport for Tunnels {
                 _ => {}
             }
             event.map_upgrade(|socket| {
-                // The other end is a reverse proxy.
+                // Set only the keep-alive, because the other end is a reverse proxy, which may forward to a slow link.
                 let accept =
                     async { websocket::accept(with_keepalive(socket.await?, KEEPALIVE).0).await };
                 step(WEBSOCKET, accept).boxed()

@@ -21,7 +21,8 @@ const PROTOCOL: &str = "/kvdb/instance/1";
 const TIMEOUT: Duration = Duration::from_secs(2);
 const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Answers peers until the network ends, and records their notices in the gate.
+/// Sends this process's instance id to peers that ask, until the network stops. Records in the gate when a trusted peer reports a duplicate
+/// identity.
 pub(super) fn serve(links: &Links, gate: Arc<GateControl>) {
     let Some(mut incoming) = links.listen(PROTOCOL) else {
         return;
@@ -44,7 +45,7 @@ pub(super) fn serve(links: &Links, gate: Arc<GateControl>) {
     });
 }
 
-/// Compares the processes behind a peer's connections. If they differ, tells them so for as long as both are connected.
+/// Compares the instance ids on a peer's connections. If they differ, keeps notifying the processes for as long as both are connected.
 pub(super) async fn check(links: Links, peer: PeerId) {
     if notify(&links, peer).await {
         tracing::warn!(%peer, "two processes use this peer's identity; stop one of them");

@@ -10,14 +10,14 @@ use tokio::sync::Semaphore;
 
 /// Up to this many signatures are verified inline, which is cheaper than a thread switch.
 const MAX_INLINE_BLOCKS: usize = 4;
-/// The same for bytes.
+/// The maximum total size of the blocks that are verified inline.
 const MAX_INLINE_BYTES: usize = 64 << 10;
-/// Verified blocks that are remembered. The hash covers the signature.
+/// The number of verified block hashes that are cached. A hash covers the block's signature, so a match needs no verification.
 const CACHED_SIGNATURES: usize = 32;
 
 #[derive(Debug)]
 pub(super) struct BlockVerifier {
-    /// One permit fewer than the cores, so that a flood leaves one for other work.
+    /// Limits concurrent verifications to one fewer than the number of cores, so that a flood of blocks leaves a core for other work.
     permits: Arc<Semaphore>,
     cache: SignatureCache,
 }
@@ -60,7 +60,7 @@ fn verify_all(blocks: Vec<Bytes>, verifier: &mut dyn Verifier) -> Result<Vec<Blo
         .collect()
 }
 
-/// For live traffic, which has few blocks per frame and gains little from batch verification.
+/// The hashes of recently verified blocks. It serves live traffic, which has few blocks per frame and gains little from batch verification.
 #[derive(Debug, Default)]
 struct SignatureCache(Mutex<VecDeque<BlockHash>>);
 

@@ -27,7 +27,7 @@ use super::endpoint::{Endpoint, Host, USER_AGENT};
 const MAX_MESSAGE_BYTES: usize = 256 << 10;
 /// Longest sent message, and the initial size of each connection's buffers.
 const BUFFER_BYTES: usize = 16 << 10;
-/// The response to any other request, such as a health check (RFC 6455, sections 4.2.1 and 4.4).
+/// The response to a request that is not a WebSocket upgrade, such as a health check (RFC 6455, sections 4.2.1 and 4.4).
 const UPGRADE_REQUIRED: &[u8] =
     b"HTTP/1.1 426 Upgrade Required\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
     Connection: upgrade, close\r\nContent-Length: 0\r\n\r\n";
@@ -167,7 +167,7 @@ where
         .map_err(io::Error::other)
         .sink_map_err(io::Error::other)
         .with_flat_map(|written: Vec<u8>| {
-            // Noise writes several frames at once.
+            // Split large writes, because Noise writes several frames at once.
             let parts = written.chunks(BUFFER_BYTES);
             let parts = parts.map(|part| Ok(Message::binary(part.to_vec())));
             futures::stream::iter(parts.collect::<Vec<_>>())

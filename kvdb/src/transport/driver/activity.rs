@@ -1,5 +1,5 @@
 //! Distinguishes network activity from the traffic of an [idle](crate::idle) node: pings, searches, redials and anti-entropy rounds.
-//! That traffic counts only if it changes a status.
+//! That idle traffic counts as activity only if it changes a status.
 
 use kvdb_proto::replication::machine::StreamEvent;
 use kvdb_proto::replication::status::PeerStatus;

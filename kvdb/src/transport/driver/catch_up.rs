@@ -1,4 +1,4 @@
-//! Performs the actions of catching up by rows.
+//! Executes the actions of row-based catch-up, in which a node fetches a peer's rows instead of its blocks.
 
 use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::replication::backend::{Backend, SnapshotView as _};

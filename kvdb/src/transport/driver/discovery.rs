@@ -52,7 +52,7 @@ impl<B: Backend> Driver<B> {
         latest_address(&self.discovery, peer)
     }
 
-    /// The gate must know a relay before it is dialled.
+    /// Publishes the relays to the status and the access policy. Must run before a relay is dialled, or the gate may refuse it.
     fn publish_relays(&mut self) {
         let relays = relay_statuses(&self.discovery);
         let ids = relays.iter().map(|it| it.address.id).collect();
@@ -91,7 +91,7 @@ impl<B: Backend> Driver<B> {
         }
     }
 
-    /// Uses a detached thread: the runtime would wait at shutdown for a blocking task that hangs on a name server.
+    /// Resolves a seed on a detached thread. At shutdown, the runtime would wait for a blocking task that hangs on a name server.
     fn resolve(&mut self, seed: Multiaddr) {
         let (done, name) = (self.done.clone(), seed.clone());
         let thread = std::thread::Builder::new().name("kvdb-resolve".to_owned());

@@ -17,7 +17,7 @@ use libp2p::{PeerId, Transport as _};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// Exceeds the longest delay between two dials.
+/// How long a sighting stays current. It exceeds the longest delay between two dials, so a peer that keeps dialling stays visible.
 const SIGHTING_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// A [`Gatekeeper`] that wakes the gate when it changes.
@@ -27,7 +27,7 @@ pub(crate) struct GateControl {
     changed: AtomicBool,
     waker: AtomicWaker,
     paused: watch::Sender<bool>,
-    /// Whether any database refuses local writes, so that other nodes' writes take no lock.
+    /// Whether any database refuses local writes. If none does, `check_writable` takes no lock.
     read_only: AtomicBool,
     /// The last peer that saw another process with this node's identity.
     pub(crate) twin_witness: Sighting,
@@ -35,7 +35,7 @@ pub(crate) struct GateControl {
     pub(crate) guest: Sighting,
 }
 
-/// The latest peer of some kind.
+/// The peer that most recently caused some event, such as a guest's dial, and the time of that event.
 #[derive(Debug, Default)]
 pub(crate) struct Sighting(Mutex<Option<(PeerId, Instant)>>);
 
@@ -45,7 +45,7 @@ impl Sighting {
         crate::idle::note_activity();
     }
 
-    /// The peer, unless it would have dialled again by now.
+    /// The recorded peer, unless the sighting is older than `SIGHTING_TIMEOUT`.
     pub(crate) fn recent(&self) -> Option<PeerId> {
         let (peer, at) = (*self.0.lock())?;
         (at.elapsed() < SIGHTING_TIMEOUT).then_some(peer)
@@ -117,7 +117,7 @@ impl GateControl {
         self.waker.wake();
     }
 
-    /// Whether there was an update since the last call. The next one wakes the task.
+    /// Whether there was an update since the last call. Registers the task to be woken by the next update.
     pub(super) fn take_changed(&self, cx: &Context<'_>) -> bool {
         self.waker.register(cx.waker());
         self.changed.swap(false, Ordering::Acquire)

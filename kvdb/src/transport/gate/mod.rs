@@ -39,7 +39,7 @@ pub(super) struct NotAllowed;
 /// Receives the id of the peer at a probed address.
 pub(super) type ProbeReply = oneshot::Sender<Result<PeerId, String>>;
 
-/// A dial, and the callers that share it.
+/// A dial that discovers the peer id at an address, and the callers that wait for its result.
 struct Probe {
     address: Multiaddr,
     replies: Vec<ProbeReply>,
@@ -202,7 +202,7 @@ impl<B: NetworkBehaviour> NetworkBehaviour for Gate<B> {
                 let outcome = match (failure.error, failure.peer_id) {
                     // The swarm removes its own listen addresses from a dial.
                     (DialError::LocalPeerId { .. } | DialError::NoAddresses, _) => Ok(self.me),
-                    // The peer already has as many connections as it may.
+                    // The peer is at its connection limit, but the handshake has identified it, so the probe succeeds.
                     (DialError::Denied { .. }, Some(peer))
                         if self.control.keeper.lock().is_connected(&peer) =>
                     {

@@ -14,7 +14,8 @@ use libp2p::swarm::ConnectionId;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// Cancels the transport's latest dial. A transport is not told the id of a connection.
+/// The cancellation handle of the transport's latest dial. `Dials::start` pairs it with the connection id, which libp2p does not pass to
+/// transports.
 type Latest = Arc<Mutex<Option<oneshot::Sender<()>>>>;
 
 /// The dials in progress.
@@ -29,7 +30,7 @@ impl Dials {
         Cancellable(transport, Arc::clone(&self.latest)).boxed()
     }
 
-    /// Calls `dial`, and notes under this id the dial that it starts.
+    /// Calls `dial`, and records the dial that it starts under `id`, so that it can be cancelled.
     pub(super) fn start<T>(&mut self, id: ConnectionId, dial: impl FnOnce() -> T) -> T {
         self.pending.retain(|_, cancel| !cancel.is_closed());
         *self.latest.lock() = None;
@@ -77,7 +78,7 @@ impl<O: Send + 'static> Transport for Cancellable<O> {
         *self.1.lock() = Some(cancel);
         Ok(Box::pin(async move {
             tokio::select! {
-                // The peer may already rely on a connection whose handshake is complete.
+                // Prefer a finished dial to its cancellation: the peer may already rely on a connection whose handshake is complete.
                 biased;
                 outcome = dial => outcome,
                 Ok(()) = cancelled => Err(io::Error::other("the peer connected at another address")),

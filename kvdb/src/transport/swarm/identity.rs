@@ -1,4 +1,4 @@
-//! Identify with a list of addresses for each peer. libp2p sends the same list to all.
+//! Wraps libp2p's identify protocol, so that each peer learns only the addresses that it may see. libp2p sends the same list to all.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;

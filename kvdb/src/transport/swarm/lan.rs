@@ -28,7 +28,7 @@ pub(super) enum LanEvent {
 
 pub(super) struct Lan {
     me: PeerId,
-    /// Whether [`Self::next`] can have any event.
+    /// Whether the host's network is being monitored. If not, [`Self::next`] never yields an event.
     pub(super) is_followed: bool,
     pub(super) host: watch::Receiver<HostNetwork>,
     pub(super) mapped: watch::Receiver<upnp::Mapped>,
@@ -69,7 +69,7 @@ impl Lan {
         }
     }
 
-    /// Adapts both protocols to the direct listen addresses and the host's network, and asks for neighbours again.
+    /// Updates mDNS and UPnP for the current direct listen addresses and host network, and queries for neighbours again.
     pub(super) fn restart(&mut self, listeners: &[Multiaddr]) {
         let host = self.host.borrow().clone();
         let at = |local: &IpAddr| -> Vec<_> {
@@ -88,7 +88,7 @@ impl Lan {
                     peer: self.me,
                     addresses: at(local),
                 };
-                // IPv4 comes first, and is enough for its interface.
+                // IPv4 addresses sort first. Use IPv6 only on an interface that mDNS does not serve yet.
                 if !me.addresses.is_empty()
                     && (local.is_ipv4() || !served.contains(&interface.index))
                 {
@@ -97,7 +97,7 @@ impl Lan {
                 }
             }
         }
-        // libp2p searches along the default route.
+        // libp2p searches for a UPnP gateway along the default route, so map only that route's private IPv4 address.
         let behind_nat = host
             .defaults
             .iter()
@@ -112,7 +112,7 @@ impl Lan {
         }
     }
 
-    /// Cancel safe.
+    /// Waits for the next event. Cancel safe.
     pub(super) async fn next(&mut self) -> LanEvent {
         let first = self.expiry.values().min().copied();
         let expired = async {
@@ -131,7 +131,8 @@ impl Lan {
         }
     }
 
-    /// The neighbour's addresses that are new and fit the limit. Each is reported as expired once it is no longer announced.
+    /// Records a neighbour's addresses, and returns those that are new and fit the limit. Each is later reported as expired if the
+    /// neighbour stops announcing it.
     pub(super) fn track(&mut self, neighbour: Neighbour) -> Vec<(PeerId, Multiaddr)> {
         let until = Instant::now() + Duration::from_secs(mdns::TTL_SECONDS.into());
         let keys = neighbour

@@ -20,7 +20,7 @@ const SERVICE: &str = "_p2p._udp.local.";
 const PORT: u16 = 5353;
 const GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
-/// How long a response holds.
+/// The time to live of the records in a response.
 pub(super) const TTL_SECONDS: u32 = 360;
 const QUERIES: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(300));
 /// Limits the rate of responses.
@@ -83,7 +83,8 @@ async fn serve(
     }
 }
 
-/// The receiver is bound to the group, so that no unicast packet from another network reaches it.
+/// Opens the receiving and the sending socket. The receiver is bound to the multicast group, so that no unicast packet from another network
+/// reaches it.
 fn sockets(local: IpAddr, index: u32) -> io::Result<[UdpSocket; 2]> {
     let from = SocketAddr::new(local, 0);
     let open = || {
@@ -130,7 +131,7 @@ fn response(me: &Neighbour, service: &Name) -> Result<Vec<u8>, hickory_proto::Pr
     message.to_vec()
 }
 
-/// Only the sender's own addresses count, so that it cannot direct dials at other hosts.
+/// Extracts a node from a response. Only addresses with the sender's IP are accepted, so that a sender cannot direct dials at other hosts.
 fn neighbour(message: &Message, sender: IpAddr) -> Option<Neighbour> {
     let texts = message
         .additionals

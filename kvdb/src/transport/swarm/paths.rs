@@ -20,7 +20,7 @@ struct Path {
     source: Option<IpAddr>,
 }
 
-/// Oldest first.
+/// The paths of all connections, oldest first.
 #[derive(Default)]
 pub(super) struct Paths(Vec<Path>);
 
@@ -40,7 +40,7 @@ impl Paths {
             _ if endpoint.is_relayed() => None,
             Some(remote) if remote.is_loopback() => None,
             Some(remote) => source_for(remote),
-            // libp2p does not report what a name resolved to.
+            // libp2p does not report the IP address that a name resolved to, so assume the default route.
             None => host.defaults.first().copied(),
         };
         self.0.push(Path {

@@ -59,7 +59,8 @@ impl Presence {
         // The relay client maintains the circuit addresses.
         let (mut circuits, before): (Vec<_>, Vec<_>) =
             swarm.external_addresses().cloned().partition(is_relayed);
-        // The relay service lists its addresses in every reservation, for any group. A circuit cannot pass two relays anyway.
+        // Hide this node's circuit addresses from its relay service, which would reveal them to every group in its reservations. They are
+        // useless there anyway, since a circuit cannot pass through two relays.
         for addr in &circuits {
             let expired = FromSwarm::ExternalAddrExpired(ExternalAddrExpired { addr });
             swarm.behaviour_mut().relay.on_swarm_event(expired);
@@ -69,11 +70,12 @@ impl Presence {
         }
         for address in direct.iter().filter(|address| !before.contains(address)) {
             swarm.add_external_address(address.clone());
-            // A peer behind another NAT may have the same private address. It would reach itself there first, which fails the attempt.
+            // Do not offer a private address for hole punching. A peer behind another NAT may have the same address, and would reach itself
+            // there first, which fails the attempt.
             if self.advertise.is_empty() && !is_public(address) {
                 continue;
             }
-            // Hole punching offers only candidates, and the swarm drops those that are confirmed.
+            // Report the candidate directly: hole punching offers only candidates, and the swarm drops those that are already confirmed.
             let candidate =
                 FromSwarm::NewExternalAddrCandidate(NewExternalAddrCandidate { addr: address });
             swarm
@@ -83,11 +85,11 @@ impl Presence {
         }
         let peers: Vec<PeerId> = swarm.connected_peers().copied().collect();
         swarm.behaviour_mut().identify.inner.push(peers);
-        // Discovery reports the dedicated relays.
+        // Omit the circuits of dedicated relays, which discovery reports separately.
         let policy = swarm.behaviour().control().policy();
         circuits.retain(|it| relay_of(it).is_none_or(|id| !relays_of(&policy).contains(&id)));
         let mut all = ranked(direct.iter().chain(&circuits));
-        // Each group may need another of the public circuits.
+        // Include every public circuit, even those that ranking dropped, because different groups may need different relays.
         circuits.sort();
         for circuit in circuits.iter().filter(|it| is_public(it)).map(without_peer) {
             if !all.contains(&circuit) {
@@ -115,7 +117,8 @@ pub(super) fn direct_listeners(swarm: &Swarm<Gate<Behaviour>>) -> Vec<Multiaddr>
         .collect()
 }
 
-/// A dedicated relay sees only a TCP connection, but QUIC is better at hole punching, and has the same public IP address.
+/// Offers this node's QUIC port, at the IP address that a dedicated relay observed, for hole punching. The relay sees only a TCP
+/// connection, but QUIC has the same public IP address and is better at hole punching.
 pub(super) fn offer_quic(swarm: &mut Swarm<Gate<Behaviour>>, observed: &Multiaddr) {
     let is_v4 = |address| ip(address).map(|it| it.is_ipv4());
     let listeners = direct_listeners(swarm);

@@ -11,9 +11,9 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 const RENEWAL: Duration = Duration::from_secs(60);
-/// Exceeds the 10 s for which libp2p searches.
+/// The timeout for one mapping attempt. It exceeds the 10 s for which libp2p searches for a gateway.
 const TIMEOUT: Duration = Duration::from_secs(12);
-/// libp2p does not report when a removal has ended.
+/// The time allowed for removing a mapping, since libp2p does not report when a removal has ended.
 const REMOVAL: Duration = Duration::from_millis(500);
 const REFUSED: &str = "the router refuses. If it still forwards the port to this host's previous address, delete that mapping there, \
     or wait up to an hour; if another host has the port, choose another in p2p.listen";
