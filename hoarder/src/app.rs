@@ -52,11 +52,11 @@ pub struct Kvdb {
     replica: Option<Replica>,
     groups: Option<Groups>,
     counters: Arc<CounterWriter>,
-    /// Last, so that the node stops before its directory is deleted.
+    /// Declared last, so that the node stops before its directory is deleted.
     _temporary: Option<Arc<TempDir>>,
 }
 
-/// A node from running components.
+/// Builds a `Kvdb` from a running node and its member or replica, if it has one.
 pub fn assemble(node: Node, fleet: Option<Fleet>, replica: Option<Replica>) -> Kvdb {
     Kvdb {
         databases: Databases {
@@ -224,7 +224,7 @@ impl Kvdb {
         Ok(token.await?.reveal())
     }
 
-    /// The node below, for health, backups and maintenance.
+    /// The underlying node, for health, backups and maintenance.
     pub fn node(&self) -> &Node {
         &self.databases.copies.node
     }

@@ -1,19 +1,24 @@
 //! Counters: a PN-counter on ordinary keys.
 //!
-//! **The rule.** A counter is the sum of the subtotals below its key. Each subtotal has one writer, which is one run of one node:
-//! its id is random and never read back from disk, so a restored or copied directory cannot overwrite what its earlier self wrote.
+//! **The rule.** A counter is the sum of the subtotals below its key. Each subtotal has one writer, which is one run of one node.
+//! The writer's id is random and never read back from disk, so a restored or copied directory cannot overwrite an earlier run's
+//! subtotal.
 //! `hoarder/tests/fleet/counters.rs` is the model.
 //!
-//! An add replaces its writer's subtotal by compare-and-swap. A retry can meet another writer, and so another key:
+//! An add replaces its writer's subtotal by compare-and-swap. A retry may reach another writer, and would then change another key.
+//! Three rules make it count once:
 //!
 //! - Members agree on every add, so the request's record stops the retry whatever its key.
-//! - Other nodes record the request under an id of each writer's own, and look for it under all of them. With a common id, a node
-//!   that has compacted one attempt would take another for a copy of the same put, and remove a whole subtotal as surplus.
-//! - A holder refuses an add that it has received from an edge replica, and an edge replica one that it has received from a member.
+//! - Outside a fleet, each writer records the request under an id derived from its own, and a retry looks up the ids of all writers.
+//!   With a common id, a node that has compacted one attempt would mistake another attempt for a duplicate of the same put, and remove
+//!   a whole subtotal as surplus.
+//! - A holder refuses an add that it has already received from an edge replica, and an edge replica refuses an add that it has
+//!   already received from a member.
 //!
-//! **An add skips the small subtotals of other runs, unless it is a retry or the sum is near overflow.** A small subtotal is too small
-//! to cause an overflow, and each add to it has also recorded a *marker*: an id that is common to all attempts, but has no ops that
-//! could be surplus. A request without a marker therefore has no attempt among them. Release 0.5.0 wrote no small subtotals.
+//! **An add does not read the small subtotals of other runs, unless it is a retry or the sum is near overflow.** A *small* subtotal
+//! is too small to cause an overflow. Each add to one also records a *marker*: a request id that all its attempts share, and that
+//! has no ops which could be removed as surplus. If a copy lacks a request's marker, none of its small subtotals includes that
+//! request. Release 0.5.0 wrote no small subtotals.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -42,11 +47,11 @@ use crate::{
     Durability, Fleet, FleetError, ReadOptions, WriteDone, WriteOptions, driver, new_request,
 };
 
-/// A node's adds take turns, so an attempt fails only after a delete or a late write of an abandoned add.
+/// A node serializes its adds to a counter, so the compare-and-swap fails only after a delete or a late write of an abandoned add.
 const MAX_ATTEMPTS: usize = 8;
 /// The listing slots that the adds to one database may take.
 const MAX_LISTINGS: usize = 16;
-/// An add reads a counter with fewer keys than this whole, which takes one listing instead of two.
+/// If a counter has fewer subtotals than this, an add reads them all in one listing instead of two.
 const FEW_SUBTOTALS: usize = 8;
 
 /// Why a counter could not be read or changed. Nothing was written, unless a [`FleetError`] says otherwise.
@@ -104,7 +109,7 @@ pub struct Add<'a> {
     pub key: &'a Key,
     /// Negative to subtract.
     pub amount: i64,
-    /// The caller's id.
+    /// The caller's request id, by which a retry counts once.
     pub request: Option<RequestId>,
     /// The caller may have sent an unanswered attempt to another node.
     pub may_be_elsewhere: bool,
@@ -135,7 +140,7 @@ async fn read_tally(
     Ok(items.with(tally))
 }
 
-/// The subtotals on which a run's add depends. `marker` is the add's, with the copy that would have it.
+/// Reads the subtotals that an add by this run depends on. `marker` is the add's marker, with the copy in which to look it up.
 async fn read_for_add(
     reader: &Reader,
     (add, run): (&Add<'_>, u64),
@@ -173,7 +178,7 @@ async fn has_records(
     Ok(EdgeCopy::new(copy).has_records(requests).await?)
 }
 
-/// Those of the writers that may have made an attempt, given the id of each one's.
+/// Returns the writers for which the copy has a record of this add. `id_of` gives the request id that a writer would have used.
 async fn attempted(
     (copy, counter): (&Database, &Key),
     writers: Vec<u64>,
@@ -187,8 +192,8 @@ async fn attempted(
     Ok(found.filter(|it| it.0).map(|it| it.1).collect())
 }
 
-/// Whether a holder's copy has an edge replica's attempt of an add, or an edge replica's copy a member's. Members record the
-/// caller's `request` under its `scoped` id.
+/// Whether the add is already counted: a holder's copy has an edge replica's attempt, or an edge replica's copy has a member's
+/// attempt. Members record the caller's `request` under its `scoped` id.
 async fn is_counted(
     database: &Handle<'_>,
     part: &DatabaseName,
@@ -233,15 +238,15 @@ pub async fn read_counter(reader: &Reader, key: &Key) -> Result<Served<i64>, Cou
     Ok(tally.with(value))
 }
 
-/// A database, or one of its counters.
+/// The key of a semaphore: a whole database, which limits listings, or one counter, which serializes its adds.
 type Gate = (DatabaseName, Option<Key>);
 
-/// The adds of one run of a node.
+/// Performs the counter adds of one run of a node.
 #[derive(Debug)]
 pub struct CounterWriter {
-    /// The writer on a member.
+    /// The writer id that a member uses for all counters.
     id: u64,
-    /// The writers elsewhere, by database or partition.
+    /// The writers of a standalone peer or edge replica, by database or partition.
     local: Mutex<BTreeMap<DatabaseName, LocalWriter>>,
     gates: Mutex<BTreeMap<Gate, Weak<Semaphore>>>,
 }
@@ -276,7 +281,7 @@ impl CounterWriter {
     {
         let barrier = database.barrier(&add.options, add.is_buffered);
         let barrier = barrier.map_err(CounterError::from)?;
-        // An add waits after its turn, so that an absent peer does not hold up the counter's other adds.
+        // Wait for the barrier after releasing the counter's lock, so that an absent peer does not delay the counter's other adds.
         if barrier.is_some() {
             add.options.durability = Some(Durability::Local);
         }
@@ -353,7 +358,7 @@ impl CounterWriter {
             let commit = |op, writer| {
                 let options = WriteOptions {
                     durability,
-                    // A local add waits for its turn without a limit.
+                    // Outside a fleet, the wait for the counter's lock has no timeout and does not count toward the deadline.
                     deadline: if is_local { deadline } else { left() },
                     ..add.options
                 };
@@ -378,7 +383,7 @@ impl CounterWriter {
                 let id_of = |writer| scoped(local_request(id, writer));
                 searched = attempted((copy, add.key), tally.others(writer), id_of).await?;
             }
-            // A put finds a record under its own id by itself.
+            // The put itself finds an earlier attempt by this writer, so a separate lookup is needed only if no put will be sent.
             searched.extend((add.request.is_some() && put.is_err()).then_some(writer));
             for writer in searched {
                 if let Some(repeated) = commit(lookup(key_of(writer)?), writer).await? {
@@ -449,7 +454,7 @@ fn part_of(database: &Handle<'_>, counter: &Key) -> Result<DatabaseName, Counter
     Ok(name.clone())
 }
 
-/// The durability with which no holder commits an add without agreement.
+/// Returns the durability for a member's add. It must require the write quorum, or a holder could commit the add without agreement.
 async fn quorum(
     fleet: &Fleet,
     name: &DatabaseName,

@@ -92,7 +92,7 @@ pub enum FleetError {
 pub struct Unconfirmed {
     /// The write's dot; `None` for a no-op whose observed state is on too few disks.
     pub dot: Option<Dot>,
-    /// The holders that had it on disk.
+    /// The holders that had the write on disk.
     pub holders: Vec<PeerId>,
     /// The holder that executed the write.
     pub served_by: PeerId,

@@ -40,7 +40,7 @@ pub struct Databases {
     pub(crate) copies: LocalCopies,
     pub(crate) fleet: Option<Fleet>,
     pub(crate) demand: StreamDemand,
-    /// The default of writes outside a fleet.
+    /// The default durability of writes outside a fleet.
     pub(crate) durability: Option<Durability>,
 }
 
@@ -108,7 +108,7 @@ pub enum CallError {
     Delete(#[from] DeleteError),
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// With the state of the members that has led to it.
+    /// A fleet call failed. The string, if any, describes the state of the members that caused it.
     #[error("{}", .0.error)]
     Fleet(WriteFailure, Option<String>),
     #[error(transparent)]
@@ -156,9 +156,9 @@ pub struct Committed {
 /// The streams that a read opens: one for each part that it covers.
 #[derive(Debug, Clone, Copy)]
 pub struct Width {
-    /// All of them.
+    /// The total number of streams.
     pub parts: usize,
-    /// Those to other members, because this one has no copy.
+    /// The streams to other members, for parts of which this member has no copy.
     pub forwarded: usize,
 }
 
@@ -172,8 +172,8 @@ pub struct Handle<'a> {
 
 #[expect(clippy::missing_errors_doc, reason = "the error types list the causes")]
 impl Handle<'_> {
-    /// A fleet's write can wait until its deadline. It is then attempted only while `allows` holds, and not in a database that was
-    /// created after `began`.
+    /// Guards a fleet's writes, which can wait until their deadline. Each attempt is made only while `allows` returns true, and
+    /// never in a database that was created after `began`.
     #[must_use]
     pub fn guarded<F>(mut self, allows: impl FnOnce() -> F, began: Option<Instant>) -> Self
     where
@@ -194,7 +194,7 @@ impl Handle<'_> {
         self
     }
 
-    /// The parts as far as this node knows. An unknown name passes for a plain database.
+    /// The parts as far as this node knows. An unknown name is treated as a plain database.
     pub fn parts(&self) -> Result<Parts, PartitionError> {
         match &self.fleet {
             Some(fleet) => fleet.parts(self.name),
@@ -210,7 +210,7 @@ impl Handle<'_> {
         })
     }
 
-    /// What a read of the selection opens.
+    /// The number of streams that a read of the selection opens.
     pub fn width(&self, selection: &Selection) -> Width {
         let (parts, local) = (self.parts(), Partitions(&self.all.copies.node));
         let names = parts.as_ref().map_or(&[][..], |it| it.of(selection));
@@ -223,7 +223,7 @@ impl Handle<'_> {
         }
     }
 
-    /// What a watch of the selection opens. Its partitions share one forwarding slot.
+    /// The number of streams that a watch of the selection opens. Its partitions share one forwarding slot.
     pub fn watch_width(&self, selection: &Selection) -> Width {
         let mut width = self.width(selection);
         width.forwarded = width.forwarded.min(1);
@@ -321,7 +321,7 @@ impl Handle<'_> {
         })
     }
 
-    /// Serves all reads.
+    /// Returns the reader through which all reads of the database go.
     pub async fn reader(&self, options: ReadOptions) -> Result<Reader, CallError> {
         if let Some(fleet) = &self.fleet {
             return Ok(fleet.reader(self.name, options));
@@ -361,11 +361,11 @@ impl Handle<'_> {
             let writes = batches
                 .into_iter()
                 .map(|it| self.write(it, options, Ordering::Default));
-            // The scheduler's budget would otherwise interrupt the submission of a large request.
+            // Tokio's cooperative scheduling would otherwise make the task yield while it submits a large request.
             return tokio::task::unconstrained(join_all(writes)).await;
         };
         let results = fleet.write_each(self.name, &batches, options).await;
-        // The diagnosis of each failure may wait for a stalled member.
+        // Diagnose the failures concurrently, because each diagnosis may wait for a stalled member.
         join_group(results.into_iter().map(|it| self.confirmed(fleet, it))).await
     }
 
@@ -389,7 +389,7 @@ impl Handle<'_> {
         CallError::Fleet(failure, cause)
     }
 
-    /// The time from which a write's lifetime may count, unless it stays unknown for `wait`.
+    /// The time from which a write's time to live counts; `None` if the node does not learn it within `wait`.
     pub async fn write_time(&self, wait: Duration) -> Option<WallTime> {
         let clock = clock_of(&self.all.copies.node);
         match (clock.trusted(), &self.fleet) {

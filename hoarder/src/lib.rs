@@ -40,7 +40,7 @@ mod replica;
 mod salvage;
 mod types;
 
-/// What the other crates of this workspace need. No part of the API: any release may change it.
+/// Items for the other crates of this workspace. They are not part of the API, and any release may change them.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::app::{

@@ -1,4 +1,4 @@
-//! What a database's name resolves to.
+//! The partitions to which a database's name resolves.
 
 use crdt::internal::partition::{Layout, route};
 use crdt::{DatabaseName, Key, PartitionError, Partitioning, Prefix};

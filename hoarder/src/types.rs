@@ -159,7 +159,7 @@ impl AccessRecords {
 
 /// The operator's choices for a recovery.
 pub(crate) struct RecoveryRequest {
-    /// `None` only plans.
+    /// The members that may be forgotten; `None` computes the plan without applying it.
     pub(crate) forget: Option<BTreeSet<PeerId>>,
     pub(crate) replace_lost: bool,
 }

@@ -1,4 +1,4 @@
-//! Batches from keys as text and borrowed values.
+//! Builds a batch from keys given as text and from borrowed values.
 
 use std::time::Duration;
 

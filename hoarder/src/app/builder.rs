@@ -16,7 +16,7 @@ use crate::join::{Bootstrap, Enrollment, Formation, Seed};
 use crate::{Durability, MemberName, Options, Replica};
 
 const DEFAULT_PORT: u16 = 7071;
-/// How long a node waits for a dropped predecessor to release the directory and the port.
+/// How long `open` waits for a node that was just dropped to release the directory and the port.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Configures and opens a [`Kvdb`]. No mode admits a peer that lacks a key, a token or a secret.
@@ -72,7 +72,8 @@ impl Builder {
         self
     }
 
-    /// Makes a [sharing](Self::sharing) node reachable through the `kvdb relay` that printed this address. Its tickets carry it.
+    /// Makes a [sharing](Self::sharing) node reachable through the `kvdb relay` that printed this address. The node's tickets
+    /// include the address.
     pub fn relay(mut self, address: &str) -> Self {
         self.relay = Some(
             address
@@ -128,9 +129,9 @@ impl Builder {
         self
     }
 
-    /// Lets a directory that has standalone peers, a shared database, or data from [`sharing`](Self::sharing) enter a fleet, as
-    /// `kvdb up --leave-peers` does. The fleet gets its databases, private ones too, and its peers no longer sync with it.
-    /// Otherwise [`open`](Self::open) refuses that.
+    /// Allows a directory to enter a fleet although it has standalone peers, a shared database, or data from
+    /// [`sharing`](Self::sharing), as `kvdb up --leave-peers` does. The fleet gets all its databases, including private ones, and
+    /// its peers no longer sync with it. Without this call, [`open`](Self::open) refuses such a directory.
     pub fn leave_peers(mut self) -> Self {
         self.config.leave_peers = true;
         self

@@ -21,7 +21,7 @@ impl Database {
         Ok(self.dag().await?.block(hash).await?)
     }
 
-    /// Names the blocks that this node has, for [`Self::export_car`] on any node.
+    /// Returns an opaque summary of the blocks that this node has. Pass it to [`Self::export_car`] on any node to get the other blocks.
     pub async fn version(&self) -> Result<String, Error> {
         Ok(self.dag().await?.version())
     }

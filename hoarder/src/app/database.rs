@@ -185,7 +185,8 @@ impl Database {
         }
     }
 
-    /// If an earlier call may have written the batch, a failed condition counts only if it is final.
+    /// Submits a batch once. On a retry, an earlier attempt may still take effect, so a failed condition is reported as an unknown
+    /// outcome unless the refusal is final.
     async fn send(
         &self,
         batch: Batch,
@@ -208,7 +209,7 @@ impl Database {
     }
 
     /// Replaces a key's value with `change(value)` by compare-and-swap, and returns the new value. If `change` returns `None`,
-    /// nothing is written. The expiry stays, and so do the siblings that no fleet has ordered before the winner.
+    /// nothing is written. The value keeps its expiry. Other siblings remain, unless a fleet has ordered them before the winner.
     ///
     /// `change` runs again whenever another write came first, up to 200 times. Standalone peers and edge replicas compare with
     /// their own copy, so updates on different nodes become siblings: see [`Self::resolve`].
@@ -446,7 +447,8 @@ impl Database {
         Ok(self.handle()?.local(&selection).await?)
     }
 
-    /// A replica checks its grant for each call, because it keeps a copy that has left the grant.
+    /// Returns the handle for one call. An edge replica checks its grant each time, because it keeps its copy of a database that
+    /// has been removed from the grant.
     pub(super) fn handle(&self) -> Result<Handle<'_>, Error> {
         let handle = self.kvdb.databases.get(&self.name);
         let Some(replica) = self.kvdb.replica() else {

@@ -26,11 +26,12 @@ pub(super) struct Unsettled {
     pub(super) options: WriteOptions,
 }
 
-/// What a retry sends again.
+/// The write that a retry sends again.
 #[derive(Clone)]
 pub(super) enum Repeatable {
     Batch(Batch),
-    /// Outside a fleet, the batch of an add has its writer's id instead of the caller's.
+    /// A counter add outside a fleet. Its batch has a request id derived from the subtotal's writer, so a retry must repeat the
+    /// whole add with the caller's id.
     Add(Key, i64, RequestId),
 }
 
@@ -75,7 +76,7 @@ impl Error {
         }
     }
 
-    /// Whether the node failed to start because its directory or port is in use, which may pass.
+    /// Whether the node failed to start because its directory or port is in use. A later attempt may succeed.
     pub fn is_in_use(&self) -> bool {
         self.downcast_ref().is_some_and(super::is_in_use)
     }

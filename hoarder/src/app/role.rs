@@ -1,4 +1,4 @@
-//! The questions about a whole node whose answers depend on its mode.
+//! Node-wide queries whose results depend on the node's mode, such as readiness.
 
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,7 +12,7 @@ use super::Kvdb;
 use crate::FleetError;
 use crate::driver::disks::record_disk;
 
-/// A node as a standalone peer, fleet member or edge replica. To a node that is not a member, no peer is one.
+/// A view of a node as a standalone peer, fleet member or edge replica. Outside a fleet, the queries about members find none.
 #[derive(Debug, Clone, Copy)]
 pub struct Role<'a>(pub &'a Kvdb);
 
@@ -26,7 +26,7 @@ impl Role<'_> {
         if let Some(fleet) = self.0.fleet() {
             return fleet.look(Controller::unready_cause).await;
         }
-        // A replica with a copy serves it, whatever has happened since.
+        // An edge replica always counts as ready: it serves its local copies even while it is offline or removed.
         let is_ready = self.0.replica().is_some() || self.0.node().status().caught_up;
         Ok((!is_ready).then(|| "this node is catching up with its peers".to_owned()))
     }
@@ -53,7 +53,7 @@ impl Role<'_> {
         Disks(node).add(directory, &record)
     }
 
-    /// Whether a condition that holds here holds on every copy: holders agree on it, or there is no other copy.
+    /// Whether a precondition that passes here passes on every copy: either the holders agree on it, or there is no other copy.
     pub fn has_exact_conditions(self) -> bool {
         self.0.fleet().is_some()
             || (self.0.node().streams().is_none() && self.0.replica().is_none())
@@ -65,7 +65,7 @@ impl Role<'_> {
         is_standalone.then_some(()).ok_or(CarError::InFleet)
     }
 
-    /// The other member that orders a database's writes.
+    /// The holder that probably orders a database's conditional writes; `None` if it is this node, unreachable or unknown.
     pub async fn remote_decider(self, database: &DatabaseName) -> Option<PeerId> {
         let name = database.clone();
         let decider = self.0.fleet()?.run(move |fleet, now| {

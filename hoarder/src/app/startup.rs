@@ -28,15 +28,15 @@ pub struct Startup {
     pub bootstrap: Option<Bootstrap>,
     /// `None` for a standalone node. Without a bootstrap or members, the node is a fleet of its own.
     pub member: Option<Options>,
-    /// A standalone node runs as `kvdb peer`, so its data enters no fleet without a confirmation.
+    /// The node runs as `kvdb peer`. Its directory is then marked, so that it can later enter a fleet only with `--leave-peers`.
     pub is_peer: bool,
     /// The settings of the standalone databases that a fleet takes over.
     pub settings: Option<DatabaseSettings>,
-    /// The default of a standalone peer or edge replica.
+    /// The default durability of a standalone peer's or edge replica's writes.
     pub durability: Option<Durability>,
-    /// Replaces any recorded name.
+    /// The node's name, which replaces any recorded one.
     pub name: Option<MemberName>,
-    /// The name of a node that has none.
+    /// Supplies a name if none is given or recorded.
     pub default_name: fn() -> Option<MemberName>,
     /// The member's zone, which the others must know before it votes.
     pub zone: ZoneSetting,
@@ -47,13 +47,13 @@ pub struct Startup {
 pub struct Started {
     /// The node.
     pub kvdb: Kvdb,
-    /// It has founded or formed its fleet in this run.
+    /// The node has founded or formed its fleet in this run.
     pub is_founder: bool,
-    /// It may have to take over from an earlier member.
+    /// Present if the node has joined by the fleet's secret, and may still have to remove the member that it replaces.
     pub replacement: Option<Replacement>,
 }
 
-/// Why a node did not start. It is closed again.
+/// Why a node did not start. A node that had already opened is closed again.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "each variant has a lower layer's error")]
 pub enum StartFailure {
@@ -82,7 +82,7 @@ impl Startup {
     pub async fn run(mut self) -> Result<Started, StartFailure> {
         self.check_durability()?;
         let (directory, began) = (&self.node.base.data_dir, driver::now());
-        // A node that has yet to join needs its network first.
+        // Networking waits for the access rules, except on a node that has yet to join: it needs the network to be admitted.
         let has_joined = self.bootstrap.is_none() || Enrollment::exists(directory);
         self.node.await_access =
             Replica::is_enrolled(directory) || self.member.is_none() || has_joined;
@@ -129,7 +129,7 @@ impl Startup {
             if options.members.is_empty() {
                 options.members.insert(me);
             }
-            // Before the invitation is used up.
+            // Validate first, so that invalid options do not use up the invitation.
             options.check(me).map_err(FleetError::from)?;
             check_leaves_no_peers(&node, &directory, &[].into()).await?;
         }
@@ -188,8 +188,8 @@ impl Startup {
     }
 }
 
-/// Without this wait, a database that is created right after the join would confirm its first writes on one disk. A timeout is no
-/// error: the node is a member, and such a database grows later.
+/// Waits until a majority has recorded this member's first start. Otherwise a database that is created right after the join would
+/// confirm its first writes on one disk. A timeout is not an error: the node is a member, and such a database gains holders later.
 async fn wait_until_counted(fleet: &Fleet) -> Result<(), FleetError> {
     let started = driver::now();
     while !fleet.look(|it, _| counts_in_defaults(it)).await? {

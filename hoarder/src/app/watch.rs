@@ -16,7 +16,7 @@ pub enum Start {
     List,
     /// With the first change after the call.
     Now,
-    /// After an earlier event of any node. If that history is gone, the watch begins with [`Change::Reset`].
+    /// After the event with this cursor, which may come from any node. If that history is gone, the watch begins with [`Change::Reset`].
     After(WatchCursor),
 }
 

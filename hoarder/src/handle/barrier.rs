@@ -1,9 +1,9 @@
 //! Writes at a standalone peer or an edge replica, and their barrier.
 //!
 //! **The rule.** A write is committed locally first. Under `require(k)` or `prefer(k)`, it then waits until k nodes, including this
-//! one, have its block on disk. A write without a block waits for the state that it observed, so the retry of an unconfirmed delete
-//! waits for that delete. In a paused or private database, or as the only writer, it waits only for this node's disk. Results
-//! and errors have the form of a fleet's.
+//! one, have its block on disk. A write that changes nothing has no block, and waits for all blocks merged so far instead: the
+//! retry of an unconfirmed delete thus waits for that delete. If the database is paused or private, or this node is its only
+//! writer, a write waits only for this node's disk. Results and errors have the same types as in a fleet.
 
 use std::time::{Duration, Instant};
 
@@ -55,7 +55,7 @@ impl Barrier {
         let needed = self.durability.needed().into();
         let left = self.deadline.saturating_sub(self.began.elapsed());
         let awaited = Sharing::isolation(copy).map_or(needed, |_| 1);
-        // The node is closing, or its disk has failed.
+        // This fails only if the node is closing or its disk has failed. A timeout returns fewer holders instead.
         let holders = holders_within(copy, dot, awaited, left).await;
         let holders = holders.map_err(|_| FleetError::Unknown { request })?;
         let (confirmed, took) = (holders.len() >= needed, self.began.elapsed());
@@ -118,8 +118,8 @@ impl Handle<'_> {
         }))
     }
 
-    /// Whether a write can end at its deadline, and so needs a request id. An id costs a record, so a local write with default
-    /// options has none, and waits for the disk without a limit.
+    /// Whether a write can time out, and so needs a request id for its retry. Each id costs a stored record, so a local write with
+    /// default options has none, and waits for the disk without a timeout.
     pub fn needs_request_id(&self, options: &WriteOptions) -> bool {
         self.fleet.is_some()
             || options.deadline != DEFAULT_DEADLINE
@@ -161,7 +161,7 @@ impl Handle<'_> {
         .await
     }
 
-    /// The deadline counts from the last batch of deletes.
+    /// Deletes a prefix from the local copies. The barrier's deadline starts after the last batch of deletes.
     pub(super) async fn delete_prefix_locally(
         &self,
         prefix: &Prefix,

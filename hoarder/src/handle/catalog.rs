@@ -1,4 +1,4 @@
-//! Which databases exist, by the fleet's registry or else the node's catalogue.
+//! Lists and locates databases, from the fleet's registry on a member and otherwise from the node's catalogue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -84,7 +84,7 @@ impl Databases {
         Ok(self.summarize(vec![name], copies).await?.pop())
     }
 
-    /// Leaves out the names that do not exist.
+    /// Builds the summaries, and omits the names that do not exist.
     async fn summarize(
         &self,
         names: Vec<DatabaseName>,
@@ -163,7 +163,7 @@ impl Databases {
         Ok(names.await?)
     }
 
-    /// Those of the databases that do not exist. A member that is not ready cannot tell, and returns none.
+    /// Returns the given names that do not exist. A member that is not ready cannot know that, and returns none.
     pub async fn missing(
         &self,
         mut names: BTreeSet<DatabaseName>,

@@ -11,7 +11,7 @@ use kvdb::{Batch, Written};
 use super::{CallError, Committed, Handle};
 use crate::{WriteDone, WriteOptions};
 
-/// A batch for each partition. Each records the request id, so a retry completes the others.
+/// A batch split by partition. Each partition records the request id, so a retry applies only the batches that are still missing.
 #[derive(Debug)]
 pub struct Split {
     batches: BTreeMap<DatabaseName, Batch>,
@@ -40,7 +40,7 @@ impl Handle<'_> {
         Ok((parts.layout.is_some() && !ops.is_empty()).then_some(Split { batches, order }))
     }
 
-    /// The result has no dot. An error also says whether any of the batches may have been written.
+    /// Writes the batches concurrently. The result has no dot. An error also says whether any of the batches may have been written.
     pub async fn write_split(
         &self,
         Split { batches, order }: Split,
