@@ -35,7 +35,7 @@ pub(crate) use state::restrict_offline;
 use status::confirmed_status;
 pub use status::{Link, Subscriber, Subscription};
 
-/// How long a change waits for the connected subscribers to hear of it.
+/// How long a change waits until the connected subscribers have received it.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The options of [`Groups::share`].
@@ -44,12 +44,12 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct ShareOptions {
     /// The ticket's bearers may only read.
     pub read_only: bool,
-    /// How long the ticket admits nodes, a day by default. Those that it has admitted stay.
+    /// How long the ticket admits nodes, a day by default. Admitted nodes stay subscribed after it expires.
     pub ttl: Duration,
-    /// Shares the database although it syncs with peers that have no ticket, which ends that.
+    /// Shares the database even if it syncs with peers that have no ticket. Those peers then stop syncing it.
     pub leave_peers: bool,
-    /// Admits this node at once; a known node keeps its right. The ticket is then only for it, never expires, and brings it the list of
-    /// subscribers without a connection.
+    /// Admits this peer at once; an existing subscriber keeps its right. The ticket is then valid only for that peer, never
+    /// expires, and contains the list of subscribers, so the peer can use it offline.
     pub peer: Option<PeerId>,
 }
 
@@ -68,9 +68,9 @@ impl Default for ShareOptions {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct SubscribeOptions {
-    /// If this node has its own database of that name, its values become the group's. Otherwise, or if the node may
-    /// only read, the call fails. A node that regains the right to write also brings in the writes that the group had refused,
-    /// instead of moving them to a file in `salvage/`.
+    /// Merges this node's own database of that name into the group's. Without this option, or with a read-only ticket, such a
+    /// database makes the call fail. If the node regains the right to write, this also merges the writes that the group had
+    /// refused, instead of moving them to a file in `salvage/`.
     pub merge: bool,
 }
 
@@ -109,7 +109,7 @@ impl Groups {
         self.0.close();
     }
 
-    /// Runs one change at a time, to its end.
+    /// Runs changes one at a time. Each runs in its own task, so it completes even if the caller drops the future.
     async fn change<
         T: Send + 'static,
         F: Future<Output = Result<T, GroupError>> + Send + 'static,
@@ -126,7 +126,7 @@ impl Groups {
     }
 
     /// Issues a ticket for any number of nodes, and creates the database if necessary. From then on, only subscribers get the
-    /// database. This node, or one of up to three other writers that the ticket names, must be reachable when it is used.
+    /// database. To redeem the ticket, a node must reach this node or one of up to three other writers that the ticket names.
     pub async fn share(
         &self,
         name: &DatabaseName,
@@ -191,8 +191,8 @@ impl Groups {
         }
     }
 
-    /// Revokes any writer's ticket by its text, or one of this node's by its id, and returns the id. The nodes that it has admitted
-    /// stay. The other writers hear of it as of a [restriction](Self::restrict).
+    /// Revokes any writer's ticket by its text, or one of this node's by its id, and returns the id. Nodes that the ticket has
+    /// admitted stay subscribed. The revocation reaches the other writers in the same way as a [restriction](Self::restrict).
     pub async fn revoke(
         &self,
         name: &DatabaseName,
@@ -271,7 +271,7 @@ impl Groups {
     ) -> Result<DatabaseName, GroupError> {
         let is_paused = self.0.inspect(&name, |it| it.is_paused).await == Ok(true);
         if !is_paused && self.0.group(&name).await.is_none() {
-            // Changes of other databases must not wait for the network.
+            // Wait for an offer before taking the lock, so that changes to other databases do not wait for the network.
             self.offered_generation(&name).await?;
         }
         self.change(|this| async move {
@@ -363,8 +363,8 @@ impl Groups {
         })
     }
 
-    /// Waits until this node has what the group had when it subscribed, and what its connected subscribers have. There is no timeout,
-    /// but the call fails with [`GroupError::Unreachable`] if an [`Obstacle`] other than a pause ends the wait.
+    /// Waits until this node has the writes that the group had when it subscribed, and those of its connected subscribers. There is
+    /// no timeout, but the call fails with [`GroupError::Unreachable`] if an [`Obstacle`] other than a pause prevents catching up.
     pub async fn caught_up(&self, name: &DatabaseName) -> Result<(), GroupError> {
         let mut unblocked = now();
         loop {
@@ -417,8 +417,9 @@ impl Groups {
         .await
     }
 
-    /// Removes another subscriber or makes it read-only, for the whole group, and voids the earlier tickets. It waits a few seconds
-    /// for the connected subscribers to hear of that; the others hear when they connect to any that has.
+    /// Removes another subscriber or makes it read-only, for the whole group, and invalidates the earlier tickets. Waits a few
+    /// seconds until the connected subscribers have the change. The others receive it when they connect to any subscriber that has
+    /// it.
     pub async fn restrict(
         &self,
         name: &DatabaseName,
@@ -453,7 +454,7 @@ impl Groups {
         self.0.names().await
     }
 
-    /// The local copy, which must be plain.
+    /// The catalogue entry of the local copy, if there is one. Fails for a partitioned database.
     async fn listed(&self, name: &DatabaseName) -> Result<Option<DatabaseInfo>, GroupError> {
         self.0.check_plain(name)?;
         let node = self.0.node.clone();
@@ -462,7 +463,7 @@ impl Groups {
         Ok(all.find(|it| it.name == *name))
     }
 
-    /// As [`Self::listed`], if it is readable.
+    /// As [`Self::listed`], but fails if the copy is unreadable.
     async fn info(&self, name: &DatabaseName) -> Result<Option<DatabaseInfo>, GroupError> {
         match self.listed(name).await? {
             Some(DatabaseInfo {
@@ -479,7 +480,7 @@ impl Groups {
             .ok_or_else(|| GroupError::NotFound(name.clone()))
     }
 
-    /// Fails before the ticket is used if the node's own database is in the way.
+    /// Fails if this node's own database of that name conflicts with the ticket's. Call it before redeeming the ticket.
     async fn check_name(
         &self,
         ticket: &Ticket,
@@ -499,7 +500,7 @@ impl Groups {
             .map(drop)
     }
 
-    /// What becomes of the node's own database of that name, if it has one.
+    /// Decides whether the node's own database of that name is merged or removed; `None` if there is no clash.
     async fn resolve_clash(
         &self,
         name: &DatabaseName,
@@ -522,7 +523,7 @@ impl Groups {
         resolved.await?
     }
 
-    /// Prepares the name for a ticket group.
+    /// Resolves a name clash before the node subscribes. A copy that is merged into the group first loses its deleted values.
     async fn prepare_copy(
         &self,
         name: &DatabaseName,
@@ -536,7 +537,8 @@ impl Groups {
         Ok(())
     }
 
-    /// A group gets the history of a database that enters it, but must not get the values that were deleted before.
+    /// Discards deleted values from a copy's history. A group receives the history of a database that enters it, and must not see
+    /// values that were deleted earlier.
     async fn discard_dead_values(&self, name: &DatabaseName) -> Result<(), GroupError> {
         let copy = self.0.copies.open(name).await.map_err(failed)?;
         let is_done = Sharing::discard_dead_values(&copy).await.map_err(failed)?;
@@ -545,7 +547,7 @@ impl Groups {
         })
     }
 
-    /// Lets the name take this generation.
+    /// Frees the name for this generation: removes a clashing database that has no needed data, and forgets an earlier drop of the name.
     async fn clear_name(
         &self,
         name: &DatabaseName,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use hoarder_proto::internal::group::LocalCopy;
 use kvdb::{Database, DatabaseName, OpenDatabaseError};
 
-/// The subscribed copies as they were last read, so that each writer id is looked up only once.
+/// Caches the authors of each subscribed copy, so that each writer id is looked up only once.
 #[derive(Debug, Default)]
 pub(super) struct AuthorCache(BTreeMap<DatabaseName, LocalCopy>);
 

@@ -12,7 +12,8 @@ use super::state::failed;
 use crate::driver::now;
 use crate::limits::RETRY_DELAY;
 
-/// A failure after the copy is gone leaves the node subscribed. It can repeat the call, or fetches the copy at its next start.
+/// Unsubscribes from a database. If this fails after the copy is removed, the node stays subscribed: the caller can repeat the
+/// call, or else the next start fetches the copy again.
 pub(super) async fn leave(
     driver: &Driver,
     name: &DatabaseName,
@@ -28,7 +29,8 @@ pub(super) async fn leave(
             }
             _ if force => {}
             Ok(copy) => {
-                // Commits the writes that are already queued. A full disk has none, and must not prevent leaving.
+                // Commit the writes that are already queued. Ignore an error: a full disk has accepted no such writes, and must not
+                // prevent leaving.
                 drop(copy.sync().await);
                 hand_off(driver, name, departure).await?;
             }
@@ -91,7 +93,7 @@ async fn remove(
         Ok(group.is_some())
     });
     if !left.await? {
-        // Peers are only told of databases that they may read.
+        // End the departure first: its rules pause the database, and only peers that may read it are told of the removal.
         driver.set_departure(None).await;
         sharing.report_removed(id).await;
     }

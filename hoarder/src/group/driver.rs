@@ -1,4 +1,4 @@
-//! Drives a node's [`Group`]s: gives them their inputs, stores their changes, and puts their rules in force.
+//! Drives a node's [`Group`]s: gives them their inputs, stores their changes, and applies their access rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use crate::driver::wall_ms;
 use crate::limits::RETRY_DELAY;
 use crate::local::LocalCopies;
 
-/// The subscriptions, and what the node has been told of them.
+/// The subscriptions, with the access rules and persistent connections that were last applied to the node.
 #[derive(Debug, Default)]
 struct Applied {
     state: State,
@@ -43,15 +43,15 @@ struct Applied {
 pub(super) struct Driver {
     pub(super) node: Node,
     pub(super) copies: LocalCopies,
-    /// Held during a caller's change.
+    /// Serializes the changes that callers request.
     pub(super) changing: Mutex<()>,
     name: Option<MemberName>,
     has_key: bool,
     applied: Mutex<Applied>,
-    /// Requests may be due.
+    /// Tells the next tick that roster exchanges may be due.
     pub(super) is_changed: AtomicBool,
     wake: Arc<Notify>,
-    /// They hold the driver only while they work, so that dropping the node's handles stops it.
+    /// The background tasks. They hold a strong reference to the driver only while they work, so dropping the node's handles stops it.
     tasks: parking_lot::Mutex<Vec<AbortHandle>>,
 }
 
@@ -86,7 +86,7 @@ impl Driver {
         if let (Some(name), Err(error)) = (shared, driver.check_private()) {
             return Err(format!("{name} is shared by tickets, but {error}"));
         }
-        // The rules admit connections. A peer that then found no listener would take this node for release 0.6.0.
+        // Listen before applying the rules, which admit connections. A peer that found no listener would take this node for release 0.6.0.
         let listeners = [GroupProtocol::V2, GroupProtocol::V1]
             .map(|it| Some((it, driver.node.streams()?.accept_queued(it.name())?)));
         driver.apply(&mut *driver.applied.lock().await).await;
@@ -101,7 +101,7 @@ impl Driver {
         for (name, group) in groups.iter().filter(|it| it.1.is_subscribed()) {
             match driver.node.database_at(name, group.database().1).await {
                 Ok(_) => {}
-                // It was dropped through the `kvdb` crate alone, which knows no groups.
+                // The database was dropped through the `kvdb` crate, which knows nothing of groups, so leave its group now.
                 Err(OpenDatabaseError::Generation { .. }) => {
                     let left = driver.update_group(name, |group, host| {
                         group.leave(&VersionVector::default(), host);
@@ -118,13 +118,13 @@ impl Driver {
         Ok(driver)
     }
 
-    /// Handles a restore from a backup, once.
+    /// Invalidates this node's tickets at the first start after a restore from a backup.
     async fn void_restored_tickets(&self) -> Result<(), GroupError> {
         let (names, directory) = (
             self.map_groups(|it| it.database().0.clone()).await,
             self.node.data_dir(),
         );
-        // A fleet needs the marker too, but its nodes have no groups.
+        // Without groups, keep the restore marker: a fleet member needs it, and never has groups.
         if names.is_empty() || restored_from(directory).map_err(failed)?.is_none() {
             return Ok(());
         }
@@ -144,7 +144,7 @@ impl Driver {
             .last_seen
             .note(connected, |it| kept.contains_key(it), wall_ms())
         {
-            // A failing disk has its own condition.
+            // Ignore the error: a failing disk is reported as a health condition.
             drop(store(&self.node, LAST_SEEN.to_owned(), Some(record)).await);
         }
     }
@@ -157,7 +157,7 @@ impl Driver {
         self.tasks.lock().drain(..).for_each(|it| it.abort());
     }
 
-    /// Between two open nodes, a subscription would sync every database.
+    /// Fails if the node admits any peer. A subscription would connect two such nodes, and they would then sync all their databases.
     pub(super) fn check_private(&self) -> Result<(), GroupError> {
         let is_private = self.has_key || !self.node.is_open_to_all();
         is_private.then_some(()).ok_or(GroupError::Open)
@@ -184,7 +184,6 @@ impl Driver {
         names.into_iter().cloned().collect()
     }
 
-    /// Reads something from each group.
     pub(super) async fn map_groups<T>(&self, read: impl Fn(&Group) -> T) -> Vec<T> {
         self.applied
             .lock()
@@ -202,7 +201,7 @@ impl Driver {
         Some(name.clone())
     }
 
-    /// Judges a database's subscription, with or without tickets.
+    /// Runs `judge` on a view of a database's subscription, whether or not the database is shared by tickets.
     pub(super) async fn inspect<T>(
         &self,
         name: &DatabaseName,
@@ -261,7 +260,7 @@ impl Driver {
         self.hurry();
     }
 
-    /// What this node says of itself in a group.
+    /// The state, name and addresses that this node announces to a database's group.
     pub(super) async fn presence(&self, name: &DatabaseName, id: DatabaseId) -> Presence {
         let state = &self.applied.lock().await.state;
         let is_leaving = state
@@ -389,7 +388,7 @@ impl Driver {
         self.wake.notify_one();
     }
 
-    /// Waits until the subscribers that are connected have this node's roster, or one has heard that it left.
+    /// Waits up to `limit` until the connected subscribers have this node's roster or, if the node has left, until one of them knows that.
     pub(super) async fn announced(&self, name: &DatabaseName, limit: Duration) {
         self.hurry();
         let has_heard = |group: Group| {

@@ -15,13 +15,14 @@ use super::driver::Driver;
 use crate::limits::RETRY_DELAY;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Sync waits for the exchange, and a request is lost if its connection is closed as surplus. Each retry doubles this.
+/// The first timeout of a request, which each retry doubles. It is short because sync waits for the exchange, and a request is lost
+/// if its connection is closed as a duplicate.
 pub(super) const FIRST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Most calls to one peer in a row.
+/// Maximum consecutive requests to one peer in an exchange.
 const MAX_CALLS: usize = 6;
-/// Most requests that a node serves at once, in each version of the protocol.
+/// Maximum concurrent inbound requests for each version of the protocol.
 const MAX_SERVED: usize = 64;
-/// An admission reconnects the guest, which must first have read the response.
+/// How long a connection stays pinned after a response. Admitting a guest reconnects it, and the guest must read the response first.
 const LINGER: Duration = Duration::from_millis(200);
 
 fn limits(protocol: GroupProtocol) -> Exchange {
@@ -33,7 +34,7 @@ fn limits(protocol: GroupProtocol) -> Exchange {
     }
 }
 
-/// Asks a connected peer.
+/// Sends a request to a connected peer.
 pub(super) async fn ask(
     node: &Node,
     peer: PeerId,
@@ -92,7 +93,7 @@ async fn respond(
     let (response, is_due) = responded.await.ok()?;
     match response {
         Response::Admitted(..) => driver.hurry(),
-        // The peer's stream waits for this node's own call.
+        // Sync with the peer waits until this node has sent its own request too.
         Response::Equal | Response::Agreed(_) if is_due => driver.hurry(),
         Response::Roster(_) | Response::Difference { .. } | Response::Removed(..) => {
             driver.mark_changed();

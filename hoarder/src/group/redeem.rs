@@ -1,4 +1,4 @@
-//! The bearer's side of a ticket.
+//! Redeems a ticket, on the node that wants to subscribe.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ use crate::join::connect;
 
 /// How long a node retries unreachable writers. It is below the clients' timeouts.
 const REDEEM_TIMEOUT: Duration = Duration::from_secs(15);
-/// Between attempts, and the head start of each writer over the next.
+/// The delay between attempts, and the head start of each writer over the next.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The first writer that admits or refuses this node decides.
+/// Asks the ticket's writers for admission. The first writer that admits or refuses this node decides.
 pub(super) async fn redeem(node: &Node, ticket: &Ticket) -> Result<TicketAdmission, GroupError> {
     let enclosed = TicketAdmission::enclosed(ticket, &node.peer_id(), &mut Zip215(rand::rng()))?;
     if let Some(admission) = enclosed {
@@ -52,7 +52,7 @@ pub(super) async fn redeem(node: &Node, ticket: &Ticket) -> Result<TicketAdmissi
                      start the issuer, or get a ticket from another subscriber"
                 ),
             };
-            // Another writer would admit this node, but without the writes that only the issuer has.
+            // Give up if the issuer cannot admit this node. Another writer would admit it, but without the writes that only the issuer has.
             if by == ticket.issuer {
                 return None;
             }
@@ -62,10 +62,11 @@ pub(super) async fn redeem(node: &Node, ticket: &Ticket) -> Result<TicketAdmissi
     decided.unwrap_or(Err(GroupError::Unreachable { cause }))
 }
 
-/// Prefers an existing connection, because a further one may be closed as surplus with the request on it.
+/// Retries until the writer responds. Tries an existing connection first, because a new one may be closed as a duplicate while it
+/// carries the request.
 async fn ask_until_response(node: &Node, writer: &Redeemer) -> Response {
     let (mut limit, mut logged) = (Backoff::new(FIRST_TIMEOUT, REDEEM_TIMEOUT), None);
-    // Another ticket of the same writer may succeed first, which would reconnect it under this request.
+    // If another ticket of the same writer is redeemed meanwhile, the node would reconnect to the writer and lose this request.
     let _pin = node.pin_connection(writer.peer);
     let mut pause = Duration::ZERO;
     loop {

@@ -30,7 +30,7 @@ pub(super) struct State {
 }
 
 impl State {
-    /// An unreadable record is an error: without it, the node would not know whom to refuse.
+    /// Loads the records. An unreadable record is an error, because without it the node would not know which peers to refuse.
     pub(super) async fn load(node: &Node) -> Result<Self, String> {
         let (me, node, mut state) = (node.peer_id(), node.clone(), Self::default());
         let records = kvdb::task::spawn_blocking(move || node.local_records()).await;
@@ -54,7 +54,7 @@ impl State {
     pub(super) async fn put_group(&mut self, node: &Node, group: Group) -> Result<(), GroupError> {
         let name = group.database().0.clone();
         if self.groups.is_empty() {
-            // This group's tickets are newer than any restore.
+            // This is the node's first group, so its tickets are newer than any restore, and the next start must not invalidate them.
             clear_restored(node.data_dir()).map_err(failed)?;
         }
         if !self
@@ -83,7 +83,7 @@ impl State {
         Ok(())
     }
 
-    /// A pause does not outlast its generation.
+    /// A pause applies to one generation, so it ends when the database is dropped and created again.
     pub(super) fn is_paused(&self, name: &DatabaseName, id: DatabaseId) -> bool {
         self.paused
             .get(name)
@@ -110,7 +110,7 @@ impl State {
     }
 }
 
-/// Without a network, the rules still apply to local writes and to imported files.
+/// Applies the groups' rules on a node without a network, where they still restrict local writes and imported files.
 pub(crate) async fn restrict_offline(node: &Node) -> Result<(), String> {
     Sharing(node)
         .set_rules(State::load(node).await?.rules())

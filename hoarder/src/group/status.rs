@@ -1,4 +1,4 @@
-//! What a node knows of a subscription.
+//! Reports the status of a subscription, and waits until it has caught up or sent its writes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::{GroupError, Groups, Joined, SubscribeOptions};
 use crate::MemberName;
 use crate::driver::now;
 
-/// Between looks at the peers' responses.
+/// The interval between checks for the peers' responses.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a node that has just started may need to connect to its subscribers.
 const CONNECT_TIME: Duration = Duration::from_secs(3);
@@ -31,8 +31,8 @@ pub struct Subscription {
     pub state: SubscriptionState,
     /// This node's right.
     pub right: Right,
-    /// Nothing is `missing` or `refused`, and the node has every accepted write of its connected subscribers. There is at least one,
-    /// unless the node is the only subscriber.
+    /// Nothing is `missing` or `refused`, and the node has every accepted write of its connected subscribers. At least one
+    /// subscriber must be connected, unless this node is the only one.
     pub is_caught_up: bool,
     /// The blocks that this node has yet to fetch, of those that the group had when it subscribed.
     pub missing: u64,
@@ -40,7 +40,7 @@ pub struct Subscription {
     pub unsent: u64,
     /// The blocks that this node has yet to undo, because a restricted node wrote them.
     pub refused: u64,
-    /// What a user must attend to.
+    /// A problem that needs the user's action, with its remedy.
     pub obstacle: Option<Obstacle>,
     /// This node, unless it was removed, and the others.
     pub subscribers: Vec<Subscriber>,
@@ -52,17 +52,17 @@ pub struct Subscription {
 pub struct Subscriber {
     /// The node.
     pub peer: PeerId,
-    /// The name that it gives itself, which need not be unique.
+    /// The name that the subscriber has chosen, which need not be unique.
     pub name: Option<MemberName>,
     /// Its right.
     pub right: Right,
-    /// Whether it replicates the database, as it last said.
+    /// Whether the subscriber replicates the database, as it last reported.
     pub state: SubscriptionState,
     /// Its connection with this node.
     pub link: Link,
     /// The blocks of this node that it has not acknowledged; `None` if the two have not synced, or it cannot open its copy.
     pub lacks: Option<u64>,
-    /// It runs release 0.6.0, which weakens the guarantees of removals and of leaving for the whole group.
+    /// The subscriber runs release 0.6.0, which weakens the guarantees of removals and of leaving for the whole group.
     pub is_outdated: bool,
     /// When an offline subscriber of a ticket group was last connected to this node, in Unix ms. After a restart, it may be ten minutes early.
     pub last_seen_ms: Option<u64>,
@@ -72,15 +72,15 @@ pub struct Subscriber {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Link {
-    /// It is this node.
+    /// The subscriber is this node.
     Local,
-    /// It is connected, and has heard of every change to the group.
+    /// The subscriber is connected, and has every change to the group.
     Connected,
-    /// It is connected, and its list of subscribers differs from this node's.
+    /// The subscriber is connected, and its list of subscribers differs from this node's.
     Differs,
-    /// It is connected, but does not accept this node as a subscriber.
+    /// The subscriber is connected, but does not accept this node as a subscriber.
     Refuses,
-    /// It is not connected.
+    /// The subscriber is not connected.
     Offline,
 }
 
@@ -155,10 +155,11 @@ pub async fn obstacles(groups: &Groups) -> Vec<Obstacle> {
     all
 }
 
-/// As [`Groups::status`], but it asks the peers before it reports that the node has caught up, so that covers their earlier writes.
+/// As [`Groups::status`], but queries the peers before it reports that the node has caught up. The result then covers the writes
+/// that they made before this call.
 ///
 /// # Errors
-/// As that call.
+/// As `Groups::status`.
 pub async fn confirmed_status(
     groups: &Groups,
     name: &DatabaseName,
@@ -220,7 +221,7 @@ pub async fn wait_sent(
     }
 }
 
-/// What the caller of a subscription waits for.
+/// The result of subscribing, which says whether the caller should wait to catch up.
 #[derive(Debug)]
 pub struct Subscribed {
     /// The database.
@@ -233,7 +234,7 @@ impl Subscribed {
     /// As [`Groups::subscribe`].
     ///
     /// # Errors
-    /// As that call.
+    /// As `Groups::subscribe`.
     pub async fn to(
         groups: &Groups,
         ticket_or_name: &str,

@@ -1,4 +1,4 @@
-//! The groups' background work: it shows them what has changed on the node, and starts the exchanges and rollbacks that are due.
+//! The groups' background task: reports the node's changes to each group, and starts the roster exchanges and rollbacks that are due.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::SeqCst;
@@ -21,15 +21,15 @@ use super::state::failed;
 use crate::driver::now;
 use crate::salvage::SalvageFile;
 
-/// Between looks at an active node. It also gathers the changes that a node forwards.
+/// The interval between ticks on an active node. It also batches the roster changes that a node forwards.
 const TICK: Duration = Duration::from_millis(500);
-/// After a failed exchange.
+/// The delay after a failed exchange.
 const BACKOFF: Duration = Duration::from_secs(3);
 
-/// Identifies a task, of which one runs at a time.
+/// The key of a background task. At most one task runs for each key.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Job {
-    /// A new stream does not wait for a call that hangs on the old connection.
+    /// Includes the stream number, so that an exchange on a new stream does not wait for one that hangs on the old connection.
     Exchange(DatabaseId, PeerId, Option<StreamNumber>),
     Rollback(DatabaseId),
 }
@@ -53,7 +53,7 @@ impl GroupSummary {
 pub(super) struct Ticker {
     started: Instant,
     jobs: BTreeMap<Job, JoinHandle<()>>,
-    /// The node at the last tick.
+    /// The node's connections and addresses at the last tick.
     connections: BTreeMap<PeerId, PeerConnection>,
     addresses: Vec<Multiaddr>,
     /// See [`Group::routine_blocks`]. `None` if the copy was not open.
@@ -127,7 +127,7 @@ impl Ticker {
         !groups.is_empty()
     }
 
-    /// Whether the group need not see the copy again.
+    /// Whether the copy has only routine blocks since the group last observed it, so that this tick can skip the group.
     async fn is_settled(&self, driver: &Driver, name: &DatabaseName) -> bool {
         match (driver.copies.open(name).await, self.routine.get(name)) {
             (Ok(copy), Some(Some(routine))) => routine.dominates(&copy.merged()),
@@ -188,7 +188,7 @@ async fn roll_back(driver: Arc<Driver>, name: DatabaseName, plan: Rollback) {
         let path = file.path().to_owned();
         let repaired = Sharing::roll_back(&copy, plan.from, Box::new(file)).await;
         if repaired.is_err() {
-            // The values are still in the copy, or an earlier attempt has saved them.
+            // Remove the file if it is empty: the values are still in the copy, or an earlier attempt has saved them.
             SalvageFile::remove_if_empty(&path);
         }
         repaired.map(|()| path).map_err(failed)
