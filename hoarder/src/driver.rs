@@ -69,7 +69,7 @@ enum Event {
     Copies(PeerId, hoarder_proto::internal::Copies),
     Vitals(PeerId, hoarder_proto::internal::LastVitals),
     Polled(PeerId, Request, bool, oneshot::Sender<Response>),
-    /// This member reports that the local one was forgotten.
+    /// The given member reports that the fleet has forgotten this node.
     RemovedBy(PeerId),
 }
 
@@ -100,11 +100,11 @@ pub(crate) struct Counters {
     pub(crate) durabilities: parking_lot::RwLock<BTreeMap<crdt::DatabaseName, crate::Durability>>,
     pub(crate) layouts: parking_lot::RwLock<Arc<crdt::internal::partition::Layouts>>,
     pub(crate) access: tokio::sync::watch::Sender<AccessRecords>,
-    /// Trusted only while another member has confirmed the time.
+    /// The fleet's time. It is trusted only while another member has confirmed it.
     pub(crate) clock: kvdb::internal::Clock,
 }
 
-/// What a start does with the zone of the last run.
+/// Whether a starting member keeps, removes or replaces the zone of its last run.
 #[derive(Debug, Clone)]
 #[expect(missing_docs, reason = "the names say it")]
 pub enum ZoneSetting {
@@ -274,7 +274,7 @@ async fn load(
 ) -> Result<Vec<(DatabaseId, Found<Database>)>, Failure> {
     let (mut all, stored) = (Vec::new(), node.databases()?);
     if stored.len() > slots.max(MAX_OPEN) {
-        // An arbitrary selection would only delay the start.
+        // Too many databases to open them all. Opening an arbitrary subset would only delay the start, so open none.
         slots = 0;
     }
     for info in stored {
@@ -313,7 +313,7 @@ struct Driver {
     links: Links,
     replication: Replication,
     durable_changes: broadcast::Receiver<DatabaseId>,
-    /// The groups and the steps of agreement that are with the engine.
+    /// The group commits and agreement steps that the engine is working on.
     commits: FuturesUnordered<BoxFuture<'static, member::Event<Database>>>,
     events: mpsc::Sender<Event>,
     started: std::time::Instant,
@@ -391,7 +391,7 @@ impl Driver {
                     self.handle(member::Event::Tick { wall_ms, refuses }).await;
                 }
             }
-            // A tick's worth of writes can exceed a small disk's reserve.
+            // Report disk changes at once, because the writes until the next tick could exceed a small disk's reserve.
             if std::mem::replace(&mut disk_changes, Disks(&self.node).changes()) != disk_changes {
                 self.report_impairments().await;
             }
@@ -414,7 +414,8 @@ impl Driver {
         self.drive().await;
     }
 
-    /// While writes wait for their commit, yields once, so that callers that were just answered can join it.
+    /// Takes the next queued command. If there is none while a group commit is forming, yields once, so that callers that have just
+    /// received a response can add their next writes to that group.
     async fn next_in_burst(&mut self, commands: &mut mpsc::Receiver<Command>) -> Option<Command> {
         if commands.is_empty() {
             self.drive().await;
@@ -425,7 +426,7 @@ impl Driver {
         commands.try_recv().ok()
     }
 
-    /// Returns whether a store refuses replicated writes.
+    /// Reports the disks' problems and fsync time to the controller. Returns whether a store refuses replicated writes.
     async fn report_impairments(&mut self) -> bool {
         let (report, now) = (Disks(&self.node).impairments(), self.observe_clock());
         let is_behind = report.iter().any(|it| it.impact == Impact::Behind);
@@ -440,12 +441,12 @@ impl Driver {
 
     async fn shut_down(mut self, reply: oneshot::Sender<()>) {
         self.input(Input::Leave).await;
-        // Give the final heartbeat time to leave.
+        // Allow time for the final heartbeat to be sent.
         tokio::time::sleep(RETRY_DELAY).await;
         let _ = reply.send(());
     }
 
-    /// Precedes each command and event, since the machine may have been suspended before it.
+    /// Gives the controller the current clock readings. Call it before each command and event: the host may have been suspended meanwhile.
     fn observe_clock(&mut self) -> Moment {
         let now = self.now();
         let (clock, started) = (&self.counters.clock, self.started);
@@ -517,7 +518,8 @@ impl Driver {
         self.counters.closed.store(closed, Relaxed);
     }
 
-    /// Gives the node the time as of `polled`. The process may have been paused since.
+    /// Sets the node's clock to the fleet's time. `time` was computed at `polled`, so the delay since is added, in case the process
+    /// was paused.
     fn set_time(&self, time: hoarder_proto::controller::FleetTime, polled: Moment) {
         let late = u64::try_from(self.now().saturating_sub(polled).as_millis()).unwrap_or(0);
         let current = time.reference.map(|it| crdt::WallTime(it.0 + late));

@@ -141,7 +141,7 @@ impl Fleet {
             .map_err(|_| FleetError::NotReady)?
     }
 
-    /// Waits until all that has been read from the local copy is on a write quorum.
+    /// Waits until every write that a read of the local copy may have observed is on a write quorum.
     pub(crate) async fn write_back(
         &self,
         database: &DatabaseName,
@@ -162,8 +162,9 @@ impl Fleet {
         let Ok((name, true, is_absent)) = known.await.transpose()? else {
             return Some(false);
         };
-        // An undecided proposal that an expired put has overwritten must not take effect once that put is gone. Without an
-        // agreement quorum, the space matters more.
+        // An unreachable decider may have an undecided proposal for a key that an expired put has overwritten. That proposal must
+        // not take effect once the put is deleted, so an empty ordered batch first rules it out. If there is no quorum for that
+        // batch, expiry continues, because freeing the space matters more.
         if is_absent {
             let options = crate::WriteOptions {
                 deadline: crate::limits::BEST_EFFORT_CHECK,
@@ -220,7 +221,7 @@ impl Fleet {
         .await
     }
 
-    /// The members that this node sees as live, itself among them.
+    /// The members that this node sees as live, including itself.
     ///
     /// # Errors
     /// [`FleetError::Closed`].
@@ -277,11 +278,11 @@ impl Fleet {
 
     /// Announces the shutdown to the other members and stops this one. The node stays open.
     pub async fn close(&self) {
-        // An error says that it is closed already.
+        // An error means that the member has already stopped.
         let _ = self.ask(Command::Close).await;
     }
 
-    /// Syncs the registry and retries before reporting a database as missing.
+    /// Sends a command. If it finds no such database or record, syncs the registry and retries once.
     async fn ask_synced<T, E: Into<FleetError>>(
         &self,
         command: impl Fn(oneshot::Sender<Result<T, E>>) -> Command,

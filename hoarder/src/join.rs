@@ -44,7 +44,7 @@ pub use seed::{InvalidSeed, Seed};
 use crate::limits::MAX_MEMBERS;
 use crate::{Fleet, FleetError, Options, Replica};
 
-/// How a node without a fleet gets one.
+/// How a node that has no fleet yet enters one.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Bootstrap {

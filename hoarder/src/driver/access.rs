@@ -50,7 +50,7 @@ impl Driver {
         });
     }
 
-    /// `is_new` is `false` for a poll that this member holds.
+    /// Builds the response to an edge replica's poll. `is_new` is `false` when a pending long poll is evaluated again.
     pub(super) fn polled(&mut self, peer: PeerId, request: &Request, is_new: bool) -> Response {
         let standing = self.member.replica_polled(&peer, &request.poll);
         let (controller, time) = (
@@ -137,7 +137,7 @@ async fn ask(
     response.await.ok()
 }
 
-/// Returns the reply to a long poll, once there is one; `None` if the replica disconnects first.
+/// Keeps a long poll pending until there is a reply; `None` if the replica disconnects first.
 async fn hold(
     node: &Node,
     events: &mpsc::Sender<Event>,
@@ -169,7 +169,7 @@ async fn hold(
     None
 }
 
-/// Polls the members that are connected without a sync stream.
+/// Detects that this node was forgotten, by polling the members that are connected but do not sync with it.
 async fn detect_removal(node: &Node, events: &mpsc::Sender<Event>) {
     loop {
         tokio::time::sleep(REMOVAL_CHECK).await;

@@ -68,8 +68,8 @@ impl Command {
 /// Smaller writes never wait for the [`WriteWindow`].
 const UNIT_BYTES: u64 = 8 << 10;
 
-/// Bounds the large writes in flight at a member with a small disk. Holders accept writes independently, and each must then fit the
-/// others' into half of its reserve. The default has no limit.
+/// Limits the bytes of large writes in flight at a member with a small disk. Holders accept writes independently, so each must be
+/// able to fit the other holders' writes into half of its disk reserve. The default has no limit.
 #[derive(Debug, Default)]
 pub(crate) struct WriteWindow(Option<(Semaphore, u32)>);
 
@@ -86,7 +86,7 @@ impl WriteWindow {
         )
     }
 
-    /// The wait for a write's turn, if it needs one. A write that exceeds the window runs alone.
+    /// Returns a future that waits for capacity, or `None` if the write need not wait. A write that exceeds the window runs alone.
     pub(crate) fn enter(
         &self,
         bytes: u64,
@@ -97,7 +97,7 @@ impl WriteWindow {
 }
 
 impl Driver {
-    /// Calls are only queued, so that the next [`Self::drive`] advances them as a group.
+    /// Executes a command. Calls are only queued, so that the next [`Self::drive`] advances them as a group.
     pub(super) async fn command(&mut self, command: Command) {
         if !matches!(command, Command::Calls(..)) {
             self.drive().await;

@@ -14,7 +14,7 @@ use hoarder_proto::StoreId;
 use hoarder_proto::registry::REGISTRY_NAME;
 
 const FILE: &str = "fleet.disks";
-/// Matches no store, so that a start that fails does not forget the loss.
+/// Written to the file when a loss is detected. It matches no store id, so the next start detects the loss again if this one fails.
 const LOST: &str = "lost\n";
 
 /// Gives the member a new store id if it has lost data since its last start.
@@ -65,7 +65,7 @@ pub(crate) fn record_disk(directory: &Path, store: kvdb::store::StoreId) -> io::
     )
 }
 
-/// Catching up restores lost blocks, but not rows that are missing below the version vector.
+/// Fails if a database is corrupt. Catching up restores lost blocks, but not the missing rows of blocks that the version vector covers.
 async fn verify(node: &Node, info: &DatabaseInfo) -> Result<(), Failure> {
     let database = node.existing_database(&info.name).await?;
     let verified = database.verify().await?;

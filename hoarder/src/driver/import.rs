@@ -14,7 +14,8 @@ use crate::limits::MAX_HOLDERS;
 use crate::recovery::{MAX_BLOCK_CHANGES, Offer, Origin, offer_key};
 use crate::{DatabaseSettings, Durability, RegistryError, StoreId};
 
-/// Exists from before a standalone node creates its registry until its offers are in it, so that a crash loses no offer.
+/// A marker file. It exists from before a standalone node creates its registry until the node's offers are stored there, so that a
+/// start after a crash repeats the offers.
 const JOINING: &str = "fleet.joining";
 
 /// Which local databases a node brings into the fleet, and how.

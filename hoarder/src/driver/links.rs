@@ -25,11 +25,11 @@ use tokio::time::timeout;
 use super::{Event, now};
 use crate::limits::{MAX_WAITING_FRAME_BYTES, MAX_WAITING_FRAMES};
 
-/// The protocol between members. Release 0.2.0 has it too, so both directions check the release first.
+/// The protocol between members. Release 0.2.0 uses the same name, so both directions first check the peer's release.
 const FLEET: &str = "/kvdb/fleet/2";
 /// A stream that accepts no frame for this long is reopened.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between attempts to open a stream.
+/// The backoff between attempts to open a stream.
 const REOPEN: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(100));
 
 /// Counts dropped outbound frames. Requesters retry.
@@ -94,14 +94,14 @@ impl Outbox {
     }
 }
 
-/// The sending ends.
+/// The outbound queues to all other members.
 #[derive(Debug)]
 pub(super) struct Links {
     queues: BTreeMap<PeerId, Outbox>,
     event_loop: EventLoop,
     streams: Streams,
     lost: Arc<DroppedFrames>,
-    /// Whose streams are taken.
+    /// The peers whose inbound streams are accepted.
     members: Arc<RwLock<BTreeSet<PeerId>>>,
 }
 
@@ -127,7 +127,7 @@ impl Links {
                     tracing::warn!(%peer, "rejecting a stream from a non-member");
                     continue;
                 }
-                // One stream per member: the newest.
+                // Keep only the newest stream of each member.
                 let reader = parts.serve(peer, read(peer, peers.clone(), stream, events.clone()));
                 if let Some(before) = readers.insert(peer, reader) {
                     before.abort();
@@ -147,7 +147,7 @@ impl Links {
         Some(links)
     }
 
-    /// One member more.
+    /// Starts sending to a member, and accepts its streams.
     pub(super) fn add(&mut self, peer: PeerId) {
         self.queues.entry(peer).or_insert_with(|| {
             let (outbox, frames) = Outbox::new(Arc::clone(&self.lost));
@@ -182,7 +182,7 @@ pub(crate) async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> Option<Byt
     let mut head = [0; 4];
     stream.read_exact(&mut head).await.ok()?;
     let len = frame_len(head).ok()?;
-    // A large frame grows as its bytes arrive, so that a length alone costs little.
+    // Grow the buffer as bytes arrive, so that a length prefix alone cannot cause a large allocation.
     let mut body = vec![0; len.min(8 << 10)];
     stream.read_exact(&mut body).await.ok()?;
     if body.len() < len {
@@ -200,7 +200,7 @@ pub(crate) async fn put(stream: &mut (impl AsyncWrite + Unpin), frame: &[u8]) ->
     stream.write_all(frame).await
 }
 
-/// Sends a frame.
+/// Writes a frame and flushes it.
 pub(crate) async fn send(stream: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> io::Result<()> {
     put(stream, frame).await?;
     stream.flush().await
@@ -281,7 +281,7 @@ async fn write(
     while let Some((frame, since, _budget)) = frames.recv().await {
         if is_old(since.elapsed()) {
             lost.unreached();
-            // Earlier frames may still be buffered, and are older yet.
+            // Earlier frames that are still buffered have expired too, so drop the stream instead of flushing them later.
             stream.take_if(|open| !open.stream.buffer().is_empty());
             continue;
         }

@@ -7,14 +7,13 @@ use crdt::limits::MAX_BLOCK_BYTES;
 use crdt::{DatabaseId, DatabaseName, Durability, VersionVector};
 use kvdb::{Batch, Database, ListItem, ListOptions, Node, Op, OpenDatabaseError, PeerId, Prefix};
 
-/// Keys read at a time.
 const PAGE_KEYS: usize = 1_024;
 /// A batch is written once its keys and values reach this size; one more value of the largest size still fits into a block.
 const BATCH_BYTES: usize = MAX_BLOCK_BYTES / 2;
 
 pub(super) type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Gives the local database `name` the given generation. Returns what is on disk of it; the database is closed.
+/// Moves the local database `name` to the given generation, closes it, and returns its durable version vector.
 pub(super) async fn migrate(
     node: &Node,
     name: &DatabaseName,
@@ -32,7 +31,7 @@ pub(super) async fn migrate(
     unstage(node, &staging, node.database_at(name, generation).await?).await
 }
 
-/// Moves what an interrupted migration of `owner` has staged back into the database, whichever generation that has now.
+/// Finishes an interrupted migration by `owner`: copies the staged values into the database, whichever generation it has now.
 pub(super) async fn resume(
     node: &Node,
     name: &DatabaseName,

@@ -1,4 +1,4 @@
-//! The driver's part in recovery: answers the operator's request and runs conversions and migrations.
+//! The driver's part in recovery: responds to the operator's request and runs conversions and migrations.
 
 use std::time::Duration;
 
@@ -25,15 +25,15 @@ pub(crate) type Reply = oneshot::Sender<Result<Plan, RecoveryError>>;
 #[derive(Debug, Default)]
 pub(super) struct Tasks {
     caller: Option<Reply>,
-    /// At most one; it is aborted when the driver ends.
+    /// The running conversion or migration, at most one. It is aborted when the driver ends.
     migration: JoinSet<Vec<Rewritten>>,
 }
 
-/// A closed copy, its generation, and what is on disk of it.
+/// A converted or migrated copy, now closed: its name, generation and durable version vector.
 type Rewritten = (DatabaseName, u64, VersionVector);
 
 impl Tasks {
-    /// Starts to convert these copies' expiries.
+    /// Starts converting the expiries of these formerly standalone copies to the fleet's time.
     pub(super) fn start(
         node: &Node,
         controller: &mut Controller,

@@ -8,7 +8,7 @@ use kvdb::{Database, Follower, ReadError, WatchChange, WatchError};
 
 use super::store::list_all;
 
-/// An entry as it is now; `None` if the key is gone.
+/// A key with its current value; `None` if the key is deleted.
 type Record = (Key, Option<Bytes>);
 
 /// Tracks the entries that were last reported.
@@ -20,7 +20,6 @@ pub(super) struct RegistryReader {
     reported: BTreeMap<Key, Bytes>,
 }
 
-/// The result of one read.
 enum Found {
     All(BTreeMap<Key, Bytes>),
     Changes(Vec<Record>),

@@ -21,17 +21,18 @@ pub(super) struct State {
     pub(super) store: StoreId,
     pub(super) opening: u64,
     pub(super) draining: bool,
-    /// Counts the changes since the start.
+    /// Counts the changes since the file was opened.
     version: u64,
-    /// The version in the file, which a write that was overtaken must not replace.
+    /// The version in the file. Background writes can run out of order, and an older version must not replace a newer one.
     written: Arc<Mutex<u64>>,
 }
 
 impl State {
-    /// Reads the file, or begins one, and counts this opening on disk before anything else.
+    /// Reads or creates the file, and durably increments the open count before it returns.
     ///
     /// # Errors
-    /// When it cannot be read or written, or is damaged: a new name would mean that nothing here can be relied on.
+    /// The file cannot be read or written, or is corrupt. A corrupt file is not replaced, because a new store id would invalidate
+    /// the claims on all local copies.
     pub(super) fn open(directory: &Path) -> std::io::Result<Self> {
         let path = directory.join(FILE);
         let (store, opening, draining) = match File::open(&path) {
@@ -58,11 +59,10 @@ impl State {
         Ok(state)
     }
 
-    /// The store has another name from now on.
+    /// Changes the store id, and only logs a failure to persist it.
     pub(super) async fn renew(&mut self, store: StoreId) {
         if let Err(error) = self.rename(store).await {
-            // The next start finds an id that the registry no longer has, and catches up as if
-            // empty.
+            // The next start then finds an id that the registry no longer has, and catches up as if the store were empty.
             tracing::error!(%error, "cannot persist the new store id");
         }
     }
@@ -70,7 +70,7 @@ impl State {
     /// Starts or ends a drain. The file is written in the background, and the future resolves when it is durable.
     ///
     /// # Errors
-    /// When the file cannot be written: the next start may find what was before.
+    /// The file cannot be written, so the next start may find the previous setting.
     pub(super) fn drain(
         &mut self,
         draining: bool,

@@ -43,7 +43,7 @@ impl Signer for NodeSigner {
     }
 }
 
-/// Everything in a database.
+/// Reads all keys of a database with their winning values.
 pub(crate) fn list_all(database: &Database) -> Result<BTreeMap<Key, Bytes>, ReadError> {
     let mut all = BTreeMap::new();
     let mut options = ListOptions::new(Prefix::root());
@@ -83,7 +83,7 @@ pub(super) fn open(node: Node, (database, name, generation): Place, events: mpsc
                     .err()
                     .map(|error| format!("cannot drop an older generation: {error}"))
             }
-            // It was dropped here meanwhile, or the node is closed.
+            // The database was dropped here meanwhile, or the node is closed.
             Err(OpenDatabaseError::Generation { .. } | OpenDatabaseError::Closed) => {
                 return member::Event::NotOpened {
                     database,
@@ -187,7 +187,7 @@ pub(super) fn write_registry(
     });
 }
 
-/// Commits a group of writes.
+/// Commits a group of writes, and starts their fsync in the background.
 pub(super) async fn commit(
     database: Database,
     group: Vec<Commit>,
@@ -216,7 +216,7 @@ pub(super) async fn commit(
     member::Event::Committed(database.id(), answers)
 }
 
-/// Performs a step of agreement. One that only reads does not wait for the engine.
+/// Performs a step of agreement. A read-only step uses a snapshot and does not wait for the engine.
 pub(super) async fn agree(database: Database, task: Task) -> member::Event<Database> {
     let shared = Arc::new((task, parking_lot::Mutex::new(None)));
     let (step, (task, planned)) = (Arc::clone(&shared), &*shared);
@@ -227,7 +227,7 @@ pub(super) async fn agree(database: Database, task: Task) -> member::Event<Datab
             *step.1.lock() = Some(plan);
             Some(delivery)
         });
-        // The task finds out by itself whether the blocks were merged.
+        // Only log the error: `Task::finish` checks the version vector to see whether the blocks were merged.
         if let Err(error) = delivered.await {
             tracing::debug!(database = %database.name(), %error, "cannot store a proposal");
         }
@@ -258,10 +258,11 @@ fn answer(database: &Database, call: u64, written: &Result<Written, WriteError>)
     answer_commit(call, written, || database.merged())
 }
 
-/// The size of a value is known only after it is read, so the process bounds the number of reads from the disk.
+/// Limits the concurrent disk reads of this process. It counts reads, not bytes, because a value's size is unknown until it is read.
 pub(crate) static VALUE_READS: Semaphore = Semaphore::const_new(32);
 
-/// The values that this process has read for calls and not yet sent: 128 MiB. Smaller ones are bounded by the number of calls.
+/// Limits the large values that this process has read for calls but not yet sent to 128 MiB, in units of `VALUE_UNIT_BYTES`.
+/// Smaller values are bounded by the number of calls.
 static LARGE_VALUES: Semaphore = Semaphore::const_new(4_096);
 const VALUE_UNIT_BYTES: usize = 32 << 10;
 

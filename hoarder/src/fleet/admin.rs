@@ -111,7 +111,7 @@ impl Fleet {
         name: &DatabaseName,
         durability: Durability,
     ) -> Result<(), FleetError> {
-        // As above.
+        // The settings are one record, so a stale copy would undo an earlier change.
         self.sync_registry(DEFAULT_DEADLINE).await?;
         self.ask_synced(|reply| Command::Durability(name.clone(), durability, reply))
             .await?;

@@ -61,7 +61,7 @@ impl Fleet {
             }
             (Code::Absent, _) => None,
             (Code::Behind, Some(dot)) => return Err(FleetError::Behind { dot }),
-            // A read without an answer has done nothing.
+            // A read has no effect, so an unknown outcome is reported as `NotReady`.
             (code, _) => return Err(failure(code, answer).unwrap_or(FleetError::NotReady)),
         };
         Ok(ReadDone {
@@ -102,7 +102,7 @@ impl<'a> Call<'a> {
         self.timeout.saturating_sub(self.began.elapsed())
     }
 
-    /// Waits for the driver, which never responds if its disk hangs.
+    /// Awaits the driver's response until shortly after the deadline. The driver never responds if its disk hangs.
     pub(super) async fn within<T>(&self, response: impl Future<Output = T>) -> Option<T> {
         let limit = self.began + self.timeout + ANSWER_GRACE;
         tokio::time::timeout_at(limit.into(), response).await.ok()

@@ -1,4 +1,4 @@
-//! Why calls fail. [`FleetError`] has no field for that, so front ends ask for it.
+//! Diagnoses failed calls. [`FleetError`] has no field for the diagnosis, so front ends request it separately.
 
 use crdt::DatabaseName;
 use hoarder_proto::internal;
@@ -36,7 +36,7 @@ impl Fleet {
     }
 }
 
-/// The state of the members behind an error that only reports a missing response.
+/// Explains an error such as a timeout or a missing quorum by the state of the members; `None` if there is nothing to add.
 pub async fn cause_of(
     fleet: &Fleet,
     database: &DatabaseName,

@@ -1,6 +1,7 @@
 //! Creates partitioned databases, and resolves names to their partitions.
 //!
-//! No database has a partitioned name itself, so a call that skips this step finds nothing to act on.
+//! The registry has only the partitions, and no database under the partitioned name itself. A call that does not resolve the name
+//! therefore finds no database.
 
 use std::sync::Arc;
 
@@ -36,7 +37,7 @@ impl Fleet {
         Err(RegistryError::NotReady.into())
     }
 
-    /// Returns `false` if it has yielded to a concurrent creation, which may have yielded too.
+    /// Returns `false` if this creation conflicted with a concurrent one and was withdrawn. The other may have been withdrawn too.
     async fn try_create(
         &self,
         name: &DatabaseName,
@@ -63,7 +64,7 @@ impl Fleet {
             .map_err(|_| RegistryError::Unknown)?;
         if self.latest_parts(name).await == Err(PartitionError::Conflict) {
             return match self.drop_database(layout.first()).await {
-                // The other creation has yielded first.
+                // The other creation was withdrawn first, so this one stands.
                 Err(FleetError::Registry(RegistryError::Partition(
                     PartitionError::NeedsDatabase,
                 ))) if self.parts(name).is_ok_and(|it| it.layout == Some(layout)) => Ok(true),
@@ -84,7 +85,7 @@ impl Fleet {
         Ok(self.existing_parts(name).await?.partitioning())
     }
 
-    /// The parts of a name as far as this member knows. An unknown name passes for a plain database.
+    /// The parts of a name as far as this member knows. An unknown name is treated as a plain database.
     pub(crate) fn parts(&self, name: &DatabaseName) -> Result<Parts, PartitionError> {
         let (name, layout) = (name.clone(), self.counters.layouts.read().get(name)?);
         Ok(Parts { name, layout })
@@ -102,7 +103,7 @@ impl Fleet {
         .await
     }
 
-    /// Includes every change that the driver has responded to.
+    /// As `parts`, but first refreshes the cached layouts, so the result includes every registry change that the driver has responded to.
     pub(crate) async fn latest_parts(&self, name: &DatabaseName) -> Result<Parts, PartitionError> {
         let shared = Arc::clone(&self.counters);
         let publish =

@@ -13,7 +13,7 @@ use crate::limits::MAX_FORWARDED_READS;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ForwardingStats {
-    /// Sent and answered.
+    /// Sent and answered by the other member.
     pub answered: u64,
     /// Sent to a member that does not serve the database.
     pub stale_view: u64,

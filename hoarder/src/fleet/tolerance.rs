@@ -10,7 +10,7 @@ use super::{Fleet, FleetError, RegistryError};
 use crate::driver::Command;
 use crate::limits::{DEFAULT_DEADLINE, HEALTH_PAGE_DATABASES};
 
-/// How long a scan of many databases is reused. Its inputs do not show every change, such as a full disk.
+/// How long the result of scanning many databases is cached. It must expire, because the cache key misses changes such as a full disk.
 const SCAN_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The result of [`Fleet::can_stop`].
@@ -48,7 +48,7 @@ impl Fleet {
                     name.await?.ok_or(RegistryError::NotReady)?,
                 ))
             }
-            // The check writes nothing.
+            // The check writes nothing, so an unknown outcome only means that it did not finish.
             Err(RegistryError::Unknown | RegistryError::Unconfirmed) => {
                 Err(RegistryError::NotReady.into())
             }

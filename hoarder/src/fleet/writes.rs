@@ -26,7 +26,7 @@ use crate::{Durability, UnconfirmedReason};
 pub struct WriteFailure {
     /// The cause.
     pub error: FleetError,
-    /// Unlike the cause, this says whether a refusal is final.
+    /// Whether the write may exist. Unlike `error`, this also says whether a refusal is final.
     pub outcome: Outcome,
 }
 
@@ -153,7 +153,7 @@ impl Fleet {
                 None => self.await_time(options, call).boxed().await?,
             };
         }
-        // Until then, the member does not know whether its fleet stores format version 2.
+        // A touch needs format version 2. Until its first registry sync, the member does not know whether the fleet uses that version.
         if ops.iter().any(|op| matches!(op.action, Action::Touch(_))) {
             let is_synced = call.within(self.look(|it, _| it.has_synced_registry()));
             if !is_synced.boxed().await.ok_or(FleetError::NotReady)?? {
@@ -179,7 +179,7 @@ impl Fleet {
         self.await_time(&WriteOptions::default(), &call).await.ok()
     }
 
-    /// Waits for half of the remaining time at most.
+    /// Waits until the member knows the fleet's time, for at most half of the call's remaining time.
     async fn await_time(
         &self,
         options: &WriteOptions,
@@ -297,7 +297,7 @@ impl Fleet {
                 response.await;
             }
         };
-        // A slow write must not add much to the time that the others report.
+        // Limit this wait, so that one slow write adds little to the `took` of the others.
         let _ = tokio::time::timeout(RETRY_DELAY.min(call.remaining() / 4), responses).await;
         let finish = |write: Result<(_, MaybeDone<oneshot::Receiver<_>>), FleetError>| async {
             let (request, mut response) = write?;
@@ -315,7 +315,7 @@ impl Fleet {
 
 /// As `join_all`, for the writes of one request. Most are ready at once, so none gets a waker and an allocation of its own.
 pub(crate) async fn join_group<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
-    /// Up to this many, `join_all` polls a plain list.
+    /// `join_all` polls up to this many futures as a plain list, without an allocation for each.
     const CHUNK: usize = 30;
     let mut futures = futures.peekable();
     let chunks = std::iter::from_fn(|| {
@@ -325,7 +325,7 @@ pub(crate) async fn join_group<F: Future>(futures: impl Iterator<Item = F>) -> V
             .then(|| join_all(futures.by_ref().take(CHUNK)))
     });
     let chunks: Vec<_> = chunks.collect();
-    // The scheduler's budget would otherwise interrupt a large group.
+    // Tokio's cooperative scheduling would otherwise make the task yield in the middle of a large group.
     tokio::task::unconstrained(join_all(chunks))
         .await
         .into_iter()

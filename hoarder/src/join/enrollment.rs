@@ -109,7 +109,7 @@ impl Enrollment {
             (Some(_), _) => return Err(JoinError::UnknownIdentity),
         };
         let is_new = known.is_none();
-        // Its writes would never reach its fleet.
+        // An edge replica's data must not found a fleet: its unsent writes would never reach its original fleet.
         if is_new
             && matches!(bootstrap, Bootstrap::Found)
             && kvdb::internal::EdgeStore(node.clone())
@@ -225,7 +225,7 @@ impl Enrollment {
     }
 }
 
-/// A standalone node's expiries must be converted. Those of a restored edge replica are in the fleet's time.
+/// Marks a standalone node's expiries for conversion to the fleet's time. Those of a restored edge replica are already in that time.
 async fn begin_conversions(node: &Node) -> Result<(), ReadError> {
     if Enrollment::is_private(node)? {
         return Ok(());
@@ -236,7 +236,7 @@ async fn begin_conversions(node: &Node) -> Result<(), ReadError> {
 
 async fn mark_private(node: Node) -> io::Result<()> {
     let mark = move || {
-        // A restart must work on a full disk.
+        // Skip the write if the flag is set, because a restart must work on a full disk.
         if Enrollment::is_private(&node)? {
             return Ok(());
         }
@@ -247,7 +247,7 @@ async fn mark_private(node: Node) -> io::Result<()> {
         .map_err(io::Error::other)
 }
 
-/// For a restored backup, or a member that used a configured member list so far.
+/// Rebuilds the roster from the registry, for a restored backup or a member that has used a configured member list so far.
 fn roster_of(node: &Node, registry: &Registry) -> Roster {
     let mut saved = node.saved_addresses();
     let member = |peer| (peer, saved.remove(&peer).unwrap_or_default());
@@ -291,7 +291,7 @@ async fn read_registry(node: &Node) -> Result<Option<Registry>, JoinError> {
         if !node.has_database(&name).map_err(io::Error::other)? {
             return Ok(None);
         }
-        // Opening a database replicates it, and the members are not known yet.
+        // Reserve the registry first: opening it would otherwise replicate it, and the members are not known yet.
         node.reserve_database(registry_id()).await;
         let database = node.database(&name).await.map_err(io::Error::other)?;
         let mut registry = Registry::default();

@@ -15,9 +15,9 @@ use crate::driver::{receive, send};
 use crate::limits::DEFAULT_DEADLINE;
 
 const PROTOCOL: &str = "/kvdb/join/1";
-/// Most requests that a node serves at once.
+/// Maximum concurrent inbound requests.
 const MAX_EXCHANGES: usize = 64;
-/// Most of those for one peer, which may reach this node through several seed addresses.
+/// Maximum concurrent requests from one peer, which may reach this node through several seed addresses.
 const MAX_EXCHANGES_PER_PEER: usize = 2;
 /// The time for transferring one message.
 const IO_TIMEOUT: Duration = Duration::from_secs(3);

@@ -66,7 +66,7 @@ pub(super) async fn form(node: &Node, config: &Formation) -> Result<Roster, Join
 }
 
 impl Driver<'_> {
-    /// Runs one step. Its result is released only once the vote is on disk.
+    /// Runs one step of the election, and returns its result only once any change of the vote is on disk.
     async fn step<T>(&self, step: impl FnOnce(&mut Election, Moment) -> T) -> Option<T> {
         let mut guard = self.election.lock().await;
         let mut election = guard.take()?;
@@ -141,7 +141,7 @@ impl Driver<'_> {
         self.step(update).await
     }
 
-    /// Returns the address once it is no longer a seed.
+    /// Polls a seed address until it is no longer a seed, and then returns it.
     async fn poll(&self, seed: Multiaddr) -> Multiaddr {
         let (mut peer, mut logged) = (None, None);
         while self.seeds.lock().contains(&seed) {
@@ -159,7 +159,7 @@ impl Driver<'_> {
         seed
     }
 
-    /// `known` caches the node at this address for as long as it responds.
+    /// Sends one hello to a seed. `known` caches the peer id at this address for as long as that node responds.
     async fn contact(&self, seed: &Multiaddr, known: &mut Option<PeerId>) -> Result<(), String> {
         let (me, secret) = (self.node.peer_id(), &self.config.secret);
         let peer = match known.take() {
@@ -173,7 +173,7 @@ impl Driver<'_> {
         if peer == me {
             self.step(|election, now| election.on_own_address(seed, now))
                 .await;
-            // A shared address may lead elsewhere next time, but dialing it is not urgent.
+            // The address led to this node. If several nodes share it, it may lead to another next time, so retry, but less often.
             sleep(OWN_ADDRESS_INTERVAL).await;
             return Ok(());
         }

@@ -48,7 +48,8 @@ pub(crate) async fn check_leaves_no_peers(
     if !Replica::is_enrolled(directory) {
         return refusal(node, members).await?.map_or(Ok(()), Err);
     }
-    // `Replica::enroll` cannot see the store. A refusal undoes it, or the directory could not start as a peer again.
+    // `Replica::enroll` has no access to the store, so it is checked here. A refusal undoes the enrollment, or the directory could
+    // not start as a standalone peer again.
     if let Some(members) = unused_enrollment(node, directory).await
         && let Some(refusal) = refusal(node, &members).await?
     {
@@ -86,7 +87,7 @@ async fn refusal(
         }
         (None, None) => return Ok(None),
     };
-    // A node that was restored, or has lost its store, knows its fleet as peers.
+    // Exempt former members and replicas: after a restore or the loss of a store, their known peers are the nodes of their own fleet.
     if node.databases().map_err(failed)?.is_empty()
         || Enrollment::is_private(node).map_err(failed)?
         || node.has_database(&registry_name()).map_err(failed)?

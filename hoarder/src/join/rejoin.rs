@@ -9,7 +9,7 @@ use super::{JoinError, files, redeem};
 use crate::replica::state;
 use crate::{FleetError, MemberName};
 
-/// How long a token is tried that may only be left over from the first start.
+/// The timeout for a token that may just be left over from the first start. After it, the replica starts with its previous grant.
 const LEFTOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) async fn rejoin(

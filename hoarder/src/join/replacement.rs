@@ -12,7 +12,7 @@ use kvdb_proto::discovery::address::{ip, is_relayed, without_peer};
 
 use crate::{Controller, Fleet, FleetError, MemberState};
 
-/// A local record: [`PENDING`], then the predecessors' ids, and empty once they are gone.
+/// A local record. It is [`PENDING`] until the replaced members are identified, then lists their ids, and is empty once they are gone.
 const RECORD: &str = "fleet-predecessors";
 const PENDING: &str = "pending";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -107,7 +107,7 @@ impl Replacement {
     }
 }
 
-/// Every IP address must match, because all machines have the same loopback address.
+/// Whether all direct IP addresses in `theirs` are this node's. One match is not enough: all machines have the same loopback address.
 fn is_within(theirs: &[Multiaddr], own: &[Multiaddr]) -> bool {
     let mut direct = theirs
         .iter()

@@ -48,7 +48,7 @@ impl std::str::FromStr for Seed {
 impl Seed {
     /// Uses one IP family, IPv4 if possible, so that a dual-stack node counts once. An unresolved name also counts once.
     pub(super) async fn resolve(&self) -> Vec<Multiaddr> {
-        // TLS and a reverse proxy need the name.
+        // A WebSocket address stays unresolved, because TLS and a reverse proxy need the host name.
         let (name, ipv4) = match self.0.iter().next().filter(|_| !is_websocket(&self.0)) {
             Some(Protocol::Dns(name)) => (name, None),
             Some(Protocol::Dns4(name)) => (name, Some(true)),
