@@ -50,7 +50,7 @@ type Opened = Result<Served<ReadStream<Record>>, ReadFailure>;
 /// Narrows a query to part of its result.
 #[derive(Debug, Clone)]
 enum Only {
-    /// The query as it is.
+    /// The whole result.
     All,
     /// A watch of the local replica reports this key; another holder reports the whole prefix.
     Key(Key),
@@ -59,7 +59,7 @@ enum Only {
         key: Option<Key>,
         streams: Arc<channels::SharedStreams>,
     },
-    /// A listing has these keys, on any holder.
+    /// A listing returns only these keys, on any holder.
     Keys(Arc<[Key]>),
     /// A watch reports its position and ends once it has caught up. On a holder of an earlier release, it reports the position
     /// with the next keep-alive and stays open.
@@ -197,7 +197,7 @@ pub struct Reader {
     options: ReadOptions,
     /// The longest wait for `options.at`.
     wait: Duration,
-    /// A read is forwarded only while fewer others are.
+    /// A read is forwarded only while fewer than this many forwarded reads are in progress.
     max_forwarded: usize,
     sibling_events: bool,
 }

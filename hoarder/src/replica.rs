@@ -37,7 +37,7 @@ pub struct Replica {
     signals: Arc<Signals>,
 }
 
-/// What the handles share with the driver.
+/// The signals and the lock that the handles share with the driver.
 #[derive(Debug, Default)]
 struct Signals {
     stop: Notify,
@@ -57,7 +57,7 @@ impl Signals {
     }
 }
 
-// Released as unwind safe. A panic cannot leave the shared handles half updated.
+// Earlier releases implemented these traits. That is still sound: a panic cannot leave the shared handles half updated.
 impl std::panic::UnwindSafe for Replica {}
 impl std::panic::RefUnwindSafe for Replica {}
 
@@ -75,7 +75,7 @@ pub struct ReplicaStatus {
     pub last_contact: Option<Instant>,
     /// Whether a member is connected.
     pub connected: bool,
-    /// An instant of the current outage, and how long that had lasted by then.
+    /// While offline: an instant during the outage, and how long the outage had lasted by then.
     offline_since: Option<(Instant, Duration)>,
     /// When each copy was last up to date, with no held delete to repeat.
     settled: BTreeMap<DatabaseId, Instant>,
@@ -93,7 +93,7 @@ pub fn has_discarded(replica: &Replica, dot: kvdb::Dot) -> bool {
         .any(|it| it.has_discarded(dot))
 }
 
-/// What a replica knows of its fleet.
+/// The replica's knowledge of its fleet, such as the members and its grant.
 pub fn edge_of(replica: &Replica) -> Arc<Edge> {
     Arc::clone(&replica.status.borrow().edge)
 }
@@ -111,7 +111,7 @@ pub fn downloaded(replica: &Replica) -> BTreeSet<DatabaseName> {
     &whole - &partial
 }
 
-/// Whether a replica can give values a lifetime.
+/// Whether a replica knows the fleet's time, from which a time to live counts.
 pub fn knows_time(replica: &Replica) -> bool {
     kvdb::internal::clock_of(&replica.node).known().is_some()
 }

@@ -1,4 +1,4 @@
-//! Multiplexes the partitions of a wide watch over one stream to each holder.
+//! Multiplexes a *wide* watch, which spans all partitions of a database, over one stream to each holder.
 //!
 //! A wide watch thus takes one forwarding slot and at most one stream of each connection, like a plain one. Each partition has a
 //! channel with its own credit, because a wide watch pauses the partitions that have finished their listing.
@@ -34,7 +34,7 @@ pub(super) const PROTOCOL: &str = "/kvdb/fleet-watches/1";
 pub(super) const SIBLINGS_PROTOCOL: &str = "/kvdb/fleet-siblings/1";
 /// Enough for each channel's request, two credits and close.
 const MAX_QUEUED_REQUESTS: usize = 4 * MAX_PARTITIONS as usize;
-/// Their credit is spent, so this only batches writes.
+/// The holder's queue of responses. Credit already limits them, so this size only sets how many are written together.
 const MAX_QUEUED_RESPONSES: usize = 64;
 
 /// Dropping the result aborts the task.
@@ -52,7 +52,7 @@ struct SharedStream {
     channels: AtomicU64,
     /// One probe of the holder serves all channels.
     silence: watch::Receiver<Silence>,
-    /// The same for all streams of the watch.
+    /// The forwarding slot, which all streams of the watch share.
     slot: Arc<OwnedSemaphorePermit>,
     _task: JoinSet<()>,
 }
@@ -74,7 +74,7 @@ struct Channel {
 }
 
 impl SharedStreams {
-    /// Sends a request. Returns its responses, which end early if the stream fails, and the holder's silence.
+    /// Sends a request. Returns its responses, which end early if the stream fails, and how long the holder has been unresponsive.
     pub(super) async fn open(
         &self,
         fleet: &Fleet,
@@ -304,10 +304,10 @@ async fn serve_watch(
     outlet: &mut ChannelOutlet,
 ) -> Option<()> {
     let fleet = fleet.upgrade()?;
-    // The peer may have been removed since it opened the stream.
+    // Check again, because the peer may have been removed since it opened the stream.
     fleet.has_member(peer).await.ok()?.then_some(())?;
     fleet.reads.stats.lock().accepted += 1;
-    // Decoding compiles a listing's patterns.
+    // Decode on the blocking pool, because that compiles a listing's patterns.
     let request = kvdb::task::spawn_blocking(|| Request::decode(request)).await;
     let request = request.ok()?.ok()?;
     matches!(request.query, Query::Watch(..)).then_some(())?;

@@ -17,7 +17,7 @@ use crate::limits::WATCH_REPLICATION_TIMEOUT;
 use crate::{Fleet, FleetError, ReadOptions, Serving, WriteOptions, driver};
 
 impl Fleet {
-    /// Fails with [`FailureKind::NotHolder`] whenever the requester should try elsewhere.
+    /// Opens a read on the local copy. Fails with [`FailureKind::NotHolder`] whenever the requester should try another holder.
     pub(super) async fn open_here(&self, request: &Request, only: &Only) -> Opened {
         let served = |value, stale| Served {
             value,
@@ -75,8 +75,8 @@ impl Fleet {
         Ok(served(records, stale))
     }
 
-    /// An open stream cannot move, so a corrupt copy serves one only as the last resort. Returns the copy if the stream may be
-    /// the first to find corruption in it.
+    /// Redirects a streamed read away from a corrupt copy if another holder is sound, because an open stream cannot move. Returns
+    /// the copy if it is not known to be corrupt, so that the caller can handle corruption that the stream finds.
     async fn avoid_corruption(
         &self,
         query: &Query,
@@ -113,8 +113,8 @@ impl Fleet {
         })
     }
 
-    /// Reads values whose size is known only afterwards. A limited number of large results may wait for their recheck; the
-    /// others are dropped, and read again in their turn.
+    /// Reads values and, if necessary, then rechecks this holder. A result's size is unknown in advance, so memory is bounded
+    /// afterwards: only 32 large results may wait for their recheck. Any other is dropped, and read again once a permit is free.
     async fn read_and_recheck<T, F: Future<Output = Result<T, ReadFailure>>>(
         &self,
         request: &Request,
@@ -145,8 +145,8 @@ impl Fleet {
         Ok(values)
     }
 
-    /// Fails if this member is no longer a ready holder. A confirmed read also waits until all that it may have seen is on a
-    /// write quorum.
+    /// Fails if this member is no longer a ready holder. A confirmed read also waits until every write that it may have observed is
+    /// on a write quorum.
     async fn recheck(&self, request: &Request) -> Result<(), ReadFailure> {
         let serves = if writes_back(request) {
             let written = self.write_back(&request.database, request.timeout).await;
@@ -161,8 +161,9 @@ impl Fleet {
 
     /// The local replica after any quorum check, and whether it is stale.
     ///
-    /// A read judges expiry by the time before that check, so it has every touch that was confirmed in time. A renewal may also be
-    /// undecided, so a confirmed read hides a value only after a later proposal, which finishes or outranks that renewal.
+    /// The read evaluates expiry at the time before that check, so it has every touch that was confirmed before the value expired.
+    /// A touch may also be undecided. A confirmed read therefore hides an expired value only after a new proposal, which either
+    /// completes that touch or rules it out.
     async fn checked_replica(&self, request: &Request) -> Result<(Database, bool), ReadFailure> {
         let before = self.counters.clock.known();
         let (database, stale) = self.caught_up_replica(request).await?;
@@ -244,7 +245,7 @@ fn value_bytes(record: &Record) -> usize {
     }
 }
 
-/// The replica may have been handed off after it was located.
+/// Redirects the read if the copy has closed, because it may have been handed off after it was located.
 fn redirect_if_closed(failure: ReadFailure) -> ReadFailure {
     match failure.kind {
         FailureKind::Closed | FailureKind::Dropped => ReadFailure::not_holder(Vec::new()),
@@ -259,7 +260,7 @@ fn retry_if_corrupt(failure: ReadFailure, copy: &Database) -> ReadFailure {
     failure
 }
 
-/// Delays events until they have replicated, unless the requester has no use for that.
+/// The cursors of a watch. They delay each event until it has replicated, unless the request allows stale reads.
 fn cursors(database: &Database, request: &Request) -> WatchCursors {
     let delay = if request.allows_stale() {
         Duration::ZERO
@@ -269,7 +270,8 @@ fn cursors(database: &Database, request: &Request) -> WatchCursors {
     WatchCursors::new(database.clone(), delay)
 }
 
-/// Fails a watch once its replica is cut off, since it would otherwise just fall silent, or has failed a quorum check.
+/// Ends a watch with an error once `cut_off` resolves or its stream ends, as after a failed quorum check. A watch of a copy that
+/// receives no writes would otherwise just fall silent.
 fn until(
     records: ReadStream<Record>,
     cut_off: impl Future<Output = ()> + Send + 'static,

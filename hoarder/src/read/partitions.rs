@@ -20,7 +20,7 @@ use crate::local::LocalCopies;
 use crate::parts::Parts;
 use crate::{ReadOptions, driver};
 
-/// How long the likely partition of a dot is asked alone.
+/// How long the partition that probably has a dot is queried before the others.
 const HEAD_START: Duration = Duration::from_millis(20);
 /// The partitions that a multi-key get reads at once.
 const PARALLEL_GETS: usize = 4;
@@ -78,7 +78,7 @@ impl Reader {
         }
     }
 
-    /// A reader of one partition. It waits for the awaited write only if it is the write's `owner`.
+    /// A reader of one partition. It waits for the write in `options.at` only if this partition is the write's `owner`.
     pub(super) async fn part(
         &self,
         name: &DatabaseName,
@@ -104,7 +104,7 @@ impl Reader {
         })
     }
 
-    /// A reader of one part, once the awaited write has arrived in its own.
+    /// A reader of one part. First waits until the write in `options.at` has arrived, in whichever partition it belongs to.
     pub(super) async fn one(
         &self,
         parts: &Parts,
@@ -133,7 +133,7 @@ impl Reader {
         }
     }
 
-    /// The partition of a write. A dot does not name it, but no two partitions share a replica id.
+    /// Finds the partition of a write by waiting for its dot in all of them. A dot names no partition, but no two share a writer id.
     fn locate<'a>(
         &'a self,
         parts: &'a Parts,
@@ -252,7 +252,7 @@ impl Reader {
         let keys = keys.get(..MAX_GET_KEYS).unwrap_or(keys);
         let names: Vec<_> = keys.iter().map(|it| parts.of_key(it)).collect();
         let owner = self.owner(parts, names.first().copied()).await?;
-        // In the order of their first keys, so that an early end leaves a result for the first keys.
+        // Order the groups by their first keys, so that a read that stops at the size limit still covers the first keys.
         let mut groups: Vec<(&DatabaseName, Vec<Key>)> = Vec::new();
         for (key, name) in keys.iter().zip(&names) {
             match groups.iter_mut().find(|it| it.0 == *name) {

@@ -37,7 +37,7 @@ use visit::{Progress, Target, Visit};
 const MAX_VISITS: usize = 8;
 /// Events that wait for the client.
 const MAX_QUEUED_EVENTS: usize = 32;
-/// The time between looks at the catalog, between checkpoints, and before the first retry.
+/// The interval between catalog refreshes and between checkpoints, and the delay before the first retry.
 const TICK: Duration = Duration::from_secs(1);
 /// The longest time between polls or retries of a database.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
@@ -54,7 +54,7 @@ pub struct PatternWatch {
     pub(crate) fleet: Option<Fleet>,
     pub(crate) copies: LocalCopies,
     pub(crate) demand: StreamDemand,
-    /// The test. It gets a partitioned database's own name.
+    /// Selects the databases. A partitioned database is tested by its own name, not by those of its partitions.
     pub matches: Arc<dyn Fn(&DatabaseName) -> bool + Send + Sync>,
     /// `from` applies to the databases that exist at the start and have no cursor. Later ones are listed.
     pub options: WatchOptions,
@@ -143,7 +143,7 @@ impl PatternWatch {
 
 struct Followed {
     cursor: DatabaseCursor,
-    /// The first visit takes a position instead of listing.
+    /// The first visit only records the current position, instead of listing the keys.
     starts_now: bool,
     /// [`ClockSteps::count`] at the start of the last complete visit.
     clock_steps: u64,
@@ -233,12 +233,12 @@ struct Scheduler {
     catalog: Catalog,
     clock: ClockSteps,
     databases: BTreeMap<DatabaseName, Followed>,
-    /// Each ends with `None`.
+    /// The nodes' report streams. Each yields `None` as its last item.
     feeds: SelectAll<BoxStream<'static, (PeerId, Option<ChecksumReport>)>>,
     reports: Reports,
-    /// For databases with new reports.
+    /// The visits of databases with new reports.
     changed: Lane,
-    /// For listings, polls and retries, which must not hold up new changes.
+    /// The listings, polls and retries, which must not delay the visits for new changes.
     background: Lane,
     /// The time of the last checkpoint; `None` if there has been activity since.
     checkpoint: Option<Instant>,
@@ -439,7 +439,7 @@ impl Scheduler {
         (it.cursor, it.phase) = (visit.cursor, Phase::Idle(driver::now() + it.backoff));
         it.backoff = (2 * it.backoff).min(MAX_BACKOFF);
         it.failures = result.as_ref().map_or(it.failures.saturating_add(1), |_| 0);
-        // `Ready` no longer waits for an unavailable database, so a later position could skip changes.
+        // Once a database counts as unavailable, `Ready` is sent without it. Starting from "now" after that could skip changes, so list it.
         it.starts_now &= (1..MAX_FAILURES).contains(&it.failures);
         if matches!(result, Ok(Progress::CaughtUp)) {
             it.clock_steps = visit.clock_steps;

@@ -214,7 +214,7 @@ impl Fleet {
         let mut deleted = 0;
         let mut written = VersionVector::default();
         while let Some(Record::Deletes(ops)) = listing.value.try_next().await? {
-            // Not only the listed values: a conditional write may have replaced one since, and carried its contents on.
+            // Delete whole keys, not just the listed values: a conditional write may since have replaced a value with one derived from it.
             let batch = ops
                 .into_iter()
                 .fold(Batch::new(), |batch, op| batch.delete(op.key));
@@ -269,7 +269,7 @@ impl Fleet {
     }
 }
 
-/// A node is as far as its slowest partition.
+/// Combines the partitions' reports. Each node gets the state of its slowest partition.
 pub(crate) fn merge_reports(reports: Vec<PurgeReport>) -> PurgeReport {
     let mut all = PurgeReport {
         deleted: reports.iter().map(|it| it.deleted).sum(),

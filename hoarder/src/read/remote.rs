@@ -56,7 +56,7 @@ impl Fleet {
         }
     }
 
-    /// Opens a read on any holder. It is forwarded only while fewer than `limit` others are.
+    /// Opens a read on any holder. It is forwarded only while fewer than `limit` forwarded reads are in progress.
     pub(super) async fn open_read(&self, request: Request, limit: usize, only: &Only) -> Opened {
         let name = request.database.clone();
         match self.search(request, &name, limit, only).await {
@@ -300,7 +300,7 @@ impl Fleet {
 
 /// A read in progress on another member.
 struct RemoteRead {
-    /// They hold the forwarding slot.
+    /// The response frames. This stream holds the forwarding slot.
     frames: BoxStream<'static, Bytes>,
     /// Present if a shared stream probes the holder.
     silence: Option<watch::Receiver<Silence>>,

@@ -21,8 +21,8 @@ use super::{
 use crate::fleet::demand::blocking;
 use crate::limits::{MAX_DEADLINE, WATCH_CATCH_UP, WATCH_POSITION_INTERVAL};
 
-/// Waits for `request.at` and runs the query. With `cursors`, a watch accepts any replica's token
-/// and reports portable positions. With `check`, it reports only checked expiries. `only` narrows a watch or a listing.
+/// Waits for `request.at` and runs the query. With `cursors`, a watch accepts any replica's token and reports positions that are
+/// valid on other replicas. With `check`, it reports an expiry only after a quorum check. `only` narrows a watch or a listing.
 pub(super) async fn open(
     database: Database,
     request: &Request,
@@ -116,7 +116,7 @@ pub(super) async fn get(database: Database, key: &Key) -> Result<Option<Entry>, 
     read_values(move || Ok(database.get(&key)?)).await
 }
 
-/// Reads values from the disk.
+/// Runs a read of values on the blocking pool, within the process's limit on concurrent disk reads.
 pub(super) async fn read_values<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, ReadFailure> + Send + 'static,
 ) -> Result<T, ReadFailure> {

@@ -29,7 +29,7 @@ pub(super) const BACKLOG_PROTOCOL: &str = "/kvdb/fleet-backlog/1";
 /// Records are sent when this buffer fills or no further record is ready.
 pub(super) const BUFFER_BYTES: usize = 64 << 10;
 
-/// The large records that this process is sending in multi-key gets, in units of [`BUFFER_BYTES`]: 64 MiB.
+/// Limits the large records that this process is sending in multi-key gets to 64 MiB, in units of [`BUFFER_BYTES`].
 static SENDING: Semaphore = Semaphore::const_new(1_024);
 
 impl Fleet {
@@ -103,7 +103,7 @@ async fn serve(
     let mut writer = BufWriter::with_capacity(BUFFER_BYTES, writer);
     let frame = timeout(FORWARD_PATIENCE, receive(&mut reader)).await?;
     let frame = frame.ok_or(io::ErrorKind::UnexpectedEof)?;
-    // Decoding compiles a listing's patterns.
+    // Decode on the blocking pool, because that compiles a listing's patterns.
     let request = kvdb::task::spawn_blocking(|| Request::decode(frame)).await?;
     let request = request.map_err(io::Error::other)?;
     if fleet.predates_0_5(peer) {
@@ -116,7 +116,7 @@ async fn serve(
         let frame = timeout(FORWARD_PATIENCE, receive(&mut reader)).await?;
         let frame = frame.ok_or(io::ErrorKind::UnexpectedEof)?;
         let keys = decode_keys(frame).map_err(io::Error::other)?;
-        // Its requester reads without pausing, so one that has stalled must release the snapshot.
+        // The requester of a snapshot read never pauses, so a timeout is safe, and releases the snapshot if the requester has stalled.
         (Only::Keys(keys), MAX_DEADLINE)
     } else if protocol == BACKLOG_PROTOCOL {
         (Only::Backlog, Duration::MAX)

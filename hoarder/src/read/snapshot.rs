@@ -21,7 +21,7 @@ pub(super) const PROTOCOL: &str = "/kvdb/fleet-snapshot/1";
 
 /// A result up to this size is read at once. A larger one is streamed, and pins its snapshot meanwhile.
 const SMALL_BYTES: usize = 256 << 10;
-/// The results that this process is streaming. They take no listing slots, which slow clients may hold for long.
+/// Limits the large results that this process streams at once. They use no listing slots, which slow clients may hold for a long time.
 static STREAMS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(32)));
 
 /// Lists those of `keys` that exist, in the given order, as they all were at one moment.

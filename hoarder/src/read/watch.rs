@@ -16,7 +16,7 @@ pub(crate) struct Failover {
     fleet: WeakFleet,
     request: Request,
     limit: usize,
-    /// A key to report lies below the request's prefix.
+    /// Narrows the watch. If it names one key, the request watches that key's parent, and the other keys' events are filtered out here.
     only: Only,
     resume: WatchResume,
     current: Served<ReadStream<WatchUpdate>>,

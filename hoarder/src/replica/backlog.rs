@@ -58,12 +58,12 @@ pub enum NotSent {
     Storage(#[from] io::Error),
 }
 
-/// The acknowledgements that count.
+/// Which of the holders' acknowledgements count toward confirming a write.
 #[derive(Clone, Copy)]
 pub(super) enum Evidence {
-    /// The last of each holder.
+    /// The last acknowledgement of each holder, even if it is disconnected.
     Saved,
-    /// Only those of open sessions, since a holder may have been restored from a backup after any other.
+    /// Only the acknowledgements in open sessions. A holder may have been restored from a backup since an earlier session.
     Live,
 }
 
@@ -119,7 +119,7 @@ impl Replica {
             .confirmed(&acknowledged)
     }
 
-    /// The confirmed blocks, and the site's latest beyond them.
+    /// Returns the version vectors of the confirmed blocks, and of this replica's and its site's blocks beyond them.
     async fn measure(
         &self,
         database: &Database,
@@ -140,7 +140,7 @@ impl Replica {
         Some(commits(&confirmed, &unsent))
     }
 
-    /// `None` unless every copy is known.
+    /// Measures every granted copy; `None` if any is unreadable or in transition, or the replica is joining or removed.
     async fn samples(
         &self,
         evidence: Evidence,
@@ -153,7 +153,7 @@ impl Replica {
                 samples.push((database, confirmed, unsent));
             }
         }
-        // A copy that has just left the grant has yet to list its writes.
+        // A copy that was just removed from the grant has not listed its excluded writes yet, so the result would be incomplete.
         let unlisted = status
             .records
             .values()
@@ -198,7 +198,8 @@ impl Replica {
             let samples = self.samples(Evidence::Live).await;
             let mut is_sent = samples.is_some() && self.status().incomplete().is_none();
             for (database, confirmed, unsent) in samples.into_iter().flatten() {
-                // A held delete is an earlier write too, but gets its dot only when its value has arrived.
+                // A delete that waits for its value to arrive is an earlier write too, but has no dot yet, so the copy does not
+                // count as sent.
                 if records
                     .get(&database.id())
                     .is_none_or(|it| it.holds_deletes)
@@ -267,7 +268,7 @@ impl Replica {
             .map_err(io::Error::other)
     }
 
-    /// The same for [lost writes](Self::lost). The copy stays.
+    /// As `discard_excluded`, for [lost writes](Self::lost). The local copy is kept.
     ///
     /// # Errors
     /// The store cannot be written.

@@ -35,7 +35,7 @@ pub(super) struct Driver {
     machine: EdgeMachine,
     /// The granted copies, or why they cannot be used.
     copies: BTreeMap<DatabaseId, Result<Database, String>>,
-    /// The databases from the node's time as a standalone node whose expiries have yet to be converted.
+    /// The formerly standalone databases whose expiries have yet to be converted to the fleet's time.
     unconverted: BTreeMap<DatabaseName, DatabaseInfo>,
     /// The last result of `release_deletes` for each copy.
     held: BTreeMap<DatabaseId, HeldDeletes>,

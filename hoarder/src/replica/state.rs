@@ -12,7 +12,7 @@ use kvdb::internal::{EdgeStore, RebaseError};
 use crate::driver::state::replace_file;
 
 pub(super) const FILE: &str = "replica.state";
-/// In this file, release 0.4.0 kept what had to outlast [`FILE`].
+/// A file of release 0.4.0, with the state that had to survive the deletion of [`FILE`].
 const PAST: &str = "replica.past";
 
 pub(super) fn write(directory: &Path, bytes: &[u8]) -> io::Result<()> {

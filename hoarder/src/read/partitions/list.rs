@@ -12,7 +12,7 @@ use crate::read::{ReadFailure, ReadStream};
 struct Merge {
     /// The listings whose next item is unknown. Nothing is yielded while there are any, so a failure leaves no gap.
     pending: Vec<ReadStream<Record>>,
-    /// The others, with the earliest item last.
+    /// The other listings with their next items, sorted so that the last one is yielded first.
     heads: Vec<(ListItem, ReadStream<Record>)>,
     order: Order,
     left: usize,

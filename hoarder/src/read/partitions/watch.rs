@@ -171,7 +171,7 @@ impl WideWatch {
                 }
                 _ => self.active.push(part.into_future()),
             }
-            // One partition's keep-alives are enough.
+            // Forward the keep-alives of the first partition only.
             if update.change.is_some() || has_moved || index == 0 || self.listed.is_some() {
                 update.cursor = self.cursor();
                 return Ok(served);

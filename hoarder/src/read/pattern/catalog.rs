@@ -21,7 +21,7 @@ pub(super) struct Part {
     pub(super) holders: Vec<PeerId>,
 }
 
-/// While this stays equal, so does the catalog.
+/// A cheap version of the catalog's inputs. The catalog is rebuilt only when it changes.
 #[derive(Clone, PartialEq)]
 enum Version {
     Standalone(u64),

@@ -7,11 +7,11 @@ use kvdb::internal::is_clock_set_back;
 
 use crate::driver;
 
-/// More than a tick, because the time may stand still while a fleet holds back expiry.
+/// The smallest deviation that counts as a step. It exceeds a tick, because the time may stand still while a fleet holds back expiry.
 const MIN_STEP: Duration = Duration::from_secs(2);
 
 pub(super) struct ClockSteps {
-    /// Includes a correction before the watch began, which its cursors may predate.
+    /// The number of steps so far. It includes a clock correction before the watch began, because the watch's cursors may predate it.
     pub(super) count: u64,
     time: Duration,
     read_at: Instant,

@@ -7,7 +7,7 @@ use crdt::internal::partition::MAX_PARTITIONS;
 use kvdb::{WatchCursor, WatchTokenError};
 use kvdb_proto::watch::internal::token_checksum;
 
-/// As text, the incarnation, a colon, and the positions joined by `~`.
+/// A pattern watch's position in one database. Its text form is the incarnation, a colon, and the positions joined by `~`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatabaseCursor {
     /// The start of the database's id, which changes when the database is dropped and created again.

@@ -86,7 +86,7 @@ impl Visit {
         Ok(progress)
     }
 
-    /// A listing always begins with a reset, because the client may have events that are newer than its saved cursors.
+    /// Starts without a cursor. A listing always begins with a reset, because the client may have events newer than its saved cursors.
     async fn start(&mut self, targets: &[Target]) -> Result<(), ReadFailure> {
         let event = |change| WatchUpdate {
             change,
