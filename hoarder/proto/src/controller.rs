@@ -173,7 +173,7 @@ impl Controller {
         self.handle_all([input], now)
     }
 
-    /// Adjacent calls, and the store's responses to them, advance as groups.
+    /// Processes several inputs at once, so that adjacent calls, and the store's responses to them, advance in groups.
     pub(crate) fn handle_all(
         &mut self,
         inputs: impl IntoIterator<Item = Input>,
@@ -229,8 +229,8 @@ impl Controller {
         self.resume(now.saturating_sub(self.cx.last), now);
     }
 
-    /// Records the system clock. It keeps running in a suspend, so a jump counts as a pause. A large one may also be a step that
-    /// hides a longer suspend.
+    /// Records a reading of the system clock. The system clock keeps running during a suspend, so a jump counts as a process pause. A large
+    /// jump may also be a clock step that hides a longer suspend.
     pub(crate) fn observe_clock(
         &mut self,
         wall_ms: u64,
@@ -261,7 +261,7 @@ impl Controller {
         self.cx.out.take()
     }
 
-    /// Records the last block of a proposal that is on this disk, and was unfinished at the start.
+    /// Records the last block of a proposal that was found unfinished on this node's disk at startup.
     pub(crate) fn found_unfinished(&mut self, database: DatabaseId, last: Dot) {
         self.cx.debts.inherit(database, last);
     }
@@ -277,7 +277,8 @@ impl Controller {
         }
     }
 
-    /// Whether a write that was submitted at `since` is sure to find the revocations from before then. Requests a lease if needed.
+    /// Whether a write submitted at `since` is sure to be checked against earlier credential revocations. Requests a registry lease if
+    /// needed.
     pub(crate) fn lease_for_write(
         &mut self,
         database: &DatabaseId,
@@ -287,7 +288,8 @@ impl Controller {
     ) -> (bool, Vec<Output>) {
         let has_lease = self.leases.covers_registry(&self.cx, since);
         let (cx, quorum) = (&self.cx, self.databases.write_quorum(database));
-        // Such a write waits for a lease from as many members on its way, if the member can get one.
+        // A write whose quorum is at least half of the members waits for a registry lease later anyway, provided that this node can get
+        // one.
         if usize::from(quorum) >= half(cx.membership.known())
             && calls::needs_quorum(self.view(), database, operation)
         {
@@ -298,7 +300,7 @@ impl Controller {
         (has_lease, self.cx.out.take())
     }
 
-    /// Whether the name was dropped and created again after `age` before `moment`.
+    /// Whether the database was dropped and created again later than `age` before `moment`.
     pub(crate) fn was_recreated(&self, name: &DatabaseName, moment: Moment, age: Duration) -> bool {
         let times = self
             .cx
@@ -315,7 +317,7 @@ impl Controller {
         self.cx.debts.take_due(now)
     }
 
-    /// Whether to write blocks of version 3. A node that cannot read them would need a snapshot after each.
+    /// Whether this node may write blocks of version 3. A node that cannot read them would need a snapshot after each such block.
     pub(crate) fn may_link(&self) -> bool {
         self.cx.replicas_read_links && self.cx.supports(crate::registry::LINKS_LEVEL)
     }
@@ -325,7 +327,7 @@ impl Controller {
         self.cx.has_all_attempts(database, block, None)
     }
 
-    /// The version of the order of a key that every member applies.
+    /// The newest version of the rule for ordering a key's writes that every member supports.
     pub(crate) fn order_version(&self) -> OrderVersion {
         if self.cx.supports(crate::registry::ORDER_LEVEL) {
             OrderVersion::V2
@@ -362,7 +364,7 @@ impl Controller {
         if pause >= LONG_PAUSE.min(self.cx.options.membership.dead_after) {
             self.cx.interruption = Some((now, BTreeSet::new()));
         }
-        // The clients of a sole member have no other to move on to.
+        // After a pause, clients may have failed over to another member, unless this node is the only one.
         if pause >= CLIENT_FAILOVER && self.cx.membership.known() > 1 {
             self.call_path().reauthorize();
         }
@@ -400,7 +402,8 @@ impl Controller {
                 self.call_path()
                     .call(origin, request, database, operation, deadline);
             }
-            // A conditional write can leave for another decider during its commit.
+            // Ignore the store's response if the call no longer waits for it: a conditional write can move to another decider during its
+            // commit.
             Input::Committed(call, ..) | Input::Needless(call, ..) | Input::Answered(call, ..)
                 if !self.calls.calls.wake(call, routing::Waiting::Store) => {}
             Input::Committed(call, dot, payload) => {
@@ -531,7 +534,7 @@ impl Controller {
         }
     }
 
-    /// Steps a database's holding, and resumes whatever waits for it.
+    /// Advances this node's state machine for one database (claim, catch-up, handoff), and resumes the calls and requests that wait for it.
     fn reconcile(&mut self, database: DatabaseId, now: Moment) {
         if database == self.cx.registry_id {
             return self.review_voters(database);
@@ -715,7 +718,7 @@ impl Controller {
         self.cx.out.send(to, frame);
     }
 
-    /// Records that a member is alive. After a restart it may have less data than before, and has missed what was sent.
+    /// Records that a member is alive. A member that has restarted may have lost data, and has missed the messages sent while it was down.
     fn alive(&mut self, member: PeerId, boot: u64, now: Moment) {
         if !self.cx.membership.alive(&member, boot, now) {
             return;
@@ -785,7 +788,7 @@ impl Controller {
         }
     }
 
-    /// A member, or this node, has this on disk.
+    /// Records that member `from`, which may be this node, has the version `vv` of a database on disk.
     fn durable(&mut self, database: DatabaseId, from: PeerId, vv: &VersionVector, now: Moment) {
         if !self.cx.membership.is_member(&from) {
             return;
@@ -885,7 +888,7 @@ impl Controller {
         }
     }
 
-    /// A registry write is on disk here, or has failed.
+    /// Handles the end of a local registry write. `dot` is its block, now on this node's disk, or `None` if the write failed.
     fn written(&mut self, token: u64, dot: Option<Dot>, now: Moment) {
         let mark: Option<VersionVector> =
             dot.map(|dot| [(dot.replica, dot.seq)].into_iter().collect());
@@ -954,7 +957,7 @@ impl Controller {
         self.holdings().want_all();
     }
 
-    /// Takes a new store id, which makes every replica catch up as if empty.
+    /// Takes a new store id after a rollback, so that every local copy must catch up as if it were empty.
     fn renew_store(&mut self) {
         tracing::warn!("this store was rolled back; every database must catch up before it serves");
         let (high, low) = (self.cx.out.random(), self.cx.out.random());

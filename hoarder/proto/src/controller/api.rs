@@ -85,7 +85,7 @@ impl Controller {
         (self.likely_decider(database), probes)
     }
 
-    /// By the stored registry, so that it is known before the first sync.
+    /// Whether some member lacks format version 2. This reads the stored registry, so it works before the first registry sync.
     pub(crate) fn has_format_1_members(&self) -> bool {
         !self.cx.supports(FORMAT_2_LEVEL)
     }
@@ -112,7 +112,8 @@ impl Controller {
             .filter(|_| self.cx.is_upgraded_to_format_2)
     }
 
-    /// A call's quorum check. A write that begins after the call's request is confirmed elsewhere begins after that check.
+    /// The quorum check of a local or delegated call. Any write that starts after the call's request was confirmed elsewhere also starts
+    /// after this check began.
     pub(crate) fn check_of(&self, call: u64) -> Option<crate::routing::Check> {
         let own = self.calls.calls.get(call).and_then(|it| it.check);
         own.or_else(|| self.calls.committer.check(call))
@@ -126,7 +127,7 @@ impl Controller {
         disks.count() < self.view().required_holders(database).into()
     }
 
-    /// Whether a default write needs a holder that is a slow link away.
+    /// Whether a default write must wait for a holder behind a slow link.
     pub(crate) fn has_distant_quorum(&self, database: &DatabaseId) -> bool {
         let is_near = |peer: &PeerId| {
             let round_trip = self.cx.links.round_trip(peer);
@@ -244,7 +245,7 @@ impl Controller {
         self.cx.is_reachable(peer)
     }
 
-    /// Whether every member that has ever started makes quorum checks, which release 0.1.0 did not.
+    /// Whether every member that has ever started performs quorum checks, which release 0.1.0 did not.
     #[must_use]
     pub fn is_upgraded(&self) -> bool {
         self.cx.supports(QUORUM_CHECK_LEVEL)
@@ -488,7 +489,7 @@ impl Controller {
         self.cx.out.take()
     }
 
-    /// Replies `Done` once all that a reader of the local replica may have seen is on a write quorum.
+    /// Replies `Done` once every write that a reader of the local replica may have seen is on a write quorum.
     pub(crate) fn write_back_read(
         &mut self,
         token: u64,
@@ -518,7 +519,7 @@ impl Controller {
         holders
     }
 
-    /// The read messages that a member understands.
+    /// The version of the read messages that a member understands.
     pub fn read_version(&self, peer: &PeerId) -> Version {
         match self.cx.registry.protocol(peer) {
             Some(..=1) => Version::V1,
@@ -608,7 +609,8 @@ impl Controller {
         self.cx.out.take()
     }
 
-    /// This member's access rules under a registry, which at startup is not yet the controller's own.
+    /// This member's access rules according to `registry`. It is a parameter because at startup the controller has not loaded the registry
+    /// yet.
     pub fn access_rules(&self, registry: &Registry) -> AccessRules {
         access::rules(&self.cx, registry)
     }
@@ -684,8 +686,8 @@ impl Controller {
 
 /// Recovery and imports.
 impl Controller {
-    /// Starts to plan a recovery. With `forget`, the members that may be forgotten, the plan is also applied. The work advances
-    /// with each tick, and [`Self::take_recovery`] returns the outcome.
+    /// Starts planning a recovery. If `forget` lists the members that may be forgotten, the plan is also applied. The work advances with
+    /// each tick, and [`Self::take_recovery`] returns the outcome.
     ///
     /// # Errors
     /// [`RecoveryError::Busy`] until the previous outcome has been taken.
@@ -706,7 +708,7 @@ impl Controller {
         self.recovery.begin(&self.cx, forget, replaces_lost, now)
     }
 
-    /// Tells a running recovery which peers have an open connection. It never takes those for lost.
+    /// Reports to a running recovery which peers have an open connection. The recovery never considers those peers lost.
     pub fn recovery_connections(&mut self, connected: BTreeSet<PeerId>) {
         self.recovery.connections(connected);
     }
@@ -716,7 +718,7 @@ impl Controller {
         self.recovery.take_outcome()
     }
 
-    /// Whether calls for this name must wait, because the answer could miss keys that a standalone node has brought.
+    /// Whether calls for this name must wait, because the response could miss keys that are being imported from a standalone node.
     #[must_use]
     pub fn is_importing(&self, name: &DatabaseName) -> bool {
         self.view().is_importing(name)

@@ -1,4 +1,4 @@
-//! Reports this member's problems to the others, and explains failed calls with theirs.
+//! Reports this member's problems to the other members, and uses their reports to explain failed calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use crate::registry::FORMAT_2_LEVEL;
 use crate::wire::Operation;
 use crate::{Moment, Output};
 
-/// Takes the problems of this member's storage. The driver calls it on each tick, and as soon as a disk is full.
+/// Records and announces the problems of this member's storage. The driver calls this on each tick, and as soon as a disk is full.
 pub fn report_impairments(
     controller: &mut Controller,
     mut report: Vec<Impairment>,
@@ -41,7 +41,7 @@ pub fn report_impairments(
             .flatten()
             .map(|cause| delayed(None, cause)),
     );
-    // The claim of a former holder says that it is ready.
+    // A voter that is catching up again still has a `ready` claim, so the other members learn of the delay only from this report.
     let mut stages = BTreeMap::<_, BTreeSet<_>>::new();
     for id in databases.joining.iter().take(MAX_OPEN) {
         if databases.readiness(id) == Readiness::Stale
@@ -75,7 +75,7 @@ pub fn is_futile(
         || current.is_some_and(|(id, _)| Obstacles(controller.view()).is_futile(&id, operation))
 }
 
-/// All that this member knows to delay or fail the calls to a database, or without one the changes to the registry.
+/// Describes every known cause that delays or fails the calls to a database, or, if `name` is `None`, the changes to the registry.
 pub fn explain(
     controller: &Controller,
     name: Option<&DatabaseName>,
@@ -90,7 +90,7 @@ pub fn explain(
         Some(name) if controller.is_importing(name) => {
             parts.push("the holders are still merging a standalone node's copy".to_owned());
         }
-        // Conditional writes wait for these, whatever the holders do.
+        // Conditional writes wait for outdated members to be upgraded, whatever the state of the holders.
         Some(_) if !cx.supports(FORMAT_2_LEVEL) && diagnosis.outdated().next().is_some() => {
             parts.extend(diagnosis.outdated());
         }

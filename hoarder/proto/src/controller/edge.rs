@@ -1,4 +1,4 @@
-//! The controller's calls for edge replicas that are no part of the API.
+//! The controller's functions for edge replicas that are not part of its public API.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,8 @@ use crate::registry::vitals::LastVitals;
 use crate::replicas::Standing;
 use crate::replicas::terms::{Report, Response};
 
-/// Completes the response to a poll, and records the poll at `wall_ms`. That is `None` while the member only holds it.
+/// Completes the response to a poll, and records the poll at `wall_ms`. `wall_ms` is `None` when the member merely rechecks a long poll
+/// that it holds open.
 pub fn respond_to_poll(
     controller: &mut Controller,
     (peer, report): (PeerId, Option<Report>),
@@ -90,7 +91,7 @@ pub fn site_grant(controller: &Controller, site: &MemberName) -> Option<Grant> {
         .cloned()
 }
 
-/// Replaces the grant of a replica or, without one, of the grant's site. The outcome is an [`Output::Record`].
+/// Replaces the grant of `replica`, or of the grant's site if `replica` is `None`. The outcome is an [`Output::Record`].
 pub fn change_grant(
     controller: &mut Controller,
     token: u64,
@@ -104,7 +105,7 @@ pub fn change_grant(
     controller.cx.out.take()
 }
 
-/// The ids under which the replicas that may write a subtotal record an add's marker.
+/// The request ids under which an edge replica that may write this counter subtotal would record the add identified by `marker`.
 pub fn markers_at_replicas(
     controller: &Controller,
     database: &DatabaseName,

@@ -135,7 +135,7 @@ impl Liveness {
         }
     }
 
-    /// Returns whether the topology changed.
+    /// Recomputes the topology, and returns whether it changed.
     pub(crate) fn update_topology(
         &mut self,
         cx: &mut Context,
@@ -199,7 +199,7 @@ fn absence(cx: &Context, peer: &PeerId, now: Moment) -> Option<(u64, Absence)> {
     {
         return None;
     }
-    // The member may have run for one more heartbeat interval after it was last heard.
+    // The time allowed for a restart. The member may have run for one more heartbeat interval after it was last heard.
     let restart = cx.options.membership.suspect_after.min(SUSPECT_AFTER) + cx.options.beat_interval;
     let absence = if now < heard + restart {
         Absence::Brief
@@ -238,14 +238,14 @@ fn log_changes(cx: &Context, new: &Topology, now: Moment) {
     }
     match new.problem {
         same if same == old.problem => {}
-        // Every start begins this way.
+        // No member can serve right after it starts, so this is logged only at debug level.
         Some(reason) if old.live.is_empty() => tracing::debug!(reason, "this member cannot serve"),
         Some(reason) => tracing::info!(reason, "this member cannot serve"),
         None => tracing::info!("this member is in sync with the fleet"),
     }
 }
 
-/// Lets an idle link recover before the next call needs it.
+/// Probes the unresponsive links of live members, so that an idle link recovers before the next call needs it.
 fn probe_unresponsive(cx: &mut Context, now: Moment) {
     for peer in cx.membership.live().clone() {
         if !cx.links.is_responsive(&peer) {
@@ -263,7 +263,7 @@ pub(super) fn disconnected(cx: &mut Context, peer: PeerId, now: Moment) {
     }
 }
 
-/// Only a response proves that the link works in both directions.
+/// Updates the link's state after a frame. Only a response proves that the link works in both directions.
 pub(super) fn observe_link(cx: &mut Context, from: PeerId, frame: &Frame, now: Moment) {
     if matches!(
         frame,
@@ -271,7 +271,7 @@ pub(super) fn observe_link(cx: &mut Context, from: PeerId, frame: &Frame, now: M
     ) {
         if cx.links.responded(from) {
             tracing::info!(peer = %from, "member responds");
-            // This response was delayed, and says nothing about the round-trip time.
+            // This response was delayed, so probe again to measure the round-trip time.
             cx.probe(Action::Probe(from), now);
         }
     } else if !cx.is_reachable(&from) {

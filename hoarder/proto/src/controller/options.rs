@@ -144,7 +144,7 @@ impl Options {
             ("capacity", self.capacity, MAX_CAPACITY),
             ("max_joining", number(self.max_joining), many),
             ("max_leaving", number(self.max_leaving), many),
-            // The registry is one as well.
+            // The registry takes one of the open slots.
             (
                 "max_open_databases",
                 number(self.max_open_databases),

@@ -4,8 +4,9 @@
 //! predecessors, and presumes that the others are alive. A watcher that misses a heartbeat sends an alarm to all members, which
 //! then probe every member as if it had been silent for as long. Each side of a partition has such a watcher.
 //!
-//! The alarm follows 2 s of silence. A change of a member's state or clock is sent to all. Every member is also probed once in
-//! 4 s × members, which finds idle links that are cut. While an older member remains, all heartbeats go to all.
+//! The alarm follows 2 s of silence. A heartbeat that shows a change of a member's state or clock goes to all members. Every member is also
+//! probed once every 4 s × the number of members, which finds idle links that are cut. While a member of an older release remains, all
+//! heartbeats are broadcast.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +17,7 @@ use crate::Moment;
 use crate::limits::{LARGE_FLEET, RECHECK_BEATS_PER_MEMBER, WATCHERS};
 use crate::wire::{Frame, Heartbeat};
 
-/// The id of a probe that is an alarm. No request has it.
+/// The probe id that marks an alarm. No ordinary request uses it.
 const ALARM: u64 = 0;
 /// A change of a member's clock offset that all members must learn of.
 const CLOCK_STEP_MS: u128 = 1_000;
@@ -40,12 +41,13 @@ fn others(cx: &Context) -> impl DoubleEndedIterator<Item = PeerId> {
     all.copied().filter(|peer| *peer != cx.me)
 }
 
-/// Older members expect every heartbeat and raise no alarms.
+/// Whether heartbeats go only to a member's successors. Members of older releases rule this out: they expect every heartbeat and raise no
+/// alarms.
 fn is_sparse(cx: &Context) -> bool {
     cx.is_upgraded_to_format_2 && cx.membership.live().len() >= LARGE_FLEET
 }
 
-/// The silence of a predecessor that raises an alarm. Ticks can delay a heartbeat by half an interval.
+/// How long a predecessor must be silent to raise an alarm. Ticks can delay a heartbeat by half an interval.
 fn alarm_after(cx: &Context) -> Moment {
     (cx.options.beat_interval * 2).min(cx.options.membership.suspect_after)
 }
@@ -80,7 +82,7 @@ impl Ring {
         }
     }
 
-    /// Presumes nothing of a member until it is heard again.
+    /// Stops presuming that any member is alive until it is heard again.
     pub(super) fn doubt(&mut self, cx: &mut Context, now: Moment) {
         self.doubted = now;
         let silence = alarm_after(cx) + cx.options.beat_interval / 2;
@@ -89,7 +91,7 @@ impl Ring {
     }
 
     pub(super) fn tick(&mut self, cx: &mut Context, now: Moment) {
-        // The others may have a larger ring than this member, and rely on its alarms.
+        // Count known members, not live ones: other members may see a larger ring than this one, and rely on its alarms.
         if !cx.is_upgraded_to_format_2 || cx.membership.known() < LARGE_FLEET {
             return;
         }

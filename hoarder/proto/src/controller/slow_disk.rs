@@ -15,10 +15,10 @@ use crate::wire::disk_speed::DiskSpeed;
 use crate::{Moment, Output};
 
 const SLOW_SYNC: Duration = Duration::from_millis(50);
-/// How many times as long as the others' a member's syncs must take.
+/// A disk is reported as slow if its syncs take this many times the median of the other members.
 const SLOWER: u32 = 5;
 const ASK_INTERVAL: Duration = Duration::from_secs(5);
-/// Outlasts one lost response.
+/// How long a member's sync time is kept: long enough to survive one lost response.
 const LIFETIME: Duration = Duration::from_secs(12);
 
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ pub(super) struct SlowDisk {
     next_request: Moment,
 }
 
-/// Takes the median time of the recent syncs of this member's slowest disk, if it had any. The driver calls it on each tick.
+/// Records the median time of the recent syncs of this member's slowest disk, if it had any. The driver calls this on each tick.
 pub fn report_sync_time(
     controller: &mut Controller,
     time: Option<Duration>,
@@ -64,7 +64,8 @@ impl SlowDisk {
         }
     }
 
-    /// Compares with the median, so that one fast disk does not make all others slow.
+    /// Describes this member's disk if it is slow. The comparison uses the median, so that one fast disk does not make all others look
+    /// slow.
     pub(super) fn problem(&self) -> Option<String> {
         let own = self.own.filter(|it| *it >= SLOW_SYNC)?;
         let mut others: Vec<_> = self.others.values().map(|(time, _)| *time).collect();

@@ -36,7 +36,7 @@ pub struct DatabaseView {
     pub database: DatabaseId,
     /// Its name.
     pub name: DatabaseName,
-    /// How often the name was dropped before.
+    /// The generation of the name, which rises each time the database is dropped.
     pub generation: u64,
     /// The database's holder count N.
     pub holders: u8,
@@ -96,7 +96,7 @@ pub struct FleetStats {
 pub struct Waiting {
     /// The database.
     pub name: DatabaseName,
-    /// What it is waiting for, for people to read.
+    /// A human-readable description of what the database is waiting for.
     pub cause: String,
 }
 
@@ -289,7 +289,7 @@ impl Controller {
         sample
     }
 
-    /// What [`Self::observe_databases`] depends on: while this stays equal, so do its findings. `None` while databases move.
+    /// The inputs of [`Self::observe_databases`]: while they are unchanged, so are its findings. `None` while databases are moving.
     pub fn database_health_inputs(&self) -> Option<(VersionVector, Vec<PeerId>)> {
         let candidates = self.cx.topology.candidates.keys().copied();
         let reachable = candidates.filter(|peer| self.cx.is_reachable(peer));

@@ -1,4 +1,4 @@
-//! A member's conditions for the edge replicas whose last report says that they refuse puts or cannot sync.
+//! Health conditions for the edge replicas whose last report says that they refuse puts or cannot sync.
 
 use kvdb_proto::PeerId;
 use kvdb_proto::health::{Findings, Reason, Subject};
@@ -35,7 +35,8 @@ impl Controller {
         }
     }
 
-    /// The longest absent replica that may write a database of this one. Only a member that they both would poll can tell.
+    /// The longest-absent replica that may write one of `replica`'s databases. `None` unless `replica` polls this member, since only the
+    /// member that both would poll can detect the absence.
     fn absent_writer(&self, replica: &PeerId, grant: &Grant) -> Option<&PeerId> {
         let absent = self.cx.registry.replicas.iter().filter(|(peer, other)| {
             self.cx.is_replica(peer)

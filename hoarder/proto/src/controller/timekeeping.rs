@@ -27,7 +27,7 @@ fn predates_fleet_time(cx: &Context, peer: &PeerId) -> bool {
 }
 
 impl Timekeeping {
-    /// Sends the requests that are due. All members ask the same few, so that errors do not add up along a chain.
+    /// Sends the time requests that are due. All members ask the same few sources, so that errors do not add up along a chain.
     pub(super) fn ask(&mut self, cx: &mut Context, now: Moment) {
         let interval = if cx.clock.is_agreed() && !cx.clock.is_disputed() {
             cx.time_interval()
@@ -78,7 +78,7 @@ pub(super) fn receive(cx: &mut Context, from: PeerId, message: TimeMessage, now:
     }
 }
 
-/// Takes the clock in an older member's heartbeat for its guess.
+/// Uses the system clock in a heartbeat as the time sample of a member that predates the fleet's time.
 pub(super) fn heartbeat(cx: &mut Context, from: PeerId, system: WallTime, now: Moment) {
     if predates_fleet_time(cx, &from) {
         let report = TimeReport {

@@ -1,4 +1,4 @@
-//! Delegated commits, at the holder that performs them. It confirms nothing; that is left to the [sender](super::delegator).
+//! Delegated commits, at the holder that performs them. This holder does not confirm the writes; the [sender](super::delegator) does.
 
 use std::collections::BTreeMap;
 
@@ -30,13 +30,13 @@ struct Job {
 
 #[derive(Debug)]
 enum Phase {
-    /// Waits for the sender's reports, and until this node has all that they name.
+    /// Waits for the sender's reports, and until this node has every block that they cover.
     Checking {
         writes: Vec<(RequestId, Bytes)>,
         expires: WallTime,
         registry: Option<Report>,
     },
-    /// Waits for the store's verdicts, and until what they depend on is on disk.
+    /// Waits for the store's verdict on each write, and until the blocks that the verdicts depend on are on disk.
     Committing(BTreeMap<u64, WriteVerdict>, VersionVector),
 }
 
@@ -190,7 +190,7 @@ impl Committer {
 }
 
 impl Job {
-    /// The quorum check, with the reports that the sender took after the calls had begun.
+    /// Whether the quorum check has passed. It uses the reports that the sender took after the calls had begun.
     fn is_checked(&self, cx: &Context, leases: &Leases) -> bool {
         let (Phase::Checking { registry, .. }, Some(report), Some(_)) =
             (&self.phase, &self.report, cx.registry.live(&self.database))
@@ -205,7 +205,7 @@ impl Job {
         };
         let reports = [(self.from, Some(report.clone()))].into();
         let (holders, own) = (cx.registry.holders(&self.database), cx.own(&self.database));
-        // The response acknowledges the report, so even a read quorum of one must have it on disk.
+        // The sender takes the response as an acknowledgement of its report, so the reported blocks must be on this disk even if R is 1.
         let has_all = own.dominates(&report.vv) && holders.has_caught_up(&cx.me, &reports, &own);
         (has_all || Defect::DelegationUnchecked.is_active())
             && Leases::can_grant(cx, &self.database, vouches)

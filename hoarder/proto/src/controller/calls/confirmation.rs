@@ -20,7 +20,7 @@ use crate::controller::holdings::{Databases, Diagnosis, View};
 use crate::routing::{Call, NOTHING, Origin};
 use crate::wire::{Answer, Code, Refusal, encode_outcomes};
 
-/// Confirmations and responses during one input.
+/// A borrowed view of the controller that confirms calls and responds to them while one input is handled.
 pub(crate) struct Confirmer<'a> {
     pub(super) state: &'a mut CallState,
     pub(super) leases: &'a mut Leases,
@@ -36,7 +36,7 @@ impl Confirmer<'_> {
         }
     }
 
-    /// A group is in the block `dot`, and waits at the barrier as one.
+    /// Registers a group of writes that was committed in the block `dot`. The group waits at the barrier as a unit.
     pub(super) fn committed(&mut self, group: Group, dot: Dot, now: Moment) {
         let Some(call) = self.state.calls.get(group.first).filter(|it| it.is_write()) else {
             return;
@@ -70,7 +70,8 @@ impl Confirmer<'_> {
         }
     }
 
-    /// Ends a call once `merged` is on enough disks. `observed` is the code of a call that is not a successful write.
+    /// Ends a call once `merged` is on enough disks. `observed` is the response code of a read or a refused write, and `None` for a
+    /// successful write.
     pub(crate) fn await_state(
         &mut self,
         number: u64,
@@ -126,7 +127,7 @@ impl Confirmer<'_> {
         self.finish(number, Code::Unconfirmed, answer);
     }
 
-    /// Default writes that are already waiting need a higher W too.
+    /// Applies a raised write quorum to the writes with default durability that are already waiting.
     pub(crate) fn raise_waiting_writes(&mut self, database: DatabaseId) {
         let is_default = |token| {
             self.state
@@ -290,8 +291,8 @@ impl Confirmer<'_> {
         let Some(call) = self.state.calls.get(number) else {
             return;
         };
-        // An unanswered earlier attempt may have committed, so the outcome is unknown. A refusal that holders have agreed on rules
-        // out this node's earlier proposals, and a final one all attempts.
+        // If an earlier attempt got no response, it may have committed, so the outcome is unknown. A refusal that the holders have agreed
+        // on rules out this node's earlier proposals, and a final refusal rules out all attempts.
         let is_agreed = !answer.holders.is_empty();
         let is_provisional = code.is_unwritten()
             && call.is_write()
@@ -322,7 +323,7 @@ impl Confirmer<'_> {
         for (mut answer, origin) in std::iter::repeat_n(answer, origins.len()).zip(origins) {
             if matches!(origin, Origin::Here(_)) {
                 answer.served_by = committer.unwrap_or(answer.served_by);
-                // The caller may have made earlier calls.
+                // A list of holders marks a refusal as final. This one is not, and the client may have sent earlier attempts.
                 if is_provisional {
                     answer.holders.clear();
                 }

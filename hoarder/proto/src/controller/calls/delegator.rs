@@ -48,7 +48,8 @@ use crate::wire::{Delegation, Frame, Operation, Report};
 #[derive(Debug)]
 pub(crate) struct Batch {
     pub(crate) database: DatabaseId,
-    /// A registry lease would cost that holder a round trip, so it gets this node's registry report too.
+    /// The link is slow. Getting a registry lease would cost the committing holder a round trip, so this node sends its registry report
+    /// too.
     pub(crate) is_distant: bool,
     pub(super) to: PeerId,
     pub(super) calls: Vec<u64>,
@@ -72,9 +73,9 @@ pub(crate) struct Delegator {
 }
 
 impl Delegator {
-    /// Queues writes if delegating pays, and returns the holder that will commit them. That is the nearest one if the link is
-    /// slow. Under load, nearby holders all choose the same one, whose groups are then larger. `rank` chooses among holders that are
-    /// equally near, and learns whether they are distant.
+    /// Queues writes if delegating is faster, and returns the holder that will commit them. On slow links that is the nearest holder. Under
+    /// load, nearby holders all choose the same committer, which then commits larger groups. `rank` breaks ties between equally near
+    /// holders; its second argument says whether they are distant.
     pub(super) fn offer(
         &mut self,
         view: View<'_>,
@@ -138,8 +139,8 @@ impl Delegator {
         std::mem::take(&mut self.queued).into_values().collect()
     }
 
-    /// Sends a batch, or returns its calls if this node has no report. The controller must have learned the durable state since
-    /// they arrived.
+    /// Sends a batch, or returns its calls if this node has no report or no time. The controller must have received this node's durable
+    /// state since the calls arrived.
     pub(super) fn send(
         &mut self,
         cx: &mut Context,
@@ -150,7 +151,7 @@ impl Delegator {
         let ([Some(report), registry], Some(time)) = (reports, cx.clock.at(cx.last)) else {
             return batch.calls;
         };
-        // The holder begins in the first half of the timeout or not at all, so a later attempt has the higher stamp.
+        // The other holder must begin the commit in the first half of the timeout, so that a retry after the timeout has the higher stamp.
         let timeout = cx.links.timeout(&batch.to);
         let expires = WallTime(time.0.saturating_add(millis(timeout / 2)));
         let checked = (cx.registry.protocol(&batch.to) >= Some(EXPIRY_LEVEL)).then_some(time);
@@ -222,7 +223,7 @@ impl Delegator {
         Vec::new()
     }
 
-    /// Ends the batch that a response names, and returns it with the report that it was sent with.
+    /// Ends the batch `id` on `from`'s response, and returns the batch with the version vector that was sent along with it.
     pub(super) fn responded(&mut self, from: PeerId, id: u64) -> Option<(Batch, VersionVector)> {
         self.sent.get(&id).filter(|it| it.batch.to == from)?;
         self.sent.remove(&id).map(|it| (it.batch, it.report))
@@ -241,7 +242,7 @@ impl Delegator {
         calls
     }
 
-    /// Returns the calls of the batches that have timed out, and of those for a holder that has disconnected.
+    /// Returns the calls of the batches that have timed out or were sent to the `disconnected` holder.
     pub(super) fn abandon(&mut self, disconnected: Option<&PeerId>, now: Moment) -> Vec<u64> {
         let is_lost = |it: &Sent| now >= it.timeout || Some(&it.batch.to) == disconnected;
         let lost: Vec<u64> = self

@@ -31,9 +31,9 @@ struct Term {
 struct Takeover {
     attempt: u64,
     asked: Option<Moment>,
-    /// What the endorsers had after they endorsed.
+    /// Each endorser's report, requested after its endorsement.
     reports: BTreeMap<PeerId, Option<Report>>,
-    /// Holders with another view.
+    /// Holders that refused to endorse this node, because their membership view differs.
     dissenters: BTreeSet<PeerId>,
 }
 
@@ -41,7 +41,7 @@ struct Takeover {
 #[derive(Debug, Default)]
 pub(crate) struct Format1 {
     terms: BTreeMap<DatabaseId, Term>,
-    /// By their token at the barrier.
+    /// The committed writes that wait for agreement, by their barrier token.
     writes: BTreeMap<u64, Agreeing>,
 }
 
@@ -78,7 +78,8 @@ pub(super) fn contested(me: PeerId, payload: &[u8]) -> Answer {
     }
 }
 
-/// In format version 1, a delete that found nothing leaves no request record to stop its earlier attempt.
+/// Marks a delete that found nothing as unconfirmed if an earlier attempt may still arrive. In format version 1, such a delete leaves no
+/// request record that would stop that attempt.
 pub(super) fn qualify(view: View<'_>, call: &Call, code: Code, answer: &mut Answer) -> Code {
     if view.cx.is_upgraded_to_format_2
         || code != Code::Done
@@ -126,7 +127,7 @@ impl Format1 {
         Agreement::new(attempt, epoch, cx.me)
     }
 
-    /// A frame may be lost, or a holder may have become ready.
+    /// Repeats the requests for agreement, since a frame may have been lost or another holder may have become ready.
     pub(super) fn repeat_requests(&mut self, cx: &mut Context, databases: &Databases) {
         let mut writes = std::mem::take(&mut self.writes);
         for write in writes.values_mut() {
@@ -145,8 +146,9 @@ impl Format1 {
         self.writes = writes;
     }
 
-    /// Ends a write's wait, and returns whether another holder may have decided conditions meanwhile: a view that returns has the
-    /// same epoch as before. The caller's retry then passes a new quorum check, and the check in [`crate::replay`].
+    /// Ends a write's wait for agreement, and returns whether another holder may have decided conditions meanwhile. The epoch cannot show
+    /// that, because a membership view that changes and changes back has the same epoch. The caller's retry then passes a new quorum check,
+    /// and the check in [`crate::replay`].
     pub(super) fn may_have_rival(
         &mut self,
         view: View<'_>,
@@ -164,7 +166,7 @@ impl Format1 {
             && (is_late || !self.decides(view, &write.cover.database))
     }
 
-    /// Whether this node may judge a condition now.
+    /// Whether this node may evaluate conditions now.
     pub(super) fn decides(&self, view: View<'_>, database: &DatabaseId) -> bool {
         self.terms
             .get(database)
@@ -197,7 +199,7 @@ impl Format1 {
         }
     }
 
-    /// Starts or continues the takeover for a waiting write; whether it is complete.
+    /// Starts or continues the takeover for a waiting write, and returns whether the takeover is complete.
     pub(super) fn take_over(
         &mut self,
         cx: &mut Context,

@@ -30,7 +30,7 @@ pub(crate) fn forwarding_order(
     order
 }
 
-/// The sending side of forwarded calls during one input.
+/// A borrowed view of the controller that forwards calls while one input is handled.
 pub(super) struct Forwarder<'a> {
     pub(super) calls: &'a Calls,
     pub(super) databases: &'a Databases,
@@ -92,7 +92,8 @@ impl Forwarder<'_> {
         }
         for target in needed {
             self.cx.probe_link(target, now);
-            // Any member may be the next in the placement, and learns from these probes that the link is cut.
+            // Probe indirectly through every member: placement may choose any of them as the next holder, and the probe shows it that this
+            // link is cut.
             if self.cx.links.take_relay(target, now) {
                 for via in self
                     .cx
@@ -142,7 +143,8 @@ impl Forwarder<'_> {
         }
     }
 
-    /// A write that is sent to a second holder may be applied twice, so a call moves only if it can succeed elsewhere.
+    /// Whether a call may move away from the holder `from`. A write that is sent to a second holder may be applied twice, so it moves only
+    /// if it can succeed elsewhere.
     fn may_reroute(&self, call: u64, from: &PeerId) -> bool {
         let Some(call) = self.calls.get(call) else {
             return false;

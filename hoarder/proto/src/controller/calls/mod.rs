@@ -45,8 +45,8 @@ pub(super) use read_lease::is_check;
 pub(super) use rules::{needs_quorum, require_agreement};
 pub(super) use state::CallState;
 
-/// The calls during one input. They read the holdings, and never change them. Methods only queue the calls that can
-/// continue, so that [`Self::run`] advances them in groups.
+/// A borrowed view of the controller that advances calls while one input is handled. It never changes the holdings. Its methods only queue
+/// the calls that can continue, so that [`Self::run`] advances them in groups.
 pub(super) struct CallPath<'a> {
     pub(super) state: &'a mut CallState,
     pub(super) leases: &'a mut Leases,
@@ -105,7 +105,7 @@ impl CallPath<'_> {
         }
     }
 
-    /// This node's disk has more blocks.
+    /// Resumes the work that waits for this node's disk, after more blocks were synced.
     pub(super) fn synced(&mut self, database: DatabaseId, now: Moment) {
         self.pipeline().advance_check(database, now);
         self.pipeline().paxos(|it| it.synced(database));
@@ -129,7 +129,7 @@ impl CallPath<'_> {
         }
     }
 
-    /// Handles a message about delegated writes. Returns what a response shows to be on the sender's disk.
+    /// Handles a request or response about delegated writes. For a response, returns the version that `from` has on disk.
     pub(super) fn delegation(
         &mut self,
         from: PeerId,
@@ -241,7 +241,7 @@ impl CallPath<'_> {
         }
     }
 
-    /// Starts another member's call. `left` is the time that it had when it was sent, which may be long ago.
+    /// Starts a call that another member forwarded. `left` is the time that remained when the call was sent, which may be long ago.
     pub(crate) fn forwarded(
         &mut self,
         origin: Origin,
@@ -383,8 +383,8 @@ impl CallPath<'_> {
                 .paxos(|it| it.report(database, id, from, report))
     }
 
-    /// Repeats the checks whose callers gave up. A member that is not ready gets no calls, and
-    /// must find out by itself that it has recovered.
+    /// Repeats the quorum checks whose callers gave up. A member that is not ready gets no calls, so it would otherwise never notice that
+    /// it has recovered.
     fn probe_stalled_checks(&mut self, now: Moment) {
         let serves = |id: &DatabaseId| {
             self.databases.readiness(id) == Readiness::Ready && self.cx.registry.live(id).is_some()
@@ -434,7 +434,7 @@ impl CallPath<'_> {
 
     /// Reroutes the calls that were forwarded over a connection that closed.
     pub(super) fn disconnected(&mut self, peer: &PeerId, now: Moment) {
-        // A full check finds the member's unconfirmed writes before their retries commit.
+        // Without read leases, calls run a full quorum check, which finds the member's unconfirmed writes before their retries commit.
         if self.cx.membership.is_member(peer) {
             self.state.read_leases.release_all();
         }
@@ -444,7 +444,8 @@ impl CallPath<'_> {
         }
     }
 
-    /// Returns the waiting writes to their callers, which may no longer be authorized, or after a pause no longer be there.
+    /// Fails the waiting writes with `NotReady`, so that their callers must submit them again. A caller's credential may have been revoked,
+    /// or the caller may have failed over during a pause.
     pub(super) fn reauthorize(&mut self) {
         for call in self.state.calls.deauthorize() {
             self.confirmer().finish_empty(call, Code::NotReady);

@@ -1,6 +1,7 @@
 //! Takes groups of calls through their [`Phase`]s. The decisions for a group's first call hold for all of it.
 //!
-//! A step returns the next phase, or `None` if the group has ended or waits. An input then queues it again; nothing recurses.
+//! A step returns the next phase, or `None` if the group has ended or must wait. A later input queues a waiting group again, so steps never
+//! recurse.
 
 use std::time::Duration;
 
@@ -73,7 +74,7 @@ impl Pipeline<'_> {
         } else {
             self.databases.readiness(&database)
         };
-        // A read that accepts a stale copy, and a write that asks for one disk, never wait for the network if they can help it.
+        // Stale reads, and `Local` writes on an isolated node, may use a stale local copy instead of waiting for the network.
         let is_local = match call.operation {
             Operation::Read {
                 stale, confirmed, ..
@@ -100,7 +101,8 @@ impl Pipeline<'_> {
         } else if call.is_conditional() {
             self.route_to_decider(group, readiness, now)?
         } else {
-            // A write sent into silence could never be reported as not written.
+            // Skip unreachable holders: a write that gets no response has an unknown outcome, whereas an unsent write can be reported as
+            // not written.
             let mut holders = forwarding_order(self.view(), &self.state.calls, &database);
             holders.retain(|peer| self.cx.is_reachable(peer));
             self.route_among(group, readiness, &holders, None, now)?
@@ -234,7 +236,8 @@ impl Pipeline<'_> {
         }
     }
 
-    /// Makes sure that the calls see every write that was confirmed before now: by a lease, at another holder, or by a round.
+    /// The quorum check: ensures that the calls see every write confirmed before now. It uses a lease, delegates the commit to another
+    /// holder, or waits for a round of reports.
     fn check(&mut self, group: &Group, need: Need, now: Moment) -> Option<Phase> {
         let check = Check {
             began: now,
@@ -275,9 +278,9 @@ impl Pipeline<'_> {
         None
     }
 
-    /// Queues the writes for another holder, if that pays.
+    /// Offers the writes for delegation, and returns the holder that will commit them, if any.
     fn offer(&mut self, group: &Group, knows_registry: bool) -> Option<PeerId> {
-        // The writes wait for the holders of read leases anyway, and the decider needs one.
+        // Prefer a holder of a read lease, since the writes must wait for it anyway, and then the decider, which needs a read lease.
         let leased = self.state.read_leases.holders(self.cx, &group.database);
         let decider = self.state.paxos.deciders.get(&group.database);
         let rank = |peer: &PeerId, is_distant| {
@@ -451,7 +454,7 @@ impl Pipeline<'_> {
         self.confirmer().finish_with(number, code, payload);
     }
 
-    /// Ends a confirmed read once all that it may have seen is on a write quorum, so that no later read sees less.
+    /// Ends a confirmed read once every write that it may have seen is on a write quorum, so that no later read returns older data.
     pub(super) fn write_back(
         &mut self,
         call: u64,

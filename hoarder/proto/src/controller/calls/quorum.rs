@@ -24,7 +24,7 @@ use crate::limits::{BEST_EFFORT_CHECK, CHECK_RETRY, REGISTRY_LEASE, STALL_TIMEOU
 use crate::routing::Calls;
 use crate::wire::{Frame, Report};
 
-/// How much a call depends on its check.
+/// How strictly a call needs its quorum check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need {
     /// The call proceeds unchecked if no quorum responds.
@@ -49,7 +49,7 @@ pub(super) enum Verdict {
 #[derive(Debug, Clone, Copy)]
 struct Waiter {
     call: u64,
-    /// The time that the lease must cover.
+    /// The moment at which the registry lease must be valid.
     lease: Moment,
     /// When a best-effort call stops waiting.
     gives_up: Option<Moment>,
@@ -87,7 +87,8 @@ impl Round {
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
     rounds: BTreeMap<DatabaseId, Round>,
-    /// Since when checks have waited without one passing. Outlasts the rounds, which end with their callers.
+    /// For each database, since when calls have waited without any check passing. Kept apart from the rounds, which end when their callers
+    /// give up.
     waiting: BTreeMap<DatabaseId, Moment>,
 }
 
@@ -112,7 +113,7 @@ impl Checks {
             .collect()
     }
 
-    /// A call needed no round.
+    /// Clears the stall timer, because a call passed its check without a round.
     pub(super) fn skipped(&mut self, database: &DatabaseId) {
         self.waiting.remove(database);
     }
@@ -168,7 +169,7 @@ impl Checks {
         true
     }
 
-    /// Completes the round if it can, and starts the next. Returns the calls that wait no longer.
+    /// Completes the round if possible, and starts the next. Returns the calls that stop waiting, each with its verdict.
     pub(super) fn advance(
         &mut self,
         cx: &mut Context,

@@ -28,24 +28,24 @@ use crate::wire::{Frame, Report};
 /// Set in the id of a `State` frame that requests a lease. Ordinary ids never reach these bits.
 const REQUEST: u64 = 3 << 61;
 
-/// Takes its place for a longer lease, whose doublings are in the two bits above [`GRANTED`].
+/// Replaces `REQUEST` for a longer lease. The two bits above [`GRANTED`] hold the number of doublings.
 const LONG_REQUEST: u64 = 2 << 61;
 
-/// Takes its place for a quorum check that requests no lease.
+/// Replaces `REQUEST` for a quorum check that requests no lease.
 const CHECK: u64 = 1 << 61;
 
-/// Added to the id of the response to grant it. A member without leases only echoes the id.
+/// Set in the response's id to grant the lease. A member that does not support leases only echoes the id.
 const GRANTED: u64 = 1;
 
 /// The leases of the databases that are in use.
 #[derive(Debug)]
 pub(crate) struct ReadLeases {
     held: BTreeMap<DatabaseId, Held>,
-    /// When each promise of this node ends.
+    /// When each lease that this node has granted ends, by database and lease holder.
     promised: BTreeMap<DatabaseId, BTreeMap<PeerId, Moment>>,
-    /// When this node last served a write, by the holder that it delegated the commit to.
+    /// When this node last served a write, by database and by the holder to which it delegated the commit, if any.
     last_write: BTreeMap<(DatabaseId, Option<PeerId>), Moment>,
-    /// When any promise of the previous process has ended.
+    /// The moment by which every lease granted before this process started has expired.
     inherited_until: Moment,
 }
 
@@ -54,11 +54,11 @@ struct Held {
     last_call: Option<Moment>,
     /// The id and time of the latest request.
     request: Option<(u64, Moment)>,
-    /// Each grant's end and report.
+    /// For each grantor, when its grant ends and the report that came with it.
     grants: BTreeMap<PeerId, (Moment, Report)>,
 }
 
-/// The length of the lease that an id requests, in units of the shortest. `None` for any other id.
+/// The length of the lease that an id requests, in multiples of `READ_LEASE`. `None` if the id requests no lease.
 fn factor(id: u64) -> Option<u32> {
     match id & REQUEST {
         REQUEST => Some(1),
@@ -71,7 +71,7 @@ pub(super) fn check_id(id: u64) -> u64 {
     CHECK | id
 }
 
-/// Whether a `State` frame with this id is for the calls of a ready holder. Meaningless below protocol level 5.
+/// Whether a `State` frame with this id is a ready holder's quorum check or lease request. Meaningless below protocol level 5.
 pub(crate) fn is_check(id: u64) -> bool {
     id & REQUEST != 0
 }
@@ -80,7 +80,7 @@ fn length(id: u64) -> Duration {
     READ_LEASE * factor(id).unwrap_or(1)
 }
 
-/// How often the links to a database's claimants double its lease.
+/// How many times a database's lease must be doubled to last eight round trips to its most distant claimant.
 fn doublings(cx: &Context, database: &DatabaseId) -> u32 {
     let claimants = cx.registry.holders(database).participants();
     let longest = claimants.filter_map(|peer| cx.links.round_trip(peer)).max();
@@ -136,7 +136,8 @@ impl ReadLeases {
         }
     }
 
-    /// A write that `delegate` commits waits for that holder anyway, so it may keep its lease.
+    /// Records that this node served a write, which stops it from granting leases for a while. A `delegate` that commits the write is
+    /// exempt, since the write waits for that holder anyway.
     pub(crate) fn wrote(&mut self, database: DatabaseId, delegate: Option<PeerId>, now: Moment) {
         self.last_write.insert((database, delegate), now);
     }
@@ -195,8 +196,8 @@ impl ReadLeases {
             })
     }
 
-    /// Counts a call, and requests a lease if later calls may use it. Plain writes request no long lease: they can be delegated, and
-    /// it would make other holders' writes wait for this node.
+    /// Records a call, and requests a lease if later calls are likely to use it. Plain writes request no long lease: they can be delegated
+    /// instead, and the lease would make other holders' writes wait for this node.
     pub(crate) fn renew(
         &mut self,
         cx: &mut Context,

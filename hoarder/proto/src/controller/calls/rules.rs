@@ -16,16 +16,16 @@ use crate::wire::{Answer, Operation, Refusal};
 
 /// What a holder does with a call that is routed to it.
 pub(super) enum Admission {
-    /// Serves it, after this quorum check.
+    /// Serve the call, after this quorum check, if any.
     Serve(Option<Need>),
-    /// Waits until it reaches enough holders.
+    /// Hold the call until this node reaches enough holders.
     Wait,
-    /// Leaves it to a holder that reaches more.
+    /// Forward the call to a holder that may reach more holders.
     Detour,
     Refuse(Refused),
 }
 
-/// Whether no holder may commit a write without a write quorum.
+/// Whether the operation is a write that no holder may commit without a write quorum.
 pub(crate) fn needs_quorum(view: View<'_>, database: &DatabaseId, operation: &Operation) -> bool {
     let &Operation::Write {
         attempt: false,
@@ -41,7 +41,7 @@ pub(crate) fn needs_quorum(view: View<'_>, database: &DatabaseId, operation: &Op
     )
 }
 
-/// Submits a write without conditions to agreement, if it needs a quorum anyway.
+/// Marks a write as conditional so that agreement orders it, provided that it needs a quorum anyway.
 pub(crate) fn require_agreement(view: View<'_>, database: &DatabaseId, operation: &mut Operation) {
     if needs_quorum(view, database, operation)
         && !Defect::DeleteUnordered.is_active()
@@ -51,8 +51,8 @@ pub(crate) fn require_agreement(view: View<'_>, database: &DatabaseId, operation
     }
 }
 
-/// Whether a refusal that the holders have agreed on also stops the attempts in transit. Only a failed condition leaves a record,
-/// and only an attempt that needs a quorum is sure to find it.
+/// Whether a refusal that the holders have agreed on also stops the request's attempts that are still in flight. Only a failed condition
+/// leaves a request record, and only an attempt that needs a quorum is sure to find that record.
 pub(super) fn is_final(view: View<'_>, call: &Call, refusal: &Answer) -> bool {
     needs_quorum(view, &call.database, &call.operation)
         && matches!(
@@ -139,7 +139,7 @@ impl Rules<'_> {
         } else {
             view.prospects(database, now)
         };
-        // Fewer holders apply at once, and the lower write quorum only once it is agreed.
+        // A lower N applies at once, but the lower W only once it is agreed, so W can briefly exceed N.
         let holders = view.databases.holders_of(database);
         let holders = holders.max(view.databases.write_quorum(database));
         admit(
@@ -151,8 +151,8 @@ impl Rules<'_> {
         )
     }
 
-    /// A lease covers only confirmed writes. Unless agreement decides them, conditional and forwarded writes also rely on the round
-    /// to find unconfirmed attempts, and to leave time for a withdrawal.
+    /// Whether a read lease may replace the call's quorum check. A lease covers only confirmed writes. Conditional and forwarded writes
+    /// that agreement does not decide need a real round, which also finds unconfirmed attempts and leaves time for a withdrawal.
     pub(super) fn may_use_read_lease(&self, call: &Call) -> bool {
         !call.is_write()
             || (call.may_forward() && !call.is_conditional())
@@ -186,8 +186,8 @@ impl Rules<'_> {
             && self.view.durability(database, *durability).needed() > 1
     }
 
-    /// Whether a call is decided by agreement. A conditional write that asks for less than the write quorum does without it while
-    /// too few holders are reachable, and is then judged by one holder's copy.
+    /// Whether a call is decided by agreement. While too few holders are reachable, a conditional write that asks for less than the write
+    /// quorum skips agreement, and its condition is evaluated on one holder's copy.
     pub(super) fn needs_agreement(&self, call: &Call) -> bool {
         let (view, database) = (self.view, &call.database);
         call.is_conditional()
@@ -196,8 +196,8 @@ impl Rules<'_> {
                 || view.has_quorum(database, |_| true))
     }
 
-    /// Whether a local write must wait for a registry lease before it is forwarded, since the holder cannot check its credential.
-    /// A member that reaches too few others for a lease does not wait.
+    /// Whether a local client's write must wait for a registry lease before it is forwarded, since the holder cannot check whether its
+    /// credential was revoked. A member that reaches too few others for a lease does not wait.
     pub(super) fn may_miss_revocation(&self, call: &Call, now: Moment) -> bool {
         let (cx, database) = (self.view.cx, &call.database);
         if !call.is_write() || !call.may_forward() || cx.registry.access().is_empty() {
@@ -216,7 +216,7 @@ impl Rules<'_> {
         if impact > Impact::Behind || !call.is_recorded {
             return Some(impact);
         }
-        // Its proposal must still reach a quorum.
+        // A conditional write's proposal must still be stored by a quorum.
         Obstacles(self.view)
             .blocking_deletes(&call.database)
             .filter(|_| call.is_conditional())

@@ -18,19 +18,19 @@ use crate::routing::{Call, Calls, Waiting};
 use crate::wire::Code;
 use crate::{Durability, Moment};
 
-/// How far the deadlines in a group may be from its first.
+/// The maximum difference between the deadline of a group's first call and that of any other.
 const DEADLINE_SPREAD: Moment = Moment::from_millis(5);
 
 /// The next step of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Choose the holder that serves it.
+    /// Choose the holder that serves the group.
     Route,
-    /// Find out whether this node can, perhaps from a stale copy.
+    /// Decide whether this node can serve the group. `stale` means that it would use a stale copy.
     Admit { stale: bool },
     /// Catch up with a read quorum.
     Check(Need),
-    /// Make sure that the time is good enough.
+    /// The quorum check has passed. Ensure that a disputed clock cannot affect the result.
     Checked,
     /// Read, commit or propose.
     Execute,
@@ -74,17 +74,17 @@ pub(crate) struct CallState {
     pub(super) held: BTreeMap<DatabaseId, Vec<u64>>,
     /// The calls that can continue. Empty between inputs.
     pub(super) queue: VecDeque<(u64, Phase)>,
-    /// By their token at the barrier.
+    /// The groups that wait at the barrier, by their barrier token.
     pub(super) confirming: BTreeMap<u64, Confirming>,
     last_token: u64,
-    /// The calls that wait for an inspection of the local copy, by its task.
+    /// The calls that wait for an inspection of the local copy, by task id.
     pub(super) inspections: BTreeMap<u64, (u64, Inspecting)>,
 }
 
 /// Why a call waits for an inspection.
 #[derive(Debug)]
 pub(super) enum Inspecting {
-    /// A confirmed read with this result needs the state that it may have seen.
+    /// A confirmed read with this result needs the copy's merged version, to wait until a write quorum has it.
     WriteBack(Code, Bytes),
     /// The time is disputed, so the call proceeds only if no value can have expired.
     Clock,
@@ -122,7 +122,7 @@ impl CallState {
         }
     }
 
-    /// Takes the next call, and those behind it for which the phase decides the same.
+    /// Dequeues the next call, grouped with the calls directly behind it that its phase treats identically.
     pub(super) fn next_group(&mut self, cx: &Context) -> Option<(Group, Phase)> {
         let (number, first, phase) = std::iter::from_fn(|| self.queue.pop_front())
             .find_map(|(number, phase)| Some((number, self.calls.get(number)?, phase)))?;
@@ -132,7 +132,7 @@ impl CallState {
                     && !format_1::applies(cx, call)
                     && !format_1::applies(cx, first)
             }
-            // A full disk refuses writes by their payload.
+            // Calls are not grouped while a member is impaired, because a full disk accepts or refuses each write by its payload.
             _ => {
                 cx.impairments.is_empty()
                     && first.class().is_some()
@@ -174,7 +174,7 @@ impl CallState {
         self.queue.push_back((call, Phase::Confirm(dot)));
     }
 
-    /// Returns the group's token for the barrier.
+    /// Registers a group as waiting at the barrier, and returns its barrier token.
     pub(super) fn confirm(&mut self, waiting: Confirming) -> u64 {
         for call in &waiting.group.calls {
             self.calls.waits(*call, waiting.at);
@@ -201,7 +201,8 @@ impl CallState {
         self.checks.restart(database);
     }
 
-    /// After a pause, a forwarded write may have moved to another holder. A new round finds its request id.
+    /// Restarts all quorum checks after a pause. A forwarded write may have been retried at another holder meanwhile, and a new round finds
+    /// its request id.
     pub(crate) fn restart_checks(&mut self) {
         for database in self.calls.databases() {
             self.checks.restart(&database);

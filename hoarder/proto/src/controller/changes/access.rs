@@ -27,11 +27,11 @@ use crate::registry::{
 };
 use crate::replicas::{Assignment, Granted, MAX_REPLICAS, Standing};
 
-/// This member's access rules under a registry, which at startup is not yet the controller's own.
+/// This member's access rules according to `registry`. It is a parameter because at startup the controller has not loaded the registry yet.
 pub(crate) fn rules(cx: &Context, registry: &Registry) -> AccessRules {
     let mut rules = AccessRules::default();
     rules.reserved.insert(cx.registry_id);
-    // Each id is a hash, and most replicas have the same databases.
+    // Cache the database ids: each takes a hash to compute, and most replicas have the same databases.
     let mut ids = BTreeMap::new();
     let is_member = |peer| cx.membership.is_member(peer) || registry.added().contains_key(peer);
     for (peer, grant) in registry
@@ -170,7 +170,7 @@ pub(crate) fn standing_of(cx: &Context, peer: &PeerId) -> Standing {
     let Some(grant) = cx.registry.replicas.get(peer).filter(|_| is_current) else {
         return Standing::Unknown;
     };
-    // The other members would refuse the writes that the replica accepts under a grant that they lack.
+    // Withhold a grant until a majority stores it. Members that lack the grant would refuse the writes that the replica accepts under it.
     let site = grant.site.as_ref().and_then(|it| site_key(it.as_str()));
     let mut records = replica_key(peer).into_iter().chain(site);
     if records.any(|key| {
@@ -188,7 +188,7 @@ pub(crate) fn standing_of(cx: &Context, peer: &PeerId) -> Standing {
         .iter()
         .flat_map(|it| cx.registry.family(it))
         .collect();
-    // Only the partitions of dropped layouts can exceed the limit.
+    // Sort the partitions of dropped layouts last, since only they can push the list over the limit.
     copies.sort_by_cached_key(|it| is_partition(it) && cx.registry.current(it).is_none());
     let blocks = cx.registry_merged.iter().map(|(_, seq)| seq);
     Standing::Replica(Assignment {

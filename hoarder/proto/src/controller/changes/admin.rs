@@ -78,7 +78,7 @@ pub(crate) fn create(
     let id = DatabaseId::of(name, generation);
 
     let mut entries = settings.entries(name, generation, stage);
-    // Lets every member refuse the retry of a write to an earlier generation.
+    // Record the time of re-creation, so that every member can refuse the retry of a write to an earlier generation.
     if cx.supports(VOTERS_LEVEL) && cx.registry.was_dropped(name) {
         let time = cx
             .clock
@@ -119,13 +119,13 @@ pub(crate) fn set_holders(
         cx.membership.is_member(peer)
             && !(cx.membership.live().contains(peer) && voters.is_intact(peer))
     };
-    // Placement could choose that holder to remain.
+    // Refuse to reduce N while a voter is down or has lost its copy, because placement could choose that voter to remain.
     if holders < live.settings.holders && voters.configuration.voters().any(is_away) {
         return Err(RegistryError::Away);
     }
     let majority_of = |holders: u8| u8::try_from(majority(holders.into())).unwrap_or(holders);
     let kept = match live.settings.durability {
-        // The result must not depend on how far the database has grown.
+        // A database with default settings gets a majority, so that the result does not depend on how far it has grown with the fleet.
         _ if cx.registry.stage(&id).is_some() => Durability::Require(majority_of(holders)),
         // A durability that required all holders continues to require all.
         Durability::Require(k) if k == live.settings.holders => Durability::Require(holders),
@@ -186,7 +186,8 @@ fn change_durability(
     settings.durability = durability;
     if settings.write_quorum() < settings.least {
         settings.least = settings.write_quorum();
-        // A lower write quorum means a higher read quorum; without it the database would stop serving.
+        // A lower write quorum means a higher read quorum. Refuse the change if that quorum is unreachable, or the database would stop
+        // serving.
         let holders = cx.registry.holders(id);
         let voters = holders.configuration.current.peers.iter().copied();
         let voters = Voters::new(

@@ -159,7 +159,7 @@ impl Admissions {
             InvitationState::Expired => Err(JoinRefusal::Expired),
         }?;
         let mut entries = match &record.replica {
-            // Another invitation has admitted it already.
+            // The peer is already a member, for example through another invitation.
             _ if cx.membership.is_member(&peer) => return Ok(Vec::new()),
             Some(grant) => replica_entries(cx, peer, grant, name)?,
             None => member_entries(cx, peer)?,
@@ -182,7 +182,8 @@ pub(crate) fn invitations(cx: &Context, wall_ms: u64) -> Vec<Invitation> {
     all
 }
 
-/// Decides what needs no quorum, so that strangers cause no work and founders can start.
+/// The outcome of a request that needs no registry sync, if this is one. Invalid invitations thus cause no work, and founding members can
+/// join before a quorum exists.
 fn immediate_outcome(
     cx: &Context,
     request: &Admission,

@@ -8,13 +8,13 @@ use crate::controller::context::{BackgroundWrite, Context};
 use crate::names::{MemberName, MemberNames, Zone};
 use crate::registry::{StoreRecord, encode_number, name_key, protocol_key, store_key, zone_key};
 
-/// The labels set since the start. The others keep their values from the last run.
+/// The name and zone set since this process started. A label that is `None` keeps its value from the last run.
 #[derive(Debug, Default)]
 pub(crate) struct Labels {
     pub(crate) name: Option<MemberName>,
     #[expect(clippy::option_option, reason = "`Some(None)` removes the zone")]
     pub(crate) zone: Option<Option<Zone>>,
-    /// The registry has had this store record. Writing it again could hide a rollback or a duplicate identity.
+    /// The store record that this process has already seen in the registry. Writing it again could hide a rollback or a duplicate identity.
     recorded: Option<StoreRecord>,
     pub(crate) write: BackgroundWrite,
 }
@@ -40,9 +40,9 @@ impl Labels {
         zones
     }
 
-    /// Repeats a write that failed or was overtaken.
+    /// Writes this member's records again if an earlier write failed or was overwritten.
     pub(crate) fn publish(&mut self, cx: &mut Context) {
-        // A copy of this member registers its own store, so this one is registered again once the copy has stopped.
+        // A second process with this identity has registered its own store. Register this store again once that process has stopped.
         if cx.membership.is_twice(cx.last) && !cx.is_store_registered() {
             self.recorded = None;
         }
@@ -51,13 +51,13 @@ impl Labels {
         }
     }
 
-    /// Waits for the first sync, so that the write supersedes the records of a lost disk. Two processes with one identity
-    /// would overwrite each other forever.
+    /// Writes this member's records, but only after the first registry sync, so that the write supersedes the records of a lost disk.
+    /// Writes nothing while two processes share this identity, since they would overwrite each other forever.
     pub(crate) fn publish_now(&mut self, cx: &mut Context) {
         if cx.local.store_checked && cx.is_member() && !cx.membership.is_twice(cx.last) {
             self.write_own_records(cx);
         } else if cx.is_locked_out(&cx.me) {
-            // The others do not respond to the first sync until they know of the upgrade.
+            // Publish the protocol level early: the other members ignore this node's first sync until they know that it was upgraded.
             let entry = protocol_key(&cx.me).map(|key| (key, Some(encode_number(cx.local.level))));
             self.write
                 .started(cx.out.write_registry(Vec::from_iter(entry)));

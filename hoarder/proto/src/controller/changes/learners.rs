@@ -40,7 +40,8 @@ pub(crate) fn update_voters(cx: &mut Context) {
 fn in_force(cx: &Context) -> Configuration {
     let all = Voters::majority(cx.membership.voters().copied());
     let Some(recorded) = cx.registry.agreed(&cx.registry_id) else {
-        // Protocol level 4 needs a quorum of the established members too, until they all know the new ones.
+        // Without agreed voters, as at protocol level 4, a quorum of the established members is needed too, until they all know the new
+        // members.
         let old = Voters::majority(cx.membership.established().copied());
         let next = Some(all).filter(|it| *it != old);
         return Configuration {
@@ -48,7 +49,8 @@ fn in_force(cx: &Context) -> Configuration {
             ..Configuration::of(old)
         };
     };
-    // Without a majority, an operator forgets members without agreement. A restore can even replace their identities.
+    // Leave out forgotten members: without a majority, an operator forgets them without agreement. A restore can even replace the members'
+    // identities, in which case all current voters are used.
     let remaining = |set: &Voters| {
         let peers = set
             .peers

@@ -29,18 +29,18 @@ pub(super) use polls::Polls;
 pub(super) use recovery::{Recovery, is_reserved};
 pub(super) use removals::{Removals, Request};
 
-/// How long a change still waits once failed stores block it, for acknowledgements that are on their way.
+/// How long a change that is blocked by failed stores still waits for acknowledgements in flight.
 const BLOCKED_GRACE: Duration = Duration::from_millis(500);
 
 type Outcome = Result<RecordDone, RegistryError>;
 
-/// A valid request.
+/// The effect of a validated request.
 #[derive(Debug)]
 pub(crate) enum Proposal {
     /// Write the entries, if there are any, and report this result.
     Write(RecordDone, Entries),
-    /// Reject a change that is already in effect. It may be the retry of an unconfirmed change, so
-    /// a majority must have the merged registry first.
+    /// Reject a change that is already in effect. The request may be the retry of an unconfirmed change, so the response waits until a
+    /// majority has stored this node's registry state.
     Redundant(RegistryError),
 }
 
@@ -132,7 +132,7 @@ impl Changes {
         self.advance(cx, cx.last);
     }
 
-    /// Waits for a new registry sync. Its members intersect every majority, so it finds all confirmed changes.
+    /// Responds to `token` after a new registry sync. The synced members intersect every majority, so the sync finds all confirmed changes.
     pub(crate) fn await_sync(&mut self, cx: &mut Context, token: u64, deadline: Moment) {
         let round = self.sync.next();
         let change = Change {
@@ -145,7 +145,7 @@ impl Changes {
         self.sync.want(round);
     }
 
-    /// A registry write has ended; `mark` covers it if it succeeded.
+    /// Handles the end of a registry write. `mark` is a version that includes the write, or `None` if it failed.
     pub(crate) fn written(&mut self, cx: &mut Context, number: u64, mark: Option<VersionVector>) {
         if let Some(mark) = mark {
             self.pending
@@ -157,7 +157,7 @@ impl Changes {
         }
     }
 
-    /// Ends the changes that are durable or late.
+    /// Responds to the requests that are complete or past their deadline.
     pub(crate) fn advance(&mut self, cx: &mut Context, now: Moment) {
         self.pending.retain(|_, change| {
             let is_blocked = match &change.until {
@@ -170,7 +170,7 @@ impl Changes {
             }
             let outcome = match &change.until {
                 Until::Durable(mark) if cx.is_durable(mark) => change.outcome,
-                // The new member starts only after this response.
+                // A majority of the old members suffices, because the new member starts only after this response.
                 Until::Durable(mark)
                     if change.outcome == Ok(RecordDone::Added)
                         && cx

@@ -33,7 +33,7 @@ pub(crate) fn create(
     if name.as_str() == REGISTRY_NAME {
         return Err(RegistryError::ReservedName);
     }
-    // An import lacks the partitions that its node had lost.
+    // Create only the missing partitions. An imported database lacks any that its standalone node had lost.
     let is_missing =
         |it: &&DatabaseName| partitioning.is_some() && cx.registry.current(it).is_none();
     let missing: Vec<_> = layout.names().iter().filter(is_missing).collect();
@@ -85,7 +85,8 @@ pub(crate) fn each(
     combine(names.iter().map(|it| change(cx, it)))
 }
 
-/// All the writes with the first one's result, or else the first refusal.
+/// Merges the proposals into one write that reports the first one's result. The first error or redundant proposal is returned instead, if
+/// there is one.
 fn combine(proposals: impl Iterator<Item = Validated>) -> Validated {
     let (mut first, mut all) = (None, Vec::new());
     for proposal in proposals {

@@ -1,4 +1,5 @@
-//! What a member makes of replicas' polls: their terms, their turns to rebase, and the registry's records of their last syncs and vitals.
+//! Handles edge replicas' polls: responds with their `Terms`, grants turns to rebase, and records their last syncs and vitals in the
+//! registry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,18 +18,18 @@ use crate::replicas::POLL_INTERVAL;
 use crate::replicas::terms::{Quorum, Report, Terms};
 use crate::wire::codec::Messages as _;
 
-/// The polls that one member receives, or checks while it holds them.
+/// The target rate of polls at one member, including rechecks of held long polls. The poll interval grows to stay within it.
 const POLLS_PER_SECOND: usize = 100;
-/// The record of a replica that stays in contact is rewritten after this many intervals.
+/// The record of a replica that stays in contact is rewritten after this many poll intervals.
 const RECORD_INTERVALS: u32 = 30;
-/// A replica is silent after this many.
+/// A replica counts as silent after this many poll intervals without a poll.
 const SILENT_INTERVALS: u32 = 3;
-/// How long a silent replica keeps its site's turn.
+/// How long a silent replica keeps its site's turn to rebase.
 const TURN_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(crate) struct Polls {
-    /// The latest reports and their arrivals, until the registry has the last one.
+    /// Each replica's latest sync report and when it arrived. Kept until the replica is silent and the registry is up to date.
     heard: BTreeMap<PeerId, (LastSync, Moment)>,
     /// The reported vitals that are newer than the registry's.
     vitals: BTreeMap<PeerId, LastVitals>,
@@ -164,8 +165,8 @@ impl Polls {
         })
     }
 
-    /// The vitals to record. New health is due at once. New numbers are due once the record is old or the replica has left, and
-    /// otherwise wait for a write of the replica's last sync, as for those in `synced`.
+    /// The registry entries for the vitals that are due. A change of health is due at once. Changed metrics are due once the record is old,
+    /// the replica has stopped polling, or its last sync is being written anyway (it is in `synced`).
     fn due_vitals(&mut self, cx: &Context, synced: &BTreeSet<PeerId>) -> Entries {
         let (tolerance, mut entries) = (interval(cx) * RECORD_INTERVALS, Entries::new());
         self.vitals.retain(|peer, new| {
@@ -188,7 +189,7 @@ impl Polls {
         entries
     }
 
-    /// Writes the outdated records in one block, at most once in an interval.
+    /// Writes the outdated records in one block, at most once per poll interval.
     pub(crate) fn publish(&mut self, cx: &mut Context, now: Moment) {
         self.turns.retain(|_, until| now < *until);
         let is_idle = self.heard.is_empty() && self.vitals.is_empty();

@@ -24,7 +24,7 @@ pub(crate) struct Recovery {
     run: Option<Run>,
 }
 
-/// An operator's request.
+/// An operator's recovery request in progress.
 #[derive(Debug)]
 struct Run {
     /// When it last made progress.
@@ -34,13 +34,13 @@ struct Run {
 
 #[derive(Debug)]
 enum Stage {
-    /// `approved` is `None` in a dry run.
+    /// `approved` lists the members that may be forgotten, and is `None` in a dry run.
     Surveying {
         survey: Survey,
         approved: Option<BTreeSet<PeerId>>,
     },
     Writing(Plan, VecDeque<Entries>),
-    /// A majority of the remaining members must store this much of the registry.
+    /// Waits until a majority of the remaining members has stored this registry version.
     Confirming(Plan, VersionVector),
     Done(Result<Plan, RecoveryError>),
 }
@@ -56,7 +56,7 @@ impl Recovery {
         if self.run.is_some() {
             return Err(RecoveryError::Busy);
         }
-        // A member that is only restarting has time to come back.
+        // Wait for `dead_after`, so that a member that is only restarting has time to come back.
         let survey = Survey::new(now + cx.options.membership.dead_after, replaces_lost);
         self.run = Some(Run {
             progress: now,
@@ -85,7 +85,8 @@ impl Recovery {
         None
     }
 
-    /// Advances the operator's request if there is one, and otherwise this node's offers.
+    /// Advances the operator's recovery if there is one, and otherwise the adoption of the local copies that this node has offered to the
+    /// fleet.
     pub(crate) fn advance(&mut self, cx: &mut Context, databases: &Databases, now: Moment) {
         if let Some(Run { progress, stage }) = self.run.take() {
             let timed_out = now >= progress + cx.options.membership.dead_after + STALL_TIMEOUT;
@@ -211,7 +212,8 @@ impl Recovery {
     }
 }
 
-/// Whether the claim protocol must leave a database alone because of this node's offer.
+/// Whether the claim state machine must leave a database alone, because this node has offered its local copy to the fleet in an import or a
+/// recovery.
 pub(crate) fn is_reserved(view: View<'_>, recovery: &Recovery, database: &DatabaseId) -> bool {
     let Some((name, generation)) = view.cx.registry.name_of(database) else {
         return false;
@@ -238,7 +240,8 @@ pub(crate) fn is_reserved(view: View<'_>, recovery: &Recovery, database: &Databa
     {
         return false;
     }
-    // A hand-off would close the copy before it is merged, and a new claim would race with the one that trusts the copy.
+    // A handoff would close the offered copy before it is merged, and an ordinary claim would race with the claim by which the recovery
+    // trusts that copy.
     !view.desired(database).contains(&view.cx.me)
         || (offer.origin != Origin::Standalone && intact_holders(view, database).is_empty())
 }

@@ -1,4 +1,4 @@
-//! Whether a member may be stopped or forgotten.
+//! Decides whether a member may be stopped or forgotten, and forgets it.
 //!
 //! Each request waits for a new registry sync, and counts only the members that responded to it. The failure detector would
 //! still count a member that has just died.
@@ -35,9 +35,10 @@ struct Removal {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Phase {
-    /// Waits for this round of the registry sync, and for slow members until this time.
+    /// Waits for registry sync `round`, and until `until` for live members that are slow to respond.
     Syncing { round: u64, until: Moment },
-    /// This write marks the member as retiring or forgotten. The other requests wait, so that they do not count on it.
+    /// Waits for the registry write with this token, which marks the member as retiring or forgotten. Other requests wait meanwhile, so
+    /// that they do not count on that member.
     Writing(u64),
     /// Waits until the member is forgotten.
     Retiring,
@@ -119,7 +120,8 @@ impl Removals {
 }
 
 impl Removal {
-    /// `None` while the request goes on.
+    /// Decides the request once the registry sync is complete, and may start the write that removes the member. Returns `None` while the
+    /// request is still in progress.
     fn judge(
         &mut self,
         cx: &mut Context,
@@ -173,7 +175,8 @@ impl Removal {
             self.phase = Phase::Retiring;
             return Ok(None);
         }
-        // Agreement needs a majority. Half of the members take the operator's word that the member has stopped.
+        // Retiring a member by agreement needs a majority. With only half of the members up, the member is forgotten directly, trusting the
+        // operator that it has stopped.
         let retires = cx.agrees_on_voters() && cx.membership.is_share(majority, is_up);
         if !cx.agrees_on_voters() && is_up(&peer) && all.next().is_some() {
             return Err(RegistryError::Outdated);
@@ -200,8 +203,8 @@ impl Removal {
     }
 }
 
-/// Whether the voter may have the only copy of a confirmed write, and cannot hand it over. A member that accepts writes must also
-/// leave enough others for a write quorum; one that is down or full confirms none anyway.
+/// Whether the voter cannot be removed, because it may have the only copy of a confirmed write and cannot hand it off. A voter that accepts
+/// writes must also leave enough others for a write quorum; a voter that is down or full confirms no writes anyway.
 fn is_needed(
     view: View<'_>,
     peer: &PeerId,

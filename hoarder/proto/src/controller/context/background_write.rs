@@ -1,4 +1,4 @@
-//! Paces registry writes that no caller waits for: one at a time, and with a delay after a failure.
+//! Rate-limits registry writes that no caller waits for: one at a time, and with a delay after a failure.
 
 use crate::Moment;
 
@@ -17,7 +17,7 @@ impl BackgroundWrite {
         self.token = Some(token);
     }
 
-    /// Ends the write if `token` is its own.
+    /// Ends the write in progress if `token` identifies it. The next write may start at `not_before`.
     pub(crate) fn ended(&mut self, token: u64, not_before: Moment) {
         if self.token.take_if(|own| *own == token).is_some() {
             self.not_before = not_before;

@@ -31,19 +31,20 @@ use crate::wire::{ReportedTerms, Standing, TimeReport};
 pub(crate) const SOURCES: usize = 5;
 const MS: i128 = 1_000;
 const SECOND: i128 = 1_000 * MS;
-/// The time runs fast or slow by at most one part in this many.
+/// Slewing speeds up or slows down the fleet's time by at most one part in this many.
 const SLEW: i128 = 1_000;
 /// Clocks within this distance are synchronized.
 const CLOSE: i128 = 100 * MS;
-/// A system clock that is further from the others is reported.
+/// A system clock that is further than this from the fleet's time is reported as a problem.
 const SKEWED: i128 = 500 * MS;
-/// A majority that is further away changes the offset.
+/// If a majority of the system clocks is further away than this, the offset changes instead of the time being slewed (rule 2).
 const FAR: i128 = CLOCK_TOLERANCE_MS as i128 * MS;
-/// How long rule 4 applies. Within it, the owner of a lock renews it, or stops relying on one that is no longer than this.
+/// How long rule 4 applies. Within this period, the owner of a lock whose lifetime is no longer than this either renews the lock or stops
+/// relying on it.
 const HOLDBACK: i128 = 60 * SECOND;
 /// How long a member without the time waits for more responses.
 const DOUBT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A slower response counts only if the next is slow too, since it may have waited for a link to heal.
+/// A response slower than this may have waited for a link to heal, so it counts only if a later request gets a slow response too.
 const SLOW_RESPONSE: Duration = Duration::from_millis(250);
 
 /// The time that a member should use.
@@ -51,7 +52,7 @@ const SLOW_RESPONSE: Duration = Duration::from_millis(250);
 pub struct FleetTime {
     /// The current time. `None` if the system clock is the only source.
     pub reference: Option<WallTime>,
-    /// The member is about to learn the time. Nothing that depends on it may be done.
+    /// The member has yet to confirm the time with other members, and must do nothing that depends on the time.
     pub is_disputed: bool,
 }
 
@@ -70,7 +71,7 @@ impl Bounds {
         }
     }
 
-    /// The bounds of the `rank`th lowest offset, from 0.
+    /// The bounds of the offset at index `rank` in ascending order.
     fn ranked(all: &[Self], rank: usize) -> Option<Self> {
         let nth = |bound: fn(&Self) -> i128| {
             let mut sorted: Vec<_> = all.iter().map(bound).collect();
@@ -83,7 +84,8 @@ impl Bounds {
         })
     }
 
-    /// The offset if it may be right. Otherwise the lower bound, because others follow a member that is ahead.
+    /// Keeps `offset` if it is within the bounds. Otherwise returns the lower bound, because a member that runs ahead pulls the others
+    /// along.
     fn choose(self, offset: i128) -> i128 {
         if (self.low..=self.high).contains(&offset) {
             offset
@@ -93,7 +95,7 @@ impl Bounds {
     }
 }
 
-/// Another member's clocks, read between two moments.
+/// Another member's clock readings, taken at some moment between `asked` and `received`.
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     report: TimeReport,
@@ -116,20 +118,20 @@ enum State {
     /// The member has only its system clock.
     #[default]
     Unsaved,
-    /// Its machine has restarted, and this is its system clock's estimate.
+    /// The machine has rebooted, so the time is estimated from the saved time and the system clock.
     Estimated(i128),
-    /// It had the time, and its monotonic and boot clocks may since have missed some.
+    /// The member had the fleet's time before a restart or suspend, but its monotonic and boot clocks may have fallen behind since.
     Measured(i128),
     Agreed(i128),
 }
 
-/// The fleet, as far as it matters for the time.
+/// The facts about the fleet that the clock's rules need.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Census {
-    /// Including this one.
+    /// The number of members, including this one.
     pub(crate) members: usize,
     pub(crate) is_alone: bool,
-    /// How long a sample counts.
+    /// The maximum age of a usable sample.
     pub(crate) sample_age: Duration,
 }
 
@@ -141,12 +143,12 @@ pub(crate) struct FleetClock {
     samples: BTreeMap<PeerId, Sample>,
     /// When the first of each member's current run of slow responses arrived.
     slow: BTreeMap<PeerId, Moment>,
-    /// Earlier requests may have been answered before a suspend.
+    /// When the time was last put in doubt. Responses to earlier requests are ignored, since they may predate a suspend.
     doubted: Moment,
-    /// When the first sample since then arrived.
+    /// When the first sample since `doubted` arrived.
     first_sample: Option<Moment>,
     reviewed: Moment,
-    /// Since when a majority seems far from the time and its offset.
+    /// Since when a majority of the system clocks has been more than `FAR` from the fleet's time plus its offset.
     far_since: Option<Moment>,
     /// A majority of the system clocks agrees with this one.
     is_synchronized: bool,
@@ -172,7 +174,7 @@ fn millis(micros: i128) -> i64 {
 }
 
 impl FleetClock {
-    /// Continues from what the member has saved.
+    /// Continues from the time that the member saved before it stopped.
     pub(crate) fn resume(&mut self, resumed: Resumed, now: Moment) {
         match resumed {
             Resumed::Unsaved(offset) => self.terms.offset = offset,
@@ -185,8 +187,9 @@ impl FleetClock {
         }
     }
 
-    /// Records the system clock, and returns how far it has jumped in either direction. The cause may be a suspend, so
-    /// `by_boot_clock` then gives the node's time, which has run through it, and the moment after that reading.
+    /// Records a reading of the system clock, and returns how far that clock has jumped in either direction. A jump may mean a suspend.
+    /// `by_boot_clock` is then asked for the node's time by the boot clock, which runs through suspends, and for the monotonic time just
+    /// after that reading.
     pub(crate) fn observe(
         &mut self,
         wall_ms: u64,
@@ -230,13 +233,13 @@ impl FleetClock {
         }
     }
 
-    /// Another member is reachable, so this one may no longer go by its own clock.
+    /// Records that another member is reachable, so this member may no longer rely on its own clock alone.
     pub(crate) fn heard(&mut self) {
         self.is_disputed |= self.system.is_some() && !self.is_agreed();
     }
 
-    /// The response to another member's request. After a reboot there is none until the saved time has passed every time that the
-    /// member may have used.
+    /// The response to another member's time request. After a reboot it is `None` for `SAVED_AGE`, until the resumed time has passed every
+    /// time that this member may have used before.
     pub(crate) fn report(&self, now: Moment) -> Option<TimeReport> {
         let time = wall(self.guess()?, now);
         Some(TimeReport {
@@ -276,9 +279,10 @@ impl FleetClock {
         let is_measured = matches!(self.state, State::Measured(_) | State::Agreed(_));
         let own = self.terms.holdback.filter(|_| is_measured);
         let latest = holdbacks.chain(own).max_by_key(|it| (it.until, it.lag_ms));
-        // A member that was cut off during the latest estimate has another time than the lifetimes since then count from.
+        // Ignore members that missed the latest estimate: lifetimes since then count from the estimate, not from their time.
         let current = agreed.filter(|it| it.report.holdback() == latest);
-        // A member first converts as the others do. Of two roundings of one offset, the lower counts.
+        // A member that has no agreed time yet adopts the others' offset. Afterwards it adopts only an offset that is one second lower, so
+        // that two roundings of the same offset converge.
         let own_offset = self.terms.offset.0;
         let offsets = current.clone().map(|it| it.report.offset().0);
         let offsets = offsets
@@ -316,7 +320,7 @@ impl FleetClock {
         };
     }
 
-    /// Rule 2.
+    /// Applies rule 2: slews `time` towards the majority of the system clocks, or changes the offset if that majority is far away.
     fn steer(&mut self, time: i128, members: usize, now: Moment) -> i128 {
         let shown = time + self.shift();
         let error = |clocks: Bounds| shown.max(clocks.low).min(clocks.high) - shown;
@@ -326,7 +330,8 @@ impl FleetClock {
             let most = micros(now.saturating_sub(self.reviewed)) / SLEW;
             return time + current.clamp(-most, most) * i128::from(self.is_agreed());
         }
-        // Older samples may show two clocks that were wrong in turn.
+        // Use only samples taken since the divergence was noticed. Older ones could combine clocks that were wrong at different times into
+        // a false majority.
         let since = if self.is_agreed() { now } else { self.doubted };
         let since = *self.far_since.get_or_insert(since);
         if let Some(fresh) = self.majority(members, since, now).map(error)
@@ -355,7 +360,8 @@ impl FleetClock {
         })
     }
 
-    /// Rules 3 and 4, when no member has the time. Only the members with the best standing decide, and the others follow them.
+    /// Establishes the time by rules 3 and 4 when no member has it. Only the members with the best `Standing` decide, and the others follow
+    /// them.
     fn found(&self, members: usize, now: Moment) -> Option<(i128, Option<Holdback>)> {
         let (own, guess) = (self.report(now)?, self.guess()?);
         // A measured time is void if the member has missed a later estimate.
@@ -377,7 +383,8 @@ impl FleetClock {
                 guesses.push(Bounds { low, high });
             }
         }
-        // A member that is yet to respond may have the time. No rebooted member serves without half of the members either.
+        // Wait for more responses, since a silent member may have the time. Requiring half of the sources costs no availability: a rebooted
+        // member cannot serve without half of the members anyway.
         let (heard, sources) = (self.samples.len() + 1, members.min(SOURCES));
         let needed = match own.standing {
             Standing::Estimated => half(sources).max(2),
@@ -412,7 +419,7 @@ impl FleetClock {
         self.is_disputed
     }
 
-    /// Whether another member has confirmed the time, or there is none.
+    /// Whether this member has established the time with the other members, or is the only member.
     pub(crate) fn is_agreed(&self) -> bool {
         matches!(self.state, State::Agreed(_))
     }
@@ -421,7 +428,7 @@ impl FleetClock {
         self.terms
     }
 
-    /// Without any earlier time, this is the earliest guess, by which no live value has expired.
+    /// The time to use now. A member without a saved time uses the earliest candidate, so that no live value expires too soon.
     pub(crate) fn time(&self, now: Moment) -> FleetTime {
         let time = match self.state {
             State::Unsaved if self.samples.is_empty() && self.shift() == 0 => None,
@@ -454,7 +461,7 @@ impl FleetClock {
                 .all(|it| wall(it, now).0 < expiry.unix_ms())
     }
 
-    /// The time that a lifetime would count from at a moment.
+    /// The time from which a lifetime that starts at `moment` counts.
     pub(crate) fn current(&self, moment: Moment) -> Option<WallTime> {
         let system = wall(self.system?.0, moment);
         Some(self.time(moment).reference.unwrap_or(system))
@@ -465,7 +472,7 @@ impl FleetClock {
         Some(self.terms.passed(self.current(moment)?))
     }
 
-    /// The time at a moment, if other members count from the same one.
+    /// The fleet's time at `moment`, or `None` if this member's time may not be comparable with the others'.
     pub(crate) fn shared(&self, moment: Moment) -> Option<WallTime> {
         match self.state {
             State::Agreed(time) | State::Measured(time) => Some(wall(time, moment)),
@@ -473,7 +480,8 @@ impl FleetClock {
         }
     }
 
-    /// What is wrong with this node's clock, if anything. If a majority agrees with it, the fleet's time follows by rule 2.
+    /// Describes this node's clock skew, if any. A skew that a majority shares is not reported, since the fleet's time then follows
+    /// by rule 2.
     pub(crate) fn problem(&self) -> Option<String> {
         let ahead = self.system?.0 - self.guess()? - self.shift();
         let seconds = (ahead.abs() + SECOND / 2) / SECOND;

@@ -1,9 +1,10 @@
 //! The disk syncs that a voter owes for chosen proposals.
 //!
-//! A conditional write is confirmed once a write quorum has its proposal on disk and its blocks merged. Quorum checks compare only
-//! what is on disk, so such a voter sends no report until it has synced the blocks, except for a check of the decider, which merges
-//! them before it confirms. After a power failure a voter cannot know whether it had merged an unfinished proposal, and counts for no
-//! read until the holders have finished that. See `docs/design/agreement.md`.
+//! A conditional write is confirmed once a write quorum has its proposal on disk and its blocks merged, even if those are not synced yet.
+//! Quorum checks compare only what is on disk, so a voter with unsynced blocks delays its reports until it has synced them. The decider's
+//! checks are exempt, because the decider merges the blocks before it confirms. After a power failure, a voter cannot know whether it had
+//! merged an unfinished proposal, so it counts in no read quorum until the holders have finished that proposal. See
+//! `docs/design/agreement.md`.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +27,7 @@ struct Debt {
 
 #[derive(Debug)]
 enum Cause {
-    /// The blocks are merged.
+    /// The blocks are merged, but not yet synced to disk.
     Merged {
         /// The holder that confirms the proposal, unless this node no longer knows it.
         decider: Option<PeerId>,
@@ -34,11 +35,11 @@ enum Cause {
         due: Option<Moment>,
         requests: Vec<Request>,
     },
-    /// The proposal was unfinished at the start.
+    /// The proposal was found unfinished on disk at startup.
     Inherited,
 }
 
-/// At most one debt for each database: a voter syncs the next proposal before it votes, and with it the blocks of the last.
+/// At most one debt for each database: a voter syncs the next proposal before it votes, which also syncs the previous proposal's blocks.
 #[derive(Debug, Default)]
 pub(crate) struct Debts(BTreeMap<DatabaseId, Debt>);
 
@@ -48,7 +49,7 @@ impl Debts {
         self.0.insert(database, Debt { last, cause });
     }
 
-    /// Records merged blocks. Their sync is delayed, since it would hold up that of a caller's next proposal.
+    /// Records merged but unsynced blocks. The sync is delayed, because it would hold up the sync of a client's next proposal.
     pub(crate) fn merged(
         &mut self,
         database: DatabaseId,
@@ -72,7 +73,7 @@ impl Debts {
         debt.is_some_and(|it| matches!(it.cause, Cause::Merged { .. }))
     }
 
-    /// The last block of a proposal that was unfinished at the start.
+    /// The last block of a proposal that was found unfinished at startup.
     pub(crate) fn inherited(&self, database: &DatabaseId) -> Option<Dot> {
         let debt = self.0.get(database)?;
         matches!(debt.cause, Cause::Inherited).then_some(debt.last)
@@ -82,8 +83,9 @@ impl Debts {
         self.0.keys().copied()
     }
 
-    /// Returns whether a request for a report must wait for the sync, which is then due. Requesters repeat the ones that are dropped.
-    /// Only a ready holder runs a quorum check; a decider that has lost its disk makes other requests, which wait.
+    /// Returns whether a request for a report must wait for the sync, and if so makes the sync due now. Requests beyond the limit are
+    /// dropped, and their senders retry. The decider's quorum checks never wait. That is safe because only a ready holder runs checks: a
+    /// decider that has lost its disk sends other requests, which do wait.
     pub(crate) fn defer(
         &mut self,
         database: &DatabaseId,
@@ -104,7 +106,7 @@ impl Debts {
         }
     }
 
-    /// Ends a debt that this node's disk covers, and returns the requests that waited for that.
+    /// Clears the debt if `durable` covers it, and returns the deferred requests.
     pub(crate) fn repay(&mut self, database: &DatabaseId, durable: &VersionVector) -> Vec<Request> {
         match self.0.get(database) {
             Some(debt) if durable.covers(&debt.last) => self.remove(database),

@@ -1,4 +1,5 @@
-//! The problems that members report. They only refuse, redirect and explain calls, so no guarantee depends on them.
+//! The problems that members report, such as a full disk. They serve only to refuse, redirect and explain calls, so no guarantee depends on
+//! them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,9 +13,9 @@ use crate::Moment;
 use crate::registry::EXPIRY_LEVEL;
 use crate::wire::impairments::encode;
 
-/// A member repeats its report while it has a problem.
+/// How often a member repeats its report while it has a problem.
 const REPEAT: Duration = Duration::from_secs(1);
-/// Ends a report whose withdrawal was lost.
+/// A report expires after this time, in case the message that withdraws it is lost.
 const LIFETIME: Duration = Duration::from_secs(4);
 
 /// Each member's latest report, this one's included, and when it was sent or received.
@@ -38,7 +39,7 @@ impl Impairments {
         self.0.retain(|_, (at, _)| now < *at + LIFETIME);
     }
 
-    /// The worst problem of a member's copy; of equal ones, the first.
+    /// The worst problem that affects a member's copy of a database. The first one wins a tie.
     pub(crate) fn of(&self, peer: &PeerId, database: &DatabaseId) -> Option<&Impairment> {
         let applies = |it: &&Impairment| {
             it.databases
@@ -76,7 +77,8 @@ impl Impairments {
         }
     }
 
-    /// Precedes each report on the registry, so that a starting member knows which calls to refuse before it serves.
+    /// Sends `peer` this member's problems, if they block writes. Called before each report on the registry, so that a starting member
+    /// knows which calls to refuse before it serves.
     pub(crate) fn inform(cx: &mut Context, peer: PeerId) {
         let mut own = cx
             .impairments

@@ -21,7 +21,7 @@ use crate::wire::Report;
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
     by_peer: BTreeMap<PeerId, Lease>,
-    /// Reports that were requested earlier grant no lease.
+    /// Reports requested before this moment grant no lease.
     revoked: Moment,
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct Fence {
     /// A version of the registry that contains the change.
     mark: VersionVector,
     asked: BTreeSet<PeerId>,
-    /// Since when every new lease contains the change.
+    /// The moment from which every new lease includes the change.
     since: Option<Moment>,
 }
 
@@ -53,7 +53,7 @@ impl Fence {
         }
     }
 
-    /// Whether the member has stored the change, or need not.
+    /// Whether the member has stored the change, or is exempt because it cannot follow the registry.
     pub(crate) fn has_reached(&self, cx: &Context, peer: &PeerId) -> bool {
         cx.has_registry(peer, &self.mark) || !follows_registry(cx, peer)
     }
@@ -96,7 +96,8 @@ impl Leases {
         self.by_peer.get(peer)?.merged.as_ref()
     }
 
-    /// A member on a new store may have lost registry entries, and vouches for nothing.
+    /// Whether `peer`'s report counts towards a lease at `at`. A member on a new store may have lost registry entries, so its report does
+    /// not.
     pub(crate) fn is_valid(&self, peer: &PeerId, at: Moment) -> bool {
         self.merged(peer).is_some_and(|(asked, report)| {
             report.was_ready && *asked >= self.revoked && at <= *asked + REGISTRY_LEASE
@@ -109,14 +110,14 @@ impl Leases {
             || Self::can_grant(cx, database, |peer| self.is_valid(peer, at))
     }
 
-    /// Whether this node knows every registry change that a majority had stored a lease before `at`. Unlike [`Self::covers`], this
-    /// does not rely on a database's holders, which a revocation need not reach.
+    /// Whether this node knows every registry change that a majority had stored one lease period before `at`. Unlike [`Self::covers`], this
+    /// does not rely on a database's holders, because a credential's revocation need not reach them.
     pub(crate) fn covers_registry(&self, cx: &Context, at: Moment) -> bool {
         let counts = |peer: &PeerId| *peer == cx.me || self.is_valid(peer, at);
         cx.membership.is_share(half, counts)
     }
 
-    /// Whether these members, together with this node, are enough for a lease.
+    /// Whether the members that `counts` accepts, together with this node, are enough for a lease.
     pub(crate) fn can_grant(
         cx: &Context,
         database: &DatabaseId,
@@ -137,7 +138,7 @@ impl Leases {
         }
     }
 
-    /// Whether a lease needs changes that this member's store refuses.
+    /// Whether this node cannot get a lease because its store refuses the registry changes that it would have to merge first.
     pub(crate) fn is_blocked(&self, cx: &Context) -> bool {
         if !Impairments::refuses_registry(cx, &cx.me) {
             return false;
@@ -172,7 +173,8 @@ impl Leases {
         cx.out.request_report(peer, cx.registry_id, Rpc::Lease(now));
     }
 
-    /// The report must also be merged here: of two concurrent joiners, one then learns of the other and waits for it.
+    /// Whether `peer` has reported a registry version that contains the fence's change. This node must also have merged that version, so
+    /// that of two concurrent joiners at least one learns of the other and waits for it.
     fn has_seen(&self, cx: &Context, fence: &Fence, peer: &PeerId) -> bool {
         *peer == cx.me
             || self
@@ -180,7 +182,7 @@ impl Leases {
                 .is_some_and(|(_, it)| it.vv.dominates(&fence.mark))
     }
 
-    /// Whether the member neither votes nor grants a lease without knowing the change.
+    /// Whether the member has seen the change, or else can neither vote nor grant a lease.
     pub(crate) fn is_aware(&self, cx: &Context, fence: &Fence, peer: &PeerId) -> bool {
         self.has_seen(cx, fence, peer) || !follows_registry(cx, peer)
     }

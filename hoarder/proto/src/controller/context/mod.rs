@@ -1,4 +1,4 @@
-//! What every part of the controller works with: this node's knowledge of the fleet, and its outbox.
+//! The state that all parts of the controller share: this node's knowledge of the fleet, and its outbox.
 
 mod background_write;
 mod clock;
@@ -51,7 +51,7 @@ pub(crate) struct Local {
     /// The store has been checked against its registry record.
     pub(crate) store_checked: bool,
     pub(crate) draining: bool,
-    /// The first and the latest time in the current period of refused writes.
+    /// The times of the first and the latest refusal in the current period in which the store refuses writes.
     pub(crate) refuses: Option<(Moment, Moment)>,
     pub(crate) leaving: bool,
     /// The protocol level that the driver supports.
@@ -78,8 +78,8 @@ pub(crate) struct Context {
     pub(crate) membership: Membership,
     /// The voters of the registry.
     pub(crate) fleet: Configuration,
-    /// The latest start or long pause and the members that have responded since, until they are a majority. Half of the members
-    /// can forget a stopped one, so until then this node does not rely on the other half.
+    /// The time of the latest start or long pause, and the members that have responded since. Cleared once they are a majority. Until then
+    /// leases need a majority rather than half, because the other half may have forgotten this node while it was stopped.
     pub(crate) interruption: Option<(Moment, BTreeSet<PeerId>)>,
     pub(crate) dead_since: BTreeMap<PeerId, Moment>,
     pub(crate) links: Links,
@@ -89,14 +89,14 @@ pub(crate) struct Context {
     pub(crate) clock: clock::FleetClock,
     /// Every member that has ever started supports format version 2, and with it agreement on conditional writes.
     pub(crate) is_upgraded_to_format_2: bool,
-    /// Every edge replica has reported vitals, as those do that read blocks of version 3.
+    /// Whether every edge replica can read blocks of version 3. Such replicas are recognized by having reported vitals.
     pub(crate) replicas_read_links: bool,
     pub(crate) registry: Registry,
-    /// The last hash of a configuration, until the registry changes. Each vote needs it several times.
+    /// Caches the latest configuration hash until the registry changes, because each vote needs it several times.
     pub(crate) configuration_id: std::cell::Cell<Option<(DatabaseId, [u8; 16])>>,
     pub(crate) registry_id: DatabaseId,
     pub(crate) registry_merged: VersionVector,
-    /// The records of grants that a majority may lack, each with a registry state that includes it.
+    /// The keys of the grant records that a majority may not have yet, each with a registry version that includes the record.
     pub(crate) unconfirmed_grants: BTreeMap<crdt::Key, std::sync::Arc<VersionVector>>,
     /// What each member has on disk, and the writes that wait for it.
     pub(crate) barrier: Barrier,
@@ -104,7 +104,7 @@ pub(crate) struct Context {
     /// The databases to reconcile after the current input.
     pub(crate) reconcile: Reconcile,
     pub(crate) out: Outbox,
-    /// The rare races that this node has met, as coverage marks for the simulator. No decision depends on them.
+    /// The rare races that this node has encountered, as coverage marks for the simulator. No decision depends on them.
     pub(crate) races: BTreeSet<&'static str>,
 }
 
@@ -213,8 +213,8 @@ impl Context {
         sure && !self.membership.is_cut_off(now) && self.local.store_checked && !self.local.leaving
     }
 
-    /// Whether a member that is not live may yet be found to be up. After this node's contact with the fleet, direct and relayed
-    /// probes get one link timeout to find it.
+    /// Whether a member that is not live may still turn out to be up. Once this node has first reached the fleet, direct and relayed probes
+    /// get one link timeout to find such members.
     pub(crate) fn is_searching(&self, now: Moment) -> bool {
         let contact = self.membership.contact();
         self.membership.live().len() < self.membership.known()
@@ -239,7 +239,7 @@ impl Context {
             .is_some_and(|(since, last)| last >= since + self.options.membership.dead_after)
     }
 
-    /// Whether the other members could move databases without this node. One of two members never is isolated.
+    /// Whether this node is cut off, and the other members could move databases without it. This never holds in a fleet of two.
     pub(crate) fn is_isolated(&self, now: Moment) -> bool {
         self.membership.is_cut_off(now) && !self.membership.is_share(half, |peer| *peer == self.me)
     }
@@ -305,7 +305,7 @@ impl Context {
             .is_some_and(|record| record.store == self.local.store)
     }
 
-    /// Whether voters change by agreement, which begins once no member is outdated. Programs that drive the controller at a
+    /// Whether voters change by agreement, which begins once every member supports `VOTERS_LEVEL`. Programs that drive the controller at a
     /// level below 4 cannot announce level 5, so for them it begins once all members have the same level.
     pub(crate) fn agrees_on_voters(&self) -> bool {
         let is_alike = |peer| {
@@ -327,7 +327,8 @@ impl Context {
                 .is_some_and(|it| it < VOTERS_LEVEL)
     }
 
-    /// Such a member would count other quorums, so it is treated as down once agreement has begun.
+    /// Whether the member is treated as down because it predates agreed voters, and would count different quorums now that agreement has
+    /// begun.
     pub(crate) fn is_locked_out(&self, peer: &PeerId) -> bool {
         self.predates_agreed_voters(peer) && self.registry.decisions.have_begun()
     }
@@ -337,7 +338,8 @@ impl Context {
         self.membership.is_member(peer) && !self.registry.retiring().contains(peer)
     }
 
-    /// Records the response to a request that was sent no earlier than `asked`. Members do not respond to a forgotten node.
+    /// Records a response to a request that was sent no earlier than `asked`, as evidence that this node is still a member: members do not
+    /// respond to a forgotten node.
     pub(crate) fn confirm_membership(&mut self, from: PeerId, asked: Moment) {
         self.interruption.take_if(|(since, responded)| {
             responded.extend(Some(from).filter(|_| asked >= *since));
@@ -394,7 +396,6 @@ impl Context {
             && !self.membership.is_member(peer)
     }
 
-    /// The edge replicas.
     pub(crate) fn edge_replicas(&self) -> impl Iterator<Item = (&PeerId, &ReplicaGrant)> {
         let all = self.registry.replicas.iter();
         all.filter(|(peer, _)| self.is_replica(peer))
@@ -458,7 +459,8 @@ impl Context {
         self.holders(database).configuration
     }
 
-    /// Whether a member has caught up, and keeps its copy. A wiped member registers its new store before it rewrites its claims.
+    /// Whether a member has caught up and still has its copy. The stores are compared because a wiped member registers its new store before
+    /// it rewrites its claims.
     pub(crate) fn has_copy(&self, database: &DatabaseId, peer: &PeerId) -> bool {
         self.registry
             .claims(database)
@@ -479,7 +481,7 @@ impl Context {
             .is_none_or(|it| it.impact < Impact::Full)
     }
 
-    /// The reachable voters that still have their copy.
+    /// The number of reachable voters that still have their copy.
     pub(crate) fn copies(&self, database: &DatabaseId) -> usize {
         let voters = &self.configuration(database).current;
         voters.count(|peer| self.has_copy(database, peer) && self.is_reachable(peer))
@@ -490,15 +492,15 @@ impl Context {
         self.configuration(database).current.read()
     }
 
-    /// Whether a chosen proposal may be confirmed before its blocks are synced. Only if every read quorum can also finish a
-    /// proposal; otherwise a restart could stop reads that have their quorum.
+    /// Whether a chosen proposal may be confirmed before its blocks are synced. This requires R ≥ W, so that every read quorum can also
+    /// finish a proposal. Otherwise a restart could block reads that have their quorum.
     pub(crate) fn confirms_merged(&self, database: &DatabaseId) -> bool {
         let configuration = self.configuration(database);
         configuration.is_agreed()
             && configuration.current.read() >= usize::from(configuration.current.write)
     }
 
-    /// Whether a power failure may have taken the merged blocks of a confirmed write from this voter.
+    /// Whether this voter may have lost the merged but unsynced blocks of a confirmed write in a power failure.
     pub(crate) fn may_have_lost_merge(&self, database: &DatabaseId) -> bool {
         let has_voted = || {
             let holders = self.registry.holders(database);
@@ -508,7 +510,7 @@ impl Context {
         self.debts.inherited(database).is_some() && self.confirms_merged(database) && has_voted()
     }
 
-    /// Whether every confirmed write needs this node's acknowledgement.
+    /// Whether this node alone is a read quorum, because every confirmed write needs its acknowledgement.
     pub(crate) fn reads_alone(&self, database: &DatabaseId) -> bool {
         self.configuration(database)
             .is_read_quorum(|peer| *peer == self.me)
@@ -519,7 +521,7 @@ impl Context {
         self.registry.declined(database).contains(&self.me)
     }
 
-    /// Whether a database that is created now, at any member, gets the defaults of a fleet that includes this node.
+    /// Whether every member counts this node when it chooses the default settings of a new database.
     pub(crate) fn counts_in_defaults(&self) -> bool {
         let others = self.membership.voters().filter(|peer| **peer != self.me);
         Stage::fitting(others.count()) == Stage::Full

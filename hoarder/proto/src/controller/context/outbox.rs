@@ -17,21 +17,21 @@ const MAX_RPCS: usize = 16_384;
 /// The purpose of an outstanding request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rpc {
-    /// A registry sync, by its round.
+    /// A registry sync, with its round number.
     Comparison(u64),
-    /// The survey of an operator's recovery.
+    /// The survey of the members' copies for `kvdb fleet recover`.
     Survey,
-    /// A joiner, at this generation of its catch-up.
+    /// A joining holder's catch-up, with the generation of that catch-up.
     Holding(DatabaseId, u64),
-    /// A change of voters, by the id of its transfer.
+    /// A change of voters, with the id of its transfer.
     Transfer(DatabaseId, u64),
-    /// A takeover as decider, by its attempt.
+    /// A takeover as decider, with its attempt id.
     Deciding(DatabaseId, u64),
     /// A registry lease, requested at this time.
     Lease(Moment),
-    /// Whether a restarted member still has what it acknowledged.
+    /// A check that a restarted member still has the writes that it acknowledged.
     Rollback,
-    /// The second request, after a report that fell short.
+    /// The repeat of a `Rollback` check whose report lacked acknowledged writes.
     ConfirmRollback,
     /// A request for the time, sent at this moment.
     Time(Moment),
@@ -44,7 +44,7 @@ pub(crate) enum Rpc {
 pub(crate) struct Outbox {
     outputs: Vec<Output>,
     pub(crate) tasks: smallvec::SmallVec<[Task; 1]>,
-    /// Voters that have merged a proposal, each with its last block.
+    /// Peers that are known to have a chosen proposal's blocks, each with the database and the proposal's last block.
     pub(crate) merged: Vec<(PeerId, DatabaseId, crdt::Dot)>,
     rpcs: BTreeMap<u64, Rpc>,
     next: u64,

@@ -18,10 +18,10 @@ use crate::wire::Report;
 pub(crate) struct RegistrySync {
     /// The latest completed round.
     pub(crate) done: u64,
-    /// When it began.
+    /// When round `done` began.
     done_at: Moment,
-    /// The latest round to which each member responded from a registered store, even after the round had ended, and whether it had
-    /// caught up on its databases.
+    /// For each member, the latest round to which it responded from a registered store, and whether it had caught up on its databases.
+    /// Responses that arrive after their round has ended count too.
     responded: BTreeMap<PeerId, (u64, bool)>,
     /// The latest round that a waiter requires.
     wanted: u64,
@@ -37,7 +37,7 @@ struct Running {
     answers: BTreeMap<PeerId, (VersionVector, bool)>,
 }
 
-/// What a joiner needs to know of the rounds.
+/// The progress of the registry sync rounds, which a joining holder waits for.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SyncProgress {
     pub(crate) done: u64,
@@ -138,7 +138,7 @@ impl RegistrySync {
         self.responded.get(peer).is_some_and(|it| it.1)
     }
 
-    /// Whether the round needs changes that this member's store refuses.
+    /// Whether the round cannot complete because this member's store refuses the registry changes that it would have to merge.
     pub(crate) fn is_blocked(&self, cx: &Context) -> bool {
         let Some(running) = self
             .running
@@ -155,9 +155,8 @@ impl RegistrySync {
             })
     }
 
-    /// Completes the round once half of the members with registered stores are covered, or all
-    /// members, which is how a fleet starts. It briefly waits for every live member, in case one
-    /// registry was rolled back.
+    /// Completes the round once this node has merged the registry versions of half of the members, counting only registered stores, or of
+    /// all members, as in a new fleet. It briefly waits for every live member, in case one member's registry was rolled back.
     pub(crate) fn try_finish(&mut self, cx: &Context, now: Moment) -> bool {
         let Some(running) = &self.running else {
             return false;
@@ -179,7 +178,7 @@ impl RegistrySync {
             }
         };
         let registered = cx.membership.is_share(half, counts);
-        // Learners too: this node may be a backup from before they became voters.
+        // This includes learners, because this node may have been restored from a backup that predates their promotion.
         let others = || {
             cx.membership
                 .voters()
@@ -192,7 +191,7 @@ impl RegistrySync {
         let is_searching = first && cx.is_searching(now);
         let may_be_up = |peer: &PeerId| is_searching || cx.membership.live().contains(peer);
         let awaited = others().filter(|peer| (first && may_be_up(peer)) || cx.is_reachable(peer));
-        // A failed store will not merge the rest of a response.
+        // If this node's store refuses writes, waiting until a response is merged is pointless.
         let is_final = !first && Impairments::refuses_registry(cx, &cx.me);
         let live = awaited.into_iter().all(|peer| {
             covered.contains_key(&peer) || (is_final && running.answers.contains_key(&peer))

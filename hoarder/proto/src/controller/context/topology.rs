@@ -10,7 +10,7 @@ use crate::names::Zone;
 use crate::placement;
 use crate::registry::Registry;
 
-/// When this changes, every database is reconciled.
+/// A snapshot of the inputs of placement. When it changes, every database is reconciled.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Topology {
     pub(crate) live: BTreeSet<PeerId>,
@@ -32,7 +32,7 @@ pub(crate) struct Topology {
 pub(crate) enum Absence {
     /// Probably a restart: the member keeps all its databases.
     Brief,
-    /// It keeps the databases that have a write quorum without it.
+    /// The member keeps only the databases that have a write quorum without it.
     Long,
 }
 
@@ -73,7 +73,8 @@ impl Topology {
         let declined = registry.declined(database);
         let mut eligible = candidates.clone();
         eligible.retain(|peer, _| !declined.contains(peer));
-        // A surplus copy, such as the creator's, completes the count without being a replacement that placement chose.
+        // A surplus copy, such as the creator's, can bring the count to N although placement did not choose it. The absent holder must then
+        // keep its place too, or placement would start a new copy.
         let would_copy = former.clone().any(|peer| absent.contains_key(peer))
             && former
                 .clone()

@@ -26,9 +26,10 @@ pub(crate) struct Database {
     pub(crate) merging: Merging,
     /// N and W in force here; `None` until the settings are known.
     pub(crate) sizes: Option<Sizes>,
-    /// Without agreement, holds back this node's first acknowledgement as a holder: a fence, and since when it has been open.
+    /// Used only while voters do not change by agreement: the fence that delays this node's first acknowledgement as a holder, and when it
+    /// opened.
     pub(crate) admission: Option<Box<(Fence, Option<Moment>)>>,
-    /// Requests from members that are answered once this node has the blocks they name.
+    /// Deferred `Cover` requests from members. Each gets its response once this node has the blocks that it names.
     pub(crate) questions: Vec<(PeerId, Cover)>,
     pub(crate) declined: Option<Declined>,
     /// The readiness last logged.
@@ -38,11 +39,11 @@ pub(crate) struct Database {
 /// The latest write of this node's claim.
 #[derive(Debug)]
 pub(crate) enum ClaimWrite {
-    /// None has succeeded since the start.
+    /// No write has succeeded since startup, or the latest one failed.
     Unknown,
-    /// In progress under this token; `None` removes the claim.
+    /// The write with this token is in progress. `None` removes the claim.
     Writing(u64, Option<Claim>),
-    /// On disk here, and covered by this version of the registry.
+    /// The claim is on this node's disk, and included in this version of the registry.
     Written(VersionVector),
 }
 
@@ -63,7 +64,7 @@ pub(crate) struct Sizes {
 }
 
 impl Sizes {
-    /// The sizes in force, given those so far.
+    /// The N and W in force, given their previous values. `None` if the database does not exist.
     pub(super) fn of(cx: &Context, database: &DatabaseId, before: Option<Self>) -> Option<Self> {
         let settings = cx.registry.live(database)?.settings;
         let (mut holders, mut quorum) = (settings.holders, settings.write_quorum());
@@ -89,7 +90,7 @@ impl Sizes {
     }
 }
 
-/// Whether a joiner can catch up.
+/// Whether enough voters are live for a joiner to catch up.
 pub(crate) fn has_sources(cx: &Context, database: &DatabaseId) -> bool {
     let holders = cx.registry.holders(database);
     holders.configuration.current.peers.is_empty()
@@ -99,7 +100,7 @@ pub(crate) fn has_sources(cx: &Context, database: &DatabaseId) -> bool {
 /// A database that this node has no space for.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Declined {
-    /// When the registry was last asked to change its record.
+    /// When this node last wrote or removed its `declined` record in the registry.
     pub(crate) written: Option<Moment>,
     /// The free bytes after the copy was deleted, and when they were measured.
     pub(crate) left: Option<(u64, Moment)>,
@@ -128,15 +129,15 @@ pub(crate) struct Databases {
     pub(crate) all: BTreeMap<DatabaseId, Database>,
     pub(crate) joining: BTreeSet<DatabaseId>,
     leaving: BTreeSet<DatabaseId>,
-    /// The joiners that take a slot: those that have not caught up, and have a read quorum to copy from.
+    /// The joining databases that count against `max_joining`: those that have not caught up, and have a read quorum to copy from.
     copying: BTreeSet<DatabaseId>,
-    /// Reconciled whenever a member's registry advances.
+    /// The databases with an admission fence. Reconciled whenever a member's registry advances.
     pub(crate) fenced: BTreeSet<DatabaseId>,
-    /// Reconciled on every tick and acknowledgement.
+    /// The databases with a join, a handoff or other work pending. Reconciled on every tick and acknowledgement.
     pub(crate) unsettled: BTreeSet<DatabaseId>,
-    /// The last one that [`Self::next_unsettled`] returned, if more follow.
+    /// The last database that [`Self::next_unsettled`] returned, if more follow.
     scheduled: Option<DatabaseId>,
-    /// Queued for a free slot.
+    /// The databases that wait for a free slot to join or, in `to_leave`, to hand off.
     pub(crate) to_join: BTreeSet<DatabaseId>,
     pub(crate) to_leave: BTreeSet<DatabaseId>,
     /// The databases of claim writes in progress, by token.
@@ -231,7 +232,6 @@ impl Databases {
         }
     }
 
-    /// This node's readiness for the database.
     pub(crate) fn readiness(&self, database: &DatabaseId) -> Readiness {
         self.holding(database)
             .map_or(Readiness::None, Holding::readiness)
@@ -264,7 +264,7 @@ impl Databases {
         self.stands_still(database) && self.holding_is(database, Holding::is_joining)
     }
 
-    /// Whether members wait for this node to cover their blocks.
+    /// Whether `Cover` requests for the database are waiting for a response.
     pub(crate) fn is_asked(&self, database: &DatabaseId) -> bool {
         self.is(database, |state| !state.questions.is_empty())
     }

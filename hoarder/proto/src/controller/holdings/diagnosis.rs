@@ -1,4 +1,4 @@
-//! Why a member or a database cannot serve, in words for logs, readiness probes and status.
+//! Explains why a member or a database cannot serve, as text for logs, readiness probes and status.
 
 use crdt::DatabaseId;
 use kvdb_proto::PeerId;
@@ -16,7 +16,7 @@ use crate::registry::{Claim, ClaimState, Origin};
 pub(crate) struct Diagnosis<'a>(pub(crate) View<'a>);
 
 impl Diagnosis<'_> {
-    /// A database because of which this member should not be sent requests.
+    /// Describes a database that makes this member unready, if there is one.
     ///
     /// One unavailable database among several does not count, or it would take every member out of a load balancer.
     pub(crate) fn unready_database(&self, takeover: &Takeover, now: Moment) -> Option<String> {
@@ -138,7 +138,7 @@ impl Diagnosis<'_> {
             .chain(self.outdated())
     }
 
-    /// The members for whose upgrade changes of holders wait.
+    /// A message for each outdated member. Changes of holders wait until these members are upgraded.
     pub(crate) fn outdated(&self) -> impl Iterator<Item = String> {
         let outdated = self
             .0
@@ -149,7 +149,7 @@ impl Diagnosis<'_> {
         outdated.map(|peer| format!("{peer} runs an older release; upgrade or forget it"))
     }
 
-    /// What these members report about their copies, from this impact on.
+    /// A message for each of these members that reports a problem of at least impact `least` with its copy.
     pub(crate) fn impairments(
         &self,
         members: impl IntoIterator<Item = PeerId>,
@@ -162,7 +162,7 @@ impl Diagnosis<'_> {
         })
     }
 
-    /// Why a write is refused for lack of space. Front ends tell it from full history by its first words.
+    /// The message for a write that is refused for lack of space. Front ends distinguish it from a full history by its first words.
     pub(crate) fn no_space(&self, database: &DatabaseId, impact: Impact) -> String {
         let (cx, registry) = (self.0.cx, &self.0.cx.registry);
         let holders = registry.claims(database).keys().copied();

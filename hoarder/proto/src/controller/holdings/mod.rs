@@ -31,7 +31,7 @@ pub(super) use rollback::{Notices, Replicas};
 pub(super) use takeover::Takeover;
 pub(super) use view::View;
 
-/// The holdings during one input.
+/// A borrowed view of the controller that updates the holdings while one input is handled.
 pub(super) struct Holdings<'a> {
     pub(super) databases: &'a mut Databases,
     pub(super) leases: &'a mut Leases,
@@ -47,7 +47,7 @@ impl Holdings<'_> {
         }
     }
 
-    /// Applies the changes that only waited for time, and returns the readiness before the step.
+    /// Clears an elapsed claim retry delay and updates N and W. Returns the readiness before the step.
     pub(super) fn prepare(&mut self, database: DatabaseId, now: Moment) -> Readiness {
         let state = self.databases.entry(database);
         state.claim_retry.take_if(|at| now >= *at);
@@ -159,7 +159,7 @@ impl Holdings<'_> {
     fn claim_is_published(&mut self, database: DatabaseId, now: Moment) -> bool {
         let mark = match &self.databases.entry(database).claim {
             ClaimWrite::Written(mark) => mark.clone(),
-            // Written before this start, so the local registry covers it.
+            // The claim was written before this process started, so the local registry includes it.
             _ => self.cx.own(&self.cx.registry_id),
         };
         let own = self.cx.registry.claims(&database).get(&self.cx.me);
@@ -176,7 +176,8 @@ impl Holdings<'_> {
         if !self.leases.pass_fence(self.cx, &database, fence, now) {
             return false;
         }
-        // Agreement may begin at this moment. Either its first configuration has this claim, or these reports show its ballot.
+        // Agreement on voters may begin just now. Wait for fresh registry reports from half of the members: either the first agreed
+        // configuration includes this claim, or those reports show its ballot.
         let until = *opened.get_or_insert(now) + REGISTRY_LEASE;
         self.leases.renew(self.cx, until, now);
         self.cx.membership.is_share(crate::registry::half, |it| {
@@ -273,7 +274,7 @@ impl Holdings<'_> {
         ));
     }
 
-    /// A registry write has ended; `mark` covers it if it succeeded.
+    /// Handles the end of a registry write. `mark` is a version that includes the write, or `None` if it failed.
     pub(super) fn written(&mut self, token: u64, mark: Option<&VersionVector>, now: Moment) {
         if let Some(database) = self.databases.claim_writes.remove(&token)
             && let Some(state) = self.databases.get_mut(&database)
@@ -290,7 +291,7 @@ impl Holdings<'_> {
         }
     }
 
-    /// A claim, the voters or the settings changed.
+    /// Handles a change of a database's claims, voters or settings.
     pub(super) fn touched(&mut self, database: DatabaseId) {
         self.cx.reconcile.want(database);
         self.databases.entry(database).holding.ask_anew();
@@ -315,7 +316,7 @@ impl Holdings<'_> {
         }
     }
 
-    /// Records a joiner's response from another holder, unless its catch-up has restarted.
+    /// Records another holder's report for this node's join, unless the catch-up has restarted since the request.
     pub(super) fn report(
         &mut self,
         database: DatabaseId,
@@ -333,7 +334,7 @@ impl Holdings<'_> {
         self.cx.reconcile.want(database);
     }
 
-    /// Queues a coverage request, unless the database is unknown.
+    /// Queues a `Cover` request, or responds at once if the database is unknown.
     pub(super) fn asked_to_cover(&mut self, from: PeerId, cover: Cover) {
         let database = cover.database;
         if self.databases.get(&database).is_none() {
@@ -356,15 +357,15 @@ impl Holdings<'_> {
         }
     }
 
-    /// Responds to the deferred coverage requests that can now be decided. A request for
-    /// endorsement must wait while `is_deciding`: a decider counts itself for its own writes until they have ended.
+    /// Responds to the deferred `Cover` requests that can now be decided. While `is_deciding`, requests to endorse another decider are
+    /// dropped, because this node counts itself as agreeing to its own writes until they have ended.
     pub(crate) fn respond_to_deferred(&mut self, database: DatabaseId, is_deciding: bool) {
         let waiting = std::mem::take(&mut self.databases.entry(database).questions);
         let durable = self.cx.own(&database);
         let mut left = Vec::new();
         for (peer, cover) in waiting {
             let verdict = match self.databases.holding(&database) {
-                // The asker repeats its request.
+                // Drop the request; its sender repeats it.
                 _ if is_deciding && cover.purpose == Purpose::Confirm && cover.vv.is_empty() => {
                     continue;
                 }
@@ -425,7 +426,7 @@ impl Holdings<'_> {
         }
     }
 
-    /// Schedules the unsettled databases, in turn if there are very many, and the next few others.
+    /// Schedules the unsettled databases for reconciliation, a batch at a time, and the next few of the others.
     pub(super) fn schedule(&mut self, now: Moment) {
         self.requests
             .expire(now.saturating_sub(self.cx.options.claims.ask_again));
@@ -438,7 +439,7 @@ impl Holdings<'_> {
         self.cx.reconcile.round_over(all.len(), from, now);
     }
 
-    /// Repeats the joiners' requests, because a member's reports count from now on.
+    /// Repeats the joins' requests for reports, after a member has registered its store and its reports begin to count.
     pub(super) fn retry_joins(&mut self) {
         for database in &self.databases.joining {
             if let Some(state) = self.databases.all.get_mut(database) {

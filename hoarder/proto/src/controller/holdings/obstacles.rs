@@ -1,4 +1,4 @@
-//! Calls that waiting cannot help: those that need more holders than the members' impairments leave.
+//! Detects calls that should fail without waiting, because too many of the holders that they need are impaired.
 
 use std::time::Duration;
 
@@ -61,7 +61,7 @@ impl Obstacles<'_> {
         (holders, impact)
     }
 
-    /// If too few holders are able to serve a call, the least impact among the others.
+    /// If too few holders can serve a call, the mildest impact among the holders that cannot.
     pub(crate) fn blocking(&self, database: &DatabaseId, operation: &Operation) -> Option<Impact> {
         let impacts = self
             .holders(database)
@@ -86,7 +86,8 @@ impl Obstacles<'_> {
         shortage(impacts, self.required(database, None), Impact::Behind)
     }
 
-    /// A confirmed read waits until this copy is on a write quorum. A holder that stores nothing more counts only if it has it.
+    /// The impact that blocks a confirmed read, which waits until this node's copy is on a write quorum. A holder that can store nothing
+    /// more counts only if it already has all of that copy.
     fn blocking_write_back(&self, database: &DatabaseId, operation: &Operation) -> Option<Impact> {
         let View { cx, databases } = self.0;
         if !matches!(
@@ -107,7 +108,7 @@ impl Obstacles<'_> {
         shortage(impacts, self.required(database, None), Impact::Behind)
     }
 
-    /// Whether a read that has failed needs more holders than can keep up.
+    /// Whether a failed read needs more up-to-date holders than the impairments leave.
     fn lacks_current_copies(&self, database: &DatabaseId, operation: &Operation) -> bool {
         let needed = match operation {
             Operation::Read {
@@ -173,7 +174,7 @@ impl Obstacles<'_> {
     }
 }
 
-/// If fewer than `needed` holders are below `limit`, the least impact among the others.
+/// If fewer than `needed` holders have an impact below `limit`, the mildest impact among the rest.
 fn shortage(
     impacts: impl Iterator<Item = Option<Impact>> + Clone,
     needed: usize,

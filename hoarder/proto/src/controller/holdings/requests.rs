@@ -12,7 +12,7 @@ use super::database::Databases;
 use crate::Moment;
 use crate::controller::context::{Context, Rpc};
 
-/// Unanswered requests per member.
+/// The maximum number of outstanding requests per member.
 const WINDOW: usize = 256;
 
 #[derive(Debug, Default)]
@@ -55,7 +55,7 @@ impl Requests {
         });
     }
 
-    /// Sends what the windows allow.
+    /// Sends queued requests while each member's window has capacity.
     pub(super) fn send(&mut self, cx: &mut Context, databases: &Databases) {
         for (peer, window) in &mut self.0 {
             while window.sent.len() < WINDOW

@@ -12,7 +12,7 @@ use crate::controller::context::{Context, Rpc};
 use crate::limits::RECONCILE_BATCH;
 use crate::wire::{Frame, Report};
 
-/// The remote replicas that have acknowledged something, the registry's included.
+/// The copies at other members that have acknowledged writes, including their copies of the registry.
 #[derive(Debug, Default)]
 pub(crate) struct Replicas {
     all: BTreeMap<(DatabaseId, PeerId), Replica>,
@@ -24,7 +24,7 @@ pub(crate) struct Replicas {
 struct Replica {
     /// The store that acknowledged.
     store: StoreId,
-    /// The request that verifies a suspected rollback, and what was acknowledged before it.
+    /// The id of the request that verifies a suspected rollback, and the version that was acknowledged before it was sent.
     suspected: Option<(u64, VersionVector)>,
 }
 
@@ -142,22 +142,23 @@ impl Replicas {
     }
 }
 
-/// The databases in which, according to other members, this store has less than it acknowledged.
+/// The databases for which other members have reported that this store has less than it acknowledged.
 ///
-/// Only a copy that was ready owes what it acknowledged. A member with an outdated registry cannot know that this node has
-/// handed its copy off and is filling a new one, so the recipient judges each notice.
+/// Only a copy that was ready must keep what it acknowledged. A member with an outdated registry cannot know that this node has handed off
+/// its copy and is filling a new one, so this node verifies each notice.
 #[derive(Debug, Default)]
 pub(crate) struct Notices(BTreeSet<DatabaseId>);
 
 impl Notices {
-    /// How long a notice may trail the report that caused it.
+    /// The longest expected delay between a report and the notice that it causes.
     const DELAY: Duration = Duration::from_secs(10);
 
     pub(crate) fn insert(&mut self, database: DatabaseId) {
         self.0.insert(database);
     }
 
-    /// Until the store is checked, its registry may be rolled back too, so notices that prove nothing yet are kept.
+    /// Whether a notice proves that this store was rolled back. Until the store is checked, its registry may be rolled back too, so
+    /// inconclusive notices are kept.
     pub(crate) fn prove_rollback(&mut self, cx: &Context, databases: &Databases) -> bool {
         let is_proven = self.0.iter().any(|database| {
             let joined = databases.get(database).and_then(|it| it.joined);

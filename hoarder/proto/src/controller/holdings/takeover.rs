@@ -8,14 +8,14 @@ use kvdb_proto::PeerId;
 use crate::controller::context::Context;
 use crate::registry::Stage;
 
-/// The databases that lacked a voter when this node started without its share of the databases.
+/// The databases that lacked a voter at startup, if this node did not yet vote for its share of the databases.
 ///
-/// Established members have none, or one lost member would take all the others out of a load balancer.
+/// The set is empty on established members, or one lost member would take all the others out of a load balancer.
 #[derive(Debug, Default)]
 pub(crate) struct Takeover(BTreeSet<DatabaseId>);
 
 impl Takeover {
-    /// Call it after the first registry sync.
+    /// Finds the databases that lack a voter. Call this after the first registry sync.
     pub(crate) fn find(cx: &Context, has_responded: impl Fn(&PeerId) -> bool) -> Self {
         let all = || cx.registry.all().map(|(id, _)| id);
         let mut own = all()
@@ -43,7 +43,7 @@ impl Takeover {
     }
 }
 
-/// Whether fewer than N members vote, although the fleet has enough.
+/// Whether fewer than N of the voters pass `counts`, although the fleet has enough members.
 fn is_short(cx: &Context, database: &DatabaseId, counts: impl Fn(&PeerId) -> bool) -> bool {
     let voters = cx
         .configuration(database)

@@ -1,4 +1,4 @@
-//! Who holds each database, as far as this node knows.
+//! Queries about each database's holders, as far as this node knows them.
 
 use std::collections::BTreeSet;
 
@@ -41,13 +41,14 @@ impl View<'_> {
             && (*peer != self.cx.me || self.databases.readiness(database) == Readiness::Ready)
     }
 
-    /// The live, ready holders in routing order, with draining holders last. The first is the decider.
+    /// The live, ready holders in routing order, with draining holders last.
     pub(crate) fn serving(self, database: &DatabaseId) -> Vec<PeerId> {
         let holders = self.cx.registry.holders(database);
         self.live_in_order(database, |peer| self.is_ready(database, peer, holders))
     }
 
-    /// Whether it falls to this node to finish an abandoned proposal. The others cannot see that it may be catching up.
+    /// Whether this node is the first live holder, which finishes abandoned proposals. Local readiness is ignored, because the other
+    /// holders cannot see it and must arrive at the same choice.
     pub(crate) fn finishes_proposals(self, database: &DatabaseId) -> bool {
         let holders = self.cx.registry.holders(database);
         self.live_in_order(database, |peer| holders.serves(peer))
@@ -63,7 +64,7 @@ impl View<'_> {
         order
     }
 
-    /// The holder that conditional writes go to.
+    /// The first serving holder, which decides conditional writes in format version 1. From version 2, Paxos ballots choose the decider.
     pub(crate) fn decider(self, database: &DatabaseId) -> Option<PeerId> {
         self.serving(database).first().copied()
     }
@@ -74,7 +75,7 @@ impl View<'_> {
             .count()
     }
 
-    /// Whether the reachable ones of these members can decide a conditional write.
+    /// Whether the reachable voters that `among` accepts form a quorum for conditional writes.
     pub(crate) fn has_quorum(self, database: &DatabaseId, among: impl Fn(&PeerId) -> bool) -> bool {
         let holders = self.cx.registry.holders(database);
         holders
@@ -82,7 +83,7 @@ impl View<'_> {
             .is_quorum(|it| among(it) && holders.votes(it) && self.cx.is_reachable(it))
     }
 
-    /// How many more of the members that are up can fail before default calls do; `None` if they fail already.
+    /// How many more members can fail before default calls fail; `None` if those calls fail already.
     pub(crate) fn survives(
         self,
         database: &DatabaseId,
@@ -114,7 +115,7 @@ impl View<'_> {
         let (me, holders) = (&self.cx.me, self.cx.registry.holders(database));
         let is_behind = match self.databases.readiness(database) {
             Readiness::Ready | Readiness::Leaving => return false,
-            // Only once its claim records the copy, because no quorum counts it before.
+            // A copy that has caught up is not behind: no quorum counts it until its claim records it.
             Readiness::Stale
                 if self.databases.holding_is(database, Holding::has_caught_up)
                     && self.cx.is_healthy(self.cx.last)
@@ -123,7 +124,7 @@ impl View<'_> {
                 false
             }
             Readiness::Stale => self.is_readable(database),
-            // A lost copy counts even while the database is unavailable: the next disk may have the last one.
+            // A lost copy counts even while the database is unavailable, since the next disk to be replaced may hold the last copy.
             Readiness::None => {
                 !holders.is_starting(me) && self.cx.registry.live(database).is_some()
             }
@@ -131,7 +132,7 @@ impl View<'_> {
         is_behind && holders.configuration.current.contains(me)
     }
 
-    /// How many holders may confirm a write.
+    /// The number of ready holders that may still acknowledge a write.
     pub(crate) fn able(self, database: &DatabaseId, now: Moment) -> usize {
         self.each_ready_holder(database)
             .filter(|peer| !self.cx.is_gone(peer, now))
@@ -201,7 +202,7 @@ impl View<'_> {
         })
     }
 
-    /// The ready holders without which a default write fails.
+    /// The number of ready holders that a default write needs.
     pub(crate) fn required_holders(self, database: &DatabaseId) -> u8 {
         match self.durability(database, None) {
             Durability::Require(needed) => needed,
@@ -215,7 +216,7 @@ impl View<'_> {
             && Leases::can_grant(self.cx, database, |peer| self.cx.is_reachable(peer))
     }
 
-    /// Whether calls for this name must wait, because the answer could miss keys that a standalone node has brought.
+    /// Whether calls for this name must wait, because the response could miss keys that are being imported from a standalone node.
     pub(crate) fn is_importing(self, name: &DatabaseName) -> bool {
         let standalone = self
             .cx
@@ -233,8 +234,8 @@ impl View<'_> {
             })
     }
 
-    /// This node's report on a database. For the registry, it says whether the store is registered, and whether the
-    /// node has caught up.
+    /// This node's report on a database. For the registry, `was_ready` means that the store is registered, and `ready` that the node has
+    /// caught up on its databases.
     pub(crate) fn report(self, database: &DatabaseId) -> Option<Report> {
         let vv = self.cx.own(database);
         if *database == self.cx.registry_id {

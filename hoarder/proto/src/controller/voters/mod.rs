@@ -22,20 +22,20 @@ use plan::Step;
 use proposer::Proposer;
 use transfer::Transfer;
 
-/// Databases whose steps are verified at the same time.
+/// The maximum number of databases whose steps are verified concurrently.
 const MAX_RUNNING: usize = 256;
-/// How long a member leaves a step to each member that ranks before it, in link timeouts. On fast links that is 2 s, which is
-/// longer than a fence takes.
+/// How long a member waits for each higher-ranked member to take a step, in link timeouts. On fast links that is 2 s, which is longer than
+/// a fence takes.
 const TURN: u32 = 5;
-/// Bounds that wait in a large fleet.
+/// The maximum number of turns that a member waits, which bounds the delay in a large fleet.
 const MAX_TURNS: u32 = 8;
 
 /// The steps that are due, and this node's work on them.
 #[derive(Debug, Default)]
 pub(super) struct Coordinator {
-    /// The databases with a step that this node has not started, and since when.
+    /// The databases with a step that this node has not started, and when each step became due.
     waiting: BTreeMap<DatabaseId, Moment>,
-    /// Their order. It may name databases that wait no longer.
+    /// The order in which to start the steps in `waiting`. May contain databases that no longer wait.
     queue: VecDeque<DatabaseId>,
     running: BTreeMap<DatabaseId, Job>,
     proposer: Proposer,
@@ -57,9 +57,10 @@ struct Job {
 #[derive(Debug)]
 enum Phase {
     Transferring(Box<Transfer>),
-    /// A former voter may confirm writes until its lease ends, and its claim keeps read leases from overlooking them.
+    /// Delays the removal of a former voter's claim. That member may confirm writes until its lease ends, and its claim keeps read leases
+    /// from missing those writes.
     Fencing(Fence),
-    /// To be proposed: the job's step, or the abandonment of a change that could not finish.
+    /// The step is ready to be proposed. It is the job's own step, or `Abandon` if the change could not finish.
     Verified(Step),
 }
 
@@ -85,7 +86,7 @@ impl Job {
         }
     }
 
-    /// Returns whether the job goes on.
+    /// Advances the verification. Returns `false` if the job has timed out.
     fn advance(
         &mut self,
         cx: &mut Context,
@@ -104,7 +105,7 @@ impl Job {
                     transfer::is_possible(cx, &database, next),
                 )
             }
-            // A newcomer can still die while the step waits for its decision.
+            // A new voter can still fail while the step waits to be decided.
             (Phase::Verified(Step::Finish(next)), _) => {
                 (true, transfer::is_possible(cx, &database, next))
             }
@@ -144,7 +145,7 @@ impl Coordinator {
             Some(step) => {
                 self.is_woken = true;
                 self.waiting.insert(database, view.cx.last);
-                // A joint configuration tolerates fewer failures, and callers wait for a new database.
+                // These steps go first: a joint configuration tolerates fewer failures, and callers wait for a new database.
                 if matches!(step, Step::Finish(_) | Step::Found(_))
                     || database == view.cx.registry_id
                 {
@@ -231,8 +232,8 @@ impl Coordinator {
         }
     }
 
-    /// The steps to propose. A member that is about to vote in the fleet does so before it votes for a database, or three ready
-    /// holders might not survive the founder.
+    /// The steps to propose. A member that is about to become a voter of the registry does so before it votes for a database. Otherwise a
+    /// database with three ready holders might not survive the loss of the fleet's founder.
     fn verified<'a>(&'a self, cx: &'a Context) -> impl Iterator<Item = (&'a DatabaseId, &'a Step)> {
         let is_entering = |peer: &PeerId| {
             let step = self.running.get(&cx.registry_id).map(|job| &job.step);
@@ -252,7 +253,7 @@ impl Coordinator {
             })
     }
 
-    /// The verified steps that still apply. Empty if the fleet's own step must start first.
+    /// The registry entries of the verified steps that still apply. Empty if a step for the registry's own voters must start first.
     fn decision(&mut self, view: View<'_>) -> Entries {
         let cx = view.cx;
         let verified: Vec<_> = self.verified(cx).map(|(id, _)| *id).collect();
@@ -285,8 +286,8 @@ impl Coordinator {
     }
 }
 
-/// Whether this node has left a step to the others for long enough: first to the latest coordinator, and then to the members with
-/// lower ids.
+/// Whether this node has waited long enough for higher-ranked members to take a step. The latest coordinator ranks first, and then the
+/// members with lower ids.
 fn is_own_turn(cx: &Context, since: Moment) -> bool {
     let is_able = |peer: &PeerId| cx.is_reachable(peer) && !Impairments::refuses_registry(cx, peer);
     let rank = |peer: &PeerId| {

@@ -22,9 +22,9 @@ pub(super) enum Step {
     Record,
     /// Enters a joint configuration.
     Begin(Voters),
-    /// Leaves it for the new voters.
+    /// Leaves the joint configuration for the new voters.
     Finish(Voters),
-    /// Leaves it for the old voters.
+    /// Leaves the joint configuration for the old voters.
     Abandon,
     /// Removes the claim of a member that is gone and does not vote.
     Evict(PeerId),
@@ -122,7 +122,8 @@ fn database_step(view: View<'_>, database: &DatabaseId) -> Option<Step> {
         .map(Step::Evict)
 }
 
-/// Whether the target would double up in one zone and leave another, whose live voter an absent member could replace.
+/// Whether to postpone a change that would put two voters in one zone and drop the live voter of another zone, which an absent member of
+/// that zone could replace once it returns.
 fn awaits_zone(cx: &Context, current: &Voters, target: &Voters) -> bool {
     let zone = |peer: &PeerId| cx.topology.zones.get(peer);
     let voters_in = |wanted: &Zone| {
@@ -150,21 +151,22 @@ fn awaits_zone(cx: &Context, current: &Voters, target: &Voters) -> bool {
             .any(|it| voters_in(it) > 1)
 }
 
-/// The desired holders that vote or have caught up. Other voters keep their places until learners are ready to take them, first
-/// those whose zones would have the fewest voters. The result thus spans as many zones as the current voters or the desired holders.
+/// The target voters: the desired holders that vote or have caught up. Other current voters stay until learners are ready to replace them,
+/// with priority for the zones that would have the fewest voters. The result thus spans as many zones as the current voters or the desired
+/// holders.
 fn wanted_voters(
     view: View<'_>,
     database: &DatabaseId,
     is_up: impl Fn(&PeerId) -> bool,
 ) -> Vec<PeerId> {
     let (cx, current) = (view.cx, &view.cx.configuration(database).current);
-    // A new member was named a first voter, and went down before it had a copy.
+    // Leave out a new member that was named as a first voter, but went down before it had a copy.
     let is_void = |peer: &PeerId| {
         cx.registry.holders(database).is_starting(peer)
             && !cx.membership.live().contains(peer)
             && !cx.fleet.current.contains(peer)
     };
-    // A member's zone is in the registry from its first store record on.
+    // Require the store record, because a member's zone is published together with it.
     let is_ready = |peer: &PeerId| is_up(peer) && cx.registry.store(peer).is_some();
     let (mut wanted, learners): (Vec<_>, Vec<_>) = view
         .desired(database)
@@ -184,7 +186,7 @@ fn wanted_voters(
             !cx.topology.candidates.contains_key(peer),
         )
     });
-    // A member that is down may only be restarting.
+    // A member that is down may only be restarting, so it still counts as a possible successor.
     let is_expected = |it: &PeerId| !current.contains(it) && cx.registry.store(it).is_some();
     let has_successor = !learners.is_empty() || cx.topology.absent.keys().any(is_expected);
     while let Some(peer) = &take_spreading(&mut others, &wanted, &cx.topology.zones) {
@@ -200,7 +202,7 @@ fn wanted_voters(
     wanted
 }
 
-/// Takes the first of the members whose zone has the fewest of the chosen ones.
+/// Removes and returns the first of `members` whose zone has the fewest `chosen` members.
 fn take_spreading(
     members: &mut Vec<PeerId>,
     chosen: &[PeerId],
@@ -222,8 +224,8 @@ fn take_spreading(
     Some(members.remove(at))
 }
 
-/// W is that of the settings once all N holders vote. On the way there, it rises no further than a majority. With default settings,
-/// a sole voter writes alone, whether or not learners are on their way.
+/// Chooses the write quorum for these voters. W follows the settings once all N holders vote, and until then rises no further than a
+/// majority. With default settings, a sole voter has W = 1, even while learners are catching up.
 fn with_quorum(view: View<'_>, database: &DatabaseId, peers: Vec<PeerId>) -> Option<Voters> {
     let (cx, holders) = (view.cx, view.databases.holders_of(database));
     let wanted = view.wanted_quorum(database);
@@ -243,7 +245,7 @@ fn fleet_step(view: View<'_>) -> Option<Step> {
     let is_live = |peer: &PeerId| cx.membership.live().contains(peer);
     let has_started = |peer: &PeerId| cx.registry.store(peer).is_some();
     match cx.registry.agreed(&cx.registry_id) {
-        // A member announces its protocol level together with its store.
+        // Wait until every live member has registered its store, since it announces its protocol level at the same time.
         None => {
             return cx
                 .membership

@@ -11,7 +11,7 @@ use crate::controller::context::{Context, RegistrySync};
 use crate::registry::Entries;
 use crate::registry::decisions::Ballot;
 
-/// How often the time that a ballot is left alone can double.
+/// The maximum number of times that the backoff before preempting a ballot doubles.
 const MAX_DOUBLINGS: u64 = 5;
 
 #[derive(Debug, Default)]
@@ -19,7 +19,7 @@ pub(super) struct Proposer {
     attempt: Option<Attempt>,
     /// The highest open ballot, and until when this node does not preempt it.
     rival: Option<(Ballot, Moment)>,
-    /// After a failed write.
+    /// After a failed registry write, no new attempt starts before this moment.
     not_before: Moment,
 }
 
@@ -28,7 +28,7 @@ struct Attempt {
     ballot: Ballot,
     /// Empty in phase 1.
     proposal: Entries,
-    /// The proposal is another ballot's, which may have been chosen.
+    /// The proposal was adopted from an earlier ballot, under which it may have been chosen.
     is_adopted: bool,
     stage: Stage,
 }
@@ -82,7 +82,7 @@ impl Proposer {
         }
     }
 
-    /// A registry write has ended; `mark` covers it if it succeeded.
+    /// Handles the end of a registry write. `mark` is a version that includes the write, or `None` if it failed.
     pub(super) fn written(&mut self, cx: &mut Context, token: u64, mark: Option<&VersionVector>) {
         let is_own = |it: &&mut Attempt| matches!(it.stage, Stage::Writing(own) | Stage::Concluding(own) if own == token);
         let Some(attempt) = self.attempt.as_mut().filter(is_own) else {
@@ -95,7 +95,7 @@ impl Proposer {
             }
             (Stage::Writing(_), Some(mark)) => attempt.stage = Stage::Replicating(mark.clone()),
             _ if attempt.is_adopted => self.attempt = None,
-            // A decision has one author. Only that process uses round 0 of the next, which therefore needs no phase 1.
+            // Each decision has one author, and only that process uses round 0 of the next decision, so that round needs no phase 1.
             _ => {
                 attempt.ballot.number = attempt.ballot.number.saturating_add(1);
                 attempt.ballot.round = 0;
@@ -104,7 +104,8 @@ impl Proposer {
         }
     }
 
-    /// Gives each new ballot time for both phases, and twice as much in each round, so that a duel ends on any link or disk.
+    /// Notes the highest ballot, and gives it time for both phases before this node may preempt it. The time is randomized and doubles with
+    /// each round, so that dueling proposers finish however slow the links or disks are.
     fn observe(&mut self, cx: &mut Context) {
         let highest = cx.registry.decisions.highest_ballot();
         if highest != self.rival.map(|(ballot, _)| ballot) {

@@ -1,6 +1,6 @@
 //! Verifies that new voters have every write that the current ones confirmed. Replication moves the data; this only compares reports.
 //!
-//! It runs twice. Before a change, it is a trial that keeps a slow or frozen member out of the quorums. In the joint configuration
+//! A transfer runs twice. Before a change, it is a trial that keeps a slow or frozen member out of the quorums. In the joint configuration
 //! it is the proof, because it begins only when no holder can confirm a write with the current voters alone.
 
 use std::collections::BTreeMap;
@@ -19,10 +19,11 @@ use crate::wire::Report;
 #[derive(Debug)]
 pub(super) struct Transfer {
     id: u64,
-    /// A trial only checks that the members follow the registry, and so would pass it.
+    /// A trial does not wait for this fence. It only checks that the members have stored the fence's registry version, which shows that
+    /// they would pass a real one.
     fence: Fence,
     is_trial: bool,
-    /// The registry sync after a majority stored the joint configuration. It shows which first voters have not started.
+    /// The registry sync round requested after a majority stored the joint configuration. It shows which first voters have not started.
     round: Option<u64>,
     /// When reports were first requested, and when they are requested again.
     asked: Option<(Moment, Moment)>,
@@ -80,7 +81,8 @@ impl Transfer {
         is_open && added.all(|peer| leases.is_aware(cx, fence, peer))
     }
 
-    /// Requests the reports that are due. A voter that missed the joint configuration could still vote after its report.
+    /// Requests the reports that are due. Except in a trial, only members that know the joint configuration are asked, since any other
+    /// could still vote after its report.
     pub(super) fn ask(
         &mut self,
         cx: &mut Context,
@@ -110,7 +112,7 @@ impl Transfer {
         }
     }
 
-    /// Whether the reports of a read quorum of the current voters have reached every new voter, and a write quorum of `next`.
+    /// Whether the writes reported by a read quorum of the current voters have reached every new voter, and a write quorum of `next`.
     pub(super) fn is_complete(&self, cx: &Context, database: &DatabaseId, next: &Voters) -> bool {
         let holders = cx.holders(database);
         let current = &holders.configuration.current;

@@ -1,15 +1,15 @@
-//! Where conditional writes go. This affects only speed: any holder can take over at any time.
+//! Chooses the decider to which conditional writes are routed. This affects only speed: any holder can take over at any time.
 //!
-//! Members follow the highest ballot that they have seen. A member that gets no result from its decider in time tells the next
-//! holder so, which then takes over.
+//! Members follow the highest ballot that they have seen. A member whose call times out at the decider reports that to the next holder,
+//! which then takes over.
 //!
 //! The timeout follows the link's round trip and recent latency, and doubles after each expiry. A member that has only lost its
 //! link prefers another holder to itself, because the old decider could not follow it. A preempted holder sends its calls to its
 //! successor, even those that were refused there before; otherwise the two would keep taking over.
 //!
-//! A member also leaves a decider that is over three times as far from it as a whole quorum. The holders of that quorum are then
-//! nearer to each other than the decider is to any quorum, since quorums intersect, so no member has a reason to move back. One slow
-//! link or disk can defeat that argument. A member therefore asks another holder here too, and waits before it does so again.
+//! A member also leaves a decider that is over three times as far from it as every holder of some quorum. Since quorums intersect, those
+//! holders are then nearer to each other than the decider is to any quorum, so no member has a reason to move back. One slow link or disk
+//! can defeat that argument, so the member again asks a holder other than itself to take over, and backs off before the next move.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,7 +34,7 @@ struct Decider {
     suspected: bool,
     /// A decaying maximum of the calls' latency, so that slow disks do not cause one takeover after another.
     latency: Duration,
-    /// Until then this node does not leave the decider for its distance.
+    /// Before this moment, this node does not replace the decider merely for being distant.
     kept_until: Moment,
 }
 
@@ -42,7 +42,7 @@ struct Decider {
 #[derive(Debug, Default)]
 pub(crate) struct Deciders {
     known: BTreeMap<DatabaseId, Decider>,
-    /// Where the calls of local callers wait, and since when.
+    /// For each call of a local client, the decider that it was sent to, and when.
     attempts: BTreeMap<u64, (PeerId, Moment)>,
 }
 
@@ -55,8 +55,8 @@ impl Deciders {
         self.known.get(database)?.ballot
     }
 
-    /// Follows the decider of a ballot, unless a higher one is known. Calls that it refused earlier may go there again, or else
-    /// they would make this node take over in turn.
+    /// Follows the decider of a ballot, unless a higher ballot is known. Calls that this decider refused earlier may be sent to it again;
+    /// otherwise they would make this node take over in turn.
     pub(super) fn learn(
         &mut self,
         calls: &mut Calls,
@@ -86,7 +86,7 @@ impl Deciders {
         self.known.remove(database);
     }
 
-    /// The holder that should decide a call. `able` says whether this node can.
+    /// The holder that should decide a call. `able` says whether this node could decide it.
     pub(crate) fn choose(&self, view: View<'_>, call: &Call, able: bool) -> Option<PeerId> {
         let me = view.cx.me;
         let known = self.known.get(&call.database);
@@ -104,7 +104,8 @@ impl Deciders {
         if !call.may_forward() {
             return able.then_some(me);
         }
-        // If only the link to the decider is cut, it could not follow this node, and both would keep taking over.
+        // Prefer another holder to this node. If only the link between this node and the old decider is cut, the old decider could not
+        // forward calls here, and both would keep taking over.
         let is_live = decider.is_some_and(|it| it != me && view.cx.membership.live().contains(&it));
         let holders = view
             .serving(&call.database)
@@ -169,8 +170,8 @@ impl Deciders {
         }
     }
 
-    /// The calls that have waited too long, each with the holder that it waits for. The other small calls at that holder leave with
-    /// them, or they would wait out the doubled timeout that is meant for its successor.
+    /// The calls that have timed out, each with the holder that it waits for. The other small calls at that holder are included, because
+    /// they would otherwise wait out the doubled timeout that is meant for its successor.
     pub(super) fn overdue<'a>(
         &self,
         view: View<'_>,
@@ -207,7 +208,7 @@ impl Deciders {
     }
 
     fn timeout(&self, view: View<'_>, database: &DatabaseId, peer: &PeerId) -> Duration {
-        // A decider waits for the links to the other holders.
+        // If this node is the decider, it waits for its nearest other holder. Otherwise the link to the decider counts.
         let claims = view.cx.registry.claims(database).keys();
         let others = claims.filter(|it| **it != view.cx.me && (*peer == view.cx.me || *it == peer));
         let link = others
@@ -218,7 +219,7 @@ impl Deciders {
             .known
             .get(database)
             .map_or(Duration::ZERO, |it| it.latency);
-        // The first call of a term takes twice the round trips that a probe is given.
+        // The first call of a term needs twice as many round trips as a probe's timeout allows for.
         let first_call = link + link.saturating_sub(MIN_LINK_TIMEOUT);
         (first_call + DECIDER_MARGIN).max((latency * 3).min(FORWARD_PATIENCE * 2))
     }

@@ -34,9 +34,9 @@ pub(crate) struct PaxosState {
     polls: Polls,
     /// When to look for an abandoned proposal in each database that has changed.
     surveys: BTreeMap<DatabaseId, Moment>,
-    /// The tasks that do so.
+    /// The survey task in progress for each database.
     surveying: BTreeMap<DatabaseId, u64>,
-    /// The proposals that the last survey found, each with the highest ballot.
+    /// The unfinished proposal that the last survey of each database found, with the highest ballot at that time.
     unsettled: BTreeMap<DatabaseId, (Dot, Option<Ballot>)>,
     /// Calls that need a new route, and whether this node is unable to decide them.
     pub(super) released: Vec<(u64, bool)>,
@@ -54,7 +54,7 @@ impl PaxosState {
     }
 }
 
-/// Agreement during one input. The caller then handles `released` and `chosen`.
+/// A borrowed view of the controller that runs Paxos while one input is handled. Afterwards the caller must drain `released` and `chosen`.
 pub(super) struct Paxos<'a> {
     pub(super) state: &'a mut PaxosState,
     pub(super) calls: &'a mut Calls,
@@ -118,7 +118,8 @@ impl Paxos<'_> {
         ConfigurationId::as_voter(self.view(), database).filter(|_| serves)
     }
 
-    /// A holder that is catching up decides no calls. It can still finish a proposal, which may be what it waits for.
+    /// Whether this node may decide calls. A holder that is catching up may not, but can still finish a proposal, which its catch-up may be
+    /// waiting for.
     fn is_ready(&self, database: &DatabaseId) -> bool {
         self.databases.readiness(database) == Readiness::Ready
     }
@@ -151,7 +152,7 @@ impl Paxos<'_> {
             .extend(calls.map(|call| (call, is_unable)));
     }
 
-    /// Does whatever the votes, the reports and this node's disk now allow.
+    /// Advances the poll and the term as far as the votes, the reports and this node's disk allow.
     pub(super) fn advance(&mut self, database: DatabaseId) {
         self.state.polls.advance(self.cx, self.databases, database);
         self.advance_term(database);
@@ -181,7 +182,7 @@ impl Paxos<'_> {
         chosen.extend(term.advance(self.cx, database, polls, self.calls));
     }
 
-    /// This node's disk has more blocks.
+    /// Advances the agreement after more blocks were synced to this node's disk, and schedules a survey.
     pub(super) fn synced(&mut self, database: DatabaseId) {
         if self.cx.is_upgraded_to_format_2 {
             self.state
@@ -235,7 +236,7 @@ impl Paxos<'_> {
         self.advance(database);
     }
 
-    /// Passes a report to the term, and returns whether that requested it.
+    /// Passes a report to the term, and returns whether the term had requested it.
     pub(super) fn report(
         &mut self,
         database: DatabaseId,
@@ -259,7 +260,7 @@ impl Paxos<'_> {
             outcome,
         }: Done,
     ) {
-        // Also if the poll has moved on meanwhile.
+        // Record the owed sync even if a newer poll has replaced the one that started this merge.
         if let Outcome::Merged {
             last: unsynced,
             defers_sync: true,
@@ -301,7 +302,8 @@ impl Paxos<'_> {
         }
     }
 
-    /// A proposal that two surveys find has lost its decider. A new term decides it now, instead of at the next conditional write.
+    /// Handles the result of a survey. A proposal that two consecutive surveys find unfinished has lost its decider, so a new term finishes
+    /// it now instead of at the next conditional write.
     fn surveyed(&mut self, database: DatabaseId, outcome: &Outcome) {
         let before = self.state.unsettled.remove(&database);
         let Outcome::Inspected(found) = outcome else {
@@ -325,7 +327,8 @@ impl Paxos<'_> {
         self.state
             .surveys
             .insert(database, self.cx.last + SURVEY_DELAY);
-        // A holder that waits for the proposal has more reason to finish it: the first does so at once, and any other if nobody has.
+        // Normally only the first holder finishes a proposal, once it is abandoned. A voter that may have lost the merge cannot serve reads
+        // until then, so it acts at once if it is the first holder, and otherwise once the proposal is abandoned.
         let (is_abandoned, is_first) = (
             before == Some(seen),
             self.view().finishes_proposals(&database),

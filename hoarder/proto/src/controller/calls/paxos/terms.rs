@@ -34,16 +34,17 @@ pub(super) struct Term {
 
 #[derive(Debug)]
 enum Phase {
-    /// This task writes the promise or a proposal.
+    /// Waits for the task with this id, which writes the promise or a proposal.
     Writing(u64),
-    /// Catching up with a quorum that has the promise. The reports carry the id.
+    /// Phase 1: catches up with a quorum that has stored the promise. Holds the id that the reports carry, the promise's dot, and the
+    /// reports.
     Preparing(u64, Dot, BTreeMap<PeerId, Report>),
     Idle,
     Voting(Proposed),
 }
 
 impl Term {
-    /// Starts a term above `round`.
+    /// Starts a term whose ballot has a higher round than `round`.
     pub(super) fn begin(
         cx: &mut Context,
         database: DatabaseId,
@@ -81,7 +82,8 @@ impl Term {
         self.queue.push_back(write);
     }
 
-    /// Handles the outcome of the task that the term [awaits](Self::awaits). Returns the record to vote on and its proposed blocks, or else the term is over.
+    /// Handles the outcome of the task that the term [awaits](Self::awaits). Returns the vote on the written record and any proposed
+    /// blocks, or `None` if the term is over.
     pub(super) fn written(
         &mut self,
         cx: &mut Context,
@@ -176,7 +178,7 @@ impl Term {
             && bytes < MAX_GROUP_BYTES
             && let Some(write) = self.queue.pop_front()
         {
-            // A late call stays where it is until the next tick ends it.
+            // A call that is past its deadline is not proposed; the next tick fails it.
             let is_timely = calls.get(write.0).is_some_and(|it| cx.last <= it.deadline);
             if is_timely && calls.wake(write.0, Waiting::Term) {
                 calls.wait(write.0, Waiting::Verdict, cx.last);

@@ -1,7 +1,7 @@
 //! Acceptors and learners. Each holder votes on the latest promise or proposal, and merges a proposal once a quorum has voted.
 //!
-//! A vote goes to each holder that needs it for a quorum, so a holder merges the blocks half a round trip before the decider does. With a
-//! quorum of two, a holder votes and merges in one step, and tells only the decider.
+//! Each vote goes to every holder that needs it to count a quorum, so holders merge the blocks half a round trip before the decider does.
+//! With a quorum of two, a holder votes and merges in one step, and notifies only the decider.
 
 use std::collections::BTreeMap;
 
@@ -53,7 +53,8 @@ impl ConfigurationId {
         Some(Self { id })
     }
 
-    /// The configuration, if this node may vote in it: it still has all that it acknowledged, and the other holders know it.
+    /// The configuration's id, if this node may vote in it: this node must still have every write that it acknowledged, and its claim must
+    /// name its current store.
     pub(super) fn as_voter(view: View<'_>, database: &DatabaseId) -> Option<Self> {
         let View { cx, databases } = view;
         let claim = cx.registry.claims(database).get(&cx.me)?;
@@ -79,24 +80,24 @@ struct Poll {
 
 #[derive(Debug)]
 enum Phase {
-    /// The record is not on this disk yet.
+    /// The promise or proposal is not on this node's disk yet.
     Storing,
-    /// The same for this node's own proposal, with its blocks. The vote for it needs no inspection: the disk had no higher ballot when
-    /// it was made, and a vote for a higher one since would have replaced this poll.
+    /// This node's own proposal, with its blocks, is not on disk yet. Voting for it needs no check for a higher ballot: the disk had none
+    /// when the proposal was created, and a later vote for one would have replaced this poll.
     Proposing(Vec<Block>),
-    /// This task looks for a higher ballot.
+    /// Waits for the task with this id, which checks the disk for a higher ballot.
     Inspecting(u64),
-    /// With the proposal's blocks that are not merged.
+    /// This node has voted. Holds the proposal's unmerged blocks.
     Voted(Vec<Block>),
-    /// This task merges the blocks.
+    /// Waits for the task with this id, which merges the blocks.
     Merging(u64),
-    /// The decider has yet to learn that they are merged.
+    /// The blocks up to this dot are merged, and the decider has yet to be notified.
     Merged(Dot),
     Chosen,
     Preempted(Ballot, PeerId),
 }
 
-/// The poll on the latest record of each database.
+/// The vote count on the latest promise or proposal of each database.
 #[derive(Debug, Default)]
 pub(super) struct Polls(BTreeMap<DatabaseId, Poll>);
 
@@ -112,7 +113,7 @@ impl Polls {
         let position = |vote: &Vote| (vote.ballot, vote.seq);
         let new = || Poll {
             vote,
-            // The others vote only after the decider.
+            // Other holders vote only after the decider, so any vote implies the decider's.
             voters: Some(vote.decider)
                 .filter(|it| *it != cx.me)
                 .into_iter()
@@ -236,7 +237,7 @@ impl Polls {
         if !poll.may_vote(View { cx, databases }, &database) {
             return;
         }
-        // Once this node has voted.
+        // Whether the record is chosen once this node's own vote is counted.
         let is_chosen = cx
             .configuration(&database)
             .is_quorum(|it| *it == cx.me || poll.voters.contains(it))
@@ -266,7 +267,8 @@ impl Polls {
                 };
                 poll.phase = Phase::Merging(cx.out.task(database, merge));
             }
-            // Replication would acknowledge the blocks only after a delay, since the decider has not sent them.
+            // Report the merge directly. Replication did not get these blocks from the decider, so it would acknowledge them only after a
+            // delay.
             &mut Phase::Merged(last) if defers_sync || is_durable(&last) => {
                 poll.phase = Phase::Chosen;
                 if poll.vote.decider == cx.me {
@@ -274,7 +276,7 @@ impl Polls {
                 } else if configuration.is_agreed() {
                     let merged = Message::Merged(last, poll.vote.configuration);
                     cx.send(poll.vote.decider, database, &merged);
-                    // The decider takes the blocks out of its own proposal.
+                    // The decider extracts the blocks from its own proposal, so it has them already.
                     if cx.local.level >= LINKS_LEVEL {
                         cx.out.merged.push((poll.vote.decider, database, last));
                     }
@@ -284,7 +286,8 @@ impl Polls {
         }
     }
 
-    /// Casts this node's vote, once. After a failed merge, the poll therefore waits for another input.
+    /// Casts this node's vote and advances the poll, unless the vote was already cast. A failed merge is thus retried on a later input, not
+    /// in a loop.
     fn cast(&mut self, cx: &mut Context, databases: &Databases, database: DatabaseId) {
         if self.0.get_mut(&database).is_some_and(|it| it.count(cx.me)) {
             self.announce(cx, databases, database, None);
@@ -363,7 +366,7 @@ impl Polls {
         })
     }
 
-    /// The highest ballot that the poll has met, with its decider.
+    /// The highest ballot that the poll has seen, with its decider.
     pub(super) fn highest(&self, database: &DatabaseId) -> Option<(Ballot, PeerId)> {
         self.0.get(database).map(|poll| match poll.phase {
             Phase::Preempted(ballot, decider) => (ballot, decider),
@@ -393,7 +396,7 @@ impl Poll {
         last.replica == self.vote.ballot.writer
     }
 
-    /// Whether this node is about to report its merge, which the decider takes for its vote.
+    /// Whether this node is about to report its merge, which the decider counts as this node's vote.
     fn reports_merge(&self, cx: &Context, database: &DatabaseId) -> bool {
         matches!(self.phase, Phase::Merged(last) if self.is_named_by(last))
             && defers_sync(cx, database)
