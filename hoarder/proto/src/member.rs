@@ -43,7 +43,8 @@ pub struct Member<H> {
     /// Local readers that wait for their quorum check, by token.
     readers: BTreeMap<u64, DatabaseId>,
     registry_id: DatabaseId,
-    /// The last [`Action::SetTime`], as of the start of the monotonic clock.
+    /// The time of the last [`Action::SetTime`], extrapolated back to the start of the monotonic clock, so that it changes only when the
+    /// time is adjusted.
     time: (FleetTime, Terms),
     pub(crate) spare_states: Vec<(PeerId, VersionVector)>,
 }
@@ -79,8 +80,8 @@ pub fn failed_commit(call: u64, error: &WriteError) -> Input {
 }
 
 impl<H: Clone> Member<H> {
-    /// Starts a member with the databases on its disk and the whole registry. `is_shared` tells
-    /// whether a handle has clones, which keep its database open.
+    /// Starts a member with the databases on its disk and the whole registry. `is_shared` returns whether a handle has clones, which keep
+    /// its database open.
     pub fn new(
         mut controller: Controller,
         found: Vec<(DatabaseId, Found<H>)>,
@@ -216,11 +217,12 @@ impl<H: Clone> Member<H> {
     fn receive(&mut self, input: Input, now: Moment) {
         match &input {
             Input::Frame(_, Frame::State { id, database }) => {
-                // Acknowledgements bypass the controller, and a report older than them would look like a rollback.
+                // Poll the durable state first. Acknowledgements bypass the controller, and a report older than them would look like a
+                // rollback.
                 if *database == self.registry_id || !self.copies.handles.is_closed(database) {
                     self.queue.steps.push_back(Step::Poll(*database));
                 }
-                // An older member does not ask separately when it finds that the copies differ.
+                // A member of format version 1 sends no `WAKE` request when the copies differ, so any request opens the database.
                 if *id == WAKE || self.controller.has_format_1_members() {
                     self.queue.steps.push_back(Step::Wake(*database));
                 }
@@ -241,7 +243,7 @@ impl<H: Clone> Member<H> {
             Input::Frame(_, Frame::Cover(cover)) => {
                 self.copies(now).sync_up_to(cover.database, &cover.vv);
             }
-            // The controller must see its write before the completion, or it would write again.
+            // The controller must see the written entries before the completion, or it would write them again.
             Input::RegistryWritten(..) => self.queue.steps.push_back(Step::ReadRegistry),
             _ => {}
         }
@@ -326,7 +328,7 @@ impl<H: Clone> Member<H> {
         let batches = self.controller.take_batches();
         let delegates = !batches.is_empty();
         for batch in batches {
-            // A report must include all that this node has acknowledged, which bypasses the controller.
+            // Poll first: the report must include every block that this node has acknowledged, and acknowledgements bypass the controller.
             let steps = &mut self.queue.steps;
             steps.extend(batch.is_distant.then_some(Step::Poll(self.registry_id)));
             steps.extend([
@@ -367,7 +369,7 @@ impl<H: Clone> Member<H> {
         )
     }
 
-    /// The time must be set before any read that relies on it.
+    /// Queues `SetTime` ahead of the other actions, since reads among them may rely on the time.
     fn set_time(&mut self, now: Moment) {
         let time = self.controller.time(now);
         self.time = self.time_at_start();
@@ -437,13 +439,13 @@ impl<H: Clone> Member<H> {
         for database in self.controller.take_due_syncs(now) {
             self.copies(now).sync(&database);
         }
-        // A database that does not fit is declined before much of it has arrived.
+        // Measure right after opening, so that a database that does not fit is declined before much of it has arrived.
         if opens {
             self.measure();
         }
     }
 
-    /// Returns the action for an output that does not concern the local copies.
+    /// Turns a controller output into an action for the driver, or handles it here and returns `None`.
     fn translate(&mut self, output: Output, now: Moment) -> Option<Action<H>> {
         let mut copies = self.copies(now);
         match output {

@@ -18,18 +18,18 @@ use crate::{Durability, Input, Moment};
 /// The first delay of a write that waits for a registry lease.
 const MIN_LEASE_DELAY: Duration = Duration::from_millis(1);
 
-/// What became of a write.
+/// The outcome of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// It has the durability that it asked for.
+    /// The write has the requested durability.
     Confirmed,
-    /// It is committed, on too few disks so far.
+    /// The write is committed, but on too few disks so far.
     Unconfirmed,
-    /// It may take effect.
+    /// The write may or may not take effect.
     Unknown,
     /// This call has no effect. An earlier one with the same request id may have.
     NotWritten,
-    /// The holders have recorded that its condition failed, so no call with its request id takes effect.
+    /// The holders have recorded that the write's condition failed, so no call with its request id takes effect.
     Refused,
 }
 
@@ -49,27 +49,29 @@ impl Outcome {
 /// A read or write of a local caller.
 #[derive(Debug)]
 pub struct Submission {
-    /// A plain database, or one partition.
+    /// The name of an unpartitioned database, or of one partition.
     pub name: DatabaseName,
-    /// The same for all attempts.
+    /// The request id, which all attempts share.
     pub request: RequestId,
-    /// What to do.
+    /// The read or write.
     pub operation: Operation,
-    /// It is a write that the holders agree on if it needs a quorum, even without a condition.
+    /// Whether the write goes through agreement even without a condition, provided that it needs a quorum.
     pub prefers_agreement: bool,
-    /// It repeats or continues a write that began this long ago, and must not reach a database that was created again since.
+    /// Set if the call repeats or continues a write that began this long ago. It then must not reach a database that has been re-created
+    /// since.
     pub age: Option<Duration>,
-    /// It is a write whose credential is in the registry, and so needs a registry lease whatever its durability.
+    /// Whether the call is a write whose credential is stored in the registry. Such a write needs a registry lease whatever its durability,
+    /// so that it sees revocations.
     pub is_revocable: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Waiting {
-    /// For the controller's reply.
+    /// Waits for the controller's reply to an attempt on this database.
     Attempt(Option<DatabaseId>),
-    /// The database may be too new for the local registry.
+    /// Waits for a registry sync, since the database may be too new for the local registry.
     RegistrySync,
-    /// For its next attempt. Without one, it ends with this code.
+    /// Waits for the next attempt. If none is made, the call ends with this code.
     Retry(Code),
 }
 
@@ -86,10 +88,10 @@ struct Caller {
     was_futile: bool,
 }
 
-/// What the attempts so far add to the reply to the last.
+/// The facts from earlier attempts that affect the final reply.
 #[derive(Debug, Default)]
 struct Attempts {
-    /// The generation in which one may have been written.
+    /// The database generation in which an earlier attempt may have been written.
     in_doubt: Option<DatabaseId>,
     /// A holder was reached, and lacked the dot that a read waits for.
     was_behind: bool,
@@ -105,11 +107,11 @@ impl Attempts {
     }
 }
 
-/// A write that needs the fleet's time, to count a time to live from.
+/// A write that waits for the fleet's time, from which its time to live counts.
 #[derive(Debug)]
 struct TimeWait {
     deadline: Moment,
-    /// It needs no other member, so a clock that none has confirmed will do.
+    /// The write needs no other member, so a clock that no other member has confirmed suffices.
     works_alone: bool,
 }
 
@@ -147,7 +149,7 @@ impl<H: Clone> Callers<'_, H> {
         self.attempt(token, caller, now);
     }
 
-    /// Replies with `Done` once a write may count a time to live from the node's time, or with `NotReady` at the deadline.
+    /// Replies with `Done` once this node's time is reliable enough to compute a write's expiry, or with `NotReady` at the deadline.
     pub fn await_time(
         &mut self,
         token: u64,
@@ -265,7 +267,7 @@ impl<H: Clone> Callers<'_, H> {
         true
     }
 
-    /// Follows an [`Action::SetTime`].
+    /// Releases the writes that wait for the time, if it is now reliable enough. Called with each [`Action::SetTime`].
     pub(super) fn time_set(&mut self, is_disputed: bool) {
         let is_agreed = self.0.controller.is_time_agreed();
         for (token, wait) in std::mem::take(&mut self.0.callers.times) {
@@ -303,11 +305,12 @@ impl<H: Clone> Callers<'_, H> {
             let patience = left;
             self.0.queue.input(Input::Compare { token, patience });
         } else {
-            // The obstacle may be newer than the response, and one more attempt names it.
+            // Give up only after two futile attempts in a row. The obstacle may be newer than this response, and the next response then
+            // names it.
             let is_futile =
                 code.is_retried() && is_futile(&self.0.controller, name, operation, now);
             let gives_up = std::mem::replace(&mut caller.was_futile, is_futile) && is_futile;
-            // The absent holder may return, or the key may be written again.
+            // Retry a put that could not be settled: the absent holder may return, or the key may be written again.
             let may_settle = answer.reason == Some(UnconfirmedReason::OtherAttempt);
             let may_succeed = code == Code::Behind || code.is_retried() || may_settle;
             if !may_succeed || gives_up || left <= caller.reserve {
@@ -324,8 +327,8 @@ impl<H: Clone> Callers<'_, H> {
         self.0.callers.calls.insert(token, caller);
     }
 
-    /// Turns a plain write whose attempt has found an earlier one into a call for agreement, and returns whether it did. A third
-    /// attempt may be stranded at another holder, so the holders must settle the request before the caller learns of its success.
+    /// Turns a plain write that has found an earlier attempt of its request into a call for agreement, and returns whether it did. A third
+    /// attempt may be stranded at another holder, so the holders must settle the request before the caller sees success.
     fn needs_settlement(&self, caller: &mut Caller, answer: &Answer) -> bool {
         let (controller, operation) = (&self.0.controller, &mut caller.call.operation);
         let is_plain =

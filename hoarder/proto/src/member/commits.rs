@@ -1,13 +1,13 @@
 //! Group commit. Writes that arrive during a commit share the next block, signature and message to each holder.
 //!
-//! A block has a fixed cost of many writes. **While two or more writes that this holder committed await their quorum, the next group
-//! waits for them**, and grows meanwhile. Busy callers thus form two groups that take turns, and a lone caller never waits. Nor do writes
-//! wait that need no quorum, that were left over from a full group, or whose quorum is a slow link away.
+//! A block has a fixed cost equal to that of many writes. **While two or more writes that this holder committed await their quorum, the
+//! next group waits for them**, and grows meanwhile. Busy callers thus form two groups that take turns, and a lone caller never waits. A
+//! write also does not wait if it needs no quorum, was left over from a full group, or has a quorum behind a slow link.
 //!
-//! An attempt is stamped with the start of its quorum check. A delegated write counts from when its sender took its version
-//! vector. Writes without a quorum check must not lift that stamp, so they commit in groups of their own, and an attempt does not
-//! follow merged stamps beyond its start. It does exceed the siblings at its keys. A holder's other blocks (ballots, and removals
-//! of copies and expired values) just follow the last stamp.
+//! A write's stamp is the time at which its quorum check began; for a delegated write, that is when the sender took its version vector.
+//! Writes without a quorum check would raise that stamp, so they commit in groups of their own. Stamps merged from other holders do not
+//! raise it either, although it always exceeds the stamps of the siblings at its keys. A holder's other blocks (ballots, and removals of
+//! copies and expired values) simply follow the last stamp.
 
 use std::collections::BTreeMap;
 
@@ -54,8 +54,8 @@ impl Commits {
 
     /// Takes the next group of each database with no commit in progress. Call `done` afterwards.
     ///
-    /// A group is stamped with the start of its latest check. That check must have found any confirmed copy of the other writes, so
-    /// writes that need none form groups of their own.
+    /// A group is stamped with the start of its latest quorum check. That is safe only if each of its writes had a check, which finds any
+    /// confirmed earlier attempt, so unchecked writes form groups of their own.
     pub(super) fn begin(
         &mut self,
         now: Moment,
@@ -104,7 +104,7 @@ impl Commits {
         !self.waiting.is_empty()
     }
 
-    /// Ends a commit. `dot` is its block, if the next group should wait for that.
+    /// Ends a commit. `dot` is its block, if the next group should wait until that block has its quorum.
     pub(super) fn done(&mut self, database: DatabaseId, dot: Option<Dot>, now: Moment) {
         if let Some((Running { writes, .. }, dot)) = self.running.remove(&database).zip(dot) {
             let until = now + MAX_GROUP_DELAY;

@@ -4,8 +4,8 @@
 //! therefore needs blocks from a closed database. A holder with newer writes keeps its copy open and prompts the others until they
 //! have opened theirs and stored the writes.
 //!
-//! Members whose slots are all taken could wait for each other in this way. The one with the higher peer id therefore yields: it
-//! closes its database for now, and opens the one that it was asked for.
+//! Two members whose slots are all taken could deadlock this way, each waiting for the other to open a database. The member with the higher
+//! peer id therefore yields: it closes its database for now, and opens the one that it was asked for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,7 +29,7 @@ use crate::routing::Check;
 use crate::wire::{Code, Frame};
 use crate::{Controller, Input, Moment};
 
-/// Quiet databases polled per tick. Changes are also notified, so they cost little.
+/// The number of quiet databases polled per tick. It can be small, because changes also trigger a poll.
 const POLL_SLICE: usize = 8;
 /// The id of a state request that asks a member to open the database.
 pub(super) const WAKE: u64 = 0;
@@ -64,7 +64,7 @@ struct Local {
 /// A request of the controller that waits for an open or a close in progress.
 #[derive(Debug, Clone, Copy)]
 enum Ending {
-    /// Also waits for readers, until the deadline.
+    /// Closes the copy for the `Freeze` with this number. Also waits for readers to finish, until the deadline.
     Freeze(u64, Moment),
     Destroy,
 }
@@ -101,9 +101,9 @@ pub(super) struct CopyState<H> {
     locals: BTreeMap<DatabaseId, Local>,
     /// The databases that the next tick examines.
     active: BTreeSet<DatabaseId>,
-    /// The position of the polling of quiet databases.
+    /// The cursor of the round-robin polling of quiet databases.
     polled: Option<DatabaseId>,
-    /// The position of the search for idle databases.
+    /// The cursor of the search for idle databases to evict, in LRU order.
     searched: Option<(Moment, DatabaseId)>,
 }
 
@@ -134,7 +134,7 @@ impl<H> CopyState<H> {
         })
     }
 
-    /// The store has failed, so its unsynced writes may never become durable.
+    /// Stops tracking unsynced writes. Called when the store has failed, so they may never become durable.
     pub(super) fn abandon_writes(&mut self) {
         for database in &self.active {
             if let Some(local) = self.locals.get_mut(database) {
@@ -153,7 +153,7 @@ impl<H> CopyState<H> {
     }
 }
 
-/// The local copies during one step.
+/// A borrowed view of the member that manages the local copies during one step.
 pub(super) struct Copies<'a, H> {
     pub(super) state: &'a mut CopyState<H>,
     pub(super) queue: &'a mut Queue<H>,
@@ -302,7 +302,7 @@ impl<H: Clone> Copies<'_, H> {
         }
     }
 
-    /// Returns the states that the controller has not seen.
+    /// Records the durable states from a poll, and returns those that the controller has not seen yet.
     pub(super) fn polled(
         &mut self,
         database: DatabaseId,
@@ -350,7 +350,7 @@ impl<H: Clone> Copies<'_, H> {
         }
     }
 
-    /// Opens both copies if a member's differs from the local one.
+    /// Handles a member's report: if its copy differs from the local one, opens both so that they sync.
     pub(super) fn reported(&mut self, database: DatabaseId, from: PeerId, remote: &VersionVector) {
         if self.state.durable(&database, &self.controller.me()) == Some(remote)
             || !self.may_open(&database)
@@ -438,7 +438,7 @@ impl<H: Clone> Copies<'_, H> {
         match vv {
             // Blocks may have arrived while the copy was closing.
             Some(vv) => self.stored(database, vv),
-            // A hand-off must cover every block, so it times out and starts over.
+            // The final sync failed. A handoff must cover every block, so drop the freeze; the handoff then times out and starts over.
             None => drop(local.ending.take_if(|it| matches!(it, Ending::Freeze(..)))),
         }
         self.queue.steps.push_back(Step::Resume(database));
@@ -472,7 +472,7 @@ impl<H: Clone> Copies<'_, H> {
             }
             Some(Ending::Freeze(..)) | None => {}
         }
-        // Work that is late fails, so that another holder is tried.
+        // Work that has waited too long runs without a handle and fails, so that another holder is tried.
         let opens = ending.is_none() && self.state.handles.is_wanted(&database);
         let waiting = &mut self.state.local(database).waiting;
         let due = waiting.extract_if(.., |(until, _)| !opens || self.now >= *until);
@@ -568,7 +568,7 @@ impl<H: Clone> Copies<'_, H> {
             if self.controller.is_sole_holder(&database) {
                 self.act(Action::ForgetAbsentPeers(handle.clone()));
             }
-            // Until an unsynced write is on disk, no member appears to lag behind it.
+            // Sync first: until a write is on this node's disk, no other member appears to lack it.
             self.sync(&database);
             self.queue.steps.push_back(Step::Poll(database));
         }

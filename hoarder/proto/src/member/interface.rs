@@ -19,7 +19,7 @@ pub type Commit = (u64, RequestId, Bytes);
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Event<H> {
-    /// A frame, a local request, or the completion of an action that says so.
+    /// A frame, a local request, or the completion of an action whose documentation names an `Input`.
     Input(Input),
     /// The timer that fires every [`MEMBER_TICK`](crate::limits::MEMBER_TICK).
     Tick {
@@ -28,7 +28,7 @@ pub enum Event<H> {
         /// The store refuses writes.
         refuses: bool,
     },
-    /// The durable state of this database, or else of any, may have changed here or at a peer.
+    /// The durable state of this database, or of any database if `None`, may have changed here or at a peer.
     Changed(Option<DatabaseId>),
     /// Completes [`Action::Poll`] with the durable state of this node and of each peer that replicates the database.
     Durable(DatabaseId, Vec<(PeerId, VersionVector)>),
@@ -109,21 +109,21 @@ pub enum Action<H> {
     Located(u64, Source<H>),
 }
 
-/// What a reader requires of the local copy.
+/// How fresh a reader needs the local copy to be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Freshness {
-    /// Any local copy is preferred to another holder.
+    /// Use any local copy, even a stale one, rather than another holder.
     Stale,
-    /// This node is a ready holder.
+    /// This node must be a ready holder.
     Ready,
-    /// This node has passed a quorum check.
+    /// This node must pass a quorum check.
     Checked {
-        /// Leases do not count.
+        /// The check must ask other members instead of relying on leases.
         confirmed: bool,
         /// How long the reader waits.
         timeout: Duration,
     },
-    /// All that the reader has read so far is on a write quorum, within this time.
+    /// Every write that the reader has seen so far must reach a write quorum within this timeout.
     WrittenBack(Duration),
 }
 

@@ -26,14 +26,14 @@ pub(super) enum Step {
     Delegate(crate::controller::Batch),
 }
 
-/// Empty between two events.
+/// The member's pending steps and actions. Both are empty between two events.
 #[derive(Debug)]
 pub(super) struct Queue<H> {
     pub(super) steps: VecDeque<Step>,
     pub(super) actions: Vec<Action<H>>,
 }
 
-/// These inputs only queue a call, so no action has to come between them.
+/// Whether an input only queues a call, so that adjacent ones can be handled together without actions in between.
 pub(super) fn is_groupable(input: &Input) -> bool {
     matches!(input, Input::Call { .. } | Input::Committed(..))
 }
