@@ -6,16 +6,16 @@ use crdt::Dot;
 use crdt::ballots::Ballot;
 use kvdb_proto::PeerId;
 
-/// The sender has a promise or proposal on disk, and had no higher ballot when it checked afterwards.
+/// A vote: the sender has a promise or proposal on disk, and found no higher ballot there afterwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Vote {
     pub(crate) ballot: Ballot,
     pub(crate) decider: PeerId,
-    /// The seq of the record's block. The promise has 1.
+    /// The `seq` of the block that holds the promise or proposal. A promise has 1.
     pub(crate) seq: u64,
-    /// Identifies the holders and the write quorum. Only votes with the same one count together.
+    /// A hash of the voters and the write quorum. Only votes with the same hash count together.
     pub(crate) configuration: [u8; 16],
-    /// The id under which the voters for a promise report their state.
+    /// The id of the `StateIs` frames in which the voters for a promise report their state.
     pub(crate) report: u64,
 }
 
@@ -33,11 +33,11 @@ pub(crate) enum Message {
     Vote(Vote),
     /// This decider has a higher ballot than the recipient.
     Preempted(Ballot, PeerId),
-    /// The sender gets no result from this decider, so the recipient should take over.
+    /// The sender's calls to this decider have failed or timed out, or the decider is too distant, so the recipient should take over.
     Suspect(PeerId),
-    /// The sender has voted for the proposal that ends with this block, under this configuration, and has merged it. Until the
-    /// block is on its disk, it completes no other member's quorum check. From protocol level 5. From level 6, it stands for the
-    /// vote if the block is of the recipient's own term.
+    /// The sender has voted for the proposal that ends with this block, under this configuration, and has merged it. Until the block is on
+    /// its disk, the sender delays its reports for other members' quorum checks. Sent from protocol level 5. From level 6, it also replaces
+    /// the `Vote` message if the block belongs to the recipient's own term.
     Merged(Dot, [u8; 16]),
 }
 

@@ -15,7 +15,7 @@ use crate::barrier::UnconfirmedReason::{self, Deadline, Dropped, OtherAttempt, V
 /// The body of a `Call` frame. Only an operation gets a reply.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Body {
-    /// With the fleet's time after which a write must not begin to commit.
+    /// A read or write, with the fleet's time after which a write must not begin to commit.
     Operation(Operation, Option<WallTime>),
     /// The sender has given up on the call. The body is empty.
     Withdrawal,
@@ -86,7 +86,7 @@ pub enum Operation {
         /// The acknowledgements to wait for; `None` uses the database's default. A write that asks for fewer than the write
         /// quorum skips the quorum check, and later reads may miss it.
         durability: Option<Durability>,
-        /// The write has a condition, so only the decider may execute it.
+        /// The write has a condition or otherwise needs agreement, so it goes to the decider.
         conditional: bool,
         /// Commit even if too few holders are available for the quorum check or the confirmation.
         attempt: bool,
@@ -122,7 +122,7 @@ messages! { BoundedWrite:
 }
 
 impl Operation {
-    /// As [`Self::encode`], with the bound of a write.
+    /// As [`Self::encode`], but a write also carries `not_after`, its deadline in the fleet's time.
     pub(crate) fn encode_bounded(&self, not_after: Option<WallTime>) -> Bytes {
         match (self.clone(), not_after) {
             (
@@ -171,7 +171,8 @@ pub struct Answer {
     pub stale: bool,
     /// The write's dot, if a block was committed.
     pub dot: Option<Dot>,
-    /// The holders that have it on disk. A local caller gets them with a refusal only if no attempt of its request can take effect.
+    /// The holders that have the write on disk. With a refusal, a local caller gets a non-empty list only if no attempt of its request can
+    /// take effect.
     pub holders: Vec<PeerId>,
     /// Why fewer holders than requested acknowledged the write. With `Done`, the durability allowed that.
     pub reason: Option<UnconfirmedReason>,

@@ -14,12 +14,13 @@ use crate::limits::MAX_FRAME_BYTES;
 pub const CHANNEL_CREDIT: u32 = 32 << 10;
 /// A channel's initial and largest credit.
 pub const CHANNEL_WINDOW: u32 = 2 * CHANNEL_CREDIT;
-/// Covers the receiver's bookkeeping, however short a response is.
+/// The minimum cost of a response, which covers the receiver's bookkeeping.
 const MIN_COST: u32 = 128;
 
 const BODY: Blob = Blob("a message", MAX_FRAME_BYTES);
 
-/// The credit that a response takes. The requester returns credit only in whole steps, so a higher cost could wait forever.
+/// The credit that a response costs. It is capped at one credit step: the requester returns only whole steps, so the holder could wait
+/// forever for more.
 pub fn channel_cost(response: &[u8]) -> u32 {
     let bytes = u32::try_from(response.len()).unwrap_or(u32::MAX);
     bytes.clamp(MIN_COST, CHANNEL_CREDIT)
@@ -34,7 +35,7 @@ pub enum ChannelFrame {
     Response(u64, Bytes),
     /// The requester has consumed responses that cost [`CHANNEL_CREDIT`].
     Credit(u64),
-    /// The sender sends nothing more on the channel. The requester's frame frees it.
+    /// The sender sends nothing more on the channel. The channel is freed by the requester's `Close`.
     Close(u64),
 }
 

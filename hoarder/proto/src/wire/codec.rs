@@ -21,11 +21,11 @@ pub(super) const MEMBERS: List<Standard> = List("members", MAX_MEMBERS, Standard
 
 /// The usual encoding of a type in this crate.
 pub(crate) struct Standard;
-/// A named number that saturates at the largest one that can be decoded.
+/// Encodes a number, saturating at the largest that can be decoded. The field is its name in errors.
 pub(crate) struct Capped(pub &'static str);
-/// A named text, and its limit. The empty text stands for none.
+/// Encodes text, given its name in errors and its maximum length. The empty text stands for `None`.
 pub(crate) struct Text(pub &'static str, pub usize);
-/// The limits on the number of addresses and on the bytes of each. Those beyond them are omitted.
+/// Encodes addresses, given their maximum number and the maximum bytes of each. Addresses beyond these limits are omitted.
 pub(crate) struct Addresses(pub usize, pub usize);
 
 encodings! { |self, value, out, input|

@@ -7,7 +7,7 @@ use super::codec::{Blob, List, Messages as _, Nested, PAYLOAD, Standard, message
 use super::frame::{CODE, Code};
 use crate::limits::MAX_GROUP_WRITES;
 
-/// What the store made of one write. `Done` without a dot changed nothing.
+/// The store's result for one write: its code, dot and payload. `Done` without a dot means that nothing changed.
 pub(crate) type WriteVerdict = (Code, Option<Dot>, Bytes);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub(crate) enum Delegation {
     /// The writes are on the sender's disk, or were refused.
     Response {
         id: u64,
-        /// What the sender has on disk beyond the recipient's report.
+        /// The entries of the sender's durable version vector that exceed the recipient's report.
         durable: VersionVector,
         /// One for each write, or none if nothing was attempted.
         verdicts: Vec<WriteVerdict>,

@@ -24,7 +24,7 @@ messages! { Delta: 64 (Self(database, reset, raised)) [database, reset: "the res
 
 /// Vectors up to this size stay in their frame.
 const MAX_INLINE_ENTRIES: usize = 64;
-/// The entries that one stream remembers, over all databases.
+/// The maximum number of entries that one stream remembers, over all databases.
 const MAX_REMEMBERED_ENTRIES: u64 = MAX_SNAPSHOT_REPLICAS;
 
 /// The state of one end of a stream. It must see every message, in order.

@@ -25,8 +25,8 @@
 //! `[6, number, durable entries beyond the report, [[code, writer, seq, outcomes], …]]`. An empty list of results is a refusal.
 //!
 //! From level 4, it can carry a request for the time `[7, number]`, or the response
-//! `[8, number, 0 guess or 1 provisional or 2 fixed, system clock ms, time ms]`. Its ops can then keep an expiry or depend on
-//! one, and a delegation ends with the time of its reports.
+//! `[8, number, standing, agreed, system clock ms, time ms]`, where the standing is 0 unsaved, 1 estimated or 2 measured. The ops of a
+//! write can then keep an expiry or depend on one, and a delegation ends with the time of its reports.
 //!
 //! A `state` frame with an even number that has bits 61 and 62 set requests a read lease. The response grants it by adding 1 to
 //! the number, and refuses it by repeating the number. From protocol level 3, a number with bit 62 but not bit 61 requests a
@@ -75,7 +75,7 @@ pub struct Cover {
     pub attempt: u64,
     /// The database.
     pub database: DatabaseId,
-    /// The purpose of a [`Cover`] request.
+    /// Why the sender asks.
     pub purpose: Purpose,
     /// The set of blocks.
     pub vv: VersionVector,

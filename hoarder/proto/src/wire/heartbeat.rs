@@ -27,7 +27,7 @@ pub struct Heartbeat {
     pub stuck: bool,
     /// The member is shutting down.
     pub leaving: bool,
-    /// The live members as it sees them.
+    /// The digest of the live members, as the sender sees them.
     pub view: Epoch,
     /// The member's wall clock in Unix milliseconds; 0 if it is shutting down.
     pub clock_ms: u64,

@@ -46,7 +46,8 @@ encodings! { |self, value, out, input|
         Some(Set("databases", MAX_OPEN_DATABASES, Self).read(input)?).filter(|it| !it.is_empty());
 }
 
-/// Omits what exceeds the limits. Calls that depend on it wait for their deadline.
+/// Encodes a report, omitting whatever exceeds the limits. Calls that an omitted problem blocks wait for their deadline instead of failing
+/// early.
 pub(crate) fn encode(all: &[Impairment]) -> Bytes {
     Impairments(all.get(..MAX_IMPAIRMENTS).unwrap_or(all).into()).to_bytes(0)
 }

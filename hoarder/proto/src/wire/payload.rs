@@ -42,7 +42,7 @@ pub enum Refusal {
         /// The database's holder count N.
         holders: u8,
     },
-    /// There is no capacity for more history.
+    /// The history is full, or too many holders lack disk space.
     #[error("{cause}")]
     Full {
         /// What is full, with the limit.
@@ -156,7 +156,7 @@ pub(crate) fn is_repeated(outcomes: &Bytes) -> bool {
         && decode_outcomes(outcomes.clone()).is_ok_and(|it| it.contains(&OpOutcome::Repeated))
 }
 
-/// What became of each op.
+/// Encodes the outcome of each op of a write.
 pub fn encode_outcomes(outcomes: &[OpOutcome]) -> Bytes {
     if outcomes == [OpOutcome::Put] {
         return Bytes::from_static(ONE_PUT);
@@ -172,14 +172,14 @@ pub fn decode_outcomes(bytes: Bytes) -> Result<Vec<OpOutcome>, WireError> {
     Ok(OUTCOME_LIST.decode(bytes)?)
 }
 
-/// What to read.
+/// The payload of a read of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Get {
     /// The key.
     pub key: Key,
-    /// Once the holder has merged this.
+    /// A dot that the holder must have merged before it reads.
     pub at: Option<Dot>,
-    /// How long the holder waits for it, in milliseconds.
+    /// How long the holder waits for `at`, in milliseconds.
     pub wait_ms: u64,
 }
 
@@ -206,7 +206,7 @@ const ENTRY: Nested<((Standard, Standard, Standard), &str, Blob)> = Nested(
     ((Standard, Standard, Standard), "siblings", VALUE),
 );
 
-/// What was read.
+/// Encodes the result of a read, without its key.
 pub fn encode_entry(entry: &Entry) -> Bytes {
     let version = (entry.dot, entry.stamp, entry.expiry);
     ENTRY.encode(&(version, entry.siblings, entry.value.clone()))

@@ -82,7 +82,7 @@ const MAX_CURSOR_BYTES: usize = MAX_TOKEN_BYTES + 2 * MAX_CURSOR_WRITERS * 64;
 const V2: u64 = 16;
 /// The last kind of version 1. It lacks the cursor.
 const V1_WATCH: u64 = 2;
-/// The items before the query of a version 1 request.
+/// The number of items that precede the query in a version 1 request.
 const HEAD: usize = 7;
 
 const CURSOR: Text = Text("a cursor", MAX_CURSOR_BYTES);

@@ -5,12 +5,12 @@ use bytes::Bytes;
 use crdt::WallTime;
 use kvdb_proto::clock::internal::{Holdback, Offset, Terms};
 
-/// What a member's time rests on, worst first.
+/// The source of a member's time, from least to most reliable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Standing {
     /// The member has only its system clock.
     Unsaved,
-    /// A saved time, and the system clock since. At protocol level 4, a founder's unconfirmed time.
+    /// A saved time, advanced by the system clock since. At protocol level 4, a founder's unconfirmed time.
     Estimated,
     Measured,
 }
@@ -29,15 +29,15 @@ pub(crate) struct TimeReport {
     pub(crate) standing: Standing,
     /// The member has the time, and no reason to doubt it.
     pub(crate) is_agreed: bool,
-    /// From protocol level 5, unless they are the default.
+    /// The clock's offset and holdback. Sent from protocol level 5, and only if they differ from the default.
     pub(crate) terms: Option<ReportedTerms>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReportedTerms {
-    /// The time plus the offset.
+    /// The fleet's time plus the offset, as clients see it.
     pub(crate) shown: WallTime,
-    /// The end of the latest holdback, or 0.
+    /// When the latest holdback ends, or 0 if there was none. During a holdback, values expire by a time that lags by `lag_ms`.
     pub(crate) until: WallTime,
     pub(crate) lag_ms: u64,
 }
