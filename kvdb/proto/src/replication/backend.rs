@@ -24,8 +24,8 @@ pub struct BackendError(pub String);
 
 /// The change logs of a store, as replication sees them. Both calls block the thread.
 pub trait LogSource {
-    /// Reads the log in merge order from a revision, without the blocks that `skip` names; at least one block even when
-    /// it is larger than `max_bytes`.
+    /// Reads the log in merge order, starting at revision `from` and omitting the blocks for which `skip` is true. The first block is
+    /// returned even if it is larger than `max_bytes`.
     ///
     /// # Errors
     /// The store cannot be read.
@@ -46,19 +46,19 @@ pub trait LogSource {
 
 /// A point-in-time view of a replica, for sending a snapshot. Both methods block the thread.
 pub trait SnapshotView: Send + Sync + 'static {
-    /// Head and version vector, under this id.
+    /// Returns the view's snapshot head, labelled with `id`, and its version vector.
     ///
     /// # Errors
     /// The store cannot be read.
     fn opened(&self, id: SnapshotId) -> Result<OpenedView, BackendError>;
 
-    /// The chunk at a place.
+    /// Reads the chunk that starts at a cursor.
     ///
     /// # Errors
     /// The store cannot be read.
     fn read(&self, at: &Cursor) -> Result<ReadChunk, BackendError>;
 
-    /// See [`Backend::KEEPS_MIRRORS`].
+    /// Responds to a catch-up request from this view, with about `budget` bytes. See [`Backend::KEEPS_MIRRORS`].
     #[doc(hidden)]
     fn respond(&self, _request: Request, _budget: usize) -> Result<Vec<Response>, BackendError> {
         Err(BackendError(NO_MIRRORS.to_owned()))
@@ -92,7 +92,7 @@ pub trait Backend: LogSource + Clone + Send + Sync + 'static {
         task: &RangeTask,
     ) -> Result<RangeRead, BackendError>;
 
-    /// What [`Backend::view`] opens.
+    /// The point-in-time view that [`Backend::view`] opens.
     type View: SnapshotView;
 
     /// Opens a point-in-time view. Blocks the thread.
@@ -101,11 +101,12 @@ pub trait Backend: LogSource + Clone + Send + Sync + 'static {
     /// The store cannot be read.
     fn view(&self, database: &DatabaseId) -> Result<Self::View, BackendError>;
 
-    /// Whether it implements the hidden methods of this trait and of its view. If not, its node transfers whole snapshots.
+    /// Whether the backend implements the hidden methods of this trait and of its view, which fetch only the rows that differ from a
+    /// peer's. If not, the node transfers whole snapshots.
     #[doc(hidden)]
     const KEEPS_MIRRORS: bool = false;
 
-    /// Blocks the thread.
+    /// Divides key ranges of the database's mirror (its rows plus those fetched so far) into summarized parts. Blocks the thread.
     #[doc(hidden)]
     fn survey(&self, _: &DatabaseId, _: Goal, _: &[Split]) -> Result<Survey, BackendError> {
         Err(BackendError(NO_MIRRORS.to_owned()))
@@ -141,7 +142,7 @@ impl<S: Store + Send + Sync + 'static> SnapshotView for PlainView<S> {
     }
 }
 
-/// A replica's state as the start of a snapshot.
+/// Describes a replica's state as the start of the snapshot `id`.
 #[must_use]
 pub fn opened_view(id: SnapshotId, state: &ReplicaState) -> OpenedView {
     OpenedView {
@@ -175,7 +176,7 @@ pub fn read_view<V: View>(
     Ok(piece.into())
 }
 
-/// Any store, read in the plain way: for tests and simulations. RocksDB has a faster one.
+/// A `LogSource` over any `Store`, for tests and simulations. The RocksDB store has a faster implementation of its own.
 #[derive(Debug)]
 pub struct PlainLog<'a, S>(pub &'a S);
 
@@ -231,7 +232,7 @@ fn cannot_read(error: &dyn std::error::Error) -> BackendError {
     BackendError(error.to_string())
 }
 
-/// Does what `Output::ReadLog` asks for. Blocks the thread.
+/// Executes an `Output::ReadLog`. Blocks the thread.
 ///
 /// # Errors
 /// The store cannot be read.

@@ -11,9 +11,9 @@ use super::limits::{MAX_CREDIT_DELAY, MAX_REMEMBERED_PEERS};
 /// A bucket's capacity and refill rate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Rate {
-    /// At once.
+    /// The bucket's capacity, in tokens.
     pub(super) burst: u64,
-    /// Each second.
+    /// Tokens added per second.
     pub(super) per_second: u64,
 }
 

@@ -1,4 +1,6 @@
-//! The drivers' interface to catching up by rows. It runs beside the machine's inputs and outputs, which cannot grow.
+//! The drivers' interface to catching up by rows, in which a copy fetches the rows that differ from a peer's instead of replaying blocks.
+//!
+//! It has its own events and actions, because the machine's `Input` and `Output` are released enums that cannot gain variants.
 
 use crdt::View;
 use crdt::internal::mirror::{Goal, Mirror, MirrorError, Split};
@@ -10,27 +12,28 @@ pub use super::sync::catch_up::{Action, Event, Survey, Verify};
 pub use super::wire::catch_up::{AnyFrame, CatchUpFrame};
 pub use super::wire::spread::SpreadFrame;
 
-/// The default for [`enable`]: the longest history that a newcomer is sent as blocks.
+/// The default for [`enable`]: the longest history, in bytes, that is sent as blocks to a peer with an empty copy.
 pub const NEWCOMER_BYTES: usize = 64 << 10;
 /// The largest frame of a response, apart from its last entry.
 pub const RESPONSE_FRAME_BYTES: usize = 128 << 10;
 
-/// Promises to call [`take_actions`] after each call of the machine. Call it before any peer connects.
+/// Enables catching up by rows. Call it before any peer connects. The driver must then call [`take_actions`] after each call of the
+/// machine.
 pub fn enable<R>(machine: &mut NetMachine<R>, newcomer_bytes: usize) {
     machine.sync.enable_catch_up(newcomer_bytes);
 }
 
-/// For a simulation, whose blocks have no real signatures.
+/// Replaces the signature check of blocks that arrive in pieces. Simulations need this, because their blocks have no real signatures.
 pub fn verify_pieces_with<R>(machine: &mut NetMachine<R>, verify: Verify) {
     machine.sync.verify_pieces_with(verify);
 }
 
-/// What the driver must do, after the outputs of its last call.
+/// Takes the pending actions. The driver executes them after the outputs of its last call of the machine.
 pub fn take_actions<R>(machine: &mut NetMachine<R>) -> Vec<Action> {
     machine.sync.take_actions()
 }
 
-/// Processes an event. A frame comes with the epoch of its stream.
+/// Processes an event. A frame comes with the epoch of its stream, and is ignored if that stream has ended or been replaced.
 pub fn handle<R>(
     machine: &mut NetMachine<R>,
     (event, epoch): (Event, Option<Epoch>),
@@ -42,7 +45,7 @@ pub fn handle<R>(
     machine.call_sync(now, |sync| sync.catch_up_event(event, now))
 }
 
-/// Divides spans of a database's mirror. The view must not change meanwhile.
+/// Executes an `Action::Survey`: divides key ranges of a database's mirror into summarized parts. The view must not change meanwhile.
 ///
 /// # Errors
 /// The store cannot be read.

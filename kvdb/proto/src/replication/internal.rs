@@ -1,4 +1,4 @@
-//! What only this workspace's drivers need. No part of the API: any release may change it.
+//! Functions for this workspace's drivers only. They are not part of the stable API, and any release may change them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,7 @@ pub fn transfers<R>(machine: &NetMachine<R>) -> Vec<Transfer> {
     machine.sync.transfers(machine.now)
 }
 
-/// Gives a drained list of outputs back to the state machine that returned it.
+/// Returns a drained list of outputs to its state machine, so that the allocation is reused.
 pub fn recycle<T>(current: &mut Vec<T>, drained: Vec<T>) {
     if current.capacity() == 0 {
         *current = crdt::internal::emptied(drained);
@@ -39,7 +39,7 @@ pub fn recycle_outputs<R>(machine: &mut NetMachine<R>, drained: Vec<Output<R>>) 
     recycle(&mut machine.out, drained);
 }
 
-/// As [`NetMachine::durable`], in an empty list.
+/// As [`NetMachine::durable`], but reuses the allocation of `spare`, which must be empty.
 pub fn durable_into<R>(
     machine: &NetMachine<R>,
     database: &DatabaseId,
@@ -48,7 +48,7 @@ pub fn durable_into<R>(
     machine.durable_into(database, spare)
 }
 
-/// Does not send a block that the peer has merged from a proposal.
+/// Records that the peer has merged a block from a proposal, so that sync does not send the block again.
 pub fn assume_merged<R>(
     machine: &mut NetMachine<R>,
     (peer, database, dot): (PeerId, DatabaseId, crdt::Dot),
@@ -56,7 +56,8 @@ pub fn assume_merged<R>(
     machine.sync.assume_merged(&peer, &database, dot);
 }
 
-/// The peer of a session whose blocks are gossip: this node has chosen its feed, and is not pulling from it.
+/// The session's peer, if its blocks count as gossip: this node selects which new blocks the peer pushes (see `sync::spread`), and is not
+/// currently pulling missing blocks from it.
 pub fn gossiping_peer<R>(
     machine: &NetMachine<R>,
     session: super::sync::SessionId,
@@ -64,7 +65,7 @@ pub fn gossiping_peer<R>(
     machine.sync.gossiping_peer(session)
 }
 
-/// Downloads a holder's copy for a rebase, or without a holder discards the download.
+/// Downloads a holder's copy for a rebase. If `holder` is `None`, discards the download instead.
 pub fn download<R>(
     machine: &mut NetMachine<R>,
     database: DatabaseId,
@@ -80,7 +81,7 @@ pub fn download<R>(
 /// The longest send interval.
 pub const MAX_SEND_INTERVAL: Moment = Moment::from_secs(3_600);
 
-/// Lets an edge replica hold its new blocks for this long.
+/// Sets how long an edge replica may hold back its new blocks before it sends them.
 pub fn set_send_interval<R>(machine: &mut NetMachine<R>, interval: Moment) {
     machine
         .sync
@@ -92,7 +93,8 @@ pub fn send_interval_to<R>(machine: &NetMachine<R>, peer: &PeerId) -> Option<Mom
     machine.sync.send_interval_to(peer)
 }
 
-/// A caller waits for these blocks, so the peers that delay their acknowledgements are asked for them.
+/// Requests prompt acknowledgements of these blocks from the peers that delay them, because a caller is waiting. An edge replica also sends
+/// the blocks that it has held back.
 pub fn hurry<R>(
     machine: &mut NetMachine<R>,
     database: DatabaseId,
@@ -102,7 +104,8 @@ pub fn hurry<R>(
     machine.call_sync(now, |sync| sync.hurry(database, blocks, now))
 }
 
-/// Before a node stops, tells it and its peers what the other side has. Both remember that for the whole absence.
+/// Exchanges the delayed acknowledgements with the peers before this node stops. Each side keeps that record of the other's progress until
+/// they reconnect.
 pub fn exchange_reports<R>(machine: &mut NetMachine<R>, now: Moment) -> Vec<Output<R>> {
     machine.call_sync(now, super::sync::SyncMachine::exchange_reports)
 }
@@ -117,7 +120,7 @@ pub fn outgoing<R>(machine: &NetMachine<R>, peer: &PeerId, frame: Frame) -> AnyF
     }
 }
 
-/// Closes the views of all passes, and of the snapshots whose receivers have disconnected, so that they do not block a purge.
+/// Closes the views of all catch-up passes, and of the snapshots whose receivers have disconnected, so that they do not block a purge.
 pub fn abort_interrupted_snapshots<R>(machine: &mut NetMachine<R>) -> Vec<Output<R>> {
     machine.abort_interrupted_snapshots()
 }
@@ -131,7 +134,7 @@ pub fn frames_arriving<R>(
     machine.call_sync(now, |sync| sync.frames_arriving(from, now))
 }
 
-/// The peers whose links were moving data at the last health sample, and when each last did.
+/// The peers whose links have made progress on a slow transfer within the longest health sampling interval, and when each last did.
 pub fn moving_links<R>(machine: &NetMachine<R>) -> BTreeMap<PeerId, Moment> {
     machine.sync.moving_links(machine.now)
 }
@@ -141,17 +144,19 @@ pub fn redial_seeds<R>(machine: &mut NetMachine<R>, now: Moment) {
     machine.book.retry_all(now);
 }
 
-/// Whether replication should dial a node that mDNS has found. Discovery dials subscribers, and nothing dials their neighbours.
+/// Whether replication should dial a node that mDNS has found. A standalone node dials only peers with full access: discovery dials its
+/// subscribers, and other nodes on the LAN are not dialled at all.
 pub fn dials_neighbour<R>(machine: &NetMachine<R>, peer: &PeerId, is_standalone: bool) -> bool {
     !is_standalone || machine.access().of(peer).tier() == Some(super::access::Tier::Full)
 }
 
-/// Keeps discovery from taking a connection for dead because its ping waits behind the data of one of [`moving_links`].
+/// Extends discovery's ping deadlines for a peer in [`moving_links`]. A ping can queue behind a slow transfer, and the connection would
+/// otherwise be closed as dead.
 pub fn postpone_challenges(discovery: &mut Discovery, peer: &PeerId, moved_at: Moment) {
     discovery.link_moved(peer, moved_at);
 }
 
-/// Dials the peers that the allow list has gained since it was `before`.
+/// Dials the peers that are on the allow list now, but not on the earlier list `before`.
 pub fn dial_added_peers<R>(
     machine: &mut NetMachine<R>,
     discovery: &mut Discovery,
@@ -174,7 +179,8 @@ pub fn offers<R>(
     machine.sync.offers(wanted, machine.now)
 }
 
-/// What the sessions of a database's writable replicas have shown. `now` is the fleet's time, from which later sessions count.
+/// For each writable edge replica of a database, the time up to which this node has its writes. `now` is the fleet's time, and is recorded
+/// as the start time of later sessions.
 pub fn contacts<R>(
     machine: &mut NetMachine<R>,
     database: DatabaseId,
@@ -183,23 +189,23 @@ pub fn contacts<R>(
     machine.sync.contacts(database, now)
 }
 
-/// What the network knows about an edge replica's copy.
+/// The sync state of an edge replica's copy of one database.
 #[derive(Debug, Clone, Default)]
 pub struct Sessions {
-    /// What each peer with a session has on disk, and whether the copy has caught up with that peer.
+    /// For each peer with a session, its durable version vector, and whether the local copy has caught up with that peer.
     pub open: BTreeMap<PeerId, (VersionVector, bool)>,
     /// The last acknowledgements of all known peers.
     pub acknowledged: BTreeMap<PeerId, VersionVector>,
     /// A [`download`] is wanted or staged.
     pub is_downloading: bool,
-    /// The only blocks that a peer may have received; `None` during a session.
+    /// An upper bound on the local blocks that any peer may have received; `None` during a session, when there is no bound.
     pub exposed: Option<VersionVector>,
-    /// While the replica delays blocks or acknowledgements, the blocks that it has not delayed.
+    /// The blocks that the members should have acknowledged by now; `None` if the replica delays neither blocks nor acknowledgements.
     due: Option<VersionVector>,
 }
 
 impl Sessions {
-    /// The part of these blocks whose confirmation the replica does not delay on purpose.
+    /// Reduces `blocks` to those whose confirmation the replica is not deliberately delaying.
     pub fn due(&self, blocks: &VersionVector) -> VersionVector {
         let limit = |writer| self.due.as_ref().map_or(u64::MAX, |it| it.get(&writer));
         blocks
@@ -235,7 +241,7 @@ pub fn peer_states<R>(machine: &NetMachine<R>, database: &DatabaseId) -> PeerSta
         .peer_states(database, peer_connections(machine), machine.now)
 }
 
-/// Asks a database's peers what they have, so that each [`PeerCopy::known_at`] reaches `since`. Repeat the call until then.
+/// Starts anti-entropy rounds with a database's peers. Repeat the call until each peer's [`PeerCopy::known_at`] has reached `since`.
 pub fn ask_peers<R>(
     machine: &mut NetMachine<R>,
     database: &DatabaseId,
@@ -256,7 +262,7 @@ pub enum Isolation {
     OnlyWriter,
 }
 
-/// Why the barrier outside a fleet would wait in vain.
+/// Why no peer can confirm a write to this database on a node outside a fleet; `None` if a peer could.
 pub fn isolation(policy: &Policy, database: &DatabaseId) -> Option<Isolation> {
     let rules = &policy.rules;
     if rules.groups.paused.contains(database) {
@@ -270,8 +276,8 @@ pub fn isolation(policy: &Policy, database: &DatabaseId) -> Option<Isolation> {
     needs_ticket.then_some(Isolation::Private)
 }
 
-/// The barrier outside a fleet: those of [`NetMachine::durable`] that confirm these blocks. A read-only subscriber confirms nothing,
-/// because it discards a write whose author is removed.
+/// The write barrier outside a fleet: returns the nodes among `copies`, the result of [`NetMachine::durable`], that confirm `blocks`. A
+/// read-only subscriber confirms nothing, because it discards a write whose author is removed.
 pub fn confirming(
     policy: &Policy,
     database: &DatabaseId,

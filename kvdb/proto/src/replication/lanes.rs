@@ -16,7 +16,7 @@ pub struct Load<R> {
     pub session: SessionId,
     /// The database.
     pub database: DatabaseId,
-    /// The sender's number.
+    /// The engine's id for the sending peer.
     pub source: Source,
     /// The blocks, in the order in which they came.
     pub blocks: Vec<Block>,
@@ -30,9 +30,9 @@ pub struct Load<R> {
 #[derive(Debug)]
 pub(super) struct Lanes<R> {
     queues: BTreeMap<SessionId, VecDeque<Load<R>>>,
-    /// The sessions of edge replicas whose delivery is with the engine.
+    /// The sessions of edge replicas that have a delivery in the engine; at most `MAX_REPLICA_DELIVERIES`.
     replicas: BTreeSet<SessionId>,
-    /// The next delivery of each other replica, in turn.
+    /// The next deliveries of the edge replicas that wait for a slot in `replicas`, served round robin.
     waiting: VecDeque<Load<R>>,
 }
 
@@ -102,7 +102,7 @@ impl<R> Lanes<R> {
 pub fn outcome(answer: Result<Delivery, WriteError>, blocks: usize) -> Option<Delivery> {
     match answer {
         Ok(delivery) => Some(delivery),
-        // Closed meanwhile, which ends the session by itself.
+        // The database was closed meanwhile, which ends the session anyway.
         Err(WriteError::Closed) => Some(Delivery::default()),
         // Treat overload like a full pending pool: sync resends the blocks.
         Err(WriteError::QueueFull { .. }) => Some(Delivery {

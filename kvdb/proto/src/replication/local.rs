@@ -13,7 +13,7 @@ pub struct Local {
     vv: VersionVector,
     durable: VersionVector,
     floors: VersionVector,
-    /// The blocks at the opening or at the end of the last session.
+    /// The version vector when the database was opened or its last session ended. Without a session, no peer can have received more.
     pub(crate) exposed: VersionVector,
     revision: u64,
     digest: Digest,
@@ -77,7 +77,7 @@ impl Local {
         &self.durable
     }
 
-    /// For each replica the seq up to which no blocks are kept here.
+    /// For each writer id, the seq up to which this node has discarded its blocks.
     #[must_use]
     pub fn floors(&self) -> &VersionVector {
         &self.floors

@@ -33,7 +33,7 @@ use crate::ConnectionId;
 use crate::engine::types::{Delivery, EngineEvent, LogChunk};
 use crate::health::Reason;
 
-/// A caller's number for a dial, which comes back with its outcome.
+/// A caller's id for a dial, echoed in the dial's outcome. Unrelated to the tickets by which databases are shared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub u64);
 
@@ -53,14 +53,14 @@ pub enum Input<R> {
         address: Multiaddr,
         /// Whether this node dialled.
         outgoing: bool,
-        /// Connections with this peer now.
+        /// The number of connections with this peer that count toward its limit, including the new one.
         count: u32,
     },
     /// A connection is gone.
     Disconnected {
         /// The peer.
         peer: PeerId,
-        /// Connections with this peer now.
+        /// The number of remaining connections with this peer.
         left: u32,
     },
     /// [`Output::Dial`] has begun, or was refused at once.
@@ -113,7 +113,7 @@ pub enum Input<R> {
     ViewOpened(SnapshotId, Option<OpenedView>),
     /// The result of [`Output::ReadView`]; `None` when the store could not read.
     ViewRead(SnapshotId, Cursor, Option<ReadChunk>),
-    /// The result of [`Output::Stage`]: what was written; `None` when the engine refused.
+    /// The result of [`Output::Stage`]: the part that was written, or `None` if the engine refused it.
     Staged(DatabaseId, SnapshotId, Option<SnapshotWrite>),
     /// The result of [`Output::ReadRange`]; `None` when the store could not read.
     RangeRead(RangeReader, DatabaseId, Option<RangeRead>),
@@ -187,7 +187,7 @@ pub enum Output<R> {
         database: DatabaseId,
         /// Where to begin.
         from: ReadFrom,
-        /// About how much to read.
+        /// The approximate number of bytes to read.
         max_bytes: usize,
         /// Blocks in this set are skipped.
         skip: VersionVector,
@@ -203,7 +203,7 @@ pub enum Output<R> {
     ReadView {
         /// The view.
         id: SnapshotId,
-        /// The place.
+        /// The cursor at which the chunk starts.
         at: Cursor,
     },
     /// The view is not needed any more.
@@ -223,7 +223,7 @@ pub enum Output<R> {
         reader: RangeReader,
         /// The database.
         database: DatabaseId,
-        /// What to read.
+        /// The computation to run over the range.
         task: RangeTask,
     },
     /// Give blocks to the engine and respond with [`Input::Delivered`].
@@ -234,20 +234,20 @@ pub enum Output<R> {
         database: DatabaseId,
         /// The forwarding peer.
         from: PeerId,
-        /// Its author, if it is a peer.
+        /// The block's author, or the forwarding peer if the author's key yields no peer id.
         author: PeerId,
-        /// The sender's number.
+        /// The engine's id for the sending peer.
         source: Source,
         /// The block.
         block: Block,
     },
     /// Subscribe to a topic.
     Subscribe(String),
-    /// Unsubscribe from it.
+    /// Unsubscribe from a topic.
     Unsubscribe(String),
     /// Publish on a topic.
     Publish(String, Bytes),
-    /// The verdict on the message handed in.
+    /// The validation result for the gossip message that was just processed.
     Verdict(Verdict),
     /// Pause reading this peer's gossip for the given time.
     PauseGossip(PeerId, Moment),
@@ -263,7 +263,7 @@ pub enum Output<R> {
 pub struct NetMachineOptions {
     /// This node.
     pub me: PeerId,
-    /// Addresses that are dialled for ever.
+    /// Bootstrap addresses, which are redialled indefinitely.
     pub bootstrap: Vec<Multiaddr>,
     /// Boot id and interval of announcements.
     pub gossip: GossipOptions,
@@ -306,14 +306,14 @@ impl std::fmt::Debug for NetMachineOptions {
     }
 }
 
-/// A stream that stands.
+/// An established sync stream.
 #[derive(Debug)]
 struct Linked {
     epoch: Epoch,
     since: Moment,
 }
 
-/// The replication of one node.
+/// The replication state machine of one node.
 pub struct NetMachine<R> {
     me: PeerId,
     pub(super) sync: SyncMachine,
@@ -325,7 +325,7 @@ pub struct NetMachine<R> {
     faults: observe::Faults,
     /// The open databases by topic.
     topics: BTreeMap<String, DatabaseId>,
-    /// The topics of each connected peer, known here or not.
+    /// The topics of each connected peer, including those of databases that are not open locally.
     subscriptions: BTreeMap<PeerId, BTreeSet<String>>,
     /// Diverged replicas. The flag marks two blocks with one dot, which later equality does not
     /// clear.
@@ -496,8 +496,8 @@ impl<R> NetMachine<R> {
         std::mem::take(&mut self.out)
     }
 
-    /// Dials an address, and again whenever that peer is lost once it has been reached. `false` when there are too many
-    /// addresses already; else the outcome comes as [`Output::DialDone`].
+    /// Dials an address. Once the peer has been reached, it is redialled whenever the connection is lost. Returns `false` if there are too
+    /// many addresses already; otherwise [`Output::DialDone`] reports the outcome.
     pub fn dial(
         &mut self,
         address: Multiaddr,
@@ -566,7 +566,7 @@ impl<R> NetMachine<R> {
         self.links.get(peer).map(|it| it.epoch)
     }
 
-    /// Runs a call of the sync machine.
+    /// Calls the sync machine, translates its outputs and runs the timers that are due.
     pub(super) fn call_sync(
         &mut self,
         now: Moment,
@@ -578,7 +578,7 @@ impl<R> NetMachine<R> {
         self.handle(Input::Tick, now)
     }
 
-    /// When `Tick` is wanted.
+    /// When the driver must next send `Tick`.
     #[must_use]
     pub fn wake(&self) -> Option<Moment> {
         let pending_disconnects = self.pending_disconnects.first().map(|(at, _)| *at);
@@ -593,7 +593,7 @@ impl<R> NetMachine<R> {
         .min()
     }
 
-    /// The sync machine, to look at.
+    /// Read-only access to the sync machine.
     #[must_use]
     pub fn sync_machine(&self) -> &SyncMachine {
         &self.sync
@@ -702,7 +702,7 @@ impl<R> NetMachine<R> {
         self.sync.pinned(database)
     }
 
-    /// Entries of a peer's durable version vector, without a copy of it.
+    /// One entry of a peer's durable version vector, or 0 if it is unknown. Avoids cloning the vector.
     #[must_use]
     pub fn durable_at(&self, peer: &PeerId, database: &DatabaseId, replica: &ReplicaId) -> u64 {
         self.sync
@@ -721,7 +721,6 @@ impl<R> NetMachine<R> {
         }
     }
 
-    /// Does whatever is due.
     fn tick(&mut self) {
         let now = self.now;
         if self.sync.wake().is_some_and(|at| at <= now) {
@@ -743,7 +742,7 @@ impl<R> NetMachine<R> {
 /// The engine's id for a sending peer.
 #[must_use]
 pub fn source(peer: &PeerId) -> Source {
-    // The id's bytes, whose code and size take one byte each.
+    // Hashes the peer id's multihash encoding, in which the code and the size take one byte each.
     let id = peer.as_ref();
     let hash = Sha256::new_with_prefix([id.code().to_le_bytes()[0], id.size()])
         .chain_update(id.digest())

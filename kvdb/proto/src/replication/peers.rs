@@ -40,7 +40,7 @@ pub(super) enum DialReason {
 struct Target {
     reason: DialReason,
     address: Multiaddr,
-    /// The peer that answers there, if it is known.
+    /// The peer at this address, if it is known.
     peer: Option<PeerId>,
     dialing: Option<ConnectionId>,
     next: Moment,
@@ -48,7 +48,7 @@ struct Target {
     connected_at: Option<Moment>,
     /// The last dial led to this node. The next may not, if the address is a load balancer.
     ourself: bool,
-    /// A caller waits for the outcome.
+    /// The ticket of the caller that waits for the outcome.
     waiting: Option<Ticket>,
     last_cause: Option<String>,
 }
@@ -79,7 +79,7 @@ pub(super) struct PeerRecord {
     pub(super) misbehaviour: u64,
     penalties: u32,
     refused_until: Moment,
-    /// When it may connect again after it broke the protocol.
+    /// When the peer may connect again after a protocol violation.
     banned_until: Moment,
     /// When a stream is to be opened.
     pub(super) open_at: Option<Moment>,
@@ -91,7 +91,7 @@ pub(super) struct PeerRecord {
 /// Disconnected peers whose addresses are kept for dialling on demand.
 const MAX_DEPARTED: usize = 100;
 
-/// The peer book.
+/// The addresses to dial, and the state of connected and penalized peers.
 #[derive(Debug, Default)]
 pub(super) struct PeerBook {
     targets: Vec<Target>,
@@ -249,7 +249,7 @@ impl PeerBook {
         dialled.any(|it| crate::discovery::address::without_peer(&it.address) == *address)
     }
 
-    /// The dial that `due` asked for has begun, or was refused at once.
+    /// Records that a dial requested by `due` has begun, or was refused at once.
     pub(super) fn dialled(
         &mut self,
         index: usize,

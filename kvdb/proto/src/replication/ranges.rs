@@ -22,7 +22,7 @@ pub enum RangeTask {
 /// A task's result, with the version vector hash at the time of the read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeRead {
-    /// Of the same view.
+    /// The version vector's hash, read from the same view as `found`.
     pub vv_hash: [u8; 32],
     /// The result of the task.
     pub found: RangeFound,
@@ -31,9 +31,9 @@ pub struct RangeRead {
 /// The result of a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RangeFound {
-    /// To [`RangeTask::Divide`]: the parts, and how far they reach if not to the range's end.
+    /// The result of [`RangeTask::Divide`]: the parts, and the last key that they cover if they stop before the range's end.
     Parts(Vec<Part>, Option<Key>),
-    /// To [`RangeTask::Check`].
+    /// The result of [`RangeTask::Check`].
     Differing(Vec<Differing>),
 }
 
@@ -42,19 +42,19 @@ pub enum RangeFound {
 pub struct Differing {
     /// The key range.
     pub span: Span,
-    /// Keys at the peer.
+    /// The number of keys that the peer has in the range.
     pub theirs: u64,
-    /// Keys here.
+    /// The number of local keys in the range.
     pub mine: u64,
-    /// The first of those here, at most [`MAX_DIFFERING_KEYS`].
+    /// The first local keys in the range, at most [`MAX_DIFFERING_KEYS`].
     pub keys: Vec<Key>,
-    /// The sum of the checks at the range's last key, if that is a key here.
+    /// The sum of the sibling checksums at the range's last key, if that key exists locally.
     pub last: Option<Digest>,
-    /// The sum of the checks at the peer.
+    /// The sum of the peer's sibling checksums in the range.
     pub digest: Digest,
 }
 
-/// Does what a task says. Reads up to [`MAX_RANGE_KEYS`] rows to divide a range, and all rows of one to check it.
+/// Executes a task. Reads up to [`MAX_RANGE_KEYS`] rows to divide a range, and all of a range's rows to check it.
 ///
 /// # Errors
 /// The store cannot be read.
@@ -93,7 +93,7 @@ fn scan<'a, V: View>(
 
 fn divide<V: View>(view: &V, span: &Span) -> Result<RangeFound, V::Error> {
     let mut parts: Vec<Part> = Vec::with_capacity(MAX_RANGE_PARTS);
-    // Keys in each part; doubled, and the parts joined in pairs, whenever there would be too many of them.
+    // `size` is the number of keys per part. Whenever there would be too many parts, it doubles and the parts are joined in pairs.
     let (mut size, mut read) = (1, 0);
     for found in scan(view, span) {
         let (key, digest) = found?;

@@ -31,7 +31,7 @@ pub struct ToyEngine {
     pub lazy: bool,
     /// Fails snapshot joins with a read error.
     pub joins_fail: bool,
-    /// Nothing can be merged into this one: a row that is needed is damaged.
+    /// A database into which nothing can be merged, as if a required row were corrupt.
     pub damaged: Option<DatabaseId>,
 }
 

@@ -54,7 +54,7 @@ struct Connected {
     since: Moment,
     closing: bool,
     is_relay: bool,
-    /// The circuits that it has requested as a guest.
+    /// The number of relay circuits that the peer has requested as a guest.
     circuits: usize,
 }
 
@@ -95,7 +95,7 @@ impl Gatekeeper {
             is_relay: *self.policy.of(&peer) == Access::Relay,
             circuits: 0,
         };
-        // A disconnect in progress has missed this connection.
+        // A disconnect in progress does not close this new connection, so `due` must consider the peer again.
         self.connected.entry(peer).or_insert(first).closing = false;
     }
 
@@ -148,7 +148,7 @@ impl Gatekeeper {
         due
     }
 
-    /// When the next peer is due.
+    /// When the next peer is due to be disconnected.
     #[must_use]
     pub fn wake(&self) -> Option<Moment> {
         self.open()

@@ -1,4 +1,4 @@
-//! A standalone node's rules for single databases: who subscribes to them, and which are paused or read-only here.
+//! A standalone node's per-database rules: each database's subscribers, and which databases are paused or read-only on this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,24 +18,26 @@ pub struct StreamNumber(pub u64);
 pub struct Subscribers {
     /// The nodes that have a copy.
     pub peers: BTreeSet<PeerId>,
-    /// The nodes that may write, including those that have unsubscribed. Every block that one of them sends is accepted.
+    /// The nodes that may write, including those that have unsubscribed. Every block that a writer sends is accepted.
     pub writers: BTreeSet<PeerId>,
     /// The writers that were once restricted, so that `cutoffs` applies to their blocks too.
     pub readmitted: BTreeSet<PeerId>,
-    /// For each writer id that a restriction has ended, the number of its blocks that a writer has accepted.
+    /// For each writer id whose node was restricted, the cutoff: the number of its blocks that some writer has accepted. See
+    /// `last_counted`.
     pub cutoffs: BTreeMap<ReplicaId, u64>,
-    /// For each peer, the stream during which this node has exchanged rosters with it. No other stream carries the database.
+    /// For each peer, the sync stream during which this node exchanged rosters (the group's member lists) with it. The database is offered
+    /// only on that stream, so that no data flows before both sides know the current rights.
     pub exchanged: BTreeMap<PeerId, StreamNumber>,
 }
 
 impl Subscribers {
-    /// Whether all blocks of an author count, whatever the cutoffs say.
+    /// Whether all of an author's blocks are accepted, regardless of `cutoffs`.
     pub fn is_unrestricted(&self, author: &PeerId) -> bool {
         self.writers.contains(author) && !self.readmitted.contains(author)
     }
 
-    /// The highest seq of a writer id that counts without a writer sending it. The author is unknown for blocks that only a peer
-    /// has; that peer declares a cutoff if they do not count.
+    /// The highest seq of a writer id that is accepted even if no writer sends the block. `author` is `None` for blocks that only a peer
+    /// has. They are assumed to be acceptable, because that peer declares a cutoff if they are not.
     pub fn last_counted(&self, id: &ReplicaId, author: Option<&PeerId>) -> u64 {
         let cutoff = self.cutoffs.get(id).copied();
         match author {
@@ -58,12 +60,12 @@ pub struct GroupRules {
     pub paused: BTreeSet<DatabaseId>,
     /// The databases that refuse local writes, with the reason.
     pub read_only: BTreeMap<DatabaseId, &'static str>,
-    /// The databases whose copies are about to be removed, and accept no more blocks. One that is also paused has sessions, but
-    /// only for their acknowledgements.
+    /// The databases whose local copies are about to be removed, and accept no more blocks. If such a database is also paused, it still has
+    /// sessions, but they carry only acknowledgements.
     pub leaving: BTreeSet<DatabaseId>,
     /// The writer ids that this node must not continue, because they have a cutoff.
     pub ended_writers: Arc<BTreeSet<ReplicaId>>,
-    /// The distinct names of this node and of all subscribers, for people to read. They grant nothing.
+    /// The distinct display names of this node and of all subscribers. A name grants no rights.
     pub names: Arc<BTreeMap<PeerId, String>>,
 }
 
@@ -74,12 +76,12 @@ impl GroupRules {
         self.shared.insert(database, subscribers);
     }
 
-    /// Lets peers connect as subscribers, which alone gives them no database.
+    /// Lets peers connect as subscribers. This alone gives them access to no database.
     pub fn expect(&mut self, peers: impl IntoIterator<Item = PeerId>) {
         self.peers.extend(peers);
     }
 
-    /// Whether this node is in a database's group. One that has left shares the database with nobody.
+    /// Whether this node is in a database's group. After the node has left, the database stays in `shared` without any writers.
     pub fn is_subscribed(&self, database: &DatabaseId) -> bool {
         self.shared
             .get(database)
@@ -112,12 +114,12 @@ impl GroupRules {
     }
 }
 
-/// The rules for single databases.
+/// The per-database rules within `rules`.
 pub fn group_rules(rules: &AccessRules) -> &GroupRules {
     &rules.groups
 }
 
-/// Replaces them.
+/// Replaces the per-database rules.
 pub fn set_group_rules(rules: &mut AccessRules, groups: GroupRules) {
     rules.groups = groups;
 }

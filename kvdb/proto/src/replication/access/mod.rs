@@ -99,7 +99,7 @@ pub struct Policy {
     pub allow: Option<BTreeSet<PeerId>>,
     /// Whether peers that are not on the allow list are admitted as guests.
     pub guests: bool,
-    /// The rules that override both.
+    /// The rules that override `allow` and `guests`.
     pub rules: AccessRules,
 }
 
@@ -181,7 +181,8 @@ impl Policy {
             && !self.rules.groups.leaving.contains(database)
     }
 
-    /// Whether this node accepts a block from a file or a read-only subscriber, even if no other block builds on it.
+    /// Whether a block *counts*: its author had the right to write it. A block from a file or a read-only subscriber is accepted only if it
+    /// counts, or if an accepted block builds on it.
     pub(crate) fn counts(&self, block: &Block) -> bool {
         let (database, dot) = (block.database(), block.dot());
         let Some(author) = crate::identity::peer_of(&block.author().public_key) else {
@@ -208,8 +209,8 @@ impl Policy {
         self.rules.edge.evicted.contains_key(database)
     }
 
-    /// The values that a rebase must not download, if this node is an edge replica whose rows may lack values that no write has
-    /// removed. No peer gets those rows or their digest.
+    /// The values that a rebase must not download, if this node is an edge replica that has evicted or omitted values. Its rows then lack
+    /// values that no write has removed, so it sends neither the rows nor their digest to any peer.
     pub(crate) fn omits(&self, database: &DatabaseId) -> Option<crdt::internal::mirror::Omit> {
         let evicted = self.rules.edge.evicted.get(database).map(|it| it.horizon);
         let omitted = self.rules.edge.omitted.get(database).map(|it| it.1);
@@ -232,7 +233,8 @@ impl Policy {
             && self.admits(peer, database)
     }
 
-    /// Gossip reaches every peer that asks for a topic, so it cannot be limited to some of them.
+    /// Whether a database may use gossip. Gossip reaches every peer that subscribes to the topic, so a database that is restricted to some
+    /// peers, or withheld, must not use it.
     pub(crate) fn is_gossiped(&self, database: &DatabaseId) -> bool {
         !self.rules.groups.is_shared(database)
             && !self.rules.groups.leaving.contains(database)
@@ -251,7 +253,7 @@ impl Policy {
         rule.is_none_or(|access| access.tier() == Some(Tier::Full))
     }
 
-    /// Whether the peer replicates, and neither end of the link is there as a fleet member or an edge replica.
+    /// Whether the peer may replicate, and both ends of the link act as standalone peers rather than fleet members or edge replicas.
     #[doc(hidden)]
     #[must_use]
     pub fn is_standalone_link(&self, peer: &PeerId) -> bool {

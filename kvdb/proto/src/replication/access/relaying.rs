@@ -8,7 +8,8 @@ use super::{Access, Gatekeeper, Policy, Tier};
 
 /// The protocol on which a node presents a dedicated relay's secret.
 pub const RELAY_LOGIN: &str = "/kvdb/relay/1";
-/// Identify reports the node's public address, which hole punching needs.
+/// The protocols spoken with a dedicated relay. Identify is included because it reports the node's public address, which hole punching
+/// needs.
 const RELAY_PROTOCOLS: [&str; 4] = [
     RELAY_LOGIN,
     "/ipfs/id/",
@@ -22,9 +23,9 @@ const GUEST_CIRCUITS: usize = 16;
 /// The protocols of one connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Permit {
-    /// Those of a tier. A guest may also ask for a circuit; see [`may_open_circuit`].
+    /// The protocols of a tier. A guest may also ask for a circuit; see [`may_open_circuit`].
     Peer(Tier),
-    /// Those of a dedicated relay, none of which concerns a database or a group.
+    /// The protocols of a dedicated relay, none of which concerns a database or a group.
     Relay,
 }
 
@@ -53,7 +54,7 @@ pub fn relays_of(policy: &Policy) -> &BTreeSet<PeerId> {
     &policy.rules.relays
 }
 
-/// Replaces them.
+/// Replaces the dedicated relays that may be connected.
 pub fn set_relays(policy: &mut Policy, relays: BTreeSet<PeerId>) {
     policy.rules.relays = relays;
 }

@@ -1,14 +1,15 @@
-//! The gossipsub state machine: publishing, validation and detection of silent subscribers. It serves fleets, and the standalone
-//! peers of earlier releases; the others use `sync::spread`.
+//! The gossipsub state machine: publishing, validation and detection of silent subscribers. It serves fleets, and standalone peers of
+//! earlier releases. Current standalone peers use `sync::spread` instead.
 //!
 //! The driver supplies messages, engine events and the time, and executes the outputs.
 //!
 //! Messages go to all subscribers, because the gossipsub mesh of a small cluster is often empty. With more than 16 peers, about
 //! four of the author's neighbours forward its gossip, instead of all.
 //!
-//! Announcements repeat every 10 s (± 30 %) for every four subscribers, backing off to 5 min when idle; outside a fleet, to 5 min
-//! for every four subscribers. Each states its interval, so a receiver can tell an idle peer from a broken subscription. They are
-//! not forwarded, because only a neighbour can sync with the publisher.
+//! An announcement is a signed summary of a node's copy. It repeats every 10 s (± 30 %), multiplied by a quarter of the number of
+//! subscribers. While a database is idle, the interval backs off to 5 min, which outside a fleet is multiplied likewise. Each announcement
+//! states its interval, so a receiver can tell an idle peer from a broken subscription. Announcements are not forwarded, because only a
+//! neighbour can sync with the publisher.
 
 mod liveness;
 mod rate;
@@ -40,7 +41,7 @@ use rate::Rate;
 
 /// Announcements of one busy database that a node gets per interval, however many peers it has.
 const ANNOUNCERS_PER_INTERVAL: usize = 4;
-/// The expected number of a wide author's neighbours that forward its block.
+/// The expected number of neighbours that forward a block when its database has more than `WIDE_PEERS` subscribers.
 const FORWARDERS: u64 = 4;
 
 /// The topic of a database.
@@ -80,9 +81,9 @@ pub enum Input<'a> {
         database: DatabaseId,
         /// The forwarding peer.
         from: PeerId,
-        /// The block's author, if it is a peer.
+        /// The block's author, or the forwarding peer if the author's key yields no peer id.
         author: PeerId,
-        /// Whether it could be merged, or was before.
+        /// Whether the block was merged, now or earlier.
         merged: bool,
     },
     /// A connection was established.
@@ -113,11 +114,11 @@ pub enum Verdict {
 pub enum Output {
     /// Subscribe to the topic of a database.
     Subscribe(DatabaseId),
-    /// Unsubscribe from it.
+    /// Unsubscribe from the topic of a database.
     Unsubscribe(DatabaseId),
     /// Publish on the topic of a database.
     Publish(DatabaseId, Bytes),
-    /// The verdict on the message handed in.
+    /// The validation result for the message that was just processed.
     Verdict(Verdict),
     /// Give a block to the engine and respond with `Delivered`.
     Deliver {
@@ -125,31 +126,31 @@ pub enum Output {
         database: DatabaseId,
         /// The forwarding peer.
         from: PeerId,
-        /// Its author, if it is a peer.
+        /// The block's author, or the forwarding peer if the author's key yields no peer id.
         author: PeerId,
         /// The block.
         block: Block,
     },
-    /// Sync with a peer; the hash of the version vector that was announced, if one was.
+    /// Start an anti-entropy round with a peer. Carries the version vector hash that the peer announced, if any.
     StartSync(DatabaseId, PeerId, Option<[u8; 32]>),
     /// Pause reading from a peer that exceeded its rate limit.
     Pause(PeerId, Duration),
-    /// Drop the connection with a peer and make a new one.
+    /// Disconnect from a peer and dial it again.
     Reconnect(PeerId),
-    /// Same blocks, but other heads or another digest than the publisher.
+    /// This node has the same blocks as the publisher, but different heads or a different digest.
     Disagreement(DatabaseId, PeerId),
 }
 
 /// Announcement settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GossipOptions {
-    /// This start of the node: drawn at random, below 2^63.
+    /// The boot id: random for each start of the node, and below 2^63.
     pub boot: u64,
     /// Time between announcements of one database, on average; longer while nothing changes.
     pub interval: Duration,
 }
 
-/// One open database.
+/// The gossip state of one open database.
 #[derive(Debug)]
 struct Topic {
     rate: Rate,
@@ -170,7 +171,7 @@ pub struct GossipMachine {
     /// When each database is announced.
     due: BTreeSet<(Moment, DatabaseId)>,
     liveness: Liveness,
-    /// Shared by all databases, so that a reopened database repeats no number.
+    /// The announcement counter. All databases share it, so that a reopened database repeats no number.
     counter: u64,
     budget: Budget,
     random: Box<dyn FnMut() -> u64 + Send>,
@@ -275,7 +276,7 @@ impl GossipMachine {
         std::mem::take(&mut self.out)
     }
 
-    /// When `Tick` is wanted.
+    /// When the driver must next send `Tick`.
     #[must_use]
     pub fn wake(&self) -> Option<Moment> {
         self.due
@@ -328,7 +329,7 @@ impl GossipMachine {
         interval * (700 + thousandth) / 1_000
     }
 
-    /// The factor by which intervals grow with the subscribers, so that each gets a constant rate.
+    /// The factor by which the announcement interval grows with the number of subscribers, so that each node receives a constant rate.
     fn shares(&self, database: DatabaseId) -> u32 {
         let shares = self.subscribers(&database).count() / ANNOUNCERS_PER_INTERVAL;
         let shares = u32::try_from(shares).unwrap_or(u32::MAX);
@@ -387,7 +388,7 @@ impl GossipMachine {
         let mut unsent = progress.sealed_overflow;
         for block in progress.sealed.iter().filter(|_| !fed) {
             let bytes = block.bytes();
-            // Gossip may reach peers that cannot read version 3.
+            // Blocks of version 3 are only announced, because gossip may reach peers that cannot read them.
             if bytes.len() <= MAX_GOSSIP_BLOCK_BYTES
                 && block.version() < 3
                 && topic.rate.allows(bytes.len(), now)

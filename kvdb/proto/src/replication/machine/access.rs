@@ -14,12 +14,13 @@ impl<R> NetMachine<R> {
         self.sync.access()
     }
 
-    /// The durable version vectors of a database's known peers: those that count as copies, and the others.
+    /// The durable version vectors of a database's known peers, in two lists: the peers that count as copies, and the edge replicas or
+    /// removed nodes.
     #[must_use]
     pub fn copies_and_replicas(&self, database: &DatabaseId) -> [Vec<VersionVector>; 2] {
         let (mut copies, mut replicas) = (Vec::new(), Vec::new());
         let holders = self.holders(database);
-        // Only some absent peers are remembered, and any other replica may need all the history.
+        // Only a limited number of offline peers are remembered. A replica without a record may need all history, so it counts as empty.
         let mut granted = self.access().replicas_of(*database);
         replicas.extend(
             granted

@@ -16,10 +16,11 @@ impl<R> NetMachine<R> {
     ) {
         let now = self.now;
         let is_subscriber = self.is_subscriber(&peer);
-        // The two ends see simultaneous connections in different orders, and could close all of them. Discovery keeps one.
+        // The two ends see simultaneous connections in different orders, and could close all of them by enforcing the limit. A subscriber
+        // therefore gets twice the limit, and discovery closes the duplicates.
         let limit = MAX_CONNECTIONS_PER_PEER * if is_subscriber { 2 } else { 1 };
         if count > limit || self.book.is_banned(&peer, now) {
-            // Bootstrap peers are exempt from the limits, but not from this one.
+            // Bootstrap peers are exempt from the transport's connection limits, but not from this check.
             self.out.push(Output::CloseConnection(connection));
             if !outgoing {
                 self.count("incoming_failed");
@@ -33,7 +34,7 @@ impl<R> NetMachine<R> {
             known.guest = guest;
         }
         if is_subscriber {
-            // The peer may have moved, and then its stream ends through no fault of its own.
+            // Reset the stream backoff: the subscriber may have changed its address, which ends its stream without any fault.
             known.reopen = None;
         }
         if self.book.is_configured(&peer) {
@@ -46,13 +47,14 @@ impl<R> NetMachine<R> {
                 self.book.open_stream(peer, Some(Moment::MAX), now);
             }
         }
-        // Answers a caller that waits for this peer.
+        // Reports success to a caller that waits for this peer.
         self.dial_due();
     }
 
     pub(super) fn disconnected(&mut self, peer: PeerId, left: u32) {
         let now = self.now;
-        // A peer that has identified itself has admitted this node, and a subscriber refuses through its roster.
+        // A short connection suggests a refusal, unless the peer has identified itself, which shows that it admitted this node. Subscribers
+        // are excluded too, because their refusals are reported through the group's roster.
         let is_subscriber = self.is_subscriber(&peer);
         let known = self
             .book

@@ -37,7 +37,7 @@ impl<R> NetMachine<R> {
     /// The state of replication with each peer.
     pub fn observe(&mut self, now: Moment) -> NetworkSample {
         self.now = self.now.max(now);
-        // A lasting fault recurs with the next dial, or when the penalty ends.
+        // Expire old faults. A fault that persists is recorded again at the next dial, or when the penalty ends.
         self.faults.0.retain(|peer, (at, _)| {
             self.book.is_refused(peer, now)
                 || (now < *at + 2 * MAX_REDIAL && !self.sync.is_established(peer))
@@ -47,7 +47,7 @@ impl<R> NetMachine<R> {
             let peer = peers.entry(*id).or_default();
             if !peer.connected && record.outgoing {
                 peer.fault = Some(Fault::unanswered());
-                // Remembered, so that the refusal does not seem to end between two connections.
+                // Record the fault, so that the refusal stays visible between two connections.
                 if now >= record.since + REFUSAL_TIMEOUT && !self.book.is_refused(id, now) {
                     self.faults.insert(*id, Fault::unanswered(), now);
                 }

@@ -54,8 +54,9 @@ impl<R> NetMachine<R> {
         }
     }
 
-    /// Subscriptions and announcements would be most of the cost of a member's idle databases. A subscription to a database that
-    /// is shared by tickets would show it to peers outside its group.
+    /// Whether this node stays out of a database's gossip topic. A subscription to a database that is shared by tickets would reveal it to
+    /// peers outside its group. A fleet member limits its topics, because subscriptions and announcements would be most of the cost of its
+    /// idle databases.
     fn skips_gossip(&self, database: &DatabaseId) -> bool {
         let rules = &self.access().rules;
         rules.groups.is_shared(database)
@@ -258,7 +259,7 @@ impl<R> NetMachine<R> {
     }
 
     fn gossip_outputs(&mut self, outputs: Vec<gossip::Output>, message: Option<PeerId>) {
-        // An announcement describes its publisher, so only the publisher's neighbours can act on it.
+        // Only blocks are forwarded. An announcement describes its publisher, so only the publisher's neighbours can act on it.
         let forwards = outputs.iter().any(|output| {
             matches!(output, gossip::Output::Deliver { database, author, .. } if self.gossip.forwards(database, author))
         });

@@ -39,7 +39,7 @@ impl SyncMachine {
                 let rights = |policy: &Policy| {
                     (
                         policy.may_offer(peer, state.stream, database),
-                        // A node that is leaving relies only on the acknowledgements of new sessions.
+                        // A node that is leaving a group trusts only acknowledgements from sessions that began afterwards.
                         policy.rules.groups.leaving.contains(database),
                         policy.may_read(peer, database),
                         policy.may_write(peer, database),
@@ -65,7 +65,7 @@ impl SyncMachine {
         for (database, subscribers) in &self.access.rules.groups.shared {
             self.offline.retain(database, &subscribers.peers);
         }
-        // A reader may have offered blocks before this node knew that they count.
+        // A read-only subscriber may have sent blocks that were dropped under the old rules but are acceptable now, so sync again.
         let policy = Arc::clone(&self.access);
         for (database, current) in &policy.rules.groups.shared {
             let earlier = before.rules.groups.shared.get(database);

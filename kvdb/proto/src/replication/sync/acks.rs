@@ -1,13 +1,12 @@
-//! Delayed acknowledgements. A peer learns at once that the blocks it sent are durable, since a
-//! write may wait for that. Credit and other progress share frames, for up to [`ACK_DELAY`], or
-//! [`WIDE_ACK_DELAY`] among many members.
+//! Delayed acknowledgements. A peer learns at once that the blocks it sent are durable, since a write may wait for that. Returned credit
+//! and other progress are batched for up to [`ACK_DELAY`], or [`WIDE_ACK_DELAY`] if the database has many peers.
 //!
-//! A selective node (see `spread`) *reports* that other progress once a minute, or when the peer requests it. The few peers that
-//! have chosen it as a forwarder get a report within [`FORWARDER_REPORT_DELAY`].
+//! A selective node (see `spread`) acknowledges the blocks that a peer has neither written nor sent only in a *report*: once a minute, or
+//! when the peer requests one. The few peers that have chosen the node as a forwarder get a report within [`FORWARDER_REPORT_DELAY`].
 //!
-//! On an edge replica's link, a token bucket *paces* the acknowledgements that control no transfer: a standby member's, and the
-//! replica's of its own blocks. A member on standby responds to the replica's acknowledgement as soon as it has the blocks that are
-//! named there. The replica thus decides when it learns of a quorum.
+//! On an edge replica's link, a token bucket *paces* (rate-limits) the acknowledgements that are not needed for flow control: those from a
+//! member on standby (see `source`), and those in which the replica names its own blocks. A member on standby responds to the replica's
+//! acknowledgement as soon as it has the named blocks. The replica thus decides when it learns that a quorum has its writes.
 
 use crdt::{Dot, ReplicaId, VersionVector};
 
@@ -18,10 +17,10 @@ use crate::replication::limits::{
 };
 use crate::replication::local::Local;
 
-/// Bounds the time in which a node notices that an author's blocks do not reach it.
+/// The delay of a forwarder's reports. It bounds how long a node takes to notice that an author's blocks are not reaching it.
 const FORWARDER_REPORT_DELAY: Moment = Moment::from_secs(3);
 
-/// What a session has yet to acknowledge.
+/// The progress that a session has yet to acknowledge, and when to send it.
 #[derive(Debug, Default)]
 pub(super) struct PendingAck {
     durable: Vec<(ReplicaId, u64)>,
@@ -30,13 +29,13 @@ pub(super) struct PendingAck {
     awaited: Option<Dot>,
     /// When progress was last reported.
     sent_at: Option<Moment>,
-    /// Until then the peer relays whatever is not acknowledged promptly.
+    /// Until this time, acknowledgements use the short delay, because the peer relays every block that is not acknowledged promptly.
     prompt_until: Moment,
-    /// The time for one token, if both ends pace.
+    /// The refill time of one token; `None` unless both ends rate-limit their acknowledgements.
     pub(super) gap: Option<Moment>,
     /// When the bucket is full again.
     refilled_at: Moment,
-    /// On a selective node, the time of its reports within each [`REPORT_INTERVAL`].
+    /// On a selective node, the offset of this session's report within each [`REPORT_INTERVAL`].
     pub(super) report_offset: Option<Moment>,
     /// The peer has asked this node to forward blocks.
     pub(super) is_forwarder: bool,
@@ -49,7 +48,7 @@ impl PendingAck {
         self.awaited = Some(dot);
     }
 
-    /// The peer has sent a block of another author.
+    /// Records that the peer has relayed a block of another author, so that acknowledgements are prompt for a while.
     pub(super) fn relayed(&mut self, now: Moment) {
         self.prompt_until = now + RELAY_MEMORY + WIDE_ACK_DELAY;
     }
@@ -94,7 +93,8 @@ impl PendingAck {
         if is_requested {
             self.requested = self.requested.beyond(all);
         }
-        // A selective node that is catching up holds a new block of every active peer, and must not report each step to all.
+        // A selective node that is catching up has an unmerged block from every active peer. It must not acknowledge each step to all of
+        // them, so only progress on the awaited block's writer is urgent.
         let is_awaited = self.awaited.is_some_and(|dot| {
             self.report_offset.is_none()
                 || all.covers(&dot)
@@ -106,7 +106,7 @@ impl PendingAck {
         urgent
     }
 
-    /// As [`Self::add`], for entries that can wait for a token.
+    /// As [`Self::add`], for entries that are subject to the rate limit.
     pub(super) fn add_paced(
         &mut self,
         entries: &[(ReplicaId, u64)],
@@ -130,7 +130,7 @@ impl PendingAck {
         now < self.next_token()
     }
 
-    /// Leaves credit to the acknowledgement that follows the next disk sync, if one is expected.
+    /// Delays returning credit until the acknowledgement that follows the next disk sync. Returns `false` if none is expected.
     pub(super) fn defer_credit(&mut self, now: Moment) -> bool {
         if self.awaited.is_some() {
             let saves_frames = self.gap.is_some() || self.report_offset.is_some();

@@ -1,7 +1,8 @@
-//! Filters the blocks that a read-only subscriber carries.
+//! Filters the blocks that a read-only subscriber forwards, so that it cannot introduce writes that their author had no right to make.
 //!
-//! **The rule.** A block is accepted if it counts by the roster, or if an accepted block builds on it. Dependencies arrive first, so
-//! one in an earlier frame has been dropped by then, and the next round sends it again. No block waits in memory.
+//! **The rule.** A block is accepted if the group's roster allows its author to write it (`Policy::counts`), or if an accepted block builds
+//! on it. No block waits in memory. For example, if accepted block B builds on a removed writer's block A, and A arrived in an earlier
+//! frame, A has already been dropped. The filter then records A as needed, and the next round sends it again.
 
 use crdt::mutation::Defect;
 use crdt::{Block, VersionVector};
@@ -19,7 +20,7 @@ pub(super) struct CarriedBlocks {
 }
 
 impl CarriedBlocks {
-    /// Drops the blocks that do not count. Returns whether some that were dropped earlier may count now.
+    /// Drops the unacceptable blocks. Returns whether a new round is needed, because blocks that were dropped earlier may be needed now.
     pub(super) fn filter(
         &mut self,
         blocks: &mut Vec<Block>,

@@ -1,7 +1,8 @@
-//! Remembers what edge replicas' past sessions prove, so that a holder can delete expired values while those replicas are absent.
+//! Tracks up to what time this node has each edge replica's writes. A holder needs that to delete expired values while a replica is
+//! offline, because the replica may have renewed them.
 //!
-//! **The rule.** A replica lists its blocks in each session. Once this node has those, it has all that the replica wrote before that
-//! session began.
+//! **The rule.** A replica lists its blocks in each session. Once this node has the listed blocks, it has every write that the replica made
+//! before that session began.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use super::{PeerId, SyncMachine};
 use crate::replication::access::Policy;
 use crate::replication::limits::MAX_FRAME_ENTRIES;
 
-/// What a replica's sessions have shown about one database.
+/// The times up to which an edge replica's writes to one database are accounted for.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Contact {
     /// This node has all that the replica wrote before this time.
@@ -56,7 +57,7 @@ impl Contacts {
         policy: &Policy,
     ) {
         let (key, durable) = ((session.database, session.peer), &session.durable);
-        // A full frame may have had a successor.
+        // The peer's vector may be incomplete if it fills its last frame exactly, because another frame may have followed.
         let is_whole =
             durable.entries.is_empty() || !durable.entries.len().is_multiple_of(MAX_FRAME_ENTRIES);
         if is_awaited(policy, &key) && session.knows_progress() && is_whole && !durable.truncated {
@@ -89,7 +90,7 @@ impl Contacts {
 }
 
 impl SyncMachine {
-    /// The contacts with a database's replicas. Later sessions count from `now`.
+    /// The `Contact` of each of a database's replicas. `now` is the fleet's time, and is recorded as the start time of later sessions.
     pub(crate) fn contacts(
         &mut self,
         database: DatabaseId,

@@ -1,4 +1,4 @@
-//! Sync with edge replicas: judges their blocks, and paces their return.
+//! Checks received blocks against the sender's grant, and rate-limits the start of sync with reconnecting edge replicas.
 
 use crdt::VersionVector;
 use crdt::internal::only_adding;
@@ -9,7 +9,8 @@ use crate::edge::scope::may_replace;
 use crate::replication::access::Policy;
 use crate::replication::limits::{REPLICA_START_BURST, REPLICA_START_GAP};
 
-/// Whether this node wants everything that a peer has, if necessary as a snapshot.
+/// Whether this node accepts all of a peer's data, if necessary as a snapshot. It does not if the peer's write access is limited, or if the
+/// peer is an edge replica whose snapshot would bring back blocks that a rebase has discarded.
 pub(super) fn wants_all(
     policy: &Policy,
     (peer, database): (&PeerId, &crdt::DatabaseId),
@@ -84,7 +85,7 @@ impl SyncMachine {
         }
     }
 
-    /// When to offer databases to a peer that has just connected; `None` for now.
+    /// When to offer databases to a peer that has just connected; `None` means immediately.
     pub(super) fn start_time(&mut self, peer: &PeerId) -> Option<Moment> {
         if self.access.counts_as_copy(peer) {
             return None;

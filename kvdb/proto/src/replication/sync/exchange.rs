@@ -27,7 +27,8 @@ fn with_local<'a>(
     session.zip(local)
 }
 
-/// How a summary says that its sender omits values. The released frame has no optional digest.
+/// The digest in the summary of a copy that omits values, whose real digest must not be compared. A special value is needed because the
+/// released frame format has no optional digest.
 const NO_DIGEST: crdt::Digest = crdt::Digest(u128::MAX);
 
 fn summary(local: &Local, policy: &Policy, database: &crdt::DatabaseId) -> Summary {
@@ -68,7 +69,7 @@ impl SyncMachine {
         self.set_timer(id, self.now + MAX_SYNC_GAP);
     }
 
-    /// A round with an edge replica's source ends the hold.
+    /// On an edge replica, sends the held blocks (see `hold`) before a round with its source, which must see the whole copy.
     fn reveal_copy(&mut self, id: SessionId) {
         if let Some(session) = self.sessions.get(&id)
             && session.pulls
@@ -170,7 +171,8 @@ impl SyncMachine {
         }
         if ours.vv_hash != theirs.vv_hash {
             session.round.equal = false;
-            // A selective node pulls what it lacks, and would otherwise repeat rounds with all peers under constant writes.
+            // A selective node (see `spread`) pulls missing blocks separately. Under constant writes, the usual backoff would make it
+            // repeat rounds with all peers.
             let gap = if session.is_selective() {
                 MAX_SYNC_GAP
             } else {
@@ -395,7 +397,7 @@ impl SyncMachine {
                 && self.now < last + gap
                 && session.is_healthy()
             {
-                // Not due, so that any sign of trouble schedules an earlier round.
+                // Clear `due`, so that any sign of trouble can schedule an earlier round.
                 session.round.due = None;
                 self.set_timer(id, last + gap);
                 continue;

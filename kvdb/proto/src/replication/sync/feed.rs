@@ -61,7 +61,8 @@ impl SyncMachine {
         let Some((peer, database)) = self.sessions.get(&id).map(|it| (it.peer, it.database)) else {
             return false;
         };
-        // The site could forward the blocks of a copy that omits values, and so outdate its download.
+        // After a failed rebase, members get no blocks, because they would refuse them again. If the copy omits values, the site's other
+        // replicas get none either: they could forward the blocks to a member, which would make the rebase's download outdated.
         let is_stuck = self.access.rules.edge.stuck.contains(&database)
             && (self.access.counts_as_copy(&peer) || self.access.omits(&database).is_some());
         if is_stuck || self.access.is_evicted(&database) || self.send_piece(id) {
@@ -270,7 +271,7 @@ impl SyncMachine {
         });
     }
 
-    /// A block has arrived outside its author's session. The author gets its acknowledgement at once all the same.
+    /// Makes the author's session acknowledge a block as soon as it is durable, although the block arrived by another route.
     pub(crate) fn await_block(&mut self, author: PeerId, database: DatabaseId, dot: Dot) {
         let is_new = |local: &Local| !local.durable().covers(&dot);
         if self.locals.get(&database).is_some_and(is_new)
@@ -281,7 +282,7 @@ impl SyncMachine {
         }
     }
 
-    /// The peer has merged a block that it got otherwise. If it loses that, the next round sends it.
+    /// Records that the peer has merged a block that it received outside sync. If the peer loses the block, the next round sends it.
     pub(crate) fn assume_merged(&mut self, peer: &PeerId, database: &DatabaseId, dot: Dot) {
         if let Some((id, local)) = self
             .session_id(peer, database)
@@ -373,7 +374,8 @@ impl SyncMachine {
         let Some(local) = self.locals.get(database).filter(|_| !durable.is_empty()) else {
             return;
         };
-        // A rebase starts only once its holder has acknowledged all that the replica has received, so that is never delayed.
+        // Rate-limit only the acknowledgements of a replica's own blocks, and those of a member on standby. A rebase starts only once its
+        // holder has acknowledged all that the replica has received, so acknowledgements of received blocks are not rate-limited.
         let is_paced = if session.pulls {
             durable.iter().all(|it| self.holds.is_own(database, it.0))
         } else {

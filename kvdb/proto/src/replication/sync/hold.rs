@@ -1,7 +1,8 @@
 //! An edge replica's send interval.
 //!
-//! **The rule.** A replica *holds* its new blocks until the interval ends. Members hear nothing of a held block, not even in an
-//! acknowledgement, so neither side sees lag. A hold ends early, and paced acknowledgements go at once, for:
+//! **The rule.** A replica *holds* its new blocks, that is, delays sending them, until the interval ends. Members learn nothing of a held
+//! block, not even from an acknowledgement, so neither side reports lag. A hold ends early, and rate-limited acknowledgements are sent at
+//! once, for:
 //!
 //! - a block that a caller waits for;
 //! - a touch, since holders would hide and then delete the value that it renews;
@@ -15,19 +16,19 @@ use super::session::Duty;
 use super::{Moment, Output, PeerId, Progress, SyncMachine};
 use crate::replication::limits::MIN_SYNC_GAP;
 
-/// Rounds repeat until they find equal copies, so nothing is held for this long after one.
+/// No block is held for this long after an anti-entropy round, because rounds repeat until they find equal copies.
 const ROUND_PAUSE: Moment = MIN_SYNC_GAP.saturating_mul(4);
 
 /// The holds of an edge replica.
 #[derive(Debug, Default)]
 pub(super) struct Holds {
     interval: Moment,
-    /// All holds end together, so that a radio wakes once.
+    /// When the holds end. They all end together, so that a mobile device's radio wakes only once.
     pub(super) due: Option<Moment>,
     pub(super) copies: BTreeMap<DatabaseId, Hold>,
 }
 
-/// What one copy keeps from the members.
+/// The blocks of one database that are held back from the members.
 #[derive(Debug, Default)]
 pub(super) struct Hold {
     /// For each writer that has held blocks, the seq that precedes them.
@@ -40,7 +41,7 @@ pub(super) struct Hold {
 }
 
 impl Holds {
-    /// Lowers a version vector entry to what the members may know.
+    /// Caps a version vector entry so that it excludes held blocks.
     pub(super) fn shown(&self, database: &DatabaseId, (writer, seq): (ReplicaId, u64)) -> u64 {
         let limit = (self.copies.get(database)).and_then(|it| it.limits.get(&writer));
         limit.map_or(seq, |it| seq.min(*it))
@@ -65,7 +66,8 @@ impl SyncMachine {
             .then_some(self.holds.interval)
     }
 
-    /// A caller waits for the peers to acknowledge these blocks, of which the engine may not have reported all yet.
+    /// Stops delaying these blocks and their acknowledgements, because a caller is waiting. The engine may not have reported all of the
+    /// blocks yet.
     pub(crate) fn hurry(
         &mut self,
         database: DatabaseId,
@@ -83,7 +85,7 @@ impl SyncMachine {
         std::mem::take(&mut self.out)
     }
 
-    /// Holds the blocks of a commit that has yet to be applied to [`super::Local`]. Returns whether they are urgent instead.
+    /// Holds the blocks of a commit that has yet to be applied to [`super::Local`]. Returns `true` if they must be sent at once instead.
     pub(super) fn hold(&mut self, database: DatabaseId, progress: &Progress) -> bool {
         let Some(local) = self.locals.get(&database).filter(|_| self.wants_standby) else {
             return false;
@@ -115,7 +117,7 @@ impl SyncMachine {
         false
     }
 
-    /// A member has these blocks, which another replica of the site may have sent.
+    /// Stops holding the blocks that a member has acknowledged. Another replica of the site may have sent them to that member.
     pub(super) fn unhold(&mut self, database: DatabaseId, entries: &[(ReplicaId, u64)]) {
         let Some(hold) = self.holds.copies.get_mut(&database) else {
             return;
@@ -147,7 +149,7 @@ impl SyncMachine {
         }
     }
 
-    /// Sends a copy's held blocks and paced acknowledgements.
+    /// Sends a copy's held blocks and rate-limited acknowledgements now.
     pub(super) fn release(&mut self, database: DatabaseId) {
         let hold = self.holds.copies.get_mut(&database);
         let limits = hold.map(|it| std::mem::take(&mut it.limits));
@@ -164,7 +166,8 @@ impl SyncMachine {
         }
     }
 
-    /// Lets a round or a new session with a member see the whole copy.
+    /// Releases the held blocks and holds no new ones for `ROUND_PAUSE`, so that a round or a new session with a member sees the whole
+    /// copy.
     pub(super) fn pause_hold(&mut self, database: DatabaseId) {
         let hold = self.holds.copies.entry(database).or_default();
         hold.paused_until = self.now + ROUND_PAUSE;

@@ -14,8 +14,9 @@ use crate::replication::limits::{MAX_DROPPED_DATABASES, MAX_KNOWN_HOLDERS};
 pub(super) struct OfflinePeers(BTreeMap<DatabaseId, BTreeMap<PeerId, (Moment, VersionVector)>>);
 
 impl OfflinePeers {
-    /// Records the peer of a session that ends. Before its version vector has arrived, its acknowledgements can be incomplete, so
-    /// they replace no earlier record. They still show that it has a copy.
+    /// Records the peer's progress when its session ends. Until the peer's version vector has arrived, its acknowledgements can be
+    /// incomplete, so they do not replace an earlier record. Without such a record they are kept, because they show that the peer has a
+    /// copy.
     pub(super) fn session_ended(
         &mut self,
         session: &Session,
@@ -113,7 +114,7 @@ impl SyncMachine {
             .collect()
     }
 
-    /// What the connected peers that count as copies have on disk. Its cost does not grow with the peers of other databases.
+    /// The durable version vectors of the connected peers that count as copies. The cost does not grow with the peers of other databases.
     pub(crate) fn copies(
         &self,
         database: &DatabaseId,
@@ -128,7 +129,7 @@ impl SyncMachine {
             .map(|it| (it.peer, it.durable.entries.clone()))
     }
 
-    /// What each peer with a session has on disk, and whether this node has caught up with it.
+    /// For each peer with a session, its durable version vector, and whether this node has caught up with it.
     pub(crate) fn progress(
         &self,
         database: &DatabaseId,

@@ -68,7 +68,7 @@ use snapshot::Snapshots;
 pub use snapshot::{OpenedView, ReadChunk, RepairFailure};
 use source::SourceWatch;
 
-/// One session: a database with a peer, from the moment that both have it open. Never used twice.
+/// Identifies a session: the sync of one database with one peer, from the moment that both have it open. Ids are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SessionId(pub u64);
 
@@ -99,7 +99,7 @@ pub enum Input {
     ViewRead(SnapshotId, Cursor, Option<ReadChunk>),
     /// A chunk of a snapshot, verified.
     Chunk(PeerId, DatabaseId, ChunkName, Chunk),
-    /// The result of [`Output::Stage`]: what was written; `None` when the engine refused.
+    /// The result of [`Output::Stage`]: the part that was written, or `None` if the engine refused it.
     Staged(DatabaseId, SnapshotId, Option<SnapshotWrite>),
     /// The result of [`Output::ReadRange`]; `None` when the store could not read.
     RangeRead(RangeReader, DatabaseId, Option<RangeRead>),
@@ -131,7 +131,7 @@ pub enum Output {
         database: DatabaseId,
         /// Where to begin.
         from: ReadFrom,
-        /// About how much to read.
+        /// The approximate number of bytes to read.
         max_bytes: usize,
         /// Blocks in this set are skipped.
         skip: VersionVector,
@@ -160,7 +160,7 @@ pub enum Output {
     ReadView {
         /// The view.
         id: SnapshotId,
-        /// The place.
+        /// The cursor at which the chunk starts.
         at: Cursor,
     },
     /// The view is not needed any more.
@@ -180,7 +180,7 @@ pub enum Output {
         reader: RangeReader,
         /// The database.
         database: DatabaseId,
-        /// What to read.
+        /// The computation to run over the range.
         task: RangeTask,
     },
     /// The outcome of [`SyncMachine::repair`]. Staged data may remain after a failure.
@@ -206,7 +206,7 @@ pub enum DisconnectReason {
     /// The peer's limits are incompatible with this node's.
     #[error("incompatible sync limits: {what} is {value} on one node, but the other needs {limit}")]
     Limit {
-        /// What is limited.
+        /// The name of the limit.
         what: &'static str,
         /// The value found.
         value: u64,
@@ -218,7 +218,7 @@ pub enum DisconnectReason {
     Remote {
         /// The kind of error.
         code: ErrorCode,
-        /// What it says.
+        /// The peer's error message.
         text: String,
     },
     /// The peer broke the protocol.
@@ -239,10 +239,10 @@ pub enum Misbehaviour {
     /// A second Hello.
     #[error("a second Hello")]
     SecondHello,
-    /// A frame for a database that was never offered to it.
+    /// A frame for a database that was never offered to the peer.
     #[error("a frame for a database that is not open here")]
     NotOpen,
-    /// More in flight than it has credit for.
+    /// The peer has more bytes of blocks in flight than its credit allows.
     #[error("more blocks in flight than the credit of {SYNC_CREDIT_BYTES} bytes")]
     Credit,
     /// A block does not belong to its frame's database.
@@ -276,7 +276,7 @@ pub enum Misbehaviour {
 pub enum Report {
     /// Both have the same blocks, heads and digest.
     Synced(PeerId, DatabaseId),
-    /// Same blocks, but other heads or another digest.
+    /// Both replicas have the same blocks, but different heads or digests.
     Disagreement(PeerId, DatabaseId),
     /// Each of these dots is shared by two different blocks.
     TwoBlocks(PeerId, DatabaseId, Vec<Dot>),
@@ -339,13 +339,14 @@ pub struct SyncMachine {
     catch_up: CatchUp,
     /// On an edge replica, the databases whose source is being checked.
     sources: BTreeMap<DatabaseId, SourceWatch>,
-    /// This node has asked a member for standby. That binds it for the stream, even if its role changes.
+    /// This node has asked a member for standby (see `source`). The flag is never cleared, because the request binds the node for the rest
+    /// of that stream even if its role changes.
     wants_standby: bool,
     holds: Holds,
     spreads: spread::Spreads,
     comparisons: Comparisons,
     admission: Admission,
-    /// The virtual time of the rate limit on returning edge replicas.
+    /// The state (GCRA) of the rate limit on starting to sync with edge replicas: when its bucket is full again.
     replicas_started: Moment,
     manifests: ManifestQuota,
     contacts: contacts::Contacts,
@@ -426,7 +427,7 @@ impl SyncMachine {
         std::mem::take(&mut self.out)
     }
 
-    /// When `Tick` is wanted.
+    /// When the driver must next send `Tick`.
     #[must_use]
     pub fn wake(&self) -> Option<Moment> {
         let timers = self
@@ -460,7 +461,7 @@ impl SyncMachine {
             .map(|session| &session.durable.entries)
     }
 
-    /// Whether a peer has a database open: with this node, if it is open here too.
+    /// Whether a peer has a database open. If the database is open locally too, this requires a session with the peer.
     #[must_use]
     pub fn has_open(&self, peer: &PeerId, database: &DatabaseId) -> bool {
         let offered = || {
@@ -472,7 +473,7 @@ impl SyncMachine {
             || (!self.locals.contains_key(database) && offered())
     }
 
-    /// How many sessions there have been.
+    /// The number of sessions started so far.
     #[must_use]
     pub fn met(&self) -> u64 {
         self.next_session

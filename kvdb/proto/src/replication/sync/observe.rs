@@ -21,7 +21,7 @@ impl SyncMachine {
         for id in self.peers.keys() {
             peers.entry(*id).or_default().connected = self.is_established(id);
         }
-        // A rebase takes no blocks on purpose, and a copy that waits for one sends none.
+        // Report no lag for a copy that is rebasing, which accepts no blocks, or that waits for a rebase, which sends none.
         let is_paused = |id| {
             self.is_rebasing(id)
                 || self.access.rules.edge.stuck.contains(id)
@@ -59,7 +59,8 @@ impl SyncMachine {
                         let mut sends_rows = session.sender.needs_snapshot();
                         let group = self.access.rules.groups.shared.get(database);
                         if let Some(group) = group.filter(|it| !it.writers.contains(&self.me)) {
-                            // The peer refuses a reader's rows, and its blocks that do not count. The subscription reports both.
+                            // This node is a read-only subscriber, so the peer refuses its rows and any blocks beyond a cutoff. The
+                            // subscription's status reports both cases, so they are not lag.
                             let accepted = |(id, seq): (_, u64)| {
                                 let limit = if sends_rows {
                                     0

@@ -1,4 +1,4 @@
-//! Which databases the connected peers have open, whatever this node does with them.
+//! Tracks which databases the connected peers offer, whether or not they are open on this node.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -8,17 +8,18 @@ use libp2p_identity::PeerId;
 
 use super::{Moment, SyncMachine};
 
-/// A peer repeats its `Open` right behind the `Close` with which it responds to this node's.
+/// How long to wait for a peer to repeat its `Open`, which it sends right after responding to this node's `Close`.
 const REPEAT_TIMEOUT: Moment = Moment::from_secs(1);
-/// How many drops two nodes may be apart and still recognize each other's generation.
+/// How many generations two nodes' copies of a database may be apart for the nodes to still recognize each other's offer.
 const GENERATION_DISTANCE: u64 = 64;
 
-/// The generations to test offers against. An id is a hash, which reveals neither its name nor its generation.
+/// The generations whose database ids to compare with the offers. An id is a hash, so its name and generation can only be found by trial.
 pub fn nearby_generations(generation: u64) -> RangeInclusive<u64> {
     generation.saturating_sub(GENERATION_DISTANCE)..=generation.saturating_add(GENERATION_DISTANCE)
 }
 
-/// A peer's offers that this node's own `Close` has ended. Each still counts until the peer has had time to repeat it.
+/// The peer's offers that this node's own `Close` has ended, with their deadlines. Each counts as an offer until the peer has had time to
+/// repeat it.
 #[derive(Debug, Default)]
 pub(super) struct InterruptedOffers(BTreeMap<DatabaseId, Moment>);
 
@@ -27,7 +28,7 @@ impl InterruptedOffers {
         self.0.insert(database, Moment::MAX);
     }
 
-    /// The peer has responded to the `Close`.
+    /// Starts the timeout for the repeated offer, because the peer has responded to the `Close`.
     pub(super) fn acknowledged(&mut self, database: &DatabaseId, now: Moment) {
         self.0.retain(|_, until| now < *until);
         if let Some(until) = self.0.get_mut(database) {

@@ -62,7 +62,7 @@ pub(super) struct Peer {
     pub(super) ready: BTreeSet<DatabaseId>,
     /// The database served last.
     pub(super) turn: Option<DatabaseId>,
-    /// Bytes of frames handed out and not written yet.
+    /// Bytes of frames passed to the driver and not yet written.
     pub(super) queued: usize,
 }
 
@@ -119,7 +119,8 @@ impl SyncMachine {
         };
         self.wants_standby |= standby == WANTS_STANDBY;
         let rows = self.catch_up.newcomer_bytes.map_or(0, |_| FETCHES_ROWS);
-        // Only the drivers that fetch rows read more than `Frame`, and report the callers that wait.
+        // The features below need a driver that has enabled catching up by rows. Other drivers decode only `Frame`, and do not report
+        // callers that wait for acknowledgements.
         let is_metered = standby != 0 && rows != 0;
         let metered = if is_metered {
             PACES_ACKS | READS_PACKED
@@ -237,12 +238,13 @@ impl SyncMachine {
             }
             Frame::Snapshot(database, frame) => self.snapshot_frame(from, database, frame),
             Frame::Ranges(database, frame) => self.range_frame(from, database, frame),
-            // The driver hands these in as `Input::Blocks`.
+            // The driver verifies the blocks and passes them as `Input::Blocks`.
             Frame::Blocks { .. } => debug_assert!(false, "unverified blocks"),
         }
     }
 
-    /// As [`Self::offered_session`], for a frame other than an acknowledgement.
+    /// As [`Self::offered_session`], for a frame other than an acknowledgement. Returns `None` if the session carries only
+    /// acknowledgements.
     pub(super) fn target(&mut self, from: PeerId, database: DatabaseId) -> Option<SessionId> {
         let session = self.offered_session(from, database);
         session.filter(|_| !self.access.rules.groups.only_acknowledges(&database))
@@ -263,7 +265,8 @@ impl SyncMachine {
         session
     }
 
-    /// Asks an older peer to upgrade if the data for it `needs_format_2`, which it would take for a protocol violation.
+    /// Disconnects a peer that cannot read format version 2, asking it to upgrade, if the data to send `needs_format_2`. The peer would
+    /// treat that data as a protocol violation. Returns whether the peer was disconnected.
     pub(super) fn refuse_outdated(
         &mut self,
         id: PeerId,
@@ -362,7 +365,7 @@ impl SyncMachine {
                 return;
             }
             if let Some(until) = peer.defer_session(database, self.now) {
-                // As if it were closed here until then.
+                // The peer has exceeded the session rate limit, so treat the database as closed until `until`.
                 self.close_first(from, database);
                 self.deferred.insert((until, from, database));
             } else {
@@ -486,7 +489,7 @@ impl SyncMachine {
             (session.duty, session.idle_gap) = (Duty::Standby, REPLICA_SYNC_GAP);
         }
         if is_standby && !session.pulls {
-            // The replica's blocks come through its source.
+            // The replica sends its blocks to its source, so a member on standby does not lag behind it.
             session.lag = Lag::Synced;
         }
         let durable: Vec<(ReplicaId, u64)> = local.durable().iter().collect();
@@ -501,7 +504,7 @@ impl SyncMachine {
         if self.access.counts_as_copy(&with) {
             self.rank(database);
         } else if let Some(session) = self.sessions.get_mut(&id) {
-            // An edge replica takes no other peer's place, and ranking thousands of them is slow.
+            // An edge replica does not compete with other peers for a live feed, and ranking thousands of replicas would be slow.
             session.sender.live = !self.access.is_read_only();
         }
         self.send_durable(id, &durable);
@@ -521,7 +524,7 @@ impl SyncMachine {
         self.release_expired(id);
     }
 
-    /// The only blocks that a peer may have received; `None` during a session.
+    /// An upper bound on the local blocks that any peer may have received; `None` during a session, when there is no bound.
     pub(crate) fn exposed(&self, database: &DatabaseId) -> Option<crdt::VersionVector> {
         let local = self.locals.get(database)?;
         (!self.ranks.contains_key(database)).then(|| local.exposed.clone())
@@ -563,7 +566,8 @@ impl SyncMachine {
         }
     }
 
-    /// Chooses the live feeds: the peers nearest to this one, and all that have no gossipsub.
+    /// Chooses the sessions that get a live feed: the `MAX_FEEDS_PER_DATABASE` gossipsub peers nearest by XOR distance of their hashed ids,
+    /// and all peers that do not use gossipsub.
     pub(super) fn rank(&mut self, database: DatabaseId) {
         let (mut feeds, ranked) = (0, self.ranked_sessions(&database));
         self.review_spread(database);
@@ -591,7 +595,7 @@ impl SyncMachine {
                 LocalRole::ReadOnlyReplica => false,
             };
             if std::mem::replace(&mut session.sender.live, live) != live {
-                // A feed that ends in the middle of the log leaves the rest to a round.
+                // If the feed stops before the end of the log, an anti-entropy round must send the rest.
                 if !live && !session.sender.at_end() {
                     self.schedule_round(id, self.now);
                 }

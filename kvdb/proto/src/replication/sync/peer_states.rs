@@ -1,4 +1,4 @@
-//! What replication knows of the peers of one database, as the input of a subscription's decisions.
+//! Reports the sync state of one database's peers, on which a subscription bases its decisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use crate::replication::access::Tier;
 /// Keeps the rounds that callers start well below the peer's rate limit.
 const MIN_ROUND_GAP: Moment = Moment::from_millis(200);
 
-/// The time in which a newcomer reaches the peers of a large group.
+/// How long a new subscriber needs to connect to the peers of a large group.
 const SETTLING: Moment = Moment::from_secs(10);
 
 /// A connected peer that is not a guest.
@@ -31,9 +31,9 @@ pub struct PeerCopy {
     pub durable: VersionVector,
     /// The blocks that the peer is known to have, durable or not.
     pub merged: VersionVector,
-    /// This node has all that it wanted from the peer in the last round.
+    /// This node has every block that the last round showed to be missing, apart from those that it does not accept from this peer.
     pub is_synced: bool,
-    /// `merged` has all that the peer had at this time.
+    /// `merged` includes every block that the peer had at this time; `None` before the first complete round.
     pub known_at: Option<Moment>,
     /// The peer has discarded blocks that this node lacks, and this node takes no rows from it.
     pub has_refused_rows: bool,
@@ -54,12 +54,13 @@ pub struct PeerStates {
     pub remembered: BTreeMap<PeerId, VersionVector>,
     /// The blocks that this node has merged and can no longer send.
     pub floors: VersionVector,
-    /// Some connection is old enough that the peers without one are absent, rather than about to connect.
+    /// Some connection is older than `SETTLING`, so the peers without a connection are offline rather than about to connect.
     pub has_settled: bool,
 }
 
 impl SyncMachine {
-    /// Starts a round in each session that has begun none since a time. A busy session needs another call.
+    /// Starts a round in each session that has started none since `since`. Skips a session whose round is outstanding or very recent, so
+    /// the caller must repeat the call.
     pub(crate) fn ask_peers(
         &mut self,
         database: &DatabaseId,

@@ -27,9 +27,9 @@ pub enum RangeReader {
 /// Which replica has a differing key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
-    /// Here only.
+    /// Only on this node.
     Here,
-    /// At the peer only.
+    /// Only on the peer.
     There,
     /// On both replicas, with different contents.
     Both,
@@ -61,7 +61,7 @@ pub enum CompareState {
 pub struct Comparison {
     /// The peer.
     pub peer: PeerId,
-    /// How far it has come.
+    /// The comparison's progress.
     pub state: CompareState,
     /// Keys that differ, ascending, the first 1,000 that were found.
     pub keys: BTreeMap<crdt::Key, Side>,
@@ -115,8 +115,7 @@ enum Step {
     Due(Moment),
     /// Awaits the response to this request until the deadline.
     Asked(u64, Moment),
-    /// Reads local rows. Holds the request number, the peer's version vector hash and the end of
-    /// its response.
+    /// Local rows are being read. Holds the request number, the peer's version vector hash and the last key that its response covers.
     Reading(u64, [u8; 32], Option<crdt::Key>),
 }
 
@@ -184,7 +183,7 @@ impl Own {
             }
             return;
         }
-        // The peer's one key is the part's last.
+        // The peer has at most one key in this part. If it has one, that is the part's last key.
         let there = span.through.filter(|_| theirs == 1);
         let here = mine - u64::from(last.is_some() && there.is_some());
         let mut listed = 0;
@@ -283,7 +282,8 @@ impl SyncMachine {
         }
     }
 
-    /// The comparison of a database with a peer, begun if there is none.
+    /// Applies `change` to the comparison of a database with a peer, starting one if needed. At the limit, evicts the oldest comparison,
+    /// finished ones first.
     fn comparison(&mut self, name: (DatabaseId, PeerId), change: impl FnOnce(&mut Own)) {
         let (of, now) = (&mut self.comparisons, self.now);
         if !of.own.contains_key(&name) && of.own.len() >= MAX_COMPARISONS {
@@ -314,7 +314,7 @@ impl SyncMachine {
         }
     }
 
-    /// Asks whatever is due.
+    /// Sends the range requests that are due.
     pub(super) fn compare_tick(&mut self) {
         let now = self.now;
         let mut asks = Vec::new();
@@ -529,7 +529,7 @@ impl SyncMachine {
                 through: span.through,
             });
         }
-        // The first part is to be asked about first.
+        // `left` is a stack, so push in reverse to request the first part first.
         for part in parts.into_iter().rev() {
             own.narrow(part);
         }

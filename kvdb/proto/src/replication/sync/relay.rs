@@ -14,11 +14,11 @@ use crate::replication::limits::{RELAY_DELAY, RELAY_MEMORY, SYNC_QUIET, WIDE_ACK
 #[derive(Debug, Default)]
 pub(super) struct Relay {
     lazy: bool,
-    /// The database is wide, so the peer may acknowledge late.
+    /// The database has more than `WIDE_PEERS` gossipsub peers, so the peer may delay its acknowledgements.
     pub(super) is_wide: bool,
-    /// When the peer may send its next late acknowledgement.
+    /// When the peer's next delayed acknowledgement is expected.
     next_ack: Moment,
-    /// The peer has needed a relay, and acknowledges promptly until then.
+    /// Until this time the peer acknowledges promptly, because it has recently needed a relayed block.
     prompt_until: Moment,
 
     /// In log order; bounded by the commits that fit into the delay.
@@ -45,7 +45,7 @@ impl Relay {
         now < self.next_ack
     }
 
-    /// Records that the peer has blocks from the log coming.
+    /// Records that blocks of other authors are being relayed to the peer.
     pub(super) fn relayed(&mut self, now: Moment) {
         self.prompt_until = now + RELAY_MEMORY;
     }

@@ -27,9 +27,9 @@ use crate::replication::wire::HaveEntry;
 pub(super) struct Round {
     pub(super) request: Request,
     pub(super) requested_at: Option<Moment>,
-    /// When the last request was sent that the peer has responded to.
+    /// When this node sent the latest request to which the peer has responded.
     pub(super) responded: Option<Moment>,
-    /// As `responded`, once the peer's version vector is known too.
+    /// As `responded`, but set only once the peer's version vector is known too.
     pub(super) completed: Option<Moment>,
     /// The local version vector was sent since either side's last request.
     pub(super) list_sent: bool,

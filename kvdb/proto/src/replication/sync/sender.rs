@@ -29,11 +29,11 @@ pub(super) struct Sender {
     pub(super) live: bool,
     /// A round found blocks that the peer lacks; another follows once they are acknowledged.
     pub(super) catching_up: bool,
-    /// The new blocks that the peer has asked for.
+    /// Which new blocks the peer has asked this node to push.
     pub(super) feed: Feed,
-    /// A selective peer wants the blocks that the next round finds missing.
+    /// A selective peer (see `spread`) has requested the blocks that the next round finds missing.
     pub(super) is_pulled: bool,
-    /// The blocks that it has pulled.
+    /// The blocks that a selective peer has pulled, which `skip` must not leave out.
     owed: VersionVector,
     peer: PeerPosition,
     /// Blocks read and not yet sent.
@@ -46,8 +46,8 @@ pub(super) struct Sender {
     below_floor_read_at: Option<Moment>,
     offer: Offer,
     pub(super) resume: Resume,
-    /// If the peer cannot read blocks of version 3, the latest that were due. For that peer they count as compacted, so it asks for
-    /// a snapshot.
+    /// Set if the peer cannot read blocks of version 3: each writer's latest such block that it should have been sent. Those blocks are
+    /// reported to the peer as compacted, so that it requests a snapshot.
     pub(super) unreadable: Option<VersionVector>,
 }
 
@@ -56,7 +56,7 @@ pub(super) struct Sender {
 enum Offer {
     #[default]
     None,
-    /// No block is sent until the peer has this one.
+    /// Rows were offered. No block is sent until the peer has this block, or declines the offer.
     Made(Dot),
     Declined,
 }
@@ -64,11 +64,11 @@ enum Offer {
 /// The peer's position relative to the retained history.
 #[derive(Debug, Default, PartialEq, Eq)]
 enum PeerPosition {
-    /// Its version vector has not arrived.
+    /// The peer's version vector has not arrived.
     #[default]
     Unknown,
     AboveFloor,
-    /// It lacks compacted blocks, and is sent only blocks that do not depend on them.
+    /// The peer lacks compacted blocks, and is sent only blocks that do not depend on them.
     BelowFloor,
 }
 
@@ -137,7 +137,7 @@ impl Sender {
         Some(dot)
     }
 
-    /// Sends blocks after all.
+    /// Resumes sending blocks, because the offer of rows was declined or has failed.
     pub(super) fn release(&mut self) {
         self.catching_up |= self.is_withholding();
         self.offer = Offer::Declined;
@@ -163,12 +163,13 @@ impl Sender {
         !self.live && !self.catching_up && self.window.in_flight() == 0
     }
 
-    /// Whether the peer chooses what it is sent; see `spread`.
+    /// Whether the peer is selective, that is, chooses which new blocks it is sent; see `spread`.
     pub(super) fn is_selected(&self) -> bool {
         self.feed != Feed::All
     }
 
-    /// A peer that becomes selective no longer needs the same backlog from each of its first sessions.
+    /// Changes the feed. If the peer has just become selective, drops its backlog: it would otherwise receive the same blocks from each of
+    /// its first sessions, and now pulls them from one peer.
     pub(super) fn set_feed(&mut self, feed: Feed, local: &Local, now: Moment) {
         let was_selected = self.is_selected();
         self.feed = feed;
@@ -177,7 +178,8 @@ impl Sender {
         }
     }
 
-    /// Leaves a writer's blocks up to this one to another peer, unless some of them were pulled.
+    /// Marks a writer's blocks up to this dot as sent, because another peer delivers them. Does nothing while pulled blocks of that writer
+    /// are still unsent.
     pub(super) fn skip(&mut self, Dot { replica, seq }: Dot) {
         if self.assumed.get(&replica) >= self.owed.get(&replica) {
             self.assumed.raise(replica, seq);
@@ -245,7 +247,7 @@ impl Sender {
         fell
     }
 
-    /// Follows the local replica, which advanced from revision `next` on.
+    /// Queues or defers newly merged blocks, the first of which has revision `next`.
     pub(super) fn advance(&mut self, local: &Local, progress: &Progress, next: u64, now: Moment) {
         let LogCursor::End(at) = self.cursor else {
             return;
@@ -284,7 +286,7 @@ impl Sender {
         revision.is_some()
     }
 
-    /// Reads the queued blocks again with those that follow them, so that all share a frame.
+    /// Discards the queued blocks, so that they are read again together with the later ones and all share a frame.
     pub(super) fn refill(&mut self) {
         if !self.queue.is_empty() && !self.at_end() {
             self.queue.clear();

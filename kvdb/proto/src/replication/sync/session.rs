@@ -14,7 +14,7 @@ use crate::replication::limits::MAX_SYNC_GAP;
 use crate::replication::local::Local;
 use crate::replication::wire::spread::Feed;
 
-/// What a session carries; see `source`.
+/// Whether a session exchanges blocks, or is on standby and carries only acknowledgements; see `source`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Duty {
     Exchange,
@@ -32,7 +32,7 @@ pub(super) struct Session {
     pub(super) duty: Duty,
     /// A reading of the fleet's time from before the session.
     pub(super) began_after: WallTime,
-    /// This node is an edge replica, and the peer a member that waits to be chosen as its source.
+    /// This node is an edge replica, and the peer is a member that it can choose as its source.
     pub(super) pulls: bool,
     /// The time between rounds while both copies are equal.
     pub(super) idle_gap: Moment,
@@ -51,15 +51,15 @@ pub(super) struct Session {
     pub(super) lag: Lag,
     /// The last round showed that this node needs history that the peer has compacted.
     pub(super) below_floor: bool,
-    /// As `below_floor`, but this node takes no rows from the peer.
+    /// As `below_floor`, but this node does not accept rows from the peer, so it cannot catch up from it.
     pub(super) refuses_rows: bool,
     /// Both sides can catch up by comparing ranges.
     pub(super) fetches_rows: bool,
     /// Both sides were standalone when their stream began, and read the frames of `spread`.
     pub(super) spreads: bool,
-    /// What this node has asked the peer to push.
+    /// Which new blocks this node has asked the peer to push.
     pub(super) requested_feed: Feed,
-    /// The peer withholds this block, and offers rows instead. That counts as `below_floor`.
+    /// The peer withholds this block and offers rows instead, which this node treats like `below_floor`.
     pub(super) offered: Option<Dot>,
     /// When the peer first offered rows.
     pub(super) offered_at: Option<Moment>,
@@ -104,19 +104,19 @@ impl Session {
         }
     }
 
-    /// Whether `durable` is all that the peer has on disk.
+    /// Whether `durable` is the peer's complete durable version vector, rather than only its first entries.
     pub(super) fn knows_progress(&self) -> bool {
         self.sender.knows_peer()
             || self.only_acknowledges
             || (self.duty == Duty::Standby && self.has_acknowledged)
     }
 
-    /// Whether this node is a member whose acknowledgements follow an edge replica's; see `acks`.
+    /// Whether this node is a member on standby that acknowledges in response to an edge replica's acknowledgements; see `acks`.
     pub(super) fn responds(&self) -> bool {
         self.duty == Duty::Standby && !self.pulls && self.ack.gap.is_some()
     }
 
-    /// Whether this node chooses what the peer sends it; see `spread`.
+    /// Whether this node chooses which new blocks the peer sends it; see `spread`.
     pub(super) fn is_selective(&self) -> bool {
         self.ack.report_offset.is_some()
     }
@@ -131,7 +131,7 @@ impl Session {
         status.synced && status.live && !status.needs_snapshot && !self.durable.truncated
     }
 
-    /// Whether the last round has left a state that only another round can end.
+    /// Whether the last round left a problem that only another round can resolve.
     pub(super) fn needs_round(&self) -> bool {
         self.lag == Lag::Unknown
             || self.below_floor

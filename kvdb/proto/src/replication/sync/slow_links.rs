@@ -77,7 +77,8 @@ impl SyncMachine {
         }
     }
 
-    /// Any session will do, since the frame's database is unknown until it is complete.
+    /// Repeats an acknowledgement to show the peer that its data is arriving. Any session will do, since a partial frame's database is
+    /// unknown.
     fn repeat_ack(&mut self, to: PeerId) {
         let Some(peer) = self.peers.get_mut(&to) else {
             return;

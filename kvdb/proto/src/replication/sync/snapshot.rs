@@ -1,8 +1,8 @@
-//! Decides when a copy fetches rows and from whom: for history that its peer has compacted, for a rebase, or for a repair.
+//! Decides when a copy fetches rows, and from which peer: for history that the peer has compacted, for a rebase, or for a repair.
 //!
-//! [`super::catch_up`] fetches them. With a peer of release 0.5.0 or earlier, this module transfers a whole snapshot instead.
-//! Its sender keeps its view, and pins the history after it, while the receiver may still resume. The receiver runs one
-//! transfer per database and resumes only if the sender still has the same view. The engine applies the staged snapshot.
+//! [`super::catch_up`] fetches the rows. With a peer of release 0.5.0 or earlier, this module transfers a whole snapshot instead. The
+//! sender keeps its view, and pins the history after it, while the receiver may still resume. The receiver runs one transfer per database
+//! and resumes only if the sender still has the same view. The engine applies (*joins*) the staged snapshot.
 
 use std::collections::VecDeque;
 
@@ -38,7 +38,7 @@ pub struct ReadChunk {
     pub bytes: Bytes,
     /// Their hash.
     pub hash: [u8; 32],
-    /// The place after it; `None` after the last one.
+    /// The cursor of the next chunk; `None` after the last chunk.
     pub next: Option<Cursor>,
 }
 
@@ -59,7 +59,7 @@ pub enum RepairFailure {
     /// Another snapshot is being received or joined.
     #[error("another snapshot is being received; try again once it is applied")]
     Busy,
-    /// The peer sends too many snapshots now.
+    /// The peer is already sending too many snapshots.
     #[error("the peer is sending too many snapshots; try again later")]
     PeerBusy,
     /// The peer cannot read its replica or is not responding.
@@ -70,7 +70,7 @@ pub enum RepairFailure {
     /// The snapshot does not match its header.
     #[error("the peer's snapshot failed verification: {0}")]
     Invalid(String),
-    /// The peer lacks something that is merged here.
+    /// The peer lacks a block that this node has merged, so the repair would lose it.
     #[error(
         "the peer lacks {0} and possibly other blocks that this node has; the repair would lose them"
     )]
@@ -186,7 +186,7 @@ struct Receiving {
     queue: VecDeque<SnapshotWrite>,
     /// When the last frame arrived.
     received_at: Moment,
-    /// The sender's count of bulk arrivals at the last check for a stall.
+    /// The peer's `Arrivals::bulk` at the last stall check. If it has grown since, the link is slow rather than stalled.
     bulk: u64,
 }
 
@@ -206,20 +206,19 @@ impl Snapshots {
         }
     }
 
-    /// A pass is complete, and the engine applies its mirror.
+    /// Records that a catch-up pass is complete, and that the engine is applying the fetched rows.
     pub(super) fn begin_join(&mut self, database: DatabaseId, peer: PeerId, view: SnapshotId) {
         self.due.remove(&database);
         self.joining.insert(database);
         self.joining_from.insert(database, (peer, view));
     }
 
-    /// The sender of what the engine is applying.
+    /// The sender of the snapshot or rows that the engine is applying.
     pub(super) fn joined_from(&self, database: &DatabaseId) -> Option<PeerId> {
         let from = self.joining_from.get(database).map(|it| it.0);
         from.filter(|_| self.joining.contains(database))
     }
 
-    /// The outgoing snapshots that match.
     fn served(&self, matches: impl Fn(&Serving) -> bool) -> Vec<SnapshotId> {
         let found = self.serving.iter().filter(|(_, serving)| matches(serving));
         found.map(|(id, _)| *id).collect()
@@ -267,7 +266,8 @@ impl Snapshots {
 }
 
 impl SyncMachine {
-    /// Version vectors of snapshots on their way to peers: blocks that one of them does not cover will be asked for next.
+    /// The version vectors of the snapshots being sent to peers. Each receiver will next request the blocks that its snapshot does not
+    /// cover.
     pub fn snapshot_views(&self, database: &DatabaseId) -> impl Iterator<Item = &VersionVector> {
         self.open_views(*database).map(|view| &view.vv)
     }
@@ -276,7 +276,8 @@ impl SyncMachine {
         (self.snapshots.open_views(database)).chain(self.catch_up.views_of(database))
     }
 
-    /// The first log revision that follows a snapshot on its way to a peer: with all after it, it is asked for next.
+    /// The first log revision after the oldest snapshot being sent to a peer. History from there on must be kept, because the receiver
+    /// requests it next.
     #[must_use]
     pub fn pinned(&self, database: &DatabaseId) -> Option<u64> {
         let views = self.open_views(*database);
@@ -306,7 +307,6 @@ impl SyncMachine {
         self.snapshots.writing.contains_key(database) || self.catch_up.is_staging(database)
     }
 
-    /// Dispatches a snapshot frame.
     pub(super) fn snapshot_frame(
         &mut self,
         from: PeerId,
@@ -321,7 +321,7 @@ impl SyncMachine {
             SnapshotFrame::Head { index, head } => self.head(session, index, head),
             SnapshotFrame::Taken { id, index } => self.taken(from, id, index),
             SnapshotFrame::End { id, reason } => self.ended(session, id, reason),
-            // The driver hands these in as `Input::Chunk`.
+            // The driver verifies chunks and passes them as `Input::Chunk`.
             SnapshotFrame::Chunk { .. } => debug_assert!(false, "a chunk that was not verified"),
         }
     }
@@ -546,8 +546,8 @@ impl SyncMachine {
         }
     }
 
-    /// Gives up the transfers that are kept only because their disconnected receivers may resume them, and all passes, whose
-    /// receivers lose nothing by it.
+    /// Aborts the transfers that are kept only because their disconnected receivers may resume them. Also ends all catch-up passes, whose
+    /// receivers keep the rows that they have fetched.
     pub(crate) fn abort_interrupted_snapshots(&mut self) -> Vec<Output> {
         self.end_all_views();
         for id in self.snapshots.served(|it| it.disconnected && !it.is_done()) {
@@ -613,7 +613,8 @@ impl SyncMachine {
         self.takes_snapshot(database) || self.is_staging(database)
     }
 
-    /// Whether a copy to rebase onto is wanted or staged. The database takes no blocks meanwhile, since the copy would lack them.
+    /// Whether a holder's copy is being downloaded, or is staged, for a rebase. The database accepts no blocks meanwhile, since the
+    /// downloaded copy would lack them.
     pub(crate) fn is_rebasing(&self, database: &DatabaseId) -> bool {
         self.snapshots.rebases.contains_key(database)
     }
@@ -644,12 +645,12 @@ impl SyncMachine {
         }
     }
 
-    /// Discards the copy of [`Self::rebase`], unless a part of it is being written.
+    /// Discards the copy that [`Self::rebase`] has downloaded, unless a part of it is being written.
     pub(crate) fn abandon_rebase(&mut self, database: DatabaseId) -> Vec<Output> {
         if let Some(holder) = self.snapshots.rebases.get_mut(&database)
             && self.catch_up.is_fetching(&database)
         {
-            // The next call discards the records.
+            // Stopping may start a staging write, in which case the next call discards the staged records.
             *holder = None;
             self.stop_fetch(database);
         }
@@ -690,7 +691,7 @@ impl SyncMachine {
         if self.takes_snapshot(&database) || self.is_rebasing(&database) {
             return;
         }
-        // The sender of the staged part may reconnect.
+        // If another peer sent the staged part, give that peer time to reconnect and resume.
         let other = self.snapshots.staged.contains_key(&database)
             && self
                 .snapshots
@@ -938,7 +939,7 @@ impl SyncMachine {
             self.review_source(database);
             self.repaired(database, Err(RepairFailure::Unable));
             if let Some(peer) = peer {
-                // The store may have space later, which no round would notice.
+                // Schedule a retry: the store may have free space later, and no anti-entropy round would notice that.
                 let retry = self.snapshots.refuse(database, self.now);
                 self.snapshots.due.insert(database, retry);
                 self.send_end(peer, database, id, EndReason::Unwanted);
@@ -952,7 +953,7 @@ impl SyncMachine {
                 self.send_snapshot(peer, database, SnapshotFrame::Taken { id, index });
             }
             if ended {
-                // The engine joins it, even if its sender is gone.
+                // The snapshot is complete, and the engine joins it even if the sender disconnects.
                 self.snapshots.receiving.remove(&database);
                 self.snapshots.staged.remove(&database);
                 self.snapshots.due.remove(&database);
@@ -1019,7 +1020,7 @@ impl SyncMachine {
         self.review_source(database);
     }
 
-    // Both.
+    // Both sender and receiver.
 
     fn ended(&mut self, session: SessionId, id: SnapshotId, reason: EndReason) {
         let Some(&Session { peer, database, .. }) = self.sessions.get(&session) else {
@@ -1112,7 +1113,7 @@ impl SyncMachine {
         }
     }
 
-    /// The database is closed here.
+    /// Ends the transfers of a database that was closed locally.
     pub(super) fn snapshot_closed(&mut self, database: DatabaseId) {
         self.catch_up_closed(database);
         for id in self.snapshots.served(|one| one.database == database) {
@@ -1134,7 +1135,7 @@ impl SyncMachine {
             self.abort_serving(id);
         }
         for one in self.snapshots.receiving.values_mut() {
-            // On a slow link a chunk takes long, and longer behind those of other databases.
+            // Bulk data from the sender counts as progress: on a slow link a chunk takes long, and may wait behind other databases' chunks.
             let bulk = self.peers.get(&one.peer).map_or(0, |it| it.arrivals.bulk);
             if one.received_at + SNAPSHOT_STALL <= now
                 && std::mem::replace(&mut one.bulk, bulk) != bulk
@@ -1173,7 +1174,7 @@ impl SyncMachine {
             self.snapshots.due.remove(&database);
             let last = self.snapshots.joining_from.get(&database).map(|it| it.0);
             if self.snapshots.repairs.contains_key(&database) && !self.is_receiving(&database) {
-                // Its view has expired.
+                // The sender's view has expired, so continue the repair with a new view from the same peer.
                 let peer = last.filter(|it| may_replace(&self.access, it, &database));
                 match peer.and_then(|it| self.session_id(&it, &database)) {
                     Some(session) => self.want_snapshot(session),
@@ -1193,7 +1194,7 @@ impl SyncMachine {
             }
             // Use the nearest peer that can serve a snapshot; otherwise the next round finds one.
             let below = self.sessions_below_floor(&database);
-            // Not the one that has just failed, if there is another.
+            // Prefer a peer other than the one whose transfer has just failed.
             let other = below
                 .iter()
                 .find(|id| self.sessions.get(id).map(|session| session.peer) != last);

@@ -1,9 +1,9 @@
-//! Lets each block cross an edge replica's link once.
+//! Chooses an edge replica's source, so that each block crosses the replica's link only once.
 //!
-//! **The rule.** A session between an edge replica and a member starts on *standby*, where it carries only acknowledgements. The
-//! replica starts rounds with one holder of each database, its *source*, and the members spread its blocks among themselves. It
-//! changes the source if that makes no progress from one check to the next, but not in the middle of a frame, because the
-//! old source would still send the rest. It also leaves a source that cannot read its rows.
+//! **The rule.** A session between an edge replica and a member starts on *standby*, where it carries only acknowledgements. The replica
+//! starts rounds with one holder of each database, its *source*, and the members spread the replica's blocks among themselves. The replica
+//! switches to another holder if the source makes no progress between two checks, or cannot read its rows. It does not switch for lack of
+//! progress in the middle of a frame, because the old source would still send the rest.
 
 use crdt::{Backoff, DatabaseId, VersionVector};
 use libp2p_identity::PeerId;
@@ -14,7 +14,7 @@ use crate::replication::limits::{
     BLOCKS_FRAME_BYTES, MAX_SYNC_GAP, SLOWEST_BYTES_PER_SECOND, SOURCE_CHECK,
 };
 
-/// Counts what has arrived from a peer.
+/// Counts the frames that have arrived from a peer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Arrivals {
     pub(super) frames: u64,
@@ -22,7 +22,7 @@ pub(super) struct Arrivals {
     pub(super) bulk: u64,
 }
 
-/// What a source had yet to do at a check.
+/// The source's outstanding work at one check. The next check compares against it to detect a stall.
 #[derive(Debug)]
 struct Pending {
     source: SessionId,
@@ -31,16 +31,17 @@ struct Pending {
     owes_response: bool,
     /// The blocks of the other holders, which the source must deliver.
     offered: VersionVector,
-    /// The local blocks that the source has, and that the other holders would acknowledge at once.
+    /// The local blocks that the source has received and must forward. Only those that the other holders would acknowledge at once are
+    /// included.
     taken: VersionVector,
 }
 
-/// The checks of one database's source. They run only while it has something to do.
+/// The schedule of the progress checks of one database's source. Checks run only while the source has outstanding work.
 #[derive(Debug)]
 pub(super) struct SourceWatch {
     pub(super) due: Option<Moment>,
     pending: Option<Pending>,
-    /// Grows with each change, in case no source can do better.
+    /// The time between checks. It grows with each change of source, in case no source can do better.
     interval: Backoff,
 }
 
@@ -113,7 +114,7 @@ impl SyncMachine {
         self.sources.entry(database).or_default().start(self.now);
     }
 
-    /// Once all writers are known, new standby sessions recover the entries that were dropped.
+    /// Restarts the sessions whose version vectors were truncated. All writers are known by now, so the new sessions keep every entry.
     pub(super) fn renew_truncated(&mut self, database: DatabaseId) {
         if self.wants_standby {
             let all = self.pulls(&database).into_iter();
@@ -124,7 +125,7 @@ impl SyncMachine {
         }
     }
 
-    /// Also returns how long the link may need for the next frames in both directions.
+    /// The source's outstanding work, and how long a slow link may need for the next frames in both directions.
     fn pending(&self, database: &DatabaseId) -> Option<(Pending, Moment)> {
         let ((source, session), local) = (self.source(database)?, self.locals.get(database)?);
         let mut offered = VersionVector::default();
@@ -152,7 +153,7 @@ impl SyncMachine {
         };
         let all = self.sessions.values().filter(|it| it.pulls);
         let in_flight: u64 = all.map(|it| it.sender.window.in_flight()).sum();
-        // The transport shows nothing of a message until all of it has arrived.
+        // Allow time for incoming frames, because the transport shows no progress on a message until all of it has arrived.
         let is_sending = matches!(session.lag, Lag::Behind(_))
             || !local.vv().dominates(&session.durable.entries);
         let incoming = if is_sending {

@@ -1,4 +1,4 @@
-//! Catch-up frames, kinds 24 to 33. A node sends them only if both hellos have feature bit 8.
+//! Catch-up frames, kinds 24 to 33. A node sends them only if both `Hello` frames have the feature flag with value 8.
 //!
 //! Each is `[kind, database id, …]`, followed by its items as a CBOR sequence.
 //!
@@ -32,10 +32,10 @@ use crate::codec::{self, Decoded, Field, Messages as _, OneOf, Standard, invalid
 use crate::replication::limits::{MAX_ASKED_BYTES, MAX_ASKED_ITEMS, MAX_SNAPSHOT_HEAD_BYTES};
 
 const KINDS: std::ops::RangeInclusive<u64> = 24..=33;
-/// Bounds the memory of a decoded response. The smallest item is counted as 8 bytes of a frame of 128 KiB.
+/// Maximum items in a decoded response, which bounds its memory. A sender counts each item as at least 8 bytes of a 128 KiB frame.
 const MAX_RESPONSE_ITEMS: usize = 1 << 15;
 
-/// A request's keys or positions, or a response's frame with its last entry, and their overhead.
+/// Maximum size of a catch-up frame. It covers a request's keys or positions, or a response frame with its last entry, plus overhead.
 const MAX_BYTES: usize = 4 * MAX_ASKED_BYTES;
 
 const REFUSAL: OneOf<Refusal> = OneOf(
@@ -47,7 +47,7 @@ const VERDICT: OneOf<Verdict> = OneOf(
     &[Verdict::Equal, Verdict::Differs, Verdict::Sparse],
 );
 
-/// Why a request has no response.
+/// Why a request was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
     /// The sender has too many views; ask again later.
@@ -61,19 +61,19 @@ pub enum Refusal {
 /// A catch-up frame. A response repeats the number of its request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CatchUpFrame {
-    /// The sender withholds its blocks from this one on, because rows suit this receiver better.
+    /// The sender withholds its blocks, starting with this one, and offers rows instead.
     Offer(Dot),
-    /// The receiver wants the blocks after all.
+    /// The receiver declines the offer and wants the blocks.
     Decline,
     /// Asks for a view.
     Open(u64),
     /// Describes the view.
     Opened(u64, SnapshotHead),
-    /// Asks for a response from a view, of about this many bytes.
+    /// Requests data from a view: the request number, the view, the approximate response size in bytes, and the request.
     Ask(u64, SnapshotId, usize, Request),
     /// A frame of a response, and whether it is the last.
     Data(u64, Response, bool),
-    /// Takes the place of a response.
+    /// The request with this number was refused.
     Refused(u64, Refusal),
     /// A part of a block: its dot and length, and the offset of these bytes.
     Piece(Dot, usize, usize, Bytes),
@@ -81,18 +81,18 @@ pub enum CatchUpFrame {
     Held(Option<usize>),
     /// An edge replica has no renewal to send for a value that expired by this time.
     Release(WallTime),
-    /// Chooses what the receiver sends in a large group.
+    /// A frame by which a node in a large group chooses which blocks its peer sends it.
     Spread(SpreadFrame),
 }
 
 /// Any frame of a sync stream. [`Frame`] is a released type that cannot grow.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AnyFrame {
-    /// One that every release reads.
+    /// A frame that every release reads.
     Sync(Frame),
-    /// The same, with its blocks compressed on the wire.
+    /// As `Sync`, but the blocks are delta-compressed on the wire.
     Packed(Frame),
-    /// One of a database's catch-up.
+    /// A catch-up frame for a database.
     CatchUp(DatabaseId, CatchUpFrame),
 }
 
@@ -106,7 +106,7 @@ impl AnyFrame {
     /// As [`Frame::decode`].
     ///
     /// # Errors
-    /// When it is no frame of this version.
+    /// The body is not a valid frame of this protocol version.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let (mut input, width, kind) = codec::open(body.clone())?;
         if (kind, width) == (packed::KIND, 1) {
@@ -261,7 +261,7 @@ fn dot(input: &mut Reader) -> Decoded<Dot> {
     Ok(Dot { replica, seq })
 }
 
-/// The last position of a frame, and the bytes of all that were read.
+/// The state of prefix compression within a frame: the previous position, and the total bytes of the positions decoded so far.
 #[derive(Default)]
 struct Positions(Bytes, usize);
 

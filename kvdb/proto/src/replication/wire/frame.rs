@@ -59,22 +59,22 @@ const HELLO: u64 = 0;
 /// The first frame of each side.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hello {
-    /// The protocol version; of any other than ours the rest is not read.
+    /// The protocol version. If it differs from this node's, the other fields are not decoded and are zero.
     pub version: u64,
-    /// Bits of optional abilities. Bit 0: the sender reads format version 2.
+    /// Flags of optional features, listed in the documentation of the `frame` module. Bit 0: the sender reads format version 2.
     pub features: u64,
-    /// The largest frame that the sender takes.
+    /// The largest frame that the sender accepts.
     pub max_frame_bytes: u64,
     /// The bytes of blocks per database that may be in flight to the sender.
     pub credit_bytes: u64,
 }
 
-/// Whether a `Have` asks for one in return.
+/// Whether a `Have` frame is a request or a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HaveKind {
     /// A request for the receiver's summary.
     Question,
-    /// The answer.
+    /// The response, with the responder's summary.
     Answer,
 }
 
@@ -83,7 +83,7 @@ pub enum HaveKind {
 pub struct Summary {
     /// Hash of the version vector.
     pub vv_hash: [u8; 32],
-    /// Number of its entries.
+    /// The number of entries in the version vector.
     pub count: u64,
     /// Hash of the heads.
     pub heads_hash: [u8; 32],
@@ -91,10 +91,10 @@ pub struct Summary {
     pub digest: Digest,
 }
 
-/// One replica in a list: how far its blocks are merged, and up to where they are not kept any more.
+/// One writer's entry in a `HaveList`: how far its blocks are merged, and how far they have been discarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HaveEntry {
-    /// The replica.
+    /// The writer id.
     pub replica: ReplicaId,
     /// The highest merged seq.
     pub seq: u64,
@@ -128,9 +128,9 @@ pub enum Frame {
     Have {
         /// The database.
         database: DatabaseId,
-        /// Question or answer.
+        /// Request or response.
         kind: HaveKind,
-        /// The replica.
+        /// The summary of the sender's replica.
         summary: Summary,
     },
     /// A part of the sender's version vector.
@@ -168,7 +168,7 @@ pub enum Frame {
     Error {
         /// The kind of error.
         code: ErrorCode,
-        /// For the log.
+        /// A description for the receiver's log.
         text: String,
     },
 }
@@ -208,7 +208,7 @@ impl Frame {
     /// Reads a body. The blocks in it are not verified.
     ///
     /// # Errors
-    /// When it is no frame of this version.
+    /// The body is not a valid frame of this protocol version.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let (mut input, _, kind) = codec::open(body.clone())?;
         if kind == HELLO

@@ -26,7 +26,7 @@ pub struct Announce {
     pub publisher: [u8; 32],
     /// Random for each process start.
     pub boot: u64,
-    /// Counts the publisher's announcements of this database since that start.
+    /// Increases with each announcement since the publisher started. All of its databases share the counter.
     pub counter: u64,
     /// Hash of the heads.
     pub heads_hash: [u8; 32],
@@ -34,7 +34,7 @@ pub struct Announce {
     pub vv_hash: [u8; 32],
     /// The state digest.
     pub digest: Digest,
-    /// The time between its announcements of this database just now, in milliseconds, without its jitter.
+    /// The publisher's current announcement interval for this database, in milliseconds and without jitter.
     pub interval_ms: u64,
     /// The publisher's signature over the fields before it.
     pub signature: [u8; 64],
@@ -74,7 +74,7 @@ impl Message {
     /// Reads a message.
     ///
     /// # Errors
-    /// When it is none of this version.
+    /// The bytes are not a valid message of this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
         if bytes.len() > MAX_GOSSIP_MESSAGE_BYTES {
             return Err(WireError::MessageTooLarge {

@@ -1,4 +1,4 @@
-//! Delta compression of the blocks in one frame, for an edge replica's link. Both hellos must have feature bit 32.
+//! Delta compression of the blocks in one frame, for an edge replica's link. Both `Hello` frames must have the feature flag with value 32.
 //!
 //! A packed frame is `[40, database id]`, followed by its blocks as a CBOR sequence. Each block is its length, and then pairs of a
 //! count and a byte string until that length is reached. The count says how many bytes to copy from the same position of the
@@ -17,14 +17,14 @@ use crate::codec::{Decoded, Field as _, Standard, invalid, number};
 use crate::replication::limits::{BLOCKS_FRAME_BYTES, MAX_FRAME_BLOCKS};
 
 pub(super) const KIND: u64 = 40;
-/// A shorter copy would not pay for the pair that it starts.
+/// The shortest match worth copying. A shorter one would save less than the extra pair of count and string costs.
 const MIN_COPY_BYTES: usize = 4;
 
 fn prediction(previous: Option<&Bytes>) -> Bytes {
     previous.and_then(predict_successor).unwrap_or_default()
 }
 
-/// The blocks must fit into [`BLOCKS_FRAME_BYTES`].
+/// Writes a packed frame. The blocks together must fit into [`BLOCKS_FRAME_BYTES`].
 pub(super) fn write(database: &DatabaseId, blocks: &[Bytes], out: &mut Writer) {
     out.array(2).uint(KIND).bytes(&database.0);
     let mut previous = None;

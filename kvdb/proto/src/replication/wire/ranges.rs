@@ -8,20 +8,20 @@ use crate::replication::limits::MAX_RANGE_PARTS;
 /// A key range with an exclusive lower bound and an inclusive upper bound.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Span {
-    /// From the first key on if there is none.
+    /// The exclusive lower bound; `None` starts at the first key.
     pub after: Option<Key>,
-    /// To the last key if there is none.
+    /// The inclusive upper bound; `None` ends at the last key.
     pub through: Option<Key>,
 }
 
 /// A summary of a subrange.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
-    /// Its last key; the part begins after the one before it.
+    /// The part's last key. The part begins after the previous part's last key.
     pub through: Key,
-    /// Keys in it.
+    /// The number of keys in the part.
     pub keys: u64,
-    /// The sum of the checks of all siblings in it.
+    /// The sum of the checksums of all siblings in the part.
     pub digest: Digest,
 }
 
@@ -48,7 +48,7 @@ pub enum RangeFrame {
     Parts {
         /// The request's number.
         number: u64,
-        /// The version vector's hash at that moment.
+        /// The hash of that snapshot's version vector.
         vv_hash: [u8; 32],
         /// Contiguous ascending parts from the start of the range. No key follows the last part up
         /// to `through` or the end of the range.
@@ -56,7 +56,7 @@ pub enum RangeFrame {
         /// How far the parts reach, if not to the range's end.
         through: Option<Key>,
     },
-    /// No answer.
+    /// The request was refused.
     Refused {
         /// The request's number.
         number: u64,

@@ -11,9 +11,9 @@ use crate::replication::limits::MAX_PLACE_BYTES;
 pub struct Resume {
     /// The snapshot.
     pub id: SnapshotId,
-    /// Chunks that are there.
+    /// The number of chunks that the receiver has staged.
     pub index: u64,
-    /// The place after them, as the sender named it.
+    /// The cursor of the next chunk, as the sender encoded it.
     pub at: Bytes,
 }
 
@@ -24,7 +24,7 @@ pub struct ChunkName {
     pub id: SnapshotId,
     /// Its number, from 0.
     pub index: u64,
-    /// The place after it; empty for the last one.
+    /// The cursor of the next chunk; empty after the last chunk.
     pub next: Bytes,
 }
 
@@ -37,7 +37,7 @@ pub enum EndReason {
     Unwanted,
     /// The sender has too many transfers now; ask again later.
     Busy,
-    /// The sender cannot read, or has the database open no more.
+    /// The sender cannot read, or has closed the database.
     Unable,
 }
 
@@ -55,14 +55,14 @@ pub enum SnapshotFrame {
     },
     /// A chunk whose hash is not yet verified.
     Chunk {
-        /// Which one.
+        /// The chunk's position in its snapshot.
         name: ChunkName,
         /// Its hash.
         hash: [u8; 32],
         /// Its bytes.
         bytes: Bytes,
     },
-    /// The receiver has staged the chunks before this one: as many more may be sent.
+    /// The receiver has staged all chunks before `index`, which advances the sender's window.
     Taken {
         /// The snapshot.
         id: SnapshotId,

@@ -1,5 +1,5 @@
-//! The frames with which a node in a large group chooses what its peers send it, kinds 34 to 38. A node sends them only if both
-//! hellos have feature bit 128. Each is `[kind, database id, …]`.
+//! The frames with which a node in a large group chooses which blocks its peers send it, kinds 34 to 38. A node sends them only if both
+//! `Hello` frames have the feature flag with value 128. Each is `[kind, database id, …]`.
 //!
 //! | Kind | Fields |
 //! | --- | --- |
@@ -29,14 +29,14 @@ pub enum Feed {
     All,
     /// The blocks that the peer has written or imported.
     Own,
-    /// Those, and the blocks of all authors but these.
+    /// The peer's own blocks, and the blocks of all other authors except the listed ones.
     AllBut(BTreeSet<AuthorTag>),
 }
 
 /// A request about one session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SpreadFrame {
-    /// Replaces the sender's feed. Unless it asks for all blocks, the sender delays its acknowledgements.
+    /// Sets the feed that this frame's sender wants to receive. Unless it asks for all blocks, that node delays its acknowledgements.
     Feed(Feed),
     /// Asks for all blocks that the next round finds missing.
     Pull,

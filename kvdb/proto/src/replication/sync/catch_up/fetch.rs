@@ -12,12 +12,12 @@ use crate::replication::limits::{
 };
 use crate::replication::wire::catch_up::CatchUpFrame;
 
-/// What a response's last entries may add to its budget. A request record can take 50 KiB.
+/// How far a response's last entries may exceed its budget. A single request record can take 50 KiB.
 const EXCESS_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Link {
-    /// Other databases are being fetched from this sender.
+    /// The attempt waits for a slot, because `MAX_FETCHES_PER_PEER` limits the databases fetched from one sender.
     Queued,
     Up,
     /// The session ended at this time. The sender keeps its view, so the pass can go on in the next one.
@@ -42,14 +42,14 @@ pub(super) struct Fetch {
     pub(super) link: Link,
     /// Known once the sender has opened a view.
     pub(super) head: Option<SnapshotHead>,
-    /// Begins once the engine preserves the mirror.
+    /// Set once the engine has processed the attempt's `MirrorStep::Start`.
     pub(super) pass: Option<Pass>,
     /// Bytes that have arrived, and that the engine has not written yet.
     pub(super) unstaged: usize,
-    /// The sender's count of bulk arrivals at the last check for a stall.
+    /// The peer's `Arrivals::bulk` at the last stall check. If it has grown since, the link is slow rather than stalled.
     pub(super) bulk: u64,
     outstanding: Option<Outstanding>,
-    /// Sized so that a response takes about [`RESPONSE_TIME`]. Other frames then wait no longer behind it.
+    /// The requested response size, adapted so that a response takes about [`RESPONSE_TIME`] and delays other frames no longer than that.
     budget: usize,
 }
 
@@ -94,7 +94,7 @@ impl Fetch {
         self.peer == *peer && (self.outstanding.as_ref()).is_some_and(|it| it.number == number)
     }
 
-    /// The view that the mirror now equals.
+    /// The head of the sender's view, once the pass is complete and the mirror equals that view.
     pub(super) fn completed(&self) -> Option<SnapshotHead> {
         let is_done = self.unstaged == 0 && self.pass.as_ref().is_some_and(Pass::is_done);
         self.head.filter(|_| is_done)

@@ -1,7 +1,8 @@
-//! Catching up by rows: the receiver compares its [mirror](crdt::internal::mirror) with a sender's view, and fetches what differs.
+//! Catching up by rows: the receiver compares its [mirror](crdt::internal::mirror), its own rows plus those fetched so far, with a sender's
+//! point-in-time view, and fetches what differs. One such comparison with one view is a *pass*.
 //!
-//! The receiver makes one request at a time, and the sender keeps nothing but the view. Whatever ends a pass, its records stay
-//! staged, and the next pass starts from them, with any sender. [`super::snapshot`] decides when and from whom to fetch.
+//! The receiver makes one request at a time, and the sender keeps nothing but the view. If a pass is interrupted, the fetched records stay
+//! staged, and the next pass starts from them, with any sender. [`super::snapshot`] decides when to fetch, and from which peer.
 
 mod fetch;
 pub(crate) mod model;
@@ -30,7 +31,7 @@ use pass::Pass;
 pub(super) use pieces::Resume;
 use server::{Effects, Server};
 
-/// After this many, a staged record may be corrupt, so the next pass starts without them.
+/// After this many store failures, a staged record may be corrupt, so the next pass discards the staged records.
 const MAX_STORE_FAILURES: u8 = 3;
 
 /// Work for the driver, which does it after the machine's ordinary outputs.
@@ -44,9 +45,9 @@ pub enum Action {
         ticket: u64,
         /// The view, which may have been closed.
         view: SnapshotId,
-        /// What to read.
+        /// The receiver's request.
         request: Request,
-        /// About how many bytes.
+        /// The approximate size of the response, in bytes.
         budget: usize,
     },
     /// Read a database's mirror, and report [`Event::Surveyed`] with the same ticket.
@@ -58,10 +59,10 @@ pub enum Action {
 /// Decodes a block and checks its signature.
 pub type Verify = fn(bytes::Bytes) -> Result<crdt::Block, crdt::BlockError>;
 
-/// The parts of a survey, and what remains of its splits.
+/// The summarized parts of the mirror, and the ranges that remain to be divided.
 pub type Survey = (Vec<Surveyed>, Vec<Split>);
 
-/// What the driver reports. `None` stands for a failure of the store.
+/// An event from the driver. A result of `None` means that the store failed.
 #[derive(Debug)]
 pub enum Event {
     /// A frame has arrived.
@@ -83,13 +84,13 @@ pub struct Transfer {
     pub peer: Option<PeerId>,
     /// What the node is doing.
     pub phase: TransferPhase,
-    /// The keys of the sender's copy; 0 until they are known.
+    /// The number of keys in the sender's copy; 0 until it is known.
     pub keys: u64,
-    /// An estimate of those that remain to be compared or fetched.
+    /// The estimated number of keys that remain to be compared or fetched.
     pub keys_left: u64,
     /// The bytes received since this process began to catch up.
     pub received_bytes: u64,
-    /// Their recent rate.
+    /// The recent receive rate.
     pub bytes_per_second: u64,
 }
 
@@ -100,7 +101,7 @@ pub enum TransferPhase {
     Waiting,
     /// Ranges are being compared and fetched.
     Receiving,
-    /// Everything has arrived.
+    /// All rows have arrived, and the engine is applying them.
     Applying,
 }
 
@@ -109,16 +110,16 @@ pub enum TransferPhase {
 struct Mirrored {
     /// See [`Header::witness`].
     witness: Option<Dot>,
-    /// The peer that had it.
+    /// The sender, which had the `witness` block.
     sender: Option<PeerId>,
     meter: Meter,
-    /// The last attempt's keys in all, and those that it left.
+    /// The last attempt's total and remaining number of keys.
     keys: (u64, u64),
-    /// The attempts that the local store has ended.
+    /// The number of attempts that failed because of the local store.
     failures: u8,
 }
 
-/// A database's steps for the engine, each with its attempt. They go one at a time, to keep their order.
+/// A database's queued steps for the engine, each with its attempt's id. They run one at a time, to keep their order.
 #[derive(Debug, Default)]
 struct Steps {
     waiting: VecDeque<(u64, MirrorStep)>,
@@ -135,7 +136,7 @@ enum Running {
 
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
-    /// A longer history is not sent to a newcomer. `None` under a driver that does not perform [`Action`]s.
+    /// The longest history that is sent as blocks to a peer with an empty copy. `None` if the driver does not execute [`Action`]s.
     pub(super) newcomer_bytes: Option<usize>,
     pub(super) actions: Vec<Action>,
     /// Replaces the check of real signatures for a block that arrives in pieces.
@@ -144,11 +145,11 @@ pub(super) struct CatchUp {
     fetches: BTreeMap<DatabaseId, Fetch>,
     mirrors: BTreeMap<DatabaseId, Mirrored>,
     steps: BTreeMap<DatabaseId, Steps>,
-    /// The databases whose last attempt has failed, so that they prefer blocks.
+    /// The databases whose last attempt has failed. They decline offers of rows and ask for blocks instead.
     declining: BTreeSet<DatabaseId>,
     cuts: offer::Cuts,
     partial_blocks: pieces::PartialBlocks,
-    /// Numbers attempts and requests.
+    /// The last number given to an attempt or a request.
     numbers: u64,
 }
 
@@ -178,13 +179,13 @@ impl CatchUp {
         deadlines.chain(self.server.wake()).min()
     }
 
-    /// A mirror from an earlier run is staged.
+    /// Registers a staged mirror that was found when the database was opened.
     pub(super) fn found(&mut self, database: DatabaseId, header: &Header) {
         let mirror = self.mirrors.entry(database).or_default();
         (mirror.witness, mirror.sender) = (header.witness, PeerId::from_bytes(&header.sender).ok());
     }
 
-    /// The staging area was emptied.
+    /// Forgets a database's mirror, because its staging area was emptied.
     pub(super) fn discarded(&mut self, database: &DatabaseId) {
         self.mirrors.remove(database);
     }
@@ -274,7 +275,7 @@ impl SyncMachine {
         call(&mut self.catch_up.server, effects)
     }
 
-    /// Ignores the frames of an ended session, and the responses to a request that was given up.
+    /// Handles a catch-up frame. Ignores the frames of an ended session, and the responses to an abandoned request.
     fn catch_up_frame(&mut self, peer: PeerId, database: DatabaseId, frame: CatchUpFrame) {
         let Some(id) = self.target(peer, database) else {
             return;
@@ -461,7 +462,7 @@ impl SyncMachine {
         }
     }
 
-    /// Starts whatever an attempt can do next.
+    /// Advances an attempt: applies its mirror if the pass is complete, and otherwise starts the next survey and request.
     fn drive(&mut self, database: DatabaseId) {
         let all = &mut self.catch_up;
         let Some(fetch) = all.fetches.get_mut(&database) else {
@@ -492,7 +493,7 @@ impl SyncMachine {
         Some(fetch)
     }
 
-    /// Gives up an attempt. What has arrived is still staged, and stays for the next one.
+    /// Abandons an attempt and returns its sender. The fetched records stay staged for the next attempt.
     pub(super) fn stop_fetch(&mut self, database: DatabaseId) -> Option<PeerId> {
         let fetch = self.remove_fetch(database)?;
         if let Some(head) = fetch.head {
@@ -521,7 +522,7 @@ impl SyncMachine {
         }
     }
 
-    /// The engine has applied what was staged, or has given up.
+    /// Handles the engine's outcome of applying a staged mirror.
     pub(super) fn mirror_applied(&mut self, database: DatabaseId, outcome: &SnapshotOutcome) {
         // After a failure of the store, the records may still be there.
         if *outcome != SnapshotOutcome::Failed {
@@ -534,7 +535,8 @@ impl SyncMachine {
         }
     }
 
-    /// Whether a mirror's sender has more than this copy, and may still send it. It may have been restricted or restored.
+    /// Whether a staged mirror is still worth keeping: its sender had a block that this copy lacks, and may still send it. The sender may
+    /// since have been restricted, or restored from a backup.
     fn awaits(&self, database: &DatabaseId, mirror: &Mirrored) -> bool {
         let (Some(witness), Some(sender)) = (mirror.witness, mirror.sender) else {
             return false;
@@ -546,7 +548,7 @@ impl SyncMachine {
             && !session.is_some_and(Session::is_synced)
     }
 
-    /// Runs when a round shows nothing missing. Discards a mirror that has become needless.
+    /// Discards a staged mirror that is no longer needed. Runs when a round shows nothing missing.
     pub(super) fn review_mirror(&mut self, database: DatabaseId) {
         self.catch_up.declining.remove(&database);
         if (self.catch_up.mirrors.get(&database)).is_some_and(|it| !self.awaits(&database, it))
@@ -569,7 +571,8 @@ impl SyncMachine {
         }
     }
 
-    /// Lets a holder delete the expired values that the rebase of an evicted copy would otherwise have to list.
+    /// Tells the peer up to what time this evicted copy has no renewals to send. A holder can then delete those expired values, which the
+    /// copy's rebase would otherwise have to list.
     pub(super) fn release_expired(&mut self, id: SessionId) {
         if let Some(session) = self.sessions.get(&id).filter(|it| it.fetches_rows)
             && let Some(eviction) = self.access.rules.edge.evicted.get(&session.database)
@@ -598,7 +601,7 @@ impl SyncMachine {
         self.catch_up.declining.remove(&database);
     }
 
-    /// Returns the result if it is not for a pass.
+    /// Handles an opened view, or returns it as `Err` if it belongs to a whole snapshot rather than a pass.
     pub(super) fn catch_up_view_opened(
         &mut self,
         id: SnapshotId,
@@ -626,7 +629,7 @@ impl SyncMachine {
             if fetch.deadline().is_none_or(|at| self.now < at) {
                 continue;
             }
-            // A response may wait behind the frames of other databases.
+            // Bulk data from the sender counts as progress, because a response may wait behind the frames of other databases.
             let bulk = self.peers.get(&fetch.peer).map_or(0, |it| it.arrivals.bulk);
             match fetch.link {
                 Link::Down(_) => overdue.push((*database, Ending::Disconnected)),
@@ -676,7 +679,7 @@ impl SyncMachine {
     }
 }
 
-/// The keys of an attempt's view, and those that are left.
+/// The total and the remaining number of keys of an attempt's view.
 fn keys(fetch: &Fetch) -> Option<(u64, u64)> {
     let keys = fetch.head?.keys;
     Some((

@@ -33,7 +33,7 @@ pub(super) struct Node<S> {
     signer: Ed25519Signer,
     random: Rng,
     now: u64,
-    /// All that it has merged, in that order.
+    /// The blocks that the node has merged, in merge order.
     blocks: Vec<Block>,
 }
 

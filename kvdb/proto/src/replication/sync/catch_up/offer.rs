@@ -1,8 +1,9 @@
-//! Chooses rows although the blocks exist.
+//! Decides when to catch up by rows although the sender still has the blocks.
 //!
-//! **The rule.** A sender withholds its blocks and offers rows if the peer lacks all of a long history, or if the link was
-//! cut twice during the same large block. The peer declines if it may not take rows from that sender, or if that has failed.
-//! A subscriber declines a reader's offer only once it has what the connected writers have, or no writer connects in time.
+//! **The rule.** A sender withholds its blocks and offers rows if the receiver lacks all of a long history, or if the link was cut twice
+//! during the same large block. The receiver declines if it may not accept rows from that sender, or if its last attempt to fetch rows has
+//! failed. A subscriber delays declining a read-only subscriber's offer until it has caught up with the connected writers, or until no
+//! writer has connected in time, because a writer's rows may make the blocks unnecessary.
 //!
 //! A standalone node also fetches rows if its store keeps refusing blocks: on a full disk, deletes wait behind the refused puts.
 
@@ -19,12 +20,13 @@ use crate::replication::access::LocalRole;
 use crate::replication::limits::{BLOCKS_FRAME_BYTES, MAX_REMEMBERED_PEERS, SNAPSHOT_PATIENCE};
 use crate::replication::sync::edge::wants_all;
 
-/// One cut is more likely a restart than a link that cannot carry the block.
+/// How often a link must be cut during one block before rows are offered. A single cut is more likely a restart than a link that cannot
+/// carry the block.
 const MAX_CUTS: u8 = 2;
-/// How long a reader's offer waits for a session with a writer. A newcomer's sessions begin in any order.
+/// How long a read-only subscriber's offer waits for a session with a writer, because a new subscriber's sessions begin in any order.
 const WRITER_WAIT: Moment = Moment::from_secs(2);
 
-/// For each peer and database, the large block that was in flight when its last sessions ended, and how often.
+/// For each peer and database, the large block that was in flight when its last sessions ended, and how many sessions ended that way.
 #[derive(Debug, Default)]
 pub(super) struct Cuts(BTreeMap<(PeerId, DatabaseId), (Dot, u8)>);
 
@@ -55,16 +57,17 @@ impl Cuts {
 }
 
 impl SyncMachine {
-    /// Runs when a session has read blocks to send, and at each of its rounds, which repeat a standing offer.
+    /// Offers rows instead of the queued blocks if the module's rule applies. Runs after each log read, and at each round, where it repeats
+    /// a standing offer.
     pub(in super::super) fn offer_rows(&mut self, id: SessionId) {
         let Some(session) = self.sessions.get(&id).filter(|it| it.fetches_rows) else {
             return;
         };
         let cut = self.catch_up.cuts.block(session);
-        // A fleet wants a replica's signed blocks, and its watchers every change.
+        // An edge replica uploads even a long history as blocks: the fleet needs the signed blocks, and its watchers need every change.
         let is_upload =
             self.access.rules.role != LocalRole::Full && self.access.counts_as_copy(&session.peer);
-        // Nobody takes a reader's rows, so one that may have to relay the block gets it in pieces.
+        // No peer accepts rows from a read-only subscriber. If it may have to relay the block, it needs the block itself, in pieces.
         let cut = cut.filter(|_| !self.is_relaying_reader(session));
         let history = self.catch_up.newcomer_bytes.filter(|_| !is_upload);
         if let Some(session) = self.sessions.get_mut(&id)
@@ -96,7 +99,8 @@ impl SyncMachine {
         })
     }
 
-    /// Whether the peer only reads a shared database, and a writer's rows may make its history needless.
+    /// Whether to postpone the response to an offer: the peer only reads a shared database, and a writer's rows may make its blocks
+    /// unnecessary.
     fn prefers_writer(
         &self,
         Session {
@@ -137,7 +141,7 @@ impl SyncMachine {
         };
         let (peer, database) = (session.peer, session.database);
         let Some(local) = self.locals.get(&database).filter(|it| !it.covers(&dot)) else {
-            // The peer's next round finds that out.
+            // This node already has the withheld block, which a new round shows to the peer.
             return self.schedule_round(id, self.now);
         };
         (session.offered, session.below_floor) = (Some(dot), true);
@@ -172,7 +176,7 @@ impl SyncMachine {
         }
     }
 
-    /// After a failure, asks for the blocks wherever there are any.
+    /// Declines all current and future offers of rows after a failed attempt, so that peers that still have the blocks send those.
     pub(super) fn decline_offers(&mut self, database: DatabaseId) {
         self.catch_up.declining.insert(database);
         for id in self.ranked_sessions(&database) {

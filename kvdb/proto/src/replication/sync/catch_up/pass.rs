@@ -12,11 +12,12 @@ use crdt::internal::mirror::{
 use crate::engine::mirror::Received;
 use crate::replication::limits::{MAX_ASKED_BYTES, MAX_ASKED_ITEMS};
 
-/// The splits of one survey.
+/// Maximum ranges to divide in one survey, a read that summarizes parts of the local mirror.
 const MAX_SPLITS: usize = 64;
-/// A response's budget for each span or value that its request names. The sender may not get to the last ones.
+/// The expected response bytes per range or value, which limits the items in a request. The sender may exhaust its budget before the last
+/// items.
 const BUDGET_PER_ITEM: usize = 512;
-/// The same for a comparison, whose request is larger than its response.
+/// As `BUDGET_PER_ITEM`, per range of a comparison, whose request is larger than its response.
 const BUDGET_PER_SUMMARY: usize = 64;
 
 /// A response that does not match its request.
@@ -32,7 +33,7 @@ enum Queue {
 
 #[derive(Debug)]
 pub(super) struct Pass {
-    /// Deeper ones first, which bounds the queues.
+    /// The ranges still to divide. Subranges come first (depth first), which bounds the queues.
     splits: VecDeque<Split>,
     is_surveying: bool,
     compared: VecDeque<Surveyed>,
@@ -40,7 +41,7 @@ pub(super) struct Pass {
     wanted: VecDeque<Wanted>,
     /// The queue of the outstanding request, and how many of its items still have no response.
     asked: Option<(Queue, usize)>,
-    /// The sender's siblings in the ranges that are equal or listed.
+    /// The number of the sender's siblings in the ranges that are done, because they were equal or have been listed.
     siblings: u64,
     /// Listings carry values. Otherwise the receiver asks for those that it needs.
     lists_values: bool,
@@ -71,7 +72,7 @@ impl Pass {
         }
     }
 
-    /// Whether nothing is left, unless a listing that is not staged yet names a missing value.
+    /// Whether all queues are empty. Staging a received listing can still reveal missing values, which adds work.
     pub(super) fn is_done(&self) -> bool {
         !self.is_surveying
             && self.splits.is_empty()
@@ -80,7 +81,7 @@ impl Pass {
             && self.wanted.is_empty()
     }
 
-    /// Counts siblings for keys, so it is only an estimate.
+    /// An estimate of the remaining keys. It is inexact because progress is counted in siblings.
     pub(super) fn keys_left(&self, keys: u64) -> u64 {
         (keys.saturating_sub(self.siblings) + self.wanted.len() as u64).min(keys)
     }
@@ -144,7 +145,7 @@ impl Pass {
         self.wanted.extend(values);
     }
 
-    /// Replaces the outstanding request, if there is one. Values come first, so that their queue stays short.
+    /// Builds the next request, which replaces any outstanding one. Values come first, so that their queue stays short.
     pub(super) fn next_request(&mut self, budget: usize) -> Option<Request> {
         let limit = |each: usize| (budget / each).clamp(1, MAX_ASKED_ITEMS);
         let bytes = budget.min(MAX_ASKED_BYTES) as u64;
@@ -174,7 +175,7 @@ impl Pass {
         Some(request)
     }
 
-    /// Takes a frame of the response, and returns what to stage.
+    /// Processes one frame of the response, and returns the records to stage.
     pub(super) fn receive(&mut self, response: Response) -> Result<Vec<Received>, Unexpected> {
         let mut received = Vec::new();
         match response {

@@ -13,10 +13,10 @@ use super::{Action, CatchUpFrame, SessionId, SyncMachine, Verify};
 use crate::PeerId;
 
 const PIECE_BYTES: usize = 16 << 10;
-/// Bounds the receiver's memory, at one block each.
+/// Maximum partly received blocks, which bounds the receiver's memory.
 const MAX_PARTIAL_BLOCKS: usize = 8;
 
-/// How far a session has got with its large block.
+/// The sender's progress in resuming a session's large block.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(in super::super) enum Resume {
     #[default]
@@ -73,7 +73,7 @@ impl SyncMachine {
         }
     }
 
-    /// An empty piece asks where to resume.
+    /// Stores a piece, and delivers the block once it is complete. An empty piece asks for the offset at which to resume.
     pub(super) fn piece_received(
         &mut self,
         from @ (peer, database): (PeerId, DatabaseId),
@@ -107,7 +107,8 @@ impl SyncMachine {
         }
     }
 
-    /// Makes room for a block's pieces, if need be by evicting those of an ended session. Returns the bytes that it has.
+    /// Reserves a slot for a block's pieces, evicting the partial block of an ended session if needed. Returns the number of bytes already
+    /// received, or `None` if no slot is free.
     fn keep_partial(&mut self, from: (PeerId, DatabaseId), dot: Dot) -> Option<usize> {
         let all = &self.catch_up.partial_blocks.0;
         if all.len() >= MAX_PARTIAL_BLOCKS && !all.contains_key(&from) {

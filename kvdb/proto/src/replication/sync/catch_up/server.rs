@@ -1,7 +1,7 @@
 //! The sender's side: views for the receivers' passes, and the queue of their reads.
 //!
-//! A receiver holds no slot while its link carries a response, so a slow one delays nobody. A view ends after a time that depends
-//! only on the database's size, which bounds the disk space that it pins. Its receivers then start a pass over a new view.
+//! A receiver occupies no read slot while its link carries a response, so a slow receiver delays no other. A view expires after a time that
+//! depends only on the database's size, which bounds the disk space that it pins. Its receivers then start a pass over a new view.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -24,9 +24,9 @@ pub(super) type Client = (PeerId, DatabaseId);
 #[derive(Debug)]
 struct Served {
     database: DatabaseId,
-    /// Known once the store has opened it.
+    /// Set once the store has opened the view.
     opened: Option<OpenedView>,
-    /// An idle view is closed, and only keeps the history after it for the receivers that are applying it.
+    /// The store's view was closed for being idle. The entry remains to pin the later history for the receivers that are applying its rows.
     is_closed: bool,
     began: Moment,
     used_at: Moment,
@@ -48,14 +48,15 @@ impl Served {
 #[derive(Debug)]
 struct Lease {
     view: SnapshotId,
-    /// The client counts as a copy, so it goes before edge replicas.
+    /// The client counts as a copy, so it has priority over edge replicas.
     is_copy: bool,
     used_at: Moment,
-    /// The number of the request that waits, for the view to open or, with its arguments, for a turn to read.
+    /// The number of the client's pending request. An `Open` waits for the view and has no arguments; an `Ask` waits for a read slot, with
+    /// its request and budget.
     waiting: Option<(u64, Option<(Request, usize)>)>,
 }
 
-/// Where a server puts what its driver must do.
+/// The queues to which the server appends outputs and actions for the driver.
 pub(super) struct Effects<'a> {
     pub(super) outputs: &'a mut Vec<Output>,
     pub(super) actions: &'a mut Vec<Action>,
@@ -98,8 +99,8 @@ impl Server {
         self.views.values().flat_map(times).min()
     }
 
-    /// Gives a client a view of the copy at `revision`, or, if there are too many, an older one that still has blocks beyond
-    /// `theirs`. A new view gets the id `fresh`.
+    /// Gives a client a view of the copy at `revision`. If there are too many views, an edge replica gets an older view instead, provided
+    /// that it has blocks beyond `theirs`, the client's version vector. A new view gets the id `fresh`.
     pub(super) fn open(
         &mut self,
         (client, number, is_copy): (Client, u64, bool),
@@ -181,7 +182,7 @@ impl Server {
         if let Some(served) = self.views.get_mut(&id) {
             served.opened = opened;
         }
-        // A header beyond the protocol's limits would pass for a violation.
+        // Refuse if the head exceeds the protocol's limits, because the receiver would treat it as a protocol violation.
         let Some(head) = head.filter(|it| SnapshotHead::decode(it.encode()).is_ok()) else {
             return self.end(id, Refusal::Unable, effects);
         };
@@ -211,7 +212,7 @@ impl Server {
         self.read(effects);
     }
 
-    /// Edge replicas leave one read free, so a copy never waits for them.
+    /// Starts queued reads. Edge replicas never get the last slot, so they cannot keep a receiver that counts as a copy waiting.
     fn read(&mut self, effects: &mut Effects<'_>) {
         while self.reads.len() < MAX_CATCH_UP_READS {
             let is_copy = |it: &Client| self.leases.get(it).is_some_and(|it| it.is_copy);
@@ -235,7 +236,7 @@ impl Server {
         }
     }
 
-    /// Returns the client, if the store could not read for it.
+    /// Sends the result of a read. Returns the client if the store failed to read for it.
     pub(super) fn responded(
         &mut self,
         ticket: u64,
@@ -307,7 +308,7 @@ impl Server {
         Some(lease.view)
     }
 
-    /// A view that is still opening is closed when it reports.
+    /// Ends a view and its leases. A view that is still opening is closed later, when the store reports that it is open.
     fn end(&mut self, id: SnapshotId, reason: Refusal, effects: &mut Effects<'_>) {
         if (self.views.remove(&id)).is_some_and(|it| it.closes_at().is_some()) {
             effects.outputs.push(Output::CloseView(id));

@@ -1,12 +1,12 @@
 //! Spreads blocks among standalone peers, so that each block reaches a node about once.
 //!
-//! A node with few peers acknowledges every block to all of them, and any of them sends what it lacks. That costs the group a frame
-//! for each pair and write. So a node with more than [`FEW_PEERS`] is *selective*:
+//! A node with few peers acknowledges every block to all of them, and any of them sends the blocks that the node lacks. Each write then
+//! costs one frame for each pair of peers. To avoid that, a node with more than [`FEW_PEERS`] peers is *selective*:
 //!
 //! - it asks one peer for each author's new blocks (`sources`), and fetches the rest from one peer at a time (`pulls`);
 //! - it acknowledges a block at once to its author and its sender, and to the others once a minute or on request (`acks`).
 //!
-//! All of that happens within sync sessions, so it shows nothing to a node that may not read the database.
+//! All of this happens within sync sessions, so it reveals nothing to a node that may not read the database.
 
 mod origins;
 mod pulls;
@@ -27,7 +27,8 @@ use origins::Origins;
 use pulls::{Pulls, Supplier};
 use sources::{Sources, tag};
 
-/// With this many peers, prompt acknowledgements to all cost as much as the reports of a group of forty.
+/// A node with more peers than this is selective. With this many, prompt acknowledgements to all peers cost as much as the periodic reports
+/// in a group of forty.
 const FEW_PEERS: usize = 4;
 
 /// The state of a database that has sessions with standalone peers.
@@ -36,7 +37,7 @@ struct Spread {
     origins: Origins,
     sources: Sources,
     pulls: Pulls,
-    /// A caller waits for the peers to acknowledge these blocks, of which the engine has not reported all yet.
+    /// The blocks for whose acknowledgements a caller waits. They stay here until the engine has reported all of them as merged.
     urgent: VersionVector,
 }
 
@@ -58,7 +59,7 @@ impl Spreads {
         }
     }
 
-    /// A peer has shown that it has these blocks.
+    /// Schedules a check for missing blocks if the blocks that a peer has reported include any that this node lacks.
     pub(super) fn reported(
         &mut self,
         session: &Session,
@@ -71,7 +72,7 @@ impl Spreads {
         }
     }
 
-    /// A session's first round has ended.
+    /// Schedules a pull of the blocks that a session's first round has shown to be missing.
     pub(super) fn met(&mut self, session: &Session, local: &VersionVector, now: Moment) {
         if session.is_selective() && !local.dominates(&session.reported) {
             self.change_pulls(&session.database, |it| {
@@ -80,7 +81,7 @@ impl Spreads {
         }
     }
 
-    /// Blocks that this node has refused from a peer may count now.
+    /// Ends the backoff of pulls from a session, because blocks that this node refused earlier may be acceptable now.
     pub(super) fn retry(&mut self, database: &DatabaseId, session: SessionId, now: Moment) {
         self.change_pulls(database, |it| it.retry(session, now));
     }
@@ -117,7 +118,7 @@ impl Spreads {
         }
     }
 
-    /// Keeps a selective peer from seeming to lag until its report is due.
+    /// Adds to `theirs` the blocks that a selective peer need not have reported yet, so that the peer does not appear to lag.
     pub(super) fn add_unreported(
         &self,
         session: &Session,
@@ -153,7 +154,7 @@ impl SyncMachine {
             let Some(session) = self.sessions.get_mut(&id) else {
                 continue;
             };
-            // Each pair has its own time, so a node of a large group hears from some peer every few seconds.
+            // Each pair reports at its own offset, so a node in a large group receives a report from some peer every few seconds.
             let [ours, theirs] = [&self.me, &session.peer].map(|it| u32::from_be_bytes(tag(it)));
             let offset = REPORT_INTERVAL * (ours ^ theirs) / u32::MAX;
             let was_selective = session.is_selective();
@@ -165,7 +166,8 @@ impl SyncMachine {
         }
     }
 
-    /// Asks for the feeds that have changed. It runs once after each call of the machine, so each frame is for a current session.
+    /// Sends a `Feed` frame to each peer whose feed has changed. Runs once after each call of the machine, so each frame is for a current
+    /// session.
     pub(super) fn request_feeds(&mut self) {
         while let Some(database) = self.spreads.changed.pop_first() {
             let ids = self.ranked_sessions(&database);
@@ -222,11 +224,11 @@ impl SyncMachine {
             SpreadFrame::Pull => session.sender.is_pulled = true,
             SpreadFrame::Report(blocks) => session.ack.requested(blocks, local),
         }
-        // After a change of its feed, this shows the peer the blocks that the old feed has left out.
+        // Acknowledge at once. After a change of feed, this shows the peer any blocks that its old feed left out.
         self.flush_ack(id);
     }
 
-    /// Notes the last of a writer's blocks that have just arrived from a peer.
+    /// Records that a peer has delivered a writer's blocks up to `block`, and updates the choice of source for their author.
     pub(crate) fn block_arrived(&mut self, from: PeerId, block: &Block) -> Option<()> {
         let database = block.database();
         let author = self
@@ -250,7 +252,8 @@ impl SyncMachine {
         Some(())
     }
 
-    /// A caller waits for the peers to acknowledge these blocks. Without any, it resumes a request that was waiting for the engine.
+    /// Asks the selective peers to acknowledge `blocks`, because a caller is waiting. The request is deferred until the engine has merged
+    /// all of them; a call with `None` retries it.
     pub(super) fn request_reports(
         &mut self,
         database: &DatabaseId,
@@ -278,7 +281,7 @@ impl SyncMachine {
         Some(())
     }
 
-    /// Sends the reports that are not due yet, and asks for those of the peers.
+    /// Sends this node's delayed acknowledgements now, and requests those of its peers.
     pub(crate) fn exchange_reports(&mut self) -> Vec<Output> {
         for database in self.spreads.databases.keys().copied().collect::<Vec<_>>() {
             let blocks = self.locals.get(&database).map(|it| it.vv().clone());

@@ -11,7 +11,7 @@ use crate::replication::Moment;
 use crate::replication::limits::{MAX_STRANGE_ENTRIES, REPORT_INTERVAL};
 
 const CHECKPOINT_GAP: Moment = Moment::from_secs(10);
-/// By then, every peer has reported the blocks that followed a checkpoint.
+/// How long a checkpoint, an earlier local version vector, is kept. By then, every peer should have reported the blocks that followed it.
 const CHECKPOINT_LIFETIME: Moment = REPORT_INTERVAL.saturating_add(CHECKPOINT_GAP);
 
 /// The latest block of a writer that a peer has sent.
@@ -61,7 +61,7 @@ impl Origins {
         (dot.seq <= last.seq && self.own_writer != Some(dot.replica)).then_some(&last.author)
     }
 
-    /// Notes a commit, and the blocks `before` it.
+    /// Records a commit. `before` is the version vector before the commit, which is periodically saved as a checkpoint.
     pub(super) fn advance(&mut self, before: &VersionVector, progress: &Progress, now: Moment) {
         self.own_writer = progress
             .sealed
@@ -82,7 +82,7 @@ impl Origins {
         }
     }
 
-    /// Adds to a peer's blocks those of `ours` that it need not have reported yet.
+    /// Adds to `theirs` the blocks of `ours` that are too recent for the peer to have reported.
     pub(super) fn add_unreported(
         &self,
         theirs: &mut VersionVector,

@@ -1,7 +1,7 @@
 //! Fetches the blocks that no feed has delivered.
 //!
-//! **The rule.** If a peer has reported a block that has not arrived after [`GRACE`], the node *pulls* all that it lacks from that
-//! peer. It pulls from one peer at a time, and turns to the next when that one stops making progress.
+//! **The rule.** If a peer has reported a block that has not arrived after [`GRACE`], the node *pulls* all the blocks that it lacks from
+//! that peer. It pulls from one peer at a time, and switches to the next when the current peer stops making progress.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::replication::sync::SessionId;
 const GRACE: Moment = Moment::from_millis(500);
 /// How long a pull may make no progress. It grows with each peer that times out, in case this node's own link is slow.
 const TIMEOUT: Backoff = Backoff::new(Moment::from_secs(2), Moment::from_secs(16));
-/// Between the pulls from a peer that does not deliver, or whose blocks this node refuses.
+/// The backoff between pulls from a peer that does not deliver, or whose blocks this node refuses.
 const RETRY: Backoff = Backoff::new(GRACE, REPORT_INTERVAL);
 
 /// A peer with blocks that this node lacks.
@@ -25,7 +25,7 @@ pub(super) struct Supplier {
     pub(super) missing: VersionVector,
     /// A large frame from the peer, or a transfer of rows, is in progress.
     pub(super) is_moving: bool,
-    /// This node takes no rows from a reader, so it prefers a writer.
+    /// The peer is read-only. This node accepts no rows from it, so it prefers a writer.
     pub(super) is_reader: bool,
 }
 
@@ -33,7 +33,7 @@ pub(super) struct Supplier {
 struct Pull {
     session: SessionId,
     target: VersionVector,
-    /// The number of those blocks that were missing at the last check.
+    /// The number of `target` blocks that were missing at the last check.
     left: u64,
     began: Moment,
     progressed: Moment,
@@ -53,20 +53,21 @@ pub(super) struct Pulls {
     /// The first missing block of each writer, as of the last check.
     awaited: VersionVector,
     running: Option<Pull>,
-    /// The peers in a row that have timed out for the first time.
+    /// The number of consecutive pulls that have timed out, not counting retries with peers that had failed before.
     timeouts: u32,
     failures: BTreeMap<SessionId, Failures>,
 }
 
 impl Pulls {
-    /// A peer has a block that this node lacks.
+    /// Schedules a check, because a peer has reported a block that this node lacks.
     pub(super) fn reported(&mut self, now: Moment) {
         if self.due.is_none_or(|at| at > now + GRACE) {
             self.due = Some(now);
         }
     }
 
-    /// A new session has shown missing blocks. They are older than its feed, so they get no grace.
+    /// Schedules an immediate check for the missing blocks that a new session has revealed. They predate its feed, so they cannot be in
+    /// flight and get no grace period.
     pub(super) fn met(&mut self, missing: &VersionVector, now: Moment) {
         self.awaited.merge(missing);
         self.due = Some(now);
@@ -138,7 +139,7 @@ impl Pulls {
         Some(*session)
     }
 
-    /// `None` if the pull has ended.
+    /// Updates the progress of the running pull. Returns `None` if the pull has completed, lost its supplier or timed out.
     fn follow(
         &mut self,
         mut pull: Pull,

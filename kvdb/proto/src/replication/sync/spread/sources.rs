@@ -1,8 +1,11 @@
 //! Chooses the one peer from which a node gets each author's blocks, as Plumtree does with a tree for each sender.
 //!
-//! **The rule.** A node gets blocks from their author if it has a session with it. It asks its two oldest peers, and the peer that it
-//! last pulled from, to forward the blocks of all other authors. The first of them to deliver an author's block keeps that author.
-//! A session can be dead for a while before it ends, so the peer of a pull forwards its authors until they deliver first again.
+//! **The rule.** A node gets blocks from their author if it has a session with the author. It asks its two oldest peers, and the peer that
+//! it last pulled from, to forward the blocks of all other authors. The first forwarder to deliver a block of an author becomes that
+//! author's only source.
+//!
+//! A session can be dead for a while before it ends. The peer of a pull therefore takes over each author whose blocks it delivers first,
+//! until that author again delivers a block first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,10 +14,10 @@ use crate::replication::limits::MAX_FRAME_ENTRIES;
 use crate::replication::sync::SessionId;
 use crate::replication::wire::spread::{AuthorTag, Feed};
 
-/// More than one, so that the first block of an author still arrives at once if one of them is asleep.
+/// The number of default forwarders. More than one, so that an author's first block still arrives at once if a forwarder is unresponsive.
 const FORWARDERS: usize = 2;
 
-/// The peer id of an Ed25519 identity ends with its key.
+/// Abbreviates a peer id to its last bytes. For an Ed25519 identity, these are the end of its public key.
 pub(super) fn tag(peer: &PeerId) -> AuthorTag {
     peer.as_ref()
         .digest()
@@ -26,9 +29,10 @@ pub(super) fn tag(peer: &PeerId) -> AuthorTag {
 /// The sources of one database.
 #[derive(Debug, Default)]
 pub(super) struct Sources {
-    /// The session that forwards each author that does not deliver by itself.
+    /// For each author whose blocks do not arrive directly, the session that forwards them.
     forwarded: BTreeMap<AuthorTag, SessionId>,
-    /// This peer had a block that no source has delivered, so it takes over every author that it delivers first.
+    /// The session of the latest pull. Its peer had a block that no source had delivered, so it takes over every author whose block it
+    /// delivers first.
     pub(super) last_pulled: Option<SessionId>,
 }
 
@@ -50,7 +54,7 @@ impl Sources {
         self.forwarded.remove(&tag(author)).is_some()
     }
 
-    /// The feed to ask of each of the `candidates`. `direct` has this node, and every peer with a session.
+    /// The feed to request from each of the `candidates`. `direct` contains the tags of this node and of every peer with a session.
     pub(super) fn feeds(
         &mut self,
         candidates: &BTreeSet<SessionId>,
