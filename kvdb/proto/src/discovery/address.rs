@@ -75,7 +75,7 @@ pub(super) fn is_loopback(address: &Multiaddr) -> bool {
 /// Whether the address names one host and a TCP, WebSocket or QUIC port.
 pub fn is_dialable(address: &Multiaddr) -> bool {
     let host = match ip(address) {
-        // These need an interface, which a multiaddr does not carry.
+        // Link-local addresses need an interface, which a multiaddr does not carry.
         Some(IpAddr::V6(ip)) if ip.is_unicast_link_local() => false,
         Some(ip) => !ip.is_unspecified() && !ip.is_multicast(),
         None => host_name(address).is_some(),
@@ -106,7 +106,7 @@ fn are_websocket_layers(layers: &[Protocol<'_>]) -> bool {
     }
 }
 
-/// A bounded list of the distinct dialable addresses: TCP, WebSocket, QUIC, loopback, circuits. Equals keep their order.
+/// A bounded list of the distinct dialable addresses, in the order TCP, WebSocket, QUIC, loopback, circuits. The sort is stable.
 pub fn ranked<'a>(addresses: impl IntoIterator<Item = &'a Multiaddr>) -> Vec<Multiaddr> {
     let dialable = addresses.into_iter().filter(|address| is_dialable(address));
     let mut all: Vec<Multiaddr> = dialable.map(without_peer).collect();

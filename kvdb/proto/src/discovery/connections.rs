@@ -16,16 +16,17 @@ const UPGRADE_AFTER: Moment = Moment::from_secs(2);
 /// A duplicate is closed at this age, when the requests that follow a new connection have ended.
 const DUPLICATE_AFTER: Moment = Moment::from_secs(5);
 
-/// A challenge fails early once the peer's other connections have answered this many pings. Overload slows those too.
+/// A challenge fails early once the peer's other connections have answered this many pings. Overload does not trigger this, because it
+/// slows those connections too.
 const MISSED_PONGS: u32 = 3;
 
 /// A challenge lasts at least this long. Each new connection causes pings on all of them, so several pongs can arrive at once.
 const MIN_CHALLENGE: Moment = Moment::from_secs(1);
 
-/// A challenge lasts this long beyond the last movement of data, behind which its ping may wait.
+/// A challenge lasts this long after the last progress of a slow transfer, because its ping may be queued behind that data.
 const AFTER_MOVEMENT: Moment = Moment::from_secs(20);
 
-/// The relation to a peer, which decides what happens to its surplus connections.
+/// How to treat a peer's duplicate and dead connections.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Surplus {
     /// This end closes duplicates. Only one end may, or each could close the connection that the other keeps.
@@ -34,14 +35,14 @@ pub(super) struct Surplus {
     pub(super) closes_dead: bool,
 }
 
-/// A demand that a connection answer a ping.
+/// A liveness check: the connection must answer a ping by a deadline, or it is considered dead.
 #[derive(Debug)]
 struct Challenge {
     began: Moment,
     deadline: Moment,
-    /// The earliest time at which it may fail, whatever the deadline.
+    /// The earliest time at which the challenge may fail, regardless of the deadline.
     postponed_to: Moment,
-    /// Pings answered on other connections since.
+    /// Pings answered on the peer's other connections since the challenge began.
     missed: u32,
 }
 
@@ -99,10 +100,10 @@ impl Connections {
         challenged
     }
 
-    /// Records that data was moving slowly on one of the connections.
+    /// Postpones the challenges, because a slow transfer from or to the peer made progress at `at`.
     pub(super) fn link_moved(&mut self, at: Moment) {
         for challenge in self.0.values_mut().filter_map(|it| it.challenge.as_mut()) {
-            // Earlier movement says nothing about a peer that has restarted since.
+            // Progress from before the challenge proves nothing, because the peer may have restarted since.
             if at >= challenge.began {
                 challenge.postponed_to = at + AFTER_MOVEMENT;
             }
@@ -118,10 +119,11 @@ impl Connections {
         routes.filter(|route| **route != Route::Relayed).count()
     }
 
-    /// Direct and relayed connections are limited separately, so that circuits cannot block their replacement.
+    /// The number of connections that count toward the per-peer limit. Direct and relayed connections are limited separately, so that
+    /// circuits cannot block the direct connection that replaces them.
     pub(super) fn counted(&self) -> usize {
         let (all, direct) = (self.0.len(), self.direct());
-        // Only a peer's first connection counts as one.
+        // A count of 1 marks a peer's first connection, so one direct and one relayed connection must count as 2.
         direct.max(all - direct).max(all.min(2))
     }
 
@@ -152,7 +154,8 @@ impl Connections {
         expired.count() > 0
     }
 
-    /// The connections that have just been found dead or duplicate. Of several live ones, the oldest stays, with its streams.
+    /// Marks the dead and duplicate connections as closing, and returns them. Of several live connections, the oldest stays, with its
+    /// streams.
     pub(super) fn take_surplus(&mut self, rules: Surplus, timer: &mut Timer) -> Vec<ConnectionId> {
         let mut open: Vec<_> = self.0.iter_mut().filter(|(_, it)| !it.closing).collect();
         open.sort_by_key(|(_, it)| it.since);
@@ -161,7 +164,7 @@ impl Connections {
         for (id, each) in open {
             let is_relayed = each.route == Route::Relayed;
             each.closing = match &each.challenge {
-                // A mistake costs little here, so one missed ping is enough.
+                // Another connection is live, so closing this one by mistake costs little, and one missed ping is enough.
                 Some(it) => {
                     rules.closes_dead
                         && has_live

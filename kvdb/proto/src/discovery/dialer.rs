@@ -92,7 +92,7 @@ impl Dialer {
         !self.queue.is_empty() || !self.pending.is_empty()
     }
 
-    /// Whether a round with this address has yet to make its first attempt.
+    /// Whether the first round since the backoff was reset includes this address, and has not made any attempt yet.
     pub(super) fn is_about_to_try(&self, address: &Multiaddr) -> bool {
         self.rounds <= 1 && self.queue.contains(address) && self.queue == self.plan()
     }

@@ -1,7 +1,7 @@
 //! When to ping an idle connection between standalone peers.
 //!
 //! A ping in either direction shows that the connection works, so the two ends take turns. The interval grows with the number of
-//! connections, which keeps a node's total constant, except where a NAT mapping needs refreshing.
+//! connections, which keeps a node's total ping rate constant, except where a NAT mapping needs refreshing.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -16,29 +16,31 @@ const MIN_INTERVAL: Duration = Duration::from_secs(25);
 /// The longest interval. Stateful firewalls keep a UDP flow for two minutes, and NAT routers keep a TCP mapping for longer.
 pub const MAX_INTERVAL: Duration = Duration::from_secs(115);
 const INTERVAL_PER_CONNECTION: Duration = Duration::from_secs(3);
-/// The end that pinged last waits longer by one to three times this. The random part separates two ends that pinged at once.
+/// The end that pinged last adds a random delay of one to three times this, so that the other end pings next. The randomness separates two
+/// ends that pinged at once.
 const TURN_MS: u64 = 1_000;
 
-/// One end of a connection.
+/// The ping schedule of one end of a connection.
 #[derive(Debug, Default)]
 pub struct IdlePings {
     last_ping: Moment,
-    /// How long the peer has to take its turn.
+    /// The extra delay before this end's next ping, which lets the peer ping first.
     turn: Duration,
     is_used: bool,
-    /// False until the peer has reported this node's address.
+    /// The connection has no UDP NAT mapping to refresh. False until the peer has reported the address at which it sees this node.
     needs_no_refresh: bool,
 }
 
 impl IdlePings {
-    /// This node sends a ping.
+    /// Records that this node has sent a ping.
     pub fn sent(&mut self, now: Moment, random: u64) {
         self.last_ping = now;
         self.turn = Duration::from_millis(TURN_MS + random % (2 * TURN_MS));
         self.is_used = false;
     }
 
-    /// The peer has sent a ping. If that has crossed this node's own, both keep their random turns, or they would cross again.
+    /// Records a ping from the peer. If it has crossed this node's own ping, both ends keep their random delays, or their next pings would
+    /// cross again.
     pub fn received(&mut self, now: Moment) {
         if now >= self.last_ping + self.turn {
             self.turn = Duration::ZERO;
@@ -46,7 +48,7 @@ impl IdlePings {
         self.last_ping = now;
     }
 
-    /// This node has sent data that the peer must answer. Returns whether the connection was idle.
+    /// Records that this node has sent data to which the peer must respond. Returns whether the connection was idle.
     pub fn used(&mut self) -> bool {
         !std::mem::replace(&mut self.is_used, true)
     }

@@ -27,7 +27,8 @@ pub const SMALL_NETWORK: usize = 8;
 pub const MAX_PROVIDER_KEYS: usize = 4_096;
 /// Lifetime of a provider record: two of the longest intervals between refreshes.
 pub const PROVIDER_TTL: Duration = Duration::from_secs(7_200);
-/// Relays at which a node holds a reservation. A subscriber has more if these leave a group without a public one.
+/// Relays at which a node holds a reservation. A subscriber holds more if one of its groups would otherwise have no publicly reachable
+/// relay.
 pub const MAX_RELAYS: usize = 2;
 /// Circuits that a node relays.
 pub const MAX_CIRCUITS: usize = 1_024;
@@ -37,7 +38,7 @@ pub const MAX_CIRCUITS_PER_PEER: usize = 256;
 pub const MAX_STREAMS: u16 = 2_048;
 /// Interval between pings on a connection that is in use or leads to a member, at a node with few connections.
 pub const PING_INTERVAL: Duration = Duration::from_secs(2);
-/// The interval grows with the number of connections, up to this.
+/// The longest ping interval. The interval grows with the number of connections.
 pub const MAX_PING_INTERVAL: Duration = Duration::from_secs(20);
 /// A connection is closed when its last response to a ping is this old. Long, because a ping queues behind data on a slow link.
 pub const PING_TIMEOUT: Duration = Duration::from_secs(45);

@@ -26,9 +26,9 @@ use crate::replication::limits::{MAX_REDIAL, SHORT_CONNECTION};
 
 const MIN_KEPT_REDIAL: Moment = Moment::from_millis(100);
 const MAX_KEPT_REDIAL: Moment = Moment::from_secs(5);
-/// A kept standalone peer may stay away for weeks, and dials by itself when it returns.
+/// The longest redial backoff for a kept standalone peer. It may stay offline for weeks, and dials this node itself when it returns.
 const MAX_ABSENT_REDIAL: Moment = Moment::from_secs(300);
-/// The pause between dials to a relay that may only be restarting, and to one that has been down for long.
+/// The cap on the redial backoff for a relay that may only be restarting. It rises to `MAX_RELAY_REDIAL` as the outage continues.
 const QUICK_RELAY_REDIAL: Moment = Moment::from_secs(2);
 const MAX_RELAY_REDIAL: Moment = Moment::from_secs(10);
 /// How long a group's relay may fail before this node gives it up.
@@ -36,30 +36,32 @@ const RETIRE_RELAY: Moment = Moment::from_secs(7 * 86_400);
 /// Bounds the reservations at public subscribers, of which each group needs one.
 const MAX_PUBLIC_RELAYS: usize = 16;
 const REDIAL: Backoff = Backoff::new(REMEMBERED_REDIAL, MAX_REDIAL);
-/// Between attempts to replace a relayed connection with a direct one.
+/// The backoff between attempts to replace a relayed connection with a direct one.
 const UPGRADE: Backoff = Backoff::new(Moment::from_secs(5), Moment::from_secs(60));
 const REFRESH: Backoff = Backoff::new(Moment::from_millis(500), Moment::from_secs(300));
 const REFRESH_AFTER_ABSENCE: Backoff = Backoff::new(Moment::from_secs(8), Moment::from_secs(300));
 const SLOW_REFRESH: Backoff = Backoff::new(Moment::from_secs(300), Moment::from_secs(300));
-/// A refresh has usually ended after this time.
+/// A refresh of the Kademlia routing table has usually ended after this time.
 const REFRESH_TIME: Moment = Moment::from_secs(1);
 /// A refresh that keeps finding peers delays the next one for at most this long.
 const MAX_REFRESH_TIME: Moment = Moment::from_secs(3);
-/// Between the refreshes of a node that has enough peers for each of its databases.
+/// The time between the refreshes of a node that has enough peers for each of its databases.
 const IDLE_REFRESH: Moment = Moment::from_secs(3_600);
-/// The larger peer id waits this long before it dials, so that a pair rarely opens two connections.
+/// The node with the larger peer id waits this long before it dials, so that a pair rarely opens two connections.
 const YIELD: Moment = Moment::from_millis(80);
 /// Head start of the seeds over saved and kept peers, which are often the same nodes.
 const SEEDS_FIRST: Moment = Moment::from_millis(200);
-/// The same while a seed is being dialled at one of the peer's addresses. A handshake takes about five round trips.
+/// As `SEEDS_FIRST`, while a seed is being dialled at one of the peer's addresses. A handshake takes about five round trips.
 const SEED_HANDSHAKE: Moment = Moment::from_secs(2);
 const RESERVE_AGAIN: Moment = Moment::from_secs(5);
-/// A reservation also ends with its connection, and the relay may have another.
+/// The delay before renewing a lost reservation. It is short because a reservation also ends with its connection, and the relay may still
+/// have another connection to this node.
 const RESERVE_LOST: Moment = Moment::from_millis(500);
 const SEARCH_GAP: Moment = Moment::from_millis(200);
-/// After the start, or the opening of a database, the connected peers have this long to offer it, which spares the search.
+/// The delay of the provider search after startup or after a database is opened. If enough connected peers offer the database meanwhile,
+/// the search can be skipped.
 const SEARCH_DELAY: Moment = Moment::from_secs(2);
-/// Between lookups of missing peers. One lookup finds up to 20 of them, and costs as many requests.
+/// The time between lookups of missing peers. One lookup finds up to 20 peers, and costs as many requests.
 const LOOKUP_GAP: Moment = Moment::from_millis(50);
 /// In a large network, a missing peer has this long to connect by itself before every node looks it up.
 const LOOKUP_DELAY: Moment = Moment::from_secs(2);
@@ -84,7 +86,7 @@ impl Relay {
     }
 }
 
-/// An input to [`Discovery`] that the released [`Event`] lacks.
+/// An input to [`Discovery`] that cannot be added to [`Event`], because that enum is part of a released API.
 #[derive(Debug)]
 pub enum Change {
     /// The access policy has changed, and perhaps the groups' relays.
@@ -93,13 +95,13 @@ pub enum Change {
     Network,
     /// A node has announced these addresses on the local network.
     Nearby(PeerId, Vec<Multiaddr>),
-    /// A ticket names this relay.
+    /// A ticket that is being redeemed names this relay, so the node uses the relay temporarily.
     Visit(RelayAddress),
     /// A relay has accepted the reservation.
     Reserved(PeerId),
 }
 
-/// As [`Discovery::handle`].
+/// Processes a change, as [`Discovery::handle`] processes an event.
 pub fn apply_change(
     discovery: &mut Discovery,
     change: Change,
@@ -110,7 +112,7 @@ pub fn apply_change(
         Change::Policy => {}
         Change::Network => {
             discovery.seeds.hurry(now);
-            // A dial from before the change may hang, or else would duplicate the new one.
+            // Cancel the dials from before the change: they may hang, or else would duplicate the new ones.
             let dials = std::mem::take(&mut discovery.dials);
             discovery.out.extend(dials.into_keys().map(Action::Close));
             discovery
@@ -125,7 +127,7 @@ pub fn apply_change(
     discovery.wake = Some(now);
 }
 
-/// Where a node was last announced, also if it is not admitted.
+/// The best direct address that was most recently reported for a node, even if that node is not admitted.
 pub fn latest_address(discovery: &Discovery, peer: &PeerId) -> Option<Multiaddr> {
     discovery.peers.get(peer)?.dialer.latest().cloned()
 }
@@ -244,7 +246,7 @@ pub struct Discovery {
     relays: Relays,
     refresh: Backoff,
     next_refresh: Moment,
-    /// The number of routers at the last refresh.
+    /// The number of peers that could answer lookups at the last refresh.
     refreshed_with: usize,
     refreshed_at: Moment,
     searches: BTreeSet<DatabaseId>,
@@ -287,7 +289,7 @@ impl Discovery {
     pub fn handle(&mut self, event: Event, node: &dyn Replication, now: Moment) {
         match event {
             Event::Keep(id, mut hints) => {
-                // The rules say which dedicated relays lead to a peer.
+                // Ignore addresses of dedicated relays. The access rules determine which of those lead to a peer.
                 hints.retain(|it| RelayAddress::of(it).is_none());
                 self.keep(id, &hints, now);
             }
@@ -321,10 +323,11 @@ impl Discovery {
                 let (full, routers) = (node.is_full_peer(&peer), self.routers());
                 self.identified(peer, &addresses, routes && full, relays && full, now);
                 if self.refreshed_with > 0 && node.is_standalone_link(&peer) {
-                    // The running refresh has probably found this peer, and asks it too.
+                    // Delay the next refresh: the running one has probably found this peer, and will query it too.
                     let quiet = (now + REFRESH.delay()).min(self.refreshed_at + MAX_REFRESH_TIME);
                     self.next_refresh = self.next_refresh.max(quiet);
-                    // No refresh has found a peer that dialled this node, so it does not prolong the quick ones.
+                    // Quick refreshes continue while they find new peers. A peer that dialled this node was not found by one, so discount
+                    // it.
                     let has_dialled_in = self.session(&peer).is_some_and(|it| !it.initiated);
                     if has_dialled_in && routers >= SMALL_NETWORK {
                         self.refreshed_with += self.routers().saturating_sub(routers);
@@ -470,7 +473,7 @@ impl Discovery {
         peer.kept = true;
     }
 
-    /// Anyone can announce anything, so only wanted peers are dialled.
+    /// Records the addresses that a node has announced on the LAN. Announcements are unauthenticated, so only kept peers are dialled.
     fn nearby(&mut self, id: PeerId, addresses: &[Multiaddr], now: Moment) {
         let (peer, addresses) = (self.peers.entry(id).or_default(), ranked(addresses));
         let best = addresses.first().cloned();
@@ -502,7 +505,7 @@ impl Discovery {
         self.relays.used = chosen;
     }
 
-    /// The peers that were missing may be waiting at this relay.
+    /// Confirms a reservation, and dials the missing kept peers through the relay, since they may have reservations there too.
     fn reserved(&mut self, relay: PeerId, node: &dyn Replication, now: Moment) {
         if let Some(Session {
             relay: Relay::Reserved { is_confirmed, .. },
@@ -568,8 +571,9 @@ impl Discovery {
         }
         if route != Route::Relayed {
             peer.dialer.stop();
-            // A QUIC dial to a stopped peer keeps retransmitting, and would open a second connection when the peer returns.
-            // TCP dials go on: their listener can finish first, so each end might cancel the connection that the other has kept.
+            // Cancel the pending QUIC dials: one to a stopped peer keeps retransmitting, and would open a second connection when the peer
+            // returns. TCP dials continue, because the listener can finish the handshake first, so each end might cancel the connection
+            // that the other has kept.
             let dials = self.dials.iter();
             let redundant =
                 dials.filter(|(_, (to, at))| *to == id && is_quic(at) && !is_relayed(at));
@@ -606,7 +610,7 @@ impl Discovery {
         if !session.route.is_empty() {
             // Only connected peers are in the table, so lookups return current addresses.
             self.out.push(Action::SetRoute(id, Vec::new()));
-            // The lookups of a wanted peer find the same nodes as a refresh.
+            // A kept or saved peer needs no refresh: the lookups for it find the same nodes.
             if !peer.is_wanted() && self.routers() < SMALL_NETWORK {
                 self.refresh = REFRESH;
                 self.next_refresh = self.next_refresh.min(now + self.refresh.delay());
@@ -775,7 +779,8 @@ impl Discovery {
                 dialer.start(first_attempt(self.me, *id, start));
                 dialer.back_off(backoff, start);
                 if routers > 0 && !relayed && !is_relay {
-                    // A node that has just started is itself the one that must connect.
+                    // Delay the lookup if many peers are missing, or if the peer may reconnect by itself in a large network. The latter
+                    // does not apply just after startup, when it is this node that must connect.
                     let waits =
                         pace.is_slow() || (routers >= SMALL_NETWORK && timer.now >= STARTUP);
                     let delay = LOOKUP_DELAY * u32::from(waits);
@@ -835,14 +840,15 @@ impl Discovery {
         }
     }
 
-    /// Every node reserves, since it cannot tell which peers can reach it. An unused reservation costs no traffic.
+    /// Makes reservations at relays. Every node does so, since it cannot tell which peers can reach it. An unused reservation costs no
+    /// traffic.
     fn reserve(&mut self, node: &dyn Replication, timer: &mut Timer) {
         let mut peers: Vec<_> = self
             .peers
             .iter_mut()
             .filter(|_| self.options.relay)
             .collect();
-        // Those in use are counted first. Then the oldest come: these are usually the seeds, which all nodes can reach.
+        // Count the existing reservations first. Then prefer the oldest connections, which usually lead to seeds that all nodes can reach.
         peers.sort_by_key(|(_, peer)| {
             peer.session
                 .as_ref()
@@ -918,7 +924,8 @@ impl Discovery {
             }
         }
         if timer.now < SLOW_REFRESH.delay() && !self.searches.is_empty() {
-            // A search costs dozens of requests. If it can lead to no dial, it only publishes this node, which can wait.
+            // A search costs dozens of requests. For a database with enough peers it would only publish this node's provider record, which
+            // can wait.
             let sharers = self.sharers(node);
             self.searches
                 .retain(|it| sharers.get(it) < Some(&PEERS_PER_DATABASE));
@@ -943,7 +950,7 @@ impl Discovery {
         sharers
     }
 
-    /// Whether a search would lead to no dial, whatever it found.
+    /// Whether every open database has enough connected peers, so that no search could lead to a dial.
     fn has_enough_peers(&self, node: &dyn Replication) -> bool {
         let sharers = self.sharers(node);
         let has_enough = |database| sharers.get(&database) >= Some(&PEERS_PER_DATABASE);

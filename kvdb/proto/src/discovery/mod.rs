@@ -2,9 +2,8 @@
 //!
 //! It works with peer ids. Addresses that may lead to any peer, such as seeds, are dialled by [`crate::replication`].
 //!
-//! Each node sends its addresses to its peers in a signed identify record, and pushes changes. Peers pass the addresses on
-//! through Kademlia, on the protocol `/kvdb/kad/1`. A false address costs a failed dial, because the handshake verifies the peer
-//! id.
+//! Each node sends its addresses to its peers in a signed identify record, and pushes changes. Peers forward the addresses through
+//! Kademlia, on the protocol `/kvdb/kad/1`. A false address costs only a failed dial, because the handshake verifies the peer id.
 
 pub mod address;
 mod connections;
@@ -40,7 +39,7 @@ use crate::replication::Moment;
 #[non_exhaustive]
 #[expect(clippy::struct_excessive_bools, reason = "independent options")]
 pub struct DiscoveryOptions {
-    /// Finds peers through connected peers, and lets them pass on this node's addresses. Default: on.
+    /// Finds peers through connected peers, and lets them forward this node's addresses. Default: on.
     pub enabled: bool,
     /// Relays connections for peers if access is restricted, and accepts connections through peers. Default: on.
     pub relay: bool,
@@ -118,9 +117,9 @@ pub enum Event {
         peer: PeerId,
         /// Its announced addresses.
         addresses: Vec<Multiaddr>,
-        /// It takes part in lookups.
+        /// The peer takes part in Kademlia lookups.
         routes: bool,
-        /// It offers to relay.
+        /// The peer offers to relay connections.
         relays: bool,
     },
     /// [`Action::Dial`] has begun, or was refused.
@@ -174,7 +173,7 @@ pub trait Replication {
     fn shared_with(&self, peer: &PeerId) -> Vec<DatabaseId>;
     /// Whether the peer has unrestricted access. Other peers are not dialled unasked, nor used as relays.
     fn is_full_peer(&self, peer: &PeerId) -> bool;
-    /// Whether neither end of the link to the peer is there as a fleet member or an edge replica.
+    /// Whether both ends of the link to the peer act as standalone peers, rather than as fleet members or edge replicas.
     #[doc(hidden)]
     fn is_standalone_link(&self, _peer: &PeerId) -> bool {
         false
@@ -201,7 +200,7 @@ pub trait Replication {
     }
 }
 
-/// Compares deadlines with the present, and collects the earliest that is still ahead.
+/// Checks deadlines against the current time, and tracks the earliest one that is still in the future.
 #[derive(Debug)]
 struct Timer {
     now: Moment,

@@ -1,7 +1,8 @@
-//! Paces the dials of a standalone node that has just lost, or has yet to reach, many peers.
+//! Rate-limits the dials of a standalone node that has just lost, or has yet to reach, many peers.
 //!
-//! **The rule.** The node dials a few of them at once. It dials the others a second later, or two if their ids are smaller, and
-//! retries seldom. Peers that are starting too dial by themselves, and a newcomer's peers hear of its admission meanwhile.
+//! **The rule.** The node dials a few of the missing peers at once. It dials the others a second later, or two seconds later if their ids
+//! are smaller than its own, and retries less often. The delay gives peers that are also starting time to dial this node, and gives a new
+//! subscriber's peers time to learn of its admission.
 
 use super::dialer::Dialer;
 use crate::replication::Moment;

@@ -1,4 +1,4 @@
-//! From where an address can be reached, and which of a host's addresses are the most useful.
+//! Classifies addresses by where they are reachable from, and ranks a host's addresses by usefulness.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,7 +7,7 @@ use multiaddr::{Multiaddr, Protocol};
 
 use super::address::{host_name, ip, is_loopback, is_quic, is_relayed};
 
-/// How the names of the bridges of containers and virtual machines begin.
+/// Name prefixes of the bridge interfaces of containers and virtual machines.
 const BRIDGES: [&str; 9] = [
     "br-", "bridge", "cni", "docker", "lxc", "lxd", "podman", "virbr", "vmnet",
 ];
@@ -74,11 +74,11 @@ pub struct Interface {
     pub name: String,
     /// The system's number for it.
     pub index: u32,
-    /// It has a link.
+    /// Whether the interface has a link.
     pub is_up: bool,
 }
 
-/// A host's place in the network.
+/// A host's addresses and default routes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostNetwork {
     /// The host's addresses.

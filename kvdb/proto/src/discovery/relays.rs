@@ -13,15 +13,15 @@ use super::address::{circuit, is_dialable};
 use super::reach::first_hop;
 use crate::replication::Moment;
 
-/// The dedicated relays that a node stays connected to.
+/// Maximum dedicated relays that a node stays connected to.
 const MAX_DEDICATED_RELAYS: usize = 16;
-/// How long a ticket's relay is kept, unless a roster names it by then.
+/// How long a ticket's relay stays in use, unless a group's roster names it by then.
 const VISIT: Moment = Moment::from_secs(120);
 
 /// Describes a reservation that a connected relay did not grant.
 pub(super) const REFUSED: &str = "the relay refuses the secret, or is full";
 
-/// What a relay asks of its users.
+/// The secret that a node must present to use a dedicated relay.
 pub type RelaySecret = [u8; 16];
 
 /// The address that `kvdb relay` prints: `…/p2p/ID/p2p-circuit/certhash/SECRET`. libp2p ignores what follows `p2p-circuit`, so
@@ -37,7 +37,7 @@ pub struct RelayAddress {
 }
 
 impl RelayAddress {
-    /// `None` for any other kind of address.
+    /// Parses a relay address; `None` for any other kind of address.
     pub fn of(address: &Multiaddr) -> Option<Self> {
         let location = first_hop(address);
         let rest: Vec<_> = address.iter().skip(location.iter().count()).collect();
@@ -89,7 +89,7 @@ impl fmt::Debug for RelayAddress {
 pub enum RelayState {
     /// No attempt has ended yet.
     Connecting,
-    /// It holds this node's reservation.
+    /// The relay holds this node's reservation.
     Ready,
     /// Why the last attempt failed.
     Failed(String),
@@ -100,17 +100,17 @@ pub enum RelayState {
 pub struct RelayStatus {
     /// The address.
     pub address: RelayAddress,
-    /// It is in this node's options.
+    /// The relay is configured in this node's options.
     pub is_own: bool,
-    /// It is a group's relay, and has been unreachable for a week.
+    /// The relay belongs to a group, and has been unreachable for a week.
     pub is_retired: bool,
     /// The state.
     pub state: RelayState,
 }
 
 impl RelayStatus {
-    /// The relay's entry among the node's addresses. Only the node's own relay has its secret there, since any group may learn it.
-    /// A relay stays there during an outage, because a group forgets a relay that none of its nodes names.
+    /// The circuit address that this node publishes for the relay. It includes the secret only for the node's own relay, since any group
+    /// may learn the address. It stays published during an outage, because a group forgets a relay that none of its nodes names.
     pub fn dialable(&self) -> Option<Multiaddr> {
         match self.state {
             RelayState::Failed(ref cause) if cause == REFUSED => None,
@@ -124,7 +124,7 @@ impl RelayStatus {
         let (RelayState::Failed(cause), false) = (&self.state, self.is_retired) else {
             return None;
         };
-        // The advice after a dial's cause is meant for seeds.
+        // Drop the advice that follows a dial error's cause, which is meant for seeds.
         let cause = cause.split_once("; ").map_or(cause.as_str(), |it| it.0);
         let ticket = if self.is_own {
             ""
@@ -162,7 +162,7 @@ impl Relays {
         self.visits.truncate(MAX_DEDICATED_RELAYS);
     }
 
-    /// The relays to use now: the lasting ones, and then those of tickets.
+    /// The relays to use now: first the `lasting` ones, from the options and the groups, then those of tickets that are being redeemed.
     pub(super) fn choose(
         &mut self,
         lasting: impl Iterator<Item = RelayAddress>,
