@@ -1,12 +1,16 @@
 //! Add-only prefixes, below which an edge replica can create keys but cannot change them.
 //!
-//! **The rule.** Below these prefixes a block only puts keys that have no value, and none of its requests names those puts.
+//! **The rule.** Below these prefixes, a block may only put keys that have no value, and its
+//! request records must not list those puts.
 //!
-//! A put over a value would hide it even without superseding it. A put that a request names could be removed as that request's
-//! surplus copy, once a replica repeats the id with a higher stamp.
+//! A put over an existing value would hide that value even without superseding it. A put that a
+//! request record lists could be removed later: a replica could repeat the request id with a higher
+//! stamp, and the holders would delete the put as a surplus attempt.
 //!
-//! A rebase adds such keys again under a manifest without prefixes, which gives no node a reason to delete anything. It only keeps
-//! a late original out, so that a key which was deleted meanwhile does not return. `kvdb/proto/tests/rebase/add_only.rs` is the model.
+//! A rebase reissues such keys under a manifest without prefixes, which causes no node to delete
+//! anything. That manifest only makes nodes reject an original block that arrives late, so that a
+//! key which was deleted meanwhile does not return. `kvdb/proto/tests/rebase/add_only.rs` is the
+//! model.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,18 +41,20 @@ impl AddOnly {
         self.0.is_none()
     }
 
-    /// Whether the key lies below one of them.
+    /// Whether the key lies below one of the prefixes.
     pub fn covers(&self, key: &Key) -> bool {
         self.prefixes().any(|it| it.covers(key)) && !key.is_reserved()
     }
 
-    /// Whether a local op would break the rule. A delete of no values only carries a condition.
+    /// Whether a local op would break the rule. A delete with an empty `seen` list is allowed,
+    /// since it only checks a precondition.
     pub(crate) fn refuses(&self, op: &WriteOp, is_taken: bool) -> bool {
         let is_check = op.action == Action::Delete && op.seen.as_ref().is_some_and(Vec::is_empty);
         self.covers(&op.key) && !is_check && (is_taken || op.action.value().is_none())
     }
 
-    /// The part of the rule that depends only on the block.
+    /// Checks the part of the rule that needs no rows: below the prefixes, the block has only puts
+    /// that supersede nothing and that no request record lists.
     pub fn permits(&self, block: &Block) -> bool {
         let mut ops = block.ops().iter().filter(|op| self.covers(&op.key));
         let named = block.answers().iter().flat_map(|it| &it.ops);

@@ -1,11 +1,13 @@
 //! The stored side of the Paxos variant that orders conditional writes.
 //!
-//! Promises and proposals are siblings at the reserved key [`Key::ballots`], so replication, snapshots and hand-offs carry them
-//! like any other value. A proposal contains sealed blocks, which no replica merges before a quorum has voted for it. A later
-//! decider that finishes it therefore merges the same blocks, and a proposal that lost changes no key.
+//! Promises and proposals are siblings at the reserved key [`Key::ballots`], so replication,
+//! snapshots and handoffs carry them like any other value. A proposal contains sealed blocks, which
+//! no replica merges before a quorum has voted for the proposal. A later decider that finishes the
+//! proposal therefore merges the same blocks, and a proposal that lost changes no key.
 //!
-//! Each [`Term`] writes as a new writer: first its promise, then a proposal and the proposed blocks in turn. A term whose
-//! proposal may have lost must end, because those blocks have used up its next seqs.
+//! Each [`Term`] writes under a new writer id: first its promise, then alternately a proposal and
+//! the proposed blocks. A term must end if its proposal may have lost, because the proposed blocks
+//! have already used the writer's next seqs.
 
 pub(crate) mod outbid;
 
@@ -23,7 +25,7 @@ use crate::{
     WriteOutcome, WriteRefusal,
 };
 
-/// The payload of one record. A larger proposal takes several.
+/// The maximum payload of one record. A larger proposal is split into several records.
 const PART_BYTES: usize = MAX_VALUE_BYTES - 16;
 
 /// A Paxos ballot. The writer breaks ties between rounds.
@@ -40,14 +42,16 @@ pub struct Ballot {
 pub struct Term {
     ballot: Ballot,
     author: Author,
-    /// A further manifest ends the term, because it could list the term's future blocks.
+    /// The number of rebase manifests when the term began. A new manifest ends the term, because it
+    /// could list the term's future blocks.
     manifests: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Promise,
-    /// A leading part of the payload of its writer's next proposal.
+    /// A fragment of a large proposal. The writer's next `Proposal` record has the rest of the
+    /// payload.
     Part,
     Proposal,
 }
@@ -80,7 +84,7 @@ impl Record {
 /// The records of a database, ascending by ballot and seq.
 type Records = SmallVec<[Record; 2]>;
 
-/// Also returns the number of manifests, which share the row.
+/// Reads the ballot records, and counts the rebase manifests, which are stored in the same row.
 fn read_records<V: View>(view: &V) -> Result<(Records, usize), V::Error> {
     let key = Key::ballots();
     let (mut records, mut manifests) = (Records::new(), 0);
@@ -126,14 +130,15 @@ pub struct Ballots {
     database: DatabaseId,
     state: ReplicaState,
     records: Records,
-    /// The number of manifests, which share the row.
+    /// The number of rebase manifests, which are stored in the same row as the records.
     manifests: usize,
 }
 
 /// A proposal that is ready to be merged at its proposer.
 #[derive(Debug)]
 pub struct Proposal {
-    /// The blocks that store it. The last one names it.
+    /// The blocks that store the proposal's records. The dot of the last block identifies the
+    /// proposal.
     pub blocks: Vec<Block>,
     /// The result of each write if the proposal is chosen. Empty if an earlier proposal has to be finished first.
     pub results: Vec<(Token, Result<WriteOutcome, WriteRefusal>)>,
@@ -166,7 +171,7 @@ impl Ballots {
         })
     }
 
-    /// The merged blocks.
+    /// The version vector of the merged blocks.
     pub fn merged(&self) -> VersionVector {
         self.state.merged()
     }
@@ -177,7 +182,8 @@ impl Ballots {
         Some((ballot, self.state.vv.get(&ballot.writer)?.author.public_key))
     }
 
-    /// The latest record that still has a payload. Until a later proposal replaces it, it may take effect, and keeps users' values.
+    /// The dot of the latest record that has a payload. Until a later proposal replaces that
+    /// record, it may still take effect, and it keeps the proposed user values on disk.
     pub fn unsettled(&self) -> Option<Dot> {
         let record = self.records.iter().rfind(|it| !it.payload.is_empty());
         record.map(|record| record.dot)
@@ -213,11 +219,12 @@ impl Ballots {
         Ok((term, self.seal((&term, false), 1, op, env)?))
     }
 
-    /// Judges the writes and proposes their blocks, or proposes the blocks of an unfinished proposal again. The caller must have
-    /// merged the blocks of a quorum that has the promise of `term`. Returns `None` if the term is over.
+    /// Evaluates the writes and proposes their blocks, or proposes the blocks of an unfinished
+    /// proposal again. The caller must first have merged the blocks of a quorum that has stored the
+    /// promise of `term`. Returns `None` if the term is over.
     ///
     /// # Errors
-    /// The view, which must be the one that was read, cannot be read.
+    /// The view cannot be read. It must be the view from which these ballots were read.
     pub fn propose<V: View>(
         &self,
         term: &Term,
@@ -231,7 +238,8 @@ impl Ballots {
             .map(|it| it.0))
     }
 
-    /// Also returns the proposed blocks. They never have version 3: a later decider of an older release would ignore them.
+    /// As `propose`, but also returns the proposed blocks. Those never have block version 3,
+    /// because a later decider that runs an older release would ignore them.
     pub(crate) fn propose_writes<V: View>(
         &self,
         (term, may_link): (&Term, bool),
@@ -257,7 +265,8 @@ impl Ballots {
                 return Ok(None);
             }
             Some((_, blocks)) => (blocks, Vec::new()),
-            // The proposed blocks follow the parts, whose number depends on the size of those blocks.
+            // The proposed blocks take the seqs after the proposal's records, but the number of
+            // records depends on the size of those blocks. Repeat until the two agree.
             None => {
                 let mut parts = 1;
                 loop {
@@ -301,7 +310,8 @@ impl Ballots {
         }
         let mut replica = Replica::resume(self.database, state, PendingLimits::default());
         replica.go_on((term.author, seq));
-        // The last block replaces the proposal with an empty one.
+        // The last proposed block replaces the proposal with an empty one, so merging the blocks
+        // also removes the payload.
         let settle = term.op(Kind::Proposal, &[], Vec::new(), []);
         let mut settle = LocalOp::new(settle.key, settle.change);
         settle.terms = (self.manifests > 0).then(|| {
@@ -333,7 +343,8 @@ impl Ballots {
         Ok((blocks, results))
     }
 
-    /// Seals the records of a proposal. Only the last replaces earlier records, so an incomplete proposal hides nothing.
+    /// Seals the records of a proposal. Only the last record supersedes earlier ones, so a partly
+    /// replicated proposal does not hide the previous proposal.
     fn store(
         &self,
         (term, may_link): (&Term, bool),
@@ -352,7 +363,8 @@ impl Ballots {
             blocks.push(self.seal((term, may_link), seq, op, env).ok()?);
             seq += 1;
         }
-        // A put replaces its own writer's values without naming them.
+        // A put implicitly supersedes its own writer's values, so only the records of other ballots
+        // are listed.
         let others = self.records.iter().filter(|it| it.ballot != term.ballot);
         let replaced = others.map(|it| it.dot).collect();
         let op = term.op(Kind::Proposal, rest, replaced, last + 1..seq);
@@ -425,7 +437,7 @@ fn encoded_len(blocks: &[Block]) -> usize {
     blocks.iter().map(|it| 4 + it.bytes().len()).sum()
 }
 
-/// Each block after its length in four bytes.
+/// Concatenates the blocks, each prefixed with its length in four bytes.
 fn encode(blocks: &[Block]) -> Vec<u8> {
     let mut payload = Vec::with_capacity(encoded_len(blocks));
     for bytes in blocks.iter().map(Block::bytes) {

@@ -323,7 +323,7 @@ pub struct Block(Arc<Inner>);
 #[derive(Clone)]
 struct Inner {
     bytes: Bytes,
-    /// Most readers of stored blocks need none.
+    /// Computed lazily, because most readers of stored blocks need no hash.
     hashes: OnceLock<Hashes>,
     replica: ReplicaId,
     fields: Draft,
@@ -344,7 +344,7 @@ struct Hashes {
     values: LinkHashes,
 }
 
-/// What the address and the signature of a block cover, apart from the signature itself.
+/// The bytes that a block's address and signature cover, without the signature itself.
 struct Covered<'a> {
     bytes: Cow<'a, [u8]>,
     values: LinkHashes,
@@ -410,7 +410,7 @@ impl Block {
         let signature = signer.sign(&covered.signed_message());
         let hashes = covered.hashes(&signature);
         out.bytes(&signature);
-        // Queues count a block's length, so it must not keep more memory.
+        // Queues account for a block by its length, so release the buffer's spare capacity.
         let bytes = Bytes::from(out.0.into_boxed_slice());
         if bytes.len() > MAX_BLOCK_BYTES {
             return Err(BlockError::TooLarge { bytes: bytes.len() });
@@ -521,7 +521,7 @@ impl Block {
         })
     }
 
-    /// The ops, each with the hash of its value if the block links that.
+    /// The ops, each with the hash of its value if the block links the value (see `codec::links`).
     pub(crate) fn hashed_ops(&self) -> impl Iterator<Item = (&Op, Option<[u8; 32]>)> {
         let mut hashes = self.hashes().values.iter().copied();
         let ops = self.ops().iter();
@@ -615,7 +615,8 @@ impl std::fmt::Debug for Block {
     }
 }
 
-/// The rules on fields already in order of the wire; types and most limits are the decoder's.
+/// Checks the format's rules on a draft whose lists are in wire order. The decoder checks the types
+/// and most limits.
 fn check(draft: &Draft, own: ReplicaId) -> Result<(), BlockError> {
     count("parents", draft.parents.len(), MAX_BLOCK_PARENTS)?;
     count("ops", draft.ops.len(), MAX_BLOCK_OPS)?;

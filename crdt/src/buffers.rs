@@ -1,4 +1,5 @@
-//! The memory of one turn, kept for the next, so that a small commit allocates only for its data.
+//! Buffers that are reused from one turn to the next, so that a small commit allocates only for its
+//! data.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use crate::{
     VvEntry, WriteSet,
 };
 
-/// A longer list is freed after its use.
+/// A list with a larger capacity is freed instead of reused.
 const MAX_REUSED_ITEMS: usize = 1_024;
 
 /// Empty collections with capacity. An engine has one set for all its databases.
@@ -41,7 +42,8 @@ pub fn refill<T>(spare: &mut Vec<T>, items: impl IntoIterator<Item = T>) -> Vec<
     std::mem::take(spare)
 }
 
-/// Takes a map's entries in order. A small map keeps its one node.
+/// Removes a map's entries in order. A small map keeps its only B-tree node, which saves an
+/// allocation on reuse.
 pub fn drain<K: Ord, V>(map: &mut BTreeMap<K, V>) -> impl Iterator<Item = (K, V)> {
     let large = if map.len() > 4 {
         std::mem::take(map)

@@ -38,7 +38,7 @@ pub struct WallTime(pub u64);
 
 impl WallTime {
     pub(crate) fn stamp(self) -> u64 {
-        // A clock beyond the year 6429 stands still at the end of the range rather than wrap.
+        // After the year 6429, the stamp saturates instead of wrapping.
         (self.0.min(MAX_UINT >> 16)) << 16
     }
 }
@@ -67,7 +67,8 @@ impl Clock {
         self.tick_from(now, now)
     }
 
-    /// The stamp of a block whose writes began at this time, by a clock that may differ from the local one.
+    /// The stamp of a block whose writes began at `began`. That time may come from another clock
+    /// than the local `now`.
     pub(crate) fn tick_from(&mut self, began: WallTime, now: WallTime) -> Stamp {
         let drift = if active(Mutation::ClockUnbounded) {
             u64::MAX
@@ -82,8 +83,12 @@ impl Clock {
         Stamp(next)
     }
 
-    /// The stamp of a holder's attempts, which began at this time and write keys whose siblings are stamped up to `siblings`. It need
-    /// not exceed blocks that were written during the attempts: those would lift a late copy above the write that replaced it.
+    /// The stamp of a holder's attempts that began at `began`. It exceeds `siblings`, the highest
+    /// stamp at their keys.
+    ///
+    /// It ignores the stamps of other blocks that were merged while the attempts waited. For
+    /// example, if a put stalls here, is retried elsewhere and then overwritten, an unrelated newer
+    /// block must not raise the stalled attempt's stamp above the overwrite.
     pub(crate) fn stamp_attempts(
         mut self,
         began: WallTime,
@@ -101,8 +106,11 @@ impl Clock {
     }
 }
 
-/// The time of a holder's block that no client asked for, whose stamp just follows the last. A clock that is ahead would otherwise
-/// advance every holder's stamps, which would no longer show the order of the writes until the right time caught up.
+/// The start time for a holder's blocks that no client requested, which makes their stamp the
+/// successor of the last stamp.
+///
+/// Otherwise one holder with a fast clock would advance the stamps of all holders, and stamps would
+/// not reflect the order of writes until real time caught up.
 pub(crate) const UNTIMED: WallTime = WallTime(0);
 
 #[cfg(test)]

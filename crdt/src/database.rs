@@ -12,11 +12,12 @@ use crate::sha256::Sha256;
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct DatabaseId(pub [u8; 32]);
 
-/// The order of the bytes, without the call to `memcmp` that would dominate map lookups.
+/// Orders ids by their bytes.
 impl Ord for DatabaseId {
     #[inline]
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        // The first bytes almost always decide, without a call to `memcmp`.
+        // The first eight bytes almost always decide, which avoids a `memcmp` call that would
+        // dominate map lookups.
         let head = |id: &Self| id.0.first_chunk().map_or(0, |it| u64::from_be_bytes(*it));
         match head(self).cmp(&head(other)) {
             std::cmp::Ordering::Equal => self.0.cmp(&other.0),

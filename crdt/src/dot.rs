@@ -17,8 +17,8 @@ use trie::Trie;
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ReplicaId(pub [u8; 16]);
 
-/// By its bytes. Every version vector and every set of dots is sorted by it: as one number it is compared in place, as bytes
-/// by a call.
+/// Orders ids by their bytes. Version vectors and sets of dots compare ids constantly, so they are
+/// compared as one integer, which avoids a call to `memcmp`.
 impl Ord for ReplicaId {
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
@@ -113,7 +113,7 @@ impl FromStr for Dot {
         let replica = u128::from_str_radix(hex, 16)
             .map_err(|_| DotParseError)?
             .to_be_bytes();
-        // Only the one form that Display writes: no sign, no leading zero.
+        // Accept only the canonical form that `Display` writes: no sign and no leading zero.
         let number: u64 = seq.parse().map_err(|_| DotParseError)?;
         if number == 0 || seq.starts_with('+') || seq.starts_with('0') {
             return Err(DotParseError);
@@ -143,7 +143,7 @@ impl Clone for VersionVector {
 }
 
 impl VersionVector {
-    /// The highest seq covered of the replica; 0 if none.
+    /// The replica's highest seq in this set; 0 if it has none.
     #[must_use]
     pub fn get(&self, replica: &ReplicaId) -> u64 {
         self.0.get(replica, 0)

@@ -1,27 +1,36 @@
-//! Removes the surplus copies of a request that was committed at several nodes.
+//! Removes the surplus attempts of a retried request that several nodes have committed. The code
+//! calls a committed attempt a *copy*.
 //!
-//! **The rule.** Of a request's copies, the one with the highest rank (stamp, then dot) counts, and the others are surplus. A
-//! write that replaces or deletes any copy also means the one that counts, if it outranks that copy or is a delete that the copy
-//! has not seen. The copy may have seen any write that was itself retried. An agreed write or a touch of any copy also means the one
-//! that counts, but an agreed write of a copy's successor does not.
+//! **The rule.** Of a request's attempts, the one with the highest rank (stamp, then dot) *counts*,
+//! and the others are *surplus*. A write that supersedes any attempt also supersedes the attempt
+//! that counts, if the write has a higher rank or is a delete that this attempt has not seen. If
+//! the write was itself retried, the attempt is assumed to have seen it.
+//!
+//! For example, A commits x at stamp 1, B commits the retry at stamp 2, and A overwrites x with y
+//! at stamp 3 without having seen the retry. The holders remove both attempts, and only y remains.
+//!
+//! An agreed write or a touch of any attempt always applies to the attempt that counts. An agreed
+//! write that supersedes only a later put does not. `docs/design/retries.md` has more examples.
 //!
 //! Ranks have no cycles, so replicas that know different blocks never remove all values of a key between them.
 //! `crdt/tests/retries.rs` is the model.
 //!
-//! An ordinary tombstone removes a copy, in the commit that finds it. Merging therefore never depends on request records.
+//! An ordinary tombstone removes an attempt, in the commit that finds it. Merging therefore never
+//! depends on request records.
 //!
 //! | A holder finds | It |
 //! | --- | --- |
-//! | Two copies, or a copy below the recorded one | Removes the lower |
-//! | A higher copy; the recorded one is gone | Follows the lower copy's successors through the next 4,096 blocks of the log. If it has none left and the log shows no reason to keep the copy, it removes it |
-//! | A write that supersedes a copy which it removed | Applies that to the copy that counts |
-//! | A retried write among those successors | Assumes that the copy has seen that write's other copy. Only a higher stamp at the key then removes it |
-//! | Other copies among a snapshot's records | Applies the rule to its own blocks, in the commit of the switch |
+//! | Two attempts, or an attempt below the recorded one | Removes the lower |
+//! | A higher attempt; the recorded one is gone | Removes the higher too, unless 4,096 log blocks show a live successor of the lower |
+//! | A write that supersedes a removed attempt | Applies that write to the attempt that counts |
+//! | A retried write among the successors | Keeps the attempt, which may have seen that write. Only a higher stamp then removes it |
+//! | Other attempts among a snapshot's records | Applies the rule to its own blocks, in the commit of the switch |
 //!
-//! A holder tracks its removals for 16,384 keys, in memory; after a restart or a snapshot it relies on the log and on the other holders.
+//! A holder tracks its removals for 16,384 keys, in memory. After a restart or a snapshot, it
+//! relies on the log and on the other holders.
 //!
-//! Requests share an op only if both put or both delete. They were concurrent, so the op is surplus as soon as one of them has a
-//! higher copy.
+//! Several requests share an op only if all delete, or, in blocks of older releases, if all put.
+//! Such requests were concurrent, so the op is surplus as soon as one of them has a higher attempt.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,9 +45,10 @@ use crate::{
     Answer, Block, Change, Dot, Key, Op, RequestId, RequestRecord, Sibling, Stamp, Turn, View,
 };
 
-/// Keys with a [`Trace`]. Beyond this, the older half is evicted.
+/// The maximum number of keys with a [`Trace`]. Beyond this, the older half is evicted.
 const MAX_TRACES: usize = 16_384;
-/// Entries in each set of a [`Trace`]. Only retries and the writes that raced with them add entries.
+/// The maximum number of entries in each set of a [`Trace`]. Only retries and the writes that raced
+/// with them add entries.
 const MAX_TRACED: usize = 256;
 
 /// How much of the log one input searches for the writes that superseded an alias.
@@ -48,7 +58,7 @@ pub(crate) const MAX_REPLAYED_BYTES: u64 = 16 << 20;
 /// The order of blocks that also picks the winner among siblings.
 pub(crate) type Rank = (Stamp, Dot);
 
-/// The other copy of a request that a block applies.
+/// Another attempt of a request that a block applies, as found in the request's record.
 #[derive(Debug)]
 pub(crate) struct Twin<'a> {
     /// The request's ops in the block.
@@ -57,7 +67,8 @@ pub(crate) struct Twin<'a> {
 }
 
 impl<'a> Twin<'a> {
-    /// `None` if the record is the block's own, or so far from it in time that the id names another request.
+    /// Returns `None` if the record names this block, or if the stamps are so far apart that the id
+    /// was reused for another request.
     pub(crate) fn of(block: &Block, ops: &'a [u32], record: RequestRecord) -> Option<Self> {
         let apart = block.stamp().unix_ms().abs_diff(record.stamp.unix_ms());
         (record.dot != block.dot() && apart <= REPEATED_WITHIN_MS).then_some(Self { ops, record })
@@ -73,7 +84,8 @@ impl<'a> Twin<'a> {
     }
 }
 
-/// Drops the twins that are other requests under the same id: each of the two puts a key that the other does not write.
+/// Drops the twins that are different requests with a reused id, recognized by each of the two
+/// putting a key that the other does not write.
 pub(crate) fn drop_reused_ids<V: View>(
     block: &Block,
     twins: &mut Vec<Twin<'_>>,
@@ -106,16 +118,19 @@ fn ops_at<'a>(block: &'a Block, indexes: &[u32]) -> Vec<&'a Op> {
     indexes.iter().filter_map(op).collect()
 }
 
-/// What a key's row no longer shows of its copies. It matters until the writes that raced with the retry have arrived.
+/// The facts about a key's attempts that its row no longer shows. They are needed until all writes
+/// that raced with the retry have arrived.
 #[derive(Debug, Default)]
 struct Trace {
-    /// A put, and a copy that counts: a write that supersedes the put also means the copy.
+    /// Pairs of a put (the *alias*) and an attempt that counts. A write that supersedes the alias
+    /// is treated as superseding that attempt.
     aliases: BTreeSet<(Dot, Rank)>,
-    /// The blocks whose write to the key has another copy.
+    /// The blocks whose write to this key has another attempt.
     retried: BTreeSet<Rank>,
-    /// Copies that count, and that lost an alias to a retried write. Their aliases prove nothing, so rank alone decides.
+    /// Attempts that count, and that had an alias superseded by a retried write. The attempt may
+    /// have seen that write, so only a write with a higher rank removes it.
     orphans: BTreeSet<Rank>,
-    /// Surplus copies, each with a higher one.
+    /// Maps each surplus attempt to a higher attempt of the same request.
     surplus: BTreeMap<Dot, Dot>,
     age: u64,
 }
@@ -125,17 +140,19 @@ struct Trace {
 pub(crate) struct Duplicates {
     traces: BTreeMap<Key, Trace>,
     created: u64,
-    /// Aliases that were superseded before they became aliases.
+    /// New aliases that a merged block may already have superseded. `replay` searches the log for
+    /// such blocks.
     unresolved: BTreeSet<Dot>,
-    /// Copies that count, but whose lower copy is gone without a successor. They go too, unless the log shows them to be orphans.
+    /// Attempts that count, but whose lower attempt is gone without a successor, as after a delete.
+    /// `replay` removes them too, unless the log shows that they are orphans.
     doubtful: Vec<(Key, Rank)>,
-    /// Touches of surplus copies.
+    /// Touches of surplus attempts, to be applied to the attempts that count.
     touches: Vec<(Key, Dot, Touch)>,
-    /// The copies that a holder has yet to record.
+    /// Pairs of attempts that a holder has yet to store as request records (see `ended`).
     pub(crate) unrecorded: Vec<AttemptPair>,
 }
 
-/// Evicts the lowest rank from a full set.
+/// Inserts a rank, and evicts the lowest if the set is full.
 fn insert_bounded(ranks: &mut BTreeSet<Rank>, rank: Rank) {
     ranks.insert(rank);
     if ranks.len() > MAX_TRACED {
@@ -154,7 +171,8 @@ impl RequestRecord {
 }
 
 impl Duplicates {
-    /// Applies the rule to a block that was just merged. `replaced` has the values that its ops superseded, if it has twins.
+    /// Applies the rule to a block that was just merged. If the block has twins, `replaced` lists
+    /// the values that each op superseded.
     pub(crate) fn merged<V: View>(
         &mut self,
         block: &Block,
@@ -177,7 +195,7 @@ impl Duplicates {
             }
         }
         self.follow_aliases(block, twins, turn);
-        // A delete that found nothing has no op, so the keys are taken from both copies.
+        // A delete that found no value has no op, so collect the keys from both attempts.
         let mut copies: BTreeMap<Dot, Vec<u32>> = BTreeMap::new();
         for Twin { ops, record } in twins {
             copies.entry(block.dot()).or_default().extend(*ops);
@@ -238,7 +256,9 @@ impl Duplicates {
             }));
     }
 
-    /// Compares the put `copy` with the `others` of its requests. Requests that share an op were concurrent, so each may stand for it.
+    /// Applies the rule to the put `copy`, given `others`, the other attempts of all requests that
+    /// share its op. Those requests were concurrent, so a higher attempt of any of them makes the
+    /// put surplus.
     fn compare<V: View>(
         &mut self,
         key: &Key,
@@ -264,13 +284,15 @@ impl Duplicates {
                 self.yield_to(key, lower.1, top, view, turn)?;
                 continue;
             }
-            // The lower copy was superseded. Stamps rise along such a chain, so it ends in a delete or in a value above it.
+            // The lower attempt was superseded. Stamps rise along a chain of overwrites, so the
+            // chain ends in a delete or in a value that ranks above the lower attempt.
             let successors = alive.iter().chain(replaced);
             let between: Vec<Rank> = successors
                 .filter(|it| (lower..&copy).contains(it))
                 .copied()
                 .collect();
-            // A holder also removes a copy that ranks below the key's last put, which says nothing about a copy above it.
+            // The lower attempt may also be gone because it ranked below the key's last put (see
+            // `precedence`). That is no reason to remove an attempt that ranks above the last put.
             let has_lost = last_put(key, view, turn)?.is_some_and(|it| *lower < it && it < copy);
             if between.is_empty() && !has_lost {
                 self.doubtful.push((key.clone(), copy));
@@ -289,7 +311,8 @@ impl Duplicates {
         Ok(())
     }
 
-    /// Follows new aliases through the blocks that were merged after them, as far as the log still has those.
+    /// Searches the log for blocks that superseded the new aliases, and applies the rule to them.
+    /// The search is bounded, and cannot see discarded history.
     pub(crate) fn replay<V: View>(
         &mut self,
         is_reissue: impl Fn(Dot) -> bool,
@@ -336,7 +359,7 @@ impl Duplicates {
         Ok(())
     }
 
-    /// Extends a block's puts and deletes to the copies whose aliases they supersede.
+    /// Applies a block's puts and deletes to the attempts whose aliases they supersede.
     fn follow_aliases(&mut self, block: &Block, twins: &[Twin<'_>], turn: &mut Turn) {
         let rank = rank_of(block);
         let with_twins: BTreeSet<&u32> = twins.iter().flat_map(|it| it.ops).collect();
@@ -352,7 +375,8 @@ impl Duplicates {
                 self.touches
                     .extend(copies.map(|it| (op.key.clone(), *it, touch)));
             }
-            // Expiry and this module delete without a request.
+            // Only a client's writes count. Expiry cleanup and this module also delete values, but
+            // without a request.
             if !(is_put(op) || is_delete(op) && is_requested(block, at)) {
                 continue;
             }
@@ -364,7 +388,9 @@ impl Duplicates {
                 .chain(trace.orphans.range(..rank));
             let is_unseen =
                 |copy: &Rank| is_delete(op) && !is_retried && !trace.orphans.contains(copy);
-            // A holder that has an agreed write also has the copy that it replaced, and so commits no other.
+            // An agreed write of a surplus attempt always replaces the attempt that counts: a
+            // holder that has the write also has the attempt that it replaced, and so commits no
+            // further attempt.
             let replaces_copy = |(_, copy): &Rank| {
                 let is_meant = |it: &Dot| trace.surplus.get(it) == Some(copy);
                 op.superseded.iter().any(is_meant) && Role::of(block).0.is_agreed()
@@ -390,7 +416,7 @@ impl Duplicates {
         }
     }
 
-    /// Removes a surplus copy, which becomes an alias of the copy that counts.
+    /// Removes a surplus attempt, and makes it an alias of `top`, the attempt that counts.
     fn yield_to<V: View>(
         &mut self,
         key: &Key,
@@ -416,7 +442,8 @@ impl Duplicates {
         Ok(())
     }
 
-    /// The next op that gives the touch of a surplus copy to the copy that counts. Merge it before asking again.
+    /// The next op that transfers a touch from a surplus attempt to the attempt that counts. Merge
+    /// the op before calling this again.
     pub(crate) fn next_touch<V: View>(
         &mut self,
         view: &V,
@@ -436,7 +463,7 @@ impl Duplicates {
         Ok(None)
     }
 
-    /// Makes a put, and the aliases that it has itself, aliases of `copy`.
+    /// Makes `put`, and all aliases of `put`, aliases of `copy`.
     fn alias(&mut self, key: &Key, put: Dot, copy: Rank) {
         let Trace {
             aliases, orphans, ..
@@ -473,7 +500,8 @@ fn remove(key: &Key, dot: Dot, turn: &mut Turn) {
     }
 }
 
-/// The rule of release 0.3.0, which lost keys whose retries were regrouped. Only a mutation uses it.
+/// The rule of release 0.3.0, which loses keys if retries are grouped into blocks differently. Only
+/// a mutation uses it.
 fn remove_unless_repeated<V: View>(
     op: &Op,
     dot: Dot,

@@ -61,7 +61,9 @@ pub enum Effect {
         /// The sending peer.
         source: Source,
     },
-    /// A received block was dropped because the pending pool, or the sender's share of it, is full. Sync fetches it again.
+    /// A received block was dropped, because the pending pool or the sender's share of it is full,
+    /// or because the block has add-only prefixes and cannot be merged at once. Sync fetches it
+    /// again.
     Dropped {
         /// The block's dot.
         dot: Dot,

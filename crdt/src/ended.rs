@@ -1,7 +1,10 @@
-//! Keeps the facts for one rule in request records: **an agreed write that ends any attempt of a put also ends the higher ones.**
+//! Keeps request records for one rule: **an agreed write that ends (replaces or deletes) any
+//! attempt of a put also ends the higher attempts.**
 //!
-//! [`Duplicates`](crate::duplicates) finds the same in the log and in memory, but a restart, a snapshot or a compaction loses those.
-//! One holder would then remove the higher attempt, and another the agreed value that this attempt seems to overwrite.
+//! [`Duplicates`](crate::duplicates) derives the same result from the log and from memory, but a
+//! restart, a snapshot or a compaction loses those. One holder would then remove the higher
+//! attempt, while another would remove the agreed value, which that attempt seems to overwrite. The
+//! key would lose both.
 //!
 //! Each attempt has a record that names the next lower one. A put that an agreed write has ended has a record that says so.
 

@@ -1,8 +1,9 @@
 //! Group commit: combines queued local writes into one block where possible.
 //!
-//! Waiting writes share a block, with one op per key. A put or a write with a precondition never takes the place of another write's
-//! op: the group is sealed first, so that a write's dot never identifies another caller's value. Request
-//! ids travel in the block, so that every node can recognize a retry. The writes of a block have one [`Role`].
+//! Queued writes share a block, which has one op per key. A put or a write with a precondition
+//! never replaces another write's op in the group. The group is sealed first instead, so that a
+//! write's dot never identifies another caller's value. Request ids are stored in the block, so
+//! that every node can recognize a retry. All writes of a block have the same [`Role`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +31,7 @@ use crate::write::{Action, Origin, Write, WriteOp};
 /// Every replica reads and hashes touched values, so this fraction of their size counts toward the size of a block.
 const TOUCHED_BYTES_DIVISOR: usize = 16;
 
-/// The block being gathered.
+/// The writes collected for the next block.
 #[derive(Debug, Default)]
 pub(crate) struct Group {
     ops: BTreeMap<Key, Joined>,
@@ -49,9 +50,10 @@ pub(crate) struct Group {
 /// The roles of a block's ops.
 #[derive(Debug, Default)]
 struct Roles {
-    /// `None` while no op depends on it.
+    /// The block's role; `None` as long as no op requires a particular one.
     block: Option<Role>,
-    /// The keys of the ops that chose their siblings.
+    /// The keys of the ops to which the role does not apply, because they replace only the siblings
+    /// that their caller named.
     unordered: Vec<Key>,
 }
 
@@ -72,7 +74,8 @@ impl Roles {
         self.block.zip(other.block).is_some_and(|(a, b)| a != b)
     }
 
-    /// Whether the block lists its role as one more request. The bound on the size of its parents leaves enough bytes for that.
+    /// Whether the block records its role, which takes one of its request entries. The entry's
+    /// bytes are not counted, since the size bound for the parents has enough slack.
     fn is_listed(&self) -> bool {
         self.block.is_some_and(|it| it != Role::Unordered)
     }
@@ -91,53 +94,61 @@ pub(crate) struct Caller {
 struct Joined {
     op: Op,
     terms: Kind,
-    /// It answers a request.
+    /// Whether the op belongs to a write with a request id.
     asked: bool,
 }
 
 impl Joined {
-    /// Only a delete may take an op's place. A surplus copy is removed for all writes that share its op, so a request shares
-    /// only with another that deletes.
+    /// Whether `op` may replace this op in the block; `asked` says whether its write has a request
+    /// id.
+    ///
+    /// Only a delete may. Both writes must have a request id, or neither. If they have, this op
+    /// must be a delete too, because removing a surplus attempt would undo all writes that share
+    /// its op.
     fn may_share(&self, op: &WriteOp, asked: bool) -> bool {
         let is_put = matches!(self.op.change, Change::Put { .. });
         if Defect::CopiesByValue.is_active() && is_put && op.action.value().is_some() {
-            // That defect needs the shared puts of release 0.6.0.
+            // To have an effect, this defect needs puts to share an op, as they did in release
+            // 0.6.0.
             return self.asked == asked;
         }
         op.action.value().is_none() && self.asked == asked && !(asked && is_put)
     }
 }
 
-/// What an op's terms ask of the group.
+/// The restriction that an op's precondition or `seen` list places on later writes of the same key
+/// in the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    /// Nothing: a later delete of the key may take its place.
+    /// No restriction: a later delete of the key may replace the op.
     Plain,
-    /// Nobody else's value may come to stand under its dot: who compares and then writes compares by dot.
+    /// No later write may replace the op. Compare-and-swap compares dots, so the op's dot must
+    /// never identify another caller's value.
     Conditional,
-    /// As `Conditional`, and it replaces what it names and no more.
+    /// As `Conditional`, and the op supersedes only the siblings that it names.
     Seen,
 }
 
-/// A write judged against the group.
+/// The result of checking a write against the group.
 pub(crate) enum Judged {
-    /// It can join.
+    /// The write can join the group.
     Joins(Plan),
-    /// It does not fit what is gathered: seal that first, then judge again.
+    /// The write conflicts with the group or does not fit. Seal the group, then check the write
+    /// again.
     Closes,
-    /// It can never be written, or not now.
+    /// The write is rejected.
     Refused(WriteRefusal),
 }
 
 /// What a write would add to the group.
 pub(crate) struct Plan {
-    /// Each op with its place among the write's own.
+    /// Each op with its index in the write.
     ops: SmallVec<[(usize, Op, Kind); 1]>,
     outcomes: Vec<OpOutcome>,
     updates: Vec<Key>,
     roles: Roles,
     bytes: usize,
-    /// The request is recorded even without ops.
+    /// Whether the request is recorded even if it has no ops.
     recorded: bool,
 }
 
@@ -168,7 +179,8 @@ impl Plan {
         OpOutcome::Replaced
     }
 
-    /// Finds the puts that keep an expiry, and that no agreement has ordered.
+    /// Lists the puts that keep an existing expiry and were not ordered by agreement. They may
+    /// inherit a concurrent touch.
     fn list_updates(&mut self, write: &Write) {
         let touched = write
             .ops
@@ -206,7 +218,7 @@ pub(crate) struct Gathered {
     /// The block's role, and the ops to which it does not apply.
     pub(crate) role: (Role, Vec<u32>),
     pub(crate) callers: Vec<Caller>,
-    /// Ops at whose keys more may be alive than one op can supersede.
+    /// The keys that may have more siblings than one op can supersede, each with its change.
     pub(crate) crowded: Vec<(Key, Change)>,
     pub(crate) began: WallTime,
     pub(crate) has_attempts: bool,
@@ -228,14 +240,15 @@ impl Group {
             && EMPTY_BLOCK_BYTES + self.bytes + ANSWER_BYTES <= MAX_BLOCK_BYTES
     }
 
-    /// Adds a record that has no ops and no caller.
+    /// Adds a request record that has no ops and no waiting caller.
     pub(crate) fn record(&mut self, id: RequestId, began: WallTime) {
         self.began = self.began.max(began);
         self.bytes += ANSWER_BYTES;
         self.answers.insert(id, SmallVec::new());
     }
 
-    /// Adds a delete that has no caller, and names only `dot`. It is the only op of its block.
+    /// Adds a delete that supersedes only `dot` and has no waiting caller. It must be the only op
+    /// of its block.
     pub(crate) fn add_delete(&mut self, key: &Key, dot: Dot, role: Role) {
         let op = Op {
             key: key.clone(),
@@ -249,8 +262,8 @@ impl Group {
         self.ops.insert(key.clone(), Joined { op, terms, asked });
     }
 
-    /// Judges a write against the rows and what earlier writes of the group leave of them. The group is to be sealed by the
-    /// writer `own`; `None` if that has not written anything yet.
+    /// Checks a write against the rows and against the group's earlier writes. `own` is the writer
+    /// that will seal the group, or `None` if it has not written yet.
     pub(crate) fn judge<V: View>(
         &self,
         write: &Write,
@@ -326,7 +339,8 @@ impl Group {
                 return Ok(Judged::Closes);
             };
             plan.outcomes.push(outcome);
-            // An absent node's touch could still revive a value that has expired here.
+            // Delete even a value that has expired here, because an offline node's touch could
+            // still revive it.
             let expired = write.origin != Origin::Local && mine.is_none() && !superseded.is_empty();
             if outcome != OpOutcome::Absent || expired {
                 let kept = if kind == Kind::Seen {
@@ -354,7 +368,8 @@ impl Group {
         Ok(self.fits(write, plan, added))
     }
 
-    /// Whether there is room for a plan that adds so many keys.
+    /// Checks whether the block has capacity for a plan that adds `added` keys, and whether their
+    /// roles are compatible.
     fn fits(&self, write: &Write, mut plan: Plan, added: usize) -> Judged {
         if plan.is_empty() {
             return Judged::Joins(plan);
@@ -386,7 +401,7 @@ impl Group {
         Judged::Joins(plan)
     }
 
-    /// Takes a judged write in.
+    /// Adds a write for which `judge` has returned this plan.
     pub(crate) fn join(&mut self, plan: Plan, token: Token, write: &Write, began: WallTime) {
         let request = write.request;
         self.began = self.began.max(began);
@@ -419,8 +434,8 @@ impl Group {
         });
     }
 
-    /// Takes the group apart to seal it, leaving an empty one. A request's ops that a later write of the group has
-    /// overridden stay its own: the block has one op for the key, and it answers both.
+    /// Takes the contents for sealing, and leaves the group empty. If a later write has replaced a
+    /// request's op, both requests list the block's one op for that key.
     pub(crate) fn take(&mut self) -> Gathered {
         let Self {
             ops,
@@ -469,7 +484,8 @@ impl Group {
     }
 }
 
-/// The position of each key's last op. A single op, the common write, needs no such list.
+/// The index of each key's last op. Empty for the common write of a single op, which needs no such
+/// map.
 fn last_ops(write: &Write) -> BTreeMap<&Key, usize> {
     if write.ops.len() < 2 {
         return BTreeMap::new();
@@ -482,7 +498,7 @@ fn last_ops(write: &Write) -> BTreeMap<&Key, usize> {
     ops.map(|(index, op)| (&op.key, index)).collect()
 }
 
-/// A touch of the op's values, if there are any.
+/// The touch op for the values that `op` applies to; `None` if there are none.
 fn touch(op: &WriteOp, expiry: Option<Expiry>, row: &Row, now: WallTime) -> Option<Op> {
     let dots: Vec<Dot> = op
         .touched(row, now)
@@ -493,7 +509,7 @@ fn touch(op: &WriteOp, expiry: Option<Expiry>, row: &Row, now: WallTime) -> Opti
     (!dots.is_empty()).then(|| Op::touching(op.key.clone(), dots, touch))
 }
 
-/// The writer's own values that a put is to stand beside.
+/// The seqs of the writer's own values that a put leaves as siblings.
 fn kept(op: &WriteOp, row: &Row, own: Option<ReplicaId>, superseded: &[Dot]) -> Vec<u64> {
     if op.action == Action::Delete || active(Mutation::OwnForgotten) {
         return Vec::new();
@@ -502,9 +518,11 @@ fn kept(op: &WriteOp, row: &Row, own: Option<ReplicaId>, superseded: &[Dot]) -> 
     row.dots().filter(stays).map(|dot| dot.seq).collect()
 }
 
-/// What keeps an op from being decided together with the group, or at all.
+/// Returns `Closes` if the op conflicts with `mine`, the group's op at the same key, or `Refused`
+/// if its precondition fails.
 fn in_the_way(op: &WriteOp, row: &Row, mine: Option<&Joined>, now: WallTime) -> Option<Judged> {
-    // The dot of what the group has at this key is not known before it is sealed.
+    // Preconditions and `seen` lists refer to dots, and the group's op has no dot until it is
+    // sealed.
     if mine.is_some_and(|mine| mine.terms != Kind::Plain || !op.is_blind()) {
         return Some(Judged::Closes);
     }
@@ -512,7 +530,7 @@ fn in_the_way(op: &WriteOp, row: &Row, mine: Option<&Joined>, now: WallTime) -> 
     fails.then(|| Judged::Refused(op.refusal(row, now)))
 }
 
-/// What an op does; `None` when that is for the next block to say.
+/// The outcome and kind of a put or delete; `None` if the group must be sealed first.
 fn decide(
     op: &WriteOp,
     row: &Row,
@@ -529,7 +547,8 @@ fn decide(
         return Some((OpOutcome::Put, kind));
     }
     let present = match (&op.seen, mine.map(|joined| &joined.op.change)) {
-        // What is named is deleted even when it has expired: only so it ever leaves the rows.
+        // A sibling named in `seen` is deleted even if it has expired, since that is how expired
+        // values are cleaned up.
         (Some(_), _) => !superseded.is_empty(),
         (None, Some(Change::Put { expiry, .. })) => {
             expiry.is_none_or(|expiry| expiry.unix_ms() > now.0)
@@ -540,6 +559,7 @@ fn decide(
     if !present {
         return Some((OpOutcome::Absent, kind));
     }
-    // Only a put of this very group is there: the tombstone would have nothing to supersede.
+    // If the key's only value is a put of this group, a tombstone would have nothing to supersede,
+    // so seal the put first.
     (!superseded.is_empty()).then_some((OpOutcome::Deleted, kind))
 }

@@ -65,7 +65,8 @@ impl Heads {
                 )
             });
         }
-        // A parent list holds one block per replica, and so do heads, unless a snapshot said otherwise.
+        // A block has at most one parent per writer. Heads normally do too, but a snapshot may
+        // contain several of one writer.
         let mut newest: Vec<Parent> = Vec::with_capacity(heads.len().min(MAX_BLOCK_PARENTS));
         for (&dot, &Head { hash, .. }) in heads {
             match newest.binary_search_by_key(&dot.replica, |it| it.dot.replica) {

@@ -1,9 +1,13 @@
-//! Passes touches on to the updates that had not seen them.
+//! Applies touches to the concurrent updates that had not seen them. An *update* is a put that
+//! keeps the expiry of the value that it replaces.
 //!
-//! **The rule.** A touch of a value also extends the puts that kept its expiry, as their first touch would.
+//! **The rule.** A touch of a value also extends the updates that kept that value's expiry, as if
+//! it were their first touch. For example, if node A renews a key while node B updates it offline,
+//! B's value gets the renewed expiry.
 //!
-//! Agreement orders a fleet's updates after its touches, so this concerns only edge replicas and standalone peers. Their blocks
-//! list such puts under [`updates_id`]. An ordinary touch applies the rule, in the commit that brings the two together.
+//! In a fleet, agreement orders updates and touches, so the rule concerns only edge replicas and
+//! standalone peers. Their blocks list updates under [`updates_id`]. A node applies the rule with
+//! an ordinary touch, in the commit in which it first has both writes.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +15,8 @@ use crate::sha256::Sha256;
 use crate::touch::{Kind, Touch};
 use crate::{Block, Change, Dot, Expiry, Key, Op, RequestId, Row, Turn, View};
 
-/// How much of a chain of updates one touch is followed through. A holder that had the touch first follows it batch by batch.
+/// Limits on how far a touch is followed through a chain of updates. A holder that received the
+/// touch first follows a longer chain incrementally, as each batch arrives.
 const MAX_CHAIN_BYTES: usize = 16 << 20;
 const MAX_CHAIN_BLOCKS: usize = 4_096;
 
@@ -25,7 +30,7 @@ pub fn updates_id(block: Dot) -> RequestId {
     RequestId(hash.first_chunk().copied().unwrap_or_default())
 }
 
-/// The block's op at a key, with its expiry, if that was kept.
+/// The block's op at a key and its expiry, if the block lists that op as an update.
 fn update<'a>(block: &'a Block, key: &Key) -> Option<(&'a Op, Option<Expiry>)> {
     let at = block.ops().binary_search_by_key(&key, |op| &op.key).ok()?;
     let (op, id) = (block.ops().get(at)?, updates_id(block.dot()));
@@ -37,7 +42,7 @@ fn update<'a>(block: &'a Block, key: &Key) -> Option<(&'a Op, Option<Expiry>)> {
     }
 }
 
-/// The touches, within one input, of values that were replaced.
+/// The touches of replaced values that the current input has revealed.
 #[derive(Debug, Default)]
 pub(crate) struct Inheritance(BTreeMap<(Key, Dot), Touch>);
 
@@ -61,7 +66,8 @@ impl Inheritance {
         }
     }
 
-    /// The next op that applies the rule to values that this node `guards`. Merge it before asking again.
+    /// The next op that applies the rule, limited to the values for which `guards` returns true.
+    /// Merge the op before calling this again.
     pub(crate) fn next_touch<V: View>(
         &mut self,
         guards: impl Fn(&Dot) -> bool,
@@ -69,7 +75,7 @@ impl Inheritance {
         turn: &mut Turn,
     ) -> Result<Option<Op>, V::Error> {
         while let Some(((key, touched), touch)) = self.0.pop_first() {
-            // Generations count within one value.
+            // Generations are comparable only among the touches of one value, so start a new one.
             let touch = Touch::after([], touch.expiry);
             let row = &turn.row(view, &key)?.row;
             let loses = |dot: &Dot| {
@@ -96,7 +102,8 @@ impl Inheritance {
     }
 }
 
-/// Whether only updates lead to `heir` from a value that `base` covers.
+/// Whether `heir` descends from a value that `base` covers through a chain that consists only of
+/// updates.
 ///
 /// # Errors
 /// A block cannot be read.
@@ -109,7 +116,8 @@ pub fn keeps_expiry_of<E>(
     inherits(key, heir, |it| base.covers(it), |_| true, block)
 }
 
-/// Whether only updates lead from a touched value to `heir`, and the touch beats the expiry of each.
+/// Whether `heir` descends from a touched value through a chain of updates, and the touch beats the
+/// expiry of each update.
 fn inherits<E>(
     key: &Key,
     heir: Dot,

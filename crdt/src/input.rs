@@ -27,8 +27,9 @@ pub enum Input {
         /// Maximum number of blocks to discard in this turn.
         limit: usize,
     },
-    /// Discard request outcomes, oldest first: those stamped before `before`, and any in excess of `keep`. A fleet's holder
-    /// takes the excess from behind the oldest 65,536, which an absent holder may still need.
+    /// Discard request outcomes, oldest first: those stamped before `before`, and any in excess of
+    /// `keep`. When a fleet's holder discards the excess, it skips the oldest 65,536, because an
+    /// offline holder may have other attempts of those requests.
     Forget {
         /// Returned in the resulting effect.
         token: Token,
@@ -52,7 +53,7 @@ pub struct LocalWrite {
     pub token: Token,
     /// The caller's id of this write: a retry gets the recorded outcome.
     pub request: Option<RequestId>,
-    /// The ops; the last one on a key counts.
+    /// The ops. If several write the same key, the last one wins.
     pub ops: Vec<LocalOp>,
 }
 

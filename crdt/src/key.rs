@@ -52,7 +52,7 @@ pub enum KeyError {
     NotNormal,
 }
 
-/// No key in normal form starts with this character, which sorts before them.
+/// The reserved key. No key in normal form starts with `#`, and it sorts before all of them.
 const BALLOTS: &str = "#ballots";
 
 impl Key {
@@ -95,7 +95,7 @@ impl Key {
     /// Takes bytes that must already be a key in normal form, as in a block.
     ///
     /// # Errors
-    /// See [`KeyError`]; [`KeyError::NotNormal`] for what [`Key::parse`] would have changed.
+    /// See [`KeyError`]; [`KeyError::NotNormal`] if [`Key::parse`] would have changed the text.
     pub fn from_normal(bytes: &[u8]) -> Result<Self, KeyError> {
         let text = std::str::from_utf8(bytes).map_err(|_| KeyError::NotUtf8)?;
         check_normal(text)?;
@@ -289,7 +289,7 @@ fn check_normal(text: &str) -> Result<(), KeyError> {
     if path.is_empty() {
         return Err(KeyError::Empty);
     }
-    // One pass over the bytes: every key of a listing comes through here.
+    // A single pass over the bytes, because this runs for every key of a listing.
     let mut segment = 0;
     let mut dots = 0;
     for byte in path.bytes() {
@@ -308,7 +308,7 @@ fn check_normal(text: &str) -> Result<(), KeyError> {
     check_shape(segment, dots)
 }
 
-/// A segment by its length and the number of dots in it.
+/// Validates a segment, given its length and the number of dots in it.
 fn check_shape(segment: usize, dots: usize) -> Result<(), KeyError> {
     match (segment, dots) {
         (0, _) => Err(KeyError::NotNormal),

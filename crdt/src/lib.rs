@@ -47,7 +47,8 @@ pub mod testing;
 mod touch;
 mod write;
 
-/// Internals that kvdb's other crates use. They are no part of the API, and may change in any release.
+/// Internals that kvdb's other crates use. They are not part of the API, and may change in any
+/// release.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::add_only::{AddOnly, needs_quorum_check, only_adding};
@@ -119,7 +120,8 @@ pub mod internal {
         writer.0.shrink_to(keep);
     }
 
-    /// As [`Ballots::read`], between two turns of the replica, whose state saves a scan.
+    /// As [`Ballots::read`], but takes the state from the replica, which saves a scan. Call it only
+    /// between turns.
     ///
     /// # Errors
     /// The view cannot be read.
@@ -127,7 +129,8 @@ pub mod internal {
         Ballots::with_state(replica.database(), replica.state(), view)
     }
 
-    /// The blocks to merge if the record `seq` of this ballot is chosen. `None` if the view has a higher ballot.
+    /// The blocks to merge if the proposal with this ballot and `seq` is chosen; empty if the view
+    /// lacks that proposal. `None` if the view has a higher ballot.
     ///
     /// # Errors
     /// The view cannot be read.

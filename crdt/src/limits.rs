@@ -52,7 +52,8 @@ pub const MAX_SNAPSHOT_REPLICAS: u64 = 1 << 22;
 pub const MAX_JOIN_ROWS: usize = 2_048;
 /// Approximate bytes of values moved per join step.
 pub const MAX_JOIN_BYTES: usize = 1 << 20;
-/// Approximate bytes of blocks caught up per join step; more than one engine turn merges.
+/// Approximate bytes of concurrently merged blocks that one join step catches up with. It exceeds
+/// what one engine turn merges, so the join gains on new writes.
 pub const MAX_CATCH_UP_BYTES: usize = 16 << 20;
 /// Maximum size of a value stored inline in a row, for every store. A snapshot join passes larger values separately, which bounds
 /// the memory of rows with many siblings.

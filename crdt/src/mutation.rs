@@ -21,7 +21,7 @@ macro_rules! mutations {
                 match self { $(Self::$variant => $name,)* }
             }
 
-            /// What it breaks.
+            /// A description of the bug.
             #[must_use]
             pub const fn about(self) -> &'static str {
                 match self { $(Self::$variant => $about,)* }

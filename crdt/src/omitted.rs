@@ -1,6 +1,7 @@
 //! The values that an edge replica's copy lacks, although it has merged their blocks and no write has removed them.
 //!
-//! **The rule.** The copy concludes nothing from the absence of such a value, so it deletes no reissue and no other attempt of it.
+//! **The rule.** The copy must not treat an omitted value as deleted. It therefore never deletes a
+//! reissue or another attempt of that value.
 
 use bytes::Bytes;
 
@@ -10,13 +11,14 @@ use crate::{Dot, Expiry, Key, ReplicaId, Touch};
 /// `key hash ‖ original ‖ generation ‖ expiry`.
 const ENTRY_BYTES: usize = 48;
 
-/// Names a key without keeping it on disk, where a purge would have to find it.
+/// Identifies a key without storing its text, which a purge would otherwise have to erase.
 pub fn key_hash(key: &Key) -> [u8; 8] {
     let hash = Sha256::digest(key.as_bytes());
     hash.first_chunk().copied().unwrap_or_default()
 }
 
-/// A value's [`key_hash`] and original, with its last touch.
+/// An omitted value: its [`key_hash`] and the dot under which it was first written, with its last
+/// touch.
 pub type OmittedValue = (([u8; 8], Dot), Option<Touch>);
 
 /// A sorted table of omitted values, in its stored form. Cloning is cheap.

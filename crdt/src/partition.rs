@@ -13,7 +13,7 @@ use thiserror::Error;
 use crate::limits::MAX_DATABASE_NAME_BYTES;
 use crate::{DatabaseName, Key, Prefix};
 
-/// A cursor of this many partitions fits in a URL.
+/// The maximum number of partitions, chosen so that a cursor over all of them fits in a URL.
 pub const MAX_PARTITIONS: u8 = 64;
 const MAX_DEPTH: u8 = 16;
 const MAX_BASE_BYTES: usize = MAX_DATABASE_NAME_BYTES - "~64x16~63".len();

@@ -16,7 +16,8 @@ pub struct Source(pub u64);
 impl Source {
     /// This node sealed the block outside its replica, and publishes it like a local write.
     pub const SEALED_HERE: Self = Self(u64::MAX - 1);
-    /// The block comes from a chosen [proposal](crate::ballots), which the other holders have too.
+    /// The block comes from a chosen [proposal](crate::ballots). The other holders have that
+    /// proposal too.
     pub const PROPOSAL: Self = Self(u64::MAX - 2);
 }
 
@@ -69,7 +70,8 @@ struct Share {
     bytes: usize,
 }
 
-/// What a block takes in memory: a dot that its ops supersede may have three bytes on the wire, and has many more here.
+/// A block's approximate size in memory. A superseded dot can take three bytes on the wire but is
+/// much larger once decoded, so the dots are counted separately.
 fn memory(block: &Block) -> usize {
     let superseded: usize = block.ops().iter().map(|op| op.superseded.len()).sum();
     block.bytes().len() + superseded * size_of::<Dot>()
@@ -91,7 +93,7 @@ impl Pending {
         self.bytes
     }
 
-    /// The dots that blocks here wait for and that are not here themselves.
+    /// The missing dependencies that are not themselves in the pool.
     pub(crate) fn wanted(&self) -> impl Iterator<Item = Dot> + '_ {
         self.waiting
             .keys()
@@ -99,7 +101,7 @@ impl Pending {
             .copied()
     }
 
-    /// The writers of blocks that are here or waited for.
+    /// The writers of all pooled blocks and of their missing dependencies.
     pub(crate) fn replicas(&self) -> BTreeSet<ReplicaId> {
         self.waiting
             .keys()
@@ -108,7 +110,8 @@ impl Pending {
             .collect()
     }
 
-    /// Keeps a block until `missing` is merged; `false` when there is no room. A block already here stays as it is.
+    /// Holds a block until `missing` is merged. Returns `false` if the pool or the sender's share
+    /// is full. If the pool already has a block with this dot, that block stays.
     pub(crate) fn hold(
         &mut self,
         block: Block,
@@ -148,7 +151,8 @@ impl Pending {
         true
     }
 
-    /// Takes out every block that waits for a dot of this replica up to `seq`, or that is one of them.
+    /// Removes and returns the blocks that wait for a dot of `replica` up to `seq`, or that have
+    /// such a dot themselves.
     pub(crate) fn release(&mut self, replica: ReplicaId, seq: u64) -> Vec<(Block, Source)> {
         let range = Dot { replica, seq: 0 }..=Dot { replica, seq };
         let mut dots: BTreeSet<Dot> = self
@@ -162,7 +166,7 @@ impl Pending {
         dots.into_iter().filter_map(|dot| self.take(dot)).collect()
     }
 
-    /// What waits, by name.
+    /// The pooled blocks, as quarantine entries.
     pub(crate) fn iter(&self) -> impl Iterator<Item = Quarantined> + '_ {
         self.blocks.values().map(|held| Quarantined {
             hash: held.block.hash(),
@@ -175,7 +179,7 @@ impl Pending {
         })
     }
 
-    /// Drops one block, or all. Tells how many.
+    /// Drops the block with this hash, or all blocks for `None`. Returns the number dropped.
     pub(crate) fn forget(&mut self, which: Option<BlockHash>) -> usize {
         let unwanted = |block: &Block| which.is_none_or(|which| which == block.hash());
         let dots: Vec<Dot> = self

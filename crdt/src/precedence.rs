@@ -1,15 +1,23 @@
 //! Orders a fleet's plain puts against the agreed writes that they overlap with, as Gryff does (Burke et al., NSDI 2020).
 //!
-//! **The rule.** Quorum puts take effect in the order of their ranks. An agreed write comes directly after the last put that it, or
-//! an agreed write before it, has replaced. A value that is overwritten in this order never becomes the winner. A put that the
-//! agreed write has not seen still comes before it if the put had expired, is an hour older, or was [settled](crate::settlement).
+//! A *quorum put* is a plain put that passed a quorum check. An *agreed write* is a put or delete
+//! that went through agreement. A write's *rank* is its stamp, then its dot.
+//!
+//! **The rule.** Quorum puts take effect in the order of their ranks. An agreed write comes
+//! directly after the last put that it, or an agreed write before it, has replaced. A value that is
+//! overwritten in this order never becomes the winner. For example, if a conditional update of x
+//! overlaps with a later put y, the update comes directly after x, so y wins even with a lower
+//! stamp.
+//!
+//! A put that the agreed write has not seen still comes before that write if the put had expired,
+//! is over an hour older, or was [settled](crate::settlement).
 //!
 //! Reads select the unexpired sibling with the highest rank. A holder therefore removes an overwritten sibling that outranks or outlives
 //! the current value, with an ordinary tombstone in the commit that finds it. Other nodes just merge that tombstone.
 //! `crdt/tests/order.rs` is the model, and `docs/design/order.md` has examples.
 //!
-//! The rule needs two facts, and only while a concurrent block can arrive. Both are kept as request records, which last that long and
-//! are part of snapshots:
+//! The rule needs two facts, but only while a concurrent block can still arrive. Both are stored as
+//! request records, which are kept that long and are part of snapshots:
 //!
 //! - The [`Role`] of a block, which the block lists like a request.
 //! - The *last put* of a key: the highest quorum put that an agreed write, a delete or an expiry has ended. Each holder derives it.
@@ -29,9 +37,11 @@ use crate::{
     VersionVector, View, WallTime,
 };
 
-/// No block has an op with this index, so no request that a client names can pass for the record of a last put.
+/// The op index that marks a derived record. No block has an op with this index, so a client's
+/// request record cannot be mistaken for one.
 pub(crate) const NO_OP: u32 = u32::MAX;
-/// A put with a short lifetime can expire on its way to the holders and still be confirmed, so it keeps its place for this long.
+/// A put with a short TTL can expire on its way to the holders and still be confirmed. Expiry
+/// therefore changes a put's place in the order only once the put is this old.
 const IN_FLIGHT_MS: u64 = 1_000;
 /// Bounds the memory of a snapshot join. Another holder applies the rule to the rest.
 const MAX_JOINED: usize = 65_536;
@@ -39,14 +49,16 @@ const MAX_JOINED: usize = 65_536;
 /// How the puts and deletes of a block were ordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Not at all: they were written without a quorum, or chose the siblings that they replace. The rule never removes such values.
+    /// The writes had no quorum check, or named the siblings that they replace. The rule never
+    /// removes such values.
     Unordered,
-    /// They followed a quorum check, and are stamped above all that their holder had at their keys.
+    /// The writes passed a quorum check, and are stamped above all values that their holder had at
+    /// their keys.
     Quorum,
-    /// The holders agreed on them.
+    /// The holders agreed on the writes.
     Agreed,
-    /// As `Agreed`, while all holders applied the second version of the rules. The block's stamp is the fleet's time, so it can be
-    /// compared with expiries.
+    /// As `Agreed`, but written while all holders applied `OrderVersion::V2`. The block's stamp is
+    /// close to the fleet's time, so it can be compared with expiries.
     Timed,
     /// As `Timed`, but a fast clock has raised the stamp above the fleet's time.
     Untimed,
@@ -81,7 +93,8 @@ impl Role {
         ]
     }
 
-    /// The entry that gives a block this role. `unordered` are its ops that chose their siblings.
+    /// The request entry by which a block declares this role. `unordered` lists the ops to which
+    /// the role does not apply.
     pub(crate) fn entry(self, block: Dot, unordered: Vec<u32>) -> Option<Answer> {
         if self == Self::Unordered {
             return None;
@@ -114,7 +127,8 @@ impl Role {
         Ok(record.filter(|it| it.dot == block).map(|it| it.stamp))
     }
 
-    /// The role of a merged value. If its block has unordered ops and is discarded, the value may be one of them.
+    /// The role of a merged value. If its block has unordered ops and has been discarded, the value
+    /// may be one of those, and counts as `Unordered`.
     pub(crate) fn recorded<E>(
         (key, dot): (&Key, Dot),
         record: impl Fn(&RequestId) -> Result<Option<RequestRecord>, E>,
@@ -140,12 +154,13 @@ fn last_put_id(key: &Key) -> RequestId {
     derived_id(b"kvdb/last-put/1", key.as_bytes())
 }
 
-/// Whether a holder has derived a record, such as that of a key's last put, so that no block lists it.
+/// Whether a record was derived by a holder, like that of a key's last put, rather than listed in a
+/// block.
 pub fn is_derived(record: &RequestRecord) -> bool {
     record.ops == [NO_OP]
 }
 
-/// The last put of a key.
+/// The highest quorum put of a key that an agreed write, a delete or an expiry has ended.
 pub(crate) fn last_put<V: View>(
     key: &Key,
     view: &V,
@@ -174,7 +189,8 @@ fn overwritten(siblings: &[(&Sibling, Role)], last_put: Option<Rank>) -> Vec<Dot
     let mut puts = siblings.iter().filter(|(_, role)| *role == Role::Quorum);
     let put = puts.find(|(put, _)| !had_expired(put)).map(|(put, _)| *put);
     let put = put.filter(|it| Some(rank(it)) >= last_put);
-    // No retry can still confirm a put that is so much older, so it need not undo the updates since.
+    // No retry can still confirm a put that is so much older than the agreed write, so the put need
+    // not overwrite it.
     let is_abandoned = |put: &Sibling, agreed: &Sibling| {
         agreed.stamp.unix_ms() > put.stamp.unix_ms() + REPEATED_WITHIN_MS
             || Defect::UnseenPutReplaced.is_active()
@@ -225,7 +241,7 @@ fn to_remove<V: View>(
     Ok(removed)
 }
 
-/// A value that a block has ended.
+/// A value that an agreed write, a delete or an expiry has removed.
 #[derive(Debug)]
 struct Ended {
     key: Key,
@@ -257,11 +273,12 @@ fn has_put_above<V: View>(
 /// Applies the rule at a holder.
 #[derive(Debug)]
 pub(crate) struct Precedence {
-    /// No last put has a higher stamp, nor does a settled attempt, so most puts need no lookup.
+    /// An upper bound on the stamps of all last puts and settled attempts. A put with a higher
+    /// stamp needs no lookup, which is the common case.
     bound: Stamp,
     /// The values that the block being merged has ended.
     ended: Vec<Ended>,
-    /// The keys of that block's agreed puts and deletes.
+    /// The keys of the agreed puts and deletes in the block being merged.
     agreed: Vec<Key>,
     /// The keys that may have an overwritten sibling.
     contested: BTreeSet<Key>,
@@ -283,7 +300,8 @@ impl Precedence {
         stamp > self.bound
     }
 
-    /// Notes an op of the block `dot`, which has `dropped` siblings from `row`. Call [`Self::record`] after the block's last op.
+    /// Notes an op of the block `dot`. `row` is the row after the op, and `dropped` are the
+    /// siblings that the op removed. Call [`Self::record`] after the block's last op.
     pub(crate) fn observe(
         &mut self,
         (op, role, dot): (&Op, Role, Dot),
@@ -322,7 +340,8 @@ impl Precedence {
         }
     }
 
-    /// Records the quorum puts among the values that the block of this rank has ended, and the settlements that it follows.
+    /// Writes the records for the merged block with rank `block`: the quorum puts that it has
+    /// ended, and the settlements that its agreed writes follow.
     pub(crate) fn record<V: View>(
         &mut self,
         block: Rank,
@@ -368,7 +387,7 @@ impl Precedence {
         Ok(())
     }
 
-    /// Takes over what a snapshot join has found. `clock` is the highest stamp of both sides.
+    /// Adopts the findings of a snapshot join. `clock` is the highest stamp of both sides.
     pub(crate) fn adopt<V: View>(
         &mut self,
         joined: Findings,
@@ -409,7 +428,8 @@ impl Precedence {
     }
 }
 
-/// What a snapshot join brings together that neither side has seen alone.
+/// The keys and records to which the rule must be applied after a snapshot join, because neither
+/// side had seen all their writes.
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
     contested: BTreeSet<Key>,
@@ -424,7 +444,8 @@ impl Findings {
         }
     }
 
-    /// Notes a joined row, if the local copy has blocks that the snapshot lacks. Otherwise the sender has applied the rule.
+    /// Notes a joined row that may have an overwritten sibling. It is needed only if the local copy
+    /// has blocks that the snapshot lacks; otherwise the sender has already applied the rule.
     pub(crate) fn row<V: View>(
         &mut self,
         (key, row): (&Key, &Row),

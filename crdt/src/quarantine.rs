@@ -27,25 +27,26 @@ pub enum QuarantineReason {
     Waits {
         /// The missing dependency.
         missing: Dot,
-        /// Bytes that it takes in memory.
+        /// The encoded size of the waiting block.
         bytes: usize,
     },
     /// A different block with the same dot was merged first and is kept.
     SecondOfItsName {
-        /// The one that was merged.
+        /// The hash of the merged block.
         kept: BlockHash,
     },
     /// A merged block links to this hash as its parent, but a different block with that dot was merged. The linked block may not
     /// exist.
     LinkDiffers {
-        /// The one that was merged.
+        /// The hash of the merged block with the parent's dot.
         kept: BlockHash,
         /// The block that contains the link.
         by: BlockHash,
     },
 }
 
-/// Contradictions that were seen, up to [`MAX_CONFLICTS`]: what comes beyond is told once and not kept.
+/// The conflicting blocks that were seen, up to [`MAX_CONFLICTS`]. Further conflicts are reported
+/// as effects but not stored.
 #[derive(Debug, Default)]
 pub(crate) struct Conflicts(BTreeMap<BlockHash, Quarantined>);
 
@@ -64,7 +65,7 @@ impl Conflicts {
         self.0.values()
     }
 
-    /// Forgets one, or all. Tells how many.
+    /// Removes the entry with this hash, or all entries for `None`. Returns the number removed.
     pub(crate) fn forget(&mut self, which: Option<BlockHash>) -> usize {
         let before = self.0.len();
         self.0

@@ -1,6 +1,7 @@
 //! Request records: the outcome of each request, which retries receive.
 //!
-//! A record names the highest merged copy of its request, so it does not depend on the order of arrival.
+//! A record names the highest-ranked merged attempt of its request, so it does not depend on the
+//! order of arrival.
 
 use crate::duplicates::{Rank, Twin};
 use crate::mutation::{Mutation, active};
@@ -11,14 +12,16 @@ use crate::{
     Block, Condition, Dot, Expiry, RequestId, RequestRecord, Stamp, Turn, VersionVector, View,
 };
 
-/// How many records a holder keeps from the moment that another holder fell behind, however many follow. The requests that the
-/// other holder may have committed too are among the first.
+/// How many of its oldest records a holder keeps even when it has too many. When another holder
+/// goes offline, the requests that it may also have committed are the ones from around that moment,
+/// so their records are among the oldest.
 pub const PINNED_REQUESTS: u64 = 1 << 16;
 
 /// The id under which the refusal of a request is recorded; `None` without a condition.
 ///
-/// It differs from the request's own id, because a node of release 0.3.0 takes every record of that for a success. It covers the
-/// conditions, so that a caller may try the same id with others.
+/// It differs from the request's own id, because a node of release 0.3.0 treats any record under
+/// that id as a success. The hash covers the conditions, so that a caller may reuse the request id
+/// with different conditions.
 #[must_use]
 pub fn refusal_id(request: RequestId, ops: &[WriteOp]) -> Option<RequestId> {
     let mut conditional = ops.iter().filter(|op| op.is_conditional()).peekable();
@@ -41,7 +44,7 @@ pub fn refusal_id(request: RequestId, ops: &[WriteOp]) -> Option<RequestId> {
     hash.finalize().first_chunk().copied().map(RequestId)
 }
 
-/// The id of a record that is no request: a hash of the record's kind and subject.
+/// The id of a record that belongs to no client request: a hash of the record's kind and subject.
 pub(crate) fn derived_id(kind: &[u8], subject: &[u8]) -> RequestId {
     let hash = Sha256::new_with_prefix(kind)
         .chain_update(subject)
@@ -59,7 +62,7 @@ pub fn displaced_id(block: Dot) -> RequestId {
     RequestId(hash.first_chunk().copied().unwrap_or_default())
 }
 
-/// The records of one database, as a turn leaves them so far.
+/// The request records of one database, including the current turn's uncommitted changes.
 pub(crate) struct Records<'a, V> {
     pub(crate) view: &'a V,
     pub(crate) turn: &'a mut Turn,
@@ -69,7 +72,7 @@ pub(crate) struct Records<'a, V> {
 }
 
 impl<V: View> Records<'_, V> {
-    /// Records the requests of a block that is being merged, and returns their other copies.
+    /// Records the requests of a block that is being merged, and returns their other attempts.
     pub(crate) fn merge<'b>(&mut self, block: &'b Block) -> Result<Vec<Twin<'b>>, V::Error> {
         let mut twins = Vec::new();
         for answer in block.answers() {
@@ -84,7 +87,8 @@ impl<V: View> Records<'_, V> {
         Ok(twins)
     }
 
-    /// Notes the oldest attempt that a block outranks. Nothing else shows a purge that the block repeats an earlier request.
+    /// Records the oldest attempt that a block outranks. A purge has no other way to tell that the
+    /// block repeats an earlier request.
     pub(crate) fn note_displaced(
         &mut self,
         block: &Block,
@@ -110,7 +114,7 @@ impl<V: View> Records<'_, V> {
         Ok(previous.map(|it| it.rank()))
     }
 
-    /// Stores a record unless a higher copy is known, and returns the previous record.
+    /// Stores a record unless one of equal or higher rank exists, and returns the previous record.
     pub(crate) fn offer(
         &mut self,
         request: RequestId,
@@ -118,7 +122,8 @@ impl<V: View> Records<'_, V> {
     ) -> Result<Option<RequestRecord>, V::Error> {
         let stored = self.view.request(&request)?;
         let previous = self.turn.requests.get(&request).or(stored.as_ref());
-        // A snapshot that was abandoned leaves records of blocks that are not merged.
+        // Ignore a record whose block is not merged. An abandoned snapshot join leaves such
+        // records.
         let previous = previous.filter(|it| self.merged.covers(&it.dot)).cloned();
         let counts = previous.as_ref().is_none_or(|it| it.rank() < record.rank());
         if (counts || active(Mutation::RequestReplaced)) && !active(Mutation::RequestForgotten) {
@@ -130,8 +135,9 @@ impl<V: View> Records<'_, V> {
         Ok(previous)
     }
 
-    /// Discards up to `limit` records, oldest first: those stamped before `before`, and any in excess of `keep`. The oldest
-    /// `pinned` of the others stay. Returns the number discarded.
+    /// Discards up to `limit` records, oldest first: those stamped before `before`, and any in
+    /// excess of `keep`. The oldest `pinned` records from `before` on are always kept. Returns the
+    /// number discarded.
     pub(crate) fn forget(
         &mut self,
         before: Stamp,

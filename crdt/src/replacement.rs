@@ -13,12 +13,14 @@ use crate::{Block, Change, Dot, Expiry, Key, Row, Sibling, View, WallTime};
 pub(crate) struct Replacement {
     pub(crate) change: Change,
     pub(crate) superseded: Vec<Dot>,
-    /// The role of its write, unless the op deliberately leaves a value that may become the winner.
+    /// The role of the op's write, or `Unordered` if the op deliberately leaves a sibling that may
+    /// become the winner.
     pub(crate) role: Role,
 }
 
 impl Replacement {
-    /// Without `seen`, an op replaces every sibling. With it, the op replaces those named, and their equals.
+    /// Without `seen`, an op replaces every sibling. With `seen`, it replaces the named siblings
+    /// and those with equal bytes and expiry.
     pub(crate) fn of<V: View>(
         (op, role): (&WriteOp, Role),
         row: &Row,
@@ -49,7 +51,10 @@ impl Replacement {
                 Change::Tombstone => row.visible(now).all(is_gone),
             };
         if is_ordered && let Change::Put { expiry, .. } = change {
-            // It overwrites the key. Only offline values stay for a later merge, and not to return after a lifetime that the op sets.
+            // The put overwrites the key, so it also replaces the siblings that it did not name.
+            // Only unexpired offline values stay, for the application to merge. If the put sets a
+            // TTL, those that would outlive it are replaced too, since they would become the winner
+            // at its expiry.
             let limit = expiry.filter(|_| matches!(op.action, Action::Put(..)));
             let role_of = |dot| {
                 let block = || {
@@ -84,7 +89,8 @@ pub(crate) fn seen_all(row: &Row) -> Vec<Dot> {
     row.dots().skip(forgotten).take(MAX_OP_SUPERSEDED).collect()
 }
 
-/// An update lives as long as the longest-lived of the values that its caller has `read`.
+/// The change for a put, update or delete. An update takes the latest expiry among the values that
+/// its caller has `read`.
 fn change<'a>(op: &WriteOp, read: impl Iterator<Item = &'a Sibling>, now: WallTime) -> Change {
     let (value, expiry) = match &op.action {
         Action::Put(value, lifetime) => (value.clone(), lifetime.expiry(now)),
@@ -97,7 +103,8 @@ fn change<'a>(op: &WriteOp, read: impl Iterator<Item = &'a Sibling>, now: WallTi
     Change::Put { value, expiry }
 }
 
-/// Adds the unexpired siblings that have the bytes and the expiry of a named one, since they are no conflict.
+/// Adds to `named` the unexpired siblings with the same bytes and expiry as a named one, since
+/// equal siblings are not a conflict.
 fn add_equals<V: View>(
     key: &Key,
     row: &Row,

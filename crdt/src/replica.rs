@@ -68,7 +68,9 @@ pub struct Replica {
     pending: Pending,
     conflicts: Conflicts,
     ahead: (u64, Option<ReplicaId>),
-    /// Whether this replica removes the second copies of all requests, or only of those that it committed itself.
+    /// Whether this replica removes the surplus attempts of all requests, or only of those that it
+    /// committed itself. It is set on a fleet's holders, and also enables the other rules that only
+    /// holders apply.
     removes_all_duplicates: bool,
     /// See [`set_site`].
     site: Option<Site>,
@@ -107,8 +109,9 @@ impl Replica {
         }
     }
 
-    /// Sets whether this replica removes the second copy of any request, as a holder must. By default it does so only for requests
-    /// that it committed itself, because other replicas may have no right to write.
+    /// Sets whether this replica removes the surplus attempts of any request, as a holder must. By
+    /// default it does so only for requests that it committed itself, because a node that is not a
+    /// holder may lack the right to write other keys.
     pub fn remove_all_duplicates(&mut self, all: bool) {
         self.removes_all_duplicates = all;
     }
@@ -192,7 +195,7 @@ impl Replica {
         self.database
     }
 
-    /// The merged set.
+    /// The version vector of the merged blocks.
     #[must_use]
     pub fn vv(&self) -> VersionVector {
         self.merged.clone()
@@ -245,7 +248,7 @@ impl Replica {
         self.conflicts.iter().cloned().chain(self.pending.iter())
     }
 
-    /// How many contradictions are listed in the quarantine.
+    /// The number of conflicting blocks in the quarantine.
     #[must_use]
     pub fn conflicts(&self) -> usize {
         self.conflicts.len()
@@ -277,8 +280,9 @@ impl Replica {
         self.vv.get(replica).map_or(0, |entry| entry.seq)
     }
 
-    /// Drops the oldest blocks with their log entries. Merging needs the version vector, the heads' addresses and the rows
-    /// only, none of which change; of a block that is gone a second one of its name can no longer be told.
+    /// Discards the oldest blocks with their log entries. Merging needs only the version vector,
+    /// the heads and the rows, none of which change. However, a conflicting block with the dot of a
+    /// discarded one may go undetected.
     fn truncate<V: View>(
         &mut self,
         token: Token,
@@ -335,14 +339,16 @@ impl Replica {
         (&mut self.precedence, records)
     }
 
-    /// A manifest could declare this writer's future values to be gone.
+    /// Ends the current writer if a manifest lists its blocks, because that manifest could declare
+    /// the writer's future values deleted.
     fn leave_listed_writer(&mut self) {
         self.writer
             .current
             .take_if(|it| self.reissues.manifests.lists(&it.replica));
     }
 
-    /// Whether this replica removes other copies of the requests in a block.
+    /// Whether this replica removes other attempts of the requests in the block `copy`: always on a
+    /// holder, otherwise only for this node's own blocks.
     fn guards(&self, copy: &Dot) -> bool {
         let is_own = |it: &VvEntry| it.author.public_key == self.public_key;
         self.removes_all_duplicates || self.vv.get(&copy.replica).is_some_and(is_own)
@@ -352,7 +358,8 @@ impl Replica {
 /// The public keys of the edge replicas that share a grant.
 pub type Site = std::sync::Arc<BTreeSet<[u8; 32]>>;
 
-/// Lets a replica remove the surplus copies of its whole site's requests. Its rebase would reissue them without their request ids.
+/// Lets a replica remove the surplus attempts of all requests from its site. Otherwise a rebase
+/// would reissue those attempts without their request ids.
 pub fn set_site(replica: &mut Replica, site: Option<Site>) {
     replica.site = site;
 }
@@ -365,7 +372,7 @@ pub fn end_writers(replica: &mut Replica, ended: &BTreeSet<ReplicaId>) {
         .take_if(|it| ended.contains(&it.replica));
 }
 
-/// Names the values that an edge replica's copy omits.
+/// Sets the values that an edge replica's copy omits.
 pub fn set_omitted(replica: &mut Replica, omitted: Option<&Omitted>) {
     replica.reissues.omitted = omitted.cloned().unwrap_or_default();
 }

@@ -50,7 +50,7 @@ impl Sibling {
     ) -> Self {
         let hash = hash.unwrap_or_else(|| Sha256::digest(&value));
         let check = check_of_hash(key, &dot, stamp, expiry, hash);
-        // A value has at most 1 MiB, checked when the block was made.
+        // A value has at most 1 MiB, which block validation has checked.
         let len = u32::try_from(value.len()).unwrap_or(u32::MAX);
         Self {
             dot,
@@ -106,7 +106,7 @@ pub struct Row {
     generations: BTreeMap<Dot, u64>,
 }
 
-/// Most rows have one.
+/// Stores one sibling inline, since most rows have only one.
 pub(crate) type Siblings = smallvec::SmallVec<[Sibling; 1]>;
 
 pub(crate) fn new_row(mut siblings: Siblings) -> Row {
@@ -124,7 +124,7 @@ impl Row {
         new_row(siblings.into())
     }
 
-    /// How often a sibling was touched in sequence.
+    /// The generation of the touch that a sibling has; 0 if it was never touched.
     #[must_use]
     pub fn generation(&self, dot: &Dot) -> u64 {
         self.generations.get(dot).copied().unwrap_or(0)
@@ -154,15 +154,15 @@ impl Row {
         self
     }
 
-    /// The siblings' values, for a store that keeps some apart.
+    /// Each sibling's dot, length and value, for a store that keeps large values outside the row.
     pub fn values_mut(&mut self) -> impl Iterator<Item = (Dot, u32, &mut Option<Bytes>)> {
         self.siblings
             .iter_mut()
             .map(|it| (it.dot, it.len, &mut it.value))
     }
 
-    /// Applies a touch to the sibling `dot`, unless a greater one was applied, and returns its old and new check. `hash` finds the
-    /// hash of its value.
+    /// Applies a touch to the sibling `dot`, unless it already has a greater one, and returns its
+    /// old and new checksum. `hash` supplies the hash of the sibling's value.
     pub(crate) fn touch<E>(
         &mut self,
         key: &Key,
@@ -226,8 +226,9 @@ impl Row {
         self.siblings.iter().map(|sibling| sibling.dot)
     }
 
-    /// Applies one op of the block `dot`: drops what it supersedes, adds what it puts. Returns the dropped siblings. All of
-    /// the writer's earlier blocks must have been applied. Ignores a touch, which needs the store.
+    /// Applies one op of the block `dot`: removes the siblings that it supersedes, and adds the
+    /// value of a put. Returns the removed siblings. All of the writer's earlier blocks must have
+    /// been applied. A touch is ignored, because applying it needs the store.
     pub fn apply(&mut self, op: &Op, dot: Dot, stamp: Stamp) -> Vec<Sibling> {
         self.apply_hashed((op, None), dot, stamp).into_vec()
     }

@@ -76,7 +76,7 @@ impl<R: CryptoRng> Verifier for Zip215<R> {
                 return vec![true; batch.len()];
             }
         }
-        // One bad member fails the whole batch: judge each alone.
+        // One invalid signature fails the whole batch, so verify each individually.
         items
             .into_iter()
             .map(|item| item.verify_single().is_ok())

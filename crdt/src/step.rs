@@ -33,26 +33,26 @@ pub struct Turn {
     pub(crate) vv: BTreeMap<ReplicaId, VvEntry>,
     pub(crate) requests: BTreeMap<RequestId, RequestRecord>,
     pub(crate) truncated: Vec<LogEntry>,
-    /// Floors that rose.
+    /// The history floors that advanced.
     pub(crate) floors: BTreeMap<ReplicaId, u64>,
     pub(crate) snapshot: Vec<SnapshotWrite>,
-    /// Rows changed otherwise than by blocks.
+    /// Whether the turn switches to a snapshot, which changes rows without blocks.
     pub(crate) switched: bool,
     pub(crate) forgotten: BTreeMap<RequestId, Stamp>,
     /// The surplus and overwritten values that this node removes.
     pub(crate) repeated: BTreeMap<Key, BTreeSet<Dot>>,
     pub(crate) effects: Vec<Effect>,
     pub(crate) heads_before: Heads,
-    /// When reads take place, if somebody watches the database.
+    /// The time at which winners are evaluated for watchers; `None` if the database is not watched.
     watched: Option<WallTime>,
 }
 
 #[derive(Debug)]
 pub(crate) struct TurnRow {
     pub(crate) row: Row,
-    /// What the store holds at this key, winner first.
+    /// The siblings that the store has at this key, winner first.
     stored: Vec<Dropped>,
-    /// What `get` answers from the store; looked up only when somebody watches.
+    /// The winner among the stored siblings. It is computed only if the database is watched.
     winner: Option<Dot>,
     changed: bool,
 }
@@ -84,7 +84,7 @@ impl Turn {
         self
     }
 
-    /// The row as this turn leaves it so far.
+    /// The row at a key, including this turn's changes so far.
     pub(crate) fn row<V: View>(&mut self, view: &V, key: &Key) -> Result<&mut TurnRow, V::Error> {
         Ok(match self.rows.entry(key.clone()) {
             Entry::Occupied(entry) => entry.into_mut(),
@@ -109,7 +109,7 @@ impl Turn {
         Ok(())
     }
 
-    /// A request's record as this turn leaves it so far.
+    /// A request's record, including this turn's changes so far.
     pub(crate) fn request<V: View>(
         &self,
         view: &V,
@@ -136,7 +136,7 @@ impl Turn {
         changed.map(|(key, it)| (key, &it.row))
     }
 
-    /// Writes a row as it is, for a mutation.
+    /// Writes a row directly. Only mutation testing uses this.
     pub(crate) fn show(&mut self, key: &Key, row: &Row) {
         let row = TurnRow {
             row: row.clone(),
@@ -172,13 +172,13 @@ impl Turn {
             && self.forgotten.is_empty()
     }
 
-    /// Effects gathered so far in this turn; they come out of the commit in the same order.
+    /// The number of effects so far in this turn. The commit returns them in the same order.
     #[must_use]
     pub fn effects(&self) -> usize {
         self.effects.len()
     }
 
-    /// Blocks merged so far in this turn.
+    /// The number of blocks merged so far in this turn.
     #[must_use]
     pub fn blocks(&self) -> usize {
         self.blocks.len()
@@ -201,7 +201,8 @@ impl TurnRow {
         &mut self.row
     }
 
-    /// Whether watchers are to look: what `get` answers has changed, or what it answered before something expired.
+    /// Whether watchers must be notified of this key: its winner or an expired sibling above the
+    /// winner has changed, or a touch has made a value expire.
     fn shows_another(&self, now: WallTime) -> bool {
         if active(Mutation::WatchedDeleteMissed) && self.row.is_empty() {
             return false;
@@ -312,7 +313,8 @@ impl Step {
         }
     }
 
-    /// Makes a switch write its patches as ordinary rows. Its metadata already counts them.
+    /// Turns the patches of a switch in place into ordinary row writes. The step's metadata already
+    /// accounts for them.
     pub(crate) fn patch_live_rows(&mut self) {
         self.writes.snapshot.retain_mut(|write| match write {
             SnapshotWrite::Patch(rows) => {
@@ -439,7 +441,8 @@ pub struct Changes {
     pub to: u64,
     /// The block at that revision.
     pub dot: Dot,
-    /// The keys whose winner has changed, ascending. A merged sibling that loses changes none. The
-    /// [reserved](Key::is_reserved) key stands for values that now expire sooner, and for losing siblings that came or went.
+    /// The keys whose winner has changed, ascending. A merged sibling that loses does not change
+    /// the winner. The [reserved](Key::is_reserved) key is included as a marker if any value now
+    /// expires sooner, or a losing sibling was added or removed.
     pub keys: Vec<Key>,
 }

@@ -265,7 +265,8 @@ pub struct Meta {
     pub digest: Digest,
     /// The revision of the last log entry; 0 when there is none.
     pub revision: u64,
-    /// The number of keys with at least one sibling, including expired ones.
+    /// The number of keys with at least one sibling, including expired ones. The reserved key is
+    /// not counted.
     pub keys: u64,
     /// The revision up to which the log and its blocks have been discarded.
     pub log_floor: u64,
@@ -397,9 +398,10 @@ pub enum SnapshotWrite {
         /// The sibling.
         dot: Dot,
     },
-    /// Built rows, ascending by key over all since `Build`. A sibling without a value has one by `Value` or `Copy`.
+    /// Appends built rows. Keys must ascend across all appends since `Build`. A sibling without an
+    /// inline value gets it from `Value` or `Copy`.
     Append(Vec<(Key, Row)>),
-    /// No more rows are appended; they can be read, and changed by `Patch`.
+    /// Ends the appends. The built rows can then be read, and changed by `Patch`.
     Seal,
     /// Changes of built rows.
     Patch(Vec<RowWrite>),
@@ -511,8 +513,11 @@ pub trait Store {
         Ok(false)
     }
 
-    /// Writes or deletes staged records in order, as one buffered batch. They are discarded with the staged chunks. Only the
-    /// stores of this workspace keep them, and only their drivers let a node catch up that way.
+    /// Writes or deletes a mirror's staged records in order, as one buffered batch. They are
+    /// discarded with the staged chunks.
+    ///
+    /// The default stores nothing. Only the stores of this workspace implement this, and only their
+    /// drivers catch up through a mirror.
     #[doc(hidden)]
     fn write_mirror(
         &mut self,

@@ -1,7 +1,8 @@
 //! Touches, which change the expiry of values.
 //!
-//! The released [`Op`] and [`LocalOp`] have no variant for them, and store them in combinations that are otherwise invalid. Only
-//! this module knows which: other code matches on [`Kind`], or works with [`crate::write`].
+//! The public [`Op`] and [`LocalOp`] have no variant for a touch, so they encode it as a
+//! combination of fields that is otherwise invalid. Only this module knows the encoding. Other code
+//! matches on [`Kind`], or works with [`crate::write`].
 
 use std::collections::BTreeMap;
 
@@ -10,18 +11,20 @@ use crate::sha256::Sha256;
 use crate::write::Origin;
 use crate::{Change, Dot, Expiry, Key, LocalOp, Op, ReplicaId, Sibling, Terms, View, WallTime};
 
-/// Values from this size on are worth remembering the hash of.
+/// The hashes of values of at least this size are cached.
 const MIN_REMEMBERED_BYTES: u32 = 16 << 10;
 const MAX_REMEMBERED: usize = 1_024;
-/// The generation of a touch that removes the expiry. It is later than any real time, and leaves numbers for further touches.
+/// The generation of a touch that removes the expiry. It exceeds any real time, and leaves higher
+/// numbers for later touches.
 const FOREVER: u64 = 1 << 62;
 
-/// The hashes of recently touched large values. A sibling's check covers both its expiry and its value, so each touch needs one.
+/// A cache of the hashes of recently touched large values. A sibling's checksum covers both its
+/// expiry and its value, so each touch needs the value's hash.
 #[derive(Debug, Default)]
 pub(crate) struct ValueHashes(BTreeMap<(Dot, Key), [u8; 32]>);
 
 impl ValueHashes {
-    /// `None` if the value is missing.
+    /// The hash of a sibling's value; `None` if the value is missing from the store.
     pub(crate) fn get<V: View>(
         &mut self,
         key: &Key,
@@ -47,19 +50,22 @@ impl ValueHashes {
     }
 }
 
-/// A new expiry for the values that an op names. Of a value's touches the greatest counts: the latest, and among concurrent ones
-/// the one that keeps the value longest.
+/// A new expiry for the values that an op names. Among a value's touches, the one with the highest
+/// generation, then the latest expiry, wins. A touch thus replaces those that its author had seen,
+/// and among concurrent touches the longest lifetime wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Touch {
-    /// At least that of the touches that the author had seen, and greater if this one shortens their lifetime.
+    /// At least the generation of every touch that the author had seen, and greater if this touch
+    /// shortens that one's lifetime.
     pub generation: u64,
     /// `None` removes the expiry.
     pub expiry: Option<Expiry>,
 }
 
 impl Touch {
-    /// The touch that replaces those `seen`. Its generation is at least its expiry, so however often a node touches a value, it
-    /// cannot cut a lifetime that is longer than all it has seen.
+    /// The touch that replaces those `seen`. Its generation is at least its expiry time, rather
+    /// than a count of touches. So a node that renews a value every second for a minute does not
+    /// override a concurrent touch that keeps the value for a day.
     pub(crate) fn after(seen: impl IntoIterator<Item = Self>, expiry: Option<Expiry>) -> Self {
         let above = |it: Self| it.generation + u64::from(it.beats(Self { expiry, ..it }));
         let least = expiry.map_or(FOREVER, |it| it.unix_ms().min(FOREVER));
@@ -131,8 +137,9 @@ impl LocalOp {
 
     /// Marks a write, as its last op, as an attempt of a request that other nodes may attempt too.
     ///
-    /// The request is then recorded even if it changes nothing. Its block is stamped no later than `began`, so that it loses
-    /// against later attempts however long its commit is delayed.
+    /// The request is then recorded even if it changes nothing. Its block is stamped by `began`
+    /// instead of the time of the commit, so that it loses against later attempts even if its
+    /// commit is delayed.
     pub fn attempt(began: WallTime) -> Self {
         Self::with_number(Key::ballots(), began.0)
     }
@@ -142,7 +149,7 @@ impl LocalOp {
         Some(Origin::Attempt(began))
     }
 
-    /// No block has seq 0, so such a dot is free to carry a number.
+    /// Encodes a number as a seen dot with seq 0, which no real block has.
     fn with_number(key: Key, number: u64) -> Self {
         let replica = ReplicaId(u128::from(number).to_be_bytes());
         let terms = Terms {

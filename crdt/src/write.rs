@@ -1,4 +1,5 @@
-//! Local writes as the code handles them. The released [`LocalWrite`] and [`LocalOp`] cannot grow, and are converted on entry.
+//! The internal form of local writes. The public [`LocalWrite`] and [`LocalOp`] cannot gain fields,
+//! and are converted on entry.
 
 use bytes::Bytes;
 
@@ -15,24 +16,25 @@ use crate::{
 pub struct Write {
     /// A retry with this id gets the recorded outcome.
     pub request: Option<RequestId>,
-    /// The last op on a key counts.
+    /// The ops. If several write the same key, the last one wins.
     pub ops: Vec<WriteOp>,
-    /// The role in which the node commits it.
+    /// The role in which the node commits the write.
     pub origin: Origin,
     /// The add-only prefixes of an edge replica's grant.
     pub add_only: AddOnly,
-    /// A further id that the block records, without ops. It shows that the write was committed, and never makes a value surplus.
+    /// An additional id that the block records without ops. It shows that the write was committed,
+    /// and never makes a value surplus.
     pub marker: Option<RequestId>,
-    /// Its block may have version 3.
+    /// Whether the write's block may have format version 3.
     pub may_link: bool,
-    /// The version of the rules that all holders apply.
+    /// The version of the ordering rules that all holders apply.
     pub order: OrderVersion,
 }
 
 /// A version of the rules that order the writes of a key in a fleet. Blocks show which one applies to them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum OrderVersion {
-    /// That of release 0.6.0.
+    /// The rules of release 0.6.0.
     #[default]
     V1,
     /// Adds settlements of retried puts, and agreed writes that come after expired puts.
@@ -42,13 +44,15 @@ pub enum OrderVersion {
 /// The role in which a node commits a write.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Origin {
-    /// For its own upkeep.
+    /// The default: the node's own maintenance, or a caller's write that no front end has marked
+    /// otherwise.
     #[default]
     Local,
     /// For a caller, without a quorum: as an edge replica or a standalone node.
     Edge,
-    /// As one of the holders that may attempt the request, which is recorded even if it changes nothing. The block is stamped no
-    /// later than this time, so that it loses against later attempts however long its commit is delayed.
+    /// As one of several holders that may attempt the request. The request is recorded even if it
+    /// changes nothing. The block is stamped by this start time instead of the time of the commit,
+    /// so that it loses against later attempts even if its commit is delayed.
     Attempt(WallTime),
     /// As `Attempt`, after a quorum check that has passed.
     Checked(WallTime),
@@ -80,8 +84,9 @@ pub struct IfExpiry(pub Option<Expiry>);
 pub enum Action {
     /// Puts a value.
     Put(Bytes, Lifetime),
-    /// Puts a value that lives as long as the longest-lived of the values that it has seen: the named ones, or else the
-    /// unexpired ones. Without any, it does not expire.
+    /// Puts a value that keeps the latest expiry among the values that its caller has seen. Those
+    /// are the siblings in `seen`, or else the unexpired ones, or only the winner for a fleet's
+    /// conditional write. Without any, the value does not expire.
     Update(Bytes),
     /// Sets the lifetime of the unexpired values.
     Touch(Lifetime),
@@ -212,7 +217,8 @@ impl WriteOp {
         self.if_expiry.is_none() && !matches!(self.action, Action::Update(_))
     }
 
-    /// The released form, which can neither keep an expiry nor depend on one. A time to live counts from `now`.
+    /// Converts to the public `LocalOp`, which can neither keep an expiry nor have a precondition
+    /// on one. A time to live counts from `now`.
     pub fn to_local(&self, now: WallTime) -> LocalOp {
         let key = self.key.clone();
         let put = |value: &Bytes, expiry| Change::Put {
@@ -252,7 +258,7 @@ impl From<LocalOp> for WriteOp {
 }
 
 impl Write {
-    /// Converts the released form.
+    /// Converts from the public `LocalOp` form.
     pub fn from_local(ops: Vec<LocalOp>, request: Option<RequestId>) -> Self {
         let mut write = Self {
             request,
@@ -278,7 +284,7 @@ impl Write {
         (write.token, Self::from_local(write.ops, write.request))
     }
 
-    /// When the attempt began, if it is one.
+    /// When the write began, if it is an attempt in a fleet.
     pub(crate) fn began(&self) -> Option<WallTime> {
         match self.origin {
             Origin::Attempt(began) | Origin::Checked(began) | Origin::Proposal(began) => {
@@ -291,7 +297,8 @@ impl Write {
     pub(crate) fn role(&self) -> Role {
         match self.origin {
             Origin::Checked(_) => Role::Quorum,
-            // Such a write depends on no value, so an older put that arrives late need not overwrite it.
+            // A batch of plain puts depends on no value, so it is ordered by its stamp like any
+            // quorum put. An older put that arrives late need not overwrite it.
             Origin::Proposal(_) if self.only_overwrites() => Role::Quorum,
             Origin::Proposal(_) => Role::Agreed,
             Origin::Local | Origin::Edge | Origin::Attempt(_) => Role::Unordered,

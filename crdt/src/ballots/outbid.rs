@@ -4,7 +4,7 @@ use super::{Ballots, Record};
 use crate::reissue::manifest::Manifest;
 use crate::{Block, Change, DatabaseId, Key, Sibling, Stamp, View};
 
-/// The kind and the round of a record.
+/// The length of a record without its payload: one byte for the kind and eight for the round.
 const HEADER_BYTES: u32 = 9;
 
 impl Ballots {
@@ -14,7 +14,8 @@ impl Ballots {
     }
 }
 
-/// Whether a merged block has a proposal, or part of one, with which an outbid term ends.
+/// Whether a merged block stores a proposal, or part of one, and is the last merged block of a term
+/// that was outbid.
 ///
 /// # Errors
 /// The view cannot be read.

@@ -17,17 +17,17 @@ use crate::limits::{
 };
 use crate::touch::Touch;
 
-/// One header byte of the array of ten.
+/// The CBOR header of an array of ten items.
 pub(crate) const ARRAY_HEAD: [u8; 1] = [0x8a];
-/// A byte string of 64.
+/// The CBOR header of a string of 64 bytes.
 pub(crate) const SIGNATURE_HEAD: [u8; 2] = [0x58, 0x40];
 /// Tag 42, a byte string of 37: identity multibase, CID version 1, DAG-CBOR, sha2-256 of 32 bytes.
 const LINK_PREFIX: [u8; 9] = [0xd8, 0x2a, 0x58, 0x25, 0x00, 0x01, 0x71, 0x12, 0x20];
-/// Most bytes that the array head and the signature item add around the body.
+/// The bytes that the array header and the signature item add to a block's body.
 pub(crate) const FRAME_BYTES: usize = 1 + 2 + 64;
 
-/// A block has version 2 only if it needs that: for a touch, the reserved key, or requests without ops. Its author may choose
-/// version 3 if there is a value to link.
+/// The format version of a block. It is 3 if `may_link` is set and a value is large enough to be
+/// linked. Otherwise it is 2 if the block has a touch, the reserved key or no ops, and else 1.
 pub(crate) fn version(draft: &Draft, may_link: bool) -> u64 {
     if may_link && draft.ops.iter().any(is_linkable) {
         return 3;
@@ -45,8 +45,8 @@ pub(crate) fn index_order(dot: &Dot, own: ReplicaId) -> (Option<ReplicaId>, u64)
     ((dot.replica != own).then_some(dot.replica), dot.seq)
 }
 
-/// Puts all lists into the order of the wire. Answers name ops by index, so ops must come in order of keys already
-/// when there are answers; sorting a sorted list changes nothing.
+/// Sorts all lists into wire order. Answers refer to ops by index, so the ops of a draft with
+/// answers must already be sorted by key.
 pub(crate) fn sort(draft: &mut Draft, own: ReplicaId) {
     draft
         .parents
@@ -135,7 +135,8 @@ pub(crate) fn encode_unsigned(draft: &Draft, own: ReplicaId, may_link: bool) -> 
     out
 }
 
-/// Decodes a block. Order and meaning of the fields are checked by the caller, the replica table here.
+/// Decodes a block and validates its replica table. The caller checks the order and meaning of the
+/// other fields.
 pub(crate) fn decode(bytes: &Bytes) -> Result<(Draft, ReplicaId), BlockError> {
     let mut input = Reader::new(bytes.clone());
     input.literal("an array of 10 items", &ARRAY_HEAD)?;
@@ -178,7 +179,8 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<(Draft, ReplicaId), BlockError> {
     Ok((draft, own))
 }
 
-/// The bytes that a writer's next block would have if it repeated this one, with a signature of zeros. `None` if this is no block.
+/// Predicts the bytes of the writer's next block, assuming that it repeats this block's ops. The
+/// signature is all zeros. Returns `None` if `block` cannot be decoded.
 pub fn predict_successor(block: &Bytes) -> Option<Bytes> {
     let (mut draft, replica) = decode(block).ok()?;
     let (seq, hash) = (draft.seq, BlockHash::of(block));
@@ -243,7 +245,8 @@ fn table(draft: &Draft, own: ReplicaId) -> Vec<ReplicaId> {
     table
 }
 
-/// The replica table while a block is read, with a mark for each replica that was named.
+/// The replica table of the block being decoded. `used` marks the entries that a dot has
+/// referenced.
 struct Table {
     own: ReplicaId,
     replicas: Vec<ReplicaId>,
@@ -252,7 +255,7 @@ struct Table {
 
 impl Table {
     fn read(input: &mut Reader, own: ReplicaId) -> Result<Self, BlockError> {
-        // Each replica takes 17 bytes, so that more than this cannot follow.
+        // Each entry takes 17 bytes, which bounds the number that fit in a block.
         let len = input.array("a replica table", MAX_BLOCK_BYTES / 17)?;
         let mut replicas = Vec::with_capacity(len.min(input.left() / 17));
         for _ in 0..len {
@@ -305,8 +308,8 @@ fn read_parents(input: &mut Reader, table: &mut Table) -> Result<Vec<Parent>, Bl
 
 fn read_ops(input: &mut Reader, table: &mut Table, version: u64) -> Result<Vec<Op>, BlockError> {
     let len = input.array("a list of ops", MAX_BLOCK_OPS)?;
-    // The smallest op is a list head, a key of two bytes with its head, a value and a list of dots: the bound on what
-    // is reserved keeps memory within a few times the input.
+    // An op can be as short as a few bytes on the wire but is much larger in memory, so bound the
+    // preallocation to a small multiple of the remaining input.
     let mut ops = Vec::with_capacity(len.min(input.left() / 32 + 1));
     for index in 0..len {
         let items = match version {

@@ -52,7 +52,7 @@ pub enum CborError {
     /// Bytes follow the last item.
     #[error("trailing data at byte {at}")]
     Trailing {
-        /// Offset of the first of them.
+        /// Offset of the first trailing byte.
         at: usize,
     },
 }
@@ -275,7 +275,8 @@ fn is_shortest(header: Header, bytes: &[u8]) -> bool {
     let says = match header {
         Header::Positive(value) => value,
         Header::Bytes(Some(len)) | Header::Text(Some(len)) | Header::Array(Some(len)) => len as u64,
-        // Seldom, or refused by the caller. Nine bytes are the longest header.
+        // Other headers are rare or rejected by the caller, so re-encode and compare them. A header
+        // has at most nine bytes.
         _ => {
             let mut shortest = [0u8; 9];
             let mut free = shortest.as_mut_slice();
@@ -350,7 +351,7 @@ impl Writer {
     }
 
     fn header(&mut self, header: Header) -> &mut Self {
-        // Writing to a vector cannot fail: its error type has no value.
+        // Writing to a vector cannot fail: its error type is uninhabited.
         let _: Result<(), std::convert::Infallible> = Encoder::from(&mut self.0)
             .push(header)
             .map_err(|never| match never {});

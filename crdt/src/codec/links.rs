@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 
 use crate::sha256::Sha256;
 
-/// A longer value is linked. No other byte string of a block is that long.
+/// Values above this length are linked. No other byte string in a block is that long.
 pub const MAX_UNLINKED_BYTES: usize = 256;
 /// Tag 42, a byte string of 37: identity multibase, CID version 1, raw, sha2-256 of 32 bytes.
 const LINK_PREFIX: [u8; 9] = [0xd8, 0x2a, 0x58, 0x25, 0x00, 0x01, 0x55, 0x12, 0x20];
@@ -16,7 +16,7 @@ const LINK_PREFIX: [u8; 9] = [0xd8, 0x2a, 0x58, 0x25, 0x00, 0x01, 0x55, 0x12, 0x
 /// Enough for the linked form of most groups of writes.
 const LINKED_CAPACITY: usize = 16 << 10;
 
-/// A value after its hash.
+/// A linked value and its hash.
 type Linked = ([u8; 32], Bytes);
 pub(crate) type LinkHashes = SmallVec<[[u8; 32]; 1]>;
 
@@ -55,7 +55,7 @@ impl<'a> Item<'a> {
     }
 }
 
-/// Whether these are the bytes of a block of version 3, if they are a block's.
+/// Whether a block has version 3. Reads only the first two bytes, and does not validate the block.
 pub fn links_values(block: &[u8]) -> bool {
     block.starts_with(&[0x8a, 3])
 }
@@ -90,7 +90,8 @@ pub fn split(block: &Bytes) -> (Bytes, Vec<Linked>) {
     (linked.into(), hashes.into_iter().zip(values).collect())
 }
 
-/// Reverses [`split`]. `None` unless the links have just these hashes, in this order.
+/// Reverses [`split`]. Returns `None` unless the links have exactly the hashes in `values`, in the
+/// same order.
 pub fn join(mut linked: &[u8], mut values: &[Linked]) -> Option<Bytes> {
     let mut block = super::cbor::Writer::default();
     while !linked.is_empty() {

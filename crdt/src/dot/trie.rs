@@ -13,7 +13,8 @@ use crate::sha256::Sha256;
 
 type Entry = (ReplicaId, u64);
 
-/// A larger leaf splits. Ids are distinct, so splitting ends before their bits run out.
+/// A leaf with more entries is split. Ids are distinct, so splitting ends before their bits run
+/// out.
 const LEAF_ENTRIES: usize = 64;
 const FANOUT: usize = 4;
 
@@ -78,7 +79,8 @@ impl Trie {
         added
     }
 
-    /// A changed leaf is copied instead of shared: it will change again, which would then allocate.
+    /// Makes `self` equal to `other`. A leaf that differs is copied instead of shared, because the
+    /// next change to a shared leaf would have to allocate.
     pub(super) fn assign(&mut self, other: &Self) {
         if other.children().is_empty()
             && self.children().is_empty()
@@ -123,7 +125,8 @@ impl Trie {
         }
     }
 
-    /// Cryptographic, because peers choose the entries and equality decides what counts as durable.
+    /// The hash by which subtrees are compared. It is cryptographic, because peers choose the
+    /// entries, and a collision could make a write count as durable.
     fn merkle_hash(&self) -> [u8; 32] {
         let Some(node) = &self.0 else { return [0; 32] };
         if node.children.is_empty() {

@@ -69,7 +69,7 @@ pub enum Entry {
     Head(Dot, Head),
     /// Ordered by stamp, so the records that one side has already discarded, or has yet to get, form a few ranges.
     Request(RequestId, RequestRecord),
-    /// With its generation, and with or without its value.
+    /// A sibling with its touch generation. The value may be omitted.
     Sibling(Key, Sibling, u64),
 }
 
@@ -99,7 +99,8 @@ impl Entry {
         }
     }
 
-    /// Equal for equal entries. A sibling's check covers its value, so that is not read.
+    /// A hash that is equal for equal entries. A sibling's checksum already covers its value, so
+    /// the value is not read.
     pub(super) fn hash(&self) -> u128 {
         if let Self::Sibling(_, Sibling { check, .. }, generation) = self {
             let touches = u128::from(*generation).wrapping_mul(check.0 | 1);
@@ -111,7 +112,7 @@ impl Entry {
         u128::from_be_bytes(hash.first_chunk().copied().unwrap_or_default())
     }
 
-    /// About the size of [`Self::write`].
+    /// The approximate size of the output of [`Self::write`].
     pub fn size_hint(&self) -> usize {
         match self {
             Self::Writer(..) | Self::Head(..) => 72,
@@ -147,7 +148,7 @@ impl Entry {
         }
     }
 
-    /// Checks neither a writer's id nor a sibling's check.
+    /// Decodes an entry. The caller must verify a writer's id and a sibling's checksum.
     pub fn read(input: &mut Reader) -> Result<Self, SnapshotError> {
         let invalid = |what| SnapshotError::Value { what };
         Ok(match u8::try_from(input.uint("a section")?) {
@@ -184,7 +185,8 @@ impl Entry {
     }
 }
 
-/// Names a value in a listing request. A collision only makes the receiver ask for a value by its key and dot.
+/// A short hash that identifies a value in a listing request. A collision is harmless: the sender
+/// omits the value, and the receiver then requests it by key and dot.
 pub(super) fn short_id(position: &[u8]) -> u32 {
     let hash = Sha256::digest(position);
     u32::from_be_bytes(hash.first_chunk().copied().unwrap_or_default())
@@ -251,7 +253,8 @@ pub(super) fn of_store<'a, V: View>(
     requests.into_iter().flatten().chain(rows.filter(is_within))
 }
 
-/// Omits the records that an abandoned join has left, whose blocks are not merged.
+/// The request records in a span. Skips records whose blocks are not merged, which an abandoned
+/// join can leave behind.
 fn requests<'a, V: View>(
     view: &'a V,
     merged: &'a VersionVector,
@@ -262,7 +265,8 @@ fn requests<'a, V: View>(
     let mut group = VecDeque::new();
     let mut next = move || loop {
         if group.is_empty() {
-            // The store does not order the requests of one stamp.
+            // The store returns requests with equal stamps in no defined order, so sort each such
+            // group.
             let Some((stamp, id)) = ages.next().transpose()? else {
                 return Ok(None);
             };
@@ -290,7 +294,8 @@ fn requests<'a, V: View>(
     std::iter::from_fn(move || next().transpose()).fuse()
 }
 
-/// The first bytes of the lowest position that a span has in a section.
+/// The first `N` bytes of the span's start within a section, padded with zeros. All zeros if the
+/// span starts in another section.
 fn start_in<const N: usize>(span: &Span, section: u8) -> [u8; N] {
     let rest = span.start.strip_prefix(&[section]).unwrap_or_default();
     std::array::from_fn(|at| rest.get(at).copied().unwrap_or(0))

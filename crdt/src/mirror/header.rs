@@ -1,4 +1,4 @@
-//! The staged header that says what a database's staged records are for.
+//! The header that is staged with a mirror, and says how its records will be applied.
 
 use bytes::Bytes;
 
@@ -10,11 +10,11 @@ use crate::{Dot, Key, Sibling, VersionVector, WallTime};
 /// The values that a rebase in place does not download.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Omit {
-    /// Those that have expired by this time.
+    /// Omit the values that have expired by this time.
     pub expired_by: WallTime,
-    /// Also those of the blocks that the copy has merged.
+    /// Also omit the values of the blocks that the local copy has merged.
     pub merged: bool,
-    /// Also those at keys that the copy lacks.
+    /// Also omit the values at keys that the local copy lacks.
     pub new_keys: bool,
 }
 
@@ -22,11 +22,12 @@ pub struct Omit {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Goal {
     Join,
-    /// Replaces the copy when its edge replica says so.
+    /// Replaces the local copy, but only when the edge replica triggers the switch.
     Rebase,
-    /// The same, except that the switch leaves the rows for the edge replica to rewrite.
+    /// As `Rebase`, but the switch leaves the rows unchanged, and the edge replica rewrites them
+    /// afterwards.
     RebaseInPlace(Omit),
-    /// Replaces a copy that may be corrupt, so the mirror takes nothing from it.
+    /// Replaces a local copy that may be corrupt, so the mirror reuses none of its entries.
     Repair(Purpose),
 }
 
@@ -39,7 +40,8 @@ impl Goal {
         }
     }
 
-    /// A join takes no value from a merged block: the copy has that value, or has removed it.
+    /// Whether applying the mirror needs a sibling's value. A join needs none from a merged block,
+    /// because the local copy either has that value or has removed it.
     pub(super) fn needs_value(self, key: &Key, value: &Sibling, is_merged: bool) -> bool {
         match self {
             Self::Join => !is_merged,
@@ -55,12 +57,14 @@ impl Goal {
     }
 }
 
-/// `[[witness], [writer, seq, …], sender, 0]`, wrapped like a snapshot's header. The last item keeps it from passing for a wrapping.
-/// A rebase in place has 1 there, and its [`Omit`] follows.
+/// The staged header of a mirror. It is encoded as `[[witness], [writer, seq, …], sender, 0]`, and
+/// wrapped with its purpose like a snapshot's header. For a rebase in place, the last item is 1,
+/// and the [`Omit`] follows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
     pub goal: Goal,
-    /// A block that the first sender had and this copy lacked. The records are worth keeping until the copy has it.
+    /// A block that the first sender had and the local copy lacked. The staged records are worth
+    /// keeping until the copy has that block.
     pub witness: Option<Dot>,
     /// That sender's peer id.
     pub sender: Bytes,
@@ -94,7 +98,7 @@ impl Header {
         }
     }
 
-    /// `None` for the header of a snapshot.
+    /// Returns `None` if the staged header is a snapshot's and not a mirror's.
     pub fn decode(staged: &Bytes) -> Option<Self> {
         let (purpose, bytes) = Purpose::unwrap(staged.clone()).ok()?;
         let mut input = Reader::new(bytes);
@@ -126,7 +130,7 @@ impl Header {
     }
 }
 
-/// Whether what is staged under this header may include a value from one of these blocks.
+/// Whether the data staged under this header may include a value from one of these blocks.
 pub fn may_hold_values_of(staged: &Bytes, blocks: &VersionVector) -> bool {
     Header::decode(staged).is_none_or(|it| it.goal != Goal::Join || !it.merged.dominates(blocks))
 }

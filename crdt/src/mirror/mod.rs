@@ -4,8 +4,9 @@
 //! entries and of staged records that add or hide some.
 //!
 //! **The rule.** A *pass* compares every range of the mirror with one view of one sender, and corrects the ranges that differ.
-//! Local commits do not change the mirror meanwhile, because they [`preserve`] it. After a whole pass the mirror therefore equals
-//! that view, and is [joined](crate::snapshot::SnapshotJoin) like a snapshot.
+//! Local commits do not change the mirror meanwhile, because each stages the entries that it
+//! changes (see [`preserve`]). After a whole pass, the mirror therefore equals that view, and is
+//! [joined](crate::snapshot::SnapshotJoin) like a snapshot.
 //!
 //! Between passes the staged records are only a cache. They may be stale, partly lost, or from other senders; the next pass then
 //! corrects more. `kvdb/proto/src/replication/sync/catch_up/model.rs` is the model.
@@ -31,7 +32,7 @@ pub use slots::{Mirror, MirrorError, RecordWrite};
 
 /// A range with at most this many entries is listed instead of split. It is also the number of parts of a split.
 pub const LEAF_ENTRIES: u64 = 8;
-/// The size of the ranges with which a pass begins.
+/// The number of entries in each of the ranges with which a pass begins.
 pub const TOP_ENTRIES: u64 = 4_096;
-/// The entries that one survey or one comparison reads.
+/// The maximum number of entries that one survey or one comparison reads.
 pub const MAX_COMPARED_ENTRIES: u64 = 64 * TOP_ENTRIES;

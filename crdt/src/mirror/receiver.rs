@@ -15,7 +15,7 @@ use crate::row::check;
 use crate::snapshot::SnapshotError;
 use crate::{DatabaseId, Key, Projection, Sibling, Turn, VersionVector, View};
 
-/// The parts that one split yields at a time.
+/// The maximum number of parts that one call of `survey` returns.
 const MAX_PARTS: usize = 64;
 
 /// Asks to divide a span into parts of `size` positions.
@@ -25,17 +25,18 @@ pub struct Split {
     pub size: u64,
 }
 
-/// A part of the mirror.
+/// The summary of one part of a split span.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Surveyed {
     pub summary: Summary,
-    /// The positions in use, including hidden entries.
+    /// The number of positions in use, including hidden entries.
     pub size: u64,
-    /// The mirrored siblings of users' keys.
+    /// The number of mirrored siblings, excluding those at the reserved key.
     pub siblings: u64,
     /// The short ids of the values that this node has, if the part is small enough to be listed.
     pub values: Vec<u32>,
-    /// Likewise, the hashes of its entries, except those that lack a part of their value.
+    /// The hashes of the part's entries, if it is small enough to be listed. Entries with an
+    /// incomplete value are left out.
     pub hashes: Vec<u128>,
     /// A value is still missing, so the part counts as different.
     pub is_unfinished: bool,
@@ -59,13 +60,13 @@ impl Surveyed {
     }
 }
 
-/// The result of taking in a part of a response. Write the records even if it was invalid.
+/// The result of processing part of a response. Write the records even if the response was invalid.
 #[derive(Debug, Default)]
 pub struct Changes {
     pub writes: Vec<RecordWrite>,
-    /// The values to fetch by name.
+    /// The values to request by key and dot.
     pub wanted: Vec<Wanted>,
-    /// What the sender did wrong.
+    /// Why the sender's response was invalid, if it was.
     pub invalid: Option<SnapshotError>,
 }
 
@@ -102,7 +103,8 @@ fn put(writes: &mut Vec<RecordWrite>, position: Position, mut entry: Entry) {
 }
 
 impl<V: View> Mirror<'_, V> {
-    /// Returns the first parts, and the rest of the split.
+    /// Splits a span and summarizes its first parts. Also returns the remainder of the split, if
+    /// any.
     pub fn survey(&self, split: &Split) -> Read<(Vec<Surveyed>, Option<Split>), V> {
         let Span { start, end } = &split.span;
         let (mut parts, mut part) = (Vec::new(), Surveyed::from(start.clone(), end));
@@ -137,7 +139,8 @@ impl<V: View> Mirror<'_, V> {
                 slot.mirrored().or(slot.own.as_ref()),
                 Some(Entry::Sibling(..))
             );
-            // A partly staged value is fetched by name, from where it stopped.
+            // Include partly staged values, so that a listing omits them. They are requested
+            // separately, from the offset reached.
             if is_sibling && part.size <= LEAF_ENTRIES {
                 part.values.push(short_id(&position));
             }
@@ -212,7 +215,7 @@ impl<V: View> Mirror<'_, V> {
                     return Ok(());
                 }
             } else {
-                // A touch changes the entry, but not its value.
+                // A touch changes the entry but not its value, so the value may already be here.
                 let known = self.known_value(&position, slot)?;
                 sibling.value = known.filter(|it| is_value_of(key, sibling, it));
                 if sibling.value.is_none() {
@@ -238,7 +241,8 @@ impl<V: View> Mirror<'_, V> {
         }))
     }
 
-    /// Stages a sibling without its value, and keeps the part of it that has arrived.
+    /// Stages a sibling whose value is missing, and requests the value. Pieces that have already
+    /// arrived are kept.
     fn want(&self, at: Position, entry: Entry, slot: &Slot, changes: &mut Changes) -> Read<(), V> {
         let Entry::Sibling(key, sibling, _) = &entry else {
             return Ok(());
@@ -303,7 +307,8 @@ impl<V: View> Mirror<'_, V> {
     }
 }
 
-/// The records that keep a mirror unchanged across a commit. The mirror is the same after each of the three writes.
+/// The staged records that keep a mirror unchanged across a local commit. Write `before`, then the
+/// commit, then `after`. The mirror is the same after each of the three writes.
 #[derive(Debug, Default)]
 pub struct Preserved {
     pub before: Vec<RecordWrite>,

@@ -7,10 +7,11 @@ use super::entry::{self, Entry, Position, Span, short_id};
 use crate::snapshot::SnapshotReadError;
 use crate::{Dot, Key, Projection, ReplicaState, Sibling, VersionVector, View};
 
-/// A response takes at least this many frames of its budget, so a lost frame costs little.
+/// The budget of a response is split into at least this many frames, so that little is lost with
+/// one frame.
 const MIN_FRAMES: usize = 4;
 const MAX_FRAMES: usize = 16;
-/// What a listed span or a piece of a value costs besides its content.
+/// The overhead of a listed span or of a piece of a value.
 const ITEM_BYTES: usize = 8;
 
 /// The number of a span's entries, and the sum of their hashes.
@@ -25,7 +26,8 @@ pub struct Summary {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listing {
     pub span: Span,
-    /// The hashes of the receiver's entries there, if there are at most [`LEAF_ENTRIES`]. The sender omits those that it has too.
+    /// The hashes of the receiver's entries in the span, if there are at most [`LEAF_ENTRIES`]. The
+    /// sender omits matching entries.
     pub mirrored: Vec<u128>,
     /// The short ids of the values to omit; `None` to omit all.
     pub omitted: Option<Vec<u32>>,
@@ -52,17 +54,18 @@ pub enum Request {
 pub enum Verdict {
     Equal,
     Differs,
-    /// Differs, and the sender has so few entries there that a listing is cheaper than a split.
+    /// The span differs, and the sender has so few entries in it that listing them is cheaper than
+    /// splitting the span.
     Sparse,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Listed {
-    /// Where the rest of the span begins, if the entries end before it does.
+    /// If the listing is cut short, the position at which the rest of the span begins.
     pub rest: Option<Position>,
     /// One bit for each of [`Listing::mirrored`], set if the sender has that entry before `rest`.
     pub equal: u8,
-    /// The other entries.
+    /// The sender's entries that match none of the receiver's hashes.
     pub entries: Vec<Entry>,
 }
 
@@ -71,7 +74,8 @@ pub struct Listed {
 pub enum Response {
     Verdicts(Vec<Verdict>),
     Listed(Vec<Listed>),
-    /// Each piece continues the first unfinished value.
+    /// Pieces of the requested values, in order. Each piece continues the first value that is still
+    /// incomplete.
     Pieces(Vec<Bytes>),
 }
 
@@ -175,7 +179,8 @@ impl<V: View> Sender<'_, V> {
         entry::of_state(self.state, span).map(Ok).chain(stored)
     }
 
-    /// Reads no more entries than the receiver has read.
+    /// Compares a span with the receiver's summary. Stops once the span has more entries than the
+    /// receiver's, which bounds the work.
     fn compare(&self, theirs: &Summary) -> Result<Verdict, V::Error> {
         let (mut count, mut sum) = (0, 0_u128);
         for found in self.entries(&theirs.span, Projection::Keys) {
@@ -193,7 +198,8 @@ impl<V: View> Sender<'_, V> {
         })
     }
 
-    /// A value that is larger than a frame is only named, and the receiver fetches it in pieces.
+    /// Lists the entries of each span. A value larger than a frame is omitted, and the receiver
+    /// fetches it in pieces.
     fn list(&self, all: &[Listing], mut frames: Frames<Listed>) -> Sent<Vec<Response>, V> {
         for Listing {
             span,

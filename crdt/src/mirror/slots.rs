@@ -30,7 +30,8 @@ pub(super) type Read<T, V> = Result<T, MirrorError<<V as View>::Error>>;
 pub(super) enum Record {
     /// The copy has an entry here, and the sender has none.
     Hidden,
-    /// The sender's entry, and the bytes of its value that are staged as pieces. Only a small value is in the entry.
+    /// The sender's entry, and how many bytes of its value are staged as separate pieces. Only a
+    /// small value is stored inline.
     Present(Entry, u32),
 }
 
@@ -54,12 +55,13 @@ impl Record {
     }
 }
 
-/// Pieces sort after all entries, so a comparison reads none.
+/// The key of a staged piece of a value. Pieces sort after all entries, so a range comparison never
+/// reads them.
 pub(super) fn piece_key(position: &[u8], offset: u32) -> Bytes {
     [&[END], position, &offset.to_be_bytes()].concat().into()
 }
 
-/// What the copy and the staging area have at one position.
+/// The local copy's entry and the staged record at one position.
 #[derive(Debug, Default)]
 pub(super) struct Slot {
     pub(super) own: Option<Entry>,
@@ -100,7 +102,9 @@ impl<'a, V: View> Mirror<'a, V> {
         (self.goal).needs_value(key, value, self.merged.covers(&value.dot))
     }
 
-    /// The copy's sibling from which a rebase in place takes a value. A reissue keeps its stamp, so that is the first with this stamp.
+    /// The local sibling from which a rebase in place can take this value instead of downloading
+    /// it. A reissue keeps its original's stamp, so the candidate is the first sibling with the
+    /// same stamp.
     pub fn local_source(&self, key: &Key, value: &Sibling) -> Read<Option<Dot>, V> {
         if !matches!(self.goal, Goal::RebaseInPlace(_)) || key.is_reserved() {
             return Ok(None);
@@ -134,7 +138,8 @@ impl<'a, V: View> Mirror<'a, V> {
         Ok(blocks)
     }
 
-    /// The number of staged siblings, and the bytes of their downloaded values: those of new blocks, and those of merged ones.
+    /// The number of staged siblings, and the downloaded bytes of their values: first those of
+    /// unmerged blocks, then those of merged ones.
     pub fn staged_size(&self) -> Read<(u64, [u64; 2]), V> {
         let (mut count, mut new, mut merged) = (0, 0, 0);
         for found in self.records(&Span::ROWS) {
@@ -168,7 +173,8 @@ impl<'a, V: View> Mirror<'a, V> {
         })
     }
 
-    /// The copy's writers and heads change with each write, so the mirror has only staged ones.
+    /// The slots of a span, in order. The local writers and heads change with every write, so the
+    /// mirror uses only staged ones.
     pub(super) fn slots(
         &self,
         span: &Span,
@@ -214,7 +220,7 @@ impl<'a, V: View> Mirror<'a, V> {
         }
     }
 
-    /// Supplies the value of a sibling of a complete mirror, if applying it needs that.
+    /// Loads the value of a sibling of a complete mirror, if applying the mirror needs that value.
     pub fn fill(&self, key: &Key, sibling: &mut Sibling) -> Read<(), V> {
         if sibling.value.is_some() || !self.needs_value(key, sibling) {
             return Ok(());
@@ -232,7 +238,8 @@ impl<'a, V: View> Mirror<'a, V> {
                 ),
                 _,
             )) => it,
-            // The value was not downloaded because the copy had it then, or lacked its key.
+            // The value was not downloaded, because the local copy had it at the time or lacked its
+            // key.
             Some(Record::Present(_, 0)) if matches!(self.goal, Goal::RebaseInPlace(_)) => {
                 return Ok(());
             }
@@ -245,7 +252,7 @@ impl<'a, V: View> Mirror<'a, V> {
         Ok(())
     }
 
-    /// The mirror's rows from a position on, without large values.
+    /// The mirror's rows in a span, without large values.
     pub(crate) fn rows_in(
         &self,
         span: &Span,
@@ -279,7 +286,7 @@ impl<'a, V: View> Mirror<'a, V> {
         std::iter::from_fn(move || next().transpose())
     }
 
-    /// All rows. Only the reserved one has its large values.
+    /// All rows of the mirror. Large values are loaded only for the reserved row.
     pub fn rows(&self) -> impl Iterator<Item = Read<(Key, Row), V>> {
         self.rows_in(&Span::ROWS).map(|found| {
             let (key, row) = found?;

@@ -70,7 +70,8 @@ impl Source {
         Ok(Items::Rows(rows))
     }
 
-    /// Only staged entries: the copy already has its own request records.
+    /// The next writers, heads or request records. Reads only staged entries, since the local copy
+    /// already has its own request records.
     fn next_of_front<V: View>(
         &mut self,
         mirror: &Mirror<'_, V>,
@@ -155,8 +156,9 @@ impl<V: View> Mirror<'_, V> {
         Ok(Some(keys))
     }
 
-    /// Whether one commit can apply the mirror to the live rows. That relies on the copy's stored digest, so a copy whose totals
-    /// do not add up to the sender's gets new rows, which are counted one by one.
+    /// Whether one commit can apply the mirror to the live rows. That relies on the stored digest
+    /// and key count. If those, adjusted for the differences, do not match the sender's, the join
+    /// builds new rows instead and recounts them.
     pub(crate) fn fits_in_place(
         &self,
         head: &SnapshotHead,

@@ -1,7 +1,8 @@
 //! Finds two attempts of a request by their values.
 //!
-//! **The rule.** Equal siblings whose blocks apply one request are two attempts of it. The request's record may not lead to them,
-//! because a rebase without history reissues a request without its ops.
+//! **The rule.** Two siblings with equal values whose blocks apply the same request are two
+//! attempts of that request. The request's record may not identify them, because a rebase without
+//! history reissues a request without listing its ops.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,8 @@ use crate::duplicates::{Rank, Twin};
 use crate::limits::REPEATED_WITHIN_MS;
 use crate::{Block, Change, Dot, Key, Op, Turn, View};
 
-/// The keys at which a block is about to put another attempt, each with the originals of the earlier and the later one.
+/// The keys at which a block is about to put a second attempt, each with the original dots of the
+/// earlier and the later attempt.
 pub(super) fn find<'a, V: View>(
     block: &'a Block,
     twins: &[Twin<'a>],
@@ -38,7 +40,8 @@ pub(super) fn find<'a, V: View>(
     Ok(found)
 }
 
-/// The blocks that have recently put the same values concurrently, each with those keys.
+/// Finds the siblings that equal one of the block's puts, are concurrent with it and have a nearby
+/// stamp. Returns their keys, grouped by the rank of the sibling's block.
 fn equal_siblings<'a, V: View>(
     block: &'a Block,
     view: &V,
@@ -70,7 +73,7 @@ fn equal_siblings<'a, V: View>(
     Ok(found)
 }
 
-/// A block's ops for each request that the other applies too.
+/// The op indexes in `block` of each request that `other` also applies.
 fn shared_requests<'a>(block: &'a Block, other: &Block) -> impl Iterator<Item = &'a [u32]> {
     let is_shared = |request| {
         other
@@ -85,7 +88,8 @@ fn shared_requests<'a>(block: &'a Block, other: &Block) -> impl Iterator<Item = 
         .map(|it| &it.ops[..])
 }
 
-/// The keys that some of a block's requests may have written.
+/// The keys that the given requests of a block may have written. A reissued request without ops may
+/// have written any key of its block.
 fn possible_keys<'a>(
     block: &'a Block,
     requests: impl Iterator<Item = &'a [u32]>,

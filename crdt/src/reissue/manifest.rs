@@ -1,8 +1,12 @@
 //! Manifests, which say what a rebase has reissued.
 //!
-//! A manifest is the first block of a writer. It lists *originals*, and speaks for their values below its prefixes: the writer's
-//! further blocks carry those that were alive, and all others are gone. It is stored at the reserved key, with a stamp that no
-//! ballot has.
+//! In a rebase, an edge replica discards its unsent blocks, the *originals*, and writes their live
+//! values again in new blocks, the *reissues*. The manifest is the first block of the writer that
+//! does so, and lists the originals. Each later block of that writer *carries* the live values of
+//! one original. All other values of the originals below the manifest's prefixes are deleted.
+//!
+//! The block that *speaks for* an original is the reissue that carries it, or the manifest if none
+//! does. A manifest is stored at the reserved key, with a stamp that no ballot has.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,20 +24,21 @@ struct Run {
     first: Dot,
     len: u64,
     is_carried: bool,
-    /// The seq of the block that carries the next carried original from `first` on.
+    /// The seq of the reissue that carries `first`. If this run is not carried, the seq for the
+    /// next original that is.
     seq: u64,
 }
 
-/// The originals that one writer stands for.
+/// The originals that one writer's reissues replace.
 #[derive(Debug, Clone, Default)]
 pub struct Manifest {
-    /// It says nothing about other keys.
+    /// The prefixes to which the manifest applies. It has no effect on other keys.
     pub prefixes: BTreeSet<Prefix>,
     /// Ascending.
     runs: Vec<Run>,
 }
 
-/// Whether one of the `outer` prefixes covers all that `inner` does.
+/// Whether one of the `outer` prefixes covers every key that `inner` covers.
 pub fn encloses(outer: &BTreeSet<Prefix>, inner: &Prefix) -> bool {
     outer
         .iter()
@@ -48,19 +53,21 @@ impl Run {
         }
     }
 
-    /// The block that speaks for an original. For one that is not carried, that is the manifest itself.
+    /// The seq of the block that speaks for the run's original at `index`. If the run is not
+    /// carried, that is 1, the manifest itself.
     fn speaker(&self, index: u64) -> u64 {
         if self.is_carried { self.seq + index } else { 1 }
     }
 }
 
 impl Manifest {
-    /// The stamp of its block.
+    /// The stamp of a manifest's block.
     pub const STAMP: Stamp = Stamp(0);
-    /// So many originals always fit into one value.
+    /// The maximum number of originals in a manifest. This many always fit into one value.
     pub const MAX_ORIGINALS: usize = 1 << 15;
 
-    /// The op that stores a manifest. The `originals` ascend, and each says whether a block carries it.
+    /// The op that stores a manifest. `originals` must be ascending, and each has a flag that says
+    /// whether a reissue carries it.
     pub fn op(prefixes: &BTreeSet<Prefix>, originals: &[(Dot, bool)]) -> Op {
         let mut writer = Writer::default();
         writer.array(prefixes.len());
@@ -120,7 +127,8 @@ impl Manifest {
         Some(this)
     }
 
-    /// The manifest in a block that does nothing else.
+    /// Decodes the manifest in a block; `None` unless the block is a writer's first and contains
+    /// only a manifest.
     pub fn of(block: &Block) -> Option<Self> {
         let [
             Op {
@@ -153,7 +161,7 @@ impl Manifest {
             .flat_map(|run| (0..run.len).map(|at| (run.dot(at), run.speaker(at))))
     }
 
-    /// The original that a block carries.
+    /// The original that the reissue with this seq carries.
     pub fn carried_by(&self, seq: u64) -> Option<Dot> {
         let run = self.runs.get(
             self.runs
@@ -172,28 +180,29 @@ impl Manifest {
         (original < run.dot(run.len)).then(|| run.speaker(original.seq - run.first.seq))
     }
 
-    /// Whether it speaks for a key.
+    /// Whether the key lies below one of the manifest's prefixes.
     pub fn covers(&self, key: &Key) -> bool {
         self.prefixes.iter().any(|it| it.covers(key))
     }
 }
 
-/// What one copy of a database knows of a value, under any of its dots.
+/// The state of a value in one copy of a database, considering its original and all its reissues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
-    /// None of its dots is merged.
+    /// No block that has the value or speaks for it is merged.
     Unknown,
-    /// It was replaced or deleted.
+    /// The value was replaced or deleted, or a manifest left it out.
     Gone,
-    /// It is alive, and this dot counts.
+    /// The value is live under this dot.
     Alive(Dot),
 }
 
-/// The manifests of a database. Like its version vector, they have an entry for each writer and never shrink.
+/// The manifests of a database, by writer. Like entries of the version vector, they are never
+/// removed.
 #[derive(Debug, Default)]
 pub struct Manifests {
     by_writer: BTreeMap<ReplicaId, Manifest>,
-    /// The writers that stand for blocks of each writer.
+    /// For each writer of originals, the writers whose manifests list them.
     by_original: BTreeMap<ReplicaId, BTreeSet<ReplicaId>>,
 }
 
@@ -208,7 +217,7 @@ impl Manifests {
         self.by_writer.insert(writer, manifest);
     }
 
-    /// Adds those in a reserved row. The view supplies the values that the row lacks.
+    /// Adds the manifests in the reserved row. Values that are not inline are read from the view.
     ///
     /// # Errors
     /// The view cannot be read.
@@ -228,7 +237,7 @@ impl Manifests {
         self.insert(writer, Manifest::decode(value).unwrap_or_default());
     }
 
-    /// No later block of a writer is a reissue or has one.
+    /// The writer's highest seq that is a reissue or that a manifest lists; 0 if there is none.
     pub fn last_concerned(&self, writer: &ReplicaId) -> u64 {
         let listing = self.by_original.get(writer).into_iter().flatten();
         let runs = listing
@@ -257,12 +266,13 @@ impl Manifests {
         self.by_original.contains_key(writer)
     }
 
-    /// Whether a block is a reissue or has one.
+    /// Whether a block belongs to a manifest's writer, or is listed in a manifest.
     pub fn concerns(&self, dot: Dot) -> bool {
         self.get(&dot.replica).is_some() || self.speakers(dot).next().is_some()
     }
 
-    /// False for a reissue whose manifest excludes the key.
+    /// Whether a block's ops are authoritative for a key. False only for a reissue whose manifest
+    /// does not cover the key.
     pub(crate) fn speaks_for(&self, block: Dot, key: &Key) -> bool {
         self.get(&block.replica).is_none_or(|it| it.covers(key))
     }
@@ -302,7 +312,7 @@ impl Manifests {
             .unwrap_or(dot)
     }
 
-    /// The block that first added the [add-only](crate::add_only) keys of this one.
+    /// The dot of the block that first added the [add-only](crate::add_only) keys of `block`.
     pub fn first_added(&self, block: Dot) -> Dot {
         let manifest = self.get(&block.replica).filter(|it| it.prefixes.is_empty());
         manifest
@@ -324,7 +334,8 @@ impl Manifests {
         merged.covers(&original) || self.added_again(original, merged).next().is_some()
     }
 
-    /// The merged block that decides a value's fate: a manifest that leaves it out, or else the highest of its dots.
+    /// The merged block that decides whether a value is live: a manifest that leaves it out, or
+    /// else the highest of its dots.
     pub(super) fn decider(&self, key: &Key, original: Dot, merged: &VersionVector) -> Option<Dot> {
         let speakers = self.speakers(original).filter(|it| it.1.covers(key));
         let ranks = speakers
@@ -342,7 +353,7 @@ impl Manifests {
         }
     }
 
-    /// A value's dots in a row.
+    /// The dots in a row that are the value `original` or a reissue of it.
     pub(super) fn dots(&self, key: &Key, original: Dot, row: &Row) -> impl Iterator<Item = Dot> {
         row.dots()
             .filter(move |it| self.original(key, *it) == original)
@@ -357,7 +368,7 @@ impl Manifests {
     }
 }
 
-/// The touch that beats the others.
+/// The touch that beats all others; `None` if no value was touched.
 pub fn greatest(touches: impl Iterator<Item = Touch>) -> Option<Touch> {
     touches
         .filter(|it| it.generation > 0)

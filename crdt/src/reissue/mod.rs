@@ -1,11 +1,16 @@
-//! Reconciles the values that a rebase has issued again with their originals and with each other.
+//! Reconciles the values that an edge replica's rebase has reissued with their originals and with
+//! each other. The `manifest` module defines the terms.
 //!
-//! **The rule.** A value and its reissues are one value. It is gone once any of its dots is replaced, deleted or left out;
-//! otherwise the highest dot counts, with the greatest touch of any.
+//! **The rule.** A value and its reissues are one value. It is gone once any of its dots is
+//! replaced, deleted or left out by a manifest. Otherwise the highest dot counts, with the greatest
+//! touch of any of the dots. For example, if a client deletes a reissue and the original arrives
+//! later, the holders delete the original too.
 //!
-//! Ordinary blocks apply the rule, in the commit that brings two dots together, so merging never depends on it. A holder also
-//! removes the lower dots of a live value. Such a block touches the dots that count, at the reserved key: that tells it from a
-//! delete, and makes it wait for them. `kvdb/proto/tests/rebase.rs` is the model.
+//! Nodes apply the rule with ordinary blocks, in the commit that brings two dots together, so
+//! merging never depends on the rule. A holder also removes the lower dots of a live value. The
+//! block that does so has a touch at the reserved key, which names the dots that count. That touch
+//! distinguishes the block from a real delete, and makes it wait for those dots.
+//! `kvdb/proto/tests/rebase.rs` is the model.
 
 mod attempts;
 pub(crate) mod manifest;
@@ -18,14 +23,15 @@ use crate::write::{Origin, Write};
 use crate::{Block, Change, Dot, Key, Op, Row, Touch, Turn, VersionVector, View};
 use manifest::{Fate, Manifest, Manifests, greatest};
 
-/// The values that one block corrects.
+/// The maximum number of values that one call of `corrections` handles.
 const MAX_CORRECTED: usize = 1_024;
-/// The values that one snapshot can bring together.
+/// The maximum number of findings that a snapshot join collects.
 const MAX_JOINED: usize = 1 << 20;
-/// How much of the log one block searches for the values that it leaves out. Its author finds the rest.
+/// How many bytes of stored blocks a holder reads to find the values that one block leaves out. The
+/// block's author finds the rest.
 const MAX_SEARCHED_BYTES: usize = 16 << 20;
 
-/// What has happened to other dots of a value.
+/// Whether any dot of a value was removed, and the greatest touch of any.
 #[derive(Debug, Default)]
 struct Finding {
     is_gone: bool,
@@ -49,7 +55,7 @@ pub(crate) struct Reissues {
     pub(crate) manifests: Manifests,
     pub(crate) findings: Findings,
     pub(crate) omitted: Omitted,
-    /// `manifests` has all that are stored.
+    /// Whether `manifests` contains all stored manifests.
     is_loaded: bool,
 }
 
@@ -72,7 +78,7 @@ fn deletes(dots: BTreeMap<Key, Vec<Dot>>) -> impl Iterator<Item = Op> {
 }
 
 impl Reissues {
-    /// Forgets what it has read from the rows.
+    /// Discards the cached manifests and the findings. Only `omitted` is kept.
     pub(crate) fn reset(&mut self) {
         self.omitted = std::mem::take(self).omitted;
     }
@@ -116,7 +122,7 @@ impl Reissues {
         Ok(())
     }
 
-    /// Inspects a block before it is merged.
+    /// Adds the findings for a block. Call it before the block's ops are applied to the rows.
     pub(crate) fn observe<V: View>(
         &mut self,
         block: &Block,
@@ -214,8 +220,11 @@ impl Reissues {
         Ok(())
     }
 
-    /// Takes over two attempts of a request if either is reissued: the later counts, and inherits the fate of the earlier.
-    /// `duplicates` would take an original and its reissue for two attempts, and this module's removals for deletes.
+    /// Handles the twins in which either attempt is a reissue or has one, and removes them from
+    /// `twins`. The later attempt counts, and inherits the fate of the earlier one.
+    ///
+    /// The `duplicates` module must not see them: it would mistake an original and its reissue for
+    /// two attempts, and this module's removals for deletes.
     pub(crate) fn take_twins<V: View>(
         &mut self,
         block: &Block,
@@ -242,7 +251,8 @@ impl Reissues {
                 }
                 let [earlier, later] = attempts.map(|it| all.original(key, it));
                 let row = &turn.row(view, key)?.row;
-                // Only these can have removed the earlier attempt in favour of the later.
+                // The earlier attempt may be gone because a client replaced it, or because it was
+                // surplus. The latter is possible only if one of these other dots is merged.
                 let others = all.speakers(earlier).chain(all.speakers(later));
                 let mut others = others.map(|it| it.0).chain([later]);
                 let was_replaced = attempts[1] == dot
@@ -257,7 +267,8 @@ impl Reissues {
         Ok(())
     }
 
-    /// Inspects the row that a snapshot join makes of two. The second says nothing about the dots in `unreliable`.
+    /// Adds the findings for a row that a snapshot join has computed from two `sides`. The second
+    /// side is ignored for the dots that `unreliable` covers.
     pub(crate) fn joined(
         &mut self,
         key: &Key,
@@ -287,10 +298,12 @@ impl Reissues {
         }
     }
 
-    /// The ops of the next blocks that apply the rule; `None` once it holds. Merge them before asking again.
+    /// The ops of the next blocks that apply the rule; `None` if no findings remain. Merge the
+    /// blocks before calling this again.
     ///
-    /// A node that is no holder may have no right to write. It corrects only what a holder might not find: the dot that counts,
-    /// and what a block that it `guards` has left out.
+    /// A node that is not a holder may lack the right to write, so it corrects only what a holder
+    /// might miss. It updates or deletes the dot that counts, and deletes the values left out by a
+    /// block for which `guards` returns true.
     pub(crate) fn corrections<V: View>(
         &mut self,
         merged: &VersionVector,

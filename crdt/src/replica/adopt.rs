@@ -96,7 +96,7 @@ impl Replica {
             }
         }
         turn.snapshot = writes;
-        // None of them is known here: the join has looked.
+        // The join has checked that none of these requests is stored yet.
         self.meta.requests += requests.len() as u64;
         turn.requests.extend(requests);
         self.finish(turn)
@@ -113,7 +113,8 @@ impl Replica {
         self.heads = Heads::join(&self.heads, &self.vv(), &joined.heads, &seqs(&joined.vv));
         for (replica, entry) in joined.vv {
             if entry.seq > self.seq(&replica) {
-                // Blocks under our own id that we do not know: somebody has a copy of this disk.
+                // If the snapshot has unknown blocks under our own writer id, another node is
+                // running on a copy of this disk.
                 self.writer.leave(replica);
                 self.merged.raise(replica, entry.seq);
                 self.vv.insert(replica, entry);
@@ -134,8 +135,9 @@ impl Replica {
         self.finish(turn)
     }
 
-    /// Takes over a snapshot in the place of everything that was here: no block is kept, and the next write is by a new
-    /// writer, since the own version vector may have fallen. The writes are those of the join's last piece.
+    /// Replaces the whole local state with a snapshot. No block is kept. The next write uses a new
+    /// writer id, since the version vector may have moved backwards. `writes` are those of the
+    /// join's last step.
     fn replace(&mut self, joined: Joined, mut writes: Vec<SnapshotWrite>) -> Step {
         self.heads = Heads::default();
         let mut turn = self.begin();
@@ -152,7 +154,7 @@ impl Replica {
         self.meta.digest = joined.digest;
         self.meta.keys = joined.keys;
         self.meta.history_bytes = 0;
-        // All that the log has left is the entry of the switch.
+        // Only the entry of the switch remains in the log.
         self.meta.log_floor = self.meta.revision;
         self.meta.revision += 1;
         writes.push(SnapshotWrite::Replace {

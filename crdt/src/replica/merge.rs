@@ -16,7 +16,7 @@ use crate::step::Turn;
 use crate::store::{View, VvEntry};
 use crate::touch::Kind;
 
-/// A replica within one turn.
+/// Merges blocks into a replica within one turn.
 pub(super) struct Merger<'a, V> {
     pub(super) replica: &'a mut Replica,
     pub(super) view: &'a V,
@@ -37,7 +37,8 @@ impl<V: View> Merger<'_, V> {
 
     pub(super) fn receive(&mut self, block: Block, source: Source) -> Result<(), V::Error> {
         if block.database() != self.replica.database && !active(Mutation::ForeignBlockTaken) {
-            // The caller sorts blocks by database; one of another must not touch this one's rows.
+            // The caller routes blocks by database. A misrouted block must not change this
+            // database's rows.
             debug_assert!(false, "a block of another database");
             return Ok(());
         }
@@ -49,7 +50,9 @@ impl<V: View> Merger<'_, V> {
         }
     }
 
-    /// Merges a ready block, holds one that is not, notes one already merged. Tells whether it was merged.
+    /// Merges a block if its dependencies are merged, and otherwise adds it to the pending pool. A
+    /// block whose dot is already merged is reported as a duplicate or a conflict. Returns whether
+    /// the block was merged now.
     fn accept(&mut self, block: Block, source: Source) -> Result<bool, V::Error> {
         let dot = block.dot();
         if self.replica.covers(&dot) {
@@ -82,7 +85,8 @@ impl<V: View> Merger<'_, V> {
             .leave_if_copied(&block, &self.replica.merged, self.replica.now);
         self.replica.reissues.load(self.view)?;
         let (missing, add_only) = (self.missing(&block), block.add_only());
-        // If it waited here, it would keep a member's block with the same dot from waiting.
+        // A block with add-only prefixes is merged at once or dropped. The pending pool holds one
+        // block per dot, so this block would keep out a member's block with the same dot.
         if !add_only.is_empty()
             && (missing.is_some()
                 || add_only.is_late(
@@ -152,7 +156,8 @@ impl<V: View> Merger<'_, V> {
         Ok(true)
     }
 
-    /// Merges what waited for the block just merged, and for that in turn: a work list, since chains can be long.
+    /// Merges the pending blocks that waited for `merged`, and then those that waited for them.
+    /// Uses a work list instead of recursion, since chains can be long.
     pub(super) fn drain(&mut self, merged: Dot) -> Result<(), V::Error> {
         if self.replica.pending.len() == 0 {
             return Ok(());
@@ -181,7 +186,7 @@ impl<V: View> Merger<'_, V> {
             return Ok(Some(head.hash));
         }
         if self.turn.vv.contains_key(&dot.replica) {
-            // Merged in this very turn, perhaps, and so not in the view yet.
+            // A block that was merged in this turn is not in the view yet.
             if let Some((_, block)) = self
                 .turn
                 .blocks
@@ -344,7 +349,8 @@ impl<V: View> Merger<'_, V> {
             .skip(skipped)
             .filter(|needed| Some(needed.replica) != own);
         let first = needed.find(|dot| !self.replica.covers(dot))?;
-        // The last one of that writer: a block that names a million is not looked at again with each that comes.
+        // Wait for the highest needed seq of that writer. Otherwise a block that depends on many of
+        // its dots would be checked again as each one arrives.
         needed
             .filter(|dot| dot.replica == first.replica)
             .max()

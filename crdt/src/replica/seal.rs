@@ -21,7 +21,8 @@ use crate::step::Turn;
 use crate::store::View;
 use crate::write::{Action, Lifetime, OrderVersion, Origin, Write, WriteOp};
 
-/// Keys in one block that takes back what requests have put a second time: a megabyte of keys at most.
+/// The maximum number of keys in a block that removes surplus or overwritten values, which is at
+/// most 1 MiB of keys.
 const MAX_TAKEN_BACK: usize = 1_024;
 /// How far the stamp of a [`Role::Timed`] block may lead the fleet's time. A node with a fast clock can raise stamps by much more.
 const MAX_TIMED_LEAD_MS: u64 = 100;
@@ -65,7 +66,8 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
 
     pub(super) fn write(&mut self, writes: Vec<(Token, Write)>) -> Result<(), V::Error> {
         let keys = writes.iter().flat_map(|it| &it.1.ops).map(|op| &op.key);
-        // A retried or refused write needs no row. Any other repeats the lookup and reports the error.
+        // Ignore a failed prefetch. A retried or refused write needs no row, and any other write
+        // repeats the lookup and reports the error.
         drop(
             self.turn
                 .prefetch(self.view, keys.take(crate::limits::MAX_BLOCK_OPS)),
@@ -96,7 +98,8 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
                     continue;
                 }
             }
-            // Only a fleet's attempts can be overtaken by their own refusal.
+            // Only in a fleet can a delayed attempt arrive after its retry was refused, so only
+            // there are refusals recorded.
             let attempt = write.request.zip(began);
             let refusal =
                 attempt.and_then(|(id, began)| Some((refusal_id(id, &write.ops)?, began)));
@@ -155,16 +158,19 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
                         refusal: reason,
                     });
                 }
-                // An empty group closes for nothing: there is no op in the way, a tombstone over an empty row is absent, a
-                // size is refused.
+                // An empty group never returns `Closes`: it has no conflicting op, a delete of an
+                // empty row is `Absent`, and an oversized write is refused.
                 Judged::Closes => unreachable!("a write closed an empty group"),
             }
         }
         self.seal(&mut group)
     }
 
-    /// What a request gets that was answered before. A joining snapshot writes outcomes before the blocks that gave them
-    /// are merged: such a one is no answer yet, and none at all once that snapshot has been given up.
+    /// The response to a retry of a recorded request; `None` if the write must be evaluated as new.
+    ///
+    /// A snapshot join stores request records before their blocks are merged. A retry with such a
+    /// record is refused with `Arriving` while the snapshot is staged, and counts as new once the
+    /// snapshot has been abandoned.
     fn answered(
         &mut self,
         token: Token,
@@ -175,7 +181,8 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             return Ok(None);
         };
         if self.replica.covers(&record.dot) {
-            // A request without ops found nothing to delete, unless it only added keys or a rebase has left them out.
+            // A record without ops means that the request found nothing to delete, unless it only
+            // put add-only keys or a rebase has left out its ops.
             let is_added = |op: &WriteOp| write.add_only.covers(&op.key);
             let has_written = !record.ops.is_empty() || write.ops.iter().any(is_added) || {
                 self.replica.reissues.load(self.view)?;
@@ -183,7 +190,8 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             };
             let all = &self.replica.reissues.manifests;
             for op in write.ops.iter().filter(|_| record.ops.is_empty()) {
-                // The fleet may have deleted a delivered key since.
+                // An add-only key that was delivered counts as applied even without a row, since
+                // the fleet may have deleted it.
                 let is_applied = all.speaks_for(record.dot, &op.key)
                     || is_added(op)
                         && (all.has_adds_of(record.dot, &self.replica.merged)
@@ -271,7 +279,7 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
         Ok(false)
     }
 
-    /// Makes a block of the group and merges it like any other.
+    /// Seals the group into a block, merges it like a received block, and responds to the callers.
     fn seal(&mut self, group: &mut Group) -> Result<(), V::Error> {
         if group.is_empty() {
             return Ok(());
@@ -362,7 +370,8 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             .try_for_each(|(key, change)| self.fold(&key, &change))
     }
 
-    /// The highest stamp at the keys of an attempt's ops. Last puts from before it `began` are left out.
+    /// The highest stamp among the siblings and last puts at the keys of `ops`. The last puts are
+    /// not looked up if all of them are older than `began`.
     fn highest_stamp(&mut self, ops: &[Op], began: WallTime) -> Result<Stamp, V::Error> {
         let earliest = Stamp(began.min(self.env.now).stamp());
         let mut highest = Stamp(0);
@@ -377,7 +386,8 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
         Ok(highest)
     }
 
-    /// Supersedes what one op could not name of a crowded row, by further blocks with the same change.
+    /// Repeats a change in further blocks until it has superseded all siblings of a row that had
+    /// more than one op can name.
     fn fold(&mut self, key: &Key, change: &Change) -> Result<(), V::Error> {
         let left = usize::from(matches!(change, Change::Put { .. }));
         loop {
@@ -394,13 +404,15 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             let draft = self.draft(vec![op], Vec::new(), self.env.now);
             match Block::seal(draft, self.env.signer) {
                 Ok(block) => self.merger().merge_local(block)?,
-                // The caller's write itself is done; what is left stays as siblings, which a later write supersedes.
+                // The caller's write has already succeeded. The remaining siblings stay until a
+                // later write supersedes them.
                 Err(_) => return Ok(()),
             }
         }
     }
 
-    /// The next op that passes a touch on to another value.
+    /// The next op that transfers a touch to another value: from a surplus attempt, or to an update
+    /// that inherits it.
     fn next_touch(&mut self) -> Result<Option<Op>, V::Error> {
         if let Some(op) = self.replica.duplicates.next_touch(self.view, self.turn)? {
             return Ok(Some(op));
@@ -411,7 +423,8 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
         op
     }
 
-    /// Passes touches on, and deletes the surplus values of repeated requests and then the overwritten ones.
+    /// Writes the corrections that merging has found necessary. It transfers touches, deletes
+    /// surplus attempts and then overwritten values, and finally reconciles reissues.
     pub(super) fn take_back(&mut self) -> Result<(), V::Error> {
         self.replica.duplicates.replay(
             |it| self.replica.reissues.is_reissue(it),
@@ -431,7 +444,8 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             }
         }
         self.remove_found()?;
-        // Only now: a surplus value must not overwrite anything.
+        // This must follow the removal of surplus attempts, so that none of them counts as
+        // overwriting another value.
         self.replica
             .precedence
             .find_overwritten(self.view, self.turn)?;
@@ -466,7 +480,8 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             if ops.is_empty() {
                 break;
             }
-            // One that cannot be sealed leaves a sibling, which a later write supersedes.
+            // If the block cannot be sealed, the values stay as siblings until a later write
+            // supersedes them.
             let draft = self.draft(ops, Vec::new(), self.upkeep_time(self.env.now));
             if let Ok(block) = Block::seal(draft, self.env.signer) {
                 self.merger().merge_local(block)?;
@@ -530,7 +545,7 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
         }
     }
 
-    /// The time for the stamp of a write that is no attempt.
+    /// The time for the stamp of a write that is not an attempt in a fleet.
     fn time_of(&self, write: &Write, now: WallTime) -> WallTime {
         let removes_chosen = |op: &WriteOp| op.action == Action::Delete && op.seen.is_some();
         if write.ops.iter().all(|op| op.key.is_reserved()) {
@@ -542,7 +557,7 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
         }
     }
 
-    /// The time for the stamp of a block that removes expired values or surplus copies.
+    /// The time for the stamp of a block that removes expired values or surplus attempts.
     fn upkeep_time(&self, now: WallTime) -> WallTime {
         if self.replica.removes_all_duplicates {
             UNTIMED

@@ -1,4 +1,5 @@
-//! The writer id of one opening of a copy, and the reasons to draw another. No dot may ever name two blocks.
+//! The writer id under which a replica numbers its blocks, and the reasons to draw a new one. No
+//! dot may ever identify two blocks.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,7 @@ pub(super) struct Writer {
 pub(super) struct CurrentWriter {
     /// Drawn at the first write, and never read back from disk.
     pub(super) current: Option<Writer>,
-    /// When a block that only named the writer last ended one.
+    /// When `leave_named` last ended a writer, for its rate limit.
     named_at: Option<WallTime>,
 }
 
@@ -64,8 +65,8 @@ impl CurrentWriter {
         self.current.take_if(|writer| writer.replica == replica);
     }
 
-    /// Ends the writer if a received block bears its id, or builds on a later block with that id. The disk or memory was then
-    /// copied, and the copy writes.
+    /// Ends the writer if a received block has its id, or depends on an unknown block with that id.
+    /// Either means that this node's disk or memory was cloned, and that the clone is writing.
     pub(super) fn leave_if_copied(&mut self, block: &Block, merged: &VersionVector, now: WallTime) {
         let Some(replica) = self.id() else { return };
         let mut bases = block.builds_on();
@@ -76,8 +77,9 @@ impl CurrentWriter {
         }
     }
 
-    /// As [`Self::leave`], for evidence that any peer can forge. Each new writer enlarges all version vectors, so this is
-    /// rate-limited. If there is a copy, its signed blocks arrive too.
+    /// As [`Self::leave`], when a block merely refers to the writer, which any peer can forge. Each
+    /// new writer enlarges all version vectors, so this is rate-limited. If a clone really exists,
+    /// its signed blocks will arrive and end the writer anyway.
     pub(super) fn leave_named(&mut self, replica: ReplicaId, now: WallTime) {
         let is_recent =
             |at: WallTime| (at.0..at.0.saturating_add(MIN_NAMED_NONCE_GAP_MS)).contains(&now.0);

@@ -123,7 +123,7 @@ impl Cursor {
     }
 }
 
-/// What a chunk holds: items of one part, ascending.
+/// The decoded items of a chunk, ascending and all from one section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Items {
     Replicas(Vec<(ReplicaId, VvEntry)>),
@@ -233,7 +233,8 @@ impl Builder {
         write_request(self.out.array(5), request, record);
     }
 
-    /// One sibling with its value: an item of its own, so that a row of any size can be cut.
+    /// Adds one sibling with its value. Each sibling is a separate item, so that a large row can be
+    /// split across chunks.
     pub(super) fn sibling(&mut self, key: &Key, sibling: &Sibling, generation: u64, value: &[u8]) {
         self.items += 1;
         self.out
@@ -277,7 +278,7 @@ pub(crate) fn write_request(out: &mut Writer, request: &RequestId, record: &Requ
     }
 }
 
-/// Reads a chunk without computing checks.
+/// Decodes a chunk without verifying the siblings' checksums.
 pub(super) fn decode(database: &DatabaseId, bytes: Bytes) -> Result<Items, SnapshotError> {
     if bytes.len() > MAX_CHUNK_BYTES {
         return Err(SnapshotError::Value {
@@ -430,10 +431,10 @@ pub(crate) fn key(input: &mut Reader) -> Result<Key, SnapshotError> {
 }
 
 impl Chunk {
-    /// The row part of a chunk for tests and comparisons: keys with their siblings.
+    /// The rows in a chunk, for tests and comparisons.
     ///
     /// # Errors
-    /// When it holds something else.
+    /// If the chunk is malformed or belongs to another section.
     #[doc(hidden)]
     pub fn rows(&self, database: &DatabaseId) -> Result<Vec<(Key, Row)>, SnapshotError> {
         match decode(database, self.0.clone())? {

@@ -7,13 +7,14 @@ use crate::mirror::{Goal, Mirror, MirrorError};
 use crate::reissue::Reissues;
 use crate::{Dropped, Key, KeyRange, Order, Projection, Row, RowWrite, VersionVector, View};
 
-/// Bounds the memory of the search. It equals the findings that a join keeps.
+/// Bounds the memory of the search. It equals the maximum number of reissue findings that a join
+/// keeps.
 const MAX_CONCERNED: usize = 1 << 20;
 
 /// Finds the keys that the commit must look at, besides those with staged records.
 #[derive(Debug, Default)]
 pub(super) struct InPlace {
-    /// The rows up to this key are searched.
+    /// The last key that has been searched.
     after: Option<Key>,
     concerned: BTreeSet<Key>,
 }
@@ -33,8 +34,9 @@ impl Pair {
 }
 
 impl InPlace {
-    /// A new manifest or reissue can end a value whose row is equal on both sides. Reads up to `limit` rows in search of such
-    /// values, and returns whether it is done.
+    /// Searches up to `limit` rows for values that have reissues, and returns whether the search is
+    /// complete. A new manifest or reissue can remove such a value even if its row is equal on both
+    /// sides.
     pub(super) fn search<V: View>(
         &mut self,
         mirror: &Mirror<'_, V>,

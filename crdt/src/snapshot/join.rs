@@ -1,8 +1,9 @@
 //! Incremental join of a staged snapshot while the replica keeps serving.
 //!
-//! Joined rows are built in key order beside the live rows. Concurrent merges change only the live rows; their keys are read from
-//! the log and joined again, the last of them in the batch that switches. Reads, merges and acknowledgements therefore move from
-//! the old state to the new one atomically.
+//! Joined rows are built in key order beside the live rows. Concurrent merges change only the live
+//! rows. The join then reads their keys from the log and joins those rows again, the last of them
+//! in the batch that switches to the built rows. Reads, merges and acknowledgements therefore move
+//! from the old state to the new one atomically.
 //!
 //! The other side is either staged chunks or a complete mirror. A mirror with few differences is applied [in place](super::in_place).
 
@@ -83,7 +84,7 @@ pub struct Joined {
     pub replaces: bool,
     /// The digest of the joined rows.
     pub digest: Digest,
-    /// The number of joined rows.
+    /// The number of joined rows, excluding the reserved one.
     pub keys: u64,
 }
 
@@ -108,30 +109,32 @@ pub struct SnapshotJoin {
     vv: BTreeMap<ReplicaId, VvEntry>,
     their_vv: VersionVector,
     heads: BTreeMap<Dot, Head>,
-    /// Version vector and heads have come as a whole.
+    /// Whether the snapshot's version vector and heads are fully loaded.
     complete: bool,
-    /// Takes the place of the chunks.
+    /// The source of the items if the join reads a mirror instead of chunks.
     mirror: Option<Source>,
     pub(super) in_place: Option<InPlace>,
-    /// The next chunk.
+    /// The index of the next chunk.
     chunk: u64,
     ended: bool,
-    /// Rows of the chunk, not joined yet.
+    /// The loaded rows that are not joined yet.
     rows: VecDeque<(Key, Row)>,
     /// A row that the next chunk may continue.
     open: Option<Open>,
-    /// Rows here up to this key are done.
+    /// The last key whose row has been joined.
     after: Option<Key>,
     phase: Phase,
-    /// The snapshot's own digest and number of rows, as they came.
+    /// The digest and number of the snapshot's rows so far, to be compared with its header.
     seen: (Digest, u64),
     digest: Digest,
     keys: u64,
-    /// What is merged after this revision is caught up with.
+    /// The local revision when the join began. Blocks merged after it are joined in the catch-up
+    /// phase.
     base: u64,
-    /// Most rows of a piece.
+    /// The maximum number of rows per step.
     most_rows: usize,
-    /// The snapshot's records of requests that have another copy here, unless the sender has already preferred this one.
+    /// The snapshot's records of requests that also have a local record. Left out are those whose
+    /// sender had merged the local attempt and recorded no higher one.
     duplicates: BTreeMap<RequestId, RequestRecord>,
     /// The manifests of both sides.
     pub(crate) reissues: Reissues,
@@ -146,17 +149,17 @@ enum Phase {
     CatchUp(u64),
 }
 
-/// The snapshot's siblings at one key, as far as they have come.
+/// The snapshot's siblings at one key that have been read so far.
 #[derive(Debug)]
 struct Open {
     key: Key,
     siblings: Vec<Sibling>,
     generations: Vec<(Dot, u64)>,
-    /// Siblings whose values went to the store already.
+    /// The siblings whose large values have already been written to the store.
     apart: BTreeSet<Dot>,
 }
 
-/// What a piece may still do.
+/// The work that remains for the current step.
 struct Budget {
     rows: usize,
     bytes: usize,
@@ -168,7 +171,7 @@ impl Budget {
         self.bytes = self.bytes.saturating_sub(bytes);
     }
 
-    /// Each item costs as much as a row; rows themselves are counted when they are joined.
+    /// Charges each item as one row. Rows are charged later, when they are joined.
     fn load(&mut self, items: &Items) {
         self.rows = self.rows.saturating_sub(match items {
             Items::Replicas(items) => items.len(),
@@ -246,8 +249,8 @@ impl SnapshotJoin {
         self
     }
 
-    /// The snapshot's records of copies that are new here, of requests that have another copy here. `vv` is the local
-    /// version vector before the switch.
+    /// The snapshot's records of attempts that are new to this replica, for requests of which it
+    /// has another attempt. `vv` is the local version vector before the switch.
     #[must_use]
     pub fn into_duplicates(mut self, vv: &VersionVector) -> BTreeMap<RequestId, RequestRecord> {
         self.duplicates.retain(|_, theirs| !vv.covers(&theirs.dot));
@@ -279,7 +282,7 @@ impl SnapshotJoin {
         revision: u64,
     ) -> Result<JoinPiece, JoinError<V::Error>> {
         let mut piece = JoinPiece::default();
-        // Whatever is here does not count if the snapshot is to take its place.
+        // A replacing snapshot is joined with an empty state instead of the local one.
         let none = VersionVector::default();
         let (vv, all) = if self.purpose.replaces() {
             (&none, vv)
@@ -364,7 +367,8 @@ impl SnapshotJoin {
         }
     }
 
-    /// First takes in everything but the rows. The last piece then changes all rows that differ.
+    /// One step of a join in place. The first steps load everything except the rows, and the last
+    /// step changes all rows that differ.
     fn piece_in_place<V: View>(
         &mut self,
         view: &V,
@@ -422,7 +426,7 @@ impl SnapshotJoin {
         Ok(piece)
     }
 
-    /// Whether what came is what the head promised.
+    /// Checks the snapshot's rows against the key count and digest in its header.
     fn totals(&self) -> Result<(), SnapshotError> {
         let total = |what| Err(SnapshotError::Total { what });
         match () {
@@ -432,7 +436,8 @@ impl SnapshotJoin {
         }
     }
 
-    /// Version vector and heads must be there as a whole before the first row.
+    /// Checks that the version vector and heads are complete. They must be, before the first
+    /// request record or row.
     fn complete(&mut self) -> Result<(), SnapshotError> {
         if self.complete {
             return Ok(());
@@ -458,7 +463,8 @@ impl SnapshotJoin {
         }
     }
 
-    /// Takes in the parts of a chunk that are kept in memory; `false` at the end of the snapshot.
+    /// Loads the next items from the staged chunks or the mirror. Returns `false` at the end of the
+    /// snapshot.
     fn load<V: View>(
         &mut self,
         (view, merged): (&V, &VersionVector),
@@ -541,7 +547,8 @@ impl SnapshotJoin {
         Ok(true)
     }
 
-    /// Joins again what was touched here since: the row here with the built one, which the snapshot's set covers besides.
+    /// Joins the live and the built row again for each key that blocks after revision `from` have
+    /// changed. Returns the revision reached.
     fn catch_up<V: View>(
         &mut self,
         view: &V,
@@ -561,7 +568,7 @@ impl SnapshotJoin {
                     .ok_or(JoinError::Stale)?;
                 at = entry.revision;
                 bytes += block.bytes.len();
-                // What the store holds was a valid block when it came in.
+                // Stored blocks were verified on arrival, so the signature is not checked again.
                 let block = Block::from_store(block.bytes).map_err(|_| JoinError::Stale)?;
                 keys.extend(block.ops().iter().map(|op| op.key.clone()));
                 if bytes >= MAX_CATCH_UP_BYTES {
@@ -606,7 +613,7 @@ impl SnapshotJoin {
     }
 }
 
-/// The walk over both sides' rows.
+/// One step's merge of the local rows with the snapshot's, in key order.
 struct Walk<'a, V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> {
     join: &'a mut SnapshotJoin,
     view: &'a V,
@@ -617,7 +624,8 @@ struct Walk<'a, V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> {
 }
 
 impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
-    /// Goes on until the budget is spent or, which it then says, both sides are at their end.
+    /// Joins rows until the budget is spent or both sides are exhausted. Returns `true` in the
+    /// latter case.
     fn run(mut self) -> Result<bool, JoinError<V::Error>> {
         let mut budget = Budget {
             rows: self.join.most_rows,
@@ -666,7 +674,8 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
         }
     }
 
-    /// Adds siblings to the open row; long values go to the store at once.
+    /// Adds siblings to the open row. Large values are written to the store at once, to bound
+    /// memory.
     fn extend(&mut self, row: Row, budget: &mut Budget) -> Result<(), JoinError<V::Error>> {
         let Some(open) = &mut self.join.open else {
             return Ok(());
@@ -718,7 +727,7 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
         Ok(())
     }
 
-    /// The open row has all its siblings: joins it with the row here.
+    /// Joins the open row, which must have all its siblings, with the local row.
     fn close(&mut self, budget: &mut Budget) -> Result<(), JoinError<V::Error>> {
         let Some(open) = self.join.open.take() else {
             return Ok(());
@@ -737,7 +746,8 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
         Ok(())
     }
 
-    /// The rows here before a key, which the snapshot does not have. Tells whether all are done.
+    /// Joins the local rows before `key`, which the snapshot lacks. Returns `false` if the budget
+    /// ran out.
     fn mine_until(
         &mut self,
         key: Option<&Key>,
@@ -788,7 +798,8 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
     }
 }
 
-/// Passes by rows before the open one: they are new since it was opened, and so caught up with at the end.
+/// Skips the local rows before the open key. They were created after that key was opened, so the
+/// catch-up phase joins them.
 fn skip_new<E>(mine: &mut Peekable<impl Iterator<Item = Result<(Key, Row), E>>>, open: &Key) {
     if active(Mutation::SnapshotNewRows) {
         return;

@@ -102,7 +102,7 @@ pub enum SnapshotError {
     /// The header announces too many replicas or heads.
     #[error("the snapshot has {count} {what}, the limit is {limit}", limit = MAX_SNAPSHOT_REPLICAS)]
     TooMany {
-        /// What it has too many of.
+        /// The kind of item.
         what: &'static str,
         /// Their number.
         count: u64,
@@ -132,7 +132,7 @@ pub enum SnapshotError {
     /// The received data does not match a total in the header.
     #[error("{what} does not match the snapshot header")]
     Total {
-        /// What was counted.
+        /// The total that differs.
         what: &'static str,
     },
 }

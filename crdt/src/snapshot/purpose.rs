@@ -5,10 +5,11 @@ use bytes::Bytes;
 use super::SnapshotError;
 use crate::codec::cbor::{Reader, Writer};
 
-/// Room for a head within its wrapping.
+/// The maximum length of the snapshot header inside a staged header.
 const MAX_HEAD_BYTES: usize = 128;
 
-/// The purpose of a replacement that waits, once it is built, for an edge replica to switch to it.
+/// The purpose code of a rebase: a replacement that is built, and then waits until the edge replica
+/// triggers the switch.
 const REBASE: u64 = 3;
 
 /// As [`Purpose::wrap`], for a rebase.
@@ -62,7 +63,7 @@ impl Purpose {
     /// # Errors
     /// If the bytes are malformed.
     pub fn unwrap(staged: Bytes) -> Result<(Self, Bytes), SnapshotError> {
-        // An array of two; a head has seven items.
+        // A wrapped header is an array of two items, whereas a plain snapshot header has seven.
         if staged.first() != Some(&0x82) {
             return Ok((Self::Join, staged));
         }

@@ -10,7 +10,7 @@ use crate::key::{Key, KeyRange};
 use crate::row::{Row, Sibling};
 use crate::store::{Order, Projection, ReplicaState, View};
 
-/// What an item takes beside key and value, at most.
+/// An upper bound on the size of an encoded sibling, without its key and value.
 const SIBLING_OVERHEAD: usize = 80;
 
 /// A chunk and the cursor after it.
@@ -72,7 +72,8 @@ pub fn read_piece<V: View>(
             Cursor::Row(key, dot) => rows(view, Some(&key), Some(dot), max_bytes, &mut chunk)?,
         };
         match next {
-            // An empty part needs no chunk, but the snapshot has one at least.
+            // An empty section gets no chunk, except the last, so a snapshot has at least one
+            // chunk.
             Some(next) if chunk.bytes() == 0 => at = next,
             next => {
                 return Ok(Piece {
@@ -134,7 +135,7 @@ fn requests<V: View>(
         if chunk.is_full(max, 64 + 5 * record.ops.len()) {
             return Ok(Cursor::Requests(last));
         }
-        // One that a snapshot has left here whose join was given up is no outcome.
+        // Skip records whose blocks are not merged, which an abandoned join can leave behind.
         if state
             .vv
             .get(&record.dot.replica)
@@ -147,7 +148,7 @@ fn requests<V: View>(
     Ok(Cursor::Rows(None))
 }
 
-/// Rows after a key, or from its sibling after `dot` on.
+/// Adds the rows after the key `after`. With `dot`, first adds that key's remaining siblings.
 fn rows<V: View>(
     view: &V,
     after: Option<&Key>,
@@ -191,7 +192,8 @@ fn item_bytes(key: &Key, sibling: &Sibling) -> usize {
     key.as_bytes().len() + usize::try_from(sibling.len).unwrap_or(usize::MAX) + SIBLING_OVERHEAD
 }
 
-/// Puts siblings into the chunk; the last one that is in, if not all are.
+/// Adds a row's siblings to the chunk, skipping the first `sent`. If the chunk fills up, returns
+/// the dot of the last one added.
 fn row<V: View>(
     view: &V,
     key: &Key,

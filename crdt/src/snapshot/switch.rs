@@ -1,6 +1,7 @@
 //! Ends a join in one commit: the switch, and the blocks that remove the surplus values which it brings together.
 //!
-//! Only a comparison of both sides shows those, so after a crash between two commits they would stay.
+//! Only a comparison of both sides reveals those values. With two commits, a crash between them
+//! would leave the values in place.
 
 use std::collections::BTreeMap;
 
@@ -92,7 +93,8 @@ pub fn built_vv(join: &SnapshotJoin) -> Option<&VersionVector> {
     join.built_vv()
 }
 
-/// What a merge reads, as the switch will leave it. Scans, the state and the staging area are those from before.
+/// A view of the rows, blocks and log as they will be after the uncommitted switch. Scans, the
+/// state and the staging area still show the data from before it.
 struct Switched<'a, V> {
     before: &'a V,
     patched: BTreeMap<Key, Row>,
@@ -122,7 +124,7 @@ impl<V: View> View for Switched<'_, V> {
             self.before.built_value(key, dot)?
         };
         match built {
-            // The last piece has yet to copy it.
+            // The join's last step, which copies the value, is not committed yet.
             None => self.before.value(key, dot),
             built => Ok(built),
         }

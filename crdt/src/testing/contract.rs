@@ -198,7 +198,7 @@ fn rows_round_trip<H: ContractHost>(host: &mut H) {
     rig.check(database);
     assert_eq!(view(&rig, "/a").siblings().len(), 1);
     assert!(view(&rig, "/b").is_empty());
-    // A key once deleted can be put again; the longest key is a key.
+    // A deleted key can be put again, and a key of the maximum length is accepted.
     let longest = format!("/{}", "k".repeat(crate::limits::MAX_KEY_BYTES - 1));
     rig.write(
         database,
@@ -252,7 +252,7 @@ fn values_of_all_sizes<H: ContractHost>(host: &mut H) {
         );
         rig.check(database);
     }
-    // A value put and superseded within one turn never counts.
+    // A value that is put and superseded within one turn leaves nothing behind.
     let ops = |value: usize| {
         (
             database,
@@ -284,7 +284,8 @@ fn rewritten_beside_a_big_value<H: ContractHost>(host: &mut H) {
             vec![(put("/k", vec![9; size]), vec![])],
         );
         rig.deliver(database, vec![big.clone()]);
-        // The row is read, its big value perhaps not, and written with one more sibling, then with one less.
+        // The row is rewritten with one more sibling and then with one less, perhaps without its
+        // large value being read.
         let small = foreign(database, 2, 1, &[], vec![(put("/k", "small"), vec![])]);
         rig.deliver(database, vec![small.clone()]);
         rig.check(database);
@@ -549,8 +550,9 @@ fn log_from_a_floor<H: ContractHost>(host: &mut H) {
     }
 }
 
-/// Several writers in two databases, dropped in pieces of every size, beside writes and across openings: rows, vector,
-/// heads and digest stay, and what comes later builds on what is gone.
+/// Truncates the history of several writers in two databases, in pieces of various sizes, alongside
+/// writes and across reopenings. Rows, version vector, heads and digest must stay the same, and
+/// later blocks can build on discarded ones.
 fn history_is_dropped<H: ContractHost>(host: &mut H) {
     let (mut rig, ids) = open(host, &["one", "two"]);
     let [one, two] = ids.as_slice() else {
@@ -610,7 +612,7 @@ fn history_is_dropped<H: ContractHost>(host: &mut H) {
     for database in &ids {
         rig.check(*database);
     }
-    // Everything, but for what the same turn merges.
+    // Truncating everything keeps the block that the same turn merges.
     rig.turn(vec![
         (*one, write(None, vec![put("/last", "1")])),
         (*one, truncate(u64::MAX, usize::MAX)),
@@ -620,7 +622,7 @@ fn history_is_dropped<H: ContractHost>(host: &mut H) {
     rig = rig.reopen(host);
     rig.truncate(*one, u64::MAX, usize::MAX);
     rig.check(*one);
-    // A parent whose block is gone, and a block that is.
+    // Deliver a discarded block again, and a new block that has it as a parent.
     let last = last.unwrap();
     let next = foreign(
         *one,
@@ -706,7 +708,8 @@ fn heads_across_the_border<H: ContractHost>(host: &mut H) {
             .heads
             .len()
     };
-    // Up to the border and over it one by one, down by one merge, up and down again in one commit each.
+    // Add heads one by one past `MAX_PACKED_HEADS`, and merge them with one write. Then cross the
+    // limit in both directions with one commit each.
     for nonce in 0..=MAX_PACKED_HEADS as u64 + 2 {
         rig.deliver(database, vec![lone(nonce)]);
         assert_eq!(heads(&rig) as u64, nonce + 1);
@@ -837,7 +840,7 @@ fn requests_are_forgotten<H: ContractHost>(host: &mut H) {
     assert_eq!(left, (0..10).rev().map(id).collect::<Vec<_>>());
     assert_eq!(view.request(&id(10)).unwrap(), None);
     drop(view);
-    // Forgotten is forgotten: the same id is a new request. In one turn with others.
+    // The id of a forgotten request counts as a new request, also in a turn with other inputs.
     let again = |ids: [u8; 2]| {
         let write = |index: u8| {
             (
@@ -912,7 +915,7 @@ fn what_has_expired<H: ContractHost>(host: &mut H) {
         [pair(8, "/b"), pair(10, "/b"), pair(20, "/a")]
     );
     rig.check(*one);
-    // One of two with the same expiry goes: the other is still to be found.
+    // Superseding one of two siblings with the same expiry must leave the index entry of the other.
     let first = rig.blocks(*one).first().unwrap().dot();
     let last = foreign(*one, 4, 1, &[], vec![(put("/b", "z"), vec![first])]);
     rig.deliver(*one, vec![last]);

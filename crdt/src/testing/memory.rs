@@ -44,7 +44,6 @@ struct Contents {
     built: Option<Built>,
 }
 
-/// Rows that are being built.
 #[derive(Debug, Clone, Default)]
 struct Built {
     rows: BTreeMap<Key, Row>,

@@ -15,7 +15,7 @@ pub struct Reference {
     pub rows: BTreeMap<Key, Vec<Sibling>>,
     /// The blocks that no other block of the set has as a parent.
     pub heads: Heads,
-    /// The set by its highest seqs.
+    /// The version vector of the set.
     pub vv: VersionVector,
     /// The sum of all checks.
     pub digest: Digest,
@@ -36,7 +36,8 @@ impl Reference {
         let mut parents = BTreeSet::new();
         let mut superseded = BTreeSet::new();
         let mut touches: BTreeMap<(&Key, Dot), Vec<(u64, u64)>> = BTreeMap::new();
-        // What each writer has at each key, going by its own blocks. They come in their order.
+        // Each writer's live seqs at each key, according to its own blocks, which the loop visits
+        // in order.
         let mut own: BTreeMap<(&Key, ReplicaId), Vec<u64>> = BTreeMap::new();
         for (Dot { replica, seq }, block) in &set {
             for op in block

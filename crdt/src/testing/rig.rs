@@ -175,14 +175,14 @@ impl<S: Store> Rig<S> {
         )]);
     }
 
-    /// Steps of a snapshot in a commit of their own.
+    /// Commits snapshot writes on their own.
     pub fn stage(&mut self, database: DatabaseId, writes: Vec<SnapshotWrite>) {
         let replica = self.replicas.get_mut(&database).expect("an open database");
         let step = replica.stage(writes, Vec::new());
         Step::commit_all(vec![step], &mut self.store, Durability::Buffered).unwrap();
     }
 
-    /// One piece of a join; whether it was the last.
+    /// Runs one step of a join, and returns whether it was the last.
     pub fn join(&mut self, database: DatabaseId, join: &mut SnapshotJoin) -> bool {
         let replica = self.replicas.get_mut(&database).expect("an open database");
         let piece = {
@@ -255,7 +255,7 @@ impl<S: Store> Rig<S> {
         *requests
     }
 
-    /// Compares all that the store says of a database with the reference and with the replica.
+    /// Compares a database's stored state and log with the reference model and with the replica.
     ///
     /// # Panics
     /// When they differ.
@@ -340,7 +340,7 @@ impl<S: Store> Rig<S> {
         }
     }
 
-    /// Blocks and log of a database against what was merged.
+    /// Compares a database's stored blocks and log with the blocks that were merged.
     fn check_log(&self, database: DatabaseId, blocks: &[Block]) {
         let view = self.store.view(&database).unwrap();
         let state = view.state().unwrap();
@@ -451,7 +451,7 @@ pub(super) fn delete(at: &str) -> LocalOp {
     LocalOp::new(key(at), Change::Tombstone)
 }
 
-/// A block of somebody else, who has seen only what is named.
+/// A block of another node, which has seen only the given parents and superseded dots.
 pub(super) fn foreign(
     database: DatabaseId,
     nonce: u64,

@@ -105,7 +105,7 @@ pub(super) fn staging<H: ContractHost>(host: &mut H) {
     assert_eq!(staged(&rig, one), None);
 }
 
-/// What a sender has: small and large values, siblings, deletes, and requests of no consequence.
+/// Builds the sender's state: small and large values, siblings, expiries and deletes.
 fn sender<H: ContractHost>(host: &mut H) -> (Rig<H::Store>, DatabaseId, Vec<Block>) {
     let (mut rig, database) = open_one(host);
     let sizes = [0, 10, 512, 513, 70_000];
@@ -128,7 +128,7 @@ fn sender<H: ContractHost>(host: &mut H) -> (Rig<H::Store>, DatabaseId, Vec<Bloc
         );
     }
     for index in 0..60 {
-        // What expires must be found in the rows that are built as well.
+        // The expiry index must also cover the built rows.
         let expires = put_until(&format!("/expires/{index:02}"), "x", 1 + index as u64 % 3);
         rig.write(
             database,
@@ -148,7 +148,8 @@ fn sender<H: ContractHost>(host: &mut H) -> (Rig<H::Store>, DatabaseId, Vec<Bloc
     (rig, database, blocks)
 }
 
-/// What the receiver has: some of it, and some of its own, at the same keys and at others.
+/// Builds the receiver's state: some of the sender's blocks, and its own values at both shared and
+/// new keys.
 fn receiver<H: ContractHost>(
     host: &mut H,
     theirs: &[Block],
@@ -222,7 +223,7 @@ pub(super) fn built_rows<H: ContractHost>(host: &mut H) {
         let (mut rig, _, mine) = receiver(host, &theirs);
         stage_all(&mut rig, &from, database);
         let mut all = [theirs.clone(), mine.clone()].concat();
-        // Also after a restart in the middle, which keeps what was staged and no more.
+        // Restart in the middle of the join, which keeps only the staged chunks.
         let mut join = begin(&rig, database);
         rig.join(database, &mut join);
         rig = rig.reopen(host);
@@ -267,7 +268,7 @@ pub(super) fn built_rows<H: ContractHost>(host: &mut H) {
         let mut rig = rig.reopen(host);
         rig.check_state(database, &all);
         assert_eq!(entries(&rig), [(before, true), (before + 1, false)]);
-        // The new rows are rows like any others.
+        // The switched rows accept ordinary writes.
         rig.write(
             database,
             None,
@@ -279,7 +280,7 @@ pub(super) fn built_rows<H: ContractHost>(host: &mut H) {
         );
         all.extend(rig.blocks(database).last().cloned());
         rig.check_state(database, &all);
-        // And once more, over what a snapshot brought.
+        // Join the snapshot again, over the rows that the first join built.
         stage_all(&mut rig, &from, database);
         let mut again = begin(&rig, database);
         while !rig.join(database, &mut again) {}
@@ -328,8 +329,8 @@ pub(super) fn given_up<H: ContractHost>(host: &mut H) {
     );
 }
 
-/// A request that was answered where the snapshot comes from: refused while that is joined, repeated after the switch,
-/// and new again if the join is given up.
+/// A retry of a request that the snapshot's sender committed is refused during the join, recognized
+/// after the switch, and treated as new if the join is abandoned.
 pub(super) fn outcomes<H: ContractHost>(host: &mut H) {
     let (mut from, database, _) = sender(host);
     let request = RequestId([8; 16]);

@@ -38,7 +38,7 @@ fn step(nodes: &mut [Node], node: usize, other: usize, (what, key): (u8, u8)) {
     match what & 7 {
         0 => _ = nodes[node].put(&key, vec![what; usize::from(what >> 3)]),
         1 => _ = nodes[node].delete(&key),
-        // A put that has seen nothing, beside what is there.
+        // A put with an empty `seen` list, which adds a sibling.
         2 if what & 8 != 0 => {
             let terms = Some(Box::new(Terms {
                 condition: None,
@@ -53,14 +53,14 @@ fn step(nodes: &mut [Node], node: usize, other: usize, (what, key): (u8, u8)) {
             )]);
         }
         2 => _ = nodes[node].batch(vec![put(&key, "a"), delete("/k0"), put("/k1", "b")]),
-        // One block of the other's, whether it is ready or not.
+        // Deliver one of the other node's blocks, even if its dependencies are missing.
         3 | 4 => {
             let blocks = nodes[other].blocks();
             if let Some(block) = blocks.get(usize::from(what >> 3) % blocks.len().max(1)) {
                 nodes[node].deliver(vec![block.clone()], other as u64);
             }
         }
-        // The last ones, backwards and twice.
+        // Deliver the other node's last blocks, in reverse order and twice.
         5 => {
             let mut blocks: Vec<_> = nodes[other].blocks().into_iter().rev().take(4).collect();
             blocks.extend(blocks.clone());

@@ -24,7 +24,7 @@ pub fn database() -> DatabaseId {
     DatabaseId::of(&DatabaseName::parse("demo").unwrap(), 0)
 }
 
-/// Random numbers that a seed repeats (`SplitMix64`).
+/// A seeded random number generator (`SplitMix64`).
 #[derive(Debug, Clone)]
 pub struct Rng(pub u64);
 
@@ -105,7 +105,7 @@ impl Node {
             .unwrap()
     }
 
-    /// Local writes that wait together.
+    /// Commits local writes as one group.
     pub fn group(&mut self, writes: Vec<(Option<RequestId>, Vec<LocalOp>)>) -> Vec<Effect> {
         let input = self.local(writes);
         self.turn(vec![input]).effects
@@ -155,12 +155,12 @@ impl Node {
         self.deliver(blocks, 1)
     }
 
-    /// Ends the process: what was only in memory is gone.
+    /// Simulates a restart, which loses all state that was only in memory.
     pub fn reopen(&mut self) {
         self.replica = resume(&self.store, self.limits);
     }
 
-    /// Puts an older image of the disk back.
+    /// Restores an older image of the store, and restarts.
     pub fn restore(&mut self, image: MemoryStore) {
         self.store = image;
         self.reopen();
@@ -228,7 +228,7 @@ impl Node {
         self.replica.vv()
     }
 
-    /// This node's state must be what its merged blocks give: in memory and in its store.
+    /// Asserts that the replica and its store match the reference model of the merged blocks.
     pub fn check(&self) -> Reference {
         // The fold panics when the merged set is not causally closed.
         let reference = Reference::fold(&self.blocks());
@@ -269,7 +269,7 @@ fn resume(store: &MemoryStore, limits: PendingLimits) -> Replica {
     )
 }
 
-/// The outcome of each write that was answered, by its token.
+/// The outcome of each committed write, by its token.
 pub fn outcomes(effects: &[Effect]) -> BTreeMap<u64, WriteOutcome> {
     let written = effects.iter().filter_map(|effect| match effect {
         Effect::Written { token, outcome } => Some((token.0, outcome.clone())),
@@ -278,7 +278,7 @@ pub fn outcomes(effects: &[Effect]) -> BTreeMap<u64, WriteOutcome> {
     written.collect()
 }
 
-/// The blocks that were made.
+/// The blocks that were sealed.
 pub fn sealed(effects: &[Effect]) -> Vec<Block> {
     let made = effects.iter().filter_map(|effect| match effect {
         Effect::Sealed { block, .. } => Some(block.clone()),
