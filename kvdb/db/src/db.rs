@@ -106,7 +106,8 @@ pub trait Db: Clone {
         swap::resolve(self, key, merge).await
     }
 
-    /// As [`Self::get`], for a value in JSON. [`Entry::json`] parses those of listings, watches and siblings.
+    /// As [`Self::get`], for a value in JSON. Use [`Entry::json`] for the entries of listings,
+    /// watches and siblings.
     async fn get_json<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, DbError> {
         self.get(key).await?.as_ref().map(Entry::json).transpose()
     }
@@ -135,7 +136,8 @@ pub trait Db: Clone {
         Ok(new)
     }
 
-    /// Returns a counter's value, which is 0 before the first add. It fails if other keys lie below the counter's.
+    /// Returns a counter's value, which is 0 before the first add. Fails if unrelated keys are
+    /// stored below the counter's key.
     async fn counter(&self, key: &str) -> Result<i64, DbError>;
 
     /// Adds to a counter, or subtracts a negative amount. Adds on disconnected nodes all count. On a member, an add needs the write
@@ -167,8 +169,9 @@ pub trait Db: Clone {
         Ok(())
     }
 
-    /// Repeats the write behind an [`ErrorKind::MaybeWritten`], so that it takes effect at most once. Success and
-    /// [`ErrorKind::ConditionFailed`] settle its outcome.
+    /// Repeats the write that failed with [`ErrorKind::MaybeWritten`], so that it takes effect at
+    /// most once. Success and [`ErrorKind::ConditionFailed`] are final; after any other error, the
+    /// outcome is still unknown.
     async fn retry(&self, error: &DbError) -> Result<Written, DbError>;
 
     /// A handle whose writes wait for these acknowledgements.
@@ -184,7 +187,8 @@ pub trait Db: Clone {
     /// The system clock, or in a simulation the node's.
     fn now(&self) -> SystemTime;
 
-    /// A random number below `end`, or 0 if that is 0. In a simulation, it depends only on the seed.
+    /// A random number below `end`, or 0 if `end` is 0. In a simulation, it depends only on the
+    /// seed.
     fn random(&self, end: u64) -> u64;
 
     /// Waits on tokio's timer, or in a simulation in virtual time.

@@ -43,7 +43,8 @@ impl DbError {
         self.kind
     }
 
-    /// The underlying error, if it has this type. That of an embedded database is a `hoarder::Error`.
+    /// The underlying error, if it has type `E`. For an embedded database, that type is
+    /// `hoarder::Error`.
     pub fn downcast_ref<E: StdError + 'static>(&self) -> Option<&E> {
         self.cause.downcast_ref()
     }

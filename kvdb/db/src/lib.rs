@@ -33,7 +33,8 @@ pub use op::Op;
 pub use swap::Update;
 pub use types::{Change, Durability, Entry, Written};
 
-/// What the other crates of this workspace need. No part of the API: any release may change it.
+/// Internals for the other crates of this workspace. They are not part of the API, and any release
+/// may change them.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::op::{op_of, write_op_of};

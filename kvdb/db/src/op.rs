@@ -86,7 +86,7 @@ impl Op {
     #[must_use]
     pub fn seen(mut self, dots: impl IntoIterator<Item = Dot>) -> Self {
         if !matches!(self.0.action, Action::Touch(_)) {
-            // No block has seq 0.
+            // A dot with seq 0 matches no block, and `LocalOp` uses such a dot to encode a touch.
             self.0.seen = Some(dots.into_iter().filter(|dot| dot.seq > 0).collect());
         }
         self
@@ -112,12 +112,12 @@ impl From<LocalOp> for Op {
     }
 }
 
-/// An op with these contents.
+/// Wraps an internal `WriteOp`.
 pub fn op_of(op: WriteOp) -> Op {
     Op(op)
 }
 
-/// An op's contents.
+/// Unwraps the internal `WriteOp`.
 pub fn write_op_of(op: Op) -> WriteOp {
     op.0
 }

@@ -7,10 +7,10 @@ use crdt::{Backoff, Dot, Key};
 
 use crate::{Db, DbError, Entry, ErrorKind, Op, Written};
 
-/// Attempts of one update, and the longest random pause after each.
+/// The maximum number of attempts of one update. `CONTENTION` bounds the random pause after each.
 const MAX_ATTEMPTS: u32 = 200;
 const CONTENTION: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(250));
-/// Retries of an attempt with an unknown outcome.
+/// How often an attempt with an unknown outcome is retried.
 pub const SWAP_RETRIES: u32 = 2;
 
 /// What a database's `try_update` or `try_resolve` does with a key.
@@ -32,7 +32,8 @@ impl Update {
     }
 }
 
-/// Changes a key on the condition that its winner is unchanged.
+/// The state of a compare-and-swap loop, which changes a key on the condition that its winner is
+/// unchanged.
 #[derive(Debug)]
 pub struct Swap {
     key: Key,
@@ -41,7 +42,7 @@ pub struct Swap {
 }
 
 impl Swap {
-    /// A put replaces the first `count` siblings.
+    /// Starts a loop whose puts replace the first `count` siblings.
     pub fn new(key: Key, count: usize) -> Self {
         Self {
             key,
@@ -50,7 +51,8 @@ impl Swap {
         }
     }
 
-    /// The op for siblings with these dots, winner first, and the value that it puts. `None` if there is nothing to write.
+    /// Builds the next attempt from `old`, the dots of the siblings with the winner first. Returns
+    /// the op and the value that it puts, or `None` if there is nothing to write.
     pub fn attempt(&mut self, mut old: Vec<Dot>, update: Update) -> Option<(Op, Option<Bytes>)> {
         let key = self.key.clone();
         let (op, value) = match update {
@@ -86,7 +88,7 @@ pub fn is_conflict<'a>(siblings: impl IntoIterator<Item = &'a Entry>) -> bool {
 /// The default [`Db::try_update`].
 ///
 /// # Errors
-/// That of a call or of `change`.
+/// If a database call or `change` fails.
 pub async fn update<E: From<DbError>>(
     db: &impl Db,
     key: &str,
@@ -98,7 +100,7 @@ pub async fn update<E: From<DbError>>(
 /// The default [`Db::try_resolve`].
 ///
 /// # Errors
-/// That of a call or of `merge`.
+/// If a database call or `merge` fails.
 pub async fn resolve<E: From<DbError>>(
     db: &impl Db,
     key: &str,

@@ -14,9 +14,9 @@ pub struct Entry {
     pub value: Bytes,
     /// Length of the value in bytes, even if the value is omitted.
     pub len: u32,
-    /// The block that put it.
+    /// The dot of the write that stored the value.
     pub dot: Dot,
-    /// That block's stamp.
+    /// That write's stamp.
     pub stamp: Stamp,
     /// When the value stops being visible, if ever.
     pub expiry: Option<Expiry>,
@@ -34,7 +34,7 @@ impl fmt::Debug for Entry {
 /// The result of a write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Written {
-    /// The block that has it; `None` when there was nothing to write.
+    /// The dot of the write; `None` if there was nothing to write.
     pub dot: Option<Dot>,
     /// One outcome for each op, in the caller's order.
     pub ops: Vec<OpOutcome>,
