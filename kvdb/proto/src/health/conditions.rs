@@ -134,7 +134,7 @@ impl Conditions {
     pub(super) fn update(&mut self, findings: &Findings, now: Moment) -> Health {
         self.0.retain(|key @ (reason, subject), tracked| {
             let listed = findings.listed.contains_key(key);
-            // In a truncated list, the problem may only have been displaced.
+            // If the list was truncated, the problem may only have dropped off it, so do not log it as cleared.
             if !listed && tracked.reported && findings.unlisted(*reason) == 0 {
                 tracing::info!(
                     reason = reason.as_str(),
@@ -158,7 +158,7 @@ impl Conditions {
                 continue;
             }
             if !std::mem::replace(&mut tracked.reported, true) {
-                // Text from peers is in a field, where it is escaped.
+                // The message may contain text from peers, so log it as a field, which is escaped.
                 tracing::warn!(
                     reason = reason.as_str(),
                     severity = reason.severity().as_str(),

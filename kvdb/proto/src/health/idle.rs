@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Health, Monitor, Reason};
 
-/// The conditions that a working device may have for days, and that only an event ends.
+/// The conditions that a working device may have for days, and that cannot clear without an event.
 const LASTING: &[Reason] = &[
     Reason::DatabaseUnshared,
     Reason::Isolated,
@@ -23,7 +23,7 @@ pub fn is_settled(monitor: &Monitor, health: &Health) -> bool {
         && connected.all(|it| it.ahead_blocks == 0 && it.behind_blocks == 0 && it.lag.is_zero())
 }
 
-/// A report after a time without events.
+/// Advances the durations in a report by `age`, a period without events.
 pub fn aged(mut health: Health, age: Duration) -> Health {
     for condition in &mut health.conditions {
         condition.duration += age;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crdt::DatabaseId;
 
-/// What a copy cannot do. Each kind includes those before it.
+/// How a problem limits a copy. Each variant includes the effects of those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Impact {
     /// Calls may have to wait, or go to another holder.

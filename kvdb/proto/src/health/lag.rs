@@ -41,7 +41,7 @@ impl Lag {
         let mut blocks = pair.ours.clone();
         if let Some(theirs) = &pair.theirs {
             blocks.merge(theirs);
-            // A rebase or a restore has discarded blocks, so neither side will get them.
+            // Drop a checkpoint with blocks that a rebase or a restore has discarded, because neither side will ever get them.
             self.checkpoint
                 .take_if(|it| connected && !blocks.dominates(&it.blocks));
         }
@@ -74,7 +74,7 @@ impl Lag {
         });
     }
 
-    /// Data is on its way, though no block is complete yet.
+    /// Records that data is flowing on the link, which counts as progress even if no block is complete yet.
     pub(super) fn link_moved(&mut self, now: Moment) {
         if let Some(checkpoint) = &mut self.checkpoint {
             (checkpoint.progressed_at, checkpoint.probed) = (now, false);

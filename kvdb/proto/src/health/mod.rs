@@ -28,7 +28,7 @@ pub use sample::{
     Fault, FleetSample, MemberSample, NetworkSample, PeerSample, ReplicaPair, Sample,
 };
 
-/// What the other crates of this workspace need. No part of the API: any release may change it.
+/// Internals that kvdb's other crates use. They are not part of the public API, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
     pub use super::generations::GenerationCheck;

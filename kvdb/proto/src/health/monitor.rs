@@ -43,7 +43,7 @@ pub struct Monitor {
     peers: BTreeMap<PeerId, PeerHistory>,
     /// The databases that no connected peer needs to have.
     pub(super) exempt: BTreeSet<DatabaseId>,
-    /// What to say of each subscriber that is absent, in place of the advice for a listed peer.
+    /// The message for each absent subscriber, which replaces the advice meant for a peer on the allow list.
     pub(super) absences: BTreeMap<PeerId, String>,
     /// The names of subscribers.
     pub(super) names: Arc<BTreeMap<PeerId, String>>,
@@ -70,7 +70,7 @@ impl Monitor {
         let (mut peers, moving) = (Vec::new(), std::mem::take(&mut self.moving));
         if let Some(mut network) = sample.network.take() {
             if let Some(members) = &sample.members {
-                // Edge replicas and former members may stay away.
+                // It is normal for edge replicas and former members to be disconnected, so do not report them.
                 network
                     .peers
                     .retain(|id, peer| peer.connected || members.contains_key(id));
@@ -84,7 +84,7 @@ impl Monitor {
                 let history = self.peers.entry(*id).or_default();
                 let mut health = history.update(*id, peer, &sample, now);
                 health.name = health.name.or_else(|| self.names.get(id).cloned());
-                // An edge replica exchanges blocks with one member, and the others wait for that.
+                // An edge replica exchanges blocks with only one member, so traffic on any link counts as progress with all of them.
                 let is_moving = moving.contains(id) || (network.edge_replica && !moving.is_empty());
                 if is_moving {
                     history.lags.values_mut().for_each(|it| it.link_moved(now));
@@ -162,13 +162,14 @@ impl PeerHistory {
             lag: Duration::ZERO,
             last_sync: None,
         };
-        // A frozen member keeps its connections for a while.
+        // A frozen member keeps its connections for a while, so being connected is not enough.
         let responsive = peer.connected && member.is_none_or(|member| member.reachable);
         self.was_connected |= peer.connected;
         self.lags
             .retain(|database, _| peer.databases.contains_key(database));
         for (database, pair) in &peer.databases {
-            // Saved progress also covers the databases that a member has handed off.
+            // A disconnected member's saved progress also lists databases that it has handed off. Skip those not tracked while it was
+            // connected.
             if member.is_some()
                 && self.was_connected
                 && !peer.connected
@@ -201,12 +202,12 @@ fn is_expected(peer: &PeerSample) -> bool {
     peer.wanted || refused || !peer.databases.is_empty()
 }
 
-/// mDNS also finds the nodes of other groups. Their handshakes fail, and that is no fault.
+/// Whether an unexpected peer fails the handshake. This is not a fault, because mDNS also finds the nodes of other groups.
 fn has_other_key(peer: &PeerSample) -> bool {
     !is_expected(peer) && matches!(&peer.fault, Some(it) if it.reason == Reason::HandshakeFailed)
 }
 
-/// An edge replica reports such peers as one condition, and only if it reaches no member.
+/// Whether the peer is merely unreachable. An edge replica reports such peers as one condition, and only if it reaches no member.
 fn is_away(peer: &PeerSample) -> bool {
     peer.fault
         .as_ref()
@@ -219,7 +220,7 @@ fn label(peer: &PeerHealth) -> String {
 
 /// Reports a peer that should be syncing and is not.
 fn check_link(health: &PeerHealth, peer: &PeerSample, sample: &Sample, findings: &mut Findings) {
-    // The fleet knows the cause.
+    // The fleet has already reported this member, with a more specific cause.
     if findings.has(Reason::MemberDown, Subject::peer(health.peer)) {
         return;
     }
@@ -248,7 +249,8 @@ fn check_link(health: &PeerHealth, peer: &PeerSample, sample: &Sample, findings:
     if let Some(fault) = specific {
         report(fault.reason, "does not sync with this node", "");
     } else if member.is_some_and(|member| !member.reachable) {
-        // Forgetting a member needs a majority of those that remain, which are as many as the others.
+        // Forgetting a member needs a majority of the remaining members. Those include this node but not the lost one, so they number
+        // `others().count()`.
         let others = || sample.members.iter().flat_map(BTreeMap::values);
         let up = 1 + others().filter(|it| it.reachable).count();
         let advice = if 2 * up > others().count() {
@@ -264,7 +266,7 @@ fn check_link(health: &PeerHealth, peer: &PeerSample, sample: &Sample, findings:
     }
 }
 
-/// What a standalone node keeps for an absent peer, and how to stop that.
+/// Describes the data that a standalone node keeps for an absent peer, and how to release it.
 fn retention(health: &PeerHealth, peer: &PeerSample, sample: &Sample) -> Option<String> {
     let names = peer
         .databases
@@ -340,7 +342,7 @@ fn check_node(
                 .iter()
                 .any(|(id, member)| member.reachable && is_connected(id))
     } else if network.edge_replica {
-        // Its follower knows whether a member responds.
+        // An edge replica's follower reports whether any member responds, so no check is needed here.
         false
     } else if connected().next().is_none() {
         network.expects_peers

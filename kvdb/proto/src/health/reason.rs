@@ -65,7 +65,7 @@ impl PartialOrd for Reason {
     }
 }
 
-// Add new reasons last, because programs can cast them to numbers, and edge replicas report those.
+// Add new reasons at the end: programs can cast reasons to numbers, and edge replicas report those numbers.
 reasons! {
     /// This node was removed from its fleet, or from the group of a shared database.
     Removed = "removed", Critical, after 0 s;
@@ -147,11 +147,11 @@ reasons! {
     Offline = "offline", Warning, after 3 s;
     /// A database is paused on this node.
     Paused = "paused", Warning, after 0 s;
-    /// A read-only subscriber has values that only a writer can send.
+    /// A node lacks values that a read-only subscriber cannot forward, because that subscriber no longer has their history.
     WritersMustMeet = "writers_must_meet", Warning, after 3 s;
     /// A subscriber cannot yet undo writes that its group has refused.
     RefusedWrites = "refused_writes", Warning, after 3 s;
-    /// A subscriber keeps its right, because the writer that restricted it was itself restricted.
+    /// A subscriber keeps its access, because the writer that restricted it was itself restricted.
     RefusedRestriction = "refused_restriction", Warning, after 3 s;
     /// This edge replica does not sync a database with another replica of its site, because one of them has evicted values.
     SiteSplit = "site_split", Critical, after 10 s;

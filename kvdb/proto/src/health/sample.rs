@@ -37,7 +37,7 @@ pub struct FleetSample {
 pub struct MemberSample {
     /// Its name.
     pub name: Option<String>,
-    /// Whether it is live and responds to this node.
+    /// Whether the member is live and responds to this node.
     pub reachable: bool,
 }
 
@@ -57,7 +57,7 @@ pub struct NetworkSample {
 impl NetworkSample {
     /// Attributes a failed dial to its seed address or its peer.
     pub fn add_failure(&mut self, failure: DialFailure) {
-        // All nodes may have the same list of seeds.
+        // Dialing this node's own address is not a fault, because all nodes may share one list of seeds.
         if failure.ourself {
             return;
         }
@@ -96,8 +96,8 @@ impl NetworkSample {
     }
 }
 
-/// Whether a standalone node's dial failed on purpose: it refuses that peer, and syncs with others. A removed peer can still be a
-/// seed, since seeds change only with a restart.
+/// Whether a standalone node's failed dial is intended: the node refuses that peer, and syncs with others. A removed peer can still be a
+/// seed, because seeds change only at a restart.
 pub fn is_shut_out(failure: &DialFailure, sample: &NetworkSample, policy: &Policy) -> bool {
     failure.peer.is_some_and(|it| !policy.of(&it).replicates())
         && sample.peers.values().any(|it| it.connected)

@@ -1,13 +1,14 @@
-//! Keeps the monitor from reporting what a standalone node's subscriptions intend.
+//! Keeps the monitor from reporting states that a standalone node's subscriptions make intentional.
 
 use super::{Monitor, Reason, Sample};
 use crate::replication::access::groups::group_rules;
 use crate::replication::access::{Access, Policy};
 
-/// Call it before each [`Monitor::update`].
+/// Adjusts the sample and the monitor to the node's subscriptions. Call it before each [`Monitor::update`].
 ///
-/// No peer is awaited for a paused database, nor for that of a group that has removed this node. A database should be at a
-/// connected peer only if some peer may sync it without a ticket; otherwise it is private, or its roster says who has it.
+/// No peer is expected for a paused database, nor for a database whose group has removed this node. A connected peer is expected to have a
+/// database only if some peer may sync it without a ticket. Otherwise the database is private, or its list of subscribers says which peers
+/// have it.
 pub fn apply_subscriptions(monitor: &mut Monitor, sample: &mut Sample, policy: &Policy) {
     let Some(network) = &mut sample.network else {
         return;
@@ -16,7 +17,7 @@ pub fn apply_subscriptions(monitor: &mut Monitor, sample: &mut Sample, policy: &
     monitor.names.clone_from(&rules.names);
     network.peers.retain(|id, peer| {
         peer.databases.retain(|it, _| !rules.paused.contains(it));
-        // A subscriber refuses through its roster, so a silent connection is only a dead one.
+        // Refusals between subscribers go through the list of subscribers, so a connection without a sync stream is dead, not refused.
         peer.fault
             .take_if(|it| it.reason == Reason::Refused && *policy.of(id) == Access::Subscriber);
         peer.connected
