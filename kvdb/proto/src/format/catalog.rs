@@ -36,18 +36,18 @@ pub enum DatabaseState {
 pub struct DatabaseRecord {
     /// Its name.
     pub name: DatabaseName,
-    /// Its id, which follows from name and generation.
+    /// Its id, derived from the name and the generation.
     pub id: DatabaseId,
-    /// How often the name has been dropped.
+    /// The number of times that the name has been dropped.
     pub generation: u64,
     /// The key prefix of its records, never reused in this store. 0 if the entry is corrupt, in which case only the name is
     /// known.
     pub number: u32,
-    /// The number that its rows begin with.
+    /// The key prefix of its rows, which changes when the rows are rebuilt.
     pub row_number: u32,
     /// The database's lifecycle state.
     pub state: DatabaseState,
-    /// The store in which its data came together.
+    /// The id of the store when this copy was created in it or moved into it.
     pub store_id: StoreId,
     /// The format of its records.
     pub format: u32,
@@ -56,7 +56,7 @@ pub struct DatabaseRecord {
 /// The format of a database's records.
 const DATABASE_FORMAT: u32 = 1;
 
-/// The numbers that a database's records begin with.
+/// The key prefixes of a database's records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Numbers {
     pub number: u32,
@@ -64,7 +64,7 @@ pub struct Numbers {
 }
 
 impl DatabaseRecord {
-    /// One whose rows have its own number.
+    /// A record for a new database, whose row number equals its number.
     pub fn new(name: &DatabaseName, generation: u64, number: u32, store_id: StoreId) -> Self {
         Self {
             name: name.clone(),
@@ -119,7 +119,7 @@ pub fn write_database(record: &DatabaseRecord) -> Writer {
     writer
 }
 
-/// The name in a key.
+/// Decodes the database name from a catalogue key.
 pub fn read_name(key: &[u8]) -> Result<DatabaseName, Malformed> {
     let name = key
         .split_first()
@@ -171,7 +171,7 @@ pub fn read_next_number(bytes: &[u8]) -> Result<u32, Malformed> {
     Ok(next)
 }
 
-/// What is left of a dropped database: nothing refers to it, and its numbers are never used again.
+/// The key that marks a dropped database's records for removal. Nothing else refers to them, and their numbers are never reused.
 pub fn remainder_key(number: u32) -> Vec<u8> {
     [&[REMAINDER][..], &number.to_be_bytes()].concat()
 }
@@ -209,14 +209,14 @@ pub fn read_local_record(key: &[u8], bytes: &[u8]) -> Result<(String, Bytes), Ma
     Ok((name.to_owned(), value))
 }
 
-/// A database that comes, or came, from another store.
+/// A database that is being moved, or was moved, here from another store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Arrival {
     pub name: DatabaseName,
     pub from: StoreId,
     pub generation: u64,
     pub number: u32,
-    /// All of it is here: the other store's copy is to go. Else what is here is.
+    /// Whether the copy here is complete. If so, the source store's copy must be removed; if not, a restart removes the partial copy here.
     pub whole: bool,
 }
 
@@ -267,7 +267,7 @@ pub fn read_unused(key: &[u8]) -> Result<u32, Malformed> {
     Ok(number)
 }
 
-/// Whatever the disk gives is refused, or written with the same bytes again; tells which.
+/// Fuzzing entry point: asserts that a record is either rejected or encodes to the same bytes again. Returns whether it decoded.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn read_any(key: &[u8], bytes: &[u8]) -> bool {
     let mut writer = Writer::default();

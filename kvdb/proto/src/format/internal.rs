@@ -1,4 +1,4 @@
-//! Checks of format version 2 that the fuzz targets and the corpus tests share. No part of the API.
+//! Checks of format version 2 that the fuzz targets and the corpus tests share. Not part of the public API.
 //!
 //! Block validity does not cover the meaning of touches, requests and ballots, so the checks merge their input into a replica
 //! and read back what it would store and send.
@@ -19,7 +19,7 @@ use super::layout::{self, Writer};
 
 const MAX_PARTS: usize = 16;
 
-/// Splits the input into parts, each after its length in two bytes.
+/// Splits the input into parts, each preceded by a two-byte length.
 fn parts(mut data: &[u8]) -> impl Iterator<Item = Bytes> {
     let next = move || {
         let (len, rest) = data.split_first_chunk()?;
@@ -34,7 +34,7 @@ fn parts(mut data: &[u8]) -> impl Iterator<Item = Bytes> {
 pub fn merge_blocks(data: &[u8]) -> usize {
     let mut node = Node::new(1);
     let blocks = parts(data).filter_map(|part| Block::from_store(part).ok());
-    // The engine sorts blocks by database.
+    // The engine gives a replica only the blocks of its own database.
     for block in blocks.filter(|it| it.database() == database()) {
         node.deliver(vec![block], 1);
     }
@@ -113,7 +113,7 @@ fn decide(node: &mut Node) -> bool {
     proposal.recovers
 }
 
-/// The state follows from the merged blocks, and its records and snapshot can be read again.
+/// Asserts that the state matches the merged blocks, and that its records and its snapshot can be decoded again.
 fn check_state(node: &Node) {
     let reference = Reference::fold(&node.blocks());
     assert_eq!(node.replica.meta().digest, reference.digest);

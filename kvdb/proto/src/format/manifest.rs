@@ -38,7 +38,7 @@ impl std::fmt::Display for Hash {
 pub struct StoredFile {
     pub hash: Hash,
     pub len: u64,
-    /// Of its last bytes, by which the next backup knows it again without reading all of it.
+    /// The hash of the file's last bytes, by which the next backup recognizes the file without reading all of it.
     pub tail: Hash,
     pub name: String,
 }
@@ -56,10 +56,10 @@ pub struct StoredShard {
 /// One backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Manifest {
-    /// Unix milliseconds.
+    /// When the backup was taken, in Unix milliseconds.
     pub taken: u64,
     pub peer: String,
-    /// The file with the node's identity, and its length.
+    /// The hash and length of the file with the node's identity.
     pub identity: (Hash, u64),
     pub shards: Vec<StoredShard>,
 }
@@ -69,7 +69,7 @@ impl Manifest {
         self.shards.iter().flat_map(|shard| &shard.files)
     }
 
-    /// Every object that it needs, with its length.
+    /// The hash and length of every object that the backup needs.
     pub fn objects(&self) -> impl Iterator<Item = (Hash, u64)> {
         self.files()
             .map(|file| (file.hash, file.len))
@@ -106,7 +106,7 @@ impl Manifest {
         text + &format!("end {end}\n")
     }
 
-    /// `None` when it is not whole, or not of this format.
+    /// `None` if the text is truncated, corrupt or in another format.
     pub fn decode(text: &str) -> Option<Self> {
         let body = text.get(..text.strip_suffix('\n')?.rfind('\n')? + 1)?;
         let end = text
@@ -116,7 +116,7 @@ impl Manifest {
         if Hash::parse(end)? != Hash::of(body.as_bytes()) {
             return None;
         }
-        // Not `lines`, which would take the end of a name for a part of the line's.
+        // Do not use `lines`, which would strip a carriage return from the end of a name.
         let mut lines = body.split_terminator('\n');
         if lines.next()? != HEAD {
             return None;
@@ -152,7 +152,7 @@ impl Manifest {
         let mut words = line.strip_prefix("file ")?.splitn(4, ' ');
         let (hash, len) = (Hash::parse(words.next()?)?, words.next()?.parse().ok()?);
         let (tail, name) = (Hash::parse(words.next()?)?, words.next()?.to_owned());
-        // A name is never a way to another place.
+        // Reject names that could lead outside the directory.
         let plain = !name.is_empty() && !name.starts_with('.') && !name.contains(['/', '\\']);
         self.shards
             .last_mut()
@@ -168,7 +168,8 @@ impl Manifest {
     }
 }
 
-/// Any text is refused, or says the same when it is written again; tells which. What lacks nothing but the hash is given it.
+/// Fuzzing entry point: asserts that the text is either rejected or survives a round trip. Returns whether it decoded. Also tries the text
+/// with a valid checksum appended.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn read_any(text: &str) -> bool {
     let hashed = format!("{text}end {}\n", Hash::of(text.as_bytes()));

@@ -11,7 +11,7 @@ use crate::replication::status::PeerStatus;
 
 pub const HEAD: &str = "kvdb-peers 1";
 
-/// Where peers were reached, the latest first.
+/// The addresses at which peers were reached, most recent peer first.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PeerAddresses(pub Vec<(PeerId, Vec<Multiaddr>)>);
 
@@ -23,7 +23,7 @@ impl PeerAddresses {
             .filter(|status| status.misbehaviour == 0 && !status.addresses.is_empty());
         let now: Vec<(PeerId, Vec<Multiaddr>)> = good
             .map(|status| {
-                // A relay is saved as a peer of its own, and supplies the current circuits.
+                // Skip relayed addresses: the relay is saved as a separate peer, and supplies the current circuits.
                 let mut plain = Vec::new();
                 for address in status.addresses.iter().map(without_peer) {
                     if !is_relayed(&address) && !plain.contains(&address) {
@@ -43,7 +43,7 @@ impl PeerAddresses {
         self.0.truncate(MAX_REMEMBERED_DIALS);
     }
 
-    /// One address a line.
+    /// Encodes one address per line.
     pub fn encode(&self) -> String {
         let lines = self.0.iter().flat_map(|(peer, addresses)| {
             addresses
@@ -53,7 +53,7 @@ impl PeerAddresses {
         std::iter::once(format!("{HEAD}\n")).chain(lines).collect()
     }
 
-    /// What can be read of a file; lines that cannot are left out.
+    /// Decodes a file, skipping invalid lines.
     pub fn decode(text: &str) -> Self {
         let mut lines = text.lines();
         if lines.next() != Some(HEAD) {
@@ -85,7 +85,7 @@ impl PeerAddresses {
     }
 }
 
-/// Any text is read as far as it makes sense, and says the same when it is written again; tells whether there is a peer in it.
+/// Fuzzing entry point: asserts that whatever decodes survives a round trip. Returns whether the text contains a peer.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn read_any(text: &str) -> bool {
     let peers = PeerAddresses::decode(text);

@@ -12,8 +12,8 @@ use crate::replication::sync::Holders;
 
 const HEAD: &str = "kvdb-holders 1\n";
 
-/// A line for each database and peer: the id, the peer, the version vector as dots; and at the end the hash of all before.
-/// Tells how many lines did not fit.
+/// Encodes one line per database and peer: the database id, the peer id and the version vector as dots. The last line is the hash of the
+/// preceding text. Also returns the number of lines that did not fit within the size limit.
 pub fn encode(holders: &Holders) -> (String, usize) {
     let (mut text, mut left_out) = (HEAD.to_owned(), 0);
     for (database, peers) in holders {
@@ -38,7 +38,7 @@ pub fn encode(holders: &Holders) -> (String, usize) {
     (text, left_out)
 }
 
-/// `None` for whatever this program has not written.
+/// `None` if the text is truncated, corrupt or in another format.
 pub fn decode(text: &str) -> Option<Holders> {
     let (body, hash) = text.strip_suffix('\n')?.rsplit_once("sha256 ")?;
     if hash != hex::encode(Sha256::digest(body)) {
@@ -57,7 +57,8 @@ pub fn decode(text: &str) -> Option<Holders> {
     Some(holders)
 }
 
-/// Any text is refused, or says the same when it is written again; tells which. What lacks nothing but the hash is given it.
+/// Fuzzing entry point: asserts that the text is either rejected or survives a round trip. Returns whether it decoded. Also tries the text
+/// with a valid checksum appended.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn read_any(text: &str) -> bool {
     let hashed = format!("{text}sha256 {}\n", hex::encode(Sha256::digest(text)));

@@ -9,7 +9,7 @@ use super::catalog::StoreId;
 
 const HEAD: &str = "kvdb-shards 1";
 
-/// Where a name was last.
+/// The store that last held a database name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Place {
     pub store: StoreId,
@@ -18,7 +18,7 @@ pub struct Place {
     pub live: bool,
 }
 
-/// What the notes say.
+/// The contents of the file `shards`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ShardIndex {
     /// The stores, each with its data directory as it was configured.
@@ -27,7 +27,7 @@ pub struct ShardIndex {
 }
 
 impl ShardIndex {
-    /// The names that were last in a store.
+    /// The database names that this store was the last to hold.
     pub fn of(&self, store: StoreId) -> impl Iterator<Item = (&DatabaseName, &Place)> {
         self.places
             .iter()
@@ -46,7 +46,7 @@ impl ShardIndex {
             .collect()
     }
 
-    /// A last line without its end was being added when the process ended; anything else that makes no sense is damage.
+    /// Decodes the file. An unterminated last line is an interrupted append, and is ignored. Any other invalid line is corruption.
     pub fn decode(text: &str) -> Result<Self, String> {
         let whole = text
             .rfind('\n')
@@ -93,7 +93,7 @@ pub fn line(name: &DatabaseName, place: &Place) -> String {
     format!("{word} {} {} {name}\n", place.store, place.generation)
 }
 
-/// A path on one line. What is not UTF-8 in it is lost, and such a directory is then taken for a new one.
+/// Escapes a path so that it fits on one line. Bytes that are not UTF-8 are lost, so such a directory is later mistaken for a new one.
 pub fn escape(path: &Path) -> String {
     path.to_string_lossy()
         .replace('\\', "\\\\")
@@ -117,7 +117,7 @@ pub fn unescape(text: &str) -> Option<PathBuf> {
     Some(path.into())
 }
 
-/// Any text is refused, or says the same when it is written again; tells which.
+/// Fuzzing entry point: asserts that the text is either rejected or survives a round trip. Returns whether it decoded.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn read_any(text: &str) -> bool {
     ShardIndex::decode(text).is_ok_and(|known| {

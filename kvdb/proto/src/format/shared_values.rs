@@ -1,4 +1,4 @@
-//! Records that let a block and a row share one stored large value.
+//! Records that let a block and a row share one stored large value. A *retained* value has left its row, but is kept for its block.
 
 use bytes::Bytes;
 use crdt::internal::links::Item;
@@ -11,7 +11,7 @@ use crate::limits::MAX_INLINE_VALUE_BYTES;
 const OMITS_VALUES: u8 = 0;
 /// CBOR's `undefined`, which no block contains.
 const OMITTED: u8 = 0xf7;
-/// Takes the place of the key length in a key of `values`. No key is this long.
+/// Marks a retained value's key in the `values` family, in the position of the key length. No real key is this long.
 const RETAINED: [u8; 2] = [0xff; 2];
 
 /// Writes a block's record without the large values at the keys for which `is_stored` holds.
@@ -49,7 +49,7 @@ pub fn omits_values(stored: &[u8]) -> bool {
 /// Puts the omitted values back. The inner error is a missing value or a malformed record.
 ///
 /// # Errors
-/// Those of `value_at`.
+/// `value_at` fails.
 pub fn restore_block<E>(
     stored: &[u8],
     mut value_at: impl FnMut(&Key) -> Result<Option<Bytes>, E>,
@@ -86,7 +86,7 @@ pub fn retained_bytes_key(rows: u32) -> Vec<u8> {
     [&rows.to_be_bytes()[..], &RETAINED].concat()
 }
 
-/// What the keys of a block's retained values start with. The value's key follows.
+/// The common prefix of the keys of a block's retained values. The value's own key follows it.
 pub fn retained_prefix(rows: u32, dot: &Dot) -> Vec<u8> {
     let seq = dot.seq.to_be_bytes();
     [&rows.to_be_bytes()[..], &RETAINED, &dot.replica.0, &seq].concat()

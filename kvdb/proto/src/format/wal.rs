@@ -95,7 +95,7 @@ pub struct Replay {
     pub gap: Option<Gap>,
     /// The last sequence number read from a log.
     logged: Option<u64>,
-    /// Zeros that ended a log, until the next write shows whether they replaced any.
+    /// Zeros at the end of a log. They become a gap if the next write's sequence number shows that they overwrote records.
     padding: Option<Gap>,
 }
 
@@ -126,7 +126,8 @@ impl Replay {
                 return;
             };
             if let Some((first, count @ 1..)) = batch(head) {
-                // Tables cannot vouch for zeroed writes, since families are flushed separately.
+                // Compare with the last logged write, not with the tables: families are flushed separately, so the tables' sequence number
+                // does not prove that zeroed writes were saved.
                 let skips = self.logged != first.checked_sub(1);
                 self.gap = self.padding.take().filter(|_| skips).or(self.gap);
                 self.logged = Some(first.saturating_add(count - 1));
@@ -224,7 +225,7 @@ fn scan(mut file: impl Read, mut report: impl FnMut(Item<'_>)) -> io::Result<()>
             }
         }
         if block.len() < BLOCK_BYTES {
-            // The rest of a full block is padding; here it is the start of a header.
+            // A few trailing bytes are padding in a full block, but a torn header in the last, partial block.
             if in_record || !rest.is_empty() {
                 report(Item::Corrupt);
             } else if after_zeros {
@@ -235,7 +236,7 @@ fn scan(mut file: impl Read, mut report: impl FnMut(Item<'_>)) -> io::Result<()>
     }
 }
 
-/// Whether a kind only says how the log is written. RocksDB ignores unknown kinds from 128 up.
+/// Whether a fragment kind carries metadata about the log instead of record data. RocksDB ignores unknown kinds from 128 up.
 fn is_metadata(kind: u8) -> bool {
     matches!(kind, 9 | 10 | 128..)
 }

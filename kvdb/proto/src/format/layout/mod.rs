@@ -1,7 +1,7 @@
-//! The bytes on disk: keys and records of each column family, and nothing of RocksDB.
+//! The on-disk encoding of the keys and records of each column family. Does not depend on RocksDB.
 //!
-//! Ints are big endian, every record begins with [`RECORD_VERSION`]. Keys of all families but `catalog` begin with a
-//! database's number (in `rows` and `values` the row number), so that a database is one range of each.
+//! Integers are big-endian, and every record begins with [`RECORD_VERSION`]. The keys of all families but `catalog` begin with a database's
+//! number (its row number in `rows`, `values` and `expiries`), so that a database is one key range in each family.
 
 use std::fmt;
 use std::ops::Range;
@@ -37,14 +37,14 @@ pub enum Family {
     Requests,
     /// Number ‖ tag → a snapshot being received: its head, its chunks.
     Staging,
-    /// Number ‖ stamp ‖ request id: which requests are the oldest.
+    /// Number ‖ stamp ‖ request id: the index of requests by age.
     Ages,
-    /// Row number ‖ expiry ‖ key: where a sibling expires.
+    /// Row number ‖ expiry ‖ key: the index of siblings by expiry.
     Expiries,
 }
 
 impl Family {
-    /// All of them.
+    /// All column families.
     pub const ALL: [Self; 10] = [
         Self::Catalog,
         Self::Rows,
@@ -58,13 +58,13 @@ impl Family {
         Self::Expiries,
     ];
 
-    /// Whether its keys begin with a database's row number, which is another one when its rows are built anew, and not with
-    /// the database's number.
+    /// Whether the family's keys begin with a database's row number instead of its number. The row number changes when the rows are
+    /// rebuilt.
     pub fn is_of_rows(self) -> bool {
         matches!(self, Self::Rows | Self::Values | Self::Expiries)
     }
 
-    /// Its name in RocksDB.
+    /// The family's name in RocksDB.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -88,13 +88,13 @@ impl fmt::Display for Family {
     }
 }
 
-/// What is wrong with a record's bytes.
+/// Why a record cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Malformed(pub &'static str);
 
 const SHORT: Malformed = Malformed("it is too short");
 
-/// Reads a record from its front.
+/// Decodes a key or record sequentially.
 pub struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -170,7 +170,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Writes keys and records into one buffer that is used over and over.
+/// Encodes keys and records into a reusable buffer.
 #[derive(Debug, Default)]
 pub struct Writer(Vec<u8>);
 
@@ -217,7 +217,7 @@ impl Writer {
 
 /// The range of one database in a family.
 pub fn number_range(number: u32) -> Range<Vec<u8>> {
-    // The last number is never given, so the end does not wrap.
+    // `u32::MAX` is never assigned, so the end of the range does not overflow.
     number.to_be_bytes().to_vec()..number.saturating_add(1).to_be_bytes().to_vec()
 }
 
@@ -228,7 +228,7 @@ const APART: u8 = 1;
 /// Precedes the generation of a touched sibling, from format version 2.
 const TOUCHED: u8 = 0x80;
 
-/// Whether a value has a record of its own.
+/// Whether a value of this length is stored in a separate record instead of inline in its row.
 pub fn is_apart(len: u32) -> bool {
     usize::try_from(len).map_or(true, |len| len > MAX_INLINE_VALUE_BYTES)
 }
@@ -238,12 +238,12 @@ impl Writer {
         self.start(rows).put(key.as_bytes())
     }
 
-    /// Everything of a row but the values that stand apart.
+    /// Encodes a row with its inline values. Large values have separate records.
     pub fn row(&mut self, row: &Row) -> &mut Self {
         self.version();
         for sibling in row.siblings() {
             let value = sibling.value.as_ref().filter(|_| !is_apart(sibling.len));
-            // A short value that is not at hand cannot be written: the row was read without values.
+            // A missing inline value means that the row was read without values. Writing it would lose data.
             assert!(
                 value.is_some() || is_apart(sibling.len),
                 "a row without its values was written"
@@ -368,7 +368,7 @@ impl Writer {
     }
 }
 
-/// A block's record without its bytes, which may be long.
+/// A decoded block record. It borrows the block's bytes, which may be large.
 pub struct BlockHeader<'a> {
     pub revision: u64,
     pub hash: BlockHash,
@@ -550,7 +550,7 @@ pub fn read_request(record: &[u8]) -> Result<RequestRecord, Malformed> {
     Ok(RequestRecord { dot, ops, stamp })
 }
 
-/// The id of a request's record.
+/// Decodes the request id from the key of a request record.
 pub fn read_request_key(bytes: &[u8]) -> Result<RequestId, Malformed> {
     let mut key = Reader::key(bytes);
     key.u32()?;
@@ -578,7 +578,7 @@ impl Writer {
     }
 
     pub fn staging_chunk(&mut self, next: &[u8], bytes: &[u8]) -> &mut Self {
-        // A place has a key of at most 1,024 bytes in it.
+        // `next` is a snapshot position, whose key has at most 1,024 bytes.
         let len = u16::try_from(next.len()).unwrap_or(u16::MAX);
         self.version().put(&len.to_be_bytes()).put(next).put(bytes)
     }
@@ -588,7 +588,7 @@ pub fn read_staging_head(record: &[u8]) -> Result<Bytes, Malformed> {
     Reader::record(record).map(|reader| Bytes::copy_from_slice(reader.rest()))
 }
 
-/// The number of a chunk.
+/// Decodes a chunk's index from its key.
 pub fn read_staging_chunk_key(bytes: &[u8]) -> Result<u64, Malformed> {
     let mut key = Reader::key(bytes);
     key.u32()?;
@@ -600,7 +600,7 @@ pub fn read_staging_chunk_key(bytes: &[u8]) -> Result<u64, Malformed> {
     Ok(index)
 }
 
-/// The place after a chunk, and its bytes.
+/// Returns the snapshot position that follows a chunk, and the chunk's bytes.
 pub fn read_staging_chunk(record: &[u8]) -> Result<(&[u8], &[u8]), Malformed> {
     let mut reader = Reader::record(record)?;
     let len = u16::from_be_bytes(reader.array()?);
@@ -608,7 +608,7 @@ pub fn read_staging_chunk(record: &[u8]) -> Result<(&[u8], &[u8]), Malformed> {
     Ok((next, reader.rest()))
 }
 
-// What goes with time. These keys say everything; their records are a version byte.
+// Indexes by time. All their data is in the key; the record is only a version byte.
 
 impl Writer {
     pub fn age_key(&mut self, number: u32, stamp: Stamp, request: &RequestId) -> &mut Self {
@@ -639,7 +639,7 @@ pub fn read_expiry(key: &[u8], record: &[u8]) -> Result<(Expiry, Key), Malformed
     Ok((expiry, key))
 }
 
-/// Whatever the disk gives is refused, or written with the same bytes again; tells as how many kinds of record it is read.
+/// Fuzzing entry point: asserts that whatever decodes also encodes to the same bytes. Returns the number of decodings that succeeded.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn read_any(key: &[u8], record: &[u8]) -> usize {
     let number = key
@@ -657,7 +657,7 @@ pub fn read_any(key: &[u8], record: &[u8]) -> usize {
         read(writer.row_key(number, &path).bytes() == key);
     }
     if let Ok(row) = read_row(record, Projection::Rows) {
-        // The winner need not stand first.
+        // Compare rows instead of bytes, because the input's siblings may be in any order.
         read(!row.is_empty() && read_row(writer.row(&row).bytes(), Projection::Rows) == Ok(row));
         assert!(read_row(record, Projection::Keys).is_ok());
     }
