@@ -1,8 +1,8 @@
 //! The key ranges in which a database is known to have no row.
 //!
-//! A deleted row leaves a storage tombstone until a compaction removes it. A scan that steps through a run of tombstones records the
-//! range as a *gap*, and later scans jump over it. Every gap is empty at all times: a commit splits the gaps at its rows before its
-//! write, and joins them at its deleted rows afterwards. Forgetting a gap costs time, but changes no result.
+//! A deleted row leaves a storage tombstone until a compaction removes it. A scan that steps through a run of tombstones records the range
+//! as a *gap*, and later scans jump over it. A gap never contains a row: before its write, a commit splits the gaps at the keys that it
+//! writes, and afterwards it joins gaps across the keys that it deleted. Forgetting a gap costs time, but changes no result.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -38,7 +38,7 @@ impl Gap {
     }
 }
 
-/// One database's gaps: disjoint, not empty, and ascending.
+/// One database's gaps: disjoint, non-empty key ranges in ascending order.
 #[derive(Debug, Clone, Default)]
 struct Gaps(Vec<Gap>);
 
@@ -83,7 +83,7 @@ impl Gaps {
         self.0.splice(at..=at, parts);
     }
 
-    /// Forgets the gaps with the fewest tombstones. The others age, since compactions remove their tombstones.
+    /// Forgets the gaps with the fewest tombstones until the rest fit. The remaining counts decay, because compactions remove tombstones.
     fn evict(&mut self) {
         let is_too_large = |it: &Self| it.0.iter().map(Gap::bytes).sum::<usize>() > MAX_GAP_BYTES;
         while is_too_large(self) {
@@ -104,11 +104,11 @@ fn successor(key: &[u8]) -> Vec<u8> {
 #[derive(Debug, Default)]
 pub struct RowGaps {
     databases: BTreeMap<u32, Arc<Gaps>>,
-    /// The latest rows that commits have announced, which a scan's snapshot may lack.
+    /// The latest rows passed to `before_write`, which a scan's snapshot may lack.
     recent: VecDeque<(u32, Key)>,
-    /// The number of rows ever announced.
+    /// The total number of rows passed to `before_write`.
     announced: u64,
-    /// That number at the end of the last commit.
+    /// The value of `announced` at the end of the last commit.
     written: u64,
 }
 
@@ -163,7 +163,7 @@ impl RowGaps {
             return;
         }
         if self.databases.len() == MAX_DATABASES && !self.databases.contains_key(&pinned.rows) {
-            // Numbers only rise, so this also forgets dropped databases and replaced rows.
+            // Evict the lowest row number. Numbers only rise, so dropped databases and replaced rows are forgotten eventually.
             self.databases.pop_first();
         }
         let gaps = Arc::make_mut(self.databases.entry(pinned.rows).or_default());

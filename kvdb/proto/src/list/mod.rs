@@ -14,11 +14,11 @@ pub use options::{After, Entry, ListItem, ListOptions, Page};
 use crate::error::{ReadError, read_error};
 use crate::limits::LIST_LOOK_ROWS;
 
-/// Hands every item of a listing to `take`, until it answers `false`. The cost follows what is listed, not what a
-/// folded prefix hides: the walk jumps over it. While it searches without finding, it asks `wanted` now and then.
+/// Passes each item of a listing to `take`, until that returns `false`. Keys grouped under a common prefix are skipped with a seek, so they
+/// cost nothing. While it skips rows that do not match, it periodically calls `wanted`, and stops if that returns `false`.
 ///
 /// # Errors
-/// When the view cannot read; what was taken before is right, the listing is not complete.
+/// The view cannot be read. The items passed so far are valid, but the listing is incomplete.
 pub fn walk<V: View>(
     view: &V,
     options: &ListOptions,
@@ -91,10 +91,10 @@ pub fn walk<V: View>(
     Ok(())
 }
 
-/// All that is visible at a key, winner first.
+/// All unexpired values at a key, winner first.
 ///
 /// # Errors
-/// When the view cannot read.
+/// The view cannot be read.
 pub fn visible<V: View>(
     view: &V,
     key: &Key,
@@ -121,7 +121,7 @@ pub fn visible<V: View>(
 /// A sibling's value, wherever the store keeps it.
 ///
 /// # Errors
-/// When the view cannot read, or the value is missing.
+/// The view cannot be read, or the value is missing.
 pub fn value<V: View>(view: &V, key: &Key, sibling: &Sibling) -> Result<Bytes, ReadError> {
     if let Some(value) = &sibling.value {
         return Ok(value.clone());
@@ -147,7 +147,7 @@ fn range(options: &ListOptions) -> KeyRange {
     range
 }
 
-/// Narrows the range to what comes after everything below the prefix.
+/// Advances the range, in listing order, past all keys below the prefix.
 fn pass(range: &mut KeyRange, order: Order, prefix: &Prefix) {
     match order {
         Order::Ascending => range.start_from(Bound::Included(&prefix.end())),
@@ -155,7 +155,7 @@ fn pass(range: &mut KeyRange, order: Order, prefix: &Prefix) {
     }
 }
 
-/// The common prefix that hides the key, when it has a segment beyond the first after the listed prefix.
+/// The common prefix under which a key is grouped, if it has more than one segment after the listed prefix of `skip` bytes.
 fn folded(key: &Key, skip: usize) -> Option<Prefix> {
     let text = key.as_str();
     let slash = text.get(skip..)?.find('/')?;

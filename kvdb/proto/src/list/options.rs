@@ -18,7 +18,7 @@ pub enum ListItem {
 }
 
 impl ListItem {
-    /// What it takes in memory, about.
+    /// The item's approximate size in memory.
     #[doc(hidden)]
     pub fn bytes(&self) -> usize {
         64 + match self {
