@@ -1,25 +1,25 @@
 //! Lower bounds on the time that has passed, for an edge replica whose own time may be wrong.
 //!
-//! **The rule.** Only what the boot clock has measured counts. The replica's time also jumps, by a guess after a reboot and when it
-//! learns the fleet's time, and no jump makes a value older.
+//! **The rule.** Only time measured by the boot clock counts. The replica's time can also jump: by an estimate of the downtime after a
+//! reboot, and when it learns the fleet's time. No jump makes a value older.
 
 use crdt::{Stamp, WallTime};
 
 /// The latest jumps of a node's time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Jumps {
-    /// Where the last jump to a trusted time landed.
+    /// The node's time just after its last jump to a trusted time.
     pub learnt: WallTime,
-    /// The reboots since then. With any, the time is in doubt.
+    /// The downtime estimates of the reboots since then. If there are any, the time is not trusted.
     pub guesses: Option<Guesses>,
 }
 
 /// Estimates of how long a machine was switched off.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Guesses {
-    /// Where the last one landed.
+    /// The node's time just after the last estimate was added.
     pub resumed: WallTime,
-    /// Their sum.
+    /// The sum of the estimates, in milliseconds.
     pub total_ms: u64,
 }
 
@@ -58,13 +58,13 @@ impl Elapsed {
         Self { time, ..self }
     }
 
-    /// A time that the fleet's has reached.
+    /// A lower bound on the fleet's time: the node's time without the estimated downtime.
     pub(crate) fn reached(&self) -> WallTime {
         let guessed = self.jumps.guesses.map_or(0, |it| it.total_ms);
         WallTime(self.time.0.saturating_sub(guessed))
     }
 
-    /// How long ago, at least, the node issued this stamp.
+    /// A lower bound on the milliseconds since the node issued this stamp.
     pub(crate) fn ms_since(&self, stamp: Stamp) -> u64 {
         let span = |from: WallTime, to: WallTime| to.0.saturating_sub(from.0.max(stamp.unix_ms()));
         let guesses = self.jumps.guesses;

@@ -1,7 +1,7 @@
-//! One node's time between two readings of its fleet's. No part of the API: any release may change it.
+//! Keeps one node's time between two readings of the fleet's time. Not part of the public API: any release may change it.
 //!
-//! **The rule.** The time advances with the boot clock, which nobody sets and which runs through a suspend. Lifetimes count from
-//! it only while nothing suggests that the boot clock has missed time.
+//! **The rule.** The time advances with the boot clock, which cannot be set and keeps running through a suspend. Lifetimes (TTLs) are
+//! counted from this time only while nothing suggests that the boot clock has missed an interval.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use crate::limits::CLOCK_TOLERANCE_MS;
 
 /// While values are expiring, the saved time is never older than this.
 pub const SAVED_AGE: Duration = Duration::from_secs(2);
-/// The same on an edge replica, which saves less often to spare its flash memory.
+/// As `SAVED_AGE`, on an edge replica, which saves less often to spare its flash memory.
 pub const EDGE_SAVED_AGE: Duration = Duration::from_secs(7);
 /// If the system clock gains this much on the boot clock, either it was set or a virtual machine was paused.
 const JUMP_MS: u64 = 1_000;
-/// A saved time that is further off is saved again.
+/// The time is saved again once the saved record predicts it with a larger error than this.
 const DRIFT_MS: u64 = 100;
 
 /// The machine's clocks at one moment.
@@ -34,7 +34,7 @@ pub struct Reading {
 pub struct Offset(pub i64);
 
 impl Offset {
-    /// The Unix milliseconds of a fleet's time.
+    /// Converts a reading of the fleet's time to Unix milliseconds on the system clocks.
     pub fn to_system(self, time: u64) -> u64 {
         time.saturating_add_signed(self.0).min(MAX_UINT)
     }
@@ -49,22 +49,22 @@ impl Offset {
         expiry.map(|it| self.to_system(it.unix_ms()).max(1))
     }
 
-    /// The expiry that is stored for a client's.
+    /// The expiry to store for one that a client has given.
     pub fn stored(self, given: Expiry) -> Expiry {
         Expiry::at_unix_ms(self.to_fleet(given.unix_ms()).max(1)).unwrap_or(given)
     }
 }
 
-/// Holds back expiry after an outage whose length is only an estimate. After its end, it still identifies that estimate.
+/// Delays expiry after an outage whose length is only an estimate. After it ends, it still identifies that estimate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Holdback {
-    /// Its end, by the fleet's time.
+    /// The end of the holdback, in the fleet's time.
     pub until: WallTime,
     /// The part of the estimate that no monotonic clock has measured.
     pub lag_ms: u64,
 }
 
-/// How a node uses the fleet's time.
+/// The adjustments that a node applies to the fleet's time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Terms {
     /// See [`Offset`].
@@ -81,14 +81,14 @@ impl Terms {
     }
 }
 
-/// What a member knows of the fleet's time at its start.
+/// What a member knows about the fleet's time when it starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resumed {
-    /// It has no saved time. A restored backup can have an offset.
+    /// The member has no saved time. A restored backup can still supply an offset.
     Unsaved(Offset),
     /// The boot clock has measured the time since the save.
     Measured(WallTime, Terms),
-    /// The machine has restarted. The system clock gives this estimate; the holdback reaches down to the saved time.
+    /// The machine has rebooted, so the system clock gives this estimate. The holdback delays expiry by the whole estimated downtime.
     Estimated(WallTime, Terms),
 }
 
@@ -101,7 +101,7 @@ pub struct Anchor {
     pub at: Reading,
     /// The terms at that time.
     pub terms: Terms,
-    /// How the node came by that time.
+    /// The jumps that led to that time.
     pub jumps: Jumps,
 }
 
@@ -125,7 +125,7 @@ impl Anchor {
         )
     }
 
-    /// Whether a restart would continue from both in the same way. Not if a clock was set between them.
+    /// Whether a restart would compute the same time from this anchor as from `later`. False if a clock was set between the two.
     pub fn predicts(&self, later: &Self) -> bool {
         let times = [self.by_boot_clock(later.at), self.by_system_clock(later.at)];
         (self.terms, self.jumps) == (later.terms, later.jumps)
@@ -142,7 +142,8 @@ impl Anchor {
         sum.saturating_sub(self.at.system.0)
     }
 
-    /// The later time that the system clock suggests. One that was set to the fleet's time suggests none.
+    /// The later time that the system clock suggests, if it has jumped ahead of the boot clock. `None` if it was merely set to the fleet's
+    /// time.
     fn jumped_to(&self, now: Reading) -> Option<WallTime> {
         let (time, later) = (self.by_boot_clock(now), self.by_system_clock(now));
         let error = now.system.0.abs_diff(self.terms.offset.to_system(time));
@@ -155,15 +156,15 @@ impl Anchor {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NodeTime {
     anchor: Option<Anchor>,
-    /// A time that was in use. After a small correction, the time stands still here instead of stepping back.
+    /// A time that was already used. After a small backward correction, the time pauses here instead of stepping back.
     floor: WallTime,
     terms: Terms,
     is_doubted: bool,
 }
 
 impl NodeTime {
-    /// Continues an edge replica's saved time. Across a reboot only the system clock shows the downtime. It is believed if it was
-    /// right, has not gone back, and `has_battery`; without one it may have resumed where it stopped.
+    /// Continues an edge replica's saved time. Across a reboot, only the system clock shows the downtime. That clock is trusted if it was
+    /// correct at the save, has not gone back, and `has_battery`; without a battery it may have resumed where it stopped.
     pub fn resume(saved: Anchor, is_same_boot: bool, has_battery: bool, now: Reading) -> Self {
         let offset = saved.terms.offset;
         let error = offset.to_system(saved.time.0).abs_diff(saved.at.system.0);
@@ -172,7 +173,7 @@ impl NodeTime {
         let time = saved
             .by_system_clock(now)
             .min(offset.to_fleet(now.system.0));
-        // The machine's uptime has certainly passed, and covers what expired after the last save.
+        // The uptime has certainly passed. Adding it covers the values that expired between the last save and the shutdown.
         let uptime = Duration::from_micros(now.boot_us).min(EDGE_SAVED_AGE);
         let uptime_ms = uptime.as_secs() * 1_000 * u64::from(!is_believed);
         let time = WallTime(time.max(saved.time.0.saturating_add(uptime_ms)));
@@ -199,7 +200,7 @@ impl NodeTime {
         }
     }
 
-    /// Adopts the fleet's time, or the system clock's less the offset.
+    /// Adopts the fleet's time or, with `None`, the system clock minus the offset.
     pub fn set(&mut self, time: Option<WallTime>, terms: Terms, now: Reading) {
         let is_small =
             |old: &WallTime| time.is_some_and(|new| old.0.abs_diff(new.0) <= CLOCK_TOLERANCE_MS);
@@ -226,7 +227,8 @@ impl NodeTime {
         }
     }
 
-    /// Refuses lifetimes until the next [`Self::set`]. A node that never had the fleet's time uses `guess` meanwhile.
+    /// Marks the time as untrusted until the next [`Self::set`], so that no lifetime counts from it. A node that never had the fleet's time
+    /// uses `guess` meanwhile.
     pub fn doubt(&mut self, guess: Option<WallTime>, terms: Terms, now: Reading) {
         if self.floor == WallTime(0) {
             self.set(guess, terms, now);
@@ -251,7 +253,7 @@ impl NodeTime {
         self.terms().passed(self.current(now))
     }
 
-    /// The latest time that may be right.
+    /// The latest time that may be correct, allowing for a jump of the system clock.
     pub fn latest(&self, now: Reading) -> WallTime {
         let jumped = self.anchor.and_then(|it| it.jumped_to(now));
         jumped.unwrap_or_default().max(self.current(now))
@@ -263,13 +265,14 @@ impl NodeTime {
         (!self.is_doubted && self.latest(now) == time).then_some(time)
     }
 
-    /// What has certainly passed on an edge replica; `None` if it never had the fleet's time.
+    /// Lower bounds on the time that has passed on an edge replica; `None` if it never had the fleet's time.
     pub fn elapsed(&self, now: Reading) -> Option<Elapsed> {
         let (time, jumps) = (self.now(now), self.anchor?.jumps);
         Some(Elapsed { time, jumps })
     }
 
-    /// What to save; nothing if the time is the system clock's, or in a doubt that a restart would forget.
+    /// The anchor to save. `None` if the node follows the system clock, or if the time is untrusted for a reason that the anchor does not
+    /// record, so that a restart would trust it again.
     pub fn to_save(&self, at: Reading) -> Option<Anchor> {
         let (time, anchor) = (self.current(at), self.anchor?);
         let is_wanted = anchor.jumps.guesses.is_some() || self.trusted(at).is_some();
