@@ -22,7 +22,7 @@ pub struct CarExport {
     revision: u64,
     /// The heads among the blocks, and the last block.
     pub roots: BTreeSet<BlockHash>,
-    /// Blocks that were asked for are left out, because they are no longer retained.
+    /// Whether requested blocks are left out because they are no longer retained.
     pub is_compacted: bool,
 }
 
@@ -44,7 +44,7 @@ impl CarExport {
             roots.extend(state.heads.get(&dot).map(|it| it.hash));
             end = end.max(Some((block.revision, block.hash)));
         }
-        // After a snapshot, the children of the last block may not be retained.
+        // The last block must be a root, but may not be a head: after a snapshot, its children may not be retained.
         roots.extend(end.map(|(_, hash)| hash));
         Ok(Self {
             done,

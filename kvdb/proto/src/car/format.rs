@@ -16,7 +16,7 @@ use super::CarError;
 
 /// CID version 1, DAG-CBOR, sha2-256 of 32 bytes.
 const CID_PREFIX: [u8; 4] = [0x01, 0x71, 0x12, 0x20];
-/// The same for raw bytes.
+/// As `CID_PREFIX`, for raw bytes.
 const VALUE_CID_PREFIX: [u8; 4] = [0x01, 0x55, 0x12, 0x20];
 const CID_BYTES: usize = CID_PREFIX.len() + 32;
 /// Tag 42, a byte string of 37, and the identity multibase.
@@ -27,7 +27,7 @@ const HEADER_END: &[u8] = b"\x67version\x01";
 /// The map `{"version": 2}`, with which every file of that version begins.
 const VERSION_2_PRAGMA: &[u8] = b"\xa1\x67version\x02";
 const MAX_SECTION_BYTES: usize = CID_BYTES + MAX_BLOCK_BYTES;
-/// Enough for that length.
+/// Enough for a varint of `MAX_SECTION_BYTES`.
 const MAX_VARINT_BYTES: usize = 4;
 
 /// The first section of a file.

@@ -20,11 +20,11 @@ const MAX_LISTED_GAPS: usize = 8;
 #[derive(Debug)]
 pub struct CarImport<R> {
     reader: CarReader<R>,
-    /// For each partition, its blocks, those read so far, and those found to be missing.
+    /// For each partition, the blocks that the node has, that were read so far, or that were already reported as missing.
     known: BTreeMap<DatabaseId, VersionVector>,
     me: PeerId,
     policy: Arc<Policy>,
-    /// The blocks of authors that may not write, until a later block links to them.
+    /// Blocks whose authors may not write. Each stays here until a later block links to it; any that remain fail the import.
     unvouched: BTreeMap<BlockHash, (Dot, Option<PeerId>)>,
     new_writers: usize,
     missing: u64,
@@ -32,9 +32,9 @@ pub struct CarImport<R> {
 }
 
 impl<R: Read> CarImport<R> {
-    /// Starts a pass for a node with these versions of a database's partitions. A file has no sender whose rights could be
-    /// checked, so each new block must count by its author, or a later block that counts must build on it. Only the end of a pass
-    /// shows that, so merge nothing in the first.
+    /// Starts a pass for a node with these versions of a database's partitions. A file has no sender whose rights could be checked, so each
+    /// new block must have an author that may write, or be an ancestor of such a block. That is known only at the end of a pass, so the
+    /// caller must merge nothing during the first pass.
     ///
     /// # Errors
     /// As [`CarReader::open`].
@@ -59,7 +59,7 @@ impl<R: Read> CarImport<R> {
     /// The next valid blocks, which can be merged in this order; none at the end.
     ///
     /// # Errors
-    /// See [`CarError`]. After a gap, the call reads on to report all that is missing.
+    /// See [`CarError`]. After a gap, the call keeps reading so that it can report all missing blocks.
     pub fn step(&mut self, verifier: &mut dyn Verifier) -> Result<Vec<Block>, CarError> {
         loop {
             let (mut sections, mut bytes) = (Vec::new(), 0);
@@ -96,7 +96,7 @@ impl<R: Read> CarImport<R> {
         for parent in block.parents() {
             self.unvouched.remove(&parent.hash);
         }
-        // A node is not on its own allow list, but it is in its roster.
+        // A node is not on its own allow list, so its own blocks need an exception. In a shared database it is on the list of subscribers.
         let is_own = author == Some(self.me) && !self.policy.rules.groups.is_shared(&database);
         if !is_own && !self.policy.counts(block) {
             self.unvouched.insert(block.hash(), (dot, author));

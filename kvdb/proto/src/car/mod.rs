@@ -21,7 +21,7 @@ pub use import::CarImport;
 
 /// Block bytes after which a step of an export or import ends.
 const STEP_BYTES: usize = 1 << 20;
-/// The writers that one file may add to a copy. Each stays in its version vector for good.
+/// The maximum number of writers that one file may add to a copy. Each stays in its version vector forever.
 const MAX_NEW_WRITERS: usize = 1 << 18;
 
 /// Why an export or import failed. Only an [interrupted](Self::Interrupted) import has changed anything.
