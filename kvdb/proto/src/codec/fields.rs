@@ -13,7 +13,7 @@ use super::{Decoded, Field, Reader, Writer, encodings, invalid};
 use crate::PeerId;
 
 const MAX_PEER_BYTES: usize = 64;
-/// Bounds the memory that a list's header alone can claim.
+/// Bounds the memory that a list's header can make the decoder allocate.
 const MAX_RESERVED_ITEMS: usize = 4_096;
 
 /// The usual encoding of a type in this crate.
@@ -22,9 +22,9 @@ pub(crate) struct Standard;
 pub struct Omitted;
 /// A named byte string, and its limit.
 pub struct Blob(pub &'static str, pub usize);
-/// The index of one of these values.
+/// Encodes a value as its index in this list.
 pub struct OneOf<T: 'static>(pub &'static str, pub &'static [T]);
-/// A named array with the items of all its elements, their limit, and their encoding.
+/// A list as one flat array of its elements' items. The fields are its name in errors, the maximum number of elements, and their encoding.
 pub struct List<F>(pub &'static str, pub usize, pub F);
 /// As [`List`], for a set.
 pub struct Set<F>(pub &'static str, pub usize, pub F);

@@ -201,7 +201,7 @@ pub fn open(bytes: Bytes) -> Decoded<(Reader, usize, u64)> {
     Ok((input, width, kind))
 }
 
-/// What the signature at the end of a message covers.
+/// The bytes that the signature at the end of a message covers.
 pub fn signed_part(context: &[u8], message: &[u8]) -> Vec<u8> {
     let parts = message.split_last_chunk::<{ 2 + 64 }>();
     [context, parts.map_or(message, |(body, _)| body)].concat()

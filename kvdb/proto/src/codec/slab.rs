@@ -1,4 +1,4 @@
-//! Lets the short messages of a thread share one allocation. A buffer of its own would cost each of them two.
+//! Lets the short messages of a thread share one allocation. A separate buffer would cost two allocations per message.
 
 use std::cell::Cell;
 
@@ -7,7 +7,7 @@ use crdt::internal::reset_writer;
 
 use super::Writer;
 
-/// The memory that one message can keep in use.
+/// The size of the shared allocation, and so the most memory that one short message can keep alive.
 const SLAB_BYTES: usize = 2 << 10;
 const MAX_SHORT_BYTES: usize = 512;
 
@@ -15,7 +15,7 @@ thread_local! {
     static SPARE: Cell<(Writer, BytesMut)> = Cell::default();
 }
 
-/// Encodes a message of about `capacity` bytes. A record that stays in memory has no estimate, and gets its own buffer.
+/// Encodes a message of about `capacity` bytes. With a `capacity` of 0 it gets its own buffer, which suits a record that stays in memory.
 pub(super) fn encode(capacity: usize, write: impl FnOnce(&mut Writer)) -> Bytes {
     if !(1..=MAX_SHORT_BYTES).contains(&capacity) {
         let mut out = Writer::with_capacity(capacity);
