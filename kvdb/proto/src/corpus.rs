@@ -15,7 +15,7 @@ pub(crate) fn corpus(target: &str) -> Vec<Bytes> {
     files
 }
 
-/// Of how many files the text can be read so.
+/// The number of corpus files whose text `read` accepts.
 pub(crate) fn texts(read: impl Fn(&str) -> bool) -> usize {
     corpus("file")
         .iter()

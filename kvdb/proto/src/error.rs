@@ -21,7 +21,7 @@ pub enum ReadError {
         /// The limit.
         limit: usize,
     },
-    /// The store could not read.
+    /// The store could not be read.
     #[error("cannot read from the store: {cause}")]
     Store {
         /// The failure.

@@ -9,7 +9,7 @@ pub fn signer(keypair: &Keypair) -> Option<crdt::Ed25519Signer> {
     Some(crdt::Ed25519Signer::from_seed(seed))
 }
 
-/// The peer id of an ed25519 public key; `None` when the bytes are no key.
+/// The peer id of an ed25519 public key; `None` if the bytes are not a valid key.
 #[must_use]
 pub fn peer_of(public_key: &[u8; 32]) -> Option<PeerId> {
     let key = ed25519::PublicKey::try_from_bytes(public_key).ok()?;

@@ -50,7 +50,7 @@ pub use watch::{
     WatchToken, WatchTokenError,
 };
 
-/// What the other crates of this workspace need. No part of the API: any release may change it.
+/// Internals that kvdb's other crates use. They are not part of the public API, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
     /// CAR files.

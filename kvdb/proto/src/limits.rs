@@ -12,7 +12,7 @@ pub const WORK_OVERHEAD_BYTES: usize = 256;
 pub const INBOX_WAIT: Duration = Duration::from_secs(10);
 /// Most pieces of work in one turn of the engine.
 pub const MAX_TURN_WORKS: usize = 1_024;
-/// A turn takes no further work of this node's own once it has this many bytes.
+/// Bytes of local work after which a turn takes no more.
 pub const MAX_TURN_BYTES: usize = 4 << 20;
 /// Received bytes after which a turn takes no more. Bounds the delay for local writes.
 pub const MAX_TURN_RECEIVED_BYTES: usize = 64 << 10;
@@ -26,9 +26,9 @@ pub const SYNC_SHARE: u32 = 2;
 pub const MAX_SEALED_NEWS_BYTES: usize = 1 << 20;
 /// Maximum listing streams per node, with an equal allowance for initial watch listings. Each holds a thread and a snapshot.
 pub const MAX_LIST_STREAMS: usize = 64;
-/// Items that a listing stream reads ahead of its reader, at most.
+/// Maximum items that a listing stream reads ahead of its reader.
 pub const LIST_CHUNK_ITEMS: usize = 1_024;
-/// Bytes that a listing stream reads ahead of its reader, about.
+/// Approximate bytes that a listing stream reads ahead of its reader.
 pub const LIST_CHUNK_BYTES: usize = 256 << 10;
 /// A page of a listing ends after this many bytes of keys and values.
 pub const MAX_PAGE_BYTES: usize = 16 << 20;
@@ -44,9 +44,9 @@ pub const MAX_PATTERN_MEMORY: usize = 1 << 20;
 pub const MAX_PATTERN_FOLDS: usize = 16;
 /// Rows scanned between cancellation checks.
 pub const LIST_LOOK_ROWS: usize = 1_024;
-/// Most peers of earlier runs that are remembered, and dialled at the start.
+/// Maximum peers whose addresses are saved, and dialled at the next start.
 pub const MAX_REMEMBERED_DIALS: usize = 16;
-/// Most addresses remembered of one peer.
+/// Maximum saved addresses per peer.
 pub const MAX_REMEMBERED_ADDRESSES: usize = 4;
 /// Maximum bytes read from the peer address file.
 pub const MAX_REMEMBERED_BYTES: u64 = 64 << 10;
@@ -68,9 +68,9 @@ pub const RECENT_TURN_BYTES: usize = 96;
 pub const MAX_WATCH_KEYS: usize = 1_024;
 /// Approximate bytes of blocks a watcher reads before emitting events.
 pub const MAX_WATCH_LOG_BYTES: usize = 4 << 20;
-/// Events that a watcher makes ready for its reader, at most.
+/// Maximum events in one batch of a watcher.
 pub const MAX_WATCH_BATCH_EVENTS: usize = 256;
-/// Bytes of values that a watcher makes ready for its reader, about.
+/// Approximate bytes of values in one batch of a watcher.
 pub const MAX_WATCH_BATCH_BYTES: usize = 64 << 10;
 /// Minimum milliseconds between a watcher's scans for expired values.
 pub const WATCH_EXPIRY_INTERVAL_MS: u64 = 200;
@@ -95,59 +95,59 @@ pub const EXPIRY_GRACE: Duration = Duration::from_secs(60);
 pub const EXPIRY_PATIENCE: u32 = 10;
 /// Retention of request outcomes, by block stamp: one hour for retries and one for clock skew.
 pub const REQUEST_RETENTION: Duration = Duration::from_secs(2 * 3_600);
-/// Most outcomes of requests that are kept in one database; beyond it the oldest go.
+/// Maximum request outcomes kept per database; beyond it the oldest are discarded.
 pub const MAX_REQUESTS: u64 = 1 << 20;
 /// Interval for cleaning up expired values and request outcomes.
 pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// Most keys that one write of the upkeep deletes, and the dots that it names, about.
+/// Maximum keys that one cleanup write deletes.
 pub const UPKEEP_KEYS: usize = 512;
-/// See [`UPKEEP_KEYS`].
+/// Approximate maximum of the dots that one cleanup write names; see also [`UPKEEP_KEYS`].
 pub const UPKEEP_DOTS: usize = 16_384;
 /// Most outcomes of requests forgotten in one turn.
 pub const UPKEEP_REQUESTS: usize = 4_096;
-/// The pause between two pieces of upkeep when there is much of it, so that writes come first.
+/// The pause between two cleanup batches while a backlog remains, so that clients' writes take priority.
 pub const UPKEEP_PAUSE: Duration = Duration::from_millis(50);
 
-/// Values up to this many bytes stand in their row's record; larger ones have a record of their own, which listing keys
-/// never reads.
+/// Values up to this many bytes are stored inline in their row. Larger ones have a separate record, which a keys-only listing never reads.
 pub const MAX_INLINE_VALUE_BYTES: usize = 512;
 /// Most files that RocksDB keeps open in one store, well below the usual limit of 1,024 per process.
 pub const MAX_STORE_OPEN_FILES: i32 = 512;
-/// Files that a store keeps open at least, however few the system allows.
+/// The minimum open-file limit of a store, however low the system's limit is.
 pub const MIN_STORE_OPEN_FILES: i32 = 48;
-/// Memtables of rows that are written into one file: eight of 8 MiB instead of one of 64.
+/// Row memtables that are merged into one file at a flush: eight of 8 MiB instead of one of 64 MiB, because inserts into small ones are
+/// faster.
 pub const ROW_MEMTABLES: i32 = 8;
 
-/// Blocks of history dropped in one turn of the engine: a writer beside it waits for one such turn.
+/// Blocks of history dropped in one turn of the engine. A concurrent write waits for one such turn.
 pub const COMPACT_PIECE_BLOCKS: usize = 32;
-/// How long history is kept at least, by default, unless there is too much of it.
+/// Default minimum age of history before it is discarded, unless the history exceeds its size limit.
 pub const HISTORY_MIN_AGE: Duration = Duration::from_secs(3_600);
-/// Bytes of history that may be kept, by default, when the rows are not larger.
+/// Default size limit of a database's history. If the rows are larger, their size is the limit.
 pub const HISTORY_MAX_BYTES: u64 = 256 << 20;
 /// Bytes of history that a database without known peers keeps by default.
 pub const LONE_HISTORY_BYTES: u64 = 64 << 20;
 /// Minimum history growth that starts a compaction ahead of the interval.
 pub const MIN_COMPACT_GROWTH_BYTES: u64 = 1 << 20;
-/// Bytes of history that no other node has at which writes are refused, by default.
+/// Default bytes of unreplicated history at which puts are refused.
 pub const HISTORY_HARD_BYTES: u64 = 16 << 30;
-/// How often each database's history is looked at, by default.
+/// Default interval between compaction checks of each database's history.
 pub const COMPACT_INTERVAL: Duration = Duration::from_secs(60);
-/// Bytes dropped after which a compaction on schedule also has the files rewritten.
+/// Bytes of discarded history after which a scheduled compaction also rewrites the files.
 pub const RECLAIM_BYTES: u64 = 64 << 20;
-/// Rows that must be gone, beyond as many as are left, before their files are rewritten on schedule.
+/// A scheduled compaction rewrites the row files once the deleted rows outnumber the remaining ones by this many.
 pub const SHRUNK_ROWS: u64 = 10_000;
 /// Maximum revision samples for estimating the age of history.
 pub const MAX_AGE_MARKS: usize = 64;
 
-/// Records of a dropped database that are removed one by one; more are removed by their range.
+/// Maximum records of a dropped database that are deleted one by one, per column family. More are deleted with a range tombstone.
 pub const DROP_PIECE_RECORDS: usize = 1_024;
-/// Their bytes, beyond which they are removed by their range as well, and the files that held them are rewritten.
+/// The same limit in bytes. Beyond it the records are deleted with a range tombstone, and the files that held them are rewritten.
 pub const DROP_PIECE_BYTES: usize = 1 << 20;
 /// Interval between checks for rows that a snapshot has replaced.
 pub const REMOVAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Blob files are rewritten after a removal if their garbage exceeds this percentage of their live bytes.
 pub const MAX_BLOB_GARBAGE_PERCENT: u64 = 20;
-/// Checks for whether readers have released data that is being erased.
+/// Maximum checks of whether readers have released data that is being erased.
 pub const ERASE_TRIES: u32 = 250;
 /// Pause between these checks.
 pub const ERASE_PAUSE: Duration = Duration::from_millis(20);
@@ -166,7 +166,7 @@ pub const BACKUPS_KEPT: usize = 7;
 pub const MAX_SHARDS: usize = 16;
 /// Granularity, in bytes of live data and history, for choosing the least loaded data directory.
 pub const SHARD_LOAD_BYTES: u64 = 64 << 20;
-/// Lines added to the notes of the data directories after which they are written anew, if they are no longer than that.
+/// Lines appended to the file `shards` before it is rewritten. If it has more entries than this, their number is the limit.
 pub const MAX_SHARD_NOTES: usize = 65_536;
 
 /// A node whose bootstrap peers do not answer counts as caught up after this time.
@@ -193,9 +193,9 @@ pub const SYNC_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub const MAX_DAMAGES: usize = 1_000;
 /// Blocks whose signatures are verified together.
 pub const VERIFY_BATCH_BLOCKS: usize = 512;
-/// Bytes of blocks that are verified together, about.
+/// Approximate bytes of blocks that are verified together.
 pub const VERIFY_BATCH_BYTES: usize = 8 << 20;
-/// A file of rows that are built from a snapshot is closed, and taken in by RocksDB, at about this many bytes.
+/// Approximate size at which a file of rows built from a snapshot is closed and ingested by RocksDB.
 pub const BUILD_FILE_BYTES: u64 = 64 << 20;
 /// Values that are built from a snapshot are written in batches of about this many bytes.
 pub const BUILD_BATCH_BYTES: usize = 4 << 20;
@@ -210,9 +210,9 @@ pub const HEAL_PROBE_BYTES: usize = 4 << 20;
 pub const REOPEN_TRIES: u32 = 20;
 /// Recovery checks that wait for readers before listings and snapshots are interrupted.
 pub const HEAL_POLITE_LOOKS: u32 = 4;
-/// Checks for whether interrupted readers have released the store.
+/// Maximum checks of whether interrupted readers have released the store.
 pub const RECALL_TRIES: u32 = 12;
-/// Pause between these attempts.
+/// Pause between attempts to reopen a failed store, and between the checks of `RECALL_TRIES`.
 pub const REOPEN_PAUSE: Duration = Duration::from_millis(250);
 /// Timeout for the peer to acknowledge all local blocks before a repair.
 pub const REPAIR_COVER_WAIT: Duration = Duration::from_secs(30);

@@ -105,7 +105,7 @@ impl Patterns {
             .dfa_size_limit(MAX_PATTERN_MEMORY);
         builder.build().map(Self).map_err(|error| match error {
             regex::Error::CompiledTooBig(limit) => PatternError::TooLarge { limit },
-            // Its message points at the place on lines of its own.
+            // The `regex` crate's message spans several lines, to point at the error. Join them into one.
             error => {
                 let cause: Vec<String> = error
                     .to_string()

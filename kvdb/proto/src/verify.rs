@@ -18,9 +18,9 @@ const PROGRESS_STEP: u64 = 256;
 pub struct Verified {
     /// Number of keys with a live value.
     pub keys: u64,
-    /// Values.
+    /// Number of values.
     pub siblings: u64,
-    /// Blocks that are kept.
+    /// Number of retained blocks.
     pub blocks: u64,
     /// The first 1,000 problems found.
     pub damages: Vec<Damage>,
@@ -268,13 +268,13 @@ fn row<V: View>(
     Ok(())
 }
 
-/// The blocks that are kept, in the order of the log.
+/// Verifies the retained blocks in log order.
 struct History<'a> {
     state: &'a ReplicaState,
     verifier: &'a mut dyn Verifier,
-    /// Of each replica the last seq that was found above its floor.
+    /// For each writer, the last `seq` found above its floor.
     next: BTreeMap<ReplicaId, u64>,
-    /// Blocks that came and that no later one has as a parent.
+    /// The blocks read so far that no later block has as a parent. At the end, each must be a head.
     ends: BTreeSet<Dot>,
     batch: Vec<(LogEntry, crdt::BlockHash, Bytes)>,
     bytes: usize,
@@ -291,7 +291,7 @@ impl History<'_> {
             let entry = entry?;
             advance();
             if !entry.names_block() {
-                // What builds on the blocks before it may have come as rows.
+                // A snapshot was applied here. It may have replaced the children of earlier blocks, so those need not be heads.
                 self.judge(view, verified)?;
                 self.ends.clear();
                 continue;
@@ -341,7 +341,7 @@ impl History<'_> {
         Ok(())
     }
 
-    /// Above a floor no block of a writer is missing, and none is there that does not count as merged.
+    /// Checks that a block above its writer's floor directly follows that writer's previous block, and is in the version vector.
     fn place(&mut self, block: &Block, verified: &mut Verified) {
         let dot = block.dot();
         let floor = self.state.floors.get(&dot.replica);
@@ -365,7 +365,7 @@ impl History<'_> {
         verified: &mut Verified,
     ) -> Result<(), V::Error> {
         let Dot { replica, seq } = block.dot();
-        // Named or not, its writer's block before it is no head.
+        // A block always builds on its writer's previous block, even if it does not list it as a parent.
         self.ends.remove(&Dot {
             replica,
             seq: seq - 1,
@@ -391,7 +391,7 @@ impl History<'_> {
         Ok(())
     }
 
-    /// Everything that counts as merged and is above its floor must have come.
+    /// Checks that the log had every merged block above the floors, and that the heads match the blocks.
     fn end(&self, verified: &mut Verified) {
         for (replica, entry) in &self.state.vv {
             let last = self
@@ -407,7 +407,7 @@ impl History<'_> {
                 verified.block(dot, "it counts as merged, but is not in the log");
             }
         }
-        // Of a block that is not there nobody knows whose child it is.
+        // A missing or corrupt block has unknown parents, which would look like missing heads, so skip that check.
         let whole = !verified
             .damages
             .iter()
