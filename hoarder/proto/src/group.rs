@@ -1,8 +1,9 @@
 //! A database that standalone peers share by tickets. Each subscriber keeps a [`Group`], whose roster is a set of signed changes.
 //!
-//! **The rule.** Any writer can admit a node, remove it, or make it read-only. A restriction holds until a new ticket lifts it by name.
-//! What a restricted node did counts if a remaining writer received it before hearing of the restriction, and the other nodes undo the
-//! rest. Two nodes exchange rosters before blocks, so each hears what the other knows first.
+//! **The rule.** Any writer can admit a node, or *restrict* it: remove it or make it read-only. A restriction holds until a new admission
+//! lifts it explicitly. A restricted node's blocks and roster changes count if a remaining writer received them before hearing of the
+//! restriction; the other nodes undo the rest. Two nodes exchange rosters before blocks, so each learns of the other's restrictions before
+//! it accepts any data.
 //!
 //! `tests.rs` is the model, and `docs/design/groups.md` has the reasons.
 
@@ -59,11 +60,12 @@ pub const MAX_CHANGES: usize = 2_048;
 pub const MAX_MESSAGE_BYTES: u64 = 2 << 20;
 /// Most entries of a version vector in a message or a record.
 const MAX_VECTOR_ENTRIES: usize = 16_384;
-/// Most cutoffs that one node declares. The blocks of further writer ids travel only from writers, or below a block that counts.
+/// Most cutoffs that one node declares. A cutoff is the last block that counts under one writer id of a restricted node. Beyond this limit,
+/// the blocks of further writer ids are accepted only from a writer, or as ancestors of a block that counts.
 const MAX_CUTOFFS: usize = 4_096;
 /// Most cutoffs of a roster, so that it fits into a message.
 const MAX_ROSTER_CUTOFFS: usize = 8 * MAX_CUTOFFS;
-/// How long an obstacle must last to end a wait. A writer that connects just after a reader removes most.
+/// How long an `Obstacle` must last before it ends a wait. Most obstacles disappear if a writer connects just after a reader.
 pub const OBSTACLE_GRACE: crate::Moment = crate::Moment::from_secs(2);
 
 /// The number of blocks in `wanted` that `present` lacks.
@@ -72,7 +74,7 @@ pub fn missing(wanted: &VersionVector, present: &VersionVector) -> u64 {
     wanted.iter().map(gap).fold(0, u64::saturating_add)
 }
 
-/// The blocks that any of these has.
+/// The union of version vectors: the blocks that at least one of them includes.
 pub fn union<'a>(vectors: impl Iterator<Item = &'a VersionVector>) -> VersionVector {
     let mut all = VersionVector::default();
     vectors.for_each(|it| all.merge(it));

@@ -1,8 +1,8 @@
 //! Shortens a roster for a peer that has most of it.
 //!
-//! A roster has one *part* for each node: the changes of its right, and what it has signed about itself. A message names a part by
-//! its hash if the receiver is likely to have it. The receiver restores the whole roster, or else uses none of it, so it never
-//! merges an admission without the restrictions that came with it.
+//! A roster has one *part* for each node: the changes of that node's right, and the records that the node has signed about itself. A
+//! message replaces a part with its hash if the receiver is likely to have the part. The receiver restores the whole roster, or else uses
+//! none of it, so it never merges an admission without the restrictions that came with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ pub(super) type PartId = [u8; 4];
 /// A roster without some of its parts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AbridgedRoster {
-    /// That of the whole roster.
+    /// The digest of the whole roster, including the omitted parts.
     pub(super) digest: Digest,
     pub(super) omitted: BTreeSet<PartId>,
     pub(super) enclosed: Roster,
@@ -53,7 +53,7 @@ impl AbridgedRoster {
         (roster.digest() == self.digest).then_some(roster)
     }
 
-    /// Abridges a roster for the sender of this one.
+    /// Abridges `ours` for the sender of this roster, omitting the parts that the sender has enclosed or named.
     pub(super) fn response(&self, ours: &Roster) -> Self {
         let theirs = &self.omitted | &part_ids(&self.enclosed);
         Self::of(ours, |_, id| theirs.contains(id))

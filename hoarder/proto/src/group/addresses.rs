@@ -7,10 +7,10 @@ use multiaddr::Multiaddr;
 use super::roster::{Right, Roster};
 use crate::limits::{MAX_ADDRESS_BYTES, MAX_ADDRESSES};
 
-/// The addresses of dedicated relays that one group can have.
+/// Most addresses of dedicated relays that one group can have.
 const MAX_GROUP_RELAYS: usize = 4;
 
-/// The dedicated relays that the group's nodes name. Those of writers come first.
+/// The dedicated relays in the addresses of the group's nodes. The relays of writers come first.
 pub(super) fn relays(roster: &Roster) -> Vec<RelayAddress> {
     let mut nodes: Vec<_> = roster.rights().into_iter().collect();
     nodes.retain(|(_, right)| *right != Right::Removed);
@@ -30,7 +30,8 @@ pub(super) fn relays(roster: &Roster) -> Vec<RelayAddress> {
 
 /// A node's most useful addresses, without those through a relay that it knows only from another group.
 ///
-/// Of the group's dedicated relays, it names only its best. So the roster keeps a failing relay until another replaces it.
+/// Of the dedicated relays that the node has learned from the roster, the result includes only the node's best. A failing relay therefore
+/// stays in the roster until another replaces it.
 pub(super) fn dialable(
     addresses: &[Multiaddr],
     roster: &Roster,

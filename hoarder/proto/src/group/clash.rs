@@ -4,28 +4,28 @@ use crdt::DatabaseName;
 
 use super::{GroupError, Right, SubscriptionView};
 
-/// A database that is not yet the group's.
+/// A local database that has the name of a group's database, but does not belong to the group yet.
 #[derive(Debug, Clone, Copy)]
 pub struct NameClash<'a> {
-    /// Its replication so far.
+    /// The local database's replication state.
     pub view: SubscriptionView<'a>,
     /// The number of its keys.
     pub keys: u64,
-    /// It has the group's generation, so the two can merge.
+    /// The local database has the group's generation, so the two can merge.
     pub has_same_id: bool,
 }
 
-/// What a node does with such a database.
+/// The action to take on the local database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClashResolution {
-    /// It becomes the group's copy.
+    /// The local database becomes this node's copy of the group's database.
     Merge,
-    /// It has nothing that any node needs, and is removed.
+    /// The local database is removed, since it has no data that any node needs.
     Remove,
 }
 
 impl NameClash<'_> {
-    /// `right` is that of the subscription, and `merge` the user's option.
+    /// Resolves the clash. `right` is the right that the subscription grants, and `merge` is the user's `--merge` option.
     ///
     /// # Errors
     /// The database has values, or deletes that its peers lack, which must not enter the group.

@@ -58,7 +58,7 @@ use crate::wire::codec::{
 /// A version of the protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum GroupProtocol {
-    /// That of release 0.6.0.
+    /// The version that release 0.6.0 speaks.
     V1,
     /// Rosters have an extension.
     #[default]
@@ -88,7 +88,7 @@ pub enum Request {
     Redeem(GroupId, InvitationProof),
     /// Redeems the ticket of another issuer.
     Present(GroupId, PeerId, Voucher),
-    /// As `Merge` if the receiver can restore the roster, and otherwise as `Compare`.
+    /// As `Merge` if the receiver can restore the abridged roster, and otherwise as `Compare`.
     Update(GroupId, AbridgedRoster),
 }
 
@@ -105,7 +105,7 @@ pub enum Response {
     Admitted(Roster, VersionVector),
     /// The ticket is not valid.
     Refused(TicketRefusal),
-    /// The responder cannot open its copy. Release 0.6.0 takes this for a lost response.
+    /// The responder cannot open its copy. Release 0.6.0 treats this as a lost response.
     Unavailable,
     /// As `Roster`, for a removed node, with the blocks that the responder had when it last heard of a restriction.
     Removed(Roster, VersionVector),
@@ -115,7 +115,7 @@ pub enum Response {
     Difference {
         /// The responder's roster, without the parts that the request had or named.
         roster: AbridgedRoster,
-        /// The responder could restore the request's roster, and has accepted what it would.
+        /// The responder has restored the request's roster, and merged the entries that it accepts.
         has_merged: bool,
     },
 }
@@ -276,7 +276,7 @@ impl Record {
 }
 
 impl Request {
-    /// The group that it is about.
+    /// The group that the request is about.
     pub fn group(&self) -> &GroupId {
         let (Self::Compare(group, _)
         | Self::Merge(group, _)

@@ -1,8 +1,8 @@
-//! Decides which blocks of a restricted node count, from what each subscriber declares of its own copy.
+//! Decides which blocks of a restricted (removed or read-only) node count, from each subscriber's declaration about its own copy.
 //!
-//! **The rule.** A node that hears of a restriction declares a *cutoff* for each writer id that the restricted node has in its copy.
-//! Only a writer's cutoffs accept blocks, and the highest one holds, also after a readmission. A node that regains the right to
-//! write acts as a reader until every block in its copy counts.
+//! **The rule.** A node that hears of a restriction declares a *cutoff*, the last seq that it accepts, for each writer id that the
+//! restricted node has in its copy. Only a writer's cutoffs accept blocks, and the highest cutoff holds, also after a readmission. A node
+//! that regains the right to write acts as a reader until every block in its copy counts.
 //!
 //! For example, X has written blocks 1 to 9 when it is removed. Writer A has 5 of them, writer B has 7, and reader R has all. They
 //! declare 5, 7 and 0. R then carries 6 and 7 to A, and undoes 8 and 9.
@@ -23,12 +23,12 @@ use super::{MAX_CUTOFFS, Right, Roster, bounded, union};
 pub struct LocalCopy {
     /// The merged blocks.
     pub merged: VersionVector,
-    /// The node behind each of their writer ids.
+    /// The node that owns each writer id of the merged blocks.
     pub authors: BTreeMap<ReplicaId, PeerId>,
 }
 
 impl LocalCopy {
-    /// Those of some blocks that count by the roster.
+    /// The subset of `blocks` that counts under `rules`.
     pub(super) fn counted(&self, blocks: &VersionVector, rules: &Subscribers) -> VersionVector {
         let last = |id| rules.last_counted(&id, self.authors.get(&id));
         blocks
@@ -37,8 +37,8 @@ impl LocalCopy {
             .collect()
     }
 
-    /// The blocks of this copy that count by the roster, or that a writer has. Release 0.6.0 declares nothing, so the last
-    /// acknowledgement of such a writer stands for its cutoffs.
+    /// The blocks of this copy that count by the roster, or that a writer has acknowledged. A writer of release 0.6.0 declares no cutoffs,
+    /// so its last acknowledgement is used instead.
     pub(super) fn accepted(&self, roster: &Roster, peers: &PeerStates) -> VersionVector {
         let rules = block_rules(roster);
         let acknowledged = rules
@@ -56,7 +56,7 @@ impl LocalCopy {
     }
 }
 
-/// What a subscriber says about its copy.
+/// A subscriber's statement about its own copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Declaration {
     pub(super) is_readable: bool,
@@ -81,9 +81,10 @@ pub(super) struct CopyReview {
     pub(super) term: Option<usize>,
     pub(super) heard: BTreeSet<ChangeId>,
     pub(super) cutoffs: BTreeMap<ReplicaId, u64>,
-    /// The copy's blocks when this node last heard of a restriction. A removed node may learn these, but no later ones.
+    /// The copy's blocks when this node last heard of a restriction. A removed node may be told this version vector, but no later one.
     pub(super) heard_at: Option<VersionVector>,
-    /// On a removed node, the `heard_at` of the writers that have told it so. No session corrects their old acknowledgements.
+    /// On a removed node: the `heard_at` of each writer that has reported the removal. A removed node has no sync sessions, so nothing else
+    /// updates the acknowledgements that it remembers.
     pub(super) at_removal: BTreeMap<PeerId, VersionVector>,
 }
 
@@ -115,7 +116,7 @@ fn raise(cutoffs: &mut BTreeMap<ReplicaId, u64>, id: ReplicaId, seq: u64) {
 }
 
 impl CopyReview {
-    /// For a group of release 0.6.0, where a readmitted node was a writer at once.
+    /// The review for a record that release 0.6.0 has stored. In that release, a readmitted node became a writer at once.
     pub(super) fn migrated(roster: &Roster, me: &PeerId) -> Self {
         Self {
             term: (roster.right(me) == Some(Right::Write)).then(|| roster.term(me)),
@@ -178,7 +179,7 @@ impl CopyReview {
         self.heard = roster.restrictions().map(Change::id).collect();
     }
 
-    /// Takes over what this writer had accepted before it was restored from a backup.
+    /// Recovers, from this writer's own declaration in the roster, the cutoffs that it had declared before it was restored from a backup.
     pub(super) fn recover_cutoffs(&mut self, roster: &Roster, me: &PeerId) {
         let own = roster.declaration(me).filter(|it| it.term == self.term);
         for (id, seq) in own.into_iter().flat_map(|it| &it.cutoffs) {

@@ -1,8 +1,8 @@
 //! Decides whether a node may remove its copy without `--force`, in a ticket group or a key group.
 //!
-//! **The rule.** The node stops accepting blocks, and restarts its sessions. Once writers have acknowledged all its blocks in those
-//! sessions, it withdraws its offer of the database, and leaves if they still offer theirs. Of two nodes that leave at once, the second
-//! to withdraw finds no offer, so they never rely on each other.
+//! **The rule.** The node stops accepting blocks, and restarts its sync sessions. Once writers have acknowledged all its blocks in the new
+//! sessions, it withdraws its offer of the database, and leaves if those writers still offer theirs. If two nodes leave at once, the second
+//! to withdraw sees that the first no longer offers the database, so they never rely on each other.
 //!
 //! No node relies on the copy of a reader or a removed node, so such a node may also trust an absent writer's last acknowledgement.
 
@@ -23,7 +23,7 @@ use crate::limits::DEFAULT_DEADLINE;
 /// How long the peers have to respond when no blocks need to be sent.
 const RESPONSE_TIMEOUT: Moment = Moment::from_secs(3);
 
-/// One attempt to leave. Put its rules in force before each step.
+/// One attempt to leave a group. Before each step, the driver must apply the access rules from `add_rules`.
 #[derive(Debug, Clone)]
 pub struct Departure {
     database: DatabaseId,
@@ -35,7 +35,7 @@ pub struct Departure {
 #[derive(Debug, Clone)]
 enum DeparturePhase {
     Sending,
-    /// The peers at the end of their sessions.
+    /// The node has withdrawn its offer. Contains the peers' states just before their sessions ended.
     Withdrawn(PeerStates),
 }
 
@@ -48,7 +48,7 @@ pub enum DepartureStep {
     Remove,
     /// Stay, because this many blocks might be lost.
     Refuse(u64),
-    /// Stay, because no other writer may have heard of a restriction or a revocation.
+    /// Stay, because possibly no other writer has heard of a restriction or a revocation yet.
     Unannounced,
 }
 
@@ -79,7 +79,7 @@ impl Departure {
         };
     }
 
-    /// Judges a copy with these blocks.
+    /// Decides the next step. `merged` are the blocks of this node's copy.
     pub fn step(
         &mut self,
         view: &SubscriptionView<'_>,
@@ -115,7 +115,7 @@ impl Departure {
             RESPONSE_TIMEOUT
         };
         let is_over = reachable.is_empty() || self.since + timeout <= now;
-        // An empty copy needs no acknowledgement, but its roster may.
+        // An empty copy needs no acknowledgement, but the roster may still have changes that must reach another writer.
         let is_unannounced = !is_free
             && copies.is_empty()
             && view
@@ -134,7 +134,7 @@ impl Departure {
         }
     }
 
-    /// What those of the `reachable` peers that still offer the database have acknowledged since the attempt began.
+    /// The blocks that each `reachable` peer has acknowledged since the attempt began, if that peer still offers the database.
     fn acknowledged<'a>(
         &'a self,
         now: &'a PeerStates,
@@ -152,7 +152,8 @@ impl Departure {
     }
 }
 
-/// Whether every other writer may lack a restriction or one of this node's revocations. Declarations mention only the former.
+/// Whether possibly no other writer has a restriction, or one of this node's revocations. Declarations show which restrictions a writer has
+/// heard of, but not which revocations, so any ticket that this node has revoked counts as unheard.
 fn may_have_unheard_change(group: &Group, peers: &PeerStates) -> bool {
     let (roster, writers) = (group.roster(), group.other_writers().len());
     let is_unheard =

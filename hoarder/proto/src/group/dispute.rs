@@ -1,7 +1,9 @@
-//! Remembers the restrictions that this node has refused, so that no removal is dropped in silence.
+//! Remembers the restrictions that this node has refused, so that no removal is dropped silently.
 //!
-//! A removes X, and B removes A before any writer has heard of that. B cannot tell A's change from one that a thief signed later with
-//! A's key, so it refuses the change. **The rule.** A writer reports such a restriction until a writer changes or confirms X's right.
+//! For example, A removes X, and B removes A before any writer has heard of X's removal. B cannot tell A's change from one that a thief
+//! signed later with A's key, so it refuses the change.
+//!
+//! **The rule.** A writer reports such a restriction until a writer changes or confirms X's right.
 
 use crdt::Verifier;
 use kvdb_proto::PeerId;
@@ -19,14 +21,15 @@ pub(super) struct Dispute {
     pub(super) changes: usize,
 }
 
-/// Oldest first. Settled ones stay, so that a removed node cannot raise them again.
+/// The disputes, oldest first. Settled disputes stay in the list, so that a removed node cannot raise them again.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Disputes {
     pub(super) all: Vec<Dispute>,
 }
 
 impl Disputes {
-    /// Notes the restrictions by former writers that another roster has in force, and that this node's has not taken from it.
+    /// Records a dispute for each restriction by a former writer that is in force in `theirs`, and that `ours` did not accept when it
+    /// merged `theirs`. Returns `None` at a forged signature.
     pub(super) fn note(
         &mut self,
         group: &GroupId,

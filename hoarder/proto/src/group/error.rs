@@ -1,4 +1,4 @@
-//! Why a subscription was not changed.
+//! The errors of operations on subscriptions and tickets.
 
 use crdt::DatabaseName;
 use kvdb_proto::PeerId;
@@ -30,7 +30,7 @@ pub enum TicketRefusal {
     Revoked,
 }
 
-/// A failed call of a subscription. Nothing has changed, except possibly after [`Self::Failed`] or [`Self::Unreachable`].
+/// A failed operation on a subscription. Nothing has changed, except possibly after [`Self::Failed`] or [`Self::Unreachable`].
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum GroupError {
@@ -39,7 +39,7 @@ pub enum GroupError {
         "only a standalone peer with a network has subscriptions; start one with `kvdb peer`, or in a fleet use `kvdb invite`"
     )]
     NotPeer,
-    /// Tickets would protect nothing.
+    /// The node admits any peer, so tickets would protect nothing.
     #[error(
         "this node admits any peer to its databases; start it with `kvdb peer`, or set `p2p.allow` or a network key"
     )]
@@ -58,7 +58,7 @@ pub enum GroupError {
     /// No peer responded. Repeating the call is safe.
     #[error("{cause}")]
     Unreachable {
-        /// Which node, and why.
+        /// Which node was unreachable, and why.
         cause: String,
     },
     /// The node has no such database.
@@ -85,7 +85,7 @@ pub enum GroupError {
     /// The peer is not in the group.
     #[error("{0} is not a subscriber; see `kvdb subscribers`")]
     NoSubscriber(PeerId),
-    /// A node cannot restrict itself, and a restriction grants nothing.
+    /// The request is no valid restriction: it targets this node itself, or would grant the right to write.
     #[error(
         "a subscriber can only remove another one or make it read-only; to leave, run `kvdb unsubscribe`, and to let a node write, give it a new ticket"
     )]
@@ -100,7 +100,7 @@ pub enum GroupError {
     HasPeers {
         /// The database.
         name: DatabaseName,
-        /// Its known peers.
+        /// The number of its known peers.
         count: usize,
     },
     /// The node has other data under the name.
@@ -150,7 +150,7 @@ pub enum GroupError {
         "this is not the peer id of another kvdb node; give the one that `kvdb status` shows on the other node"
     )]
     InvalidBearer,
-    /// A ticket for one node lifts no removal.
+    /// The peer was removed, and a ticket for one peer id cannot lift a removal.
     #[error(
         "{0} was removed, and `--peer` does not undo that; give it an ordinary ticket, or start it with a new directory and admit its new peer id"
     )]

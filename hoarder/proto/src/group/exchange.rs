@@ -15,7 +15,7 @@ use super::roster::Digest;
 use super::{GroupId, GroupProtocol, Request, Response, Right, Roster};
 use crate::Moment;
 
-/// A request that is due.
+/// A roster request that is due to be sent to a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RosterCall {
     /// The version to negotiate.
@@ -42,7 +42,7 @@ impl RosterCall {
     }
 }
 
-/// What the group knows of a peer, as far as it decides on a call.
+/// The facts about this node and the peer that determine which call is due.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Relation {
     pub(super) me: PeerId,
@@ -55,7 +55,7 @@ pub(super) enum Outcome {
     Equal,
     /// The peer needs this node's roster.
     Behind,
-    /// The peer's roster after it has accepted what it would.
+    /// The rosters still differ after the peer has merged this node's. Contains the peer's roster.
     Differs(Roster),
     /// The peer does not accept this node's admission.
     Refuses,
@@ -65,21 +65,21 @@ pub(super) enum Outcome {
 pub(super) struct RosterExchange {
     pub(super) connection: PeerConnection,
     pub(super) protocol: GroupProtocol,
-    /// This node's roster in the last exchange. A later change calls for another.
+    /// The digest of this node's roster in the last exchange. Once the roster changes, another exchange is due.
     pub(super) digest: Digest,
     pub(super) outcome: Option<Outcome>,
-    /// The stream that may carry the database.
+    /// The sync stream during which an exchange has completed. Only that stream may carry the database.
     pub(super) completed: Option<StreamNumber>,
     /// The peer's roster in the last exchange.
     pub(super) theirs: Option<Arc<Roster>>,
-    /// Another subscriber has said that the peer has the roster with this digest.
+    /// A digest of the peer's roster, as reported by another subscriber.
     pub(super) reported: Option<Digest>,
     /// When `forwarding` last allowed a call.
     pub(super) released_at: Option<Moment>,
 }
 
 impl RosterExchange {
-    /// A peer that has reconnected may have been restored or upgraded.
+    /// Records the current connection. A reconnect resets the exchange, because the peer may have been restored or upgraded.
     pub(super) fn follow(&mut self, connection: PeerConnection) {
         if self.connection.since != connection.since {
             *self = Self::default();
@@ -92,13 +92,13 @@ impl RosterExchange {
         self.outcome.as_ref().filter(|_| self.digest == digest)
     }
 
-    /// Whether the peer has the roster with this digest, by its own word or another subscriber's.
+    /// Whether the peer has the roster with this digest, according to the peer itself or to another subscriber.
     pub(super) fn has(&self, digest: Digest) -> bool {
         self.outcome == Some(Outcome::Equal)
             && (self.digest == digest || self.reported == Some(digest))
     }
 
-    /// Whether the peer had this node's roster, and may lack the one with this digest.
+    /// Whether the peer agreed with this node's roster in the last exchange, but may lack the roster with this digest.
     pub(super) fn is_waiting(&self, digest: Digest) -> bool {
         self.completed.is_some()
             && self.protocol == GroupProtocol::V2
@@ -106,7 +106,7 @@ impl RosterExchange {
             && !self.has(digest)
     }
 
-    /// Whether no call can be due. It spares the digest in the common case.
+    /// Whether no call can be due. This check avoids computing the roster's digest in the common case.
     pub(super) fn is_settled(&self, roster: &Roster) -> bool {
         self.outcome == Some(Outcome::Equal)
             && self.completed == self.connection.stream
@@ -177,14 +177,14 @@ impl RosterExchange {
         })
     }
 
-    /// Notes a request of the peer, with the digests of both rosters.
+    /// Updates the exchange after a request from the peer. `ours` and `theirs` are the digests of the two rosters.
     pub(super) fn requested(&mut self, roster: &Roster, ours: Digest, theirs: Digest) {
         match &self.outcome {
             _ if ours == theirs => {
                 (self.digest, self.outcome) = (ours, Some(Outcome::Equal));
                 (self.theirs, self.reported) = (Some(roster.clone().into()), None);
             }
-            // What the peer had said no longer holds, unless it merely repeats it.
+            // The last outcome is out of date, unless the peer still has the roster that it had then.
             Some(Outcome::Differs(known)) if known.digest() == theirs => {}
             _ => self.outcome = None,
         }

@@ -4,7 +4,8 @@
 //! to a few peers at a time, starting with the peer that sent them. Each response names the subscribers that have that roster
 //! already, and those are skipped.
 //!
-//! For example, A gets a new address and tells its 39 peers. Each of them then asks A, hears that all have it, and is done.
+//! For example, A gets a new address and tells its 39 peers. Each of them then asks A, learns that all the others have the new roster, and
+//! makes no further calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,15 +43,15 @@ pub(super) fn urgent_parts(me: PeerId, ours: &Roster, theirs: &Roster) -> BTreeS
         .collect()
 }
 
-/// The schedule of the calls that can wait.
+/// The schedule of the calls that forward non-urgent changes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Forwarding {
-    /// The peer that has last changed the roster, until it has been asked.
+    /// The peer whose roster last changed this node's. Cleared once a batch has included that peer.
     pub(super) source: Option<PeerId>,
-    /// The last batch began with the source. The next does not, so that constant changes cannot starve the other peers.
+    /// The last batch began with `source`. The next batch does not, so that constant changes cannot starve the other peers.
     has_asked_source: bool,
     due: Option<Moment>,
-    /// The roster that `batches` counts for.
+    /// The digest of the roster for which `batches` is counted.
     digest: Digest,
     batches: u32,
 }

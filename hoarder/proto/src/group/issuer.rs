@@ -23,13 +23,13 @@ use crate::limits::{MAX_INVITATIONS, MAX_TTL};
 pub struct IssuedTicket {
     /// See [`Ticket::id`].
     pub id: InvitationId,
-    /// What its bearers may do.
+    /// The right that the ticket grants.
     pub right: Right,
     /// When it expires, in Unix ms.
     pub expires_ms: u64,
 }
 
-/// The issuer's record. It can check a proof of the secret, but cannot produce one.
+/// The issuer's record of a ticket. It is enough to check a proof of the secret, but not to produce a proof.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct StoredTicket {
     pub(super) id: InvitationId,
@@ -92,8 +92,8 @@ impl TicketIssuer<'_> {
         })
     }
 
-    /// Admits one node now, and returns a ticket that brings it the roster without a connection. Users repeat this to carry
-    /// each change of the roster, so it never changes the right of a known node.
+    /// Admits one node now, and returns a ticket that contains the roster, so the node needs no connection. Users repeat this call to carry
+    /// later changes of the roster to that node, so it never changes the right of a known node.
     pub fn issue_to(
         mut self,
         peer: PeerId,
@@ -271,7 +271,7 @@ impl TicketIssuer<'_> {
         ))
     }
 
-    /// Returns the blocks that the node must fetch. A ticket never takes a right away.
+    /// Admits a node, and returns the blocks that it must fetch. A ticket never reduces a node's right.
     fn admit(
         &mut self,
         peer: PeerId,

@@ -25,7 +25,7 @@ use crate::Moment;
 use crate::join::InvitationId;
 use crate::wire::WireError;
 
-/// What a group needs from its node.
+/// The node's key, clock and state, which a group's operations need.
 #[expect(missing_debug_implementations, reason = "it has the node's key")]
 pub struct Host<'a> {
     /// The node's identity.
@@ -34,9 +34,9 @@ pub struct Host<'a> {
     pub verifier: &'a mut dyn Verifier,
     /// The wall clock, in Unix ms.
     pub now_ms: u64,
-    /// `None` if the copy cannot be opened. One that does not exist is empty.
+    /// This node's copy; `None` if it cannot be opened. A copy that does not exist yet is passed as empty.
     pub copy: Option<&'a LocalCopy>,
-    /// What replication knows of the database's peers.
+    /// The replication state of the database's peers.
     pub peers: &'a PeerStates,
 }
 
@@ -56,7 +56,7 @@ pub(super) struct Record {
     pub(super) name: DatabaseName,
     pub(super) generation: u64,
     pub(super) phase: Phase,
-    /// Blocks that the group is known to have, until this node has them too.
+    /// Blocks that the group is known to have, and that this node must fetch. Cleared once this node has them.
     pub(super) target: VersionVector,
     pub(super) tickets: Vec<StoredTicket>,
     pub(super) roster: Roster,
@@ -67,7 +67,7 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// A restriction voids all tickets, since the restricted node may have one.
+    /// Applies a change to the roster. A new restriction voids all tickets, since the restricted node may have one.
     fn change_roster(&mut self, change: impl FnOnce(&GroupId, &mut Roster)) {
         let before = self.roster.restrictions().count();
         change(&self.id, &mut self.roster);
@@ -130,10 +130,12 @@ impl Group {
         group
     }
 
-    /// The group of a node that a writer has admitted by a ticket. Only a node that was a writer all along keeps its roster. Any other
-    /// keeps the changes that count by their authors, and acts as a reader until it has no refused blocks, or [merges](Self::merge_copy) them.
+    /// Creates the group state of a node that a writer has admitted by a ticket. `earlier` is the node's previous state, if any.
     ///
-    /// Fails if this node knows of a restriction, of itself or of that writer, that the writer has yet to hear of.
+    /// A node that has been a writer throughout keeps its earlier roster. Any other node keeps only the earlier changes whose authors are
+    /// writers, and acts as a reader until its copy has no refused blocks, or until it [merges](Self::merge_copy) them.
+    ///
+    /// Fails if this node knows of a restriction, of itself or of the admitting writer, that the writer has yet to hear of.
     pub fn join(
         me: PeerId,
         ticket: &Ticket,
@@ -147,7 +149,7 @@ impl Group {
     ) -> Result<Self, GroupError> {
         let (granted, earlier) = (roster.right(&me), earlier.filter(|it| it.is_of(ticket)));
         if let Some(earlier) = earlier.filter(|_| ticket.admission().is_some()) {
-            // The roster in a ticket may be of any age, so it only adds to what this node knows.
+            // The roster in a ticket may be of any age, so it is merged into this node's roster instead of replacing it.
             let enclosed = std::mem::replace(&mut roster, earlier.roster().clone());
             roster.merge(&ticket.group, Some(&by), &enclosed, host.verifier);
         }
@@ -192,8 +194,8 @@ impl Group {
         self.refresh(host);
     }
 
-    /// Updates what depends on the roster, the connections and the copy. Every change of the roster ends with this, so that no peer
-    /// gets the roster without this node's cutoffs.
+    /// Updates the exchanges and this node's declaration from the roster, the connections and the copy. Every change of the roster ends
+    /// with this call, so that no peer gets the roster without this node's cutoffs.
     pub(super) fn refresh(&mut self, host: &Host<'_>) {
         let (connections, syncing) = (&host.peers.connections, self.syncing_peers());
         self.exchanges
@@ -213,7 +215,7 @@ impl Group {
             },
         ) = (self.me, &mut self.record);
         review.recover_cutoffs(roster, &me);
-        // Each step reads the declaration of the one before it from the roster.
+        // Each step below reads the previous step's declaration from the roster, so the node declares after every step.
         roster.declare(id, me, review.declaration(host.copy.is_some()), host);
         let Some(copy) = host.copy else { return };
         review.update_cutoffs(roster, &me, copy);
@@ -234,7 +236,7 @@ impl Group {
         Ok(Self::with_record(me, Record::decode(&me, bytes)?))
     }
 
-    /// Whether both let the same streams carry the database.
+    /// Whether `self` and `other` allow the same sync streams to carry the database.
     pub fn has_streams_of(&self, other: &Self) -> bool {
         self.streams().eq(other.streams())
     }
@@ -245,7 +247,7 @@ impl Group {
             .filter_map(|(peer, it)| Some((*peer, it.completed?)))
     }
 
-    /// Whether both have the same stored form.
+    /// Whether `self` and `other` have the same stored form.
     pub fn is_stored_as(&self, other: &Self) -> bool {
         self.record == other.record
     }
@@ -295,7 +297,7 @@ impl Group {
         &self.record.target
     }
 
-    /// What a writer had when it heard of this node's removal, if it has said so.
+    /// The blocks that a writer had when it heard of this node's removal, if the writer has reported them.
     pub(super) fn held_at_removal(&self, peer: &PeerId) -> Option<&VersionVector> {
         self.record.review.at_removal.get(peer)
     }
@@ -305,7 +307,7 @@ impl Group {
         self.outcome(peer) == Some(&Outcome::Equal)
     }
 
-    /// As [`Self::agrees_with`], but another subscriber's word is enough.
+    /// As [`Self::agrees_with`], but another subscriber's report about the peer is enough.
     pub fn is_up_to_date(&self, peer: &PeerId) -> bool {
         self.exchanges
             .get(peer)
@@ -330,7 +332,7 @@ impl Group {
         others
     }
 
-    /// The other subscribers that have introduced themselves. The rest may never have received their admission.
+    /// The other subscribers that have signed a presence. A node without a presence may never have received its admission.
     pub(super) fn joined_peers(&self) -> BTreeSet<PeerId> {
         let others = self.others().into_keys();
         others
@@ -363,8 +365,8 @@ impl Group {
 
     /// Adds this group to the node's access rules.
     ///
-    /// A node with a network key may have a database of the same id for other peers, so the group's data goes only to nodes that
-    /// have introduced themselves, and a node that has left keeps that id private.
+    /// A node with a network key may have a database with the same id, which it syncs with other peers. The group's data therefore goes
+    /// only to nodes that have signed a presence, and a node that has left keeps that id private.
     pub fn add_rules(&self, rules: &mut GroupRules) {
         let (database, right) = (self.database_id(), self.right());
         let subscribers = Subscribers {
@@ -430,17 +432,19 @@ impl Group {
         TicketIssuer(self)
     }
 
-    /// Whether this node already has what a ticket grants, as far as it knows.
+    /// Whether this node, as far as it knows, already has the right that a ticket grants.
     pub(super) fn holds(&self, ticket: &Ticket) -> bool {
         self.is_of(ticket) && self.right() <= ticket.right() && !self.is_refused()
     }
 
-    /// Whether a ticket needs no writer. One that is new to this node does, because it may lift a restriction that the node has missed.
+    /// Whether this node has already used the ticket and still has its right, so that no writer needs to redeem it. A new ticket must be
+    /// redeemed, because it may lift a restriction that this node has not heard of.
     pub fn has_used(&self, ticket: &Ticket) -> bool {
         self.record.used_ticket == Some(ticket.id()) && self.holds(ticket)
     }
 
-    /// Ignores the failure of a ticket that this node does not need. An enclosed roster is always needed.
+    /// Handles a failed redemption. A refusal or an unreachable writer is ignored if this node already has the ticket's right, unless the
+    /// ticket contains a roster. Any other error is returned.
     pub fn redemption_failed(
         &mut self,
         ticket: &Ticket,
@@ -492,7 +496,7 @@ impl Group {
         }
     }
 
-    /// Records that the copy is gone. `kept` are the blocks that the group has, which a return must fetch again.
+    /// Records that the copy is gone. `kept` are the blocks that the group has, which this node must fetch if it subscribes again.
     pub fn leave(&mut self, kept: &VersionVector, host: &Host<'_>) {
         (self.record.phase, self.record.target) = (Phase::Leaving, bounded(kept));
         self.exchanges.clear();
@@ -508,7 +512,8 @@ impl Group {
         Ok(())
     }
 
-    /// Follows the node's state. Call it whenever the connections, the copy or the presence have changed, and before [`Self::request`].
+    /// Updates the group from the node's state. Call it whenever the connections, the copy or the presence have changed, and before
+    /// [`Self::request`].
     pub fn observe(&mut self, mut presence: Presence, host: &Host<'_>) {
         self.refresh(host);
         presence.addresses = self.dialable(&presence.addresses, host);
@@ -516,7 +521,7 @@ impl Group {
             _ if !self.is_subscribed() => {
                 (presence.state, presence.addresses) = (SubscriptionState::Left, Vec::new());
             }
-            // Release 0.6.0 reads no declaration, but it relies on no paused node.
+            // Report an unreadable copy as paused: release 0.6.0 ignores declarations, but it does not rely on a paused node's copy.
             None => presence.state = SubscriptionState::Paused,
             Some(copy) if copy.merged.dominates(self.target()) => {
                 self.record.target = VersionVector::default();
@@ -541,7 +546,7 @@ impl Group {
         }
     }
 
-    /// What a peer may learn; `None` for a stranger.
+    /// The part of the roster that a peer may see; `None` if the peer was never admitted.
     pub(super) fn roster_for(&self, peer: &PeerId, protocol: GroupProtocol) -> Option<Roster> {
         let mut roster = match self.roster().right(peer)? {
             Right::Removed => self.roster().about(peer),
@@ -564,7 +569,7 @@ impl Group {
             .exchanges
             .get(peer)
             .filter(|it| !it.is_settled(self.roster()))?;
-        // A node that is leaving counts as paused, and needs each peer's own word.
+        // A node that is leaving counts as paused. It delays no calls, because it needs a confirmation from each peer itself.
         let may_wait = self.streams().count() > FEW_PEERS
             && self.roster().state(&self.me) == Some(SubscriptionState::Active);
         if may_wait && exchange.can_wait(self.me, self.roster()) {
@@ -575,13 +580,13 @@ impl Group {
         exchange.due(self.record.id, roster, Relation { me: self.me, syncs })
     }
 
-    /// Lets the calls that could wait become due. While it returns `true`, repeat it every second, followed by [`Self::request`].
+    /// Releases the next batch of delayed calls. While it returns `true`, repeat it every second, followed by [`Self::request`].
     pub fn forward(&mut self, now: Moment) -> bool {
         let digest = self.roster().digest();
         self.forwarding.step(&mut self.exchanges, digest, now)
     }
 
-    /// The peer lacks the protocol of a call, so the next one tries the other version.
+    /// Records that the peer does not support the protocol version of `call`, so the next call tries the other version.
     pub fn unsupported(&mut self, peer: &PeerId, call: &RosterCall) {
         if let Some(exchange) = self.exchanges.get_mut(peer) {
             exchange.protocol = match call.protocol {
@@ -642,7 +647,8 @@ impl Group {
             _ if sent.is_some() => Outcome::Refuses,
             _ => Outcome::Behind,
         };
-        // A restriction that arrived during the call must reach the peer first, but another node's new address need not.
+        // The stream opens only if the peer has all current changes and this node's declaration. A restriction that arrived during the call
+        // must reach the peer first, but another node's new address need not.
         let is_told = |sent: &Roster| {
             sent.changes == ours.changes
                 && sent.extension.declarations.get(&self.me)
@@ -684,7 +690,7 @@ impl Group {
         let mut has_merged = false;
         let theirs = match request {
             Request::Update(_, abridged) => {
-                // A stranger learns the outcome only if its roster admits it.
+                // An unknown peer is told the outcome only if the roster that it sends admits it.
                 let known = self.roster_for(&peer, protocol);
                 if let Some(roster) = abridged.restore(known.as_ref().unwrap_or(self.roster())) {
                     self.merge(&peer, &roster, host);
@@ -736,7 +742,7 @@ impl Group {
         match &self.record.review.heard_at {
             _ if ours == theirs => Response::Equal,
             Some(held) if is_removed => {
-                // The node may have lost its copy since.
+                // Report only blocks that this node still has, since it may have lost its copy after it recorded `heard_at`.
                 let has = |id| host.copy.map_or(0, |it| it.merged.get(&id));
                 Response::Removed(
                     roster,
@@ -764,8 +770,10 @@ impl Group {
         self.refresh(host);
     }
 
-    /// A node discards the changes that every other writer has refused, which may include its own right to write. Those changes
-    /// may themselves say who writes, so the writers are those that both this roster and a refusing writer's name.
+    /// Discards the changes that every other writer has refused, which may include this node's own right to write.
+    ///
+    /// The disputed changes may themselves determine which nodes are writers. So for each refusing writer, only the nodes that are writers
+    /// in both its roster and this node's roster must have refused the change.
     fn discard_refused_changes(&mut self, host: &Host<'_>) {
         let ours = &self.joined_peers() & &with_write_right(self.others());
         let differing = |peer: &PeerId| match &self.exchanges.get(peer)?.outcome {
@@ -787,7 +795,7 @@ impl Group {
             roster.changes.retain(|it| !refused.contains(it));
             roster.prune();
             review.term = review.term.min(Some(roster.term(&self.me)));
-            // The roster may be an earlier one again, of which other subscribers have outdated reports.
+            // The roster may now equal an earlier version, for which the recorded agreements are out of date, so compare again.
             for exchange in self.exchanges.values_mut() {
                 exchange.outcome.take_if(|it| *it == Outcome::Equal);
             }
@@ -795,7 +803,7 @@ impl Group {
         }
     }
 
-    /// Whether this node must now replace its copy, to undo refused blocks. Call it regularly unless the node is a writer, and
+    /// Returns a plan if this node must now replace its copy, to undo refused blocks. Call it regularly unless the node is a writer, and
     /// follow each plan with [`Self::end_rollback`].
     pub fn rollback(&mut self, host: &Host<'_>, now: Moment) -> Option<Rollback> {
         let mut state = std::mem::take(&mut self.rollback);
@@ -806,21 +814,22 @@ impl Group {
         plan
     }
 
-    /// After [`Self::observe`], neither that nor [`Self::rollback`] depends on the copy while it has only these blocks. They
-    /// include the future blocks of the unrestricted writers, so an ordinary write costs the group nothing.
+    /// The blocks that the copy may have without affecting the group. After [`Self::observe`], neither that call nor [`Self::rollback`]
+    /// depends on the copy while it has only these blocks. They include the future blocks of the unrestricted writers, so an ordinary write
+    /// causes no work for the group.
     pub fn routine_blocks(&self, copy: &LocalCopy) -> VersionVector {
         let has_target = *self.target() != VersionVector::default();
         let last = |(id, seq)| (id, if has_target { seq } else { u64::MAX });
         let all = copy.merged.iter().map(last).collect();
         let mut routine = copy.counted(&all, &block_rules(self.roster()));
-        // These nodes undo nothing.
+        // A writer or a removed node never rolls back, so all blocks of its copy are routine.
         if self.is_writer() || self.right() == Right::Removed {
             routine.merge(&copy.merged);
         }
         routine
     }
 
-    /// The rollback has succeeded or failed.
+    /// Records that the rollback has ended, whether it has succeeded or failed.
     pub fn end_rollback(&mut self) {
         self.rollback = RollbackState::Idle;
     }

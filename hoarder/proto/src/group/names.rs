@@ -1,4 +1,4 @@
-//! The names under which people see subscribers.
+//! The display names of subscribers.
 
 use std::collections::BTreeMap;
 

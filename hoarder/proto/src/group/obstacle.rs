@@ -16,7 +16,7 @@ pub struct Obstacle {
     pub reason: Reason,
     /// The cause and the remedy.
     pub message: String,
-    /// This node cannot catch up meanwhile, so waiting does not help.
+    /// This node cannot catch up while the obstacle lasts, so waiting does not help.
     pub ends_wait: bool,
 }
 
@@ -92,7 +92,7 @@ pub fn obstacle(view: &SubscriptionView<'_>, name: &DatabaseName) -> Option<Obst
     Some(Obstacle::blocking(reason, message))
 }
 
-/// What a node can do that its group has shut out.
+/// The advice for a node that its group has removed or does not accept.
 fn ways_out(name: &DatabaseName, leaves_freely: bool) -> String {
     if leaves_freely {
         return format!("subscribe again with a new ticket, or run `kvdb unsubscribe {name}`");
@@ -111,7 +111,7 @@ struct ActiveSubscription<'a> {
 }
 
 impl ActiveSubscription<'_> {
-    /// Any node can take any name, so each comes with the end of its peer id.
+    /// A node's label in messages. Any node can choose any name, so the name is followed by the end of the peer id.
     fn label(&self, peer: &PeerId) -> String {
         let id = peer.to_string();
         let end = id.get(id.len().saturating_sub(8)..).unwrap_or(&id);
@@ -127,7 +127,7 @@ impl ActiveSubscription<'_> {
         }
     }
 
-    /// A reader has discarded the blocks that another node needs.
+    /// Detects that a reader has discarded blocks that another node needs. That node refuses a snapshot from a reader.
     fn refused_rows(&self) -> Option<Obstacle> {
         let (view, me) = (self.view, self.group.me);
         let (rules, mut available) = (
@@ -172,7 +172,8 @@ impl ActiveSubscription<'_> {
         Some(Obstacle::blocking(Reason::WritersMustMeet, message))
     }
 
-    /// This reader has discarded blocks that an absent writer lacked when it was last connected, or has never met that writer.
+    /// Detects that this reader has discarded blocks that an absent writer may need: the writer lacked them when it was last connected, or
+    /// has never synced with this node.
     fn stranded_writer(&self) -> Option<Obstacle> {
         let (name, peers) = (self.name, self.view.peers);
         let roster = (!self.group.is_writer()).then(|| self.group.roster())?;
@@ -199,7 +200,7 @@ impl ActiveSubscription<'_> {
         Some(Obstacle::warning(Reason::WritersMustMeet, message))
     }
 
-    /// This node or a connected reader waits for a writer before it undoes refused blocks.
+    /// Detects that this node or a connected reader is waiting for a writer before it undoes refused blocks.
     fn refused_blocks(&self) -> Option<Obstacle> {
         let (name, peers, writers) = (self.name, self.view.peers, self.group.other_writers());
         let awaited: Vec<_> = awaited_writers(self.group, peers)
@@ -237,7 +238,7 @@ impl ActiveSubscription<'_> {
         Some(Obstacle::blocking(Reason::RefusedWrites, message))
     }
 
-    /// A restricted writer had itself restricted another node.
+    /// Detects that a restricted writer had itself restricted another node, and that this node has refused that change.
     fn refused_restriction(&self) -> Option<Obstacle> {
         let (name, group) = (self.name, self.group);
         let mut open = group.record.disputes.open(group.roster());
@@ -258,7 +259,7 @@ impl ActiveSubscription<'_> {
         Some(Obstacle::warning(Reason::RefusedRestriction, message))
     }
 
-    /// Connected subscribers do not accept this node.
+    /// Detects that no connected subscriber accepts this node, or that an admitted node has never joined.
     fn refused_node(&self) -> Option<Obstacle> {
         let name = self.name;
         let message = if self.group.is_refused() {

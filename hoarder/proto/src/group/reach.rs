@@ -1,4 +1,4 @@
-//! Tells users from where a ticket works, judging by its addresses.
+//! Tells users from which networks a ticket works, judging by its addresses.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -50,7 +50,7 @@ impl Reachability {
 #[derive(Debug)]
 pub struct TicketReach {
     reach: Reachability,
-    /// The hosts with that reach.
+    /// The hosts of the addresses that have the reachability `reach`, as a comma-separated list.
     hosts: String,
     other_writers: usize,
 }
@@ -98,7 +98,7 @@ impl TicketReach {
         }
     }
 
-    /// What the issuer's user should know, in lines.
+    /// The lines to show to the user who issues the ticket.
     pub fn notes(&self) -> Vec<String> {
         let mut lines = vec![format!(
             "the ticket works {}, while {} is running",

@@ -1,6 +1,6 @@
 //! The roster's signed revocations of tickets.
 //!
-//! **The rule.** A roster keeps the revocations of the nodes that may write. It needs no others, because the restriction of their
+//! **The rule.** A roster keeps only the revocations whose authors may write. The others are not needed, because the restriction of their
 //! author has voided every earlier ticket.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ use crate::wire::codec::{Field as _, Standard};
 
 const REVOCATION: &[u8] = b"kvdb/group-revocation/1";
 
-/// Most revocations of a roster. Users may add half, which leaves capacity for concurrent ones, departures and restores.
+/// Most revocations of a roster. Users may fill half, which leaves capacity for concurrent revocations, departures and restores.
 pub(super) const MAX_REVOCATIONS: usize = 2_048;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,7 +65,7 @@ impl Revocations {
         }
     }
 
-    /// Stops at a forged signature.
+    /// Adds the revocations of `other` whose authors may write. Stops at a forged signature, and returns `None`.
     pub(super) fn merge(
         &mut self,
         group: &GroupId,
@@ -86,7 +86,7 @@ impl Revocations {
         Some(())
     }
 
-    /// Applies the rule, and keeps only each author's latest time.
+    /// Drops the revocations of nodes that may not write, and all but the latest `IssuedBefore` of each author.
     pub(super) fn prune(&mut self, rights: &BTreeMap<PeerId, Right>) {
         let times = self
             .all
@@ -107,7 +107,7 @@ pub(super) fn is_revoked(roster: &Roster, id: InvitationId) -> bool {
     all.any(|it| it.revoked == Revoked::Ticket(id)) && !Defect::RevocationIgnored.is_active()
 }
 
-/// When a node last left or was restored, in Unix ms.
+/// The time from which a node's tickets are valid, in Unix ms: when the node last left or was restored, or else 0.
 pub(super) fn valid_from(roster: &Roster, peer: &PeerId) -> u64 {
     let own = roster
         .extension

@@ -1,8 +1,8 @@
 //! Decides when a node undoes the blocks that its group has refused.
 //!
-//! **The rule.** A reader waits until every writer has declared its cutoffs. It then replaces its copy with that of a writer that has
-//! all its other blocks. A node with a new write ticket does not wait for absent writers, because it cannot write meanwhile; a block
-//! that one of them has accepted returns with that writer.
+//! **The rule.** A reader waits until every writer has declared its cutoffs. It then replaces its copy with the copy of a writer that has
+//! all the reader's accepted blocks. A node with a new write ticket does not wait for absent writers, because it cannot write meanwhile. If
+//! an absent writer has accepted one of the undone blocks, the node gets that block back when the writer returns.
 
 use crdt::VersionVector;
 use crdt::mutation::Defect;
@@ -22,8 +22,8 @@ pub struct Rollback {
     pub from: PeerId,
     /// The blocks that the writer has.
     pub accepted: VersionVector,
-    /// The blocks that other nodes have, including those that may arrive before the copy is replaced. The values of the others are
-    /// lost unless the node saves them.
+    /// The blocks that other nodes have, including those that may arrive before the copy is replaced. The values of any block outside this
+    /// set are lost unless the node saves them.
     pub elsewhere: VersionVector,
 }
 
@@ -31,7 +31,8 @@ pub struct Rollback {
 pub(super) enum RollbackState {
     #[default]
     Idle,
-    /// The node had these blocks at that time. Under constant writes, no writer has acknowledged the very latest ones.
+    /// The node had the blocks `offered` at the time `since`. Only those are judged after the delay, because under constant writes the
+    /// latest blocks are never acknowledged yet.
     Waiting {
         since: Moment,
         offered: VersionVector,
@@ -39,7 +40,7 @@ pub(super) enum RollbackState {
     Running,
 }
 
-/// The other writers that may have accepted blocks without saying so.
+/// The other writers that have not declared their cutoffs for the known restrictions, and so may have accepted further blocks.
 pub(super) fn awaited_writers(group: &Group, peers: &PeerStates) -> Vec<PeerId> {
     let heard = |peer| group.roster().declaration(&peer).map(|it| it.heard);
     let has_declared = |peer: &PeerId| match heard(*peer) {
@@ -103,7 +104,7 @@ impl RollbackState {
             sessions.find(|(peer, it)| sources.contains(peer) && it.merged.dominates(&kept))?;
         *self = Self::Running;
         let mut elsewhere = union([&accepted, &source.merged].into_iter());
-        // A later block of another node's writer id can only come from a node that has it.
+        // If another node's writer id has no block to undo, its later blocks are safe too: they can only come from a node that has them.
         let continued = elsewhere.iter().filter(|(id, seq)| {
             *seq >= copy.merged.get(id) && copy.authors.get(id) != Some(&group.me)
         });

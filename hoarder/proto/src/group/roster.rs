@@ -1,4 +1,4 @@
-//! The subscribers of a database: a grow-only set of signed changes to their rights, and the last word of each about itself.
+//! The subscribers of a database: a set of signed changes to their rights, and each subscriber's latest signed state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +33,7 @@ pub enum Right {
     Write,
     /// Read it.
     Read,
-    /// Nothing.
+    /// No access: the node was removed from the group.
     Removed,
 }
 
@@ -41,7 +41,7 @@ pub enum Right {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SubscriptionState {
-    /// It does.
+    /// The node syncs the database.
     Active,
     /// It keeps its copy, and exchanges no writes.
     Paused,
@@ -51,11 +51,11 @@ pub enum SubscriptionState {
     Unavailable,
 }
 
-/// A writer's decision about one node.
+/// A writer's signed change of one node's right.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Change {
     pub(super) peer: PeerId,
-    /// Counts the node's returns after a removal.
+    /// The number of times that the node was readmitted after a removal.
     pub(super) admission: u32,
     /// Orders the changes since that admission, which itself has step 0.
     pub(super) step: u32,
@@ -69,7 +69,7 @@ impl Change {
         self.signature.first_chunk().copied().unwrap_or_default()
     }
 
-    /// A change ranks above those that its author had seen.
+    /// The sort key of one node's changes. A change ranks above those that its author had seen.
     fn rank(&self) -> (u32, bool, u32, Right) {
         let is_removal = self.right == Right::Removed;
         (self.admission, is_removal, self.step, self.right)
@@ -90,7 +90,7 @@ impl Change {
     }
 }
 
-/// What the author of a change knew. Release 0.6.0 neither signs nor forwards this.
+/// The state that the author of a change knew when it signed the change. Release 0.6.0 neither signs nor forwards this.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Basis {
     /// The author's own [term](Roster::term).
@@ -100,7 +100,7 @@ pub(super) struct Basis {
     pub(super) signature: [u8; 64],
 }
 
-/// What a subscriber says about itself.
+/// The state, name and addresses that a subscriber publishes about itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Presence {
     /// Whether it replicates the database.
@@ -157,7 +157,7 @@ pub(super) fn message(context: &[u8], group: &GroupId, encoded: &Bytes) -> Vec<u
     signed_part(&[context, group].concat(), encoded)
 }
 
-/// The peer id of an Ed25519 identity ends with its key. `None` for a forged signature.
+/// Verifies a signature with the key at the end of the signer's Ed25519 peer id. `None` for a forged signature.
 pub(super) fn verify(
     verifier: &mut dyn Verifier,
     by: &PeerId,
@@ -178,8 +178,8 @@ impl Roster {
         self.changes.iter().filter(move |it| it.peer == *peer)
     }
 
-    /// Of one node's changes, those that decide its right: the highest, and each restriction that no change has lifted. A change
-    /// without a basis lifts all that rank below it.
+    /// Of one node's changes, those that decide its right: the highest-ranking change, and each restriction that no change has lifted. A
+    /// change without a `Basis`, as from release 0.6.0, lifts all restrictions that rank below it.
     fn in_force<'a>(&self, changes: impl Iterator<Item = &'a Change>) -> Vec<&'a Change> {
         let mut changes: Vec<_> = changes.collect();
         changes.sort_by_key(|it| it.rank());
@@ -198,7 +198,7 @@ impl Roster {
         in_force
     }
 
-    /// `None` for a node that was never admitted.
+    /// A node's current right; `None` if the node was never admitted.
     pub fn right(&self, peer: &PeerId) -> Option<Right> {
         self.in_force(self.changes_of(peer))
             .iter()
@@ -238,7 +238,7 @@ impl Roster {
         writers
     }
 
-    /// Identifies each restriction of a node, lifted or not.
+    /// The ids of all restrictions of a node, lifted or not.
     pub fn restrictions_of(&self, peer: &PeerId) -> BTreeSet<ChangeId> {
         self.changes_of(peer)
             .filter(|it| it.is_restriction())
@@ -267,7 +267,7 @@ impl Roster {
         rights
     }
 
-    /// `None` until the node has introduced itself.
+    /// A node's presence; `None` until the node has published one.
     pub fn presence(&self, peer: &PeerId) -> Option<&Presence> {
         self.presences.get(peer).map(|it| &it.presence)
     }
@@ -279,12 +279,12 @@ impl Roster {
             .map(|it| &it.declaration)
     }
 
-    /// Whether a node has introduced itself only as release 0.6.0 does.
+    /// Whether a node runs release 0.6.0: it has published a presence, but no declaration.
     pub fn is_outdated(&self, peer: &PeerId) -> bool {
         self.presences.contains_key(peer) && self.declaration(peer).is_none()
     }
 
-    /// `None` until the node has introduced itself.
+    /// A node's subscription state; `None` until the node has published a presence.
     pub fn state(&self, peer: &PeerId) -> Option<SubscriptionState> {
         let is_unavailable = self.declaration(peer).is_some_and(|it| !it.is_readable);
         Some(match self.presence(peer)?.state {
@@ -297,7 +297,7 @@ impl Roster {
         digest_of(&self.extension.append_to(&Standard.encode(self)))
     }
 
-    /// What a removed node may still learn.
+    /// The part of the roster that a removed node may still see: only the changes of its own right.
     pub(super) fn about(&self, peer: &PeerId) -> Self {
         let mut part = Self {
             changes: self.changes_of(peer).cloned().collect(),
@@ -317,7 +317,8 @@ impl Roster {
         host: &Host<'_>,
     ) {
         let (current, in_force) = (self.right(&peer), self.in_force(self.changes_of(&peer)));
-        // With a plain counter, a node that was restored from a backup would repeat a restriction that is already lifted.
+        // The step is at least the time in seconds. With a plain counter, a node that was restored from a backup could sign a restriction
+        // that is identical to an already lifted one.
         let seconds = u32::try_from(host.now_ms / 1_000 % (1 << 31)).unwrap_or_default();
         let (admission, step) = match in_force.first() {
             None => (0, 0),
@@ -362,7 +363,7 @@ impl Roster {
             return;
         }
         let mut new = SignedDeclaration {
-            // After a restore or a removal, the node does not know its last version.
+            // The version is at least the wall-clock time, because after a restore or a removal the node does not know its last version.
             version: last.map_or(0, |it| it.version + 1).max(host.now_ms),
             declaration,
             signature: [0; 64],
@@ -392,7 +393,8 @@ impl Roster {
         self.presences.insert(me, new);
     }
 
-    /// Adds the changes whose sender or author is a writer, and what nodes have newly said of themselves. Stops at a forged signature.
+    /// Adds the changes whose sender or author is a writer, and any newer presences, declarations and revocations. Stops at a forged
+    /// signature.
     pub(super) fn merge(
         &mut self,
         group: &GroupId,
@@ -400,7 +402,7 @@ impl Roster {
         other: &Self,
         verifier: &mut dyn Verifier,
     ) {
-        // A declaration needs its node's admission, and can in turn make the sender a writer.
+        // Two passes: a declaration is accepted only after its node's admission, and can in turn make the sender a writer.
         for _ in 0..2 {
             let merged = self.merge_changes(group, sender, other, verifier);
             self.prune();
@@ -457,7 +459,8 @@ impl Roster {
             .merge(group, &other.extension.revocations, &rights, verifier)
     }
 
-    /// New writers come first, since they may have signed the rest: the result is that of hearing the changes one by one.
+    /// Merges the changes that count. Grants of the right to write go first, since the new writers may have signed other changes. The
+    /// result is the same as if the changes had arrived one by one.
     fn merge_changes(
         &mut self,
         group: &GroupId,
@@ -477,7 +480,8 @@ impl Roster {
             let is_mixed = self.is_mixed();
             let is_current = |change: &Change| match basis(change) {
                 Some(basis) => basis.term >= self.term(&change.by),
-                // Otherwise a removed node could omit the basis of its last readmission.
+                // A change without a basis counts only if release 0.6.0 may have sent it. Otherwise a removed node could evade the term
+                // check by omitting the basis of its last readmission.
                 None => is_mixed || self.declaration(&change.by).is_none(),
             };
             let counts =
@@ -509,7 +513,7 @@ impl Roster {
         Some(())
     }
 
-    /// Forgets what removed nodes have said of themselves, the bases of discarded changes, and obsolete revocations.
+    /// Drops the presences and declarations of removed nodes, the bases of discarded changes, and obsolete revocations.
     pub(super) fn prune(&mut self) {
         let rights = self.rights();
         let changes: BTreeSet<_> = self.changes.iter().map(Change::id).collect();

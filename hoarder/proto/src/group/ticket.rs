@@ -1,4 +1,4 @@
-//! A ticket, as its bearer has it.
+//! The contents and the text form of a ticket.
 
 use crdt::DatabaseName;
 use kvdb_proto::{Multiaddr, PeerId};
@@ -19,7 +19,7 @@ pub struct Ticket {
     pub database: DatabaseName,
     /// The database's generation.
     pub generation: u64,
-    /// Whether its bearers may only read. The group relies on the issuer's record or signature instead.
+    /// Whether the ticket's bearers may only read. This is informational: the group trusts only the issuer's record or signature.
     pub read_only: bool,
     /// The subscriber that issued the ticket. Its identity authenticates the group.
     pub issuer: PeerId,
@@ -44,12 +44,13 @@ impl Ticket {
         to_text(PREFIX, &Standard.encode(self))
     }
 
-    /// Names the ticket in lists and revocations. It is no secret.
+    /// The ticket's id in lists and revocations. The id is not secret.
     pub fn id(&self) -> InvitationId {
         self.secret.id()
     }
 
-    /// Whether a text is, or is part of, a ticket or an invitation instead of a database's name. Such a text must stay out of messages.
+    /// Whether a text looks like all or part of a ticket or an invitation, instead of a database name. Such a text may contain a secret, so
+    /// it must not appear in messages.
     pub fn resembles(text: &str) -> bool {
         text.contains(PREFIX)
             || text.contains(token::PREFIX)
@@ -86,7 +87,7 @@ pub struct Redeemer {
     pub peer: PeerId,
     /// Where to dial it.
     pub addresses: Vec<Multiaddr>,
-    /// What to ask it.
+    /// The request to send to the writer.
     pub request: Request,
 }
 

@@ -1,4 +1,4 @@
-//! Judges a subscription: whether the node has caught up, and what only its copy has.
+//! Evaluates a subscription: whether the node has caught up, and which blocks exist only in its copy.
 
 use std::collections::BTreeSet;
 
@@ -11,13 +11,13 @@ use super::declaration::block_rules;
 use super::{Group, LocalCopy, Right, SubscriptionState, missing, union};
 use crate::Moment;
 
-/// How long a connected peer has to say what it has.
+/// How long a connected peer has to report its blocks.
 const CONFIRM_TIMEOUT: Moment = Moment::from_secs(5);
 
 /// All that a node knows of one database's replication.
 #[derive(Debug, Clone, Copy)]
 pub struct SubscriptionView<'a> {
-    /// `None` in a key group.
+    /// The ticket group; `None` if the database syncs through a network key or `p2p.allow` instead.
     pub group: Option<&'a Group>,
     /// `None` if the copy cannot be opened.
     pub copy: Option<&'a LocalCopy>,
@@ -43,7 +43,7 @@ impl SubscriptionView<'_> {
         }
     }
 
-    /// A node's state by the roster; `None` until it has introduced itself.
+    /// A node's state according to the roster; `None` until the node has published a presence.
     pub fn state_of(&self, peer: &PeerId) -> Option<SubscriptionState> {
         self.group.map_or(Some(SubscriptionState::Active), |it| {
             it.roster().state(peer)
@@ -81,8 +81,9 @@ impl SubscriptionView<'_> {
             && !connected.any(|it| self.state_of(it) == Some(SubscriptionState::Active))
     }
 
-    /// Whether the peers have said what they have since a caller asked, `waited` ago; `None` while they may still do so. A peer that
-    /// stays silent counts as absent, because a dead link looks connected for a while.
+    /// Whether the peers have reported their blocks since the time `since`, at which a caller asked `waited` ago; `None` while they may
+    /// still do so. After the timeout, one report is enough: a silent peer counts as absent, because a dead link looks connected for a
+    /// while.
     pub fn is_confirmed(&self, since: Moment, waited: Moment) -> Option<bool> {
         let mut fresh = self
             .peers
@@ -128,13 +129,14 @@ impl SubscriptionView<'_> {
         ahead.map(|(peer, _)| *peer).collect()
     }
 
-    /// What the connected writers have.
+    /// The blocks that the connected writers have.
     pub(super) fn at_writers(&self, group: &Group) -> VersionVector {
         let writers = group.other_writers().into_iter();
         union(writers.filter_map(|it| Some(&self.peers.sessions.get(&it)?.merged)))
     }
 
-    /// A connected peer that needs this reader's rows, because no connected writer has those values.
+    /// A connected peer that needs a snapshot from this reader, because no connected writer has those values. Only writers may send
+    /// snapshots, so the peer cannot catch up.
     pub(super) fn stranded_peer(&self) -> Option<PeerId> {
         let group = self.group.filter(|it| !it.is_writer())?;
         let only_here = self
@@ -173,8 +175,8 @@ impl SubscriptionView<'_> {
         }
     }
 
-    /// The peers whose copies can stand in for this one. A reader may discard blocks, and no node takes its rows, so its copy counts
-    /// only for another reader, in a group that has no writer left.
+    /// The peers whose copies can stand in for this node's copy. A reader may discard blocks, and no node accepts a snapshot from it, so a
+    /// reader's copy counts only for another reader, in a group that has no writer left.
     pub(super) fn keepers(&self) -> BTreeSet<PeerId> {
         let Some(group) = self.group else {
             return self.peers.remembered.keys().copied().collect();
@@ -186,7 +188,7 @@ impl SubscriptionView<'_> {
         keepers
     }
 
-    /// What a peer had on disk when it last said so, unless it has since reported that it cannot open its copy.
+    /// The blocks that a peer last acknowledged as durable, unless it has since reported that it cannot open its copy.
     pub fn last_acknowledged(&self, peer: &PeerId) -> Option<&VersionVector> {
         let at_removal = self.group.and_then(|it| it.held_at_removal(peer));
         let remembered = at_removal.or(self.peers.remembered.get(peer));

@@ -1,4 +1,4 @@
-//! What an issuer signs into a ticket, so that the ticket works while the issuer is offline.
+//! The signed data that an issuer adds to a ticket, so that the ticket works while the issuer is offline.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,8 +25,9 @@ const ADDRESSES_PER_WRITER: usize = 3;
 
 /// Lets other writers admit a ticket's bearer. The signature is the secret, so the issuer does not store it.
 ///
-/// **The rule.** A writer redeems a voucher that names it, if it knows the same restrictions as the issuer did, and no revocation.
-/// With more restrictions, the bearer might be a restricted node. With fewer, the newcomer would send its writes to one.
+/// **The rule.** A writer redeems a voucher that names it, if it knows the same restrictions as the issuer did, and no revocation. If the
+/// writer knows more restrictions, the bearer might be a restricted node. If it knows fewer, the new subscriber would send its writes to a
+/// restricted node.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Voucher {
     pub(super) ticket: IssuedTicket,
@@ -45,8 +46,8 @@ impl fmt::Debug for Voucher {
 }
 
 impl Voucher {
-    /// Names the writers that a bearer is most likely to reach. `None` if there is no other writer, or while a subscriber runs
-    /// release 0.6.0, which neither reads vouchers nor forwards revocations.
+    /// Signs a voucher for the writers that a bearer is most likely to reach. `None` if there is no other writer, or while a subscriber
+    /// runs release 0.6.0, which neither reads vouchers nor forwards revocations.
     pub(super) fn sign(
         group: &GroupId,
         me: &PeerId,
@@ -86,7 +87,7 @@ impl Voucher {
         message(VOUCHER, group, &Standard.encode(self))
     }
 
-    /// The ticket that this node may redeem. `None` leaves the decision to the other named writers.
+    /// Returns the ticket if this node may redeem the voucher. `None` leaves the decision to the other named writers.
     pub(super) fn check(
         &self,
         group: &GroupId,
@@ -111,7 +112,7 @@ impl Voucher {
         if is_void || self.issued_ms < valid_from(roster, issuer) {
             return Err(TicketRefusal::Unknown);
         }
-        // A node that was restored since may have forgotten a restriction or a revocation.
+        // If this node has left or was restored since the voucher was issued, it may have lost a restriction or a revocation.
         let is_informed = valid_from(roster, me) <= self.issued_ms;
         let are_writers = [issuer, me]
             .iter()
