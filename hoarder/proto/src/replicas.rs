@@ -32,11 +32,11 @@ pub use crate::registry::ReplicaGrant;
 
 type Roster = BTreeMap<PeerId, Vec<Multiaddr>>;
 
-/// One [`Poll`] and one [`Standing`] per stream.
+/// The protocol's name. Each stream carries one [`Poll`] and one [`Standing`].
 pub const PROTOCOL: &str = "/kvdb/access/1";
-/// Size of an encoded [`Poll`].
+/// Maximum size of an encoded [`Poll`].
 pub const MAX_POLL_BYTES: u64 = 80 << 10;
-/// Size of an encoded [`Standing`].
+/// Maximum size of an encoded [`Standing`].
 pub const MAX_STANDING_BYTES: u64 = 4 << 20;
 /// Time between polls.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -64,7 +64,7 @@ pub enum Standing {
 pub struct Assignment {
     /// The number of registry blocks that the member has merged, for choosing the most recent response.
     pub version: u64,
-    /// As in the grant.
+    /// Whether the replica's grant is read-only.
     pub read_only: bool,
     /// The members and their known addresses.
     pub members: BTreeMap<PeerId, Vec<Multiaddr>>,
@@ -72,13 +72,13 @@ pub struct Assignment {
     pub databases: BTreeMap<DatabaseName, Granted>,
 }
 
-/// The state of a granted name.
+/// The state of one database name in a replica's grant.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Granted {
-    /// All lower generations are dropped.
+    /// The current generation. All lower generations have been dropped.
     pub generation: u64,
     /// Whether this generation has been created.
     pub exists: bool,
-    /// The members that claim it.
+    /// The members that claim the database.
     pub holders: BTreeSet<PeerId>,
 }

@@ -26,7 +26,7 @@ use crate::wire::codec::{
     Field as _, List, Nested, Standard, Tail, Writer, checked, records, with_checksum,
 };
 
-/// Entries in each list of the past. The oldest invitations are dropped.
+/// Most entries in each list of `Past`. The oldest entries are dropped first.
 const MAX_REMEMBERED: usize = 1_024;
 
 fn remember<T: PartialEq>(list: &mut Vec<T>, item: T) {
@@ -35,7 +35,7 @@ fn remember<T: PartialEq>(list: &mut Vec<T>, item: T) {
     list.drain(..list.len().saturating_sub(MAX_REMEMBERED));
 }
 
-/// An edge replica's state. Times count from its start.
+/// An edge replica's state. Times are measured from the replica's start.
 #[derive(Debug, Clone)]
 pub struct Edge {
     follower: Follower,
@@ -102,12 +102,12 @@ impl Edge {
         &self.follower
     }
 
-    /// `None` until all members are upgraded.
+    /// The replica's grant; `None` until all members are upgraded to send it.
     pub fn grant(&self) -> Option<&Grant> {
         self.terms.as_ref().map(|it| &it.grant)
     }
 
-    /// What a rebase may reissue.
+    /// The scope of the writes that a rebase may reissue.
     pub(super) fn rebase_scope(&self, me: &PeerId, name: &DatabaseName) -> Option<Scope> {
         let grant = self.grant()?;
         Some(
@@ -149,7 +149,7 @@ impl Edge {
             .collect()
     }
 
-    /// The holders that confirm writes. Older members do not say, and a majority is assumed.
+    /// The holders that confirm a database's writes. Older members do not report them, so a majority of all holders is assumed.
     pub fn quorum(&self, name: &DatabaseName) -> Quorum {
         if let Some(terms) = &self.terms {
             return terms.quorums.get(name).cloned().unwrap_or_default();
@@ -189,7 +189,7 @@ impl Edge {
         granted.is_some_and(|it| it.holders.contains(member))
     }
 
-    /// The replica's access rules. The site has no access to a copy that is evicted.
+    /// The replica's access rules. The site's other replicas have no access to a copy that is evicted.
     pub fn rules(&self, me: &PeerId, records: &CopyRecords) -> AccessRules {
         let (mut rules, mut databases) = (self.follower.rules(), BTreeSet::new());
         let limits = edge_rules(&mut rules);
@@ -242,7 +242,7 @@ impl Edge {
         rules
     }
 
-    /// Records that a member still holds a poll, and so has no news.
+    /// Records that a member still keeps a long poll open, which means that the assignment is unchanged.
     pub(super) fn confirm(&mut self, now: Moment) {
         self.follower.confirm(now);
     }
@@ -270,7 +270,7 @@ impl Edge {
         is_accepted.then_some(dropped)
     }
 
-    /// As [`Follower::observe`], with one condition for being offline.
+    /// As [`Follower::observe`], but reports a single condition while the replica is offline, and adds any excluded writes.
     pub(super) fn observe(
         &self,
         connected: &BTreeSet<PeerId>,
@@ -278,7 +278,7 @@ impl Edge {
         records: &CopyRecords,
     ) -> FleetSample {
         let mut sample = self.follower.observe(connected);
-        // On a slow link, the response to a poll can wait for minutes behind the member's data.
+        // A connected member is enough: on a slow link, the response to a poll can queue for minutes behind the member's data.
         if !is_online && connected.is_empty() && self.follower.assignment().is_some() {
             let message = "no member responds, so this replica keeps its writes until one does; if that is unexpected, check the network, or join with a new invitation if the fleet was restored";
             sample.findings = Findings::default();
@@ -302,7 +302,7 @@ impl Edge {
         sample
     }
 
-    /// The record that an earlier release's state implies for a local copy, unless the fleet never granted that copy.
+    /// Migrates the state of an earlier release into a record for one local copy. `None` if the fleet never granted that copy.
     pub fn released_record(
         &self,
         me: PeerId,
@@ -326,7 +326,7 @@ impl Edge {
         Some(record)
     }
 
-    /// Drops the lists that [`Self::released_record`] has moved. Returns whether there were any.
+    /// Clears the lists that [`Self::released_record`] has migrated. Returns whether they had any entries.
     pub fn clear_released(&mut self) -> bool {
         let Past {
             revoked,

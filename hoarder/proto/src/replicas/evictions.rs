@@ -1,4 +1,5 @@
-//! Decides when a replica surveys a copy for an eviction: when it is short of space, and syncing does not free it.
+//! Decides when a replica surveys a copy, that is, scans it to plan an eviction: when the replica is short of disk space, and syncing does
+//! not free any.
 
 use std::collections::BTreeMap;
 
@@ -11,25 +12,26 @@ use super::rebaser::Rebaser;
 use super::sample::Download;
 use crate::Moment;
 
-/// How long a copy must have been unable to send, and the pause between its surveys, while puts pass.
+/// While puts still succeed: how long a copy must have been unable to send before a survey, and the pause between surveys.
 const INTERVAL: Moment = Moment::from_secs(10);
-/// The pause while puts fail.
+/// The pause between surveys while puts fail.
 const URGENT_INTERVAL: Moment = Moment::from_secs(1);
-/// The pause between the evictions of a connected copy. Each rebase may add a manifest, which the fleet keeps for good.
+/// The pause between the evictions of a connected copy. It grows, because each resulting rebase may add a manifest, which the fleet keeps
+/// permanently.
 const CONNECTED_PAUSE: Backoff = Backoff::new(INTERVAL, Moment::from_secs(24 * 3_600));
-/// The least pause after a survey, in multiples of its duration.
+/// The minimum pause after a survey, as a multiple of the survey's duration.
 const PAUSE_FACTOR: u32 = 4;
 
 #[derive(Debug, Default)]
 struct Schedule {
     could_send_at: Moment,
-    /// Since when it has been connected and has refused puts.
+    /// Since when the copy has been both connected and refusing puts.
     refusing_since: Moment,
-    /// The number of evictions while it was connected, since it last recovered.
+    /// The number of evictions while the copy was connected, since it last recovered.
     connected_evictions: u32,
-    /// The earliest time of the next such eviction.
+    /// The earliest time of the next eviction while connected.
     paused_until: Moment,
-    /// The last survey was for such an eviction.
+    /// The last survey was for an eviction while connected.
     is_connected_survey: bool,
     /// The start and the end of the last survey.
     surveyed: Option<(Moment, Moment)>,
@@ -40,12 +42,13 @@ pub(super) struct Evictions {
     copies: BTreeMap<DatabaseId, Schedule>,
     /// The result of the last survey, until the next plan.
     pub(super) planned: Option<(DatabaseId, Evictor)>,
-    /// A copy that refuses puts although its disk is not full, and the free bytes that they need.
+    /// A copy that refuses puts although its disk is not full, and the number of free bytes that it needs to accept them.
     pub(super) refusing: Option<(DatabaseId, u64)>,
 }
 
 impl Evictions {
-    /// The copy to survey now, and the space that is set aside for the others. One at a time, since each changes that space.
+    /// The copy to survey now, and the disk space that is reserved for the rebases of the other copies. Only one copy is surveyed at a
+    /// time, since each eviction changes that space.
     pub(super) fn next(
         &mut self,
         seen: &EdgeObservation,
@@ -59,7 +62,7 @@ impl Evictions {
         let mut due = Vec::new();
         for (id, sample) in &seen.samples {
             let (copy, own, space) = (self.copies.entry(*id).or_default(), own(id), sample.space);
-            // A holder closes the sessions of an idle database.
+            // A holder closes the sessions of an idle database, so an online copy without unsent writes also counts as able to send.
             if sample.base.is_some() || is_online && sample.unsent.is_empty() {
                 copy.could_send_at = now;
             } else {
@@ -86,7 +89,7 @@ impl Evictions {
                         || space.level >= Level::Low
                         || space.reserve > 0 && rebaser.failures > 1
                 }
-                // The holders may be full too, or keep its expired values for an absent replica.
+                // Syncing may not free space: the holders may be full too, or keep the expired values for an absent replica.
                 None if copy.is_connected_survey => {
                     now >= (copy.refusing_since + INTERVAL).max(copy.paused_until)
                 }
@@ -110,7 +113,7 @@ impl Evictions {
         Some((id, others))
     }
 
-    /// The holders have taken a copy's writes and deleted its evicted values, so the next full disk starts with a short pause.
+    /// Resets a copy's backoff, once the holders have accepted its writes and deleted its evicted values.
     pub(super) fn recovered(&mut self, database: &DatabaseId) {
         if let Some(copy) = self.copies.get_mut(database) {
             (copy.connected_evictions, copy.paused_until) = (0, Moment::ZERO);

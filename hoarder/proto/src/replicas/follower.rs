@@ -14,7 +14,7 @@ use crate::Moment;
 
 /// Without a current response for this long, the replica contacts every member.
 pub(super) const SEARCH_AFTER: Moment = Moment::from_secs(5);
-/// Without one for this long, it accepts a lower registry version, since the fleet may have been restored.
+/// Without a current response for this long, the replica accepts a lower registry version, since the fleet may have been restored.
 pub(super) const REGRESS_AFTER: Moment = Moment::from_secs(60);
 
 /// The last accepted response.
@@ -25,7 +25,7 @@ struct Contact {
     at: Moment,
 }
 
-/// A replica's view of the fleet. Times count from the replica's start.
+/// A replica's view of the fleet. Times are measured from the replica's start.
 #[derive(Debug, Clone)]
 pub struct Follower {
     standing: Standing,
@@ -146,7 +146,7 @@ impl Follower {
 
 pub(super) fn keep_addresses(known: &Roster, new: &mut Roster) {
     for (member, reported) in new {
-        // The responder may know no address that works from here.
+        // Keep the known addresses too, since the responder may know no address that this replica can reach.
         let mut addresses = known.get(member).cloned().unwrap_or_default();
         for address in &*reported {
             if !addresses.contains(address) {

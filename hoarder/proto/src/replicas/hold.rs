@@ -1,8 +1,8 @@
-//! Long polls: `/kvdb/access/2`. The member holds a poll until its response changes, or for [`HOLD_TIME`].
+//! Long polls: `/kvdb/access/2`. The member holds a poll open until its response changes, or for at most [`HOLD_TIME`].
 //!
-//! Each message is a sequence of CBOR byte strings. The request has the tag of the last response, or nothing, a request of
+//! Each message is a sequence of CBOR byte strings. The request has the tag of the last response (empty if there is none), a request of
 //! `/kvdb/access/1`, the registry's record of the replica's copies, and optionally its [`Vitals`]. A member ignores any further strings.
-//! The reply has the tag, the clock offset as an `i64`, and that protocol's response unless it is unchanged.
+//! The reply has the tag, the clock offset as an `i64`, and a response of `/kvdb/access/1`, which is empty if it is unchanged.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub const HOLD_PROTOCOL: &str = "/kvdb/access/2";
 /// The longest that a member holds a poll.
 pub const HOLD_TIME: Duration = Duration::from_secs(120);
 
-/// A hash that no version vector has.
+/// A hash that no version vector has. A replica polls with it to make the holder keep a database open.
 pub(super) const KEEP_OPEN: [u8; 32] = [0; 32];
 
 /// A hash of a response.
@@ -34,22 +34,22 @@ pub(super) type Tag = [u8; 16];
 pub struct LongPoll {
     /// The poll.
     pub request: Request,
-    /// The response that the replica has. Without one, the member responds at once.
+    /// The tag of the last response that the replica has received. Without a tag, the member responds at once.
     pub known: Option<Tag>,
     /// The replica's copies, for which purges must wait.
     pub copies: Copies,
-    /// `None` from release 0.5.0, or if they cannot be decoded: that must not keep a replica from syncing.
+    /// The replica's vitals. `None` if it runs release 0.5.0, or if they cannot be decoded, which must not keep it from syncing.
     pub vitals: Option<Vitals>,
 }
 
 /// The reply to a poll.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PollReply {
-    /// `None` if it is the known one.
+    /// The response; `None` if it matches the tag in the poll.
     pub response: Option<Response>,
-    /// `None` unless the member can hold the next poll.
+    /// The response's tag; `None` unless the member can hold the next poll open.
     pub tag: Option<Tag>,
-    /// `None` from a member without long polls.
+    /// The member's clock offset; `None` from a member that does not support long polls.
     pub offset: Option<Offset>,
 }
 
@@ -81,14 +81,14 @@ impl LongPoll {
     /// The reply, given the current response and the time since the poll arrived.
     ///
     /// # Errors
-    /// The member holds the poll, and asks again after this time.
+    /// The response is unchanged, so the member keeps the poll open, and calls this again after the returned time.
     pub fn reply(
         &mut self,
         response: Response,
         offset: Offset,
         waited: Duration,
     ) -> Result<PollReply, Duration> {
-        // The other hashes grow old, and would keep idle databases open.
+        // Drop the real hashes: they become stale while the poll is open, and would then keep idle databases open.
         self.request.poll.0.retain(|_, hash| *hash == KEEP_OPEN);
         let mut compared = response.clone();
         if let Standing::Replica(assignment) = &mut compared.standing {

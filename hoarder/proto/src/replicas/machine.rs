@@ -27,20 +27,20 @@ use crate::Moment;
 use crate::registry::replicas::Copies;
 use crate::registry::vitals::Vitals;
 
-/// The pause between plans. It is short after a change, since the next usually follows.
+/// The pause between plans. It restarts from its minimum after a change, since another change usually follows.
 const PAUSE: Backoff = Backoff::new(Moment::from_millis(25), POLL_INTERVAL);
 
 /// The records of a replica's copies.
 pub type CopyRecords = BTreeMap<DatabaseId, CopyRecord>;
 
-/// The state of the node.
+/// The node's state, as the driver observes it before each plan.
 #[derive(Debug, Default)]
 pub struct EdgeObservation {
     /// The connected members.
     pub members: BTreeSet<PeerId>,
     /// The other peers that have a sync stream.
     pub neighbours: BTreeSet<PeerId>,
-    /// What the polls report of the node.
+    /// The node's health, free space and backlog, which each poll reports.
     pub vitals: Vitals,
     /// The stored records.
     pub records: CopyRecords,
@@ -57,7 +57,7 @@ pub enum EdgeAction {
     SetAccess(Box<AccessRules>),
     /// Stay connected to exactly these peers.
     Connect(Roster),
-    /// Cancel the open poll at this member, send this one, and call [`EdgeMachine::responded`].
+    /// Cancel any open poll at this member, send the given poll, and call [`EdgeMachine::responded`].
     Poll(PeerId, LongPoll),
     /// Store a record.
     Store(CopyRecord),
@@ -65,13 +65,13 @@ pub enum EdgeAction {
     Open(DatabaseName, u64),
     /// Delete a generation that the fleet has dropped, and call [`EdgeMachine::dropped`].
     Drop(DatabaseName, u64),
-    /// Call [`CopyRecord::revoke`] with what the quorum has acknowledged.
+    /// Call [`CopyRecord::revoke`] with the blocks that the quorum has acknowledged.
     Revoke(CopyRecord, Quorum),
     /// Write `replica.state` and call [`EdgeMachine::saved`], unless a `Store`, `Drop` or `Revoke` of this plan has failed.
     Save(Vec<u8>),
-    /// Download a holder's copy for a rebase, or without a holder discard the download.
+    /// Download the given holder's copy for a rebase. Without a holder, discard the download.
     Download(DatabaseId, Option<PeerId>),
-    /// Run a `Switch`, and call [`EdgeMachine::switched`]. Without a plan, it completes an interrupted one.
+    /// Run a `Switch`, and call [`EdgeMachine::switched`]. Without a plan, complete an interrupted switch.
     Switch(CopyRecord, Option<SwitchPlan>),
     /// Run the survey, and call [`EdgeMachine::surveyed`].
     Survey(Box<Survey>),
@@ -85,31 +85,31 @@ pub enum EdgeAction {
     ReleaseDeletes(DatabaseId),
     /// Call [`CopyRecord::drop_regained`].
     DropRegained(CopyRecord),
-    /// Forget what one absent peer, or each, has acknowledged.
+    /// Discard the recorded acknowledgements of one absent peer, or of all absent peers if `None`.
     Forget(DatabaseId, Option<PeerId>),
 }
 
-/// What the machine remembers about a copy until a restart.
+/// The in-memory state of one copy, which a restart discards.
 #[derive(Debug, Default)]
 struct Progress {
     /// The unsent blocks of an earlier sample, until they are confirmed.
     awaited: Option<VersionVector>,
     is_sent: bool,
-    /// [`EdgeAction::RenewPurge`] has followed the last rebase.
+    /// [`EdgeAction::RenewPurge`] has been issued since the last rebase.
     has_renewed_purge: bool,
     /// The quorum while the copy was last granted.
     quorum: Quorum,
-    /// When it was last in sync with a quorum.
+    /// When the copy was last in sync with a quorum.
     synced_at: Option<Moment>,
-    /// The same, if it then had no held delete to repeat.
+    /// As `synced_at`, but only if the copy then had no held delete to repeat.
     settled_at: Option<Moment>,
-    /// The blocks at the last search for regained writes.
+    /// The copy's blocks at the last search for lost writes that the fleet has regained.
     searched: VersionVector,
-    /// A connected replica of the site that does not sync it.
+    /// A connected replica of the site that does not sync this database.
     split_from: Option<PeerId>,
 }
 
-/// An edge replica. Times count from its start.
+/// The state machine of an edge replica. Times are measured from the replica's start.
 #[derive(Debug)]
 pub struct EdgeMachine {
     me: PeerId,
@@ -120,7 +120,8 @@ pub struct EdgeMachine {
     dropped: BTreeSet<(DatabaseName, u64)>,
     copies: BTreeMap<DatabaseId, Progress>,
     pollers: BTreeMap<PeerId, Poller>,
-    /// The members whose last response gave this replica its site's turn. A held poll does not repeat that.
+    /// The members whose last response gave this replica its site's turn to rebase. The turn is remembered here, because a member does not
+    /// repeat the response while it holds a poll open.
     turns: BTreeSet<PeerId>,
     rebaser: Rebaser,
     evictions: Evictions,
@@ -198,7 +199,8 @@ impl EdgeMachine {
         sample
     }
 
-    /// Why a copy does not sync with the site. Both sides report it, because only one of them may reach the fleet.
+    /// The message that explains why a copy does not sync with the site. Both replicas report the split, because possibly only one of them
+    /// can reach the fleet.
     fn site_split(&self, record: &CopyRecord) -> Option<String> {
         let name = base_name(&record.name);
         if record.phase != CopyPhase::Granted
@@ -244,14 +246,14 @@ impl EdgeMachine {
             self.edge.confirm(now);
         }
         let (mut actions, mut records) = (Vec::new(), seen.records.clone());
-        // Until the records say that earlier confirmations are void, the replica must not learn its new grant.
+        // The replica must not poll for its new grant until the stored records mark earlier confirmations as void.
         let is_prepared = self.void_confirmations(&records, &mut actions);
         let granted = self.adopt(seen, &mut records, &mut actions);
         self.track(seen, &granted, now);
         let switch = self.rebase(seen, &mut records, &mut actions, now);
         let eviction = self.evict(seen, &records, now);
         let mut rules = match &eviction {
-            // The copy must be cut off before its first eviction.
+            // The rules must already treat the copy as evicted, so that it stops sending before its first eviction runs.
             Some(EdgeAction::Evict(id, evictor)) => {
                 let mut records = records.clone();
                 records.entry(*id).and_modify(|it| {
@@ -287,12 +289,13 @@ impl EdgeMachine {
         }
         targets.extend(self.edge.site());
         actions.push(EdgeAction::Connect(targets));
-        // It changes the record, which an action after it would overwrite.
+        // The eviction goes last, because it changes the record, and a later action would overwrite that change.
         actions.extend(eviction);
         actions
     }
 
-    /// A restored fleet has lost what it once acknowledged, and a restored replica what it once received. Returns whether nothing was left to do.
+    /// After a join, marks every copy as unconfirmed: a restored fleet may have lost writes that it had acknowledged, and a restored
+    /// replica may have lost writes that it had received. Returns `true` if no record needed a change.
     fn void_confirmations(&self, records: &CopyRecords, actions: &mut Vec<EdgeAction>) -> bool {
         let is_confirmed = |it: &&CopyRecord| {
             self.edge.is_joining() && !matches!(it.phase, CopyPhase::Unconfirmed | CopyPhase::Gone)
@@ -325,7 +328,7 @@ impl EdgeMachine {
         for (name, generation) in self.edge.follower().databases() {
             let id = DatabaseId::of(name, generation);
             let sample = seen.samples.get(&id);
-            // The state file may predate a revocation.
+            // The state file may predate a revocation, so a revoked copy is granted again only after a member has responded.
             let is_readmitted = self.edge.follower().last_contact().is_some()
                 || !records.get(&id).is_some_and(CopyRecord::is_revoked);
             if !self.edge.is_joining() && is_readmitted {
@@ -339,7 +342,7 @@ impl EdgeMachine {
                 }
                 record.phase = CopyPhase::Granted;
                 record.site.extend(&site);
-                // Evictions are blocks that no holder has. Without any, there is nothing to rebase.
+                // An evicted copy rebases to send the blocks that no holder has. If there are none, the eviction is over.
                 if !record.is_rebasing
                     && sample.is_some_and(|it| it.base.is_some() && it.obstacles.is_empty())
                 {
@@ -362,7 +365,7 @@ impl EdgeMachine {
         granted
     }
 
-    /// Follows the confirmation of each copy's writes.
+    /// Tracks whether the fleet has confirmed each copy's writes.
     fn track(&mut self, seen: &EdgeObservation, granted: &BTreeSet<DatabaseId>, now: Moment) {
         self.copies.retain(|id, _| seen.records.contains_key(id));
         for record in seen.records.values() {
@@ -380,7 +383,7 @@ impl EdgeMachine {
                 seen.neighbours.contains(it) && !sample.sessions.open.contains_key(it)
             };
             copy.split_from = self.edge.site().into_keys().find(is_split);
-            // A rebase gives the writes new dots.
+            // Stop waiting for blocks that the copy no longer has: a rebase gives their writes new dots.
             let awaited = copy.awaited.take().filter(|it| sample.merged.dominates(it));
             let due = sample.sessions.due(&sample.unsent);
             let awaited = awaited.unwrap_or_else(|| due.clone());
@@ -392,7 +395,8 @@ impl EdgeMachine {
         }
     }
 
-    /// Returns the switches, and marks their records so that the rules keep the site away.
+    /// Advances the rebases. Returns the `Switch` actions, and marks their records so that the access rules block sync with the site
+    /// meanwhile.
     fn rebase(
         &mut self,
         seen: &EdgeObservation,
@@ -471,8 +475,8 @@ impl EdgeMachine {
         })))
     }
 
-    /// Lists the unsent writes of the copies that have left the grant. The copies stay, because a restore of the fleet can undo a
-    /// grant together with the writes that it had confirmed.
+    /// Requests a list of the unsent writes of each copy that the grant no longer covers. The copies are kept, because a restore of the
+    /// fleet can undo the change of the grant, and also lose writes that the fleet had confirmed.
     fn revoke(
         &self,
         records: &CopyRecords,
@@ -498,7 +502,7 @@ impl EdgeMachine {
         }
     }
 
-    /// Follows up on earlier rebases, and stops retaining history for former holders once a current one is known.
+    /// Follows up on earlier rebases, and stops retaining history for former holders once a current holder has acknowledged the copy.
     fn maintain(
         &mut self,
         seen: &EdgeObservation,
@@ -506,7 +510,7 @@ impl EdgeMachine {
         actions: &mut Vec<EdgeAction>,
         now: Moment,
     ) {
-        // A saved grant may be out of date.
+        // Held deletes are released only while online, because the saved grant may be out of date.
         let (is_online, site) = (self.is_online(), self.edge.site());
         for (id, sample) in &seen.samples {
             let Some((record, copy)) = records
@@ -516,7 +520,7 @@ impl EdgeMachine {
             else {
                 continue;
             };
-            // An omitted value would pass for one that the fleet has deleted.
+            // Do not search while omitted values are due to be fetched: such a value would look like one that the fleet has deleted.
             let is_due = record.omissions.as_ref().is_some_and(|it| it.is_due);
             if record.lost > 0 && !is_due && copy.searched != sample.merged {
                 copy.searched.clone_from(&sample.merged);
@@ -532,7 +536,8 @@ impl EdgeMachine {
             if record.holds_deletes && is_online && !is_incomplete {
                 actions.push(EdgeAction::ReleaseDeletes(*id));
             }
-            // A purge discards the reissues, and a copy that omits values cannot send rows instead.
+            // Renew a purge only after the writes are sent. A purge discards the reissued blocks, and a copy that omits values cannot send
+            // a snapshot instead.
             let has_settled = copy.is_sent && sample.base.is_some() && !is_incomplete;
             if has_settled
                 && !record.discarded.is_empty()
@@ -566,7 +571,7 @@ impl EdgeMachine {
                 && !sample.sessions.is_downloading
                 && self.copies.get(&id).is_some_and(|it| it.is_sent);
             is_synced &= is_idle && self.pollers.keys().any(|it| self.edge.is_holder(name, it));
-            // An acknowledgement needs a session, and a holder keeps an idle database open only if the hashes differ.
+            // An acknowledgement needs a session, and a holder keeps an idle database open only if the poll's hash differs from its own.
             let (is_needed, has_session) = (
                 seen.is_awaited || !is_idle,
                 sample.sessions.open.contains_key(&member),
@@ -606,7 +611,7 @@ impl EdgeMachine {
         )
     }
 
-    /// Ends a poll; `None` if it failed.
+    /// Completes a poll. `reply` is `None` if the poll has failed.
     pub fn responded(&mut self, member: PeerId, reply: Option<PollReply>, now: Moment) {
         let mut outcome = reply.as_ref().map_or(Outcome::Failed, |it| {
             it.tag.map_or(Outcome::Accepted, Outcome::Tagged)
@@ -634,7 +639,7 @@ impl EdgeMachine {
         }
     }
 
-    /// A caller has begun to wait, or a member has connected.
+    /// Resets the pause between plans. Call it when a caller begins to wait, or a member connects.
     pub fn hurry(&mut self) {
         self.pause = PAUSE;
     }

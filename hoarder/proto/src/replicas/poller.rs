@@ -1,7 +1,8 @@
 //! Decides when a replica polls one member.
 //!
-//! **The rule.** A poll is always open at the member, which holds it until it has news. The replica replaces that poll if its own
-//! report or its health changes, or if it needs the member to open a database. Its free space and backlog wait for the next poll.
+//! **The rule.** A poll is always open at the member, which holds it until the response changes. The replica replaces that poll if its own
+//! report or its health changes, or if it needs the member to open a database. Changes of its free space and backlog wait for the next
+//! poll.
 
 use crdt::Backoff;
 
@@ -20,9 +21,9 @@ const RETRY: Backoff = Backoff::new(Moment::from_millis(100), Moment::from_secs(
 pub(super) enum Outcome {
     #[default]
     Failed,
-    /// The member's registry is behind another's.
+    /// The member's registry is behind that of another member.
     Stale,
-    /// The member cannot hold polls.
+    /// The response was accepted, but the member does not support long polls.
     Accepted,
     Tagged(Tag),
 }
@@ -35,7 +36,7 @@ pub(super) struct Poller {
     last: Option<(Moment, Report)>,
     copies: Copies,
     vitals: Vitals,
-    /// Whether that poll is open, and if so whether the member may hold it.
+    /// `Some` while the last poll is open; `true` if the member may hold it.
     open: Option<bool>,
     failures: u32,
     wakes: u32,
@@ -46,12 +47,12 @@ impl Poller {
         matches!(self.outcome, Outcome::Accepted | Outcome::Tagged(_))
     }
 
-    /// Whether the member would have reported any change.
+    /// Whether the last response is still current, because the member supports long polls and would have reported any change.
     pub(super) fn is_current(&self) -> bool {
         matches!(self.outcome, Outcome::Tagged(_))
     }
 
-    /// The poll to send now. It replaces the open one. `interval` applies to members that cannot hold polls.
+    /// The poll to send now, if any, which replaces the open poll. `interval` applies to members that do not support long polls.
     pub(super) fn next(
         &mut self,
         (poll, wakes): (Poll, bool),
@@ -81,7 +82,7 @@ impl Poller {
             return None;
         }
         let known = match self.outcome {
-            // A turn that was granted before may have gone to another replica since.
+            // Ask for a full response if `wants_turn` has changed: a turn that was granted earlier may have gone to another replica.
             Outcome::Tagged(tag)
                 if self
                     .last

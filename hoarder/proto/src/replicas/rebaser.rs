@@ -1,4 +1,4 @@
-//! Decides when a replica rebases a copy. It rebases one at a time, and takes turns with the others of its site.
+//! Decides when a replica rebases a copy. A replica rebases one copy at a time, and takes turns with the other replicas of its site.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,15 +9,17 @@ use kvdb_proto::replication::limits::SNAPSHOT_KEEP;
 use super::sample::{CopySample, Download, Refill};
 use crate::Moment;
 
-/// How long an obstacle must last. A block that came from one holder looks like one until that holder acknowledges it.
+/// How long an obstacle (a block that the fleet lacks and the replica cannot send) must last before a rebase starts. A block that was just
+/// received from a holder looks like an obstacle until that holder acknowledges it.
 const SETTLE_TIME: Moment = Moment::from_secs(3);
-/// How long a download is kept while other holders respond, but its own does not or the obstacles are gone.
+/// How long a download is kept while a majority of the holders is reachable, but its source is not, or the obstacles are gone.
 const DOUBT_TIMEOUT: Moment = Moment::from_secs(20);
-/// How long it is kept without a fleet while another replica of the site is connected, whose writes it keeps out.
+/// How long a download is kept without contact with the fleet, if another replica of the site is connected. The download blocks that
+/// replica's writes.
 const SITE_TIMEOUT: Moment = Moment::from_secs(45);
 /// The pause after a failed rebase.
 const RETRY: Backoff = Backoff::new(Moment::from_secs(4), Moment::from_secs(300));
-/// The pause after a rebase that only fetched omitted values. Each may add a manifest, which the fleet keeps for good.
+/// The pause after a refill: a rebase that only fetched omitted values. Each may add a manifest, which the fleet keeps permanently.
 const REFILL_PAUSE: Backoff = Backoff::new(Moment::from_secs(4), Moment::from_secs(24 * 3_600));
 
 const DISCARDED: &str = "its download was discarded, probably for lack of space; add disk space, or delete keys on a member";
@@ -27,7 +29,7 @@ enum Phase {
     AwaitingTurn,
     Starting,
     Downloading,
-    /// The turn lasts until the fleet has the reissued blocks, where the site's next replica looks for them.
+    /// The turn lasts until the fleet has the reissued blocks, so that the site's next replica finds them there.
     Sending,
 }
 
@@ -55,7 +57,7 @@ pub(super) struct Rebaser {
     turn: Option<Turn>,
     /// Why the last rebase failed, for each copy that still needs one.
     pub(super) causes: BTreeMap<DatabaseId, String>,
-    /// Those of these copies that are not downloading again.
+    /// The copies in `causes` that have not started another download.
     stuck: BTreeSet<DatabaseId>,
     pub(super) failures: u32,
     /// For each copy that omits values, the number of its refills and the earliest time of the next.
@@ -64,7 +66,8 @@ pub(super) struct Rebaser {
 }
 
 impl Rebaser {
-    /// Takes in the state of the granted copies. `is_sent` says whether a copy's writes until a moment ago are confirmed.
+    /// Advances the rebases from the samples of the granted copies. `is_sent` says whether a copy's writes up to a recent sample are
+    /// confirmed.
     pub(super) fn observe(
         &mut self,
         samples: &BTreeMap<DatabaseId, CopySample>,
@@ -152,7 +155,8 @@ impl Rebaser {
         steps
     }
 
-    /// A copy takes no blocks during its download, so that must not outlast its purpose or the holder's view.
+    /// Abandons the downloads that are no longer needed or whose holder has been gone too long, because a copy accepts no blocks during its
+    /// download.
     fn abandon_useless(
         &mut self,
         samples: &BTreeMap<DatabaseId, CopySample>,
@@ -216,7 +220,8 @@ impl Rebaser {
             && self.may_refill(database, now)
     }
 
-    /// The copies that must send no blocks, because members would refuse them or because they would outdate a download.
+    /// The copies that must send no blocks, because members would refuse the blocks, or because the blocks would make a download out of
+    /// date.
     pub(super) fn muted(&self, samples: &BTreeMap<DatabaseId, CopySample>) -> Vec<DatabaseId> {
         let can_send = |id: &DatabaseId| {
             samples
@@ -231,7 +236,7 @@ impl Rebaser {
         stuck.chain(turn.filter(can_send)).collect()
     }
 
-    /// Whether the replica asks this member for its site's turn, or keeps it.
+    /// Whether the replica requests its site's turn to rebase from this member, or still holds that turn.
     pub(super) fn wants_turn(&self, member: &PeerId) -> bool {
         self.turn.is_some_and(|it| it.holder == *member)
     }

@@ -1,4 +1,4 @@
-//! What a replica's state machine sees of one copy.
+//! The state of one copy, as a replica's state machine observes it.
 
 use crdt::{Dot, VersionVector, View};
 use kvdb_proto::PeerId;
@@ -12,20 +12,20 @@ use crate::registry::majority;
 /// The progress of a rebase's download.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Download {
-    /// There is none.
+    /// There is no download.
     #[default]
     None,
-    /// It is wanted, arriving or being built.
+    /// The download is requested, arriving or being built.
     Running,
-    /// It lacks only the switch.
+    /// The download is complete, and only the switch to it remains.
     Built,
 }
 
-/// Whether a copy that omits values must rebase to fetch some.
+/// Whether a copy that omits values must rebase to fetch some of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Refill {
     Unneeded,
-    /// Once the fleet has the reissues of its last rebase.
+    /// A refill is due once the fleet has the reissued blocks of the copy's last rebase.
     AfterSending,
     Due,
 }
@@ -33,17 +33,17 @@ pub(super) enum Refill {
 /// The state of one open copy.
 #[derive(Debug, Clone, Default)]
 pub struct CopySample {
-    /// The blocks that it has.
+    /// The copy's merged blocks.
     pub merged: VersionVector,
     /// The blocks that the fleet has confirmed.
     pub confirmed: VersionVector,
-    /// The site's latest blocks beyond those.
+    /// The site's latest blocks that the fleet has not confirmed.
     pub unsent: VersionVector,
     /// See [`Download`].
     pub download: Download,
-    /// Its disk. The driver sets this and the next field.
+    /// The space on the copy's disk. The driver sets this field and `is_history_full`.
     pub space: Space,
-    /// It refuses puts because of its unsent history.
+    /// The copy refuses puts, because its unsent history has reached its limit.
     pub is_history_full: bool,
     pub(super) revision: u64,
     pub(super) sessions: Sessions,
@@ -51,13 +51,13 @@ pub struct CopySample {
     pub(super) holders: Vec<(PeerId, bool)>,
     /// Another replica of the site has a session.
     pub(super) reaches_site: bool,
-    /// The holder to rebase onto; `None` without sessions with a majority.
+    /// The holder to rebase onto; `None` unless the copy has sessions with a majority of the ready holders.
     pub(super) base: Option<PeerId>,
-    /// The blocks that any of those holders has.
+    /// The blocks that at least one of `holders` has.
     pub(super) fleet: VersionVector,
-    /// The blocks that keep the rest from being sent.
+    /// The blocks that the fleet lacks and the copy cannot send. They hold up all later blocks.
     pub(super) obstacles: Vec<Dot>,
-    /// `None` unless it omits values.
+    /// `None` unless the copy omits values.
     pub(super) refill: Option<Refill>,
 }
 
@@ -109,7 +109,7 @@ impl CopySample {
             } else if let Some(scope) = edge.grant().and_then(|it| it.scope(me, &record.name)) {
                 sample.obstacles = obstacles(view, &sample.merged, &sample.fleet, &scope)?;
             } else if record.omissions.is_some() {
-                // It cannot send rows instead of discarded blocks.
+                // A copy that omits values cannot send a snapshot, so any discarded block that the fleet lacks is an obstacle.
                 sample.obstacles = state
                     .floors
                     .beyond(&sample.fleet)
@@ -139,12 +139,13 @@ impl CopySample {
         !self.obstacles.is_empty() || self.refill == Some(Refill::Due)
     }
 
-    /// Whether no holder with a session is known to be ahead. A holder closes the sessions of an idle database.
+    /// Whether no holder with a session is known to be ahead. This holds without any session, because a holder closes the sessions of an
+    /// idle database.
     pub(super) fn has_caught_up(&self) -> bool {
         self.holders.iter().all(|it| it.1)
     }
 
-    /// Whether a holder's snapshot would have all that the copy has from the fleet.
+    /// Whether a holder's snapshot would include all the blocks that the copy has received from the fleet.
     pub(super) fn is_covered_by(&self, holder: &PeerId) -> bool {
         self.sessions.open.get(holder).is_some_and(|(theirs, _)| {
             let mut beyond = self

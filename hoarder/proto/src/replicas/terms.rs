@@ -1,4 +1,4 @@
-//! What protocol level 4 adds to a poll and to its response. Each addition follows the released encoding, as a further CBOR item.
+//! The additions of protocol level 4 to a poll and to its response. Each is a further CBOR item after the original encoding.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,20 +22,20 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// A replica's own view of its progress.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Report {
-    /// It has caught up, and its writes until a moment ago are confirmed.
+    /// The replica has caught up, and all but its very latest writes are confirmed.
     pub is_synced: bool,
-    /// The writes that it has set aside.
+    /// The number of writes that the replica has set aside.
     pub excluded: u64,
-    /// It asks for its site's turn to rebase onto this member, or keeps it.
+    /// The replica requests its site's turn to rebase onto this member, or still holds that turn.
     pub wants_turn: bool,
 }
 
 /// A poll as it is sent.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Request {
-    /// The released part.
+    /// The part that all releases understand.
     pub poll: Poll,
-    /// A member of release 0.3.0 does not respond to a poll that has one.
+    /// The replica's progress. A member of release 0.3.0 does not respond to a poll that has a report.
     pub report: Option<Report>,
 }
 
@@ -47,7 +47,7 @@ pub struct Quorum {
 }
 
 impl Quorum {
-    /// Whether so many ready holders suffice.
+    /// Whether this number of ready holders is a write quorum.
     pub fn is_met_by(&self, holders: usize) -> bool {
         holders >= self.needed.max(1)
     }
@@ -57,7 +57,7 @@ impl Quorum {
         self.ready.contains(member)
     }
 
-    /// The blocks that enough of the holders have acknowledged.
+    /// The blocks that a write quorum of the ready holders has acknowledged.
     pub fn confirmed(&self, acknowledged: &BTreeMap<PeerId, VersionVector>) -> VersionVector {
         let all: Vec<_> = self
             .ready
@@ -80,7 +80,7 @@ impl Quorum {
     }
 }
 
-/// What a replica needs beyond its [`Standing`].
+/// The grant and the other data that a replica needs beyond its [`Standing`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Terms {
     /// Its grant.
@@ -98,14 +98,14 @@ pub struct Terms {
 /// The response to a poll.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Response {
-    /// The released part.
+    /// The part that all releases understand.
     pub standing: Standing,
     /// Sent in return for a [`Report`], once all members are upgraded.
     pub terms: Option<Terms>,
 }
 
 impl Response {
-    /// For a replica of release 0.4.0, which cannot decode add-only prefixes and so may not write there.
+    /// Removes the add-only prefixes, for a replica of release 0.4.0. That release cannot decode them, and so may not write below them.
     #[must_use]
     pub fn without_add_only(mut self) -> Self {
         if let (Standing::Replica(assignment), Some(Terms { grant, .. })) =
