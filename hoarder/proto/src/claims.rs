@@ -3,14 +3,14 @@
 //! A claim is a member's own statement about its copy. The database's configuration says whether that copy counts; see
 //! `docs/design/voters.md`.
 //!
-//! **Becoming ready.** A joiner stores its claim on a majority of the members, *then* syncs the registry with at least half of
-//! them, and *then* catches up with a read quorum. It counts itself only if it still has all that it acknowledged. A learner then
-//! waits to become a voter.
+//! **Becoming ready.** A joiner stores its claim on a majority of the members, *then* syncs the registry with at least half of them, and
+//! *then* catches up with a read quorum. It counts itself in that quorum only if it still has every write that it acknowledged. A learner
+//! then waits to become a voter.
 //!
-//! **Leaving.** A holder that no longer votes deletes its copy once N others have all of it.
+//! **Leaving.** A holder that no longer votes deletes its copy once N other holders have all its writes.
 //!
-//! **Without agreement**, during an upgrade and in [`Holding::step`], every claimant that was ever ready votes. A joiner's first
-//! ready claim then counts only once a majority has stored it, and every holder has seen it or the holders' registry leases have
+//! **Without agreement** on the voters, as during an upgrade and in [`Holding::step`], every claimant that was ever ready votes. A joiner's
+//! first ready claim then counts only once a majority has stored it, and every holder has seen it or the holders' registry leases have
 //! expired.
 
 mod eviction;
@@ -70,7 +70,7 @@ pub struct Context<'a> {
     pub now: Moment,
     /// This node.
     pub me: PeerId,
-    /// Its store.
+    /// This node's store.
     pub store: StoreId,
     /// Timeouts of the claim protocol.
     pub options: &'a ClaimOptions,
@@ -102,7 +102,7 @@ pub struct Context<'a> {
     pub claim_durable: bool,
     /// A write or removal of this node's claim is in progress.
     pub writing: bool,
-    /// Another surplus holder hands off before this one.
+    /// Another surplus holder hands off its copy before this node does.
     pub yields: bool,
     /// This node is executing calls on the database.
     pub in_use: bool,
@@ -118,9 +118,9 @@ pub struct Context<'a> {
 struct Inputs<'a> {
     context: &'a Context<'a>,
     voters: Holders<'a>,
-    /// The members do not agree on voters, so a joiner becomes one by its own claim.
+    /// The members do not run the agreement on voters, so a joiner becomes a voter through its own claim.
     promotes_itself: bool,
-    /// A member that is not live may yet be found to be up.
+    /// Members that are not live may still turn out to be up, because this node has not finished probing them.
     is_searching: bool,
 }
 
@@ -142,7 +142,7 @@ impl Inputs<'_> {
         self.is_agreed() && self.voters.configuration.is_voter(&self.me)
     }
 
-    /// Whether the members have agreed that this node takes calls.
+    /// Whether the members have agreed on this node as a current voter, so that it serves calls.
     fn is_promoted(&self) -> bool {
         self.is_agreed() && self.voters.configuration.current.contains(&self.me)
     }
@@ -177,17 +177,17 @@ pub enum Want {
 
 #[derive(Debug)]
 enum Phase {
-    /// Neither claim nor data.
+    /// The node has no claim, and no transition is in progress.
     Idle,
-    /// A claim, and not ready.
+    /// The node is writing its claim or catching up, and is not ready.
     Joining(Joining),
     /// Serving.
     Ready,
     /// Handing off, with or without a claim.
     Leaving(Leaving),
-    /// The claim is being removed, the data will follow.
+    /// The claim is being removed; the data is deleted afterwards.
     Unclaiming,
-    /// The claim is being removed; the data is then handed off.
+    /// The joiner has given up, and its claim is being removed. Any data is handed off afterwards.
     Withdrawing,
     /// The data are being deleted.
     Destroying,
@@ -211,7 +211,7 @@ pub enum Readiness {
 pub struct Holding {
     database: DatabaseId,
     phase: Phase,
-    /// The data are here.
+    /// This node has a copy of the database.
     open: bool,
     undesired: Option<Moment>,
     /// The other members' reports since the phase that requested them began.
@@ -219,7 +219,7 @@ pub struct Holding {
     asked: Option<Moment>,
     generation: u64,
     gathering_since: Option<Moment>,
-    /// The start of the registry sync on which the current readiness rests.
+    /// When the registry sync began on which the current readiness is based.
     caught_up: Option<Moment>,
     /// At the last step, this node's claim was ready on its current store.
     was_ready: bool,
@@ -263,7 +263,7 @@ impl Holding {
         self.generation
     }
 
-    /// While this node is a ready holder, a time before which it has every confirmed write.
+    /// A time such that this node has every write that was confirmed before it; `None` unless this node is a ready holder.
     #[must_use]
     pub fn caught_up(&self) -> Option<Moment> {
         self.caught_up
@@ -296,7 +296,7 @@ impl Holding {
         )
     }
 
-    /// What a joining or leaving holder is waiting for.
+    /// A description of the event for which a joining or leaving holder is waiting.
     pub(crate) fn waiting_for(&self) -> Option<&'static str> {
         match self.phase {
             Phase::Joining(Joining::Claiming) => {
@@ -395,7 +395,7 @@ impl Holding {
         )
     }
 
-    /// As [`Self::step`], with these voters.
+    /// As [`Self::step`], with the voters of `configuration`.
     pub(crate) fn step_under(
         &mut self,
         context: &Context<'_>,
@@ -431,7 +431,7 @@ impl Holding {
         wants
     }
 
-    /// One pass; whether the phase has changed.
+    /// Runs the current phase once, and returns whether another pass is needed because the phase has changed.
     fn pass(&mut self, context: &Inputs<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> bool {
         self.going = false;
         if context.settings.is_none() {
@@ -462,7 +462,7 @@ impl Holding {
         }
     }
 
-    /// The database was dropped: delete the data, then the claim.
+    /// Requests the removal of the claim and the data of a dropped database.
     fn dropped(&mut self, own: Option<&Claim>, wants: &mut Vec<Want>) -> bool {
         if own.is_some() {
             wants.push(Want::Unclaim);
@@ -551,7 +551,7 @@ impl Holding {
     }
 }
 
-/// Whether enough others serve. Without agreement, holders also leave one at a time.
+/// Whether this node may leave: at least N other holders serve. Without agreement on voters, holders also leave one at a time.
 fn is_next_to_leave(context: &Inputs<'_>) -> bool {
     let leaving = context
         .claims

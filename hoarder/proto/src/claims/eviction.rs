@@ -1,4 +1,5 @@
-//! Evicting claims without agreement, for programs that step a [`Holding`](super::Holding) themselves. The controller does not use it.
+//! Evicts claims without agreement on voters, for programs that step a [`Holding`](super::Holding) themselves. The controller does not use
+//! this module.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,17 +10,17 @@ use crate::Moment;
 use crate::registry::{Claim, Settings};
 use crate::wire::{Cover, CoverAnswer, Purpose, Report, Verdict};
 
-/// One attempt to evict claims or raise `least`, run by the first ready holder.
+/// One attempt to evict claims or to raise `Settings::least`, run by the first ready holder.
 #[derive(Debug)]
 pub struct Eviction {
     me: PeerId,
     started: Moment,
     attempt: u64,
-    /// The settings for which it was begun.
+    /// The version of the settings when the attempt began.
     change: u64,
-    /// The members whose claims are to go.
+    /// The members whose claims are to be evicted.
     gone: BTreeSet<PeerId>,
-    /// Each reachable claimant's version vector and the number of holders it confirms with.
+    /// Each reachable claimant's version vector, and the write quorum that it enforces.
     reports: BTreeMap<PeerId, (VersionVector, u8)>,
     reachable: BTreeSet<PeerId>,
     asked: bool,
@@ -52,7 +53,7 @@ impl Eviction {
         }
     }
 
-    /// When it began.
+    /// When the attempt began.
     #[must_use]
     pub fn started(&self) -> Moment {
         self.started
@@ -67,7 +68,7 @@ impl Eviction {
     /// Records a claimant's report.
     pub fn report(&mut self, from: PeerId, report: Option<&Report>) {
         if self.reachable.contains(&from) {
-            // Who has nothing confirms nothing.
+            // A claimant without a copy confirms no writes, so `u8::MAX` keeps it from blocking `may_raise`.
             let said = report.map_or((VersionVector::default(), u8::MAX), |report| {
                 (report.vv.clone(), report.holders)
             });

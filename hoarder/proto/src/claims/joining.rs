@@ -17,14 +17,14 @@ pub(super) enum Joining {
     Claiming,
     /// Waiting for a registry sync with at least this round number.
     Comparing(u64),
-    /// What enough others have is to be here.
+    /// Waiting to merge the writes that a read quorum has reported.
     Gathering,
     /// Caught up, and waiting to become a voter.
     Announcing,
 }
 
 impl Holding {
-    /// One pass of a joiner; whether the phase or stage has changed.
+    /// Runs a joiner's current stage once, and returns whether the phase or stage has changed.
     pub(super) fn join(
         &mut self,
         context: &Inputs<'_>,
@@ -54,7 +54,7 @@ impl Holding {
                 Some(Phase::Joining(Joining::Claiming))
             }
             Joining::Comparing(number) if context.compared >= *number => {
-                // Only what is said from now on counts.
+                // Only reports that are requested after the registry sync count.
                 self.ask_anew();
                 self.gathering_since = None;
                 self.caught_up = Some(context.compared_at);
@@ -117,7 +117,7 @@ impl Holding {
             None => {
                 let was_ready = !emptied
                     && own.is_some_and(|claim| claim.store == context.store && claim.was_ready);
-                // A first voter may have served before a majority had its ready claim.
+                // One of the database's first voters may have served before a majority had stored its ready claim.
                 let ever_ready = own.is_some_and(|claim| claim.ever_ready || context.must_stay());
                 let claim = Claim {
                     state: ClaimState::Joining,
@@ -139,7 +139,7 @@ impl Holding {
     ) -> Option<Phase> {
         let own = own?;
         let since = *self.gathering_since.get_or_insert(context.now);
-        // Wait briefly for all claimants that may be up even with a quorum, since they may reveal a rollback.
+        // Even with a quorum, wait briefly for every voter that may be up, since any of them may reveal a rollback of this store.
         let patient = context.now < since + 2 * context.options.ask_again;
         let awaited = |(peer, claim): (&PeerId, &Claim)| {
             let there = context.live.contains(peer) || context.is_searching;
@@ -214,9 +214,8 @@ impl Holding {
         })
     }
 
-    /// After concurrent creations of one name, only the creator whose settings won may be the first
-    /// holder, and only once every rival has confirmed that it was not first and has seen those
-    /// settings.
+    /// Whether this node may become the first holder. After concurrent creations of one name, only the creator whose settings won may do
+    /// so, and only once every other claimant has reported that it has no copy, or that it was never ready and has seen those settings.
     fn others_yield(&self, context: &Inputs<'_>) -> bool {
         let yields = |report: &Report| !report.was_ready && report.creator == Some(context.me);
         context

@@ -1,4 +1,4 @@
-//! Hand-off: a holder deletes its copy only after N remaining ready holders have all of it on disk.
+//! Hand-off: a holder deletes its copy only after N remaining ready holders have all its writes on disk.
 
 use std::collections::BTreeSet;
 
@@ -65,7 +65,7 @@ impl Holding {
         context.may_leave
     }
 
-    /// A request to confirm everything that is on this node's disk.
+    /// A request that asks other holders whether they have every block on this node's disk.
     fn cover(&self, context: &Inputs<'_>, attempt: u64) -> Cover {
         Cover {
             attempt,
@@ -104,7 +104,7 @@ impl Holding {
             self.phase = Phase::Unclaiming;
             return true;
         }
-        // If two holders leave at once, the higher-ranked one stays.
+        // If two holders leave at once, the one with the lower peer id stays.
         let outranks = leaving.going_too.iter().any(|peer| context.me < *peer);
         let tired = context.now >= leaving.started + context.options.leave_attempt;
         if tired {
@@ -146,13 +146,13 @@ impl Holding {
     /// Abandons the hand-off. The holder missed writes while frozen, so it joins again.
     fn stay(&mut self, context: &Inputs<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> bool {
         wants.push(Want::Thaw);
-        // A new quiet time before the next try.
+        // Restart the quiet time before the next attempt.
         self.undesired = (!context.desired).then_some(context.now);
         self.phase = Phase::Idle;
         if own.is_some() {
             self.begin_joining();
         }
-        // Not at once: a holding without a claim would try to leave again in the same step.
+        // End this step: otherwise a holding without a claim would at once try to leave again.
         false
     }
 }
