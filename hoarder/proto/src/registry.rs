@@ -10,6 +10,7 @@
 //! | `/decided/<number>` | the member that made this decision |
 //! | `/ballot/<number>/<round>.<id>` | a promise or a proposal for this decision |
 //! | `/dropped/<name>/<peer>` | generations below this one are dropped; the greatest of all peers counts |
+//! | `/recreated/<name>` | when that name was last created again after a drop |
 //! | `/claim/<database id>/<peer>` | that member's claim to hold the database |
 //! | `/declined/<database id>/<peer>` | that member lacks the disk space for the database |
 //! | `/offer/<name>/<peer>` | that member has a restored or standalone copy; see [`crate::recovery`] |
@@ -22,6 +23,9 @@
 //! | `/replica/<peer>` | that edge replica's grant |
 //! | `/site/<name>` | the grant of that site's replicas |
 //! | `/synced/<peer>` | that edge replica's last sync |
+//! | `/vitals/<peer>` | that edge replica's last report of its health, free space and backlog |
+//! | `/copies/<peer>` | the databases of which that edge replica has a copy |
+//! | `/add-only/<peer>` | the prefixes that have been add-only for that edge replica, and that its grant no longer names |
 //! | `/invite/<id>` | an invitation; see [`crate::join`] |
 //! | `/redeemed/<id>/<peer>` | when that node used the invitation |
 //! | `/retiring/<peer>` | to be forgotten once no quorum needs it |
@@ -84,17 +88,17 @@ pub type Entries = Vec<(Key, Option<Bytes>)>;
 
 /// The registry's name as a database.
 pub const REGISTRY_NAME: &str = "_fleet";
-/// The level of a bare [`Controller`](crate::Controller), which adds quorum checks, registry leases and non-voting new members.
+/// The protocol level of a bare [`Controller`](crate::Controller), which adds quorum checks, registry leases and non-voting new members.
 pub(crate) const QUORUM_CHECK_LEVEL: u64 = 2;
 #[doc(hidden)]
 pub const PROTOCOL_LEVEL: u64 = QUORUM_CHECK_LEVEL;
-/// The level of a [`Member`](crate::member::Member), which adds format version 2 and agreement on conditional writes.
+/// The protocol level of a [`Member`](crate::member::Member), which adds format version 2 and agreement on conditional writes.
 pub const FORMAT_2_LEVEL: u64 = 3;
 /// The level from which members exchange the fleet's time, and ops can keep an expiry or depend on one.
 pub(crate) const EXPIRY_LEVEL: u64 = 4;
 /// The level from which members agree on the voters of each database.
 pub(crate) const VOTERS_LEVEL: u64 = 5;
-/// The level from which members read blocks of version 3, and take the report of a merged proposal for a vote.
+/// The level from which members read blocks of version 3, and count a report that a proposal was merged as a vote for it.
 pub(crate) const LINKS_LEVEL: u64 = 6;
 /// The level from which holders apply [`OrderVersion::V2`](crdt::internal::OrderVersion).
 pub(crate) const ORDER_LEVEL: u64 = 7;
@@ -109,24 +113,24 @@ pub fn registry_name() -> DatabaseName {
 /// The registry's id as a database.
 #[must_use]
 pub fn registry_id() -> DatabaseId {
-    // Drivers compare with it on every acknowledgement, and it is a hash.
+    // Cached, because computing the id takes a hash, and drivers compare with it on every acknowledgement.
     static ID: LazyLock<DatabaseId> = LazyLock::new(|| DatabaseId::of(&registry_name(), 0));
     *ID
 }
 
-/// More than half.
+/// The smallest number that is more than half of `known`.
 #[must_use]
 pub fn majority(known: usize) -> usize {
     known / 2 + 1
 }
 
-/// At least half.
+/// The smallest number that is at least half of `known`.
 #[must_use]
 pub fn half(known: usize) -> usize {
     known.div_ceil(2)
 }
 
-/// What a change of the registry touches.
+/// The subject of a registry change, to which the controller must react.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Touched {
     /// These databases.
@@ -158,7 +162,7 @@ pub struct Registry {
     configurations: Configurations,
     pub(crate) decisions: Decisions,
     retiring: BTreeSet<PeerId>,
-    /// Each database's claimants in routing order, which takes a hash of each.
+    /// Each database's claimants in routing order. Cached, because ranking takes a hash for each claimant.
     ranked: BTreeMap<DatabaseId, Vec<PeerId>>,
     declined: BTreeMap<DatabaseId, BTreeSet<PeerId>>,
     offers: BTreeMap<DatabaseName, BTreeMap<PeerId, Offer>>,
@@ -171,7 +175,7 @@ pub struct Registry {
     pub(crate) invitations: Invitations,
     forgotten: BTreeSet<PeerId>,
     pub(crate) replicas: Replicas,
-    /// Databases that are there.
+    /// The number of databases that exist and are not dropped.
     count: usize,
     refused: u64,
 }
@@ -224,7 +228,7 @@ impl Registry {
             return None;
         }
         match (kind, second) {
-            // This would let clients read, write and drop the registry itself.
+            // Reject the registry's own name: that record would let clients read, write and drop the registry itself.
             ("database", Some("0")) if first == REGISTRY_NAME => None,
             ("database", Some(generation)) => self.take_settings(first, generation, value),
             ("growth", Some(stage)) => self.take_stage(parse_id(first)?, stage, value),
@@ -644,7 +648,7 @@ impl Registry {
         Some(self.configurations.get(database)).filter(|it| it.is_agreed())
     }
 
-    /// The entries by which the next decision replaces a configuration.
+    /// The entries with which the next decision replaces a database's configuration.
     pub(crate) fn configuration_entries(
         &self,
         database: &DatabaseId,
@@ -735,7 +739,7 @@ impl Registry {
             .or_else(|| self.store(peer).map(|_| 1))
     }
 
-    /// Members that an operator added, and whether all the others know of each.
+    /// The members that an operator added. The flag says whether all other members know of the addition.
     #[must_use]
     pub fn added(&self) -> &BTreeMap<PeerId, bool> {
         &self.added
@@ -749,7 +753,7 @@ impl Registry {
         &self.zones
     }
 
-    /// The members that are forgotten as soon as no quorum needs them.
+    /// The members that will be forgotten as soon as no quorum needs them.
     pub(crate) fn retiring(&self) -> &BTreeSet<PeerId> {
         &self.retiring
     }
@@ -774,7 +778,7 @@ fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
     };
 }
 
-/// As [`set`], in a map of maps that holds no empty one.
+/// As [`set`], for a map of maps. An inner map that becomes empty is removed.
 fn set_below<A: Ord, K: Ord, V>(
     maps: &mut BTreeMap<A, BTreeMap<K, V>>,
     at: A,

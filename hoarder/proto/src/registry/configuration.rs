@@ -11,12 +11,12 @@ use super::{Claim, ClaimState, majority};
 use crate::wire::codec::{Messages as _, Standard, invalid, messages, records};
 use crate::wire::{Report, WireError};
 
-/// A set of voters. Any `write` of them intersect any [`Self::read`] of them.
+/// A set of voters. Every write quorum of `write` voters intersects every read quorum of [`Self::read`] voters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Voters {
-    /// Ascending.
+    /// The voters, in ascending order.
     pub(crate) peers: Vec<PeerId>,
-    /// The write quorum W. While there are fewer voters than that, each has every confirmed write, and none can be added.
+    /// The write quorum W. While there are fewer than W voters, each voter has every confirmed write, and no new write can be confirmed.
     pub(crate) write: u8,
 }
 
@@ -55,7 +55,7 @@ impl Voters {
         self.count(counts) >= self.read()
     }
 
-    /// Whether every read quorum includes one of these voters.
+    /// Whether every read quorum includes a voter for which `counts` is true.
     pub(crate) fn meets_all_reads(&self, counts: impl Fn(&PeerId) -> bool) -> bool {
         self.count(counts) >= self.peers.len().min(self.write.into())
     }
@@ -64,9 +64,9 @@ impl Voters {
 /// The voters of a database, or of the registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Configuration {
-    /// The decision that put it in force; 0 if it is [derived](Self::derived).
+    /// The number of the decision that put this configuration in force; 0 if it is [derived](Self::derived).
     pub(crate) number: u64,
-    /// The latest recovery before it. A recovery needs no agreement, and voids all earlier configurations.
+    /// The id of the latest recovery before this configuration. A recovery needs no agreement, and voids all earlier configurations.
     pub(crate) recovery: u64,
     pub(crate) current: Voters,
     /// The voters after the change in progress. Until it ends, every quorum must hold in both sets.
@@ -75,7 +75,8 @@ pub(crate) struct Configuration {
     pub(crate) is_first: bool,
     /// The holder count that a database with default settings has reached.
     pub(crate) holders: u8,
-    /// The disks that a default write waits for. After an upgrade or a recovery, older writes may be on fewer: `current.write`.
+    /// The number of disks for which a default write waits. After an upgrade or a recovery, older writes may be on only `current.write`
+    /// disks.
     pub(crate) copies: u8,
 }
 
@@ -123,7 +124,7 @@ impl Configuration {
         })
     }
 
-    /// The members of both sets.
+    /// The voters of `current` and `next`, without duplicates.
     pub(crate) fn voters(&self) -> impl Iterator<Item = &PeerId> + Clone {
         let next = self.next.iter().flat_map(|it| &it.peers);
         let added = next.filter(|peer| !self.current.contains(peer));
@@ -143,7 +144,7 @@ impl Configuration {
             .all(|it| it.count(&counts) >= it.write.into())
     }
 
-    /// How many of these members can fail before reads or default writes stop; `None` if they are no quorum.
+    /// How many of the members for which `counts` is true can fail before reads or default writes stop; `None` if they are no quorum.
     pub(crate) fn spare(&self, counts: impl Fn(&PeerId) -> bool) -> Option<usize> {
         let copies = self.current.count(&counts).checked_sub(self.copies.into());
         let spare = |it: &Voters| {
@@ -153,7 +154,7 @@ impl Configuration {
         self.binding().map(spare).fold(copies, Option::min)
     }
 
-    /// Whether these members are both a read and a write quorum. Any two such quorums intersect.
+    /// Whether the members for which `counts` is true are both a read and a write quorum. Any two such quorums intersect.
     pub(crate) fn is_quorum(&self, counts: impl Fn(&PeerId) -> bool) -> bool {
         self.spare(counts).is_some()
     }
@@ -171,7 +172,7 @@ impl Configuration {
     }
 }
 
-/// A configuration says who votes, and the claims say which of the voters still have their copies.
+/// A database's configuration and claims. The configuration names the voters, and the claims say which voters still have their copies.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Holders<'a> {
     pub(crate) configuration: &'a Configuration,
@@ -191,8 +192,8 @@ impl<'a> Holders<'a> {
             && self.configuration.current.contains(peer)
     }
 
-    /// Whether such a voter has not even claimed the database. It stores its claim on a majority before it counts, so after a
-    /// registry sync, it is known to have nothing without being asked.
+    /// Whether the member is a first voter that has not even claimed the database. A voter stores its claim on a majority before it counts,
+    /// so after a registry sync, a missing claim proves that the voter has no writes, and it need not be asked.
     pub(crate) fn has_not_started(self, peer: &PeerId) -> bool {
         self.is_starting(peer) && !self.claims.contains_key(peer)
     }
@@ -202,7 +203,7 @@ impl<'a> Holders<'a> {
         self.has_copy(peer) || self.is_starting(peer)
     }
 
-    /// Whether these members together have every confirmed write.
+    /// Whether the members for which `is_up` is true together have every confirmed write.
     pub(crate) fn is_complete_with(self, is_up: impl Fn(&PeerId) -> bool) -> bool {
         let counts = |it: &PeerId| self.has_not_started(it) || (is_up(it) && self.is_intact(it));
         self.configuration.current.is_read_quorum(counts)
@@ -238,14 +239,14 @@ impl<'a> Holders<'a> {
             .chain(others.map(|(peer, _)| peer))
     }
 
-    /// Whether a report includes all that its sender has acknowledged.
+    /// Whether a report includes every write that its sender has acknowledged: it must come from the store that the sender's claim names.
     pub(crate) fn is_valid(self, peer: &PeerId, report: &Report) -> bool {
         let is_same = |claim: &Claim| report.was_ready && report.store == claim.store;
         self.is_intact(peer)
             && (self.claims.get(peer).is_some_and(is_same) || active(Mutation::FleetStoreIgnored))
     }
 
-    /// Whether `durable` includes a valid report of the member.
+    /// Whether the member has sent a valid report, and `durable` includes the reported version vector.
     pub(crate) fn is_merged(
         self,
         peer: &PeerId,

@@ -11,19 +11,19 @@ use super::keys::parse_number;
 use crate::wire::WireError;
 use crate::wire::codec::{Blob, List, Messages as _, Standard, messages};
 
-/// Size at which a decision takes no further change. The driver reads records of up to 64 KiB.
+/// The size at which no further change is added to a decision. The driver reads records of up to 64 KiB.
 pub(crate) const MAX_DECISION_BYTES: usize = 32 << 10;
 
-/// The most old records that one decision deletes. The next ones delete the rest.
+/// The most old records that one decision deletes. Later decisions delete the rest.
 const MAX_DELETIONS: usize = 1_024;
 
-/// One attempt to make a decision.
+/// A Paxos ballot: one attempt to make a decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Ballot {
     /// The decision's number.
     pub(crate) number: u64,
     pub(crate) round: u64,
-    /// Random, so that each record has one writer, even if a member's disk is lost or copied.
+    /// A random number, so that no two attempts write the same record, even if a member's disk is lost or copied.
     pub(crate) id: u64,
 }
 
@@ -74,7 +74,7 @@ pub(super) fn decode_coordinator(bytes: &Bytes) -> Result<PeerId, WireError> {
     Ok(Coordinator::from_bytes(bytes.clone())?.0)
 }
 
-/// The latest decision, and the attempts at the next one. Each decision deletes the older records.
+/// The latest decision, and the ballots for the next decision. Each decision deletes the older records.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct Decisions {
     pub(super) decided: BTreeMap<u64, PeerId>,
@@ -99,7 +99,7 @@ impl Decisions {
         self.decided.values().next_back()
     }
 
-    /// The attempts at the next decision, from the highest down.
+    /// The ballots for the next decision, highest first.
     fn open(&self) -> impl Iterator<Item = (&Ballot, &Entries)> {
         let next = self.next();
         self.ballots
@@ -116,7 +116,7 @@ impl Decisions {
         self.open().map(|(_, it)| it).find(|it| !it.is_empty())
     }
 
-    /// The block that puts a chosen proposal in force.
+    /// The entries of the block that puts a chosen proposal in force, records the decision and deletes older records.
     pub(crate) fn conclude(&self, me: PeerId, mut entries: Entries) -> Entries {
         let old = self.decided.keys().map(|number| decided_key(*number));
         let old = old.chain(self.ballots.keys().map(|it| it.key()));

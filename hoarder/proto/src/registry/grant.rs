@@ -1,4 +1,4 @@
-//! A replica's databases.
+//! The basic grant of an edge replica.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use crdt::internal::partition::is_partition;
 use super::registry_name;
 use crate::limits::MAX_REPLICA_DATABASES;
 
-/// A replica's rights.
+/// The databases that an edge replica may sync, and whether it may write them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaGrant {
     /// 1 to [`MAX_REPLICA_DATABASES`] names. The grant also covers databases that are later created under them.

@@ -31,7 +31,7 @@ impl std::str::FromStr for InvitationId {
 
     fn from_str(text: &str) -> Result<Self, InviteError> {
         let id = hex::FromHex::from_hex(text).ok();
-        // Each record has exactly one key.
+        // Reject uppercase hex, so that each record has exactly one key.
         id.filter(|_| !text.contains(char::is_uppercase))
             .map(Self)
             .ok_or(InviteError::NotFound)
@@ -58,7 +58,7 @@ pub struct InviteOptions {
     pub uses: u32,
     /// Admit edge replicas instead of members.
     pub replica: Option<ReplicaGrant>,
-    /// Where joiners reach the issuer; if empty, its dialable addresses.
+    /// The addresses at which joiners reach the issuer; if empty, the issuer's dialable addresses are used.
     pub addresses: Vec<Multiaddr>,
     /// Unless this and `add_only` are empty, the replicas may change keys only below these prefixes.
     pub writable: BTreeSet<(DatabaseName, Prefix)>,
@@ -85,7 +85,7 @@ impl Default for InviteOptions {
 /// Whether an invitation admits further nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InvitationState {
-    /// It does.
+    /// The invitation can be redeemed.
     Active,
     /// No uses are left.
     Used,
@@ -126,7 +126,7 @@ pub struct Invitation {
 pub(crate) struct Record {
     pub(crate) stored_key: [u8; 32],
     pub(crate) issuer: PeerId,
-    /// The issuer's store. On any other, the issuer may have lost a redemption.
+    /// The issuer's store when it created the invitation. On any other store, the issuer may have lost the record of a redemption.
     pub(crate) store: StoreId,
     pub(crate) expires_ms: u64,
     pub(crate) uses: u32,
@@ -151,7 +151,7 @@ impl Record {
     }
 }
 
-/// The index of both kinds of record.
+/// The index of the invitations and their redemptions.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct Invitations {
     pub(crate) records: BTreeMap<InvitationId, Record>,

@@ -7,7 +7,7 @@ use super::Stage;
 
 pub(super) fn parse_id(text: &str) -> Option<DatabaseId> {
     let id = DatabaseId(hex::FromHex::from_hex(text).ok()?);
-    // Each record has exactly one key.
+    // Reject uppercase hex, so that each record has exactly one key.
     (!text.contains(char::is_uppercase)).then_some(id)
 }
 

@@ -9,7 +9,7 @@ use crate::wire::codec::{Messages as _, Standard, encodings, messages};
 
 /// A member's announcement of a copy that it did not get from the running fleet.
 ///
-/// The member writes it before it answers any request, so every registry comparison that includes the member sees it.
+/// The member writes the offer before it responds to any request, so every registry sync that includes the member sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Offer {
     /// The generation of the copy.

@@ -1,4 +1,4 @@
-//! The layouts that follow from the registry's database names.
+//! The partition layouts that follow from the registry's database names.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ impl Registry {
         [base].into_iter().chain(partitions.map(|(name, _)| name))
     }
 
-    /// The part of [`Self::family`] that exists.
+    /// The names in [`Self::family`] whose databases exist.
     pub(crate) fn existing<'a>(
         &'a self,
         base: &'a DatabaseName,
@@ -30,7 +30,7 @@ impl Registry {
         self.family(base).filter(|it| self.current(it).is_some())
     }
 
-    /// A standalone node's offer reserves a free name for its layout.
+    /// Recomputes the layout of a name. If no database of that name exists, a standalone node's offer determines the layout.
     pub(super) fn update_layout(&mut self, name: &DatabaseName) {
         let base = base_name(name);
         let mut offers = self.offers.range(partition_range(&base));

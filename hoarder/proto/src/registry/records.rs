@@ -15,7 +15,8 @@ use crate::wire::{WireError, bounded};
 pub struct Settings {
     /// The holder count N, from 1 to [`MAX_HOLDERS`].
     pub holders: u8,
-    /// The lowest write quorum used so far; protocol level 1 stored the lowest `holders`. What counts is [`Live::least`](super::Live::least).
+    /// The lowest write quorum used so far; protocol level 1 stored the lowest `holders`. The value in force is
+    /// [`Live::least`](super::Live::least).
     pub least: u8,
     /// The default durability of writes, which sets the write quorum.
     pub durability: Durability,
@@ -54,14 +55,14 @@ pub struct Claim {
 pub struct StoreRecord {
     /// Its id.
     pub store: StoreId,
-    /// The open count. A store with a lower count on its disk was rolled back.
+    /// How often the store has been opened. A store with a lower count on its disk was rolled back.
     pub opening: u64,
 }
 
 struct Number(u64);
 struct Name(MemberName);
 
-// A record's kind is its version.
+// The kind of each of these messages serves as the record's format version.
 messages! { Number: 1 (Self(number)) [number: "a number"] }
 messages! { Name: 1 (Self(name)) [name] }
 messages! { StoreRecord: 1 (Self { store, opening }) [store, opening: "an opening"] }

@@ -111,12 +111,12 @@ impl Grant {
         Scope::new(&site.unwrap_or_else(|| replica.to_bytes()), prefixes)
     }
 
-    /// Whether it permits some writes and forbids others.
+    /// Whether the grant permits some writes and forbids others.
     pub(crate) fn is_partial(&self) -> bool {
         !self.base.read_only && !self.base.databases.iter().all(|it| self.is_whole(it))
     }
 
-    /// Whether release 0.3.0 can express it.
+    /// Whether release 0.3.0 can express the grant.
     pub(crate) fn is_plain(&self) -> bool {
         self.writable.is_empty() && self.add_only.is_empty() && self.site.is_none()
     }
@@ -133,7 +133,7 @@ impl Grant {
         Ok(())
     }
 
-    /// Whether it permits changes to any key below these prefixes.
+    /// Whether the grant permits changes to any key below these prefixes.
     fn may_change(&self, prefixes: &Prefixes) -> bool {
         let contains = |outer: &Prefixes, inner: &Prefixes| {
             let mut inner = inner.iter();
@@ -173,7 +173,7 @@ fn prefixes_in<T: FromIterator<Prefix>>(all: &Prefixes, database: &DatabaseName)
 /// The writable prefixes and the site.
 type Limits = (Prefixes, Option<MemberName>);
 
-/// A grant has the encoding of the earliest release that can express it.
+/// The stored form of a grant, which uses the encoding of the earliest release that can express it.
 struct Stored(ReplicaGrant, Option<(Limits, Option<Prefixes>)>);
 
 messages! { Stored:
@@ -202,14 +202,14 @@ encodings! { |self, value, out, input|
         optional(&input.bytes("a grant", usize::MAX)?, "a grant", Grant::decode)?;
 }
 
-/// What a replica last reported. Times are Unix milliseconds, and 0 for never.
+/// A replica's last report of its sync progress. Times are Unix milliseconds, and 0 for never.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LastSync {
     /// The time of the report.
     pub seen_ms: u64,
     /// When the replica last had nothing to send or receive.
     pub synced_ms: u64,
-    /// The writes that it has set aside.
+    /// The number of writes that the replica has set aside.
     pub excluded: u64,
 }
 
@@ -331,8 +331,8 @@ impl Replicas {
     ///
     /// **The rule.** A prefix that has been add-only for a replica never becomes writable for it or its site.
     ///
-    /// A till may still have the original of a receipt that another has delivered in a rebase. Members refuse that original only
-    /// below an add-only prefix. Elsewhere it would bring the receipt back after head office had deleted it.
+    /// For example, replica A has delivered a key in a rebase, while replica B of its site still has the original block. Members refuse
+    /// that original only below an add-only prefix. Below a writable prefix, it would bring the key back after a client had deleted it.
     pub(crate) fn keep_add_only(
         &self,
         replica: Option<PeerId>,

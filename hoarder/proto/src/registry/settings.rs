@@ -4,7 +4,8 @@ use super::Stage;
 use crate::Durability;
 use crate::limits::DEFAULT_HOLDERS;
 
-/// Explicit settings of a new database; `default()` is two holders. `Fleet::create_default` suits them to the fleet instead.
+/// Explicit settings of a new database; `default()` has two holders. `Fleet::create_default` adapts the settings to the fleet's size
+/// instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DatabaseSettings {
     /// The holder count N, from 1 to 5.
@@ -27,7 +28,7 @@ impl Default for DatabaseSettings {
 pub(crate) struct NewSettings {
     pub(crate) holders: u8,
     pub(crate) durability: Durability,
-    /// Where growth starts; `None` fixes the settings.
+    /// The stage from which the database grows with the fleet; `None` if the settings are fixed.
     pub(crate) stage: Option<Stage>,
 }
 

@@ -1,7 +1,7 @@
 //! The record that marks a database's settings as defaults, which follow the size of the fleet.
 //!
-//! It names one version of the settings, so an operator's change voids it. Its stage gives N and W until the members have agreed on
-//! the voters. Members of protocol level 4 add further stages, of which the highest counts.
+//! The record names one version of the settings, so an operator's change of the settings voids it. Its stage gives N and W until the
+//! members have agreed on the voters. Members of protocol level 4 add records for further stages, of which the highest counts.
 
 use bytes::Bytes;
 use crdt::{DatabaseId, DatabaseName, Key};

@@ -1,6 +1,6 @@
 //! A replica's *vitals*: the health, free space and backlog that it reports with each poll.
 //!
-//! They are only numbers, so a replica can put no text into a member's output, and no new label into its metrics.
+//! Vitals contain only numbers, so a replica cannot inject text into a member's output, or a new label into its metrics.
 
 use std::collections::BTreeSet;
 
@@ -10,10 +10,10 @@ use crate::wire::codec::{Capped, OneOf, Set, Standard, messages, records};
 
 const MAX_REASONS: usize = 64;
 
-/// What a replica says of itself. Members show it, and decide nothing by it.
+/// A replica's report about its own health. Members display it, but base no decision on it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Vitals {
-    /// That of its worst condition, whose reason an older member may not know.
+    /// The severity of the replica's worst condition. It is sent separately, because an older member may not know the reason.
     pub severity: Option<Severity>,
     /// Indexes into [`Reason::ALL`].
     reasons: BTreeSet<u8>,
@@ -29,7 +29,7 @@ impl Vitals {
         free_bytes: Option<u64>,
         unsent: u64,
     ) -> Self {
-        // That is no longer true when the report arrives.
+        // Omit `Offline`: a replica whose report arrives is no longer offline.
         let reasons: Vec<_> = reasons
             .into_iter()
             .filter(|it| *it != Reason::Offline)
@@ -54,7 +54,8 @@ impl Vitals {
             .map(|it| (it as u64).min(crdt::limits::MAX_UINT >> 20) << 20)
     }
 
-    /// Only a change of health is worth a message or a write of its own. The numbers change with every put.
+    /// Whether both report the same health. Only a change of health justifies an extra message or registry write, because the free space
+    /// and the backlog change with every put.
     pub(crate) fn has_health_of(&self, other: &Self) -> bool {
         self.severity == other.severity && self.reasons == other.reasons
     }

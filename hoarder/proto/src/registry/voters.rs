@@ -15,7 +15,8 @@ static NO_VOTERS: Configuration = Configuration::of(Voters {
 
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct Configurations {
-    /// By number. With one key for each database, a delayed copy of an old decision could win against a newer one.
+    /// The records by database and decision number. With only one key for each database, a delayed write of an old decision could win
+    /// against a newer decision.
     pub(super) records: BTreeMap<(DatabaseId, u64), Arc<Configuration>>,
     pub(super) recoveries: BTreeMap<DatabaseId, u64>,
     /// The [latest](Self::latest) record, or else the configuration that follows from the claims.
