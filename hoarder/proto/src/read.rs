@@ -28,7 +28,7 @@ pub use failure::{FailureKind, ReadFailure};
 pub use resume::WatchResume;
 pub use search::{HolderSearch, Step};
 
-/// The message set of an exchange, which follows the older member's protocol level.
+/// The set of messages that a read uses, which follows from the protocol level of the older of the two members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Version {
     /// Listings, siblings without authors, and watches without cursors or expiry.
@@ -128,7 +128,7 @@ impl Request {
         self.stale && !self.confirmed
     }
 
-    /// Whether the holder must first catch up with a read quorum. A wait names the write it needs.
+    /// Whether the holder must first catch up with a read quorum. A `Wait` query need not, because it names the write that it needs.
     pub fn needs_quorum_check(&self) -> bool {
         !self.allows_stale()
             && !matches!(self.query, Query::Wait { .. })
@@ -154,7 +154,7 @@ impl Request {
     }
 }
 
-/// A holder sends `Started`, records and `End`, or `Failed` at any point.
+/// A message from the holder, which sends `Started`, the records and then `End`. It may send `Failed` at any point.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Response {
     /// The read is open.
@@ -213,7 +213,7 @@ pub struct ReplicaStats {
     pub id: DatabaseId,
     /// The statistics.
     pub stats: DatabaseStats,
-    /// The node behind [`DatabaseStats::ahead_writer`].
+    /// The node that owns the writer id [`DatabaseStats::ahead_writer`].
     pub ahead_author: Option<PeerId>,
 }
 

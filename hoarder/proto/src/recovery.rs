@@ -12,8 +12,8 @@
 //! claims are removed, `least` drops to 1, and the agreed configuration is voided. The read quorum is then *every* trusted copy, so
 //! each holder merges all of them before it serves. The members record that configuration, and change it as usual.
 //!
-//! A restored or standalone copy announces itself with an [`Offer`]. While the database has ready holders, an offer gives the copy
-//! no standing: it only keeps the copy from being deleted until those holders have merged it.
+//! A member announces a restored or standalone copy with an [`Offer`]. While the database has ready holders, an offered copy counts in no
+//! quorum: the offer only keeps the copy from being deleted until those holders have merged it.
 
 mod adoption;
 
@@ -34,7 +34,7 @@ pub(crate) use adoption::Adoption;
 pub use plan::{CopyKind, DatabasePlan, Plan, RecoveryError, Risk, TrustedCopy};
 pub(crate) use survey::Survey;
 
-/// A registry block takes no further database once it has this many changes.
+/// No further database is added to a registry block that has this many changes.
 pub const MAX_BLOCK_CHANGES: usize = 2_048;
 /// Most unanswered requests of a survey. Well below [`crate::limits::MAX_WAITING_FRAMES`].
 pub const MAX_SURVEY_REQUESTS: usize = 256;

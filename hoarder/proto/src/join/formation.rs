@@ -6,8 +6,8 @@
 //! A quorum has at least the expected number of nodes, including a majority of the seed addresses. Two quorums therefore
 //! intersect if the nodes agree on the seeds, or if there are fewer than twice as many nodes as expected.
 //!
-//! Each vote is stored in `fleet.vote` before it is sent. A seed proposes only after it has tried all other seeds, and never
-//! after a member has responded. Founders then start like a fleet with a member list, and admit the remaining nodes.
+//! Each vote is stored in `fleet.vote` before it is sent. A seed proposes only after it has tried all other seeds, and never after a member
+//! of an existing fleet has responded. The founders then start like a fleet with a configured member list, and admit the remaining nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,10 +24,10 @@ use crate::wire::codec::{Field as _, Standard, records};
 
 /// A node that has been silent this long is not counted.
 const PRESENCE: Duration = Duration::from_secs(5);
-/// A ballot without progress is replaced after one to two times this long.
+/// A ballot without progress is replaced after a random time between this timeout and twice this timeout.
 const BALLOT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The default precedes all real ballots.
+/// A Paxos ballot. The default value precedes all real ballots.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Ballot {
     round: u32,
@@ -77,7 +77,7 @@ pub struct Progress {
     pub nodes: usize,
     /// The seed addresses that lead to them.
     pub seeds: usize,
-    /// A majority of the seed addresses.
+    /// The number of seed addresses that form a majority.
     pub seeds_needed: usize,
 }
 
@@ -122,7 +122,7 @@ impl Election {
         self.outcome.as_ref()
     }
 
-    /// The nodes that are present.
+    /// How close the nodes that are present are to a quorum.
     pub fn progress(&self) -> Progress {
         self.measure(&self.voters(|_| true))
     }
@@ -171,13 +171,13 @@ impl Election {
         self.advance(now);
     }
 
-    /// A seed address leads to this node.
+    /// Records that a seed address leads to this node.
     pub fn on_own_address(&mut self, seed: &Multiaddr, now: Moment) {
         self.locate(seed, self.me);
         self.advance(now);
     }
 
-    /// A seed gave no authentic response.
+    /// Records that a seed gave no authentic response.
     pub fn on_failure(&mut self, seed: &Multiaddr, now: Moment) {
         if let Some(state @ Seed::Untried) = self.seeds.get_mut(seed) {
             *state = Seed::Silent;
@@ -191,7 +191,7 @@ impl Election {
         }
     }
 
-    /// The acceptor.
+    /// Runs the Paxos acceptor on another node's vote.
     fn merge(&mut self, from: PeerId, vote: Vote, now: Moment) {
         if vote.accepted >= self.vote.promised && vote.accepted > self.vote.accepted {
             self.vote.accepted = vote.accepted;
@@ -207,7 +207,7 @@ impl Election {
         }
     }
 
-    /// The proposer and learner.
+    /// Runs the Paxos proposer and learner.
     fn advance(&mut self, now: Moment) {
         self.others.retain(|_, (_, heard)| now < *heard + PRESENCE);
         let has_seed = |wanted| self.seeds.values().any(|seed| *seed == wanted);
@@ -228,7 +228,7 @@ impl Election {
             && self.is_quorum(&self.voters(|vote| vote.accepted == self.vote.accepted))
         {
             self.over = true;
-            // Any other node waits until a founder admits it.
+            // A node that is not a founder waits until a founder admits it.
             if self.vote.founders.contains(&self.me) {
                 let founders = self.vote.founders.iter();
                 self.finish(founders.map(|peer| (*peer, Vec::new())).collect());

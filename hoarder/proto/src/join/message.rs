@@ -26,7 +26,7 @@ use crate::wire::codec::{
     open, records,
 };
 
-/// In wire order.
+/// The refusals, in the order of their codes on the wire.
 const REFUSALS: [JoinRefusal; 10] = [
     JoinRefusal::Unknown,
     JoinRefusal::Expired,
@@ -56,7 +56,7 @@ pub enum Request {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hello {
     pub(super) expect: usize,
-    /// The address that the sender dialed. A seed behind NAT cannot recognize its own otherwise.
+    /// The address that the sender dialed. Without it, a seed behind NAT could not recognize its own address.
     pub(super) seed: Multiaddr,
     pub(super) vote: Vote,
 }
@@ -101,7 +101,7 @@ messages! { Response:
 
 records! { Hello [expect: "a fleet size", seed: ADDRESSES, vote]; }
 
-/// An invalid name is ignored.
+/// The encoding of an optional name, which decodes an invalid name as `None`.
 struct Name;
 
 encodings! { |self, value, out, input|

@@ -22,7 +22,7 @@ pub struct Token {
     pub issuer: PeerId,
     /// The issuer's addresses.
     pub addresses: Vec<Multiaddr>,
-    /// Whether the token is for an edge replica. The issuer relies on its own record instead.
+    /// Whether the token is for an edge replica. This is informational: the issuer trusts only its own record.
     pub replica: bool,
     /// The secret.
     pub secret: InvitationSecret,
@@ -54,7 +54,7 @@ fn checksum(body: &[u8]) -> [u8; 4] {
     hash.first_chunk().copied().unwrap_or_default()
 }
 
-/// Binary data as one word, with a checksum against copying errors.
+/// Encodes binary data as text without spaces, with a checksum against copying errors.
 pub(crate) fn to_text(prefix: &str, body: &[u8]) -> String {
     let encoded = URL_SAFE_NO_PAD.encode([body, &checksum(body)].concat());
     format!("{prefix}{encoded}")

@@ -1,8 +1,8 @@
-//! Remembers what a watch has last reported for each key, so that a new holder's repeats can be left out.
+//! Remembers the last event that a watch has reported for each key, so that duplicates from a new holder can be dropped.
 //!
-//! A holder that takes over knows only the cursor. It cannot tell which expiries the last holder has reported, or whether a touch has
-//! revived a value that the client saw expire, so it reports all of them. Leaving out an event that equals the key's last one cannot
-//! lose a change, and forgetting a key only allows a repeat.
+//! A holder that takes over a watch knows only the cursor. It cannot tell which expiries the previous holder has reported, or whether a
+//! touch has revived a value that the client saw expire, so it reports all of them. Dropping an event that equals the key's last event
+//! cannot lose a change, and evicting a key from this cache only allows a duplicate.
 
 use std::collections::BTreeMap;
 
@@ -12,9 +12,9 @@ use sha2::{Digest as _, Sha256};
 
 use super::WatchUpdate;
 
-/// Keys whose value has an expiry. They may be renewed long after their event, so other events do not evict them.
+/// Most remembered keys whose value has an expiry. They may be renewed long after their event, so other events do not evict them.
 const MAX_EXPIRING: usize = 8_192;
-/// Other keys in each of two generations.
+/// Most other keys in each of the two generations, `young` and `old`.
 const MAX_GENERATION: usize = 4_096;
 
 /// The last event of a key.
@@ -22,11 +22,11 @@ const MAX_GENERATION: usize = 4_096;
 enum Last {
     /// A hash of the key and the dot, so that two keys with one [`Slot`] still differ.
     Put(u64),
-    /// Another hash of the key, and the expiry that caused the deletion.
+    /// A second hash of the key, to detect a collision of slots, and the expiry that caused the deletion.
     Deleted(u32, Option<Expiry>),
 }
 
-/// A hash of a key, whose size does not depend on the key's.
+/// A fixed-size hash of a key.
 type Slot = u64;
 
 #[derive(Debug, Default)]
@@ -37,7 +37,7 @@ pub(super) struct Reported {
 }
 
 impl Reported {
-    /// Records an event, and returns whether it tells the client nothing new.
+    /// Records an event, and returns whether it duplicates the key's last event.
     pub(super) fn repeats(&mut self, update: &WatchUpdate) -> bool {
         let (slot, event) = match &update.change {
             Some(WatchChange::Put(put)) => {
@@ -63,7 +63,8 @@ impl Reported {
             self.young.insert(slot, event);
         }
         match (last, event) {
-            // The tombstone of an expired value has no expiry. Another expiry is that of another value.
+            // The tombstone of an expired value has no expiry, so it duplicates any earlier deletion. A deletion with a different expiry is
+            // that of another value.
             (Some(Last::Deleted(last, _)), Last::Deleted(key, None)) => last == key,
             _ => last == Some(event),
         }
@@ -71,7 +72,7 @@ impl Reported {
 }
 
 fn hash(key: &Key, suffix: &[&[u8]]) -> (u64, u32) {
-    // Keys contain no NUL.
+    // Keys contain no NUL, so it separates the key from the suffix.
     let mut hash = Sha256::new_with_prefix(key.as_bytes()).chain_update([0]);
     for part in suffix {
         hash.update(part);

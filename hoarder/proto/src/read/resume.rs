@@ -23,7 +23,7 @@ enum Replay {
 /// The requester's state of one watch.
 #[derive(Debug)]
 pub struct WatchResume {
-    /// The watch to open when there is no position.
+    /// The options with which the watch is opened when there is no position.
     restart: WatchOptions,
     relist: bool,
     /// The position after the last delivered update.
@@ -35,8 +35,8 @@ pub struct WatchResume {
 }
 
 impl WatchResume {
-    /// `resume` overrides `options.from`. A watch that loses its position repeats an unfinished
-    /// initial listing, and with `relist` also a finished one.
+    /// Starts tracking a watch. `resume` overrides `options.from`. A watch that loses its position repeats its initial listing if that was
+    /// unfinished, and with `relist` even if it was finished.
     pub fn new(options: WatchOptions, resume: Option<WatchCursor>, relist: bool) -> Self {
         let (token, restart) = match options.from {
             WatchFrom::Token(token) => (Some(token.into()), options.from(WatchFrom::Now)),
@@ -101,7 +101,7 @@ impl WatchResume {
         }
     }
 
-    /// Whether to reopen a watch that failed after waiting this long for an update. An error that
+    /// Records a failure, and returns whether to reopen the watch. `waited` is how long the watch had waited for an update. An error that
     /// keeps recurring at once, such as a corrupt block, must reach the consumer.
     pub fn interrupted(&mut self, failure: &ReadFailure, waited: Duration) -> bool {
         self.replay = Replay::Opening;
@@ -114,9 +114,10 @@ impl WatchResume {
     }
 }
 
-/// Records an event that is meant for the consumer, and returns whether to leave it out, because it repeats the key's last one.
+/// Records an event that is meant for the consumer, and returns whether to drop it because it duplicates the key's last event.
 pub fn is_repeat(watch: &mut WatchResume, update: &WatchUpdate) -> bool {
-    // Outside a replay, a second deletion stands for a put and a delete that were coalesced. The consumer may have read that value.
+    // Outside a replay, a second deletion is no duplicate: it stands for a put and a delete that were coalesced, and the consumer may have
+    // read the put's value.
     let is_deletion = matches!(update.change, Some(WatchChange::Deleted(_)));
     let is_new = is_deletion && update.expiry.is_none() && watch.replay == Replay::Over;
     watch.reported.repeats(update) && !is_new

@@ -1,6 +1,6 @@
 //! Chooses the holder that opens a read.
 //!
-//! Each round tries the local replica, then the holders it names and those they redirect to. Rounds
+//! Each round tries the local replica, then the holders that the local member names, and then any holders to which those redirect. Rounds
 //! repeat until the deadline while all failures are transient.
 //!
 //! Each holder gets a share of the deadline. A failure that is not transient is final once the remaining holders have been tried.
@@ -97,7 +97,7 @@ impl HolderSearch {
         if self.tried.is_empty() {
             self.tried.push(self.me);
             let (request, waits) = self.attempt(left, wait);
-            // The two waits overlap unless the quorum check is slow.
+            // Use the maximum, not the sum: the quorum check and the wait for a write overlap, unless the quorum check is slow.
             return Step::Local {
                 request,
                 timeout: left.max(waits) + ANSWER_GRACE,
@@ -109,7 +109,7 @@ impl HolderSearch {
             let candidates = u32::try_from(self.queue.len() + 1).unwrap_or(u32::MAX);
             let share = (left / candidates).min(FORWARD_PATIENCE);
             self.tried.push(holder);
-            // The wait is sliced, because another holder may already have the write.
+            // Each holder gets only a slice of the wait for `request.at`, because another holder may already have the write.
             let (request, waits) = self.attempt(
                 share.saturating_sub(WAY_BACK.min(share / 4)),
                 (wait / candidates).min(DOT_PATIENCE),

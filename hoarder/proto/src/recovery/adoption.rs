@@ -1,4 +1,4 @@
-//! What a member does about its own offers, from the first registry comparison until it withdraws them.
+//! Drives a member's own offers of restored or standalone copies, from its first registry sync until it withdraws them.
 
 use std::collections::BTreeMap;
 
@@ -26,15 +26,15 @@ enum Phase {
     Converting,
     /// The fleet uses this other generation of the name, so the driver must copy the keys into it.
     Migrating(u64),
-    /// The copy now has this generation; the offer may still name the old one.
+    /// The copy now has this generation; the offer may still name the old generation.
     Migrated(u64),
     /// The copy belongs to a database of the fleet, whose holders are to merge these writes.
     Merging(VersionVector),
-    /// The fleet cannot take the copy with its partitioning, so it stays here unserved.
+    /// The fleet cannot accept the copy's partitioning, so the copy stays on this node and is not served.
     Blocked,
 }
 
-/// What the controller must do next.
+/// The registry changes and other actions that the controller must perform next.
 #[derive(Debug, Default)]
 pub(crate) struct Step {
     pub(crate) changes: Entries,
@@ -108,7 +108,7 @@ impl Adoption {
         if current != *offer {
             return Some(vec![(offer_key(name, &me)?, Some(current.encode()))]);
         }
-        // A drop from before the import concerned another database of this name; a later one concerns this copy too.
+        // A drop from before the import applied to another database of this name, but a later drop applies to this copy too.
         let joined =
             matches!(phase, Some(Phase::Merging(_))) || registry.claims(&id).contains_key(&me);
         if joined && registry.is_dropped(&id) {
@@ -213,7 +213,7 @@ impl Adoption {
         Some(trust.changes(registry, me, |peer| membership.is_member(peer), change))
     }
 
-    /// Keeps the copy until the holders have all of it.
+    /// Keeps the offer, and so the copy, until the holders have merged all the copy's writes.
     fn merge(
         &mut self,
         fleet: &impl FleetView,
@@ -255,7 +255,8 @@ fn offers(
     offers
 }
 
-/// The offered copies, if this node is to trust them now: it has the lowest peer id, and every owner has registered its store.
+/// The offered copies, if this node must write the change that trusts them now: it has the lowest peer id of the offering members, and each
+/// of those has registered the offered store.
 fn coordinate(
     fleet: &impl FleetView,
     offers: &BTreeMap<PeerId, Offer>,
@@ -275,7 +276,7 @@ fn all_holders_restored(
     offers: &BTreeMap<PeerId, Offer>,
     membership: &Membership,
 ) -> bool {
-    // A restored member first moves its claim to its new store. That write must not race with the claim that trusts it.
+    // Wait until each restored member has moved its claim to its new store. That write must not race with the claim that trusts the copy.
     let waiting = |(peer, offer): (&PeerId, &Offer)| {
         membership.live().contains(peer)
             && holders

@@ -1,4 +1,4 @@
-//! What an operator's recovery would do, derived from the registry and the reports of the reachable members.
+//! The plan of an operator's recovery, derived from the registry and the reports of the reachable members.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,7 +17,7 @@ use crate::{Durability, StoreId};
 pub struct Plan {
     /// The reachable members, this one included.
     pub present: BTreeSet<PeerId>,
-    /// The unreachable members that are forgotten for good. Empty if forgetting them would make nothing serve again.
+    /// The unreachable members that the recovery forgets permanently. Empty if forgetting them would not restore any service.
     pub forget: BTreeSet<PeerId>,
     /// The reachable members form no registry quorum: recent creations, drops and changes of settings may be lost.
     pub majority_lost: bool,
@@ -37,7 +37,7 @@ pub struct DatabasePlan {
     pub trusted: Vec<TrustedCopy>,
     /// The holders that are unreachable or no longer have the store on which they were ready.
     pub lost: Vec<PeerId>,
-    /// What may be lost.
+    /// Which writes may be lost.
     pub risk: Risk,
     /// Its number of holders afterwards.
     pub holders: u8,
@@ -53,13 +53,13 @@ pub struct TrustedCopy {
     pub peer: PeerId,
     /// That member's store.
     pub store: StoreId,
-    /// What is known about it.
+    /// How complete the copy is known to be.
     pub kind: CopyKind,
     /// The number of blocks that it has merged.
     pub blocks: u64,
 }
 
-/// What is known about a copy.
+/// How complete a copy is known to be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CopyKind {
     /// A holder's copy, with every write that this holder acknowledged.
@@ -70,7 +70,7 @@ pub enum CopyKind {
     Unverified,
 }
 
-/// What a recovery may lose of a database.
+/// Which writes of a database a recovery may lose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Risk {
     /// The intact copies form a read quorum of the known holders, so they have every write that a write quorum of those confirmed.
@@ -129,7 +129,7 @@ pub enum RecoveryError {
     Closed,
 }
 
-/// What a survey has found.
+/// The results of a survey.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     /// The reachable members and their stores.
@@ -181,7 +181,7 @@ impl Findings {
                 databases.push(database);
             }
         }
-        // A fleet that serves all it can is left alone, even with members down.
+        // If a recovery would restore no service, the plan changes nothing, even with members down.
         databases.retain(|database| needed || database.risk == Risk::NoCopy);
         let forget = if needed { absent } else { BTreeSet::new() };
         Plan {
@@ -231,7 +231,7 @@ impl Findings {
             .copied()
             .filter(|it| !is_intact(it))
             .collect();
-        // A minority may not have heard that a database began to serve, so a creator that is gone counts as a lost copy.
+        // A minority may not have learned that a database began to serve, so an unreachable creator counts as a lost copy.
         let risk = if trusted.is_empty()
             && !self.replaces_lost
             && !(lost.is_empty() && self.stores.contains_key(&live.settings.creator))
@@ -278,7 +278,8 @@ impl Plan {
 
     /// The registry blocks to write, in order.
     ///
-    /// Members are forgotten last. That gives the others a quorum, and their own claims would then race with the ones written here.
+    /// Members are forgotten in the last block. Forgetting gives the remaining members a quorum, and their own claim writes would then race
+    /// with the claims that the recovery writes.
     pub(crate) fn blocks(&self, registry: &Registry, me: PeerId, change: u64) -> VecDeque<Entries> {
         let (mut blocks, mut block) = (VecDeque::new(), Entries::new());
         for database in self.recovered() {

@@ -12,13 +12,14 @@ use crate::Moment;
 use crate::registry::{half, majority, registry_id};
 use crate::wire::Report;
 
-/// A roll call that also merges the members' registries, then an inventory of the affected databases.
+/// A survey in two phases. The *roll call* finds the reachable members and merges their registries. The *inventory* then asks those members
+/// for their copies of the affected databases.
 #[derive(Debug, Default)]
 pub(crate) struct Survey {
-    /// A member that has neither responded nor sent a heartbeat by then is unreachable.
+    /// A member that has neither responded nor sent a heartbeat by this time is unreachable.
     roll_call_ends: Moment,
     replaces_lost: bool,
-    /// Peers with an open connection. One that is silent may be overloaded, and must not be forgotten.
+    /// Peers with an open connection. A connected peer that is silent may only be overloaded, and must not be forgotten.
     pub(crate) connected: BTreeSet<PeerId>,
     /// The members' reports of their registries.
     registries: BTreeMap<PeerId, Report>,
@@ -39,7 +40,7 @@ impl Survey {
         }
     }
 
-    /// Takes a member's response. Returns whether the survey was waiting for it.
+    /// Records a member's response. Returns whether the survey was waiting for it.
     pub(crate) fn report(
         &mut self,
         from: PeerId,
@@ -98,7 +99,7 @@ impl Survey {
         if !absent.is_empty() && fleet.copy(&registry_id()).is_none_or(|vv| vv.is_empty()) {
             return Some(Err(RecoveryError::NoData));
         }
-        // A registry comparison counts only stores that have been in the fleet before, unless all members take part.
+        // A registry sync counts only stores that have been in the fleet before, unless all members take part.
         let is_known = |peer: &PeerId| {
             registry
                 .store(peer)

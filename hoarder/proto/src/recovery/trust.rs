@@ -17,7 +17,7 @@ pub(super) struct Trust<'a> {
     pub(super) generation: u64,
     pub(super) holders: u8,
     pub(super) durability: Durability,
-    /// The stage so far, if the database has default settings. It grows again from the one that fits `holders`.
+    /// The current stage, if the database has default settings. The database grows again from the stage that fits `holders`.
     pub(super) stage: Option<Stage>,
     pub(super) copies: BTreeMap<PeerId, StoreId>,
 }
@@ -34,7 +34,7 @@ impl Trust<'_> {
         change: u64,
     ) -> Entries {
         let id = DatabaseId::of(self.name, self.generation);
-        // The creator may become ready alone while no claim has ever been ready, so it must have a copy.
+        // Choose a creator that has a copy, because the creator may become ready alone while no claim has ever been ready.
         let creator = self.copies.keys().next().copied().unwrap_or(me);
         let settings = Settings {
             holders: self.holders,
