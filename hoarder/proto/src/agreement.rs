@@ -29,40 +29,40 @@ pub struct Task {
 
 #[derive(Debug)]
 pub(crate) enum Kind {
-    /// Start a term above this round.
+    /// Start a term with a ballot above this round.
     Promise(u64),
     Propose(Term, Vec<(u64, crdt::RequestId, Bytes)>),
-    /// Look for a higher ballot than that of a record on this disk.
+    /// Vote for a proposal that is stored on this disk, unless the disk has a higher ballot.
     Vote {
         ballot: Ballot,
         seq: u64,
-        /// This vote completes the quorum, so go on as `Merge`.
+        /// This vote completes the quorum, so the task also merges the blocks, as `Merge` does.
         merges: bool,
         defers_sync: bool,
     },
     /// Merge the blocks of a chosen proposal.
     Merge {
         blocks: Vec<Block>,
-        /// The member asks for their sync later.
+        /// The driver need not sync the blocks, because the member requests that later.
         defers_sync: bool,
     },
     Inspect,
-    /// As `Inspect`, but not worth opening the database for.
+    /// As `Inspect`, but a closed database is not opened for it.
     Survey,
     /// Find out whether any of these requests is recorded.
     Lookup(Vec<crdt::RequestId>),
 }
 
-/// What a task has to write.
+/// The writes and results of a task.
 #[derive(Debug)]
 pub struct Plan {
     /// The blocks to deliver.
     pub blocks: Vec<Block>,
-    /// Their source.
+    /// The source under which the blocks are delivered.
     pub source: Source,
     /// The results of proposed calls. The driver turns each into a response, as it does for a commit.
     pub results: Vec<(u64, Result<Written, WriteError>)>,
-    /// Those responses.
+    /// The responses to the proposed calls.
     pub responses: Vec<Input>,
     outcome: Outcome,
 }
@@ -96,11 +96,11 @@ pub(crate) enum Outcome {
 #[derive(Debug)]
 pub(crate) struct Proposed {
     pub(crate) dot: Dot,
-    /// The blocks to merge once it is chosen.
+    /// The blocks to merge once the proposal is chosen.
     pub(crate) blocks: Vec<Block>,
     /// The state that the responses depend on.
     pub(crate) merged: VersionVector,
-    /// It repeats an earlier proposal instead of proposing the calls.
+    /// The proposal repeats an earlier, unfinished proposal instead of proposing the calls.
     pub(crate) recovers: bool,
     pub(crate) responses: Vec<Input>,
 }
@@ -125,7 +125,7 @@ impl Task {
         matches!(self.kind, Kind::Merge { defers_sync, .. } | Kind::Vote { defers_sync, .. } if defers_sync)
     }
 
-    /// About the bytes that the task holds until its commit; `None` if it only reads.
+    /// The approximate number of bytes that the task holds until its commit; `None` if the task only reads.
     pub(crate) fn write_bytes(&self) -> Option<usize> {
         match &self.kind {
             Kind::Promise(_) | Kind::Vote { .. } => Some(0),
@@ -238,7 +238,7 @@ impl Task {
         Ok(plan)
     }
 
-    /// Ends the task, given the database's merged blocks after the delivery. Without a plan, it has failed.
+    /// Ends the task, given the database's merged blocks after the delivery. If `plan` is `None`, the task has failed.
     pub fn finish(&self, plan: Option<Plan>, merged: &VersionVector) -> Done {
         let is_written = |plan: &Plan| plan.blocks.iter().all(|it| merged.covers(&it.dot()));
         let outcome = plan.map_or(Outcome::Failed, |mut plan| {

@@ -3,8 +3,8 @@
 //! Acknowledgements are version vectors, so writes are pipelined and one acknowledgement releases every write that it covers. Any
 //! k holders suffice; a slow additional holder adds no latency unless it has a read lease.
 //!
-//! The holder commits up to 256 writes as a group and fsyncs while the block travels, so the holders' fsyncs overlap. Generated
-//! request ids start with the time, which keeps their inserts local.
+//! The holder commits up to 256 writes as a group, and fsyncs while the block is being sent, so the holders' fsyncs overlap. Generated
+//! request ids start with the time, so their records are inserted close together in the store.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,7 +39,7 @@ pub(crate) fn durability_of(mode: u64, k: u64) -> Option<Durability> {
     }
 }
 
-/// Why a write is not confirmed. It is committed here, and will be replicated unless the database is paused or private.
+/// Why a write is not confirmed. The write is committed on this node, and will be replicated unless the database is paused or private.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Error)]
 #[non_exhaustive]
 pub enum UnconfirmedReason {
@@ -132,7 +132,7 @@ pub enum Refused {
 pub struct Agreement {
     /// The id of the agreement request.
     pub attempt: u64,
-    /// The view under which it was decided.
+    /// The membership view under which the condition was evaluated.
     pub epoch: Epoch,
     /// The holder that evaluated the condition.
     pub decider: PeerId,
@@ -179,7 +179,7 @@ struct Wait {
     acknowledged: Option<Moment>,
 }
 
-/// What a confirmation needs in addition to its number of acknowledgements.
+/// The conditions for confirming a write, in addition to its number of acknowledgements.
 pub(crate) struct Requirements<'a> {
     /// This node may confirm writes.
     pub(crate) is_ready: bool,
@@ -191,7 +191,8 @@ pub(crate) struct Requirements<'a> {
 /// A set of members, as a predicate.
 pub(crate) type Members<'a> = &'a dyn Fn(&PeerId) -> bool;
 
-/// A write that asks for W copies needs a write quorum of the configuration that was in force when it got them.
+/// The quorum rule for writes that ask for at least W copies: they need a write quorum of the configuration that was in force when their
+/// acknowledgements arrived.
 pub(crate) struct Quorum<'a> {
     /// The lowest W of the configuration.
     pub(crate) write: u8,
@@ -226,7 +227,7 @@ fn dot_of(place: &Place) -> Option<Dot> {
     })
 }
 
-/// What each member has on disk, as blocks or within a chosen proposal.
+/// The blocks that each member has on disk, either directly or within a chosen proposal.
 fn with_merged<'a>(
     durable: &'a BTreeMap<PeerId, VersionVector>,
     merged: &mut BTreeMap<PeerId, Dot>,
@@ -252,10 +253,10 @@ impl Wait {
 #[derive(Debug, Default)]
 struct Acks {
     durable: BTreeMap<PeerId, VersionVector>,
-    /// The last block that each voter has merged from a proposal on its disk, until the block is durable too.
+    /// The last block that each voter has merged from a proposal on its disk. The entry is removed once the block itself is durable.
     merged: BTreeMap<PeerId, Dot>,
     waits: BTreeMap<Place, Wait>,
-    /// The sum over `waits`.
+    /// The total number of writes in `waits`.
     writes: usize,
 }
 
@@ -324,7 +325,7 @@ impl Barrier {
         acks.merged.insert(from, last);
     }
 
-    /// Whether this node has a block on disk, by itself or within a chosen proposal.
+    /// Whether this node has a block on disk, either directly or within a chosen proposal.
     pub(crate) fn is_stored_here(&self, database: &DatabaseId, dot: &Dot) -> bool {
         self.databases.get(database).is_some_and(|acks| {
             let includes = |last: &Dot| last.replica == dot.replica && last.seq >= dot.seq;
@@ -333,14 +334,14 @@ impl Barrier {
         })
     }
 
-    /// Votes count only under the configuration in which they were cast.
+    /// Discards the acknowledgements from `ack_merged`, because votes count only under the configuration in which they were cast.
     pub(crate) fn forget_merged(&mut self, database: &DatabaseId) {
         if let Some(acks) = self.databases.get_mut(database) {
             acks.merged.clear();
         }
     }
 
-    /// What a member has acknowledged.
+    /// The version vector that a member has acknowledged.
     #[must_use]
     pub fn acked(&self, database: &DatabaseId, peer: &PeerId) -> Option<&VersionVector> {
         self.databases.get(database)?.durable.get(peer)
@@ -352,13 +353,13 @@ impl Barrier {
             .is_some_and(|acked| acked.dominates(vv))
     }
 
-    /// How many writes of a database wait.
+    /// The number of a database's writes that await confirmation.
     #[must_use]
     pub fn waiting(&self, database: &DatabaseId) -> usize {
         self.databases.get(database).map_or(0, |acks| acks.writes)
     }
 
-    /// How many groups of writes wait, in all databases.
+    /// The number of write groups that await confirmation, in all databases.
     pub(crate) fn waiting_groups(&self) -> usize {
         self.deadlines.len()
     }

@@ -5,14 +5,16 @@ use crdt::{Condition, Dot, Key, KeyError, ReplicaId, RequestId, VersionVector};
 use kvdb_proto::internal::SUBTOTAL;
 use sha2::{Digest as _, Sha256};
 
-/// The writers up to this one have *small* subtotals, which an add need not read. Their keys sort first.
+/// The highest writer id with a *small* subtotal, which is bounded so that an add need not read it to rule out an overflow. The keys of
+/// small subtotals sort first.
 pub const LAST_SMALL_WRITER: u64 = (1 << 48) - 1;
 /// The largest magnitude of a small subtotal.
 const MAX_SMALL: u128 = 1 << 40;
-/// The largest magnitude of all of them together. Each run also takes a writer id, of which a database can have 2^22.
+/// The largest magnitude of the sum of all small subtotals. Each run of a node also uses a replication writer id, of which a database can
+/// have 2^22, so there are at most that many small subtotals.
 const MAX_SMALL_SUM: u128 = MAX_SMALL << 22;
 
-/// The writer of a run's small subtotals.
+/// The writer id for the small subtotals of one run of a node.
 pub fn small_writer(run: u64) -> u64 {
     run & LAST_SMALL_WRITER
 }
@@ -47,7 +49,7 @@ fn put_if(key: Key, value: String, condition: Condition) -> WriteOp {
 }
 
 impl Tally {
-    /// Counts the winner of a key below the counter; `None` if that is not a subtotal.
+    /// Adds the winning value of a key below the counter to the tally; `None` if the key or the value is not a subtotal.
     pub fn include(&mut self, counter: &Key, key: &Key, dot: Dot, value: &[u8]) -> Option<()> {
         let writer = u64::from_str_radix(key.as_str().rsplit_once(SUBTOTAL)?.1, 16).ok()?;
         let total = std::str::from_utf8(value).ok()?.parse().ok()?;
@@ -67,12 +69,12 @@ impl Tally {
         self.sum
     }
 
-    /// Whether an add stays in range, whichever small subtotals this tally lacks.
+    /// Whether an add stays in range, even if this tally omits small subtotals.
     pub fn is_far_from_overflow(&self, amount: i64) -> bool {
         self.sum.saturating_add(amount.into()).unsigned_abs() < MAX_SMALL_SUM
     }
 
-    /// The writer of a run's next add: its small one, unless that subtotal would outgrow the limit.
+    /// The writer id for a run's next add: the run's small writer, unless that subtotal would exceed `MAX_SMALL`.
     pub fn writer_for(&self, run: u64, amount: i64) -> u64 {
         let small = small_writer(run);
         let own = self.subtotals.iter().find(|it| it.writer == small);
@@ -84,14 +86,14 @@ impl Tally {
         }
     }
 
-    /// The writers besides this one. Outside a fleet, an add must [`lookup`] its request under their ids first.
+    /// The ids of the other writers. Outside a fleet, an add must first [`lookup`] its request under each of those ids.
     pub fn others(&self, writer: u64) -> Vec<u64> {
         let writers = self.subtotals.iter().map(|it| it.writer);
         writers.filter(|it| *it != writer).collect()
     }
 
-    /// The put that adds to a writer's subtotal; `None` on overflow. Disconnected writers can together leave the range, so an
-    /// add toward it is always allowed.
+    /// The put that adds to a writer's subtotal; `None` on overflow. Disconnected writers can together push the sum out of the range of
+    /// `i64`, so an add that moves the sum back toward that range is allowed.
     pub fn add(&self, key: Key, writer: u64, amount: i64) -> Option<WriteOp> {
         let sum = self.sum.checked_add(amount.into())?;
         if i64::try_from(sum).is_err() && (sum < 0) == (amount < 0) {
@@ -116,8 +118,8 @@ pub fn local_request(RequestId(id): RequestId, writer: u64) -> RequestId {
     RequestId((u128::from_be_bytes(id) ^ u128::from(writer)).to_be_bytes())
 }
 
-/// The marker that every attempt of an add leaves outside a fleet. It keeps the time of the id, and the hash keeps a caller from
-/// choosing the id of another's write.
+/// The request id of the marker that every attempt of an add records outside a fleet. It keeps the time prefix of the original id. The rest
+/// is a hash, so that a caller cannot choose the id of another caller's write.
 pub fn add_marker(RequestId(mut id): RequestId, counter: &Key) -> RequestId {
     let hash = Sha256::new_with_prefix(b"kvdb/add/1").chain_update(id);
     let hash = hash.chain_update(counter.as_bytes()).finalize();
@@ -141,8 +143,8 @@ impl LocalWriter {
         Self { id, written }
     }
 
-    /// Its id, unless the copy lacks one of its writes. A repair or rebase can discard writes that another node has, and so ends a
-    /// writer as a restore does.
+    /// The writer's id, unless the copy lacks one of the writer's blocks. A repair or a rebase can discard writes that another node still
+    /// has, so it ends the writer, as a restore does.
     pub fn id_in(&self, merged: &VersionVector) -> Option<u64> {
         merged.dominates(&self.written).then_some(self.id)
     }

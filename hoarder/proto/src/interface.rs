@@ -164,16 +164,16 @@ pub enum Output {
     Freeze(DatabaseId, u64),
     /// Resume accepting writes and merging blocks.
     Thaw(DatabaseId),
-    /// Delete the data; answer with `Destroyed`.
+    /// Delete the data; respond with `Destroyed`.
     Destroy(DatabaseId),
-    /// Write to the registry, synced, in one block; answer with `RegistryWritten`.
+    /// Write to the registry in one synced block; respond with `RegistryWritten`.
     WriteRegistry(u64, Vec<(Key, Option<Bytes>)>),
     /// Persist a new store id with an open count of 1.
     SetStore(StoreId),
     /// Commit a write under this request id and start a background sync. Respond with `Committed`, `Needless` or `Answered` after
     /// the commit, and with `Durable` after the sync.
     Commit(u64, DatabaseId, RequestId, Bytes),
-    /// Read; answer with `Answered`.
+    /// Perform a read; respond with `Answered`.
     Read(u64, DatabaseId, Bytes),
     /// The response to a `Call`.
     Reply(u64, Code, Answer),

@@ -31,7 +31,7 @@ mod sequencing;
 pub mod wire;
 mod writes;
 
-/// What the other crates of this workspace need. No part of the API: any release may change it.
+/// Items for the other crates of this workspace. They are not part of the API: any release may change them.
 #[doc(hidden)]
 pub mod internal {
     /// Databases that standalone peers share by tickets.
@@ -78,7 +78,7 @@ pub mod internal {
     use crate::wire::Body;
     use crate::{Controller, Moment};
 
-    /// Gives a drained list of actions back to the member, which fills it again.
+    /// Returns a drained list of actions to the member, which reuses its allocation.
     pub fn recycle_actions<H: Clone>(
         member: &mut crate::member::Member<H>,
         drained: Vec<crate::member::Action<H>>,
@@ -93,7 +93,7 @@ pub mod internal {
         std::mem::take(&mut member.spare_states)
     }
 
-    /// As [`Task::run`], for the payloads of [`encode_write`]. `replica` is the view's, if no turn of it can run meanwhile.
+    /// As [`Task::run`], for the payloads of [`encode_write`]. Pass the view's `replica` only if the engine cannot change it meanwhile.
     ///
     /// # Errors
     /// The snapshot cannot be read.
@@ -108,12 +108,12 @@ pub mod internal {
         })
     }
 
-    /// About the bytes that a task holds until its commit; `None` if it only reads.
+    /// The approximate number of bytes that a task holds until its commit; `None` if the task only reads.
     pub fn write_bytes(task: &Task) -> Option<usize> {
         task.write_bytes()
     }
 
-    /// A voter that has merged a block from its proposal, so that replication need not send it.
+    /// The next voter that has merged a block from a proposal on its disk, so that replication need not send it that block.
     pub fn next_merged(
         controller: &mut Controller,
     ) -> Option<(kvdb_proto::PeerId, crdt::DatabaseId, crdt::Dot)> {
@@ -136,7 +136,7 @@ pub mod internal {
         }
     }
 
-    /// Whether the driver may leave out the sync after a task, because the member asks for it later.
+    /// Whether the driver may skip the sync after a task, because the member requests that sync later.
     pub fn defers_sync(task: &Task) -> bool {
         task.defers_sync()
     }
@@ -156,13 +156,13 @@ pub mod internal {
         controller.await_conversion(name);
     }
 
-    /// Whether a member is bringing in a standalone copy. Its values arrive before the touches that convert their expiries, so no
+    /// Whether a member is importing a standalone copy. The copy's values arrive before the touches that convert their expiries, so no
     /// holder may delete expired values meanwhile.
     pub fn is_receiving_import(controller: &Controller, database: &crdt::DatabaseId) -> bool {
         controller.is_receiving_import(database)
     }
 
-    /// As [`Controller::create_database`], in partitions.
+    /// As [`Controller::create_database`], for a partitioned database.
     pub fn create_partitioned(
         controller: &mut Controller,
         token: u64,
@@ -250,12 +250,12 @@ pub mod internal {
         controller.begin_recovery_with(forget, replaces_lost, now)
     }
 
-    /// The coverage marks of the rare races that this member has met since its start.
+    /// The coverage marks of the rare races that this member has encountered since its start.
     pub fn races(controller: &Controller) -> &BTreeSet<&'static str> {
         controller.races()
     }
 
-    /// Passes the saved time to a member that is about to start. Read it before `now`.
+    /// Passes the saved fleet time to a member that is about to start. Read `resumed` before `now`.
     pub fn resume_time(controller: &mut Controller, resumed: Resumed, now: Moment) {
         controller.resume_time(resumed, now);
     }
@@ -265,8 +265,8 @@ pub mod internal {
         controller.time_terms()
     }
 
-    /// As [`Member::observe_clock`](crate::member::Member::observe_clock), for a driver whose node keeps the time through a
-    /// suspend. If there may have been one, `by_boot_clock` reads that time, and then the monotonic clock.
+    /// As [`Member::observe_clock`](crate::member::Member::observe_clock), for a driver whose node keeps the time through a suspend. If the
+    /// node may have been suspended, `by_boot_clock` is called; it must read that time first, and then the monotonic clock.
     pub fn observe_clocks(
         controller: &mut Controller,
         wall_ms: u64,
@@ -281,12 +281,13 @@ pub mod internal {
         controller.counts_in_defaults()
     }
 
-    /// Whether an unreachable decider may have a proposal that no other holder knows of. A new proposal rules that one out.
+    /// Whether an unreachable decider may have a proposal that no other holder knows of. A new proposal prevents that earlier one from
+    /// being chosen.
     pub fn is_decider_absent(controller: &Controller, database: &crdt::DatabaseId) -> bool {
         controller.is_decider_absent(database)
     }
 
-    /// The holder that probably orders the conditional writes of a database, unless it is unreachable or a nearer one should.
+    /// The holder that probably orders the conditional writes of a database, unless it is unreachable or a nearer holder should take over.
     pub fn locate_decider(
         controller: &mut Controller,
         database: &crdt::DatabaseId,

@@ -12,9 +12,9 @@ pub const MAX_MEMBER_NAME_BYTES: usize = 63;
 pub const MAX_HOLDERS: u8 = 5;
 /// Holders of a database created without settings, in a fleet of at least this many members.
 pub const FAULT_TOLERANT_HOLDERS: u8 = 3;
-/// The write quorum of such a database.
+/// The write quorum of a database created without settings.
 pub const DEFAULT_WRITE_QUORUM: u8 = 2;
-/// The default number of holders otherwise.
+/// The holder count when none is specified and the settings do not follow the size of the fleet.
 pub const DEFAULT_HOLDERS: u8 = 2;
 /// Maximum frame size, excluding the length prefix: the largest batch plus its envelope.
 pub const MAX_FRAME_BYTES: usize = (4 << 20) + (64 << 10);
@@ -45,7 +45,7 @@ pub const SUSPECT_AFTER: Duration = Duration::from_secs(3);
 pub const INDIRECT_AFTER: Duration = Duration::from_millis(4_500);
 /// Time without heartbeats or probe responses after which a member is dead; an eighth of it if its connection closed.
 pub const DEAD_AFTER: Duration = Duration::from_secs(6);
-/// The clients of a member that was paused for this long may have moved on.
+/// The clients of a member that was paused for this long may have failed over to another member.
 pub(crate) const CLIENT_FAILOVER: Duration = Duration::from_millis(1_250);
 /// A member that was paused for this long may have been forgotten meanwhile.
 pub(crate) const LONG_PAUSE: Duration = Duration::from_secs(2);
@@ -53,9 +53,9 @@ pub(crate) const LONG_PAUSE: Duration = Duration::from_secs(2);
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of members that relay an indirect probe.
 pub const PROBE_HELPERS: usize = 3;
-/// Members that get every heartbeat of a member in a large fleet.
+/// In a large fleet, the number of members that receive every heartbeat of a given member.
 pub(crate) const WATCHERS: usize = 3;
-/// Live members from which a fleet is large.
+/// The number of live members from which a fleet counts as large.
 pub(crate) const LARGE_FLEET: usize = 8;
 /// In a large fleet, an unwatched member is probed after this many heartbeat intervals per member.
 pub(crate) const RECHECK_BEATS_PER_MEMBER: u32 = 4;
@@ -85,17 +85,17 @@ pub const REGISTRY_LEASE: Duration = Duration::from_secs(1);
 pub const LEASE_EXPIRY: Duration = Duration::from_millis(1_200);
 /// How long the shortest read lease lasts, from its request.
 pub const READ_LEASE: Duration = Duration::from_millis(100);
-/// How long the grantor honours it, allowing for clock rates that differ by 20 %.
+/// How long the grantor honours the shortest read lease, allowing for clock rates that differ by 20 %.
 pub const READ_LEASE_EXPIRY: Duration = Duration::from_millis(125);
-/// How often a slow link can double the length of a read lease.
+/// How many times the length of a read lease can be doubled for a slow link.
 pub(crate) const MAX_LEASE_DOUBLINGS: u32 = 3;
 /// How long after its last use a lengthened read lease is still renewed.
 pub(crate) const READ_LEASE_LINGER: Duration = Duration::from_secs(10);
-/// The round trip from which a holder delegates its commits. On faster links the quorum check costs about as much as an fsync.
+/// The round-trip time from which a holder delegates its commits. On faster links, the quorum check costs about as much as an fsync.
 pub(crate) const DISTANT_LINK: Duration = Duration::from_millis(2);
-/// Unconfirmed writes at one holder from which it counts as busy.
+/// The number of unconfirmed writes at which a holder counts as busy.
 pub(crate) const BUSY_WRITES: usize = 4;
-/// How long it then stays busy.
+/// How long a holder stays busy after it has reached `BUSY_WRITES`.
 pub(crate) const BUSY_PERIOD: Duration = Duration::from_millis(100);
 /// How long a holder gets no delegated writes after it refused some or timed out.
 pub(crate) const DELEGATION_BACKOFF: Duration = Duration::from_secs(5);
@@ -105,13 +105,14 @@ pub const WRITER_IDLE: Duration = Duration::from_secs(1);
 pub const CHECK_RETRY: Duration = Duration::from_millis(200);
 /// How much longer than a probe a conditional write waits for its decider, before another holder takes over.
 pub const DECIDER_MARGIN: Duration = Duration::from_millis(200);
-/// By how much the round trip to a decider must exceed three times that to a quorum, before a holder of that quorum takes over.
+/// A nearer holder takes over from the decider if the round trip to the decider exceeds three times the round trip to a quorum by this
+/// much.
 pub(crate) const DISTANT_DECIDER: Duration = Duration::from_millis(25);
-/// How long a member follows a distant decider after it has asked for a takeover.
+/// How long a member keeps using a distant decider after it has asked for a takeover, before it asks again.
 pub(crate) const DECIDER_MOVE_BACKOFF: Duration = Duration::from_secs(30);
 /// How long a voter leaves the blocks of a chosen proposal unsynced, so that they can share the sync of the next proposal.
 pub(crate) const MERGE_SYNC_DELAY: Duration = Duration::from_millis(20);
-/// Most requests for a report on one database that wait for that sync.
+/// Most requests for a report on one database that can wait for the sync that `MERGE_SYNC_DELAY` defers.
 pub(crate) const MAX_DEFERRED_REPORTS: usize = 256;
 /// Time between a change to a database and the search for an abandoned proposal in it.
 pub const SURVEY_DELAY: Duration = Duration::from_secs(1);
@@ -159,14 +160,14 @@ pub const MAX_CALLS: usize = 8_192;
 pub const MAX_WAITING_WRITES: usize = 4_096;
 /// Maximum number of deferred requests per member.
 pub const MAX_WAITING_QUESTIONS: usize = 1_024;
-/// The longest wait of a group commit for the quorum of the previous one.
+/// The longest that a group commit waits for the previous group to reach its quorum.
 pub(crate) const MAX_GROUP_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of writes in a group commit.
 pub const MAX_GROUP_WRITES: usize = 256;
 /// Size at which a group commit accepts no more writes.
 pub const MAX_GROUP_BYTES: usize = 1 << 20;
-/// Maximum number of reads that `Fleet::{list, siblings, watch}` open on others. They share connections with all other traffic, and a
-/// connection has a limited number of streams.
+/// Maximum number of reads that `Fleet::{list, siblings, watch}` open on other members. They share connections with all other traffic, and
+/// a connection has a limited number of streams.
 pub const MAX_READINGS: usize = 128;
 /// Maximum number of listings and watches served to other members. The store's own limits also apply.
 pub const MAX_READERS: usize = 1_024;
@@ -241,15 +242,15 @@ pub const ROTATE_AFTER: Duration = Duration::from_secs(10);
 /// Delay before a failed open or deletion of a local copy is retried.
 pub const STORE_RETRY: Duration = Duration::from_secs(1);
 
-/// Replicas per fleet.
+/// Maximum number of edge replicas in a fleet.
 pub const MAX_REPLICAS: usize = 2_000;
-/// Replicas per site, which all connect to each other.
+/// Maximum number of replicas in a site. They all connect to each other.
 pub(crate) const MAX_SITE_REPLICAS: usize = 32;
-/// Writable prefixes per grant.
+/// Maximum number of writable and add-only prefixes in a grant.
 pub(crate) const MAX_WRITABLE_PREFIXES: usize = 32;
-/// Databases per replica.
+/// Maximum number of databases in a replica's grant.
 pub const MAX_REPLICA_DATABASES: usize = 16;
-/// The databases and partitions that a replica is told of, including dropped ones.
+/// Maximum number of databases and partitions that a replica is told of, including dropped ones.
 pub(crate) const MAX_REPLICA_COPIES: usize = 4_096;
 /// Maximum number of invitations in the registry. Inactive ones are evicted first.
 pub const MAX_INVITATIONS: usize = 1_024;

@@ -1,7 +1,7 @@
 //! Failure detection for direct links, with timeouts that follow the round-trip time.
 //!
-//! Membership decides slowly whether a member is alive, because that moves data. This decides quickly whether a member is worth
-//! sending a request to; a wrong verdict costs a detour. Links are probed only while calls depend on them.
+//! Membership decides slowly whether a member is alive, because that decision moves data. This module decides quickly whether a member is
+//! worth sending a request to, since a wrong verdict costs only a detour. Links are probed only while calls depend on them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -15,11 +15,11 @@ use crate::membership::MembershipOptions;
 
 /// Round trips remembered per link. The shortest counts, so a stall does not slow the next failover.
 const SAMPLES: usize = 8;
-/// Samples without signs of load for which the shortest stands for the link's length.
+/// The number of samples without signs of load after which a link's shortest round trip is replaced by its recent round trip.
 const DISTANCE_SAMPLES: usize = 256;
-/// A link counts as longer at once while such samples exceed its length by this much.
+/// A link's latency estimate rises at once while samples without signs of load exceed its shortest round trip by this much.
 const LENGTHENED_BY: Duration = Duration::from_millis(25);
-/// Load does not make one link this many times slower than another.
+/// A link that is this many times slower than another is distant, because load alone does not cause such a difference.
 const OUTLIER: u32 = 4;
 /// The timeout, in round trips.
 const ROUND_TRIPS: u32 = 4;
@@ -30,7 +30,7 @@ const CUT_SIGHTINGS: u32 = 3;
 enum State {
     #[default]
     Responsive,
-    /// A probe has been outstanding since then.
+    /// A probe has been outstanding since this time.
     Awaited(Moment),
     Unresponsive,
 }
@@ -43,7 +43,7 @@ struct Link {
     round_trips: VecDeque<Duration>,
     /// The shortest round trip, and the number of samples without signs of load since.
     shortest: Option<(Duration, usize)>,
-    /// The recent round trip, while the link counts as longer.
+    /// The recent round trip, while it exceeds the shortest by at least `LENGTHENED_BY` without signs of load.
     lengthened: Option<Duration>,
 }
 
@@ -108,7 +108,8 @@ impl Links {
     /// Whether to probe the member through others now.
     pub(crate) fn take_relay(&mut self, peer: PeerId, now: Moment) -> bool {
         let link = self.0.entry(peer).or_default();
-        // Not on the first timeout: an overloaded member must not look like a cut link, which starts a copy.
+        // Wait one more probe interval after the first timeout: an overloaded member must not look like a cut link, because that would
+        // start copying databases.
         let due = link.state == State::Unresponsive
             && now >= *link.relayed.get_or_insert(now) + PROBE_INTERVAL;
         if due {
@@ -117,7 +118,7 @@ impl Links {
         due
     }
 
-    /// Records a response, which proves both directions; whether the member was unresponsive.
+    /// Records a response, which proves that the link works in both directions. Returns whether the member was unresponsive.
     pub(crate) fn responded(&mut self, peer: PeerId) -> bool {
         let link = self.0.entry(peer).or_default();
         link.relayed = None;
@@ -139,9 +140,10 @@ impl Links {
         link.lengthened = unloaded.filter(|recent| *recent >= length + LENGTHENED_BY);
     }
 
-    /// A link's recent round trip, unless load could explain it. Load delays the probes unevenly, and those of all links in use.
+    /// A link's recent round trip, unless load could explain it. Load delays probes unevenly, and on all links in use, so the round trip
+    /// counts only if it is steady or far longer than that of another link.
     ///
-    /// A member that took load for distance would form smaller groups, and so add to the load.
+    /// A member that mistook load for distance would form smaller group commits, and so add to the load.
     fn unloaded(&self, peer: &PeerId) -> Option<Duration> {
         let link = self.0.get(peer)?;
         let recent = link.recent()?;
@@ -199,7 +201,7 @@ impl Cuts {
                 last: now,
                 count: 1,
             });
-        // A member that resumes after a pause answers many probes at once.
+        // Count a burst only once: a member that resumes after a pause responds to many probes at once.
         if now >= seen.last + PROBE_INTERVAL / 2 {
             seen.last = now;
             seen.count = seen.count.saturating_add(1);

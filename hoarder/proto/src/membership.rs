@@ -30,7 +30,7 @@ const DISCONNECTED_DIVISOR: u32 = 8;
 pub struct MembershipOptions {
     /// Silence after which a member is probed.
     pub suspect_after: Duration,
-    /// Silence after which it is probed through others.
+    /// Silence after which a member is probed through other members.
     pub indirect_after: Duration,
     /// Time without heartbeats or probe responses after which a member is dead; an eighth of it if its connection closed.
     pub dead_after: Duration,
@@ -100,20 +100,20 @@ struct Boot {
     counter: u64,
     /// When the process was last heard, or presumed to be alive.
     heard: Moment,
-    /// When it was last heard.
+    /// When the process was last actually heard, ignoring presumptions.
     proven: Moment,
     confirmed: bool,
     /// The start of the current unbroken run of heartbeats.
     since: Moment,
     last_beat: Moment,
     beat: Option<Heartbeat>,
-    /// The connection closed and nothing was heard since: when the process counts as dead.
+    /// The time at which the process counts as dead, if its connection has closed and it has not been heard since.
     expires: Option<Moment>,
 }
 
 #[derive(Debug, Default)]
 struct Member {
-    /// In order of first sighting.
+    /// The member's processes, one for each boot id, in the order in which they were first seen.
     boots: Vec<Boot>,
     probed: Option<Moment>,
 }
@@ -124,25 +124,25 @@ pub struct Membership {
     me: PeerId,
     boot: u64,
     options: MembershipOptions,
-    /// When this node started, was paused, or last saw fewer than half of the members. `None` once
-    /// it has seen them all since.
+    /// When this node last started, was paused, or saw fewer than half of the members live. `None` once it has seen all members since then.
     partial: Option<Moment>,
-    /// Since when half of the members have been live, including another one. A pause or a new member restarts it.
+    /// Since when half of the members have been live, including at least one other than this node. A pause or a new member resets it.
     contact: Option<Moment>,
     known: BTreeMap<[u8; 32], PeerId>,
     members: BTreeMap<PeerId, Member>,
-    /// Members of whom others may not know yet.
+    /// Members that some other members may not know of yet.
     newcomers: BTreeSet<PeerId>,
     /// Newcomers that have never started, and count in no majority.
     learners: BTreeSet<PeerId>,
-    /// The agreed voters of the registry, in two sets during a change. They replace the rule for newcomers.
+    /// The agreed voters of the registry, in two sets during a change. If present, they define quorums instead of `newcomers` and
+    /// `learners`.
     agreed: Vec<Voters>,
     live: BTreeSet<PeerId>,
     /// The digest of the live members.
     epoch: Epoch,
-    /// This node says that it goes.
+    /// This node is shutting down.
     leaving: bool,
-    /// This node itself was declared gone.
+    /// This node itself was forgotten by the fleet.
     forgotten: bool,
     /// When another process with this node's identity was last seen.
     twin: Option<Moment>,
@@ -154,7 +154,7 @@ pub struct Membership {
 /// The ed25519 public key within a peer id, if it is of that kind.
 #[must_use]
 pub fn public_key(peer: &PeerId) -> Option<[u8; 32]> {
-    // Multihash "identity" of 36 bytes, protobuf: type ed25519, 32 bytes of key.
+    // The prefix is an identity multihash of 36 bytes, which holds a protobuf with the key type ed25519 and a 32-byte key.
     let bytes = peer.to_bytes();
     let key = bytes.strip_prefix(&[0x00, 0x24, 0x08, 0x01, 0x12, 0x20])?;
     key.try_into().ok()
@@ -331,7 +331,7 @@ impl Membership {
         first_confirmation
     }
 
-    /// The connection to a member closed. Unless it answers a direct or relayed probe soon, its process has ended.
+    /// Records that the connection to a member closed. The member counts as dead unless it soon responds to a direct or relayed probe.
     pub(crate) fn disconnected(&mut self, peer: &PeerId, link_timeout: Duration, now: Moment) {
         let Some(member) = self.members.get_mut(peer) else {
             return;
@@ -344,7 +344,7 @@ impl Membership {
         }
     }
 
-    /// Treats a live member as heard, if it was really heard after `since`.
+    /// Treats a live member as heard now, provided that it was actually heard after `since`.
     pub(crate) fn presume(&mut self, peer: &PeerId, since: Moment, now: Moment) {
         let dead_after = self.options.dead_after;
         let Some(member) = self.members.get_mut(peer) else {
@@ -359,7 +359,7 @@ impl Membership {
         }
     }
 
-    /// Withdraws what was presumed of the time after `since`.
+    /// Undoes `presume` for the time after `since`: no member counts as heard later than that, unless it actually was.
     pub(crate) fn doubt(&mut self, since: Moment) {
         for boot in self.members.values_mut().flat_map(|it| &mut it.boots) {
             boot.heard = boot.heard.min(since).max(boot.proven);
@@ -390,7 +390,7 @@ impl Membership {
         self.agreed = sets;
     }
 
-    /// The members that all others knew of under protocol level 4.
+    /// The voters that all other members know of, by the rule of protocol level 4.
     pub(crate) fn established(&self) -> impl Iterator<Item = &PeerId> {
         self.voters().filter(|peer| !self.newcomers.contains(*peer))
     }
@@ -441,7 +441,7 @@ impl Membership {
         let mut actions = Vec::new();
         for (peer, member) in &mut self.members {
             let silence = member.silence(now).filter(|_| !member.is_disconnected());
-            // Probe each of two concurrent boots, or the duplicate would go unnoticed.
+            // Probe while any boot id is unconfirmed, or a second process with the member's identity would go unnoticed.
             let beats = |boot: &Boot| now < boot.last_beat + self.options.suspect_after;
             let unconfirmed = member
                 .boots
@@ -514,7 +514,7 @@ impl Membership {
         }
     }
 
-    /// When this node came into contact with the fleet: with half of the members, including another one.
+    /// When this node came into contact with the fleet: with half of the members, including at least one other than itself.
     pub(crate) fn contact(&self) -> Option<Moment> {
         self.contact
     }
@@ -631,7 +631,8 @@ impl Membership {
         self.members.len() + 1
     }
 
-    /// Whether at least `share(n)` of the registry's n voters satisfy the predicate; during a change, both of the old and of the new.
+    /// Whether at least `share(n)` of the registry's n voters satisfy the predicate. During a change, that must hold for both the old and
+    /// the new voters.
     #[must_use]
     pub fn is_share(&self, share: fn(usize) -> usize, is_such: impl Fn(&PeerId) -> bool) -> bool {
         if !self.agreed.is_empty() {
@@ -687,7 +688,7 @@ impl Membership {
         waited || self.is_alone() || active(Mutation::FleetSettlesAtOnce)
     }
 
-    /// Whether fewer than half of the known members are live: then nothing is moved.
+    /// Whether fewer than half of the registry's voters are live. No database is moved meanwhile.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
         !self.is_share(half, |peer| self.live.contains(peer))
@@ -744,7 +745,6 @@ impl Member {
                 });
                 self.boots.len() - 1
             });
-        // Found or made just now.
         #[expect(clippy::indexing_slicing, reason = "the position was found above")]
         &mut self.boots[at]
     }

@@ -1,4 +1,4 @@
-//! Member names and zones. Each member publishes its own, so duplicate names are told apart when they are read.
+//! Member names and zones. Each member publishes its own name, so duplicates can occur, and are qualified when they are read.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;

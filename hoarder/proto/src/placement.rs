@@ -1,7 +1,7 @@
 //! Placement by weighted rendezvous hashing, identical on all nodes with the same view.
 //!
 //! A hash of member and database gives a score, and the N best members hold the database. Adding or removing a member moves only
-//! the databases for which it is among the best N. With zones, the best member of every zone comes before any second best.
+//! the databases for which it is among the best N. With zones, the best member of every zone ranks above the second best of any zone.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -20,8 +20,8 @@ const FRACTION: u32 = 32;
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Draw {
     Own(DatabaseId),
-    /// An odd partition inverts the hashes of its predecessor (antithetic sampling). With 2N equal members, the two then share no
-    /// holder, so no member has more than half of the partitions. Independent hashes often miss that bound.
+    /// An odd partition inverts the hashes of its predecessor (antithetic sampling). With 2N members of equal weight, the two partitions
+    /// then share no holder, so no member has more than half of the partitions. Independent hashes often miss that bound.
     Opposite(DatabaseId),
 }
 
@@ -78,15 +78,16 @@ pub(crate) fn spread(
     ranked.into_iter().map(|(_, peer)| peer).collect()
 }
 
-/// The greatest `weight / ticket` first; equal ones by id.
+/// Orders `(weight, ticket, peer)` by descending `weight / ticket`, and breaks ties by peer id.
 fn better(one: &(u64, u64, PeerId), other: &(u64, u64, PeerId)) -> Ordering {
     let left = u128::from(one.0) * u128::from(other.1);
     let right = u128::from(other.0) * u128::from(one.1);
     right.cmp(&left).then_with(|| one.2.cmp(&other.2))
 }
 
-/// −log2 of a number drawn evenly from (0, 1], as a fixed-point number: exponentially distributed, so that dividing it by the
-/// weight gives each member a share in proportion. In integers, so that all machines agree.
+/// A member's random draw for a database: −log2 of a hash that is uniform in (0, 1], as a fixed-point number. The result is exponentially
+/// distributed, so dividing it by the weight gives each member a share in proportion to its weight. Integer arithmetic makes all machines
+/// agree.
 fn ticket(draw: Draw, peer: &PeerId) -> u64 {
     let (database, mask) = match draw {
         Draw::Own(id) => (id, 0),

@@ -8,7 +8,8 @@ use crdt::DatabaseId;
 use crate::Moment;
 use crate::limits::{RECONCILE_BATCH, RECONCILE_INTERVAL};
 
-/// Databases per second in the slow round. It is only a backstop, since every change enqueues those that it affects.
+/// Most databases per second in the periodic pass over all databases. That pass is only a backstop, since every change enqueues the
+/// databases that it affects.
 const MAX_ROUND_SHARE: usize = 32;
 
 /// One node's reconciliation queue. Reconciling depends only on current state, so repeating it is harmless.
@@ -16,7 +17,7 @@ const MAX_ROUND_SHARE: usize = 32;
 pub struct Reconcile {
     queue: VecDeque<DatabaseId>,
     queued: BTreeSet<DatabaseId>,
-    /// Where the slow round stands.
+    /// The last database that the periodic pass has enqueued.
     cursor: Option<DatabaseId>,
     next_round: Moment,
 }

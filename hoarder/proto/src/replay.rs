@@ -1,8 +1,8 @@
 //! Retries of conditional writes.
 //!
-//! A retry returns the outcome of the first attempt without judging the condition again. If the decider failed before it had
-//! replicated that attempt, its successor may have confirmed another write under the same condition. The two are siblings, and
-//! confirming the retry would make two winners, so it ends unconfirmed.
+//! A retry returns the outcome of the first attempt without evaluating the condition again. If the decider failed before it had replicated
+//! that attempt, its successor may have confirmed another write under the same condition. The two writes are siblings, and confirming the
+//! retry would let both succeed, so the retry ends unconfirmed.
 
 use crdt::{Dot, Key, LocalOp, OpOutcome, ReplicaId};
 
@@ -29,7 +29,7 @@ pub fn is_replay(outcomes: &[OpOutcome]) -> bool {
     outcomes.contains(&OpOutcome::Repeated)
 }
 
-/// Given the siblings at one exclusive key of the replayed write `dot`: the response to `Commit` if the write has a rival.
+/// The response to `Commit` if the replayed write `dot` has a rival, that is, if it is one of several `siblings` at an exclusive key.
 #[must_use]
 pub fn contested(call: u64, dot: Dot, siblings: &[Dot]) -> Option<Input> {
     let payload = || {

@@ -54,7 +54,7 @@ pub struct Call {
     pub operation: Operation,
     /// The call's deadline.
     pub deadline: Moment,
-    /// Members that were asked in vain.
+    /// Members to which the call was forwarded without success.
     tried: BTreeSet<PeerId>,
     /// The last member that timed out with its connection still open, and may yet execute the call.
     silent: Option<PeerId>,
@@ -63,35 +63,36 @@ pub struct Call {
     pub(crate) unknown: bool,
     /// The call is routed to this node.
     pub here: bool,
-    /// It could not be carried out here.
+    /// This node could not execute the call.
     unable: bool,
-    /// Another holder was asked to commit it for this node.
+    /// This node has asked another holder to commit the write.
     pub(crate) was_delegated: bool,
-    /// The nearby holder that did so. Responses name it, so that clients can send their next writes there.
+    /// The nearby holder that committed the delegated write. Responses name it, so that clients can send their next writes there.
     pub(crate) committer: Option<PeerId>,
-    /// A credential was removed or the node was paused during its current attempt, so only its caller may start another.
+    /// A credential was removed or the node was paused during the call's current attempt, so only the caller may start another attempt.
     pub(crate) needs_authorization: bool,
-    /// The local copy is known to have the outcome of its request.
+    /// The local copy is known to have recorded the outcome of the call's request.
     pub(crate) is_recorded: bool,
-    /// It waits here for other holders: when to report that to the members that forwarded it.
+    /// While the call waits on this node for other holders: when to send the next progress notice to the members that forwarded it.
     waits: Option<Moment>,
-    /// Its latest quorum check here.
+    /// The call's latest quorum check on this node.
     pub(crate) check: Option<Check>,
-    /// What the store reported for the ops of a write.
+    /// The store's outcomes for the ops of a write.
     pub(crate) outcomes: Bytes,
-    /// Only a quorum check for a local reader: never forwarded, and never reaches the store.
+    /// The call is only a quorum check for a local reader. It is never forwarded, and never reaches the store.
     pub(crate) is_check_only: bool,
 }
 
-/// A write's quorum check, which gives it its stamp.
+/// A write's quorum check. The time at which the check began becomes the write's stamp.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Check {
     pub(crate) began: Moment,
-    /// The write commits only with all that was confirmed before.
+    /// The write may commit only if the check succeeds, so that the copy has every write that was confirmed before.
     pub(crate) is_required: bool,
 }
 
-/// The one place where a call waits. The tables of those places only index calls: an event moves a call on if it still waits there.
+/// What a call is waiting for. This state is authoritative: the queues of waiting calls elsewhere are only indexes, and an event advances a
+/// call only if the call is still in the matching state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Waiting {
     /// For its next step, within the current input.
@@ -117,7 +118,7 @@ pub(crate) enum Waiting {
 }
 
 impl Waiting {
-    /// The call waits at this node, and has had no effect in its current attempt.
+    /// Whether the call waits at this node, and has had no effect in its current attempt.
     fn is_held(self) -> bool {
         matches!(
             self,
@@ -129,7 +130,7 @@ impl Waiting {
 /// All calls of one node.
 #[derive(Debug, Default)]
 pub struct Calls {
-    /// Boxed, because calls are large and each removal shifts its neighbours.
+    /// Boxed, because calls are large and each removal shifts the neighbouring entries of the B-tree node.
     open: BTreeMap<u64, Box<Call>>,
     /// The latest call of each request.
     by_request: BTreeMap<(DatabaseId, RequestId), u64>,
@@ -142,7 +143,7 @@ pub struct Calls {
 #[derive(Debug, Default)]
 struct Use {
     all: usize,
-    /// Those that are being carried out here.
+    /// The number of those calls that this node is executing.
     here: usize,
 }
 
@@ -365,12 +366,12 @@ impl Calls {
 
     pub(crate) fn mark_recorded(&mut self, number: u64) {
         if let Some(call) = self.open.get_mut(&number) {
-            // No failure may now say that nothing was written.
+            // The write exists, so no later failure may report that nothing was written.
             (call.is_recorded, call.unknown) = (true, true);
         }
     }
 
-    /// The call waits at this node.
+    /// Records what the call is waiting for at this node.
     pub(crate) fn wait(&mut self, number: u64, waiting: Waiting, now: Moment) {
         let Some(call) = self.open.get_mut(&number) else {
             return;
@@ -378,18 +379,20 @@ impl Calls {
         call.waiting = waiting;
         call.unknown |= waiting == Waiting::Verdict;
         call.was_delegated |= matches!(waiting, Waiting::Delegation(_));
-        // A read may as well be retried at another holder; a write would be applied twice. A store that hangs must not keep either.
+        // Only writes send progress notices: a read can safely be retried at another holder, but a write would be applied twice. A wait for
+        // the store sends none, so that a store that hangs does not keep the call from failing over.
         let reports = call.is_write() && waiting != Waiting::Store;
         call.waits = reports.then(|| call.waits.unwrap_or(now + UNDERWAY_INTERVAL));
     }
 
-    /// Ends a wait, and returns whether the call was in it.
+    /// Ends the wait `from`, and returns whether the call was in that state.
     pub(crate) fn wake(&mut self, number: u64, from: Waiting) -> bool {
         let call = self.open.get_mut(&number).filter(|it| it.waiting == from);
         call.map(|it| it.waiting = Waiting::Step).is_some()
     }
 
-    /// Marks the writes of local callers after a credential was removed or a pause, and returns those that wait here.
+    /// Marks the writes of local callers as needing authorization, after a credential was removed or the node was paused. Returns those
+    /// that are held at this node.
     pub(crate) fn deauthorize(&mut self) -> Vec<u64> {
         let mut held = Vec::new();
         for (number, call) in &mut self.open {
@@ -408,7 +411,7 @@ impl Calls {
         }
     }
 
-    /// The outcome of the delegated attempt, which was the first, is known.
+    /// Records that the outcome of the delegated attempt is known. That was the call's first attempt, so no outcome remains unknown.
     pub(crate) fn resolved(&mut self, number: u64, committer: Option<PeerId>) {
         if let Some(call) = self.open.get_mut(&number) {
             call.unknown = false;
@@ -416,7 +419,7 @@ impl Calls {
         }
     }
 
-    /// Takes consecutive numbers for writes that are not calls of this node, and returns the first.
+    /// Reserves consecutive call numbers for writes that are not calls of this node, and returns the first.
     pub(crate) fn reserve(&mut self, count: usize) -> u64 {
         let first = self.next + 1;
         self.next += count as u64;
@@ -448,7 +451,7 @@ impl Calls {
         }
     }
 
-    /// Lets a database's conditional writes go to a holder again, whatever it responded before.
+    /// Allows a database's conditional writes to be forwarded to a holder again, even if they have already tried it.
     pub(crate) fn forget_attempts(&mut self, database: &DatabaseId, peer: &PeerId) {
         for call in self.open.values_mut() {
             if call.database == *database && call.is_conditional() {
@@ -457,7 +460,8 @@ impl Calls {
         }
     }
 
-    /// The forwarder no longer wants the call. It ends unless it has reached the store or another attempt waits for it.
+    /// Handles a forwarding member's withdrawal of a call. The call ends, unless it may already have had an effect or another caller waits
+    /// for it.
     pub(crate) fn withdrawn(&mut self, origin: Origin, database: DatabaseId, request: RequestId) {
         if let Some(&number) = self.by_request.get(&(database, request))
             && let Some(call) = self.open.get_mut(&number)
@@ -470,7 +474,7 @@ impl Calls {
         }
     }
 
-    /// Whether a conditional write that this node judged is still open.
+    /// Whether this node is executing a conditional write on the database.
     pub(crate) fn is_deciding(&self, database: &DatabaseId) -> bool {
         self.open
             .values()
@@ -593,7 +597,8 @@ impl Calls {
 }
 
 impl Call {
-    /// All that decides the path of a call. `None` if that also depends on its earlier attempts or its payload.
+    /// A key that is equal for calls that take the same path. `None` if the path also depends on the call's earlier attempts or its
+    /// payload.
     pub(crate) fn class(&self) -> Option<impl PartialEq + use<>> {
         let is_first_attempt = self.tried.is_empty()
             && !(self.unknown || self.was_delegated || self.unable || self.needs_authorization);
@@ -698,7 +703,7 @@ impl Call {
 #[derive(Debug, Default)]
 struct Choice {
     last: BTreeMap<DatabaseId, PeerId>,
-    /// Members that failed, and until when they are asked last.
+    /// Members that have failed, and until when each is tried last.
     failed: BTreeMap<PeerId, Moment>,
 }
 
@@ -719,7 +724,7 @@ impl Choice {
     }
 }
 
-/// An empty answer's body.
+/// The body of an empty response.
 pub(crate) const NOTHING: Bytes = Bytes::new();
 
 #[cfg(test)]

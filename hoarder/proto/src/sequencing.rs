@@ -1,7 +1,8 @@
-//! Offer and commit: how a job takes effect once, although a sequencer on another member evaluates it.
+//! The offer-and-commit protocol, which makes a job take effect once although a sequencer on another member evaluates it.
 //!
-//! A sequencer commits a job only under an offer that the job's [`Ticket`] has accepted, and makes another offer only if that commit
-//! can never happen. The last accepted offer is therefore the only one that may take effect.
+//! A *job* is a client's command or transaction, and an *offer* gives the job's replies in case a certain write commits. A sequencer
+//! commits a job only under an offer that the job's [`Ticket`] has accepted, and makes another offer only if that commit can never happen.
+//! The last accepted offer is therefore the only one that may take effect.
 //!
 //! ```text
 //! client's member                    decider
@@ -18,24 +19,24 @@
 
 use crdt::RequestId;
 
-/// How often a round starts again after a conflict with another writer, before it is split.
+/// How many times a round is repeated after a conflict with another writer, before it is split.
 const MAX_CONFLICTS: u8 = 3;
 
 /// The replies that a job has if a write commits.
 #[derive(Debug)]
 pub struct Offer<R> {
-    /// `None` if the write changes nothing.
+    /// The request id of the write; `None` if the write changes nothing.
     pub request: Option<RequestId>,
     /// The replies.
     pub output: R,
 }
 
-/// A sequencer's last word on a job.
+/// A sequencer's final result for a job.
 #[derive(Debug, Clone)]
 pub enum Verdict<E> {
-    /// The last offer holds.
+    /// The last accepted offer has taken effect.
     Committed,
-    /// The job had no effect, and may run elsewhere or once the time is known.
+    /// The job had no effect. It may run on another member, or once the fleet's time is known.
     Declined,
     /// The round has failed.
     Failed(E),
@@ -50,7 +51,7 @@ pub enum Fault {
     Conflict,
     /// One job may be the cause, and would fail at any member.
     Job,
-    /// One job may be the cause, at this member.
+    /// One job may be the cause, but only at this member.
     JobHere,
     /// The member is the cause.
     Member,
@@ -59,22 +60,23 @@ pub enum Fault {
 /// A job's state at its client's member.
 #[derive(Debug)]
 pub enum Ticket<R> {
-    /// With the last accepted offer.
+    /// The ticket accepts offers. Contains the last accepted offer.
     Open(Option<Offer<R>>),
-    /// It accepts no more offers.
+    /// The ticket accepts no more offers.
     Closed,
 }
 
-/// What the client's member does once a ticket is closed.
+/// The action that the client's member takes once a ticket is closed.
 #[derive(Debug)]
 pub enum Resolution<R, E> {
-    /// It sends these replies.
+    /// Send these replies.
     Reply(R),
     /// The job has had no effect, and never will. It may run again.
     Again,
     /// The job has had no effect, and would fail again.
     Fail(E),
-    /// It sends an empty write with this id. The replies hold if that returns a dot; otherwise the job may run again.
+    /// Send an empty write with this request id. If that returns a dot, the job has committed and the replies are valid; otherwise the job
+    /// may run again.
     Settle(RequestId, R),
 }
 
@@ -88,7 +90,7 @@ impl<R> Ticket<R> {
         true
     }
 
-    /// Refuses all later offers. Without a verdict, the sequencer is lost or late.
+    /// Closes the ticket, so that it refuses all later offers. `verdict` is `None` if the sequencer is unreachable or late.
     pub fn close<E>(
         &mut self,
         verdict: Option<Verdict<E>>,
@@ -128,7 +130,7 @@ pub struct Round<J> {
     conflicts: u8,
 }
 
-/// What follows a round that did not commit.
+/// The next step after a round that did not commit.
 #[derive(Debug)]
 pub enum Sequel<J> {
     /// These rounds evaluate the jobs again, and make new offers.
@@ -143,10 +145,11 @@ impl<J> Round<J> {
         Self { jobs, conflicts: 0 }
     }
 
-    /// Takes whether each job's ticket has accepted its offer.
+    /// Checks that every job's ticket has accepted its offer. `votes` has one entry for each job, in order.
     ///
     /// # Errors
-    /// The write must not be committed, since it has the effects of these jobs, which have left the round and are declined.
+    /// The write must not be committed, because it includes the effects of the returned jobs. Those have been removed from the round, and
+    /// are declined. A round without jobs also fails.
     pub fn count_votes(&mut self, votes: impl IntoIterator<Item = bool>) -> Result<(), Vec<J>> {
         let mut votes = votes.into_iter();
         let declined = self.jobs.extract_if(.., |_| votes.next() != Some(true));
@@ -157,7 +160,7 @@ impl<J> Round<J> {
         Err(declined)
     }
 
-    /// Halves the round until the job that causes a failure is alone.
+    /// Decides how to continue after a failure: retries a conflict, and halves the round until the job that causes the failure is alone.
     pub fn failed(mut self, fault: Fault) -> Sequel<J> {
         match fault {
             Fault::Conflict if self.conflicts < MAX_CONFLICTS => {

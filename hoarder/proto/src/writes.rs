@@ -14,14 +14,15 @@ use crate::wire::ops::{decode_write, encode_write};
 use crate::wire::{Code, Operation, Refusal, WireError, encode_outcomes};
 use crate::{Durability, Input};
 
-/// The block replicates during the local fsync, so the holders' fsyncs overlap.
+/// The durability of a holder's local commit. It does not wait for the fsync, so the block replicates meanwhile and the holders' fsyncs
+/// overlap.
 pub const COMMIT_DURABILITY: crdt::Durability = crdt::Durability::Buffered;
 
-/// When the holders agree on a write whose ops do not depend on the current values.
+/// When a write whose ops do not depend on the current values is ordered by agreement among the holders.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ordering {
-    /// If it needs a quorum anyway, and deletes a key or writes several. A plain delete would miss the value of a concurrent
-    /// conditional write. A plain batch could come before another batch at one key, and after it at the next.
+    /// If the write needs a quorum anyway, and deletes a key or writes several keys. Without agreement, a delete could miss the value of a
+    /// concurrent conditional write, and a batch could come before another batch at one key, but after it at the next.
     Default,
     /// Always.
     Agreed,
@@ -29,16 +30,16 @@ pub enum Ordering {
     Import,
 }
 
-/// What a caller asks of the holders.
+/// The options of a caller's write.
 #[derive(Debug, Clone, Copy)]
 pub struct WriteMode {
     /// The database's default if `None`.
     pub durability: Option<Durability>,
     /// When the holders agree on the write.
     pub ordering: Ordering,
-    /// A holder commits it even if too few are live.
+    /// A holder commits the write even if too few holders are live.
     pub attempt: bool,
-    /// A holder that is not ready may commit it.
+    /// A holder that is not ready may commit the write.
     pub stale: bool,
 }
 
@@ -81,7 +82,7 @@ pub fn submit_write(
     })
 }
 
-/// What the writes of a group commit have in common.
+/// The options that all writes of a group commit share.
 #[derive(Debug, Clone, Copy)]
 pub struct CommitMode {
     origin: Origin,
@@ -124,7 +125,7 @@ pub fn refuse_malformed(call: u64, error: WireError) -> Input {
     Input::Answered(call, Code::Refused, Refusal::from(error).encode())
 }
 
-/// The response to a committed or proposed write. One that changes nothing waits for the blocks that the copy has `merged`.
+/// The response to a committed or proposed write. A write that changes nothing waits at the barrier for the blocks that `merged` returns.
 pub fn answer_commit(
     call: u64,
     result: &Result<Written, WriteError>,
