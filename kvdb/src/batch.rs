@@ -22,7 +22,7 @@ use crate::clock::wall_time;
 pub struct Batch {
     pub(crate) write: Write,
     pub(crate) durability: Option<Durability>,
-    /// The result of [`Self::ops`].
+    /// Caches the result of [`Self::ops`].
     local_ops: OnceLock<Vec<LocalOp>>,
 }
 
@@ -69,7 +69,8 @@ impl Batch {
         self
     }
 
-    /// The ops, in order, with times to live counted from the first call. They show neither a kept expiry nor [`Op::if_expiry`].
+    /// The ops, in order, with each TTL converted to an expiry at the time of the first call. The result shows neither that an op keeps the
+    /// existing expiry nor an [`Op::if_expiry`] condition.
     #[must_use]
     pub fn ops(&self) -> &[LocalOp] {
         let convert = |op: &WriteOp| op.to_local(wall_time());
@@ -108,12 +109,12 @@ pub(crate) mod internal {
         &batch.write
     }
 
-    /// The result of [`Batch::durability`].
+    /// The durability set with [`Batch::durability`], if any.
     pub fn durability_of(batch: &Batch) -> Option<Durability> {
         batch.durability
     }
 
-    /// A batch's ops, to change them.
+    /// Mutable access to a batch's ops.
     pub fn ops_mut(batch: &mut Batch) -> &mut [WriteOp] {
         batch.local_ops.take();
         &mut batch.write.ops

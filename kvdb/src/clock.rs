@@ -20,7 +20,7 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The time by this machine's clock. One before 1970 reads as 1970; stamps go on rising from what is stored.
+/// The system clock's time. A time before 1970 reads as 1970; stamps still increase, because they continue from the stored stamp.
 pub(crate) fn system_time() -> WallTime {
     WallTime(millis(
         SystemTime::now()
@@ -29,7 +29,7 @@ pub(crate) fn system_time() -> WallTime {
     ))
 }
 
-/// The system clock's time, unless [`set_reference`] corrects it. A node in a fleet has its own: [`Node::time`](crate::Node::time).
+/// The system clock's time, unless [`set_reference`] corrects it. Nodes in a fleet use [`Node::time`](crate::Node::time) instead.
 pub fn wall_time() -> WallTime {
     kvdb_proto::clock::correct(system_time(), reference())
 }

@@ -90,7 +90,7 @@ pub(crate) mod store_aliases {
     pub use crate::store::{ExportError as StandingError, ExportView as StandingRocks};
 }
 
-/// These types were unwind safe through `std`'s locks; `parking_lot`'s do not implement the marker traits.
+/// Keeps these types unwind safe for API compatibility, although `parking_lot`'s locks do not implement the marker traits.
 macro_rules! unwind_safe {
     ($($type:ty),*) => {$(
         impl std::panic::UnwindSafe for $type {}

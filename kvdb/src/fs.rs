@@ -10,7 +10,7 @@ pub(crate) fn write_synced(dir: &Path, path: &Path, bytes: &[u8]) -> std::io::Re
     install_staged(dir, path)
 }
 
-/// The first half of [`write_synced`], which needs the space and leaves `path` unchanged.
+/// The first half of [`write_synced`]: writes and syncs a temporary file. This step needs the disk space, and leaves `path` unchanged.
 pub(crate) fn stage(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let draft = path.with_extension("new");
     let mut file = create_private_file(&draft)?;
@@ -76,7 +76,7 @@ pub(crate) fn is_same_device(one: &Path, other: &Path) -> bool {
     device(one).is_some_and(|it| Some(it) == device(other))
 }
 
-/// The inodes that are available to this process, unless the file system has no limit.
+/// The number of free inodes available to this process; `None` if the file system has no limit or cannot be queried.
 pub(crate) fn free_inodes(path: &Path) -> Option<u64> {
     let disk = rustix::fs::statvfs(path).ok()?;
     (disk.f_files > 0).then_some(disk.f_favail)

@@ -1,7 +1,7 @@
 //! Suspends the periodic jobs while nothing happens, so that an idle process sleeps.
 //!
-//! A job waits with [`pause`], and the source of each event that concerns a job calls [`note_activity`]. The state is shared by the
-//! nodes of a process, as their threads are.
+//! A job waits with [`pause`], and any code that may create work for a job calls [`note_activity`]. All nodes of a process share this
+//! state, because they also share threads.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -14,11 +14,12 @@ use crate::clock::now;
 
 /// How long the jobs run after an event, since one job's result can be another's input.
 const LINGER: Duration = Duration::from_secs(5);
-/// An idle process runs all its jobs together at this interval. The cleanup would take a gap of over a minute for a clock step.
+/// An idle process runs all its jobs together at this interval. It must be under a minute, because the expiry cleanup treats a longer gap
+/// as a jump of the clock.
 pub(crate) const ROUND: Duration = Duration::from_secs(50);
 
 static START: LazyLock<Instant> = LazyLock::new(now);
-/// In whole seconds since [`START`], so that a busy process seldom writes it.
+/// When the process becomes idle, in seconds since [`START`]. Whole seconds keep writes to this variable rare in a busy process.
 static ACTIVE_UNTIL: AtomicU64 = AtomicU64::new(0);
 static RESUMED: Notify = Notify::const_new();
 
@@ -40,7 +41,7 @@ pub(crate) fn is_idle() -> bool {
     START.elapsed().as_secs() >= ACTIVE_UNTIL.load(SeqCst)
 }
 
-/// Waits for an interval, and in an idle process also for the next activity or round.
+/// Sleeps for `interval`. In an idle process, the sleep also lasts until the next activity or the next periodic wake-up of all jobs.
 pub async fn pause(interval: Duration) {
     let (due, resumed) = (now() + interval, RESUMED.notified());
     if is_idle() {

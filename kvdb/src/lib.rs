@@ -51,7 +51,7 @@ pub mod health {
     pub use kvdb_proto::histogram::Histogram;
 }
 
-/// What the other crates of this workspace need. No part of the API: any release may change it.
+/// Items for the other crates of this workspace. They are not part of the public API, and any release may change them.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::api::allow_list::AllowList;

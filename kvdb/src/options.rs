@@ -24,11 +24,11 @@ pub struct NodeConfig {
     pub await_access: bool,
     /// A proxy and private certificate authorities for outgoing connections.
     pub dial: DialOptions,
-    /// How long an edge replica collects writes before it sends them, unless a caller waits for the fleet. A longer time than an
-    /// hour counts as an hour. Other nodes ignore it. Default: zero.
+    /// How long an edge replica buffers writes before it sends them, unless a caller waits for the fleet. Capped at one hour. Other nodes
+    /// ignore this option. Default: zero.
     pub send_interval: Duration,
-    /// Lets the node enter a fleet although it has standalone peers or a shared database. The fleet gets its databases, and its
-    /// peers no longer sync with it. Default: off.
+    /// Lets the node join a fleet even if it has standalone peers or a shared database. The node's databases become the fleet's, and its
+    /// former peers no longer sync with it. Default: off.
     pub leave_peers: bool,
 }
 

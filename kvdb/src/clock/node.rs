@@ -12,7 +12,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::saved;
 
-/// Time between checks whether the time has become known.
+/// How often `Clock::wait` checks whether the time has become known.
 const POLL: Duration = Duration::from_millis(5);
 
 /// A cheaply cloneable handle to one node's time.
@@ -25,16 +25,16 @@ struct Inner {
     /// The data directory, once the node is known to have a fleet's time.
     home: OnceLock<PathBuf>,
     edge: OnceLock<()>,
-    /// A value may expire soon.
+    /// Set when a value may expire soon, so that the time is saved frequently.
     is_in_use: AtomicBool,
-    /// A value has an expiry, or was written since the last save.
+    /// Set when a value has an expiry or was written since the last save, so that the time is saved within a minute.
     is_needed: AtomicBool,
 }
 
 fn read() -> Reading {
     #[cfg(any(target_os = "linux", target_os = "android"))]
     let boot = clock_gettime(ClockId::Boottime);
-    // On macOS, this one runs through a suspend.
+    // On macOS, the monotonic clock keeps running during a suspend.
     #[cfg(not(any(target_os = "linux", target_os = "android")))]
     let boot = clock_gettime(ClockId::Monotonic);
     Reading {
@@ -49,7 +49,8 @@ impl Clock {
         self.0.time.read().now(read())
     }
 
-    /// The time by which reads hide values. An edge replica may be unable to resolve a doubt, and hides what may have expired.
+    /// The time against which reads check expiry. An edge replica may stay unsure of the time while it is offline, so it uses the latest
+    /// possible time and hides every value that may have expired.
     pub(crate) fn for_reads(&self) -> WallTime {
         let time = self.0.time.read();
         if self.is_edge() {
@@ -66,7 +67,7 @@ impl Clock {
         Some(time.latest(at)).filter(|it| time.now(at) < *it)
     }
 
-    /// The time that a lifetime would count from. It is ahead of [`Self::now`] only while expiry is held back.
+    /// The time from which a new TTL would count. It is ahead of [`Self::now`] only while expiry is held back.
     pub fn current(&self) -> WallTime {
         let time = self.0.time.read();
         if self.is_edge() {
@@ -76,19 +77,19 @@ impl Clock {
         }
     }
 
-    /// [`Self::now`], unless it is in doubt.
+    /// [`Self::now`], or `None` while the node is unsure of the time.
     pub fn known(&self) -> Option<WallTime> {
         let time = self.0.time.read();
         time.trusted(read()).map(|it| time.terms().passed(it))
     }
 
-    /// The time for a new lifetime, unless it is in doubt.
+    /// The time from which a new TTL counts, or `None` while the node is unsure of the time.
     pub fn trusted(&self) -> Option<WallTime> {
         self.mark_in_use();
         self.0.time.read().trusted(read())
     }
 
-    /// Converts the absolute times that clients give and see.
+    /// The offset between stored expiries and the absolute times that clients send and receive.
     pub fn offset(&self) -> Offset {
         self.0.time.read().terms().offset
     }
@@ -129,7 +130,8 @@ impl Clock {
         self.0.edge.get().is_some()
     }
 
-    /// Keeps the meaning of a fleet's expiries on a node that opens its data without joining it. Blocks on disk I/O.
+    /// Loads the saved offset, so that a node which opens a fleet's data without joining the fleet shows the same expiries. Blocks on disk
+    /// I/O.
     pub(crate) fn inherit_offset(&self, home: &Path) {
         let saved = saved::load(home).map(|it| it.0.terms.offset);
         let (offset, holdback) = (saved.unwrap_or_else(|| saved::restored_offset(home)), None);
@@ -162,12 +164,12 @@ impl Clock {
         });
     }
 
-    /// Asks for frequent saves, so that a value which expires does not return after a power failure.
+    /// Requests frequent saves of the time, so that an expired value does not reappear after a power failure.
     pub(crate) fn mark_in_use(&self) {
         self.0.is_in_use.store(true, Relaxed);
     }
 
-    /// Asks for a save within a minute. Without one, an idle node leaves its disk alone.
+    /// Requests a save of the time within a minute. Without such a request, an idle node does not write to its disk.
     pub(crate) fn mark_needed(&self) {
         self.0.is_needed.store(true, Relaxed);
     }

@@ -20,7 +20,7 @@ const FILE_BYTES: usize = 256;
 const EDGE_INTERVAL: Duration = EDGE_SAVED_AGE.saturating_sub(SAVED_AGE);
 /// Time between saves while the time is needed, but no value is about to expire.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
-/// How long a member saves often after it has granted a lifetime, or found one that ends within this time.
+/// How long a member keeps saving frequently after it has assigned a TTL, or has found a value that expires within this time.
 pub(crate) const BUSY_TIME: Duration = Duration::from_secs(15);
 /// Time between checks until the first save.
 const FIRST_POLL: Duration = Duration::from_millis(200);
@@ -69,7 +69,7 @@ fn encode(anchor: &Anchor, boot: Option<&str>) -> String {
     )
 }
 
-/// Also returns the boot id. Release 0.4.0 wrote nothing after that.
+/// Parses the saved time and the boot id. The fields after the boot id are optional, because release 0.4.0 did not write them.
 fn decode(text: &str) -> Option<(Anchor, &str)> {
     let fields: Vec<_> = text.split_whitespace().collect();
     let field = |at: usize| fields.get(at).copied();
@@ -112,7 +112,7 @@ fn save(home: &Path, anchor: &Anchor) -> std::io::Result<()> {
     }
 }
 
-/// A node must start without these files too, so a failure is only logged.
+/// Reads a file with a saved time. A failure is only logged, because a node must be able to start without these files.
 pub(super) fn read(path: &Path) -> Option<Vec<u8>> {
     let report = |error: &std::io::Error| {
         if error.kind() != std::io::ErrorKind::NotFound {
@@ -122,7 +122,7 @@ pub(super) fn read(path: &Path) -> Option<Vec<u8>> {
     std::fs::read(path).inspect_err(report).ok()
 }
 
-/// The saved time, and whether the machine has run since without a restart.
+/// The saved time, and whether it was saved since the machine last booted.
 pub(super) fn load(home: &Path) -> Option<(Anchor, bool)> {
     let text = read(&home.join(FILE))?;
     let Some((anchor, boot)) = str::from_utf8(&text).ok().and_then(decode) else {
@@ -134,7 +134,7 @@ pub(super) fn load(home: &Path) -> Option<(Anchor, bool)> {
     Some((anchor, Some(boot) == boot_id().as_deref()))
 }
 
-/// Adds the offset to a backup's copy of a store, whose expiries would otherwise shift by as much.
+/// Writes the offset into a backup's copy of a store. Without it, the restored expiries would shift by that offset.
 pub(crate) fn back_up_offset(store: &Path, offset: Offset) -> std::io::Result<()> {
     if offset == Offset::default() {
         return Ok(());

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 /// See `docs/reference/formats.md`.
 const FILE: &str = "watch-time";
-/// Only an advance of this size is synced, so that frequent expiries do not wait for the disk.
+/// The file is only synced when the time advances by at least this much, so that frequent expiries do not wait for the disk.
 const SYNCED_ADVANCE_MS: u64 = 60_000;
 
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ pub(crate) struct SavedSetbacks {
 }
 
 impl SavedSetbacks {
-    /// Blocks on disk I/O.
+    /// Loads the saved time from `home`. Blocks on disk I/O.
     pub(crate) fn load(&self, home: &Path) {
         let text = super::saved::read(self.path.get_or_init(|| home.join(FILE)));
         if let Some(time) = text.and_then(|it| str::from_utf8(&it).ok()?.trim().parse().ok()) {
@@ -32,7 +32,7 @@ impl SavedSetbacks {
         }
     }
 
-    /// Records the expired values of a view, before a watch reports them or leaves them out. Blocks on disk I/O.
+    /// Records the latest expiry in a view that has passed. Call this before a watch reports or omits expired values. Blocks on disk I/O.
     pub(crate) fn record(&self, view: &impl View, now: WallTime) -> Result<(), ReadError> {
         let known = self.state.lock().hidden();
         let Some(expiry) = latest_expired(view, known, now).map_err(|it| read_error(&it))? else {
