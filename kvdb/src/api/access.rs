@@ -47,7 +47,8 @@ impl Node {
         }
     }
 
-    /// Keeps a guest connected during an exchange, for a limited time. Admitting a guest otherwise reconnects it at once.
+    /// Keeps a guest's connection open during an exchange, for a limited time. Without a pin, the node reconnects a guest as soon as it is
+    /// admitted.
     pub fn pin_connection(&self, peer: PeerId) -> ConnectionPin {
         let control = self.inner().net().map(|net| Arc::clone(&net.gate));
         ConnectionPin::new(control.unwrap_or_default(), peer)

@@ -1,4 +1,4 @@
-//! Blocks by address, and their export and import as CAR files.
+//! Looks up blocks by hash, and exports and imports them as CAR files.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -17,31 +17,31 @@ use kvdb_proto::{PeerId, WriteError};
 use super::database::Database;
 use super::pacer::Pacer;
 
-/// The blocks of a database: one copy, or one of each partition. No two partitions have a writer in common, so they share a
-/// version and a file.
+/// The blocks of a database: its single copy, or one copy per partition. Partitions never share a writer id, so one version and one CAR
+/// file can cover them all.
 #[derive(Debug, Clone)]
 pub struct Dag(pub Vec<Database>);
 
 /// A file that is being exported.
 pub struct Car {
-    /// Its bytes. An error is the last item.
+    /// The file's bytes. The stream ends after an error.
     pub chunks: BoxStream<'static, Result<Bytes, CarError>>,
-    /// Older blocks are left out, because they are no longer retained.
+    /// Whether older blocks are missing from the file because they are no longer retained.
     pub is_compacted: bool,
 }
 
 /// The result of an import.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Imported {
-    /// The blocks in the file.
+    /// The number of blocks in the file.
     pub blocks: u64,
-    /// Those that this node lacked.
+    /// The number of blocks that were new to this node.
     pub merged: u64,
 }
 
 #[expect(clippy::missing_errors_doc, reason = "the error type lists the causes")]
 impl Dag {
-    /// The merged blocks, as text for [`Self::export`] on any node.
+    /// The version vector of the merged blocks, as text that [`Self::export`] accepts on any node.
     pub fn version(&self) -> String {
         let mut version = VersionVector::default();
         for copy in &self.0 {
@@ -50,7 +50,7 @@ impl Dag {
         version_text(&version)
     }
 
-    /// A retained block. This searches the history from its end.
+    /// Finds a retained block by its hash, scanning the history from newest to oldest.
     pub async fn block(&self, hash: BlockHash) -> Result<Option<Bytes>, CarError> {
         for copy in &self.0 {
             let mut last = copy.shared().stats().meta.revision;
@@ -72,14 +72,14 @@ impl Dag {
         Ok(None)
     }
 
-    /// A copy's retained block, without a search. May wait for the disk.
+    /// Reads a retained block by its dot, which needs no scan. May block on disk I/O.
     pub fn block_at(copy: &Database, dot: &Dot) -> Result<Option<Block>, ReadError> {
         let stored = copy.with_view(|view| view.block(dot).map_err(|error| read_error(&error)))?;
         let block = stored.map(|it| Block::from_store(it.bytes)).transpose();
         block.map_err(|error| read_error(&error))
     }
 
-    /// The blocks that a [version](Self::version) lacks, or else all retained ones.
+    /// Exports the blocks that the [version](Self::version) `since` lacks, or all retained blocks if `since` is `None`.
     pub async fn export(self, since: Option<String>) -> Result<Car, CarError> {
         let parts = blocking(move || {
             let since = since.as_deref().map(parse_version).transpose()?;
@@ -115,7 +115,7 @@ impl Dag {
         })
     }
 
-    /// Checks a whole file, and then merges its blocks like a peer's. They are on disk on return.
+    /// Validates the whole file, and then merges its blocks as if a peer had sent them. They are durable on return.
     pub async fn import(&self, file: File, me: PeerId) -> Result<Imported, CarError> {
         let (file, mut imported) = (Arc::new(file), Imported::default());
         let mut check = self.begin(&file, me).await?;
@@ -198,7 +198,7 @@ async fn merge(copy: &Database, blocks: &[Block]) -> Result<u64, CarError> {
     if let Some(dot) = delivery.disagreements.first() {
         return Err(CarError::Fork(*dot));
     }
-    // Only a repair can have taken away what these blocks build on.
+    // The import has checked the dependencies of these blocks, so they can only be missing if a repair has removed them since.
     if delivery.held + delivery.dropped > 0 {
         return Err(WriteError::Repairing.into());
     }

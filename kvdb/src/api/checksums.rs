@@ -15,18 +15,18 @@ use crate::{Node, ReadError};
 /// Version vector checksums of a node's copies.
 #[derive(Debug)]
 pub struct ChecksumReport {
-    /// Replaces all earlier reports. A copy that is left out is empty, absent or unreadable.
+    /// Whether this report replaces all earlier ones. A copy that a complete report omits is empty, absent or unreadable.
     pub is_complete: bool,
     /// The checksum of each copy.
     pub checksums: BTreeMap<DatabaseId, u64>,
 }
 
-/// A complete report, followed by reports of changes.
+/// Produces one complete report, and then reports of the changes.
 #[derive(Debug)]
 pub struct Checksums(Node, Arc<Subscription>);
 
 impl Checksums {
-    /// Reads nothing yet.
+    /// Creates a reporter for the node. No store is read until the first report.
     pub fn of(node: Node) -> Self {
         Self(node, Arc::default())
     }

@@ -22,7 +22,7 @@ pub enum ClaimError {
 }
 
 impl Database {
-    /// Claims a resource and returns the claims that this node then has. Claiming again keeps the claimant's place.
+    /// Claims a resource and returns all claims to it that this node has afterwards. A claimant that claims again keeps its position.
     ///
     /// # Errors
     /// See [`ClaimError`]. The claim may exist.
@@ -46,7 +46,7 @@ impl Database {
         Ok(claims)
     }
 
-    /// Withdraws a claim, if it exists. The next claimant succeeds a withdrawn winner.
+    /// Withdraws a claim, if it exists. If the claim was the winner, the next claimant wins.
     ///
     /// # Errors
     /// See [`ClaimError`].

@@ -30,7 +30,7 @@ const PAGE_KEYS: usize = 1_024;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// The content of a record.
+/// The progress of one database's conversion, as stored in its local record.
 #[derive(Debug, PartialEq, Eq)]
 struct Progress {
     /// The offset under which the values were written.
@@ -71,7 +71,8 @@ impl Progress {
 pub struct Conversions<'a>(pub &'a Node);
 
 impl Conversions<'_> {
-    /// Records that these databases count by the node's present time. Call it before the node first takes a fleet's time.
+    /// Records that the expiries in these databases are relative to the node's current offset. Call this before the node first adopts a
+    /// fleet's time.
     ///
     /// # Errors
     /// A store cannot be read or written.
@@ -90,7 +91,7 @@ impl Conversions<'_> {
         .await
     }
 
-    /// Withholds the databases that await conversion, and returns them. Call it at every start in a fleet.
+    /// Suspends replication of the databases that await conversion, and returns them. Call this at every start in a fleet.
     ///
     /// # Errors
     /// A store cannot be read.
@@ -107,7 +108,8 @@ impl Conversions<'_> {
         Ok(pending)
     }
 
-    /// Converts a database that [`Self::resume`] has returned, and lets it replicate. It stays open only if it was open then.
+    /// Converts a database that [`Self::resume`] has returned, and lets it replicate. The database stays open only if it was open during
+    /// that call.
     ///
     /// # Errors
     /// The node lacks the fleet's time, or a store cannot be read or written. The call can be repeated.
@@ -178,7 +180,7 @@ fn record(name: &DatabaseName) -> String {
     format!("{RECORD}{name}")
 }
 
-/// A database that cannot be found counts as having some.
+/// Whether the database has a value with an expiry. Also true if the database cannot be found.
 fn has_expiries(node: &Node, name: &DatabaseName) -> Result<bool, ReadError> {
     let Ok(Some((shard, record))) = node.inner().shards.find(name) else {
         return Ok(true);
@@ -190,7 +192,7 @@ fn has_expiries(node: &Node, name: &DatabaseName) -> Result<bool, ReadError> {
     })
 }
 
-/// The touches that follow those in `progress`; none at the end. Expired values are included, so that they stay expired.
+/// The next page of touches after those in `progress`; empty at the end. Expired values are included, so that they stay expired.
 fn next_page(
     node: &Node,
     database: &Database,
@@ -215,7 +217,7 @@ fn next_page(
             for sibling in row.siblings() {
                 let shown = progress.offset.shown(sibling.expiry);
                 if let Some(shown) = shown.and_then(Expiry::at_unix_ms)
-                    // A row does not say who has touched a value.
+                    // A row does not record which node touched a value, so a touched value is converted regardless of its author.
                     && (row.generation(&sibling.dot) > 0 || !is_from_fleet(node, &database, sibling.dot)?)
                 {
                     touches.push((entry.key.clone(), sibling.dot, to.stored(shown)));
@@ -229,7 +231,7 @@ fn next_page(
     }
 }
 
-/// Whether a member or an edge replica wrote a value, which is then in the fleet's time, or converted by that node.
+/// Whether another member or edge replica wrote the value. If so, its expiry is already in the fleet's time, or that node converts it.
 fn is_from_fleet(node: &Node, database: &Database, dot: Dot) -> Result<bool, ReadError> {
     let author = database.author(&dot.replica)?;
     let author = author.filter(|it| *it != node.peer_id());
@@ -239,7 +241,7 @@ fn is_from_fleet(node: &Node, database: &Database, dot: Dot) -> Result<bool, Rea
     )
 }
 
-/// Bypasses an edge replica's grant, as the values themselves did.
+/// Commits the touches. This bypasses an edge replica's grant, because the values were written before the grant applied.
 async fn write(database: &Database, touches: &[(Key, Dot, Expiry)]) -> Result<(), Failure> {
     let touch = |(key, dot, expiry): &(Key, Dot, Expiry)| {
         let mut op = WriteOp::new(key.clone(), Action::Touch(Lifetime::Until(*expiry)));

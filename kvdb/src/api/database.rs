@@ -37,7 +37,7 @@ use crate::store::{RocksStore, RocksView};
 #[derive(Debug, Clone)]
 pub struct Database(
     Arc<Inner>,
-    /// The time by which reads judge expiry, if not the current one.
+    /// The time against which reads check expiry; `None` for the current time.
     pub(super) Option<WallTime>,
 );
 
@@ -76,12 +76,12 @@ impl Database {
         )
     }
 
-    /// The time by which reads hide values.
+    /// The time against which reads check expiry.
     pub(crate) fn now(&self) -> WallTime {
         self.1.unwrap_or_else(|| self.0.node.clocks.own.for_reads())
     }
 
-    /// Waits for the fleet's time, if a member is connected or the writes would fail without it.
+    /// Returns whether the fleet's time is known. Waits briefly for it if a member is connected, or if the writes would fail without it.
     async fn learns_time(&self, batches: &[Batch]) -> bool {
         let clock = &self.0.node.clocks.own;
         let is_online = |net: &crate::transport::NetHandle| {
@@ -94,7 +94,7 @@ impl Database {
                 && clock.wait(TIME_TIMEOUT).await.is_some())
     }
 
-    /// Checks and marks a caller's writes.
+    /// Validates a caller's writes and marks their origin before they are committed. On an edge replica, this also enforces the grant.
     pub(super) async fn prepare(&self, batches: &mut [Batch]) -> Result<(), WriteError> {
         let clock = &self.0.node.clocks.own;
         if !clock.is_edge() {
@@ -150,7 +150,7 @@ impl Database {
     ) -> Result<Dot, WriteError> {
         let batch = Batch::new().put(key.clone(), value).durability(durability);
         let written = self.batch(batch).await?;
-        // A put always makes or joins a block.
+        // A put always ends up in a block, so it has a dot.
         written.dot.ok_or(WriteError::Closed)
     }
 
@@ -223,7 +223,7 @@ impl Database {
             Err(error) => Err(error),
         };
         if no_eviction.is_err() {
-            // The others must not fail with it.
+            // Retry each batch separately, so that one rejected batch does not fail the others.
             return Box::pin(futures::future::join_all(
                 batches.into_iter().map(|it| self.batch(it)),
             ))
@@ -258,7 +258,7 @@ impl Database {
         if let Some(value) = &winner.value {
             return Ok(Some(entry(key, &row, winner, value.clone(), now)));
         }
-        // The value is kept apart: read both from one snapshot, so that no write comes between.
+        // The value is stored outside its row. Read both from one snapshot, so that no write can change the key between the reads.
         self.with_view(|view| {
             let row = view.row(key).map_err(|error| read_error(&error))?;
             let Some(winner) = row.winner(now) else {
@@ -348,7 +348,7 @@ impl Database {
             .limit
             .unwrap_or(MAX_PAGE_ITEMS)
             .clamp(1, MAX_PAGE_ITEMS);
-        // One item more than asked tells whether there is more.
+        // Fetch one extra item to learn whether another page follows.
         let options = options.clone().limit(limit + 1);
         let mut items: Vec<ListItem> = Vec::new();
         let mut bytes = 0;
@@ -378,7 +378,7 @@ impl Database {
         self.list_from(options.into(), try_slot(slots)?, None)
     }
 
-    /// As [`Database::list_stream`]; tells where in the log its snapshot stands.
+    /// As [`Database::list_stream`], but also sends the log position of the listing's snapshot to `opened`.
     pub(crate) fn list_from(
         &self,
         scan: Scan,
@@ -512,7 +512,7 @@ impl Database {
     pub async fn close_and_tell(&self) -> Result<crdt::VersionVector, CloseError> {
         let _pinned = self.pin().await;
         let closed = self.engine().close_database(self.0.id).await;
-        // Nothing is merged from here on, so that this sync covers everything.
+        // The closed database merges no more blocks, so this sync covers all of them.
         match self.engine().sync().await.and(closed) {
             Ok(()) => Ok(self.0.shared.vv()),
             Err(error) => Err(CloseError::Sync(error)),
@@ -554,7 +554,7 @@ impl Database {
         &self.0.place
     }
 
-    /// Keeps a partition in its directory during a call to the engine.
+    /// Keeps a partition from moving to another data directory while the guard is held. Hold it during each call to the engine.
     pub(super) async fn pin(&self) -> Option<tokio::sync::RwLockReadGuard<'_, ()>> {
         if !self.0.is_partition {
             return None;
@@ -586,11 +586,11 @@ impl Database {
         }
         let _whole = self.lock_whole()?;
         let found = self.shard().store.read(read)?;
-        // Whole files of a copy that goes are deleted below whoever reads it.
+        // Removing a copy deletes whole files even under a running read, so the result is only valid if the copy still exists.
         self.0.shared.gone().map_or(Ok(found), Err)
     }
 
-    /// Why a database that is not open any more cannot be read.
+    /// The error for a read of a database that is closed or dropped.
     pub(crate) fn gone(&self) -> ReadError {
         if self.0.shared.is_dropped() {
             ReadError::Dropped

@@ -29,14 +29,15 @@ impl Node {
         }
     }
 
-    /// The addresses that this node announces, best first and without its peer id: the advertised or listen addresses,
-    /// followed by relay circuits. That of [`DiscoveryOptions::relay_address`](kvdb_proto::discovery::DiscoveryOptions) includes its secret.
+    /// The addresses that this node announces, best first and without its peer id: the advertised or listen addresses, followed by relay
+    /// circuits. The circuit through [`DiscoveryOptions::relay_address`](kvdb_proto::discovery::DiscoveryOptions) includes the relay's
+    /// secret.
     pub fn dialable_addresses(&self) -> Vec<Multiaddr> {
         let net = self.inner().net();
         net.map(NetHandle::dialable_addresses).unwrap_or_default()
     }
 
-    /// Where this node last reached its peers; after a restore, at the time of the backup. May block on disk I/O.
+    /// The addresses at which this node last reached its peers; after a restore, those saved in the backup. May block on disk I/O.
     pub fn saved_addresses(&self) -> BTreeMap<PeerId, Vec<Multiaddr>> {
         let saved = crate::maintenance::peer_addresses::saved(&self.inner().shards);
         saved.0.into_iter().collect()
@@ -49,7 +50,8 @@ impl Node {
     }
 }
 
-/// Connects to a peer at an address, unless it is connected. Returns the node there, which may be another.
+/// Connects to a peer at an address, unless it is already connected. Returns the id of the node that responded, which may differ from
+/// `peer`.
 ///
 /// # Errors
 /// The node has no network, or the peer or its relay is unreachable.
@@ -61,12 +63,12 @@ pub async fn reach(node: &Node, peer: PeerId, address: &Multiaddr) -> Result<Pee
         .await
 }
 
-/// Where a node was last announced, by mDNS or otherwise, also if it is not admitted.
+/// The address last announced for a peer, by mDNS or otherwise, even if the peer is not admitted.
 pub async fn latest_address(node: &Node, peer: PeerId) -> Option<Multiaddr> {
     node.inner().net()?.latest_address(peer).await
 }
 
-/// Waits briefly for the node's own relay and for UPnP, so that its first ticket has the addresses that work.
+/// Waits briefly for the node's own relay and for UPnP, so that the node's first ticket contains working addresses.
 pub async fn addresses_settled(node: &Node, upnp: bool) {
     if let Some(net) = node.inner().net() {
         net.settled(upnp).await;
@@ -78,7 +80,7 @@ pub fn path_to(node: &Node, peer: &PeerId) -> Option<Multiaddr> {
     node.inner().net()?.path_to(peer)
 }
 
-/// Opens a dedicated relay. Its identity, from which its secret follows, is kept in `directory`.
+/// Opens a dedicated relay. Its identity is stored in `directory`, and its secret is derived from that identity.
 ///
 /// # Errors
 /// The identity cannot be read or stored, or an address cannot be used.

@@ -1,4 +1,4 @@
-//! What a fleet member needs from its node beyond the public API.
+//! Internal node calls that a fleet member needs beyond the public API.
 
 use crdt::{Block, Env, Source};
 use kvdb_proto::engine::types::WriteError;
@@ -10,7 +10,8 @@ use crate::maintenance::clocks::ExpiryCheck;
 use crate::store::{RocksView, StoreError};
 
 impl Node {
-    /// Makes the node a holder: it removes the second copy of any request, and deletes expired values only if `check` allows it.
+    /// Makes the node act as a holder: it removes duplicate writes of a retried request, and deletes expired values only if `check` allows
+    /// it.
     #[doc(hidden)]
     pub fn act_as_holder(&self, check: ExpiryCheck) {
         for shard in self.inner().shards.all() {
@@ -26,7 +27,7 @@ impl Node {
 }
 
 impl Database {
-    /// Reads one snapshot, with the means to seal blocks. May block on disk I/O.
+    /// Runs `read` on one snapshot, with an `Env` that can sign new blocks. May block on disk I/O.
     #[doc(hidden)]
     pub fn with_snapshot<T>(
         &self,
@@ -53,7 +54,7 @@ impl Database {
     }
 }
 
-/// Lets a member take the blocks that [need a quorum check](crdt::internal::needs_quorum_check).
+/// Installs the quorum check that a member runs before it accepts blocks that [need one](crdt::internal::needs_quorum_check).
 pub fn set_quorum_check(
     node: &Node,
     check: impl Fn(crdt::DatabaseId) -> futures::future::BoxFuture<'static, bool> + Send + 'static,

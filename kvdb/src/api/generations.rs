@@ -12,7 +12,7 @@ use libp2p::PeerId;
 use super::node::Node;
 use crate::maintenance::blocking;
 
-/// A node that never had a name finds its generations below this one.
+/// Generations below this number are always searched, so that a node finds them even for a name that it has never had.
 const FIRST_GENERATIONS: u64 = 1_024;
 
 /// The generations of a name that connected peers offer, whether this node has them open, has dropped them or lacks them. Peers

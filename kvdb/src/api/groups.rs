@@ -1,4 +1,4 @@
-//! What the subscriptions of a standalone node need from it.
+//! Internal node calls that a standalone node's subscriptions need.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use crate::{CompactError, CompactOptions, Database};
 pub struct Sharing<'a>(pub &'a Node);
 
 impl Sharing<'_> {
-    /// Puts rules in force, and accepts connections if the node was waiting for them.
+    /// Applies the rules, and starts accepting connections if the node was waiting for its rules.
     pub async fn set_rules(self, rules: GroupRules) {
         let node = self.0.inner();
         let Some(net) = node.net() else {
@@ -53,7 +53,8 @@ impl Sharing<'_> {
         peers.await.unwrap_or_default()
     }
 
-    /// Asks the peers that have not said since a time what they have. Returns that time on the clock of [`PeerStates`].
+    /// Starts an anti-entropy round with each peer that has had none since `since`, to learn which blocks it has. Returns `since` converted
+    /// to the clock of [`PeerStates`].
     pub async fn ask_peers(self, database: DatabaseId, since: Instant) -> Option<Duration> {
         self.0.inner().net()?.ask_peers(database, since).await
     }
@@ -65,23 +66,24 @@ impl Sharing<'_> {
             .unwrap_or_default()
     }
 
-    /// Signalled at each new sync stream. For one consumer only.
+    /// Notified whenever a sync stream opens. Supports only one consumer.
     pub fn stream_signal(self) -> Arc<Notify> {
         let net = self.0.inner().net();
         net.map(NetHandle::stream_signal).unwrap_or_default()
     }
 
-    /// Why no peer can confirm a write to a copy.
+    /// The reason that no peer can confirm a write to this copy, if any.
     pub fn isolation(copy: &Database) -> Option<Isolation> {
         isolation(&copy.node().gate.policy(), &copy.id())
     }
 
-    /// Discards a copy's history if that may have a value that was deleted or replaced, or has expired. Returns whether none is left.
+    /// Discards a copy's history if it may contain a deleted, overwritten or expired value. Returns whether the history is now free of such
+    /// values.
     ///
     /// # Errors
     /// The store has failed.
     pub async fn discard_dead_values(copy: &Database) -> Result<bool, CompactError> {
-        // A peer may have renewed a value that has expired here, so only the regular cleanup may delete that.
+        // Delete expired values early only if there are no peers, because a peer may have renewed a value that has expired here.
         if copy.known_peers().await.is_empty() {
             delete_expired(copy).await?;
         }
@@ -100,7 +102,7 @@ impl Sharing<'_> {
         Ok(copy.shared().stats().meta.log_floor >= revision)
     }
 
-    /// Replaces a copy with that of a peer that refuses some of its blocks. `salvage` is offered every key.
+    /// Replaces a copy with the copy of a peer that refuses some of its blocks. Every key is first passed to `salvage`.
     ///
     /// # Errors
     /// As [`Database::repair`].
@@ -113,7 +115,7 @@ impl Sharing<'_> {
         repair.await.map(drop)
     }
 
-    /// Tells the peers that offer a database that this node has no copy, so that they keep nothing for it.
+    /// Notifies the peers that offer a database that this node has no copy, so that they stop retaining history for this node.
     pub async fn report_removed(self, database: DatabaseId) {
         if let Some(net) = self.0.inner().net() {
             net.dropped(vec![database]).await;

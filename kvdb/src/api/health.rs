@@ -28,7 +28,7 @@ impl Node {
         self.inner().shards.disk_stats()
     }
 
-    /// Replaces the problems that the program around the node adds to [`Self::health`].
+    /// Replaces the conditions that the embedding program adds to [`Self::health`].
     #[doc(hidden)]
     pub fn set_findings(&self, findings: Vec<(Reason, String)>) {
         let current = &self.inner().health.application;
@@ -38,7 +38,7 @@ impl Node {
         }
     }
 
-    /// A node without access that has connected recently.
+    /// A peer that recently connected without having access, if any.
     #[doc(hidden)]
     pub fn recent_guest(&self) -> Option<libp2p::PeerId> {
         self.inner().net()?.gate.guest.recent()

@@ -130,7 +130,8 @@ impl Database {
         }
     }
 
-    /// Keeps in `holders` the nodes that have the block on disk or, without a dot, every block merged so far.
+    /// Waits until `count` nodes have the block on disk or, without a dot, every block merged so far. Updates `holders` as it goes, so that
+    /// a caller that times out has the partial result.
     async fn until_held(
         &self,
         dot: Option<Dot>,
@@ -139,7 +140,7 @@ impl Database {
     ) -> Result<(), HoldersError> {
         let blocks = match dot {
             Some(dot) => {
-                // The caller's time-out ends this one too.
+                // The caller's timeout also bounds this wait.
                 let merged = self.wait_for(dot, Duration::MAX).await;
                 merged.map_err(|_| HoldersError::Closed)?;
                 VersionVector::from_iter([(dot.replica, dot.seq)])
@@ -216,7 +217,7 @@ pub async fn holders_within(
     Ok(holders)
 }
 
-/// Sends the blocks that an edge replica holds, and asks the peers for the acknowledgements that they delay.
+/// Sends the blocks that an edge replica is buffering, and asks the peers to send their delayed acknowledgements now.
 pub async fn hurry(database: &Database) {
     if let Some(net) = database.node().net() {
         net.hurry(database.id(), &database.merged()).await;

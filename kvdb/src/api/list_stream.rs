@@ -29,7 +29,7 @@ pub struct ListStream {
     items: std::vec::IntoIter<ListItem>,
     ended: bool,
     _place: OwnedSemaphorePermit,
-    /// Whoever is about to let go of the database sees that it is read.
+    /// Keeps a handle alive, so that `Database::is_shared` shows that the database is still being read.
     pub(crate) database: Option<Database>,
 }
 
@@ -54,7 +54,7 @@ impl From<ListOptions> for Scan {
 }
 
 impl ListStream {
-    /// `opened` is told where in the log the listing's snapshot stands.
+    /// Starts the scan on a blocking thread. `opened` receives the log position of the listing's snapshot.
     pub(crate) fn start(
         store: RocksStore,
         (database, shared, now): (DatabaseId, Arc<Shared>, crdt::WallTime),
@@ -81,7 +81,7 @@ impl ListStream {
                         &mut chunk,
                         Vec::with_capacity(LIST_CHUNK_ITEMS),
                     ));
-                    // A reader that has gone ends the walk, and so does a store that is wanted back from one that does not read.
+                    // Stop if the reader has dropped the stream, or if the store must be reopened while the reader is stalled.
                     let mut recalled = recalls.clone();
                     read_on = runtime.block_on(async {
                         tokio::select! {
@@ -98,7 +98,7 @@ impl ListStream {
                 .map_err(|error| read_error(&error))
                 .and_then(|view| {
                     if let Some(opened) = opened {
-                        // Whoever waits for it may have gone.
+                        // The receiver may have been dropped.
                         let _ = opened.send(position(&view)?);
                     }
                     let wanted = || pacer.pause(|| !sender.is_closed() && !is_recalled());
@@ -112,7 +112,7 @@ impl ListStream {
                 });
             drop(pacer);
             let recalled = is_recalled();
-            // Before anything is said to a reader that may not listen for long.
+            // Release the store first: the sends below block for as long as the reader stalls.
             drop(store);
             if let Some(error) = shared.gone() {
                 drop(sender.blocking_send(Chunk::End(Err(error))));
@@ -142,7 +142,7 @@ pub(super) fn try_slot(slots: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, R
     })
 }
 
-/// Where the snapshot stands in the log.
+/// The log position of a snapshot.
 pub(super) fn position(view: &RocksView<'_>) -> Result<Position, ReadError> {
     let state = view.state().map_err(|error| read_error(&error))?;
     let revision = state.meta.revision;
@@ -179,7 +179,7 @@ impl Stream for ListStream {
                         return Poll::Ready(Some(Err(error)));
                     }
                 }
-                // The walk ended without saying so: it panicked, or its runtime was shut down.
+                // The scan ended without sending `End`: it panicked, or its runtime was shut down.
                 None => {
                     self.ended = true;
                     return Poll::Ready(Some(Err(ReadError::Store {

@@ -60,7 +60,7 @@ impl Node {
     }
 }
 
-/// Whether the store of a stopped node has a flag of [`Node::set_local_flag`].
+/// Whether the store of a stopped node has a flag that was set with [`Node::set_local_flag`].
 ///
 /// # Errors
 /// The store is unreadable.

@@ -1,4 +1,4 @@
-//! What a fleet's driver needs from its node for each write.
+//! Internal node calls that the fleet driver needs for each write.
 
 use crdt::ballots::Ballots;
 use crdt::{Block, DatabaseId, DatabaseName, Dot, Env, Replica, Source, VersionVector};
@@ -9,22 +9,22 @@ use crate::store::RocksView;
 use crate::transport::{EventLoop, NetHandle};
 use crate::{Batch, Database, Node, ReadError, WriteError, Written};
 
-/// A node's replication, for a part of the same event loop.
+/// Direct access to a node's replication state, for code that runs on the same event loop.
 #[derive(Debug)]
 pub struct Replication(NetHandle);
 
 impl Replication {
-    /// `None` without a network.
+    /// The node's replication handle; `None` without a network.
     pub fn of(node: &Node) -> Option<Self> {
         node.0.net().cloned().map(Self)
     }
 
-    /// The loop that runs it.
+    /// The event loop that runs replication.
     pub fn event_loop(&self) -> EventLoop {
         self.0.event_loop.clone()
     }
 
-    /// As [`Node::durable`], at once and in an empty list.
+    /// As [`Node::durable`], but synchronous. The result reuses the allocation of `spare`, which must be empty.
     pub fn durable(
         &self,
         database: &DatabaseId,
@@ -33,7 +33,7 @@ impl Replication {
         self.0.durable_into(database, spare)
     }
 
-    /// Does not send a block that the peer has merged from a proposal.
+    /// Records that a peer has merged a block from a proposal, so that replication does not send the block again.
     pub fn assume_merged(&self, merged: (PeerId, DatabaseId, Dot)) {
         self.0.assume_merged(merged);
     }
@@ -59,7 +59,8 @@ pub async fn commit_group(
 ) -> impl Iterator<Item = Result<Written, WriteError>> {
     let _pinned = database.pin().await;
     let written = match database.check_writable() {
-        // Admission then reads the store to recognize retries, and the caller is the event loop.
+        // With a full history, admission reads the store to recognize retries. Use a separate task, so that these reads do not block the
+        // caller, which is the event loop.
         Ok(()) if database.node().compactor.is_history_full(database.shared()) => {
             let (engine, id, count) = (database.engine().clone(), database.id(), batches.len());
             let task = tokio::spawn(async move { engine.write_all(id, batches).await });
@@ -76,8 +77,8 @@ pub async fn commit_group(
         .map(|it| it.map_err(|error| database.unwritten(error)))
 }
 
-/// Runs `plan` on the engine's thread just before a turn, and merges its blocks in that turn, without a sync. It does not run if the
-/// database is closed or its store has failed.
+/// Runs `plan` on the engine's thread just before a turn, and merges the returned blocks in that turn, without a sync. `plan` does not run
+/// if the database is closed or its store has failed.
 ///
 /// # Errors
 /// As [`Database::deliver`].

@@ -38,9 +38,10 @@ use crate::transport::{
     DialError, GateControl, NetHandle, check_advertised, check_relay, spawn_with,
 };
 
-/// A wide listing reads all partitions at once, so they have their own slots, and this many times more.
+/// Partitions have their own listing slots, this many times as many as plain databases, because one listing may read all partitions at
+/// once.
 pub const PARTITION_STREAMS_FACTOR: usize = 4;
-/// Enough for the most watches, each of the most partitions.
+/// Enough for the maximum number of watches, each on a database with the maximum number of partitions.
 pub(crate) const MAX_PARTITION_WATCHERS: usize =
     MAX_WATCHERS * crdt::internal::partition::MAX_PARTITIONS as usize;
 
@@ -49,7 +50,7 @@ pub(crate) const MAX_PARTITION_WATCHERS: usize =
 #[derive(Debug, Clone)]
 pub struct Node(pub(super) Arc<Inner>);
 
-/// What the handles of a node and its databases share.
+/// State shared by the handles of a node and its databases.
 #[derive(Debug)]
 pub(crate) struct Inner {
     pub(crate) clocks: Arc<Clocks>,
@@ -58,28 +59,29 @@ pub(crate) struct Inner {
     signer: Identity,
     pub(crate) shards: Arc<Shards>,
     net: Option<NetHandle>,
-    /// The network's gate, or one that only holds the rules for local calls.
+    /// The network's access gate. Without a network, it only holds the rules for local calls.
     pub(crate) gate: Arc<GateControl>,
     pub(crate) durability: Durability,
     pub(super) leave_peers: bool,
     pub(crate) compactor: Arc<Compactor>,
     pub(crate) purger: Arc<Purger>,
     pub(crate) health: HealthHandle,
-    /// Held while a database is opened, dropped or begun anew.
+    /// Held while a database is opened, dropped or reinitialized.
     pub(crate) lifecycle: Arc<tokio::sync::Mutex<()>>,
-    /// Ends with the node.
+    /// The background maintenance task, which is aborted when the node closes.
     upkeep: AbortHandle,
-    /// Why a store is gone, if one is.
+    /// The cause, if a store has been closed and cannot be reopened.
     gone: watch::Receiver<Option<String>>,
-    /// Places for listings.
+    /// Limits the number of concurrent listings.
     pub(crate) streams: Arc<Semaphore>,
     pub(crate) partition_streams: Arc<Semaphore>,
     pub(crate) partitions: parking_lot::RwLock<partitions::Index>,
-    /// Places for the listings with which watches begin.
+    /// Limits the number of concurrent initial listings of watches.
     pub(crate) watch_streams: Arc<Semaphore>,
-    /// Held while a backup is made.
+    /// Held during a backup.
     pub(crate) backup: parking_lot::Mutex<()>,
-    /// A backup reads the directories in turn, so it excludes changes that span them. Taken before `lifecycle`.
+    /// Keeps backups and changes that span data directories apart, because a backup captures the directories one after another. Taken
+    /// before `lifecycle`.
     pub(crate) spanning: Arc<tokio::sync::RwLock<()>>,
     pub(crate) watchers: Arc<Semaphore>,
     pub(crate) partition_watchers: Arc<Semaphore>,
@@ -101,7 +103,7 @@ impl Inner {
     }
 }
 
-/// The signer, without a word about it in debug output.
+/// Wraps the signer to keep it out of debug output.
 struct Identity(Arc<dyn crdt::Signer + Send + Sync>);
 
 impl std::fmt::Debug for Identity {
@@ -114,7 +116,7 @@ impl Drop for Inner {
     fn drop(&mut self) {
         self.upkeep.abort();
         self.purger.stop();
-        // The network ends when the engine's news do.
+        // Stopping the engines closes their event streams, which also stops the network task.
         self.shards.stop();
     }
 }
@@ -188,7 +190,7 @@ impl Node {
             expiry_grace: grace,
         } = config.base;
         warn_of_low_file_limit();
-        // First what may be wrong or taken, so that nothing is made in vain.
+        // Validate the network options first, so that a bad configuration creates no files.
         if let Some(network) = &network {
             network.check()?;
             check_relay(network, &config.discovery)?;
@@ -419,7 +421,7 @@ impl Node {
         name: &DatabaseName,
         which: Wanted,
     ) -> Result<Database, OpenDatabaseError> {
-        // Nothing is dropped between the look into the catalogue and the opening.
+        // The lock prevents a drop between the catalogue lookup and the open.
         let _one = self.0.lifecycle.lock().await;
         let (shards, wanted) = (Arc::clone(&self.0.shards), name.clone());
         let open = shards.open_databases();
@@ -713,23 +715,23 @@ impl Node {
     }
 }
 
-/// Which database is to be opened.
+/// Which generation of a name to open, and whether to create it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Wanted {
-    /// The one of this name, made if it is not there.
+    /// The current generation, created if the database does not exist.
     Any,
-    /// This generation, made if it is not there.
+    /// This generation, created if the database does not exist.
     Generation(u64),
-    /// The one that is there.
+    /// The current generation, only if the database exists.
     Existing,
 }
 
-/// What is left of a database that is taken out.
+/// What remains of a database after its removal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Leaves {
-    /// It was dropped: its name goes on with the next generation, and peers are told.
+    /// A drop: the next database of this name gets the next generation, and peers are notified.
     Generation,
-    /// Only this copy goes.
+    /// Only the local copy is removed, and the same generation can be opened again.
     Nothing,
 }
 
@@ -785,7 +787,7 @@ pub(super) async fn unlink(
             shared.set_removed();
         }
     }
-    // Closed first: no turn may write what is nobody's.
+    // Close the database first, so that the engine writes no data for a database that is no longer in the catalogue.
     let dropped = match place.engine.close_database(record.id).await {
         Ok(()) => {
             let shards = Arc::clone(&node.shards);
@@ -820,7 +822,7 @@ pub(super) fn drop_failed(cause: impl std::fmt::Display) -> DropError {
     }
 }
 
-/// Removes the data of dropped databases in the background, in each directory on its own.
+/// Removes the data of dropped databases in the background, with one task per data directory.
 pub(crate) fn remove_dropped(node: &Inner) {
     for shard in node.shards.all().iter().map(Arc::clone) {
         crate::task::spawn_blocking(move || match shard.read(RocksStore::remove_dropped) {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use crate::clock::now;
 
-/// How often a paused search checks whether it may end or continue.
+/// How often a paused search checks whether it was cancelled or may continue.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 static SEARCHES: AtomicU32 = AtomicU32::new(0);
@@ -20,7 +20,7 @@ static CORES: LazyLock<u32> = LazyLock::new(|| {
     u32::try_from(cores / 2).unwrap_or(u32::MAX).max(1)
 });
 
-/// Paces one search. Holds the start of its current slice of work, while it counts as a search.
+/// Throttles one search. Holds the start of the current slice of work, or `None` while the search is not counted in `SEARCHES`.
 #[derive(Default)]
 pub(super) struct Pacer(Cell<Option<Instant>>);
 
@@ -43,7 +43,7 @@ impl Pacer {
         wanted()
     }
 
-    /// The search waits for its reader, and does not count until its next pause.
+    /// Stops counting the search as active until its next `pause`. Call this before waiting for the reader.
     pub(super) fn rest(&self) {
         if self.0.take().is_some() {
             SEARCHES.fetch_sub(1, Relaxed);

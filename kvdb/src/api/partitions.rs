@@ -18,7 +18,7 @@ use crate::error::{DropError, OpenDatabaseError};
 use crate::maintenance::blocking;
 use crate::shards::{BALANCED, PlaceError};
 
-/// `create NAME`, `drop NAME`, or empty.
+/// The name of the local intent record. Its value is `create NAME`, `drop NAME`, or empty.
 const INTENT: &str = "partitions.intent";
 
 /// The partitions in the stores' catalogues.
@@ -72,7 +72,8 @@ impl Partitions<'_> {
         self.0.inner().partitions.read().layouts.get(name)
     }
 
-    /// Whether this node stores a plain database or a partition. It cannot serve one whose catalogue is unreadable.
+    /// Whether this node stores the plain database or partition. False if the catalogue is unreadable, since the node cannot serve the copy
+    /// then.
     pub fn has_copy(self, name: &DatabaseName) -> bool {
         if is_partition(name) {
             return self.0.inner().partitions.read().names.contains(name);
@@ -80,7 +81,7 @@ impl Partitions<'_> {
         self.0.has_database(name).unwrap_or(false)
     }
 
-    /// Whether this node has the name of a database or partition with other partitioning.
+    /// Whether this node already has a database with the same base name but a different partitioning.
     pub async fn conflicts_with(self, name: &DatabaseName) -> bool {
         let (base, own) = (base_name(name), partitioning_of(name));
         match self.layout(&base) {
@@ -108,7 +109,7 @@ impl Partitions<'_> {
     ) -> Result<bool, OpenDatabaseError> {
         let layout = Layout::new(name, partitioning)?;
         let (node, name) = (self.0.clone(), name.clone());
-        // The change must not stop when its caller does.
+        // Spawn a task, so that the creation completes even if the caller's future is dropped.
         let task = tokio::spawn(async move {
             let is_new = Partitions(&node).create_atomically(&name, &layout).await?;
             for partition in layout.names() {
@@ -174,7 +175,7 @@ impl Partitions<'_> {
         Ok(())
     }
 
-    /// The caller holds the lifecycle lock.
+    /// Drops all partitions of a database atomically. The caller holds the lifecycle lock.
     pub(super) async fn drop_all(
         self,
         name: &DatabaseName,
@@ -182,7 +183,7 @@ impl Partitions<'_> {
     ) -> Result<(), DropError> {
         self.settle().await?;
         for partition in layout.names() {
-            // Fails if its directory is unavailable.
+            // Fail before dropping anything if a partition's data directory is unavailable.
             self.is_stored(partition).await?;
         }
         self.0
@@ -228,7 +229,7 @@ impl Partitions<'_> {
         }
     }
 
-    /// Removes the partitions that the intent names, and then the intent.
+    /// Completes a pending intent: removes the partitions of the database that it names, and then clears the intent record.
     async fn settle(self) -> Result<(), DropError> {
         let node = self.0.inner();
         let Some((name, leaves)) = node.partitions.read().intent.clone() else {

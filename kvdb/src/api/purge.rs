@@ -146,7 +146,7 @@ impl Database {
         let mut deletion = Deletion::new(selection);
         let mut deleted = 0;
         while let Some(mut batch) = self.next_deletes(&mut deletion).await? {
-            // A full edge replica must be able to delete the values that it has, whatever it has evicted.
+            // Skip the check for evicted values: a full edge replica must always be able to delete the values that it still has.
             self.check_writable()?;
             self.prepare(std::slice::from_mut(&mut batch)).await?;
             let ops = self.commit_prepared(batch).await?.ops;

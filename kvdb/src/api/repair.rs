@@ -21,7 +21,7 @@ use crate::maintenance::blocking;
 use crate::store::{RocksStore, SalvageError, SavedSibling, Unreadable};
 use crate::transport::NetHandle;
 
-/// How often a comparison is looked at.
+/// How often the progress of a comparison or a reconnection is polled.
 const LOOK: Duration = Duration::from_millis(50);
 
 /// Why a replica cannot be compared with a peer's.
@@ -116,9 +116,10 @@ pub enum RepairLoss {
 /// Why a replica is replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cause {
-    /// It has diverged or is corrupt. A comparison finds the keys to save.
+    /// The replica has diverged or is corrupt. A comparison finds the keys to save.
     Damage,
-    /// It has blocks that the peer refuses. A comparison needs the same blocks on both sides, and so could only time out.
+    /// The replica has blocks that the peer refuses. The comparison is skipped: it needs the same blocks on both sides, so it would time
+    /// out.
     RefusedBlocks,
 }
 
@@ -220,7 +221,7 @@ impl Database {
         loss: RepairLoss,
         salvage: Box<dyn Salvage>,
     ) -> Result<Repaired, RepairError> {
-        // No compaction either: both change what is kept.
+        // Exclude compactions as well as other repairs, since both change the retained history.
         let shared = Arc::clone(self.shared());
         let _one = shared
             .compacting
@@ -238,22 +239,24 @@ impl Database {
         };
         let engine = self.shard().engine.clone();
         engine.freeze(self.id(), true).await?;
-        // The peer may lack what came since the comparison. If that may be lost, it is not known which keys differ.
+        // The peer may lack blocks merged since the comparison. If the repair may discard those, the comparison no longer lists every
+        // differing key, so all keys must be saved.
         let settled = compared
             .as_ref()
             .filter(|_| loss == RepairLoss::Refuse || shared.vv() == before);
         let replaced = self
             .replace(&net, from, loss, salvage, (&verified, settled))
             .await;
-        // Another one's snapshot, which may be joined just now, is left alone.
+        // `Busy` means that the staged snapshot belongs to another transfer, so it must not be discarded.
         if matches!(&replaced, Err(RepairError::Failed(failure)) if *failure != RepairFailure::Busy)
         {
-            // What is staged is of no use; if this fails, the store is poisoned or the database closed.
+            // The staged data is useless now. Discarding it only fails if the store is poisoned or the database is closed.
             drop(engine.stage(self.id(), crdt::SnapshotWrite::Discard).await);
         }
         drop(engine.freeze(self.id(), false).await);
         let (saved, unreadable) = replaced?;
-        // Both begin anew with each other; whoever asks next finds the peer there again, unless it was lost meanwhile.
+        // The repair restarts the sync session with the peer. Wait for the new session, so that the caller's next call finds the peer
+        // connected.
         let met = async {
             while !net.has_open(self.id(), from).await {
                 tokio::time::sleep(LOOK).await;
@@ -271,7 +274,7 @@ impl Database {
         })
     }
 
-    /// With nothing merged meanwhile: waits for the peer, saves, and replaces.
+    /// Waits for the peer to catch up, salvages the local values, and installs the peer's snapshot. The database must be frozen.
     async fn replace(
         &self,
         net: &NetHandle,
@@ -285,7 +288,7 @@ impl Database {
             RepairLoss::Refuse => {
                 net.hurry(self.id(), &self.merged()).await;
                 let covered = net.until_covered(self.id(), from, self.shared().vv());
-                // If it does not come to that, the join finds what the peer lacks.
+                // A timeout is ignored here, because installing the snapshot checks whether the peer lacks any blocks.
                 drop(tokio::time::timeout(REPAIR_COVER_WAIT, covered).await);
                 Purpose::Replace
             }
@@ -299,7 +302,7 @@ impl Database {
     }
 }
 
-/// Hands out the values at these keys, or at all.
+/// Passes the values at `keys` to `salvage`, or all values if `keys` is `None`.
 async fn save(
     store: impl FnOnce() -> Result<RocksStore, ReadError> + Send + 'static,
     id: DatabaseId,
@@ -388,7 +391,7 @@ async fn begin_anew(
     Ok(BegunAnew { saved, unreadable })
 }
 
-/// The keys whose values go by a repair; `None` if it is not known, and all must be saved.
+/// The keys whose values a repair would discard; `None` if they are unknown, so that all keys must be saved.
 fn differing(verified: &Verified, compared: Option<&Comparison>) -> Option<BTreeSet<Key>> {
     let compared =
         compared.filter(|compared| compared.state == CompareState::Done && compared.more == 0)?;

@@ -57,7 +57,7 @@ impl SelectedKeys {
         Ok(stream)
     }
 
-    /// Stops when `take` returns false. Expiry is judged by one time for all keys.
+    /// Passes each existing key's entry to `take`, until it returns false. All keys are checked for expiry against the same `now`.
     pub(super) fn walk(
         &self,
         view: &RocksView<'_>,

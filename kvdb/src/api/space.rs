@@ -1,4 +1,4 @@
-//! What the layers above need to know about a node's disks.
+//! Disk space and disk health, for the crates built on this one.
 
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,7 +16,8 @@ use crate::store::{RocksStore, StoreId};
 pub struct Disks<'a>(pub &'a Node);
 
 impl Disks<'_> {
-    /// Adds an empty data directory unless the node has it. `record` runs before any database can go there. Blocks the thread.
+    /// Adds an empty data directory, unless the node already uses it. `record` runs before any database can be placed there. Blocks the
+    /// thread.
     ///
     /// # Errors
     /// The directory cannot be opened, or has databases.
@@ -38,7 +39,7 @@ impl Disks<'_> {
         Ok(())
     }
 
-    /// Changes with every write to a store; `None` while one is being reopened.
+    /// A counter that changes with every write to a store; `None` while a store is being reopened.
     #[must_use]
     pub fn write_count(self) -> Option<u64> {
         let shards = self.0.inner().shards.all().iter();
@@ -47,19 +48,19 @@ impl Disks<'_> {
             .sum()
     }
 
-    /// Reports `disk_fault` for these errors of [`Self::add`], in place of earlier ones.
+    /// Reports these errors of [`Self::add`] as a `disk_fault` condition, replacing the errors reported earlier.
     pub fn report_not_added(self, errors: &[String]) {
         let advice = "fix or remove it and reload; a new ReadWritePaths in systemd needs a restart";
         let message = (!errors.is_empty()).then(|| format!("{}; {advice}", errors.join("; ")));
         *self.0.inner().shards.not_added.lock() = message;
     }
 
-    /// The current problems. Never waits for a disk.
+    /// The disks' current problems. Never waits for a disk.
     pub fn impairments(self) -> Vec<Impairment> {
         self.0.inner().shards.impairments()
     }
 
-    /// The median time of the slowest disk's latest syncs, unless all are idle. Never waits for a disk.
+    /// The median duration of recent syncs on the slowest disk; `None` if all disks are idle. Never waits for a disk.
     pub fn sync_time(self) -> Option<std::time::Duration> {
         let shards = self.0.inner().shards.all().iter();
         shards
@@ -94,7 +95,7 @@ impl Disks<'_> {
         shards.map(|it| it.engine.gauge().space().reserve).collect()
     }
 
-    /// The size of the smallest disk's files, if that disk is too small for the default.
+    /// The size of store files on the smallest disk, if that disk is too small for the default size.
     pub fn reduced_step(self) -> Option<u64> {
         let shards = self.0.inner().shards.all().iter();
         shards
@@ -103,7 +104,7 @@ impl Disks<'_> {
             .filter(|it| *it < MAX_STEP_BYTES)
     }
 
-    /// Fails if `bytes` more in the home directory would take its reserve. Blocks the thread.
+    /// Fails if writing `bytes` more to the home directory would use up part of its reserve. Blocks the thread.
     ///
     /// # Errors
     /// `StorageFull`, with the sizes.
@@ -117,7 +118,7 @@ impl Disks<'_> {
         )
     }
 
-    /// Reports `disk_low` below this many free bytes, at the latest.
+    /// Reports `disk_low` whenever fewer than `bytes` are free, in addition to the default threshold.
     pub fn warn_below(self, bytes: u64) {
         self.0.inner().shards.warn_below.store(bytes, Relaxed);
     }

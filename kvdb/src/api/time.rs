@@ -8,8 +8,8 @@ use super::node::Node;
 use crate::clock::Clock;
 
 impl Node {
-    /// The time by which this node's values expire: the fleet's, or on a standalone node the system clock's. The fleet's does
-    /// not follow a correction of the system clocks, so base an absolute [`Expiry`](crate::Expiry) on this time.
+    /// The time by which this node's values expire: the fleet's time or, on a standalone node, the system clock. The fleet's time does not
+    /// follow corrections of the system clocks, so compute an absolute [`Expiry`](crate::Expiry) from this time.
     pub fn time(&self) -> WallTime {
         clock_of(self).for_reads()
     }
@@ -20,13 +20,13 @@ pub fn clock_of(node: &Node) -> &Clock {
     &node.inner().clocks.own
 }
 
-/// Whether the node's time is behind an expiry that one of its watches has acted on.
+/// Whether the node's time has moved back to before an expiry that one of its watches has already treated as passed.
 pub fn is_clock_set_back(node: &Node) -> bool {
     let latest = node.inner().clocks.setbacks.state.lock().latest();
     node.time() < latest
 }
 
-/// A handle whose reads judge expiry by this time.
+/// Returns a handle whose reads check expiry against `time` instead of the current time.
 pub fn as_of(mut database: Database, time: WallTime) -> Database {
     database.1 = Some(time);
     database

@@ -1,4 +1,4 @@
-//! The amount of unreplicated history at this moment. [`Database::stats`] may be a few seconds behind.
+//! Measures unreplicated history on demand. [`Database::stats`] may be a few seconds behind.
 
 use super::database::Database;
 use crate::maintenance::unreplicated::measure;

@@ -1,4 +1,4 @@
-//! Keeps an edge replica's callers within its grant, and away from a copy that is half rebased.
+//! Enforces an edge replica's grant on local calls, and keeps those calls from seeing a partially rebased copy.
 
 use crdt::internal::{Write, encloses};
 use crdt::{Key, RequestId, Store as _, View as _};
@@ -18,7 +18,7 @@ use crate::api::database::Database;
 use crate::batch::Batch;
 
 impl EdgeCopy {
-    /// [`has_record`] for each request, in one snapshot. A standalone node's copy can answer too.
+    /// Evaluates [`has_record`] for each request in one snapshot. Also works on a standalone node's copy.
     pub async fn has_records(
         &self,
         requests: Vec<(RequestId, Option<Key>)>,
@@ -40,12 +40,12 @@ impl EdgeCopy {
 }
 
 impl Database {
-    /// The limit on this node's writes, if there is one.
+    /// The part of the database that this node's grant lets it write; `None` if its writes are unrestricted.
     pub(crate) fn scope(&self) -> Option<Scope> {
         own_scope(&self.node().net()?.gate.policy(), &self.id()).cloned()
     }
 
-    /// See [`prepare_at_edge`]. A node without a network has no grant to keep.
+    /// See [`prepare_at_edge`]. A node without a network has no grant to enforce.
     pub(crate) fn prepare_at_edge(&self, write: &mut Write) -> Result<(), WriteError> {
         let (net, id) = (self.node().net(), self.id());
         let policy = net.map(|it| it.gate.policy()).unwrap_or_default();
@@ -70,7 +70,7 @@ impl Database {
         })
     }
 
-    /// See [`refuse_missed`]. Evictions wait for the result.
+    /// Rejects the batches that [`refuse_missed`] refuses. The returned guard blocks evictions, so that the check holds until the commit.
     pub(crate) async fn lock_unmissed(
         &self,
         batches: &[Batch],
@@ -116,8 +116,8 @@ impl Database {
         self.check_grant([None])
     }
 
-    /// Fails if a purge would miss values that this edge replica has evicted, since it can only delete what its rows have.
-    /// Evictions wait for the result.
+    /// Fails if a purge would miss values that this edge replica has evicted, since a purge can only delete values that are in the local
+    /// rows. The returned guard blocks evictions.
     pub(crate) async fn lock_unevicted(
         &self,
         selection: &Selection,
@@ -144,7 +144,8 @@ impl Database {
         }
     }
 
-    /// The same for a reader, which blocks, and delays the next replacement.
+    /// The blocking counterpart of `await_switch`, for reads. The guard delays the next rebase's switch. Fails if an interrupted switch has
+    /// left the copy partially replaced.
     pub(crate) fn lock_whole(&self) -> Result<RwLockReadGuard<'_, bool>, ReadError> {
         let is_halfway = self.shared().switching.read_recursive();
         if *is_halfway {

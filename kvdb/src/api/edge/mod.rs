@@ -30,9 +30,9 @@ use crate::store::{Reclaim, RocksStore, RocksView};
 use crate::task::spawn_blocking;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a rebase waits for a moment without readers.
+/// How long a rebase waits for readers to release the copy.
 const READERS_TIMEOUT: Duration = Duration::from_secs(60);
-/// The size at which a delivery to the engine ends.
+/// Blocks are delivered to the engine in batches of about this size.
 const DELIVERY_BYTES: usize = 1 << 20;
 
 /// An edge replica's records, which are in the store of its first data directory.
@@ -47,7 +47,7 @@ impl EdgeStore {
             .read(|store| Ok(EdgeRecords(store.clone())))?)
     }
 
-    /// Runs a blocking call.
+    /// Runs `call` with the records on a blocking thread.
     pub async fn with<T: Send + 'static>(
         &self,
         call: impl FnOnce(&dyn Records) -> Result<T, RebaseError> + Send + 'static,
@@ -67,7 +67,7 @@ impl EdgeStore {
             .await
     }
 
-    /// Removes deleted lists from the files.
+    /// Compacts the store's files, so that they no longer contain deleted edge records.
     pub async fn erase(&self) -> Result<(), RebaseError> {
         let this = self.clone();
         spawn_blocking(move || Ok(this.open()?.0.erase_edge_records()?)).await?
@@ -84,14 +84,14 @@ impl EdgeStore {
         }
     }
 
-    /// Downloads a holder's copy for a rebase, or without a holder discards the download.
+    /// Starts downloading a holder's copy for a rebase. With `None`, discards the download.
     pub async fn download(&self, database: DatabaseId, holder: Option<PeerId>) {
         if let Some(net) = self.0.inner().net() {
             net.download(database, holder).await;
         }
     }
 
-    /// Forgets what one absent peer, or each, has acknowledged.
+    /// Forgets the acknowledgements of one absent peer, or with `None` of all absent peers.
     pub async fn forget(&self, database: DatabaseId, peer: Option<PeerId>) {
         if let Some(net) = self.0.inner().net() {
             net.forget_holder(database, peer).await;
@@ -126,7 +126,7 @@ impl EdgeCopy {
         .await?
     }
 
-    /// The same, but waits for a switch to end.
+    /// As `view`, but first waits for a rebase's switch to end.
     pub async fn whole_view<T: Send + 'static>(
         self,
         read: impl FnOnce(&RocksView<'_>) -> Result<T, RebaseError> + Send + 'static,
@@ -134,19 +134,19 @@ impl EdgeCopy {
         spawn_blocking(move || self.0.with_view(|view| Ok(read(view)))?).await?
     }
 
-    /// The last measurement of its disk.
+    /// The latest measurement of the free space on the copy's disk.
     pub fn space(&self) -> Space {
         self.0.shard().engine.gauge().space()
     }
 
-    /// Whether it refuses puts because of its unsent history.
+    /// Whether the copy refuses puts because its unsent history has reached the limit.
     pub fn is_history_full(&self) -> bool {
         self.0.node().compactor.is_history_full(self.0.shared())
     }
 
     /// See [`Survey::run`].
     pub async fn survey(&self, survey: Survey) -> Result<Option<Evictor>, RebaseError> {
-        // A view that is opened after this reading has every touch of a value that has expired by then.
+        // Read the time before opening the view, so that the view contains every touch of a value that has expired by that time.
         let (this, now) = (self.clone(), self.0.shard().engine.watch_time());
         let now = self.0.node().clocks.own.elapsed().map(|it| it.at_most(now));
         let me = self.0.node().signer().public_key();
@@ -180,7 +180,7 @@ impl EdgeCopy {
         spawn_blocking(run).await?
     }
 
-    /// Frees the space of deleted data if the disk is at least this short of it. Blocks the thread.
+    /// Reclaims the space of deleted data if the disk is at `level` or fuller. Blocks the thread.
     fn reclaim_from(&self, level: Level) {
         let shard = self.0.shard();
         if shard.engine.gauge().measure().level >= level {
@@ -191,8 +191,9 @@ impl EdgeCopy {
         }
     }
 
-    /// Frees the space of the rows that reissues have replaced. These leave no tombstones, so that takes a whole compaction, which
-    /// waits until a step has been used since the last one left `compacted_at` bytes free.
+    /// Reclaims the space of the rows that a rebase's reissued blocks have overwritten. Overwrites leave no tombstones, so this needs a
+    /// full compaction. That only runs once free space is more than `Space::step` below both three quarters of the reserve and
+    /// `compacted_at`, the free bytes after the previous full compaction.
     fn reclaim_replaced(&self, compacted_at: &Cell<u64>) {
         self.reclaim_from(Level::Full);
         let (shard, space) = (self.0.shard(), self.space());
@@ -204,7 +205,7 @@ impl EdgeCopy {
         }
     }
 
-    /// Fails if the disk has no space for a download. One that does not fit is discarded.
+    /// Fails if the disk has no space to start a rebase's download. A download that later turns out not to fit is discarded.
     pub fn check_space(&self) -> Result<(), RebaseError> {
         let space = self.0.node().shards.space_for(self.0.name())?;
         self.check_lacking(space.for_rebases(0).saturating_sub(space.free))
@@ -289,7 +290,8 @@ impl EdgeCopy {
         self.store().erase().await
     }
 
-    /// A purge that this replica began before its rebase waits for blocks that no longer exist.
+    /// Restarts a purge that this replica began before its rebase, which would otherwise wait forever for blocks that the rebase has
+    /// replaced.
     pub async fn renew_purge(&self) -> Result<(), RebaseError> {
         if self.0.scope().is_none() {
             let report = self.0.purge_status(&[], Duration::ZERO).await?;
@@ -303,7 +305,8 @@ impl EdgeCopy {
         Ok(())
     }
 
-    /// Applies or exports the [`HeldDeletes`] whose values have arrived. `cached` is the last result, unless a rebase has run since.
+    /// Applies or exports the [`HeldDeletes`] whose values have arrived. Pass the previous result as `cached`, or `None` if a rebase has
+    /// run since.
     pub async fn release_deletes(
         &self,
         cached: Option<HeldDeletes>,

@@ -1,7 +1,7 @@
 //! Moves the files of release 0.4.0 into the store.
 //!
-//! They are `excluded/<database>.<cause>.<count>`, `rebase/<id>` and `rebase/<id>.held`. Each has checksummed records, and ends
-//! with an empty one.
+//! The files are `excluded/<database>.<cause>.<count>`, `rebase/<id>` and `rebase/<id>.held`. Each is a sequence of checksummed records
+//! that ends with an empty record.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -46,7 +46,7 @@ fn read(path: &Path) -> io::Result<impl Iterator<Item = Result<Bytes, RebaseErro
 /// A file of excluded writes.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Part {
-    /// The number of its rebase, or else `revoked` or `unlisted`.
+    /// The number of the rebase that excluded the writes, or else `revoked` or `unlisted`.
     cause: Result<u64, String>,
     count: u64,
     path: PathBuf,
@@ -65,7 +65,7 @@ impl Part {
 }
 
 impl EdgeStore {
-    /// Stores the records of the copies that an earlier release knew, with the contents of their files, and deletes those.
+    /// Stores the records of an earlier release's copies together with the contents of their files, and then deletes the files.
     pub async fn import_released(&self, copies: Vec<CopyRecord>) -> Result<(), RebaseError> {
         let directories = ["excluded", "rebase"].map(|it| self.0.data_dir().join(it));
         let [excluded, _] = &directories;
@@ -109,7 +109,7 @@ impl EdgeStore {
         record.is_rebasing = image.try_exists()?;
         if record.is_rebasing {
             let copy = EdgeCopy::new(&self.0.database_at(&record.name, record.generation).await?);
-            // The engine installs a snapshot that is completely staged.
+            // If a snapshot is completely staged, wait for the engine to install it.
             while copy
                 .view(|view| Ok(view.staged()?.is_some_and(|it| it.is_complete())))
                 .await?
@@ -122,7 +122,7 @@ impl EdgeStore {
                 let number = update.import_image(read(&image)?, view)?;
                 update.flush().map(|()| number)
             });
-            // The rebase finds those writes again.
+            // Skip the files of the unfinished rebase, which excludes the same writes again when it resumes.
             let number = Ok(number.await?);
             parts.retain(|it| it.cause != number);
         }

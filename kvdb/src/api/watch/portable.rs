@@ -9,7 +9,8 @@ use kvdb_proto::watch::{Recent, RecentWriters, WatchCursor, WatchError, WatchTok
 use crate::api::database::Database;
 use crate::maintenance::blocking;
 
-/// Waits for replication per position. A round of many batches would otherwise cost a round trip for each.
+/// How often a watch waits for replication at one log position. Without a limit, a position with many batches of events would cost one
+/// round trip per batch.
 const MAX_WAITS_PER_POSITION: u32 = 2;
 
 /// Turns the successive tokens of one watch into cursors.
@@ -20,7 +21,7 @@ pub struct WatchCursors {
     last: Option<WatchCursor>,
     replication_timeout: Duration,
     replication: Replication,
-    /// Cursors issued for the revision of `last`.
+    /// The number of cursors issued for the revision of `last`.
     issued: u32,
 }
 
@@ -28,15 +29,15 @@ pub struct WatchCursors {
 #[derive(Debug, Clone, Copy)]
 enum Replication {
     Unknown,
-    /// Not until a peer has this block: there may be no peer.
+    /// Do not wait until a peer has acknowledged this block, since there may be no peer at all.
     Awaiting(Dot),
     Working,
 }
 
 impl WatchCursors {
-    /// For a watch of this database. No other replica can resume from a position with blocks that only this one has, so
-    /// [`Self::of`] waits up to `replication_timeout` for a peer to acknowledge them. It does not wait while the watch is far
-    /// behind, nor before peers have acknowledged an earlier block or the one that timed out.
+    /// Creates the converter for one watch of this database. Another replica cannot resume from a position that covers blocks which only
+    /// this replica has, so [`Self::of`] waits up to `replication_timeout` for a peer to acknowledge them. It skips the wait while the
+    /// watch is far behind. It also skips the wait at the start and after a timeout, until a peer has acknowledged the block in question.
     #[must_use]
     pub fn new(database: Database, replication_timeout: Duration) -> Self {
         Self {
@@ -128,8 +129,8 @@ impl WatchCursors {
 }
 
 impl Database {
-    /// A token with which a watch of this replica continues a watch of any replica. It misses no change, but may repeat some.
-    /// Waits up to `timeout` for blocks that the other replica had.
+    /// Translates a cursor from any replica into a token that resumes the watch on this replica. The resumed watch misses no change, but
+    /// may repeat some. Waits up to `timeout` for blocks that the other replica had.
     ///
     /// # Errors
     /// [`WatchError::TooOld`] if this replica still lacks such blocks, or its log does not reach back to the cursor.

@@ -14,8 +14,8 @@ use crate::api::database::Database;
 pub struct QuorumCheck {
     /// When the last successful check began.
     pub began: WallTime,
-    /// Starts a check, which succeeds once the replica has every write confirmed before. If it fails, the watch ends without
-    /// an error item.
+    /// Starts a check, which succeeds once the replica has every write confirmed before the check began. If it fails, the watch ends
+    /// without an error item.
     pub start: Arc<dyn Fn() -> JoinHandle<bool> + Send + Sync>,
 }
 
@@ -24,9 +24,9 @@ pub struct QuorumCheck {
 pub struct ServedWatch {
     /// Watch this key instead of the prefix.
     pub key: Option<Key>,
-    /// Without it, the clock alone decides expiry.
+    /// The check that must pass before an expiry is reported. With `None`, the clock alone decides.
     pub check: Option<QuorumCheck>,
-    /// Makes an initial listing queue for its slot instead of failing. Called periodically while it waits.
+    /// If set, the initial listing queues for a slot instead of failing, and calls this function periodically while it waits.
     pub on_queued: Option<Arc<dyn Fn() + Send + Sync>>,
     /// Ends the watch once it has no further event. Its token is then the latest position.
     pub until_idle: bool,

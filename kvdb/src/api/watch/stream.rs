@@ -1,4 +1,4 @@
-//! A watch as a stream: waits for the engine's signal, reads on threads of the blocking pool.
+//! A watch as a stream. It waits for the engine to signal a commit, and reads the changes on the blocking pool.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -30,7 +30,7 @@ use crate::engine::EngineHandle;
 use crate::engine::shared::{Parked, Shared};
 use crate::store::RocksStore;
 
-/// Keeps a watcher from spinning while a slow turn holds its time just before a deadline.
+/// Keeps a watcher from spinning while a slow engine turn holds the watch time just short of an expiry.
 const MIN_SLEEP: Duration = Duration::from_millis(10);
 /// Time between the calls of [`ServedWatch::on_queued`].
 const QUEUED_INTERVAL: Duration = Duration::from_millis(500);
@@ -86,7 +86,7 @@ enum Phase {
     /// The listing's snapshot is being opened.
     Opening(oneshot::Receiver<Position>, ListStream),
     Listing(Position, ListStream),
-    /// To look whether there is something to tell.
+    /// The watcher must check for new changes and expiries.
     Look,
     Reading(crate::task::Blocking<(Watcher, Result<Events, ReadError>)>),
     /// The next event waits for a quorum check, which began at this time.
@@ -104,7 +104,7 @@ impl std::fmt::Debug for WatchStream {
     }
 }
 
-/// While it lives, the engine remembers what changes in the database.
+/// A guard that makes the engine record the database's recent changes for as long as it exists.
 #[derive(Debug)]
 pub(super) struct Watching {
     shared: Arc<Shared>,
@@ -130,7 +130,7 @@ impl Database {
     /// Watches the keys below a prefix: see [`WatchStream`]. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// [`WatchError::TooOld`] when the token is no longer good, [`WatchError::TooManyWatchers`] beyond
+    /// [`WatchError::TooOld`] when the token is no longer valid, [`WatchError::TooManyWatchers`] beyond
     /// [`MAX_WATCHERS`], and when the database is closed or cannot be read.
     pub fn watch(&self, options: WatchOptions) -> Result<WatchStream, WatchError> {
         self.open_watch(options, ServedWatch::default())
@@ -167,14 +167,14 @@ impl Database {
             siblings,
         } = served;
         let now = self.watch_time();
-        // Asked first, so that the view is at least as new.
+        // Read the latest position before opening a view, so that the view is at least as new.
         let latest = self.shared().recent(kvdb_proto::watch::Recent::latest);
         let new = |at| {
             self.shared()
                 .recent(|recent| Watcher::new(prefix.clone(), keys_only, at, recent))
         };
         let since = match from {
-            // A token has no time, so every expired value without a tombstone may have been missed.
+            // A token carries no time, so the client may have missed the expiry of any value that has no tombstone yet.
             WatchFrom::Token(_) => WallTime(0),
             WatchFrom::Now | WatchFrom::List => check.as_ref().map_or(now, |it| it.began.min(now)),
         };
@@ -193,7 +193,7 @@ impl Database {
                 let mut list = ListOptions::new(prefix.clone());
                 list.keys_only = keys_only;
                 let scan = Scan::RangeAt(list, since);
-                // Watches have their own slots, so that those that stall block no plain listing.
+                // Watches have their own listing slots, so that stalled watches cannot block plain listings.
                 let phase = match (try_slot(&self.node().watch_streams), on_queued) {
                     (Err(_), Some(on_queued)) => {
                         Phase::Queued(Box::pin(self.clone().queue_listing(scan, on_queued)))
@@ -267,10 +267,11 @@ impl Database {
         ))
     }
 
-    /// The time up to which a watch from this position must report the values that a corrected clock shows again.
+    /// After the clock was set back, values that had expired are visible again. Returns the expiry up to which a watch that resumes from
+    /// this position must report them.
     fn revived_since(&self, from: Position) -> Option<WallTime> {
         let clocks = &self.node().clocks;
-        // Read under the lock, so that an outdated time is not taken for a correction.
+        // Read the time under the lock, so that a stale reading is not mistaken for a clock that was set back.
         let (mut setbacks, now) = (clocks.setbacks.state.lock(), clocks.own.for_reads());
         let latest = self.shared().recent(kvdb_proto::watch::Recent::latest);
         setbacks.revived(self.id(), from.revision, latest.revision, now)
@@ -283,13 +284,13 @@ impl Database {
             .recent(|recent| look_ahead(watcher, recent, is_ahead))
     }
 
-    /// [`EngineHandle::watch_time`], unless reads hide values by a later time.
+    /// [`EngineHandle::watch_time`], or the time against which reads check expiry if that runs ahead of the node's clock.
     pub(super) fn watch_time(&self) -> WallTime {
         let ahead = self.node().clocks.own.ahead();
         ahead.unwrap_or_else(|| self.shard().engine.watch_time())
     }
 
-    /// From now on the engine remembers what changes.
+    /// Takes a watcher slot, and makes the engine record the database's changes from now on.
     pub(super) fn begin_watching(&self) -> Result<(Watching, OwnedSemaphorePermit), WatchError> {
         if self.is_closed() {
             return Err(self.gone().into());
@@ -310,7 +311,7 @@ impl Database {
         ))
     }
 
-    /// The position with the block that the log has there, so that it can be resumed from.
+    /// Adds the dot of the log entry at this position, which a token needs to be resumable.
     fn named(&self, at: Position) -> Result<Position, ReadError> {
         if at.revision == 0 || at.dot.is_some() {
             return Ok(at);
@@ -424,7 +425,7 @@ impl WatchStream {
             return self.phase = Phase::Ended;
         };
         let checked = self.check.as_mut().map_or(now, |check| {
-            // After the clock was set back, a past check must not cover the future.
+            // If the clock was set back, an earlier check must not cover expiries that are now in the future.
             check.began = check.began.min(now);
             check.began
         });
