@@ -40,13 +40,15 @@ impl Cleanup {
 
     async fn clean_up(&self, surveys: &Surveys) {
         let mut machine = CleanupMachine::new(self.me, CleanupOptions::new(self.grace));
-        // Tests let hours pass by a restart with a later clock, which would otherwise begin the retention again.
+        // Tests simulate the passing of hours by restarting with a later clock. Treated as a clock jump, that would restart the retention
+        // period.
         if cfg!(debug_assertions) && std::env::var_os("KVDB_TEST_STEADY_TIME").is_some() {
             internal::assume_steady_time(&mut machine, self.clocks.own.now());
         }
         let mut waiting = BTreeSet::new();
         let mut first_expiries = BTreeMap::new();
-        // The databases that have expiring values, even if they are closed now, and those of them that have changed.
+        // `expiring` lists the databases, open or closed, that have expiring values. `changed` lists those that may have new pending
+        // lifetimes to start.
         let (mut expiring, mut changed) = (BTreeSet::new(), BTreeSet::new());
         let times = ReplicaTimes::new(self.grace);
         let network = Network(self.net.as_ref());
@@ -89,12 +91,12 @@ impl Cleanup {
                     } else {
                         expiring.remove(&scan.database);
                     }
-                    // A scan follows every write, and stamps must not fall far back after a reboot.
+                    // A scan follows every write, so saving the time here keeps stamps from falling far back after a reboot.
                     self.clocks.own.mark_needed();
                     machine.scanned(scanned);
                 }
                 CleanupAction::Consult(database) => {
-                    // Old request outcomes do not depend on a replica's time.
+                    // Ask edge replicas for their time only if a value has expired. Discarding old request outcomes does not depend on it.
                     let first = first_expiries.get(&database).copied().flatten();
                     let has_expired =
                         first.is_some_and(|it| it.unix_ms() <= self.clocks.own.now().0);
@@ -144,7 +146,8 @@ impl Cleanup {
         self.shards.of(database).ok_or(WriteError::Closed)
     }
 
-    /// Returns the confirmed time and the absent peers. The survey comes last, so it has every touch that preceded an expiry.
+    /// Returns the time up to which expired values may be deleted, and the known peers that are absent. The peers' blocks are surveyed
+    /// after their clocks are read, so that the survey includes every touch made before that time.
     async fn consult(
         &self,
         database: DatabaseId,
@@ -152,7 +155,7 @@ impl Cleanup {
     ) -> Option<(crdt::WallTime, BTreeSet<PeerId>)> {
         let shared = self.shards.of(&database)?.engine.shared(&database)?;
         let now = self.clocks.own.known()?;
-        // Its expiries are not in the fleet's time yet.
+        // A withheld database's expiries have not been converted to the fleet's time yet.
         if let Some(net) = &self.net
             && is_withheld(&net.gate.policy().rules, &database)
         {
@@ -221,7 +224,7 @@ impl Cleanup {
     async fn scan(&self, scan: Scan) -> Result<Scanned, WriteError> {
         let shard = Arc::clone(self.shard(&scan.database)?);
         let known = match &self.net {
-            // A stopped network must not pass for a node without peers.
+            // If the network has stopped, fail instead of assuming that there are no peers.
             Some(net) => net.try_holders(scan.database).await,
             None => Some(BTreeMap::new()),
         };

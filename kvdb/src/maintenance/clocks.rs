@@ -20,20 +20,21 @@ use crate::transport::{NetHandle, OpenError};
 
 /// How long a peer may take to respond, and this node to merge its blocks.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Time between comparisons at first and while the clocks differ, and how many peers each asks.
+/// Time between clock comparisons, initially and while the clocks differ. Each comparison asks up to `SAMPLES` peers.
 const INTERVAL: Duration = Duration::from_secs(30);
 const SAMPLES: usize = 4;
-/// The interval doubles up to this. A node notices a jump of its own clock, and an edge replica's polls report a new offset.
+/// The interval doubles up to this limit. Rare comparisons suffice, because a node notices a jump of its own clock, and an edge replica
+/// learns a new offset from its regular polls.
 const MAX_INTERVAL: Duration = Duration::from_secs(300);
-/// Time between searches for a peer until one has responded, and for a jump of the system clock.
+/// How often the node checks for a jump of the system clock, and retries a comparison to which no peer has responded.
 const POLL: Duration = Duration::from_secs(1);
-/// The same while an edge replica lacks the time.
+/// Replaces `POLL` while an edge replica does not know the fleet's time.
 const URGENT_POLL: Duration = Duration::from_millis(100);
 
 /// Asks the fleet whether this member may delete a database's expired values. `None` means that the database is not the fleet's.
 pub type ExpiryCheck = Box<dyn Fn(DatabaseId) -> BoxFuture<'static, Option<bool>> + Send + Sync>;
 
-/// What a node knows about other clocks.
+/// A node's own clock, and its skew relative to other nodes.
 #[derive(Default)]
 pub(crate) struct Clocks {
     pub(crate) own: Clock,
@@ -52,13 +53,13 @@ impl std::fmt::Debug for Clocks {
     }
 }
 
-/// A peer's time. `Ok(None)` if it is too old to tell.
+/// Requests a peer's time. `Ok(None)` if the peer's release does not support the clock protocol.
 pub(super) async fn ask(net: &NetHandle, peer: PeerId) -> Result<Option<WallTime>, ()> {
     Ok(ask_with_offset(net, peer).await?.map(|it| it.0))
 }
 
-/// The times that edge replicas have reported, so that a member does not ask over a metered link in every pass of its cleanup. An
-/// old one only delays deletions, which then share a block.
+/// Caches the times that edge replicas have reported, so that a member does not query them over a metered link in every cleanup pass. A
+/// stale time only delays deletions, which are then batched into one block.
 #[derive(Debug)]
 pub(super) struct ReplicaTimes {
     max_age: Duration,
@@ -66,7 +67,7 @@ pub(super) struct ReplicaTimes {
 }
 
 impl ReplicaTimes {
-    /// The responsible holder still deletes before the others would.
+    /// Entries expire early enough that the responsible holder still deletes expired values before the other holders step in.
     pub(super) fn new(grace: Duration) -> Self {
         Self {
             max_age: grace.saturating_mul(EXPIRY_PATIENCE / 2),
@@ -74,7 +75,7 @@ impl ReplicaTimes {
         }
     }
 
-    /// A time that the replica's clock has reached.
+    /// A lower bound of the replica's clock, from the cache or else from the replica.
     pub(super) async fn get(&self, net: &NetHandle, peer: PeerId) -> Option<WallTime> {
         let now = clock::now();
         let is_recent = |at| now.duration_since(at) < self.max_age;
@@ -179,13 +180,14 @@ impl Clocks {
             });
             let is_due = has_jumped || last.is_none_or(|(at, _)| at.elapsed() >= interval);
             let is_doubted = self.own.known().is_none();
-            // Members share one time, so one is enough to correct the drift of a replica, whose link may be metered.
+            // All members share one time, so a routine drift check asks only one of them. This saves traffic on an edge replica's link,
+            // which may be metered.
             let is_routine = self.own.is_edge() && !is_doubted && !has_jumped;
             if (is_doubted || is_due)
                 && ((is_routine && self.sample(net, 1).await) || self.sample(net, SAMPLES).await)
             {
                 last = Some((clock::now(), system_time()));
-                // The members' clocks may have been set too, and their offset follows a moment later.
+                // Compare again soon after a jump: the members' clocks may have been set too, and their offset changes a moment later.
                 interval = if has_jumped {
                     POLL
                 } else if self.own.is_edge() || self.problem().is_none() {
@@ -204,7 +206,7 @@ impl Clocks {
         self.shift_ms.store(0, Relaxed);
     }
 
-    /// Returns whether any peer responded.
+    /// Compares clocks with up to `count` peers, and returns whether any responded.
     async fn sample(&self, net: &NetHandle, count: usize) -> bool {
         let policy = net.gate.policy();
         let peers = net.peers().into_iter().map(|it| it.peer);
@@ -218,19 +220,20 @@ impl Clocks {
             .into_iter()
             .flatten()
             .collect();
-        // One wrong peer among several must not make this clock look wrong.
+        // Use the smallest skew, so that one peer with a wrong clock does not make this node's clock look wrong.
         let ahead = responses
             .iter()
             .flatten()
             .map(|(ahead, offset)| ahead.saturating_sub(offset.0))
             .min_by_key(|it| it.unsigned_abs());
         self.ahead_ms.store(ahead.unwrap_or(0), Relaxed);
-        // A standalone node admits any peer, so it must not take an offset from one.
+        // A standalone node only reports a differing offset. It must not adopt one, because it admits any peer.
         let shifts = responses.iter().flatten().filter(|_| !self.own.is_edge());
         let shifts = shifts.map(|(_, offset)| offset.0.saturating_sub(self.own.offset().0));
         let shift = shifts.max_by_key(|it| it.unsigned_abs());
         self.shift_ms.store(shift.unwrap_or(0), Relaxed);
-        // An edge replica's peers are members. A delay only makes their time look earlier, and a member of 0.2.0 reports none.
+        // An edge replica adopts the latest time that a member reports, because network delay only makes a time look earlier. Members of
+        // release 0.2.0 report no time, which leaves the system clock's.
         if self.own.is_edge() && !responses.is_empty() {
             let least = responses.iter().flatten().min_by_key(|it| it.0);
             let (least, offset) = least.copied().unwrap_or_default();
@@ -254,7 +257,7 @@ pub(super) async fn earliest(
     let mut peers = net.durable(database).await;
     peers.retain(|(peer, _)| *peer != net.peer_id());
     if peers.is_empty() && !net.holders(database).await.is_empty() {
-        // No other clock can confirm that anything is due.
+        // No known peer is connected to confirm this node's clock, so treat nothing as expired.
         return Some(WallTime(0));
     }
     let times = join_all(peers.iter().map(|(peer, _)| ask(net, *peer))).await;

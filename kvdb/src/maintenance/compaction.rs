@@ -101,7 +101,7 @@ pub(crate) struct Compactor {
 }
 
 impl Compactor {
-    /// Whether the database refuses puts for its unreplicated history.
+    /// Whether the database refuses puts because its unreplicated history has reached the limit.
     pub(crate) fn is_history_full(&self, replica: &Shared) -> bool {
         replica.history_pressure(&self.history) == Pressure::Full
     }
@@ -153,7 +153,7 @@ impl Compactor {
         .await;
     }
 
-    /// The peers that must have a block before it is discarded.
+    /// The number of peers that must have a block before it is discarded.
     pub(crate) fn required_copies(&self) -> usize {
         self.history.holders
     }
@@ -171,7 +171,7 @@ impl Compactor {
         let Some(replica) = shard.engine.shared(&id) else {
             return;
         };
-        // A running compaction may relieve the pressure.
+        // Wait for a running compaction first, since it may make this one unnecessary.
         drop(replica.compacting.lock().await);
         let revision = replica.stats().meta.revision;
         let scheduled = periodic
@@ -221,7 +221,7 @@ impl Compactor {
         }
     }
 
-    /// Finds out why a disk keeps dead values, for its errors and conditions.
+    /// Determines why a disk still holds expired or deleted values, and stores the advice for use in its errors and health conditions.
     pub(crate) async fn explain(&self, shard: &Arc<Shard>, now: WallTime) {
         let (gauge, reader) = (shard.engine.gauge(), Arc::clone(shard));
         let expired = async {
@@ -324,7 +324,7 @@ impl Compactor {
         Ok(done)
     }
 
-    /// Scans the log for discardable history. Also returns the node's rules, without overrides.
+    /// Scans the log for discardable history. Also returns the node's retention settings, without the overrides in `options`.
     async fn plan(
         &self,
         shard: &Arc<Shard>,
@@ -344,14 +344,14 @@ impl Compactor {
         let vv = replica.vv();
         let ([peers, mut replicas], pinned) = match &self.net {
             Some(net) => {
-                // A stopped network must not pass for a node without peers.
+                // If the network has stopped, fail instead of assuming that there are no peers.
                 let peers = net.copies_and_replicas(id).await.ok_or(ReadError::Closed)?;
                 (peers, net.pinned(id).await)
             }
             None => Default::default(),
         };
         let remaining = match self.net.as_ref().zip(limit) {
-            // A member or an edge replica looks standalone until it has its rules.
+            // Skip this while the gate is paused: a member or an edge replica looks like a standalone node until its access rules are set.
             Some((net, limit)) if !net.gate.is_paused() => net
                 .call(move |it| limit.remaining_peers(it, &id))
                 .await
@@ -359,7 +359,7 @@ impl Compactor {
             _ => None,
         };
         if let Some(net) = self.net.as_ref().filter(|_| remaining.is_some()) {
-            // The next pass must not wait a minute for the reports of a large group.
+            // Request acknowledgements now. In a large group, the next pass could otherwise wait a minute for them.
             net.hurry(id, &vv).await;
         }
         let shard = Arc::clone(shard);
@@ -371,7 +371,7 @@ impl Compactor {
                 let holders = if is_alone { 0 } else { retention.holders };
                 let mut peers = remaining.unwrap_or(peers);
                 if let Some(limit) = limit {
-                    // A peer whose next block is gone needs a snapshot, whatever else is kept.
+                    // A peer whose next block is already discarded needs a snapshot anyway, so retaining history for it is useless.
                     let can_catch_up = |peer: &VersionVector| {
                         vv.beyond(peer).iter().all(|(replica, _)| {
                             let next = Dot {
@@ -447,7 +447,7 @@ async fn truncate(
         if step.blocks == 0 {
             break;
         }
-        // Timers have a resolution of one millisecond.
+        // Accumulate short steps before sleeping, because timers have a resolution of one millisecond.
         busy += begun.elapsed();
         if busy >= Duration::from_millis(1) {
             tokio::time::sleep(std::mem::take(&mut busy).min(MAX_STEP_PAUSE)).await;

@@ -54,7 +54,8 @@ impl HealthOptions {
         Self {
             history,
             exposed: network.and_then(exposed_address),
-            // A node that admits only subscribers has its peers in the rosters.
+            // An empty allow list means that the node admits only subscribers. Their rosters name its peers, so mDNS does not imply that it
+            // expects any.
             mdns: network.is_some_and(|it| {
                 it.mdns && it.allow.as_ref().is_none_or(|allow| !allow.is_empty())
             }),

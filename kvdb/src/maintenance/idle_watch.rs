@@ -10,10 +10,10 @@ use crate::idle;
 use crate::shards::Shards;
 
 const INTERVAL: Duration = Duration::from_secs(2);
-/// A larger difference between the system clock and the monotonic one is a step.
+/// A difference between the system clock and the monotonic clock above this threshold counts as a clock step.
 const STEP_MS: u128 = 1_000;
 
-/// The thread ends with the node, or when that joins a fleet, where it is never idle.
+/// Starts the polling thread. It ends when the node is dropped or joins a fleet, since a node in a fleet is never idle.
 pub(crate) fn start(shards: &Arc<Shards>, clock: Clock) -> std::io::Result<()> {
     let shards = Arc::downgrade(shards);
     let thread = std::thread::Builder::new().name("kvdb-idle".into());

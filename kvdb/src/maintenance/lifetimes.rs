@@ -1,4 +1,4 @@
-//! Starts the pending lifetimes that edge replicas have sent to this holder.
+//! Starts the TTLs of values that edge replicas wrote without knowing the fleet's time ("pending lifetimes").
 
 use std::sync::Arc;
 
@@ -11,7 +11,8 @@ use crate::batch::Batch;
 use crate::internal::op_of;
 use crate::shards::Shards;
 
-/// `None` if some may remain for the next pass. The store and the engine report their own failures.
+/// Starts a database's pending lifetimes. Returns `None` if some may remain for the next pass. Errors are not logged here, because the
+/// store and the engine report their own.
 pub(super) async fn start(shards: &Shards, clocks: &Clocks, database: DatabaseId) -> Option<()> {
     let Some(shard) = shards
         .of(&database)
@@ -27,7 +28,7 @@ pub(super) async fn start(shards: &Shards, clocks: &Clocks, database: DatabaseId
         if ops.is_empty() {
             return Some(());
         }
-        // The quorum check brings the touches of clients and of the other holders.
+        // Catch up with a quorum first, to receive the touches made by clients and by the other holders.
         let check = clocks.fleet.read().clone()?;
         check(database).await?.then_some(())?;
         let batch = ops.into_iter().map(op_of).fold(Batch::new(), Batch::op);

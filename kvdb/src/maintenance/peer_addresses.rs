@@ -20,7 +20,7 @@ const FILE: &str = "peers";
 /// Limits the rate of writes while many peers connect.
 const SAVE_GAP: Duration = Duration::from_millis(250);
 
-/// The copy of the file that is part of a backup.
+/// The name of the local record that holds a copy of the file, so that backups include the addresses.
 const RECORD: &str = "peer-addresses";
 
 /// The saved addresses or, in a restored node that has none yet, those at the time of its backup. Blocks the thread.
@@ -35,7 +35,7 @@ pub(crate) fn saved(shards: &Shards) -> PeerAddresses {
     })
 }
 
-/// Copies the addresses into the first store, unless it has them. Blocks the thread.
+/// Copies the addresses into the first store, unless its copy is current. Blocks the thread.
 pub(super) fn copy_to_store(shards: &Shards) {
     let addresses = saved(shards);
     let Some(shard) = shards.all().first().filter(|_| !addresses.0.is_empty()) else {

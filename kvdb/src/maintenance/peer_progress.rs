@@ -16,7 +16,7 @@ use crate::transport::NetHandle;
 
 const FILE: &str = "holders";
 
-/// What an earlier run has written down.
+/// Loads the peer progress that an earlier run has saved.
 pub(crate) fn load(data_dir: &Path) -> Holders {
     let path = data_dir.join(FILE);
     let mut bytes = Vec::new();
@@ -34,7 +34,6 @@ pub(crate) fn load(data_dir: &Path) -> Holders {
     })
 }
 
-/// Writes it down.
 async fn save(data_dir: &Path, holders: &Holders) {
     let (text, left_out) = encode(holders);
     if left_out > 0 {
@@ -52,15 +51,15 @@ async fn save(data_dir: &Path, holders: &Holders) {
     }
 }
 
-/// Writes down what is known now, before the network ends.
+/// Saves the current progress. Call this before the network stops.
 pub(crate) async fn save_last(net: &NetHandle, data_dir: &Path) {
     if let Some(holders) = net.all_holders().await {
         save(data_dir, &holders).await;
     }
 }
 
-/// Keeps the file until the network ends: soon when a peer may be new, now and then when one has more than before. One that has
-/// more than the file says is merely waited for longer.
+/// Keeps the file current until the network stops: promptly when a peer may be new, and periodically as peers make progress. A stale file
+/// is safe, since underestimating a peer's progress only retains history for longer.
 pub(crate) async fn run(
     net: NetHandle,
     data_dir: PathBuf,
@@ -75,7 +74,7 @@ pub(crate) async fn run(
             () = crate::idle::pause(KNOWN_INTERVAL) => {}
             () = net.ended() => return,
         }
-        // With thousands of databases looking at all of them takes a while.
+        // Collecting the progress of thousands of databases is slow, so do it only periodically unless a peer may be new.
         if sessions.is_empty() && net.met() == met && looked_at.elapsed() < REMEMBER_INTERVAL {
             continue;
         }

@@ -1,4 +1,4 @@
-//! Gives new data directories their share of the partitions, one at a time. Handles, watches and listings outlive a move.
+//! Moves partitions, one at a time, until new data directories have their share. Handles, watches and listings stay valid during a move.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +18,12 @@ const MAX_RETRY: Duration = Duration::from_secs(600);
 const MAX_SPACE_INTERVAL: Duration = Duration::from_secs(30);
 /// Time between attempts to switch to a complete copy.
 const SWITCH_INTERVAL: Duration = Duration::from_millis(50);
-/// The longest wait for a lock, behind which calls queue.
+/// The longest wait for a lock. It is short because other calls queue behind the waiting rebalancer.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time for a reader that has chosen the old directory to open its view there.
+/// How long the original copy is kept after a move, so that a reader which has already chosen the old directory can open its view.
 const READER_GRACE: Duration = Duration::from_secs(5);
 
-/// Runs until it is aborted. The locks are the node's.
+/// Runs until it is aborted. `lifecycle` and `spanning` are the node's locks of the same names.
 pub(crate) fn run(
     shards: &Arc<Shards>,
     lifecycle: &Arc<Mutex<()>>,
@@ -114,7 +114,7 @@ impl Rebalancer {
         Ok(())
     }
 
-    /// `None` during a backup, compaction, repair or rebase.
+    /// Tries to switch the partition to its new copy. `None` if a backup, compaction, repair or rebase is running, or a lock is busy.
     async fn try_switch(
         &self,
         step: &Arc<Move>,

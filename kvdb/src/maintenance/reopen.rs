@@ -21,22 +21,23 @@ use tokio::sync::watch;
 use crate::shards::{Shard, Shards};
 use crate::store::{Failure, FailureKind, RocksStore, StoreOptions};
 
-/// What became of a look at a store.
+/// The result of checking one store.
 #[derive(Debug, PartialEq, Eq)]
 enum Look {
-    /// It takes writes.
+    /// The store needs no reopening.
     Well,
-    /// It refuses them, and does so still.
+    /// The store needs reopening, but its disk or its kind of failure does not allow that now.
     Ill,
-    /// There would be room, but somebody reads from it for longer than a moment.
+    /// The disk has space, but a long-running reader still holds the store.
     Held,
-    /// It was opened again.
+    /// The store was reopened.
     Healed,
-    /// It is closed, and could not be opened again.
+    /// The store was closed and could not be reopened, for this reason.
     Gone(String),
 }
 
-/// Looks after the stores until it is aborted, and opens each with these options. Tells why, if one is gone.
+/// Checks the stores until it is aborted, and reopens them with `options` as needed. If a store cannot be reopened, sends the cause to
+/// `gone`.
 pub(crate) async fn run(
     shards: Arc<Shards>,
     options: StoreOptions,
@@ -76,7 +77,7 @@ pub(crate) async fn run(
                 Ok(Look::Ill | Look::Held) | Err(_) => ill = true,
             }
         }
-        // A disk that stays full is looked at less and less often.
+        // Back off while a disk stays full.
         if ill {
             backoff.increase();
         } else {
@@ -89,17 +90,17 @@ fn needs_reopening(shard: &Shard) -> bool {
     shard.engine.poison().is_some() || shard.engine.gauge().space().needs_smaller_files()
 }
 
-/// Whether opening the store again leads to a state that is on disk.
+/// Whether reopening the store is safe after this failure. After a failed sync, it could replay data that never reached the disk.
 fn may_heal(failure: &Failure) -> bool {
     matches!(failure.kind, FailureKind::NoSpace | FailureKind::Io)
 }
 
-/// What is done about listings under way, and snapshots being sent, which keep the old store open.
+/// How to treat running listings and outgoing snapshots, which keep the old store open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Readers {
-    /// The store is opened another time.
+    /// Let the readers finish, and try to reopen the store later.
     WaitedFor,
-    /// They end with an error. One that nobody reads on would else keep the store from taking writes for ever.
+    /// End the readers with an error. A stalled reader could otherwise block writes forever.
     Recalled,
 }
 
@@ -108,7 +109,7 @@ fn look(shard: &Shard, options: &StoreOptions, readers: Readers) -> Look {
         return Look::Well;
     }
     let read = shard.read(|store| {
-        // A join may have filled the disk, and does not go on.
+        // An incoming snapshot may have filled the disk and cannot continue in a poisoned store, so free its space.
         if shard.engine.poison().is_some() {
             store.stop_building();
         }
@@ -117,7 +118,8 @@ fn look(shard: &Shard, options: &StoreOptions, readers: Readers) -> Look {
     let Ok((path, failure)) = read else {
         return Look::Well;
     };
-    // Without a failed write the state of a replica could not be read: the others go on without it.
+    // Reopen without a failed write too: either the disk has shrunk, or an unreadable replica has poisoned the engine, and the other
+    // databases can then continue without it.
     if !failure.as_ref().is_none_or(may_heal) {
         return Look::Ill;
     }
@@ -139,7 +141,7 @@ fn look(shard: &Shard, options: &StoreOptions, readers: Readers) -> Look {
         }
         Err(last)
     };
-    // The engine's two, and the one through which everybody reads.
+    // Without readers, the store has three clones: two in the engine, and one in the slot through which all reads go.
     let exchange = |let_go: &mut dyn FnMut()| {
         let free = |store: &RocksStore| {
             let free = store.is_held_by(3) || (readers == Readers::Recalled && recall(store));
@@ -158,7 +160,7 @@ fn look(shard: &Shard, options: &StoreOptions, readers: Readers) -> Look {
     }
 }
 
-/// Whether nobody else has the store any more, a moment after all were told to let go.
+/// Asks all readers to release the store, and returns whether they did so within a short wait.
 fn recall(store: &RocksStore) -> bool {
     store.recall();
     (0..RECALL_TRIES).any(|_| {
@@ -167,7 +169,7 @@ fn recall(store: &RocksStore) -> bool {
     })
 }
 
-/// Whether there is room for opening the store: it may write once more what its logs hold.
+/// Checks that the disk has space to reopen the store. Recovery may write the contents of the write-ahead logs again, as tables.
 fn probe(directory: &Path, accepts_writes: bool) -> std::io::Result<()> {
     let mut room = HEAL_PROBE_BYTES as u64;
     for entry in fs::read_dir(directory)? {
@@ -181,7 +183,7 @@ fn probe(directory: &Path, accepts_writes: bool) -> std::io::Result<()> {
         }
     }
     if accepts_writes {
-        // A trial write could fill the disk under them.
+        // The store still accepts writes, which could fail if a trial write filled the disk.
         return crate::fs::check_space(directory, room, 0);
     }
     let path = directory.join("kvdb.probe");

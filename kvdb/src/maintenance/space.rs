@@ -1,4 +1,4 @@
-//! Watches each disk, and frees the space of history and deleted data early while it is short.
+//! Monitors each disk, and reclaims the space of history and deleted data early while the disk is low on space.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::store::RocksStore;
 use crate::{clock, idle};
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Time between passes while puts pass and little is written.
+/// Time between passes while a disk is low on space, but still accepts puts and is not filling quickly.
 const LOW_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs until it is aborted.
@@ -36,7 +36,7 @@ pub(crate) async fn run(shards: Arc<Shards>, compactor: Arc<Compactor>, clocks: 
     tokio::join!(watch_all, compactor.track_replication());
 }
 
-/// Other programs and compactions change the free space too.
+/// Measures the disk periodically, because other programs and compactions also change its free space.
 async fn measure(shard: &Arc<Shard>) {
     loop {
         idle::pause(INTERVAL).await;

@@ -10,7 +10,7 @@ use crate::clock;
 use crate::shards::{Shard, Shards};
 use crate::transport::NetHandle;
 
-/// A longer backlog means that little replicates, and the estimate is then close.
+/// The most blocks that a measurement scans. A longer backlog means that little is replicating, so the estimate is close anyway.
 const MAX_SCANNED_BLOCKS: u64 = 100_000;
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(1);
 const MIN_PAUSE: Duration = Duration::from_secs(2);
@@ -34,7 +34,7 @@ pub(crate) async fn run(shards: Arc<Shards>, net: Option<NetHandle>, needed: usi
             let before = replica.stats().meta;
             if let Some(bytes) = measure(shard, id, net.as_ref(), needed).await {
                 let mut history = replica.history();
-                // Otherwise a compaction has changed the size that the estimate counts from.
+                // Discard the result if a compaction has meanwhile changed the history size that it is relative to.
                 if replica.stats().meta.log_floor == before.log_floor {
                     history.growth.measured(before.history_bytes, bytes);
                 }

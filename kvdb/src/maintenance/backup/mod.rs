@@ -201,7 +201,7 @@ pub(crate) fn back_up(
         });
     }
     let target = Target::create(to)?;
-    // What a backup has left that did not end.
+    // Remove the files left by an interrupted backup.
     target.prune(usize::MAX)?;
     let existing = target.objects()?;
     let (manifest, copied) = copy_files(shards, (peer, offset), &target, told)
@@ -239,7 +239,7 @@ fn copy_files(
         let view = View::open(shard, offset)?;
         let plan = |(name, len): &(String, u64)| {
             let tail = tail(&view.path.join(name), *len)?;
-            // An older image of the directory reuses names, but its files end with other bytes.
+            // A restored older disk image reuses file names for different contents, so the end of the file is compared too.
             let known = before.0.get(&(shard.id, name.as_str(), *len));
             let known = known.filter(|(same, hash)| *same == tail && target.has(*hash, *len));
             Ok(PlannedFile {
@@ -286,7 +286,7 @@ fn copy_files(
     Ok((manifest, missing))
 }
 
-/// The files of a store at one moment, until it is dropped.
+/// A checkpoint of a store's files, which is removed on drop.
 struct View {
     path: PathBuf,
     files: Vec<(String, u64)>,
@@ -296,7 +296,7 @@ impl View {
     fn open(shard: &Shard, offset: Offset) -> Result<Self, BackupError> {
         let path = shard.directory.join(CHECKPOINT);
         remove_checkpoint(&path).map_err(failed(&path))?;
-        // The links would otherwise expose the files of a private store.
+        // The checkpoint's hard links would otherwise make the store's files readable by other users.
         crate::fs::create_private_dir(&path).map_err(failed(&path))?;
         let path = path.join("store");
         let mut view = Self {
@@ -330,12 +330,12 @@ impl View {
 
 impl Drop for View {
     fn drop(&mut self) {
-        // The next backup, or the next start, removes it if this does not.
+        // If this fails, the next backup or the next start removes the checkpoint.
         let _ = self.path.parent().map(remove_checkpoint);
     }
 }
 
-/// The files of the last backup, by what tells them apart.
+/// The files of the last backup. Maps store id, name and length to the hashes of the file's tail and of its whole content.
 struct Before<'a>(BTreeMap<(crate::store::StoreId, &'a str, u64), (Hash, Hash)>);
 
 impl<'a> Before<'a> {
@@ -355,7 +355,7 @@ struct PlannedFile {
     name: String,
     len: u64,
     tail: Hash,
-    /// Known if the last backup has the file.
+    /// The content hash, if the last backup already has the file.
     hash: Option<Hash>,
 }
 

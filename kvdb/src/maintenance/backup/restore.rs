@@ -14,7 +14,7 @@ use crate::shards::markers::{RESTORING, WHOLE};
 use crate::shards::{identity, store_path};
 use crate::store::{RocksStore, STORE_FORMAT};
 
-/// In the home directory of a restored node: the peer id of the node that was backed up.
+/// A file in a restored node's home directory that holds the peer id of the node that was backed up.
 const RESTORED: &str = "kvdb.restored";
 
 /// Restore options.
@@ -95,7 +95,7 @@ pub fn restore_while(
         .iter()
         .try_for_each(|directory| begin(directory))?;
     copy_back(&target, &manifest, directories, options, progress).inspect_err(|_| {
-        // This frees the space and keeps the marks, so that no node starts empty here.
+        // Remove the copied files to free their space, but keep the `RESTORING` markers, so that no node starts with empty data here.
         for directory in directories {
             drop(begin(directory));
         }
@@ -114,7 +114,8 @@ fn copy_back(
     let of = manifest.files().map(|file| file.len).sum();
     let mut bytes = 0;
     for (shard, directory) in manifest.shards.iter().zip(directories) {
-        // Half of the reserve lets a node start and delete, and the backup of a full node fit a disk of the same size.
+        // Keep half of the reserve free: enough for the node to start and delete data, while the backup of a full node still fits on a disk
+        // of the same size.
         let (free, total) = crate::fs::capacity(directory).unwrap_or_default();
         let kept = Space::default().measured(free, total).reserve / 2;
         let needed = shard.files.iter().map(|file| file.len).sum();
@@ -130,7 +131,7 @@ fn copy_back(
             let to = store.join(&file.name);
             put_back(target, (file.hash, file.len), &to, &mut each)?;
         }
-        // Names and all, and then the word that makes a store of it.
+        // Write the format file last, because it marks the directory as a valid store.
         RocksStore::mark_restored(&store, shard.format).map_err(|source| BackupError::Store {
             cause: source.to_string(),
         })?;
@@ -156,7 +157,7 @@ fn mark_restored(home: &Path, source: &str) -> Result<(), BackupError> {
 /// # Errors
 /// The directory cannot be written.
 pub fn discard_identity(home: &Path, source: PeerId, files: &[&str]) -> Result<(), BackupError> {
-    // An earlier, unfinished change knows whose copies these are.
+    // If an earlier, unfinished identity change has recorded the source, keep that record: it names the original owner of the data.
     if restored_from(home)?.is_none() {
         mark_restored(home, &source.to_string())?;
     }
@@ -264,7 +265,7 @@ fn choose(target: &Target, number: Option<u64>) -> Result<(u64, Manifest), Backu
     }
 }
 
-/// Marks a directory as one that is being restored. It must be empty, or hold what a restore has left that did not end.
+/// Marks a directory as being restored. It must be empty or hold an interrupted restore, whose files are removed.
 fn begin(directory: &Path) -> Result<(), BackupError> {
     let (marker, io) = (directory.join(RESTORING), failed(directory));
     let begin = || {
@@ -295,8 +296,9 @@ fn begin(directory: &Path) -> Result<(), BackupError> {
     }
 }
 
-/// Takes the marks away, the home's first: until then no node starts and all can be begun anew, from then on none of the others
-/// stands in its way.
+/// Removes the restore markers in a crash-safe order. The other directories' markers are first set to `WHOLE`, so that removing the home's
+/// marker is the commit point. Before it, no node starts and the restore can be repeated; after it, a leftover marker does not block a
+/// start.
 fn end(directories: &[PathBuf]) -> Result<(), BackupError> {
     for directory in directories.iter().skip(1) {
         let marker = directory.join(RESTORING);
@@ -318,7 +320,7 @@ fn end(directories: &[PathBuf]) -> Result<(), BackupError> {
     Ok(())
 }
 
-/// Copies an object to its place, and checks it.
+/// Copies a backup object to `to`, and verifies its hash and length.
 fn put_back(
     target: &Target,
     (hash, len): (Hash, u64),

@@ -18,7 +18,7 @@ pub(super) struct SpaceGuard<'a> {
 struct Disk<'a> {
     shard: &'a Shard,
     has_target: bool,
-    /// At the start. A disk that is full already can still be backed up to another.
+    /// How full the disk was when the backup began. A disk that is already full can still be backed up to another disk.
     level: Level,
 }
 
@@ -49,7 +49,8 @@ impl<'a> SpaceGuard<'a> {
                 check_space(self.target, bytes, space.kept_by_copies())
                     .map_err(failed(self.target))?;
             } else if space.level > disk.level.max(Level::Low) {
-                // The checkpoint keeps replaced files, and two devices may share a pool, as in ZFS and btrfs.
+                // A backup can fill a data disk that is not its target: the checkpoint keeps compacted files alive, and two devices may
+                // share a pool, as in ZFS and btrfs.
                 let message = format!(
                     "stopped the backup, because this disk has no space beyond its reserve of {} MiB; free space and retry",
                     space.reserve >> 20

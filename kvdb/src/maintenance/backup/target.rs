@@ -19,7 +19,7 @@ const OBJECTS: &str = "objects";
 const BACKUPS: &str = "backups";
 const DRAFT: &str = "copying.new";
 
-/// A directory of backups, locked for as long as this lives if it is written to.
+/// A directory of backups. If opened for writing, it stays locked until this value is dropped.
 #[derive(Debug)]
 pub(super) struct Target {
     path: PathBuf,
@@ -28,7 +28,7 @@ pub(super) struct Target {
 
 impl Drop for Target {
     fn drop(&mut self) {
-        // As for a store: a child process that is being started may have the file open.
+        // Closing the file may not release the lock, because a child process shares the descriptor between fork and exec.
         if let Some(lock) = &self.lock {
             let _ = lock.unlock();
         }
@@ -54,12 +54,12 @@ pub(super) fn is_empty(directory: &Path, ignored: &[&str]) -> io::Result<bool> {
 }
 
 impl Target {
-    /// Opens a directory to be written to; one that is empty, or not there, becomes one of backups.
+    /// Opens and locks a backup directory for writing, and initializes it if it is empty or missing.
     pub(super) fn create(path: &Path) -> Result<Self, BackupError> {
         create_private_dir(path).map_err(failed(path))?;
         let format = path.join(FORMAT_FILE);
         if !format.exists() {
-            // A draft of the format file is what a kill at the first moment leaves.
+            // Ignore the temporary format file that an interrupted initialization leaves behind.
             if !is_empty(path, &["kvdb-backup.new"]).map_err(failed(path))? {
                 return Err(BackupError::NotABackup {
                     path: path.to_owned(),
@@ -92,7 +92,7 @@ impl Target {
         Ok(target)
     }
 
-    /// Opens a directory of backups to be read.
+    /// Opens a backup directory for reading, without locking it.
     pub(super) fn read(path: &Path) -> Result<Self, BackupError> {
         match fs::read_to_string(path.join(FORMAT_FILE)) {
             Ok(text) if text.trim_end() == HEAD => Ok(Self {
@@ -110,13 +110,13 @@ impl Target {
         }
     }
 
-    /// The backups by number, with what each says; `None` for one that is damaged.
+    /// The manifests by backup number; `None` for a corrupt manifest.
     pub(super) fn manifests(&self) -> Result<BTreeMap<u64, Option<Manifest>>, BackupError> {
         let path = self.path.join(BACKUPS);
         let mut manifests = BTreeMap::new();
         for entry in fs::read_dir(&path).map_err(failed(&path))? {
             let entry = entry.map_err(failed(&path))?;
-            // Not a draft.
+            // Skip temporary files, whose names are not numbers.
             let Some(number) = entry
                 .file_name()
                 .to_str()
@@ -139,12 +139,12 @@ impl Target {
         self.path.join(OBJECTS).join(hash.to_string())
     }
 
-    /// Whether an object of this length is there.
+    /// Whether an object with this hash and length exists.
     pub(super) fn has(&self, hash: Hash, len: u64) -> bool {
         fs::metadata(self.object(hash)).is_ok_and(|data| data.is_file() && data.len() == len)
     }
 
-    /// Copies a file in, on disk under its hash when this returns. `each` is told of every piece.
+    /// Stores a file as an object named after its hash, and syncs its contents. `each` receives the size of every chunk copied.
     pub(super) fn take_in(
         &self,
         mut from: impl Read,
@@ -152,7 +152,7 @@ impl Target {
     ) -> Result<(Hash, u64), BackupError> {
         let draft = self.path.join(OBJECTS).join(DRAFT);
         let (hash, len) = copy(&mut from, &draft, each).inspect_err(|_| {
-            // Room for whatever else is on that disk. If it stays, the next backup removes it.
+            // Free the partial file's space for other users of the disk. If this fails, the next backup removes the file.
             let _ = fs::remove_file(&draft);
         })?;
         let object = self.object(hash);
@@ -160,7 +160,7 @@ impl Target {
         Ok((hash, len))
     }
 
-    /// Writes down a backup whose objects are all there. It is whole, and on disk, when this returns.
+    /// Atomically and durably writes a backup's manifest, and returns the backup's number. All its objects must be stored already.
     pub(super) fn add(&self, manifest: &Manifest) -> Result<u64, BackupError> {
         let (objects, backups) = (self.path.join(OBJECTS), self.path.join(BACKUPS));
         sync_directory(&objects)?;
@@ -210,7 +210,7 @@ impl Target {
         list().map_err(failed(&objects))
     }
 
-    /// Removes all other stored files.
+    /// Removes all stored files that are not in `kept`.
     pub(super) fn retain_objects(&self, kept: &BTreeSet<OsString>) -> Result<(), BackupError> {
         for name in self.objects()?.difference(kept) {
             let path = self.path.join(OBJECTS).join(name);
@@ -220,7 +220,7 @@ impl Target {
     }
 }
 
-/// Copies to a new file that only its owner can read, and has it on disk.
+/// Copies to a new file that only its owner can read, and syncs it. Returns its hash and length.
 pub(super) fn copy(
     from: &mut impl Read,
     to: &Path,
@@ -272,7 +272,6 @@ pub(super) fn hash_of(path: &Path) -> io::Result<(Hash, u64)> {
     }
 }
 
-/// Has what was made, renamed or removed in a directory on disk.
 fn sync_directory(path: &Path) -> Result<(), BackupError> {
     File::open(path)
         .and_then(|directory| directory.sync_all())

@@ -52,7 +52,7 @@ impl PurgeStore for Disk {
                 return self.removals().map(|removals| Stored::Absent { removals });
             };
             let replica = shard.read(|store| {
-                // Read before the view, in which that chunk is then either staged or deleted.
+                // Read this before taking the snapshot, so that the snapshot shows that chunk as either staged or deleted.
                 let last_chunk = store.last_chunk(record.number)?;
                 let view = store.snapshot(&record.id)?;
                 let mut merged = VersionVector::default();
@@ -69,7 +69,7 @@ impl PurgeStore for Disk {
                     ]),
                     rows: record.row_number.into(),
                     last_chunk,
-                    // Read after the version vector, so that it includes those blocks.
+                    // Read after the version vector, so that the revision covers all blocks in `merged`.
                     revision: store.meta(&record.id)?.revision,
                     merged,
                     staged: view.staged()?.is_some_and(|staged| {
@@ -205,7 +205,7 @@ impl Disk {
         }
     }
 
-    /// Covers every directory, since the database may have moved between them.
+    /// Erases the files in every data directory, since the database may have moved between them. Returns `false` if it must be retried.
     async fn erase_files(&self, database: Option<DatabaseId>) -> Result<bool, CompactError> {
         // Checked first, so that the retries do not rewrite the other directories each time.
         let shards = Arc::clone(&self.shards);

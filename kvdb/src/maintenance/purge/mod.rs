@@ -28,7 +28,7 @@ const FILE: &str = "purges";
 #[derive(Debug)]
 pub(crate) struct Purger {
     disk: Disk,
-    /// Held across store reads, so that the machine sees them in order. `None` once stopped.
+    /// Locked across store reads, so that the scheduler sees their results in order. `None` once the purger has stopped.
     state: Mutex<Option<PurgeScheduler>>,
     wake: Notify,
     started: Instant,
@@ -90,7 +90,8 @@ impl Purger {
         Ok(status.await?.0)
     }
 
-    /// Serves peers and polls the machine until dropped. Accepts streams from the call on.
+    /// Serves peers and polls the scheduler until the future is dropped. Incoming streams are accepted from this call on, even before the
+    /// first poll.
     pub(crate) fn run(self: Arc<Self>) -> impl Future<Output = ()> {
         let server = self.disk.net.as_ref().map(|net| {
             let (purger, gate) = (Arc::clone(&self), Arc::clone(&net.gate));
@@ -145,7 +146,7 @@ impl Purger {
             (Action::Send(..), None) => PurgeState::Unreachable,
         };
         if state != PurgeState::Done {
-            // The retry must not wait for the next round.
+            // Keep the process active, so that the retry does not wait for the next idle wake-up.
             crate::idle::stay_active(crate::idle::ROUND);
         }
         let recorded = self.update(move |scheduler, _, now| {
