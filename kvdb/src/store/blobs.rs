@@ -54,7 +54,7 @@ impl RocksStore {
         compact: impl FnOnce(),
     ) -> Result<(), StoreError> {
         let cutoff = if self.has_corruption() { 0.0 } else { cutoff };
-        // Setting an option writes a file.
+        // Skip the option changes if possible, because each one makes RocksDB write an options file.
         if cutoff == 0.0 && self.background_cutoff() == 0.0 {
             compact();
             return Ok(());
@@ -81,7 +81,7 @@ impl RocksStore {
             .into_iter()
             .rfind(|it| it.garbage > 0);
         match self.rewrite_blobs_through(last.map_or(0, |it| it.number)) {
-            // Health reports the full disk.
+            // Not an error here, because the health monitor reports the full disk.
             Err(StoreError::RocksDb(error)) if error.kind == FailureKind::NoSpace => {
                 tracing::debug!(%error, garbage, "cannot reclaim deleted values");
                 Ok(())
@@ -98,8 +98,8 @@ impl RocksStore {
         self.collect_blobs_above(live.max(DROP_PIECE_BYTES as u64))
     }
 
-    /// RocksDB rewrites blob files only from the oldest on, so a merge moves all values. It therefore waits until there are
-    /// enough small files to share that cost.
+    /// Merges small blob files. RocksDB only rewrites blob files from the oldest on, so a merge moves all values, and waits until there are
+    /// enough small files to justify that cost.
     pub(super) fn merge_small_blobs(&self) -> Result<(), StoreError> {
         let _one = self.0.reclaiming.lock();
         let (space, (live, _)) = (self.space()?, self.blob_bytes()?);
@@ -125,12 +125,13 @@ impl RocksStore {
         self.rewrite_blobs_through(last.map_or(0, |it| it.number))
     }
 
-    /// Success does not prove that the files are gone; a purge checks that itself.
+    /// Rewrites the blob files up to number `last`, in steps that fit the free space. Success does not prove that the old files are gone,
+    /// so a purge checks that itself.
     fn rewrite_blobs_through(&self, last: u64) -> Result<(), StoreError> {
         let mut previous = None;
         loop {
             let files = files::blobs(&self.0.inner)?;
-            // A file that outlasts its compaction means a shutdown or a failure.
+            // Stop if the oldest file has survived its compaction, which means that the store is shutting down or has failed.
             let Some(oldest) = files
                 .first()
                 .filter(|it| it.number <= last && previous != Some(it.number))

@@ -21,8 +21,8 @@ use super::rocks::Inner;
 
 const FIRST_NUMBER: u32 = 1;
 
-/// An entry, or if it is damaged the name alone, so that the other databases are served. Which generation it has then follows
-/// from the one that was dropped last.
+/// Decodes a catalogue entry. A corrupt entry yields a placeholder with database number 0, so that the other databases can still be served.
+/// The placeholder's generation is the one after the last dropped generation.
 fn entry(inner: &Inner, key: &[u8], bytes: &[u8]) -> Result<DatabaseRecord, Malformed> {
     read_database(key, bytes).or_else(|damage| {
         let name = read_name(key)?;
@@ -36,8 +36,7 @@ fn entry(inner: &Inner, key: &[u8], bytes: &[u8]) -> Result<DatabaseRecord, Malf
     })
 }
 
-/// Drops a database in one synced write: from then on its name is free, for the next generation, and its records belong
-/// to nobody.
+/// Drops a database in one synced write. Its name is then free for the next generation, and its records await removal.
 pub(super) fn unlink(inner: &Inner, record: &DatabaseRecord) -> Result<(), StoreError> {
     let mut batch = WriteBatch::default();
     leave(inner, &mut batch, record);
@@ -45,7 +44,7 @@ pub(super) fn unlink(inner: &Inner, record: &DatabaseRecord) -> Result<(), Store
     inner.write_synced(batch)
 }
 
-/// A database lives in another store from now on: what is here belongs to nobody, and no generation ends by it.
+/// Removes a database from this catalogue without ending its generation, as after a move to another store. Its records await removal.
 pub(super) fn unlink_moved(inner: &Inner, record: &DatabaseRecord) -> Result<(), StoreError> {
     let mut batch = WriteBatch::default();
     leave(inner, &mut batch, record);
@@ -61,7 +60,7 @@ fn leave(inner: &Inner, batch: &mut WriteBatch, record: &DatabaseRecord) {
     put_remainder(inner, batch, record.number, record.row_number);
 }
 
-/// Begins a database anew, empty and in the same generation, in one synced write: what was here of it belongs to nobody.
+/// Replaces a database with an empty one of the same generation, in one synced write. The old records await removal.
 pub(super) fn begin_anew(
     inner: &Inner,
     record: &DatabaseRecord,
@@ -80,12 +79,12 @@ pub(super) fn begin_anew(
     Ok(record)
 }
 
-/// Databases that come, or came, from other stores.
+/// The records of databases that are moving, or have moved, here from other stores.
 pub(super) fn arrivals(inner: &Inner) -> Result<Vec<Arrival>, StoreError> {
     tagged(inner, ARRIVAL, read_arrival).collect()
 }
 
-/// Begins an arrival, under a number never used before.
+/// Records the start of a move into this store, under a new database number.
 pub(super) fn begin_arrival(
     inner: &Inner,
     record: &DatabaseRecord,
@@ -105,7 +104,7 @@ pub(super) fn begin_arrival(
     Ok(arrival)
 }
 
-/// All of it is here: the database is in this store's catalogue from now on.
+/// Adds a completely copied database to this store's catalogue, in one synced write.
 pub(super) fn arrive(
     inner: &Inner,
     arrival: &Arrival,
@@ -127,7 +126,7 @@ pub(super) fn arrive(
     Ok(record)
 }
 
-/// An arrival is over: the other store has nothing any more, or, if it did not become whole, what is here is to go.
+/// Removes the record of a move, once the source has given up its copy or the move is abandoned. An incomplete copy is queued for removal.
 pub(super) fn end_arrival(inner: &Inner, arrival: &Arrival) -> Result<(), StoreError> {
     let mut batch = WriteBatch::default();
     batch.delete_cf(inner.family(Family::Catalog), arrival_key(&arrival.name));
@@ -137,12 +136,12 @@ pub(super) fn end_arrival(inner: &Inner, arrival: &Arrival) -> Result<(), StoreE
     inner.write_synced(batch)
 }
 
-/// What is left of dropped databases.
+/// The numbers of dropped databases whose records have yet to be removed.
 pub(super) fn remainders(inner: &Inner) -> Result<Vec<Numbers>, StoreError> {
     tagged(inner, REMAINDER, read_remainder).collect()
 }
 
-/// Nothing is left of it any more.
+/// Records that all data under these numbers has been removed.
 pub(super) fn forget_remainder(inner: &Inner, numbers: Numbers) -> Result<(), StoreError> {
     let mut batch = WriteBatch::default();
     batch.delete_cf(inner.family(Family::Catalog), remainder_key(numbers.number));
@@ -175,19 +174,17 @@ pub(super) fn forget_generations(
     }
 }
 
-/// The store's own record.
 pub(super) fn store_id(inner: &Inner) -> Result<Option<StoreId>, StoreError> {
     inner.get(Family::Catalog, &[STORE], read_store)
 }
 
-/// Writes the store's own record.
+/// Durably writes the store's id.
 pub(super) fn write_store(inner: &Inner, id: StoreId) -> Result<(), StoreError> {
     let mut batch = WriteBatch::default();
     put(inner, &mut batch, &[STORE], versioned().put(&id.0));
     inner.write_synced(batch)
 }
 
-/// The entry of a name.
 pub(super) fn find(
     inner: &Inner,
     name: &DatabaseName,
@@ -216,7 +213,7 @@ pub(super) fn after(
     })
 }
 
-/// The generation that a name has next in this store; 0 if it was never dropped here.
+/// The generation that the name would be created in next; 0 if it was never dropped in this store.
 pub(super) fn next_generation(inner: &Inner, name: &DatabaseName) -> Result<u64, StoreError> {
     let key = generation_key(name);
     Ok(inner
@@ -249,7 +246,7 @@ fn next_number(inner: &Inner) -> Result<Option<u32>, StoreError> {
     inner.get(Family::Catalog, &[NEXT_NUMBER], read_next_number)
 }
 
-/// Gives a number that was never used before, once the batch is written.
+/// Allocates a new database number. The allocation takes effect when `batch` is written.
 fn take_number(
     inner: &Inner,
     batch: &mut WriteBatch,
@@ -260,7 +257,7 @@ fn take_number(
         None if all(inner).next().is_none() && generations(inner).next().is_none() => FIRST_NUMBER,
         None => return Err(Malformed("it is missing").at(Family::Catalog, &[NEXT_NUMBER])),
     };
-    // The last number stays unused: its range would have no end.
+    // `u32::MAX` is never allocated, because its key range would have no upper bound.
     let after = number
         .checked_add(1)
         .ok_or_else(|| StoreError::NumbersExhausted(name.clone()))?;
@@ -268,7 +265,7 @@ fn take_number(
     Ok(number)
 }
 
-/// Gives a row number that was never used before. It is noted as not in use until [`switch_rows`].
+/// Allocates a new row number. It is recorded as unused until [`switch_rows`], so that its rows are removed after a crash.
 pub(super) fn take_row_number(inner: &Inner) -> Result<u32, StoreError> {
     let number = next_number(inner)?
         .ok_or_else(|| Malformed("it is missing").at(Family::Catalog, &[NEXT_NUMBER]))?;
@@ -287,12 +284,12 @@ pub(super) fn unused_rows(inner: &Inner) -> impl Iterator<Item = Result<u32, Sto
     tagged(inner, UNUSED_ROWS, |key, _| read_unused(key))
 }
 
-/// The rows of this number are gone.
+/// Takes a row number off the list of those whose rows are to be removed.
 pub(super) fn forget_row_number(inner: &Inner, batch: &mut WriteBatch, rows: u32) {
     batch.delete_cf(inner.family(Family::Catalog), unused_key(rows));
 }
 
-/// The database with this number has its rows under another row number from now on; the old one is not in use any more.
+/// Points the database with this number at the row number `rows`, and marks its old row number as unused.
 pub(super) fn switch_rows(
     inner: &Inner,
     batch: &mut WriteBatch,

@@ -12,13 +12,13 @@ use super::rocks::Inner;
 
 type Age = (Stamp, RequestId);
 
-/// Buffers for keys and records, used for every record of a commit.
+/// The write batch of a commit, with key and record buffers that are reused for each of its records.
 pub(super) struct Assembly<'a> {
     pub(super) inner: &'a Inner,
     pub(super) batch: WriteBatch,
     pub(super) key: &'a mut Writer,
     pub(super) record: &'a mut Writer,
-    /// A commit with a snapshot's steps may replace the rows, so its blocks must not depend on them.
+    /// Whether blocks may omit the large values that their rows store. False in a commit with snapshot steps, which may replace the rows.
     shares_values: bool,
 }
 
@@ -40,7 +40,7 @@ impl<'a> Assembly<'a> {
         }
     }
 
-    /// Adds what a set writes under the numbers of its database, except a snapshot's steps and the deletion of large values.
+    /// Adds a write set's changes to the batch, except for snapshot steps and deletions of large values.
     pub(super) fn set(&mut self, set: &WriteSet, numbers: Numbers) -> Result<(), StoreError> {
         self.rows(&set.rows, numbers.rows);
         self.blocks(set, numbers.number);
@@ -58,7 +58,7 @@ impl<'a> Assembly<'a> {
         self.batch.delete_cf(family, self.key.bytes());
     }
 
-    /// Changes rows that are being built, on whose values no block depends.
+    /// Changes the rows being built for a snapshot. No block depends on their large values, so those are deleted at once.
     pub(super) fn patch(&mut self, writes: &[RowWrite], number: u32) {
         for write in writes {
             for dropped in write.removed().filter(|it| layout::is_apart(it.len)) {
@@ -87,7 +87,7 @@ impl<'a> Assembly<'a> {
                 .iter()
                 .filter(|sibling| layout::is_apart(sibling.len))
             {
-                // Without a value it stays where it is.
+                // A sibling without a loaded value is already stored and needs no write.
                 if let Some(value) = &sibling.value {
                     self.key.value_key(number, &write.key, &sibling.dot);
                     self.record.value(value);
@@ -97,7 +97,7 @@ impl<'a> Assembly<'a> {
         }
     }
 
-    /// Keeps the list of what expires in step with a row. Most rows have nothing in it.
+    /// Updates the expiry index for a row. Most rows have no expiry and return early.
     fn expiries(&mut self, write: &RowWrite, number: u32) {
         let kept = || write.row.siblings().iter().filter_map(|one| one.expiry);
         let dropped = || write.dropped.iter().filter_map(|one| one.expiry);
@@ -183,7 +183,7 @@ impl<'a> Assembly<'a> {
         let blocks = self.inner.family(Family::Blocks);
         let log = self.inner.family(Family::Log);
         let state = self.inner.family(Family::State);
-        // One by one: pieces are small, and many small range tombstones cost every later read.
+        // Delete each key individually: a truncation step is small, and many small range tombstones would slow every later read.
         for entry in &set.truncation.entries {
             self.key.block_key(number, &entry.dot);
             self.delete(blocks);
@@ -216,7 +216,7 @@ impl<'a> Assembly<'a> {
             ages.push((record.stamp, *request));
         }
         ages.sort_unstable();
-        // The requests of a block have its stamp, and share one record.
+        // The requests of one block share its stamp, so they share one age record.
         for group in ages.chunk_by(|a, b| a.0 == b.0) {
             if let [(stamp, first), rest @ ..] = group {
                 self.key.age_key(number, *stamp, first);
@@ -230,7 +230,7 @@ impl<'a> Assembly<'a> {
         Ok(())
     }
 
-    /// Deletes the age records that list any of the sorted `gone`, and returns their other requests.
+    /// Deletes the age records that list any request in `gone`, which must be sorted. Returns the other requests of those records.
     fn remove_ages(&mut self, gone: &[Age], number: u32) -> Result<Vec<Age>, StoreError> {
         let (inner, mut kept) = (self.inner, Vec::new());
         let is_gone = |age: &Age| gone.binary_search(age).is_ok();

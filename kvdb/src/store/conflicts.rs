@@ -23,12 +23,12 @@ use super::{RocksStore, RocksView, Shared, StoreError, numbers_of};
 
 /// Smaller databases are counted in a few milliseconds, so their counts are not saved.
 const MIN_SAVED_KEYS: u64 = 10_000;
-/// An expired sibling counts until it is deleted, since no commit marks its expiry.
+/// The time at which siblings are compared. An expired sibling counts until it is deleted, since no commit happens when it expires.
 const BEFORE_EXPIRY: WallTime = WallTime(0);
 
 #[derive(Debug, Default)]
 pub(super) struct Conflicts {
-    /// By row number, so that a snapshot's rows start without a count.
+    /// Keyed by row number, so that the rows installed by a snapshot start without a count.
     counts: Mutex<BTreeMap<u32, Count>>,
     /// Held from a commit's write to its update of the counts.
     committing: Mutex<()>,
@@ -53,7 +53,7 @@ impl Conflicts {
         let counted = sets.filter(|(set, numbers)| {
             let mut counts = self.counts.lock();
             if set.switches_in_place() {
-                // The next set of the commit changes the same rows again.
+                // Drop the count, because the commit's next write set changes the same rows again and the changes cannot be added up.
                 counts.remove(&numbers.rows);
             }
             counts.contains_key(&numbers.rows)
@@ -70,7 +70,7 @@ impl Conflicts {
                 (Some(Count::Scanning(count) | Count::Known(count)), Ok(change)) => {
                     *count += change;
                 }
-                // The next scan reports the error.
+                // Drop the count if its change is unreadable. The next scan reports the error.
                 _ => _ = counts.remove(&rows),
             }
         }
@@ -85,7 +85,7 @@ impl Conflicts {
     }
 }
 
-/// The number of conflicts that a write set creates, less those that it ends.
+/// The number of conflicts that a write set creates, minus the number that it resolves.
 fn change(set: &WriteSet, before: &RocksView<'_>) -> Result<i64, StoreError> {
     let mut first_seqs = BTreeMap::new();
     for Dot { replica, seq } in set.blocks.iter().map(|(_, block)| block.dot()) {
@@ -107,18 +107,19 @@ fn change(set: &WriteSet, before: &RocksView<'_>) -> Result<i64, StoreError> {
     Ok(change)
 }
 
-/// Identifies the rows of a saved count. Release 0.5.0 counted equal siblings too, and saved that count under the plain digest.
+/// Identifies the rows that a saved count belongs to. The digest is inverted to reject counts from release 0.5.0, which counted equal
+/// siblings too and used the plain digest.
 fn fingerprint(digest: Digest) -> [u8; 16] {
     (!digest.0).to_be_bytes()
 }
 
 impl RocksStore {
-    /// The database's count, unless that needs a scan.
+    /// The database's number of conflicts; `None` if a scan is needed to find it.
     pub(crate) fn conflicts(&self, database: &DatabaseId) -> Result<Option<u64>, StoreError> {
         Ok(self.0.conflicts.known(*self.numbers(database)?))
     }
 
-    /// Counts by a scan, of which only one may run at a time. `None` if the store is closing, or `wanted` returned false.
+    /// Counts conflicts by scanning the rows. Only one scan may run at a time. `None` if the store is closing or `wanted` returned false.
     pub(crate) fn scan_conflicts(
         &self,
         database: &DatabaseId,
@@ -126,7 +127,7 @@ impl RocksStore {
     ) -> Result<Option<u64>, StoreError> {
         let (conflicts, recalls) = (&self.0.conflicts, self.recalls());
         let (view, numbers) = {
-            // In the order in which a commit takes these locks.
+            // Take these locks in the same order as a commit does, to avoid a deadlock.
             let all = self.0.numbers.read();
             let _committing = conflicts.committing.lock();
             let numbers = numbers_of(&all, database)?;

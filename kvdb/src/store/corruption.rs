@@ -1,7 +1,7 @@
 //! Remembers the databases in which a read or a verification has found corruption.
 //!
-//! A finding belongs to one set of rows, so it ends when a repair replaces them or the copy is removed. Findings are also kept in a
-//! file, since a restart repairs nothing, and neither does a backup.
+//! A finding belongs to one row number, so it is cleared when a repair replaces the rows or the copy is removed. Findings are also saved in
+//! a file, because corruption survives a restart and is copied into backups.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -14,12 +14,12 @@ use parking_lot::Mutex;
 
 use super::{RocksStore, StoreError};
 
-/// Has a line for each finding: the number of the rows, a space and the cause. A store without findings has no such file.
+/// The file has one line per finding: the row number, a space and the cause. It does not exist in a store without findings.
 pub(crate) const CORRUPTION_FILE: &str = "kvdb.corrupt";
 
 #[derive(Debug, Default)]
 pub(super) struct Corruption {
-    /// The first cause for each number of rows.
+    /// The first cause found for each row number.
     causes: Mutex<BTreeMap<u32, String>>,
     /// `None` in a read-only store. Locked while the file is written, so that readers of `causes` do not wait for the disk.
     directory: Mutex<Option<PathBuf>>,
@@ -98,7 +98,7 @@ impl RocksStore {
         causes.retain(|rows, _| all.values().any(|it| it.rows == *rows));
     }
 
-    /// Reads all large values, since a compaction that meets corruption stops all writes to the store.
+    /// Reads all large values to detect corruption before a compaction does, since that would stop all writes to the store.
     pub(super) fn check_values(&self) -> Result<(), StoreError> {
         let all: Vec<_> = self.0.numbers.read().values().map(|it| it.rows).collect();
         let inner = &self.0.inner;
@@ -117,7 +117,8 @@ impl RocksStore {
         Ok(())
     }
 
-    /// The databases that are known to be corrupt, each with the cause. Empty instead of waiting for a snapshot's commit.
+    /// The databases that are known to be corrupt, each with the cause. Never blocks: the result is empty while a snapshot is being
+    /// committed.
     pub(crate) fn corrupt(&self) -> BTreeMap<DatabaseId, String> {
         let causes = self.0.inner.corruption.causes.lock();
         if causes.is_empty() {

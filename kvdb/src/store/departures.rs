@@ -27,7 +27,7 @@ pub(super) struct Departures {
 #[derive(Debug)]
 struct Journal {
     database: DatabaseId,
-    /// By RocksDB's id, each family and the prefix of the database's keys in it.
+    /// Maps RocksDB's column family id to the family and the database's key prefix in it.
     families: BTreeMap<u32, (Family, [u8; 4])>,
     changes: Vec<Change>,
     bytes: usize,
@@ -50,7 +50,7 @@ impl<F: FnMut(u32, &[u8], Option<&[u8]>)> WriteBatchIteratorCf for Visitor<F> {
     fn merge_cf(&mut self, _: u32, _: &[u8], _: &[u8]) {}
 }
 
-/// Returns `false` if the batch has other operations too.
+/// Calls `each` for every put and delete. Returns `false` if the batch also has other operations, such as range deletes.
 fn visit(batch: &WriteBatch, each: impl FnMut(u32, &[u8], Option<&[u8]>)) -> bool {
     let mut visitor = Visitor(each, 0);
     batch.iterate_cf(&mut visitor);
@@ -62,7 +62,7 @@ impl Departures {
     pub(super) fn follow(&self, inner: &Inner, database: DatabaseId, numbers: Numbers) {
         let mut families = BTreeMap::new();
         for family in FAMILIES {
-            // Only a batch reveals a family's id.
+            // The only way to learn a column family's id is to read it back from a write batch.
             let (mut probe, prefix) = (
                 WriteBatch::default(),
                 number_of(family, numbers).to_be_bytes(),
@@ -82,7 +82,7 @@ impl Departures {
         *self.journal.lock() = None;
     }
 
-    /// Journals a commit, or ends the journal if that is impossible.
+    /// Journals a commit. If the commit cannot be replayed from its batch, discards the journal, so that the move starts over.
     pub(super) fn record(&self, sets: &[WriteSet], batch: &WriteBatch) {
         // A snapshot's steps also write outside the batch.
         let is_whole = |database: &DatabaseId| {
@@ -92,7 +92,8 @@ impl Departures {
         self.record_batch(is_whole, batch);
     }
 
-    /// `is_whole` says whether the batch has all of a database's changes, if it has any.
+    /// Journals a batch. `is_whole` returns `None` if the batch does not affect a database, and otherwise whether it contains all of the
+    /// commit's changes to that database.
     pub(super) fn record_batch(
         &self,
         is_whole: impl Fn(&DatabaseId) -> Option<bool>,
@@ -124,7 +125,7 @@ impl Departures {
         })
     }
 
-    /// Keeps a copy readable for as long as its numbers have an owner.
+    /// Keeps a moved copy readable for as long as a reader holds its `Numbers`.
     pub(super) fn retire(&self, database: DatabaseId, numbers: &Arc<Numbers>) {
         self.moved.lock().push((database, Arc::downgrade(numbers)));
     }
@@ -142,7 +143,7 @@ impl Departures {
         self.moved.lock().iter().any(|it| it.1.strong_count() == 0)
     }
 
-    /// The retired copies that must stay. Forgets the others.
+    /// The database numbers of the moved copies that are still being read. Forgets the other moved copies.
     pub(super) fn in_use(&self) -> Vec<u32> {
         let mut used = Vec::new();
         self.moved

@@ -15,12 +15,12 @@ const FORMAT_FILE: &str = "kvdb.format";
 const FORMAT_DRAFT: &str = "kvdb.format.new";
 const MAGIC: &str = "kvdb-store";
 
-/// How far the store in a directory has come.
+/// The state of a store's directory, as recorded in its format file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// Nothing there, or a creation that a crash cut short.
+    /// The store does not exist yet, or a crash interrupted its creation.
     Creating,
-    /// Its files are all there; when they are gone, that is an error.
+    /// The store was fully created, so missing files are an error.
     Ready,
     /// As `Ready`, but from a backup or after an accepted loss, so it needs a new id before it is used.
     Restored,
@@ -36,7 +36,7 @@ impl Stage {
     }
 }
 
-/// A store's directory, locked for as long as this lives.
+/// A store's directory, locked until this value is dropped.
 #[derive(Debug)]
 pub(super) struct Directory {
     path: PathBuf,
@@ -46,18 +46,18 @@ pub(super) struct Directory {
 
 impl Drop for Directory {
     fn drop(&mut self) {
-        // Closing the file is not enough: a child process that is being started has it open until it runs its program,
-        // and would hold the lock meanwhile. The lock ends with the last of them anyhow.
+        // Closing the file may not release the lock, because a child process shares the descriptor between fork and exec. If unlocking
+        // fails, the lock still ends when the last descriptor is closed.
         let _ = self.lock.as_ref().map(File::unlock);
     }
 }
 
 impl Directory {
-    /// Locks the directory, creating it if need be, and tells how far its store has come, and its format.
+    /// Locks the directory, creating it if necessary. Also returns the store's stage and format.
     pub(super) fn lock(path: &Path) -> Result<(Self, Stage, u32), StoreOpenError> {
         let unusable = unusable(path);
         crate::fs::create_private_dir(path).map_err(unusable)?;
-        // Before the lock file is made: a directory that is not ours must not be touched.
+        // Check before creating the lock file, so that an unrelated directory is left untouched.
         check(path)?;
         let lock = OpenOptions::new()
             .create(true)
@@ -73,7 +73,8 @@ impl Directory {
         let (format, stage) = match check(path)? {
             Some(found) => found,
             None => {
-                // The directory may have existed. A volume that another user owns is still usable.
+                // An existing directory may have wider permissions. Failing to change them is not fatal, because a volume that another user
+                // owns is still usable.
                 if let Err(error) = fs::set_permissions(path, fs::Permissions::from_mode(0o700)) {
                     tracing::warn!(store = %path.display(), %error, "cannot make the store private to its user");
                 }
@@ -106,12 +107,12 @@ impl Directory {
         &self.path
     }
 
-    /// Notes how far a store of this program's format has come.
+    /// Records the stage together with the current format.
     pub(super) fn set_stage(&self, stage: Stage) -> Result<(), StoreOpenError> {
         self.set_format(STORE_FORMAT, stage)
     }
 
-    /// Writes the format file whole or not at all.
+    /// Atomically replaces the format file.
     pub(super) fn set_format(&self, format: u32, stage: Stage) -> Result<(), StoreOpenError> {
         write_format(&self.path, format, stage)
     }
@@ -132,7 +133,7 @@ fn lock_error(path: &Path, error: TryLockError) -> StoreOpenError {
     }
 }
 
-/// Writes the format file of a directory, whole or not at all.
+/// Atomically and durably replaces a directory's format file.
 pub(super) fn write_format(path: &Path, format: u32, stage: Stage) -> Result<(), StoreOpenError> {
     let write = || -> io::Result<()> {
         let draft = path.join(FORMAT_DRAFT);
@@ -145,7 +146,7 @@ pub(super) fn write_format(path: &Path, format: u32, stage: Stage) -> Result<(),
     write().map_err(unusable(path))
 }
 
-/// Whether a directory has a store that was finished; nothing is made or changed.
+/// Whether a directory contains a fully created store. Changes nothing.
 pub(super) fn holds_store(path: &Path) -> Result<bool, StoreOpenError> {
     Ok(path.try_exists().map_err(unusable(path))?
         && check(path)?.is_some_and(|(_, stage)| stage != Stage::Creating))
@@ -157,7 +158,8 @@ fn check(path: &Path) -> Result<Option<(u32, Stage)>, StoreOpenError> {
     let foreign = || StoreOpenError::NotAStore {
         path: path.to_owned(),
     };
-    // The entries first: another process that creates a store writes the format file before all others.
+    // List the directory before reading the format file. A concurrent creator writes that file first, so its other files cannot be mistaken
+    // for unrelated ones.
     let mut empty = true;
     for entry in fs::read_dir(path).map_err(unusable)? {
         let name = entry.map_err(unusable)?.file_name();

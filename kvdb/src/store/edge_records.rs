@@ -52,7 +52,7 @@ impl Records for EdgeRecords {
         let (inner, mut batch) = (&self.0.0.inner, WriteBatch::default());
         for prefix in cleared {
             let Range { start, end } = range(&prefix);
-            // Range tombstones slow every read of the catalogue.
+            // Use a point delete for a single record, because range tombstones slow every read of the catalogue.
             let found: Vec<_> = self.scan(prefix).take(2).collect();
             match found.as_slice() {
                 [] => {}

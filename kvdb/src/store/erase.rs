@@ -48,7 +48,7 @@ impl RocksStore {
     fn erase(&self, number: Option<u32>) -> Result<bool, StoreError> {
         let inner = &self.0.inner;
         let property = |name| inner.property(Family::Values, name);
-        // An arriving or departed copy may lack the deletes.
+        // A copy that is moving in, or has moved out and is still being read, may lack the deletes and so still hold the values.
         let is_moving = !self.0.departures.in_use().is_empty()
             || super::catalog::arrivals(inner)?.iter().any(|it| !it.whole);
         self.remove_dropped()?;
@@ -103,7 +103,7 @@ impl RocksStore {
         Ok(erased)
     }
 
-    /// All numbers except those of the other live databases.
+    /// The ranges of database or row numbers to rewrite: all except those of the other live databases.
     fn ranges_to_erase(&self, family: Family, number: Option<u32>) -> Vec<Range<u32>> {
         let all = self.0.numbers.read();
         // The tables of values are small, and their blobs are all rewritten anyway.

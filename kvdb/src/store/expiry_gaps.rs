@@ -1,7 +1,8 @@
-//! Keeps the [`Gaps`] of each expiry index true at every moment: a commit splits them before its write, and extends them after it.
+//! Keeps the [`Gaps`] (ranges known to be empty) of each expiry index valid at all times. A commit splits gaps before its write, and
+//! extends them after it.
 //!
-//! A random sample of the deleted entries triggers a survey of their surroundings. Any long run of tombstones therefore becomes a
-//! gap, and the survey that finds it is the last scan to step through it.
+//! For a random sample of the deleted entries, the commit scans to the neighbouring live entries (a survey). Any long run of tombstones
+//! therefore becomes a gap, which all later scans skip.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -17,7 +18,7 @@ use super::rocks::{Inner, Snapshot};
 /// The mean number of deleted entries per survey, and so about the number of tombstones that a seek steps through.
 const DELETES_PER_SURVEY: u32 = 64;
 
-/// By row number, so that a snapshot's rows start without gaps.
+/// Keyed by row number, so that the rows installed by a snapshot start without gaps.
 #[derive(Debug, Default)]
 pub(super) struct ExpiryGaps(RwLock<BTreeMap<u32, Index>>);
 
@@ -29,7 +30,7 @@ struct Index {
 }
 
 impl ExpiryGaps {
-    /// A snapshot, and the gaps that are true for it.
+    /// Takes a RocksDB snapshot together with the gaps that are valid for it.
     pub(super) fn pin<'a>(&self, inner: &'a Inner, rows: u32) -> (Snapshot<'a>, Option<Arc<Gaps>>) {
         let all = self.0.read();
         let gaps = all.get(&rows).map(|index| Arc::clone(&index.gaps));
@@ -50,7 +51,7 @@ impl ExpiryGaps {
         }
     }
 
-    /// No other commit of the database may run meanwhile.
+    /// Records the gaps around a sample of the deleted entries. No other commit of the database may run meanwhile.
     pub(super) fn after_write(&self, inner: &Inner, set: &WriteSet, numbers: &Arc<Numbers>) {
         let deleted = set.rows.iter().flat_map(|write| {
             let dropped = write.dropped.iter();
@@ -59,7 +60,7 @@ impl ExpiryGaps {
         for (expiry, key) in deleted.filter(|_| rand::random_ratio(1, DELETES_PER_SURVEY)) {
             let bound = IndexBound::before(expiry.unix_ms(), Some(key.clone()));
             let view = RocksView::pinned(inner, Arc::clone(numbers));
-            // The commit has succeeded. The index's next reader reports the error.
+            // Ignore the error, since the commit has succeeded. The index's next reader reports it.
             let Ok(gap) = view.gap_around(bound) else {
                 return;
             };

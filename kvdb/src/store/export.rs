@@ -14,7 +14,7 @@ use thiserror::Error;
 
 use super::{RocksStore, StoreError};
 
-/// How often an idle view looks whether the store is wanted back.
+/// How often an idle view checks whether it must release the store for reopening.
 const RECALL_LOOK: Duration = Duration::from_secs(1);
 
 /// A RocksDB snapshot owned by a dedicated thread, because it cannot move between threads. Until dropped, it keeps the store
@@ -36,7 +36,7 @@ enum Ask {
     ),
 }
 
-/// Why a standing view cannot be read.
+/// Why an export view cannot be opened or read.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum ExportError {
@@ -46,7 +46,7 @@ pub enum ExportError {
     /// A thread could not be spawned.
     #[error("cannot start a thread: {0}")]
     Thread(String),
-    /// Its thread has ended.
+    /// The view's thread has stopped.
     #[error("the snapshot reader thread has stopped")]
     Ended,
 }
@@ -69,7 +69,7 @@ impl ExportView {
             .name("kvdb-snapshot".to_owned())
             .spawn(move || {
                 if let Err(error) = serve(&store, &database, &ready, &asked) {
-                    // Whoever opens it waits for one word.
+                    // `open` is waiting for exactly one result.
                     let _ = ready.send(Err(error.into()));
                 }
             })
@@ -84,12 +84,12 @@ impl ExportView {
     /// The replica's state in the view.
     ///
     /// # Errors
-    /// When its thread has ended.
+    /// The view's thread has stopped.
     pub fn state(&self) -> Result<ReplicaState, ExportError> {
         self.ask(Ask::State)
     }
 
-    /// The chunk of a snapshot at a place.
+    /// Reads the snapshot chunk at a cursor.
     ///
     /// # Errors
     /// The store cannot be read.
@@ -122,7 +122,7 @@ fn serve(
     let recalls = store.recalls();
     let view = store.snapshot(database)?;
     let state = view.state()?;
-    // Nobody reads the answers of an owner that has gone.
+    // Sends only fail if the view's owner is gone, so their errors are ignored.
     let _ = ready.send(Ok(()));
     while !recalls.has_changed().unwrap_or(true) {
         match asked.recv_timeout(RECALL_LOOK) {
@@ -146,7 +146,7 @@ impl Drop for ExportView {
     fn drop(&mut self) {
         drop(self.asks.take());
         if let Some(thread) = self.thread.lock().take() {
-            // It ends with its last answer; the store is let go of when this returns.
+            // The thread exits after its last response. Joining it ensures that the store is released when this returns.
             drop(thread.join());
         }
     }

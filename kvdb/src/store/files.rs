@@ -9,7 +9,7 @@ use kvdb_proto::format::layout::Family;
 use super::StoreError;
 use super::rocks::Inner;
 
-/// The header and footer of a blob file.
+/// The combined size of a blob file's header and footer.
 const BLOB_FRAME_BYTES: u64 = 30 + 32;
 
 /// The files with this extension, by number.
@@ -63,7 +63,7 @@ impl BlobFile {
 
 /// The blob files that RocksDB refers to, oldest first.
 pub(super) fn blobs(inner: &Inner) -> Result<Vec<BlobFile>, StoreError> {
-    // The C API lists them only in this description.
+    // The C API lists blob files only in this debug property.
     let description = inner
         .rocks()
         .property_value_cf(inner.family(Family::Values), "rocksdb.sstables")?

@@ -61,7 +61,7 @@ impl RocksStore {
     ) -> Result<Self, StoreOpenError> {
         let (directory, stage, format) = Directory::lock(path)?;
         let steps = migrate::steps(path, format, migrations)?;
-        // Before RocksDB writes anything, since these files may have filled the disk.
+        // Remove leftover snapshot files before RocksDB writes anything, since they may have filled the disk.
         staging::remove_files(path, "");
         let (inner, lost) = Recovery {
             path,
@@ -141,7 +141,7 @@ impl RocksStore {
     /// Empties the log and cancels manual compactions, without waiting for readers. The engine must have stopped.
     pub(crate) fn shut_down(&self) {
         if !self.0.stopping.swap(true, Ordering::AcqRel) {
-            // Cancelling also disables flushes.
+            // Flush first, because cancelling background work also disables flushes.
             self.0.close();
             if self.0.reclaiming.is_locked() {
                 self.0.inner.rocks().cancel_all_background_work(false);
@@ -161,7 +161,8 @@ impl Shared {
         let families = Family::ALL.map(|family| self.inner.family(family));
         // A concurrent background flush can leave its family referring to an old log.
         for _ in 0..FLUSH_TRIES {
-            // RocksDB releases old logs only when it starts a new one, and it reuses an empty log.
+            // Write a record first: RocksDB releases old logs only when it starts a new one, and it starts none if the current log is
+            // empty.
             catalog::write_store(&self.inner, self.id)?;
             self.inner
                 .rocks()

@@ -8,11 +8,11 @@ use super::rocks::Inner;
 
 /// A step from one format to the next.
 pub(super) struct Migration {
-    /// The format that it begins with; it ends with the next one.
+    /// The format that the step migrates from. The result is the next format.
     pub(super) from: u32,
-    /// What it changes, for the log.
+    /// A description of the change, for the log.
     pub(super) what: &'static str,
-    /// Does it. A crash may have cut it short before, so it must be able to begin again on what it has left.
+    /// Performs the step. It must be safe to run again after a crash has interrupted it.
     pub(super) run: fn(&Inner) -> Result<(), StoreError>,
 }
 
@@ -33,10 +33,10 @@ const fn additive(from: u32) -> Migration {
     }
 }
 
-/// The steps from a format to this one. Nothing is touched.
+/// The steps from the format `found` to the current one. Changes nothing.
 ///
 /// # Errors
-/// When there is no way from there.
+/// There is no migration path from that format.
 pub(super) fn steps(
     path: &Path,
     found: u32,
@@ -51,10 +51,10 @@ pub(super) fn steps(
     })
 }
 
-/// Does the steps, each on disk before the directory says so.
+/// Runs the steps. Each is synced before the format file is updated.
 ///
 /// # Errors
-/// When one fails: the store keeps the format that it has come to, and the next opening goes on from there.
+/// A step failed. The store keeps the format of the last successful step, and the next open resumes from there.
 pub(super) fn migrate(
     inner: &Inner,
     directory: &Directory,

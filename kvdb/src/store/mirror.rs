@@ -1,7 +1,7 @@
-//! The staged records of a mirror.
+//! The staged records of a mirror, which is a catch-up by range-based set reconciliation.
 //!
-//! A record's key is that of the staged header, a zero byte, and the mirror's own key. It sorts before the chunks, where earlier
-//! releases read nothing, and is deleted with them.
+//! A record's key is the staged header's key, a zero byte, and the mirror's own key. It therefore sorts before the snapshot chunks, in a
+//! range that earlier releases never read, and is deleted together with the chunks.
 
 use bytes::Bytes;
 use crdt::{DatabaseId, Durability};

@@ -96,13 +96,13 @@ pub struct RocksStore(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    // Dropped in this order: RocksDB is closed before the lock is given up.
+    // Fields are dropped in declaration order, so RocksDB closes before `directory` releases the lock.
     inner: Inner,
     /// Readers hold the `Arc`, which keeps replaced rows from being removed.
     numbers: RwLock<BTreeMap<DatabaseId, Arc<Numbers>>>,
-    /// Held while a database is created, so that no number is given twice.
+    /// Held while database or row numbers are allocated, so that no number is issued twice.
     creating: Mutex<()>,
-    /// For keys and records; held throughout a commit. Each stays as large as its largest record.
+    /// Reusable buffers for keys and records. The lock is held throughout a commit, so taking it also excludes commits.
     buffers: Mutex<[kvdb_proto::format::layout::Writer; 2]>,
     /// Held while files are rewritten.
     reclaiming: Mutex<()>,
@@ -118,13 +118,12 @@ struct Shared {
     departures: departures::Departures,
     id: StoreId,
     lost: Option<String>,
-    /// The reserve of the disk as it was at opening, to which the files are scaled.
+    /// The disk's reserve when the store was opened. File sizes are scaled to it.
     reserve: u64,
     directory: Directory,
 }
 
-/// Bytes on disk of one database, as far as RocksDB can tell without reading: what is still in memory, and values kept
-/// apart from their rows, are not counted.
+/// RocksDB's estimate of one database's bytes on disk. It excludes memtables and the large values in blob files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StoreStats {
     /// Rows with their short values.
@@ -136,7 +135,7 @@ pub struct StoreStats {
 }
 
 impl RocksStore {
-    /// The id drawn when this store was created, or last opened in spite of lost writes.
+    /// The store's random id. It changes after a restore, or when the store is opened despite lost writes.
     pub fn id(&self) -> StoreId {
         self.0.id
     }
@@ -159,32 +158,32 @@ impl RocksStore {
         self.0.lost.as_deref()
     }
 
-    /// Whether there are only so many clones of this store.
+    /// Whether exactly this many clones of the store exist.
     pub(crate) fn is_held_by(&self, clones: usize) -> bool {
         Arc::strong_count(&self.0) == clones
     }
 
-    /// Has listings under way, and snapshots being sent, let go of the store: they end with an error.
+    /// Makes running listings and outgoing snapshots release the store. They end with an error.
     pub(crate) fn recall(&self) {
         self.0.recall.send_replace(());
     }
 
-    /// Removes the rows that are being built: nobody will join them in a store that is to be reopened, and its disk may be full.
+    /// Discards the rows being built for incoming snapshots. They cannot be installed once the store is reopened, and the disk may be full.
     pub(crate) fn stop_building(&self) {
         self.0.inner.staging_area().forget_all(self.path());
     }
 
-    /// Changes when that is done from now on.
+    /// A receiver that is notified by each later call to `recall`.
     pub(crate) fn recalls(&self) -> watch::Receiver<()> {
         self.0.recall.subscribe()
     }
 
-    /// The failure since which the store refuses writes.
+    /// The failure that made the store refuse writes, if any.
     pub fn poison(&self) -> Option<String> {
         self.failure().map(|failure| failure.cause)
     }
 
-    /// That failure with its kind.
+    /// As `poison`, with the kind of the failure.
     pub(crate) fn failure(&self) -> Option<Failure> {
         self.0.inner.poison().cloned()
     }
@@ -198,7 +197,7 @@ impl RocksStore {
         });
     }
 
-    /// The database of this name, created if it is not there: in generation 0, or in the one after the last dropped one.
+    /// Returns the database of this name, creating it if necessary: in generation 0, or in the one after the last dropped generation.
     ///
     /// # Errors
     /// When the store cannot read or write, or has no number left.
@@ -209,7 +208,7 @@ impl RocksStore {
         self.open_generation(name, 0)
     }
 
-    /// As [`RocksStore::open_database`]; one that is made has at least this generation.
+    /// As [`RocksStore::open_database`], but a new database gets at least the generation `at_least`.
     pub(crate) fn open_generation(
         &self,
         name: &DatabaseName,
@@ -237,7 +236,7 @@ impl RocksStore {
         self.0.inner.fsync_times.all.clone()
     }
 
-    /// The median duration of the latest of them, unless the store is idle.
+    /// The median duration of recent syncs; `None` if the store is idle.
     pub(crate) fn sync_time(&self) -> Option<std::time::Duration> {
         self.0.inner.fsync_times.median()
     }
@@ -305,7 +304,7 @@ impl RocksStore {
     /// # Errors
     /// When the database is not in this store.
     pub fn snapshot(&self, database: &DatabaseId) -> Result<RocksView<'_>, StoreError> {
-        // Under the lock, so that no switch of rows comes between numbers and snapshot.
+        // Hold the lock, so that the row number cannot be switched between reading it and taking the snapshot.
         let all = self.0.numbers.read();
         Ok(RocksView::pinned(
             &self.0.inner,
@@ -320,8 +319,8 @@ impl RocksStore {
         Ok(RocksView::listing(&self.0.inner, numbers))
     }
 
-    /// Blocks in the order of their merging from a revision on, without those that `skip` names: up to `max_bytes`, but
-    /// at least one if there is any.
+    /// Reads blocks in log order from revision `from`, omitting those for which `skip` is true. Returns up to `max_bytes`, but at least one
+    /// block if there is any.
     ///
     /// # Errors
     /// When the database is not in this store, or the store cannot read.
@@ -332,19 +331,19 @@ impl RocksStore {
         max_bytes: usize,
         skip: &dyn Fn(&Dot) -> bool,
     ) -> Result<LogChunk, StoreError> {
-        // After a switch of rows, a live view would look for the values of new blocks among the old rows.
+        // Use a snapshot: after a switch of the row number, a live view would look for the values of new blocks among the old rows.
         self.snapshot(database)?.read_log(from, max_bytes, skip)
     }
 
-    /// The log revision at which a block was merged; `None` when it is not merged, or dropped with its history.
+    /// The log revision at which a block was merged; `None` if it is not merged or has been discarded from the history.
     ///
     /// # Errors
-    /// When the database is not in this store, the store cannot read, or the block is missing although nobody dropped it.
+    /// When the database is not in this store, the store cannot read, or the block is missing but was never discarded.
     pub fn revision_of(&self, database: &DatabaseId, dot: &Dot) -> Result<Option<u64>, StoreError> {
         self.view(database)?.revision_of(dot)
     }
 
-    /// Who writes under a replica id; `None` when nothing of it has been merged.
+    /// The author that writes under a replica id; `None` if none of its blocks has been merged.
     ///
     /// # Errors
     /// When the database is not in this store, or the store cannot read.
@@ -390,7 +389,8 @@ impl RocksStore {
         Some(RocksView::live(&self.0.inner, numbers))
     }
 
-    /// A reader may have chosen this store just before the database moved.
+    /// A database's numbers for reading. Falls back on a copy that has moved away, since a reader may have chosen this store just before
+    /// the move.
     fn readable(
         &self,
         all: &BTreeMap<DatabaseId, Arc<Numbers>>,
@@ -432,7 +432,7 @@ impl Store for RocksStore {
                 Durability::Sync => self.0.inner.sync(),
             };
         }
-        // No number is given twice.
+        // Snapshot steps may allocate a row number, and the lock keeps it from being issued twice.
         let building = writes.iter().any(|set| !set.snapshot.is_empty());
         let _creating = building.then(|| self.0.creating.lock());
         let numbers = writes
@@ -451,7 +451,7 @@ impl Store for RocksStore {
                     &mut assembly,
                     &mut switches,
                 );
-                // No join goes on with what was built, and that may be what has filled the disk.
+                // Discard the partly built rows: the snapshot cannot continue with them, and they may be what filled the disk.
                 done.inspect_err(|_| inner.staging_area().forget(numbers.number, self.path()))?;
             }
             let next = switches.iter().find(|new| new.number == numbers.number);
@@ -476,7 +476,7 @@ impl Store for RocksStore {
                 inner.expiry_gaps.after_write(inner, set, numbers);
             }
         } else {
-            // Whoever begins to read sees all of the old state or all of the new one.
+            // Hold the lock across the write, so that a new reader sees either the old state or the new one.
             let mut current = self.0.numbers.write();
             write()?;
             for (set, old) in writes.iter().zip(numbers) {

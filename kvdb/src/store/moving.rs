@@ -18,10 +18,10 @@ use super::removal::{FAMILIES, number_of};
 use super::rocks::{Inner, Snapshot};
 use super::{DatabaseRecord, RocksStore, StoreId};
 
-/// A record without the number that its key begins with, and its bytes.
+/// A record's key, without its database or row number prefix, and its value.
 type Pair = (Vec<u8>, Vec<u8>);
 
-/// A copy that can be taken into the catalogue.
+/// A copy of a database in the target store, which is not in that store's catalogue yet.
 #[derive(Debug)]
 pub(crate) struct Copied {
     arrival: Arrival,
@@ -39,7 +39,7 @@ impl Drop for Copied {
 }
 
 impl Copied {
-    /// Replays the source's commits. `false` if the copy is useless: commits are missing, or the original is gone.
+    /// Replays the source's commits. Returns `false` if the copy is unusable, because commits are missing or the original is gone.
     pub(crate) fn catch_up(&self) -> Result<bool, StoreError> {
         let changes = {
             let _no_commit = self.source.0.buffers.lock();
@@ -78,7 +78,8 @@ impl Copied {
         Ok(true)
     }
 
-    /// Compares both stores as of one commit, and calls `proceed` between chunks. `false` as for [`Self::catch_up`].
+    /// Verifies the copy against the source as of one commit, and calls `proceed` between chunks. Returns `false` if `proceed` does, or in
+    /// the cases of [`Self::catch_up`].
     fn compare(
         &self,
         mut proceed: impl FnMut() -> Result<bool, StoreError>,
@@ -120,7 +121,7 @@ impl Copied {
     }
 }
 
-/// A database that came from another store, which may have it still.
+/// A database that has moved here from another store, which may still have its copy.
 #[derive(Debug, Clone)]
 pub(crate) struct Arrived {
     arrival: Arrival,
@@ -135,15 +136,15 @@ impl Arrived {
         self.arrival.from
     }
 
-    /// Whether this is what came.
+    /// Whether `record` has the name and generation of the moved database.
     pub(crate) fn is(&self, record: &DatabaseRecord) -> bool {
         record.name == self.arrival.name && record.generation == self.arrival.generation
     }
 }
 
 impl RocksStore {
-    /// Copies everything of a database from another store, and compares the copy. It is in no catalogue yet: a crash leaves
-    /// something that the next start removes. `None` when the caller gave up, or [`Copied::catch_up`] failed. One at a time.
+    /// Copies a database from another store, and verifies the copy. The copy is not in the catalogue yet, so the next start removes it
+    /// after a crash. `None` if `on_bytes` cancelled the copy or [`Copied::catch_up`] failed. Only one copy may run at a time.
     pub(crate) fn copy_from(
         &self,
         from: &Self,
@@ -152,7 +153,7 @@ impl RocksStore {
     ) -> Result<Option<Copied>, StoreError> {
         let (here, there) = (&self.0.inner, &from.0.inner);
         let copy = Copied {
-            // Of one with a damaged entry nothing would be found, and an empty one would arrive.
+            // This fails for a corrupt catalogue entry, whose records could not be found and whose copy would be empty.
             original: from.numbers(&record.id)?,
             arrival: {
                 let _creating = self.0.creating.lock();
@@ -171,7 +172,7 @@ impl RocksStore {
         let mut copied = 0;
         for family in FAMILIES {
             let mut next = Some(Vec::new());
-            // Each chunk needs a new iterator, which sees all that has been replayed.
+            // Each chunk needs a new iterator, so that it is not older than the changes already replayed.
             while let Some(start) = next.take() {
                 let mut batch = WriteBatch::default();
                 for pair in pairs(there, None, family, *copy.original, &start) {
@@ -192,12 +193,12 @@ impl RocksStore {
         Ok(copy.compare(|| proceed(copied))?.then_some(copy))
     }
 
-    /// Leaves incomplete copies to be removed. None may be in progress.
+    /// Queues incomplete copies for removal. No copy may be in progress.
     pub(crate) fn abandon_arrivals(&self) -> Result<(), StoreError> {
         clean(&self.0.inner)
     }
 
-    /// Takes a copy into the catalogue, in one synced write.
+    /// Adds a copy to the catalogue, in one synced write.
     pub(crate) fn arrive(&self, copied: &Copied) -> Result<Arrived, StoreError> {
         let record = catalog::arrive(&self.0.inner, &copied.arrival, self.0.id)?;
         let mut all = self.0.numbers.write();
@@ -210,7 +211,7 @@ impl RocksStore {
         })
     }
 
-    /// Databases that came from other stores, which may have them still.
+    /// The databases that have moved here from other stores, which may still have their copies.
     pub(crate) fn arrived(&self) -> Result<Vec<Arrived>, StoreError> {
         let whole = catalog::arrivals(&self.0.inner)?
             .into_iter()
@@ -218,8 +219,7 @@ impl RocksStore {
         Ok(whole.map(|arrival| Arrived { arrival }).collect())
     }
 
-    /// Gives up the copy of a database that has arrived elsewhere, in one synced write; what is left of it is removed
-    /// later. Nothing happens if it was given up before.
+    /// Unlinks this store's copy of a database that has moved elsewhere, in one synced write. Its records are removed later. Idempotent.
     pub(crate) fn give_up(&self, arrived: &Arrived) -> Result<(), StoreError> {
         let found = catalog::find(&self.0.inner, arrived.name())?;
         let Some(record) = found.filter(|record| arrived.is(record)) else {
@@ -233,13 +233,13 @@ impl RocksStore {
         Ok(())
     }
 
-    /// The store that it came from has it no more.
+    /// Completes a move, once the source store has unlinked its copy.
     pub(crate) fn end_arrival(&self, arrived: &Arrived) -> Result<(), StoreError> {
         catalog::end_arrival(&self.0.inner, &arrived.arrival)
     }
 }
 
-/// Start-up: what did not become whole is left to be removed.
+/// Queues the incomplete copies of interrupted moves for removal.
 pub(super) fn clean(inner: &Inner) -> Result<(), StoreError> {
     let arrivals = catalog::arrivals(inner)?.into_iter();
     arrivals

@@ -30,7 +30,7 @@ pub struct StoreOptions {
     pub accept_loss: Option<u32>,
 }
 
-/// Half of the files that the process may have open: the other half is for connections.
+/// Half of the process's open file limit. The other half is left for connections.
 fn open_files(allowed: Option<u64>) -> i32 {
     let half = allowed.map_or(i32::MAX, |allowed| {
         i32::try_from(allowed / 2).unwrap_or(i32::MAX)
@@ -44,7 +44,7 @@ pub(crate) fn allowed_files() -> Option<u64> {
 }
 
 impl StoreOptions {
-    /// These settings for one of so many stores, which share the memory equally.
+    /// The settings for each of `stores` stores that share the memory and file limits equally.
     #[must_use]
     pub(crate) fn share(self, stores: usize) -> Self {
         let part = |bytes: usize| (bytes / stores.max(1)).max(MIB);
@@ -70,21 +70,21 @@ impl Default for StoreOptions {
     }
 }
 
-/// Whether the files are there already.
+/// Whether RocksDB may create the store's files, or must find them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Files {
     Create,
     Expect,
 }
 
-/// Whether the lengths of synced logs are compared with what was noted.
+/// Whether RocksDB verifies the lengths of synced write-ahead logs against its manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Logs {
     Tracked,
     AsTheyAre,
 }
 
-/// How files of rows are written that RocksDB takes in whole: as those of its own.
+/// Options for the SST files of rows that RocksDB ingests. They match the filter and compression of RocksDB's own tables.
 pub(super) fn row_files() -> &'static Options {
     static OPTIONS: OnceLock<Options> = OnceLock::new();
     OPTIONS.get_or_init(|| {
@@ -143,8 +143,8 @@ impl Tuning {
     }
 
     pub(super) fn families(&self) -> Vec<ColumnFamilyDescriptor> {
-        // The LRU cache is cut into shards of half a mebibyte, into which the filter of a large file does not fit: it would
-        // be read again for every get (measured: 30 times slower).
+        // The LRU cache has shards of 512 KiB, too small for the filter of a large file. Every get would read that filter again, which
+        // measured 30 times slower.
         let cache = Cache::new_hyper_clock_cache(self.store.block_cache_bytes, 0);
         let default = ColumnFamilyDescriptor::new(
             rocksdb::DEFAULT_COLUMN_FAMILY_NAME,
@@ -175,8 +175,8 @@ impl Tuning {
         options.set_target_file_size_base(self.step);
         options.set_max_bytes_for_level_base(4 * self.step);
         options.set_max_compaction_bytes(6 * self.step);
-        // A stretch of deletions is compacted at once, so that scans do not wade through it.
-        // Each eviction of request records scans their ages from the start, so a short stretch is too long there.
+        // Compact a run of tombstones promptly, so that scans do not step through it. The threshold is lower for `Ages`, because each
+        // eviction of request records scans that family from the start.
         let stretch = if family == Some(Family::Ages) {
             512
         } else {
@@ -184,16 +184,16 @@ impl Tuning {
         };
         options.add_compact_on_deletion_collector_factory(2 * stretch, stretch, 0.5);
         if matches!(family, Some(Family::Rows | Family::Requests)) {
-            // They come in random order, and finding their place in a memtable is a third of a put: in a small one it costs
-            // less. Files are made of so many of them as if they were one.
+            // These keys arrive in random order, and the memtable search takes a third of a put's time. Small memtables make the search
+            // cheaper; merging several of them per flush keeps the files at their usual size.
             let memtables = usize::try_from(ROW_MEMTABLES).unwrap_or(1);
             options.set_write_buffer_size(
                 (self.store.write_buffer_bytes / 2).min(64 * MIB) / memtables,
             );
             options.set_min_write_buffer_number_to_merge(ROW_MEMTABLES);
             options.set_max_write_buffer_number(2 * ROW_MEMTABLES);
-            // Each put reads its row first, and its request if it names one, and most are new: a filter over the memtables spares
-            // a search in each.
+            // Each put first looks up its row and its request id, which usually do not exist. A Bloom filter avoids searching each memtable
+            // for them.
             options.set_memtable_prefix_bloom_ratio(0.05);
             options.set_memtable_whole_key_filtering(true);
         }
@@ -205,7 +205,7 @@ impl Tuning {
             options.set_enable_blob_gc(true);
             // Raised while the disk has space; see `blobs`.
             options.set_blob_gc_age_cutoff(0.0);
-            // Superseded values of the oldest files go when half of those is garbage, whatever the rest is.
+            // Force garbage collection of the oldest blob files once half of their bytes are garbage, regardless of the newer files.
             options.set_blob_gc_force_threshold(0.5);
         }
         options

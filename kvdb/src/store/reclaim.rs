@@ -22,16 +22,16 @@ pub struct DiskUse {
     pub live: u64,
     /// Blocks and their log.
     pub history: u64,
-    /// Everything else: the write-ahead log, what was superseded or dropped and is still in files, indexes of the engine.
+    /// Everything else: the write-ahead log, superseded or dropped data that is still in files, and the engine's indexes.
     pub engine: u64,
 }
 
 /// Which files to rewrite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reclaim {
-    /// Those of blocks and log.
+    /// The files of the blocks and the log.
     History,
-    /// Those of rows and values as well.
+    /// The files of all of a database's data, including rows and values.
     Everything,
 }
 
@@ -46,10 +46,10 @@ pub(super) enum Rewrite {
     Blobs(f64),
 }
 
-/// Tables are rewritten for their tombstones if these are one in so many records.
+/// Tables are rewritten to remove tombstones once at least one in this many records is a tombstone.
 const TOMBSTONE_SHARE: u64 = 100;
 
-/// So many small files are merged.
+/// The number of small files that triggers a merge.
 pub(super) const SMALL_FILES: usize = 16;
 /// The most that a merge of adjacent tables rewrites, which bounds the delay of a start.
 const SMALL_TABLES_BYTES: u64 = 4 << 20;
@@ -180,14 +180,14 @@ impl RocksStore {
                 .map(|it| inner.property(*it, name))
                 .sum::<Result<u64, _>>()
         };
-        // A flush that fails would stop the deletes too.
+        // Do nothing unless a flush fits, because a failed flush would make the store refuse deletes too.
         if space.free < space.step() + sum("rocksdb.cur-size-all-mem-tables")? || self.is_stopping()
         {
             return Ok(());
         }
         self.remove_dropped()?;
         let _one = self.0.reclaiming.lock();
-        // These counts omit the range tombstone that discards a snapshot's chunks.
+        // The delete counts omit the range tombstone that discards a snapshot's chunks, so any entry in `Staging` also triggers a flush.
         if inner.property(Family::Staging, "rocksdb.num-entries-active-mem-table")?
             + sum("rocksdb.num-deletes-active-mem-table")?
             + sum("rocksdb.num-deletes-imm-mem-tables")?
@@ -196,7 +196,7 @@ impl RocksStore {
             self.0.flush()?;
         }
         let tables = inner.rocks().live_files()?;
-        // History first: it frees the most for the least space.
+        // Rewrite history first, because it frees the most space for the least temporary space.
         for family in FAMILIES.into_iter().rev() {
             let tables = tables
                 .iter()
@@ -273,7 +273,7 @@ impl RocksStore {
         Ok(stalls)
     }
 
-    /// Grows with every write.
+    /// RocksDB's latest sequence number, which grows with every write.
     pub(crate) fn sequence_number(&self) -> u64 {
         self.0.inner.sequence_number()
     }

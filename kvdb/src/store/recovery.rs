@@ -69,7 +69,8 @@ impl Survey {
         let manifest = format!("MANIFEST-{:06}", self.manifest);
         let recovered = self.replay.sequence;
         let synced = self.watermark.map_or(0, |watermark| watermark.sequence);
-        // A version without watermarks may have used the store since. Then only the sequence number still holds.
+        // If the manifest differs, a release without watermarks may have used the store since. Only the watermark's sequence number is
+        // still valid then.
         let current = self
             .watermark
             .filter(|watermark| watermark.manifest == self.manifest);
@@ -134,7 +135,7 @@ impl Recovery<'_> {
         let survey = self.survey()?;
         let cut = survey.replay.gap.filter(|gap| gap.followed);
         let mut lost = survey.loss(self.stage);
-        // No file is changed, and no loss is offered for acceptance, if RocksDB would fail anyway.
+        // Try a read-only open first. If RocksDB would fail anyway, no file is changed and the user is not asked to accept a loss.
         if (lost.is_some() || cut.is_some())
             && let Err(error) = self.read_only()
         {
@@ -239,7 +240,7 @@ impl Recovery<'_> {
             return Err(self.refusal(cause));
         }
         tracing::error!(store = %self.path.display(), damage = cause, "opening the store without its lost writes, as store.accept_loss permits; run `kvdb verify`");
-        // Opening removes the evidence. After a crash, this mark still gives the store a new id.
+        // Opening removes the evidence of the loss, so mark the store first. It then gets a new id even after a crash.
         write_format(self.path, self.format, Stage::Restored)
     }
 
@@ -259,8 +260,8 @@ impl Recovery<'_> {
     }
 }
 
-/// Deletes those of an earlier run's blob files that RocksDB does not refer to. It would keep a file without a footer forever, and
-/// with it values that must be purged. New files have higher numbers, so no flush is writing to these.
+/// Deletes blob files from an earlier run that RocksDB does not refer to. RocksDB would keep a file without a footer forever, including
+/// values that must be purged. New files have higher numbers, so no flush is writing to these.
 fn remove_unfinished<'a>(
     inner: &Inner,
     earlier: impl Iterator<Item = &'a PathBuf>,

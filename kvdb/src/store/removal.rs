@@ -1,4 +1,4 @@
-//! Dropping databases: unlinked first, removed afterwards.
+//! Drops databases in two steps: unlinking them from the catalogue, and later removing their data.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub(super) const FAMILIES: [Family; 9] = [
 ];
 
 impl RocksStore {
-    /// The database of this name, if it is there.
+    /// The database of this name, if it exists.
     ///
     /// # Errors
     /// When the store cannot read.
@@ -35,19 +35,20 @@ impl RocksStore {
         catalog::find(&self.0.inner, name)
     }
 
-    /// Drops a database: its name is free at once, for the next generation, and nothing can read its data any more. They
-    /// are removed by [`RocksStore::remove_dropped`]. The engine must not have it open. `None` when it is not there.
+    /// Drops a database. Its name is immediately free for the next generation, and its data can no longer be read.
+    /// [`RocksStore::remove_dropped`] removes that data later. The engine must not have the database open. Returns `None` if it does not
+    /// exist.
     ///
     /// # Errors
     /// When the store cannot read or write.
     ///
     /// # Durability
-    /// On disk when this returns. A crash leaves it whole or unlinked.
+    /// On disk when this returns. A crash leaves the database either intact or unlinked.
     pub fn drop_database(&self, name: &DatabaseName) -> Result<Option<DatabaseRecord>, StoreError> {
         self.unlink(name, catalog::unlink)
     }
 
-    /// As [`RocksStore::drop_database`], but no generation ends by it: the same database may be taken in again.
+    /// As [`RocksStore::drop_database`], but does not end the generation, so the same database can be stored here again.
     pub(crate) fn remove_database(
         &self,
         name: &DatabaseName,
@@ -73,14 +74,14 @@ impl RocksStore {
         Ok(Some(record))
     }
 
-    /// Begins a database anew, empty and in the same generation, because what is here of it cannot be read; that is removed by
-    /// [`RocksStore::remove_dropped`]. The engine must not have it open.
+    /// Replaces an unreadable database with an empty one of the same generation. [`RocksStore::remove_dropped`] removes the old data. The
+    /// engine must not have the database open.
     ///
     /// # Errors
     /// When the store cannot read or write.
     ///
     /// # Durability
-    /// On disk when this returns. A crash leaves what was there or the empty one.
+    /// On disk when this returns. A crash leaves either the old or the empty database.
     pub(crate) fn begin_anew(&self, record: &DatabaseRecord) -> Result<(), StoreError> {
         let _creating = self.0.creating.lock();
         self.0
@@ -110,7 +111,8 @@ impl RocksStore {
         // Deleting files cannot be undone, so the writes that unlinked them must be durable.
         inner.sync()?;
         if !replaced.is_empty() {
-            // Only the manifest knows of the tables that the snapshot brought.
+            // The snapshot's ingested tables are recorded only in the manifest, so the watermark must cover the manifest before the old
+            // rows go.
             inner
                 .watermark()
                 .cover_manifest(self.path())
@@ -184,7 +186,7 @@ impl RocksStore {
         let mut batch = WriteBatch::default();
         let mut bytes = 0;
         let mut readable = true;
-        // Reads to the end, because a compaction that meets corruption stops all writes to the store.
+        // Read the whole range to detect corruption first, because a compaction that meets it stops all writes to the store.
         for record in inner.scan(family, range.clone(), |key, value| {
             Ok((key.to_vec(), value.len()))
         }) {
@@ -218,7 +220,7 @@ impl RocksStore {
         Ok(large)
     }
 
-    /// The generation that a name has next in this store; 0 if it was never dropped here.
+    /// The generation that the name would be created in next; 0 if it was never dropped in this store.
     ///
     /// # Errors
     /// When the store cannot read.
@@ -243,7 +245,7 @@ impl RocksStore {
         catalog::forget_generations(&self.0.inner, wanted)
     }
 
-    /// The ids of dropped generations that peers may still offer: the last ones of each name.
+    /// The ids of dropped generations that peers may still offer: the most recent ones of each name.
     ///
     /// # Errors
     /// When the store cannot read.

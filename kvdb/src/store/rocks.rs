@@ -49,7 +49,7 @@ pub(super) struct Inner {
     padding: WalPadding,
     /// The sequence number after recovery.
     opened_at: u64,
-    /// The sum of the families' version numbers at the last synced write.
+    /// The sum of the column families' version numbers at the last synced write. A change means that there may be a new WAL file.
     versions: AtomicU64,
     pub(super) fsync_times: SyncTimes,
     /// When each write and sync in progress began.
@@ -78,7 +78,6 @@ impl Inner {
         }
     }
 
-    /// Rows that are being built.
     pub(super) fn staging_area(&self) -> &StagingArea {
         &self.staging_area
     }
@@ -87,7 +86,7 @@ impl Inner {
         &self.watermark
     }
 
-    /// Grows with every write.
+    /// RocksDB's latest sequence number, which grows with every write.
     pub(super) fn sequence_number(&self) -> u64 {
         self.rocks.latest_sequence_number()
     }
@@ -248,7 +247,7 @@ impl Inner {
         }
     }
 
-    /// Point reads that mostly follow each other in a range.
+    /// A cursor for point reads of mostly consecutive keys in a range.
     pub(super) fn seeker<'a>(
         &'a self,
         snapshot: Option<&'a Snapshot<'a>>,
@@ -279,7 +278,7 @@ impl Inner {
         }
     }
 
-    /// Writes a batch; a failure poisons the store, because what is on disk is then not known.
+    /// Writes a batch. A failure poisons the store, because the on-disk state is then unknown.
     pub(super) fn write(
         &self,
         batch: WriteBatch,
@@ -327,9 +326,8 @@ impl Inner {
         Ok(())
     }
 
-    /// A synced write leaves earlier WAL files open, and records each of them in the manifest again,
-    /// with a second fsync. Only an explicit sync closes them. A new WAL comes with a new memtable,
-    /// and so with a new version of its family.
+    /// Syncs the WAL explicitly if RocksDB may have started a new WAL file. A synced write alone leaves the earlier files open, and records
+    /// each in the manifest again with a second fsync. A new WAL comes with a new memtable, so it shows as a new column family version.
     fn close_old_logs(&self) -> Result<(), StoreError> {
         let version = |family| self.property(family, "rocksdb.current-super-version-number");
         let versions = Family::ALL.into_iter().flat_map(version).sum();
@@ -345,7 +343,7 @@ impl Inner {
         self.write(batch, Durability::Sync)
     }
 
-    /// Brings all earlier writes to the disk.
+    /// Makes all earlier writes durable.
     pub(super) fn sync(&self) -> Result<(), StoreError> {
         self.check_poison()?;
         let failed = |error| {
@@ -372,7 +370,7 @@ impl Inner {
     }
 
     fn poisoned(&self, failure: Failure) -> StoreError {
-        // The first failure is the cause of all later ones.
+        // Keep only the first failure, which causes all later ones.
         let _ = self.poison.set(failure.clone());
         StoreError::RocksDb(failure)
     }
@@ -422,7 +420,8 @@ where
         if self.done {
             return None;
         }
-        // Not after the previous record: the step may cross many tombstones, and the caller may want no more.
+        // Advance lazily instead of right after the previous record: a step may cross many tombstones, and the caller may need no more
+        // records.
         if std::mem::replace(&mut self.started, true) {
             match self.order {
                 Order::Ascending => self.cursor.next(),
@@ -431,7 +430,7 @@ where
         }
         let Some((key, value)) = self.cursor.item() else {
             self.done = true;
-            // Not valid is the end of the range only when the status says so.
+            // An invalid cursor means either the end of the range or an error; only the status shows which.
             return self.cursor.status().err().map(|error| Err(error.into()));
         };
         match (self.decode)(key, value) {
@@ -444,7 +443,7 @@ where
     }
 }
 
-/// Point reads of one range by one cursor: the next record costs a step, any other one a seek.
+/// Point reads within a range through one cursor. Reading the next record costs a step, and any other record a seek.
 pub(super) struct Seeker<'a> {
     cursor: Cursor<'a>,
     family: Family,

@@ -14,9 +14,10 @@ use super::catalog::Numbers;
 use super::rocks::Inner;
 use super::{RocksView, StoreError};
 
-/// Deleted rows per survey, and so about the number of tombstones that a listing steps through.
+/// The number of deleted rows per `survey`, and so about the number of tombstones that a listing steps through.
 const DELETES_PER_SURVEY: usize = 64;
-/// A survey delays the next commit, so it leaves longer runs to the listings. The commit's own deletes raise the limit.
+/// The most tombstones that a survey steps through, plus an allowance for the commit's own deletes. A survey delays the next commit, so
+/// longer runs are left for listings to find.
 const SURVEY_RECORDS: u64 = 1_024;
 /// Each further iterator counts as this many tombstones, so that a scan joins neighbouring gaps.
 const SEEK_TOMBSTONES: u64 = MIN_GAP_TOMBSTONES / 4;
@@ -84,7 +85,7 @@ pub(super) fn before_write(inner: &Inner, set: &WriteSet, rows: u32) {
     gaps.before_write(rows, written.map(|it| &it.key));
 }
 
-/// No other commit may run meanwhile.
+/// Records the gaps around a sample of the commit's deleted rows. No other commit may run meanwhile.
 pub(super) fn after_write(inner: &Inner, sets: &[WriteSet], numbers: &[Arc<Numbers>]) {
     // A later write of the same commit may have put the key again.
     let mut deleted = BTreeMap::new();
@@ -105,7 +106,7 @@ pub(super) fn after_write(inner: &Inner, sets: &[WriteSet], numbers: &[Arc<Numbe
     let first = rand::random_range(0..DELETES_PER_SURVEY);
     for ((_, key), numbers) in deleted.iter().skip(first).step_by(DELETES_PER_SURVEY) {
         let view = RocksView::listing(inner, Arc::clone(numbers));
-        // The commit has succeeded. If the error is not the limit, the next reader of these rows reports it.
+        // The commit has succeeded, so ignore the error. Either the survey hit its limit, or the next reader of these rows reports it.
         if survey(&view, key, limit).is_err() {
             return;
         }

@@ -39,10 +39,10 @@ pub struct Unreadable {
 }
 
 impl RocksStore {
-    /// Hands out all values at these keys, or at all, in one view, past whatever cannot be read.
+    /// Passes the values at `keys`, or all values, to `save`, skipping whatever is unreadable. Returns the number of keys saved.
     ///
     /// # Errors
-    /// When the database is not in this store, or what takes the values fails.
+    /// When the database is not in this store, or `save` fails.
     pub(crate) fn salvage(
         &self,
         database: &DatabaseId,

@@ -4,9 +4,9 @@
 //! block 5 puts 4 KiB and block 9 overwrites the key. The first value is then *retained*, and a small record names it. The commit that
 //! raises the writer's floor to 5 deletes both.
 //!
-//! A snapshot replaces the rows and their values, but keeps the history, so [`restore_history`] first makes those blocks whole.
-//! It moves a retained value into its block, so that an abandoned join leaves no second copy of it. A join in place
-//! restores nothing: a block that it leaves below a floor may lose its large values, and then counts as discarded.
+//! A snapshot replaces the rows and their values but keeps the history, so [`restore_history`] first writes the omitted values back into
+//! their blocks. A retained value is moved rather than copied, so that an abandoned snapshot leaves no second copy. A snapshot that is
+//! joined in place restores nothing: a block that it leaves below a floor may lose its large values, and then counts as discarded.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -25,7 +25,8 @@ use super::error::StoreError;
 use super::rocks::Inner;
 use super::view::RocksView;
 
-/// What a commit takes out of the rows and the history of each database. It may do both in any order.
+/// The large values that a commit removes from each database's rows, and the history floors that it raises. One commit may do both, in any
+/// order.
 #[derive(Default)]
 pub(super) struct Releases<'a>(BTreeMap<(u32, u32), Release<'a>>);
 
@@ -47,7 +48,7 @@ impl<'a> Releases<'a> {
             self.0.entry((number, rows)).or_default().is_replaced = true;
         }
         for write in &set.rows {
-            // A replacement can undo a touch, and keeps the value.
+            // Replacing a copy can undo a touch. The sibling is then listed as removed, but its dot and value stay in the row.
             let stays = |dot: Dot| write.row.dots().any(|it| it == dot);
             for dropped in write
                 .removed()
@@ -64,7 +65,7 @@ impl<'a> Releases<'a> {
         }
     }
 
-    /// Deletes the values that have left both, and retains those that have left only their rows.
+    /// Deletes the values that neither a row nor the history needs, and marks those that only the history needs as retained.
     pub(super) fn write(self, assembly: &mut Assembly<'_>) -> Result<(), StoreError> {
         self.0
             .into_iter()
@@ -113,7 +114,7 @@ impl Release<'_> {
     }
 }
 
-/// Runs before a replacement in place adds its rows, which may bring a retained value back.
+/// Deletes all retained values. Must run before an in-place replacement adds its rows, which may contain such a value again.
 pub(super) fn delete_all_retained(
     out: &mut Assembly<'_>,
     numbers: Numbers,
@@ -172,7 +173,8 @@ pub(super) fn retained_bytes(inner: &Inner, rows: u32) -> Result<u64, StoreError
     Ok(bytes.unwrap_or(0))
 }
 
-/// Stores the blocks from revision `next` on whole, until it has passed `limit` bytes of them. Returns whether more remain.
+/// Writes the omitted values back into the blocks from revision `next` on, stopping after `limit` bytes of blocks. Returns whether more
+/// blocks remain.
 pub(super) fn restore_history(
     inner: &Inner,
     numbers: Numbers,

@@ -8,10 +8,10 @@ use parking_lot::{RwLock, RwLockWriteGuard};
 
 use super::RocksStore;
 
-/// How often is looked, a millisecond apart, whether nobody reads from a store that is to be opened again.
+/// How many times, a millisecond apart, reopening tries to find the store without readers.
 const READ_TRIES: u32 = 200;
 
-/// The store while the node is open; empty afterwards, so that handles left over do not keep the directory.
+/// Holds the store while the node is open. It is emptied at close, so that remaining handles do not keep the directory locked.
 #[derive(Debug, Clone)]
 pub(crate) struct StoreSlot(Arc<RwLock<Option<RocksStore>>>);
 
@@ -20,7 +20,7 @@ impl StoreSlot {
         Self(Arc::new(RwLock::new(Some(store))))
     }
 
-    /// Reads from the store, which cannot be let go meanwhile.
+    /// Reads from the store, which cannot be closed or reopened meanwhile.
     pub(crate) fn read<T>(
         &self,
         read: impl FnOnce(&RocksStore) -> Result<T, ReadError>,
@@ -34,9 +34,8 @@ impl StoreSlot {
         self.0.try_read()?.as_ref().map(read)
     }
 
-    /// Puts another store in the place of this one, if it is `free`, which nobody reads meanwhile; `None` if it is not. If the
-    /// other one cannot be opened, none is left. Unless it is to `wait`, whoever reads for long is not waited for: nobody else could
-    /// begin to read meanwhile.
+    /// Closes the store and replaces it with the result of `open`, if `free` returns true; otherwise returns `None`. If `open` fails, the
+    /// slot stays empty. Without `wait`, also returns `None` instead of queuing behind a long read, which would block all new readers.
     pub(crate) fn renew<E>(
         &self,
         wait: bool,
@@ -45,12 +44,12 @@ impl StoreSlot {
     ) -> Option<Result<RocksStore, E>> {
         let mut slot = if wait { self.0.write() } else { self.alone()? };
         slot.as_ref().filter(|store| free(store))?;
-        // The files are closed with the last clone, and opened again after that.
+        // Drop the last clone to close the files before they are opened again.
         drop(slot.take());
         Some(open().inspect(|store| *slot = Some(store.clone())))
     }
 
-    /// The store, if there is a moment in which nobody reads.
+    /// Polls briefly for the write lock without queuing for it, so that new readers are not blocked.
     fn alone(&self) -> Option<RwLockWriteGuard<'_, Option<RocksStore>>> {
         for _ in 0..READ_TRIES {
             if let Some(slot) = self.0.try_write() {
@@ -61,7 +60,7 @@ impl StoreSlot {
         None
     }
 
-    /// Lets go of the store once nobody reads.
+    /// Shuts the store down, and drops it once the running reads have finished.
     pub(crate) fn release(&self) {
         if let Some(store) = self.0.read().as_ref() {
             store.shut_down();

@@ -25,16 +25,16 @@ use super::options::row_files;
 use super::rocks::Inner;
 use super::shared_values::{delete_all_retained, restore_history};
 
-/// Files of rows that were not taken in yet.
+/// The extension of SST files that have not been ingested yet.
 const BUILDING: &str = "building";
-/// Pieces of rows that wait for being written.
+/// The most batches of rows that may queue for the writer thread.
 const RECORDS_WAITING: usize = 4;
 
-/// Rows being built, for each database by its number, and row numbers that are not in use any more.
+/// The rows being built for incoming snapshots, by database number, and the row numbers that are no longer in use.
 #[derive(Default)]
 pub(super) struct StagingArea {
     built: Mutex<BTreeMap<u32, Built>>,
-    /// Row numbers to be emptied once nobody reads them.
+    /// Row numbers whose rows are to be removed once they have no readers.
     garbage: Mutex<Vec<Arc<Numbers>>>,
 }
 
@@ -43,21 +43,22 @@ struct Built {
     rows: u32,
     files: Files,
     sealed: bool,
-    /// In a join, the revision from which blocks may still depend on the live rows. A replacement discards the blocks.
+    /// In a join, the first revision whose block may still depend on values in the live rows. `None` in a replacement, which discards the
+    /// blocks.
     unrestored: Option<u64>,
 }
 
-/// Keys with their rows, as they are stored.
+/// Encoded row keys and records.
 type Records = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// Writes files of rows in a thread of its own: compressing them takes as long as joining them.
+/// Writes SST files of rows on a separate thread, because compressing the rows takes as long as merging them.
 struct Files {
     records: Option<SyncSender<Records>>,
     writer: Option<JoinHandle<Result<Vec<PathBuf>, StoreError>>>,
 }
 
 impl Files {
-    /// Files in this directory, named after the row number.
+    /// Starts the writer thread. Its files go into `directory` and are named after the row number.
     fn begin(directory: &Path, rows: u32) -> Result<Self, StoreError> {
         let (records, received) = sync_channel(RECORDS_WAITING);
         let directory = directory.to_owned();
@@ -84,7 +85,7 @@ impl Files {
         }
     }
 
-    /// Waits for the files, which are whole then.
+    /// Waits for the writer thread to finish its files, and returns their paths.
     fn end(&mut self) -> Result<Vec<PathBuf>, StoreError> {
         drop(self.records.take());
         self.writer.take().map_or(Ok(Vec::new()), |writer| {
@@ -107,7 +108,7 @@ fn write_files(
             Some(writer) => writer,
             None => {
                 let path = directory.join(format!("{rows}-{}.{BUILDING}", paths.len()));
-                // Of a build that was given up under the same number: none, since numbers are given once.
+                // No file of an abandoned build can have this name, because row numbers are never reused.
                 let writer = SstFileWriter::create(row_files());
                 writer.open(&path)?;
                 paths.push(path);
@@ -125,8 +126,8 @@ fn write_files(
 }
 
 impl StagingArea {
-    /// Does the steps of one write set: what belongs to the atomic batch is added to it, the rest is done at once.
-    /// `switches` receives the numbers that apply once the batch is written.
+    /// Runs the snapshot steps of one write set. Steps that must be atomic with the commit are added to its batch, and the others are
+    /// written at once. `switches` receives the numbers that apply once the batch is written.
     pub(super) fn run(
         &self,
         (numbers, directory): (Numbers, &Path),
@@ -238,7 +239,7 @@ impl StagingArea {
         }
     }
 
-    /// The number under which a database's rows are being built.
+    /// The row number under which a database's new rows are being built.
     fn rows(&self, number: u32) -> Result<u32, StoreError> {
         self.built
             .lock()
@@ -247,7 +248,7 @@ impl StagingArea {
             .ok_or(NOTHING_BUILT)
     }
 
-    /// The number of rows that can be read.
+    /// The row number of a database's new rows, once they are sealed and therefore readable.
     pub(super) fn sealed(&self, number: u32) -> Option<u32> {
         self.built
             .lock()
@@ -287,11 +288,11 @@ impl StagingArea {
         built.files.append(records)
     }
 
-    /// The rows that were being built of the database with this number are not wanted.
+    /// Discards the rows being built for the database with this number.
     pub(super) fn forget(&self, number: u32, directory: &Path) {
         let built = self.built.lock().remove(&number);
         if let Some(mut built) = built {
-            // Some files are there even if they could not be written.
+            // Ignore the result: a failed writer may have left files too, so they are removed by name.
             drop(built.files.end());
             remove_files(directory, &format!("{}-", built.rows));
             self.discard(Arc::new(Numbers {
@@ -301,7 +302,7 @@ impl StagingArea {
         }
     }
 
-    /// No rows that were being built are wanted.
+    /// Discards the rows being built for all databases.
     pub(super) fn forget_all(&self, directory: &Path) {
         let numbers: Vec<u32> = self.built.lock().keys().copied().collect();
         for number in numbers {
@@ -309,7 +310,7 @@ impl StagingArea {
         }
     }
 
-    /// The switch is written: the old rows go once nobody reads them.
+    /// Queues the old rows for removal after a switch has been committed. They are removed once they have no readers.
     pub(super) fn switched(&self, old: Arc<Numbers>) {
         self.built.lock().remove(&old.number);
         self.discard(old);
@@ -319,7 +320,7 @@ impl StagingArea {
         self.garbage.lock().push(numbers);
     }
 
-    /// Queues the rows that an earlier run was building or had replaced. Their database is unknown: number 0.
+    /// Queues for removal the rows that an earlier run was building or had replaced. Their database is unknown, so it is given as number 0.
     pub(super) fn recover(&self, inner: &Inner) -> Result<(), StoreError> {
         for rows in catalog::unused_rows(inner) {
             self.discard(Arc::new(Numbers {
@@ -350,8 +351,8 @@ impl StagingArea {
     }
 }
 
-/// The record of the sequence number at a database's last chunk, or at the end of its last mirror. It outlives them, since their
-/// bytes stay in the files.
+/// The key of the record that holds RocksDB's sequence number at a database's last staged chunk, or at the end of its last mirror. The
+/// record outlives the staged data, whose bytes stay in the files until a purge erases them.
 pub(super) fn last_chunk_key(number: u32) -> Vec<u8> {
     local_record_key(&format!("last-chunk-{number}"))
 }
@@ -365,7 +366,7 @@ fn is_replacement(inner: &Inner, number: u32) -> Result<bool, StoreError> {
 
 const NOTHING_BUILT: StoreError = StoreError::NothingBuilt;
 
-/// Removes files of rows that were not taken in: those whose names begin so.
+/// Removes the SST files that were not ingested and whose names begin with `start`.
 pub(super) fn remove_files(directory: &Path, start: &str) {
     for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
         let path = entry.path();
@@ -373,13 +374,13 @@ pub(super) fn remove_files(directory: &Path, start: &str) {
             .extension()
             .is_some_and(|extension| extension == BUILDING);
         if leftover && entry.file_name().to_string_lossy().starts_with(start) {
-            // Without it only space is lost, and the next start tries again.
+            // A failure only wastes space, and the next start tries again.
             let _ = std::fs::remove_file(path);
         }
     }
 }
 
-/// Values on their way to rows that are being built, in batches of bounded size.
+/// Writes the large values and expiry index entries of the rows being built, in batches of bounded size.
 struct Apart<'a> {
     inner: &'a Inner,
     batch: WriteBatch,
@@ -393,7 +394,7 @@ impl Apart<'_> {
         self.add(Family::Values, &at, record.value(value))
     }
 
-    /// Notes where a built row expires.
+    /// Adds a built row to the expiry index.
     fn expires(&mut self, rows: u32, expiry: Expiry, key: &Key) -> Result<(), StoreError> {
         let (mut at, mut record) = (Writer::with_capacity(1 << 7), Writer::with_capacity(1));
         at.expiry_key(rows, expiry, key);
@@ -424,7 +425,7 @@ impl Apart<'_> {
 
     fn flush(&mut self) -> Result<(), StoreError> {
         let batch = std::mem::take(&mut self.batch);
-        // The switch is synced, and everything before it with it.
+        // No sync is needed here: the final switch is synced, which covers all earlier writes.
         if batch.is_empty() {
             Ok(())
         } else {
@@ -440,7 +441,8 @@ impl Assembly<'_> {
             .delete_range_cf(self.inner.family(Family::Staging), &range.start, &range.end);
     }
 
-    /// A mirror's values stay in the files, so a purge must erase again.
+    /// Discards the staged data. It is first recorded with `note_staged`, because a mirror's values stay in the files and a purge must
+    /// erase them again.
     fn staging_discard(&mut self, number: u32) -> Result<(), StoreError> {
         let head = self.key.staging_head_key(number).bytes();
         if self.inner.get(Family::Staging, head, |_| Ok(()))?.is_some() {
@@ -469,7 +471,7 @@ impl Assembly<'_> {
         self.put(self.inner.family(Family::Staging));
     }
 
-    /// Everything but the rows, what is staged and the outcomes of requests.
+    /// Deletes a database's blocks, log and replica state. Rows, staged data and request outcomes are kept.
     fn clear_replica(&mut self, number: u32) {
         let range = layout::number_range(number);
         for family in [Family::Blocks, Family::Log, Family::State] {

@@ -1,7 +1,7 @@
 //! Attributes a store's files to its databases.
 //!
-//! RocksDB knows the size of a key range in tables, but not in memtables or blob files. Small databases are therefore measured
-//! row by row. The others are sampled, and share the blobs that remain.
+//! RocksDB knows the size of a key range in tables, but not in memtables or blob files. Small databases are therefore measured row by row.
+//! Larger ones are sampled, and the remaining blob bytes are divided among them in proportion.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -14,13 +14,13 @@ use super::removal::number_of;
 use super::shared_values::retained_bytes;
 use super::{DiskUse, RocksStore, StoreError};
 
-/// Rows read for all databases of a store, and the bounds for each.
+/// The total number of rows sampled per store. Each database's share is clamped between `MIN_ROWS` and `MAX_ROWS`.
 const SAMPLED_ROWS: usize = 32_768;
 const MIN_ROWS: usize = 4;
 const MAX_ROWS: usize = 4_096;
-/// How long a measurement answers for single databases.
+/// How long a measurement is reused for queries about single databases.
 const MAX_AGE: Duration = Duration::from_secs(1);
-/// A sibling's dot, stamp, expiry, length and checksum.
+/// The encoded size of a sibling's dot, stamp, expiry, length and checksum.
 const SIBLING_BYTES: u64 = 62;
 /// RocksDB measures ranges in whole blocks.
 const TABLE_SLACK_BYTES: u64 = 8 << 10;
@@ -28,9 +28,9 @@ const TABLE_SLACK_BYTES: u64 = 8 << 10;
 /// One measurement of the disks.
 #[derive(Debug, Clone, Default)]
 pub struct Usage {
-    /// Its `live` and `history` are the sums over the databases.
+    /// The total usage. Its `live` and `history` are the sums over the databases.
     pub total: DiskUse,
-    /// The readable databases, without `engine`.
+    /// The usage of each readable database. `engine` is always 0 here.
     pub databases: BTreeMap<DatabaseId, DiskUse>,
 }
 
@@ -152,14 +152,14 @@ impl RocksStore {
                 .inner
                 .table_bytes(family, &layout::number_range(number_of(family, *numbers)))
         };
-        // Tables are compressed.
+        // Tables are compressed, so cap each estimate at the space that its family actually uses.
         let most = |family| {
             self.unflushed(family)
                 .map(|it| it + tables(family) + TABLE_SLACK_BYTES)
         };
         let is_sampled = keys == limit as u64 && keys < meta.keys;
         if is_sampled {
-            // The first rows may be the smallest.
+            // The sampled first rows may be the smallest, so use the size of the tables as a lower bound.
             rows = scale(rows, meta.keys, keys).max(tables(Family::Rows));
             blobs = scale(blobs, meta.keys, keys).max(tables(Family::Values));
         }
@@ -180,7 +180,7 @@ impl RocksStore {
             .property(family, "rocksdb.cur-size-all-mem-tables")
     }
 
-    /// As `du` counts them: RocksDB preallocates its logs.
+    /// The bytes allocated to the store's files, as `du` counts them. File lengths would miss the space that RocksDB preallocates for logs.
     fn allocated_bytes(&self) -> Result<u64, StoreError> {
         let mut total = 0;
         for file in std::fs::read_dir(self.path()).map_err(StoreError::directory)? {

@@ -20,7 +20,7 @@ use super::error::{Locate as _, StoreError};
 use super::rocks::{Inner, NotCached, Snapshot};
 use super::{mirror, row_gaps};
 
-/// Room for most keys of records, so that building one allocates once.
+/// Large enough for most record keys, so that building a key allocates only once.
 const KEY_CAPACITY: usize = 128;
 
 /// Lends this thread's buffer for the key of a point lookup.
@@ -41,7 +41,7 @@ pub struct RocksView<'a> {
     inner: &'a Inner,
     pub(super) numbers: Arc<Numbers>,
     snapshot: Option<Snapshot<'a>>,
-    /// Only with a snapshot, because a later commit may fill a gap.
+    /// The gaps of the expiry index. Only a view with a snapshot has them, because a later commit may fill a gap.
     gaps: Option<Arc<Gaps>>,
     row_gaps: Option<PinnedGaps>,
 }
@@ -196,14 +196,15 @@ impl<'a> RocksView<'a> {
         Ok(start..next.map_or(IndexBound::MAX, |it| IndexBound::around(it).start))
     }
 
-    /// The log revision at which a block that is still kept was merged. `None` when it is not merged, or at or below the
-    /// floor; a merged block that is missing above it is damage.
+    /// The log revision at which a retained block was merged. `None` if the block is not merged, or is at or below its writer's floor. A
+    /// merged block that is missing above the floor is reported as corruption.
     pub(super) fn revision_of(&self, dot: &Dot) -> Result<Option<u64>, StoreError> {
         let key = |key: &mut Writer| _ = key.block_key(self.numbers.number, dot);
         let found = self.get(Family::Blocks, key, |bytes| {
             layout::read_block(bytes).map(|block| block.revision)
         })?;
-        // In this order: whoever drops a block raises the floor in the same batch.
+        // Read the floor after the block. A commit that discards a block raises the floor in the same batch, so a concurrent truncation is
+        // not mistaken for corruption.
         if found.is_none()
             && self.seq(&dot.replica)? >= dot.seq
             && self.floor(&dot.replica)? < dot.seq
@@ -223,7 +224,7 @@ impl<'a> RocksView<'a> {
         fault.at(Family::Blocks, key.bytes())
     }
 
-    /// A large value, also if only the history retains it.
+    /// Reads a large value, even if only the history retains it.
     fn stored_value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, StoreError> {
         let write_key = |buffer: &mut Writer| _ = buffer.value_key(self.numbers.rows, key, dot);
         self.get(Family::Values, write_key, layout::read_value)
@@ -253,7 +254,7 @@ impl<'a> RocksView<'a> {
         })
     }
 
-    /// The seq of a replica up to which no blocks are kept.
+    /// A writer's floor: the `seq` up to which its blocks have been discarded.
     pub(super) fn floor(&self, replica: &ReplicaId) -> Result<u64, StoreError> {
         let record = self.state_record(|key| _ = key.floor_key(self.numbers.number, replica))?;
         Ok(match record {
@@ -262,7 +263,7 @@ impl<'a> RocksView<'a> {
         })
     }
 
-    /// The small figures as of the last commit.
+    /// The database's metadata as of the last commit.
     pub(super) fn meta(&self) -> Result<Meta, StoreError> {
         let record = self.state_record(|key| _ = key.meta_key(self.numbers.number))?;
         Ok(match record {
@@ -296,7 +297,7 @@ impl<'a> RocksView<'a> {
         })
     }
 
-    /// Who writes under a replica id of the version vector.
+    /// The author that writes under a replica id; `None` if the id is not in the version vector.
     pub(super) fn author(&self, replica: &ReplicaId) -> Result<Option<Author>, StoreError> {
         let record = self.state_record(|key| _ = key.vv_key(self.numbers.number, replica))?;
         Ok(match record {
@@ -305,7 +306,7 @@ impl<'a> RocksView<'a> {
         })
     }
 
-    /// Blocks in log order from a revision on, without those that `skip` names, until `max_bytes` are reached.
+    /// Reads blocks in log order from revision `from`, up to `max_bytes`, omitting those for which `skip` is true.
     pub(super) fn read_log(
         &self,
         from: u64,
@@ -320,7 +321,7 @@ impl<'a> RocksView<'a> {
         let mut bytes = 0;
         let last = self.meta()?.revision;
         let log = self.log(from);
-        // Begun after the log, so that in a live view every block of the log is there.
+        // Open this cursor after the log's, so that in a live view it sees every block that the log lists.
         let mut blocks = self.inner.seeker(
             self.snapshot.as_ref(),
             Family::Blocks,
@@ -341,7 +342,7 @@ impl<'a> RocksView<'a> {
                 });
                 let stored = self.note_corruption(stored)?;
                 match stored.map_or(Ok(None), |it| self.whole(&dot, it))? {
-                    // Dropped since the log was read.
+                    // The block was discarded after the log was read.
                     None if self.floor(&dot.replica)? >= dot.seq => {}
                     None => return Err(self.missing(&dot)),
                     Some(block) => {
@@ -353,13 +354,13 @@ impl<'a> RocksView<'a> {
             chunk.next = revision + 1;
         }
         self.check_gap(chunk.next, last + 1)?;
-        // What was dropped meanwhile is not to be read again.
+        // Advance past discarded revisions, so that the next call does not look for them again.
         chunk.next = chunk.next.max(last + 1);
         chunk.end = true;
         Ok(chunk)
     }
 
-    /// The log has no entry from one revision to before the other: that is damage, unless they were dropped.
+    /// Checks a gap `from..to` in the log. Missing revisions are corruption unless they are at or below the log floor.
     fn check_gap(&self, from: u64, to: u64) -> Result<(), StoreError> {
         if from.max(1) < to && self.meta()?.log_floor + 1 < to {
             let mut key = Writer::with_capacity(KEY_CAPACITY);
@@ -448,7 +449,7 @@ impl View for RocksView<'_> {
     }
 
     fn log(&self, from: u64) -> impl Iterator<Item = Result<LogEntry, StoreError>> {
-        // Not from below the floor: the cursor would wade through what was deleted there.
+        // Start above the log floor, so that the cursor does not step through the tombstones of discarded entries.
         let (from, failed) = match self.meta() {
             Ok(meta) => (from.max(meta.log_floor.saturating_add(1)), None),
             Err(error) => (u64::MAX, Some(Err(error))),

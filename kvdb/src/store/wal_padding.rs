@@ -81,7 +81,7 @@ fn pad(directory: &Path) -> io::Result<()> {
         return Ok(());
     };
     let mut log = File::options().append(true).open(path)?;
-    // RocksDB takes a few zeros at the end of a file for a torn header, unless they end a block.
+    // End the padding on a block boundary. Anywhere else, RocksDB could mistake the last few zeros for a torn record header.
     let excess = log.metadata()?.len() % BLOCK_BYTES as u64;
     let zeros = PADDING_BYTES - usize::try_from(excess).unwrap_or_default();
     log.write_all(&vec![0; zeros])

@@ -1,7 +1,7 @@
 //! Maintains `kvdb.synced`, against which the next start checks the other files.
 //!
-//! The file is overwritten after each fsync of the log, without an fsync of its own. A power failure can leave it behind the
-//! data, which weakens the check, but never ahead.
+//! The file is overwritten after each fsync of the log, without an fsync of its own. After a power failure the watermark may lag behind the
+//! data, which weakens the check, but it is never ahead.
 
 use std::fs::{self, File};
 use std::io;
@@ -101,7 +101,7 @@ impl WatermarkFile {
         self.update(|watermark| (watermark.manifest, watermark.manifest_bytes) = manifest)
     }
 
-    /// Covers a manifest that RocksDB has started in place of a long one.
+    /// Records the current manifest if RocksDB has rolled over to a new one.
     pub(super) fn follow_manifest(&self, directory: &Path) -> io::Result<()> {
         let known = self.0.lock().as_ref().map(|(_, it)| it.manifest);
         if known == Some(open_manifest(directory)?.0) {
