@@ -246,28 +246,8 @@ fn to_remove<V: View>(
 struct Ended {
     key: Key,
     dot: Dot,
-    /// The role of the op that ended it. An unordered op is the removal of an expired value.
+    /// The role of the op that ended the value.
     role: Role,
-}
-
-/// Whether a key has a quorum put above this rank.
-fn has_put_above<V: View>(
-    key: &Key,
-    rank: Rank,
-    view: &V,
-    turn: &mut Turn,
-) -> Result<bool, V::Error> {
-    let siblings = turn.row(view, key)?.row.siblings().iter();
-    let higher: Vec<Dot> = siblings
-        .filter(|it| (it.stamp, it.dot) > rank)
-        .map(|it| it.dot)
-        .collect();
-    for dot in higher {
-        if Role::quorum_stamp(dot, view, turn)?.is_some() {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
 
 /// Applies the rule at a holder.
@@ -361,11 +341,6 @@ impl Precedence {
             stamps.insert(dot, stamp);
             if let Some(stamp) = stamp {
                 let put = (stamp, dot);
-                // The higher put may be a later attempt with a new lifetime, which must not end with this one.
-                if role == Role::Unordered && has_put_above(&key, put, records.view, records.turn)?
-                {
-                    continue;
-                }
                 self.bound = self.bound.max(stamp);
                 records.derive(last_put_id(&key), put)?;
                 if role.is_version_2() {
