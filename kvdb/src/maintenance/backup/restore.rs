@@ -221,7 +221,7 @@ pub fn verify(
         let Some(manifest) = manifest else {
             verified
                 .damages
-                .push(format!("what backup {number} says of itself is damaged"));
+                .push(format!("the manifest of backup {number} is corrupt"));
             continue;
         };
         if super::has_corrupt_copy(&manifest) {
@@ -236,10 +236,10 @@ pub fn verify(
     for (hash, (len, number)) in needed {
         let wrong = match hash_of(&target.object(hash)) {
             Ok(found) if found == (hash, len) => None,
-            Ok(_) => Some("is not what it was".to_owned()),
+            Ok(_) => Some("is corrupt".to_owned()),
             Err(error) => Some(format!("cannot be read: {error}")),
         };
-        verified.damages.extend(wrong.map(|wrong| format!("the file {hash} of backup {number} {wrong}; without it the next backup takes it in anew, if the node still has it")));
+        verified.damages.extend(wrong.map(|wrong| format!("the file {hash} of backup {number} {wrong}; delete it, and the next backup copies it again if the node still has it")));
         verified.files += 1;
         verified.bytes += len;
         progress(BackupProgress {
