@@ -27,7 +27,7 @@ use supervisor::Supervisor;
 
 pub(super) const EXAMPLES: &str =
     "The lock is held until the command and all processes that it started have ended.
-If the lock cannot be renewed, they get SIGTERM, and SIGKILL a tenth of the TTL later.
+If the lock cannot be renewed, they get SIGTERM, and SIGKILL a tenth of the TTL later, or at most 6 s.
 If it is deleted or replaced, or kvdb is killed, they get SIGKILL at once.
 KVDB_LOCK_FENCE holds an op that fails a batch unless the lock is still held.
 In a database that is shared between peers, the lock excludes nobody on another peer.
