@@ -154,8 +154,8 @@ fn stranded_attempt_of_a_retried_put_undoes_no_later_update() {
             swap(&fleet[2], value);
         }
         confirm_retry(&fleet[2]);
-        for node in &fleet.nodes {
-            let compact = || node.client(&["compact", "--max-bytes", "0", "--alone"]);
+        for node in &fleet.nodes[1..] {
+            let compact = || node.client(&["compact", "--max-bytes", "0"]);
             wait_for("a compaction", || compact().status.success());
         }
         assert_ends_with(&fleet, &links, Some("3"));
@@ -234,11 +234,28 @@ fn retry_does_not_wait_for_a_holder_that_was_dead_before_its_first_attempt() {
     let (mut fleet, _links) = three_members();
     fleet[0].kill();
     for node in &fleet.nodes[1..] {
-        node.wait_condition("member_down");
+        node.wait_condition("under_replicated");
     }
     let query = format!("?{REQUEST}&ttl_ms=600000");
     fleet[1].confirm("/k", "x", &query);
     fleet[2].confirm("/k", "y", "?ttl_ms=600000");
     fleet[1].confirm("/k", "x", &query);
     assert_eq!(confirmed_read(&fleet[2], "/k").text(), "y");
+}
+
+#[test]
+#[ignore = "slow"]
+fn member_keeps_an_unreplicated_block_despite_compact_alone() {
+    // A member that has noticed its isolation refuses to compact.
+    let report = wait_for("a compaction", || {
+        let (fleet, links) = three_members();
+        links.isolate(0);
+        fleet[0].put("/k", "x", "?durability=local")?.ok()?;
+        let flags = ["compact", "--max-bytes=0", "--min-age-seconds=0", "--alone"];
+        let done = fleet[0].client(&flags);
+        done.status.success().then_some(done.stdout)
+    });
+    let report = String::from_utf8(report).unwrap();
+    assert!(report.contains(" history_bytes="), "{report}");
+    assert!(!report.contains(" history_bytes=0 "), "{report}");
 }
