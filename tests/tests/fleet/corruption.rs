@@ -19,7 +19,12 @@ fn start() -> DemoFleet {
     fleet.wait_holders(3);
     fleet[0].confirm("/k", value(), "");
     fleet.0.wait_converged("demo");
-    assert!(fleet[1].client(&["compact"]).status.success());
+    // Without history, it can send its copy only as rows.
+    let compact = ["compact", "--max-bytes=0", "--min-age-seconds=0"];
+    wait_for("an empty history", || {
+        let report = fleet[1].client(&compact).stdout;
+        String::from_utf8_lossy(&report).contains(" history_bytes=0 ")
+    });
     fleet[1].stop();
     let files = fs::read_dir(fleet[1].path("data/store")).unwrap();
     let blob = files
