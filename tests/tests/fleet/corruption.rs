@@ -143,4 +143,7 @@ fn new_edge_replica_leaves_a_source_that_cannot_read_its_rows() {
     replica.spawn_command(&mut replica.server(&["up", "--join", invitation.trim()]));
     replica.wait_ready();
     assert_eq!(replica.read("/k").unwrap().text(), value());
+    // It may ask again while it is still connecting to the healthy holder.
+    let request = format!("requesting snapshot peer={}", fleet.ids[1]);
+    assert!(replica.log().matches(&request).count() <= 2);
 }
