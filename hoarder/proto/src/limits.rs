@@ -250,7 +250,7 @@ pub(crate) const MAX_SITE_REPLICAS: usize = 32;
 pub(crate) const MAX_WRITABLE_PREFIXES: usize = 32;
 /// Maximum number of databases in a replica's grant.
 pub const MAX_REPLICA_DATABASES: usize = 16;
-/// Maximum number of databases and partitions that a replica is told of, including dropped ones.
+/// Maximum number of databases and partitions that members report to a replica, including dropped ones.
 pub(crate) const MAX_REPLICA_COPIES: usize = 4_096;
 /// Maximum number of invitations in the registry. Inactive ones are evicted first.
 pub const MAX_INVITATIONS: usize = 1_024;

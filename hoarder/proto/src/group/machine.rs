@@ -690,7 +690,7 @@ impl Group {
         let mut has_merged = false;
         let theirs = match request {
             Request::Update(_, abridged) => {
-                // An unknown peer is told the outcome only if the roster that it sends admits it.
+                // An unknown peer gets the outcome in the response only if the roster that it has sent admits it.
                 let known = self.roster_for(&peer, protocol);
                 if let Some(roster) = abridged.restore(known.as_ref().unwrap_or(self.roster())) {
                     self.merge(&peer, &roster, host);
