@@ -247,19 +247,12 @@ impl Group {
         self.answers.insert(id, SmallVec::new());
     }
 
-    /// Adds a delete that supersedes only `dot` and has no waiting caller. It must be the only op
-    /// of its block.
-    pub(crate) fn add_delete(&mut self, key: &Key, dot: Dot, role: Role) {
-        let op = Op {
-            key: key.clone(),
-            change: Change::Tombstone,
-            superseded: vec![dot],
-            kept: Vec::new(),
-        };
+    /// Adds an op that has no waiting caller, and sets the role of its block.
+    pub(crate) fn add_op(&mut self, op: Op, role: Role) {
         self.bytes += op_bytes(&op);
         self.roles.block = Some(role);
         let (terms, asked) = (Kind::Seen, false);
-        self.ops.insert(key.clone(), Joined { op, terms, asked });
+        self.ops.insert(op.key.clone(), Joined { op, terms, asked });
     }
 
     /// Checks a write against the rows and against the group's earlier writes. `own` is the writer

@@ -63,7 +63,7 @@ pub mod internal {
     pub use crate::replica::{
         Site, end_writers, handle_writes, rewrite_rows, set_omitted, set_site,
     };
-    pub use crate::settlement::{retried_id, settled_id};
+    pub use crate::settlement::{plain_batch_id, retried_id, settled_id};
     pub use crate::snapshot::purpose::{is_rebase, rebase_head};
     pub use crate::snapshot::switch::{built_vv, is_in_place, join_mirror, switch_steps};
     pub use crate::write::{Action, IfExpiry, Lifetime, OrderVersion, Origin, Write, WriteOp};

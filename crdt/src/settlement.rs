@@ -5,7 +5,8 @@
 //! before they confirm such a retry.
 //!
 //! **The rule.** An agreed write of a key comes after every attempt of the requests that were settled before it. A retry is
-//! confirmed only once no other attempt can replace the key's value; see [`Standing`].
+//! confirmed only once no other attempt can replace the key's value; see [`Standing`]. Each attempt counts a TTL from its own start,
+//! so a settlement also touches the recorded attempt, and [`Duplicates`](crate::duplicates) passes that expiry to the other attempts.
 //!
 //! Agreed blocks form one chain, so a holder that has the agreed write also has the settlement, and all holders judge alike. They
 //! need no history for that, only these request records:
@@ -16,6 +17,7 @@
 //! | [`replaced_id`] of a request | The block that found its put [replaced](Standing::Replaced) |
 //! | [`retried_id`] of a key | The last block that settled a put of the key |
 //! | `closed_id` of a key | The first agreed write of the key from that block on. Each holder derives it |
+//! | [`plain_batch_id`] of a request | An attempt of a batch that was committed without agreement, and therefore needs a settlement |
 
 use std::collections::BTreeMap;
 
@@ -23,7 +25,13 @@ use crate::duplicates::{MAX_REPLAYED_BLOCKS, MAX_REPLAYED_BYTES, Rank};
 use crate::ended::is_ended;
 use crate::precedence::Role;
 use crate::records::{Records, derived_id};
-use crate::{Dot, Key, RequestId, Turn, View, WallTime};
+use crate::write::{Action, Lifetime, Write};
+use crate::{Change, Dot, Key, Op, RequestId, Touch, Turn, View, WallTime};
+
+/// The maximum number of keys in one block of a settlement, which keeps it below the limits on bytes and requests.
+const MAX_BLOCK_KEYS: usize = 1_024;
+/// The lowest generation of a touch, so that every client's touch wins against that of a settlement.
+const SETTLED_GENERATION: u64 = 1;
 
 /// The id under which a block lists that it settles a request.
 #[must_use]
@@ -38,7 +46,7 @@ pub fn retried_id(key: &Key) -> RequestId {
 }
 
 /// The id under which a block lists that a plain put has replaced a request's put.
-pub(crate) fn replaced_id(request: RequestId) -> RequestId {
+fn replaced_id(request: RequestId) -> RequestId {
     derived_id(b"kvdb/replaced/1", &request.0)
 }
 
@@ -46,20 +54,95 @@ fn closed_id(key: &Key) -> RequestId {
     derived_id(b"kvdb/closed/1", key.as_bytes())
 }
 
+/// The id under which a block lists that it has committed a batch without agreement, as for an import.
+#[must_use]
+pub fn plain_batch_id(request: RequestId) -> RequestId {
+    derived_id(b"kvdb/plain-batch/1", &request.0)
+}
+
+/// What a decider proposes for a retried write.
+#[derive(Debug, Default)]
+pub(crate) struct Settlement {
+    pub(crate) blocks: Vec<SettlementBlock>,
+    /// Another attempt could still replace the value of one of the keys.
+    pub(crate) is_exposed: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct SettlementBlock {
+    pub(crate) role: Role,
+    pub(crate) ops: Vec<Op>,
+    pub(crate) records: Vec<RequestId>,
+}
+
+impl Settlement {
+    /// Settles a write of plain puts whose recorded attempt is `attempt`. Records that exist already are left out.
+    pub(crate) fn of<V: View>(
+        write: &Write,
+        request: RequestId,
+        attempt: Dot,
+        now: WallTime,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<Self, V::Error> {
+        let (mut settlement, is_batch) = (Self::default(), write.ops.len() > 1);
+        if is_batch && turn.request(view, &plain_batch_id(request))?.is_none() {
+            return Ok(settlement);
+        }
+        let settled = turn.request(view, &settled_id(request))?;
+        let settled = settled.map(|it| it.rank());
+        let puts: BTreeMap<_, _> = write.ops.iter().map(|op| (&op.key, &op.action)).collect();
+        for (key, action) in puts {
+            let retry = Retry {
+                key,
+                request,
+                attempt,
+                may_be_removed: !is_batch && matches!(action, Action::Put(_, Lifetime::Forever)),
+            };
+            let standing = retry.standing(now, view, turn)?;
+            settlement.is_exposed |= standing == Standing::Exposed;
+            let op = retry.op(standing, view, turn)?;
+            let retried = turn.request(view, &retried_id(key))?.map(|it| it.rank());
+            let is_recorded = settled.is_some() && retried >= settled;
+            if op.is_none() && (standing == Standing::Final || is_recorded) {
+                continue;
+            }
+            let is_full = |it: &mut SettlementBlock| it.records.len() >= MAX_BLOCK_KEYS;
+            let open = settlement.blocks.pop_if(|it| !is_full(it));
+            let mut block = open.unwrap_or(SettlementBlock {
+                role: Role::Agreed,
+                ops: Vec::new(),
+                records: Vec::new(),
+            });
+            if standing == Standing::Replaced && op.is_some() {
+                block.role = Role::Unordered;
+                block.records.push(replaced_id(request));
+            }
+            block.ops.extend(op);
+            block.records.push(retried_id(key));
+            settlement.blocks.push(block);
+        }
+        if let (None, Some(first)) = (settled, settlement.blocks.first_mut()) {
+            first.records.push(settled_id(request));
+        }
+        Ok(settlement)
+    }
+}
+
 /// A retried put, of which the decider has an earlier attempt.
 #[derive(Debug)]
-pub(crate) struct Retry<'a> {
-    pub(crate) key: &'a Key,
-    pub(crate) request: RequestId,
+struct Retry<'a> {
+    key: &'a Key,
+    request: RequestId,
     /// The recorded attempt.
-    pub(crate) attempt: Dot,
-    /// The put has a time to live.
-    pub(crate) expires: bool,
+    attempt: Dot,
+    /// The put can count as [`Standing::Replaced`]. It has no TTL, and is its request's only op, since that record names no key.
+    may_be_removed: bool,
 }
 
 /// What a stranded attempt of a retried put could still do to its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Standing {
+enum Standing {
     /// No harm: the value is the put itself, or was written after its settlement.
     Final,
     /// No harm while the key stays as it is: the put has expired, or an agreed write has [ended](crate::ended) it.
@@ -75,7 +158,40 @@ pub(crate) enum Standing {
 }
 
 impl Retry<'_> {
-    pub(crate) fn standing<V: View>(
+    /// The op that the settlement needs at this key, if any.
+    fn op<V: View>(
+        &self,
+        standing: Standing,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<Option<Op>, V::Error> {
+        let delete = || Op {
+            key: self.key.clone(),
+            change: Change::Tombstone,
+            superseded: vec![self.attempt],
+            kept: Vec::new(),
+        };
+        Ok(match standing {
+            Standing::Absent => Some(delete()),
+            // The delete removes nothing, but makes the holder of a stranded attempt examine the key.
+            Standing::Replaced => {
+                let record = turn.request(view, &replaced_id(self.request))?;
+                record.is_none().then(delete)
+            }
+            Standing::Final | Standing::Ended => {
+                let current = turn.row(view, self.key)?.row.touch_of(&self.attempt);
+                let untouched = current.filter(|it| it.expiry.is_some() && it.generation == 0);
+                untouched.map(|it| {
+                    let generation = SETTLED_GENERATION;
+                    let touch = Touch { generation, ..it };
+                    Op::touching(self.key.clone(), vec![self.attempt], touch)
+                })
+            }
+            Standing::Exposed => None,
+        })
+    }
+
+    fn standing<V: View>(
         &self,
         now: WallTime,
         view: &V,
@@ -102,7 +218,7 @@ impl Retry<'_> {
             || turn.block(view, &value.dot),
         )?;
         // An expiry at the stranded holder would end the higher of the two puts, and the other with it.
-        let is_permanent = !self.expires && value.expiry.is_none();
+        let is_permanent = self.may_be_removed && value.expiry.is_none();
         Ok(match role {
             // An offline put may only hide an older value.
             Role::Quorum | Role::Timed | Role::Untimed if is_newer => Standing::Final,

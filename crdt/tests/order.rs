@@ -74,9 +74,13 @@ fn resumed(node: &Node) -> Replica {
 }
 
 fn write(request: u8, op: WriteOp, origin: Origin) -> Write {
+    batch(request, vec![op], origin)
+}
+
+fn batch(request: u8, ops: Vec<WriteOp>, origin: Origin) -> Write {
     Write {
         request: Some(RequestId([request; 16])),
-        ops: vec![op],
+        ops,
         origin,
         ..Write::default()
     }
@@ -191,8 +195,12 @@ impl Fleet {
 
     /// Seals a write as a decider does, without merging it.
     fn propose(&mut self, at: usize, request: u8, op: WriteOp) -> Vec<Effect> {
+        self.propose_all(at, request, vec![op])
+    }
+
+    fn propose_all(&mut self, at: usize, request: u8, ops: Vec<WriteOp>) -> Vec<Effect> {
         let (node, nonce) = (&self.nodes[at], self.random.next());
-        let mut write = write(request, op, Origin::Proposal(node.now));
+        let mut write = batch(request, ops, Origin::Proposal(node.now));
         write.order = self.order;
         let step = run(&mut resumed(node), node, write, nonce);
         let mut scratch = node.store.clone();
@@ -783,4 +791,66 @@ fn an_update_of_one_attempt_also_replaces_a_later_one() {
     fleet.commit(1, write(1, put(1, u64::MAX), checked));
     fleet.settle();
     assert_eq!(fleet.nodes[2].get(KEY).unwrap(), [2][..]);
+}
+
+fn puts(keys: usize, value: u8, expiry: u64) -> Vec<WriteOp> {
+    let op = |number| WriteOp {
+        key: key(&format!("/{number}")),
+        ..put(value, expiry)
+    };
+    (0..keys).map(op).collect()
+}
+
+#[test]
+fn stranded_attempts_take_the_expiry_of_the_settled_one() {
+    // The larger batch needs more records than a block can have.
+    for keys in [1, 4_200] {
+        let mut fleet = Fleet::new(1);
+        for at in [0, 2] {
+            let checked = Origin::Checked(WallTime(fleet.now));
+            fleet.commit(at, batch(1, puts(keys, 1, fleet.now + 5_000), checked));
+            fleet.advance(1_000);
+        }
+        let blocks = sealed(&fleet.propose_all(0, 1, puts(keys, 1, fleet.now + 5_000)));
+        fleet.nodes[0].deliver(blocks, 1);
+        let repeated = fleet.propose_all(0, 1, puts(keys, 1, fleet.now + 5_000));
+        assert!(matches!(repeated[..], [Effect::Written { .. }]));
+        fleet.pull(0, 2);
+        for number in 0..keys {
+            let row = fleet.nodes[0].row(&format!("/{number}"));
+            let expiries: Vec<_> = row.siblings().iter().map(|it| it.expiry).collect();
+            assert_eq!(expiries, [Expiry::at_unix_ms(START + 5_000)]);
+        }
+    }
+}
+
+#[test]
+fn a_settlement_undoes_no_concurrent_touch() {
+    for expiry in [START + 1_000, START + 9_000] {
+        let mut fleet = Fleet::new(1);
+        let checked = Origin::Checked(WallTime(START));
+        fleet.commit(0, write(1, put(1, START + 5_000), checked));
+        fleet.settle();
+        let expiry = Expiry::at_unix_ms(expiry);
+        let touch = WriteOp::new(key(KEY), Action::Touch(expiry.into()));
+        fleet.commit(2, write(2, touch, Origin::Edge));
+        let blocks = sealed(&fleet.propose(0, 1, put(1, START + 5_000)));
+        assert_eq!(blocks.len(), 1);
+        fleet.nodes[0].deliver(blocks, 1);
+        fleet.settle();
+        assert_eq!(fleet.nodes[1].row(KEY).siblings()[0].expiry, expiry);
+    }
+}
+
+#[test]
+fn only_a_batch_without_agreement_waits_for_its_other_attempts() {
+    let now = WallTime(START);
+    for (origin, waits) in [(Origin::Checked(now), true), (Origin::Proposal(now), false)] {
+        let mut fleet = Fleet::new(1);
+        fleet.commit(0, batch(1, puts(2, 1, u64::MAX), origin));
+        fleet.commit(0, batch(2, puts(1, 2, u64::MAX), Origin::Checked(now)));
+        let effects = fleet.propose_all(0, 1, puts(2, 1, u64::MAX));
+        let is_refused = |it: &Effect| matches!(it, Effect::Refused { .. });
+        assert_eq!(effects.iter().any(is_refused), waits);
+    }
 }

@@ -16,10 +16,10 @@ use crate::precedence::{Role, last_put};
 use crate::records::refusal_id;
 use crate::replacement::seen_all;
 use crate::row::Row;
-use crate::settlement::{Retry, Standing, replaced_id, retried_id, settled_id};
+use crate::settlement::{Settlement, plain_batch_id};
 use crate::step::Turn;
 use crate::store::View;
-use crate::write::{Action, Lifetime, OrderVersion, Origin, Write, WriteOp};
+use crate::write::{Action, OrderVersion, Origin, Write, WriteOp};
 
 /// The maximum number of keys in a block that removes surplus or overwritten values, which is at
 /// most 1 MiB of keys.
@@ -86,7 +86,7 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
                 if let Some(mut effect) = self.answered(token, &write, request)? {
                     if let Effect::Written { outcome, .. } = &effect
                         && let Some(dot) = outcome.dot
-                        && self.settle(&write, request, dot, &mut group)? == Standing::Exposed
+                        && !self.settle(&write, request, dot, &mut group)?
                     {
                         let record = self.turn.request(self.view, &request)?;
                         let stamped = record.map_or(0, |it| it.stamp.unix_ms());
@@ -96,6 +96,9 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
                     }
                     self.turn.effect(effect);
                     continue;
+                }
+                if matches!(write.origin, Origin::Checked(_)) && write.ops.len() > 1 {
+                    write.marker = Some(plain_batch_id(request));
                 }
             }
             // Only in a fleet can a delayed attempt arrive after its retry was refused, so only
@@ -213,50 +216,33 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
         }))
     }
 
-    /// Seals the [settlement](crate::settlement) of a proposed put whose recorded attempt is `attempt`. Other writes are final.
+    /// Seals the [settlement](crate::settlement) of proposed puts whose recorded attempt is `attempt`, and returns whether the retry may
+    /// be confirmed. Other writes need no settlement.
     fn settle(
         &mut self,
         write: &Write,
         request: RequestId,
         attempt: Dot,
         group: &mut Group,
-    ) -> Result<Standing, V::Error> {
-        let (Origin::Proposal(began), OrderVersion::V2, [op]) =
-            (write.origin, write.order, &write.ops[..])
+    ) -> Result<bool, V::Error> {
+        let (Origin::Proposal(began), OrderVersion::V2, true) =
+            (write.origin, write.order, write.only_overwrites())
         else {
-            return Ok(Standing::Final);
+            return Ok(true);
         };
-        if !write.only_overwrites() {
-            return Ok(Standing::Final);
-        }
         self.seal(group)?;
-        let retry = Retry {
-            key: &op.key,
-            request,
-            attempt,
-            expires: !matches!(op.action, Action::Put(_, Lifetime::Forever)),
-        };
-        let standing = retry.standing(self.env.now, self.view, self.turn)?;
-        let mut ids = match standing {
-            Standing::Final => Vec::new(),
-            Standing::Replaced => vec![settled_id(request), replaced_id(request)],
-            Standing::Ended | Standing::Absent | Standing::Exposed => vec![settled_id(request)],
-        };
-        for id in std::mem::take(&mut ids) {
-            ids.extend(self.turn.request(self.view, &id)?.is_none().then_some(id));
+        let settlement =
+            Settlement::of(write, request, attempt, self.env.now, self.view, self.turn)?;
+        for block in settlement.blocks {
+            for op in block.ops {
+                group.add_op(op, block.role);
+            }
+            for id in block.records {
+                group.record(id, began);
+            }
+            self.seal(group)?;
         }
-        match standing {
-            Standing::Absent => group.add_delete(&op.key, attempt, Role::Agreed),
-            _ if ids.is_empty() => return Ok(standing),
-            // It removes nothing, but makes the holder of a stranded attempt examine the key.
-            Standing::Replaced => group.add_delete(&op.key, attempt, Role::Unordered),
-            _ => {}
-        }
-        for id in ids.into_iter().chain([retried_id(&op.key)]) {
-            group.record(id, began);
-        }
-        self.seal(group)?;
-        Ok(standing)
+        Ok(!settlement.is_exposed)
     }
 
     /// Whether a key of the write has a quorum put that is too far in the future for any new stamp to exceed it. The holders would

@@ -4,7 +4,7 @@
 //! after a sync with another holder, and catch up by snapshot.
 //!
 //! Each attempt may take effect while the put is unconfirmed, and none afterwards. A retry that the decider refuses is repeated after
-//! more calls, and at last when no holder is cut off.
+//! more calls, and at last when no holder is cut off. The put may have a TTL, and may be part of an import's batch.
 
 use crdt::{Input, OpOutcome, WriteRefusal};
 
@@ -16,11 +16,28 @@ struct Outages {
     fleet: Fleet,
     cut: Option<usize>,
     order: OrderVersion,
-    /// That of the retried put. It lies beyond the history, but lets other values outlive the put.
-    expiry: u64,
+    /// The TTL of the retried put, which each attempt counts from its own start. It ends after the last write of the history.
+    ttl: Option<u64>,
+    /// The expiry of each committed attempt.
+    expiries: Vec<u64>,
+    /// The retried write also puts another key.
+    is_batch: bool,
 }
 
 impl Outages {
+    fn expiry(&self) -> u64 {
+        self.ttl.map_or(u64::MAX, |ttl| self.fleet.now + ttl)
+    }
+
+    fn retried_ops(&self) -> Vec<WriteOp> {
+        let op = put(REQUEST, self.expiry());
+        let other = self.is_batch.then(|| WriteOp {
+            key: key("/other"),
+            ..op.clone()
+        });
+        other.into_iter().chain([op]).collect()
+    }
+
     /// A connected holder other than `at`.
     fn peer(&mut self, at: usize) -> usize {
         let other = self.fleet.other(at);
@@ -54,9 +71,9 @@ impl Outages {
     }
 
     /// Returns `false` for a retry that cannot be confirmed.
-    fn agree(&mut self, at: usize, request: u8, op: WriteOp) -> bool {
+    fn agree(&mut self, at: usize, request: u8, ops: Vec<WriteOp>) -> bool {
         self.fleet.order = self.order;
-        let effects = self.fleet.propose(at, request, op);
+        let effects = self.fleet.propose_all(at, request, ops);
         self.fleet.nodes[at].deliver(sealed(&effects), 1);
         !effects.iter().any(|it| {
             matches!(
@@ -72,7 +89,7 @@ impl Outages {
     fn confirm_retry(&mut self) {
         for _ in 0..2 {
             let at = self.check();
-            let is_confirmed = self.agree(at, REQUEST, put(REQUEST, self.expiry));
+            let is_confirmed = self.agree(at, REQUEST, self.retried_ops());
             self.replicate(at);
             if is_confirmed {
                 return;
@@ -117,11 +134,11 @@ impl Outages {
                 (None, Some(value))
             }
             1 => {
-                self.agree(at, request, if_match(put(request, expiry), version));
+                self.agree(at, request, vec![if_match(put(request, expiry), version)]);
                 (found, Some(value))
             }
             2 if winner.is_some() => {
-                self.agree(at, request, delete());
+                self.agree(at, request, vec![delete()]);
                 (found, Some(None))
             }
             _ => (found, None),
@@ -172,9 +189,15 @@ impl Outages {
     fn attempt(&mut self) -> (usize, bool) {
         let at = self.check();
         let checked = Origin::Checked(WallTime(self.fleet.now));
-        let effects = (self.fleet).commit(at, write(REQUEST, put(REQUEST, self.expiry), checked));
-        let is_repeated = |it: &Effect| matches!(it, Effect::Written { outcome, .. } if outcome.ops == [OpOutcome::Repeated]);
-        (at, effects.iter().any(is_repeated))
+        let effects = self
+            .fleet
+            .commit(at, batch(REQUEST, self.retried_ops(), checked));
+        let is_repeated = |it: &Effect| matches!(it, Effect::Written { outcome, .. } if outcome.ops.contains(&OpOutcome::Repeated));
+        let is_repeated = effects.iter().any(is_repeated);
+        if !is_repeated {
+            self.expiries.push(self.expiry());
+        }
+        (at, is_repeated)
     }
 
     /// Whether the history is allowed.
@@ -194,27 +217,34 @@ impl Outages {
         if is_repeated {
             self.confirm_retry();
         }
-        let attempt = Call {
-            start,
-            end: self.fleet.now,
-            found: None,
-            leaves: Some(Some((REQUEST, self.expiry))),
-        };
-        self.fleet.history.push(attempt);
+        let end = self.fleet.now;
         self.call(3);
         self.calls();
-        self.cut = None;
-        self.calls();
+        if self.ttl.is_some() && self.fleet.random.below(2) == 0 {
+            // Only the first attempt has expired when the last holder returns.
+            self.fleet.advance(self.expiries[0] - self.fleet.now);
+            self.call(3);
+            self.cut = None;
+        } else {
+            self.cut = None;
+            self.calls();
+        }
         self.fleet.settle();
         self.call(3);
-        let mut history = self.fleet.history;
-        for _ in 0..=stranded {
-            if is_linearizable(&history, None) {
-                return Ok(());
-            }
-            history.push(attempt);
-        }
-        Err(history)
+        let attempt = |expiry: &u64| Call {
+            start,
+            end,
+            found: None,
+            leaves: Some(Some((REQUEST, *expiry))),
+        };
+        let is_allowed = self.expiries.iter().map(attempt).any(|attempt| {
+            let mut history = self.fleet.history.clone();
+            (0..=stranded).any(|_| {
+                history.push(attempt);
+                is_linearizable(&history, None)
+            })
+        });
+        is_allowed.then_some(()).ok_or(self.fleet.history)
     }
 }
 
@@ -228,12 +258,15 @@ fn distant_expiry(fleet: &mut Fleet) -> u64 {
 fn wrong_histories(order: OrderVersion) -> Vec<(u64, Vec<Call>)> {
     let run = |seed| {
         let mut fleet = Fleet::new(seed);
-        let expiry = distant_expiry(&mut fleet);
+        let ttl = (fleet.random.below(3) == 0).then_some(HOUR);
+        let is_batch = fleet.random.below(4) == 0;
         let outages = Outages {
             fleet,
             cut: None,
             order,
-            expiry,
+            ttl,
+            expiries: Vec::new(),
+            is_batch,
         };
         Some((seed, outages.run().err()?))
     };
