@@ -763,6 +763,9 @@ impl Controller {
                     self.advance_leases(now);
                 }
             }
+            Rpc::Copy if report.is_none() && !cx.registry.claims(&database).contains_key(&from) => {
+                cx.without_copy.entry(database).or_default().insert(from);
+            }
             Rpc::Survey => self
                 .recovery
                 .report(cx, &self.databases, from, database, report, now),

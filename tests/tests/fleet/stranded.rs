@@ -7,7 +7,7 @@ use harness::http::Response;
 use harness::{Links, Node, http, key_path, wait_for, wait_ok};
 use serde_json::json;
 
-use super::DemoFleet;
+use super::{DemoFleet, STABLE};
 
 const REQUEST: &str = "request=00000000000000000000000000000001";
 const BATCH: &str = "/v1/databases/demo/batch";
@@ -84,11 +84,15 @@ fn assert_ends_with(fleet: &DemoFleet, links: &Links, value: Option<&str>) {
 
 /// Strands two attempts of a put around `between`, and lets the first replicate. Member 0 stays cut off with the second.
 fn two_attempts(between: impl Fn(&Node)) -> (DemoFleet, Links) {
+    two_attempts_with(REQUEST, between)
+}
+
+fn two_attempts_with(query: &str, between: impl Fn(&Node)) -> (DemoFleet, Links) {
     let (fleet, links) = wait_for("two stranded attempts", || {
         let (fleet, links) = three_members();
-        strand(&fleet, &links, 1, REQUEST)?;
+        strand(&fleet, &links, 1, query)?;
         between(&fleet[2]);
-        strand(&fleet, &links, 0, REQUEST)?;
+        strand(&fleet, &links, 0, query)?;
         Some((fleet, links))
     });
     links.restore(1, 2);
@@ -160,6 +164,42 @@ fn stranded_attempt_of_a_retried_put_undoes_no_later_update() {
         }
         assert_ends_with(&fleet, &links, Some("3"));
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn stranded_attempt_of_a_confirmed_put_does_not_extend_its_ttl() {
+    let query = format!("{REQUEST}&ttl_ms=600000");
+    let (fleet, links) = two_attempts_with(&query, |_| ());
+    fleet[2].confirm("/k", "x".repeat(LARGE), &format!("?{query}"));
+    let expiry = |node: &Node| {
+        let read = confirmed_read(node, "/k");
+        read.header("kvdb-expires-ms").unwrap().to_owned()
+    };
+    let confirmed = expiry(&fleet[2]);
+    assert_ends_with(&fleet, &links, Some("xxxxxxxxxx"));
+    for node in &fleet.nodes {
+        assert_eq!(expiry(node), confirmed);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn retry_waits_for_a_member_without_a_claim_to_report_that_it_has_no_copy() {
+    let mut fleet = DemoFleet::new(4, STABLE);
+    let links = Links::install(&mut fleet);
+    fleet.spawn_all();
+    let holders = fleet.wait_settled(3);
+    let other = fleet.members().find(|it| !holders.contains(it)).unwrap();
+    let node = &fleet[holders[0]];
+    let query = format!("?{REQUEST}&durability=require(3)");
+    node.confirm("/k", "x".repeat(LARGE), &query);
+    node.confirm("/k", "y", "?ttl_ms=600000&durability=require(3)");
+    links.isolate(other);
+    wait_unconfirmed_retry(node);
+    links.heal();
+    confirm_retry(node);
+    assert_eq!(confirmed_read(node, "/k").text(), "y");
 }
 
 #[test]

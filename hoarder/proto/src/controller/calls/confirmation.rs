@@ -18,7 +18,8 @@ use crate::claims::Readiness;
 use crate::controller::context::{Context, Leases};
 use crate::controller::holdings::{Databases, Diagnosis, View};
 use crate::routing::{Call, NOTHING, Origin};
-use crate::wire::{Answer, Code, Refusal, encode_outcomes};
+use crate::wire::ops::decode_write;
+use crate::wire::{Answer, Code, Operation, Refusal, encode_outcomes};
 
 /// A borrowed view of the controller that confirms calls and responds to them while one input is handled.
 pub(crate) struct Confirmer<'a> {
@@ -48,6 +49,7 @@ impl Confirmer<'_> {
             group,
             asked,
             observed: None,
+            attempt: None,
             at: now,
         });
         let agreement = is_format_1.then(|| {
@@ -79,6 +81,29 @@ impl Confirmer<'_> {
         observed: Option<Code>,
         payload: Bytes,
     ) {
+        self.await_blocks(number, merged, observed, None, payload);
+    }
+
+    /// Confirms a retry once its settlement, which `merged` includes, is on enough disks. Otherwise a later read could find another
+    /// attempt at holders that lack the settlement.
+    pub(super) fn await_settlement(
+        &mut self,
+        number: u64,
+        merged: &VersionVector,
+        attempt: Dot,
+        outcomes: Bytes,
+    ) {
+        self.await_blocks(number, merged, None, Some(attempt), outcomes);
+    }
+
+    fn await_blocks(
+        &mut self,
+        number: u64,
+        merged: &VersionVector,
+        observed: Option<Code>,
+        attempt: Option<Dot>,
+        payload: Bytes,
+    ) {
         let Some(call) = self.state.calls.get(number) else {
             return;
         };
@@ -93,6 +118,7 @@ impl Confirmer<'_> {
             group,
             asked,
             observed,
+            attempt,
             at: now,
         });
         let mut holders: std::collections::BTreeSet<_> =
@@ -105,14 +131,28 @@ impl Confirmer<'_> {
     }
 
     /// Ends a retried put whose key another attempt could still change. It succeeds only if no holder can have one.
-    pub(super) fn end_unsettled(&mut self, number: u64, attempt: Dot, age: Duration) {
+    pub(super) fn end_unsettled(
+        &mut self,
+        number: u64,
+        merged: &VersionVector,
+        attempt: Dot,
+        age: Duration,
+    ) {
         let Some(call) = self.state.calls.get(number) else {
             return;
         };
-        let outcomes = encode_outcomes(&[OpOutcome::Repeated]);
+        let Operation::Write { payload, .. } = &call.operation else {
+            return;
+        };
+        let ops = decode_write(payload.clone()).map_or(0, |it| it.len());
+        let outcomes = encode_outcomes(&vec![OpOutcome::Repeated; ops]);
         if self.cx.has_all_attempts(&call.database, attempt, Some(age)) {
-            return self.state.committed(number, attempt, outcomes);
+            // The last attempt may have arrived after the proposal.
+            let mut all = self.cx.own(&call.database);
+            all.merge(merged);
+            return self.await_settlement(number, &all, attempt, outcomes);
         }
+        self.cx.ask_for_copies(call.database);
         let claims = self.cx.registry.holders(&call.database).claims.keys();
         let has_attempt = |holder: &_| {
             let report = self.cx.barrier.acked(&call.database, holder);
@@ -222,6 +262,7 @@ impl Confirmer<'_> {
         let Some(Confirming {
             group,
             observed,
+            attempt,
             at,
             ..
         }) = self.state.confirming.remove(&token)
@@ -251,7 +292,7 @@ impl Confirmer<'_> {
             (None, Some(_)) => Code::Unconfirmed,
             (None, None) => Code::Done,
         };
-        answer.dot = outcome.dot;
+        answer.dot = attempt.or(outcome.dot);
         answer.reason = outcome
             .unconfirmed
             .or(outcome.short.then_some(UnconfirmedReason::Deadline));

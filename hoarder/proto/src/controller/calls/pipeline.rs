@@ -27,7 +27,7 @@ use crate::controller::holdings::{Databases, View};
 use crate::registry::FORMAT_2_LEVEL;
 use crate::routing::{Call, Check, NOTHING, Route, Waiting};
 use crate::wire::ops::decode_write;
-use crate::wire::{Answer, Code, Message, Operation, Refusal};
+use crate::wire::{Answer, Code, Message, Operation, Refusal, is_repeated};
 use crate::{Input, Moment, Output};
 
 pub(super) struct Pipeline<'a> {
@@ -350,6 +350,10 @@ impl Pipeline<'_> {
         for proposal in std::mem::take(&mut self.state.paxos.chosen) {
             for response in proposal.responses {
                 match response {
+                    Input::Committed(call, dot, payload) if is_repeated(&payload) => {
+                        self.confirmer()
+                            .await_settlement(call, &proposal.merged, dot, payload);
+                    }
                     Input::Committed(call, dot, payload) => {
                         self.state.committed(call, dot, payload);
                     }
@@ -363,6 +367,7 @@ impl Pipeline<'_> {
                         {
                             self.confirmer().end_unsettled(
                                 call,
+                                &proposal.merged,
                                 dot,
                                 Duration::from_millis(age_ms),
                             );

@@ -99,6 +99,8 @@ pub(super) struct Confirming {
     pub(super) asked: Option<Durability>,
     /// The response to a call that only observed the state: a read or a refused write.
     pub(super) observed: Option<(Code, Bytes)>,
+    /// The dot in the response to a settled retry, which waits for more than that block.
+    pub(super) attempt: Option<Dot>,
     pub(super) at: Moment,
 }
 

@@ -82,6 +82,8 @@ pub(crate) struct Context {
     /// leases need a majority rather than half, because the other half may have forgotten this node while it was stopped.
     pub(crate) interruption: Option<(Moment, BTreeSet<PeerId>)>,
     pub(crate) dead_since: BTreeMap<PeerId, Moment>,
+    /// For each database, the members that have reported having no copy since its claims and the topology last changed.
+    pub(crate) without_copy: BTreeMap<DatabaseId, BTreeSet<PeerId>>,
     pub(crate) links: Links,
     pub(crate) impairments: Impairments,
     pub(crate) topology: Topology,
@@ -137,6 +139,7 @@ impl Context {
             interruption: Some((Moment::ZERO, BTreeSet::new())),
             membership,
             dead_since: BTreeMap::new(),
+            without_copy: BTreeMap::new(),
             links: Links::default(),
             impairments: Impairments::default(),
             clock: clock::FleetClock::default(),
@@ -166,7 +169,8 @@ impl Context {
 
     /// Whether this member has every attempt of the request that a block records, except perhaps some with lower stamps. A holder
     /// that has the block commits no other, so its report of that block includes its own attempt. A member that was already dead when
-    /// the block was stamped, `age` ago, has passed no later quorum check. Any other dead member may have been a holder then.
+    /// the block was stamped, `age` ago, has passed no later quorum check. Any other member may have been a holder then, even if its
+    /// claim has since been evicted, so it must report that it has no copy.
     pub(crate) fn has_all_attempts(
         &self,
         database: &DatabaseId,
@@ -181,10 +185,26 @@ impl Context {
             let report = self.barrier.acked(database, peer);
             report.is_some_and(|it| it.covers(&block) && own.dominates(it))
                 || silence.is_some_and(|it| self.is_dead_for(peer, it, self.last))
+                || self.lacks_copy(database, peer)
         };
-        let dead = (self.dead_since.keys()).filter(|it| self.membership.is_member(it));
         let holders = self.registry.holders(database).claims.keys();
-        holders.chain(dead).all(is_known)
+        (holders.copied().chain(self.membership.others())).all(|it| is_known(&it))
+    }
+
+    fn lacks_copy(&self, database: &DatabaseId, peer: &PeerId) -> bool {
+        (self.without_copy.get(database)).is_some_and(|it| it.contains(peer))
+    }
+
+    /// Asks the live members without a claim whether they still have a copy, for a later [`Self::has_all_attempts`].
+    pub(crate) fn ask_for_copies(&mut self, database: DatabaseId) {
+        for peer in self.membership.live() {
+            if !self.registry.claims(&database).contains_key(peer)
+                && *peer != self.me
+                && !self.lacks_copy(&database, peer)
+            {
+                self.out.request_report(*peer, database, Rpc::Copy);
+            }
+        }
     }
 
     /// Whether a majority has this registry state on disk.
