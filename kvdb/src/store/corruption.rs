@@ -65,9 +65,18 @@ impl Corruption {
 }
 
 impl RocksStore {
-    /// Adopts the findings of earlier runs, and saves all further ones. Skips unreadable lines, since reads find corruption again.
-    pub(super) fn load_corruption(&self) {
-        let bytes = std::fs::read(self.path().join(CORRUPTION_FILE)).unwrap_or_default();
+    /// Adopts the findings of earlier runs, and saves all further ones. Skips malformed lines, since reads find corruption again.
+    pub(super) fn load_corruption(&self) -> io::Result<()> {
+        let bytes = match std::fs::read(self.path().join(CORRUPTION_FILE)) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            Err(error) => {
+                let message = format!(
+                    "cannot read {CORRUPTION_FILE}: {error}; make it readable, or remove it and run `kvdb verify` after the start"
+                );
+                return Err(io::Error::new(error.kind(), message));
+            }
+        };
         let text = String::from_utf8_lossy(&bytes);
         let findings = text.lines().filter_map(|line| {
             let (rows, cause) = line.split_once(' ')?;
@@ -78,6 +87,7 @@ impl RocksStore {
         *corruption.directory.lock() = Some(self.path().to_owned());
         self.forget_replaced_rows();
         corruption.save();
+        Ok(())
     }
 
     /// Adds the findings to a checkpoint.

@@ -97,7 +97,7 @@ impl RocksStore {
             .map_err(damaged(path))?;
         moving::clean(&inner).map_err(damaged(path))?;
         let store = Self::new(inner, directory, id, lost).map_err(damaged(path))?;
-        store.load_corruption();
+        store.load_corruption().map_err(unusable(path))?;
         store.load_conflicts();
         if stage != Stage::Ready {
             store.0.flush().map_err(damaged(path))?;

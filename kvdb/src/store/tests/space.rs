@@ -285,3 +285,15 @@ fn merge_reports_a_corrupt_blob_and_leaves_the_store_writable() {
     assert_eq!(fixture.store.corrupt().len(), 1);
     fixture.put("/later", b"1");
 }
+
+#[test]
+fn unreadable_list_of_corruption_fails_the_start() {
+    let copy = Fixture::new().killed();
+    let list = copy.path().join(crate::store::CORRUPTION_FILE);
+    std::fs::create_dir(&list).unwrap();
+    let options = crate::store::StoreOptions::default();
+    let error = RocksStore::open(copy.path(), &options).unwrap_err();
+    assert!(error.to_string().contains("cannot read kvdb.corrupt"));
+    std::fs::remove_dir(list).unwrap();
+    open(copy.path());
+}
