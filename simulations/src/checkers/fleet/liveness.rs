@@ -1,7 +1,8 @@
 //! Service continues: every call through a member that has not failed succeeds within the scenario's time limit, retries
 //! included. A scenario can also forbid copying databases, and flapping.
 //!
-//! A settlement without ops can leave a retried put unconfirmed until its key is written again. The put's time limit starts anew then.
+//! After a fault, a settlement without ops leaves a retried put unconfirmed if another request has written the key's value. The put's time
+//! limit starts anew when the key is written again, or the failed member is ready.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +24,7 @@ struct Pending {
     text: String,
     /// The key of a plain write that has only one.
     key: Option<Key>,
+    request: RequestId,
     /// The id under which a block would settle the call.
     settlement: RequestId,
     awaits_write: bool,
@@ -33,6 +35,7 @@ pub(super) struct Liveness {
     expect: Expectations,
     members: usize,
     clients_start: Time,
+    has_fault: bool,
     healed: bool,
     pending: BTreeMap<u64, Pending>,
     /// Members that were stopped or frozen.
@@ -72,6 +75,7 @@ impl Liveness {
                     [op] if !asked.conditional => Some(op.key.clone()),
                     _ => None,
                 },
+                request: asked.request,
                 settlement: settled_id(asked.request),
                 awaits_write: false,
             });
@@ -96,6 +100,7 @@ impl Liveness {
     }
 
     fn fault(&mut self, victim: Option<NodeId>) {
+        self.has_fault = true;
         self.failed.extend(victim);
         self.pending.retain(|_, call| Some(call.node) != victim);
         self.serving.clear();
@@ -121,7 +126,12 @@ impl Check for Liveness {
         let is_new = !(model.blocks).contains_key(&(merging.database, merging.block.dot()));
         for call in self.pending.values_mut().filter(|_| is_new) {
             if ops.is_empty() && answers.iter().any(|it| it.request == call.settlement) {
-                call.awaits_write = call.key.is_some();
+                let value = (call.key.as_ref())
+                    .and_then(|key| merging.before.winner(key, merging.wall))
+                    .and_then(|dot| model.blocks.get(&(merging.database, dot)));
+                let is_overwritten = value
+                    .is_some_and(|it| it.answers().iter().all(|it| it.request != call.request));
+                call.awaits_write = self.has_fault && is_overwritten;
             } else if call.awaits_write && ops.iter().any(|op| Some(&op.key) == call.key.as_ref()) {
                 (call.started, call.awaits_write) = (model.now, false);
             }
@@ -173,6 +183,13 @@ impl Check for Liveness {
                 FleetObservation::Ready { node, .. } | FleetObservation::ViewChanged { node, .. },
             ) if self.expect.stable => {
                 return Err(format!("n{node} flaps: its view or its readiness changed"));
+            }
+            Observation::Fleet(FleetObservation::Ready { node, .. })
+                if self.failed.contains(node) =>
+            {
+                for call in self.pending.values_mut().filter(|it| it.awaits_write) {
+                    (call.started, call.awaits_write) = (now, false);
+                }
             }
             Observation::Healed => {
                 self.healed = true;
