@@ -46,7 +46,7 @@ impl Check for Idempotency {
     fn merging(&mut self, merging: &Merging<'_>, model: &Model) -> Verdict {
         let (node, block, before) = (merging.node, merging.block, merging.before);
         let requests = block.answers().iter().map(|answer| &answer.request);
-        let requests = requests.filter(|it| !model.is_retried_key(it));
+        let requests = requests.filter(|it| !model.is_settlement_id(it));
         let mut applied = requests.filter(|it| merging.local && !before.unsure.contains(it));
         let first = |request: &RequestId| {
             before

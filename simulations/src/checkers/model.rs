@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use crdt::internal::{Manifest, Write, WriteOp, refusal_id, retried_id};
+use crdt::internal::{Manifest, Write, WriteOp, plain_batch_id, refusal_id, retried_id};
 use crdt::testing::Reference;
 use crdt::{
     Block, Change, DatabaseId, Dot, Expiry, Key, LocalOp, ReplicaId, RequestId, SnapshotWrite,
@@ -267,8 +267,8 @@ pub struct Model {
     edge_keys: FxHashSet<Key>,
     /// The keys that a fleet's clients have written.
     asked_keys: FxHashSet<Key>,
-    /// The ids under which settlements list those keys.
-    retried_ids: FxHashSet<RequestId>,
+    /// The ids under which settlements list those keys, and those that mark plain batches.
+    settlement_ids: FxHashSet<RequestId>,
     pub(super) quorums: super::fleet::quorums::Quorums,
 }
 
@@ -300,8 +300,11 @@ impl Model {
             Observation::Fleet(FleetObservation::Asked { asked, .. }) => {
                 for op in &asked.ops {
                     if self.asked_keys.insert(op.key.clone()) {
-                        self.retried_ids.insert(retried_id(&op.key));
+                        self.settlement_ids.insert(retried_id(&op.key));
                     }
+                }
+                if asked.ops.len() > 1 {
+                    self.settlement_ids.insert(plain_batch_id(asked.request));
                 }
                 asked.request
             }
@@ -319,9 +322,9 @@ impl Model {
             && asked.ops.iter().all(|op| !self.edge_keys.contains(&op.key))
     }
 
-    /// Whether an id names a key of a settlement. It is no request, and each settlement of that key lists it.
-    pub(super) fn is_retried_key(&self, id: &RequestId) -> bool {
-        self.retried_ids.contains(id)
+    /// Whether an id names a key of a settlement or marks a plain batch. It is no request, so several blocks may list it.
+    pub(super) fn is_settlement_id(&self, id: &RequestId) -> bool {
+        self.settlement_ids.contains(id)
     }
 
     /// The ops of a request that keeps an expiry or depends on one. Empty for other requests.

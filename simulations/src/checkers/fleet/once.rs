@@ -220,7 +220,7 @@ impl Check for Once {
             // The attempts of a counter's add have different ids, but one marker, which has no ops.
             let is_lost_marker = |it: &Answer| it.ops.is_empty() && is_lost_at_edge(block);
             let is_request =
-                |it: &&Answer| !is_lost_marker(it) && !model.is_retried_key(&it.request);
+                |it: &&Answer| !is_lost_marker(it) && !model.is_settlement_id(&it.request);
             for answer in block.answers().iter().filter(is_request) {
                 if let Some(other) = answers.insert(answer.request, block)
                     && !self.may_repeat(&answer.request)
