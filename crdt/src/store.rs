@@ -101,6 +101,12 @@ pub trait View {
     /// When the store cannot read.
     fn value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, Self::Error>;
 
+    /// Whether an error means corrupt data, which the store has recorded and no further read would return.
+    #[doc(hidden)]
+    fn is_corruption(_error: &Self::Error) -> bool {
+        false
+    }
+
     /// The rows in a range, in order, one at a time. Ends after the first error.
     fn scan(
         &self,

@@ -24,7 +24,7 @@ const FOREVER: u64 = 1 << 62;
 pub(crate) struct ValueHashes(BTreeMap<(Dot, Key), [u8; 32]>);
 
 impl ValueHashes {
-    /// The hash of a sibling's value; `None` if the value is missing from the store.
+    /// The hash of a sibling's value; `None` if the value is missing or corrupt. An error would keep the copy from merging any later block.
     pub(crate) fn get<V: View>(
         &mut self,
         key: &Key,
@@ -37,7 +37,10 @@ impl ValueHashes {
         }
         let value = match &sibling.value {
             Some(value) => Some(value.clone()),
-            None => view.value(key, &sibling.dot)?,
+            None => match view.value(key, &sibling.dot) {
+                Err(error) if V::is_corruption(&error) => None,
+                result => result?,
+            },
         };
         let hash = value.map(Sha256::digest);
         if let Some(hash) = hash.filter(|_| sibling.len >= MIN_REMEMBERED_BYTES) {

@@ -114,6 +114,10 @@ impl<V: View> View for Switched<'_, V> {
         }
     }
 
+    fn is_corruption(error: &V::Error) -> bool {
+        V::is_corruption(error)
+    }
+
     fn value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, V::Error> {
         let built = if self.is_in_place {
             let mut siblings = self.patched.get(key).into_iter().flat_map(Row::siblings);

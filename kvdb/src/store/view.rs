@@ -401,6 +401,10 @@ impl View for RocksView<'_> {
         Ok(rows.into_iter().map(Option::unwrap_or_default).collect())
     }
 
+    fn is_corruption(error: &StoreError) -> bool {
+        error.is_corruption()
+    }
+
     fn value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, StoreError> {
         let retained = [&retained_prefix(self.numbers.rows, dot), key.as_bytes()].concat();
         let snapshot = self.snapshot.as_ref();

@@ -77,6 +77,19 @@ fn member_reads_a_corrupt_value_elsewhere_and_reports_it_until_a_repair() {
 }
 
 #[test]
+fn touch_of_a_corrupt_value_stops_no_write() {
+    let fleet = start();
+    let path = harness::key_path("/k") + "?ttl_ms=600000";
+    wait_ok("the touch", || fleet[0].request("PATCH", &path, ""));
+    fleet[0].confirm("/after", "1", "?durability=require(3)");
+    fleet[1].wait_condition("database_corrupt");
+    assert_eq!(fleet.value(1, "/k"), value());
+    let repair = ["verify", "--db=demo", "--repair", "--from", &fleet.ids[0]];
+    stdout(&mut fleet[1].cli(&repair));
+    fleet.0.wait_converged("demo");
+}
+
+#[test]
 fn listing_that_finds_corruption_succeeds_when_repeated() {
     let fleet = start();
     let first = fleet[1].get(LIST).unwrap().text();
