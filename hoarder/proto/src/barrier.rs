@@ -67,9 +67,9 @@ pub enum UnconfirmedReason {
         "this node is the only writer, and read-only subscribers confirm nothing; the write stays on this node, and `kvdb share` admits another writer"
     )]
     OnlyWriter,
-    /// The request was a retry, and a holder that is absent may have another attempt that would replace the key's value.
+    /// The write was retried or slow, and an absent member may have another attempt that would replace the key's value.
     #[error(
-        "an absent holder may have another attempt of this request, which could still replace the key's value; a retry succeeds once that holder is back, or the key has been put or deleted again"
+        "an absent member may have another attempt of this request, which could still replace the key's value; a retry succeeds once that member is back (see `kvdb members`), or the key has been put or deleted again"
     )]
     OtherAttempt,
 }

@@ -30,24 +30,32 @@ fn has_large_value(node: &Node, key: &str) -> bool {
 
 /// Puts a large value at `/k` through a holder, and isolates it while the block is on its way. `None` if the block got through.
 fn strand(fleet: &DemoFleet, links: &Links, at: usize, query: &str) -> Option<()> {
+    let query = format!("{query}&deadline_ms=4000");
+    let response = strand_during(fleet, links, at, &query, || ())?;
+    (response.code() == "unconfirmed").then_some(())
+}
+
+/// As [`strand`], but runs `meanwhile` before it waits for the put's response.
+fn strand_during(
+    fleet: &DemoFleet,
+    links: &Links,
+    at: usize,
+    query: &str,
+    meanwhile: impl FnOnce(),
+) -> Option<Response> {
     for other in fleet.members() {
         links.delay(at, other, Duration::from_millis(300));
     }
-    let query = format!("?{query}&deadline_ms=4000");
-    let is_stranded = thread::scope(|scope| {
-        let put = scope.spawn(|| fleet[at].put("/k", "x".repeat(LARGE), &query));
+    thread::scope(|scope| {
+        let put = scope.spawn(|| fleet[at].put("/k", "x".repeat(LARGE), &format!("?{query}")));
         let is_committed = wait_for("the commit", || {
             let is_committed = has_large_value(&fleet[at], "/k");
             (is_committed || put.is_finished()).then_some(is_committed)
         });
         links.isolate(at);
-        is_committed
-            && put
-                .join()
-                .unwrap()
-                .is_some_and(|it| it.code() == "unconfirmed")
-    });
-    is_stranded.then_some(())
+        is_committed.then(meanwhile)?;
+        put.join().unwrap()
+    })
 }
 
 /// Reads `/k` and replaces what it finds, as a compare-and-swap.
@@ -200,6 +208,23 @@ fn retry_waits_for_a_member_without_a_claim_to_report_that_it_has_no_copy() {
     links.heal();
     confirm_retry(node);
     assert_eq!(confirmed_read(node, "/k").text(), "y");
+}
+
+#[test]
+#[ignore = "slow"]
+fn put_that_its_first_attempt_confirms_late_undoes_no_later_update() {
+    let (fleet, links) = wait_for("a late confirmation", || {
+        let (fleet, links) = three_members();
+        let (query, mut second) = (format!("{REQUEST}&deadline_ms=25000"), None);
+        let first = strand_during(&fleet, &links, 1, &query, || {
+            put_and_delete(&fleet[2]);
+            second = strand(&fleet, &links, 0, REQUEST);
+            links.restore(1, 2);
+        });
+        first?.ok().and(second).map(|()| (fleet, links))
+    });
+    swap(&fleet[2], "z");
+    assert_ends_with(&fleet, &links, Some("z"));
 }
 
 #[test]

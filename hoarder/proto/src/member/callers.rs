@@ -294,8 +294,10 @@ impl<H: Clone> Callers<'_, H> {
         let Submission {
             name, operation, ..
         } = &caller.call;
-        if let (Code::Broken, Operation::Write { .. }, Waiting::Attempt(database)) =
-            (code, operation, caller.waiting)
+        // Repeat a put that is not settled yet. If it cannot be, the absent member may still return, or the key may be written again.
+        let may_settle = answer.reason == Some(UnconfirmedReason::OtherAttempt);
+        if let (Operation::Write { .. }, Waiting::Attempt(database)) = (operation, caller.waiting)
+            && (code == Code::Broken || may_settle)
         {
             caller.earlier.in_doubt = database;
         }
@@ -310,8 +312,6 @@ impl<H: Clone> Callers<'_, H> {
             let is_futile =
                 code.is_retried() && is_futile(&self.0.controller, name, operation, now);
             let gives_up = std::mem::replace(&mut caller.was_futile, is_futile) && is_futile;
-            // Retry a put that could not be settled: the absent holder may return, or the key may be written again.
-            let may_settle = answer.reason == Some(UnconfirmedReason::OtherAttempt);
             let may_succeed = code == Code::Behind || code.is_retried() || may_settle;
             if !may_succeed || gives_up || left <= caller.reserve {
                 return self.end(token, &caller, code, answer);

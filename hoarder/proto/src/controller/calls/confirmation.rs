@@ -10,7 +10,7 @@ use kvdb_proto::health::internal::Impact;
 
 use super::format_1;
 use super::forwarding::Forwarder;
-use super::rules::is_final;
+use super::rules::{is_final, may_be_overtaken};
 use super::state::{CallState, Confirming, Group};
 use crate::Moment;
 use crate::barrier::{Barrier, Outcome, Quorum, Refused, Requirements, UnconfirmedReason};
@@ -93,6 +93,10 @@ impl Confirmer<'_> {
         attempt: Dot,
         outcomes: Bytes,
     ) {
+        // With these reports, later retries need no settlement while all members are up.
+        if let Some(call) = self.state.calls.get(number) {
+            self.cx.ask_for_copies(call.database);
+        }
         self.await_blocks(number, merged, None, Some(attempt), outcomes);
     }
 
@@ -296,13 +300,23 @@ impl Confirmer<'_> {
         answer.reason = outcome
             .unconfirmed
             .or(outcome.short.then_some(UnconfirmedReason::Deadline));
-        for (answer, number) in std::iter::repeat_n(answer, group.calls.len()).zip(group.calls) {
-            if let Some(payload) = self.state.calls.get(number).map(|it| it.outcomes.clone()) {
-                self.state
-                    .barrier_times
-                    .observe(self.cx.last.saturating_sub(at));
-                self.finish(number, code, Answer { payload, ..answer });
-            }
+        for (mut answer, number) in std::iter::repeat_n(answer, group.calls.len()).zip(group.calls)
+        {
+            let Some(call) = self.state.calls.get(number) else {
+                continue;
+            };
+            answer.payload = call.outcomes.clone();
+            let code = match (code, answer.dot) {
+                (Code::Done, Some(dot)) if may_be_overtaken(self.view(), call, dot) => {
+                    answer.reason = Some(UnconfirmedReason::OtherAttempt);
+                    Code::Unconfirmed
+                }
+                _ => code,
+            };
+            self.state
+                .barrier_times
+                .observe(self.cx.last.saturating_sub(at));
+            self.finish(number, code, answer);
         }
     }
 
