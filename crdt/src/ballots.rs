@@ -14,16 +14,19 @@ pub(crate) mod outbid;
 use bytes::{Buf as _, Bytes};
 use smallvec::SmallVec;
 
-use crate::limits::{MAX_UINT, MAX_VALUE_BYTES};
-use crate::mutation::Defect;
-use crate::reissue::manifest::Manifest;
-use crate::replica::handle_writes;
-use crate::write::Write;
-use crate::{
-    Author, Block, BlockError, Change, Clock, DatabaseId, Dot, Draft, Effect, Env, Key, LocalOp,
-    LocalWrite, Op, PendingLimits, Replica, ReplicaId, ReplicaState, Token, VersionVector, View,
-    WriteOutcome, WriteRefusal,
+use crate::data::limits::{MAX_UINT, MAX_VALUE_BYTES};
+use crate::data::{
+    Author, Block, BlockError, Change, Clock, DatabaseId, Dot, Draft, Key, Op, ReplicaId,
+    VersionVector,
 };
+use crate::edge::reissue::manifest::Manifest;
+use crate::interface::write::Write;
+use crate::interface::{
+    Effect, LocalOp, LocalWrite, ReplicaState, Token, View, WriteOutcome, WriteRefusal,
+};
+use crate::merge::replica::handle_writes;
+use crate::merge::{Env, PendingLimits, Replica};
+use crate::util::mutation::Defect;
 
 /// The maximum payload of one record. A larger proposal is split into several records.
 const PART_BYTES: usize = MAX_VALUE_BYTES - 16;
@@ -248,7 +251,7 @@ impl Ballots {
         view: &V,
     ) -> Result<Option<(Proposal, Vec<Block>)>, V::Error> {
         let is_highest = self.highest().is_some_and(|(it, _)| it == term.ballot);
-        if !is_highest && !crate::mutation::active(crate::Mutation::FleetAllDecide) {
+        if !is_highest && !crate::util::mutation::active(crate::util::Mutation::FleetAllDecide) {
             return Ok(None);
         }
         if term.manifests != self.manifests {
@@ -316,7 +319,7 @@ impl Ballots {
         let mut settle = LocalOp::new(settle.key, settle.change);
         settle.terms = (self.manifests > 0).then(|| {
             let seen = Some(self.records.iter().map(|it| it.dot).collect());
-            Box::new(crate::Terms {
+            Box::new(crate::interface::Terms {
                 condition: None,
                 seen,
             })
@@ -383,7 +386,8 @@ impl Ballots {
             database: self.database,
             author: term.author,
             seq,
-            stamp: Clock::resume(self.state.meta.clock).tick_from(crate::clock::UNTIMED, env.now),
+            stamp: Clock::resume(self.state.meta.clock)
+                .tick_from(crate::data::clock::UNTIMED, env.now),
             parents: self.state.heads.parents(Some(term.ballot.writer)),
             ops: vec![op],
             answers: Vec::new(),

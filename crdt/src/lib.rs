@@ -5,68 +5,40 @@
 
 #![deny(missing_docs)]
 
-mod add_only;
-mod backoff;
 pub mod ballots;
-pub mod block;
-mod buffers;
-mod claims;
-pub mod clock;
-pub mod codec;
-pub mod database;
-pub mod dot;
-mod duplicates;
-pub mod effect;
-mod ended;
-mod group;
-pub mod heads;
-mod inheritance;
-pub mod input;
-pub mod key;
-mod key_builder;
-pub mod limits;
-mod mirror;
-pub mod mutation;
-mod omitted;
-mod partition;
-mod pending;
-mod precedence;
-pub mod quarantine;
-mod records;
-mod reissue;
-mod replacement;
-mod replica;
-pub mod row;
-mod settlement;
-mod sha256;
-pub mod sign;
-pub mod snapshot;
-pub mod step;
-pub mod store;
+mod data;
+mod edge;
+mod fleet;
+mod interface;
+mod merge;
 pub mod testing;
-mod touch;
-mod write;
+mod transfer;
+mod util;
 
 /// Internals that kvdb's other crates use. They are not part of the API, and may change in any
 /// release.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::add_only::{AddOnly, needs_quorum_check, only_adding};
     pub use crate::ballots::outbid::{has_outbid_proposal, is_lost_proposal};
-    pub use crate::buffers::{Buffers, drain, emptied, refill};
     pub use crate::codec::block::predict_successor;
-    pub use crate::inheritance::{keeps_expiry_of, updates_id};
-    pub use crate::omitted::{Omitted, OmittedValue, key_hash};
-    pub use crate::precedence::{Role, is_derived};
-    pub use crate::records::{PINNED_REQUESTS, displaced_id, refusal_id};
-    pub use crate::reissue::manifest::{Fate, Manifest, Manifests, encloses, greatest};
-    pub use crate::replica::{
+    pub use crate::data::prefixes::AddOnly;
+    pub use crate::edge::add_only::{needs_quorum_check, only_adding};
+    pub use crate::edge::omitted::{Omitted, OmittedValue, key_hash};
+    pub use crate::edge::reissue::manifest::{Fate, Manifest, Manifests, encloses, greatest};
+    pub use crate::fleet::role::Role;
+    pub use crate::fleet::settlement::{plain_batch_id, retried_id, settled_id};
+    pub use crate::interface::buffers::Buffers;
+    pub use crate::interface::records::{PINNED_REQUESTS, displaced_id, is_derived, refusal_id};
+    pub use crate::interface::write::{
+        Action, IfExpiry, Lifetime, OrderVersion, Origin, Write, WriteOp,
+    };
+    pub use crate::merge::inheritance::{keeps_expiry_of, updates_id};
+    pub use crate::merge::replica::{
         Site, end_writers, handle_writes, rewrite_rows, set_omitted, set_site,
     };
-    pub use crate::settlement::{plain_batch_id, retried_id, settled_id};
+    pub use crate::merge::switch::{built_vv, is_in_place, join_mirror, switch_steps};
     pub use crate::snapshot::purpose::{is_rebase, rebase_head};
-    pub use crate::snapshot::switch::{built_vv, is_in_place, join_mirror, switch_steps};
-    pub use crate::write::{Action, IfExpiry, Lifetime, OrderVersion, Origin, Write, WriteOp};
+    pub use crate::util::reuse::{drain, emptied, refill};
 
     /// Blocks of version 3.
     pub mod links {
@@ -84,12 +56,12 @@ pub mod internal {
 
     /// Catching up by comparing ranges.
     pub mod mirror {
-        pub use crate::mirror::*;
+        pub use crate::transfer::mirror::*;
     }
 
     /// The names of partitions, and the routing of keys to them.
     pub mod partition {
-        pub use crate::partition::{
+        pub use crate::data::partition::{
             Layout, Layouts, MAX_PARTITIONS, base_name, is_partition, partition_range,
             partitioning_of, route, split, twin,
         };
@@ -158,30 +130,20 @@ pub mod internal {
     }
 }
 
-pub use backoff::Backoff;
-pub use block::{
-    Answer, Block, BlockError, BlockHash, Change, Draft, Expiry, Op, Parent, RequestId, Rule,
+pub use data::{
+    Answer, Author, Block, BlockError, BlockHash, Change, Check, Claims, Clock, DatabaseId,
+    DatabaseName, DatabaseNameError, Digest, Dot, DotParseError, Draft, Ed25519Signer, Expiry,
+    Head, Heads, HeadsChange, InvalidClaim, Key, KeyBuilder, KeyError, KeyRange, Op, Parent,
+    PartitionError, Partitioning, Prefix, ReplicaId, RequestId, Row, Rule, Sibling, Signed, Signer,
+    Stamp, Touch, Verifier, VersionVector, WallTime, Zip215, block, clock, codec, database, dot,
+    heads, key, limits, row, sign,
 };
-pub use claims::{Claims, InvalidClaim};
-pub use clock::{Clock, Stamp, WallTime};
-pub use database::{DatabaseId, DatabaseName, DatabaseNameError};
-pub use dot::{Author, Dot, DotParseError, ReplicaId, VersionVector};
-pub use effect::{Effect, OpOutcome, WriteOutcome, WriteRefusal};
-pub use heads::{Head, Heads, HeadsChange};
-pub use input::{Condition, Input, LocalOp, LocalWrite, Terms, Token};
-pub use key::{Key, KeyError, KeyRange, Prefix};
-pub use key_builder::KeyBuilder;
-pub use mutation::Mutation;
-pub use partition::{PartitionError, Partitioning};
-pub use pending::{PendingLimits, Source};
-pub use quarantine::{QuarantineReason, Quarantined};
-pub use replica::{Env, Replica};
-pub use row::{Check, Digest, Row, Sibling};
-pub use sign::{Ed25519Signer, Signed, Signer, Verifier, Zip215};
-pub use snapshot::{Cursor, SnapshotHead, SnapshotId};
-pub use step::{Changes, Committed, Step, Turn};
-pub use store::{
-    Dropped, Durability, LogEntry, Meta, Order, Projection, ReplicaState, RequestRecord, RowWrite,
-    SnapshotWrite, Staged, Store, StoredBlock, Truncation, View, VvEntry, WriteSet,
+pub use interface::{
+    Changes, Committed, Condition, Dropped, Durability, Effect, Input, LocalOp, LocalWrite,
+    LogEntry, Meta, OpOutcome, Order, Projection, ReplicaState, RequestRecord, RowWrite,
+    SnapshotWrite, Source, Staged, Step, Store, StoredBlock, Terms, Token, Truncation, Turn, View,
+    VvEntry, WriteOutcome, WriteRefusal, WriteSet, effect, input, step, store,
 };
-pub use touch::Touch;
+pub use merge::{Env, PendingLimits, QuarantineReason, Quarantined, Replica, quarantine};
+pub use transfer::{Cursor, SnapshotHead, SnapshotId, snapshot};
+pub use util::{Backoff, Mutation, mutation};

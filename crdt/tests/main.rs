@@ -13,7 +13,7 @@ mod conditions;
 mod contract;
 mod corpus;
 mod golden;
-mod group;
+mod group_commit;
 mod ids;
 mod laws;
 mod links;

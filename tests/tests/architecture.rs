@@ -22,7 +22,17 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
 const RUNTIME: &[&str] = &["kvdb", "hoarder", "daemon", "rocksdb", "libp2p", "tokio"];
 
 /// A source directory, the prefixes with which its modules are imported, and those modules, lowest first.
-const LAYERS: [(&str, &[&str], &str); 4] = [
+const LAYERS: [(&str, &[&str], &str); 6] = [
+    (
+        "crdt/src",
+        &["crate"],
+        "util data interface fleet edge transfer merge ballots testing",
+    ),
+    (
+        "crdt/src/fleet",
+        &["super", "crate::fleet"],
+        "role ended settlement precedence duplicates",
+    ),
     (
         "kvdb/src",
         &["crate"],
@@ -105,6 +115,18 @@ fn layers_import_only_lower_layers() {
                 }
             }
         }
+    }
+}
+
+/// An import through the crate root's re-exports would hide its layer from the test above.
+#[test]
+fn imports_in_crdt_name_their_layer() {
+    let root = fs::read_to_string(Path::new(ROOT).join("crdt/src/lib.rs")).unwrap();
+    let exports = root.split("\npub use ").skip(1);
+    let names = exports.flat_map(|it| it.split_once("::").unwrap().1.split(','));
+    let names = names.map(|it| it.trim_matches(|it: char| !it.is_alphanumeric()));
+    for name in names.filter(|it| !it.is_empty()).chain(["{", "internal"]) {
+        forbid("crdt/src", &format!("crate::{name}"), &["lib.rs"]);
     }
 }
 

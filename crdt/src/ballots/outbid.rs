@@ -1,8 +1,9 @@
 //! Finds proposals that a higher ballot has outbid. They contain users' values until a later proposal replaces them.
 
 use super::{Ballots, Record};
-use crate::reissue::manifest::Manifest;
-use crate::{Block, Change, DatabaseId, Key, Sibling, Stamp, View};
+use crate::data::{Block, Change, DatabaseId, Key, Sibling, Stamp};
+use crate::edge::reissue::manifest::Manifest;
+use crate::interface::View;
 
 /// The length of a record without its payload: one byte for the kind and eight for the round.
 const HEADER_BYTES: u32 = 9;

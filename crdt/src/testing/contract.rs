@@ -7,17 +7,17 @@
 
 use std::ops::Bound;
 
-use crate::block::{Block, RequestId};
-use crate::clock::{Stamp, WallTime};
-use crate::database::{DatabaseId, DatabaseName};
-use crate::dot::{Dot, ReplicaId};
-use crate::effect::{Effect, OpOutcome};
-use crate::heads::HeadsChange;
-use crate::input::Input;
-use crate::key::{Key, KeyRange, Prefix};
-use crate::limits::{MAX_PACKED_HEADS, MAX_VALUE_BYTES};
-use crate::pending::Source;
-use crate::store::{
+use crate::data::block::{Block, RequestId};
+use crate::data::clock::{Stamp, WallTime};
+use crate::data::database::{DatabaseId, DatabaseName};
+use crate::data::dot::{Dot, ReplicaId};
+use crate::data::heads::HeadsChange;
+use crate::data::key::{Key, KeyRange, Prefix};
+use crate::data::limits::{MAX_PACKED_HEADS, MAX_VALUE_BYTES};
+use crate::interface::effect::{Effect, OpOutcome};
+use crate::interface::input::Input;
+use crate::interface::source::Source;
+use crate::interface::store::{
     Durability, Meta, Order, Projection, ReplicaState, Store, Truncation, View, WriteSet,
 };
 use crate::testing::rig::{ContractHost, Rig, delete, foreign, forget, key, put, put_until, write};
@@ -199,7 +199,7 @@ fn rows_round_trip<H: ContractHost>(host: &mut H) {
     assert_eq!(view(&rig, "/a").siblings().len(), 1);
     assert!(view(&rig, "/b").is_empty());
     // A deleted key can be put again, and a key of the maximum length is accepted.
-    let longest = format!("/{}", "k".repeat(crate::limits::MAX_KEY_BYTES - 1));
+    let longest = format!("/{}", "k".repeat(crate::data::limits::MAX_KEY_BYTES - 1));
     rig.write(
         database,
         None,
@@ -594,7 +594,7 @@ fn history_is_dropped<H: ContractHost>(host: &mut H) {
     rig.check(*one);
     // Beside writes, and in two pieces of one turn.
     let truncate = |through: u64, limit: usize| Input::Truncate {
-        token: crate::input::Token(0),
+        token: crate::interface::input::Token(0),
         through,
         limit,
     };

@@ -2,7 +2,7 @@
 
 use sha2::{Digest as _, Sha256};
 
-use crate::sign::{Signed, Signer, Verifier};
+use crate::data::sign::{Signed, Signer, Verifier};
 
 /// "Signs" with a hash of the public key and the message.
 #[derive(Debug, Clone, Copy)]

@@ -6,14 +6,14 @@ use std::ops::{Bound, Range};
 use bytes::Bytes;
 use thiserror::Error;
 
-use crate::block::{BlockHash, Expiry, RequestId};
-use crate::clock::{Stamp, WallTime};
-use crate::database::DatabaseId;
-use crate::dot::{Dot, VersionVector};
-use crate::heads::{Head, Heads, HeadsChange};
-use crate::key::{Key, KeyRange};
-use crate::row::{Digest, Row};
-use crate::store::{
+use crate::data::block::{BlockHash, Expiry, RequestId};
+use crate::data::clock::{Stamp, WallTime};
+use crate::data::database::DatabaseId;
+use crate::data::dot::{Dot, VersionVector};
+use crate::data::heads::{Head, Heads, HeadsChange};
+use crate::data::key::{Key, KeyRange};
+use crate::data::row::{Digest, Row};
+use crate::interface::store::{
     Durability, LogEntry, Meta, Order, Projection, ReplicaState, RequestRecord, RowWrite,
     SnapshotWrite, Staged, Store, StoredBlock, View, VvEntry, WriteSet,
 };
@@ -34,7 +34,7 @@ struct Contents {
     blocks: BTreeMap<Dot, StoredBlock>,
     log: BTreeMap<u64, LogEntry>,
     floors: VersionVector,
-    vv: BTreeMap<crate::dot::ReplicaId, VvEntry>,
+    vv: BTreeMap<crate::data::dot::ReplicaId, VvEntry>,
     packed: Vec<(Dot, Head)>,
     spilled: BTreeMap<Dot, Head>,
     meta: Meta,

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::block::{Block, Change};
-use crate::dot::{Dot, ReplicaId, VersionVector};
-use crate::heads::{Head, Heads};
-use crate::key::Key;
-use crate::row::{Digest, Sibling, check};
+use crate::data::block::{Block, Change};
+use crate::data::dot::{Dot, ReplicaId, VersionVector};
+use crate::data::heads::{Head, Heads};
+use crate::data::key::Key;
+use crate::data::row::{Digest, Sibling, check};
 
 /// The state determined by a set of merged blocks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,7 +63,7 @@ impl Reference {
                 for named in op.superseded.iter().map(|dot| (&op.key, *dot)) {
                     match op.touch() {
                         Some(touch) => {
-                            let until = touch.expiry.map_or(u64::MAX, crate::Expiry::unix_ms);
+                            let until = touch.expiry.map_or(u64::MAX, crate::data::Expiry::unix_ms);
                             touches
                                 .entry(named)
                                 .or_default()
@@ -95,7 +95,9 @@ impl Reference {
                     continue;
                 }
                 let touch = touches.get(&(&op.key, *dot)).and_then(|it| it.iter().max());
-                let expiry = touch.map_or(*expiry, |(_, until)| crate::Expiry::at_unix_ms(*until));
+                let expiry = touch.map_or(*expiry, |(_, until)| {
+                    crate::data::Expiry::at_unix_ms(*until)
+                });
                 let check = check(&op.key, dot, block.stamp(), expiry, value);
                 digest.add(check);
                 let len = u32::try_from(value.len()).unwrap_or(u32::MAX);

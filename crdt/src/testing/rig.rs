@@ -9,20 +9,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use crate::block::{Block, BlockHash, Change, Draft, Expiry, Op, Parent, RequestId};
-use crate::clock::{Stamp, WallTime};
-use crate::database::{DatabaseId, DatabaseName};
-use crate::dot::{Author, Dot};
-use crate::effect::Effect;
-use crate::input::{Input, LocalOp, LocalWrite, Token};
-use crate::key::{Key, KeyRange, Prefix};
-use crate::pending::{PendingLimits, Source};
-use crate::replica::{Env, Replica};
-use crate::row::Sibling;
-use crate::snapshot::SnapshotJoin;
-use crate::step::{Step, Turn};
-use crate::store::{Durability, LogEntry, Order, Projection, SnapshotWrite, Store, View};
+use crate::data::block::{Block, BlockHash, Change, Draft, Expiry, Op, Parent, RequestId};
+use crate::data::clock::{Stamp, WallTime};
+use crate::data::database::{DatabaseId, DatabaseName};
+use crate::data::dot::{Author, Dot};
+use crate::data::key::{Key, KeyRange, Prefix};
+use crate::data::row::Sibling;
+use crate::interface::effect::Effect;
+use crate::interface::input::{Input, LocalOp, LocalWrite, Token};
+use crate::interface::source::Source;
+use crate::interface::step::{Step, Turn};
+use crate::interface::store::{
+    Durability, LogEntry, Order, Projection, SnapshotWrite, Store, View,
+};
+use crate::merge::pending::PendingLimits;
+use crate::merge::replica::{Env, Replica};
 use crate::testing::{FakeSigner, Reference};
+use crate::transfer::snapshot::SnapshotJoin;
 
 /// Creates the stores for the conformance tests.
 pub trait ContractHost {

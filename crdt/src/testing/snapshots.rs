@@ -7,14 +7,14 @@
 
 use bytes::Bytes;
 
-use crate::block::{Block, RequestId};
-use crate::database::DatabaseId;
-use crate::effect::{Effect, OpOutcome, WriteRefusal};
-use crate::key::{KeyRange, Prefix};
-use crate::snapshot::{Cursor, SnapshotId, SnapshotJoin, read_piece, snapshot_head};
-use crate::store::{Order, Projection, SnapshotWrite, Staged, Store, View};
+use crate::data::block::{Block, RequestId};
+use crate::data::database::DatabaseId;
+use crate::data::key::{KeyRange, Prefix};
+use crate::interface::effect::{Effect, OpOutcome, WriteRefusal};
+use crate::interface::store::{Order, Projection, SnapshotWrite, Staged, Store, View};
 use crate::testing::contract::{open, open_one};
 use crate::testing::rig::{ContractHost, Rig, delete, foreign, key, put, put_until};
+use crate::transfer::snapshot::{Cursor, SnapshotId, SnapshotJoin, read_piece, snapshot_head};
 
 pub(super) fn staging<H: ContractHost>(host: &mut H) {
     let (mut rig, ids) = open(host, &["one", "two"]);

@@ -3,7 +3,7 @@
 #![allow(clippy::indexing_slicing, reason = "test support")]
 
 use super::world::{Node, delete, put};
-use crate::{LocalOp, Terms};
+use crate::interface::{LocalOp, Terms};
 
 const NODES: usize = 3;
 

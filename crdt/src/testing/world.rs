@@ -12,13 +12,16 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::testing::{FakeSigner, MemoryStore, Reference};
-use crate::{
-    Block, Change, Committed, DatabaseId, DatabaseName, Dot, Durability, Effect, Env, Expiry,
-    Input, Key, KeyRange, LocalOp, LocalWrite, Order, PendingLimits, Prefix, Projection, Replica,
-    RequestId, Row, Sibling, Source, Step, Store, Token, VersionVector, View, WallTime,
-    WriteOutcome,
+use crate::data::{
+    Block, Change, DatabaseId, DatabaseName, Dot, Expiry, Key, KeyRange, Prefix, RequestId, Row,
+    Sibling, VersionVector, WallTime,
 };
+use crate::interface::{
+    Committed, Durability, Effect, Input, LocalOp, LocalWrite, Order, Projection, Source, Step,
+    Store, Token, View, WriteOutcome,
+};
+use crate::merge::{Env, PendingLimits, Replica};
+use crate::testing::{FakeSigner, MemoryStore, Reference};
 
 pub fn database() -> DatabaseId {
     DatabaseId::of(&DatabaseName::parse("demo").unwrap(), 0)
@@ -172,7 +175,7 @@ impl Node {
         let entries = view
             .log(0)
             .map(Result::unwrap)
-            .filter(crate::LogEntry::names_block);
+            .filter(crate::interface::LogEntry::names_block);
         let stored = entries.map(|entry| view.block(&entry.dot).unwrap().unwrap());
         stored
             .map(|stored| Block::from_store(stored.bytes).unwrap())

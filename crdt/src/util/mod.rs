@@ -1,0 +1,9 @@
+//! Helpers that know nothing of the data model.
+
+pub(crate) mod backoff;
+pub mod mutation;
+pub(crate) mod reuse;
+pub(crate) mod sha256;
+
+pub use backoff::Backoff;
+pub use mutation::Mutation;
