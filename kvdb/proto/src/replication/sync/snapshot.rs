@@ -1,46 +1,25 @@
 //! Decides when a copy fetches rows, and from which peer: for history that the peer has compacted, for a rebase, or for a repair.
 //!
-//! [`super::catch_up`] fetches the rows. With a peer of release 0.5.0 or earlier, this module transfers a whole snapshot instead. The
-//! sender keeps its view, and pins the history after it, while the receiver may still resume. The receiver runs one transfer per database
-//! and resumes only if the sender still has the same view. The engine applies (*joins*) the staged snapshot.
+//! [`super::catch_up`] fetches the rows. With a peer of release 0.5.0 or earlier, [`sender`] and [`receiver`] transfer a whole snapshot
+//! instead. The engine applies (*joins*) the staged snapshot.
 
-use std::collections::VecDeque;
+mod backoff;
+mod receiver;
+mod sender;
 
 use crdt::internal::mirror::{Goal, Header};
-use crdt::mutation::{Mutation, active};
 use crdt::snapshot::{Chunk, Purpose, SnapshotHead};
-use crdt::{Backoff, Cursor, SnapshotId, SnapshotWrite, Staged};
+use crdt::{Cursor, SnapshotId, SnapshotWrite, Staged};
 
 use super::*;
 use crate::edge::scope::may_replace;
 use crate::engine::types::SnapshotOutcome;
-use crate::replication::limits::{
-    MAX_SNAPSHOT_VIEWS, MAX_SNAPSHOTS_SERVED, MAX_SYNC_GAP, SNAPSHOT_CHUNK_TIME, SNAPSHOT_KEEP,
-    SNAPSHOT_PATIENCE, SNAPSHOT_STALL, SNAPSHOT_WINDOW_CHUNKS, VIEW_RETRY,
-};
+use crate::replication::limits::{SNAPSHOT_PATIENCE, VIEW_RETRY};
 use crate::replication::wire::{ChunkName, EndReason, Resume, SnapshotFrame};
-
-/// A view that was opened for a snapshot.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OpenedView {
-    /// The snapshot's head.
-    pub head: SnapshotHead,
-    /// Its version vector.
-    pub vv: VersionVector,
-    /// Its log's last revision.
-    pub revision: u64,
-}
-
-/// A chunk that was read.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReadChunk {
-    /// Its bytes.
-    pub bytes: Bytes,
-    /// Their hash.
-    pub hash: [u8; 32],
-    /// The cursor of the next chunk; `None` after the last chunk.
-    pub next: Option<Cursor>,
-}
+use backoff::FetchBackoff;
+use receiver::{SnapshotReceiver, StagingEnd, TransferSession};
+use sender::SnapshotSender;
+pub use sender::{OpenedView, ReadChunk};
 
 /// Why a replica was not replaced by a peer's.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -99,169 +78,63 @@ const NO_VIEW: SnapshotId = SnapshotId { boot: 0, view: 0 };
 /// All transfers of a node.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
-    /// Random for each process start.
-    boot: u64,
-    views: u64,
-    serving: BTreeMap<SnapshotId, Serving>,
-    receiving: BTreeMap<DatabaseId, Receiving>,
-    /// Staging writes in flight to the engine. A new transfer waits for them.
-    writing: BTreeMap<DatabaseId, SnapshotId>,
-    /// The resume point of each partially staged snapshot.
-    staged: BTreeMap<DatabaseId, Resume>,
+    sender: SnapshotSender,
+    receiver: SnapshotReceiver,
     /// Databases whose staged snapshot the engine is joining.
     joining: BTreeSet<DatabaseId>,
     /// The snapshot's sender, if it was received since startup.
-    joining_from: BTreeMap<DatabaseId, (PeerId, SnapshotId)>,
+    joining_from: BTreeMap<DatabaseId, RemoteView>,
     /// Transfers that replace the local replica.
     repairs: BTreeMap<DatabaseId, Purpose>,
     /// Databases that download a copy to rebase onto, each with the holder once that is known.
     rebases: BTreeMap<DatabaseId, Option<PeerId>>,
-    failed: BTreeMap<DatabaseId, Failures>,
+    backoff: FetchBackoff,
     /// When to request a snapshot from any peer, unless the original sender resumes first.
     due: BTreeMap<DatabaseId, Moment>,
 }
 
-/// A database's consecutive failures, and the earliest time to retry.
-#[derive(Debug, Default)]
-struct Failures {
-    joins: u32,
-    refusals: u32,
-    until: Moment,
-}
-
-/// An outgoing snapshot.
-#[derive(Debug)]
-struct Serving {
+/// A peer's view from which this node takes rows.
+#[derive(Debug, Clone, Copy)]
+struct RemoteView {
     peer: PeerId,
-    database: DatabaseId,
-    /// Its head and version vector, once the view is open.
-    opened: Option<OpenedView>,
-    /// Where the next chunk begins; `None` when all are sent.
-    next: Option<Cursor>,
-    /// Chunks sent.
-    sent: u64,
-    /// Chunks that the receiver has staged.
-    taken: u64,
-    reading: bool,
-    /// The receiver disconnected and may resume.
-    disconnected: bool,
-    /// The time of the first request.
-    began: Moment,
-    /// The time of the last acknowledgement, or of the first request.
-    progressed_at: Moment,
-}
-
-impl Serving {
-    /// The receiver has everything, and the view is closed.
-    fn is_done(&self) -> bool {
-        self.next.is_none() && self.taken == self.sent
-    }
-
-    /// When the view expires without further progress. A minimum average rate keeps a slow receiver
-    /// from pinning the view and its history indefinitely.
-    fn expires_at(&self) -> Moment {
-        let taken = u32::try_from(self.taken).unwrap_or(u32::MAX);
-        (self.progressed_at + SNAPSHOT_KEEP)
-            .min(self.began + SNAPSHOT_KEEP + SNAPSHOT_CHUNK_TIME.saturating_mul(taken))
-    }
-
-    /// Whether the transfer is making progress.
-    fn is_active(&self, now: Moment) -> bool {
-        !self.disconnected && !self.is_done() && now < self.progressed_at + SNAPSHOT_STALL
-    }
-}
-
-/// An incoming snapshot.
-#[derive(Debug)]
-struct Receiving {
-    session: SessionId,
-    peer: PeerId,
-    /// Known once the header has arrived.
-    id: Option<SnapshotId>,
-    /// The next chunk to come.
-    next: u64,
-    /// The final chunk has arrived.
-    ended: bool,
-    /// Staging writes, submitted one at a time.
-    queue: VecDeque<SnapshotWrite>,
-    /// When the last frame arrived.
-    received_at: Moment,
-    /// The peer's `Arrivals::bulk` at the last stall check. If it has grown since, the link is slow rather than stalled.
-    bulk: u64,
+    id: SnapshotId,
 }
 
 impl Snapshots {
     pub(super) fn new(boot: u64) -> Self {
         Self {
-            boot,
+            sender: SnapshotSender::new(boot),
             ..Self::default()
         }
     }
 
     pub(super) fn next_view(&mut self) -> SnapshotId {
-        self.views += 1;
-        SnapshotId {
-            boot: self.boot,
-            view: self.views,
-        }
+        self.sender.next_view()
     }
 
     /// Records that a catch-up pass is complete, and that the engine is applying the fetched rows.
     pub(super) fn begin_join(&mut self, database: DatabaseId, peer: PeerId, view: SnapshotId) {
         self.due.remove(&database);
         self.joining.insert(database);
-        self.joining_from.insert(database, (peer, view));
+        self.joining_from
+            .insert(database, RemoteView { peer, id: view });
     }
 
     /// The sender of the snapshot or rows that the engine is applying.
     pub(super) fn joined_from(&self, database: &DatabaseId) -> Option<PeerId> {
-        let from = self.joining_from.get(database).map(|it| it.0);
+        let from = self.joining_from.get(database).map(|it| it.peer);
         from.filter(|_| self.joining.contains(database))
     }
 
-    fn served(&self, matches: impl Fn(&Serving) -> bool) -> Vec<SnapshotId> {
-        let found = self.serving.iter().filter(|(_, serving)| matches(serving));
-        found.map(|(id, _)| *id).collect()
-    }
-
-    fn open_views(&self, database: DatabaseId) -> impl Iterator<Item = &OpenedView> {
-        self.serving
-            .values()
-            .filter(move |serving| serving.database == database)
-            .filter_map(|serving| serving.opened.as_ref())
-    }
-
-    /// The end of the pause after a failed join, while it lasts.
-    fn backoff(&self, database: &DatabaseId, now: Moment) -> Option<Moment> {
-        let until = self.failed.get(database)?.until;
-        (until > now).then_some(until)
-    }
-
-    /// Starts the pause after the store has refused a transfer, and returns its end.
-    fn refuse(&mut self, database: DatabaseId, now: Moment) -> Moment {
-        let failed = self.failed.entry(database).or_default();
-        failed.until = now + Backoff::new(SNAPSHOT_PATIENCE, SNAPSHOT_STALL).after(failed.refusals);
-        failed.refusals += 1;
-        failed.until
-    }
-
-    fn resume_at(&mut self, database: DatabaseId, id: SnapshotId, index: u64, at: Bytes) {
-        self.staged.insert(database, Resume { id, index, at });
-    }
-
     pub(super) fn wake(&self, is_staging: impl Fn(&DatabaseId) -> bool) -> Option<Moment> {
-        let serving = self.serving.values().map(Serving::expires_at);
-        let receiving = self
-            .receiving
-            .values()
-            .filter(|one| !one.ended)
-            .map(|one| one.received_at + SNAPSHOT_STALL);
         let due = self
             .due
             .iter()
             .filter(|(database, _)| !is_staging(database))
             .map(|(_, at)| *at);
-        serving.chain(receiving).chain(due).min()
+        due.chain(self.sender.wake())
+            .chain(self.receiver.wake())
+            .min()
     }
 }
 
@@ -273,7 +146,7 @@ impl SyncMachine {
     }
 
     fn open_views(&self, database: DatabaseId) -> impl Iterator<Item = &OpenedView> {
-        (self.snapshots.open_views(database)).chain(self.catch_up.views_of(database))
+        (self.snapshots.sender.open_views(database)).chain(self.catch_up.views_of(database))
     }
 
     /// The first log revision after the oldest snapshot being sent to a peer. History from there on must be kept, because the receiver
@@ -287,7 +160,7 @@ impl SyncMachine {
     /// Views opened for snapshots since the start.
     #[cfg(test)]
     pub(super) fn snapshot_count(&self) -> u64 {
-        self.snapshots.views
+        self.snapshots.sender.views
     }
 
     /// Whether a snapshot is being received or joined.
@@ -297,14 +170,14 @@ impl SyncMachine {
     }
 
     fn is_receiving(&self, database: &DatabaseId) -> bool {
-        self.snapshots.receiving.contains_key(database)
+        self.snapshots.receiver.is_receiving(database)
             || self.catch_up.is_fetching(database)
             || self.snapshots.joining.contains(database)
     }
 
     /// Whether a write to the staging area is on its way to the engine.
     pub(super) fn is_staging(&self, database: &DatabaseId) -> bool {
-        self.snapshots.writing.contains_key(database) || self.catch_up.is_staging(database)
+        self.snapshots.receiver.is_writing(database) || self.catch_up.is_staging(database)
     }
 
     pub(super) fn snapshot_frame(
@@ -337,212 +210,35 @@ impl SyncMachine {
         };
         let (peer, database, now) = (of.peer, of.database, self.now);
         if self.access.omits(&database).is_some() {
-            return self.send_end(peer, database, NO_VIEW, EndReason::Busy);
+            return send_end(&mut self.out, peer, database, NO_VIEW, EndReason::Busy);
         }
-        let mine = |serving: &Serving| serving.peer == peer && serving.database == database;
-        let answered = |serving: &Serving| {
-            serving.opened.is_some() && !serving.disconnected && !serving.is_done()
-        };
-        if self
-            .snapshots
-            .serving
-            .values()
-            .any(|serving| mine(serving) && answered(serving))
-        {
-            // A duplicate request on a slow link: a receiver that abandons a transfer sends `End`
-            // first.
-            return;
-        }
-        if let Some(Resume { id, index, at }) = resume.clone()
-            && let Some(serving) = self.snapshots.serving.get_mut(&id).filter(|serving| mine(serving))
-            && let Some(opened) = serving.opened.as_ref()
-            && let Ok(at) = Cursor::decode(at)
-            && !serving.is_done()
-            // Rewinding past acknowledged chunks could pin the view indefinitely.
-            && (serving.taken..=serving.sent).contains(&index)
-        {
-            let head = opened.head.encode();
-            if index > serving.taken {
-                serving.progressed_at = now;
-            }
-            serving.next = Some(at);
-            serving.sent = index;
-            serving.taken = index;
-            serving.disconnected = false;
-            self.send_snapshot(peer, database, SnapshotFrame::Head { index, head });
-            self.read_next_chunk(id);
-            return;
-        }
-        for id in self.snapshots.served(mine) {
-            self.stop_serving(id);
-        }
-        let id = SnapshotId {
-            boot: self.snapshots.boot,
-            view: self.snapshots.views + 1,
-        };
-        if self
-            .snapshots
-            .serving
-            .values()
-            .filter(|serving| serving.is_active(now))
-            .count()
-            >= MAX_SNAPSHOTS_SERVED
-        {
-            self.send_end(peer, database, id, EndReason::Busy);
-            self.report(Report::Busy(peer, database));
-            return;
-        }
-        if self.snapshots.serving.len() >= MAX_SNAPSHOT_VIEWS {
-            // Evict the transfer that has been idle longest.
-            let idle = self
-                .snapshots
-                .serving
-                .iter()
-                .filter(|(_, serving)| !serving.is_active(now));
-            let longest = idle
-                .min_by_key(|(_, serving)| serving.progressed_at)
-                .map(|(id, _)| *id);
-            if let Some(id) = longest {
-                self.abort_serving(id);
-            }
-        }
-        self.snapshots.views += 1;
-        let (id, index, at) = match resume {
-            Some(Resume { id, index, at }) if active(Mutation::SnapshotOtherView) => {
-                (id, index, Cursor::decode(at).unwrap_or(Cursor::START))
-            }
-            _ => (id, 0, Cursor::START),
-        };
-        let serving = Serving {
-            peer,
-            database,
-            opened: None,
-            next: Some(at),
-            sent: index,
-            taken: index,
-            reading: false,
-            disconnected: false,
-            began: now,
-            progressed_at: now,
-        };
-        self.snapshots.serving.insert(id, serving);
-        self.out.push(Output::OpenView { id, database });
+        self.snapshots
+            .sender
+            .wanted(peer, database, resume, now, &mut self.out);
     }
 
     pub(super) fn view_opened(&mut self, id: SnapshotId, opened: Option<OpenedView>) {
         let Err(opened) = self.catch_up_view_opened(id, opened) else {
             return;
         };
-        let Some(serving) = self.snapshots.serving.get_mut(&id) else {
-            // The transfer was abandoned.
-            self.out.push(Output::CloseView(id));
-            return;
-        };
-        let (peer, database) = (serving.peer, serving.database);
-        match opened {
-            Some(opened) => {
-                let head = opened.head.encode();
-                serving.opened = Some(opened);
-                if SnapshotHead::decode(head.clone()).is_err() {
-                    // The header exceeds the protocol's limits.
-                    return self.abort_serving(id);
-                }
-                let index = serving.sent;
-                if !serving.disconnected {
-                    self.send_snapshot(peer, database, SnapshotFrame::Head { index, head });
-                    self.read_next_chunk(id);
-                }
-            }
-            None => self.abort_serving(id),
-        }
-    }
-
-    /// Reads the next chunk, if the receiver may be sent one more.
-    fn read_next_chunk(&mut self, id: SnapshotId) {
-        let Some(serving) = self.snapshots.serving.get_mut(&id) else {
-            return;
-        };
-        let Some(at) = &serving.next else { return };
-        if serving.reading
-            || serving.disconnected
-            || serving.sent >= serving.taken + SNAPSHOT_WINDOW_CHUNKS
-        {
-            return;
-        }
-        serving.reading = true;
-        self.out.push(Output::ReadView { id, at: at.clone() });
+        self.snapshots.sender.view_opened(id, opened, &mut self.out);
     }
 
     pub(super) fn view_read(&mut self, id: SnapshotId, at: &Cursor, chunk: Option<ReadChunk>) {
-        let Some(serving) = self.snapshots.serving.get_mut(&id) else {
-            return;
-        };
-        serving.reading = false;
-        let Some(chunk) = chunk else {
-            return self.abort_serving(id);
-        };
-        // The receiver may have resumed at another cursor.
-        if serving.next.as_ref() != Some(at) || serving.disconnected {
-            return self.read_next_chunk(id);
+        if let Some(chunk) = self
+            .snapshots
+            .sender
+            .view_read(id, at, chunk, &mut self.out)
+            && !self.refuse_outdated(chunk.peer, || chunk.needs_format_2())
+        {
+            self.snapshots.sender.send_chunk(chunk, &mut self.out);
         }
-        let (peer, database) = (serving.peer, serving.database);
-        let name = ChunkName {
-            id,
-            index: serving.sent,
-            next: chunk.next.as_ref().map_or(Bytes::new(), Cursor::encode),
-        };
-        (serving.next, serving.sent) = (chunk.next, serving.sent + 1);
-        let ReadChunk { hash, bytes, .. } = chunk;
-        let has_new_row = || {
-            let rows =
-                Chunk::verify(&database, hash, bytes.clone()).and_then(|it| it.rows(&database));
-            rows.is_ok_and(|rows| {
-                rows.iter()
-                    .any(|(key, row)| key.is_reserved() || row.is_touched())
-            })
-        };
-        if self.refuse_outdated(peer, has_new_row) {
-            return;
-        }
-        self.send_snapshot(peer, database, SnapshotFrame::Chunk { name, hash, bytes });
-        self.read_next_chunk(id);
     }
 
     fn taken(&mut self, from: PeerId, id: SnapshotId, index: u64) {
-        // Acknowledgements may arrive for an abandoned transfer.
-        let Some(serving) = self
-            .snapshots
-            .serving
-            .get_mut(&id)
-            .filter(|serving| serving.peer == from)
-        else {
-            return;
-        };
-        if index < serving.taken || index > serving.sent {
-            self.misbehaved(from, Misbehaviour::Ack);
-            return;
-        }
-        if index == serving.taken {
-            return;
-        }
-        (serving.taken, serving.progressed_at) = (index, self.now);
-        if serving.is_done() {
-            // Later history stays pinned, because the receiver requests it next.
-            self.out.push(Output::CloseView(id));
-        } else {
-            self.read_next_chunk(id);
-        }
-    }
-
-    /// Aborts an outgoing transfer, so that the receiver can try another peer.
-    fn abort_serving(&mut self, id: SnapshotId) {
-        let Some(serving) = self.snapshots.serving.get(&id) else {
-            return;
-        };
-        let (peer, database, disconnected) = (serving.peer, serving.database, serving.disconnected);
-        self.stop_serving(id);
-        if !disconnected {
-            self.send_end(peer, database, id, EndReason::Unable);
+        let sender = &mut self.snapshots.sender;
+        if let Err(how) = sender.taken(from, id, index, self.now, &mut self.out) {
+            self.misbehaved(from, how);
         }
     }
 
@@ -550,19 +246,8 @@ impl SyncMachine {
     /// receivers keep the rows that they have fetched.
     pub(crate) fn abort_interrupted_snapshots(&mut self) -> Vec<Output> {
         self.end_all_views();
-        for id in self.snapshots.served(|it| it.disconnected && !it.is_done()) {
-            self.stop_serving(id);
-        }
+        self.snapshots.sender.stop_interrupted(&mut self.out);
         std::mem::take(&mut self.out)
-    }
-
-    fn stop_serving(&mut self, id: SnapshotId) {
-        if let Some(serving) = self.snapshots.serving.remove(&id)
-            && serving.opened.is_some()
-            && !serving.is_done()
-        {
-            self.out.push(Output::CloseView(id));
-        }
     }
 
     // The receiver.
@@ -574,14 +259,7 @@ impl SyncMachine {
         }
         self.snapshots.rebases.remove(&database);
         self.catch_up.discarded(&database);
-        let id = NO_VIEW;
-        self.snapshots.staged.remove(&database);
-        self.snapshots.writing.insert(database, id);
-        Some(Output::Stage {
-            database,
-            id,
-            write: SnapshotWrite::Discard,
-        })
+        Some(self.snapshots.receiver.discard(database))
     }
 
     /// Requests a snapshot from a connected peer to replace this replica. Exactly one [`Output::Repaired`] reports the
@@ -601,7 +279,7 @@ impl SyncMachine {
                 .push(Output::Repaired(database, Err(RepairFailure::ReadOnlyPeer))),
             Some(session) => {
                 // A repair cannot resume an earlier transfer.
-                self.snapshots.staged.remove(&database);
+                self.snapshots.receiver.forget_resume_point(&database);
                 self.snapshots.repairs.insert(database, purpose);
                 self.want_snapshot(session);
             }
@@ -623,9 +301,9 @@ impl SyncMachine {
     pub(crate) fn rebase(&mut self, database: DatabaseId, holder: PeerId) -> Vec<Output> {
         let is_new = !self.is_rebasing(&database);
         if self.locals.contains_key(&database) && !(is_new && self.is_busy(&database)) {
-            self.snapshots
-                .staged
-                .retain(|id, _| !is_new || *id != database);
+            if is_new {
+                self.snapshots.receiver.forget_resume_point(&database);
+            }
             self.snapshots.rebases.insert(database, Some(holder));
             if let Some(source) = self.source(&database).map(|(_, it)| it.peer) {
                 self.restart_session(source, database);
@@ -655,12 +333,7 @@ impl SyncMachine {
             self.stop_fetch(database);
         }
         if self.is_rebasing(&database) && !self.is_staging(&database) {
-            if let Some(Receiving {
-                peer, id: Some(id), ..
-            }) = self.snapshots.receiving.remove(&database)
-            {
-                self.send_end(peer, database, id, EndReason::Unwanted);
-            }
+            self.snapshots.receiver.cancel(database, &mut self.out);
             self.snapshots.joining.remove(&database);
             let discard = self.discard_staged(database);
             self.out.extend(discard);
@@ -677,7 +350,7 @@ impl SyncMachine {
         if self.snapshots.repairs.remove(&database).is_none() {
             return false;
         }
-        self.snapshots.staged.remove(&database);
+        self.snapshots.receiver.forget_resume_point(&database);
         self.out.push(Output::Repaired(database, outcome));
         true
     }
@@ -692,13 +365,13 @@ impl SyncMachine {
             return;
         }
         // If another peer sent the staged part, give that peer time to reconnect and resume.
-        let other = self.snapshots.staged.contains_key(&database)
+        let other = self.snapshots.receiver.has_resume_point(&database)
             && self
                 .snapshots
                 .joining_from
                 .get(&database)
-                .is_some_and(|(from, _)| *from != peer);
-        if let Some(until) = self.snapshots.backoff(&database, self.now) {
+                .is_some_and(|from| from.peer != peer);
+        if let Some(until) = self.snapshots.backoff.until(&database, self.now) {
             self.snapshots.due.insert(database, until);
         } else if self.is_staging(&database) {
             self.snapshots.due.insert(database, self.now);
@@ -730,30 +403,21 @@ impl SyncMachine {
                 Some(purpose) if purpose.replaces() => Goal::Repair(*purpose),
                 _ => Goal::Join,
             };
-            self.snapshots.staged.remove(&database);
+            self.snapshots.receiver.forget_resume_point(&database);
             self.snapshots
                 .joining_from
-                .insert(database, (peer, NO_VIEW));
+                .insert(database, RemoteView { peer, id: NO_VIEW });
             return self.fetch(peer, database, goal);
         }
-        let receiving = Receiving {
+        let bulk = self.peers.get(&peer).map_or(0, |it| it.arrivals.bulk);
+        let over = TransferSession {
             session,
             peer,
-            id: None,
-            next: 0,
-            ended: false,
-            queue: VecDeque::new(),
-            received_at: self.now,
-            bulk: self.peers.get(&peer).map_or(0, |it| it.arrivals.bulk),
+            database,
         };
-        self.snapshots.receiving.insert(database, receiving);
-        let resume = self
-            .snapshots
-            .staged
-            .get(&database)
-            .filter(|staged| staged.index > 0)
-            .cloned();
-        self.send_snapshot(peer, database, SnapshotFrame::Want(resume));
+        self.snapshots
+            .receiver
+            .request(over, bulk, self.now, &mut self.out);
     }
 
     /// Schedules the next attempt to fetch rows, or fails the repair.
@@ -768,7 +432,7 @@ impl SyncMachine {
             Ending::Stalled => (RepairFailure::PeerUnable, now),
             Ending::Busy => (RepairFailure::PeerBusy, now + SNAPSHOT_PATIENCE),
             Ending::Unable => {
-                let retry = self.snapshots.refuse(database, now);
+                let retry = self.snapshots.backoff.refuse(database, now);
                 self.leave_unreadable_source(database, peer);
                 (RepairFailure::PeerUnable, retry)
             }
@@ -779,7 +443,10 @@ impl SyncMachine {
             Ending::StoreFailed => {
                 self.snapshots.rebases.remove(&database);
                 self.review_source(database);
-                (RepairFailure::Unable, self.snapshots.refuse(database, now))
+                (
+                    RepairFailure::Unable,
+                    self.snapshots.backoff.refuse(database, now),
+                )
             }
         };
         if !self.repaired(database, Err(failure)) {
@@ -800,38 +467,20 @@ impl SyncMachine {
         let Some(&Session { peer, database, .. }) = self.sessions.get(&session) else {
             return;
         };
-        let head = SnapshotHead::decode(bytes.clone());
-        let receiving = self.snapshots.receiving.get_mut(&database);
-        let Some(receiving) = receiving.filter(|one| one.session == session && !one.ended) else {
-            // The transfer was abandoned; let the sender release its view.
-            if let Ok(head) = head {
-                self.send_end(peer, database, head.id, EndReason::Unwanted);
-            }
-            return;
+        let over = TransferSession {
+            session,
+            peer,
+            database,
         };
-        let head = match head {
-            // On a slow link, a repeated request may get a second response with a different view.
-            Ok(head) if receiving.id != Some(head.id) => head,
-            Ok(_) => return self.bad_snapshot(peer, database, "duplicate header".to_owned()),
-            Err(error) => return self.bad_snapshot(peer, database, error.to_string()),
+        let receiver = &mut self.snapshots.receiver;
+        let id = match receiver.head(over, index, bytes.clone(), self.now, &mut self.out) {
+            Ok(Some(id)) => id,
+            Ok(None) => return,
+            Err(cause) => return self.bad_snapshot(peer, database, cause),
         };
-        let resumes = self
-            .snapshots
-            .staged
-            .get(&database)
-            .is_some_and(|staged| staged.id == head.id && staged.index == index);
-        if index > 0 && !resumes {
-            return self.bad_snapshot(
-                peer,
-                database,
-                "the header resumes a different transfer".to_owned(),
-            );
-        }
-        receiving.queue.clear();
-        (receiving.id, receiving.next, receiving.received_at) = (Some(head.id), index, self.now);
         self.snapshots
             .joining_from
-            .insert(database, (peer, head.id));
+            .insert(database, RemoteView { peer, id });
         if index == 0 {
             let purpose = self
                 .snapshots
@@ -844,12 +493,8 @@ impl SyncMachine {
             } else {
                 purpose.wrap(bytes)
             };
-            receiving
-                .queue
-                .push_back(SnapshotWrite::Begin { head: staged });
-            self.snapshots.resume_at(database, head.id, 0, Bytes::new());
             self.catch_up.discarded(&database);
-            self.stage_next(database);
+            receiver.begin(database, id, staged, &mut self.out);
         }
     }
 
@@ -863,54 +508,10 @@ impl SyncMachine {
         let Some(session) = self.target(from, database) else {
             return;
         };
-        let Some(receiving) = self.snapshots.receiving.get_mut(&database) else {
-            return;
-        };
-        if receiving.session != session || receiving.id != Some(name.id) {
-            // The chunk belongs to an abandoned transfer.
-            return;
-        }
-        let staged = self
-            .snapshots
-            .staged
-            .get(&database)
-            .map_or(0, |staged| staged.index);
-        if receiving.ended
-            || name.index != receiving.next
-            || name.index >= staged + SNAPSHOT_WINDOW_CHUNKS
+        let receiver = &mut self.snapshots.receiver;
+        if let Err(cause) = receiver.chunk(session, database, name, chunk, self.now, &mut self.out)
         {
-            let cause = format!("received chunk {}, expected {}", name.index, receiving.next);
-            return self.bad_snapshot(from, database, cause);
-        }
-        receiving.next += 1;
-        receiving.ended = name.next.is_empty();
-        receiving.received_at = self.now;
-        let ChunkName { index, next, .. } = name;
-        receiving.queue.push_back(SnapshotWrite::Chunk {
-            index,
-            next,
-            bytes: chunk.bytes().clone(),
-        });
-        self.stage_next(database);
-    }
-
-    fn stage_next(&mut self, database: DatabaseId) {
-        let Some(receiving) = self.snapshots.receiving.get_mut(&database) else {
-            return;
-        };
-        let Some(id) = receiving
-            .id
-            .filter(|_| !self.snapshots.writing.contains_key(&database))
-        else {
-            return;
-        };
-        if let Some(write) = receiving.queue.pop_front() {
-            self.snapshots.writing.insert(database, id);
-            self.out.push(Output::Stage {
-                database,
-                id,
-                write,
-            });
+            self.bad_snapshot(from, database, cause);
         }
     }
 
@@ -921,77 +522,45 @@ impl SyncMachine {
         id: SnapshotId,
         written: Option<SnapshotWrite>,
     ) {
-        // The join's outcome may arrive before this result.
-        if self.snapshots.writing.get(&database) != Some(&id) {
-            return;
-        }
-        self.snapshots.writing.remove(&database);
-        let receiving = self.snapshots.receiving.get(&database);
-        if receiving.is_some_and(|one| one.id != Some(id)) {
-            // The sender restarted the transfer.
-            return self.stage_next(database);
-        }
-        let peer = receiving.map(|one| one.peer);
-        let Some(written) = written else {
-            self.snapshots.receiving.remove(&database);
-            self.snapshots.staged.remove(&database);
-            self.snapshots.rebases.remove(&database);
-            self.review_source(database);
-            self.repaired(database, Err(RepairFailure::Unable));
-            if let Some(peer) = peer {
-                // Schedule a retry: the store may have free space later, and no anti-entropy round would notice that.
-                let retry = self.snapshots.refuse(database, self.now);
-                self.snapshots.due.insert(database, retry);
-                self.send_end(peer, database, id, EndReason::Unwanted);
-            }
-            return;
-        };
-        if let SnapshotWrite::Chunk { index, next, .. } = written {
-            let index = index + 1;
-            let ended = next.is_empty();
-            if let Some(peer) = peer {
-                self.send_snapshot(peer, database, SnapshotFrame::Taken { id, index });
-            }
-            if ended {
-                // The snapshot is complete, and the engine joins it even if the sender disconnects.
-                self.snapshots.receiving.remove(&database);
-                self.snapshots.staged.remove(&database);
+        let receiver = &mut self.snapshots.receiver;
+        match receiver.staged(database, id, written, &mut self.out) {
+            None => {}
+            Some(StagingEnd::Complete) => {
                 self.snapshots.due.remove(&database);
                 self.snapshots.joining.insert(database);
-                return;
             }
-            self.snapshots.resume_at(database, id, index, next);
+            Some(StagingEnd::Failed { peer }) => {
+                self.snapshots.rebases.remove(&database);
+                self.review_source(database);
+                self.repaired(database, Err(RepairFailure::Unable));
+                if let Some(peer) = peer {
+                    // Schedule a retry: the store may have free space later, and no anti-entropy round would notice that.
+                    let retry = self.snapshots.backoff.refuse(database, self.now);
+                    self.snapshots.due.insert(database, retry);
+                    send_end(&mut self.out, peer, database, id, EndReason::Unwanted);
+                }
+            }
         }
-        self.stage_next(database);
     }
 
     /// Handles the outcome of joining a staged snapshot.
     pub(super) fn snapshot_outcome(&mut self, database: DatabaseId, outcome: &SnapshotOutcome) {
         self.snapshots.joining.remove(&database);
-        self.snapshots.staged.remove(&database);
         self.snapshots.rebases.remove(&database);
-        if self
-            .snapshots
-            .receiving
-            .get(&database)
-            .is_some_and(|one| one.ended)
-        {
-            self.snapshots.receiving.remove(&database);
-            self.snapshots.writing.remove(&database);
-        }
+        self.snapshots.receiver.join_ended(database);
         self.mirror_applied(database, outcome);
         let from = self.snapshots.joining_from.remove(&database);
-        let session = from.and_then(|(peer, _)| self.session_id(&peer, &database));
+        let session = from.and_then(|from| self.session_id(&from.peer, &database));
         if *outcome != SnapshotOutcome::Failed {
-            self.snapshots.failed.remove(&database);
+            self.snapshots.backoff.reset(&database);
         }
-        if let (Some((peer, id)), Some(_)) = (from, session) {
+        if let (Some(RemoteView { peer, id }), Some(_)) = (from, session) {
             let reason = if *outcome == SnapshotOutcome::Joined {
                 EndReason::Joined
             } else {
                 EndReason::Unwanted
             };
-            self.send_end(peer, database, id, reason);
+            send_end(&mut self.out, peer, database, id, reason);
         }
         match outcome {
             SnapshotOutcome::Joined => _ = self.repaired(database, Ok(())),
@@ -1000,16 +569,13 @@ impl SyncMachine {
             }
             SnapshotOutcome::Invalid { cause } => {
                 self.repaired(database, Err(RepairFailure::Invalid(cause.clone())));
-                if let Some((peer, _)) = from {
+                if let Some(RemoteView { peer, .. }) = from {
                     self.bad_snapshot(peer, database, cause.clone());
                 }
             }
             SnapshotOutcome::Failed => {
                 // Back off, because a disk read error is likely to recur.
-                let failed = self.snapshots.failed.entry(database).or_default();
-                failed.until =
-                    self.now + Backoff::new(SNAPSHOT_PATIENCE, MAX_SYNC_GAP).after(failed.joins);
-                failed.joins += 1;
+                self.snapshots.backoff.join_failed(database, self.now);
                 self.repaired(database, Err(RepairFailure::Unable));
             }
         }
@@ -1029,21 +595,11 @@ impl SyncMachine {
         match reason {
             EndReason::Joined | EndReason::Unwanted => {
                 self.release_view((peer, database), id);
-                if self
-                    .snapshots
-                    .serving
-                    .get(&id)
-                    .is_some_and(|serving| serving.peer == peer)
-                {
-                    self.stop_serving(id);
-                }
+                self.snapshots.sender.release(peer, id, &mut self.out);
             }
             EndReason::Busy | EndReason::Unable => {
-                let ours = self.snapshots.receiving.get(&database);
-                if ours.is_some_and(|one| {
-                    one.session == session && one.id.is_none_or(|ours| ours == id)
-                }) {
-                    self.snapshots.receiving.remove(&database);
+                if self.snapshots.receiver.expects(&database, session, id) {
+                    self.snapshots.receiver.abandon(&database);
                     let busy = reason == EndReason::Busy;
                     let failure = if busy {
                         RepairFailure::PeerBusy
@@ -1079,6 +635,7 @@ impl SyncMachine {
             self.snapshots.joining.insert(database);
         } else if let (Ok(head), Some(at)) = (SnapshotHead::decode(head), &staged.next) {
             self.snapshots
+                .receiver
                 .resume_at(database, head.id, staged.chunks, at.clone());
         }
     }
@@ -1090,13 +647,8 @@ impl SyncMachine {
         peer: PeerId,
         database: DatabaseId,
     ) {
-        if self
-            .snapshots
-            .receiving
-            .get(&database)
-            .is_some_and(|one| one.session == session)
-        {
-            self.snapshots.receiving.remove(&database);
+        if self.snapshots.receiver.uses_session(&database, session) {
+            self.snapshots.receiver.abandon(&database);
             if !self.repaired(database, Err(RepairFailure::NotConnected))
                 && !self.is_rebasing(&database)
             {
@@ -1105,60 +657,32 @@ impl SyncMachine {
                     .insert(database, self.now + SNAPSHOT_PATIENCE);
             }
         }
-        let serving = self.snapshots.serving.values_mut();
-        for serving in
-            serving.filter(|serving| serving.peer == peer && serving.database == database)
-        {
-            serving.disconnected = true;
-        }
+        self.snapshots.sender.session_ended(peer, database);
     }
 
     /// Ends the transfers of a database that was closed locally.
     pub(super) fn snapshot_closed(&mut self, database: DatabaseId) {
         self.catch_up_closed(database);
-        for id in self.snapshots.served(|one| one.database == database) {
-            self.stop_serving(id);
-        }
+        self.snapshots.sender.closed(database, &mut self.out);
         self.repaired(database, Err(RepairFailure::Unable));
-        self.snapshots.receiving.remove(&database);
-        self.snapshots.staged.remove(&database);
+        self.snapshots.receiver.abandon(&database);
+        self.snapshots.receiver.forget_resume_point(&database);
         self.snapshots.joining.remove(&database);
         self.snapshots.joining_from.remove(&database);
         self.snapshots.due.remove(&database);
-        self.snapshots.failed.remove(&database);
+        self.snapshots.backoff.reset(&database);
         self.snapshots.rebases.remove(&database);
     }
 
     pub(super) fn snapshot_tick(&mut self) {
         let now = self.now;
-        for id in self.snapshots.served(|one| one.expires_at() <= now) {
-            self.abort_serving(id);
-        }
-        for one in self.snapshots.receiving.values_mut() {
-            // Bulk data from the sender counts as progress: on a slow link a chunk takes long, and may wait behind other databases' chunks.
-            let bulk = self.peers.get(&one.peer).map_or(0, |it| it.arrivals.bulk);
-            if one.received_at + SNAPSHOT_STALL <= now
-                && std::mem::replace(&mut one.bulk, bulk) != bulk
-            {
-                one.received_at = now;
-            }
-        }
-        let stalled = self
-            .snapshots
-            .receiving
-            .iter()
-            .filter(|(_, one)| !one.ended && one.received_at + SNAPSHOT_STALL <= now);
-        let stalled: Vec<(DatabaseId, PeerId, Option<SnapshotId>)> = stalled
-            .map(|(database, one)| (*database, one.peer, one.id))
-            .collect();
-        for (database, peer, id) in stalled {
-            self.snapshots.receiving.remove(&database);
+        self.snapshots.sender.expire(now, &mut self.out);
+        let bulk_of = |peer: &PeerId| self.peers.get(peer).map_or(0, |it| it.arrivals.bulk);
+        for database in self.snapshots.receiver.check_stalls(bulk_of, now) {
             if !self.repaired(database, Err(RepairFailure::PeerUnable)) {
                 self.snapshots.due.insert(database, now);
             }
-            if let Some(id) = id {
-                self.send_end(peer, database, id, EndReason::Unwanted);
-            }
+            self.snapshots.receiver.cancel(database, &mut self.out);
         }
         let due: Vec<DatabaseId> = self
             .snapshots
@@ -1172,7 +696,7 @@ impl SyncMachine {
                 continue;
             }
             self.snapshots.due.remove(&database);
-            let last = self.snapshots.joining_from.get(&database).map(|it| it.0);
+            let last = self.snapshots.joining_from.get(&database).map(|it| it.peer);
             if self.snapshots.repairs.contains_key(&database) && !self.is_receiving(&database) {
                 // The sender's view has expired, so continue the repair with a new view from the same peer.
                 let peer = last.filter(|it| may_replace(&self.access, it, &database));
@@ -1184,7 +708,7 @@ impl SyncMachine {
             if self.takes_snapshot(&database) {
                 continue;
             }
-            if let Some(until) = self.snapshots.backoff(&database, now) {
+            if let Some(until) = self.snapshots.backoff.until(&database, now) {
                 self.snapshots.due.insert(database, until);
                 continue;
             }
@@ -1206,19 +730,25 @@ impl SyncMachine {
 
     fn bad_snapshot(&mut self, peer: PeerId, database: DatabaseId, cause: String) {
         self.repaired(database, Err(RepairFailure::Invalid(cause.clone())));
-        self.snapshots.receiving.remove(&database);
+        self.snapshots.receiver.abandon(&database);
         self.misbehaved(peer, Misbehaviour::Snapshot(cause));
     }
 
     pub(super) fn end_view(&mut self, peer: PeerId, database: DatabaseId, id: SnapshotId) {
-        self.send_end(peer, database, id, EndReason::Unwanted);
+        send_end(&mut self.out, peer, database, id, EndReason::Unwanted);
     }
+}
 
-    fn send_end(&mut self, peer: PeerId, database: DatabaseId, id: SnapshotId, reason: EndReason) {
-        self.send_snapshot(peer, database, SnapshotFrame::End { id, reason });
-    }
+fn send_end(
+    out: &mut Vec<Output>,
+    peer: PeerId,
+    database: DatabaseId,
+    id: SnapshotId,
+    reason: EndReason,
+) {
+    send_snapshot(out, peer, database, SnapshotFrame::End { id, reason });
+}
 
-    fn send_snapshot(&mut self, peer: PeerId, database: DatabaseId, frame: SnapshotFrame) {
-        self.send(peer, Frame::Snapshot(database, frame));
-    }
+fn send_snapshot(out: &mut Vec<Output>, peer: PeerId, database: DatabaseId, frame: SnapshotFrame) {
+    out.push(Output::Send(peer, Frame::Snapshot(database, frame)));
 }

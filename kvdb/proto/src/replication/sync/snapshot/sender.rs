@@ -1,0 +1,438 @@
+//! Sends whole snapshots, chunk by chunk, to peers of release 0.5.0 or earlier.
+//!
+//! The sender keeps its view, and pins the history after it, while the receiver may still resume.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use crdt::mutation::{Mutation, active};
+use crdt::snapshot::{Chunk, SnapshotHead};
+use crdt::{Cursor, DatabaseId, SnapshotId, VersionVector};
+
+use super::{send_end, send_snapshot};
+use crate::PeerId;
+use crate::replication::Moment;
+use crate::replication::limits::{
+    MAX_SNAPSHOT_VIEWS, MAX_SNAPSHOTS_SERVED, SNAPSHOT_CHUNK_TIME, SNAPSHOT_KEEP, SNAPSHOT_STALL,
+    SNAPSHOT_WINDOW_CHUNKS,
+};
+use crate::replication::sync::{Misbehaviour, Output, Report};
+use crate::replication::wire::{ChunkName, EndReason, Resume, SnapshotFrame};
+
+/// A view that was opened for a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OpenedView {
+    /// The snapshot's head.
+    pub head: SnapshotHead,
+    /// Its version vector.
+    pub vv: VersionVector,
+    /// Its log's last revision.
+    pub revision: u64,
+}
+
+/// A chunk that was read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReadChunk {
+    /// Its bytes.
+    pub bytes: Bytes,
+    /// Their hash.
+    pub hash: [u8; 32],
+    /// The cursor of the next chunk; `None` after the last chunk.
+    pub next: Option<Cursor>,
+}
+
+/// A chunk that is ready for [`SnapshotSender::send_chunk`].
+pub(super) struct OutgoingChunk {
+    pub(super) peer: PeerId,
+    database: DatabaseId,
+    name: ChunkName,
+    hash: [u8; 32],
+    bytes: Bytes,
+}
+
+impl OutgoingChunk {
+    /// Whether the chunk has a row that a peer of format version 1 cannot read.
+    pub(super) fn needs_format_2(&self) -> bool {
+        let rows = Chunk::verify(&self.database, self.hash, self.bytes.clone())
+            .and_then(|it| it.rows(&self.database));
+        rows.is_ok_and(|rows| {
+            rows.iter()
+                .any(|(key, row)| key.is_reserved() || row.is_touched())
+        })
+    }
+}
+
+/// An outgoing snapshot.
+#[derive(Debug)]
+struct Serving {
+    peer: PeerId,
+    database: DatabaseId,
+    /// Its head and version vector, once the view is open.
+    opened: Option<OpenedView>,
+    /// Where the next chunk begins; `None` when all are sent.
+    next: Option<Cursor>,
+    /// Chunks sent.
+    sent: u64,
+    /// Chunks that the receiver has staged.
+    taken: u64,
+    reading: bool,
+    /// The receiver disconnected and may resume.
+    disconnected: bool,
+    /// The time of the first request.
+    began: Moment,
+    /// The time of the last acknowledgement, or of the first request.
+    progressed_at: Moment,
+}
+
+impl Serving {
+    /// The receiver has everything, and the view is closed.
+    fn is_done(&self) -> bool {
+        self.next.is_none() && self.taken == self.sent
+    }
+
+    /// When the view expires without further progress. A minimum average rate keeps a slow receiver
+    /// from pinning the view and its history indefinitely.
+    fn expires_at(&self) -> Moment {
+        let taken = u32::try_from(self.taken).unwrap_or(u32::MAX);
+        (self.progressed_at + SNAPSHOT_KEEP)
+            .min(self.began + SNAPSHOT_KEEP + SNAPSHOT_CHUNK_TIME.saturating_mul(taken))
+    }
+
+    /// Whether the transfer is making progress.
+    fn is_active(&self, now: Moment) -> bool {
+        !self.disconnected && !self.is_done() && now < self.progressed_at + SNAPSHOT_STALL
+    }
+}
+
+/// A node's outgoing snapshots.
+#[derive(Debug, Default)]
+pub(super) struct SnapshotSender {
+    /// Random for each process start.
+    boot: u64,
+    /// The number of view ids issued, including those for catch-up passes.
+    pub(super) views: u64,
+    serving: BTreeMap<SnapshotId, Serving>,
+}
+
+impl SnapshotSender {
+    pub(super) fn new(boot: u64) -> Self {
+        Self {
+            boot,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn next_view(&mut self) -> SnapshotId {
+        self.views += 1;
+        SnapshotId {
+            boot: self.boot,
+            view: self.views,
+        }
+    }
+
+    fn served(&self, matches: impl Fn(&Serving) -> bool) -> Vec<SnapshotId> {
+        let found = self.serving.iter().filter(|(_, serving)| matches(serving));
+        found.map(|(id, _)| *id).collect()
+    }
+
+    pub(super) fn open_views(&self, database: DatabaseId) -> impl Iterator<Item = &OpenedView> {
+        self.serving
+            .values()
+            .filter(move |serving| serving.database == database)
+            .filter_map(|serving| serving.opened.as_ref())
+    }
+
+    pub(super) fn wake(&self) -> Option<Moment> {
+        self.serving.values().map(Serving::expires_at).min()
+    }
+
+    /// Resumes the peer's transfer if its view is still open, and otherwise starts a new one.
+    pub(super) fn wanted(
+        &mut self,
+        peer: PeerId,
+        database: DatabaseId,
+        resume: Option<Resume>,
+        now: Moment,
+        out: &mut Vec<Output>,
+    ) {
+        let mine = |serving: &Serving| serving.peer == peer && serving.database == database;
+        let answered = |serving: &Serving| {
+            serving.opened.is_some() && !serving.disconnected && !serving.is_done()
+        };
+        if self
+            .serving
+            .values()
+            .any(|serving| mine(serving) && answered(serving))
+        {
+            // A duplicate request on a slow link: a receiver that abandons a transfer sends `End`
+            // first.
+            return;
+        }
+        if let Some(Resume { id, index, at }) = resume.clone()
+            && let Some(serving) = self.serving.get_mut(&id).filter(|serving| mine(serving))
+            && let Some(opened) = serving.opened.as_ref()
+            && let Ok(at) = Cursor::decode(at)
+            && !serving.is_done()
+            // Rewinding past acknowledged chunks could pin the view indefinitely.
+            && (serving.taken..=serving.sent).contains(&index)
+        {
+            let head = opened.head.encode();
+            if index > serving.taken {
+                serving.progressed_at = now;
+            }
+            serving.next = Some(at);
+            serving.sent = index;
+            serving.taken = index;
+            serving.disconnected = false;
+            send_snapshot(out, peer, database, SnapshotFrame::Head { index, head });
+            self.read_next_chunk(id, out);
+            return;
+        }
+        for id in self.served(mine) {
+            self.stop_serving(id, out);
+        }
+        let id = SnapshotId {
+            boot: self.boot,
+            view: self.views + 1,
+        };
+        if self
+            .serving
+            .values()
+            .filter(|serving| serving.is_active(now))
+            .count()
+            >= MAX_SNAPSHOTS_SERVED
+        {
+            send_end(out, peer, database, id, EndReason::Busy);
+            out.push(Output::Report(Report::Busy(peer, database)));
+            return;
+        }
+        if self.serving.len() >= MAX_SNAPSHOT_VIEWS {
+            // Evict the transfer that has been idle longest.
+            let idle = self
+                .serving
+                .iter()
+                .filter(|(_, serving)| !serving.is_active(now));
+            let longest = idle
+                .min_by_key(|(_, serving)| serving.progressed_at)
+                .map(|(id, _)| *id);
+            if let Some(id) = longest {
+                self.abort_serving(id, out);
+            }
+        }
+        self.views += 1;
+        let (id, index, at) = match resume {
+            Some(Resume { id, index, at }) if active(Mutation::SnapshotOtherView) => {
+                (id, index, Cursor::decode(at).unwrap_or(Cursor::START))
+            }
+            _ => (id, 0, Cursor::START),
+        };
+        let serving = Serving {
+            peer,
+            database,
+            opened: None,
+            next: Some(at),
+            sent: index,
+            taken: index,
+            reading: false,
+            disconnected: false,
+            began: now,
+            progressed_at: now,
+        };
+        self.serving.insert(id, serving);
+        out.push(Output::OpenView { id, database });
+    }
+
+    pub(super) fn view_opened(
+        &mut self,
+        id: SnapshotId,
+        opened: Option<OpenedView>,
+        out: &mut Vec<Output>,
+    ) {
+        let Some(serving) = self.serving.get_mut(&id) else {
+            // The transfer was abandoned.
+            out.push(Output::CloseView(id));
+            return;
+        };
+        let (peer, database) = (serving.peer, serving.database);
+        match opened {
+            Some(opened) => {
+                let head = opened.head.encode();
+                serving.opened = Some(opened);
+                if SnapshotHead::decode(head.clone()).is_err() {
+                    // The header exceeds the protocol's limits.
+                    return self.abort_serving(id, out);
+                }
+                let index = serving.sent;
+                if !serving.disconnected {
+                    send_snapshot(out, peer, database, SnapshotFrame::Head { index, head });
+                    self.read_next_chunk(id, out);
+                }
+            }
+            None => self.abort_serving(id, out),
+        }
+    }
+
+    /// Reads the next chunk, if the receiver may be sent one more.
+    fn read_next_chunk(&mut self, id: SnapshotId, out: &mut Vec<Output>) {
+        let Some(serving) = self.serving.get_mut(&id) else {
+            return;
+        };
+        let Some(at) = &serving.next else { return };
+        if serving.reading
+            || serving.disconnected
+            || serving.sent >= serving.taken + SNAPSHOT_WINDOW_CHUNKS
+        {
+            return;
+        }
+        serving.reading = true;
+        out.push(Output::ReadView { id, at: at.clone() });
+    }
+
+    /// Handles the result of a read. Returns the chunk if the receiver still needs it.
+    pub(super) fn view_read(
+        &mut self,
+        id: SnapshotId,
+        at: &Cursor,
+        chunk: Option<ReadChunk>,
+        out: &mut Vec<Output>,
+    ) -> Option<OutgoingChunk> {
+        let serving = self.serving.get_mut(&id)?;
+        serving.reading = false;
+        let Some(chunk) = chunk else {
+            self.abort_serving(id, out);
+            return None;
+        };
+        // The receiver may have resumed at another cursor.
+        if serving.next.as_ref() != Some(at) || serving.disconnected {
+            self.read_next_chunk(id, out);
+            return None;
+        }
+        let (peer, database) = (serving.peer, serving.database);
+        let name = ChunkName {
+            id,
+            index: serving.sent,
+            next: chunk.next.as_ref().map_or(Bytes::new(), Cursor::encode),
+        };
+        (serving.next, serving.sent) = (chunk.next, serving.sent + 1);
+        let ReadChunk { hash, bytes, .. } = chunk;
+        Some(OutgoingChunk {
+            peer,
+            database,
+            name,
+            hash,
+            bytes,
+        })
+    }
+
+    pub(super) fn send_chunk(&mut self, chunk: OutgoingChunk, out: &mut Vec<Output>) {
+        let OutgoingChunk {
+            peer,
+            database,
+            name,
+            hash,
+            bytes,
+        } = chunk;
+        let id = name.id;
+        send_snapshot(
+            out,
+            peer,
+            database,
+            SnapshotFrame::Chunk { name, hash, bytes },
+        );
+        self.read_next_chunk(id, out);
+    }
+
+    /// Records that the receiver has staged the chunks before `index`.
+    pub(super) fn taken(
+        &mut self,
+        from: PeerId,
+        id: SnapshotId,
+        index: u64,
+        now: Moment,
+        out: &mut Vec<Output>,
+    ) -> Result<(), Misbehaviour> {
+        // Acknowledgements may arrive for an abandoned transfer.
+        let Some(serving) = self
+            .serving
+            .get_mut(&id)
+            .filter(|serving| serving.peer == from)
+        else {
+            return Ok(());
+        };
+        if index < serving.taken || index > serving.sent {
+            return Err(Misbehaviour::Ack);
+        }
+        if index == serving.taken {
+            return Ok(());
+        }
+        (serving.taken, serving.progressed_at) = (index, now);
+        if serving.is_done() {
+            // Later history stays pinned, because the receiver requests it next.
+            out.push(Output::CloseView(id));
+        } else {
+            self.read_next_chunk(id, out);
+        }
+        Ok(())
+    }
+
+    /// Ends a transfer that its receiver has joined or no longer wants.
+    pub(super) fn release(&mut self, peer: PeerId, id: SnapshotId, out: &mut Vec<Output>) {
+        if self
+            .serving
+            .get(&id)
+            .is_some_and(|serving| serving.peer == peer)
+        {
+            self.stop_serving(id, out);
+        }
+    }
+
+    /// Keeps the session's transfer for resumption.
+    pub(super) fn session_ended(&mut self, peer: PeerId, database: DatabaseId) {
+        let serving = self.serving.values_mut();
+        for serving in
+            serving.filter(|serving| serving.peer == peer && serving.database == database)
+        {
+            serving.disconnected = true;
+        }
+    }
+
+    /// Ends the transfers that are kept only for resumption.
+    pub(super) fn stop_interrupted(&mut self, out: &mut Vec<Output>) {
+        for id in self.served(|it| it.disconnected && !it.is_done()) {
+            self.stop_serving(id, out);
+        }
+    }
+
+    pub(super) fn closed(&mut self, database: DatabaseId, out: &mut Vec<Output>) {
+        for id in self.served(|one| one.database == database) {
+            self.stop_serving(id, out);
+        }
+    }
+
+    pub(super) fn expire(&mut self, now: Moment, out: &mut Vec<Output>) {
+        for id in self.served(|one| one.expires_at() <= now) {
+            self.abort_serving(id, out);
+        }
+    }
+
+    /// Aborts an outgoing transfer, so that the receiver can try another peer.
+    fn abort_serving(&mut self, id: SnapshotId, out: &mut Vec<Output>) {
+        let Some(serving) = self.serving.get(&id) else {
+            return;
+        };
+        let (peer, database, disconnected) = (serving.peer, serving.database, serving.disconnected);
+        self.stop_serving(id, out);
+        if !disconnected {
+            send_end(out, peer, database, id, EndReason::Unable);
+        }
+    }
+
+    fn stop_serving(&mut self, id: SnapshotId, out: &mut Vec<Output>) {
+        if let Some(serving) = self.serving.remove(&id)
+            && serving.opened.is_some()
+            && !serving.is_done()
+        {
+            out.push(Output::CloseView(id));
+        }
+    }
+}
