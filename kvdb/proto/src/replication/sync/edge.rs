@@ -91,8 +91,8 @@ impl SyncMachine {
             return None;
         }
         // A replica that reconnects keeps its place, so that it cannot lengthen the queue.
-        if let Some((at, ..)) = self.deferred.iter().find(|(_, waiting, _)| waiting == peer) {
-            return Some(*at);
+        if let Some(offer) = self.deferred.iter().find(|it| it.peer == *peer) {
+            return Some(offer.at);
         }
         self.replicas_started = self.replicas_started.max(self.now) + REPLICA_START_GAP;
         let at = self

@@ -72,6 +72,14 @@ use source::SourceWatch;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SessionId(pub u64);
 
+/// When to offer a database to a peer again, ordered by time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct DeferredOffer {
+    at: Moment,
+    peer: PeerId,
+    database: DatabaseId,
+}
+
 /// An input to the state machine.
 #[derive(Debug)]
 pub enum Input {
@@ -329,7 +337,7 @@ pub struct SyncMachine {
     last_stream: StreamNumber,
     offline: OfflinePeers,
     /// When to offer databases again to peers that exceeded the session rate limit.
-    deferred: BTreeSet<(Moment, PeerId, DatabaseId)>,
+    deferred: BTreeSet<DeferredOffer>,
     /// Databases that were dropped on this node.
     dropped: BTreeSet<DatabaseId>,
     /// Log reads in flight, including those of ended sessions. At most one per peer and database,
@@ -435,7 +443,7 @@ impl SyncMachine {
             .first()
             .map(|(at, _)| *at)
             .into_iter()
-            .chain(self.deferred.first().map(|(at, ..)| *at));
+            .chain(self.deferred.first().map(|offer| offer.at));
         let timers = timers
             .chain(self.flushes.first().map(|(at, _)| *at))
             .chain(self.admission.wake())

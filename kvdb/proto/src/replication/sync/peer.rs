@@ -307,7 +307,7 @@ impl SyncMachine {
         let start = self.start_time(&from);
         for database in databases {
             match start.filter(|_| self.access.may_read(&from, &database)) {
-                Some(at) => _ = self.deferred.insert((at, from, database)),
+                Some(at) => self.defer_offer(from, database, at),
                 None => self.offer(from, database),
             }
         }
@@ -367,7 +367,7 @@ impl SyncMachine {
             if let Some(until) = peer.defer_session(database, self.now) {
                 // The peer has exceeded the session rate limit, so treat the database as closed until `until`.
                 self.close_first(from, database);
-                self.deferred.insert((until, from, database));
+                self.defer_offer(from, database, until);
             } else {
                 self.begin(from, database);
             }
@@ -376,13 +376,14 @@ impl SyncMachine {
         }
     }
 
+    fn defer_offer(&mut self, peer: PeerId, database: DatabaseId, at: Moment) {
+        self.deferred.insert(DeferredOffer { at, peer, database });
+    }
+
     /// Repeats the deferred offers that are due.
     pub(super) fn offer_tick(&mut self) {
-        while let Some((_, peer, database)) = self
-            .deferred
-            .first()
-            .copied()
-            .filter(|(at, ..)| *at <= self.now)
+        while let Some(&DeferredOffer { at, peer, database }) = self.deferred.first()
+            && at <= self.now
         {
             self.deferred.pop_first();
             if self.locals.contains_key(&database) && self.is_established(&peer) {

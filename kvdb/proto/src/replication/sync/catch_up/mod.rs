@@ -29,7 +29,7 @@ use crate::replication::wire::catch_up::{CatchUpFrame, Refusal};
 use fetch::{Fetch, Link, Meter};
 use pass::Pass;
 pub(super) use pieces::Resume;
-use server::{Effects, Server};
+use server::{AskRequest, Effects, OpenRequest, Server};
 
 /// After this many store failures, a staged record may be corrupt, so the next pass discards the staged records.
 const MAX_STORE_FAILURES: u8 = 3;
@@ -304,8 +304,12 @@ impl SyncMachine {
             CatchUpFrame::Open(number) => return self.open_view(id, client, number),
             CatchUpFrame::Ask(number, view, budget, request) => {
                 self.frame_progressed(&peer);
-                let asked = (client, number, view);
-                return self.serve(|it, effects| it.ask(asked, (request, budget), effects));
+                let ask = AskRequest {
+                    number,
+                    request,
+                    budget,
+                };
+                return self.serve(|it, effects| it.ask(client, view, ask, effects));
             }
             CatchUpFrame::Refused(number, reason) => {
                 let ending = match reason {
@@ -349,14 +353,15 @@ impl SyncMachine {
     fn open_view(&mut self, id: SessionId, client: server::Client, number: u64) {
         let revision = self.locals.get(&client.1).map(super::Local::revision);
         if let Some(revision) = revision.filter(|_| self.count_request(id)) {
-            let asked = (client, number, self.access.counts_as_copy(&client.0));
             let theirs = self.sessions.get(&id).map(|it| it.reported.clone());
-            let view = (
+            let request = OpenRequest {
+                number,
+                is_copy: self.access.counts_as_copy(&client.0),
+                theirs: &theirs.unwrap_or_default(),
                 revision,
-                &theirs.unwrap_or_default(),
-                self.snapshots.next_view(),
-            );
-            self.serve(|it, effects| it.open(asked, view, effects));
+                fresh: self.snapshots.next_view(),
+            };
+            self.serve(|it, effects| it.open(client, &request, effects));
         }
     }
 

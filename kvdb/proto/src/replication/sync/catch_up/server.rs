@@ -51,9 +51,54 @@ struct Lease {
     /// The client counts as a copy, so it has priority over edge replicas.
     is_copy: bool,
     used_at: Moment,
-    /// The number of the client's pending request. An `Open` waits for the view and has no arguments; an `Ask` waits for a read slot, with
-    /// its request and budget.
-    waiting: Option<(u64, Option<(Request, usize)>)>,
+    waiting: Option<PendingRequest>,
+}
+
+/// A client's request that the server cannot serve yet.
+#[derive(Debug)]
+enum PendingRequest {
+    /// Waits for the view to open.
+    Open { number: u64 },
+    /// Waits for a read slot.
+    Ask(AskRequest),
+}
+
+impl PendingRequest {
+    fn number(&self) -> u64 {
+        match self {
+            Self::Open { number } => *number,
+            Self::Ask(ask) => ask.number,
+        }
+    }
+}
+
+/// A client's request for a view.
+pub(super) struct OpenRequest<'a> {
+    pub(super) number: u64,
+    /// The client counts as a copy.
+    pub(super) is_copy: bool,
+    /// The client's version vector.
+    pub(super) theirs: &'a VersionVector,
+    /// The local copy's current revision.
+    pub(super) revision: u64,
+    /// The id for a new view, if one is needed.
+    pub(super) fresh: SnapshotId,
+}
+
+/// A client's request to read from its view.
+#[derive(Debug)]
+pub(super) struct AskRequest {
+    pub(super) number: u64,
+    pub(super) request: Request,
+    /// The response's size limit in bytes.
+    pub(super) budget: usize,
+}
+
+/// The request that a running read responds to.
+#[derive(Debug)]
+struct ReplyTo {
+    client: Client,
+    number: u64,
 }
 
 /// The queues to which the server appends outputs and actions for the driver.
@@ -76,7 +121,7 @@ pub(super) struct Server {
     /// The clients whose reads wait, in the order of their requests.
     queue: VecDeque<Client>,
     /// The running reads by ticket, each with its client and request number unless that session has ended.
-    reads: BTreeMap<u64, Option<(Client, u64)>>,
+    reads: BTreeMap<u64, Option<ReplyTo>>,
     tickets: u64,
 }
 
@@ -103,19 +148,23 @@ impl Server {
     /// that it has blocks beyond `theirs`, the client's version vector. A new view gets the id `fresh`.
     pub(super) fn open(
         &mut self,
-        (client, number, is_copy): (Client, u64, bool),
-        choice: (u64, &VersionVector, SnapshotId),
+        client: Client,
+        request: &OpenRequest<'_>,
         effects: &mut Effects<'_>,
     ) {
+        let (peer, database) = client;
+        let OpenRequest {
+            number, is_copy, ..
+        } = *request;
         self.release(client, effects);
-        let own = self.leases.iter().filter(|(it, _)| it.0 == client.0);
+        let own = self.leases.iter().filter(|((owner, _), _)| *owner == peer);
         if own.clone().count() >= MAX_LEASES_PER_PEER
             && let Some((&oldest, _)) = own.min_by_key(|(_, it)| it.used_at)
         {
             self.release(oldest, effects);
         }
         let has_room = is_copy || self.leases.len() < MAX_LEASES;
-        let view = has_room.then(|| self.choose((client.1, is_copy), choice, effects));
+        let view = has_room.then(|| self.choose(database, request, effects));
         let Some(view) = view.flatten() else {
             return effects.send(client, CatchUpFrame::Refused(number, Refusal::Busy));
         };
@@ -127,7 +176,7 @@ impl Server {
             view,
             is_copy,
             used_at: effects.now,
-            waiting: head.is_none().then_some((number, None)),
+            waiting: head.is_none().then_some(PendingRequest::Open { number }),
         };
         self.leases.insert(client, lease);
         if let Some(head) = head {
@@ -137,10 +186,17 @@ impl Server {
 
     fn choose(
         &mut self,
-        (database, is_copy): (DatabaseId, bool),
-        (revision, theirs, fresh): (u64, &VersionVector, SnapshotId),
+        database: DatabaseId,
+        request: &OpenRequest<'_>,
         effects: &mut Effects<'_>,
     ) -> Option<SnapshotId> {
+        let OpenRequest {
+            is_copy,
+            theirs,
+            revision,
+            fresh,
+            ..
+        } = *request;
         let open = || self.views.iter().filter(|(_, it)| !it.is_closed);
         let own = || open().filter(|(_, it)| it.database == database);
         let is_full = open().count() >= MAX_VIEWS;
@@ -187,26 +243,27 @@ impl Server {
             return self.end(id, Refusal::Unable, effects);
         };
         for (client, lease) in self.leases.iter_mut().filter(|(_, it)| it.view == id) {
-            if let Some((number, _)) = lease.waiting.take() {
-                effects.send(*client, CatchUpFrame::Opened(number, head));
+            if let Some(pending) = lease.waiting.take() {
+                effects.send(*client, CatchUpFrame::Opened(pending.number(), head));
             }
         }
     }
 
     pub(super) fn ask(
         &mut self,
-        (client, number, view): (Client, u64, SnapshotId),
-        (request, budget): (Request, usize),
+        client: Client,
+        view: SnapshotId,
+        mut ask: AskRequest,
         effects: &mut Effects<'_>,
     ) {
         let lease = self.leases.get_mut(&client).filter(|it| it.view == view);
         let served = (self.views.get_mut(&view)).filter(|it| it.closes_at().is_some());
         let Some((lease, served)) = lease.zip(served) else {
-            return effects.send(client, CatchUpFrame::Refused(number, Refusal::Expired));
+            return effects.send(client, CatchUpFrame::Refused(ask.number, Refusal::Expired));
         };
         (lease.used_at, served.used_at) = (effects.now, effects.now);
-        let read = Some((request, budget.min(MAX_RESPONSE_BYTES)));
-        if lease.waiting.replace((number, read)).is_none() {
+        ask.budget = ask.budget.min(MAX_RESPONSE_BYTES);
+        if lease.waiting.replace(PendingRequest::Ask(ask)).is_none() {
             self.queue.push_back(client);
         }
         self.read(effects);
@@ -222,10 +279,16 @@ impl Server {
                 return;
             };
             if let Some(lease) = self.leases.get_mut(&client)
-                && let Some((number, Some((request, budget)))) = lease.waiting.take()
+                && let Some(PendingRequest::Ask(ask)) = lease.waiting.take()
             {
+                let AskRequest {
+                    number,
+                    request,
+                    budget,
+                } = ask;
                 self.tickets += 1;
-                self.reads.insert(self.tickets, Some((client, number)));
+                self.reads
+                    .insert(self.tickets, Some(ReplyTo { client, number }));
                 effects.actions.push(Action::Respond {
                     ticket: self.tickets,
                     view: lease.view,
@@ -245,7 +308,7 @@ impl Server {
     ) -> Option<Client> {
         let asked = self.reads.remove(&ticket).flatten();
         self.read(effects);
-        let (client, number) = asked?;
+        let ReplyTo { client, number } = asked?;
         let Some(frames) = frames else {
             let has_failed = self.leases.contains_key(&client);
             let reason = if has_failed {
@@ -271,7 +334,7 @@ impl Server {
             self.queue.retain(|it| *it != client);
         }
         for read in self.reads.values_mut() {
-            read.take_if(|it| it.0 == client);
+            read.take_if(|it| it.client == client);
         }
     }
 
@@ -301,9 +364,9 @@ impl Server {
         effects: &mut Effects<'_>,
     ) -> Option<SnapshotId> {
         let lease = self.leases.remove(&client)?;
-        if let Some((number, _)) = lease.waiting {
+        if let Some(pending) = lease.waiting {
             self.queue.retain(|it| *it != client);
-            effects.send(client, CatchUpFrame::Refused(number, reason));
+            effects.send(client, CatchUpFrame::Refused(pending.number(), reason));
         }
         Some(lease.view)
     }

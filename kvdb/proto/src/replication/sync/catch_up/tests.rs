@@ -13,7 +13,7 @@ use crdt::{
 
 use super::model::{Link, Node, check};
 use super::pass::Pass;
-use super::server::{Client, Effects, Server};
+use super::server::{AskRequest, Client, Effects, OpenRequest, Server};
 use super::{Action, CatchUpFrame, MirrorStep, Moment, OpenedView, PeerId, Received, Refusal};
 use crate::engine::types::SnapshotOutcome;
 use crate::replication::limits::{MAX_VIEWS, VIEW_IDLE_TIMEOUT, VIEW_LIFETIME};
@@ -201,8 +201,14 @@ impl Sender {
                 view: self.views,
             },
         );
-        let choice = (revision, &self.theirs.clone(), id);
-        self.call(|it, effects| it.open((client, 1, is_copy), choice, effects));
+        let request = OpenRequest {
+            number: 1,
+            is_copy,
+            theirs: &self.theirs.clone(),
+            revision,
+            fresh: id,
+        };
+        self.call(|it, effects| it.open(client, &request, effects));
         if self.server.has_view(&id) {
             let head = snapshot_head(id, &ReplicaState::default());
             let vv = [(ReplicaId([1; 16]), revision)].into_iter().collect();
@@ -219,8 +225,12 @@ impl Sender {
 
     /// Whether the read starts at once.
     fn ask(&mut self, (client, view): (Client, SnapshotId)) -> Result<bool, Refusal> {
-        let read = (Request::List(Vec::new()), 1);
-        self.call(|it, effects| it.ask((client, 2, view), read, effects));
+        let ask = AskRequest {
+            number: 2,
+            request: Request::List(Vec::new()),
+            budget: 1,
+        };
+        self.call(|it, effects| it.ask(client, view, ask, effects));
         match self.actions.pop() {
             Some(Action::Send(_, _, CatchUpFrame::Refused(_, reason))) => Err(reason),
             other => Ok(other.is_some()),
