@@ -5,11 +5,12 @@ use crdt::{DatabaseId, Dot, Durability, Store};
 
 pub use super::advice::{advice, compaction_advice, expired_values_advice};
 use super::events::EventBuffer;
-use super::machine::{Engine, Few, TurnOutcome, Work};
+use super::machine::{Engine, TurnOutcome, Work};
 pub use super::mirror::{MirrorStep, MirrorTask, Received, Taken};
 pub use super::oversized::Oversized;
 use super::queue::{self, WorkQueue};
 pub use super::space::{HistoryLimit, Level, MAX_STEP_BYTES, Screened, Space, is_retry};
+use super::turn::Few;
 use crate::format::watermark::Watermark;
 
 /// A superset of [`Work`]: it adds mirror steps, and writes with every kind of op.
@@ -84,7 +85,7 @@ pub type Unsynced = smallvec::SmallVec<[(DatabaseId, Dot); 4]>;
 
 /// As [`Engine::unsynced`].
 pub fn begin_sync<S: Store>(engine: &mut Engine<S>) -> Unsynced {
-    engine.begin_sync()
+    engine.ledger.begin_sync()
 }
 
 /// As [`Engine::synced`].

@@ -56,7 +56,7 @@ impl<S: Store> Engine<S> {
         self.staged(database, Staging::Anew);
         TurnOutcome {
             snapshots: vec![(database, SnapshotOutcome::Failed)],
-            owes_sync: self.owes_sync,
+            owes_sync: self.ledger.owes_sync,
             ..TurnOutcome::default()
         }
     }
@@ -252,7 +252,7 @@ impl<S: Store> Engine<S> {
             outcome.durable = synced;
             let replica = self.resume(database).map_err(|_| JoinFailure::Store)?;
             self.open.insert(database, replica);
-            self.replaced_during_sync.insert(database);
+            self.ledger.note_replaced(database);
             outcome.replaced.push(database);
             return Ok(None);
         }
@@ -266,7 +266,7 @@ impl<S: Store> Engine<S> {
     }
 
     fn advanced(&mut self, mut step: Committed, outcome: &mut TurnOutcome) {
-        self.note_unsynced(step.database, &step.vv);
+        self.ledger.note_unsynced(step.database, &step.vv);
         let sealed = step
             .effects
             .drain(..)

@@ -2,184 +2,26 @@
 //! sockets.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::sync::Arc;
 
 use crdt::internal::mirror::preserve;
-use crdt::internal::{Buffers, Site, Write, drain, emptied, handle_writes, is_in_place, set_site};
+use crdt::internal::{Buffers, Site, Write, drain, emptied, is_in_place, set_site};
 use crdt::limits::MAX_JOIN_ROWS;
 use crdt::mutation::{Mutation, active};
 use crdt::snapshot::{Purpose, SnapshotJoin};
 use crdt::{
-    Author, Block, BlockHash, Changes, Committed, DatabaseId, Dot, Durability, Effect, Env, Input,
-    LocalOp, Meta, PendingLimits, Replica, ReplicaId, RequestId, Signer, SnapshotWrite, Source,
-    Stamp, Step, Store, Token, Turn, VersionVector, View, WallTime,
+    Author, BlockHash, Committed, DatabaseId, Dot, Durability, Input, PendingLimits, Replica,
+    ReplicaId, Step, Store, Token, VersionVector, View,
 };
 
 use super::internal::{Task, Unsynced};
-use super::join::Staging;
+use super::job::{Incoming, Job, ReplySlots, Truncation, set};
 use super::mirror::{MAX_IN_PLACE_BYTES, Pass};
-use super::types::{Delivery, SnapshotOutcome, Truncated, WriteError, Written};
+use super::sync_ledger::{SyncLedger, by_database};
+use super::turn::Few;
+pub use super::turn::{Advance, Entries, Reply, TurnEnv, TurnOutcome, Work};
+use super::types::WriteError;
 use crate::limits::MAX_WRITERS_KEPT;
-
-/// A list that usually has one item, and then needs no allocation.
-pub(super) type Few<T> = smallvec::SmallVec<[T; 1]>;
-
-/// One piece of work for a turn.
-#[derive(Debug)]
-pub enum Work {
-    /// A local write.
-    Write {
-        /// The database.
-        database: DatabaseId,
-        /// The ops of the batch.
-        ops: Vec<LocalOp>,
-        /// The caller's id of the write, so that a retry is recognised.
-        request: Option<RequestId>,
-        /// Whether the commit must be on disk before the reply.
-        durability: Durability,
-    },
-    /// Verified blocks from a peer.
-    Blocks {
-        /// The database.
-        database: DatabaseId,
-        /// The blocks.
-        blocks: Vec<Block>,
-        /// The sender.
-        source: Source,
-    },
-    /// Discards the oldest history, except blocks needed to apply a snapshot. The caller must check that peers do not need
-    /// it.
-    Truncate {
-        /// The database.
-        database: DatabaseId,
-        /// The last log revision to drop.
-        through: u64,
-        /// The maximum number of blocks to drop in this turn.
-        limit: usize,
-    },
-    /// Stages a verified snapshot header or chunk. After the last chunk, idle turns apply the snapshot.
-    Stage {
-        /// The database.
-        database: DatabaseId,
-        /// The header or chunk to stage.
-        write: SnapshotWrite,
-    },
-    /// Forgets the outcomes of requests, as [`Input::Forget`].
-    Forget {
-        /// The database.
-        database: DatabaseId,
-        /// Records with an earlier stamp are forgotten.
-        before: Stamp,
-        /// The maximum number of records to keep.
-        keep: u64,
-        /// The maximum number of records to forget in this turn.
-        limit: usize,
-    },
-    /// Suspends or resumes writes and block delivery while the replica is replaced.
-    Freeze {
-        /// The database.
-        database: DatabaseId,
-        /// Whether writes and blocks are rejected.
-        frozen: bool,
-    },
-    /// Syncs all earlier commits to disk.
-    Sync,
-    /// Opens a database that is in the store's catalogue.
-    Open(DatabaseId),
-    /// Closes a database. Its pending blocks are dropped, because replication delivers them again.
-    Close(DatabaseId),
-}
-
-/// The result of a work item.
-#[derive(Debug)]
-pub enum Reply {
-    /// The reply to [`Work::Write`].
-    Written(Result<Written, WriteError>),
-    /// The reply to [`Work::Blocks`].
-    Delivered(Result<Delivery, WriteError>),
-    /// The reply to [`Work::Truncate`].
-    Truncated(Result<Truncated, WriteError>),
-    /// The reply to [`Work::Forget`]: the number of request records forgotten.
-    Forgotten(Result<usize, WriteError>),
-    /// The reply to [`Work::Stage`], [`Work::Freeze`], [`Work::Sync`], [`Work::Open`] and [`Work::Close`].
-    Done(Result<(), WriteError>),
-}
-
-/// The results of a turn, released only after its commit.
-#[derive(Debug, Default)]
-pub struct TurnOutcome {
-    /// One reply for each piece of work, in order.
-    pub replies: Vec<Reply>,
-    /// Databases opened in this turn.
-    pub opened: Vec<DatabaseId>,
-    /// Databases closed in this turn.
-    pub closed: Vec<DatabaseId>,
-    /// Databases that advanced.
-    pub advanced: Vec<Advance>,
-    /// Version vector entries that this turn's sync made durable.
-    pub durable: Entries,
-    /// Databases whose replica was replaced; consumers must discard cached state.
-    pub replaced: Vec<DatabaseId>,
-    /// Databases reloaded after the store was reopened.
-    pub renewed: Vec<DatabaseId>,
-    /// Outcomes of staged snapshots.
-    pub snapshots: Vec<(DatabaseId, SnapshotOutcome)>,
-    /// Whether received blocks wait for a sync.
-    pub owes_sync: bool,
-}
-
-/// How one database advanced in a turn.
-#[derive(Debug)]
-pub struct Advance {
-    /// The database.
-    pub database: DatabaseId,
-    /// Version vector entries that rose.
-    pub vv: Vec<(ReplicaId, u64)>,
-    /// The floors of history that rose.
-    pub floors: Vec<(ReplicaId, u64)>,
-    /// Metadata after the turn.
-    pub meta: Meta,
-    /// Locally created blocks.
-    pub sealed: Vec<Block>,
-    /// Changed keys, if the database is watched.
-    pub changes: Option<Changes>,
-    /// Whether applying a snapshot replaced all rows.
-    pub switched: bool,
-}
-
-impl Advance {
-    pub(super) fn of(step: Committed, sealed: Vec<Block>) -> Self {
-        Self {
-            database: step.database,
-            vv: step.vv,
-            floors: step.floors,
-            meta: step.meta,
-            sealed,
-            changes: step.changes,
-            switched: step.switched,
-        }
-    }
-}
-
-/// The clock, signer and randomness for a turn.
-pub struct TurnEnv<'a> {
-    /// The time by this node's clock.
-    pub now: WallTime,
-    /// Signs local blocks.
-    pub signer: &'a dyn Signer,
-    /// Random numbers for nonces.
-    pub random: &'a mut dyn FnMut() -> u64,
-}
-
-impl std::fmt::Debug for TurnEnv<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "TurnEnv({:?})", self.now)
-    }
-}
-
-/// Version vector entries of several databases.
-pub type Entries = BTreeMap<DatabaseId, BTreeMap<ReplicaId, u64>>;
 
 /// All open databases of one store, and the only writer to it.
 #[derive(Debug)]
@@ -200,12 +42,7 @@ pub struct Engine<S> {
     pub(crate) built: BTreeMap<DatabaseId, SnapshotJoin>,
     /// Databases that reject writes and blocks because they were opened with a fully staged snapshot that will replace them.
     pub(super) replacing: BTreeSet<DatabaseId>,
-    /// Databases replaced since the last background sync began. That sync does not cover the blocks that they merge a second time.
-    pub(super) replaced_during_sync: BTreeSet<DatabaseId>,
-    /// Version vector entries committed but not yet synced.
-    unsynced: BTreeMap<(DatabaseId, ReplicaId), u64>,
-    /// Whether `unsynced` includes received blocks, for whose acknowledgement a peer is waiting.
-    pub(super) owes_sync: bool,
+    pub(super) ledger: SyncLedger,
     commits: u64,
     /// The number of the latest commit with a request id.
     awaited_commit: u64,
@@ -257,9 +94,7 @@ impl<S: Store> Engine<S> {
             built: BTreeMap::new(),
             frozen: BTreeSet::new(),
             replacing: BTreeSet::new(),
-            replaced_during_sync: BTreeSet::new(),
-            unsynced: BTreeMap::new(),
-            owes_sync: false,
+            ledger: SyncLedger::default(),
             commits: 0,
             awaited_commit: 0,
             poison: None,
@@ -339,16 +174,7 @@ impl<S: Store> Engine<S> {
 
     /// The entries that a sync started now will cover. They remain pending until [`Engine::synced`].
     pub fn unsynced(&mut self) -> Entries {
-        by_database(self.begin_sync())
-    }
-
-    pub(super) fn begin_sync(&mut self) -> Unsynced {
-        self.owes_sync = false;
-        self.replaced_during_sync.clear();
-        self.unsynced
-            .iter()
-            .map(|(&(database, replica), &seq)| (database, Dot { replica, seq }))
-            .collect()
+        by_database(self.ledger.begin_sync())
     }
 
     /// Records a successful sync and returns the covered entries that still apply.
@@ -361,21 +187,8 @@ impl<S: Store> Engine<S> {
         by_database(self.end_sync(dots.collect()))
     }
 
-    pub(super) fn end_sync(&mut self, mut covered: Unsynced) -> Unsynced {
-        covered.retain(|(database, _)| !self.replaced_during_sync.contains(database));
-        // A replica that was replaced, or removed and opened again, may no longer have the blocks that the sync covered.
-        covered.retain(|(database, dot)| self.open.get(database).is_some_and(|it| it.covers(dot)));
-        for (database, dot) in &covered {
-            let writer = (*database, dot.replica);
-            if self
-                .unsynced
-                .get(&writer)
-                .is_some_and(|seq| *seq <= dot.seq)
-            {
-                self.unsynced.remove(&writer);
-            }
-        }
-        covered
+    pub(super) fn end_sync(&mut self, covered: Unsynced) -> Unsynced {
+        self.ledger.end_sync(covered, &self.open)
     }
 
     /// Number of commits.
@@ -398,7 +211,7 @@ impl<S: Store> Engine<S> {
 
         let vv = whole_vv(self, database);
         vv.iter()
-            .filter(|(replica, _)| !self.unsynced.contains_key(&(*database, *replica)))
+            .filter(|(replica, _)| self.ledger.is_synced(*database, *replica))
             .collect()
     }
 
@@ -411,7 +224,7 @@ impl<S: Store> Engine<S> {
         let mut outcome = std::mem::take(&mut self.spare.outcome);
         if works.is_empty() {
             self.join_piece(env, &mut outcome);
-            outcome.owes_sync = self.owes_sync;
+            outcome.owes_sync = self.ledger.owes_sync;
             return outcome;
         }
         if works.iter().any(Task::has_request_id) {
@@ -426,10 +239,10 @@ impl<S: Store> Engine<S> {
         } = self.sort(works, &mut outcome, &mut replies);
         let mut wants_sync = !syncs.is_empty();
         let mut steps = Few::new();
-        let mut parts = Few::new();
+        let mut awaiting = Few::new();
         for (database, job) in drain(&mut jobs) {
             wants_sync |= job.sync;
-            self.step(database, job, env, &mut steps, &mut parts, &mut replies);
+            self.step(database, job, env, &mut steps, &mut awaiting, &mut replies);
         }
         self.spare.jobs = jobs;
         let durability = if wants_sync {
@@ -443,8 +256,8 @@ impl<S: Store> Engine<S> {
         }
         match committed {
             Ok(committed) => {
-                for (part, step) in parts.into_iter().zip(committed) {
-                    self.release(part, step, &mut outcome, &mut replies);
+                for (slots, step) in awaiting.into_iter().zip(committed) {
+                    self.release(slots, step, &mut outcome, &mut replies);
                 }
                 if wants_sync || active(Mutation::DurableBeforeSync) {
                     outcome.durable = self.all_synced();
@@ -454,8 +267,8 @@ impl<S: Store> Engine<S> {
                 }
             }
             Err(error) => {
-                for part in parts {
-                    part.fail(&error, &mut replies);
+                for slots in awaiting {
+                    slots.fail(&error, &mut replies);
                 }
                 for index in syncs {
                     set(&mut replies, index, Reply::Done(Err(error.clone())));
@@ -481,7 +294,7 @@ impl<S: Store> Engine<S> {
             }
             set(&mut replies, index, Reply::Done(Ok(())));
         }
-        outcome.owes_sync = self.owes_sync;
+        outcome.owes_sync = self.ledger.owes_sync;
         // A work item without a reply would be a bug in the code above.
         debug_assert!(replies.iter().all(Option::is_some));
         outcome.replies.extend(
@@ -543,11 +356,15 @@ impl<S: Store> Engine<S> {
                     through,
                     limit,
                 } => {
-                    jobs.entry(database).or_default().truncations.push((
-                        Token(index as u64),
+                    let truncation = Truncation {
+                        token: Token(index as u64),
                         through,
                         limit,
-                    ));
+                    };
+                    jobs.entry(database)
+                        .or_default()
+                        .truncations
+                        .push(truncation);
                 }
                 Work::Stage { database, write } => jobs
                     .entry(database)
@@ -642,18 +459,7 @@ impl<S: Store> Engine<S> {
 
     /// Records a sync that covered every commit. Returns the newly durable entries that still apply.
     pub(super) fn all_synced(&mut self) -> Entries {
-        // A background sync may still be running.
-        let replaced = std::mem::take(&mut self.replaced_during_sync);
-        let covered = self.begin_sync();
-        self.unsynced.clear();
-        let covered = self.end_sync(covered);
-        self.replaced_during_sync = replaced;
-        by_database(covered)
-    }
-
-    pub(super) fn note_unsynced(&mut self, database: DatabaseId, vv: &[(ReplicaId, u64)]) {
-        self.unsynced
-            .extend(vv.iter().map(|(replica, seq)| ((database, *replica), *seq)));
+        self.ledger.all_synced(&self.open)
     }
 
     pub(super) fn resume(&self, database: DatabaseId) -> Result<Replica, WriteError> {
@@ -672,25 +478,25 @@ impl<S: Store> Engine<S> {
         mut job: Job,
         env: &mut TurnEnv<'_>,
         steps: &mut Few<Step>,
-        parts: &mut Few<Part>,
+        awaiting: &mut Few<ReplySlots>,
         replies: &mut [Option<Reply>],
     ) {
-        let mut part = Part::of(&job);
+        let mut slots = ReplySlots::of(&job);
         if let Some(cause) = self.poison.clone() {
-            return part.fail(&WriteError::Poisoned { cause }, replies);
+            return slots.fail(&WriteError::Poisoned { cause }, replies);
         }
         if let Some(Some(join)) = self.joins.get(&database) {
             // The join's last step reads the blocks merged since it began. If they were truncated, the join would have to restart.
             let needed = join.needs_after();
-            job.truncations
-                .iter_mut()
-                .for_each(|(_, through, _)| *through = needed.min(*through));
+            for truncation in &mut job.truncations {
+                truncation.through = needed.min(truncation.through);
+            }
         }
         let Some(replica) = self.open.get_mut(&database) else {
-            return part.fail(&WriteError::Closed, replies);
+            return slots.fail(&WriteError::Closed, replies);
         };
         if self.frozen.contains(&database) || self.replacing.contains(&database) {
-            part.refuse(&mut job, replies);
+            slots.refuse(&mut job, replies);
         }
         replica.remove_all_duplicates(self.removes_all_duplicates);
         set_site(replica, self.site.clone());
@@ -703,13 +509,13 @@ impl<S: Store> Engine<S> {
         let worked = self
             .store
             .view(&database)
-            .and_then(|view| part.run(job, replica, env, &view, &mut turn));
+            .and_then(|view| slots.run(job, replica, env, &view, &mut turn));
         match worked {
             Ok(()) => {
                 let preserved = (self.passes.get(&database))
                     .map(|pass| preserve(&self.store.view(&database)?, pass.goal, &turn));
                 steps.push(self.spare.replica.finish(replica, turn));
-                parts.push(part);
+                awaiting.push(slots);
                 if let Some(preserved) = preserved {
                     self.preserve_mirror(database, preserved);
                 }
@@ -717,7 +523,7 @@ impl<S: Store> Engine<S> {
             Err(error) => {
                 // The replica may hold changes that will not be committed, so reload it from the store.
                 let error = read_error(&error);
-                part.fail(&error, replies);
+                slots.fail(&error, replies);
                 self.read_anew(database);
             }
         }
@@ -761,89 +567,23 @@ impl<S: Store> Engine<S> {
     /// Turns the effects of a committed step into replies and outcome entries.
     fn release(
         &mut self,
-        part: Part,
+        slots: ReplySlots,
         mut step: Committed,
         outcome: &mut TurnOutcome,
         replies: &mut [Option<Reply>],
     ) {
-        let mut deliveries: Few<(usize, Range<usize>, Delivery)> = part
-            .deliveries
-            .into_iter()
-            .map(|(index, effects)| (index, effects, Delivery::default()))
-            .collect();
-        let mut current = deliveries.iter_mut().peekable();
-        let mut sealed = Vec::new();
-        for (at, effect) in step.effects.drain(..).enumerate() {
-            while current
-                .next_if(|(_, effects, _)| effects.end <= at)
-                .is_some()
-            {}
-            let delivery = current
-                .peek_mut()
-                .filter(|(_, effects, _)| effects.contains(&at))
-                .map(|(_, _, delivery)| delivery);
-            match (effect, delivery) {
-                (Effect::Written { token, outcome }, _) => {
-                    let written = Written {
-                        dot: outcome.dot,
-                        ops: outcome.ops,
-                    };
-                    set(replies, index_of(token), Reply::Written(Ok(written)));
-                }
-                (Effect::Refused { token, refusal }, _) => set(
-                    replies,
-                    index_of(token),
-                    Reply::Written(Err(refusal.into())),
-                ),
-                (Effect::Forgotten { token, requests }, _) => {
-                    set(replies, index_of(token), Reply::Forgotten(Ok(requests)));
-                }
-                (
-                    Effect::Truncated {
-                        token,
-                        blocks,
-                        bytes,
-                        log_floor,
-                    },
-                    _,
-                ) => {
-                    let done = Truncated {
-                        blocks,
-                        bytes,
-                        log_floor,
-                    };
-                    set(replies, index_of(token), Reply::Truncated(Ok(done)));
-                }
-                (Effect::Sealed { block, .. }, _) => sealed.push(block),
-                (Effect::Merged { source, .. }, Some(delivery)) => {
-                    delivery.merged += 1;
-                    // No peer waits for an acknowledgement of a proposal's blocks; the member decides when to sync them.
-                    self.owes_sync |= source != Source::PROPOSAL;
-                }
-                (Effect::Duplicate { .. }, Some(delivery)) => delivery.duplicates += 1,
-                (Effect::Held { .. }, Some(delivery)) => delivery.held += 1,
-                (Effect::Dropped { .. }, Some(delivery)) => delivery.dropped += 1,
-                (Effect::Disagreement { dot, .. }, Some(delivery)) => {
-                    delivery.disagreements.push(dot);
-                }
-                // A local write can unblock pending blocks. They belong to no delivery, but still need a sync.
-                (Effect::Merged { .. }, None) => self.owes_sync = true,
-                (_, None) => {}
-            }
-        }
+        let completed = slots.complete(&mut step.effects, replies);
+        self.ledger.owes_sync |= completed.owes_sync;
         self.spare.replica.effects = emptied(std::mem::take(&mut step.effects));
-        for (index, _, delivery) in deliveries {
-            set(replies, index, Reply::Delivered(Ok(delivery)));
-        }
-        for (index, staging) in part.stages {
+        for (index, staging) in completed.stages {
             self.staged(step.database, staging);
             set(replies, index, Reply::Done(Ok(())));
         }
         if !step.vv.is_empty() {
-            self.note_unsynced(step.database, &step.vv);
+            self.ledger.note_unsynced(step.database, &step.vv);
         }
         if !step.vv.is_empty() || !step.floors.is_empty() {
-            outcome.advanced.push(Advance::of(step, sealed));
+            outcome.advanced.push(Advance::of(step, completed.sealed));
         }
     }
 }
@@ -855,166 +595,12 @@ struct Agenda {
     closing: Vec<(usize, DatabaseId)>,
 }
 
-/// One database's work of a turn.
-#[derive(Debug, Default)]
-struct Job {
-    writes: Vec<(Token, Write)>,
-    deliveries: Few<Incoming>,
-    stages: Vec<(usize, SnapshotWrite)>,
-    /// The token, the last revision to drop and the maximum number of blocks.
-    truncations: Vec<(Token, u64, usize)>,
-    forgets: Vec<(usize, Input)>,
-    sync: bool,
-}
-
-#[derive(Debug)]
-struct Incoming {
-    index: usize,
-    blocks: Vec<Block>,
-    source: Source,
-}
-
-/// The indexes of the replies that one database's step must fill.
-#[derive(Debug)]
-struct Part {
-    writes: Few<usize>,
-    truncations: Vec<usize>,
-    stages: Vec<(usize, Staging)>,
-    forgets: Vec<usize>,
-    /// For each delivery, the index of its reply and its range in the step's effects.
-    deliveries: Few<(usize, Range<usize>)>,
-}
-
-impl Part {
-    fn of(job: &Job) -> Self {
-        let writes = job.writes.iter().map(|write| index_of(write.0)).collect();
-        let truncations = job
-            .truncations
-            .iter()
-            .map(|(token, ..)| index_of(*token))
-            .collect();
-        let stages = job
-            .stages
-            .iter()
-            .map(|(index, write)| (*index, Staging::of(write)))
-            .collect();
-        let forgets = job.forgets.iter().map(|(index, _)| *index).collect();
-        let deliveries = job
-            .deliveries
-            .iter()
-            .map(|incoming| (incoming.index, 0..0))
-            .collect();
-        Self {
-            writes,
-            truncations,
-            stages,
-            forgets,
-            deliveries,
-        }
-    }
-
-    fn run<V: View>(
-        &mut self,
-        job: Job,
-        replica: &mut Replica,
-        env: &mut TurnEnv<'_>,
-        view: &V,
-        turn: &mut Turn,
-    ) -> Result<(), V::Error> {
-        let mut env = Env {
-            now: env.now,
-            signer: env.signer,
-            random: &mut *env.random,
-        };
-        if !job.writes.is_empty() {
-            handle_writes(replica, job.writes, &mut env, view, turn)?;
-        }
-        for (incoming, (_, effects)) in job.deliveries.into_iter().zip(&mut self.deliveries) {
-            let Incoming { blocks, source, .. } = incoming;
-            let start = turn.effects();
-            replica.handle(Input::Blocks { blocks, source }, &mut env, view, turn)?;
-            *effects = start..turn.effects();
-        }
-        job.stages
-            .into_iter()
-            .for_each(|(_, write)| turn.stage(write));
-        for (token, through, limit) in job.truncations {
-            let input = Input::Truncate {
-                token,
-                through,
-                limit,
-            };
-            replica.handle(input, &mut env, view, turn)?;
-        }
-        for (_, input) in job.forgets {
-            replica.handle(input, &mut env, view, turn)?;
-        }
-        Ok(())
-    }
-
-    /// Rejects the job's writes and blocks. The blocks are reported as dropped, so that replication delivers them again.
-    fn refuse(&mut self, job: &mut Job, replies: &mut [Option<Reply>]) {
-        job.writes.clear();
-        for index in std::mem::take(&mut self.writes) {
-            set(replies, index, Reply::Written(Err(WriteError::Repairing)));
-        }
-        self.deliveries.clear();
-        for Incoming { index, blocks, .. } in std::mem::take(&mut job.deliveries) {
-            let delivery = Delivery {
-                dropped: blocks.len(),
-                ..Delivery::default()
-            };
-            set(replies, index, Reply::Delivered(Ok(delivery)));
-        }
-    }
-
-    fn fail(self, error: &WriteError, replies: &mut [Option<Reply>]) {
-        for index in self.writes {
-            set(replies, index, Reply::Written(Err(error.clone())));
-        }
-        for (index, _) in self.stages {
-            set(replies, index, Reply::Done(Err(error.clone())));
-        }
-        for index in self.truncations {
-            set(replies, index, Reply::Truncated(Err(error.clone())));
-        }
-        for index in self.forgets {
-            set(replies, index, Reply::Forgotten(Err(error.clone())));
-        }
-        for (index, _) in self.deliveries {
-            set(replies, index, Reply::Delivered(Err(error.clone())));
-        }
-    }
-}
-
 /// The whole version vector of an open database, for a consumer that starts now.
 pub fn whole_vv<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> VersionVector {
     engine
         .replica(database)
         .map(Replica::vv)
         .unwrap_or_default()
-}
-
-fn by_database(dots: Unsynced) -> Entries {
-    let mut entries = Entries::new();
-    for (database, dot) in dots {
-        entries
-            .entry(database)
-            .or_default()
-            .insert(dot.replica, dot.seq);
-    }
-    entries
-}
-
-fn set(replies: &mut [Option<Reply>], index: usize, reply: Reply) {
-    if let Some(slot) = replies.get_mut(index) {
-        *slot = Some(reply);
-    }
-}
-
-/// Tokens are indexes of the turn's work.
-fn index_of(token: Token) -> usize {
-    usize::try_from(token.0).unwrap_or(usize::MAX)
 }
 
 fn read_error<E: std::error::Error>(error: &E) -> WriteError {

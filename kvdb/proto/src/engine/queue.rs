@@ -6,7 +6,7 @@ use bytes::Bytes;
 use crdt::{Change, Dot, Key, LocalOp, SnapshotWrite};
 
 use super::internal::Task;
-use super::machine::{Few, Work};
+use super::turn::{Few, Work};
 use crate::limits::{
     MAX_INBOX_BYTES, MAX_RECEIVED_INBOX_BYTES, MAX_TURN_BYTES, MAX_TURN_RECEIVED_BYTES,
     MAX_TURN_WORKS, WORK_OVERHEAD_BYTES,
@@ -16,8 +16,15 @@ use crate::limits::{
 /// turn takes some received work. Neither starves, and a flood of blocks delays a local write by one short turn.
 #[derive(Debug)]
 pub struct WorkQueue<T> {
-    own: VecDeque<(Task, usize, T)>,
-    received: VecDeque<(Task, usize, T)>,
+    own: VecDeque<Queued<T>>,
+    received: VecDeque<Queued<T>>,
+}
+
+#[derive(Debug)]
+struct Queued<T> {
+    work: Task,
+    size: usize,
+    sender: T,
 }
 
 impl<T> Default for WorkQueue<T> {
@@ -41,7 +48,11 @@ impl<T> WorkQueue<T> {
         } else {
             &mut self.own
         };
-        queue.push_back((work, bytes, sender));
+        queue.push_back(Queued {
+            work,
+            size: bytes,
+            sender,
+        });
     }
 
     /// Whether both queues are empty.
@@ -75,7 +86,7 @@ impl<T> WorkQueue<T> {
         ] {
             let (mut bytes, mut count) = (0, 0);
             while count < MAX_TURN_WORKS / 2 && bytes < limit {
-                let Some((work, size, sender)) = queue.pop_front() else {
+                let Some(Queued { work, size, sender }) = queue.pop_front() else {
                     break;
                 };
                 bytes += size;
