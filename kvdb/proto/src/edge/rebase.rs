@@ -47,11 +47,28 @@ struct Difference<'a> {
     /// The current row, with the omitted siblings.
     current: &'a Row,
     omitted: &'a Row,
-    /// The values that neither copy has removed, winner last, each with its original and its current fate.
-    alive: Vec<(&'a Sibling, Dot, Fate)>,
+    /// The values that neither copy has removed, winner last.
+    alive: Vec<Survivor<'a>>,
     removed: Vec<Dot>,
-    /// The touches that the current copy lacks, each with its value unless that was evicted.
-    touched: Vec<(Dot, Touch, Option<&'a Sibling>)>,
+    /// The touches that the current copy lacks.
+    touched: Vec<MissingTouch<'a>>,
+}
+
+/// A value that neither copy has removed.
+struct Survivor<'a> {
+    sibling: &'a Sibling,
+    original: Dot,
+    /// The value's fate in the current copy.
+    fate: Fate,
+}
+
+/// A touch that the current copy lacks.
+struct MissingTouch<'a> {
+    /// The value's dot in the current copy.
+    dot: Dot,
+    touch: Touch,
+    /// The value, unless it was evicted.
+    sibling: Option<&'a Sibling>,
 }
 
 impl<'a> Difference<'a> {
@@ -60,13 +77,13 @@ impl<'a> Difference<'a> {
     fn retain(&mut self, is_omitted: bool) {
         let is_kept = |dot: Dot| self.omitted.dots().any(|it| it == dot) == is_omitted;
         self.removed.retain(|it| is_kept(*it));
-        self.touched.retain(|it| is_kept(it.0));
+        self.touched.retain(|it| is_kept(it.dot));
     }
 
     /// The values of which the current copy has no dot, winner last.
     fn unknown(&self) -> Vec<&'a Sibling> {
-        let unknown = self.alive.iter().filter(|it| it.2 == Fate::Unknown);
-        unknown.map(|it| it.0).collect()
+        let unknown = self.alive.iter().filter(|it| it.fate == Fate::Unknown);
+        unknown.map(|it| it.sibling).collect()
     }
 }
 
@@ -194,28 +211,32 @@ impl<'a, V: View> Rebase<'a, V> {
             let is_foreign = own_keys
                 .as_ref()
                 .is_some_and(|it| !it.contains(&key_hash(key)));
-            found.alive.retain(|it| it.2 == Fate::Unknown);
+            found.alive.retain(|it| it.fate == Fate::Unknown);
             if found.alive.is_empty() && !found.removed.is_empty() {
                 report(None, is_foreign.then(|| found.removed.clone()), 0)?;
             }
             let granted = (key, found.current, scope.add_only.covers(key));
             let missing = adds.missing(granted, &found.unknown(), found.manifests)?;
-            found.alive.retain(|it| missing.contains(&it.0.dot));
-            for (dot, touch, sibling) in found.touched.into_iter().filter(|it| it.2.is_some()) {
+            found.alive.retain(|it| missing.contains(&it.sibling.dot));
+            let with_value = found.touched.into_iter().filter(|it| it.sibling.is_some());
+            for MissingTouch {
+                dot,
+                touch,
+                sibling,
+            } in with_value
+            {
                 report(sibling, is_foreign.then(|| vec![dot]), touch.generation)?;
             }
-            found
-                .alive
-                .into_iter()
-                .try_for_each(|(sibling, original, _)| {
-                    let is_foreign = others.contains(&sibling.dot.replica)
-                        || (is_subtotal(key) && mates.contains(&original.replica));
-                    report(
-                        Some(sibling),
-                        is_foreign.then(|| vec![found.manifests.first_added(original)]),
-                        0,
-                    )
-                })
+            found.alive.into_iter().try_for_each(|survivor| {
+                let (sibling, original) = (survivor.sibling, survivor.original);
+                let is_foreign = others.contains(&sibling.dot.replica)
+                    || (is_subtotal(key) && mates.contains(&original.replica));
+                report(
+                    Some(sibling),
+                    is_foreign.then(|| vec![found.manifests.first_added(original)]),
+                    0,
+                )
+            })
         })
         .map(drop)
     }
@@ -238,7 +259,7 @@ impl<'a, V: View> Rebase<'a, V> {
             exported: BTreeSet::new(),
         };
         self.compare(&[Prefix::root()].into(), &mut |key, found| {
-            if found.alive.iter().any(|it| it.2 == Fate::Unknown) {
+            if found.alive.iter().any(|it| it.fate == Fate::Unknown) {
                 discarded.export(key);
             }
             Ok(())
@@ -278,7 +299,10 @@ impl<'a, V: View> Rebase<'a, V> {
             max_bytes,
         };
         let mut image = self.compare(&prefixes, &mut |key, found| {
-            for (sibling, original, _) in &found.alive {
+            for Survivor {
+                sibling, original, ..
+            } in &found.alive
+            {
                 let put = put(key, sibling, &found.removed)?;
                 if let Some(remains) = pass.grow(*original, sibling.stamp, weight(&put)) {
                     remains.puts.push(put);
@@ -332,7 +356,7 @@ impl<'a, V: View> Rebase<'a, V> {
                 let touches = found
                     .touched
                     .iter()
-                    .map(|it| Op::touching(key.clone(), vec![it.0], it.1));
+                    .map(|it| Op::touching(key.clone(), vec![it.dot], it.touch));
                 for (round, op) in deletes.chain(touches).enumerate() {
                     bytes += weight(&op);
                     rounds.entry(round).or_default().push(op);
@@ -378,8 +402,8 @@ impl<'a, V: View> Rebase<'a, V> {
                 let ours = found
                     .touched
                     .iter()
-                    .filter(|it| it.0 == value.dot)
-                    .map(|it| it.1);
+                    .filter(|it| it.dot == value.dot)
+                    .map(|it| it.touch);
                 let touch =
                     greatest(ours.chain(self.manifests.touch(key, original, found.current)));
                 let outlasts = |it: Touch| it.expiry.is_none_or(|it| it.unix_ms() > horizon.0);
@@ -520,7 +544,11 @@ impl<'a, V: View> Rebase<'a, V> {
                 // The touch that made the evicted value expire may not have been sent yet.
                 Some(evicted) => {
                     let touch = evicted.touch.filter(|it| is_news(it, original));
-                    found.touched.extend(touch.map(|it| (dot, it, None)));
+                    found.touched.extend(touch.map(|touch| MissingTouch {
+                        dot,
+                        touch,
+                        sibling: None,
+                    }));
                 }
             }
         }
@@ -530,12 +558,20 @@ impl<'a, V: View> Rebase<'a, V> {
             if fate == Fate::Gone || before(sibling.dot) != Fate::Alive(sibling.dot) {
                 continue;
             }
-            found.alive.push((sibling, original, fate));
+            found.alive.push(Survivor {
+                sibling,
+                original,
+                fate,
+            });
             if let Fate::Alive(dot) = fate
                 && let Some(ours) = all.touch(key, original, old)
                 && is_news(&ours, original)
             {
-                found.touched.push((dot, ours, Some(sibling)));
+                found.touched.push(MissingTouch {
+                    dot,
+                    touch: ours,
+                    sibling: Some(sibling),
+                });
             }
         }
         Ok(found)
@@ -604,7 +640,7 @@ impl<'a, V: View> Rebase<'a, V> {
             }
             found.retain(false);
             let touch = found.touched.first();
-            let touch = touch.map(|(dot, touch, _)| Op::touching(key.clone(), vec![*dot], *touch));
+            let touch = touch.map(|it| Op::touching(key.clone(), vec![it.dot], it.touch));
             let delete = (!found.removed.is_empty()).then(|| delete(key, &found.removed));
             if let Some(op) = delete.or(touch).filter(|_| bytes <= max_bytes) {
                 bytes += weight(&op);

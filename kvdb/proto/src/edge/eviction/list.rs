@@ -87,7 +87,10 @@ impl<'a> EvictedList<'a> {
             .map(|omitted| Self {
                 records,
                 database,
-                omitted_originals: omitted.values().map(|it| it.0.1).collect(),
+                omitted_originals: omitted
+                    .values()
+                    .map(|((_, original), _)| original)
+                    .collect(),
                 omitted,
             }))
     }
