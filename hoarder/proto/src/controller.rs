@@ -10,6 +10,8 @@
 //! | `voters` | Agreement on changes of voters |
 //! | `calls` | Reads and writes, from routing to confirmation |
 //! | `changes` | Changes to the registry, admission and recovery |
+//! | `store_check` | Evidence that this node's store was rolled back |
+//! | `pauses` | None; invalidates the other parts' state after a process pause |
 
 mod api;
 mod calls;
@@ -20,9 +22,11 @@ pub(crate) mod edge;
 mod holdings;
 mod liveness;
 mod options;
+mod pauses;
 mod ring;
 pub(crate) mod slow_disk;
 mod status;
+mod store_check;
 mod stuck_replicas;
 mod timekeeping;
 mod voters;
@@ -30,21 +34,16 @@ mod voters;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crdt::internal::OrderVersion;
-use crdt::mutation::{Defect, Mutation, active};
-use crdt::{DatabaseId, DatabaseName, Dot, RequestId, Signer, Verifier, VersionVector, WallTime};
+use crdt::{DatabaseId, Dot, RequestId, Signer, Verifier, VersionVector, WallTime};
 use kvdb_proto::PeerId;
 
+use crate::Moment;
 use crate::agreement::Done;
 use crate::claims::Want;
-use crate::limits::{
-    CLIENT_FAILOVER, HOUSEKEEPING_INTERVAL, LONG_PAUSE, MAX_DEADLINE, MIN_LINK_TIMEOUT,
-    REGISTRY_LEASE, SUSPEND_THRESHOLD,
-};
-use crate::registry::{Entries, NewSettings, Touched, half};
+use crate::limits::{HOUSEKEEPING_INTERVAL, MAX_DEADLINE};
+use crate::registry::{Entries, NewSettings, Touched};
 use crate::routing::{self, Origin};
 use crate::wire::{Body, Frame, Report};
-use crate::{Moment, StoreId};
 
 pub(crate) use calls::Batch;
 use calls::{CallPath, CallState};
@@ -52,9 +51,11 @@ use changes::{
     Admissions, Changes, Labels, Polls, Proposal, Recovery, Removals, Request, admin, partitions,
 };
 use context::{Context, Impairments, Leases, Outbox, Rpc};
-use holdings::{Databases, Holdings, Notices, Replicas, Requests, Takeover, View, disk_space};
+use holdings::{Databases, Holdings, Replicas, Requests, Takeover, View, disk_space};
 use liveness::Liveness;
+use pauses::Pauses;
 use slow_disk::SlowDisk;
+use store_check::StoreCheck;
 use timekeeping::Timekeeping;
 use voters::Coordinator;
 
@@ -75,7 +76,7 @@ pub struct Controller {
     databases: Databases,
     coordinator: Coordinator,
     replicas: Replicas,
-    notices: Notices,
+    store_check: StoreCheck,
     requests: Requests,
     calls: CallState,
     changes: Changes,
@@ -127,7 +128,7 @@ impl Controller {
             databases,
             coordinator: Coordinator::default(),
             replicas: Replicas::default(),
-            notices: Notices::default(),
+            store_check: StoreCheck::default(),
             requests: Requests::default(),
             calls: CallState::new(first, now),
             changes: Changes::default(),
@@ -165,6 +166,18 @@ impl Controller {
             leases: &mut self.leases,
             databases: &self.databases,
             cx: &mut self.cx,
+        }
+    }
+
+    fn pauses(&mut self) -> Pauses<'_> {
+        Pauses {
+            cx: &mut self.cx,
+            leases: &mut self.leases,
+            liveness: &mut self.liveness,
+            timekeeping: &mut self.timekeeping,
+            databases: &mut self.databases,
+            requests: &mut self.requests,
+            calls: &mut self.calls,
         }
     }
 
@@ -226,11 +239,10 @@ impl Controller {
 
     /// Detects a process pause and invalidates the state that predates it. Call this before relying on readiness or liveness.
     pub fn notice_pause(&mut self, now: Moment) {
-        self.resume(now.saturating_sub(self.cx.last), now);
+        self.pauses().notice(now);
     }
 
-    /// Records a reading of the system clock. The system clock keeps running during a suspend, so a jump counts as a process pause. A large
-    /// jump may also be a clock step that hides a longer suspend.
+    /// Records a reading of the system clock. A jump counts as a process pause.
     pub(crate) fn observe_clock(
         &mut self,
         wall_ms: u64,
@@ -238,106 +250,13 @@ impl Controller {
         by_boot_clock: impl FnOnce() -> Option<(WallTime, Moment)>,
     ) {
         let jump = self.cx.clock.observe(wall_ms, now, by_boot_clock);
-        if jump > SUSPEND_THRESHOLD && !Defect::SuspendUnnoticed.is_active() {
-            self.calls.read_leases.release_all();
-            self.calls.restart_checks();
-            self.leases.revoke(now);
-            self.liveness.ring.doubt(&mut self.cx, now);
-            let membership = self.cx.options.membership;
-            let hidden = if jump > REGISTRY_LEASE {
-                jump.max(membership.dead_after)
-            } else {
-                jump
-            };
-            self.resume(hidden + now.saturating_sub(self.cx.last), now);
-            self.timekeeping.reset();
-            self.cx.review_clock(now);
-        }
+        self.pauses().clock_jumped(jump, now);
     }
 
     pub(crate) fn task_done(&mut self, done: Done, now: Moment) -> Vec<Output> {
         self.call_path().task_done(done, now);
         self.call_path().run(now);
         self.cx.out.take()
-    }
-
-    /// Records the last block of a proposal that was found unfinished on this node's disk at startup.
-    pub(crate) fn found_unfinished(&mut self, database: DatabaseId, last: Dot) {
-        self.cx.debts.inherit(database, last);
-    }
-
-    /// See [`calls::require_agreement`].
-    pub(crate) fn require_agreement(
-        &self,
-        database: &DatabaseId,
-        operation: &mut crate::wire::Operation,
-    ) {
-        if !self.has_format_1_members() {
-            calls::require_agreement(self.view(), database, operation);
-        }
-    }
-
-    /// Whether a write submitted at `since` is sure to be checked against earlier credential revocations. Requests a registry lease if
-    /// needed.
-    pub(crate) fn lease_for_write(
-        &mut self,
-        database: &DatabaseId,
-        operation: &crate::wire::Operation,
-        since: Moment,
-        now: Moment,
-    ) -> (bool, Vec<Output>) {
-        let has_lease = self.leases.covers_registry(&self.cx, since);
-        let (cx, quorum) = (&self.cx, self.databases.write_quorum(database));
-        // A write whose quorum is at least half of the members waits for a registry lease later anyway, provided that this node can get
-        // one.
-        if usize::from(quorum) >= half(cx.membership.known())
-            && calls::needs_quorum(self.view(), database, operation)
-        {
-            let will_wait = || Leases::can_grant(cx, database, |peer| cx.is_reachable(peer));
-            return (has_lease || will_wait(), Vec::new());
-        }
-        self.leases.renew(&mut self.cx, now, now);
-        (has_lease, self.cx.out.take())
-    }
-
-    /// Whether the database was dropped and created again later than `age` before `moment`.
-    pub(crate) fn was_recreated(&self, name: &DatabaseName, moment: Moment, age: Duration) -> bool {
-        let times = self
-            .cx
-            .registry
-            .recreated(name)
-            .zip(self.cx.clock.current(moment));
-        times.is_some_and(|(created, time)| {
-            Duration::from_millis(created.0).saturating_add(age) > Duration::from_millis(time.0)
-        })
-    }
-
-    /// The databases that must be synced now.
-    pub(crate) fn take_due_syncs(&mut self, now: Moment) -> Vec<DatabaseId> {
-        self.cx.debts.take_due(now)
-    }
-
-    /// Whether this node may write blocks of version 3. A node that cannot read them would need a snapshot after each such block.
-    pub(crate) fn may_link(&self) -> bool {
-        self.cx.replicas_read_links && self.cx.supports(crate::registry::LINKS_LEVEL)
-    }
-
-    /// See [`Context::has_all_attempts`].
-    pub(crate) fn has_all_attempts(&self, database: &DatabaseId, block: Dot) -> bool {
-        self.cx.has_all_attempts(database, block, None)
-    }
-
-    /// The newest version of the rule for ordering a key's writes that every member supports.
-    pub(crate) fn order_version(&self) -> OrderVersion {
-        if self.cx.supports(crate::registry::ORDER_LEVEL) {
-            OrderVersion::V2
-        } else {
-            OrderVersion::V1
-        }
-    }
-
-    pub(crate) fn next_merged(&mut self) -> Option<(PeerId, DatabaseId, Dot)> {
-        self.cx.out.merged.pop()
     }
 
     pub(crate) fn recycle(&mut self, drained: Vec<Output>) {
@@ -348,31 +267,6 @@ impl Controller {
         self.call_path().send_batch(batch);
         self.call_path().run(now);
         self.cx.out.take()
-    }
-
-    fn resume(&mut self, pause: Duration, now: Moment) {
-        if pause >= self.cx.options.membership.dead_after && !active(Mutation::FleetPauseUnnoticed)
-        {
-            tracing::warn!(
-                ?pause,
-                "this node was paused; it must catch up before it serves"
-            );
-            self.invalidate_readiness();
-            self.cx.membership.unsettle(now);
-            self.holdings().want_all();
-        }
-        if pause >= LONG_PAUSE.min(self.cx.options.membership.dead_after) {
-            self.cx.interruption = Some((now, BTreeSet::new()));
-        }
-        // After a pause, clients may have failed over to another member, unless this node is the only one.
-        if pause >= CLIENT_FAILOVER && self.cx.membership.known() > 1 {
-            self.call_path().reauthorize();
-        }
-        if pause >= MIN_LINK_TIMEOUT {
-            self.cx.links.stalled(now);
-            self.calls.restart_checks();
-        }
-        self.cx.last = self.cx.last.max(now);
     }
 
     #[expect(clippy::too_many_lines, reason = "one arm per input")]
@@ -655,13 +549,11 @@ impl Controller {
                 self.call_path().confirmer().settle(answer.database);
             }
             Frame::Fallen { database, store } => {
-                if store == cx.local.store
-                    && (database == cx.registry_id || self.databases.get(&database).is_some())
+                if self
+                    .store_check
+                    .notified(cx, &self.databases, database, store)
                 {
-                    self.notices.insert(database);
-                    if self.notices.prove_rollback(cx, &self.databases) {
-                        self.renew_store();
-                    }
+                    self.renew_store();
                 }
             }
             Frame::Call {
@@ -939,20 +831,14 @@ impl Controller {
         }
     }
 
-    /// Detects a restored disk image: the registry then records a higher open count than the store.
+    /// Checks the store once, after the first registry sync.
     fn check_store(&mut self) {
         if std::mem::replace(&mut self.cx.local.store_checked, true) {
             return;
         }
         let sync = &self.changes.sync;
         self.takeover = Takeover::find(&self.cx, |it| sync.has_responded(it, sync.done));
-        let record = self.cx.registry.store(&self.cx.me).copied();
-        let older = record.is_some_and(|record| {
-            record.store == self.cx.local.store && record.opening >= self.cx.local.opening
-        });
-        if self.notices.prove_rollback(&self.cx, &self.databases)
-            || (older && !active(Mutation::FleetImageUnnoticed))
-        {
+        if self.store_check.finds_rollback(&self.cx, &self.databases) {
             self.renew_store();
         } else {
             self.labels.write_own_records(&mut self.cx);
@@ -962,18 +848,10 @@ impl Controller {
 
     /// Takes a new store id after a rollback, so that every local copy must catch up as if it were empty.
     fn renew_store(&mut self) {
-        tracing::warn!("this store was rolled back; every database must catch up before it serves");
-        let (high, low) = (self.cx.out.random(), self.cx.out.random());
-        self.cx.local.store = StoreId((u128::from(high) << 64 | u128::from(low)).to_be_bytes());
-        self.cx.local.opening = 1;
-        self.cx.out.push(Output::SetStore(self.cx.local.store));
-        self.invalidate_readiness();
-        self.labels.write_own_records(&mut self.cx);
-        self.holdings().want_all();
-    }
-
-    fn invalidate_readiness(&mut self) {
+        store_check::renew_id(&mut self.cx);
         self.calls.invalidate();
         self.holdings().invalidate();
+        self.labels.write_own_records(&mut self.cx);
+        self.holdings().want_all();
     }
 }

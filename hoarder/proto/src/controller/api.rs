@@ -1,16 +1,19 @@
 //! The controller's commands and queries other than inputs, as thin delegations to its parts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
+use crdt::internal::OrderVersion;
 use crdt::mutation::Defect;
-use crdt::{DatabaseId, DatabaseName, Key, WallTime};
+use crdt::{DatabaseId, DatabaseName, Dot, Key, WallTime};
 use kvdb_proto::PeerId;
 use kvdb_proto::clock::internal::{Resumed, Terms};
 use kvdb_proto::replication::access::AccessRules;
 
-use super::calls::forwarding_order;
+use super::calls::{self, forwarding_order};
 use super::changes::{self, Admission, Proposal, access, admin, partitions};
+use super::context::Leases;
 use super::holdings::disk_space;
 use super::{Controller, FleetTime, Options, Output, RecordDone, RegistryError};
 use crate::agreement::Task;
@@ -22,7 +25,7 @@ use crate::names::{MemberName, MemberNames, Zone};
 use crate::read::{Location, Version};
 use crate::recovery::{Offer, Origin, Plan, RecoveryError};
 use crate::registry::{
-    DatabaseSettings, FORMAT_2_LEVEL, NewSettings, QUORUM_CHECK_LEVEL, Registry,
+    DatabaseSettings, FORMAT_2_LEVEL, NewSettings, QUORUM_CHECK_LEVEL, Registry, half,
 };
 use crate::replicas::{ReplicaGrant, Standing};
 
@@ -120,7 +123,7 @@ impl Controller {
     }
 
     /// Whether a block is on fewer disks than a default write needs. Only the timing of group commits depends on this.
-    pub(crate) fn lacks_quorum(&self, database: &DatabaseId, dot: &crdt::Dot) -> bool {
+    pub(crate) fn lacks_quorum(&self, database: &DatabaseId, dot: &Dot) -> bool {
         let acked = |peer| self.cx.barrier.acked(database, peer);
         let claims = self.cx.registry.claims(database);
         let disks = claims.keys().filter_map(acked).filter(|it| it.covers(dot));
@@ -283,6 +286,88 @@ impl Controller {
     /// The zones of the members that have one.
     pub fn member_zones(&self) -> BTreeMap<PeerId, Zone> {
         self.labels.zones(&self.cx)
+    }
+}
+
+/// Commits.
+impl Controller {
+    /// Records the last block of a proposal that was found unfinished on this node's disk at startup.
+    pub(crate) fn found_unfinished(&mut self, database: DatabaseId, last: Dot) {
+        self.cx.debts.inherit(database, last);
+    }
+
+    /// See [`calls::require_agreement`].
+    pub(crate) fn require_agreement(
+        &self,
+        database: &DatabaseId,
+        operation: &mut crate::wire::Operation,
+    ) {
+        if !self.has_format_1_members() {
+            calls::require_agreement(self.view(), database, operation);
+        }
+    }
+
+    /// Whether a write submitted at `since` is sure to be checked against earlier credential revocations. Requests a registry lease if
+    /// needed.
+    pub(crate) fn lease_for_write(
+        &mut self,
+        database: &DatabaseId,
+        operation: &crate::wire::Operation,
+        since: Moment,
+        now: Moment,
+    ) -> (bool, Vec<Output>) {
+        let has_lease = self.leases.covers_registry(&self.cx, since);
+        let (cx, quorum) = (&self.cx, self.databases.write_quorum(database));
+        // A write whose quorum is at least half of the members waits for a registry lease later anyway, provided that this node can get
+        // one.
+        if usize::from(quorum) >= half(cx.membership.known())
+            && calls::needs_quorum(self.view(), database, operation)
+        {
+            let will_wait = || Leases::can_grant(cx, database, |peer| cx.is_reachable(peer));
+            return (has_lease || will_wait(), Vec::new());
+        }
+        self.leases.renew(&mut self.cx, now, now);
+        (has_lease, self.cx.out.take())
+    }
+
+    /// Whether the database was dropped and created again later than `age` before `moment`.
+    pub(crate) fn was_recreated(&self, name: &DatabaseName, moment: Moment, age: Duration) -> bool {
+        let times = self
+            .cx
+            .registry
+            .recreated(name)
+            .zip(self.cx.clock.current(moment));
+        times.is_some_and(|(created, time)| {
+            Duration::from_millis(created.0).saturating_add(age) > Duration::from_millis(time.0)
+        })
+    }
+
+    /// The databases that must be synced now.
+    pub(crate) fn take_due_syncs(&mut self, now: Moment) -> Vec<DatabaseId> {
+        self.cx.debts.take_due(now)
+    }
+
+    /// Whether this node may write blocks of version 3. A node that cannot read them would need a snapshot after each such block.
+    pub(crate) fn may_link(&self) -> bool {
+        self.cx.replicas_read_links && self.cx.supports(crate::registry::LINKS_LEVEL)
+    }
+
+    /// See [`super::context::Context::has_all_attempts`].
+    pub(crate) fn has_all_attempts(&self, database: &DatabaseId, block: Dot) -> bool {
+        self.cx.has_all_attempts(database, block, None)
+    }
+
+    /// The newest version of the rule for ordering a key's writes that every member supports.
+    pub(crate) fn order_version(&self) -> OrderVersion {
+        if self.cx.supports(crate::registry::ORDER_LEVEL) {
+            OrderVersion::V2
+        } else {
+            OrderVersion::V1
+        }
+    }
+
+    pub(crate) fn next_merged(&mut self) -> Option<(PeerId, DatabaseId, Dot)> {
+        self.cx.out.merged.pop()
     }
 }
 
