@@ -90,7 +90,7 @@ pub struct Outcome {
 impl Outcome {
     fn new(place: &Place, holders: Vec<PeerId>, unconfirmed: Option<UnconfirmedReason>) -> Self {
         Self {
-            dot: dot_of(place),
+            dot: place.dot(),
             holders,
             unconfirmed,
             short: false,
@@ -217,14 +217,38 @@ impl Quorum<'_> {
     }
 }
 
-/// A waiting write's dot and call number. No-op writes use seq 0.
-type Place = (ReplicaId, u64, u64);
+/// A waiting write's dot and call number, ordered by dot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    replica: ReplicaId,
+    /// 0 for a no-op write.
+    seq: u64,
+    token: u64,
+}
 
-fn dot_of(place: &Place) -> Option<Dot> {
-    (place.1 > 0).then_some(Dot {
-        replica: place.0,
-        seq: place.1,
-    })
+impl Place {
+    fn new(replica: ReplicaId, seq: u64, token: u64) -> Self {
+        Self {
+            replica,
+            seq,
+            token,
+        }
+    }
+
+    fn dot(&self) -> Option<Dot> {
+        (self.seq > 0).then_some(Dot {
+            replica: self.replica,
+            seq: self.seq,
+        })
+    }
+}
+
+/// When a wait expires, ordered by time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct WaitDeadline {
+    at: Moment,
+    database: DatabaseId,
+    place: Place,
 }
 
 /// The blocks that each member has on disk, either directly or within a chosen proposal.
@@ -242,9 +266,17 @@ fn with_merged<'a>(
 }
 
 impl Wait {
+    fn expiry(&self, database: DatabaseId, place: Place) -> WaitDeadline {
+        WaitDeadline {
+            at: self.deadline,
+            database,
+            place,
+        }
+    }
+
     fn is_covered(&self, place: &Place, by: &VersionVector) -> bool {
         self.all.as_ref().map_or_else(
-            || dot_of(place).is_some_and(|dot| by.covers(&dot)),
+            || place.dot().is_some_and(|dot| by.covers(&dot)),
             |all| by.dominates(all),
         )
     }
@@ -265,7 +297,7 @@ struct Acks {
 pub struct Barrier {
     me: PeerId,
     databases: BTreeMap<DatabaseId, Acks>,
-    deadlines: BTreeSet<(Moment, DatabaseId, Place)>,
+    deadlines: BTreeSet<WaitDeadline>,
 }
 
 /// Checks whether a write may be committed.
@@ -395,7 +427,7 @@ impl Barrier {
             deadline,
             agreement,
         };
-        self.insert(database, (dot.replica, dot.seq, token), wait);
+        self.insert(database, Place::new(dot.replica, dot.seq, token), wait);
     }
 
     /// Registers a no-op write, which waits until the state that it observed is durable. Otherwise, repeating an unconfirmed
@@ -423,11 +455,11 @@ impl Barrier {
             deadline,
             agreement: None,
         };
-        self.insert(database, (ReplicaId([0; 16]), 0, token), wait);
+        self.insert(database, Place::new(ReplicaId([0; 16]), 0, token), wait);
     }
 
     fn insert(&mut self, database: DatabaseId, place: Place, wait: Wait) {
-        self.deadlines.insert((wait.deadline, database, place));
+        self.deadlines.insert(wait.expiry(database, place));
         let acks = self.databases.entry(database).or_default();
         acks.writes += wait.writes;
         acks.writes -= acks.waits.insert(place, wait).map_or(0, |it| it.writes);
@@ -443,7 +475,7 @@ impl Barrier {
         let acks = self.databases.get_mut(database);
         for (place, wait) in acks.into_iter().flat_map(|acks| &mut acks.waits) {
             if let Durability::Require(needed) | Durability::Prefer(needed) = &mut wait.durability
-                && selected(place.2)
+                && selected(place.token)
             {
                 *needed = quorum.max(*needed);
             }
@@ -505,11 +537,11 @@ impl Barrier {
         let stored = with_merged(&acks.durable, &mut acks.merged);
         let mine = stored.get(&me).unwrap_or(&nothing);
         let mut released = smallvec::SmallVec::<[_; 1]>::new();
-        let mut writer = acks.waits.keys().next().map(|place| place.0);
+        let mut writer = acks.waits.keys().next().map(|place| place.replica);
         while let Some(replica) = writer {
             // Waits are sorted by dot, so stop at the last locally durable one.
-            let reach = (replica, mine.get(&replica), u64::MAX);
-            for (place, wait) in acks.waits.range_mut((replica, 0, 0)..=reach) {
+            let reach = Place::new(replica, mine.get(&replica), u64::MAX);
+            for (place, wait) in acks.waits.range_mut(Place::new(replica, 0, 0)..=reach) {
                 let mut acknowledged = wait.acknowledged;
                 // The local disk always counts if the write does not require ready holders.
                 let counts = |peer: &PeerId| {
@@ -563,20 +595,24 @@ impl Barrier {
                 wait.acknowledged = acknowledged;
             }
             let after = (
-                Bound::Excluded((replica, u64::MAX, u64::MAX)),
+                Bound::Excluded(Place::new(replica, u64::MAX, u64::MAX)),
                 Bound::Unbounded,
             );
-            writer = acks.waits.range(after).next().map(|(place, _)| place.0);
+            writer = acks
+                .waits
+                .range(after)
+                .next()
+                .map(|(place, _)| place.replica);
         }
         for (place, _) in &released {
             if let Some(wait) = acks.waits.remove(place) {
                 acks.writes -= wait.writes;
-                self.deadlines.remove(&(wait.deadline, *database, *place));
+                self.deadlines.remove(&wait.expiry(*database, *place));
             }
         }
         released
             .into_iter()
-            .map(|(place, outcome)| (place.2, outcome))
+            .map(|(place, outcome)| (place.token, outcome))
             .collect()
     }
 
@@ -587,7 +623,11 @@ impl Barrier {
         holders: impl Fn(&DatabaseId) -> BTreeSet<PeerId>,
     ) -> Vec<(DatabaseId, u64, Outcome)> {
         let mut expired = Vec::new();
-        while let Some(&(at, database, place)) = self.deadlines.first()
+        while let Some(&WaitDeadline {
+            at,
+            database,
+            place,
+        }) = self.deadlines.first()
             && at <= now
         {
             self.deadlines.pop_first();
@@ -621,7 +661,7 @@ impl Barrier {
                 short: done,
                 ..Outcome::new(&place, have, unconfirmed)
             };
-            expired.push((database, place.2, outcome));
+            expired.push((database, place.token, outcome));
         }
         expired
     }
@@ -632,9 +672,9 @@ impl Barrier {
             return Vec::new();
         };
         let end = |(place, wait): (Place, Wait)| {
-            self.deadlines.remove(&(wait.deadline, *database, place));
+            self.deadlines.remove(&wait.expiry(*database, place));
             let unconfirmed = Some(UnconfirmedReason::Dropped);
-            (place.2, Outcome::new(&place, Vec::new(), unconfirmed))
+            (place.token, Outcome::new(&place, Vec::new(), unconfirmed))
         };
         acks.waits.into_iter().map(end).collect()
     }
@@ -642,7 +682,7 @@ impl Barrier {
     /// The earliest deadline.
     #[must_use]
     pub fn wake(&self) -> Option<Moment> {
-        self.deadlines.first().map(|(at, _, _)| *at)
+        self.deadlines.first().map(|first| first.at)
     }
 }
 

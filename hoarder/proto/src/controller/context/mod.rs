@@ -51,20 +51,28 @@ pub(crate) struct Local {
     /// The store has been checked against its registry record.
     pub(crate) store_checked: bool,
     pub(crate) draining: bool,
-    /// The times of the first and the latest refusal in the current period in which the store refuses writes.
-    pub(crate) refuses: Option<(Moment, Moment)>,
+    /// The current period in which the store refuses writes.
+    pub(crate) refuses: Option<RefusalPeriod>,
     pub(crate) leaving: bool,
     /// The protocol level that the driver supports.
     pub(crate) level: u64,
+}
+
+/// The times of a period's first and latest refused write.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RefusalPeriod {
+    first: Moment,
+    last: Moment,
 }
 
 impl Local {
     /// Records whether the store refuses writes. A period of refusals ends after `quiet_time` without one.
     pub(crate) fn note_refusal(&mut self, refuses: bool, quiet_time: Duration, now: Moment) {
         if refuses {
-            self.refuses = Some((self.refuses.map_or(now, |(since, _)| since), now));
+            let first = self.refuses.map_or(now, |it| it.first);
+            self.refuses = Some(RefusalPeriod { first, last: now });
         } else {
-            self.refuses.take_if(|(_, last)| now >= *last + quiet_time);
+            self.refuses.take_if(|it| now >= it.last + quiet_time);
         }
     }
 }
@@ -256,7 +264,7 @@ impl Context {
     pub(crate) fn is_stuck(&self) -> bool {
         self.local
             .refuses
-            .is_some_and(|(since, last)| last >= since + self.options.membership.dead_after)
+            .is_some_and(|it| it.last >= it.first + self.options.membership.dead_after)
     }
 
     /// Whether this node is cut off, and the other members could move databases without it. This never holds in a fleet of two.
