@@ -13,9 +13,9 @@
 //! first ready claim then counts only once a majority has stored it, and every holder has seen it or the holders' registry leases have
 //! expired.
 
-mod eviction;
 mod joining;
 mod leaving;
+mod removal;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,11 +29,11 @@ use crate::registry::{Claim, ClaimState, Configuration, Holders, Settings};
 use crate::wire::{Cover, CoverAnswer, Report, Verdict};
 use crate::{Moment, StoreId};
 
-#[doc(hidden)]
-pub use eviction::Eviction;
 use joining::Joining;
 pub use joining::is_enough;
 use leaving::Leaving;
+#[doc(hidden)]
+pub use removal::Eviction;
 
 /// Timeouts of the claim protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -32,7 +32,7 @@ use crate::registry::{Entries, NewSettings, Registry};
 pub use crate::registry::{Offer, Origin, offer_key};
 pub(crate) use adoption::Adoption;
 pub use plan::{CopyKind, DatabasePlan, Plan, RecoveryError, Risk, TrustedCopy};
-pub(crate) use survey::Survey;
+pub(crate) use survey::RecoverySurvey;
 
 /// No further database is added to a registry block that has this many changes.
 pub const MAX_BLOCK_CHANGES: usize = 2_048;

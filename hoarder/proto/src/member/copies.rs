@@ -380,7 +380,7 @@ impl<H: Clone> Copies<'_, H> {
     fn wake(&mut self, database: DatabaseId) {
         if self.state.handles.get(&database).is_none() && self.may_open(&database) {
             self.state.handles.want(database);
-            self.open_and_evict();
+            self.open_queued_and_close_idle();
         }
     }
 
@@ -396,7 +396,7 @@ impl<H: Clone> Copies<'_, H> {
     pub(super) fn open(&mut self, database: DatabaseId) {
         self.state.local(database).ending = None;
         self.state.handles.want(database);
-        self.open_and_evict();
+        self.open_queued_and_close_idle();
     }
 
     /// Closes a copy, after which it merges and accepts nothing.
@@ -426,7 +426,7 @@ impl<H: Clone> Copies<'_, H> {
             self.state.handles.want(database);
         }
         self.advance(database);
-        self.open_and_evict();
+        self.open_queued_and_close_idle();
     }
 
     pub(super) fn closed(&mut self, database: DatabaseId, vv: Option<VersionVector>) {
@@ -449,7 +449,7 @@ impl<H: Clone> Copies<'_, H> {
         if self.has_live_laggard(&database) {
             self.wake(database);
         }
-        self.open_and_evict();
+        self.open_queued_and_close_idle();
     }
 
     /// Completes a freeze or a destruction if it can, and runs the work that need not wait longer.
@@ -506,7 +506,7 @@ impl<H: Clone> Copies<'_, H> {
     }
 
     /// Opens queued databases, and evicts idle ones to free slots.
-    fn open_and_evict(&mut self) {
+    fn open_queued_and_close_idle(&mut self) {
         while let Some(database) = self.state.handles.begin() {
             if let Some(live) = self.controller.registry().live(&database) {
                 self.act(Action::Open(database, live.name.clone(), live.generation));
@@ -522,7 +522,7 @@ impl<H: Clone> Copies<'_, H> {
             let Some((used, database)) = self.state.searched else {
                 break;
             };
-            if self.may_evict(&database, self.now.saturating_sub(used)) {
+            if self.may_close_idle(&database, self.now.saturating_sub(used)) {
                 self.close(database);
                 self.state.evicted += 1;
             }
@@ -530,7 +530,7 @@ impl<H: Clone> Copies<'_, H> {
     }
 
     /// Whether a database that has been quiet for this long gives up its slot.
-    fn may_evict(&self, database: &DatabaseId, quiet: Duration) -> bool {
+    fn may_close_idle(&self, database: &DatabaseId, quiet: Duration) -> bool {
         if self.state.has_readers(database) || !self.controller.is_unused(database) {
             return false;
         }
@@ -604,6 +604,6 @@ impl<H: Clone> Copies<'_, H> {
                 self.state.handles.want(database);
             }
         }
-        self.open_and_evict();
+        self.open_queued_and_close_idle();
     }
 }

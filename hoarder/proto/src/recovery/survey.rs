@@ -15,7 +15,7 @@ use crate::wire::Report;
 /// A survey in two phases. The *roll call* finds the reachable members and merges their registries. The *inventory* then asks those members
 /// for their copies of the affected databases.
 #[derive(Debug, Default)]
-pub(crate) struct Survey {
+pub(crate) struct RecoverySurvey {
     /// A member that has neither responded nor sent a heartbeat by this time is unreachable.
     roll_call_ends: Moment,
     replaces_lost: bool,
@@ -31,7 +31,7 @@ pub(crate) struct Survey {
     requests: BTreeMap<(PeerId, DatabaseId), Moment>,
 }
 
-impl Survey {
+impl RecoverySurvey {
     pub(crate) fn new(roll_call_ends: Moment, replaces_lost: bool) -> Self {
         Self {
             roll_call_ends,

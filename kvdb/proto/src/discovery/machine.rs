@@ -376,7 +376,7 @@ impl Discovery {
         self.reserve(node, timer);
         self.search(node, timer);
         self.prune(node, timer);
-        self.evict_candidates();
+        self.trim_candidates();
         self.wake = timer.next;
         std::mem::take(&mut self.out)
     }
@@ -988,7 +988,7 @@ impl Discovery {
         }
     }
 
-    fn evict_candidates(&mut self) {
+    fn trim_candidates(&mut self) {
         let idle = self.peers.iter().filter(|(_, peer)| peer.is_idle());
         let mut idle: Vec<_> = idle
             .map(|(id, peer)| (peer.dialer.next_round(), *id))

@@ -83,7 +83,7 @@ impl Gaps {
             .retain(|gap| is_before(gap) || range.end <= gap.range.start);
         let at = self.known.partition_point(is_before);
         self.known.insert(at, Gap { range, survey });
-        self.evict();
+        self.trim();
     }
 
     /// Records a new index entry, which splits the gap that contains it.
@@ -95,7 +95,7 @@ impl Gaps {
             (gap.range.end, later.range.start) = (start, end);
             std::cmp::min_by_key(gap, &mut later, |it| it.width()).survey = None;
             self.known.insert(at + 1, later);
-            self.evict();
+            self.trim();
         }
     }
 
@@ -113,7 +113,7 @@ impl Gaps {
         parts
     }
 
-    fn evict(&mut self) {
+    fn trim(&mut self) {
         self.known.retain(|gap| !gap.range.is_empty());
         let is_recent = |survey| survey + RECENT_SURVEYS > self.surveys;
         let worth = |(_, gap): &(usize, &Gap)| (gap.survey.is_some_and(is_recent), gap.width());

@@ -84,7 +84,7 @@ impl Gaps {
     }
 
     /// Forgets the gaps with the fewest tombstones until the rest fit. The remaining counts decay, because compactions remove tombstones.
-    fn evict(&mut self) {
+    fn trim(&mut self) {
         let is_too_large = |it: &Self| it.0.iter().map(Gap::bytes).sum::<usize>() > MAX_GAP_BYTES;
         while is_too_large(self) {
             if self.0.iter().all(Gap::is_worth_a_jump) {
@@ -136,7 +136,7 @@ impl RowGaps {
         {
             let gaps = Arc::make_mut(gaps);
             keys.for_each(|key| gaps.split(key.as_bytes()));
-            gaps.evict();
+            gaps.trim();
         }
     }
 
@@ -173,7 +173,7 @@ impl RowGaps {
                 gaps.split(key.as_bytes());
             }
         }
-        gaps.evict();
+        gaps.trim();
     }
 }
 

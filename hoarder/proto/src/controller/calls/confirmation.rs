@@ -11,7 +11,7 @@ use kvdb_proto::health::internal::Impact;
 use super::format_1;
 use super::forwarding::Forwarder;
 use super::rules::{is_final, may_be_overtaken};
-use super::state::{CallState, Confirming, Group};
+use super::state::{CallGroup, CallState, Confirming};
 use crate::Moment;
 use crate::barrier::{Barrier, Outcome, Quorum, Refused, Requirements, UnconfirmedReason};
 use crate::claims::Readiness;
@@ -38,7 +38,7 @@ impl Confirmer<'_> {
     }
 
     /// Registers a group of writes that was committed in the block `dot`. The group waits at the barrier as a unit.
-    pub(super) fn committed(&mut self, group: Group, dot: Dot, now: Moment) {
+    pub(super) fn committed(&mut self, group: CallGroup, dot: Dot, now: Moment) {
         let Some(call) = self.state.calls.get(group.first).filter(|it| it.is_write()) else {
             return;
         };
@@ -112,7 +112,7 @@ impl Confirmer<'_> {
             return;
         };
         let (database, deadline, now) = (call.database, call.deadline, self.cx.last);
-        let (group, asked) = (Group::of(number, call), call.durability());
+        let (group, asked) = (CallGroup::of(number, call), call.durability());
         let durability = self.view().durability(&database, asked);
         if observed.is_none() {
             self.state.calls.set_outcomes(number, payload.clone());

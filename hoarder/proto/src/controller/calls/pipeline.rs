@@ -18,7 +18,7 @@ use super::forwarding::{Forwarder, forwarding_order};
 use super::paxos::Paxos;
 use super::quorum::{Need, Verdict};
 use super::rules::{Admission, Rules};
-use super::state::{CallState, Group, Inspecting, Phase};
+use super::state::{CallGroup, CallState, Inspecting, Phase};
 use crate::agreement::Kind;
 use crate::barrier::Durability;
 use crate::claims::{Holding, Readiness};
@@ -58,7 +58,7 @@ impl Pipeline<'_> {
         }
     }
 
-    fn route(&mut self, group: &Group, now: Moment) -> Option<Phase> {
+    fn route(&mut self, group: &CallGroup, now: Moment) -> Option<Phase> {
         let (call, database) = (self.state.calls.get(group.first)?, group.database);
         debug_assert!(!call.is_in_flight(), "a forwarded call waits for its reply");
         // The members would reject the calls of a forgotten node, and its copies are stale.
@@ -112,7 +112,7 @@ impl Pipeline<'_> {
 
     fn route_among(
         &mut self,
-        group: &Group,
+        group: &CallGroup,
         readiness: Readiness,
         holders: &[PeerId],
         decider: Option<PeerId>,
@@ -128,7 +128,7 @@ impl Pipeline<'_> {
 
     fn route_to_decider(
         &mut self,
-        group: &Group,
+        group: &CallGroup,
         readiness: Readiness,
         now: Moment,
     ) -> Option<Route> {
@@ -175,7 +175,7 @@ impl Pipeline<'_> {
 
     fn follow(
         &mut self,
-        group: &Group,
+        group: &CallGroup,
         route: Route,
         obstacle: Option<Impact>,
         now: Moment,
@@ -214,7 +214,7 @@ impl Pipeline<'_> {
         }
     }
 
-    fn admit(&mut self, group: &Group, stale: bool, now: Moment) -> Option<Phase> {
+    fn admit(&mut self, group: &CallGroup, stale: bool, now: Moment) -> Option<Phase> {
         let call = self.state.calls.get(group.first)?;
         match self.rules().admission(call, stale, now) {
             Admission::Serve(need) => {
@@ -238,7 +238,7 @@ impl Pipeline<'_> {
 
     /// The quorum check: ensures that the calls see every write confirmed before now. It uses a lease, delegates the commit to another
     /// holder, or waits for a round of reports.
-    fn check(&mut self, group: &Group, need: Need, now: Moment) -> Option<Phase> {
+    fn check(&mut self, group: &CallGroup, need: Need, now: Moment) -> Option<Phase> {
         let check = Check {
             began: now,
             is_required: true,
@@ -279,7 +279,7 @@ impl Pipeline<'_> {
     }
 
     /// Offers the writes for delegation, and returns the holder that will commit them, if any.
-    fn offer(&mut self, group: &Group, knows_registry: bool) -> Option<PeerId> {
+    fn offer(&mut self, group: &CallGroup, knows_registry: bool) -> Option<PeerId> {
         // Prefer a holder of a read lease, since the writes must wait for it anyway, and then the decider, which needs a read lease.
         let leased = self.state.read_leases.holders(self.cx, &group.database);
         let decider = self.state.paxos.deciders.get(&group.database);
@@ -295,7 +295,7 @@ impl Pipeline<'_> {
             .offer(view, (&group.calls, group.database), knows_registry, rank)
     }
 
-    fn check_clock(&mut self, group: &Group) -> Option<Phase> {
+    fn check_clock(&mut self, group: &CallGroup) -> Option<Phase> {
         if !self.cx.clock.is_disputed() {
             return Some(Phase::Execute);
         }
@@ -490,20 +490,20 @@ impl Pipeline<'_> {
         self.state.inspections.insert(task, (call, purpose));
     }
 
-    fn each(&mut self, group: &Group, step: impl Fn(&mut Self, u64)) -> Option<Phase> {
+    fn each(&mut self, group: &CallGroup, step: impl Fn(&mut Self, u64)) -> Option<Phase> {
         group.calls.iter().for_each(|call| step(self, *call));
         None
     }
 
-    fn hold(&mut self, group: &Group, now: Moment) -> Option<Phase> {
+    fn hold(&mut self, group: &CallGroup, now: Moment) -> Option<Phase> {
         self.each(group, |it, call| it.state.hold(call, group.database, now))
     }
 
-    fn end(&mut self, group: &Group, code: Code) -> Option<Phase> {
+    fn end(&mut self, group: &CallGroup, code: Code) -> Option<Phase> {
         self.each(group, |it, call| it.confirmer().finish_empty(call, code))
     }
 
-    fn refuse_impaired(&mut self, group: &Group, impact: Impact) -> Option<Phase> {
+    fn refuse_impaired(&mut self, group: &CallGroup, impact: Impact) -> Option<Phase> {
         self.each(group, |it, call| {
             it.confirmer().refuse_impaired(call, group.database, impact);
         })

@@ -15,7 +15,7 @@ use crdt::mutation::Defect;
 use kvdb_proto::PeerId;
 
 use super::read_lease::check_id;
-use super::state::Group;
+use super::state::CallGroup;
 use crate::Moment;
 use crate::claims::Readiness;
 use crate::controller::context::{Context, Leases};
@@ -119,7 +119,7 @@ impl Checks {
     }
 
     /// Queues a group. Returns whether it starts a round.
-    pub(super) fn wait(&mut self, group: &Group, need: Need, now: Moment) -> bool {
+    pub(super) fn wait(&mut self, group: &CallGroup, need: Need, now: Moment) -> bool {
         let (database, left) = (group.database, group.deadline.saturating_sub(now));
         let waiter = |&call: &u64| Waiter {
             call,

@@ -40,7 +40,7 @@ pub(super) enum Phase {
 
 /// Calls that differ only in their payloads.
 #[derive(Debug)]
-pub(super) struct Group {
+pub(super) struct CallGroup {
     pub(super) database: DatabaseId,
     pub(super) first: u64,
     pub(super) calls: smallvec::SmallVec<[u64; 4]>,
@@ -48,7 +48,7 @@ pub(super) struct Group {
     pub(super) deadline: Moment,
 }
 
-impl Group {
+impl CallGroup {
     pub(super) fn of(first: u64, call: &Call) -> Self {
         Self {
             database: call.database,
@@ -95,7 +95,7 @@ pub(super) enum Inspecting {
 /// A group at the barrier.
 #[derive(Debug)]
 pub(super) struct Confirming {
-    pub(super) group: Group,
+    pub(super) group: CallGroup,
     pub(super) asked: Option<Durability>,
     /// The response to a call that only observed the state: a read or a refused write.
     pub(super) observed: Option<(Code, Bytes)>,
@@ -125,7 +125,7 @@ impl CallState {
     }
 
     /// Dequeues the next call, grouped with the calls directly behind it that its phase treats identically.
-    pub(super) fn next_group(&mut self, cx: &Context) -> Option<(Group, Phase)> {
+    pub(super) fn next_group(&mut self, cx: &Context) -> Option<(CallGroup, Phase)> {
         let (number, first, phase) = std::iter::from_fn(|| self.queue.pop_front())
             .find_map(|(number, phase)| Some((number, self.calls.get(number)?, phase)))?;
         let is_alike = |call: &Call| match phase {
@@ -141,7 +141,7 @@ impl CallState {
                     && call.class() == first.class()
             }
         };
-        let mut group = Group::of(number, first);
+        let mut group = CallGroup::of(number, first);
         while let Some(&(number, next)) = self.queue.front()
             && next == phase
             && let Some(call) = self.calls.get(number)

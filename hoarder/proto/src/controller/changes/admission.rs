@@ -229,7 +229,7 @@ fn issue(
     if !cx.supports(QUORUM_CHECK_LEVEL) {
         return Err(InviteError::NotUpgraded.into());
     }
-    let mut entries = evict_invitation(cx, wall_ms)?;
+    let mut entries = prune_invitation(cx, wall_ms)?;
     let replica = invited_grant(cx, options)?;
     if let Some(grant) = &replica {
         check_grant(cx, grant)?;
@@ -283,7 +283,7 @@ fn site_entries(cx: &Context, grant: &Grant, wall_ms: u64) -> Result<Entries, Gr
 }
 
 /// Deletes the oldest inactive invitation if it is past retention or its slot is needed.
-fn evict_invitation(cx: &Context, wall_ms: u64) -> Result<Entries, InviteError> {
+fn prune_invitation(cx: &Context, wall_ms: u64) -> Result<Entries, InviteError> {
     let all = invitations(cx, wall_ms);
     let full = all.len() >= MAX_INVITATIONS;
     match all.iter().find(|it| it.state != InvitationState::Active) {

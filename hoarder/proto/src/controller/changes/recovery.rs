@@ -8,7 +8,9 @@ use kvdb_proto::PeerId;
 use crate::controller::context::{Context, Rpc};
 use crate::controller::holdings::{Databases, View};
 use crate::membership::Membership;
-use crate::recovery::{Adoption, FleetView, Origin, Plan, RecoveryError, STALL_TIMEOUT, Survey};
+use crate::recovery::{
+    Adoption, FleetView, Origin, Plan, RecoveryError, RecoverySurvey, STALL_TIMEOUT,
+};
 use crate::registry::{DatabaseSettings, Entries, NewSettings, Registry};
 use crate::wire::Report;
 use crate::{Moment, Output, StoreId};
@@ -36,7 +38,7 @@ struct Run {
 enum Stage {
     /// `approved` lists the members that may be forgotten, and is `None` in a dry run.
     Surveying {
-        survey: Survey,
+        survey: RecoverySurvey,
         approved: Option<BTreeSet<PeerId>>,
     },
     Writing(Plan, VecDeque<Entries>),
@@ -57,7 +59,7 @@ impl Recovery {
             return Err(RecoveryError::Busy);
         }
         // Wait for `dead_after`, so that a member that is only restarting has time to come back.
-        let survey = Survey::new(now + cx.options.membership.dead_after, replaces_lost);
+        let survey = RecoverySurvey::new(now + cx.options.membership.dead_after, replaces_lost);
         self.run = Some(Run {
             progress: now,
             stage: Stage::Surveying {
