@@ -1,20 +1,60 @@
 //! The `backup` and `restore` commands.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use clap::{Args, Subcommand};
 use kvdb::BackupError;
 use kvdb::backup::{RestoreOptions, verify as verify_it};
 use kvdb::internal::restore_while;
 
-use super::args::{BackupArgs, BackupCommand, RestoreArgs};
 use super::failure::{Exit, Failure};
 use super::output::{fields, is_terminal, note, print};
 use super::progress::Progress;
 use super::recover::UNDONE;
+use super::server_flags::ServerArgs;
 use super::signals::{Interruption, die_of};
 use super::stored::{self, Origin};
 use super::table::{Size, Table, date};
+
+#[derive(Args)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+pub(super) struct BackupArgs {
+    #[command(subcommand)]
+    command: Option<BackupCommand>,
+    /// Backup directory on the node's machine; initialized if empty or missing
+    #[arg(required = true)]
+    dir: Option<PathBuf>,
+    /// Number of backups to keep, including this one [default: 7]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    keep: Option<u32>,
+    #[command(flatten)]
+    server: ServerArgs,
+}
+
+#[derive(Subcommand)]
+pub(super) enum BackupCommand {
+    /// Check the hash of every file in every backup; exit code 1 if any is corrupt
+    Verify {
+        /// The backup directory
+        dir: PathBuf,
+    },
+}
+
+#[derive(Args)]
+pub(super) struct RestoreArgs {
+    /// The backup directory
+    backup: PathBuf,
+    /// One empty directory for each data directory in the backup, the primary one first
+    #[arg(required = true, value_name = "DIR")]
+    directories: Vec<PathBuf>,
+    /// Number of the backup to restore [default: the latest]
+    #[arg(long, value_name = "N")]
+    number: Option<u64>,
+    /// Also restore the node's identity; use only if the original node will never run again
+    #[arg(long)]
+    keep_identity: bool,
+}
 
 /// `kvdb backup`
 pub(super) fn backup(args: &BackupArgs) -> Result<(), Failure> {

@@ -1,14 +1,30 @@
 //! The `batch` command.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
+use clap::Args;
 use kvdb_client::api::internal::BatchRequest;
 
-use super::args::BatchArgs;
 use super::failure::Failure;
 use super::input::read_bounded;
 use super::output::{is_terminal, print_json, print_lines};
+use super::server_flags::ClientArgs;
+use super::write_flags::{RequestArgs, WriteArgs};
 use crate::limits::MAX_BATCH_BODY_BYTES;
+
+#[derive(Args)]
+pub(super) struct BatchArgs {
+    /// The file with the ops; `-` is standard input
+    #[arg(default_value = "-")]
+    file: PathBuf,
+    #[command(flatten)]
+    request: RequestArgs,
+    #[command(flatten)]
+    write: WriteArgs,
+    #[command(flatten)]
+    client: ClientArgs,
+}
 
 /// `kvdb batch`
 pub(super) fn batch(args: &BatchArgs) -> Result<(), Failure> {

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use kvdb_client::Database;
 
-use super::args::ClientArgs;
 use super::failure::Failure;
 use super::input::{open_file, read_bounded};
 use super::output::{fields, is_file, is_terminal, note, print, print_bytes};
 use super::progress::{OutputProgress, Progress};
+use super::server_flags::ClientArgs;
 use crate::limits::{MAX_BATCH_BODY_BYTES, STREAM_CHUNK_BYTES};
 
 pub(super) const EXAMPLES: &str = "\

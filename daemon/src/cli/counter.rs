@@ -4,11 +4,13 @@ use clap::{Args, Subcommand};
 use kvdb_client::api::internal::Counter;
 use kvdb_client::{Database, Key, ReadOptions};
 
-use super::args::{AtArgs, ClientArgs, ReadArgs, RequestArgs, WriteArgs};
 use super::failure::Failure;
 use super::hints::is_key;
 use super::key::{parse, show};
 use super::output::{note, print, print_json};
+use super::read_flags::{AtArgs, ReadArgs};
+use super::server_flags::ClientArgs;
+use super::write_flags::{RequestArgs, WriteArgs};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:

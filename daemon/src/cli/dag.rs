@@ -3,10 +3,11 @@
 use clap::Args;
 use kvdb_client::api::BlockInfo;
 
-use super::args::{ClientArgs, ReadArgs};
 use super::failure::Failure;
 use super::names::Names;
 use super::output::{is_terminal, note, or, print_json, print_lines};
+use super::read_flags::ReadArgs;
+use super::server_flags::ClientArgs;
 use super::table::{Size, Table, stamp_date};
 
 #[derive(Args)]

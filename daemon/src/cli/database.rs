@@ -1,17 +1,91 @@
 //! The `db`, `databases` and `drop` commands.
 
+use clap::{Args, Subcommand};
 use kvdb::DatabaseName;
 use kvdb_client::Partitioning;
 use kvdb_client::api::{
     DatabaseSettings, DatabaseSummary, Placement, StatusResponse, Subscription,
 };
 
-use super::args::{DbArgs, DbCommand, DropArgs, ServerArgs, ShowArgs};
 use super::failure::Failure;
+use super::help;
+use super::offline::MoveArgs;
 use super::output::{is_terminal, note, or, print, print_json_list, print_lines};
+use super::server_flags::{ServerArgs, ShowArgs};
 use super::table::{Count, Table};
 use crate::service::tolerance;
 use crate::service::write::{fleet_durability, parse_durability};
+
+#[derive(Args)]
+pub(super) struct DropArgs {
+    /// The database
+    name: DatabaseName,
+    /// Confirm the deletion, which cannot be undone
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    server: ServerArgs,
+}
+
+#[derive(Args)]
+pub(super) struct DbArgs {
+    #[command(subcommand)]
+    command: DbCommand,
+}
+
+#[derive(Subcommand)]
+pub(super) enum DbCommand {
+    /// Create a database if it does not exist
+    Create {
+        /// The database
+        name: DatabaseName,
+        /// In a fleet: number of holders, 1 to 5 [default: fleet.holders; with no settings, grows with the fleet to 3 with
+        /// require(2)]
+        #[arg(long, value_name = "K", value_parser = clap::value_parser!(u8).range(1..))]
+        holders: Option<u8>,
+        /// In a fleet: default write durability: require(k), prefer(k) or local [default: require all holders, but see --holders]
+        #[arg(long)]
+        durability: Option<String>,
+        /// Spread the database over this many partitions, 2 to 64; cannot be changed
+        #[arg(long, value_name = "N", requires = "partition_depth")]
+        partitions: Option<u8>,
+        /// Keep keys together that share this many leading segments, 1 to 16; a batch cannot span more
+        #[arg(long, value_name = "SEGMENTS", requires = "partitions")]
+        partition_depth: Option<u8>,
+        #[command(flatten)]
+        server: ServerArgs,
+    },
+    /// Change a fleet database's number of holders online
+    Holders {
+        /// The database
+        name: DatabaseName,
+        /// The new number of holders
+        #[arg(value_name = "K", value_parser = clap::value_parser!(u8).range(1..))]
+        holders: u8,
+        /// Change the default durability in the same step, e.g. require(2) [default: a majority, if the database has default
+        /// settings or requires a majority now]
+        #[arg(long)]
+        durability: Option<String>,
+        #[command(flatten)]
+        server: ServerArgs,
+    },
+    /// Change a fleet database's default write durability
+    Durability {
+        /// The database
+        name: DatabaseName,
+        /// require(K), prefer(K) or local
+        durability: String,
+        #[command(flatten)]
+        server: ServerArgs,
+    },
+    /// Delete a database from the node, or from its whole fleet
+    Drop(DropArgs),
+    /// List the databases
+    List(ShowArgs),
+    /// Move a database between the data directories of a stopped node
+    #[command(after_help = help::MOVE)]
+    Move(Box<MoveArgs>),
+}
 
 /// `kvdb db`
 pub(super) fn db(args: DbArgs) -> Result<(), Failure> {

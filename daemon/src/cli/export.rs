@@ -3,17 +3,33 @@
 use std::io::{BufWriter, Write};
 use std::path::Path;
 
+use clap::Args;
 use kvdb_client::api::KeyRecord;
 use kvdb_client::{Database, Key, ReadOptions};
 use serde::Serialize;
 
-use super::args::ExportArgs;
 use super::failure::Failure;
 use super::hints::empty_prefix;
 use super::list;
 use super::output::{note, printable_json};
 use super::progress::{OutputProgress, Progress};
+use super::read_flags::ReadArgs;
+use super::server_flags::SourceArgs;
 use crate::encoding::Encoding;
+
+#[derive(Args)]
+pub(super) struct ExportArgs {
+    /// Only keys below this prefix
+    #[arg(default_value = "/")]
+    prefix: String,
+    /// Export all siblings with their dots, stamps and expiry; importing recreates them as siblings
+    #[arg(long, conflicts_with = "data_dir")]
+    siblings: bool,
+    #[command(flatten)]
+    read: ReadArgs,
+    #[command(flatten)]
+    source: SourceArgs,
+}
 
 #[derive(Serialize)]
 struct ValueLine {

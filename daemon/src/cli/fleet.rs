@@ -3,22 +3,96 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use clap::{Args, Subcommand};
 use crdt::internal::partition::{Layout, split};
+use kvdb::DatabaseName;
 use kvdb_client::api::{Claim, DrainRequest, Member, Placement, PlacementResponse};
 use kvdb_client::problem::Code;
 use kvdb_client::{Client, ClientError, Document};
 
-use super::args::{DrainArgs, MembersArgs, MembersCommand, PlacementArgs, ServerArgs, ShowArgs};
+use super::durations::duration;
 use super::failure::Failure;
+use super::help;
 use super::names::Names;
 use super::output::{
     fields, is_terminal, note, or, print, print_json, print_json_list, print_lines,
 };
 use super::progress::Progress;
 use super::repeat::repeat;
+use super::server_flags::{ServerArgs, ShowArgs};
 use super::table::Table;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(super) struct MembersArgs {
+    #[command(subcommand)]
+    command: Option<MembersCommand>,
+    #[command(flatten)]
+    show: ShowArgs,
+}
+
+#[derive(Subcommand)]
+pub(super) enum MembersCommand {
+    /// List the members, as without a subcommand
+    List(ShowArgs),
+    /// Add a member before starting it; several additions can be pending at once
+    Add {
+        /// The member's peer id
+        peer: String,
+        #[command(flatten)]
+        server: ServerArgs,
+    },
+    /// Check whether a member can stop now without costing a quorum
+    #[command(after_help = help::CAN_STOP)]
+    CanStop {
+        /// The member's peer id or name
+        peer: String,
+        /// Wait up to this long until it can
+        #[arg(long, value_name = "TIME", value_parser = duration)]
+        wait: Option<Duration>,
+        #[command(flatten)]
+        show: ShowArgs,
+    },
+    /// Remove a member permanently, unless a quorum needs it
+    #[command(after_help = help::FORGET)]
+    Forget {
+        /// The member's peer id or name
+        peer: String,
+        /// Confirm that the member will never return
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        server: ServerArgs,
+    },
+}
+
+#[derive(Args)]
+pub(super) struct PlacementArgs {
+    /// Show the size and location of this database's partitions, and their skew
+    #[arg(long, value_name = "DB", conflicts_with = "database")]
+    partitions: Option<DatabaseName>,
+    /// Only this database [default: all]
+    database: Option<DatabaseName>,
+    #[command(flatten)]
+    show: ShowArgs,
+}
+
+#[derive(Args)]
+pub(super) struct DrainArgs {
+    /// The member's peer id or name [default: the node at --server]
+    #[arg(value_name = "PEER_ID")]
+    node: Option<String>,
+    /// Allow the member to hold databases again
+    #[arg(long, conflicts_with = "wait")]
+    undo: bool,
+    /// Wait up to this long until the member is safe to remove; exit code 3 on timeout
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    wait: Option<Duration>,
+    #[command(flatten)]
+    server: ServerArgs,
+}
 
 /// `kvdb members`
 pub(super) fn members(args: &MembersArgs) -> Result<(), Failure> {

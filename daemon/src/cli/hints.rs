@@ -10,9 +10,9 @@ use kvdb::{DatabaseName, Key};
 use kvdb_client::api::DatabaseStats;
 use kvdb_client::{ClientError, Database, ListOptions, Next, ReadOptions};
 
-use super::args::ClientArgs;
 use super::failure::Failure;
 use super::output::{is_terminal, or};
+use super::server_flags::ClientArgs;
 
 const DEADLINE: Duration = Duration::from_secs(1);
 

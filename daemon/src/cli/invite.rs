@@ -7,9 +7,10 @@ use hoarder::join::{InvitationId, InviteOptions, Token};
 use kvdb_client::api::internal::InviteRequest;
 use kvdb_client::api::{Invitation, Invited};
 
-use super::args::{ServerArgs, ShowArgs, duration};
+use super::durations::duration;
 use super::failure::Failure;
 use super::output::{is_terminal, note, print, print_json, print_lines};
+use super::server_flags::{ServerArgs, ShowArgs};
 use super::table::{Table, date};
 
 pub(super) const EXAMPLES: &str = "\

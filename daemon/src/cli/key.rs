@@ -1,19 +1,108 @@
 //! The `put`, `get`, `touch` and `rm` commands.
 
+use std::ffi::OsString;
 use std::io::IsTerminal as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use kvdb::Key;
+use clap::Args;
+use kvdb::{Dot, Key};
 use kvdb_client::{Condition, ReadOptions, Written};
 use serde::Serialize;
 
-use super::args::{GetArgs, PutArgs, RmArgs, TouchArgs};
+use super::durations::duration;
 use super::failure::Failure;
 use super::hints::not_found;
 use super::input::read_bounded;
 use super::output::{is_terminal, note, or, print, print_json, print_value};
+use super::read_flags::{AtArgs, ReadArgs};
+use super::server_flags::ClientArgs;
+use super::write_flags::{ConditionArgs, RequestArgs, WriteArgs};
 use crate::encoding::Encoding;
 use crate::limits::MAX_VALUE_BYTES;
+
+#[derive(Args)]
+pub(super) struct PutArgs {
+    /// The key, a path such as /rack/7
+    key: String,
+    /// The value; read from standard input if omitted or `-`
+    value: Option<OsString>,
+    /// Read the value from this file; `-` is standard input
+    #[arg(long, conflicts_with = "value")]
+    file: Option<PathBuf>,
+    /// Time to live, such as 250ms, 90s, 1h30m or 7d
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    ttl: Option<Duration>,
+    /// Print the response as JSON, including the dot
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    conditions: ConditionArgs,
+    #[command(flatten)]
+    write: WriteArgs,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Args)]
+pub(super) struct GetArgs {
+    /// The key, a path such as /rack/7
+    key: String,
+    /// Print a JSON record with key, dot, stamp, encoding and value
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    at: AtArgs,
+    #[command(flatten)]
+    read: ReadArgs,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Args)]
+pub(super) struct TouchArgs {
+    /// The key, a path such as /rack/7
+    key: String,
+    /// New time to live, such as 250ms, 90s, 1h30m or 7d
+    #[arg(long, value_name = "TIME", value_parser = duration, required_unless_present = "no_ttl")]
+    ttl: Option<Duration>,
+    /// Remove the expiry
+    #[arg(long, conflicts_with = "ttl")]
+    no_ttl: bool,
+    /// Touch only if the current value has this dot
+    #[arg(long, value_name = "DOT")]
+    if_match: Option<Dot>,
+    /// Print the response as JSON
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    request: RequestArgs,
+    #[command(flatten)]
+    write: WriteArgs,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Args)]
+pub(super) struct RmArgs {
+    /// The key, a path such as /rack/7
+    pub(super) key: String,
+    /// Delete all keys below KEY, in batches; /a covers /a/b, but not /a
+    #[arg(short, long, conflicts_with_all = ["if_absent", "if_match", "seen", "request", "durability"])]
+    pub(super) recursive: bool,
+    /// Do not ask on a terminal before deleting all keys
+    #[arg(long, requires = "recursive")]
+    pub(super) yes: bool,
+    /// Print the response as JSON, including the dot
+    #[arg(long)]
+    pub(super) json: bool,
+    #[command(flatten)]
+    pub(super) conditions: ConditionArgs,
+    #[command(flatten)]
+    pub(super) write: WriteArgs,
+    #[command(flatten)]
+    pub(super) client: ClientArgs,
+}
 
 /// `kvdb put`
 pub(super) fn put(args: &PutArgs) -> Result<(), Failure> {

@@ -7,11 +7,12 @@ use kvdb_client::{Entry, KeyBuilder, Method};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::args::{ClientArgs, ReadArgs};
 use super::failure::Failure;
 use super::list;
 use super::output::{escape, note, print, print_json};
 use super::progress::Progress;
+use super::read_flags::ReadArgs;
+use super::server_flags::ClientArgs;
 
 /// Samples kept per rule.
 const MAX_SAMPLES: usize = 5;

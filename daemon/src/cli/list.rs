@@ -2,17 +2,95 @@
 
 use std::io::{BufWriter, Write as _};
 
+use clap::Args;
 use kvdb::{After, Prefix};
 use kvdb_client::api::KeyRecord;
 use kvdb_client::{Database, End, ListOptions, Next, Record};
 
-use super::args::{ClientArgs, ConflictsArgs, CountArgs, LsArgs, ReadArgs, SourceArgs};
 use super::failure::Failure;
 use super::hints::{empty_prefix, meant_database, searched};
 use super::output::{escape_field, is_terminal, note, or, print, printable, printable_json};
 use super::progress::Progress;
+use super::read_flags::ReadArgs;
+use super::server_flags::{ClientArgs, SourceArgs};
 use super::stored::StoredDatabase;
 use super::table::{Size, Table, date, stamp_date};
+
+#[derive(Args)]
+pub(super) struct ConflictsArgs {
+    /// Only keys below this prefix
+    #[arg(default_value = "/")]
+    prefix: String,
+    /// Print at most this many lines
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    limit: Option<u32>,
+    /// Resume after this line of an earlier listing
+    #[arg(long, value_name = "LINE")]
+    after: Option<String>,
+    /// Print NDJSON records with dots and winning values
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    read: ReadArgs,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Args)]
+#[expect(clippy::struct_excessive_bools, reason = "flags of a command line")]
+pub(super) struct LsArgs {
+    /// Only keys below this prefix
+    #[arg(default_value = "/")]
+    prefix: String,
+    /// Only keys matching this unanchored regular expression; repeat to match any of several
+    #[arg(long, value_name = "PATTERN")]
+    regex: Vec<String>,
+    /// Collapse nested keys into one line per segment, ending in a slash
+    #[arg(long)]
+    delimiter: bool,
+    /// Print at most this many lines
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    limit: Option<u32>,
+    /// Resume after this line of an earlier listing
+    #[arg(long, value_name = "LINE")]
+    after: Option<String>,
+    /// Also show each value's size, sibling count, write time and expiry
+    #[arg(short, long, conflicts_with_all = ["json", "null"])]
+    long: bool,
+    /// Print each value after its key and a tab; both are escaped to fit one line
+    #[arg(long, conflicts_with_all = ["json", "null", "long", "keys_only"])]
+    values: bool,
+    /// In descending order
+    #[arg(long)]
+    reverse: bool,
+    /// Print NDJSON records with dots and values
+    #[arg(long)]
+    json: bool,
+    /// Omit values from --json output
+    #[arg(long)]
+    keys_only: bool,
+    /// End each key with a NUL byte instead of a new line
+    #[arg(short = '0', long, conflicts_with = "json")]
+    null: bool,
+    #[command(flatten)]
+    read: ReadArgs,
+    #[command(flatten)]
+    source: SourceArgs,
+}
+
+#[derive(Args)]
+pub(super) struct CountArgs {
+    /// Only keys below this prefix
+    #[arg(default_value = "/")]
+    prefix: String,
+    /// Only keys matching this unanchored regular expression; repeat to match any of several
+    #[arg(long, value_name = "PATTERN")]
+    regex: Vec<String>,
+    #[command(flatten)]
+    read: ReadArgs,
+    #[command(flatten)]
+    source: SourceArgs,
+}
 
 /// Where a listing comes from.
 pub(super) enum Source {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::args::{ClientArgs, ServerArgs};
 use super::output::is_terminal;
+use super::server_flags::{ClientArgs, ServerArgs};
 
 /// Names by peer id.
 pub(super) struct Names(BTreeMap<String, String>);

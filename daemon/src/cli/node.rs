@@ -1,12 +1,29 @@
 //! The `peers` command.
 
+use clap::Args;
+use kvdb::DatabaseName;
 use kvdb_client::api::{ConnectedPeer, Peer, PeerDatabase, PeersResponse};
 
-use super::args::{PeersArgs, ServerArgs};
 use super::failure::Failure;
 use super::names::Names;
 use super::output::{fields, is_terminal, or, print_json, print_lines};
+use super::server_flags::{ServerArgs, ShowArgs};
 use super::table::{Table, age};
+
+#[derive(Args)]
+pub(super) struct PeersArgs {
+    /// Connect to this peer first; data syncs in the background, see `kvdb wait --help`
+    #[arg(long, value_name = "MULTIADDR")]
+    pub(super) dial: Option<String>,
+    /// List the peers, connected or not, for which this node keeps the history of this database
+    #[arg(long, value_name = "DB", conflicts_with = "dial")]
+    pub(super) known: Option<DatabaseName>,
+    /// Stop keeping that history for a peer that will not return
+    #[arg(long, value_name = "PEER", requires = "known", conflicts_with = "dial")]
+    pub(super) forget: Option<String>,
+    #[command(flatten)]
+    pub(super) show: ShowArgs,
+}
 
 /// `kvdb peers`
 pub(super) fn peers(args: &PeersArgs) -> Result<(), Failure> {

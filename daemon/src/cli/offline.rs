@@ -2,14 +2,26 @@
 
 use std::io::{IsTerminal as _, Write as _};
 use std::ops::ControlFlow;
+use std::path::PathBuf;
 
+use clap::Args;
 use kvdb::store::StoreOpenError;
-use kvdb::{MoveError, MoveStep, OpenError, move_database as move_it};
+use kvdb::{DatabaseName, MoveError, MoveStep, OpenError, move_database as move_it};
 
-use super::args::MoveArgs;
 use super::failure::{Exit, Failure};
 use super::output::print_bytes;
-use super::serve::configuration;
+use super::serve::{RunArgs, configuration};
+
+#[derive(Args)]
+pub(super) struct MoveArgs {
+    /// The database
+    name: DatabaseName,
+    /// One of the node's data directories
+    #[arg(long, value_name = "DIR")]
+    to: PathBuf,
+    #[command(flatten)]
+    run: RunArgs,
+}
 
 /// `kvdb db move`
 pub(super) fn move_database(args: &MoveArgs) -> Result<(), Failure> {

@@ -2,10 +2,10 @@
 
 use kvdb::DatabaseName;
 
-use super::args::ShowArgs;
 use super::failure::Failure;
 use super::names::Names;
 use super::output::{is_terminal, note, or, print, print_json, print_lines};
+use super::server_flags::ShowArgs;
 use super::table::{Count, Table};
 
 pub(super) fn show(name: &DatabaseName, args: &ShowArgs) -> Result<(), Failure> {

@@ -8,10 +8,9 @@ use kvdb_client::DatabasesWatchOptions;
 use kvdb_client::api::{DatabaseCursors, DatabaseEvent};
 use serde::{Deserialize, Serialize};
 
-use super::args::WatchArgs;
 use super::failure::Failure;
 use super::output::{is_file, is_terminal, note, print, print_json};
-use super::watch::detail;
+use super::watch::{WatchArgs, detail};
 
 /// The contents of the file. Cursors are valid only for the prefix that they were issued for.
 #[derive(Serialize, Deserialize)]

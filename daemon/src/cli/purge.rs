@@ -8,12 +8,14 @@ use kvdb::Prefix;
 use kvdb_client::ReadOptions;
 use kvdb_client::api::{DatabaseStats, PurgeReport};
 
-use super::args::{ClientArgs, RmArgs, duration};
+use super::durations::duration;
 use super::failure::Failure;
+use super::key::RmArgs;
 use super::names::Names;
 use super::output::{is_terminal, note, print, print_json};
 use super::progress::Progress;
 use super::repeat::repeat;
+use super::server_flags::ClientArgs;
 use super::table::Count;
 use super::{hints, key};
 

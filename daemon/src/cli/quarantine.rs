@@ -2,15 +2,41 @@
 
 use std::fmt::Display;
 
+use clap::Args;
 use kvdb::DatabaseName;
 use kvdb_client::api::QuarantinedBlock;
 use kvdb_client::{Client, Database};
 
-use super::args::{QuarantineArgs, ShowArgs};
 use super::failure::Failure;
 use super::names::Names;
 use super::output::{is_terminal, or, print, print_json, print_lines};
+use super::server_flags::ShowArgs;
 use super::table::{Count, Table, date};
+
+#[derive(Args)]
+pub(super) struct QuarantineArgs {
+    /// The database
+    name: DatabaseName,
+    /// Discard this block
+    #[arg(long, value_name = "CID", conflicts_with = "all")]
+    forget: Option<String>,
+    /// Discard all quarantined blocks
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    show: ShowArgs,
+}
+
+#[derive(Args)]
+pub(super) struct KnownPeersArgs {
+    /// The database
+    pub(super) name: DatabaseName,
+    /// Stop keeping history for a peer that will not return
+    #[arg(long, value_name = "PEER")]
+    pub(super) forget: Option<String>,
+    #[command(flatten)]
+    pub(super) show: ShowArgs,
+}
 
 /// `kvdb quarantine`
 pub(super) fn quarantine(args: &QuarantineArgs) -> Result<(), Failure> {

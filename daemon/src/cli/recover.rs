@@ -3,9 +3,9 @@
 use clap::{Args, Subcommand};
 use kvdb_client::api::{DatabaseRecovery, RecoveryPlan, RecoveryState, Risk};
 
-use super::args::ShowArgs;
 use super::failure::Failure;
 use super::output::{fields, note, print, print_lines};
+use super::server_flags::ShowArgs;
 
 const HELP: &str = "\
 Start every member that still has data, then run this on one of them. Without --yes it only shows the plan: the members it will

@@ -4,8 +4,7 @@ use std::convert::Infallible;
 
 use tokio::signal::unix::Signal;
 
-use super::args::RunArgs;
-use super::serve::configuration;
+use super::serve::{RunArgs, configuration};
 use crate::logging::LogHandle;
 use crate::run::Daemon;
 

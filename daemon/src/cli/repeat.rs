@@ -7,8 +7,8 @@ use kvdb_client::ClientError;
 use kvdb_client::api::internal::is_silence;
 use kvdb_client::problem::Outcome;
 
-use super::args::ServerArgs;
 use super::output::note;
+use super::server_flags::ServerArgs;
 
 /// Runs a step up to once for each server. Its argument says whether an earlier attempt may have done a part of it.
 pub(super) fn repeat<T>(

@@ -9,9 +9,9 @@ use kvdb_client::{Document, encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::args::{ClientArgs, ServerArgs, ShowArgs};
 use super::failure::Failure;
 use super::output::{escape, is_terminal, note, or, print, print_json, print_lines};
+use super::server_flags::{ClientArgs, ServerArgs, ShowArgs};
 use super::table::{Size, Table, age};
 
 #[derive(Args)]

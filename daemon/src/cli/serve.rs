@@ -8,14 +8,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::{Args as _, CommandFactory as _, FromArgMatches as _};
+use clap::{Args, CommandFactory as _, FromArgMatches as _};
 use hoarder::join::{Bootstrap, Enrollment, JoinError};
 use kvdb::Node;
 use rustix::io::Errno;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::args::{Cli, InitArgs, RunArgs, UpArgs};
+use super::args::Cli;
 use super::failure::{Exit, Failure};
 use super::output::{escape, is_terminal, note, print, print_bytes};
 use super::owner::StopRequests;
@@ -43,6 +43,48 @@ const TRANSIENT: [Errno; 8] = [
     Errno::NOMEM,
     Errno::NOSPC,
 ];
+
+#[derive(Args)]
+pub(super) struct InitArgs {
+    /// Directory for the node's data and identity
+    #[arg(long, env = "KVDB_DATA_DIR")]
+    data_dir: PathBuf,
+    /// The configuration file to write [default: kvdb.toml in the data directory]
+    #[arg(long, env = "KVDB_CONFIG")]
+    config: Option<PathBuf>,
+    /// Give a copy of another node's directory its own identity, and keep its data and configuration
+    #[arg(long)]
+    new_identity: bool,
+}
+
+#[derive(Args)]
+pub(super) struct UpArgs {
+    /// Found or join a fleet even if the data directory has standalone peers; the fleet gets its databases, and the peers no longer sync with it
+    #[arg(long)]
+    leave_peers: bool,
+    #[command(flatten)]
+    run: RunArgs,
+}
+
+#[derive(Args, Clone)]
+pub(super) struct RunArgs {
+    /// The configuration file [default: kvdb.toml in the data directory, if present]
+    #[arg(long, env = "KVDB_CONFIG")]
+    pub(super) config: Option<PathBuf>,
+    /// Only validate the configuration
+    #[arg(long)]
+    pub(super) check: bool,
+    /// Stop only when standard input has a byte, and die when it ends; for the Python client
+    #[arg(long, hide = true)]
+    pub(super) owned_by_stdin: bool,
+    /// Settings in the format of kvdb.toml, which may contain secrets; for the Python client
+    #[arg(long, hide = true, env = "KVDB_OWNER_SETTINGS", hide_env_values = true)]
+    pub(super) owner_settings: Option<String>,
+    #[command(flatten)]
+    pub(super) flags: Settings,
+    #[arg(skip = Mode::Run)]
+    pub(super) mode: Mode,
+}
 
 /// `kvdb init`
 pub(super) fn init(args: &InitArgs) -> Result<(), Failure> {

@@ -7,16 +7,33 @@ use kvdb_client::ReadOptions;
 use kvdb_client::api::Sibling;
 use kvdb_client::api::internal::{BatchOp, BatchRequest};
 
-use super::args::{ClientArgs, RequestArgs, SiblingsArgs, WriteArgs};
 use super::failure::Failure;
 use super::hints::{not_found, searched};
 use super::key::{parse, show};
 use super::names::Names;
 use super::output::{is_terminal, or, print_bytes, print_json, print_lines};
+use super::read_flags::{AtArgs, ReadArgs};
+use super::server_flags::ClientArgs;
 use super::table::{Size, Table, date, preview, stamp_date};
+use super::write_flags::{RequestArgs, WriteArgs};
 
 /// Characters of a value that a table shows.
 const PREVIEW_CHARS: usize = 40;
+
+#[derive(Args)]
+pub(super) struct SiblingsArgs {
+    /// The key, a path such as /rack/7
+    key: String,
+    /// Print a JSON document that includes the values
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    at: AtArgs,
+    #[command(flatten)]
+    read: ReadArgs,
+    #[command(flatten)]
+    client: ClientArgs,
+}
 
 #[derive(Args)]
 pub(super) struct ResolveArgs {

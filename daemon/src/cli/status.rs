@@ -2,17 +2,28 @@
 
 use std::collections::BTreeSet;
 
+use clap::Args;
+use kvdb::DatabaseName;
 use kvdb_client::api::{Directory, OpenDatabase, Quota, Status, StatusResponse};
 
-use super::args::{ServerArgs, ShowArgs};
 use super::failure::Failure;
 use super::health;
 use super::names::Names;
 use super::node::{address, peer_line, sync_state};
 use super::output::{fields, is_terminal, note, or, print, print_json, print_lines};
 use super::replicas::status_lines;
+use super::server_flags::{ServerArgs, ShowArgs};
 use super::table::{Count, Size, Table, age};
 use super::transfers;
+
+#[derive(Args)]
+pub(super) struct StatusArgs {
+    /// Show the size and location of this database's partitions, and their skew
+    #[arg(long, value_name = "DB")]
+    pub(super) partitions: Option<DatabaseName>,
+    #[command(flatten)]
+    pub(super) show: ShowArgs,
+}
 
 /// `kvdb status`
 pub(super) fn status(args: &ShowArgs) -> Result<(), Failure> {

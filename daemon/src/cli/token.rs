@@ -5,9 +5,10 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use kvdb_client::api::{TokenInfo, TokenRequest};
 
-use super::args::{ShowArgs, duration};
+use super::durations::duration;
 use super::failure::Failure;
 use super::output::{is_terminal, note, or, print, print_json};
+use super::server_flags::ShowArgs;
 use super::table::{Table, date};
 use crate::limits::MAX_TOKEN_NAME_BYTES;
 

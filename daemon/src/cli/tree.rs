@@ -3,10 +3,11 @@
 use clap::{Args, value_parser};
 use kvdb_client::Next;
 
-use super::args::{ClientArgs, ReadArgs};
 use super::failure::Failure;
 use super::list;
 use super::output::{escape, note, print};
+use super::read_flags::ReadArgs;
+use super::server_flags::ClientArgs;
 
 /// Drawing a branch depends on the lines below it, so all lines are kept in memory.
 const MAX_LINES: i64 = 100_000;

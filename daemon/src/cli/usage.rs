@@ -5,7 +5,8 @@ use std::ffi::OsString;
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, Args as _, Command, CommandFactory as _};
 
-use super::args::{Cli, ClientArgs};
+use super::args::Cli;
+use super::server_flags::ClientArgs;
 use crate::service::groups::has_ticket;
 
 const INVITATION_PREFIX: &str = "kvdb1_";

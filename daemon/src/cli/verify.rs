@@ -3,21 +3,44 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use clap::Args;
 use crdt::internal::partition::base_name;
+use kvdb::DatabaseName;
 use kvdb::internal::{IndexedDirectory, indexed_directories, verify_stored};
 use kvdb::store::RocksStore;
 use kvdb_client::api::{Comparison, Verified};
 use kvdb_client::{ClientError, Database, Lines, Method, encode};
 
-use super::args::VerifyArgs;
 use super::failure::Failure;
 use super::names::Names;
 use super::output::{fields, note, or, print, print_lines};
 use super::progress::Progress;
+use super::server_flags::ServerArgs;
 use super::stored::{missing_partitions, open};
 use crate::config::{Settings, default_file};
 use crate::problem::{Code, Problem};
 use crate::service::repair::{VerifyLine, report};
+
+#[derive(Args)]
+pub(super) struct VerifyArgs {
+    /// Verify a stopped node, including its further data directories
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Only this database [default: all]
+    #[arg(long, value_name = "NAME")]
+    db: Option<DatabaseName>,
+    /// Compare with this connected peer and list the keys that differ
+    #[arg(long, value_name = "PEER", conflicts_with = "data_dir")]
+    from: Option<String>,
+    /// Replace this node's replica with the peer's; discarded values are saved to a file first
+    #[arg(long, requires = "from", requires = "db")]
+    repair: bool,
+    /// Repair even if writes that the peer lacks are lost
+    #[arg(long, requires = "repair")]
+    lose: bool,
+    #[command(flatten)]
+    server: ServerArgs,
+}
 
 /// `kvdb verify`
 pub(super) fn verify(args: &VerifyArgs) -> Result<(), Failure> {

@@ -2,17 +2,37 @@
 
 use std::time::{Duration, Instant};
 
+use clap::Args;
+use kvdb::Dot;
 use kvdb_client::ClientError;
 use kvdb_client::api::internal::ReplicaProgress;
 
-use super::args::WaitArgs;
+use super::durations::duration;
 use super::failure::Failure;
 use super::output::{is_terminal, print, print_lines};
+use super::server_flags::ClientArgs;
 use crate::limits::MAX_WAIT_MS;
 use crate::problem::Code;
 
 const MAX_WAIT: Duration = Duration::from_millis(MAX_WAIT_MS);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+#[derive(Args)]
+pub(super) struct WaitArgs {
+    /// The dot to wait for, as printed by `put --json` or `get --json` [default: on an edge replica, all its writes; on a standalone peer, those of the other peers]
+    pub(super) dot: Option<Dot>,
+    /// Instead of a dot, wait until this peer has all of the node's current writes on disk
+    #[arg(long, value_name = "PEER", conflicts_with_all = ["dot", "holders"])]
+    pub(super) peer: Option<String>,
+    /// Number of nodes that must have the write on disk
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(super) holders: Option<u32>,
+    /// How long to wait
+    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "5s")]
+    pub(super) wait: Duration,
+    #[command(flatten)]
+    pub(super) client: ClientArgs,
+}
 
 /// `kvdb wait`
 pub(super) fn wait(args: &WaitArgs) -> Result<(), Failure> {

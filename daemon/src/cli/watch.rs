@@ -1,21 +1,67 @@
 //! The `watch` command: prints one line per event and reconnects as needed.
 
 use std::io::IsTerminal as _;
+use std::path::PathBuf;
 
-use kvdb::Prefix;
+use clap::Args;
+use kvdb::{DatabaseName, Prefix};
 use kvdb_client::encoding::Encoding;
 use kvdb_client::{Database, ReadOptions, WatchEvent};
 use serde::Serialize;
 
-use super::args::WatchArgs;
 use super::failure::Failure;
 use super::hints;
 use super::key::parse;
 use super::output::{is_terminal, note, print, print_json};
+use super::read_flags::ReadArgs;
+use super::server_flags::ServerArgs;
 use super::table::preview;
 
 /// Characters of a value that a terminal shows.
 const PREVIEW_CHARS: usize = 200;
+
+#[derive(Args)]
+pub(super) struct WatchArgs {
+    /// Only keys below this prefix
+    #[arg(default_value = "/")]
+    pub(super) prefix: String,
+    /// Watch exactly this key instead of a prefix
+    #[arg(short, long, conflicts_with = "prefix")]
+    pub(super) key: Option<String>,
+    /// Resume after this token from an earlier watch of the same node or fleet [default: now]
+    #[arg(long, value_name = "TOKEN", conflicts_with = "list")]
+    pub(super) from: Option<String>,
+    /// With a pattern: resume from this file if it exists, and keep it current
+    #[arg(long, value_name = "FILE")]
+    pub(super) cursors: Option<PathBuf>,
+    /// List the current keys first
+    #[arg(long)]
+    pub(super) list: bool,
+    /// Also print a put when a key gains or loses a sibling that does not win
+    #[arg(long)]
+    pub(super) siblings: bool,
+    /// Exit after this many lines
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(super) limit: Option<u64>,
+    /// Print NDJSON records with tokens, dots and values up to 64 KiB
+    #[arg(long)]
+    pub(super) json: bool,
+    #[command(flatten)]
+    pub(super) read: ReadArgs,
+    #[command(flatten)]
+    pub(super) server: ServerArgs,
+    /// The database, or a pattern such as 'sales-*'
+    #[arg(long, env = "KVDB_DB", default_value = "default", value_name = "NAME", value_parser = name_or_pattern)]
+    pub(super) db: String,
+}
+
+fn name_or_pattern(text: &str) -> Result<String, kvdb::DatabaseNameError> {
+    // The server checks a pattern.
+    if !text.contains('*') {
+        DatabaseName::parse(text)?;
+    }
+    Ok(text.to_owned())
+}
 
 /// `kvdb watch`
 pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {

@@ -8,13 +8,12 @@ use kvdb_client::api::{DatabaseStats, Subscription};
 use kvdb_client::{Client, Document};
 
 use super::{labels, others};
-use crate::cli::args::WaitArgs;
 use crate::cli::failure::Failure;
 use crate::cli::output::{is_terminal, print};
 use crate::cli::progress::Progress;
 use crate::cli::table::Count;
 use crate::cli::transfers::{self, LOG_INTERVAL};
-use crate::cli::wait::in_steps;
+use crate::cli::wait::{WaitArgs, in_steps};
 use crate::problem::Code;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

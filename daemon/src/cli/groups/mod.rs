@@ -11,10 +11,11 @@ use kvdb::DatabaseName;
 use kvdb_client::api::{SubscribeRequest, Subscriber, Subscription};
 use kvdb_client::{Client, Database, Document};
 
-use super::args::{ServerArgs, ShowArgs, duration};
+use super::durations::duration;
 use super::failure::Failure;
 use super::input::read_bounded;
 use super::output::{fields, is_terminal, note, or, print, print_json, print_lines};
+use super::server_flags::{ServerArgs, ShowArgs};
 use super::table::{Table, date};
 use crate::limits::MAX_TICKET_BODY_BYTES;
 use crate::service::groups::has_ticket;

@@ -10,9 +10,10 @@ use kvdb_client::Client;
 use kvdb_client::api::{DatabaseStats, ShareRequest};
 
 use super::{DatabaseArgs, client, database, labels, no_ticket, others, read_ticket};
-use crate::cli::args::{ShowArgs, duration};
+use crate::cli::durations::duration;
 use crate::cli::failure::Failure;
 use crate::cli::output::{fields, is_terminal, note, print, print_json, print_lines};
+use crate::cli::server_flags::ShowArgs;
 use crate::cli::table::{Table, date};
 use crate::problem::Code;
 

@@ -12,11 +12,12 @@ use kvdb::Prefix;
 use kvdb_import::{Charset, Entry, Format, ImportError, Options, Report, Sink};
 use strum::VariantNames as _;
 
-use super::args::{ClientArgs, WriteArgs};
 use super::failure::Failure;
 use super::input::open_file;
 use super::output::note;
 use super::progress::Progress;
+use super::server_flags::ClientArgs;
+use super::write_flags::WriteArgs;
 use crate::limits::MAX_TTL_MS;
 use writer::Writer;
 

@@ -20,8 +20,9 @@ use std::time::Duration;
 use clap::Args;
 use nix::sys::signal::Signal;
 
-use super::args::{ClientArgs, duration};
+use super::durations::duration;
 use super::failure::Failure;
+use super::server_flags::ClientArgs;
 use relay::Link;
 use supervisor::Supervisor;
 
