@@ -121,7 +121,7 @@ pub fn predates_0_5(streams: &Streams, peer: PeerId) -> bool {
     streams
         .2
         .newest(peer)
-        .is_some_and(|link| link.2.get() == Some(&true))
+        .is_some_and(|link| link.predates_0_5.get() == Some(&true))
 }
 
 /// Whether a peer is connected and runs release 0.5.0 or later. `protocol` must be new in that release: if the peer has not identified
@@ -130,8 +130,8 @@ pub async fn runs_0_5_or_later(streams: &Streams, peer: PeerId, protocol: &'stat
     let Some(link) = streams.2.newest(peer) else {
         return false;
     };
-    if link.2.get().is_none() && link.open(protocol).await.is_ok() {
-        link.2.get_or_init(|| false);
+    if link.predates_0_5.get().is_none() && link.open(protocol).await.is_ok() {
+        link.predates_0_5.get_or_init(|| false);
     }
-    link.2.get() == Some(&false)
+    link.predates_0_5.get() == Some(&false)
 }

@@ -3,8 +3,12 @@
 //! It is a part of the [event loop](super::EventLoop), and never blocks. Log reads run on blocking threads.
 
 mod activity;
+mod callers;
 mod catch_up;
 mod discovery;
+mod status_timer;
+mod store_tasks;
+mod tasks;
 #[cfg(test)]
 mod tests;
 
@@ -15,14 +19,11 @@ use std::time::Instant;
 
 use crdt::{DatabaseId, SnapshotId, Zip215};
 use futures::StreamExt as _;
-use futures::future::BoxFuture;
-use futures::stream::FuturesUnordered;
 use kvdb_proto::discovery::{Discovery, DiscoveryOptions, Event as DiscoveryEvent, address};
 use kvdb_proto::engine::types::EngineEvent;
-use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::internal::Change;
 use kvdb_proto::replication::access::{Access, Policy};
-use kvdb_proto::replication::backend::{Backend, SnapshotView as _, read};
+use kvdb_proto::replication::backend::Backend;
 use kvdb_proto::replication::gossip::GossipOptions;
 use kvdb_proto::replication::internal::catch_up::{
     AnyFrame, Event as CatchUpEvent, NEWCOMER_BYTES, enable, take_actions,
@@ -32,10 +33,8 @@ use kvdb_proto::replication::internal::{
     frames_arriving, hurry, moving_links, outgoing, postpone_challenges, send_interval_to,
 };
 use kvdb_proto::replication::limits::{EVENT_QUEUE, MAX_DURABLE_CHANGES};
-use kvdb_proto::replication::machine::{Input, NetMachine, NetMachineOptions, Output, Ticket};
-use kvdb_proto::replication::sync::{OpenedView, RepairFailure};
-
-use kvdb_proto::replication::{Moment, lanes, peer_in};
+use kvdb_proto::replication::machine::{Input, NetMachine, NetMachineOptions, Output};
+use kvdb_proto::replication::{Moment, peer_in};
 use libp2p::gossipsub::MessageId;
 use libp2p::identity::Keypair;
 use libp2p::swarm::dial_opts::PeerCondition;
@@ -47,39 +46,18 @@ use super::EventSource;
 use super::app_streams::Streams;
 use super::handle::{Command, NetHandle, Shared};
 use super::options::{NetworkError, NetworkOptions};
-use super::streams::{Link, Report, longest_queue};
+use super::streams::{Link, Report, StreamReport, longest_queue};
 use super::swarm::{Event, Network};
 use super::verifier::BlockVerifier;
+use callers::WaitingCallers;
+use status_timer::StatusTimer;
+use store_tasks::{Deliveries, StoreTasks};
+use tasks::{Done, TaskSpawner};
 
 /// The sync protocol.
 const SYNC: &str = "/kvdb/sync/1";
 /// Events handled between polls of the swarm.
 const BURST: usize = 64;
-/// Interval between peer status updates. It grows with the number of databases, since thousands
-/// take milliseconds to list, and is capped to keep readiness current.
-const STATUS_PAUSE: Moment = Moment::from_millis(100);
-const STATUS_PAUSE_PER_DATABASE: Moment = Moment::from_millis(1);
-const MAX_STATUS_PAUSE: Moment = Moment::from_secs(2);
-/// Pings and gossip never stop and change little, so their updates wait this many intervals.
-const ROUTINE_STATUS_PAUSES: u32 = 10;
-
-/// The result of a spawned task.
-#[derive(Debug)]
-enum Done<V> {
-    /// Passed to the machine unchanged.
-    Input(Box<Input<OwnedSemaphorePermit>>),
-    Discovery(DiscoveryEvent),
-    CatchUp(CatchUpEvent),
-    ViewOpened(SnapshotId, Option<(OpenedView, Arc<V>)>),
-    Opened(PeerId, Result<Stream, String>),
-    Incoming(PeerId, Stream),
-}
-
-impl<V> From<Input<OwnedSemaphorePermit>> for Done<V> {
-    fn from(input: Input<OwnedSemaphorePermit>) -> Self {
-        Self::Input(Box::new(input))
-    }
-}
 
 /// Starts replication.
 ///
@@ -173,22 +151,19 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
         discovery: Discovery::new(me, discovery, dns_seeds),
         identified: false,
         links: BTreeMap::new(),
-        deliveries: FuturesUnordered::new(),
+        deliveries: Deliveries::new(),
         arriving: None,
         early: BTreeMap::new(),
         views: BTreeMap::new(),
-        dials: BTreeMap::new(),
-        next_dial: 0,
-        repairs: BTreeMap::new(),
+        callers: WaitingCallers::default(),
         started: Instant::now(),
-        status_due: None,
-        status_pause: STATUS_PAUSE,
+        status_timer: StatusTimer::new(),
         shared,
         durable,
         reports,
         verifier: Arc::default(),
         queued: Arc::default(),
-        done,
+        tasks: TaskSpawner { done },
     };
     driver.change_access(|policy| policy.allow.clone_from(&options.allow));
     event_loop.add(Box::pin(driver.run(
@@ -231,29 +206,23 @@ pub(super) struct Driver<B: Backend> {
     /// A peer has announced its addresses since the last status update.
     identified: bool,
     links: BTreeMap<PeerId, Link>,
-    /// The deliveries of received blocks that the engine has not finished yet.
-    deliveries: FuturesUnordered<BoxFuture<'static, Input<OwnedSemaphorePermit>>>,
+    deliveries: Deliveries,
     /// A new stream, until the machine accepts or rejects it.
     arriving: Option<Stream>,
     /// Streams accepted before their connection was reported.
     early: BTreeMap<PeerId, Stream>,
     /// Views of outgoing snapshots.
     views: BTreeMap<SnapshotId, Arc<B::View>>,
-    /// Callers that wait for a dial.
-    dials: BTreeMap<Ticket, oneshot::Sender<Result<(), String>>>,
-    next_dial: u64,
-    /// Callers that wait for a repair.
-    repairs: BTreeMap<DatabaseId, oneshot::Sender<Result<(), RepairFailure>>>,
+    callers: WaitingCallers,
     started: Instant,
-    status_due: Option<Moment>,
-    status_pause: Moment,
+    status_timer: StatusTimer,
     shared: Arc<Mutex<Shared>>,
     durable: broadcast::Sender<DatabaseId>,
-    reports: mpsc::Sender<(PeerId, u64, Report)>,
+    reports: mpsc::Sender<StreamReport>,
     verifier: Arc<BlockVerifier>,
     /// Bytes queued for all peers.
     queued: Arc<AtomicUsize>,
-    done: mpsc::Sender<Done<B::View>>,
+    tasks: TaskSpawner<B::View>,
 }
 
 impl<B: Backend> Driver<B> {
@@ -261,7 +230,7 @@ impl<B: Backend> Driver<B> {
         mut self,
         mut events: N,
         mut commands: mpsc::Receiver<Command>,
-        mut streams: mpsc::Receiver<(PeerId, u64, Report)>,
+        mut streams: mpsc::Receiver<StreamReport>,
         mut finished: mpsc::Receiver<Done<B::View>>,
     ) {
         let mut handles = true;
@@ -277,11 +246,11 @@ impl<B: Backend> Driver<B> {
             }
             tokio::select! {
                 event = self.network.next() => self.network_event(event),
-                Some((peer, epoch, event)) = streams.recv() => {
-                    self.stream_event(peer, epoch, event);
+                Some(report) = streams.recv() => {
+                    self.stream_event(report);
                     for _ in 1..BURST {
-                        let Ok((peer, epoch, event)) = streams.try_recv() else { break };
-                        self.stream_event(peer, epoch, event);
+                        let Ok(report) = streams.try_recv() else { break };
+                        self.stream_event(report);
                     }
                 }
                 Some(done) = finished.recv() => {
@@ -337,7 +306,7 @@ impl<B: Backend> Driver<B> {
         [
             self.machine.lock().wake(),
             self.discovery.wake(),
-            self.status_due,
+            self.status_timer.wake(),
         ]
         .into_iter()
         .flatten()
@@ -358,8 +327,7 @@ impl<B: Backend> Driver<B> {
         if self.discovery.wake().is_some_and(|at| at <= now) {
             self.poll_discovery();
         }
-        if self.status_due.is_some_and(|at| at <= now) {
-            self.status_due = None;
+        if self.status_timer.take_due(now) {
             self.publish_status();
         }
     }
@@ -392,12 +360,7 @@ impl<B: Backend> Driver<B> {
     }
 
     fn touch_status(&mut self) {
-        self.publish_status_within(self.status_pause);
-    }
-
-    fn publish_status_within(&mut self, pause: Moment) {
-        let at = self.now() + pause;
-        self.status_due = Some(self.status_due.map_or(at, |due| due.min(at)));
+        self.status_timer.schedule(self.now());
     }
 
     fn publish_status(&mut self) {
@@ -405,8 +368,7 @@ impl<B: Backend> Driver<B> {
         let machine = self.machine.lock();
         let peers = machine.peers(now);
         let databases: usize = peers.iter().map(|peer| peer.databases.len()).sum();
-        let longer = STATUS_PAUSE_PER_DATABASE * u32::try_from(databases).unwrap_or(u32::MAX);
-        self.status_pause = (STATUS_PAUSE + longer).min(MAX_STATUS_PAUSE);
+        self.status_timer.adapt_to(databases);
         let mut shared = self.shared.lock();
         activity::note_peers(&shared.peers, &peers);
         shared.set_peers(peers, self.started + now);
@@ -517,12 +479,7 @@ impl<B: Backend> Driver<B> {
                     self.count("dials_failed");
                 }
             }
-            Output::DialDone(ticket, outcome) => {
-                // The caller may have stopped waiting.
-                if let Some(caller) = self.dials.remove(&ticket) {
-                    let _ = caller.send(outcome);
-                }
-            }
+            Output::DialDone(ticket, outcome) => self.callers.finish_dial(ticket, outcome),
             Output::Disconnect(peer) => self.network.disconnect(peer),
             Output::CloseConnection(connection) => self.network.close_connection(connection),
             Output::OpenStream(peer) => self.open_stream(peer),
@@ -542,7 +499,7 @@ impl<B: Backend> Driver<B> {
             | Output::ReadView { .. }
             | Output::Stage { .. }
             | Output::ReadRange { .. } => {
-                self.snapshot_work(output);
+                self.store_tasks().snapshot_work(output);
             }
             Output::CloseView(id) => {
                 if let Some(view) = self.views.remove(&id) {
@@ -551,7 +508,7 @@ impl<B: Backend> Driver<B> {
                 }
             }
             Output::ReadLog { .. } | Output::Deliver(_) | Output::DeliverGossip { .. } => {
-                self.work(output);
+                self.store_tasks().block_work(output);
             }
             Output::PauseGossip(peer, pause) => self.network.pause_gossip(peer, pause),
             Output::Subscribe(topic) => {
@@ -575,12 +532,7 @@ impl<B: Backend> Driver<B> {
                 }
             }
             Output::Count(what) => self.count(what),
-            Output::Repaired(database, outcome) => {
-                // The caller may have stopped waiting.
-                if let Some(caller) = self.repairs.remove(&database) {
-                    let _ = caller.send(outcome);
-                }
-            }
+            Output::Repaired(database, outcome) => self.callers.finish_repair(database, outcome),
             // The machine already logs it and shows it in the status.
             Output::Disagreement(..) => self.touch_status(),
         }
@@ -598,138 +550,18 @@ impl<B: Backend> Driver<B> {
         }
     }
 
-    /// Spawns engine and store operations.
-    fn work(&mut self, output: Output<OwnedSemaphorePermit>) {
-        let backend = self.backend.clone();
-        match output {
-            Output::ReadLog {
-                session,
-                database,
-                from,
-                max_bytes,
-                skip,
-            } => {
-                self.spawn_blocking(move || {
-                    let chunk = read(&backend, &database, &from, max_bytes, &skip);
-                    if let Err(error) = &chunk {
-                        tracing::warn!(%database, %error, "cannot read the log for a peer");
-                    }
-                    Input::LogRead(session, chunk.ok())
-                });
-            }
-            Output::Deliver(lanes::Load {
-                session,
-                database,
-                source,
-                blocks,
-                bytes,
-                room,
-            }) => {
-                self.deliveries.push(Box::pin(async move {
-                    let count = blocks.len();
-                    let result = backend.deliver(database, blocks, source).await;
-                    if let Err(error) = &result {
-                        tracing::warn!(%database, %error, "received blocks were not merged");
-                    }
-                    drop(room);
-                    Input::Delivered(session, bytes, lanes::outcome(result, count))
-                }));
-            }
-            Output::DeliverGossip {
-                database,
-                from,
-                author,
-                source,
-                block,
-            } => {
-                self.spawn(async move {
-                    let delivery = backend.deliver(database, vec![block], source).await.ok();
-                    Input::GossipDelivered {
-                        database,
-                        from,
-                        author,
-                        delivery,
-                    }
-                });
-            }
-            _ => {}
+    fn store_tasks(&self) -> StoreTasks<'_, B> {
+        StoreTasks {
+            backend: &self.backend,
+            views: &self.views,
+            deliveries: &self.deliveries,
+            tasks: &self.tasks,
         }
-    }
-
-    /// Spawns the store operations of snapshots and range comparisons.
-    fn snapshot_work(&mut self, output: Output<OwnedSemaphorePermit>) {
-        let backend = self.backend.clone();
-        match output {
-            Output::OpenView { id, database } => {
-                self.spawn_blocking(move || {
-                    let opened = backend
-                        .view(&database)
-                        .and_then(|view| Ok((view.opened(id)?, Arc::new(view))));
-                    if let Err(error) = &opened {
-                        tracing::warn!(%database, %error, "cannot open a view for a snapshot");
-                    }
-                    Done::ViewOpened(id, opened.ok())
-                });
-            }
-            Output::ReadView { id, at } => {
-                let Some(view) = self.views.get(&id).cloned() else {
-                    return;
-                };
-                self.spawn_blocking(move || {
-                    let chunk = view.read(&at);
-                    if let Err(error) = &chunk {
-                        tracing::warn!(%id, %error, "cannot read a snapshot for a peer");
-                    }
-                    Input::ViewRead(id, at, chunk.ok())
-                });
-            }
-            Output::ReadRange {
-                reader,
-                database,
-                task,
-            } => {
-                self.spawn_blocking(move || {
-                    let read = backend.read_range(&database, &task);
-                    if let Err(error) = &read {
-                        tracing::warn!(%database, %error, "cannot read rows to compare them with a peer's");
-                    }
-                    Input::RangeRead(reader, database, read.ok())
-                });
-            }
-            Output::Stage {
-                database,
-                id,
-                write,
-            } => {
-                self.spawn(async move {
-                    let result = backend.stage(database, write.clone()).await;
-                    if let Err(WriteError::DiskFull { free, .. }) = &result {
-                        tracing::warn!(%database, free, "failed to stage a snapshot for lack of space; will retry");
-} else if let Err(error) = &result {
-                        tracing::warn!(%database, %error, "failed to stage snapshot data");
-                    }
-                    Input::Staged(database, id, result.is_ok().then_some(write))
-                });
-            }
-            _ => {}
-        }
-    }
-
-    /// Runs a task and queues its result, which is dropped if the driver has stopped.
-    fn spawn(&self, task: impl Future<Output: Into<Done<B::View>> + Send> + Send + 'static) {
-        let done = self.done.clone();
-        crate::task::spawn(async move { drop(done.send(task.await.into()).await) });
-    }
-
-    /// Like [`Self::spawn`], on the blocking pool.
-    fn spawn_blocking<T: Into<Done<B::View>>>(&self, task: impl FnOnce() -> T + Send + 'static) {
-        let done = self.done.clone();
-        crate::task::spawn_blocking(move || drop(done.blocking_send(task().into())));
     }
 
     fn open_stream(&self, peer: PeerId) {
         let links = self.network.links();
-        self.spawn(async move {
+        self.tasks.spawn(async move {
             let stream = links
                 .open(peer, SYNC)
                 .await
@@ -738,7 +570,14 @@ impl<B: Backend> Driver<B> {
         });
     }
 
-    fn stream_event(&mut self, peer: PeerId, epoch: u64, report: Report) {
+    fn stream_event(
+        &mut self,
+        StreamReport {
+            peer,
+            epoch,
+            report,
+        }: StreamReport,
+    ) {
         activity::note_report(&report);
         self.touch_status();
         match report {
@@ -792,11 +631,11 @@ impl<B: Backend> Driver<B> {
             Event::Input(input) => matches!(**input, Input::Ping(..)),
             _ => false,
         };
-        self.publish_status_within(match is_routine {
-            true if crate::idle::is_idle() => crate::idle::ROUND,
-            true => self.status_pause * ROUTINE_STATUS_PAUSES,
-            false => self.status_pause,
-        });
+        if is_routine {
+            self.status_timer.schedule_routine(self.now());
+        } else {
+            self.touch_status();
+        }
         match event {
             Event::Discovery(event) => self.discover(event),
             Event::Change(change) => self.apply(change),
@@ -901,13 +740,12 @@ impl<B: Backend> Driver<B> {
             }
             Command::Discover(event) => self.discover(event),
             Command::Dial(address, reply, taken) => {
-                self.next_dial += 1;
-                let ticket = Ticket(self.next_dial);
+                let ticket = self.callers.next_dial();
                 let (room, outputs) = self.machine.lock().dial(address, ticket, self.now());
                 // The caller may have stopped waiting.
                 let _ = taken.send(room);
                 if room {
-                    self.dials.insert(ticket, reply);
+                    self.callers.add_dial(ticket, reply);
                 }
                 self.execute(outputs);
             }
@@ -970,11 +808,9 @@ impl<B: Backend> Driver<B> {
                 self.execute(outputs);
             }
             Command::Repair(database, peer, purpose, reply) => {
-                if self.repairs.contains_key(&database) {
-                    let _ = reply.send(Err(RepairFailure::Busy));
+                if !self.callers.add_repair(database, reply) {
                     return;
                 }
-                self.repairs.insert(database, reply);
                 let outputs = self
                     .machine
                     .lock()

@@ -1,4 +1,4 @@
-//! Bounds pending inbound handshakes. At the limit, evicts the oldest handshake of the address that has the most, so that
+//! Bounds pending inbound handshakes. At the limit, aborts the oldest handshake of the address that has the most, so that
 //! idle connections cannot lock other peers out.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -36,7 +36,7 @@ impl<O> Handshakes<O> {
 struct Waiting(VecDeque<(Option<IpAddr>, oneshot::Sender<()>)>);
 
 impl Waiting {
-    /// Registers a handshake and returns its eviction signal.
+    /// Registers a handshake and returns the signal that aborts it.
     fn add(&mut self, from: &Multiaddr) -> oneshot::Receiver<()> {
         self.0.retain(|(_, end)| !end.is_closed());
         while self.0.len() >= MAX_PENDING_INCOMING {
@@ -111,7 +111,7 @@ impl<O: Send + 'static> Transport for Handshakes<O> {
     }
 }
 
-/// Wraps a handshake so that it fails on eviction.
+/// Wraps a handshake so that it fails when it is aborted.
 fn bounded<O: Send + 'static>(
     upgrade: impl Future<Output = io::Result<O>> + Send + Unpin + 'static,
     ended: oneshot::Receiver<()>,
@@ -125,7 +125,7 @@ fn bounded<O: Send + 'static>(
                 );
                 Err(io::Error::new(io::ErrorKind::ConnectionAborted, what))
             }
-            // The transport was dropped, so no eviction can follow.
+            // The transport was dropped, so no abort can follow.
             Either::Right((Err(_), upgrade)) => upgrade.await,
         }
     }
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn oldest_handshake_of_the_busiest_address_is_evicted() {
+    async fn oldest_handshake_of_the_busiest_address_is_aborted() {
         let mut waiting = Waiting::default();
         let mut honest = waiting.add(&from(1));
         let mut silent: VecDeque<_> = (1..MAX_PENDING_INCOMING)
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn evicted_handshake_reports_why_and_others_continue() {
+    async fn aborted_handshake_reports_why_and_others_continue() {
         let (end, ended) = oneshot::channel();
         end.send(()).unwrap();
         let error = bounded(futures::future::pending::<io::Result<()>>(), ended)

@@ -28,8 +28,12 @@ const MAX_NEGOTIATIONS: usize = 64;
 /// The default timeout for opening a stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-type Reply = oneshot::Sender<Result<Stream, OpenError>>;
-type Request = (&'static str, Reply);
+/// Asks a connection for an outbound stream.
+pub(super) struct OpenRequest {
+    protocol: &'static str,
+    reply: oneshot::Sender<Result<Stream, OpenError>>,
+    timeout: Duration,
+}
 
 /// Why a stream did not open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -44,12 +48,12 @@ pub enum OpenError {
 
 /// A handle for opening streams on one connection.
 #[derive(Clone)]
-pub(super) struct Link(
-    mpsc::Sender<(Request, Duration)>,
-    pub(super) ConnectionId,
+pub(super) struct Link {
+    requests: mpsc::Sender<OpenRequest>,
+    pub(super) connection: ConnectionId,
     /// Whether the peer predates release 0.5.0, once that is known.
-    pub(super) Arc<OnceLock<bool>>,
-);
+    pub(super) predates_0_5: Arc<OnceLock<bool>>,
+}
 
 impl Link {
     pub(super) async fn open(&self, protocol: &'static str) -> Result<Stream, OpenError> {
@@ -63,8 +67,13 @@ impl Link {
         timeout: Duration,
     ) -> Result<Stream, OpenError> {
         let (reply, stream) = oneshot::channel();
+        let request = OpenRequest {
+            protocol,
+            reply,
+            timeout,
+        };
         // A closed connection drops the reply.
-        drop(self.0.send(((protocol, reply), timeout)).await);
+        drop(self.requests.send(request).await);
         stream.await.unwrap_or(Err(OpenError::Unreachable))
     }
 }
@@ -87,7 +96,9 @@ struct State {
 impl State {
     fn to(&self, peer: PeerId) -> impl DoubleEndedIterator<Item = &Link> {
         let links = self.links.iter().filter(move |(id, _)| *id == peer);
-        links.map(|(_, link)| link).filter(|it| !it.0.is_closed())
+        links
+            .map(|(_, link)| link)
+            .filter(|it| !it.requests.is_closed())
     }
 }
 
@@ -136,8 +147,8 @@ impl Links {
 
     /// Records whether the peer on a connection predates release 0.5.0. Releases 0.2.0 and 0.4.0 report the version of their predecessor.
     pub(super) fn identified(&self, peer: PeerId, id: ConnectionId, agent: &str) {
-        if let Some(link) = self.0.lock().to(peer).find(|link| link.1 == id) {
-            link.2
+        if let Some(link) = self.0.lock().to(peer).find(|link| link.connection == id) {
+            link.predates_0_5
                 .get_or_init(|| matches!(agent, "kvdb/0.1.0" | "kvdb/0.3.0"));
         }
     }
@@ -174,8 +185,13 @@ impl Links {
     fn connected(&self, peer: PeerId, id: ConnectionId) -> Handler {
         let (sender, requests) = mpsc::channel(MAX_NEGOTIATIONS);
         let links = &mut self.0.lock().links;
-        links.retain(|(_, link)| !link.0.is_closed());
-        links.push((peer, Link(sender, id, Arc::default())));
+        links.retain(|(_, link)| !link.requests.is_closed());
+        let link = Link {
+            requests: sender,
+            connection: id,
+            predates_0_5: Arc::default(),
+        };
+        links.push((peer, link));
         Handler {
             peer,
             links: self.clone(),
@@ -241,7 +257,7 @@ impl NetworkBehaviour for Links {
 pub(super) struct Handler {
     peer: PeerId,
     links: Links,
-    requests: mpsc::Receiver<(Request, Duration)>,
+    requests: mpsc::Receiver<OpenRequest>,
     negotiating: usize,
 }
 
@@ -251,7 +267,7 @@ impl ConnectionHandler for Handler {
     type InboundProtocol = Protocols;
     type OutboundProtocol = ReadyUpgrade<&'static str>;
     type InboundOpenInfo = ();
-    type OutboundOpenInfo = Request;
+    type OutboundOpenInfo = OpenRequest;
 
     fn listen_protocol(&self) -> SubstreamProtocol<Protocols> {
         SubstreamProtocol::new(Protocols(self.links.protocols()), ())
@@ -263,12 +279,12 @@ impl ConnectionHandler for Handler {
     ) -> Poll<ConnectionHandlerEvent<Self::OutboundProtocol, Self::OutboundOpenInfo, Infallible>>
     {
         while self.negotiating < MAX_NEGOTIATIONS
-            && let Some(((name, reply), timeout)) = ready!(self.requests.poll_recv(cx))
+            && let Some(request) = ready!(self.requests.poll_recv(cx))
         {
-            if !reply.is_closed() {
+            if !request.reply.is_closed() {
                 self.negotiating += 1;
-                let protocol = SubstreamProtocol::new(ReadyUpgrade::new(name), (name, reply))
-                    .with_timeout(timeout);
+                let (upgrade, timeout) = (ReadyUpgrade::new(request.protocol), request.timeout);
+                let protocol = SubstreamProtocol::new(upgrade, request).with_timeout(timeout);
                 return Poll::Ready(ConnectionHandlerEvent::OutboundSubstreamRequest { protocol });
             }
         }
@@ -290,14 +306,15 @@ impl ConnectionHandler for Handler {
             }
             ConnectionEvent::FullyNegotiatedOutbound(outbound) => {
                 self.negotiating -= 1;
-                drop(outbound.info.1.send(Ok(outbound.protocol)));
+                drop(outbound.info.reply.send(Ok(outbound.protocol)));
             }
             ConnectionEvent::DialUpgradeError(failure) => {
                 self.negotiating -= 1;
-                if let (StreamUpgradeError::NegotiationFailed, (name, reply)) =
+                if let (StreamUpgradeError::NegotiationFailed, request) =
                     (failure.error, failure.info)
                 {
-                    drop(reply.send(Err(OpenError::Unsupported(name))));
+                    let error = OpenError::Unsupported(request.protocol);
+                    drop(request.reply.send(Err(error)));
                 }
             }
             _ => {}

@@ -44,15 +44,26 @@ const EDGE_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long the connections to one peer are pinged quickly once there are several, so that discovery can find the dead ones.
 const COMPARISON: Duration = Duration::from_secs(10);
 
-type Key = (PeerId, ConnectionId);
+/// Sorts by peer first, so that a peer's connections form a range.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PingKey {
+    peer: PeerId,
+    id: ConnectionId,
+}
 
-/// A round-trip time, or `None` if the connection has stopped responding.
-pub(super) type Pong = (PeerId, ConnectionId, Option<Duration>);
+/// The outcome of a ping.
+#[derive(Clone, Copy)]
+pub(super) struct Pong {
+    pub(super) peer: PeerId,
+    pub(super) connection: ConnectionId,
+    /// The round-trip time, or `None` if the connection has stopped responding.
+    pub(super) time: Option<Duration>,
+}
 
 /// Pings every connection. Dropping it ends all tasks.
 pub(super) struct Pinger {
     /// Each connection's ping interval; `None` while its peer has several connections. Dropping a sender ends that connection's task.
-    intervals: BTreeMap<Key, watch::Sender<Option<Duration>>>,
+    intervals: BTreeMap<PingKey, watch::Sender<Option<Duration>>>,
     idle: Arc<Idle>,
     sender: mpsc::Sender<Pong>,
     pub(super) pongs: mpsc::Receiver<Pong>,
@@ -81,17 +92,18 @@ impl Pinger {
     /// Starts pinging a new connection. The peer's older connections are pinged at once too, because they count as dead if newer ones keep
     /// responding before them.
     pub(super) fn connected(&mut self, peer: PeerId, id: ConnectionId, link: Link, is_quic: bool) {
-        for (_, older) in self.intervals.iter().filter(|(key, _)| key.0 == peer) {
+        for (_, older) in self.intervals.iter().filter(|(key, _)| key.peer == peer) {
             older.send_replace(None);
         }
         let (interval, receiver) = watch::channel(Some(PING_INTERVAL));
-        self.intervals.insert((peer, id), interval);
+        let key = PingKey { peer, id };
+        self.intervals.insert(key, interval);
         self.update_intervals();
         let connection = Connection {
             is_quic,
             ..Connection::default()
         };
-        self.idle.connections.lock().insert((peer, id), connection);
+        self.idle.connections.lock().insert(key, connection);
         let policy = self.idle.gate.policy();
         let edge_interval = match (policy.rules.role, policy.of(&peer)) {
             (LocalRole::Full, Access::Replica { .. }) => Some(MEMBER_INTERVAL),
@@ -109,12 +121,13 @@ impl Pinger {
                 None => PING_TIMEOUT,
             },
         };
-        crate::task::spawn(run(link, (peer, id), schedule, self.sender.clone()));
+        crate::task::spawn(run(link, key, schedule, self.sender.clone()));
     }
 
     pub(super) fn closed(&mut self, peer: PeerId, id: ConnectionId) {
-        self.intervals.remove(&(peer, id));
-        self.idle.connections.lock().remove(&(peer, id));
+        let key = PingKey { peer, id };
+        self.intervals.remove(&key);
+        self.idle.connections.lock().remove(&key);
         self.update_intervals();
     }
 
@@ -155,7 +168,14 @@ impl Pinger {
     }
 
     /// See [`IdlePings::observed_at`].
-    pub(super) fn observed_at(&self, key: Key, observed: &Multiaddr, own: &[IpAddr]) {
+    pub(super) fn observed_at(
+        &self,
+        peer: PeerId,
+        id: ConnectionId,
+        observed: &Multiaddr,
+        own: &[IpAddr],
+    ) {
+        let key = PingKey { peer, id };
         if let Some(connection) = self.idle.connections.lock().get_mut(&key) {
             connection.pings.observed_at(observed, own);
         }
@@ -181,7 +201,7 @@ impl Pinger {
         let usual =
             (PING_INTERVAL * (count / PINGS_PER_INTERVAL)).clamp(PING_INTERVAL, MAX_PING_INTERVAL);
         let all: Vec<_> = self.intervals.iter().collect();
-        for same_peer in all.chunk_by(|(a, _), (b, _)| a.0 == b.0) {
+        for same_peer in all.chunk_by(|(a, _), (b, _)| a.peer == b.peer) {
             let new = (same_peer.len() == 1).then_some(usual);
             for (_, interval) in same_peer {
                 interval.send_if_modified(|old| {
@@ -192,13 +212,17 @@ impl Pinger {
     }
 }
 
-fn keys_of(peer: PeerId) -> RangeInclusive<Key> {
-    (peer, ConnectionId::new_unchecked(0))..=(peer, ConnectionId::new_unchecked(usize::MAX))
+fn keys_of(peer: PeerId) -> RangeInclusive<PingKey> {
+    let key = |id| PingKey {
+        peer,
+        id: ConnectionId::new_unchecked(id),
+    };
+    key(0)..=key(usize::MAX)
 }
 
 /// The idle schedules, shared with the tasks that send and answer pings.
 struct Idle {
-    connections: Mutex<BTreeMap<Key, Connection>>,
+    connections: Mutex<BTreeMap<PingKey, Connection>>,
     started: Instant,
     gate: Arc<GateControl>,
 }
@@ -217,12 +241,12 @@ struct Connection {
 
 impl Idle {
     /// The start of a ping's timeout: when the first unanswered ping was sent, or when the link last transferred data if that is later.
-    fn silent_since(&self, key: Key, unanswered: Instant) -> Instant {
+    fn silent_since(&self, key: PingKey, unanswered: Instant) -> Instant {
         let moved_at = self.connections.lock().get(&key).and_then(|it| it.moved_at);
         moved_at.map_or(unanswered, |at| at.max(unanswered))
     }
 
-    fn sent(&self, key: Key) {
+    fn sent(&self, key: PingKey) {
         if let Some(connection) = self.connections.lock().get_mut(&key) {
             let now = self.started.elapsed();
             connection.pings.sent(now, rand::random());
@@ -238,9 +262,9 @@ impl Idle {
     }
 
     /// When an idle connection's next ping is due; `None` if it is due already or the idle schedule does not apply.
-    fn due(&self, key: Key) -> Option<(Instant, Arc<Notify>)> {
+    fn due(&self, key: PingKey) -> Option<(Instant, Arc<Notify>)> {
         let policy = self.gate.policy();
-        if !policy.is_standalone_link(&key.0) && *policy.of(&key.0) != Access::Relay {
+        if !policy.is_standalone_link(&key.peer) && *policy.of(&key.peer) != Access::Relay {
             return None;
         }
         let connections = self.connections.lock();
@@ -250,7 +274,7 @@ impl Idle {
     }
 
     /// Waits for as long as acknowledgements keep postponing the next ping, and returns whether any did.
-    async fn wait_for_silence(&self, key: Key) -> bool {
+    async fn wait_for_silence(&self, key: PingKey) -> bool {
         let next = || self.connections.lock().get_mut(&key)?.silent_until.take();
         let mut has_waited = false;
         while let Some(at) = next() {
@@ -261,7 +285,7 @@ impl Idle {
     }
 
     /// Waits for as long as the connection needs no ping.
-    async fn wait(&self, key: Key) {
+    async fn wait(&self, key: PingKey) {
         while let Some((due, changed)) = self.due(key) {
             // After a timeout or a notification alike, the loop checks the schedule again.
             let _ = timeout_at(due, changed.notified()).await;
@@ -277,18 +301,13 @@ struct Schedule {
     timeout: Duration,
 }
 
-async fn run(
-    link: Link,
-    (peer, id): (PeerId, ConnectionId),
-    mut schedule: Schedule,
-    pongs: mpsc::Sender<Pong>,
-) {
+async fn run(link: Link, key: PingKey, mut schedule: Schedule, pongs: mpsc::Sender<Pong>) {
     let (mut stream, mut unanswered) = (None, None);
     let (mut changed_at, mut origin) = (Instant::now(), schedule.idle.started);
     loop {
-        schedule.idle.sent((peer, id));
+        schedule.idle.sent(key);
         let sent = *unanswered.get_or_insert_with(Instant::now);
-        let deadline = || schedule.idle.silent_since((peer, id), sent) + schedule.timeout;
+        let deadline = || schedule.idle.silent_since(key, sent) + schedule.timeout;
         let mut exchange = Box::pin(ping(&link, &mut stream));
         let time = loop {
             match timeout_at(deadline(), &mut exchange).await {
@@ -301,8 +320,13 @@ async fn run(
         drop(exchange);
         unanswered.take_if(|_| time.is_some());
         if time.is_some() || Instant::now() >= deadline() {
+            let pong = Pong {
+                peer: key.peer,
+                connection: key.id,
+                time,
+            };
             // Fails only if the network has ended.
-            let _ = pongs.send((peer, id, time)).await;
+            let _ = pongs.send(pong).await;
         }
         let usual = schedule.interval.borrow().filter(|_| time.is_some());
         let may_idle = time.is_some() && (usual.is_some() || changed_at.elapsed() >= COMPARISON);
@@ -312,14 +336,14 @@ async fn run(
             let round = sleep(until_next_round(origin.elapsed(), interval));
             if may_idle {
                 // Wait for the idle schedule first, so that an idle node does not wake up for the round.
-                schedule.idle.wait((peer, id)).await;
+                schedule.idle.wait(key).await;
             }
             round.await;
-            if usual.is_some() && schedule.idle.wait_for_silence((peer, id)).await {
+            if usual.is_some() && schedule.idle.wait_for_silence(key).await {
                 origin = Instant::now();
             }
             if may_idle {
-                schedule.idle.wait((peer, id)).await;
+                schedule.idle.wait(key).await;
             }
         };
         tokio::select! {

@@ -107,8 +107,16 @@ impl Drop for Queued {
     }
 }
 
-/// Carries stream events to the driver, tagged with peer and epoch.
-pub(super) type Reports = mpsc::Sender<(PeerId, u64, Report)>;
+/// Carries stream events to the driver.
+pub(super) type Reports = mpsc::Sender<StreamReport>;
+
+/// A report, and the stream that it comes from.
+#[derive(Debug)]
+pub(super) struct StreamReport {
+    pub(super) peer: PeerId,
+    pub(super) epoch: u64,
+    pub(super) report: Report,
+}
 
 #[derive(Debug)]
 pub(super) enum Report {
@@ -149,8 +157,15 @@ impl Link {
                     ReadError::Wire(error) => StreamEvent::Garbage(error.to_string()),
                     error => StreamEvent::Ended(error.to_string()),
                 };
+                let report = Report::Sync(event);
                 // Fails only if the driver has stopped.
-                let _ = reports.send((peer, epoch, Report::Sync(event))).await;
+                let _ = reports
+                    .send(StreamReport {
+                        peer,
+                        epoch,
+                        report,
+                    })
+                    .await;
             }
         });
         Self {
@@ -252,15 +267,17 @@ impl Writer {
             () = late => return,
         };
         if let Err(error) = end {
-            let _ = self
-                .reports
-                .send((
-                    self.peer,
-                    self.epoch,
-                    Report::Sync(StreamEvent::Ended(error.to_string())),
-                ))
-                .await;
+            self.report(StreamEvent::Ended(error.to_string())).await;
         }
+    }
+
+    async fn report(&self, event: StreamEvent) {
+        let report = StreamReport {
+            peer: self.peer,
+            epoch: self.epoch,
+            report: Report::Sync(event),
+        };
+        let _ = self.reports.send(report).await;
     }
 
     async fn write<W: AsyncWrite + Unpin>(
@@ -301,8 +318,8 @@ impl Writer {
                 unreported += size;
             }
             if unreported >= REPORT_BYTES {
-                let event = Report::Sync(StreamEvent::Written(std::mem::take(&mut unreported)));
-                let _ = self.reports.send((self.peer, self.epoch, event)).await;
+                let event = StreamEvent::Written(std::mem::take(&mut unreported));
+                self.report(event).await;
             }
         }
         self.patiently(stream.close()).await
@@ -349,7 +366,15 @@ async fn read<R: AsyncRead + Unpin>(
                     return Ok(());
                 };
                 let report = Report::CatchUp(database, frame, permit);
-                if reports.send((peer, epoch, report)).await.is_err() {
+                if reports
+                    .send(StreamReport {
+                        peer,
+                        epoch,
+                        report,
+                    })
+                    .await
+                    .is_err()
+                {
                     return Ok(());
                 }
                 continue;
@@ -384,8 +409,13 @@ async fn read<R: AsyncRead + Unpin>(
             }
             frame => StreamEvent::Frame(frame),
         };
+        let report = Report::Sync(event);
         if reports
-            .send((peer, epoch, Report::Sync(event)))
+            .send(StreamReport {
+                peer,
+                epoch,
+                report,
+            })
             .await
             .is_err()
         {
@@ -682,7 +712,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn global_queue_limit_evicts_only_the_longest_queue() {
+    async fn global_queue_limit_disconnects_only_the_longest_queue() {
         let (reports, _events) = mpsc::channel(1);
         let all = Arc::new(AtomicUsize::new(0));
         let start = || {

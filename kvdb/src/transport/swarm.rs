@@ -382,7 +382,7 @@ impl Network {
                 self.paths
                     .add(id, peer_id, endpoint, &self.lan.host.borrow());
                 let mut links = self.links().to(peer_id).into_iter();
-                if let Some(link) = links.find(|link| link.1 == id) {
+                if let Some(link) = links.find(|link| link.connection == id) {
                     self.pinger.connected(
                         peer_id,
                         id,
@@ -416,13 +416,18 @@ impl Network {
                 let direct = self.swarm.listeners().filter(|it| !is_relayed(it));
                 let own: Vec<_> = direct.filter_map(ip).collect();
                 self.pinger
-                    .observed_at((peer_id, id), &info.observed_addr, &own);
+                    .observed_at(peer_id, id, &info.observed_addr, &own);
             }
             _ => {}
         }
     }
 
-    fn pong(&mut self, (peer, connection, time): Pong) {
+    fn pong(&mut self, pong: Pong) {
+        let Pong {
+            peer,
+            connection,
+            time,
+        } = pong;
         if let Some(time) = time {
             let pong = Event::Discovery(discovery::Event::Pong(peer, connection));
             self.events.extend([pong, Input::Ping(peer, time).into()]);

@@ -26,7 +26,7 @@ impl<B: Backend> Driver<B> {
                 budget,
             } => {
                 let view = self.views.get(&view).cloned();
-                self.spawn_blocking(move || {
+                self.tasks.spawn_blocking(move || {
                     let frames = view.and_then(|view| {
                         let frames = view.respond(request, budget);
                         let warn = |error: &_| tracing::warn!(%error, "cannot read rows for a peer");
@@ -35,14 +35,14 @@ impl<B: Backend> Driver<B> {
                     Done::CatchUp(Event::Responded(ticket, frames))
                 });
             }
-            Action::Survey(database, ticket, goal, splits) => self.spawn_blocking(move || {
+            Action::Survey(database, ticket, goal, splits) => self.tasks.spawn_blocking(move || {
                 let survey = backend.survey(&database, goal, &splits);
                 if let Err(error) = &survey {
                     tracing::warn!(%database, %error, "cannot read rows to compare them with a peer's");
                 }
                 Done::CatchUp(Event::Surveyed(database, ticket, survey.ok()))
             }),
-            Action::Stage(database, step) => self.spawn(async move {
+            Action::Stage(database, step) => self.tasks.spawn(async move {
                 let taken = backend.stage_mirror(database, step).await;
                 match &taken {
                     Ok(_) | Err(WriteError::Closed) => {}

@@ -93,7 +93,7 @@ impl<B: Backend> Driver<B> {
 
     /// Resolves a seed on a detached thread. At shutdown, the runtime would wait for a blocking task that hangs on a name server.
     fn resolve(&mut self, seed: Multiaddr) {
-        let (done, name) = (self.done.clone(), seed.clone());
+        let (done, name) = (self.tasks.done.clone(), seed.clone());
         let thread = std::thread::Builder::new().name("kvdb-resolve".to_owned());
         let started = thread.spawn(move || {
             let result = lookup(&name);
