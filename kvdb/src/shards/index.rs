@@ -9,13 +9,16 @@
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use crdt::DatabaseName;
+use kvdb_proto::error::{ReadError, read_error};
 use kvdb_proto::format::shard_index::{Place, ShardIndex, line};
 use kvdb_proto::limits::MAX_SHARD_NOTES;
 
+use super::shard::{Lost, Shard};
 use crate::fs::{install_staged, stage};
-use crate::store::{RocksStore, StoreId};
+use crate::store::{RocksStore, StoreError, StoreId};
 
 const FILE: &str = "shards";
 
@@ -81,6 +84,64 @@ pub fn indexed_directories(home: &Path) -> Result<Vec<IndexedDirectory>, String>
 
 pub(super) fn path(home: &Path) -> PathBuf {
     home.join(FILE)
+}
+
+/// Builds the index from the catalogues of the open stores and the previous entries of the lost directories.
+pub(super) fn of_shards(open: &[Arc<Shard>], lost: &[Lost]) -> Result<ShardIndex, ReadError> {
+    let stores = open.iter().map(|shard| {
+        Ok((
+            shard.directory.as_path(),
+            shard.store.read(|store| Ok(store.clone()))?,
+        ))
+    });
+    let stores = stores.collect::<Result<Vec<_>, ReadError>>()?;
+    let all = of_stores(stores.iter().map(|(directory, store)| (*directory, store)));
+    let mut known = all.map_err(|error| read_error(&error))?;
+    for lost in lost {
+        known.stores.push((lost.id, lost.directory.clone()));
+        for (name, place) in &lost.places {
+            let here = known.places.get(name);
+            // The lost directory keeps its databases. If both directories have dropped the name, the later generation wins.
+            if here.is_none_or(|here| {
+                (place.live, place.generation) > (here.live, here.generation)
+                    || (place.live && place.generation == here.generation)
+            }) {
+                known.places.insert(name.clone(), *place);
+            }
+        }
+    }
+    Ok(known)
+}
+
+/// Builds the index from the stores' catalogues. If several stores have a database of the same name, the first store wins.
+pub(super) fn of_stores<'a>(
+    stores: impl DoubleEndedIterator<Item = (&'a Path, &'a RocksStore)>,
+) -> Result<ShardIndex, StoreError> {
+    let mut known = ShardIndex::default();
+    for (directory, opened) in stores.rev() {
+        let store = opened.id();
+        known.stores.push((store, directory.to_owned()));
+        let place = |generation, live| Place {
+            store,
+            generation,
+            live,
+        };
+        for (name, generation) in opened.generations()? {
+            let is_known = known
+                .places
+                .get(&name)
+                .is_some_and(|place| place.live || place.generation >= generation);
+            if !is_known {
+                known.places.insert(name, place(generation, false));
+            }
+        }
+        for record in opened.databases()? {
+            known
+                .places
+                .insert(record.name, place(record.generation, true));
+        }
+    }
+    Ok(known)
 }
 
 impl IndexFile {

@@ -1,77 +1,53 @@
-//! A node's data directories (shards), each with a store and an engine, and the placement of databases in them.
+//! A node's data directories (shards), each with a store and an engine: finds, creates and removes databases across them.
 //!
 //! A database stays in one shard, so listings never merge shards and compaction in one cannot stall writes in another. Name lookups search
 //! the catalogues in directory order. If a directory cannot be opened, only its own databases are unavailable (see the `index` module).
-//!
-//! A new database goes to the directory with the least data (in 64 MiB steps), then the fewest databases.
 
 mod backend;
+mod error;
 mod health;
 pub(crate) mod identity;
 mod impairments;
 mod index;
 mod list;
+mod listing;
 pub(crate) mod markers;
 mod moving;
 mod open;
 mod partitions;
+mod placement;
+mod shard;
 mod status;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use crdt::internal::partition::is_partition;
-use crdt::{DatabaseId, DatabaseName, Digest};
+use crdt::{DatabaseId, DatabaseName};
 use futures::future::BoxFuture;
-use kvdb_proto::engine::internal::{Level, Space};
+use kvdb_proto::engine::internal::Space;
 use kvdb_proto::engine::types::WriteError;
-use kvdb_proto::error::{ReadError, read_error};
-use kvdb_proto::limits::SHARD_LOAD_BYTES;
+use kvdb_proto::error::ReadError;
+use kvdb_proto::format::shard_index::Place;
 use parking_lot::Mutex;
 
-use crate::engine::EngineHandle;
-use crate::engine::shared::Shared;
-use crate::error::{DropError, OpenDatabaseError};
-use crate::store::{DatabaseRecord, RocksStore, StoreError, StoreId, StoreSlot, Usage};
+use crate::store::{DatabaseRecord, RocksStore, Usage};
 
 pub(crate) use backend::EngineBackend;
+pub(crate) use error::PlaceError;
 pub use health::DiskStats;
 pub use index::{IndexedDirectory, indexed_directories};
 pub use moving::{MoveError, MoveStep, Moved, move_database};
 pub(crate) use open::{Stores, store_path};
 pub(crate) use partitions::{BALANCED, Move, Plan};
+pub(crate) use shard::Shard;
 pub use status::{DatabaseInfo, ShardStatus};
 
-use kvdb_proto::format::shard_index::{Place, ShardIndex};
-
 use index::IndexFile;
-
-/// One data directory with its store and engine.
-#[derive(Debug)]
-pub(crate) struct Shard {
-    pub(crate) directory: PathBuf,
-    pub(crate) id: StoreId,
-    pub(crate) store: StoreSlot,
-    /// The read error, if any, from the latest database listing or usage check.
-    failing: Mutex<Option<String>>,
-    /// The corruption, if the store was opened despite lost writes.
-    lost_writes: Option<String>,
-    /// The databases that failed to open because their stored state is unreadable, each with the cause.
-    damaged: Mutex<BTreeMap<DatabaseId, String>>,
-    pub(crate) engine: EngineHandle<RocksStore>,
-}
-
-/// A data directory that could not be opened.
-#[derive(Debug, Clone)]
-pub(crate) struct Lost {
-    directory: PathBuf,
-    id: StoreId,
-    cause: String,
-    /// The databases that the index lists for this directory.
-    places: BTreeMap<DatabaseName, Place>,
-}
+use listing::DatabaseListing;
+use shard::Lost;
 
 /// All data directories of a node.
 #[derive(Debug)]
@@ -85,9 +61,8 @@ pub(crate) struct Shards {
     /// Write-locked while a database changes its catalogue, so that a search finds it exactly once. Taken after `notes`.
     switching: parking_lot::RwLock<()>,
     lost: Vec<Lost>,
-    /// The copies that are not served, as (index in `open`, name). Either another directory has the same name and takes precedence, or the
-    /// copy's move is in progress or has failed. Never wait for a store while holding this lock.
-    shadowed: Mutex<BTreeSet<(usize, DatabaseName)>>,
+    /// Never wait for a store while holding this lock.
+    shadowed: Mutex<BTreeSet<ShadowedCopy>>,
     home: PathBuf,
     /// The data directory index, locked while a database is created or dropped. `None` if the node has only ever had one directory.
     notes: Mutex<Option<IndexFile>>,
@@ -99,6 +74,21 @@ pub(crate) struct Shards {
     pub(crate) quorum_check: Mutex<Option<ReadQuorumCheck>>,
 }
 
+/// A copy that is not served. Either another directory has the same name and takes precedence, or the copy's move is in progress or has
+/// failed.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct ShadowedCopy {
+    /// The position of the copy's directory among the open shards.
+    at: usize,
+    name: DatabaseName,
+}
+
+impl ShadowedCopy {
+    fn new(at: usize, name: DatabaseName) -> Self {
+        Self { at, name }
+    }
+}
+
 /// Catches a database up with a read quorum, and returns whether that has succeeded.
 pub(crate) struct ReadQuorumCheck(
     pub(crate) Box<dyn Fn(DatabaseId) -> BoxFuture<'static, bool> + Send>,
@@ -107,85 +97,6 @@ pub(crate) struct ReadQuorumCheck(
 impl std::fmt::Debug for ReadQuorumCheck {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("ReadQuorumCheck")
-    }
-}
-
-/// Why a database cannot be looked up or created.
-#[derive(Debug, Clone)]
-pub(crate) enum PlaceError {
-    /// The database is in a directory that could not be opened.
-    Unavailable { directory: PathBuf, cause: String },
-    /// A store cannot be read or written.
-    Read(ReadError),
-    /// The data directory index cannot be written.
-    Notes(String),
-}
-
-impl From<ReadError> for PlaceError {
-    fn from(error: ReadError) -> Self {
-        Self::Read(error)
-    }
-}
-
-/// Opening and dropping fail alike when a database's directory cannot be determined.
-macro_rules! from_place_error {
-    ($($error:ident),*) => {
-        $(impl From<PlaceError> for $error {
-            fn from(error: PlaceError) -> Self {
-                match error {
-                    PlaceError::Read(ReadError::Closed) => Self::Closed,
-                    PlaceError::Unavailable { directory, cause } => Self::Unavailable { directory, cause },
-                    PlaceError::Read(error) => Self::Store { cause: error.to_string() },
-                    PlaceError::Notes(cause) => Self::Store { cause },
-                }
-            }
-        })*
-    };
-}
-
-from_place_error!(OpenDatabaseError, DropError);
-
-impl Shard {
-    pub(crate) fn read<T>(
-        &self,
-        read: impl FnOnce(&RocksStore) -> Result<T, StoreError>,
-    ) -> Result<T, ReadError> {
-        self.store
-            .read(|store| read(store).map_err(|error| read_error(&error)))
-    }
-
-    /// Opens a database of this store. If its state is unreadable, records the cause for database listings.
-    pub(crate) async fn open(&self, database: DatabaseId) -> Result<Arc<Shared>, WriteError> {
-        let opened = self.engine.open(database).await;
-        let mut damaged = self.damaged.lock();
-        match &opened {
-            Err(WriteError::Read { cause }) => drop(damaged.insert(database, cause.clone())),
-            _ => drop(damaged.remove(&database)),
-        }
-        opened
-    }
-
-    /// The cause, if the last attempt to open the database found its stored state unreadable.
-    pub(crate) fn damage(&self, database: &DatabaseId) -> Option<String> {
-        self.damaged.lock().get(database).cloned()
-    }
-
-    /// The databases in which corruption was found, each with the cause. Never waits for a disk.
-    pub(crate) fn corrupt(&self) -> BTreeMap<DatabaseId, String> {
-        self.store.try_read(RocksStore::corrupt).unwrap_or_default()
-    }
-
-    /// Replaces an unreadable database with an empty one.
-    pub(crate) fn begin_anew(&self, record: &DatabaseRecord) -> Result<(), ReadError> {
-        self.read(|store| store.begin_anew(record))?;
-        self.damaged.lock().remove(&record.id);
-        Ok(())
-    }
-
-    /// The sort key for placing a new database: the store's size in coarse steps, then its number of databases. The size is an estimate
-    /// that lags behind new databases, so exact sizes would send a series of them to one directory.
-    fn load(&self) -> Result<(u64, usize), ReadError> {
-        self.read(|store| Ok((store.data_bytes()? / SHARD_LOAD_BYTES, store.count())))
     }
 }
 
@@ -291,7 +202,7 @@ impl Shards {
             return Ok(found);
         }
         let generation = self.next_generation(name)?.max(at_least);
-        let shard = self.least_loaded(name)?;
+        let shard = placement::least_loaded(self.all(), name)?;
         if let Some(notes) = notes.as_mut() {
             self.renew(notes)?;
             // Update the index first. A database missing from it could be created again elsewhere while its directory is unavailable.
@@ -350,41 +261,12 @@ impl Shards {
         for (at, shard) in self.open.iter().enumerate() {
             if self.is_shadowed(at, name) {
                 shard.read(|store| store.drop_database(name))?;
-                self.shadowed.lock().remove(&(at, name.clone()));
+                self.shadowed
+                    .lock()
+                    .remove(&ShadowedCopy::new(at, name.clone()));
             }
         }
         Ok(())
-    }
-
-    /// Chooses the directory for a new database. A poisoned or full store is chosen only as a last resort, and a database's partitions are
-    /// spread evenly.
-    fn least_loaded(&self, name: &DatabaseName) -> Result<Arc<Shard>, ReadError> {
-        if let [only] = self.all() {
-            return Ok(Arc::clone(only));
-        }
-        let mut loads = Vec::new();
-        for (at, shard) in self.open.iter().enumerate() {
-            let (bytes, databases) = shard.load()?;
-            let is_full = shard.engine.gauge().space().level >= Level::Full;
-            let siblings = if is_partition(name) {
-                shard.partitions_of(name)?.len()
-            } else {
-                0
-            };
-            loads.push((
-                shard.engine.poison().is_some(),
-                is_full,
-                siblings,
-                bytes,
-                databases,
-                at,
-            ));
-        }
-        let least = loads
-            .into_iter()
-            .min()
-            .and_then(|(.., at)| self.open.get(at));
-        least.map(Arc::clone).ok_or(ReadError::Closed)
     }
 
     /// Lists up to `limit` databases after `after`, sorted by name across all directories. Includes the databases that cannot be opened.
@@ -394,66 +276,14 @@ impl Shards {
         limit: usize,
     ) -> Result<Vec<DatabaseInfo>, ReadError> {
         let _stable = self.switching.read();
-        let mut all: BTreeMap<DatabaseName, DatabaseInfo> = BTreeMap::new();
+        let mut listing = DatabaseListing::new(&self.home, after, limit);
         for lost in &self.lost {
-            let later = |name: &&DatabaseName| after.is_none_or(|after| *name > after);
-            let live = lost.places.iter().filter(|(_, place)| place.live);
-            for (name, place) in live.filter(|(name, _)| later(name)).take(limit) {
-                let cause = lost.cause.clone();
-                let info = unread(name, place.generation, &lost.directory, false, cause);
-                all.insert(name.clone(), info);
-            }
+            listing.add_lost(lost);
         }
         for (at, shard) in self.open.iter().enumerate() {
-            let open: BTreeSet<DatabaseId> = shard.engine.open_databases().into_iter().collect();
-            let listed = shard.read(|store| {
-                let records = store.databases_after(after, limit)?.into_iter();
-                let served = records.filter(|record| !self.is_shadowed(at, &record.name));
-                Ok(served
-                    .map(|record| shard.info(store, record, &open))
-                    .collect::<Vec<_>>())
-            });
-            let infos = match listed {
-                Ok(infos) => infos,
-                Err(error) => self.noted(shard, &open, after, limit, error)?,
-            };
-            shard.note_failure(
-                infos.iter().find_map(|info| {
-                    Some(format!("{}: {}", info.name, info.unavailable.as_ref()?))
-                }),
-            );
-            all.extend(infos.into_iter().map(|info| (info.name.clone(), info)));
+            listing.add_shard(shard, |name| !self.is_shadowed(at, name))?;
         }
-        Ok(all.into_values().take(limit).collect())
-    }
-
-    /// Lists a directory's databases from the index, because its catalogue is unreadable. Returns `error` if there is no readable index.
-    fn noted(
-        &self,
-        shard: &Shard,
-        open: &BTreeSet<DatabaseId>,
-        after: Option<&DatabaseName>,
-        limit: usize,
-        error: ReadError,
-    ) -> Result<Vec<DatabaseInfo>, ReadError> {
-        let Ok(Some(noted)) = index::read(&self.home) else {
-            return Err(error);
-        };
-        let later = |name: &DatabaseName| after.is_none_or(|after| name > after);
-        let live = noted
-            .of(shard.id)
-            .filter(|(name, place)| place.live && later(name))
-            .take(limit);
-        let info = |name: &DatabaseName, place: &Place| {
-            unread(
-                name,
-                place.generation,
-                &shard.directory,
-                open.contains(&DatabaseId::of(name, place.generation)),
-                error.to_string(),
-            )
-        };
-        Ok(live.map(|(name, place)| info(name, place)).collect())
+        Ok(listing.finish())
     }
 
     /// Fails if a purge cannot reach every copy: a directory is unavailable, or has an unserved
@@ -467,7 +297,7 @@ impl Shards {
             return Err(ReadError::Store { cause });
         }
         let shadowed = self.shadowed.lock().clone();
-        for (at, name) in shadowed {
+        for ShadowedCopy { at, name } in shadowed {
             let shard = self.open.get(at).ok_or(ReadError::Closed)?;
             let duplicate = shard.read(|store| store.find_database(&name))?;
             if duplicate.is_some_and(|record| Some(record.id) == database) {
@@ -483,7 +313,7 @@ impl Shards {
 
     fn is_shadowed(&self, at: usize, name: &DatabaseName) -> bool {
         let shadowed = self.shadowed.lock();
-        !shadowed.is_empty() && shadowed.contains(&(at, name.clone()))
+        !shadowed.is_empty() && shadowed.contains(&ShadowedCopy::new(at, name.clone()))
     }
 
     /// The space on a database's disk or, if the database does not exist, on the disk with the most free space.
@@ -616,126 +446,12 @@ impl Shards {
     /// Rewrites the index if it has grown too long or an append has failed.
     fn renew(&self, notes: &mut IndexFile) -> Result<(), PlaceError> {
         if notes.is_long() {
-            let known = index_of_shards(&self.open, &self.lost)?;
+            let known = index::of_shards(&self.open, &self.lost)?;
             *notes = IndexFile::write(&self.home, &known)
                 .map_err(|error| PlaceError::Notes(error.to_string()))?;
         }
         Ok(())
     }
-}
-
-impl Shard {
-    /// Describes a database. A read error is reported in the result, so that one unreadable database does not fail a whole listing.
-    fn info(
-        &self,
-        store: &RocksStore,
-        record: DatabaseRecord,
-        open: &BTreeSet<DatabaseId>,
-    ) -> DatabaseInfo {
-        let (name, id, generation) = (record.name, record.id, record.generation);
-        let is_open = open.contains(&id);
-        match self
-            .damage(&id)
-            .map_or_else(|| store.meta(&id).map_err(|error| error.to_string()), Err)
-        {
-            Ok(meta) => DatabaseInfo {
-                open: is_open,
-                name,
-                id,
-                generation,
-                keys: meta.keys,
-                digest: meta.digest,
-                revision: meta.revision,
-                directory: self.directory.clone(),
-                unavailable: None,
-            },
-            Err(cause) => unread(&name, generation, &self.directory, is_open, cause),
-        }
-    }
-
-    /// Records the directory's latest read error, or clears it with `None`.
-    fn note_failure(&self, cause: Option<String>) {
-        *self.failing.lock() = cause;
-    }
-}
-
-/// Describes an unavailable database, with zeros for its statistics.
-fn unread(
-    name: &DatabaseName,
-    generation: u64,
-    directory: &Path,
-    open: bool,
-    cause: String,
-) -> DatabaseInfo {
-    DatabaseInfo {
-        name: name.clone(),
-        id: DatabaseId::of(name, generation),
-        generation,
-        open,
-        keys: 0,
-        digest: Digest::default(),
-        revision: 0,
-        directory: directory.to_owned(),
-        unavailable: Some(cause),
-    }
-}
-
-/// Builds the index from the catalogues of the open stores and the previous entries of the lost directories.
-fn index_of_shards(open: &[Arc<Shard>], lost: &[Lost]) -> Result<ShardIndex, ReadError> {
-    let stores = open.iter().map(|shard| {
-        Ok((
-            shard.directory.as_path(),
-            shard.store.read(|store| Ok(store.clone()))?,
-        ))
-    });
-    let stores = stores.collect::<Result<Vec<_>, ReadError>>()?;
-    let all = index_of_stores(stores.iter().map(|(directory, store)| (*directory, store)));
-    let mut known = all.map_err(|error| read_error(&error))?;
-    for lost in lost {
-        known.stores.push((lost.id, lost.directory.clone()));
-        for (name, place) in &lost.places {
-            let here = known.places.get(name);
-            // The lost directory keeps its databases. If both directories have dropped the name, the later generation wins.
-            if here.is_none_or(|here| {
-                (place.live, place.generation) > (here.live, here.generation)
-                    || (place.live && place.generation == here.generation)
-            }) {
-                known.places.insert(name.clone(), *place);
-            }
-        }
-    }
-    Ok(known)
-}
-
-/// Builds the index from the stores' catalogues. If several stores have a database of the same name, the first store wins.
-fn index_of_stores<'a>(
-    stores: impl DoubleEndedIterator<Item = (&'a Path, &'a RocksStore)>,
-) -> Result<ShardIndex, StoreError> {
-    let mut known = ShardIndex::default();
-    for (directory, opened) in stores.rev() {
-        let store = opened.id();
-        known.stores.push((store, directory.to_owned()));
-        let place = |generation, live| Place {
-            store,
-            generation,
-            live,
-        };
-        for (name, generation) in opened.generations()? {
-            let is_known = known
-                .places
-                .get(&name)
-                .is_some_and(|place| place.live || place.generation >= generation);
-            if !is_known {
-                known.places.insert(name, place(generation, false));
-            }
-        }
-        for record in opened.databases()? {
-            known
-                .places
-                .insert(record.name, place(record.generation, true));
-        }
-    }
-    Ok(known)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use kvdb_proto::format::shard_index::{Place, ShardIndex};
 use thiserror::Error;
 
 use super::index::IndexFile;
-use super::open::Stores;
+use super::open::{OpenStore, Stores};
 use crate::error::OpenError;
 use crate::options::NodeOptions;
 use crate::store::{Copied, DatabaseRecord, Failure, FailureKind, RocksStore, StoreError};
@@ -106,10 +106,12 @@ pub fn move_database(
     let target = stores
         .open
         .iter()
-        .find(|(directory, _)| real(directory) == real(to));
-    let (_, target) = target.ok_or_else(|| MoveError::NotADirectory(to.to_owned()))?;
+        .find(|it| real(&it.directory) == real(to));
+    let target = target
+        .map(|it| &it.store)
+        .ok_or_else(|| MoveError::NotADirectory(to.to_owned()))?;
     let mut found = None;
-    for (directory, store) in &stores.open {
+    for OpenStore { directory, store } in &stores.open {
         if let Some(record) = store.find_database(name)? {
             found = Some((directory, store, record));
             break;
@@ -204,11 +206,11 @@ fn copy(
 
 /// Rewrites the index from the catalogues; `None` if the node has only one directory.
 fn known_places(stores: &Stores) -> Result<Option<IndexFile>, MoveError> {
-    let known = super::index_of_stores(
+    let known = super::index::of_stores(
         stores
             .open
             .iter()
-            .map(|(directory, store)| (directory.as_path(), store)),
+            .map(|it| (it.directory.as_path(), &it.store)),
     )?;
     if stores.open.len() == 1 {
         return Ok(None);
@@ -219,11 +221,8 @@ fn known_places(stores: &Stores) -> Result<Option<IndexFile>, MoveError> {
 }
 
 /// Start-up: completes the interrupted moves that the index has committed, and undoes the others.
-pub(super) fn finish(
-    open: &[(PathBuf, RocksStore)],
-    index: &ShardIndex,
-) -> Result<(), (PathBuf, StoreError)> {
-    for (directory, store) in open {
+pub(super) fn finish(open: &[OpenStore], index: &ShardIndex) -> Result<(), (PathBuf, StoreError)> {
+    for OpenStore { directory, store } in open {
         let failed = |error| (directory.clone(), error);
         for arrived in store.arrived().map_err(failed)? {
             // Never remove the only copy of a live database.
@@ -231,11 +230,12 @@ pub(super) fn finish(
                 .places
                 .get(arrived.name())
                 .filter(|it| it.store != store.id())
-                && let Some((at, owner)) = open.iter().find(|(_, it)| it.id() == place.store)
+                && let Some(owner) = open.iter().find(|it| it.store.id() == place.store)
                 && (!place.live
                     || owner
+                        .store
                         .has_database(arrived.name())
-                        .map_err(|error| (at.clone(), error))?)
+                        .map_err(|error| (owner.directory.clone(), error))?)
             {
                 store
                     .give_up(&arrived)
@@ -245,15 +245,13 @@ pub(super) fn finish(
                 continue;
             }
             // If the source directory is missing, keep the marker: the directory may return with its copy, which must then be removed.
-            let Some((at, source)) = open
-                .iter()
-                .find(|(_, source)| source.id() == arrived.from())
-            else {
+            let Some(source) = open.iter().find(|it| it.store.id() == arrived.from()) else {
                 continue;
             };
             source
+                .store
                 .give_up(&arrived)
-                .map_err(|error| (at.clone(), error))?;
+                .map_err(|error| (source.directory.clone(), error))?;
             store.end_arrival(&arrived).map_err(failed)?;
             tracing::info!(name = %arrived.name(), directory = %directory.display(), "completed an interrupted database move");
         }

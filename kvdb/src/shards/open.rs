@@ -11,20 +11,27 @@ use parking_lot::Mutex;
 
 use super::index::{self, IndexFile, IndexedDirectory};
 use super::moving::finish;
-use super::{Lost, Shard, Shards, markers};
+use super::{Lost, ShadowedCopy, Shard, Shards, markers};
 use crate::engine::EngineHandle;
 use crate::error::OpenError;
-use crate::store::{RocksStore, StoreError, StoreId, StoreOpenError, StoreOptions, StoreSlot};
+use crate::store::{RocksStore, StoreError, StoreId, StoreOpenError, StoreOptions};
 
 /// The stores of a node before their engines run.
 #[derive(Debug)]
 pub(crate) struct Stores {
     pub(super) home: PathBuf,
-    pub(super) open: Vec<(PathBuf, RocksStore)>,
+    pub(super) open: Vec<OpenStore>,
     pub(super) lost: Vec<Lost>,
     /// Whether the node keeps a data directory index: it already has one, or it has several directories.
     known: bool,
     options: StoreOptions,
+}
+
+/// A store and the data directory that it is in.
+#[derive(Debug)]
+pub(super) struct OpenStore {
+    pub(super) directory: PathBuf,
+    pub(super) store: RocksStore,
 }
 
 pub(crate) fn store_path(directory: &Path) -> PathBuf {
@@ -68,7 +75,7 @@ impl Stores {
                 .find(|(_, known)| *known == directory)
                 .map(|(id, _)| *id);
             match (open_one(&directory, expected.is_some(), &options), expected) {
-                (Ok(store), _) => stores.open.push((directory, store)),
+                (Ok(store), _) => stores.open.push(OpenStore { directory, store }),
                 (Err(error), Some(id)) if may_heal(&error) => {
                     tracing::error!(directory = %directory.display(), %error, "cannot open a data directory; serving the remaining ones");
                     let places = before
@@ -91,7 +98,7 @@ impl Stores {
             _ => stores.compare(&before)?,
         }
         let identity = super::identity::path(home);
-        if !identity.exists() && stores.open.iter().any(|(_, store)| store.count() > 0) {
+        if !identity.exists() && stores.open.iter().any(|it| it.store.count() > 0) {
             tracing::warn!(file = %identity.display(), "the node has data but no identity, and takes a new peer id; this is expected only after a restore");
         }
         finish(&stores.open, &before).map_err(|(at, error)| damaged(&at, error))?;
@@ -101,13 +108,13 @@ impl Stores {
     /// Checks that every store in the index is now either open or recorded as lost. Otherwise the databases of a replaced disk, or of a
     /// directory that was removed from the configuration, would silently appear empty.
     fn compare(&self, before: &ShardIndex) -> Result<(), OpenError> {
-        let here: BTreeSet<StoreId> = self.open.iter().map(|(_, store)| store.id()).collect();
+        let here: BTreeSet<StoreId> = self.open.iter().map(|it| it.store.id()).collect();
         let lost: BTreeSet<StoreId> = self.lost.iter().map(|lost| lost.id).collect();
         for indexed in IndexedDirectory::all(before)
             .filter(|it| !here.contains(&it.store) && !lost.contains(&it.store))
         {
-            let same = self.open.iter().find(|(at, _)| *at == indexed.path);
-            if !same.is_some_and(|(_, store)| indexed.matches(store)) {
+            let same = self.open.iter().find(|it| it.directory == indexed.path);
+            if !same.is_some_and(|it| indexed.matches(&it.store)) {
                 return Err(OpenError::MissingDirectory {
                     directory: indexed.path,
                     notes: index::path(&self.home),
@@ -132,7 +139,7 @@ impl Stores {
             BTreeSet::new()
         };
         let mut shards = Vec::<Arc<Shard>>::new();
-        for (directory, store) in open {
+        for OpenStore { directory, store } in open {
             let engine = match shards.first() {
                 Some(first) => first.engine.start_sibling(store.clone()),
                 None => EngineHandle::start(store.clone(), Arc::clone(signer)),
@@ -149,8 +156,7 @@ impl Stores {
                 path: path.clone(),
                 reason,
             };
-            let known =
-                super::index_of_shards(&shards, &lost).map_err(|error| failed(error.to_string()));
+            let known = index::of_shards(&shards, &lost).map_err(|error| failed(error.to_string()));
             let written = known.and_then(|known| {
                 IndexFile::write(&home, &known).map_err(|error| failed(error.to_string()))
             });
@@ -170,23 +176,6 @@ impl Stores {
             warn_below: 0.into(),
             not_added: Mutex::default(),
             quorum_check: Mutex::default(),
-        })
-    }
-}
-
-impl Shard {
-    fn new(directory: PathBuf, store: RocksStore, engine: EngineHandle<RocksStore>) -> Arc<Self> {
-        engine
-            .gauge()
-            .watch(store.path().to_owned(), store.reserve());
-        Arc::new(Self {
-            directory,
-            id: store.id(),
-            lost_writes: store.accepted_loss().map(str::to_owned),
-            store: StoreSlot::new(store),
-            failing: Mutex::default(),
-            damaged: Mutex::default(),
-            engine,
         })
     }
 }
@@ -232,7 +221,7 @@ impl Shards {
         {
             store.put_local_record(flag, &[], &[])?;
         }
-        let mut index = super::index_of_shards(&self.open, &self.lost)?;
+        let mut index = index::of_shards(&self.open, &self.lost)?;
         index.stores.push((store.id(), directory.to_owned()));
         *notes = Some(IndexFile::write(&self.home, &index)?);
         record(store.id())?;
@@ -324,12 +313,12 @@ fn check(directories: &[PathBuf]) -> Result<(), OpenError> {
 /// Finds the databases whose name also exists in an earlier or a lost directory, which takes precedence. The duplicates are kept but not
 /// served, because the node cannot tell which copy is right.
 fn shadowed(
-    open: &[(PathBuf, RocksStore)],
+    open: &[OpenStore],
     lost: &[Lost],
-) -> Result<BTreeSet<(usize, crdt::DatabaseName)>, (PathBuf, StoreError)> {
+) -> Result<BTreeSet<ShadowedCopy>, (PathBuf, StoreError)> {
     let mut first = BTreeMap::new();
     let mut shadowed = BTreeSet::new();
-    for (at, (directory, store)) in open.iter().enumerate() {
+    for (at, OpenStore { directory, store }) in open.iter().enumerate() {
         for record in store
             .databases()
             .map_err(|error| (directory.clone(), error))?
@@ -338,14 +327,14 @@ fn shadowed(
             if places
                 .any(|it| it.live && it.generation >= record.generation && it.store != store.id())
             {
-                shadowed.insert((at, record.name));
+                shadowed.insert(ShadowedCopy::new(at, record.name));
             } else if let Some(serving) = first.get(&record.name) {
                 let serving: &PathBuf = serving;
                 tracing::error!(
                     name = %record.name, directory = %directory.display(), serving = %serving.display(),
                     "a database is in two data directories; the first one is served"
                 );
-                shadowed.insert((at, record.name));
+                shadowed.insert(ShadowedCopy::new(at, record.name));
             } else {
                 first.insert(record.name, directory.clone());
             }

@@ -10,7 +10,7 @@ use kvdb_proto::engine::internal::Level;
 use kvdb_proto::error::{ReadError, read_error};
 
 use super::index::{self, IndexFile};
-use super::{Shard, Shards, index_of_shards};
+use super::{ShadowedCopy, Shard, Shards};
 use crate::store::{Copied, DatabaseRecord, RocksStore};
 
 /// The name of the local record that marks a data directory as having received its share of the partitions.
@@ -185,7 +185,7 @@ impl Shards {
             record, from, to, ..
         } = step;
         let (mut notes, _unseen) = (self.notes.lock(), self.switching.write());
-        let mut index = index_of_shards(&self.open, &self.lost)?;
+        let mut index = index::of_shards(&self.open, &self.lost)?;
         index
             .places
             .entry(record.name.clone())
@@ -198,7 +198,8 @@ impl Shards {
             }
             // A write that reports failure may still be durable. So neither copy is served until the switch completes, which keeps them
             // identical for a backup and for the next start.
-            let both = [step.source, step.target].map(|at| (at, record.name.clone()));
+            let both =
+                [step.source, step.target].map(|at| ShadowedCopy::new(at, record.name.clone()));
             self.shadowed.lock().extend(both.clone());
             notes.iter_mut().for_each(IndexFile::invalidate);
             let arrived = to.read(|store| store.arrive(copied))?;
