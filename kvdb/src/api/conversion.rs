@@ -30,20 +30,30 @@ const PAGE_KEYS: usize = 1_024;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
+/// The converted expiry of one value.
+#[derive(Debug, PartialEq, Eq)]
+struct ExpiryChange {
+    key: Key,
+    dot: Dot,
+    expiry: Expiry,
+}
+
 /// The progress of one database's conversion, as stored in its local record.
 #[derive(Debug, PartialEq, Eq)]
 struct Progress {
     /// The offset under which the values were written.
     offset: Offset,
     /// The latest page of touches, in key order. All earlier keys are converted.
-    touches: Vec<(Key, Dot, Expiry)>,
+    touches: Vec<ExpiryChange>,
 }
 
 impl Progress {
     /// Text fields, separated by NUL, which no key contains.
     fn encode(&self) -> String {
         let touches = self.touches.iter();
-        let touches = touches.map(|(key, dot, it)| format!("\0{key}\0{dot}\0{}", it.unix_ms()));
+        let touches = touches.map(|ExpiryChange { key, dot, expiry }| {
+            format!("\0{key}\0{dot}\0{}", expiry.unix_ms())
+        });
         std::iter::once(self.offset.0.to_string())
             .chain(touches)
             .collect()
@@ -57,7 +67,11 @@ impl Progress {
                 return None;
             };
             let expiry = Expiry::at_unix_ms(expiry.parse().ok()?)?;
-            Some((Key::parse(key).ok()?, dot.parse().ok()?, expiry))
+            Some(ExpiryChange {
+                key: Key::parse(key).ok()?,
+                dot: dot.parse().ok()?,
+                expiry,
+            })
         };
         Some(Self {
             offset: Offset(offset.parse().ok()?),
@@ -198,11 +212,11 @@ fn next_page(
     database: &Database,
     progress: &Progress,
     to: Offset,
-) -> Result<Vec<(Key, Dot, Expiry)>, ReadError> {
+) -> Result<Vec<ExpiryChange>, ReadError> {
     let database = as_of(database.clone(), WallTime(0));
     let mut options = ListOptions::new(Prefix::root()).keys_only();
     options.limit = Some(PAGE_KEYS);
-    options.after = progress.touches.last().map(|it| After::Key(it.0.clone()));
+    options.after = progress.touches.last().map(|it| After::Key(it.key.clone()));
     let mut touches = Vec::new();
     loop {
         let page = database.list(&options)?;
@@ -220,7 +234,11 @@ fn next_page(
                     // A row does not record which node touched a value, so a touched value is converted regardless of its author.
                     && (row.generation(&sibling.dot) > 0 || !is_from_fleet(node, &database, sibling.dot)?)
                 {
-                    touches.push((entry.key.clone(), sibling.dot, to.stored(shown)));
+                    touches.push(ExpiryChange {
+                        key: entry.key.clone(),
+                        dot: sibling.dot,
+                        expiry: to.stored(shown),
+                    });
                 }
             }
         }
@@ -242,8 +260,8 @@ fn is_from_fleet(node: &Node, database: &Database, dot: Dot) -> Result<bool, Rea
 }
 
 /// Commits the touches. This bypasses an edge replica's grant, because the values were written before the grant applied.
-async fn write(database: &Database, touches: &[(Key, Dot, Expiry)]) -> Result<(), Failure> {
-    let touch = |(key, dot, expiry): &(Key, Dot, Expiry)| {
+async fn write(database: &Database, touches: &[ExpiryChange]) -> Result<(), Failure> {
+    let touch = |ExpiryChange { key, dot, expiry }: &ExpiryChange| {
         let mut op = WriteOp::new(key.clone(), Action::Touch(Lifetime::Until(*expiry)));
         op.seen = Some(vec![*dot]);
         Batch::from(op_of(op)).durability(Durability::Buffered)

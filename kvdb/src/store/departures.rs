@@ -15,36 +15,59 @@ use super::rocks::Inner;
 /// A move starts over if its target falls this far behind.
 const MAX_JOURNAL_BYTES: usize = 64 << 20;
 
-/// A put or delete, with a key that lacks the database's number.
-pub(super) type Change = (Family, Vec<u8>, Option<Vec<u8>>);
+/// A put or delete.
+#[derive(Debug)]
+pub(super) struct JournalEntry {
+    pub(super) family: Family,
+    /// The key without the database's number.
+    pub(super) key: Vec<u8>,
+    /// `None` for a delete.
+    pub(super) value: Option<Vec<u8>>,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Departures {
     journal: Mutex<Option<Journal>>,
-    moved: Mutex<Vec<(DatabaseId, Weak<Numbers>)>>,
+    moved: Mutex<Vec<MovedCopy>>,
+}
+
+#[derive(Debug)]
+struct MovedCopy {
+    database: DatabaseId,
+    numbers: Weak<Numbers>,
+}
+
+/// A column family, and the database's key prefix in it.
+#[derive(Debug)]
+struct FamilyPrefix {
+    family: Family,
+    prefix: [u8; 4],
 }
 
 #[derive(Debug)]
 struct Journal {
     database: DatabaseId,
-    /// Maps RocksDB's column family id to the family and the database's key prefix in it.
-    families: BTreeMap<u32, (Family, [u8; 4])>,
-    changes: Vec<Change>,
+    /// Keyed by RocksDB's column family id.
+    families: BTreeMap<u32, FamilyPrefix>,
+    changes: Vec<JournalEntry>,
     bytes: usize,
 }
 
 /// Visits the puts and deletes of a batch, and counts them.
-struct Visitor<F>(F, usize);
+struct Visitor<F> {
+    each: F,
+    count: usize,
+}
 
 impl<F: FnMut(u32, &[u8], Option<&[u8]>)> WriteBatchIteratorCf for Visitor<F> {
     fn put_cf(&mut self, family: u32, key: &[u8], value: &[u8]) {
-        self.0(family, key, Some(value));
-        self.1 += 1;
+        (self.each)(family, key, Some(value));
+        self.count += 1;
     }
 
     fn delete_cf(&mut self, family: u32, key: &[u8]) {
-        self.0(family, key, None);
-        self.1 += 1;
+        (self.each)(family, key, None);
+        self.count += 1;
     }
 
     fn merge_cf(&mut self, _: u32, _: &[u8], _: &[u8]) {}
@@ -52,9 +75,9 @@ impl<F: FnMut(u32, &[u8], Option<&[u8]>)> WriteBatchIteratorCf for Visitor<F> {
 
 /// Calls `each` for every put and delete. Returns `false` if the batch also has other operations, such as range deletes.
 fn visit(batch: &WriteBatch, each: impl FnMut(u32, &[u8], Option<&[u8]>)) -> bool {
-    let mut visitor = Visitor(each, 0);
+    let mut visitor = Visitor { each, count: 0 };
     batch.iterate_cf(&mut visitor);
-    visitor.1 == batch.len()
+    visitor.count == batch.len()
 }
 
 impl Departures {
@@ -68,7 +91,9 @@ impl Departures {
                 number_of(family, numbers).to_be_bytes(),
             );
             probe.delete_cf(inner.family(family), prefix);
-            visit(&probe, |id, _, _| _ = families.insert(id, (family, prefix)));
+            visit(&probe, |id, _, _| {
+                families.insert(id, FamilyPrefix { family, prefix });
+            });
         }
         *self.journal.lock() = Some(Journal {
             database,
@@ -104,13 +129,16 @@ impl Departures {
                 return false;
             };
             let is_complete = visit(batch, |id, key, value| {
-                if let Some((family, prefix)) = journal.families.get(&id)
+                if let Some(FamilyPrefix { family, prefix }) = journal.families.get(&id)
                     && let Some(key) = key.strip_prefix(prefix)
                 {
-                    journal.bytes += size_of::<Change>() + key.len() + value.map_or(0, <[u8]>::len);
-                    journal
-                        .changes
-                        .push((*family, key.to_vec(), value.map(<[u8]>::to_vec)));
+                    journal.bytes +=
+                        size_of::<JournalEntry>() + key.len() + value.map_or(0, <[u8]>::len);
+                    journal.changes.push(JournalEntry {
+                        family: *family,
+                        key: key.to_vec(),
+                        value: value.map(<[u8]>::to_vec),
+                    });
                 }
             });
             !is_complete || !is_whole || journal.bytes > MAX_JOURNAL_BYTES
@@ -118,7 +146,7 @@ impl Departures {
     }
 
     /// The changes since the last call; `None` if any are missing. No commit may be in progress.
-    pub(super) fn take(&self) -> Option<Vec<Change>> {
+    pub(super) fn take(&self) -> Option<Vec<JournalEntry>> {
         self.journal.lock().as_mut().map(|journal| {
             journal.bytes = 0;
             std::mem::take(&mut journal.changes)
@@ -127,28 +155,37 @@ impl Departures {
 
     /// Keeps a moved copy readable for as long as a reader holds its `Numbers`.
     pub(super) fn retire(&self, database: DatabaseId, numbers: &Arc<Numbers>) {
-        self.moved.lock().push((database, Arc::downgrade(numbers)));
+        self.moved.lock().push(MovedCopy {
+            database,
+            numbers: Arc::downgrade(numbers),
+        });
     }
 
     pub(super) fn retired(&self, database: &DatabaseId) -> Option<Arc<Numbers>> {
         self.moved
             .lock()
             .iter()
-            .rfind(|it| it.0 == *database)?
-            .1
+            .rfind(|it| it.database == *database)?
+            .numbers
             .upgrade()
     }
 
     pub(super) fn has_unused(&self) -> bool {
-        self.moved.lock().iter().any(|it| it.1.strong_count() == 0)
+        self.moved
+            .lock()
+            .iter()
+            .any(|it| it.numbers.strong_count() == 0)
     }
 
     /// The database numbers of the moved copies that are still being read. Forgets the other moved copies.
     pub(super) fn in_use(&self) -> Vec<u32> {
         let mut used = Vec::new();
-        self.moved
-            .lock()
-            .retain(|(_, it)| it.upgrade().inspect(|it| used.push(it.number)).is_some());
+        self.moved.lock().retain(|copy| {
+            copy.numbers
+                .upgrade()
+                .inspect(|it| used.push(it.number))
+                .is_some()
+        });
         used
     }
 }

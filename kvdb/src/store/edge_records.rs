@@ -28,7 +28,9 @@ impl RocksStore {
 }
 
 /// Keeps the methods of [`Records`] apart from those of [`crdt::Store`].
-pub(crate) struct EdgeRecords(pub(crate) RocksStore);
+pub(crate) struct EdgeRecords {
+    pub(crate) store: RocksStore,
+}
 
 impl Records for EdgeRecords {
     fn scan(&self, prefix: Vec<u8>) -> RecordScan<'_> {
@@ -40,7 +42,7 @@ impl Records for EdgeRecords {
             let value = Bytes::copy_from_slice(Reader::record(record)?.rest());
             Ok((key.get(1..).unwrap_or_default().to_vec(), value))
         };
-        let records = self.0.0.inner.scan(
+        let records = self.store.0.inner.scan(
             Family::Catalog,
             range(&start).start..range(&prefix).end,
             decode,
@@ -49,7 +51,7 @@ impl Records for EdgeRecords {
     }
 
     fn commit(&self, RecordBatch { cleared, puts }: RecordBatch) -> Result<(), RebaseError> {
-        let (inner, mut batch) = (&self.0.0.inner, WriteBatch::default());
+        let (inner, mut batch) = (&self.store.0.inner, WriteBatch::default());
         for prefix in cleared {
             let Range { start, end } = range(&prefix);
             // Use a point delete for a single record, because range tombstones slow every read of the catalogue.

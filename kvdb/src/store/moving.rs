@@ -12,7 +12,7 @@ use kvdb_proto::limits::BUILD_BATCH_BYTES;
 use rocksdb::WriteBatch;
 
 use super::catalog::{self, Arrival, Numbers};
-use super::departures::Change;
+use super::departures::JournalEntry;
 use super::error::{Locate as _, StoreError};
 use super::removal::{FAMILIES, number_of};
 use super::rocks::{Inner, Snapshot};
@@ -56,7 +56,7 @@ impl Copied {
         .concat()
     }
 
-    fn replay(&self, changes: Option<Vec<Change>>) -> Result<bool, StoreError> {
+    fn replay(&self, changes: Option<Vec<JournalEntry>>) -> Result<bool, StoreError> {
         let is_same = self
             .source
             .numbers(&self.database)
@@ -66,7 +66,7 @@ impl Copied {
         };
         if !changes.is_empty() {
             let (inner, mut batch) = (&self.target.0.inner, WriteBatch::default());
-            for (family, key, value) in changes {
+            for JournalEntry { family, key, value } in changes {
                 let key = self.key(family, &key);
                 match value {
                     Some(value) => batch.put_cf(inner.family(family), key, value),

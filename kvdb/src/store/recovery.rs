@@ -34,7 +34,7 @@ use super::{StoreError, StoreOpenError, StoreOptions, files, watermark};
 
 /// What the files of a closed store contain.
 #[derive(Debug, Default)]
-struct Survey {
+struct StoreFiles {
     manifest: u64,
     flushed: Flushed,
     logs: BTreeMap<u64, PathBuf>,
@@ -42,7 +42,7 @@ struct Survey {
     watermark: Option<Watermark>,
 }
 
-impl Survey {
+impl StoreFiles {
     fn read(path: &Path, stage: Stage) -> io::Result<Self> {
         if stage == Stage::Creating {
             return Ok(Self::default());
@@ -132,9 +132,9 @@ pub(super) struct Recovery<'a> {
 impl Recovery<'_> {
     /// Opens RocksDB for writing, and returns the loss that was accepted, if any.
     pub(super) fn open(&self) -> Result<(Inner, Option<String>), StoreOpenError> {
-        let survey = self.survey()?;
-        let cut = survey.replay.gap.filter(|gap| gap.followed);
-        let mut lost = survey.loss(self.stage);
+        let found = self.read_files()?;
+        let cut = found.replay.gap.filter(|gap| gap.followed);
+        let mut lost = found.loss(self.stage);
         // Try a read-only open first. If RocksDB would fail anyway, no file is changed and the user is not asked to accept a loss.
         if (lost.is_some() || cut.is_some())
             && let Err(error) = self.read_only()
@@ -144,11 +144,11 @@ impl Recovery<'_> {
         }
         if let Some(cause) = &lost {
             self.accept(cause)?;
-        } else if let Some(Gap { log, offset, .. }) = survey.replay.gap {
+        } else if let Some(Gap { log, offset, .. }) = found.replay.gap {
             tracing::warn!(store = %self.path.display(), log, offset, "discarding the torn, unsynced end of the write-ahead log");
         }
         if let Some(gap) = cut {
-            survey.truncate(gap).map_err(|error| self.failed(error))?;
+            found.truncate(gap).map_err(|error| self.failed(error))?;
         }
         let blobs = files::on_disk(self.path, "blob").map_err(|error| self.failed(error))?;
         let rocks = match lost {
@@ -171,7 +171,7 @@ impl Recovery<'_> {
 
     /// Opens RocksDB without changing any file.
     pub(super) fn open_read_only(&self) -> Result<Inner, StoreOpenError> {
-        let lost = self.survey()?.loss(self.stage);
+        let lost = self.read_files()?.loss(self.stage);
         let inner = match (self.read_only(), lost) {
             (Ok(rocks), None) => Inner::new(rocks),
             (Ok(_), Some(cause)) => return Err(self.refusal(&cause)),
@@ -186,8 +186,8 @@ impl Recovery<'_> {
         }
     }
 
-    fn survey(&self) -> Result<Survey, StoreOpenError> {
-        Survey::read(self.path, self.stage).map_err(|error| self.failed(error))
+    fn read_files(&self) -> Result<StoreFiles, StoreOpenError> {
+        StoreFiles::read(self.path, self.stage).map_err(|error| self.failed(error))
     }
 
     fn tuning(&self) -> Tuning {

@@ -13,8 +13,12 @@ const MAX_AGE: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct SyncTimes {
     pub(super) all: Histogram,
-    /// When each of the latest syncs began, and how long it took.
-    recent: Mutex<VecDeque<(Instant, Duration)>>,
+    recent: Mutex<VecDeque<TimedSync>>,
+}
+
+struct TimedSync {
+    began: Instant,
+    took: Duration,
 }
 
 impl SyncTimes {
@@ -23,14 +27,14 @@ impl SyncTimes {
         self.all.observe(took);
         let mut recent = self.recent.lock();
         recent.truncate(RECENT_SYNCS - 1);
-        recent.push_front((began, took));
+        recent.push_front(TimedSync { began, took });
     }
 
     /// The median of the latest syncs; `None` if the last minute had too few.
     pub(super) fn median(&self) -> Option<Duration> {
         let recent = self.recent.lock();
-        let fresh = recent.iter().filter(|(began, _)| began.elapsed() < MAX_AGE);
-        let mut times: Vec<_> = fresh.map(|(_, took)| *took).collect();
+        let fresh = recent.iter().filter(|it| it.began.elapsed() < MAX_AGE);
+        let mut times: Vec<_> = fresh.map(|it| it.took).collect();
         times.sort_unstable();
         (times.len() == RECENT_SYNCS).then(|| times.swap_remove(RECENT_SYNCS / 2))
     }

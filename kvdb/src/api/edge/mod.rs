@@ -41,10 +41,11 @@ pub struct EdgeStore(pub Node);
 
 impl EdgeStore {
     fn open(&self) -> Result<EdgeRecords, RebaseError> {
-        Ok(self
-            .0
-            .home()?
-            .read(|store| Ok(EdgeRecords(store.clone())))?)
+        Ok(self.0.home()?.read(|store| {
+            Ok(EdgeRecords {
+                store: store.clone(),
+            })
+        })?)
     }
 
     /// Runs `call` with the records on a blocking thread.
@@ -70,7 +71,7 @@ impl EdgeStore {
     /// Compacts the store's files, so that they no longer contain deleted edge records.
     pub async fn erase(&self) -> Result<(), RebaseError> {
         let this = self.clone();
-        spawn_blocking(move || Ok(this.open()?.0.erase_edge_records()?)).await?
+        spawn_blocking(move || Ok(this.open()?.store.erase_edge_records()?)).await?
     }
 
     /// The network's view of a database, which need not be open.
