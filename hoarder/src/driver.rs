@@ -556,7 +556,7 @@ impl Driver {
             }
             Action::SetStore(store) => self.state.renew(store).await,
             Action::Open(database, name, generation) => {
-                store::open(node.clone(), (database, name, generation), events.clone());
+                store::open(node.clone(), database, name, generation, events.clone());
             }
             Action::Close(handle) => store::close(handle, events.clone()),
             Action::Destroy {
@@ -567,7 +567,9 @@ impl Driver {
             } => {
                 store::destroy(
                     node.clone(),
-                    (database, name, generation),
+                    database,
+                    name,
+                    generation,
                     dropped,
                     events.clone(),
                 );

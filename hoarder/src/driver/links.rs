@@ -60,19 +60,23 @@ enum Payload {
     Deferred(Box<Frame>),
 }
 
-/// A queued frame, its enqueue time and its share of the byte budget.
-type Waiting = (Payload, Instant, OwnedSemaphorePermit);
+struct QueuedFrame {
+    frame: Payload,
+    since: Instant,
+    /// The frame's share of the byte budget.
+    budget: OwnedSemaphorePermit,
+}
 
 /// One member's outbound queue, bounded in frames and bytes.
 #[derive(Debug)]
 struct Outbox {
-    queue: mpsc::Sender<Waiting>,
+    queue: mpsc::Sender<QueuedFrame>,
     budget: Arc<Semaphore>,
     lost: Arc<DroppedFrames>,
 }
 
 impl Outbox {
-    fn new(lost: Arc<DroppedFrames>) -> (Self, mpsc::Receiver<Waiting>) {
+    fn new(lost: Arc<DroppedFrames>) -> (Self, mpsc::Receiver<QueuedFrame>) {
         let (queue, frames) = mpsc::channel(MAX_WAITING_FRAMES);
         let outbox = Self {
             queue,
@@ -88,7 +92,12 @@ impl Outbox {
             Payload::Deferred(_) => 0,
         };
         let budget = Arc::clone(&self.budget).try_acquire_many_owned(bytes);
-        if !budget.is_ok_and(|budget| self.queue.try_send((frame, now(), budget)).is_ok()) {
+        let queued = |budget| QueuedFrame {
+            frame,
+            since: now(),
+            budget,
+        };
+        if !budget.is_ok_and(|budget| self.queue.try_send(queued(budget)).is_ok()) {
             self.lost.full.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -274,11 +283,16 @@ impl Outbound {
 async fn write(
     peer: PeerId,
     streams: Streams,
-    mut frames: mpsc::Receiver<Waiting>,
+    mut frames: mpsc::Receiver<QueuedFrame>,
     lost: Arc<DroppedFrames>,
 ) {
     let mut stream: Option<Outbound> = None;
-    while let Some((frame, since, _budget)) = frames.recv().await {
+    while let Some(QueuedFrame {
+        frame,
+        since,
+        budget: _budget,
+    }) = frames.recv().await
+    {
         if is_old(since.elapsed()) {
             lost.unreached();
             // Earlier frames that are still buffered have expired too, so drop the stream instead of flushing them later.

@@ -29,8 +29,13 @@ pub(super) struct Tasks {
     migration: JoinSet<Vec<Rewritten>>,
 }
 
-/// A converted or migrated copy, now closed: its name, generation and durable version vector.
-type Rewritten = (DatabaseName, u64, VersionVector);
+/// A converted or migrated copy, now closed.
+#[derive(Debug)]
+struct Rewritten {
+    name: DatabaseName,
+    generation: u64,
+    durable: VersionVector,
+}
 
 impl Tasks {
     /// Starts converting the expiries of these formerly standalone copies to the fleet's time.
@@ -76,10 +81,13 @@ impl Driver {
             drop(caller.send(outcome));
         }
         let ended = self.recovery.migration.try_join_next();
-        for (name, generation, vv) in ended.and_then(Result::ok).unwrap_or_default() {
-            let database = DatabaseId::of(&name, generation);
-            self.member.controller_mut().migrated(name, generation);
-            self.member.handle(Event::Stored(database, vv), self.now());
+        for copy in ended.and_then(Result::ok).unwrap_or_default() {
+            let database = DatabaseId::of(&copy.name, copy.generation);
+            self.member
+                .controller_mut()
+                .migrated(copy.name, copy.generation);
+            self.member
+                .handle(Event::Stored(database, copy.durable), self.now());
         }
         if self.recovery.migration.is_empty()
             && let Some((name, generation)) = self.controller().migration()
@@ -105,7 +113,11 @@ async fn convert(node: Node, copies: Vec<DatabaseInfo>) -> Vec<Rewritten> {
             }
             tokio::time::sleep(RETRY).await;
         };
-        converted.push((copy.name, copy.generation, vv));
+        converted.push(Rewritten {
+            name: copy.name,
+            generation: copy.generation,
+            durable: vv,
+        });
     }
     converted
 }
@@ -113,7 +125,13 @@ async fn convert(node: Node, copies: Vec<DatabaseInfo>) -> Vec<Rewritten> {
 async fn migrate(node: Node, name: DatabaseName, generation: u64) -> Vec<Rewritten> {
     loop {
         match migration::migrate(&node, &name, generation).await {
-            Ok(vv) => return vec![(name, generation, vv)],
+            Ok(vv) => {
+                return vec![Rewritten {
+                    name,
+                    generation,
+                    durable: vv,
+                }];
+            }
             Err(error) => {
                 tracing::error!(database = %name, %error, "cannot import a standalone database; keeping it and retrying");
             }

@@ -27,9 +27,6 @@ use super::Event;
 
 use crate::limits::{DOT_PATIENCE, STORE_RETRY};
 
-/// A database with its name and generation.
-type Place = (DatabaseId, DatabaseName, u64);
-
 /// Signs with the node's identity.
 pub(super) struct NodeSigner(pub(super) Arc<dyn Signer + Send + Sync>);
 
@@ -73,7 +70,13 @@ fn report(
 }
 
 /// Opens or creates a database, first dropping any older local generation.
-pub(super) fn open(node: Node, (database, name, generation): Place, events: mpsc::Sender<Event>) {
+pub(super) fn open(
+    node: Node,
+    database: DatabaseId,
+    name: DatabaseName,
+    generation: u64,
+    events: mpsc::Sender<Event>,
+) {
     report(events, async move {
         let error = match node.database_at(&name, generation).await {
             Ok(open) => return member::Event::Opened(database, open),
@@ -116,7 +119,9 @@ pub(super) fn close(database: Database, events: mpsc::Sender<Event>) {
 /// Deletes the local copy of one generation, and reports when the deletion is durable.
 pub(super) fn destroy(
     node: Node,
-    (database, name, generation): Place,
+    database: DatabaseId,
+    name: DatabaseName,
+    generation: u64,
     dropped: bool,
     events: mpsc::Sender<Event>,
 ) {

@@ -116,7 +116,7 @@ fn is_within(theirs: &[Multiaddr], own: &[Multiaddr]) -> bool {
     direct.peek().is_some() && direct.all(|address| own.contains(&without_peer(address)))
 }
 
-/// Forgets the members, and returns whether their claims are evicted.
+/// Forgets the members, and returns whether their claims are gone.
 async fn retire(fleet: &Fleet, peers: Vec<PeerId>) -> Result<bool, FleetError> {
     for &peer in &peers {
         if fleet
@@ -131,7 +131,7 @@ async fn retire(fleet: &Fleet, peers: Vec<PeerId>) -> Result<bool, FleetError> {
             return Ok(false);
         }
     }
-    let evicted = fleet.look(move |fleet, _| {
+    let are_claims_gone = fleet.look(move |fleet, _| {
         let registry = fleet.registry();
         let is_clear = |id| {
             !peers
@@ -140,7 +140,7 @@ async fn retire(fleet: &Fleet, peers: Vec<PeerId>) -> Result<bool, FleetError> {
         };
         registry.all().all(|(id, _)| is_clear(id))
     });
-    evicted.await
+    are_claims_gone.await
 }
 
 #[cfg(test)]

@@ -48,13 +48,26 @@ pub(super) struct SharedStreams(Mutex<BTreeMap<PeerId, Weak<SharedStream>>>);
 
 #[derive(Debug)]
 struct SharedStream {
-    requests: mpsc::Sender<(ChannelFrame, Option<Inbox>)>,
+    requests: mpsc::Sender<ChannelRequest>,
     channels: AtomicU64,
     /// One probe of the holder serves all channels.
     silence: watch::Receiver<Silence>,
     /// The forwarding slot, which all streams of the watch share.
     slot: Arc<OwnedSemaphorePermit>,
     _task: JoinSet<()>,
+}
+
+/// A frame that is queued for the holder.
+struct ChannelRequest {
+    frame: ChannelFrame,
+    /// Set if the frame opens a channel.
+    inbox: Option<Inbox>,
+}
+
+impl From<ChannelFrame> for ChannelRequest {
+    fn from(frame: ChannelFrame) -> Self {
+        Self { frame, inbox: None }
+    }
 }
 
 /// A channel's unread responses, and the credit that the holder may still spend.
@@ -70,7 +83,7 @@ struct Channel {
     responses: mpsc::UnboundedReceiver<Bytes>,
     /// The credit that is consumed and not yet returned.
     consumed: u32,
-    close: Option<mpsc::OwnedPermit<(ChannelFrame, Option<Inbox>)>>,
+    close: Option<mpsc::OwnedPermit<ChannelRequest>>,
 }
 
 impl SharedStreams {
@@ -97,8 +110,11 @@ impl SharedStreams {
             responses: sender,
             credit: CHANNEL_WINDOW,
         };
-        let open = ChannelFrame::Open(channel.number, request.encode());
-        drop(channel.stream.requests.send((open, Some(inbox))).await);
+        let open = ChannelRequest {
+            frame: ChannelFrame::Open(channel.number, request.encode()),
+            inbox: Some(inbox),
+        };
+        drop(channel.stream.requests.send(open).await);
         Ok((stream::unfold(channel, Channel::next).boxed(), silence))
     }
 
@@ -151,7 +167,7 @@ impl Channel {
         if let Some(rest) = self.consumed.checked_sub(CHANNEL_CREDIT) {
             self.consumed = rest;
             let credit = ChannelFrame::Credit(self.number);
-            drop(self.stream.requests.send((credit, None)).await);
+            drop(self.stream.requests.send(credit.into()).await);
         }
         let response = self.responses.recv().await?;
         self.consumed += channel_cost(&response);
@@ -162,7 +178,7 @@ impl Channel {
 impl Drop for Channel {
     fn drop(&mut self) {
         if let Some(permit) = self.close.take() {
-            permit.send((ChannelFrame::Close(self.number), None));
+            permit.send(ChannelFrame::Close(self.number).into());
         }
     }
 }
@@ -172,11 +188,12 @@ async fn exchange(
     mut streams: Streams,
     holder: PeerId,
     protocol: &'static str,
-    mut requests: mpsc::Receiver<(ChannelFrame, Option<Inbox>)>,
+    mut requests: mpsc::Receiver<ChannelRequest>,
 ) -> Option<()> {
     let (reader, writer) = streams.open_passive(holder, protocol).await.ok()?.split();
     let inboxes = Mutex::new(BTreeMap::<u64, Inbox>::new());
-    let requests = stream::poll_fn(|cx| requests.poll_recv(cx)).map(|(frame, inbox)| {
+    let requests = stream::poll_fn(|cx| requests.poll_recv(cx)).map(|request| {
+        let ChannelRequest { frame, inbox } = request;
         let mut inboxes = inboxes.lock();
         match frame {
             ChannelFrame::Open(number, _) => inboxes.extend(inbox.map(|it| (number, it))),
