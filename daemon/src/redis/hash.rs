@@ -22,10 +22,15 @@ pub(super) struct Hashes {
     bytes: usize,
 }
 
+/// A field's value with its rank in the order of insertion, so that a removal moves nothing.
+struct RankedValue {
+    rank: usize,
+    value: Bytes,
+}
+
 #[derive(Default)]
 struct Decoded {
-    /// Each value with its rank in the order of insertion, so that a removal moves nothing.
-    fields: HashMap<Bytes, (usize, Bytes)>,
+    fields: HashMap<Bytes, RankedValue>,
     next_rank: usize,
     /// The stored size of the fields.
     bytes: usize,
@@ -103,25 +108,28 @@ impl Decoded {
     fn ordered(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let fields = self.fields.iter();
         let mut fields: Vec<_> = fields
-            .map(|(name, (rank, value))| (*rank, (&name[..], &value[..])))
+            .map(|(name, it)| (it.rank, &name[..], &it.value[..]))
             .collect();
-        fields.sort_unstable_by_key(|it| it.0);
-        fields.into_iter().map(|it| it.1)
+        fields.sort_unstable_by_key(|(rank, ..)| *rank);
+        fields.into_iter().map(|(_, name, value)| (name, value))
     }
 
     fn get(&self, name: &[u8]) -> Option<&[u8]> {
-        self.fields.get(name).map(|it| &it.1[..])
+        self.fields.get(name).map(|it| &it.value[..])
     }
 
     fn insert(&mut self, name: Bytes, value: Bytes) {
         let (size, length) = (field_size(&name, &value), value.len());
         match self.fields.entry(name) {
             Entry::Occupied(mut field) => {
-                let old = std::mem::replace(&mut field.get_mut().1, value);
+                let old = std::mem::replace(&mut field.get_mut().value, value);
                 self.bytes = self.bytes + length - old.len();
             }
             Entry::Vacant(field) => {
-                field.insert((self.next_rank, value));
+                field.insert(RankedValue {
+                    rank: self.next_rank,
+                    value,
+                });
                 self.next_rank += 1;
                 self.bytes += size;
             }
@@ -130,7 +138,7 @@ impl Decoded {
     }
 
     fn remove(&mut self, name: &[u8]) {
-        if let Some((_, value)) = self.fields.remove(name) {
+        if let Some(RankedValue { value, .. }) = self.fields.remove(name) {
             self.bytes -= field_size(name, &value);
             self.is_dirty = true;
         }
@@ -153,8 +161,8 @@ impl Decoded {
             }
             Hash::Exists(name) => Reply::number(self.get(name).is_some()),
             Hash::Length => Reply::number(before),
-            Hash::Names => Reply::Array(self.ordered().map(|it| bulk(it.0)).collect()),
-            Hash::Values => Reply::Array(self.ordered().map(|it| bulk(it.1)).collect()),
+            Hash::Names => Reply::Array(self.ordered().map(|(name, _)| bulk(name)).collect()),
+            Hash::Values => Reply::Array(self.ordered().map(|(_, value)| bulk(value)).collect()),
             Hash::All => Reply::Map(self.ordered().flat_map(<[_; 2]>::from).map(bulk).collect()),
             Hash::SetNew(name, _) if self.get(name).is_some() => Reply::Integer(0),
             Hash::SetNew(name, value) => {

@@ -109,7 +109,7 @@ async fn accept(
         let (admitted, lobby) = (client.admitted.clone(), Arc::clone(&lobby));
         let (tls, stop) = (tls.clone(), stop.child_token());
         kvdb::task::spawn(async move {
-            let evicted = async {
+            let displaced = async {
                 if admitted
                     .run_until_cancelled(overdue(&lobby, &stop))
                     .await
@@ -121,7 +121,7 @@ async fn accept(
             };
             tokio::select! {
                 biased;
-                () = evicted => {}
+                () = displaced => {}
                 served = serve(client, stream, tls, &stop) => tracing::debug!(error = ?served.err(), "a Redis connection ended"),
             }
             drop(slot);

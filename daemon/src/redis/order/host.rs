@@ -14,9 +14,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::link::MAX_QUEUED_FRAMES;
 use super::message::{Body, Frame, Offered, Submit, exchange};
+use super::pending_job::{Offer, Owner, Verdict};
 use super::router::Router;
 use super::sequencer::Entry;
-use super::ticket::{Offer, Owner, Verdict};
 use crate::redis::data::Keyspace;
 use crate::redis::limits::COMMAND_COPIES;
 use crate::redis::reply::Protocol;
@@ -34,7 +34,7 @@ struct Guest {
     closed: CancellationToken,
 }
 
-struct RemoteTicket {
+struct RemoteJob {
     guest: Arc<Guest>,
     job: u64,
     protocol: Protocol,
@@ -122,7 +122,7 @@ impl Guest {
         job.commands().try_for_each(|it| space.authorize(it)).ok()?;
         let mut memory = caller.charge(Resource::Bytes);
         memory.try_set(COMMAND_COPIES * job.size()).ok()?;
-        let owner = Arc::new(RemoteTicket {
+        let owner = Arc::new(RemoteJob {
             guest: Arc::clone(self),
             job: number,
             protocol: job.protocol,
@@ -142,7 +142,7 @@ impl Guest {
     }
 }
 
-impl Owner for RemoteTicket {
+impl Owner for RemoteJob {
     fn is_waiting(&self) -> bool {
         !self.guest.closed.is_cancelled()
     }

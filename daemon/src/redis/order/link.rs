@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::message::{Body, Frame, PROTOCOL, Submit, exchange};
-use super::ticket::{Owner as _, Ticket, Verdict};
+use super::pending_job::{Owner as _, PendingJob, Verdict};
 use crate::limits::MAX_CONNECTIONS;
 use crate::service::Service;
 
@@ -24,7 +24,7 @@ const IDLE_INTERVALS: u32 = 600;
 pub(super) struct Link {
     pub(super) closed: CancellationToken,
     frames: mpsc::Sender<Frame>,
-    tickets: Mutex<BTreeMap<u64, Arc<Ticket>>>,
+    jobs: Mutex<BTreeMap<u64, Arc<PendingJob>>>,
     next: AtomicU64,
 }
 
@@ -35,7 +35,7 @@ impl Link {
             Self {
                 closed,
                 frames,
-                tickets: Mutex::default(),
+                jobs: Mutex::default(),
                 next: AtomicU64::new(0),
             }
             .into(),
@@ -43,9 +43,9 @@ impl Link {
         )
     }
 
-    pub(super) fn submit(&self, job: Submit, ticket: Arc<Ticket>) {
+    pub(super) fn submit(&self, job: Submit, pending: Arc<PendingJob>) {
         let number = self.next.fetch_add(1, Relaxed);
-        self.tickets.lock().insert(number, ticket);
+        self.jobs.lock().insert(number, pending);
         if self
             .frames
             .try_send(Frame::new(number, Body::Submit(job)))
@@ -92,7 +92,7 @@ impl Link {
     fn receive(&self, Frame { job, body }: Frame) -> Option<()> {
         let verdict = match body? {
             Body::Offer(offer) => {
-                let accepted = self.tickets.lock().get(&job)?.accept(offer.into_offer()?);
+                let accepted = self.jobs.lock().get(&job)?.accept(offer.into_offer()?);
                 return self
                     .frames
                     .try_send(Frame::new(job, Body::Accept(accepted)))
@@ -103,7 +103,7 @@ impl Link {
             Body::Failed(problem) => Verdict::Failed(serde_json::from_slice(&problem).ok()?),
             Body::Submit(_) | Body::Accept(_) => return None,
         };
-        self.tickets.lock().remove(&job)?.finish(verdict);
+        self.jobs.lock().remove(&job)?.finish(verdict);
         Some(())
     }
 
@@ -113,7 +113,7 @@ impl Link {
         while idle < IDLE_INTERVALS {
             let before = self.next.load(Relaxed);
             tokio::time::sleep(LINK_PROBE_INTERVAL).await;
-            let oldest = self.tickets.lock().keys().next().copied();
+            let oldest = self.jobs.lock().keys().next().copied();
             // A busy decider can be late with probes while it finishes jobs.
             if oldest.is_some() && !service.role().member_responds(peer).await && oldest == waiting
             {

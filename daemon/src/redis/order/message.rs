@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use tokio_util::codec::LengthDelimitedCodec;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
-use super::ticket::Offer;
+use super::pending_job::Offer;
 use crate::redis::job::{Job, Output, Statement};
 use crate::redis::limits::MAX_REPLY_BYTES;
 use crate::redis::parse::parse;

@@ -17,8 +17,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::host;
 use super::link::Link;
 use super::message::{PROTOCOL, Submit};
+use super::pending_job::{PendingJob, Verdict};
 use super::sequencer::{Entry, Sequencers};
-use super::ticket::{Ticket, Verdict};
 use crate::problem::{Code, Problem};
 use crate::redis::command::Command;
 use crate::redis::job::{Job, Output};
@@ -38,9 +38,15 @@ pub(crate) struct Router {
     pub(in crate::redis) service: Arc<Service>,
     pub(in crate::redis) lane: Arc<SlowLane>,
     pub(super) sequencers: Sequencers,
-    deciders: Mutex<BTreeMap<DatabaseName, (Instant, Option<PeerId>)>>,
+    deciders: Mutex<BTreeMap<DatabaseName, CachedDecider>>,
     links: Mutex<BTreeMap<PeerId, Arc<Link>>>,
     stop: CancellationToken,
+}
+
+struct CachedDecider {
+    at: Instant,
+    /// `None` unless another member decides.
+    decider: Option<PeerId>,
 }
 
 impl Router {
@@ -71,7 +77,7 @@ impl Router {
     /// The decider, if it is another member.
     pub(super) async fn decider(&self, database: &DatabaseName) -> Option<PeerId> {
         self.service.member_id()?;
-        if let Some((at, decider)) = self.deciders.lock().get(database)
+        if let Some(CachedDecider { at, decider }) = self.deciders.lock().get(database)
             && at.elapsed() < DECIDER_CACHE
         {
             return *decider;
@@ -83,8 +89,9 @@ impl Router {
         .await
         .ok()?;
         let mut deciders = self.deciders.lock();
-        deciders.retain(|_, (at, _)| at.elapsed() < DECIDER_CACHE);
-        deciders.insert(database.clone(), (Instant::now(), decider));
+        deciders.retain(|_, it| it.at.elapsed() < DECIDER_CACHE);
+        let at = Instant::now();
+        deciders.insert(database.clone(), CachedDecider { at, decider });
         decider
     }
 
@@ -148,11 +155,11 @@ impl Router {
             }
         }
         loop {
-            let (ticket, verdict) = Ticket::new(client.caller);
+            let (pending, verdict) = PendingJob::new(client.caller);
             let entry = Entry {
                 job: Arc::clone(job),
                 caller: client.caller.clone(),
-                owner: ticket.clone(),
+                owner: pending.clone(),
                 end,
                 slow: None,
             };
@@ -164,7 +171,7 @@ impl Router {
                 Problem::new(Code::NotReady, detail)
             };
             // There is no other member to try, and no time to settle a write.
-            match (ticket.close(verdict.clone()), verdict) {
+            match (pending.close(verdict.clone()), verdict) {
                 (Resolution::Reply(replies), _) => return Ok(replies),
                 (_, Some(Verdict::Failed(problem))) => return Err(problem),
                 (_, Some(Verdict::Declined)) if Instant::now() < end => {
@@ -187,15 +194,15 @@ impl Router {
         job: Submit,
         end: Instant,
     ) -> Result<Option<(Output, Charge)>, Problem> {
-        let (ticket, verdict) = Ticket::new(client.caller);
-        link.submit(job, Arc::clone(&ticket));
+        let (pending, verdict) = PendingJob::new(client.caller);
+        link.submit(job, Arc::clone(&pending));
         let verdict = timeout(
             self.forward_timeout(),
             link.closed.run_until_cancelled(verdict),
         )
         .await;
         let verdict = verdict.inspect_err(|_| link.closed.cancel());
-        match ticket.close(verdict.ok().flatten().and_then(Result::ok)) {
+        match pending.close(verdict.ok().flatten().and_then(Result::ok)) {
             Resolution::Reply(replies) => Ok(Some(replies)),
             Resolution::Again => Ok(None),
             Resolution::Fail(problem) => Err(problem),

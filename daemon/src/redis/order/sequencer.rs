@@ -19,7 +19,7 @@ use kvdb::DatabaseName;
 use parking_lot::Mutex;
 use tokio::time::timeout_at;
 
-use super::ticket::{Offer, Owner, Verdict, fault};
+use super::pending_job::{Offer, Owner, Verdict, fault};
 use crate::problem::{Code, Problem};
 use crate::redis::command;
 use crate::redis::job::{Job, Output};

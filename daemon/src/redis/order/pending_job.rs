@@ -26,7 +26,7 @@ pub(super) fn fault(problem: &Problem) -> Fault {
     }
 }
 
-/// A ticket, or a stream to it.
+/// A [`PendingJob`], or a stream to it.
 pub(super) trait Owner: Send + Sync {
     fn is_waiting(&self) -> bool;
     /// Resolves to whether the offer is accepted.
@@ -34,7 +34,8 @@ pub(super) trait Owner: Send + Sync {
     fn finish(&self, verdict: Verdict);
 }
 
-pub(super) struct Ticket {
+/// A submitted job whose client waits for the verdict.
+pub(super) struct PendingJob {
     caller: Caller,
     state: Mutex<State>,
 }
@@ -45,7 +46,7 @@ struct State {
     verdict: Option<oneshot::Sender<Verdict>>,
 }
 
-impl Ticket {
+impl PendingJob {
     pub(super) fn new(caller: &Caller) -> (std::sync::Arc<Self>, oneshot::Receiver<Verdict>) {
         let (sender, verdict) = oneshot::channel();
         let state = Mutex::new(State {
@@ -82,7 +83,7 @@ impl Ticket {
     }
 }
 
-impl Owner for Ticket {
+impl Owner for PendingJob {
     fn is_waiting(&self) -> bool {
         self.state
             .lock()
