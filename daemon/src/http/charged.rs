@@ -13,7 +13,11 @@ use crate::limits::UNCHARGED_BYTES;
 use crate::service::Caller;
 use crate::service::budget::{Charge, Resource};
 
-type Charges = Arc<(Option<Charge>, Charge)>;
+/// Released when the body and all its chunks are dropped.
+struct ResponseCharges {
+    _slot: Option<Charge>,
+    _memory: Charge,
+}
 
 /// Refuses a read whose response exceeds the budget, unless the request has no `slot` because it uses the reserve.
 pub(super) fn attach(
@@ -36,11 +40,18 @@ pub(super) fn attach(
         return problem.into_response();
     }
     response.extensions_mut().insert(caller.clone());
-    response.map(|body| Body::new(Charged(body, Arc::new((slot, memory)))))
+    let charges = Arc::new(ResponseCharges {
+        _slot: slot,
+        _memory: memory,
+    });
+    response.map(|data| Body::new(Charged { data, charges }))
 }
 
 /// A body or one of its chunks, which hyper keeps until it has written them.
-struct Charged<T>(T, Charges);
+struct Charged<T> {
+    data: T,
+    charges: Arc<ResponseCharges>,
+}
 
 impl HttpBody for Charged<Body> {
     type Data = Bytes;
@@ -50,22 +61,27 @@ impl HttpBody for Charged<Body> {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let polled = Pin::new(&mut self.0).poll_frame(context);
-        let charge = |data| Bytes::from_owner(Charged(data, Arc::clone(&self.1)));
+        let polled = Pin::new(&mut self.data).poll_frame(context);
+        let charge = |data| {
+            Bytes::from_owner(Charged {
+                data,
+                charges: Arc::clone(&self.charges),
+            })
+        };
         polled.map_ok(|frame| frame.map_data(charge))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.is_end_stream()
+        self.data.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.0.size_hint()
+        self.data.size_hint()
     }
 }
 
 impl AsRef<[u8]> for Charged<Bytes> {
     fn as_ref(&self) -> &[u8] {
-        &self.0
+        &self.data
     }
 }

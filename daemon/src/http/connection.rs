@@ -90,14 +90,14 @@ impl Connection {
 
     /// Resolves when the connection must close after its current requests.
     pub(super) async fn closing(&mut self) {
-        let evicted = async {
+        let displaced = async {
             while self.crowded.changed().await.is_ok()
                 && self.accepted.elapsed() < NEW_CONNECTION_GRACE
             {}
         };
         tokio::select! {
             _ = self.stopped.wait_for(|stop| *stop) => {}
-            () = evicted => {}
+            () = displaced => {}
         }
     }
 

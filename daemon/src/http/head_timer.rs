@@ -13,7 +13,10 @@ use parking_lot::Mutex;
 #[derive(Clone, Default)]
 pub(super) struct HeadTimer(Arc<Mutex<Option<Pin<Box<tokio::time::Sleep>>>>>);
 
-struct Deadline(HeadTimer, tokio::time::Instant);
+struct Deadline {
+    timer: HeadTimer,
+    at: tokio::time::Instant,
+}
 
 impl Timer for HeadTimer {
     fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
@@ -21,7 +24,10 @@ impl Timer for HeadTimer {
     }
 
     fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Sleep>> {
-        Box::pin(Deadline(self.clone(), deadline.into()))
+        Box::pin(Deadline {
+            timer: self.clone(),
+            at: deadline.into(),
+        })
     }
 
     fn now(&self) -> Instant {
@@ -35,14 +41,14 @@ impl Future for Deadline {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let mut timer = self.0.0.lock();
-        let timer = timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(self.1)));
+        let mut timer = self.timer.0.lock();
+        let timer = timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(self.at)));
         loop {
             ready!(timer.as_mut().poll(cx));
-            if timer.deadline() >= self.1 {
+            if timer.deadline() >= self.at {
                 return Poll::Ready(());
             }
-            timer.as_mut().reset(self.1);
+            timer.as_mut().reset(self.at);
         }
     }
 }

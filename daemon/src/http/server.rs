@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn connection_limit_evicts_idle_connections_and_waits_for_busy_ones() {
+    async fn connection_limit_closes_idle_connections_and_waits_for_busy_ones() {
         let dir = tempfile::tempdir().unwrap();
         let (node, app, server) = serving(&dir, Timeouts::of).await;
         let address = server.address();
@@ -232,7 +232,7 @@ mod tests {
         let mut next = connect().await.unwrap();
         assert!(
             timeout(HEAD_TIMEOUT / 2, ask(&mut next)).await.unwrap(),
-            "an idle connection is evicted"
+            "an idle connection is closed"
         );
         assert!(!ask(&mut idle).await, "it is closed");
         // Half a request is one.
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn stalled_listing_is_evicted_for_a_new_one() {
+    async fn stalled_listing_is_closed_for_a_new_one() {
         let dir = tempfile::tempdir().unwrap();
         let (node, _, server) = serving(&dir, |answer| Timeouts {
             usual: STREAM_STALL_TIMEOUT,

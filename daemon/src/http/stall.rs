@@ -150,7 +150,7 @@ impl Stall {
 
     /// Resolves when a write that is blocked from now on must fail.
     pub(super) async fn expire(self) {
-        let evicted = async {
+        let displaced = async {
             sleep(self.timeouts.crowded).await;
             match self.timeouts.stream {
                 Some(kind) => self.demand.wanted(kind).await,
@@ -164,7 +164,7 @@ impl Stall {
         };
         tokio::select! {
             () = sleep(self.timeouts.usual) => {}
-            () = evicted => {}
+            () = displaced => {}
             () = self.delays_stop() => {}
             Some(()) = revoked => {}
         }

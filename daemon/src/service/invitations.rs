@@ -53,8 +53,8 @@ fn options(request: &api::internal::InviteRequest) -> Result<InviteOptions, Prob
     let is_limited = request.writable.is_some() || request.add_only.is_some();
     if let Some(names) = &request.replica {
         let databases = parse_databases(names)?;
-        options.writable = parse_prefixes(("writable", request.writable.as_ref()), &databases)?;
-        options.add_only = parse_prefixes(("add-only", request.add_only.as_ref()), &databases)?;
+        options.writable = parse_prefixes("writable", request.writable.as_ref(), &databases)?;
+        options.add_only = parse_prefixes("add-only", request.add_only.as_ref(), &databases)?;
         let has_prefixes = !(options.writable.is_empty() && options.add_only.is_empty());
         options.replica = Some(ReplicaGrant {
             databases,

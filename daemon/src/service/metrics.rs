@@ -102,23 +102,35 @@ impl Metrics {
 /// An append-only list of metrics, for a label with few values. Only a value's first use locks
 /// or allocates.
 #[derive(Default)]
-pub(super) struct Series<L, M>(OnceLock<Box<(L, M, Self)>>);
+pub(super) struct Series<L, M>(OnceLock<Box<SeriesEntry<L, M>>>);
+
+struct SeriesEntry<L, M> {
+    label: L,
+    metric: M,
+    rest: Series<L, M>,
+}
 
 impl<L: Copy + Default + PartialEq, M: Default> Series<L, M> {
     fn get(&self, label: L) -> &M {
         let mut list = self;
         loop {
-            let create = || Box::new((label, M::default(), Self::default()));
-            let (found, metric, rest) = &**list.0.get_or_init(create);
-            if *found == label {
-                return metric;
+            let create = || {
+                Box::new(SeriesEntry {
+                    label,
+                    metric: M::default(),
+                    rest: Self::default(),
+                })
+            };
+            let entry = list.0.get_or_init(create);
+            if entry.label == label {
+                return &entry.metric;
             }
-            list = rest;
+            list = &entry.rest;
         }
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (L, &M)> {
-        std::iter::successors(self.0.get(), |entry| entry.2.0.get())
-            .map(|entry| (entry.0, &entry.1))
+        std::iter::successors(self.0.get(), |entry| entry.rest.0.get())
+            .map(|entry| (entry.label, &entry.metric))
     }
 }

@@ -105,7 +105,10 @@ impl Read<'_> {
     ) -> ReadResult<BoxStream<'static, ListLine>> {
         let (service, reader) = self.open_for(Target::Prefix(&options.prefix)).await?;
         let slot = self.admit(Call::Listing, options.prefix.clone()).await?;
-        let charges = (slot, self.caller.charge(Resource::Bytes));
+        let charges = ListingCharges {
+            slot,
+            memory: self.caller.charge(Resource::Bytes),
+        };
         let limit = options.limit;
         // One extra item shows whether there is another page.
         options.limit = limit.map(|limit| limit.saturating_add(1));
@@ -268,12 +271,17 @@ impl Read<'_> {
     }
 }
 
+struct ListingCharges {
+    slot: Charge,
+    memory: Charge,
+}
+
 /// Holds a listing's slot, and memory for its current item.
 fn charged(
     items: ReadStream<ListItem>,
-    charges: (Charge, Charge),
+    charges: ListingCharges,
 ) -> BoxStream<'static, Result<ListItem, Problem>> {
-    let next = |(mut items, (slot, mut memory)): (ReadStream<_>, (_, Charge))| async move {
+    let next = |(mut items, ListingCharges { slot, mut memory }): (ReadStream<_>, _)| async move {
         let Some(item) = items.try_next().await? else {
             return Ok(None);
         };
@@ -282,7 +290,7 @@ fn charged(
             ListItem::CommonPrefix(_) => 0,
         };
         memory.set(LISTING_COPIES * bytes).await?;
-        Ok(Some((item, (items, (slot, memory)))))
+        Ok(Some((item, (items, ListingCharges { slot, memory }))))
     };
     stream::try_unfold((items, charges), next).boxed()
 }

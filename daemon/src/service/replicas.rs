@@ -30,7 +30,8 @@ pub(super) fn parse_databases(names: &[String]) -> Result<BTreeSet<DatabaseName>
 
 /// Parses the entries of a request's field.
 pub(super) fn parse_prefixes(
-    (field, entries): (&str, Option<&Vec<String>>),
+    field: &str,
+    entries: Option<&Vec<String>>,
     databases: &BTreeSet<DatabaseName>,
 ) -> Result<Writable, Problem> {
     let parse = |entry: &String| {
@@ -89,17 +90,36 @@ fn report(LastVitals { seen_ms, vitals }: LastVitals, now_ms: u64) -> ReplicaRep
     }
 }
 
+/// What this member knows about an edge replica.
+struct KnownReplica {
+    vitals: Option<LastVitals>,
+    peer: PeerId,
+    grant: Grant,
+    last: LastSync,
+}
+
 async fn all(service: &Service) -> Result<Vec<EdgeReplica>, Problem> {
     let found = service.fleet()?.look(|fleet, _| {
         let states = replica_states(fleet).into_iter();
         let states: Vec<_> = states
-            .map(|it| (replica_vitals(fleet, &it.0), it))
+            .map(|(peer, grant, last)| KnownReplica {
+                vitals: replica_vitals(fleet, &peer),
+                peer,
+                grant,
+                last,
+            })
             .collect();
         (fleet.replica_names(), states)
     });
     let ((names, states), now) = (found.await?, service.node.time().0);
     let connected: BTreeSet<_> = service.node.peers().iter().map(|it| it.peer).collect();
-    let replica = |(vitals, (peer, grant, last)): (Option<_>, (PeerId, Grant, LastSync))| {
+    let replica = |known| {
+        let KnownReplica {
+            vitals,
+            peer,
+            grant,
+            last,
+        } = known;
         let Granted {
             add_only,
             databases,
@@ -255,8 +275,8 @@ pub(crate) async fn grant(
     }
     if request.writable.is_some() || request.add_only.is_some() {
         let databases = &grant.base.databases;
-        grant.writable = parse_prefixes(("writable", request.writable.as_ref()), databases)?;
-        grant.add_only = parse_prefixes(("add-only", request.add_only.as_ref()), databases)?;
+        grant.writable = parse_prefixes("writable", request.writable.as_ref(), databases)?;
+        grant.add_only = parse_prefixes("add-only", request.add_only.as_ref(), databases)?;
     }
     grant.base.read_only = grant.writable.is_empty() && grant.add_only.is_empty();
     if grant.add_only.is_empty() && grant.base.databases.iter().all(|it| grant.is_whole(it)) {

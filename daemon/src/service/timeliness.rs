@@ -27,10 +27,16 @@ pub(super) const RETRY_WINDOW: Duration = Duration::from_secs(3_600);
 /// Detects the pauses of this process.
 pub(super) struct Pauses(Mutex<Observed>);
 
+#[derive(Clone, Copy)]
+struct ProcessPause {
+    end: Instant,
+    length: Duration,
+}
+
 struct Observed {
     running: Instant,
-    /// The end and the length of the latest pause.
-    pause: Option<(Instant, Duration)>,
+    /// The latest pause.
+    pause: Option<ProcessPause>,
 }
 
 impl Pauses {
@@ -50,11 +56,14 @@ impl Pauses {
         Self(Mutex::new(Observed { running, pause }))
     }
 
-    fn latest(&self, now: Instant) -> Option<(Instant, Duration)> {
+    fn latest(&self, now: Instant) -> Option<ProcessPause> {
         let mut observed = self.0.lock();
         let gap = now.saturating_duration_since(observed.running);
         if gap > PAUSE {
-            observed.pause = Some((now, gap));
+            observed.pause = Some(ProcessPause {
+                end: now,
+                length: gap,
+            });
         }
         observed.running += gap;
         observed.pause
@@ -86,7 +95,7 @@ impl Window {
             _ if self.end.is_some_and(|end| now >= end) => {
                 "the request's time limit (kvdb-not-after-ms) has passed".to_owned()
             }
-            Some((end, length)) if self.received < end + BACKLOG => format!(
+            Some(ProcessPause { end, length }) if self.received < end + BACKLOG => format!(
                 "this node was paused for {length:.1?}, so the request's client may have moved on; send the request again"
             ),
             _ => return Ok(()),

@@ -51,6 +51,13 @@ impl<E: Into<Problem>> From<E> for WriteProblem {
     }
 }
 
+/// A write's request id, and when this node began to run it.
+#[derive(Clone, Copy)]
+struct WriteAttempt {
+    request: Option<RequestId>,
+    began: Instant,
+}
+
 impl Write<'_> {
     /// Puts or deletes one key.
     pub(crate) async fn one(&self, op: impl Into<Batch>) -> Result<Receipt, WriteProblem> {
@@ -120,7 +127,8 @@ impl Write<'_> {
         let database = self.caller.guard(&self.database);
         let (request, batch) = self.identify(&database, &options, batch, self.request);
         let result = database.write(batch, options, ordering).await;
-        self.respond(service, (request, began), result).await
+        self.respond(service, WriteAttempt { request, began }, result)
+            .await
     }
 
     /// Runs independent writes together, so that they share group commits. Returns one result for each.
@@ -146,7 +154,7 @@ impl Write<'_> {
         let mut receipts = Vec::with_capacity(results.len());
         for (request, result) in requests.into_iter().zip(results) {
             receipts.push(
-                self.respond(service, (request, began), result)
+                self.respond(service, WriteAttempt { request, began }, result)
                     .await
                     .map(single),
             );
@@ -190,7 +198,11 @@ impl Write<'_> {
             .write_split(split, self.options(service)?, ordering)
             .await;
         let is_begun = matches!(result, Err((_, true)));
-        let receipt = self.respond(service, (request, began), result.map_err(|it| it.0));
+        let receipt = self.respond(
+            service,
+            WriteAttempt { request, began },
+            result.map_err(|it| it.0),
+        );
         receipt.await.map_err(|WriteProblem { mut problem, .. }| {
             if !is_begun {
                 return *problem;
@@ -257,11 +269,11 @@ impl Write<'_> {
     async fn respond(
         &self,
         service: &Service,
-        (request, began): (Option<RequestId>, Instant),
+        WriteAttempt { request, began }: WriteAttempt,
         result: Result<Committed, CallError>,
     ) -> Result<Receipt, WriteProblem> {
         let Committed { written, mut fleet } =
-            result.map_err(|it| self.failure(service, (request, began), it))?;
+            result.map_err(|it| self.failure(service, WriteAttempt { request, began }, it))?;
         let mut durability = None;
         if let Some(done) = &mut fleet {
             service.metrics.fleet_write(None, done.took);
@@ -281,7 +293,7 @@ impl Write<'_> {
     fn failure(
         &self,
         service: &Service,
-        (request, began): (Option<RequestId>, Instant),
+        WriteAttempt { request, began }: WriteAttempt,
         error: CallError,
     ) -> WriteProblem {
         let (CallError::Fleet(failure, _), Some(request)) = (&error, request) else {

@@ -43,31 +43,40 @@ impl Drop for Witness {
     }
 }
 
+struct TimedSignal {
+    signal: Signal,
+    at: Instant,
+}
+
 /// Holds each stop signal for [`SPREAD`], and drops it if the witness dies of the same signal that soon before or after.
 #[derive(Default)]
 pub(super) struct StopSignals {
-    held: Option<(Signal, Instant)>,
-    witnessed: Option<(Signal, Instant)>,
+    held: Option<TimedSignal>,
+    witnessed: Option<TimedSignal>,
 }
 
 impl StopSignals {
     /// Returns an earlier signal that must now be forwarded.
     pub(super) fn received(&mut self, signal: Signal, now: Instant) -> Option<Signal> {
-        let is_same = |it: &mut (Signal, Instant)| it.0 == signal && now < it.1 + SPREAD;
+        let is_same = |it: &mut TimedSignal| it.signal == signal && now < it.at + SPREAD;
         if self.witnessed.take_if(is_same).is_some() {
             return None;
         }
-        self.held.replace((signal, now)).map(|it| it.0)
+        self.held
+            .replace(TimedSignal { signal, at: now })
+            .map(|it| it.signal)
     }
 
     pub(super) fn witnessed(&mut self, signal: Signal, now: Instant) {
-        if self.held.take_if(|it| it.0 == signal).is_none() {
-            self.witnessed = Some((signal, now));
+        if self.held.take_if(|it| it.signal == signal).is_none() {
+            self.witnessed = Some(TimedSignal { signal, at: now });
         }
     }
 
     pub(super) fn due(&mut self, now: Instant) -> Option<Signal> {
-        self.held.take_if(|it| now >= it.1 + SPREAD).map(|it| it.0)
+        self.held
+            .take_if(|it| now >= it.at + SPREAD)
+            .map(|it| it.signal)
     }
 }
 
