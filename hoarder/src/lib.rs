@@ -64,7 +64,9 @@ pub mod internal {
     pub use crate::replica::{backlog::confirms, downloaded, edge_of, has_discarded, knows_time};
     pub use crate::salvage::SalvageFile;
     pub use hoarder_proto::internal::group::{OBSTACLE_GRACE, TicketReach};
-    pub use hoarder_proto::internal::{Fault, Offer, Resolution, Round, Sequel, Ticket, Verdict};
+    pub use hoarder_proto::internal::{
+        Fault, JobTicket, Offer, Resolution, Round, Sequel, Verdict,
+    };
     pub use hoarder_proto::internal::{
         Grant, LastSync, LastVitals, Ordering, Outcome, replica_states, replica_vitals, site_grant,
     };

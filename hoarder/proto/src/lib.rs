@@ -60,7 +60,7 @@ pub mod internal {
     pub use crate::replicas::machine::{CopyRecords, EdgeAction, EdgeMachine, EdgeObservation};
     pub use crate::replicas::sample::{CopySample, Download};
     pub use crate::replicas::terms::{Report, Request, Response};
-    pub use crate::sequencing::{Fault, Offer, Resolution, Round, Sequel, Ticket, Verdict};
+    pub use crate::sequencing::{Fault, JobTicket, Offer, Resolution, Round, Sequel, Verdict};
     pub use crate::wire::channels::{CHANNEL_CREDIT, CHANNEL_WINDOW, ChannelFrame, channel_cost};
     pub use crate::wire::checksums::{decode_checksums, encode_checksums};
     pub use crate::wire::ops::{decode_write, encode_write};

@@ -1,7 +1,7 @@
 //! The offer-and-commit protocol, which makes a job take effect once although a sequencer on another member evaluates it.
 //!
 //! A *job* is a client's command or transaction, and an *offer* gives the job's replies in case a certain write commits. A sequencer
-//! commits a job only under an offer that the job's [`Ticket`] has accepted, and makes another offer only if that commit can never happen.
+//! commits a job only under an offer that the job's [`JobTicket`] has accepted, and makes another offer only if that commit can never happen.
 //! The last accepted offer is therefore the only one that may take effect.
 //!
 //! ```text
@@ -59,7 +59,7 @@ pub enum Fault {
 
 /// A job's state at its client's member.
 #[derive(Debug)]
-pub enum Ticket<R> {
+pub enum JobTicket<R> {
     /// The ticket accepts offers. Contains the last accepted offer.
     Open(Option<Offer<R>>),
     /// The ticket accepts no more offers.
@@ -80,7 +80,7 @@ pub enum Resolution<R, E> {
     Settle(RequestId, R),
 }
 
-impl<R> Ticket<R> {
+impl<R> JobTicket<R> {
     /// Returns whether the offer is accepted.
     pub fn accept(&mut self, offer: Offer<R>) -> bool {
         let Self::Open(accepted) = self else {

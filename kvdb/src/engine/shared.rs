@@ -8,7 +8,7 @@ use crdt::{Changes, DatabaseName, Dot, Meta, ReplicaId, VersionVector};
 use kvdb_proto::engine::growth::{Growth, Pressure};
 use kvdb_proto::engine::history::{Ages, CheckSchedule, HistoryOptions, Peak};
 use kvdb_proto::error::ReadError;
-use kvdb_proto::watch::internal::{Idle, Ticket, checksum};
+use kvdb_proto::watch::internal::{Idle, ParkingId, checksum};
 use kvdb_proto::watch::{Recent, VvSum, WatchToken, Watcher};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::{oneshot, watch};
@@ -71,25 +71,25 @@ struct State {
 #[derive(Debug)]
 pub(crate) struct Parked {
     shared: Arc<Shared>,
-    ticket: Ticket,
+    id: ParkingId,
 }
 
 impl Parked {
     /// Moves the watcher past the commits that did not affect it.
     pub(crate) fn catch_up(&self, watcher: &mut Watcher) {
         let current = self.shared.current.read();
-        current.idle.catch_up(self.ticket, watcher, &current.recent);
+        current.idle.catch_up(self.id, watcher, &current.recent);
     }
 
     pub(crate) fn token(&self, watcher: &Watcher) -> Option<WatchToken> {
         let current = self.shared.current.read();
-        current.idle.token(self.ticket, watcher, &current.recent)
+        current.idle.token(self.id, watcher, &current.recent)
     }
 }
 
 impl Drop for Parked {
     fn drop(&mut self) {
-        self.shared.current.write().idle.remove(self.ticket);
+        self.shared.current.write().idle.remove(self.id);
     }
 }
 
@@ -241,8 +241,8 @@ impl Shared {
         if self.is_closed() {
             return None;
         }
-        let (ticket, shared) = (idle.park(watcher, recent, waker)?, Arc::clone(self));
-        Some((Parked { shared, ticket }, woken))
+        let (id, shared) = (idle.park(watcher, recent, waker)?, Arc::clone(self));
+        Some((Parked { shared, id }, woken))
     }
 
     fn signal(&self) {

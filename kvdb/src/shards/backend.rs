@@ -11,7 +11,7 @@ use kvdb_proto::error::ReadError;
 use kvdb_proto::replication::backend::{
     Backend, BackendError, LogSource, SnapshotView, opened_view,
 };
-use kvdb_proto::replication::internal::catch_up::{Survey, survey};
+use kvdb_proto::replication::internal::catch_up::{MirrorSummaries, survey};
 use kvdb_proto::replication::ranges::{RangeRead, RangeTask, read_range};
 use kvdb_proto::replication::sync::{OpenedView, ReadChunk};
 
@@ -84,7 +84,7 @@ impl Backend for EngineBackend {
         database: &DatabaseId,
         goal: Goal,
         splits: &[Split],
-    ) -> Result<Survey, BackendError> {
+    ) -> Result<MirrorSummaries, BackendError> {
         self.read(database, |store| {
             Ok(survey(&store.snapshot(database)?, goal, splits))
         })?

@@ -16,7 +16,7 @@ use kvdb_proto::clock::internal::{Offset, Terms};
 use kvdb_proto::engine::internal::Space;
 use kvdb_proto::engine::machine::Work;
 use kvdb_proto::internal::{
-    Authors, CopyPhase, CopyRecord, Evictor, HeldDeletes, Omissions, Records, Survey, Switch,
+    Authors, CopyPhase, CopyRecord, EvictionScan, Evictor, HeldDeletes, Omissions, Records, Switch,
     SwitchPlan, Update, excluded_page, is_built, prepare_image, refuse_missed,
 };
 use kvdb_proto::replication::access::Access;
@@ -381,7 +381,7 @@ impl World {
         }
     }
 
-    fn survey_at_edge(&mut self, id: NodeId, survey: &Survey) -> Option<()> {
+    fn survey_at_edge(&mut self, id: NodeId, survey: &EvictionScan) -> Option<()> {
         let (database, now) = (survey.record.id(), self.since_start(id).duration());
         let view = self.process(id)?.engine.store().view(&database).ok()?;
         let evictor = survey

@@ -150,7 +150,7 @@ pub(crate) struct Member {
     /// The database of each call that the member retries, by token.
     generations: BTreeMap<u64, DatabaseId>,
     /// The group commits in progress.
-    groups: BTreeMap<DatabaseId, store::Group>,
+    groups: BTreeMap<DatabaseId, store::PendingCommit>,
     observed: monitor::Observed,
     /// The cleanup task and the deliveries that wait for a quorum check.
     quorum_checks: BTreeMap<u64, crate::maintenance::Callback<bool>>,

@@ -54,7 +54,7 @@ pub enum FleetWork {
 
 /// A group commit in progress.
 #[derive(Debug)]
-pub(super) struct Group {
+pub(super) struct PendingCommit {
     /// Keeps the database open.
     _handle: Handle,
     writes: usize,
@@ -105,7 +105,7 @@ impl World {
         };
         let was_busy = std::mem::replace(&mut process.busy, true);
         if let Some(member) = &mut process.member {
-            let group = Group {
+            let group = PendingCommit {
                 _handle: handle,
                 writes: group.len(),
                 responses: Vec::new(),

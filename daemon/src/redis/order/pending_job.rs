@@ -1,4 +1,4 @@
-//! Drives a job's [ticket](protocol::Ticket) at its client's node.
+//! Drives a job's [ticket](protocol::JobTicket) at its client's node.
 
 use futures::future::{BoxFuture, FutureExt as _, ready};
 use hoarder::internal::{self as protocol, Fault};
@@ -41,7 +41,7 @@ pub(super) struct PendingJob {
 }
 
 struct State {
-    ticket: protocol::Ticket<Replies>,
+    ticket: protocol::JobTicket<Replies>,
     /// `None` once the verdict is sent.
     verdict: Option<oneshot::Sender<Verdict>>,
 }
@@ -50,7 +50,7 @@ impl PendingJob {
     pub(super) fn new(caller: &Caller) -> (std::sync::Arc<Self>, oneshot::Receiver<Verdict>) {
         let (sender, verdict) = oneshot::channel();
         let state = Mutex::new(State {
-            ticket: protocol::Ticket::Open(None),
+            ticket: protocol::JobTicket::Open(None),
             verdict: Some(sender),
         });
         let caller = caller.clone();
@@ -63,7 +63,7 @@ impl PendingJob {
             return false;
         }
         // A new offer voids the last, whose memory it needs.
-        state.ticket = protocol::Ticket::Open(None);
+        state.ticket = protocol::JobTicket::Open(None);
         let mut memory = self.caller.charge(Resource::Bytes);
         let valid = self.caller.check_valid();
         if let Err(problem) = valid.and_then(|()| memory.try_set(output.size())) {

@@ -11,7 +11,7 @@ use crdt::{Backoff, DatabaseId, DatabaseName, VersionVector};
 use kvdb_proto::PeerId;
 use kvdb_proto::health::{FleetSample, Reason, Subject};
 use kvdb_proto::internal::{
-    Completeness, CopyPhase, CopyRecord, Evictor, Survey, SwitchPlan, edge_rules,
+    Completeness, CopyPhase, CopyRecord, EvictionScan, Evictor, SwitchPlan, edge_rules,
 };
 use kvdb_proto::replication::access::AccessRules;
 
@@ -74,7 +74,7 @@ pub enum EdgeAction {
     /// Run a `Switch`, and call [`EdgeMachine::switched`]. Without a plan, complete an interrupted switch.
     Switch(CopyRecord, Option<SwitchPlan>),
     /// Run the survey, and call [`EdgeMachine::surveyed`].
-    Survey(Box<Survey>),
+    Survey(Box<EvictionScan>),
     /// Run all steps of an eviction.
     Evict(DatabaseId, Box<Evictor>),
     /// Call `Omissions::follow`.
@@ -464,7 +464,7 @@ impl EdgeMachine {
         let link = (self.is_online(), &self.rebaser);
         let (id, set_aside) = self.evictions.next(seen, link, now)?;
         let (record, sample) = (records.get(&id)?.clone(), seen.samples.get(&id)?);
-        Some(EdgeAction::Survey(Box::new(Survey {
+        Some(EdgeAction::Survey(Box::new(EvictionScan {
             scope: self.edge.rebase_scope(&self.me, &record.name)?,
             record,
             confirmed: sample.confirmed.clone(),

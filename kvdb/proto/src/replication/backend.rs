@@ -12,7 +12,7 @@ use crdt::{
 use thiserror::Error;
 
 use super::ranges::{RangeRead, RangeTask};
-use super::sync::catch_up::Survey;
+use super::sync::catch_up::MirrorSummaries;
 use super::sync::{OpenedView, ReadChunk, ReadFrom};
 use crate::engine::mirror::{MirrorStep, Taken};
 use crate::engine::types::{Delivery, LogChunk, WriteError};
@@ -108,7 +108,12 @@ pub trait Backend: LogSource + Clone + Send + Sync + 'static {
 
     /// Divides key ranges of the database's mirror (its rows plus those fetched so far) into summarized parts. Blocks the thread.
     #[doc(hidden)]
-    fn survey(&self, _: &DatabaseId, _: Goal, _: &[Split]) -> Result<Survey, BackendError> {
+    fn survey(
+        &self,
+        _: &DatabaseId,
+        _: Goal,
+        _: &[Split],
+    ) -> Result<MirrorSummaries, BackendError> {
         Err(BackendError(NO_MIRRORS.to_owned()))
     }
 

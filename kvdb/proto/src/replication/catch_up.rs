@@ -8,7 +8,7 @@ use crdt::internal::mirror::{Goal, Mirror, MirrorError, Split};
 use super::Moment;
 use super::machine::{Epoch, NetMachine, Output};
 pub use super::sync::catch_up::model::check as check_model;
-pub use super::sync::catch_up::{Action, Event, Survey, Verify};
+pub use super::sync::catch_up::{Action, Event, MirrorSummaries, Verify};
 pub use super::wire::catch_up::{AnyFrame, CatchUpFrame};
 pub use super::wire::spread::SpreadFrame;
 
@@ -53,8 +53,8 @@ pub fn survey<V: View>(
     view: &V,
     goal: Goal,
     splits: &[Split],
-) -> Result<Survey, MirrorError<V::Error>> {
-    let (merged, mut found) = (&view.state()?.merged(), Survey::default());
+) -> Result<MirrorSummaries, MirrorError<V::Error>> {
+    let (merged, mut found) = (&view.state()?.merged(), MirrorSummaries::default());
     for split in splits {
         let (parts, rest) = Mirror { view, goal, merged }.survey(split)?;
         found.0.extend(parts);

@@ -9,7 +9,7 @@ use crate::purge::Selection;
 
 /// Identifies a parked watcher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ticket(u64);
+pub struct ParkingId(u64);
 
 #[derive(Debug)]
 struct Parked<W> {
@@ -28,11 +28,11 @@ enum Phase<W> {
 /// [`Recent`].
 #[derive(Debug)]
 pub struct Idle<W> {
-    parked: BTreeMap<Ticket, Parked<W>>,
+    parked: BTreeMap<ParkingId, Parked<W>>,
     /// The sleeping watchers by [`path`].
-    by_path: BTreeMap<String, BTreeSet<Ticket>>,
+    by_path: BTreeMap<String, BTreeSet<ParkingId>>,
     /// The sleeping watchers that a shortened lifetime or a losing sibling may affect.
-    by_minor_change: BTreeSet<Ticket>,
+    by_minor_change: BTreeSet<ParkingId>,
     issued: u64,
 }
 
@@ -66,37 +66,37 @@ fn paths(key: &Key) -> impl Iterator<Item = &str> {
 
 impl<W> Idle<W> {
     /// Parks a watcher, unless [`Watcher::look`] finds changes.
-    pub fn park(&mut self, watcher: &mut Watcher, recent: &Recent, waker: W) -> Option<Ticket> {
+    pub fn park(&mut self, watcher: &mut Watcher, recent: &Recent, waker: W) -> Option<ParkingId> {
         if watcher.look(recent) {
             return None;
         }
         self.issued += 1;
-        let (ticket, scope) = (Ticket(self.issued), watcher.scope().clone());
-        self.by_path.entry(path(&scope)).or_default().insert(ticket);
+        let (id, scope) = (ParkingId(self.issued), watcher.scope().clone());
+        self.by_path.entry(path(&scope)).or_default().insert(id);
         if watcher.awaits_minor_change() {
-            self.by_minor_change.insert(ticket);
+            self.by_minor_change.insert(id);
         }
         let phase = Phase::Asleep(waker);
-        self.parked.insert(ticket, Parked { scope, phase });
-        Some(ticket)
+        self.parked.insert(id, Parked { scope, phase });
+        Some(id)
     }
 
     /// Moves a parked watcher past the commits that did not affect it.
-    pub fn catch_up(&self, ticket: Ticket, watcher: &mut Watcher, recent: &Recent) {
-        if let Some(to) = self.unaffected(ticket, recent) {
+    pub fn catch_up(&self, id: ParkingId, watcher: &mut Watcher, recent: &Recent) {
+        if let Some(to) = self.unaffected(id, recent) {
             watcher.skip_to(to);
         }
     }
 
     /// The token that the watcher would have after [`Self::catch_up`].
-    pub fn token(&self, ticket: Ticket, watcher: &Watcher, recent: &Recent) -> Option<WatchToken> {
-        watcher.token_at(self.unaffected(ticket, recent)?)
+    pub fn token(&self, id: ParkingId, watcher: &Watcher, recent: &Recent) -> Option<WatchToken> {
+        watcher.token_at(self.unaffected(id, recent)?)
     }
 
     /// Forgets a parked watcher.
-    pub fn remove(&mut self, ticket: Ticket) {
-        if let Some(parked) = self.parked.remove(&ticket) {
-            self.unindex(ticket, &path(&parked.scope));
+    pub fn remove(&mut self, id: ParkingId) {
+        if let Some(parked) = self.parked.remove(&id) {
+            self.unindex(id, &path(&parked.scope));
         }
     }
 
@@ -114,8 +114,8 @@ impl<W> Idle<W> {
             if key.is_reserved() {
                 affected.append(&mut self.by_minor_change);
             } else {
-                let tickets = paths(key).filter_map(|path| self.by_path.remove(path));
-                affected.extend(tickets.flatten());
+                let ids = paths(key).filter_map(|path| self.by_path.remove(path));
+                affected.extend(ids.flatten());
             }
         }
         self.wake(affected, recent)
@@ -127,12 +127,12 @@ impl<W> Idle<W> {
         self.wake(asleep.collect(), recent)
     }
 
-    fn wake(&mut self, asleep: BTreeSet<Ticket>, recent: &Recent) -> Vec<W> {
-        let wake = |ticket| {
-            let parked = self.parked.get_mut(&ticket)?;
+    fn wake(&mut self, asleep: BTreeSet<ParkingId>, recent: &Recent) -> Vec<W> {
+        let wake = |id| {
+            let parked = self.parked.get_mut(&id)?;
             let path = path(&parked.scope);
             let phase = std::mem::replace(&mut parked.phase, Phase::Woken(recent.latest()));
-            self.unindex(ticket, &path);
+            self.unindex(id, &path);
             match phase {
                 Phase::Asleep(waker) => Some(waker),
                 Phase::Woken(_) => None,
@@ -141,18 +141,18 @@ impl<W> Idle<W> {
         asleep.into_iter().filter_map(wake).collect()
     }
 
-    fn unaffected(&self, ticket: Ticket, recent: &Recent) -> Option<Position> {
-        Some(match self.parked.get(&ticket)?.phase {
+    fn unaffected(&self, id: ParkingId, recent: &Recent) -> Option<Position> {
+        Some(match self.parked.get(&id)?.phase {
             Phase::Asleep(_) => recent.latest(),
             Phase::Woken(position) => position,
         })
     }
 
-    fn unindex(&mut self, ticket: Ticket, path: &str) {
-        self.by_minor_change.remove(&ticket);
-        if let Some(tickets) = self.by_path.get_mut(path) {
-            tickets.remove(&ticket);
-            if tickets.is_empty() {
+    fn unindex(&mut self, id: ParkingId, path: &str) {
+        self.by_minor_change.remove(&id);
+        if let Some(ids) = self.by_path.get_mut(path) {
+            ids.remove(&id);
+            if ids.is_empty() {
                 self.by_path.remove(path);
             }
         }

@@ -29,7 +29,7 @@ pub use token::{Position, VvSum, WatchToken, WatchTokenError};
 #[doc(hidden)]
 pub mod internal {
     pub use super::cursor::{join_cursors, split_cursor};
-    pub use super::idle::{Idle, Ticket};
+    pub use super::idle::{Idle, ParkingId};
     pub use super::machine::{
         Events, is_set_back, look_ahead, read_checked, report_losers, report_revived,
     };

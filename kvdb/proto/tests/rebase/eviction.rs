@@ -6,7 +6,7 @@ use crdt::internal::mirror::Omit;
 use kvdb_proto::clock::internal::Elapsed;
 use kvdb_proto::engine::internal::Space;
 use kvdb_proto::engine::machine::Work;
-use kvdb_proto::internal::{CopyPhase, Survey, refuse_missed};
+use kvdb_proto::internal::{CopyPhase, EvictionScan, refuse_missed};
 
 use super::*;
 
@@ -81,7 +81,7 @@ impl Node {
         let record = self.record();
         Update::new(&self.records, *DB).commit(&record).unwrap();
         let space = Space::default().measured(30 << 20, 64 << 20);
-        let survey = Survey {
+        let survey = EvictionScan {
             record,
             scope: scope(grant),
             confirmed,

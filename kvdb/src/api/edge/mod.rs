@@ -16,8 +16,8 @@ use crdt::internal::AddOnly;
 use crdt::{DatabaseId, Env, Source, VersionVector};
 use kvdb_proto::engine::internal::{Level, Space};
 use kvdb_proto::internal::{
-    CopyRecord, Evictor, HeldDeletes, Omissions, RebaseError, Records, Survey, Switch, SwitchPlan,
-    Update, prepare_image, space_for_switch,
+    CopyRecord, EvictionScan, Evictor, HeldDeletes, Omissions, RebaseError, Records, Switch,
+    SwitchPlan, Update, prepare_image, space_for_switch,
 };
 use kvdb_proto::purge::PurgeState;
 use kvdb_proto::replication::internal::{Sessions, sessions};
@@ -145,8 +145,8 @@ impl EdgeCopy {
         self.0.node().compactor.is_history_full(self.0.shared())
     }
 
-    /// See [`Survey::run`].
-    pub async fn survey(&self, survey: Survey) -> Result<Option<Evictor>, RebaseError> {
+    /// See [`EvictionScan::run`].
+    pub async fn survey(&self, survey: EvictionScan) -> Result<Option<Evictor>, RebaseError> {
         // Read the time before opening the view, so that the view contains every touch of a value that has expired by that time.
         let (this, now) = (self.clone(), self.0.shard().engine.watch_time());
         let now = self.0.node().clocks.own.elapsed().map(|it| it.at_most(now));

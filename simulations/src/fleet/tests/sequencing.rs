@@ -3,7 +3,9 @@
 use std::collections::VecDeque;
 
 use crdt::{Condition, DatabaseId, Key, RequestId};
-use hoarder_proto::internal::{Fault, Offer, Outcome, Resolution, Round, Sequel, Ticket, Verdict};
+use hoarder_proto::internal::{
+    Fault, JobTicket, Offer, Outcome, Resolution, Round, Sequel, Verdict,
+};
 use hoarder_proto::wire::{Answer, Code};
 
 use super::harness::{Harness, Submitted, Token, seeds};
@@ -43,7 +45,7 @@ struct Sequencer {
 
 struct Client {
     node: NodeId,
-    tickets: Vec<Ticket<u64>>,
+    tickets: Vec<JobTicket<u64>>,
     /// When it gives up on the decider.
     deadline: Option<u64>,
     settling: Option<(Token, u64)>,
@@ -71,12 +73,12 @@ impl Model {
         it.deadline = (to != it.node).then_some(self.now + TIMEOUT);
         self.messages
             .push((it.node, to, Message::Submit((client, it.tickets.len()))));
-        it.tickets.push(Ticket::Open(None));
+        it.tickets.push(JobTicket::Open(None));
     }
 
     fn close(&mut self, (client, ticket): Job, verdict: Option<Verdict<Fault>>) {
         let it = &mut self.clients[client];
-        if matches!(it.tickets[ticket], Ticket::Closed) {
+        if matches!(it.tickets[ticket], JobTicket::Closed) {
             return;
         }
         it.deadline = None;

@@ -245,7 +245,7 @@ pub fn space_for_switch(
 
 /// A request to find out whether an eviction would help a copy.
 #[derive(Debug, Clone)]
-pub struct Survey {
+pub struct EvictionScan {
     /// The copy's record.
     pub record: CopyRecord,
     /// The grant.
@@ -262,7 +262,7 @@ pub struct Survey {
     pub is_stuck: bool,
 }
 
-impl Survey {
+impl EvictionScan {
     /// Plans the eviction of the values that have certainly expired by `now`. The copy takes `stored` bytes of the disk, and `me` is
     /// the replica's public key.
     ///

@@ -1,7 +1,7 @@
 //! What touches cost watchers, and the events of touches that arrive late.
 
 use super::*;
-use crate::watch::internal::{Ticket, read_checked};
+use crate::watch::internal::{ParkingId, read_checked};
 
 impl Node {
     fn touch(&mut self, at: &str, ms: u64) -> Vec<Block> {
@@ -9,12 +9,12 @@ impl Node {
         self.write_ops(vec![LocalOp::touch(key(at), expiry)])
     }
 
-    fn park(&mut self, watcher: &mut Watcher, number: usize) -> Ticket {
+    fn park(&mut self, watcher: &mut Watcher, number: usize) -> ParkingId {
         assert!(self.told(watcher).is_empty());
         self.idle.park(watcher, &self.recent, number).unwrap()
     }
 
-    fn unpark(&mut self, watcher: &mut Watcher, ticket: Ticket) {
+    fn unpark(&mut self, watcher: &mut Watcher, ticket: ParkingId) {
         self.idle.catch_up(ticket, watcher, &self.recent);
         self.idle.remove(ticket);
     }

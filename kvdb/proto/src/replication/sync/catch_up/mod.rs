@@ -60,7 +60,7 @@ pub enum Action {
 pub type Verify = fn(bytes::Bytes) -> Result<crdt::Block, crdt::BlockError>;
 
 /// The summarized parts of the mirror, and the ranges that remain to be divided.
-pub type Survey = (Vec<Surveyed>, Vec<Split>);
+pub type MirrorSummaries = (Vec<Surveyed>, Vec<Split>);
 
 /// An event from the driver. A result of `None` means that the store failed.
 #[derive(Debug)]
@@ -70,7 +70,7 @@ pub enum Event {
     /// The result of [`Action::Respond`].
     Responded(u64, Option<Vec<Response>>),
     /// The result of [`Action::Survey`].
-    Surveyed(DatabaseId, u64, Option<Survey>),
+    Surveyed(DatabaseId, u64, Option<MirrorSummaries>),
     /// The result of [`Action::Stage`].
     Staged(DatabaseId, Option<Taken>),
 }
