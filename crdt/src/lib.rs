@@ -23,7 +23,7 @@ pub mod internal {
     pub use crate::codec::block::predict_successor;
     pub use crate::data::prefixes::AddOnly;
     pub use crate::edge::add_only::{needs_quorum_check, only_adding};
-    pub use crate::edge::omitted::{Omitted, OmittedValue, key_hash};
+    pub use crate::edge::omitted::{Omitted, OmittedId, OmittedValue, key_hash};
     pub use crate::edge::reissue::manifest::{Fate, Manifest, Manifests, encloses, greatest};
     pub use crate::fleet::role::Role;
     pub use crate::fleet::settlement::{plain_batch_id, retried_id, settled_id};

@@ -17,9 +17,32 @@ pub fn key_hash(key: &Key) -> [u8; 8] {
     hash.first_chunk().copied().unwrap_or_default()
 }
 
-/// An omitted value: its [`key_hash`] and the dot under which it was first written, with its last
-/// touch.
-pub type OmittedValue = (([u8; 8], Dot), Option<Touch>);
+/// Identifies an omitted value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct OmittedId {
+    /// The [`key_hash`] of its key.
+    pub key: [u8; 8],
+    /// The dot under which it was first written.
+    pub original: Dot,
+}
+
+/// An entry of [`Omitted`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OmittedValue {
+    /// Which value is omitted.
+    pub id: OmittedId,
+    /// Its last touch.
+    pub touch: Option<Touch>,
+}
+
+impl OmittedValue {
+    /// The entry for a value of this key.
+    pub fn new(key: &Key, original: Dot, touch: Option<Touch>) -> Self {
+        let key = key_hash(key);
+        let id = OmittedId { key, original };
+        Self { id, touch }
+    }
+}
 
 /// A sorted table of omitted values, in its stored form. Cloning is cheap.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -32,13 +55,18 @@ fn decode(entry: &[u8; ENTRY_BYTES]) -> OmittedValue {
     let [seq, generation, expiry] = [24, 32, 40].map(|at| u64::from_be_bytes(field(entry, at)));
     let (replica, expiry) = (ReplicaId(field(entry, 8)), Expiry::at_unix_ms(expiry));
     let touch = (generation > 0).then_some(Touch { generation, expiry });
-    ((field(entry, 0), Dot { replica, seq }), touch)
+    let id = OmittedId {
+        key: field(entry, 0),
+        original: Dot { replica, seq },
+    };
+    OmittedValue { id, touch }
 }
 
 impl FromIterator<OmittedValue> for Omitted {
     fn from_iter<I: IntoIterator<Item = OmittedValue>>(values: I) -> Self {
         let mut out = Vec::new();
-        for ((key, original), touch) in values {
+        for OmittedValue { id, touch } in values {
+            let OmittedId { key, original } = id;
             let generation = touch.map_or(0, |it| it.generation);
             let expiry = touch.and_then(|it| it.expiry).map_or(0, Expiry::unix_ms);
             out.extend(key.iter().chain(&original.replica.0));
@@ -63,8 +91,8 @@ impl Omitted {
         let (all, hash) = (self.0.as_chunks().0, key_hash(key));
         let rest = all
             .iter()
-            .skip(all.partition_point(|it| decode(it).0.0 < hash));
-        rest.map(decode).take_while(move |it| it.0.0 == hash)
+            .skip(all.partition_point(|it| decode(it).id.key < hash));
+        rest.map(decode).take_while(move |it| it.id.key == hash)
     }
 
     /// Whether any value of a key is omitted.
@@ -74,6 +102,6 @@ impl Omitted {
 
     /// One value, if it is omitted.
     pub fn get(&self, key: &Key, original: Dot) -> Option<OmittedValue> {
-        self.at(key).find(|it| it.0.1 == original)
+        self.at(key).find(|it| it.id.original == original)
     }
 }

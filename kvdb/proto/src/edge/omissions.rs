@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::internal::{AddOnly, Manifests, Omitted, greatest};
+use crdt::internal::{AddOnly, Manifests, Omitted, OmittedValue, greatest};
 use crdt::{Change, DatabaseId, Key, Op, VersionVector, View, WallTime};
 
 use super::rebase::RebaseError;
@@ -86,7 +86,9 @@ impl Omissions {
             for op @ Op { key, .. } in block.ops().iter().filter(|it| self.values.has_key(&it.key))
             {
                 let find = |dot| self.values.get(key, all.original(key, dot));
-                for (id, listed) in op.superseded.iter().filter_map(|it| find(*it)) {
+                for OmittedValue { id, touch: listed } in
+                    op.superseded.iter().filter_map(|it| find(*it))
+                {
                     if let Some(touch) = op.touch() {
                         let last = touches.entry(id).or_insert(listed);
                         *last = greatest(last.iter().copied().chain([touch]));
@@ -103,9 +105,12 @@ impl Omissions {
         self.is_due |= !touches.is_empty();
         let has_changed = !(removed.is_empty() && touches.is_empty());
         if has_changed {
-            let kept = self.values.values().filter(|it| !removed.contains(&it.0));
+            let kept = self.values.values().filter(|it| !removed.contains(&it.id));
             self.values = kept
-                .map(|(id, it)| (id, *touches.get(&id).unwrap_or(&it)))
+                .map(|it| OmittedValue {
+                    touch: *touches.get(&it.id).unwrap_or(&it.touch),
+                    ..it
+                })
                 .collect();
         }
         Ok(has_changed)

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::internal::{
-    Fate, Manifest, Manifests, Omitted, encloses, greatest, key_hash, updates_id,
+    Fate, Manifest, Manifests, Omitted, OmittedValue, encloses, greatest, key_hash, updates_id,
 };
 use crdt::limits::{MAX_OP_SUPERSEDED, MAX_UINT, MAX_WRITER_SIBLINGS};
 use crdt::{
@@ -378,8 +378,9 @@ impl<'a, V: View> Rebase<'a, V> {
             (Vec::new(), Image::open(self.records, &self.old.database)?);
         while let Some((key, ImageRow { row, omitted })) = image.next_row(|_| true)? {
             let dots = omitted.dots().filter(|_| !row.is_empty());
-            values
-                .extend(dots.map(|it| ((key_hash(&key), self.manifests.original(&key, it)), None)));
+            values.extend(
+                dots.map(|it| OmittedValue::new(&key, self.manifests.original(&key, it), None)),
+            );
         }
         Ok(values.into_iter().collect())
     }
@@ -408,7 +409,7 @@ impl<'a, V: View> Rebase<'a, V> {
                     greatest(ours.chain(self.manifests.touch(key, original, found.current)));
                 let outlasts = |it: Touch| it.expiry.is_none_or(|it| it.unix_ms() > horizon.0);
                 is_due |= !value.is_expired(horizon) || touch.is_some_and(outlasts);
-                values.push(((key_hash(key), original), touch));
+                values.push(OmittedValue::new(key, original, touch));
             }
             Ok(())
         })?;

@@ -49,7 +49,11 @@ impl Node {
         let rows = view.scan(KeyRange::stored(), Order::Ascending, Projection::Keys);
         rows.map(Result::unwrap).any(|(key, row)| {
             let mut lost = row.dots().filter(|it| !holder.replica.covers(it));
-            lost.any(|dot| omitted.values().any(|it| it.0.1 == all.original(&key, dot)))
+            lost.any(|dot| {
+                omitted
+                    .values()
+                    .any(|it| it.id.original == all.original(&key, dot))
+            })
         })
     }
 

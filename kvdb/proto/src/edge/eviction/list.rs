@@ -87,10 +87,7 @@ impl<'a> EvictedList<'a> {
             .map(|omitted| Self {
                 records,
                 database,
-                omitted_originals: omitted
-                    .values()
-                    .map(|((_, original), _)| original)
-                    .collect(),
+                omitted_originals: omitted.values().map(|it| it.id.original).collect(),
                 omitted,
             }))
     }
@@ -105,7 +102,7 @@ impl<'a> EvictedList<'a> {
             .scan(List::Evicted.key(&self.database, &suffix(key, original)));
         let omitted = self.omitted.get(key, original);
         let Some((_, bytes)) = found.next().transpose()? else {
-            return Ok(omitted.map(|(_, touch)| Evicted { touch }));
+            return Ok(omitted.map(|it| Evicted { touch: it.touch }));
         };
         let (mut input, mut touch) = (Reader::new(bytes), None);
         if input.left() > 0 {
@@ -114,7 +111,7 @@ impl<'a> EvictedList<'a> {
                 expiry: Expiry::at_unix_ms(input.uint("an expiry")?),
             });
         }
-        let touch = greatest(touch.into_iter().chain(omitted.and_then(|it| it.1)));
+        let touch = greatest(touch.into_iter().chain(omitted.and_then(|it| it.touch)));
         Ok(Some(Evicted { touch }))
     }
 
@@ -143,8 +140,8 @@ impl<'a> EvictedList<'a> {
             Some((Dot { replica, seq }, *hash))
         };
         let all = self.records.scan(List::Evicted.key(&self.database, &[]));
-        let omitted =
-            (self.omitted.values()).map(|((key, dot), _)| Ok((dot, value_hash(key, dot))));
+        let omitted = (self.omitted.values())
+            .map(|it| Ok((it.id.original, value_hash(it.id.key, it.id.original))));
         all.map(move |it| Ok(decode(&it?.0).ok_or("a malformed key")?))
             .chain(omitted)
     }
