@@ -161,7 +161,7 @@ impl Flood {
             Target::Standalone => {
                 !self.target.starts_with("/v1/fleet") && !self.body.contains("holders")
             }
-            Target::Holder => !["/tickets", "/subscri", "/pause"]
+            Target::Holder => !["ticket", "/subscri", "/pause"]
                 .iter()
                 .any(|it| self.target.contains(it)),
             Target::NonHolder => ["/keys", "-many", "/batch", "/siblings", "/list"]
