@@ -89,14 +89,19 @@ pub struct HostNetwork {
 
 impl HostNetwork {
     /// Sorts the default routes' addresses first, and those of bridges and of interfaces without a link last.
+    ///
+    /// A listener reports a new address before the interfaces are read again. Such an unknown address ranks second, since it usually
+    /// belongs to the network that the host has just joined.
     pub fn sort(&self, addresses: &mut [Multiaddr]) {
         let is_useful =
             |it: &Interface| it.is_up && !BRIDGES.iter().any(|name| it.name.starts_with(name));
         addresses.sort_by_key(|address| {
             ip(address).map(|ip| {
+                let interface = self.addresses.get(&ip);
                 (
                     !self.defaults.contains(&ip),
-                    !self.addresses.get(&ip).is_some_and(is_useful),
+                    interface.is_some(),
+                    !interface.is_some_and(is_useful),
                 )
             })
         });

@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 
 use super::limits::*;
 use super::machine::{Change, apply_change, relay_statuses};
-use super::reach::{HostNetwork, interleave};
+use super::reach::{HostNetwork, Interface, interleave};
 use super::*;
 
 fn id(n: usize) -> PeerId {
@@ -577,6 +577,26 @@ fn public_lan_and_relay_addresses_come_before_any_number_of_bridges() {
     addresses.extend([relay().with_secret(), at(1)]);
     interleave(&mut addresses);
     assert_eq!(addresses[..3], [at(1), private(19), relay().with_secret()]);
+}
+
+#[test]
+fn address_that_is_newer_than_the_known_interfaces_comes_before_bridges() {
+    let private = |n| format!("/ip4/10.0.{n}.1/tcp/1").parse().unwrap();
+    let bridge = |n: u8| {
+        let interface = Interface {
+            name: format!("docker{n}"),
+            index: n.into(),
+            is_up: true,
+        };
+        ([10, 0, n, 1].into(), interface)
+    };
+    let host = HostNetwork {
+        addresses: (0..19).map(bridge).collect(),
+        ..HostNetwork::default()
+    };
+    let mut addresses: Vec<Multiaddr> = (0..20).map(private).collect();
+    host.sort(&mut addresses);
+    assert_eq!(addresses[0], private(19));
 }
 
 #[test]

@@ -18,7 +18,11 @@ fn ticket_has_the_lan_address_despite_many_bridges() {
     );
     a.start("peer");
     home.attach(&mut a);
-    a.host.node.wait_log(&a.host.address);
+    // These bridges have unusual names, so only the default route tells them from the LAN. The node may notice it after the address.
+    poll("the LAN address to rank first", || {
+        let printed = a.exits(0, "share other");
+        printed.err.contains(&format!("at {}", a.host.address))
+    });
     // Leaves the ticket as the only source of addresses.
     a.block(MDNS);
     let mut b = home.laptop();
