@@ -28,17 +28,22 @@ fn succeeds(node: &Node, line: &str) -> bool {
     command.output().unwrap().status.success()
 }
 
-/// Puts values that do not compress, in batches of 20, and returns their size.
 fn load(node: &Node, prefix: &str, count: u64) -> u64 {
+    load_by("batch", node, prefix, count)
+}
+
+/// Puts values that do not compress, 20 for each run of `kvdb batch` or `kvdb import`, and returns their size.
+fn load_by(command: &str, node: &Node, prefix: &str, count: u64) -> u64 {
+    let field = if command == "batch" { "put" } else { "key" };
     let line = |number| {
         let value: String = (0..VALUE_BYTES)
             .map(|_| char::from(rand::random_range(b'a'..=b'z')))
             .collect();
-        format!(r#"{{"put":"{prefix}/{number}","value":"{value}"}}"#) + "\n"
+        format!(r#"{{"{field}":"{prefix}/{number}","value":"{value}"}}"#) + "\n"
     };
     for batch in 0..count / 20 {
         let lines: String = (batch * 20..batch * 20 + 20).map(line).collect();
-        assert!(output(&mut node.cli(&["batch"]), lines).status.success());
+        assert!(output(&mut node.cli(&[command]), lines).status.success());
     }
     count * VALUE_BYTES
 }
@@ -151,7 +156,7 @@ fn idle_till_uses_under_300_kb_an_hour_and_still_hears_of_changes() {
 
 #[test]
 #[ignore = "needs root for network namespaces"]
-fn data_crosses_the_link_once() {
+fn data_crosses_the_link_once_and_an_agreed_batch_at_most_twice() {
     let mut chain = Chain::new();
     let (office, mut ratios) = (0, Vec::new());
     let payload = load(&chain.members[office], "/first", 1_000);
@@ -160,17 +165,23 @@ fn data_crosses_the_link_once() {
     wait_for("the first copy", || chain.till_get("/readyz"));
     assert!(chain.till_has("/first", 1_000));
     ratios.push((chain.bytes() - before) * 100 / payload);
-    let down = chain.count(|| {
-        load(&chain.members[office], "/down", 1_000);
-        wait_for("the download", || chain.till_has("/down", 1_000));
-        sh(&chain.till, "wait --wait 1m");
+    let [down, agreed] = ["import", "batch"].map(|command| {
+        let prefix = format!("/{command}");
+        chain.count(|| {
+            load_by(command, &chain.members[office], &prefix, 1_000);
+            wait_for("the download", || chain.till_has(&prefix, 1_000));
+            sh(&chain.till, "wait --wait 1m");
+        })
     });
     let up = chain.count(|| {
         load(&chain.till, "/up", 1_000);
         sh(&chain.till, "wait --wait 1m");
     });
     ratios.extend([down, up].map(|it| it * 100 / payload));
-    println!("{ratios:?} percent of the payload");
+    // The log has an agreed batch twice: in its proposal, and as the chosen block.
+    let agreed = agreed * 100 / payload;
+    println!("{ratios:?} percent of the payload, and {agreed} if agreed");
+    assert!((100..=240).contains(&agreed), "{agreed} percent");
     assert!(
         ratios.iter().all(|it| (100..=130).contains(it)),
         "{ratios:?} percent of the payload"
