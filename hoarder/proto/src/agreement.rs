@@ -12,6 +12,7 @@ use kvdb_proto::engine::types::{WriteError, Written};
 use kvdb_proto::identity::peer_of;
 
 use crate::Input;
+use crate::member::Commit;
 use crate::wire::WireError;
 use crate::writes::refuse_malformed;
 
@@ -31,7 +32,7 @@ pub struct Task {
 pub(crate) enum Kind {
     /// Start a term with a ballot above this round.
     Promise(u64),
-    Propose(Term, Vec<(u64, crdt::RequestId, Bytes)>),
+    Propose(Term, Vec<Commit>),
     /// Vote for a proposal that is stored on this disk, unless the disk has a higher ballot.
     Vote {
         ballot: Ballot,
@@ -82,7 +83,7 @@ pub(crate) enum Outcome {
     Promised(Term),
     Proposed(Proposed),
     /// The term is over, and nothing was written.
-    Preempted(Option<(Ballot, PeerId)>),
+    Preempted(Option<DeciderBallot>),
     /// There is no higher ballot. The proposal's blocks are not merged.
     Voted(Vec<Block>),
     Merged {
@@ -105,11 +106,25 @@ pub(crate) struct Proposed {
     pub(crate) responses: Vec<Input>,
 }
 
+/// A ballot, and the decider that it belongs to.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DeciderBallot {
+    pub(crate) ballot: Ballot,
+    pub(crate) decider: PeerId,
+}
+
+/// A stored proposal whose blocks are not merged.
+#[derive(Debug)]
+pub(crate) struct UnfinishedProposal {
+    pub(crate) dot: Dot,
+    pub(crate) blocks: Vec<Block>,
+}
+
 #[derive(Debug)]
 pub(crate) struct Inspection {
     pub(crate) merged: VersionVector,
-    pub(crate) highest: Option<(Ballot, PeerId)>,
-    pub(crate) unfinished: Option<(Dot, Vec<Block>)>,
+    pub(crate) highest: Option<DeciderBallot>,
+    pub(crate) unfinished: Option<UnfinishedProposal>,
     pub(crate) unsettled: Option<Dot>,
     /// The earliest expiry of a stored value.
     pub(crate) expiry: Option<crdt::Expiry>,
@@ -129,7 +144,9 @@ impl Task {
     pub(crate) fn write_bytes(&self) -> Option<usize> {
         match &self.kind {
             Kind::Promise(_) | Kind::Vote { .. } => Some(0),
-            Kind::Propose(_, calls) => Some(calls.iter().map(|it| it.2.len()).sum()),
+            Kind::Propose(_, calls) => {
+                Some(calls.iter().map(|(_, _, payload)| payload.len()).sum())
+            }
             Kind::Merge { blocks, .. } => Some(blocks.iter().map(|it| it.bytes().len()).sum()),
             Kind::Inspect | Kind::Survey | Kind::Lookup(_) => None,
         }
@@ -271,9 +288,10 @@ impl Plan {
     }
 }
 
-fn highest(ballots: &Ballots) -> Option<(Ballot, PeerId)> {
+fn highest(ballots: &Ballots) -> Option<DeciderBallot> {
     let (ballot, key) = ballots.highest()?;
-    Some((ballot, peer_of(&key)?))
+    let decider = peer_of(&key)?;
+    Some(DeciderBallot { ballot, decider })
 }
 
 fn inspect<V: View>(ballots: &Ballots, view: &V) -> Result<Outcome, V::Error> {
@@ -281,7 +299,9 @@ fn inspect<V: View>(ballots: &Ballots, view: &V) -> Result<Outcome, V::Error> {
     Ok(Outcome::Inspected(Inspection {
         merged: ballots.merged(),
         highest: highest(ballots),
-        unfinished: ballots.unfinished(),
+        unfinished: ballots
+            .unfinished()
+            .map(|(dot, blocks)| UnfinishedProposal { dot, blocks }),
         unsettled: ballots.unsettled(),
         expiry: first_expiry.map(|it| it.0),
     }))

@@ -179,6 +179,13 @@ struct Wait {
     acknowledged: Option<Moment>,
 }
 
+/// The writes of one block that wait under one token.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WaitingWrites {
+    pub(crate) token: u64,
+    pub(crate) count: usize,
+}
+
 /// The conditions for confirming a write, in addition to its number of acknowledgements.
 pub(crate) struct Requirements<'a> {
     /// This node may confirm writes.
@@ -406,7 +413,8 @@ impl Barrier {
         deadline: Moment,
         agreement: Option<Agreement>,
     ) {
-        self.wait_for_group(database, dot, (token, 1), durability, deadline, agreement);
+        let writes = WaitingWrites { token, count: 1 };
+        self.wait_for_group(database, dot, writes, durability, deadline, agreement);
     }
 
     /// As [`Self::wait`], for a number of writes in one block.
@@ -414,7 +422,7 @@ impl Barrier {
         &mut self,
         database: DatabaseId,
         dot: Dot,
-        (token, writes): (u64, usize),
+        writes: WaitingWrites,
         durability: Durability,
         deadline: Moment,
         agreement: Option<Agreement>,
@@ -422,12 +430,16 @@ impl Barrier {
         let wait = Wait {
             acknowledged: None,
             all: None,
-            writes,
+            writes: writes.count,
             durability,
             deadline,
             agreement,
         };
-        self.insert(database, Place::new(dot.replica, dot.seq, token), wait);
+        self.insert(
+            database,
+            Place::new(dot.replica, dot.seq, writes.token),
+            wait,
+        );
     }
 
     /// Registers a no-op write, which waits until the state that it observed is durable. Otherwise, repeating an unconfirmed

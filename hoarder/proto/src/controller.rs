@@ -50,7 +50,7 @@ use calls::{CallPath, CallState};
 use changes::{
     Admissions, Changes, Labels, Polls, Proposal, Recovery, Removals, Request, admin, partitions,
 };
-use context::{Context, Impairments, Leases, Outbox, Rpc};
+use context::{Context, Impairments, Leases, Outbox, ReportRequest, Rpc};
 use holdings::{Databases, Holdings, Replicas, Requests, Takeover, View, disk_space};
 use liveness::Liveness;
 use pauses::Pauses;
@@ -365,7 +365,7 @@ impl Controller {
                 token,
                 peer,
                 patience,
-            } => self.request_removal((token, Request::Forget, peer), now + patience, now),
+            } => self.request_removal(token, Request::Forget, peer, now + patience, now),
             Input::Compare { token, patience } => {
                 self.changes.await_sync(cx, token, now + patience);
                 self.advance_registry_sync(now);
@@ -526,10 +526,8 @@ impl Controller {
                     Impairments::inform(cx, from);
                 }
                 let id = self.calls.read_leases.grant(cx, database, from, id, now);
-                if !cx
-                    .debts
-                    .defer(&database, (from, id), calls::is_check(id), now)
-                {
+                let request = ReportRequest { from, id };
+                if !cx.debts.defer(&database, request, calls::is_check(id), now) {
                     self.send_report(from, id, database);
                 }
             }
@@ -570,7 +568,10 @@ impl Controller {
                     liveness::observe_link(cx, from, &frame, now);
                 }
                 let operation = match body {
-                    Ok(Body::Operation(operation, not_after)) => Ok((operation, not_after)),
+                    Ok(Body::Operation(operation, not_after)) => Ok(calls::ForwardedOperation {
+                        operation,
+                        not_after,
+                    }),
                     Err(error) => Err(error),
                     Ok(Body::Withdrawal) => {
                         return self.calls.calls.withdrawn(origin, database, request);
@@ -670,7 +671,7 @@ impl Controller {
             }
             Rpc::Holding(asked, generation) if asked == database => {
                 self.holdings()
-                    .report(database, generation, (from, id), report);
+                    .report(database, generation, from, id, report);
             }
             Rpc::Transfer(asked, transfer) if asked == database => {
                 self.coordinator.report(&database, transfer, from, report);
@@ -697,8 +698,8 @@ impl Controller {
         }
         self.call_path().confirmer().settle(database);
         if from == self.cx.me {
-            for (peer, id) in self.cx.debts.repay(&database, vv) {
-                self.send_report(peer, id, database);
+            for request in self.cx.debts.repay(&database, vv) {
+                self.send_report(request.from, request.id, database);
             }
             self.call_path().synced(database, now);
         }
@@ -808,9 +809,16 @@ impl Controller {
             .advance(&mut self.cx, &self.databases, &mut self.changes);
     }
 
-    fn request_removal(&mut self, request: (u64, Request, PeerId), deadline: Moment, now: Moment) {
+    fn request_removal(
+        &mut self,
+        token: u64,
+        request: Request,
+        peer: PeerId,
+        deadline: Moment,
+        now: Moment,
+    ) {
         self.removals
-            .request(&mut self.changes, request, deadline, now);
+            .request(&mut self.changes, token, request, peer, deadline, now);
         self.advance_changes(now);
         self.advance_registry_sync(now);
     }

@@ -170,7 +170,7 @@ pub mod internal {
         settings: Option<crate::DatabaseSettings>,
         deadline: crate::Moment,
     ) -> Vec<crate::Output> {
-        controller.create_partitioned(token, (name, Some(partitioning)), settings, deadline)
+        controller.create_partitioned(token, name, Some(partitioning), settings, deadline)
     }
 
     /// As [`crate::placement::desired`], also for a partition and with zones.

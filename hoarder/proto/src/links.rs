@@ -35,14 +35,21 @@ enum State {
     Unresponsive,
 }
 
+/// A link's shortest round trip.
+#[derive(Debug, Clone, Copy)]
+struct ShortestTrip {
+    length: Duration,
+    /// The number of samples without signs of load since.
+    age: usize,
+}
+
 #[derive(Debug, Default)]
 struct Link {
     state: State,
     probed: Option<Moment>,
     relayed: Option<Moment>,
     round_trips: VecDeque<Duration>,
-    /// The shortest round trip, and the number of samples without signs of load since.
-    shortest: Option<(Duration, usize)>,
+    shortest: Option<ShortestTrip>,
     /// The recent round trip, while it exceeds the shortest by at least `LENGTHENED_BY` without signs of load.
     lengthened: Option<Duration>,
 }
@@ -79,7 +86,7 @@ impl Links {
     /// The round trip without queueing delay, once a few have been measured.
     pub(crate) fn round_trip(&self, peer: &PeerId) -> Option<Duration> {
         let link = self.0.get(peer).filter(|it| it.round_trips.len() >= 3)?;
-        link.lengthened.or(link.shortest.map(|it| it.0))
+        link.lengthened.or(link.shortest.map(|it| it.length))
     }
 
     /// The members whose timeout is running.
@@ -131,12 +138,12 @@ impl Links {
         link.round_trips.push_front(round_trip);
         let unloaded = self.unloaded(&peer);
         let link = self.0.entry(peer).or_default();
-        let (length, age) = match (link.shortest.filter(|it| it.0 < round_trip), unloaded) {
+        let (length, age) = match (link.shortest.filter(|it| it.length < round_trip), unloaded) {
             (None, _) => (round_trip, 0),
-            (Some((_, DISTANCE_SAMPLES..)), Some(recent)) => (recent, 0),
-            (Some((length, age)), _) => (length, age + usize::from(unloaded.is_some())),
+            (Some(it), Some(recent)) if it.age >= DISTANCE_SAMPLES => (recent, 0),
+            (Some(it), _) => (it.length, it.age + usize::from(unloaded.is_some())),
         };
-        link.shortest = Some((length, age));
+        link.shortest = Some(ShortestTrip { length, age });
         link.lengthened = unloaded.filter(|recent| *recent >= length + LENGTHENED_BY);
     }
 
@@ -180,9 +187,16 @@ impl Links {
     }
 }
 
+/// The two ends of a link, by the order of their ids. Pairs sort by `low` first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct MemberPair {
+    pub(crate) low: PeerId,
+    pub(crate) high: PeerId,
+}
+
 /// Links between two other members that are cut, inferred from the probes this node keeps relaying between them.
 #[derive(Debug, Default)]
-pub(crate) struct Cuts(BTreeMap<(PeerId, PeerId), Sightings>);
+pub(crate) struct Cuts(BTreeMap<MemberPair, Sightings>);
 
 #[derive(Debug)]
 struct Sightings {
@@ -193,14 +207,15 @@ struct Sightings {
 
 impl Cuts {
     pub(crate) fn relayed(&mut self, from: PeerId, to: PeerId, now: Moment) {
-        let seen = self
-            .0
-            .entry((from.min(to), from.max(to)))
-            .or_insert(Sightings {
-                first: now,
-                last: now,
-                count: 1,
-            });
+        let pair = MemberPair {
+            low: from.min(to),
+            high: from.max(to),
+        };
+        let seen = self.0.entry(pair).or_insert(Sightings {
+            first: now,
+            last: now,
+            count: 1,
+        });
         // Count a burst only once: a member that resumes after a pause responds to many probes at once.
         if now >= seen.last + PROBE_INTERVAL / 2 {
             seen.last = now;
@@ -213,7 +228,7 @@ impl Cuts {
         &mut self,
         options: &MembershipOptions,
         now: Moment,
-    ) -> BTreeSet<(PeerId, PeerId)> {
+    ) -> BTreeSet<MemberPair> {
         self.0
             .retain(|_, seen| now < seen.last + options.dead_after + PROBE_INTERVAL);
         let lasts = |seen: &Sightings| {

@@ -33,6 +33,13 @@ use queue::{Queue, Step, is_groupable};
 
 pub use interface::{Action, Commit, Event, Found, Freshness, Load, Source};
 
+/// The fleet's time, and the terms that go with it.
+#[derive(Debug, PartialEq)]
+struct TimeSetting {
+    time: FleetTime,
+    terms: Terms,
+}
+
 /// One member. `H` is the driver's handle to an open database.
 #[derive(Debug)]
 pub struct Member<H> {
@@ -45,7 +52,7 @@ pub struct Member<H> {
     registry_id: DatabaseId,
     /// The time of the last [`Action::SetTime`], extrapolated back to the start of the monotonic clock, so that it changes only when the
     /// time is adjusted.
-    time: (FleetTime, Terms),
+    time: TimeSetting,
     pub(crate) spare_states: Vec<(PeerId, VersionVector)>,
 }
 
@@ -104,13 +111,13 @@ impl<H: Clone> Member<H> {
             readers: BTreeMap::new(),
             spare_states: Vec::new(),
             registry_id: registry_id(),
-            time: (
-                FleetTime {
+            time: TimeSetting {
+                time: FleetTime {
                     reference: None,
                     is_disputed: false,
                 },
-                Terms::default(),
-            ),
+                terms: Terms::default(),
+            },
         };
         for (database, found) in found {
             match found {
@@ -362,11 +369,11 @@ impl<H: Clone> Member<H> {
         kvdb_proto::replication::internal::recycle(&mut self.queue.actions, drained);
     }
 
-    fn time_at_start(&self) -> (FleetTime, Terms) {
-        (
-            self.controller.time(Moment::ZERO),
-            self.controller.time_terms(),
-        )
+    fn time_at_start(&self) -> TimeSetting {
+        TimeSetting {
+            time: self.controller.time(Moment::ZERO),
+            terms: self.controller.time_terms(),
+        }
     }
 
     /// Queues `SetTime` ahead of the other actions, since reads among them may rely on the time.

@@ -31,6 +31,13 @@ impl From<&DatabaseId> for Draw {
     }
 }
 
+/// A candidate's score for a database, which is `weight / ticket`.
+struct MemberScore {
+    weight: u64,
+    ticket: u64,
+    peer: PeerId,
+}
+
 /// All candidates for a database, best first.
 #[must_use]
 pub fn order(database: &DatabaseId, candidates: &BTreeMap<PeerId, u64>) -> Vec<PeerId> {
@@ -38,12 +45,16 @@ pub fn order(database: &DatabaseId, candidates: &BTreeMap<PeerId, u64>) -> Vec<P
 }
 
 fn rank(draw: Draw, candidates: &BTreeMap<PeerId, u64>) -> Vec<PeerId> {
-    let mut tickets: Vec<(u64, u64, PeerId)> = candidates
+    let mut scores: Vec<MemberScore> = candidates
         .iter()
-        .map(|(peer, weight)| ((*weight).max(1), ticket(draw, peer), *peer))
+        .map(|(peer, weight)| MemberScore {
+            weight: (*weight).max(1),
+            ticket: ticket(draw, peer),
+            peer: *peer,
+        })
         .collect();
-    tickets.sort_by(better);
-    tickets.into_iter().map(|(_, _, peer)| peer).collect()
+    scores.sort_by(better);
+    scores.into_iter().map(|it| it.peer).collect()
 }
 
 /// The desired holders: the best N candidates, or all if there are fewer.
@@ -78,11 +89,11 @@ pub(crate) fn spread(
     ranked.into_iter().map(|(_, peer)| peer).collect()
 }
 
-/// Orders `(weight, ticket, peer)` by descending `weight / ticket`, and breaks ties by peer id.
-fn better(one: &(u64, u64, PeerId), other: &(u64, u64, PeerId)) -> Ordering {
-    let left = u128::from(one.0) * u128::from(other.1);
-    let right = u128::from(other.0) * u128::from(one.1);
-    right.cmp(&left).then_with(|| one.2.cmp(&other.2))
+/// Orders scores by descending `weight / ticket`, and breaks ties by peer id.
+fn better(one: &MemberScore, other: &MemberScore) -> Ordering {
+    let left = u128::from(one.weight) * u128::from(other.ticket);
+    let right = u128::from(other.weight) * u128::from(one.ticket);
+    right.cmp(&left).then_with(|| one.peer.cmp(&other.peer))
 }
 
 /// A member's random draw for a database: −log2 of a hash that is uniform in (0, 1], as a fixed-point number. The result is exponentially

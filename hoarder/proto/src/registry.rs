@@ -81,7 +81,8 @@ use replicas::{Grant, LastSync, Replicas};
 pub use settings::DatabaseSettings;
 pub(crate) use settings::NewSettings;
 pub use stage::Stage;
-use voters::Configurations;
+use stage::StagedSettings;
+use voters::{Configurations, VotersKey};
 
 /// Registry entries by key; `None` deletes the key.
 pub type Entries = Vec<(Key, Option<Bytes>)>;
@@ -145,19 +146,34 @@ pub enum Touched {
     Nothing,
 }
 
+/// One generation of a database name. Sorts by name, and then by generation.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct GenerationName {
+    pub(crate) name: DatabaseName,
+    pub(crate) generation: u64,
+}
+
+/// A stage that a version of a database's settings has reached. Sorts by the fields in order, so a version's highest stage is its last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct StageRecord {
+    database: DatabaseId,
+    change: u64,
+    stage: Stage,
+}
+
 /// The registry as one node sees it.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Registry {
     databases: BTreeMap<DatabaseName, BTreeMap<u64, Settings>>,
-    ids: BTreeMap<DatabaseId, (DatabaseName, u64)>,
+    ids: BTreeMap<DatabaseId, GenerationName>,
     layouts: Arc<Layouts>,
     dropped: BTreeMap<DatabaseName, BTreeMap<PeerId, u64>>,
     recreated: BTreeMap<DatabaseName, u64>,
     raised: BTreeMap<DatabaseId, u64>,
     /// The stages recorded for each version of a database's settings.
-    stages: BTreeSet<(DatabaseId, u64, Stage)>,
+    stages: BTreeSet<StageRecord>,
     /// The current stage of each database with default settings, and the settings that it puts in force.
-    staged: BTreeMap<DatabaseId, (Stage, Settings)>,
+    staged: BTreeMap<DatabaseId, StagedSettings>,
     claims: BTreeMap<DatabaseId, BTreeMap<PeerId, Claim>>,
     configurations: Configurations,
     pub(crate) decisions: Decisions,
@@ -338,7 +354,10 @@ impl Registry {
         set(
             &mut self.ids,
             id,
-            settings.is_some().then(|| (name.clone(), generation)),
+            settings.is_some().then(|| GenerationName {
+                name: name.clone(),
+                generation,
+            }),
         );
         self.counted(&name, |this| {
             set_below(&mut this.databases, name.clone(), generation, settings);
@@ -348,9 +367,14 @@ impl Registry {
 
     fn take_stage(&mut self, id: DatabaseId, text: &str, value: Option<&Bytes>) -> Option<Touched> {
         let (change, stage) = Stage::parse(text)?;
+        let record = StageRecord {
+            database: id,
+            change,
+            stage,
+        };
         match self.read(value, decode_number) {
-            Some(_) => self.stages.insert((id, change, stage)),
-            None => self.stages.remove(&(id, change, stage)),
+            Some(_) => self.stages.insert(record),
+            None => self.stages.remove(&record),
         };
         Some(Touched::Databases(vec![id]))
     }
@@ -370,7 +394,10 @@ impl Registry {
                     .filter(|it| it.number == number);
                 set(
                     &mut self.configurations.records,
-                    (id, number),
+                    VotersKey {
+                        database: id,
+                        number,
+                    },
                     record.map(Arc::new),
                 );
                 id
@@ -410,12 +437,20 @@ impl Registry {
     /// Updates the settings and the configuration in force.
     fn update_derived(&mut self, id: DatabaseId) {
         let agreed = self.configurations.latest(id);
-        let current = self.ids.get(&id).and_then(|(name, generation)| {
-            let settings = self.databases.get(name)?.get(generation)?;
-            let version = (id, settings.change, Stage::Single)..=(id, settings.change, Stage::Full);
-            let (.., stage) = self.stages.range(version).next_back()?;
-            Some(stage.in_force(settings, agreed.as_deref()))
-        });
+        let current = self
+            .ids
+            .get(&id)
+            .and_then(|GenerationName { name, generation }| {
+                let settings = self.databases.get(name)?.get(generation)?;
+                let record = |stage| StageRecord {
+                    database: id,
+                    change: settings.change,
+                    stage,
+                };
+                let version = record(Stage::Single)..=record(Stage::Full);
+                let stage = self.stages.range(version).next_back()?.stage;
+                Some(stage.in_force(settings, agreed.as_deref()))
+            });
         set(&mut self.staged, id, current);
         set(&mut self.configurations.in_force, id, agreed);
         if let Some(live) = self.live(&id).filter(|_| self.agreed(&id).is_none()) {
@@ -555,24 +590,25 @@ impl Registry {
         let (name, generations) = self.databases.get_key_value(name)?;
         let (generation, settings) = generations.last_key_value()?;
         let id = DatabaseId::of(name, *generation);
-        Some((id, self.live_one(&id, (name, *generation), settings)?))
+        Some((id, self.live_one(&id, name, *generation, settings)?))
     }
 
     /// A database by its id, unless it was dropped.
     #[must_use]
     pub fn live(&self, database: &DatabaseId) -> Option<Live<'_>> {
-        let (name, generation) = self.ids.get(database)?;
+        let GenerationName { name, generation } = self.ids.get(database)?;
         let settings = self.databases.get(name)?.get(generation)?;
-        self.live_one(database, (name, *generation), settings)
+        self.live_one(database, name, *generation, settings)
     }
 
     fn live_one<'a>(
         &'a self,
         id: &DatabaseId,
-        (name, generation): (&'a DatabaseName, u64),
+        name: &'a DatabaseName,
+        generation: u64,
         settings: &'a Settings,
     ) -> Option<Live<'a>> {
-        let settings = self.staged.get(id).map_or(settings, |(_, staged)| staged);
+        let settings = self.staged.get(id).map_or(settings, |it| &it.settings);
         let quorum = settings.write_quorum();
         let least = match self.agreed(id) {
             Some(configuration) => configuration.current.write.min(quorum),
@@ -590,7 +626,7 @@ impl Registry {
     /// How far a database with default settings has grown; `None` if its settings are explicit.
     #[must_use]
     pub fn stage(&self, database: &DatabaseId) -> Option<Stage> {
-        self.staged.get(database).map(|(stage, _)| *stage)
+        self.staged.get(database).map(|it| it.stage)
     }
 
     /// Whether the id is of a database that was dropped.
@@ -598,15 +634,13 @@ impl Registry {
     pub fn is_dropped(&self, database: &DatabaseId) -> bool {
         self.ids
             .get(database)
-            .is_some_and(|(name, generation)| *generation < self.dropped_below(name))
+            .is_some_and(|it| it.generation < self.dropped_below(&it.name))
     }
 
     /// Name and generation of a database, dropped or not.
     #[must_use]
     pub fn name_of(&self, database: &DatabaseId) -> Option<(&DatabaseName, u64)> {
-        self.ids
-            .get(database)
-            .map(|(name, generation)| (name, *generation))
+        self.ids.get(database).map(|it| (&it.name, it.generation))
     }
 
     /// All database ids in the registry, including dropped ones.

@@ -127,13 +127,20 @@ impl Waiting {
     }
 }
 
+/// A request id, within the database that it is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct CallKey {
+    database: DatabaseId,
+    request: RequestId,
+}
+
 /// All calls of one node.
 #[derive(Debug, Default)]
 pub struct Calls {
     /// Boxed, because calls are large and each removal shifts the neighbouring entries of the B-tree node.
     open: BTreeMap<u64, Box<Call>>,
     /// The latest call of each request.
-    by_request: BTreeMap<(DatabaseId, RequestId), u64>,
+    by_request: BTreeMap<CallKey, u64>,
     next: u64,
     in_use: BTreeMap<DatabaseId, Use>,
     choice: Choice,
@@ -179,7 +186,7 @@ impl Calls {
     ) -> Begun {
         let running = self
             .by_request
-            .get(&(database, request))
+            .get(&CallKey { database, request })
             .and_then(|call| self.open.get_mut(call));
         // Join only an identical call, since a retry may ask for more. The store deduplicates by request id.
         // A forwarded call never waits for another member, or two members with the same request could wait for each other.
@@ -219,7 +226,8 @@ impl Calls {
             is_check_only: false,
         };
         self.open.insert(self.next, Box::new(call));
-        self.by_request.insert((database, request), self.next);
+        self.by_request
+            .insert(CallKey { database, request }, self.next);
         self.in_use.entry(database).or_default().all += 1;
         Begun::New(self.next)
     }
@@ -463,7 +471,7 @@ impl Calls {
     /// Handles a forwarding member's withdrawal of a call. The call ends, unless it may already have had an effect or another caller waits
     /// for it.
     pub(crate) fn withdrawn(&mut self, origin: Origin, database: DatabaseId, request: RequestId) {
-        if let Some(&number) = self.by_request.get(&(database, request))
+        if let Some(&number) = self.by_request.get(&CallKey { database, request })
             && let Some(call) = self.open.get_mut(&number)
             && call.waiting.is_held()
         {
@@ -537,8 +545,12 @@ impl Calls {
         let Some(call) = self.open.remove(&number) else {
             return Vec::new();
         };
-        if self.by_request.get(&(call.database, call.request)) == Some(&number) {
-            self.by_request.remove(&(call.database, call.request));
+        let key = CallKey {
+            database: call.database,
+            request: call.request,
+        };
+        if self.by_request.get(&key) == Some(&number) {
+            self.by_request.remove(&key);
         }
         if let Some(uses) = self.in_use.get_mut(&call.database) {
             uses.all -= 1;

@@ -27,7 +27,7 @@ use thiserror::Error;
 pub(crate) use agreement::{Message, Vote};
 pub(crate) use call::Body;
 pub use call::{Answer, Operation};
-pub(crate) use delegation::{Delegation, WriteVerdict};
+pub(crate) use delegation::{DelegatedWrite, Delegation, WriteVerdict};
 pub use delta::DeltaCodec;
 pub use frame::{Code, Cover, CoverAnswer, Frame, Purpose, Report, Verdict, frame_len, header};
 #[cfg(any(test, feature = "fuzzing"))]

@@ -10,6 +10,14 @@ use crate::Moment;
 use crate::registry::{Claim, Settings};
 use crate::wire::{Cover, CoverAnswer, Purpose, Report, Verdict};
 
+/// The parts of a claimant's report that an attempt needs.
+#[derive(Debug)]
+struct ClaimantReport {
+    vv: VersionVector,
+    /// The write quorum that the claimant enforces.
+    write_quorum: u8,
+}
+
 /// One attempt to evict claims or to raise `Settings::least`, run by the first ready holder.
 #[derive(Debug)]
 pub struct Eviction {
@@ -20,8 +28,8 @@ pub struct Eviction {
     change: u64,
     /// The members whose claims are to be evicted.
     gone: BTreeSet<PeerId>,
-    /// Each reachable claimant's version vector, and the write quorum that it enforces.
-    reports: BTreeMap<PeerId, (VersionVector, u8)>,
+    /// The reports of the reachable claimants.
+    reports: BTreeMap<PeerId, ClaimantReport>,
     reachable: BTreeSet<PeerId>,
     asked: bool,
     yes: BTreeSet<PeerId>,
@@ -69,9 +77,10 @@ impl Eviction {
     pub fn report(&mut self, from: PeerId, report: Option<&Report>) {
         if self.reachable.contains(&from) {
             // A claimant without a copy confirms no writes, so `u8::MAX` keeps it from blocking `may_raise`.
-            let said = report.map_or((VersionVector::default(), u8::MAX), |report| {
-                (report.vv.clone(), report.holders)
-            });
+            let said = ClaimantReport {
+                vv: report.map(|it| it.vv.clone()).unwrap_or_default(),
+                write_quorum: report.map_or(u8::MAX, |it| it.holders),
+            };
             self.reports.insert(from, said);
         }
     }
@@ -83,7 +92,7 @@ impl Eviction {
         }
         self.asked = true;
         let mut all = own.clone();
-        for (replica, seq) in self.reports.values().flat_map(|(vv, _)| vv.iter()) {
+        for (replica, seq) in self.reports.values().flat_map(|it| it.vv.iter()) {
             all.raise(replica, seq);
         }
         Some(Cover {
@@ -152,7 +161,7 @@ impl Eviction {
         let acts = |peer: &PeerId| {
             self.reports
                 .get(peer)
-                .is_some_and(|(_, acts_on)| *acts_on >= settings.write_quorum())
+                .is_some_and(|it| it.write_quorum >= settings.write_quorum())
         };
         self.change == settings.change && claims.keys().all(|peer| *peer == self.me || acts(peer))
     }

@@ -367,7 +367,8 @@ impl Controller {
     }
 
     pub(crate) fn next_merged(&mut self) -> Option<(PeerId, DatabaseId, Dot)> {
-        self.cx.out.merged.pop()
+        let merged = self.cx.out.merged.pop()?;
+        Some((merged.peer, merged.database, merged.last))
     }
 }
 
@@ -386,13 +387,14 @@ impl Controller {
         settings: Option<DatabaseSettings>,
         deadline: Moment,
     ) -> Vec<Output> {
-        self.create_partitioned(token, (name, None), settings, deadline)
+        self.create_partitioned(token, name, None, settings, deadline)
     }
 
     pub(crate) fn create_partitioned(
         &mut self,
         token: u64,
-        (name, partitioning): (&DatabaseName, Option<crdt::Partitioning>),
+        name: &DatabaseName,
+        partitioning: Option<crdt::Partitioning>,
         settings: Option<DatabaseSettings>,
         deadline: Moment,
     ) -> Vec<Output> {
@@ -438,7 +440,9 @@ impl Controller {
 
     pub(crate) fn can_stop(&mut self, token: u64, peer: PeerId, deadline: Moment) -> Vec<Output> {
         self.request_removal(
-            (token, changes::Request::CanStop, peer),
+            token,
+            changes::Request::CanStop,
+            peer,
             deadline,
             self.cx.last,
         );

@@ -27,7 +27,7 @@ pub fn respond_to_poll(
     if let (Standing::Replica(assignment), Some(grant)) =
         (&mut standing, cx.registry.replicas.get(&peer))
     {
-        terms = controller.polls.polled(cx, (peer, grant), report, wall_ms);
+        terms = controller.polls.polled(cx, peer, grant, report, wall_ms);
         // A replica that cannot learn its prefixes must not acknowledge writes outside them.
         assignment.read_only |= terms.is_none() && grant.is_partial();
         // Release 0.3.0 sends no report, and cannot decode the name of a partition.

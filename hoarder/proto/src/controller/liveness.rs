@@ -8,7 +8,7 @@ use crdt::{Signer, Verifier};
 use kvdb_proto::PeerId;
 use kvdb_proto::identity::peer_of;
 
-use super::context::{Absence, Context, Topology};
+use super::context::{Absence, AbsentMember, Context, Topology};
 use super::ring::Ring;
 use crate::limits::SUSPECT_AFTER;
 use crate::links::Cuts;
@@ -191,7 +191,7 @@ impl Liveness {
     }
 }
 
-fn absence(cx: &Context, peer: &PeerId, now: Moment) -> Option<(u64, Absence)> {
+fn absence(cx: &Context, peer: &PeerId, now: Moment) -> Option<AbsentMember> {
     let (heard, beat) = cx.membership.last_heard(peer);
     let expired = cx.is_dead_for(peer, cx.options.claims.dead_claim_grace, now);
     if expired
@@ -207,10 +207,10 @@ fn absence(cx: &Context, peer: &PeerId, now: Moment) -> Option<(u64, Absence)> {
     } else {
         Absence::Long
     };
-    Some((
-        beat.map_or(cx.options.capacity, |beat| beat.capacity),
+    Some(AbsentMember {
+        weight: beat.map_or(cx.options.capacity, |beat| beat.capacity),
         absence,
-    ))
+    })
 }
 
 fn log_changes(cx: &Context, new: &Topology, now: Moment) {
@@ -234,8 +234,8 @@ fn log_changes(cx: &Context, new: &Topology, now: Moment) {
             _ => {}
         }
     }
-    for (one, other) in new.cuts.difference(&old.cuts) {
-        tracing::warn!(%one, %other, "two members cannot reach each other");
+    for cut in new.cuts.difference(&old.cuts) {
+        tracing::warn!(one = %cut.low, other = %cut.high, "two members cannot reach each other");
     }
     match new.problem {
         same if same == old.problem => {}

@@ -1,12 +1,11 @@
 //! Detects process pauses and suspends, and invalidates the state that predates them.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crdt::mutation::{Defect, Mutation, active};
 
 use super::calls::{CallPath, CallState};
-use super::context::{Context, Leases};
+use super::context::{Context, Leases, MembershipCheck};
 use super::holdings::{Databases, Holdings, Requests};
 use super::liveness::Liveness;
 use super::timekeeping::Timekeeping;
@@ -65,7 +64,7 @@ impl Pauses<'_> {
             self.holdings().want_all();
         }
         if pause >= LONG_PAUSE.min(self.cx.options.membership.dead_after) {
-            self.cx.interruption = Some((now, BTreeSet::new()));
+            self.cx.interruption = Some(MembershipCheck::new(now));
         }
         // After a pause, clients may have failed over to another member, unless this node is the only one.
         if pause >= CLIENT_FAILOVER && self.cx.membership.known() > 1 {

@@ -22,6 +22,15 @@ const ALARM: u64 = 0;
 /// A change of a member's clock offset that all members must learn of.
 const CLOCK_STEP_MS: u128 = 1_000;
 
+/// The parts of a heartbeat whose changes all members must learn of.
+#[derive(Debug, Clone, Copy)]
+struct BroadcastState {
+    draining: bool,
+    stuck: bool,
+    /// The system clock minus the monotonic clock, in milliseconds.
+    offset: i128,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Ring {
     /// A member is presumed alive only if it was heard after this time.
@@ -29,8 +38,8 @@ pub(super) struct Ring {
     next_alarm: Moment,
     /// Members that have sent a probe since the last heartbeat, and may have missed a change.
     probers: BTreeSet<PeerId>,
-    /// The draining and stuck flags and the clock offset, as of their last change.
-    state: Option<([bool; 2], i128)>,
+    /// The state as of its last change.
+    state: Option<BroadcastState>,
     broadcast_until: Moment,
 }
 
@@ -60,13 +69,19 @@ impl Ring {
         beat: &Heartbeat,
         now: Moment,
     ) -> Option<BTreeSet<PeerId>> {
-        let flags = [beat.draining, beat.stuck];
+        let (draining, stuck) = (beat.draining, beat.stuck);
         let offset = i128::from(beat.clock_ms) - now.as_millis().cast_signed();
-        let is_unchanged = self
-            .state
-            .is_some_and(|old| old.0 == flags && old.1.abs_diff(offset) < CLOCK_STEP_MS);
+        let is_unchanged = self.state.is_some_and(|old| {
+            old.draining == draining
+                && old.stuck == stuck
+                && old.offset.abs_diff(offset) < CLOCK_STEP_MS
+        });
         if !is_unchanged || cx.membership.is_twice(now) {
-            self.state = Some((flags, offset));
+            self.state = Some(BroadcastState {
+                draining,
+                stuck,
+                offset,
+            });
             self.broadcast_until = now + cx.options.membership.suspect_after;
         }
         let mut recipients = std::mem::take(&mut self.probers);

@@ -21,11 +21,17 @@ const ASK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a member's sync time is kept: long enough to survive one lost response.
 const LIFETIME: Duration = Duration::from_secs(12);
 
+/// Another member's sync time, and when it arrived.
+#[derive(Debug)]
+struct ReportedSyncTime {
+    time: Duration,
+    arrived: Moment,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct SlowDisk {
     own: Option<Duration>,
-    /// Each member's sync time, and when it arrived.
-    others: BTreeMap<PeerId, (Duration, Moment)>,
+    others: BTreeMap<PeerId, ReportedSyncTime>,
     next_request: Moment,
 }
 
@@ -37,7 +43,7 @@ pub fn report_sync_time(
 ) -> Vec<Output> {
     let Controller { cx, slow_disk, .. } = controller;
     slow_disk.own = time;
-    slow_disk.others.retain(|_, (_, at)| now < *at + LIFETIME);
+    slow_disk.others.retain(|_, it| now < it.arrived + LIFETIME);
     if time >= Some(SLOW_SYNC) && now >= slow_disk.next_request {
         slow_disk.next_request = now + ASK_INTERVAL;
         for peer in cx.membership.live().clone() {
@@ -59,7 +65,13 @@ impl SlowDisk {
             }
             (DiskSpeed::Response(micros), _) => {
                 let time = Duration::from_micros(micros);
-                self.others.insert(from, (time, cx.last));
+                self.others.insert(
+                    from,
+                    ReportedSyncTime {
+                        time,
+                        arrived: cx.last,
+                    },
+                );
             }
         }
     }
@@ -68,7 +80,7 @@ impl SlowDisk {
     /// slow.
     pub(super) fn problem(&self) -> Option<String> {
         let own = self.own.filter(|it| *it >= SLOW_SYNC)?;
-        let mut others: Vec<_> = self.others.values().map(|(time, _)| *time).collect();
+        let mut others: Vec<_> = self.others.values().map(|it| it.time).collect();
         others.sort_unstable();
         let usual = *others.get(others.len() / 2)?;
         (own / SLOWER >= usual).then(|| {

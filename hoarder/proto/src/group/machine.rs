@@ -531,7 +531,7 @@ impl Group {
         let record = &mut self.record;
         record
             .roster
-            .set_presence(&record.id, (self.me, host.signer), presence);
+            .set_presence(&record.id, self.me, host.signer, presence);
         if self.record.phase == Phase::Leaving {
             let peers = self.wanted_peers();
             let has_heard = |peer| {

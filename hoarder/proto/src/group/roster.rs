@@ -377,7 +377,8 @@ impl Roster {
     pub(super) fn set_presence(
         &mut self,
         group: &GroupId,
-        (me, signer): (PeerId, &dyn Signer),
+        me: PeerId,
+        signer: &dyn Signer,
         presence: Presence,
     ) {
         let last = self.presences.get(&me);

@@ -81,6 +81,13 @@ pub struct Progress {
     pub seeds_needed: usize,
 }
 
+/// Another node's latest vote, and when it arrived.
+#[derive(Debug)]
+struct HeardVote {
+    vote: Vote,
+    at: Moment,
+}
+
 /// One node's part in choosing the founders. The caller authenticates all messages.
 #[derive(Debug)]
 pub struct Election {
@@ -90,7 +97,7 @@ pub struct Election {
     changed: Moment,
     timeout: Duration,
     seeds: BTreeMap<Multiaddr, Seed>,
-    others: BTreeMap<PeerId, (Vote, Moment)>,
+    others: BTreeMap<PeerId, HeardVote>,
     /// The fleet exists or its founders are chosen, so this node proposes nothing more.
     over: bool,
     outcome: Option<Result<Roster, JoinRefusal>>,
@@ -203,13 +210,13 @@ impl Election {
             self.changed = now;
         }
         if self.others.len() + 1 < MAX_MEMBERS || self.others.contains_key(&from) {
-            self.others.insert(from, (vote, now));
+            self.others.insert(from, HeardVote { vote, at: now });
         }
     }
 
     /// Runs the Paxos proposer and learner.
     fn advance(&mut self, now: Moment) {
-        self.others.retain(|_, (_, heard)| now < *heard + PRESENCE);
+        self.others.retain(|_, heard| now < heard.at + PRESENCE);
         let has_seed = |wanted| self.seeds.values().any(|seed| *seed == wanted);
         // An untried seed may belong to an existing fleet.
         if self.over || has_seed(Seed::Untried) || !has_seed(Seed::Node(self.me)) {
@@ -268,7 +275,7 @@ impl Election {
     }
 
     fn voters(&self, agrees: impl Fn(&Vote) -> bool) -> BTreeMap<PeerId, &Vote> {
-        let others = self.others.iter().map(|(peer, (vote, _))| (*peer, vote));
+        let others = self.others.iter().map(|(peer, heard)| (*peer, &heard.vote));
         let all = others.chain([(self.me, &self.vote)]);
         all.filter(|(_, vote)| agrees(vote)).collect()
     }

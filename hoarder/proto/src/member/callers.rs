@@ -115,13 +115,19 @@ struct TimeWait {
     works_alone: bool,
 }
 
+/// When a caller's retry is due, or its wait for the time ends. Timers fire in the order of these fields.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct CallerTimer {
+    at: Moment,
+    token: u64,
+}
+
 /// The local callers, by their tokens.
 #[derive(Debug, Default)]
 pub(super) struct CallerState {
     calls: BTreeMap<u64, Caller>,
     times: BTreeMap<u64, TimeWait>,
-    /// When each retry is due, or each wait for the time ends.
-    timers: BTreeSet<(Moment, u64)>,
+    timers: BTreeSet<CallerTimer>,
 }
 
 /// A member's local callers. Each gets one [`Action::Reply`] with its token, which no other request in progress may have.
@@ -165,13 +171,16 @@ impl<H: Clone> Callers<'_, H> {
             works_alone,
         };
         member.callers.times.insert(token, wait);
-        member.callers.timers.insert((deadline, token));
+        member.callers.timers.insert(CallerTimer {
+            at: deadline,
+            token,
+        });
         member.queue.steps.push_back(Step::SetTime);
     }
 
     /// When [`Self::resume`] is due.
     pub fn deadline(member: &Member<H>) -> Option<Moment> {
-        let retry = member.callers.timers.first().map(|(at, _)| *at);
+        let retry = member.callers.timers.first().map(|it| it.at);
         retry
             .into_iter()
             .chain(member.copies.commits.deadline())
@@ -180,8 +189,8 @@ impl<H: Clone> Callers<'_, H> {
 
     /// Starts the retries that are due. `is_wanted` says whether a caller is still there, and still authorized.
     pub fn resume(&mut self, now: Moment, is_wanted: impl Fn(u64) -> bool) {
-        while (self.0.callers.timers.first()).is_some_and(|(at, _)| now >= *at)
-            && let Some((_, token)) = self.0.callers.timers.pop_first()
+        while (self.0.callers.timers.first()).is_some_and(|it| now >= it.at)
+            && let Some(CallerTimer { token, .. }) = self.0.callers.timers.pop_first()
         {
             if self.0.callers.times.remove(&token).is_some() {
                 self.reply(token, Code::NotReady);
@@ -210,7 +219,7 @@ impl<H: Clone> Callers<'_, H> {
                 return self.end(token, &caller, Code::NoDatabase, self.empty());
             }
             Ok(database) => database,
-            Err(code) => return self.continue_after(token, caller, (code, self.empty()), now),
+            Err(code) => return self.continue_after(token, caller, code, self.empty(), now),
         };
         if caller.call.is_revocable && !self.has_lease(&database, &caller, now) {
             let left = caller.deadline.saturating_sub(now);
@@ -221,7 +230,8 @@ impl<H: Clone> Callers<'_, H> {
             let waited = now.saturating_sub(caller.submitted);
             let delay = waited.clamp(MIN_LEASE_DELAY, RETRY_DELAY);
             caller.waiting = Waiting::Retry(Code::NotReady);
-            self.0.callers.timers.insert((now + delay, token));
+            let at = now + delay;
+            self.0.callers.timers.insert(CallerTimer { at, token });
             self.0.callers.calls.insert(token, caller);
             return;
         }
@@ -248,7 +258,7 @@ impl<H: Clone> Callers<'_, H> {
     /// Handles the controller's reply to an attempt, or to a call that the driver has passed to it directly.
     pub(super) fn replied(&mut self, token: u64, code: Code, answer: Answer, now: Moment) {
         match self.0.callers.calls.remove(&token) {
-            Some(caller) => self.continue_after(token, caller, (code, answer), now),
+            Some(caller) => self.continue_after(token, caller, code, answer, now),
             None => self
                 .0
                 .queue
@@ -263,7 +273,7 @@ impl<H: Clone> Callers<'_, H> {
             return false;
         };
         caller.has_synced = is_ok;
-        self.continue_after(token, caller, (Code::NotReady, self.empty()), now);
+        self.continue_after(token, caller, Code::NotReady, self.empty(), now);
         true
     }
 
@@ -272,7 +282,8 @@ impl<H: Clone> Callers<'_, H> {
         let is_agreed = self.0.controller.is_time_agreed();
         for (token, wait) in std::mem::take(&mut self.0.callers.times) {
             if is_agreed || (wait.works_alone && !is_disputed) {
-                self.0.callers.timers.remove(&(wait.deadline, token));
+                let at = wait.deadline;
+                self.0.callers.timers.remove(&CallerTimer { at, token });
                 self.reply(token, Code::Done);
             } else {
                 self.0.callers.times.insert(token, wait);
@@ -284,7 +295,8 @@ impl<H: Clone> Callers<'_, H> {
         &mut self,
         token: u64,
         mut caller: Caller,
-        (code, answer): (Code, Answer),
+        code: Code,
+        answer: Answer,
         now: Moment,
     ) {
         if code == Code::Done && self.needs_settlement(&mut caller, &answer) {
@@ -322,7 +334,8 @@ impl<H: Clone> Callers<'_, H> {
             } else {
                 RETRY_DELAY
             };
-            self.0.callers.timers.insert((now + delay, token));
+            let at = now + delay;
+            self.0.callers.timers.insert(CallerTimer { at, token });
         }
         self.0.callers.calls.insert(token, caller);
     }

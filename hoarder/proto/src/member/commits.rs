@@ -22,9 +22,16 @@ use crate::routing::Check;
 /// The queued writes of each database.
 #[derive(Debug, Default)]
 pub(super) struct Commits {
-    waiting: BTreeMap<DatabaseId, Vec<(Commit, Check)>>,
+    waiting: BTreeMap<DatabaseId, Vec<QueuedCommit>>,
     running: BTreeMap<DatabaseId, Running>,
     unconfirmed: BTreeMap<DatabaseId, Unconfirmed>,
+}
+
+/// A write that waits for the next group commit, and its quorum check.
+#[derive(Debug)]
+struct QueuedCommit {
+    commit: Commit,
+    check: Check,
 }
 
 /// A commit in progress.
@@ -49,7 +56,7 @@ impl Commits {
         self.waiting
             .entry(database)
             .or_default()
-            .push((commit, check));
+            .push(QueuedCommit { commit, check });
     }
 
     /// Takes the next group of each database with no commit in progress. Call `done` afterwards.
@@ -66,12 +73,14 @@ impl Commits {
             .retain(|database, it| now < it.until && lacks_quorum(database, &it.dot));
         self.waiting.retain(|database, waiting| {
             let earlier = self.unconfirmed.get(database).map_or(0, |it| it.writes);
-            let may_begin = |(_, check): &&(Commit, Check)| !check.is_required || earlier < 2;
+            let may_begin = |it: &&QueuedCommit| !it.check.is_required || earlier < 2;
             if !self.running.contains_key(database)
-                && let Some(&(_, Check { is_required, .. })) = waiting.iter().find(may_begin)
+                && let Some(first) = waiting.iter().find(may_begin)
             {
+                let is_required = first.check.is_required;
                 let (mut bytes, mut began) = (0, Moment::ZERO);
-                let fits = |((_, _, ops), check): &mut (Commit, Check)| {
+                let fits = |QueuedCommit { commit, check }: &mut QueuedCommit| {
+                    let (_, _, ops) = commit;
                     let fits = bytes < MAX_GROUP_BYTES && check.is_required == is_required;
                     if fits {
                         (bytes, began) = (bytes + ops.len(), began.max(check.began));
@@ -79,7 +88,7 @@ impl Commits {
                     fits
                 };
                 let group = waiting.extract_if(.., fits).take(MAX_GROUP_WRITES);
-                let group: Vec<_> = group.map(|(commit, _)| commit).collect();
+                let group: Vec<_> = group.map(|it| it.commit).collect();
                 let is_awaited = is_required && waiting.is_empty();
                 let writes = if is_awaited { earlier + group.len() } else { 0 };
                 let running = Running {

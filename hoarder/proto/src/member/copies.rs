@@ -16,7 +16,7 @@ use crdt::{DatabaseId, Dot, VersionVector};
 use kvdb_proto::PeerId;
 
 use super::commits::Commits;
-use super::handle_cache::HandleCache;
+use super::handle_cache::{HandleCache, LastUse};
 use super::interface::{Action, Commit, Source};
 use super::queue::{Queue, Step};
 use crate::agreement::Task;
@@ -43,11 +43,25 @@ pub(super) enum Work {
     Agree(Task),
 }
 
+/// Work that waits for its database to open.
+#[derive(Debug)]
+struct DeferredWork {
+    deadline: Moment,
+    work: Work,
+}
+
+/// A group commit that is not on disk.
+#[derive(Debug, Clone, Copy)]
+struct UnsyncedCommit {
+    since: Moment,
+    /// `None` until it is committed.
+    dot: Option<Dot>,
+}
+
 /// What a local copy is waiting for.
 #[derive(Debug, Default)]
 struct Local {
-    /// Work that waits for the database to open, with its deadline.
-    waiting: Vec<(Moment, Work)>,
+    waiting: Vec<DeferredWork>,
     ending: Option<Ending>,
     /// The states last reported to the controller, this node's included.
     durable: BTreeMap<PeerId, VersionVector>,
@@ -57,8 +71,8 @@ struct Local {
     summoned: Option<Moment>,
     /// When each lagging member was last asked to open the database.
     woken: BTreeMap<PeerId, Moment>,
-    /// The start of the oldest group commit that is not on disk, and its dot once committed.
-    unsynced: Option<(Moment, Option<Dot>)>,
+    /// The oldest group commit that is not on disk.
+    unsynced: Option<UnsyncedCommit>,
 }
 
 /// A request of the controller that waits for an open or a close in progress.
@@ -104,7 +118,7 @@ pub(super) struct CopyState<H> {
     /// The cursor of the round-robin polling of quiet databases.
     polled: Option<DatabaseId>,
     /// The cursor of the search for idle databases to evict, in LRU order.
-    searched: Option<(Moment, DatabaseId)>,
+    searched: Option<LastUse>,
 }
 
 impl<H> CopyState<H> {
@@ -130,7 +144,7 @@ impl<H> CopyState<H> {
     pub(super) fn stalled(&self, now: Moment) -> Option<DatabaseId> {
         self.active.iter().copied().find(|database| {
             let unsynced = self.locals.get(database).and_then(|local| local.unsynced);
-            unsynced.is_some_and(|(since, _)| now >= since + STALL_TIMEOUT)
+            unsynced.is_some_and(|it| now >= it.since + STALL_TIMEOUT)
         })
     }
 
@@ -166,7 +180,10 @@ impl<H: Clone> Copies<'_, H> {
     pub(super) fn use_open(&mut self, database: DatabaseId, work: Work) {
         if self.state.handles.touch(&database, self.now).is_none() && self.may_open(&database) {
             let waiting = &mut self.state.local(database).waiting;
-            waiting.push((self.now + OPEN_PATIENCE, work));
+            waiting.push(DeferredWork {
+                deadline: self.now + OPEN_PATIENCE,
+                work,
+            });
             self.wake(database);
         } else {
             self.run(database, work);
@@ -247,7 +264,10 @@ impl<H: Clone> Copies<'_, H> {
                 let began = self.controller.attempt_time(began);
                 self.act(Action::Commit(handle, group, began));
                 let unsynced = &mut self.state.local(database).unsynced;
-                unsynced.get_or_insert((self.now, None));
+                unsynced.get_or_insert(UnsyncedCommit {
+                    since: self.now,
+                    dot: None,
+                });
             } else {
                 self.state.commits.done(database, None, self.now);
                 for (call, ..) in group {
@@ -266,8 +286,11 @@ impl<H: Clone> Copies<'_, H> {
         let awaited = dot.filter(|_| !self.controller.has_distant_quorum(&database));
         self.state.commits.done(database, awaited, self.now);
         let unsynced = &mut self.state.local(database).unsynced;
-        if let Some((since, None)) = *unsynced {
-            *unsynced = dot.map(|dot| (since, Some(dot)));
+        if let Some(UnsyncedCommit { since, dot: None }) = *unsynced {
+            *unsynced = dot.map(|dot| UnsyncedCommit {
+                since,
+                dot: Some(dot),
+            });
         }
         self.review_unsynced(database);
         for response in responses {
@@ -277,7 +300,7 @@ impl<H: Clone> Copies<'_, H> {
 
     fn review_unsynced(&mut self, database: DatabaseId) {
         if let Some(local) = self.state.locals.get_mut(&database)
-            && let Some((_, Some(dot))) = local.unsynced
+            && let Some(dot) = local.unsynced.and_then(|it| it.dot)
             && let Some(own) = local.durable.get(&self.controller.me())
             && own.covers(&dot)
         {
@@ -475,8 +498,8 @@ impl<H: Clone> Copies<'_, H> {
         // Work that has waited too long runs without a handle and fails, so that another holder is tried.
         let opens = ending.is_none() && self.state.handles.is_wanted(&database);
         let waiting = &mut self.state.local(database).waiting;
-        let due = waiting.extract_if(.., |(until, _)| !opens || self.now >= *until);
-        for (_, work) in due.collect::<Vec<_>>() {
+        let due = waiting.extract_if(.., |it| !opens || self.now >= it.deadline);
+        for DeferredWork { work, .. } in due.collect::<Vec<_>>() {
             self.run(database, work);
         }
     }
@@ -491,7 +514,7 @@ impl<H: Clone> Copies<'_, H> {
         self.state.handles.remove(&database);
         self.state.active.remove(&database);
         let local = self.state.locals.remove(&database).unwrap_or_default();
-        for (_, work) in local.waiting {
+        for DeferredWork { work, .. } in local.waiting {
             self.run(database, work);
         }
         let registry = self.controller.registry();
@@ -519,10 +542,10 @@ impl<H: Clone> Copies<'_, H> {
             let handles = &self.state.handles;
             let next = handles.oldest(self.state.searched);
             self.state.searched = next.filter(|_| handles.missing() > 0);
-            let Some((used, database)) = self.state.searched else {
+            let Some(LastUse { at, database }) = self.state.searched else {
                 break;
             };
-            if self.may_close_idle(&database, self.now.saturating_sub(used)) {
+            if self.may_close_idle(&database, self.now.saturating_sub(at)) {
                 self.close(database);
                 self.state.evicted += 1;
             }

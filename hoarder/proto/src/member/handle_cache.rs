@@ -7,13 +7,27 @@ use crdt::DatabaseId;
 
 use crate::Moment;
 
+/// The last use of an open database. Sorts by time first, which is the LRU order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LastUse {
+    pub(super) at: Moment,
+    pub(super) database: DatabaseId,
+}
+
+/// The handle of an open database, and when it was last used.
+#[derive(Debug)]
+struct CachedHandle<H> {
+    handle: H,
+    used: Moment,
+}
+
 /// An LRU cache of at most `limit` database handles, including those being opened or closed.
 #[derive(Debug)]
 pub(super) struct HandleCache<H> {
     limit: usize,
-    open: BTreeMap<DatabaseId, (H, Moment)>,
+    open: BTreeMap<DatabaseId, CachedHandle<H>>,
     /// The open databases by their last use.
-    ages: BTreeSet<(Moment, DatabaseId)>,
+    ages: BTreeSet<LastUse>,
     opening: BTreeSet<DatabaseId>,
     closing: BTreeSet<DatabaseId>,
     /// Databases that wait for a slot, in request order.
@@ -35,14 +49,18 @@ impl<H> HandleCache<H> {
     }
 
     pub(super) fn get(&self, database: &DatabaseId) -> Option<&H> {
-        self.open.get(database).map(|(handle, _)| handle)
+        self.open.get(database).map(|it| &it.handle)
     }
 
     /// Records a use, and returns the handle.
     pub(super) fn touch(&mut self, database: &DatabaseId, now: Moment) -> Option<&H> {
-        let (handle, used) = self.open.get_mut(database)?;
-        self.ages.remove(&(*used, *database));
-        self.ages.insert((now, *database));
+        let CachedHandle { handle, used } = self.open.get_mut(database)?;
+        let database = *database;
+        self.ages.remove(&LastUse {
+            at: *used,
+            database,
+        });
+        self.ages.insert(LastUse { at: now, database });
         *used = now;
         Some(handle)
     }
@@ -93,8 +111,9 @@ impl<H> HandleCache<H> {
     pub(super) fn opened(&mut self, database: DatabaseId, handle: H, now: Moment) {
         self.opening.remove(&database);
         self.remove(&database);
-        self.ages.insert((now, database));
-        self.open.insert(database, (handle, now));
+        self.ages.insert(LastUse { at: now, database });
+        self.open
+            .insert(database, CachedHandle { handle, used: now });
     }
 
     pub(super) fn failed(&mut self, database: &DatabaseId) {
@@ -123,10 +142,7 @@ impl<H> HandleCache<H> {
     }
 
     /// The least recently used database after the given position, with its last use.
-    pub(super) fn oldest(
-        &self,
-        after: Option<(Moment, DatabaseId)>,
-    ) -> Option<(Moment, DatabaseId)> {
+    pub(super) fn oldest(&self, after: Option<LastUse>) -> Option<LastUse> {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
         self.ages.range((start, Bound::Unbounded)).next().copied()
     }
@@ -150,8 +166,11 @@ impl<H> HandleCache<H> {
     }
 
     pub(super) fn remove(&mut self, database: &DatabaseId) -> Option<H> {
-        let (handle, used) = self.open.remove(database)?;
-        self.ages.remove(&(used, *database));
+        let CachedHandle { handle, used } = self.open.remove(database)?;
+        self.ages.remove(&LastUse {
+            at: used,
+            database: *database,
+        });
         Some(handle)
     }
 }
@@ -166,6 +185,10 @@ mod tests {
 
     fn at(seconds: u64) -> Moment {
         Moment::from_secs(seconds)
+    }
+
+    fn used(at: Moment, database: DatabaseId) -> LastUse {
+        LastUse { at, database }
     }
 
     /// Fills the free slots.
@@ -191,11 +214,14 @@ mod tests {
         opened.touch(&id(0), at(2));
         assert_eq!(
             opened.oldest(None),
-            Some((at(1), id(1))),
+            Some(used(at(1), id(1))),
             "the oldest use first"
         );
-        assert_eq!(opened.oldest(Some((at(1), id(3)))), Some((at(2), id(0))));
-        assert_eq!(opened.oldest(Some((at(2), id(0)))), None);
+        assert_eq!(
+            opened.oldest(Some(used(at(1), id(3)))),
+            Some(used(at(2), id(0)))
+        );
+        assert_eq!(opened.oldest(Some(used(at(2), id(0)))), None);
         assert_eq!(opened.close(&id(1)), Some(0));
         // It keeps its slot until it is closed.
         assert_eq!((opened.missing(), opened.begin()), (0, None));

@@ -12,6 +12,13 @@ use crate::Moment;
 use crate::registry::{half, majority, registry_id};
 use crate::wire::Report;
 
+/// A request for a member's report on a database. Requests are sent in the order of these fields.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct CopyQuery {
+    pub(crate) peer: PeerId,
+    pub(crate) database: DatabaseId,
+}
+
 /// A survey in two phases. The *roll call* finds the reachable members and merges their registries. The *inventory* then asks those members
 /// for their copies of the affected databases.
 #[derive(Debug, Default)]
@@ -28,7 +35,7 @@ pub(crate) struct RecoverySurvey {
     /// Databases that the inventory has not asked about yet.
     queue: Vec<DatabaseId>,
     /// Unanswered requests, and when each is sent next.
-    requests: BTreeMap<(PeerId, DatabaseId), Moment>,
+    requests: BTreeMap<CopyQuery, Moment>,
 }
 
 impl RecoverySurvey {
@@ -47,7 +54,11 @@ impl RecoverySurvey {
         database: DatabaseId,
         report: Option<Report>,
     ) -> bool {
-        if self.requests.remove(&(from, database)).is_none() {
+        let query = CopyQuery {
+            peer: from,
+            database,
+        };
+        if self.requests.remove(&query).is_none() {
             return false;
         }
         match (&mut self.findings, report) {
@@ -66,7 +77,7 @@ impl RecoverySurvey {
     }
 
     /// The requests to send now.
-    pub(crate) fn requests(&mut self, now: Moment, retry: Duration) -> Vec<(PeerId, DatabaseId)> {
+    pub(crate) fn requests(&mut self, now: Moment, retry: Duration) -> Vec<CopyQuery> {
         let mut due = Vec::new();
         for (request, at) in self.requests.iter_mut().filter(|(_, at)| now >= **at) {
             *at = now + retry;
@@ -120,7 +131,10 @@ impl RecoverySurvey {
             .others()
             .filter(|peer| !self.registries.contains_key(peer))
         {
-            self.requests.entry((peer, registry_id())).or_insert(now);
+            let database = registry_id();
+            self.requests
+                .entry(CopyQuery { peer, database })
+                .or_insert(now);
         }
         let merged = fleet.copy(&registry_id()).unwrap_or_default();
         let awaited = membership
@@ -166,10 +180,13 @@ impl RecoverySurvey {
                 .entry(database)
                 .or_default()
                 .extend(fleet.copy(&database).map(|vv| (fleet.me(), blocks(&vv))));
-            self.requests
-                .extend(self.registries.keys().map(|peer| ((*peer, database), now)));
+            self.requests.extend(
+                self.registries
+                    .keys()
+                    .map(|&peer| (CopyQuery { peer, database }, now)),
+            );
         }
-        self.requests.keys().next().map(|(peer, _)| *peer)
+        self.requests.keys().next().map(|it| it.peer)
     }
 }
 

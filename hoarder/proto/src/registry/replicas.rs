@@ -147,17 +147,36 @@ impl Grant {
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        let rest = (!self.is_plain()).then(|| (self.writable.clone(), self.site.clone()));
-        let add_only = (!self.add_only.is_empty()).then(|| self.add_only.clone());
-        Stored(self.base.clone(), rest.map(|it| (it, add_only))).to_bytes(0)
+        let stored = if self.is_plain() {
+            Stored::Plain {
+                base: self.base.clone(),
+            }
+        } else if self.add_only.is_empty() {
+            Stored::Limited {
+                base: self.base.clone(),
+                writable: self.writable.clone(),
+                site: self.site.clone(),
+            }
+        } else {
+            Stored::Full(self.clone())
+        };
+        stored.to_bytes(0)
     }
 
     pub(crate) fn decode(bytes: &Bytes) -> Result<Self, WireError> {
-        let Stored(base, rest) = Stored::from_bytes(bytes.clone())?;
-        let mut grant = Self::from(base);
-        let add_only;
-        ((grant.writable, grant.site), add_only) = rest.unwrap_or_default();
-        grant.add_only = add_only.unwrap_or_default();
+        let grant = match Stored::from_bytes(bytes.clone())? {
+            Stored::Plain { base } => Self::from(base),
+            Stored::Limited {
+                base,
+                writable,
+                site,
+            } => Self {
+                writable,
+                site,
+                ..Self::from(base)
+            },
+            Stored::Full(grant) => grant,
+        };
         let is_valid = grant.base.is_valid() && grant.check_prefixes().is_ok();
         Ok(is_valid.then_some(grant).ok_or(invalid("a grant"))?)
     }
@@ -170,19 +189,26 @@ fn prefixes_in<T: FromIterator<Prefix>>(all: &Prefixes, database: &DatabaseName)
     named.map(|(_, it)| it.clone()).collect()
 }
 
-/// The writable prefixes and the site.
-type Limits = (Prefixes, Option<MemberName>);
-
 /// The stored form of a grant, which uses the encoding of the earliest release that can express it.
-struct Stored(ReplicaGrant, Option<(Limits, Option<Prefixes>)>);
+enum Stored {
+    Plain {
+        base: ReplicaGrant,
+    },
+    Limited {
+        base: ReplicaGrant,
+        writable: Prefixes,
+        site: Option<MemberName>,
+    },
+    Full(Grant),
+}
 
 messages! { Stored:
-    1 (Self(base, None)) [base]
-    1 (Self(base, Some(((writable, site), None)))) [
+    1 (Self::Plain { base }) [base]
+    1 (Self::Limited { base, writable, site }) [
         base, writable: Set("prefixes", MAX_WRITABLE_PREFIXES, Nested("a prefix", ("a database", Standard))),
         site
     ]
-    1 (Self(base, Some(((writable, site), Some(add_only))))) [
+    1 (Self::Full(Grant { base, writable, add_only, site })) [
         base, writable: Set("prefixes", MAX_WRITABLE_PREFIXES, Nested("a prefix", ("a database", Standard))),
         site, add_only: Set("prefixes", MAX_WRITABLE_PREFIXES, Nested("a prefix", ("a database", Standard)))
     ]

@@ -24,6 +24,13 @@ pub enum Stage {
     Full = 3,
 }
 
+/// A database's current stage, and the settings that it puts in force.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct StagedSettings {
+    pub(super) stage: Stage,
+    pub(super) settings: Settings,
+}
+
 impl Stage {
     /// The highest stage that this many members can provide.
     pub(crate) fn fitting(members: usize) -> Self {
@@ -50,13 +57,13 @@ impl Stage {
         self,
         settings: &Settings,
         agreed: Option<&Configuration>,
-    ) -> (Self, Settings) {
+    ) -> StagedSettings {
         let stage = agreed.map_or(self, |it| Self::fitting(it.holders.into()));
         let mut settings = stage.apply(settings);
         if let Some(configuration) = agreed {
             settings.durability = Durability::Require(configuration.copies);
         }
-        (stage, settings)
+        StagedSettings { stage, settings }
     }
 
     pub(super) fn apply(self, settings: &Settings) -> Settings {

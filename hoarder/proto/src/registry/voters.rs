@@ -13,11 +13,19 @@ static NO_VOTERS: Configuration = Configuration::of(Voters {
     write: 1,
 });
 
+/// The key of a `/voters` record. Sorts by the fields in order, so a database's records are one range, oldest first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct VotersKey {
+    pub(super) database: DatabaseId,
+    /// The number of the decision.
+    pub(super) number: u64,
+}
+
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct Configurations {
     /// The records by database and decision number. With only one key for each database, a delayed write of an old decision could win
     /// against a newer decision.
-    pub(super) records: BTreeMap<(DatabaseId, u64), Arc<Configuration>>,
+    pub(super) records: BTreeMap<VotersKey, Arc<Configuration>>,
     pub(super) recoveries: BTreeMap<DatabaseId, u64>,
     /// The [latest](Self::latest) record, or else the configuration that follows from the claims.
     pub(super) in_force: BTreeMap<DatabaseId, Arc<Configuration>>,
@@ -29,9 +37,11 @@ impl Configurations {
     }
 
     fn all(&self, id: DatabaseId) -> impl DoubleEndedIterator<Item = &Arc<Configuration>> {
-        self.records
-            .range((id, 0)..=(id, u64::MAX))
-            .map(|(_, it)| it)
+        let key = |number| VotersKey {
+            database: id,
+            number,
+        };
+        self.records.range(key(0)..=key(u64::MAX)).map(|(_, it)| it)
     }
 
     fn recovery(&self, id: DatabaseId) -> u64 {

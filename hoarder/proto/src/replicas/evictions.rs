@@ -22,6 +22,13 @@ const CONNECTED_PAUSE: Backoff = Backoff::new(INTERVAL, Moment::from_secs(24 * 3
 /// The minimum pause after a survey, as a multiple of the survey's duration.
 const PAUSE_FACTOR: u32 = 4;
 
+/// The start and the end of a survey. Sorts by start first, so the copy that was surveyed longest ago is next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ScanTimes {
+    start: Moment,
+    end: Moment,
+}
+
 #[derive(Debug, Default)]
 struct Schedule {
     could_send_at: Moment,
@@ -33,17 +40,31 @@ struct Schedule {
     paused_until: Moment,
     /// The last survey was for an eviction while connected.
     is_connected_survey: bool,
-    /// The start and the end of the last survey.
-    surveyed: Option<(Moment, Moment)>,
+    /// The last survey.
+    surveyed: Option<ScanTimes>,
+}
+
+/// The eviction that a survey has planned for a copy.
+#[derive(Debug)]
+pub(super) struct PlannedEvictor {
+    pub(super) database: DatabaseId,
+    pub(super) evictor: Evictor,
+}
+
+/// A copy that refuses puts although its disk is not full.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RefusingCopy {
+    pub(super) database: DatabaseId,
+    /// The number of free bytes that it needs to accept puts.
+    pub(super) needed: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Evictions {
     copies: BTreeMap<DatabaseId, Schedule>,
     /// The result of the last survey, until the next plan.
-    pub(super) planned: Option<(DatabaseId, Evictor)>,
-    /// A copy that refuses puts although its disk is not full, and the number of free bytes that it needs to accept them.
-    pub(super) refusing: Option<(DatabaseId, u64)>,
+    pub(super) planned: Option<PlannedEvictor>,
+    pub(super) refusing: Option<RefusingCopy>,
 }
 
 impl Evictions {
@@ -52,7 +73,8 @@ impl Evictions {
     pub(super) fn next(
         &mut self,
         seen: &EdgeObservation,
-        (is_online, rebaser): (bool, &Rebaser),
+        is_online: bool,
+        rebaser: &Rebaser,
         now: Moment,
     ) -> Option<(DatabaseId, u64)> {
         let own = |id: &DatabaseId| Some(seen.records.get(id)?.eviction.as_ref()?.rebase_bytes);
@@ -70,7 +92,10 @@ impl Evictions {
             }
             let needed = space.needed_with(total);
             if own.is_some() && space.free < needed && space.level < Level::Full {
-                self.refusing = Some((*id, needed));
+                self.refusing = Some(RefusingCopy {
+                    database: *id,
+                    needed,
+                });
             }
             let is_urgent = space.free < needed || sample.is_history_full;
             if !is_urgent || sample.download != Download::None {
@@ -101,7 +126,7 @@ impl Evictions {
             } else {
                 INTERVAL
             };
-            let is_due = copy.surveyed.is_none_or(|(start, end)| {
+            let is_due = copy.surveyed.is_none_or(|ScanTimes { start, end }| {
                 now >= end + pause.max(end.saturating_sub(start) * PAUSE_FACTOR)
             });
             if is_wanted && is_due {
@@ -109,7 +134,10 @@ impl Evictions {
             }
         }
         let (_, id, others) = due.into_iter().min()?;
-        self.copies.get_mut(&id)?.surveyed = Some((now, now));
+        self.copies.get_mut(&id)?.surveyed = Some(ScanTimes {
+            start: now,
+            end: now,
+        });
         Some((id, others))
     }
 
@@ -122,12 +150,12 @@ impl Evictions {
 
     pub(super) fn surveyed(&mut self, database: DatabaseId, evictor: Option<Evictor>, now: Moment) {
         if let Some(copy) = self.copies.get_mut(&database) {
-            copy.surveyed = copy.surveyed.map(|(start, _)| (start, now));
+            copy.surveyed = copy.surveyed.map(|it| ScanTimes { end: now, ..it });
             if copy.is_connected_survey && evictor.is_some() {
                 copy.paused_until = now + CONNECTED_PAUSE.after(copy.connected_evictions);
                 copy.connected_evictions = copy.connected_evictions.saturating_add(1);
             }
         }
-        self.planned = evictor.map(|it| (database, it));
+        self.planned = evictor.map(|evictor| PlannedEvictor { database, evictor });
     }
 }

@@ -16,14 +16,15 @@ use kvdb_proto::internal::{
 use kvdb_proto::replication::access::AccessRules;
 
 use super::edge::Edge;
-use super::evictions::Evictions;
+use super::evictions::{Evictions, RefusingCopy};
 use super::hold::{KEEP_OPEN, LongPoll, PollReply};
-use super::poller::{Outcome, Poller};
+use super::poller::{Outcome, PollContents, Poller};
 use super::rebaser::{Rebaser, Step};
 use super::sample::CopySample;
 use super::terms::{Quorum, Report};
 use super::{POLL_INTERVAL, Poll, Roster};
 use crate::Moment;
+use crate::registry::GenerationName;
 use crate::registry::replicas::Copies;
 use crate::registry::vitals::Vitals;
 
@@ -117,7 +118,7 @@ pub struct EdgeMachine {
     /// The contents of the state file.
     saved: Vec<u8>,
     /// The generations to delete before the next save.
-    dropped: BTreeSet<(DatabaseName, u64)>,
+    dropped: BTreeSet<GenerationName>,
     copies: BTreeMap<DatabaseId, Progress>,
     pollers: BTreeMap<PeerId, Poller>,
     /// The members whose last response gave this replica its site's turn to rebase. The turn is remembered here, because a member does not
@@ -178,8 +179,8 @@ impl EdgeMachine {
                     .add(Reason::SyncStalled, || (Subject::database(&name), message));
             }
         }
-        if let Some((id, needed)) = self.evictions.refusing
-            && let Some(name) = records.get(&id).map(|it| base_name(&it.name))
+        if let Some(RefusingCopy { database, needed }) = self.evictions.refusing
+            && let Some(name) = records.get(&database).map(|it| base_name(&it.name))
         {
             let message = format!(
                 "this replica refuses puts until {} MiB are free, which it needs to send its writes to {name}; connect it to a member, or add disk space; if it is connected, `kvdb status` on a member names any absent replica for which its expired values stay",
@@ -320,7 +321,7 @@ impl EdgeMachine {
         records: &mut CopyRecords,
         actions: &mut Vec<EdgeAction>,
     ) -> BTreeSet<DatabaseId> {
-        for (name, generation) in &self.dropped {
+        for GenerationName { name, generation } in &self.dropped {
             actions.push(EdgeAction::Drop(name.clone(), *generation));
             records.remove(&DatabaseId::of(name, *generation));
         }
@@ -390,7 +391,7 @@ impl EdgeMachine {
             copy.is_sent = sample.confirmed.dominates(&awaited);
             let awaited = if copy.is_sent { due } else { awaited };
             copy.awaited = (!awaited.is_empty()).then_some(awaited);
-            let synced = sample.holders.iter().filter(|it| it.1).count();
+            let synced = sample.holders.iter().filter(|it| it.is_synced).count();
             copy.synced_at = copy.quorum.is_met_by(synced).then_some(now);
         }
     }
@@ -452,17 +453,17 @@ impl EdgeMachine {
         if records.values().any(|it| it.is_rebasing) || self.edge.grant().is_none() {
             return None;
         }
-        if let Some((id, evictor)) = planned.filter(|it| seen.samples.contains_key(&it.0)) {
+        if let Some(it) = planned.filter(|it| seen.samples.contains_key(&it.database)) {
             self.pause = PAUSE;
-            return Some(EdgeAction::Evict(id, Box::new(evictor)));
+            return Some(EdgeAction::Evict(it.database, Box::new(it.evictor)));
         }
         for (id, copy) in &self.copies {
             if copy.is_sent && records.get(id).is_some_and(|it| !it.lacks_values()) {
                 self.evictions.recovered(id);
             }
         }
-        let link = (self.is_online(), &self.rebaser);
-        let (id, set_aside) = self.evictions.next(seen, link, now)?;
+        let is_online = self.is_online();
+        let (id, set_aside) = self.evictions.next(seen, is_online, &self.rebaser, now)?;
         let (record, sample) = (records.get(&id)?.clone(), seen.samples.get(&id)?);
         Some(EdgeAction::Survey(Box::new(EvictionScan {
             scope: self.edge.rebase_scope(&self.me, &record.name)?,
@@ -603,12 +604,13 @@ impl EdgeMachine {
             .filter(|it| it.phase != CopyPhase::Gone);
         let copies = Copies::of(kept.map(|it| &it.name));
         let poller = self.pollers.entry(member).or_default();
-        poller.next(
-            (poll, wakes),
-            (report, copies, &seen.vitals),
-            self.edge.interval(),
-            now,
-        )
+        let contents = PollContents {
+            poll,
+            report,
+            copies,
+            vitals: &seen.vitals,
+        };
+        poller.next(contents, wakes, self.edge.interval(), now)
     }
 
     /// Completes a poll. `reply` is `None` if the poll has failed.
@@ -622,7 +624,11 @@ impl EdgeMachine {
                 self.edge.encode_file(),
             );
             match self.edge.receive(member, response, now) {
-                Some(dropped) => self.dropped.extend(dropped),
+                Some(dropped) => {
+                    for (name, generation) in dropped {
+                        self.dropped.insert(GenerationName { name, generation });
+                    }
+                }
                 None => outcome = Outcome::Stale,
             }
             self.turns.remove(&member);
@@ -651,7 +657,7 @@ impl EdgeMachine {
 
     /// Completes [`EdgeAction::Drop`], once the copy's record is [`CopyPhase::Gone`].
     pub fn dropped(&mut self, name: DatabaseName, generation: u64) {
-        self.dropped.remove(&(name, generation));
+        self.dropped.remove(&GenerationName { name, generation });
     }
 
     /// Completes an [`EdgeAction::Switch`] that had a plan, or fails a download that cannot start. Returns the action that follows a failure.

@@ -28,12 +28,27 @@ pub(super) enum Outcome {
     Tagged(Tag),
 }
 
+/// What a replica sends in a poll.
+#[derive(Debug)]
+pub(super) struct PollContents<'a> {
+    pub(super) poll: Poll,
+    pub(super) report: Report,
+    pub(super) copies: Copies,
+    pub(super) vitals: &'a Vitals,
+}
+
+/// When a poll was sent, and its report.
+#[derive(Debug, Clone, Copy)]
+struct SentPoll {
+    at: Moment,
+    report: Report,
+}
+
 /// The polls on one connection.
 #[derive(Debug, Default)]
 pub(super) struct Poller {
     outcome: Outcome,
-    /// When the last poll was sent, and its report.
-    last: Option<(Moment, Report)>,
+    last: Option<SentPoll>,
     copies: Copies,
     vitals: Vitals,
     /// `Some` while the last poll is open; `true` if the member may hold it.
@@ -55,13 +70,19 @@ impl Poller {
     /// The poll to send now, if any, which replaces the open poll. `interval` applies to members that do not support long polls.
     pub(super) fn next(
         &mut self,
-        (poll, wakes): (Poll, bool),
-        (report, copies, vitals): (Report, Copies, &Vitals),
+        contents: PollContents<'_>,
+        wakes: bool,
         interval: Moment,
         now: Moment,
     ) -> Option<LongPoll> {
+        let PollContents {
+            poll,
+            report,
+            copies,
+            vitals,
+        } = contents;
         self.wakes *= u32::from(wakes);
-        let is_news = self.last.is_none_or(|it| it.1 != report)
+        let is_news = self.last.is_none_or(|it| it.report != report)
             || self.copies != copies
             || !self.vitals.has_health_of(vitals);
         let pause = match self.outcome {
@@ -78,7 +99,7 @@ impl Poller {
             Outcome::Accepted if is_news || report.wants_turn => POLL_INTERVAL,
             Outcome::Accepted => interval,
         };
-        if self.last.is_some_and(|(at, _)| now < at + pause) {
+        if self.last.is_some_and(|it| now < it.at + pause) {
             return None;
         }
         let known = match self.outcome {
@@ -86,13 +107,14 @@ impl Poller {
             Outcome::Tagged(tag)
                 if self
                     .last
-                    .is_some_and(|it| it.1.wants_turn == report.wants_turn) =>
+                    .is_some_and(|it| it.report.wants_turn == report.wants_turn) =>
             {
                 Some(tag)
             }
             _ => None,
         };
-        (self.last, self.open) = (Some((now, report)), Some(known.is_some()));
+        self.last = Some(SentPoll { at: now, report });
+        self.open = Some(known.is_some());
         self.wakes = self.wakes.saturating_add(wakes.into());
         self.copies.clone_from(&copies);
         self.vitals.clone_from(vitals);

@@ -48,20 +48,42 @@ pub(super) enum Step {
     Switch(DatabaseId),
 }
 
+/// An obstacle in a copy. Sorts by database first, which is the order in which blocked copies are rebased.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct CopyObstacle {
+    database: DatabaseId,
+    dot: Dot,
+}
+
+/// The times that decide when a download is abandoned.
+#[derive(Debug, Clone, Copy)]
+struct DownloadTimes {
+    /// When the download was last seen to be useful.
+    useful: Moment,
+    /// When a majority of its holders was last unreachable.
+    offline: Moment,
+}
+
+/// The number of refills of a copy, and the earliest time of the next.
+#[derive(Debug, Default)]
+struct RefillSchedule {
+    count: u32,
+    next: Moment,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Rebaser {
     /// When each obstacle was first seen.
-    obstacles: BTreeMap<(DatabaseId, Dot), Moment>,
-    /// When each download was last seen to be useful, and when a majority of its holders was last unreachable.
-    downloads: BTreeMap<DatabaseId, (Moment, Moment)>,
+    obstacles: BTreeMap<CopyObstacle, Moment>,
+    downloads: BTreeMap<DatabaseId, DownloadTimes>,
     turn: Option<Turn>,
     /// Why the last rebase failed, for each copy that still needs one.
     pub(super) causes: BTreeMap<DatabaseId, String>,
     /// The copies in `causes` that have not started another download.
     stuck: BTreeSet<DatabaseId>,
     pub(super) failures: u32,
-    /// For each copy that omits values, the number of its refills and the earliest time of the next.
-    refills: BTreeMap<DatabaseId, (u32, Moment)>,
+    /// The refills of each copy that omits values.
+    refills: BTreeMap<DatabaseId, RefillSchedule>,
     not_before: Moment,
 }
 
@@ -74,9 +96,11 @@ impl Rebaser {
         is_sent: impl Fn(&DatabaseId) -> bool,
         now: Moment,
     ) -> Vec<Step> {
-        let all = samples
-            .iter()
-            .flat_map(|(id, it)| it.obstacles.iter().map(|dot| (*id, *dot)));
+        let all = samples.iter().flat_map(|(&database, it)| {
+            it.obstacles
+                .iter()
+                .map(move |&dot| CopyObstacle { database, dot })
+        });
         self.obstacles = all
             .map(|it| (it, self.obstacles.get(&it).copied().unwrap_or(now)))
             .collect();
@@ -84,7 +108,7 @@ impl Rebaser {
             .obstacles
             .iter()
             .filter(|(_, since)| now >= **since + SETTLE_TIME);
-        let mut blocked: Vec<_> = lasting.map(|((id, _), _)| *id).collect();
+        let mut blocked: Vec<_> = lasting.map(|(it, _)| it.database).collect();
         self.refills
             .retain(|id, _| samples.get(id).is_some_and(|it| it.refill.is_some()));
         let due = samples
@@ -133,7 +157,8 @@ impl Rebaser {
                 (_, Download::Built) => {
                     steps.push(Step::Switch(database));
                     if sample.obstacles.is_empty() {
-                        let (count, next) = self.refills.entry(database).or_default();
+                        let RefillSchedule { count, next } =
+                            self.refills.entry(database).or_default();
                         (*count, *next) =
                             (count.saturating_add(1), now + REFILL_PAUSE.after(*count));
                     }
@@ -164,7 +189,13 @@ impl Rebaser {
     ) -> Vec<Step> {
         let (before, mut steps) = (std::mem::take(&mut self.downloads), Vec::new());
         for (id, sample) in samples.iter().filter(|it| it.1.download != Download::None) {
-            let (mut useful, mut offline) = before.get(id).copied().unwrap_or((now, now));
+            let DownloadTimes {
+                mut useful,
+                mut offline,
+            } = before.get(id).copied().unwrap_or(DownloadTimes {
+                useful: now,
+                offline: now,
+            });
             let holder = self
                 .turn
                 .filter(|it| it.database == *id)
@@ -176,7 +207,8 @@ impl Rebaser {
             {
                 useful = now;
             }
-            self.downloads.insert(*id, (useful, offline));
+            self.downloads
+                .insert(*id, DownloadTimes { useful, offline });
             let keep = if sample.reaches_site {
                 SITE_TIMEOUT
             } else {
@@ -205,7 +237,7 @@ impl Rebaser {
     }
 
     fn may_refill(&self, database: &DatabaseId, now: Moment) -> bool {
-        self.refills.get(database).is_none_or(|it| now >= it.1)
+        self.refills.get(database).is_none_or(|it| now >= it.next)
     }
 
     /// Whether a copy is about to fetch omitted values.

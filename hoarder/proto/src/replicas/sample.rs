@@ -30,6 +30,14 @@ pub(super) enum Refill {
     Due,
 }
 
+/// A ready holder that has a session with a copy.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct HolderSession {
+    pub(super) peer: PeerId,
+    /// The copy has caught up with the holder.
+    pub(super) is_synced: bool,
+}
+
 /// The state of one open copy.
 #[derive(Debug, Clone, Default)]
 pub struct CopySample {
@@ -47,8 +55,7 @@ pub struct CopySample {
     pub is_history_full: bool,
     pub(super) revision: u64,
     pub(super) sessions: Sessions,
-    /// The ready holders that have a session, and whether the copy has caught up with each.
-    pub(super) holders: Vec<(PeerId, bool)>,
+    pub(super) holders: Vec<HolderSession>,
     /// Another replica of the site has a session.
     pub(super) reaches_site: bool,
     /// The holder to rebase onto; `None` unless the copy has sessions with a majority of the ready holders.
@@ -90,11 +97,14 @@ impl CopySample {
         };
         for (peer, (durable, is_synced)) in sessions.open.iter().filter(|it| quorum.includes(it.0))
         {
-            sample.holders.push((*peer, *is_synced));
+            sample.holders.push(HolderSession {
+                peer: *peer,
+                is_synced: *is_synced,
+            });
             sample.fleet.merge(durable);
         }
         if sample.holders.len() >= majority(quorum.ready.len()) {
-            sample.base = sample.holders.first().map(|it| it.0);
+            sample.base = sample.holders.first().map(|it| it.peer);
             let next = |(replica, _)| Dot {
                 replica,
                 seq: sample.fleet.get(&replica) + 1,
@@ -142,7 +152,7 @@ impl CopySample {
     /// Whether no holder with a session is known to be ahead. This holds without any session, because a holder closes the sessions of an
     /// idle database.
     pub(super) fn has_caught_up(&self) -> bool {
-        self.holders.iter().all(|it| it.1)
+        self.holders.iter().all(|it| it.is_synced)
     }
 
     /// Whether a holder's snapshot would include all the blocks that the copy has received from the fleet.

@@ -209,14 +209,19 @@ fn member_holds_a_poll_until_more_than_the_registry_version_changes() {
 fn only_new_health_replaces_a_held_poll() {
     use kvdb_proto::health::Reason;
 
-    use super::poller::{Outcome, Poller};
+    use super::poller::{Outcome, PollContents, Poller};
     use crate::internal::{Copies, Report, Vitals};
     let mut poller = Poller::default();
     let next = |poller: &mut Poller, vitals: Vitals, seconds| {
-        let report = (Report::default(), Copies::default(), &vitals);
-        let (poll, now) = (super::Poll::default(), Moment::from_secs(seconds));
+        let contents = PollContents {
+            poll: super::Poll::default(),
+            report: Report::default(),
+            copies: Copies::default(),
+            vitals: &vitals,
+        };
+        let now = Moment::from_secs(seconds);
         poller
-            .next((poll, false), report, super::POLL_INTERVAL, now)?
+            .next(contents, false, super::POLL_INTERVAL, now)?
             .vitals
     };
     next(&mut poller, Vitals::default(), 0).unwrap();

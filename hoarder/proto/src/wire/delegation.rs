@@ -3,12 +3,24 @@
 use bytes::Bytes;
 use crdt::{Dot, RequestId, VersionVector, WallTime};
 
-use super::codec::{Blob, List, Messages as _, Nested, PAYLOAD, Standard, messages};
+use super::codec::{List, Messages as _, Nested, PAYLOAD, Standard, messages, records};
 use super::frame::{CODE, Code};
 use crate::limits::MAX_GROUP_WRITES;
 
-/// The store's result for one write: its code, dot and payload. `Done` without a dot means that nothing changed.
-pub(crate) type WriteVerdict = (Code, Option<Dot>, Bytes);
+/// A write that another holder is asked to commit.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct DelegatedWrite {
+    pub(crate) request: RequestId,
+    pub(crate) payload: Bytes,
+}
+
+/// The store's result for one write. `Done` without a dot means that nothing changed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct WriteVerdict {
+    pub(crate) code: Code,
+    pub(crate) dot: Option<Dot>,
+    pub(crate) payload: Bytes,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Delegation {
@@ -19,7 +31,7 @@ pub(crate) enum Delegation {
         expires: WallTime,
         /// When the sender took its reports. From protocol level 4.
         checked: Option<WallTime>,
-        writes: Vec<(RequestId, Bytes)>,
+        writes: Vec<DelegatedWrite>,
     },
     /// The writes are on the sender's disk, or were refused.
     Response {
@@ -31,8 +43,13 @@ pub(crate) enum Delegation {
     },
 }
 
-const WRITE: Nested<(Standard, Blob)> = Nested("a write", (Standard, PAYLOAD));
-const WRITES: List<Nested<(Standard, Blob)>> = List("writes", MAX_GROUP_WRITES, WRITE);
+const WRITES: List<Nested<Standard>> =
+    List("writes", MAX_GROUP_WRITES, Nested("a write", Standard));
+
+records! {
+    DelegatedWrite [request, payload: PAYLOAD];
+    WriteVerdict [code: CODE, dot, payload: PAYLOAD];
+}
 
 messages! { Delegation:
     5 (Self::Request { id, expires, writes, checked: None })
@@ -41,7 +58,7 @@ messages! { Delegation:
         [id: "an id", expires: "a time", writes: WRITES, checked: "a time"]
     6 (Self::Response { id, durable, verdicts }) [
         id: "an id", durable,
-        verdicts: List("verdicts", MAX_GROUP_WRITES, Nested("a verdict", (CODE, Standard, PAYLOAD)))
+        verdicts: List("verdicts", MAX_GROUP_WRITES, Nested("a verdict", Standard))
     ]
 }
 

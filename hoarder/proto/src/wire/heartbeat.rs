@@ -35,14 +35,44 @@ pub struct Heartbeat {
     pub signature: [u8; 64],
 }
 
-/// `draining` and `stuck` share one item.
-struct Packed(Heartbeat, (bool, bool));
+/// The flags of a heartbeat that share one item.
+#[derive(Clone, Copy, PartialEq)]
+struct HeartbeatFlags {
+    draining: bool,
+    stuck: bool,
+}
+
+/// The combinations of flags, in the order of their numbers on the wire.
+const FLAGS: &[HeartbeatFlags] = &[
+    HeartbeatFlags {
+        draining: false,
+        stuck: false,
+    },
+    HeartbeatFlags {
+        draining: true,
+        stuck: false,
+    },
+    HeartbeatFlags {
+        draining: false,
+        stuck: true,
+    },
+    HeartbeatFlags {
+        draining: true,
+        stuck: true,
+    },
+];
+
+/// A heartbeat as it is encoded.
+struct Packed {
+    heartbeat: Heartbeat,
+    flags: HeartbeatFlags,
+}
 
 messages! { Packed:
-    0 (Self(Heartbeat { member, boot, counter, capacity, draining, stuck, leaving, view, clock_ms, signature }, flags)) [
+    0 (Self { heartbeat: Heartbeat { member, boot, counter, capacity, draining, stuck, leaving, view, clock_ms, signature }, flags }) [
         member: "a public key", boot: "a boot id", counter: "a counter",
         capacity: Valid("a capacity", "a capacity", |it| (1..=MAX_CAPACITY).contains(it)),
-        flags: OneOf("draining", &[(false, false), (true, false), (false, true), (true, true)]),
+        flags: OneOf("draining", FLAGS),
         draining: Omitted, stuck: Omitted, leaving: "leaving", view, clock_ms: "a clock",
         signature: "a signature"
     ]
@@ -71,7 +101,12 @@ impl Heartbeat {
     /// Encodes the heartbeat.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        Packed(self.clone(), (self.draining, self.stuck)).to_bytes(256)
+        let flags = HeartbeatFlags {
+            draining: self.draining,
+            stuck: self.stuck,
+        };
+        let heartbeat = self.clone();
+        Packed { heartbeat, flags }.to_bytes(256)
     }
 
     /// Decodes a heartbeat without verifying its signature.
@@ -79,8 +114,12 @@ impl Heartbeat {
     /// # Errors
     /// If the bytes are invalid in this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        let Packed(mut heartbeat, flags) = bounded(bytes, MAX_BEAT_BYTES)?;
-        (heartbeat.draining, heartbeat.stuck) = flags;
+        let Packed {
+            mut heartbeat,
+            flags,
+        } = bounded(bytes, MAX_BEAT_BYTES)?;
+        heartbeat.draining = flags.draining;
+        heartbeat.stuck = flags.stuck;
         Ok(heartbeat)
     }
 

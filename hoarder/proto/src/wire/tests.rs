@@ -377,12 +377,19 @@ fn call_bodies_keep_their_bytes() {
         id: 1,
         expires: WallTime(2),
         checked,
-        writes: vec![(RequestId([3; 16]), "w".into())],
+        writes: vec![super::DelegatedWrite {
+            request: RequestId([3; 16]),
+            payload: "w".into(),
+        }],
     };
     let response = Delegation::Response {
         id: 1,
         durable: [(writer, 2)].into_iter().collect(),
-        verdicts: vec![(Code::Refused, Some(vote.dot()), "v".into())],
+        verdicts: vec![super::WriteVerdict {
+            code: Code::Refused,
+            dot: Some(vote.dot()),
+            payload: "v".into(),
+        }],
     };
     let report = TimeReport {
         system: WallTime(3),

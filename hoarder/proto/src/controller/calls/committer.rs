@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use crdt::mutation::Defect;
-use crdt::{DatabaseId, RequestId, VersionVector, WallTime};
+use crdt::{DatabaseId, VersionVector, WallTime};
 use kvdb_proto::PeerId;
 
 use crate::claims::Readiness;
@@ -12,8 +11,19 @@ use crate::controller::context::{Context, Leases};
 use crate::controller::holdings::Databases;
 use crate::limits::{DEFAULT_DEADLINE, MAX_CALLS};
 use crate::routing::{Calls, Check};
-use crate::wire::{Code, Delegation, Report, WriteVerdict};
+use crate::wire::{Code, DelegatedWrite, Delegation, Report, WriteVerdict};
 use crate::{Input, Moment, Output};
+
+/// A [`Delegation::Request`], with its sender and its database.
+#[derive(Debug)]
+pub(super) struct DelegatedBatch {
+    pub(super) from: PeerId,
+    pub(super) id: u64,
+    pub(super) database: DatabaseId,
+    pub(super) checked: Option<WallTime>,
+    pub(super) expires: WallTime,
+    pub(super) writes: Vec<DelegatedWrite>,
+}
 
 #[derive(Debug)]
 struct Job {
@@ -32,7 +42,7 @@ struct Job {
 enum Phase {
     /// Waits for the sender's reports, and until this node has every block that they cover.
     Checking {
-        writes: Vec<(RequestId, Bytes)>,
+        writes: Vec<DelegatedWrite>,
         expires: WallTime,
         registry: Option<Report>,
     },
@@ -45,14 +55,15 @@ enum Phase {
 pub(crate) struct Committer(BTreeMap<u64, Job>);
 
 impl Committer {
-    pub(super) fn request(
-        &mut self,
-        cx: &mut Context,
-        calls: &mut Calls,
-        (from, id, database): (PeerId, u64, DatabaseId),
-        (checked, expires): (Option<WallTime>, WallTime),
-        writes: Vec<(RequestId, Bytes)>,
-    ) {
+    pub(super) fn request(&mut self, cx: &mut Context, calls: &mut Calls, batch: DelegatedBatch) {
+        let DelegatedBatch {
+            from,
+            id,
+            database,
+            checked,
+            expires,
+            writes,
+        } = batch;
         let count = writes.len();
         let phase = Phase::Checking {
             writes,
@@ -111,12 +122,12 @@ impl Committer {
 
     /// Records the store's response to a delegated write, and returns whether it was the last of its batch. `None` for any other input.
     pub(crate) fn stored(&mut self, input: &Input) -> Option<bool> {
-        let (call, verdict, state) = match input {
-            Input::Committed(call, dot, payload) => (call, (Code::Done, Some(*dot), payload), None),
+        let (call, code, dot, payload, state) = match input {
+            Input::Committed(call, dot, payload) => (call, Code::Done, Some(*dot), payload, None),
             Input::Needless(call, merged, payload) => {
-                (call, (Code::Done, None, payload), Some(merged))
+                (call, Code::Done, None, payload, Some(merged))
             }
-            Input::Answered(call, code, payload) => (call, (*code, None, payload), None),
+            Input::Answered(call, code, payload) => (call, *code, None, payload, None),
             _ => return None,
         };
         let (first, job) = self.0.range_mut(..=call).next_back()?;
@@ -125,14 +136,14 @@ impl Committer {
         else {
             return None;
         };
-        let (code, dot, payload) = verdict;
         if let Some(dot) = dot {
             needed.raise(dot.replica, dot.seq);
         }
         if let Some(state) = state {
             needed.merge(state);
         }
-        verdicts.insert(*call, (code, dot, payload.clone()));
+        let payload = payload.clone();
+        verdicts.insert(*call, WriteVerdict { code, dot, payload });
         Some(verdicts.len() == job.count)
     }
 
@@ -163,7 +174,8 @@ impl Committer {
                     }
                     leases.renew(cx, now, now);
                     if is_checked {
-                        for (call, (request, payload)) in (*first..).zip(writes.drain(..)) {
+                        for (call, write) in (*first..).zip(writes.drain(..)) {
+                            let DelegatedWrite { request, payload } = write;
                             cx.out
                                 .push(Output::Commit(call, job.database, request, payload));
                         }

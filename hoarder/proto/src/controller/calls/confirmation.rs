@@ -11,9 +11,11 @@ use kvdb_proto::health::internal::Impact;
 use super::format_1;
 use super::forwarding::Forwarder;
 use super::rules::{is_final, may_be_overtaken};
-use super::state::{CallGroup, CallState, Confirming};
+use super::state::{CallGroup, CallState, Confirming, ObservedResponse};
 use crate::Moment;
-use crate::barrier::{Barrier, Outcome, Quorum, Refused, Requirements, UnconfirmedReason};
+use crate::barrier::{
+    Barrier, Outcome, Quorum, Refused, Requirements, UnconfirmedReason, WaitingWrites,
+};
 use crate::claims::Readiness;
 use crate::controller::context::{Context, Leases};
 use crate::controller::holdings::{Databases, Diagnosis, View};
@@ -42,7 +44,7 @@ impl Confirmer<'_> {
         let Some(call) = self.state.calls.get(group.first).filter(|it| it.is_write()) else {
             return;
         };
-        let (database, deadline, writes) = (group.database, group.deadline, group.calls.len());
+        let (database, deadline, count) = (group.database, group.deadline, group.calls.len());
         let (asked, is_format_1) = (call.durability(), format_1::applies(self.cx, call));
         let durability = self.view().durability(&database, asked);
         let token = self.state.confirm(Confirming {
@@ -61,7 +63,7 @@ impl Confirmer<'_> {
         barrier.wait_for_group(
             database,
             dot,
-            (token, writes),
+            WaitingWrites { token, count },
             durability,
             deadline,
             agreement,
@@ -117,7 +119,7 @@ impl Confirmer<'_> {
         if observed.is_none() {
             self.state.calls.set_outcomes(number, payload.clone());
         }
-        let observed = observed.map(|code| (code, payload));
+        let observed = observed.map(|code| ObservedResponse { code, payload });
         let token = self.state.confirm(Confirming {
             group,
             asked,
@@ -290,7 +292,7 @@ impl Confirmer<'_> {
         };
         let code = match (observed, outcome.unconfirmed) {
             (Some(_), Some(_)) => return self.finish_empty(group.first, Code::NotReady),
-            (Some((code, payload)), None) => {
+            (Some(ObservedResponse { code, payload }), None) => {
                 return self.finish(group.first, code, Answer { payload, ..answer });
             }
             (None, Some(_)) => Code::Unconfirmed,

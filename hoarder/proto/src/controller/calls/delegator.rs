@@ -42,7 +42,7 @@ use crate::limits::{
 };
 use crate::registry::EXPIRY_LEVEL;
 use crate::routing::{Calls, Waiting};
-use crate::wire::{Delegation, Frame, Operation, Report};
+use crate::wire::{DelegatedWrite, Delegation, Frame, Operation, Report};
 
 /// Writes that go to one holder together.
 #[derive(Debug)]
@@ -62,9 +62,24 @@ struct Sent {
     timeout: Moment,
 }
 
+/// The key of a queued batch. Batches are sent in the order of these fields.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct BatchTarget {
+    database: DatabaseId,
+    to: PeerId,
+}
+
+/// The preference among equally near holders. The highest rank wins, and the fields are compared in order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct CommitterRank {
+    /// Counts only if the holders are distant.
+    pub(super) has_read_lease: bool,
+    pub(super) is_decider: bool,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Delegator {
-    queued: BTreeMap<(DatabaseId, PeerId), Batch>,
+    queued: BTreeMap<BatchTarget, Batch>,
     sent: BTreeMap<u64, Sent>,
     /// Until when this member counts as busy. Its load may be spread over many databases, such as partitions.
     busy_until: Moment,
@@ -79,9 +94,10 @@ impl Delegator {
     pub(super) fn offer(
         &mut self,
         view: View<'_>,
-        (calls, database): (&[u64], DatabaseId),
+        calls: &[u64],
+        database: DatabaseId,
         has_registry_lease: bool,
-        rank: impl Fn(&PeerId, bool) -> (bool, bool),
+        rank: impl Fn(&PeerId, bool) -> CommitterRank,
     ) -> Option<PeerId> {
         let (cx, now) = (view.cx, view.cx.last);
         let batches = self
@@ -124,7 +140,7 @@ impl Delegator {
             calls: Vec::new(),
         };
         self.queued
-            .entry((database, to))
+            .entry(BatchTarget { database, to })
             .or_insert_with(new)
             .calls
             .extend(calls);
@@ -166,7 +182,10 @@ impl Delegator {
                     && let Operation::Write { payload, .. } = &call.operation
                 {
                     bytes += payload.len();
-                    writes.push((call.request, payload.clone()));
+                    writes.push(DelegatedWrite {
+                        request: call.request,
+                        payload: payload.clone(),
+                    });
                     numbers.push(number);
                     calls.wait(number, Waiting::Verdict, cx.last);
                 }

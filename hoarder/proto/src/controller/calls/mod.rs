@@ -31,19 +31,28 @@ use crate::claims::Readiness;
 use crate::limits::{DEFAULT_DEADLINE, MAX_CALLS, MAX_DEADLINE};
 use crate::routing::{Begun, NOTHING, Origin, Waiting};
 use crate::wire::{
-    Answer, Code, Delegation, Frame, Message, Operation, Refusal, Report, WireError,
+    Answer, Code, Delegation, Frame, Message, Operation, Refusal, Report, WireError, WriteVerdict,
 };
 
+use committer::DelegatedBatch;
 use confirmation::Confirmer;
 use pipeline::Pipeline;
 use quorum::Need;
-use state::{Inspecting, Phase};
+use state::{Inspecting, InspectingCall, Phase};
 
 pub(crate) use delegator::Batch;
 pub(super) use forwarding::forwarding_order;
 pub(super) use read_lease::is_check;
 pub(super) use rules::{needs_quorum, require_agreement};
 pub(super) use state::CallState;
+
+/// A read or write that another member forwarded.
+#[derive(Debug)]
+pub(crate) struct ForwardedOperation {
+    pub(crate) operation: Operation,
+    /// The fleet's time after which a write must not begin to commit.
+    pub(crate) not_after: Option<WallTime>,
+}
 
 /// A borrowed view of the controller that advances calls while one input is handled. It never changes the holdings. Its methods only queue
 /// the calls that can continue, so that [`Self::run`] advances them in groups.
@@ -150,9 +159,14 @@ impl CallPath<'_> {
                 committer.request(
                     self.cx,
                     calls,
-                    (from, id, database),
-                    (checked, expires),
-                    writes,
+                    DelegatedBatch {
+                        from,
+                        id,
+                        database,
+                        checked,
+                        expires,
+                        writes,
+                    },
                 );
                 return None;
             }
@@ -165,8 +179,12 @@ impl CallPath<'_> {
         let (batch, report) = self.state.delegator.responded(from, id)?;
         durable.merge(&report);
         let acknowledged = (!verdicts.is_empty()).then(|| (batch.database, durable.clone()));
-        let refused = std::iter::repeat((Code::NotReady, None, NOTHING));
-        for (call, (code, dot, payload)) in batch
+        let refused = std::iter::repeat(WriteVerdict {
+            code: Code::NotReady,
+            dot: None,
+            payload: NOTHING,
+        });
+        for (call, WriteVerdict { code, dot, payload }) in batch
             .calls
             .into_iter()
             .zip(verdicts.into_iter().chain(refused))
@@ -196,7 +214,7 @@ impl CallPath<'_> {
     }
 
     pub(super) fn task_done(&mut self, done: Done, now: Moment) {
-        let Some((call, purpose)) = self.state.inspections.remove(&done.id) else {
+        let Some(InspectingCall { call, purpose }) = self.state.inspections.remove(&done.id) else {
             return self.pipeline().paxos(|it| it.done(done));
         };
         if !self.state.calls.wake(call, Waiting::Inspection(done.id)) {
@@ -220,7 +238,7 @@ impl CallPath<'_> {
                     .expiry
                     .is_none_or(|it| self.cx.clock.is_surely_before(it, now)) =>
             {
-                self.state.queue.push_back((call, Phase::Execute));
+                self.state.enqueue(call, Phase::Execute);
             }
             _ => {
                 self.state.route_elsewhere(call);
@@ -247,12 +265,15 @@ impl CallPath<'_> {
         origin: Origin,
         request: RequestId,
         database: DatabaseId,
-        body: Result<(Operation, Option<WallTime>), WireError>,
+        body: Result<ForwardedOperation, WireError>,
         left: Duration,
         now: Moment,
     ) {
         let (code, payload) = match body {
-            Ok((operation, not_after)) => {
+            Ok(ForwardedOperation {
+                operation,
+                not_after,
+            }) => {
                 let times = not_after.zip(self.cx.clock.shared(now));
                 let bound = times.map_or(u64::MAX, |(end, time)| end.0.saturating_sub(time.0));
                 if bound > 0 {
@@ -394,9 +415,7 @@ impl CallPath<'_> {
                 && let Some(call) = self.begin_check(0, database, false, now + DEFAULT_DEADLINE)
             {
                 self.state.calls.detach(call);
-                self.state
-                    .queue
-                    .push_back((call, Phase::Check(Need::Required)));
+                self.state.enqueue(call, Phase::Check(Need::Required));
             }
         }
     }

@@ -13,12 +13,13 @@ use kvdb_proto::PeerId;
 use kvdb_proto::health::internal::Impact;
 
 use super::confirmation::Confirmer;
+use super::delegator::CommitterRank;
 use super::format_1;
 use super::forwarding::{Forwarder, forwarding_order};
-use super::paxos::Paxos;
+use super::paxos::{Paxos, ReleasedCall};
 use super::quorum::{Need, Verdict};
 use super::rules::{Admission, Rules};
-use super::state::{CallGroup, CallState, Inspecting, Phase};
+use super::state::{CallGroup, CallState, Inspecting, InspectingCall, Phase};
 use crate::agreement::Kind;
 use crate::barrier::Durability;
 use crate::claims::{Holding, Readiness};
@@ -283,8 +284,9 @@ impl Pipeline<'_> {
         // Prefer a holder of a read lease, since the writes must wait for it anyway, and then the decider, which needs a read lease.
         let leased = self.state.read_leases.holders(self.cx, &group.database);
         let decider = self.state.paxos.deciders.get(&group.database);
-        let rank = |peer: &PeerId, is_distant| {
-            (is_distant && leased.contains(peer), Some(*peer) == decider)
+        let rank = |peer: &PeerId, is_distant| CommitterRank {
+            has_read_lease: is_distant && leased.contains(peer),
+            is_decider: Some(*peer) == decider,
         };
         let view = View {
             cx: self.cx,
@@ -292,7 +294,7 @@ impl Pipeline<'_> {
         };
         self.state
             .delegator
-            .offer(view, (&group.calls, group.database), knows_registry, rank)
+            .offer(view, &group.calls, group.database, knows_registry, rank)
     }
 
     fn check_clock(&mut self, group: &CallGroup) -> Option<Phase> {
@@ -385,7 +387,7 @@ impl Pipeline<'_> {
                 }
             }
         }
-        for (call, is_unable) in std::mem::take(&mut self.state.paxos.released) {
+        for ReleasedCall { call, is_unable } in std::mem::take(&mut self.state.paxos.released) {
             let calls = &mut self.state.calls;
             if [Waiting::Term, Waiting::Verdict, Waiting::Step]
                 .iter()
@@ -413,10 +415,10 @@ impl Pipeline<'_> {
                 continue;
             }
             match verdict {
-                Verdict::Execute => self.state.queue.push_back((call, Phase::Checked)),
+                Verdict::Execute => self.state.enqueue(call, Phase::Checked),
                 Verdict::ExecuteUnchecked => {
                     self.state.calls.waive_check(call);
-                    self.state.queue.push_back((call, Phase::Checked));
+                    self.state.enqueue(call, Phase::Checked);
                 }
                 Verdict::NotReady => self.state.reroute(call),
                 Verdict::NoQuorum => self.state.route_elsewhere(call),
@@ -487,7 +489,9 @@ impl Pipeline<'_> {
         self.state
             .calls
             .wait(call, Waiting::Inspection(task), self.cx.last);
-        self.state.inspections.insert(task, (call, purpose));
+        self.state
+            .inspections
+            .insert(task, InspectingCall { call, purpose });
     }
 
     fn each(&mut self, group: &CallGroup, step: impl Fn(&mut Self, u64)) -> Option<Phase> {

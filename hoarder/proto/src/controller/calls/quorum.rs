@@ -14,7 +14,7 @@ use crdt::DatabaseId;
 use crdt::mutation::Defect;
 use kvdb_proto::PeerId;
 
-use super::read_lease::check_id;
+use super::read_lease::{SentRequest, check_id};
 use super::state::CallGroup;
 use crate::Moment;
 use crate::claims::Readiness;
@@ -59,7 +59,7 @@ struct Waiter {
 #[derive(Debug, Default)]
 struct Round {
     /// The id of its requests and when they were last sent; `None` before the first.
-    asked: Option<(u64, Moment)>,
+    asked: Option<SentRequest>,
     reports: BTreeMap<PeerId, Option<Report>>,
     waiters: Vec<Waiter>,
     /// Calls that arrived after the requests went out.
@@ -156,7 +156,7 @@ impl Checks {
         from: PeerId,
         report: Option<&Report>,
     ) -> bool {
-        let is_ours = |round: &&mut Round| round.asked.is_some_and(|(asked, _)| asked == id);
+        let is_ours = |round: &&mut Round| round.asked.is_some_and(|it| it.id == id);
         let Some(round) = self.rounds.get_mut(database).filter(is_ours) else {
             return false;
         };
@@ -253,11 +253,11 @@ fn request_reports(
     now: Moment,
 ) {
     let id = match round.asked {
-        Some((_, at)) if now < at + CHECK_RETRY => return,
-        Some((id, _)) => id,
+        Some(asked) if now < asked.at + CHECK_RETRY => return,
+        Some(asked) => asked.id,
         None => check_id(cx.out.id()),
     };
-    round.asked = Some((id, now));
+    round.asked = Some(SentRequest { id, at: now });
     leases.renew(cx, round.lease(), now);
     if cx.reads_alone(&database) {
         return;

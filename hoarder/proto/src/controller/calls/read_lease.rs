@@ -43,19 +43,40 @@ pub(crate) struct ReadLeases {
     held: BTreeMap<DatabaseId, Held>,
     /// When each lease that this node has granted ends, by database and lease holder.
     promised: BTreeMap<DatabaseId, BTreeMap<PeerId, Moment>>,
-    /// When this node last served a write, by database and by the holder to which it delegated the commit, if any.
-    last_write: BTreeMap<(DatabaseId, Option<PeerId>), Moment>,
+    /// When this node last served a write by each path.
+    last_write: BTreeMap<WritePath, Moment>,
     /// The moment by which every lease granted before this process started has expired.
     inherited_until: Moment,
+}
+
+/// The way by which this node served a write. Sorts by database first, so that the entries of a database are one range.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct WritePath {
+    database: DatabaseId,
+    /// The holder to which this node delegated the commit, if any.
+    delegate: Option<PeerId>,
+}
+
+/// The id of a request for reports, and when it was last sent.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SentRequest {
+    pub(super) id: u64,
+    pub(super) at: Moment,
+}
+
+/// A grantor's part of a read lease.
+#[derive(Debug)]
+struct LeaseGrant {
+    end: Moment,
+    report: Report,
 }
 
 #[derive(Debug, Default)]
 struct Held {
     last_call: Option<Moment>,
-    /// The id and time of the latest request.
-    request: Option<(u64, Moment)>,
-    /// For each grantor, when its grant ends and the report that came with it.
-    grants: BTreeMap<PeerId, (Moment, Report)>,
+    /// The latest request.
+    request: Option<SentRequest>,
+    grants: BTreeMap<PeerId, LeaseGrant>,
 }
 
 /// The length of the lease that an id requests, in multiples of `READ_LEASE`. `None` if the id requests no lease.
@@ -95,7 +116,7 @@ fn doublings(cx: &Context, database: &DatabaseId) -> u32 {
 
 impl Held {
     fn is_lingering(&self, now: Moment) -> bool {
-        self.request.is_some_and(|(id, _)| length(id) > READ_LEASE)
+        self.request.is_some_and(|it| length(it.id) > READ_LEASE)
             && self
                 .last_call
                 .is_some_and(|at| now < at + READ_LEASE_LINGER)
@@ -105,13 +126,13 @@ impl Held {
     fn ask(&mut self, cx: &mut Context, database: DatabaseId, doublings: u32, now: Moment) -> bool {
         if self
             .request
-            .is_some_and(|(id, at)| now < at + length(id) / 2)
+            .is_some_and(|it| now < it.at + length(it.id) / 2)
         {
             return false;
         }
         let tag = if doublings > 0 { LONG_REQUEST } else { REQUEST };
         let id = tag | (cx.out.id() << 6 >> 3) | u64::from(doublings) << 1;
-        self.request = Some((id, now));
+        self.request = Some(SentRequest { id, at: now });
         let others = cx
             .registry
             .holders(&database)
@@ -139,7 +160,8 @@ impl ReadLeases {
     /// Records that this node served a write, which stops it from granting leases for a while. A `delegate` that commits the write is
     /// exempt, since the write waits for that holder anyway.
     pub(crate) fn wrote(&mut self, database: DatabaseId, delegate: Option<PeerId>, now: Moment) {
-        self.last_write.insert((database, delegate), now);
+        self.last_write
+            .insert(WritePath { database, delegate }, now);
     }
 
     /// Gives up a lease, including grants in flight, because the holders changed.
@@ -160,11 +182,14 @@ impl ReadLeases {
         report: &Report,
     ) {
         if let Some(held) = self.held.get_mut(database)
-            && let Some((request, at)) = held.request
-            && id == request | GRANTED
+            && let Some(request) = held.request
+            && id == request.id | GRANTED
         {
-            held.grants
-                .insert(from, (at + length(request), report.clone()));
+            let grant = LeaseGrant {
+                end: request.at + length(request.id),
+                report: report.clone(),
+            };
+            held.grants.insert(from, grant);
         }
     }
 
@@ -188,10 +213,10 @@ impl ReadLeases {
             .participants()
             .filter(|peer| **peer != cx.me)
             .all(|peer| {
-                held.grants.get(peer).is_some_and(|(end, report)| {
-                    (now < *end || Defect::ReadLeaseNeverExpires.is_active())
-                        && holders.is_valid(peer, report)
-                        && own.dominates(&report.vv)
+                held.grants.get(peer).is_some_and(|grant| {
+                    (now < grant.end || Defect::ReadLeaseNeverExpires.is_active())
+                        && holders.is_valid(peer, &grant.report)
+                        && own.dominates(&grant.report.vv)
                 })
             })
     }
@@ -243,13 +268,17 @@ impl ReadLeases {
         let Some(factor) = factor(id) else {
             return id;
         };
+        let first = WritePath {
+            database,
+            delegate: None,
+        };
         let writes = self
             .last_write
-            .range((database, None)..)
-            .take_while(|(it, _)| it.0 == database);
+            .range(first..)
+            .take_while(|(it, _)| it.database == database);
         let delegates: Vec<_> = writes
             .filter(|(_, at)| now < **at + WRITER_IDLE)
-            .map(|(it, _)| it.1)
+            .map(|(it, _)| it.delegate)
             .collect();
         let is_idle = delegates.is_empty() && cx.barrier.waiting(&database) == 0;
         if !(is_idle || delegates == [Some(to)]) || !cx.registry.claims(&database).contains_key(&to)

@@ -38,6 +38,13 @@ pub(super) enum Phase {
     Confirm(Dot),
 }
 
+/// A call that can continue, and its next step.
+#[derive(Debug, Clone, Copy)]
+struct RunnableCall {
+    call: u64,
+    phase: Phase,
+}
+
 /// Calls that differ only in their payloads.
 #[derive(Debug)]
 pub(super) struct CallGroup {
@@ -73,12 +80,19 @@ pub(crate) struct CallState {
     /// Uncommitted writes that wait for enough holders, or for this node to take over as decider.
     pub(super) held: BTreeMap<DatabaseId, Vec<u64>>,
     /// The calls that can continue. Empty between inputs.
-    pub(super) queue: VecDeque<(u64, Phase)>,
+    queue: VecDeque<RunnableCall>,
     /// The groups that wait at the barrier, by their barrier token.
     pub(super) confirming: BTreeMap<u64, Confirming>,
     last_token: u64,
     /// The calls that wait for an inspection of the local copy, by task id.
-    pub(super) inspections: BTreeMap<u64, (u64, Inspecting)>,
+    pub(super) inspections: BTreeMap<u64, InspectingCall>,
+}
+
+/// A call that waits for an inspection of the local copy.
+#[derive(Debug)]
+pub(super) struct InspectingCall {
+    pub(super) call: u64,
+    pub(super) purpose: Inspecting,
 }
 
 /// Why a call waits for an inspection.
@@ -92,13 +106,19 @@ pub(super) enum Inspecting {
     Request(Impact),
 }
 
+/// The response to a call that only observed the state: a read or a refused write.
+#[derive(Debug)]
+pub(super) struct ObservedResponse {
+    pub(super) code: Code,
+    pub(super) payload: Bytes,
+}
+
 /// A group at the barrier.
 #[derive(Debug)]
 pub(super) struct Confirming {
     pub(super) group: CallGroup,
     pub(super) asked: Option<Durability>,
-    /// The response to a call that only observed the state: a read or a refused write.
-    pub(super) observed: Option<(Code, Bytes)>,
+    pub(super) observed: Option<ObservedResponse>,
     /// The dot in the response to a settled retry, which waits for more than that block.
     pub(super) attempt: Option<Dot>,
     pub(super) at: Moment,
@@ -127,7 +147,7 @@ impl CallState {
     /// Dequeues the next call, grouped with the calls directly behind it that its phase treats identically.
     pub(super) fn next_group(&mut self, cx: &Context) -> Option<(CallGroup, Phase)> {
         let (number, first, phase) = std::iter::from_fn(|| self.queue.pop_front())
-            .find_map(|(number, phase)| Some((number, self.calls.get(number)?, phase)))?;
+            .find_map(|it| Some((it.call, self.calls.get(it.call)?, it.phase)))?;
         let is_alike = |call: &Call| match phase {
             Phase::Confirm(_) => {
                 call.durability() == first.durability()
@@ -142,22 +162,26 @@ impl CallState {
             }
         };
         let mut group = CallGroup::of(number, first);
-        while let Some(&(number, next)) = self.queue.front()
-            && next == phase
-            && let Some(call) = self.calls.get(number)
+        while let Some(&next) = self.queue.front()
+            && next.phase == phase
+            && let Some(call) = self.calls.get(next.call)
             && call.database == first.database
             && call.deadline.abs_diff(first.deadline) <= DEADLINE_SPREAD
             && is_alike(call)
         {
             self.queue.pop_front();
-            group.calls.push(number);
+            group.calls.push(next.call);
             group.deadline = group.deadline.max(call.deadline);
         }
         Some((group, phase))
     }
 
+    pub(super) fn enqueue(&mut self, call: u64, phase: Phase) {
+        self.queue.push_back(RunnableCall { call, phase });
+    }
+
     pub(crate) fn reroute(&mut self, call: u64) {
-        self.queue.push_back((call, Phase::Route));
+        self.enqueue(call, Phase::Route);
     }
 
     pub(super) fn route_elsewhere(&mut self, call: u64) {
@@ -173,7 +197,7 @@ impl CallState {
 
     pub(crate) fn committed(&mut self, call: u64, dot: Dot, outcomes: Bytes) {
         self.calls.set_outcomes(call, outcomes);
-        self.queue.push_back((call, Phase::Confirm(dot)));
+        self.enqueue(call, Phase::Confirm(dot));
     }
 
     /// Registers a group as waiting at the barrier, and returns its barrier token.

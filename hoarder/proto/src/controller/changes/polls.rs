@@ -27,10 +27,17 @@ const SILENT_INTERVALS: u32 = 3;
 /// How long a silent replica keeps its site's turn to rebase.
 const TURN_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// A replica's latest sync report, and when it arrived.
+#[derive(Debug)]
+struct HeardSync {
+    sync: LastSync,
+    at: Moment,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Polls {
-    /// Each replica's latest sync report and when it arrived. Kept until the replica is silent and the registry is up to date.
-    heard: BTreeMap<PeerId, (LastSync, Moment)>,
+    /// Each entry is kept until the replica is silent and the registry is up to date.
+    heard: BTreeMap<PeerId, HeardSync>,
     /// The reported vitals that are newer than the registry's.
     vitals: BTreeMap<PeerId, LastVitals>,
     /// The reported copies that the registry lacks. If their write fails, the next poll reports them again.
@@ -70,7 +77,7 @@ fn quorum(cx: &Context, name: &DatabaseName) -> Option<(DatabaseName, Quorum)> {
 
 impl Polls {
     pub(crate) fn last_sync(&self, cx: &Context, peer: &PeerId) -> LastSync {
-        recorded(cx, peer).merge(self.heard.get(peer).map(|it| it.0).unwrap_or_default())
+        recorded(cx, peer).merge(self.heard.get(peer).map(|it| it.sync).unwrap_or_default())
     }
 
     /// Whether a replica is polling this member.
@@ -112,7 +119,8 @@ impl Polls {
     pub(crate) fn polled(
         &mut self,
         cx: &Context,
-        (peer, grant): (PeerId, &Grant),
+        peer: PeerId,
+        grant: &Grant,
         report: Option<Report>,
         wall_ms: Option<u64>,
     ) -> Option<Terms> {
@@ -123,10 +131,10 @@ impl Polls {
                     * u64::from(report.map_or(!grant.is_partial(), |it| it.is_synced)),
                 excluded: report.map_or(0, |it| it.excluded),
             };
-            self.heard
-                .insert(peer, (self.last_sync(cx, &peer).merge(latest), cx.last));
-        } else if let Some((_, at)) = self.heard.get_mut(&peer) {
-            *at = cx.last;
+            let sync = self.last_sync(cx, &peer).merge(latest);
+            self.heard.insert(peer, HeardSync { sync, at: cx.last });
+        } else if let Some(heard) = self.heard.get_mut(&peer) {
+            heard.at = cx.last;
         }
         let report = report.filter(|_| cx.supports(EXPIRY_LEVEL) || !grant.is_plain())?;
         let site = grant
@@ -199,10 +207,10 @@ impl Polls {
         let (interval, mut entries) = (interval(cx), Entries::new());
         self.next_write = now + interval;
         let mut synced = BTreeSet::new();
-        self.heard.retain(|peer, (heard, at)| {
+        self.heard.retain(|peer, heard| {
             let old = recorded(cx, peer);
-            let new = old.merge(*heard);
-            let is_silent = now >= *at + interval * SILENT_INTERVALS;
+            let new = old.merge(heard.sync);
+            let is_silent = now >= heard.at + interval * SILENT_INTERVALS;
             let tolerance = if is_silent {
                 interval / 2
             } else {

@@ -129,8 +129,9 @@ impl Recovery {
                 approved,
             ) {
                 (None, approved) => {
-                    for (peer, database) in survey.requests(now, cx.options.claims.ask_again) {
-                        cx.out.request_report(peer, database, Rpc::Survey);
+                    for query in survey.requests(now, cx.options.claims.ask_again) {
+                        cx.out
+                            .request_report(query.peer, query.database, Rpc::Survey);
                     }
                     Stage::Surveying { survey, approved }
                 }

@@ -53,7 +53,9 @@ impl Removals {
     pub(crate) fn request(
         &mut self,
         changes: &mut Changes,
-        (token, request, peer): (u64, Request, PeerId),
+        token: u64,
+        request: Request,
+        peer: PeerId,
         deadline: Moment,
         now: Moment,
     ) {

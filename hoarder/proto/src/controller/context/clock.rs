@@ -135,11 +135,18 @@ pub(crate) struct Census {
     pub(crate) sample_age: Duration,
 }
 
+/// A reading of the system clock.
+#[derive(Debug, Clone, Copy)]
+struct SystemReading {
+    /// The system clock minus the monotonic clock, in microseconds.
+    offset: i128,
+    at: Moment,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct FleetClock {
     state: State,
-    /// The system clock, and when it was read.
-    system: Option<(i128, Moment)>,
+    system: Option<SystemReading>,
     samples: BTreeMap<PeerId, Sample>,
     /// When the first of each member's current run of slow responses arrived.
     slow: BTreeMap<PeerId, Moment>,
@@ -197,10 +204,14 @@ impl FleetClock {
         by_boot_clock: impl FnOnce() -> Option<(WallTime, Moment)>,
     ) -> Duration {
         let system = offset(WallTime(wall_ms), now);
-        let (before, at) = self.system.replace((system, now)).unwrap_or((system, now));
-        let jump = (system - before).abs();
+        let reading = SystemReading {
+            offset: system,
+            at: now,
+        };
+        let before = self.system.replace(reading).unwrap_or(reading);
+        let jump = (system - before.offset).abs();
         // A step back may hide a suspend. A monotonic clock that leaps looks like a long pause.
-        if jump > micros(SUSPEND_THRESHOLD) || micros(now.saturating_sub(at)) > FAR {
+        if jump > micros(SUSPEND_THRESHOLD) || micros(now.saturating_sub(before.at)) > FAR {
             if let State::Agreed(time) | State::Measured(time) = self.state {
                 let measured = by_boot_clock().map(|(time, at)| offset(time, at));
                 let suspended = measured.filter(|it| it - time > micros(SUSPEND_THRESHOLD));
@@ -243,7 +254,7 @@ impl FleetClock {
     pub(crate) fn report(&self, now: Moment) -> Option<TimeReport> {
         let time = wall(self.guess()?, now);
         Some(TimeReport {
-            system: wall(self.system?.0, now),
+            system: wall(self.system?.offset, now),
             time,
             standing: match self.state {
                 State::Unsaved => Standing::Unsaved,
@@ -258,7 +269,7 @@ impl FleetClock {
 
     fn guess(&self) -> Option<i128> {
         match self.state {
-            State::Unsaved => Some(self.system?.0 - self.shift()),
+            State::Unsaved => Some(self.system?.offset - self.shift()),
             State::Estimated(time) | State::Measured(time) | State::Agreed(time) => Some(time),
         }
     }
@@ -271,7 +282,7 @@ impl FleetClock {
     pub(crate) fn review(&mut self, census: Census, now: Moment) {
         self.samples
             .retain(|_, it| now < it.received + census.sample_age);
-        let Some(((system, _), guess)) = self.system.zip(self.guess()) else {
+        let Some((system, guess)) = self.system.map(|it| it.offset).zip(self.guess()) else {
             return;
         };
         let agreed = self.samples.values().filter(|it| it.report.is_agreed);
@@ -348,7 +359,7 @@ impl FleetClock {
     fn majority(&self, members: usize, since: Moment, now: Moment) -> Option<Bounds> {
         let fresh = self.samples.values().filter(|it| it.asked >= since);
         let mut clocks: Vec<_> = fresh.map(|it| it.bounds(it.report.system, now)).collect();
-        let (low, _) = self.system?;
+        let low = self.system?.offset;
         clocks.push(Bounds {
             low,
             high: low + MS,
@@ -437,7 +448,9 @@ impl FleetClock {
         };
         let is_tolerated = |it: &i128| {
             Defect::SmallSkewKept.is_active()
-                && self.system.is_some_and(|own| (own.0 - it).abs() <= FAR)
+                && self
+                    .system
+                    .is_some_and(|own| (own.offset - it).abs() <= FAR)
         };
         FleetTime {
             reference: time.filter(|it| !is_tolerated(it)).map(|it| wall(it, now)),
@@ -463,7 +476,7 @@ impl FleetClock {
 
     /// The time from which a lifetime that starts at `moment` counts.
     pub(crate) fn current(&self, moment: Moment) -> Option<WallTime> {
-        let system = wall(self.system?.0, moment);
+        let system = wall(self.system?.offset, moment);
         Some(self.time(moment).reference.unwrap_or(system))
     }
 
@@ -483,7 +496,7 @@ impl FleetClock {
     /// Describes this node's clock skew, if any. A skew that a majority shares is not reported, since the fleet's time then follows
     /// by rule 2.
     pub(crate) fn problem(&self) -> Option<String> {
-        let ahead = self.system?.0 - self.guess()? - self.shift();
+        let ahead = self.system?.offset - self.guess()? - self.shift();
         let seconds = (ahead.abs() + SECOND / 2) / SECOND;
         let side = if ahead > 0 { "ahead of" } else { "behind" };
         (ahead.abs() > SKEWED && !self.is_synchronized).then(|| {

@@ -15,8 +15,12 @@ use kvdb_proto::PeerId;
 use crate::Moment;
 use crate::limits::{MAX_DEFERRED_REPORTS, MERGE_SYNC_DELAY};
 
-/// A member, and the id of its request for a report.
-type Request = (PeerId, u64);
+/// A member's request for a report.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ReportRequest {
+    pub(crate) from: PeerId,
+    pub(crate) id: u64,
+}
 
 #[derive(Debug)]
 struct Debt {
@@ -33,7 +37,7 @@ enum Cause {
         decider: Option<PeerId>,
         /// When to start a sync, unless one has been started.
         due: Option<Moment>,
-        requests: Vec<Request>,
+        requests: Vec<ReportRequest>,
     },
     /// The proposal was found unfinished on disk at startup.
     Inherited,
@@ -89,12 +93,14 @@ impl Debts {
     pub(crate) fn defer(
         &mut self,
         database: &DatabaseId,
-        request: Request,
+        request: ReportRequest,
         is_check: bool,
         now: Moment,
     ) -> bool {
         match self.0.get_mut(database).map(|it| &mut it.cause) {
-            Some(Cause::Merged { decider, .. }) if is_check && *decider == Some(request.0) => false,
+            Some(Cause::Merged { decider, .. }) if is_check && *decider == Some(request.from) => {
+                false
+            }
             Some(Cause::Merged { due, requests, .. }) if !Defect::ReportOmitsMerged.is_active() => {
                 *due = due.and(Some(now));
                 if requests.len() < MAX_DEFERRED_REPORTS {
@@ -107,14 +113,18 @@ impl Debts {
     }
 
     /// Clears the debt if `durable` covers it, and returns the deferred requests.
-    pub(crate) fn repay(&mut self, database: &DatabaseId, durable: &VersionVector) -> Vec<Request> {
+    pub(crate) fn repay(
+        &mut self,
+        database: &DatabaseId,
+        durable: &VersionVector,
+    ) -> Vec<ReportRequest> {
         match self.0.get(database) {
             Some(debt) if durable.covers(&debt.last) => self.remove(database),
             _ => Vec::new(),
         }
     }
 
-    pub(crate) fn remove(&mut self, database: &DatabaseId) -> Vec<Request> {
+    pub(crate) fn remove(&mut self, database: &DatabaseId) -> Vec<ReportRequest> {
         match self.0.remove(database).map(|it| it.cause) {
             Some(Cause::Merged { requests, .. }) => requests,
             Some(Cause::Inherited) | None => Vec::new(),

@@ -18,9 +18,16 @@ const REPEAT: Duration = Duration::from_secs(1);
 /// A report expires after this time, in case the message that withdraws it is lost.
 const LIFETIME: Duration = Duration::from_secs(4);
 
-/// Each member's latest report, this one's included, and when it was sent or received.
+/// A member's problems, and when their report was sent or received.
+#[derive(Debug)]
+struct ImpairmentReport {
+    at: Moment,
+    problems: Vec<Impairment>,
+}
+
+/// Each member's latest report, this one's included.
 #[derive(Debug, Default)]
-pub(crate) struct Impairments(BTreeMap<PeerId, (Moment, Vec<Impairment>)>);
+pub(crate) struct Impairments(BTreeMap<PeerId, ImpairmentReport>);
 
 impl Impairments {
     pub(crate) fn is_empty(&self) -> bool {
@@ -31,12 +38,18 @@ impl Impairments {
         if report.is_empty() {
             self.0.remove(&peer);
         } else {
-            self.0.insert(peer, (now, report));
+            self.0.insert(
+                peer,
+                ImpairmentReport {
+                    at: now,
+                    problems: report,
+                },
+            );
         }
     }
 
     pub(crate) fn expire(&mut self, now: Moment) {
-        self.0.retain(|_, (at, _)| now < *at + LIFETIME);
+        self.0.retain(|_, it| now < it.at + LIFETIME);
     }
 
     /// The worst problem that affects a member's copy of a database. The first one wins a tie.
@@ -48,7 +61,7 @@ impl Impairments {
         };
         self.0
             .get(peer)?
-            .1
+            .problems
             .iter()
             .filter(applies)
             .rev()
@@ -65,7 +78,7 @@ impl Impairments {
     pub(crate) fn announce(cx: &mut Context, mut report: Vec<Impairment>, now: Moment) {
         report.retain(|it| it.databases.as_ref().is_none_or(|all| !all.is_empty()));
         let is_due = match cx.impairments.0.get(&cx.me) {
-            Some((at, sent)) => *sent != report || now >= *at + REPEAT,
+            Some(sent) => sent.problems != report || now >= sent.at + REPEAT,
             None => !report.is_empty(),
         };
         if !is_due {
@@ -85,7 +98,7 @@ impl Impairments {
             .0
             .get(&cx.me)
             .into_iter()
-            .flat_map(|(_, report)| report);
+            .flat_map(|it| &it.problems);
         if own.any(|it| it.impact >= Impact::Full) {
             Self::send(cx, peer);
         }
@@ -93,12 +106,7 @@ impl Impairments {
 
     fn send(cx: &mut Context, peer: PeerId) {
         if peer != cx.me && cx.registry.protocol(&peer) >= Some(EXPIRY_LEVEL) {
-            let body = encode(
-                cx.impairments
-                    .0
-                    .get(&cx.me)
-                    .map_or(&[], |(_, report)| report),
-            );
+            let body = encode(cx.impairments.0.get(&cx.me).map_or(&[], |it| &it.problems));
             cx.send_body(peer, cx.registry_id, body);
         }
     }

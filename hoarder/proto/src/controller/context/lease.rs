@@ -29,9 +29,16 @@ pub(crate) struct Leases {
 struct Lease {
     asked: Option<Moment>,
     /// The oldest and the newest report not yet merged here. Keeping only the newest could starve while the registry is busy.
-    pending: Vec<(Moment, Report)>,
-    /// The latest report that is merged here, and when it was requested.
-    merged: Option<(Moment, Report)>,
+    pending: Vec<LeaseReport>,
+    /// The latest report that is merged here.
+    merged: Option<LeaseReport>,
+}
+
+/// A member's report on the registry, and when it was requested.
+#[derive(Debug)]
+struct LeaseReport {
+    asked: Moment,
+    report: Report,
 }
 
 /// Delays a registry change until no holder can serve under a lease that predates it.
@@ -67,7 +74,7 @@ impl Leases {
     pub(crate) fn report(&mut self, from: PeerId, asked: Moment, report: Report) {
         let pending = &mut self.by_peer.entry(from).or_default().pending;
         pending.truncate(1);
-        pending.push((asked, report));
+        pending.push(LeaseReport { asked, report });
     }
 
     /// Gives up all leases, because more time may have passed than the monotonic clock shows.
@@ -83,24 +90,24 @@ impl Leases {
             pending, merged, ..
         } in self.by_peer.values_mut()
         {
-            let covered = pending.extract_if(.., |(_, report)| own.dominates(&report.vv));
+            let covered = pending.extract_if(.., |it| own.dominates(&it.report.vv));
             *merged = merged
                 .take()
                 .into_iter()
                 .chain(covered)
-                .max_by_key(|(asked, _)| *asked);
+                .max_by_key(|it| it.asked);
         }
     }
 
-    fn merged(&self, peer: &PeerId) -> Option<&(Moment, Report)> {
+    fn merged(&self, peer: &PeerId) -> Option<&LeaseReport> {
         self.by_peer.get(peer)?.merged.as_ref()
     }
 
     /// Whether `peer`'s report counts towards a lease at `at`. A member on a new store may have lost registry entries, so its report does
     /// not.
     pub(crate) fn is_valid(&self, peer: &PeerId, at: Moment) -> bool {
-        self.merged(peer).is_some_and(|(asked, report)| {
-            report.was_ready && *asked >= self.revoked && at <= *asked + REGISTRY_LEASE
+        self.merged(peer).is_some_and(|it| {
+            it.report.was_ready && it.asked >= self.revoked && at <= it.asked + REGISTRY_LEASE
         })
     }
 
@@ -144,7 +151,7 @@ impl Leases {
             return false;
         }
         let own = cx.own(&cx.registry_id);
-        let is_ahead = |lease: &Lease| lease.pending.iter().any(|(_, it)| !own.dominates(&it.vv));
+        let is_ahead = |lease: &Lease| lease.pending.iter().any(|it| !own.dominates(&it.report.vv));
         !cx.membership.is_share(half, |peer| {
             !cx.is_gone(peer, cx.last) && !self.by_peer.get(peer).is_some_and(is_ahead)
         })
@@ -179,7 +186,7 @@ impl Leases {
         *peer == cx.me
             || self
                 .merged(peer)
-                .is_some_and(|(_, it)| it.vv.dominates(&fence.mark))
+                .is_some_and(|it| it.report.vv.dominates(&fence.mark))
     }
 
     /// Whether the member has seen the change, or else can neither vote nor grant a lease.

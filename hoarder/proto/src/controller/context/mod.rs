@@ -36,11 +36,12 @@ use crate::{Epoch, Moment, StoreId};
 pub(super) use background_write::BackgroundWrite;
 pub use clock::FleetTime;
 pub(super) use clock::SOURCES;
+pub(super) use debts::ReportRequest;
 pub(super) use impairments::Impairments;
 pub(super) use lease::{Fence, Leases};
-pub(super) use outbox::{Outbox, Rpc};
+pub(super) use outbox::{MergedProposal, Outbox, Rpc};
 pub(super) use registry_sync::{RegistrySync, SyncProgress};
-pub(super) use topology::{Absence, Topology};
+pub(super) use topology::{Absence, AbsentMember, Topology};
 
 /// This process and its store.
 #[derive(Debug)]
@@ -77,6 +78,29 @@ impl Local {
     }
 }
 
+/// The time of a start or long pause, and the members that have responded since.
+#[derive(Debug)]
+pub(crate) struct MembershipCheck {
+    since: Moment,
+    responded: BTreeSet<PeerId>,
+}
+
+impl MembershipCheck {
+    pub(crate) fn new(since: Moment) -> Self {
+        Self {
+            since,
+            responded: BTreeSet::new(),
+        }
+    }
+}
+
+/// The hash of a database's configuration.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CachedConfigurationId {
+    pub(crate) database: DatabaseId,
+    pub(crate) id: [u8; 16],
+}
+
 pub(crate) struct Context {
     pub(crate) me: PeerId,
     pub(crate) options: Options,
@@ -86,9 +110,9 @@ pub(crate) struct Context {
     pub(crate) membership: Membership,
     /// The voters of the registry.
     pub(crate) fleet: Configuration,
-    /// The time of the latest start or long pause, and the members that have responded since. Cleared once they are a majority. Until then
+    /// Set at the latest start or long pause, and cleared once a majority of the members has responded since. Until then
     /// leases need a majority rather than half, because the other half may have forgotten this node while it was stopped.
-    pub(crate) interruption: Option<(Moment, BTreeSet<PeerId>)>,
+    pub(crate) interruption: Option<MembershipCheck>,
     pub(crate) dead_since: BTreeMap<PeerId, Moment>,
     /// For each database, the members that have reported having no copy since its claims and the topology last changed.
     pub(crate) without_copy: BTreeMap<DatabaseId, BTreeSet<PeerId>>,
@@ -103,7 +127,7 @@ pub(crate) struct Context {
     pub(crate) replicas_read_links: bool,
     pub(crate) registry: Registry,
     /// Caches the latest configuration hash until the registry changes, because each vote needs it several times.
-    pub(crate) configuration_id: std::cell::Cell<Option<(DatabaseId, [u8; 16])>>,
+    pub(crate) configuration_id: std::cell::Cell<Option<CachedConfigurationId>>,
     pub(crate) registry_id: DatabaseId,
     pub(crate) registry_merged: VersionVector,
     /// The keys of the grant records that a majority may not have yet, each with a registry version that includes the record.
@@ -144,7 +168,7 @@ impl Context {
             last: now,
             epoch: membership.epoch(),
             fleet: Configuration::of(Voters::majority(membership.voters().copied())),
-            interruption: Some((Moment::ZERO, BTreeSet::new())),
+            interruption: Some(MembershipCheck::new(Moment::ZERO)),
             membership,
             dead_since: BTreeMap::new(),
             without_copy: BTreeMap::new(),
@@ -369,11 +393,12 @@ impl Context {
     /// Records a response to a request that was sent no earlier than `asked`, as evidence that this node is still a member: members do not
     /// respond to a forgotten node.
     pub(crate) fn confirm_membership(&mut self, from: PeerId, asked: Moment) {
-        self.interruption.take_if(|(since, responded)| {
-            responded.extend(Some(from).filter(|_| asked >= *since));
-            self.membership
-                .is_share(majority, |it| *it == self.me || responded.contains(it))
-        });
+        self.interruption
+            .take_if(|MembershipCheck { since, responded }| {
+                responded.extend(Some(from).filter(|_| asked >= *since));
+                self.membership
+                    .is_share(majority, |it| *it == self.me || responded.contains(it))
+            });
     }
 
     /// Whether every member that has ever started has this protocol level.

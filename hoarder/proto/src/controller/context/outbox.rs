@@ -43,11 +43,19 @@ pub(crate) enum Rpc {
     ProbeFor(PeerId, u64),
 }
 
+/// A chosen proposal whose blocks a peer is known to have.
+#[derive(Debug)]
+pub(crate) struct MergedProposal {
+    pub(crate) peer: PeerId,
+    pub(crate) database: DatabaseId,
+    /// The proposal's last block.
+    pub(crate) last: crdt::Dot,
+}
+
 pub(crate) struct Outbox {
     outputs: Vec<Output>,
     pub(crate) tasks: smallvec::SmallVec<[Task; 1]>,
-    /// Peers that are known to have a chosen proposal's blocks, each with the database and the proposal's last block.
-    pub(crate) merged: Vec<(PeerId, DatabaseId, crdt::Dot)>,
+    pub(crate) merged: Vec<MergedProposal>,
     rpcs: BTreeMap<u64, Rpc>,
     next: u64,
     random: Box<dyn FnMut() -> u64 + Send>,

@@ -20,12 +20,26 @@ pub(crate) struct RegistrySync {
     pub(crate) done: u64,
     /// When round `done` began.
     done_at: Moment,
-    /// For each member, the latest round to which it responded from a registered store, and whether it had caught up on its databases.
-    /// Responses that arrive after their round has ended count too.
-    responded: BTreeMap<PeerId, (u64, bool)>,
+    /// Each member's latest response from a registered store. Responses that arrive after their round has ended count too.
+    responded: BTreeMap<PeerId, RoundResponse>,
     /// The latest round that a waiter requires.
     wanted: u64,
     running: Option<Running>,
+}
+
+/// A member's response to a round. The fields are compared in order, so the response to the later round is the greater.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RoundResponse {
+    round: u64,
+    /// The member had caught up on its databases.
+    has_caught_up: bool,
+}
+
+/// A member's durable registry state, and whether its store is registered.
+#[derive(Debug)]
+struct RegistryCopy {
+    vv: VersionVector,
+    is_registered: bool,
 }
 
 #[derive(Debug)]
@@ -33,8 +47,7 @@ struct Running {
     number: u64,
     started: Moment,
     asked: Option<Moment>,
-    /// Each member's durable registry state, and whether its store is registered.
-    answers: BTreeMap<PeerId, (VersionVector, bool)>,
+    answers: BTreeMap<PeerId, RegistryCopy>,
 }
 
 /// The progress of the registry sync rounds, which a joining holder waits for.
@@ -117,25 +130,31 @@ impl RegistrySync {
     pub(crate) fn report(&mut self, number: u64, from: PeerId, report: Option<Report>) -> bool {
         if let Some(report) = report.as_ref().filter(|it| it.was_ready) {
             let latest = self.responded.entry(from).or_default();
-            *latest = (number, report.ready).max(*latest);
+            let response = RoundResponse {
+                round: number,
+                has_caught_up: report.ready,
+            };
+            *latest = response.max(*latest);
         }
         let Some(running) = self.running.as_mut().filter(|it| it.number == number) else {
             return false;
         };
-        running
-            .answers
-            .extend(report.map(|report| (from, (report.vv, report.was_ready))));
+        let copy = report.map(|it| RegistryCopy {
+            vv: it.vv,
+            is_registered: it.was_ready,
+        });
+        running.answers.extend(copy.map(|it| (from, it)));
         true
     }
 
     /// Whether the member has responded to this round or a later one.
     pub(crate) fn has_responded(&self, peer: &PeerId, round: u64) -> bool {
-        self.responded.get(peer).is_some_and(|it| it.0 >= round)
+        self.responded.get(peer).is_some_and(|it| it.round >= round)
     }
 
     /// Whether the member had caught up on its databases at its latest response.
     pub(crate) fn has_caught_up(&self, peer: &PeerId) -> bool {
-        self.responded.get(peer).is_some_and(|it| it.1)
+        self.responded.get(peer).is_some_and(|it| it.has_caught_up)
     }
 
     /// Whether the round cannot complete because this member's store refuses the registry changes that it would have to merge.
@@ -150,7 +169,7 @@ impl RegistrySync {
         let mine = cx.own(&cx.registry_id);
         !cx.membership
             .is_share(half, |peer| match running.answers.get(peer) {
-                Some((vv, _)) => mine.dominates(vv),
+                Some(copy) => mine.dominates(&copy.vv),
                 None => !cx.is_gone(peer, cx.last),
             })
     }
@@ -165,8 +184,8 @@ impl RegistrySync {
         let covered: BTreeMap<&PeerId, bool> = running
             .answers
             .iter()
-            .filter(|(_, (vv, _))| mine.dominates(vv))
-            .map(|(peer, (_, registered))| (peer, *registered))
+            .filter(|(_, copy)| mine.dominates(&copy.vv))
+            .map(|(peer, copy)| (peer, copy.is_registered))
             .collect();
         let counts = |peer: &PeerId| {
             let registered =

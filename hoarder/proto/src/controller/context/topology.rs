@@ -6,6 +6,7 @@ use crdt::DatabaseId;
 use kvdb_proto::PeerId;
 
 use crate::StoreId;
+use crate::links::MemberPair;
 use crate::names::Zone;
 use crate::placement;
 use crate::registry::Registry;
@@ -16,9 +17,8 @@ pub(crate) struct Topology {
     pub(crate) live: BTreeSet<PeerId>,
     /// Live members that accept databases, with their weights.
     pub(crate) candidates: BTreeMap<PeerId, u64>,
-    /// Members that are down and expected back, with their weights.
-    pub(crate) absent: BTreeMap<PeerId, (u64, Absence)>,
-    pub(crate) cuts: BTreeSet<(PeerId, PeerId)>,
+    pub(crate) absent: BTreeMap<PeerId, AbsentMember>,
+    pub(crate) cuts: BTreeSet<MemberPair>,
     pub(crate) zones: BTreeMap<PeerId, Zone>,
     /// The registered stores of the live members.
     pub(crate) stores: Vec<Option<StoreId>>,
@@ -26,6 +26,13 @@ pub(crate) struct Topology {
     pub(crate) has_agreed_voters: bool,
     pub(crate) may_move: bool,
     pub(crate) problem: Option<&'static str>,
+}
+
+/// A member that is down and expected back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct AbsentMember {
+    pub(crate) weight: u64,
+    pub(crate) absence: Absence,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,7 +96,7 @@ impl Topology {
                 former
                     .filter(|peer| !declined.contains(peer))
                     .filter_map(|peer| {
-                        let (weight, absence) = absent.get(peer)?;
+                        let AbsentMember { weight, absence } = absent.get(peer)?;
                         (*absence == Absence::Brief || present >= usize::from(quorum))
                             .then_some((*peer, *weight))
                     }),
@@ -99,7 +106,7 @@ impl Topology {
         if quorum == holders
             && cuts
                 .iter()
-                .any(|(one, other)| desired.contains(one) && desired.contains(other))
+                .any(|it| desired.contains(&it.low) && desired.contains(&it.high))
         {
             return placement::spread(draw, &eligible, zones, holders + 1);
         }

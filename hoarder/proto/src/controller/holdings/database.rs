@@ -26,14 +26,27 @@ pub(crate) struct Database {
     pub(crate) merging: Merging,
     /// N and W in force here; `None` until the settings are known.
     pub(crate) sizes: Option<Sizes>,
-    /// Used only while voters do not change by agreement: the fence that delays this node's first acknowledgement as a holder, and when it
-    /// opened.
-    pub(crate) admission: Option<Box<(Fence, Option<Moment>)>>,
+    /// Used only while voters do not change by agreement.
+    pub(crate) admission: Option<Box<AdmissionFence>>,
     /// Deferred `Cover` requests from members. Each gets its response once this node has the blocks that it names.
-    pub(crate) questions: Vec<(PeerId, Cover)>,
+    pub(crate) questions: Vec<DeferredCover>,
     pub(crate) declined: Option<Declined>,
     /// The readiness last logged.
     pub(crate) logged: Readiness,
+}
+
+/// The fence that delays this node's first acknowledgement as a holder.
+#[derive(Debug)]
+pub(crate) struct AdmissionFence {
+    pub(crate) fence: Fence,
+    pub(crate) opened: Option<Moment>,
+}
+
+/// A member's `Cover` request that awaits its response.
+#[derive(Debug)]
+pub(crate) struct DeferredCover {
+    pub(crate) from: PeerId,
+    pub(crate) cover: Cover,
 }
 
 /// The latest write of this node's claim.
@@ -97,13 +110,20 @@ pub(crate) fn has_sources(cx: &Context, database: &DatabaseId) -> bool {
         || holders.is_complete_with(|peer| cx.membership.live().contains(peer))
 }
 
+/// A measurement of the free space on disk.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MeasuredSpace {
+    pub(crate) bytes: u64,
+    pub(crate) at: Moment,
+}
+
 /// A database that this node has no space for.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Declined {
     /// When this node last wrote or removed its `declined` record in the registry.
     pub(crate) written: Option<Moment>,
-    /// The free bytes after the copy was deleted, and when they were measured.
-    pub(crate) left: Option<(u64, Moment)>,
+    /// The free space after the copy was deleted.
+    pub(crate) left: Option<MeasuredSpace>,
 }
 
 impl Database {

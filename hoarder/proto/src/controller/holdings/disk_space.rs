@@ -6,7 +6,7 @@
 
 use crdt::DatabaseId;
 
-use super::database::Databases;
+use super::database::{Databases, MeasuredSpace};
 use super::view::View;
 use crate::Moment;
 use crate::claims::{Holding, Readiness};
@@ -89,10 +89,14 @@ fn reconsider(
     let (wanted, until) = databases.entry(database).declined.as_mut().map_or(
         (cx.options.reserve, Moment::MAX),
         |declined| {
-            let (left, since) = *declined.left.get_or_insert((free, now));
+            let left = *declined.left.get_or_insert(MeasuredSpace {
+                bytes: free,
+                at: now,
+            });
             (
-                left.saturating_add((left / 4).max(cx.options.reserve)),
-                since + DECLINE_TIME,
+                left.bytes
+                    .saturating_add((left.bytes / 4).max(cx.options.reserve)),
+                left.at + DECLINE_TIME,
             )
         },
     );

@@ -21,7 +21,7 @@ use crate::registry::{Claim, ClaimState, claim_key};
 use crate::wire::{Cover, CoverAnswer, Frame, Purpose, Report, Verdict};
 use crate::{Moment, Output};
 
-use database::{ClaimWrite, Merging, Sizes};
+use database::{AdmissionFence, ClaimWrite, DeferredCover, Merging, Sizes};
 
 pub(super) use database::{Databases, has_sources};
 pub(super) use diagnosis::Diagnosis;
@@ -170,9 +170,12 @@ impl Holdings<'_> {
         {
             return self.cx.is_durable(&mark);
         }
-        let (fence, opened) = &mut **state
-            .admission
-            .get_or_insert_with(|| Box::new((Fence::new(mark), None)));
+        let AdmissionFence { fence, opened } = &mut **state.admission.get_or_insert_with(|| {
+            Box::new(AdmissionFence {
+                fence: Fence::new(mark),
+                opened: None,
+            })
+        });
         if !self.leases.pass_fence(self.cx, &database, fence, now) {
             return false;
         }
@@ -321,7 +324,8 @@ impl Holdings<'_> {
         &mut self,
         database: DatabaseId,
         generation: u64,
-        (from, id): (PeerId, u64),
+        from: PeerId,
+        id: u64,
         report: Option<Report>,
     ) {
         self.requests.answered(&from, id);
@@ -349,11 +353,12 @@ impl Holdings<'_> {
         }
         let waiting = &mut self.databases.entry(database).questions;
         // A repeated request replaces the earlier one.
-        waiting.retain(|(peer, waiting)| {
-            (*peer, waiting.purpose) != (from, cover.purpose) || cover.purpose == Purpose::Confirm
+        waiting.retain(|it| {
+            (it.from, it.cover.purpose) != (from, cover.purpose)
+                || cover.purpose == Purpose::Confirm
         });
-        if waiting.iter().filter(|(peer, _)| *peer == from).count() < MAX_WAITING_QUESTIONS {
-            waiting.push((from, cover));
+        if waiting.iter().filter(|it| it.from == from).count() < MAX_WAITING_QUESTIONS {
+            waiting.push(DeferredCover { from, cover });
         }
     }
 
@@ -363,7 +368,7 @@ impl Holdings<'_> {
         let waiting = std::mem::take(&mut self.databases.entry(database).questions);
         let durable = self.cx.own(&database);
         let mut left = Vec::new();
-        for (peer, cover) in waiting {
+        for DeferredCover { from, cover } in waiting {
             let verdict = match self.databases.holding(&database) {
                 // Drop the request; its sender repeats it.
                 _ if is_deciding && cover.purpose == Purpose::Confirm && cover.vv.is_empty() => {
@@ -373,7 +378,7 @@ impl Holdings<'_> {
                 None => Some(Verdict::Unknown),
             };
             match verdict {
-                None => left.push((peer, cover)),
+                None => left.push(DeferredCover { from, cover }),
                 Some(verdict) => {
                     let decider = self
                         .view()
@@ -386,7 +391,7 @@ impl Holdings<'_> {
                         epoch: self.cx.epoch,
                         decider,
                     };
-                    self.cx.out.send(peer, Frame::Covered(answer));
+                    self.cx.out.send(from, Frame::Covered(answer));
                 }
             }
         }

@@ -15,22 +15,39 @@ use crate::wire::{Frame, Report};
 /// The copies at other members that have acknowledged writes, including their copies of the registry.
 #[derive(Debug, Default)]
 pub(crate) struct Replicas {
-    all: BTreeMap<(DatabaseId, PeerId), Replica>,
+    all: BTreeMap<MemberCopy, Replica>,
     /// Queued for verification because their member restarted.
-    restarted: BTreeSet<(DatabaseId, PeerId)>,
+    restarted: BTreeSet<MemberCopy>,
+}
+
+/// A member's copy of a database. Copies are verified in the order of these fields.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct MemberCopy {
+    database: DatabaseId,
+    peer: PeerId,
+}
+
+/// The verification of a suspected rollback.
+#[derive(Debug)]
+struct SuspectedRollback {
+    /// The id of the request that verifies it.
+    request: u64,
+    /// The version that was acknowledged before the request was sent.
+    acked: VersionVector,
 }
 
 #[derive(Debug)]
 struct Replica {
     /// The store that acknowledged.
     store: StoreId,
-    /// The id of the request that verifies a suspected rollback, and the version that was acknowledged before it was sent.
-    suspected: Option<(u64, VersionVector)>,
+    suspected: Option<SuspectedRollback>,
 }
 
 impl Replicas {
     fn store(&self, database: DatabaseId, peer: PeerId) -> Option<StoreId> {
-        self.all.get(&(database, peer)).map(|replica| replica.store)
+        self.all
+            .get(&MemberCopy { database, peer })
+            .map(|replica| replica.store)
     }
 
     fn record(&mut self, database: DatabaseId, peer: PeerId, store: Option<StoreId>) {
@@ -39,13 +56,13 @@ impl Replicas {
                 store,
                 suspected: None,
             };
-            self.all.insert((database, peer), replica);
+            self.all.insert(MemberCopy { database, peer }, replica);
         }
     }
 
     pub(crate) fn restarted(&mut self, member: PeerId) {
         self.restarted
-            .extend(self.all.keys().filter(|(_, peer)| *peer == member));
+            .extend(self.all.keys().filter(|it| it.peer == member));
     }
 
     /// Records an acknowledgement, and the store that it came from.
@@ -82,7 +99,7 @@ impl Replicas {
             let store = self.store(database, peer);
             if store.is_some() && store != ready_store(cx, &database, &peer) {
                 cx.barrier.forget(&database, &peer);
-                self.all.remove(&(database, peer));
+                self.all.remove(&MemberCopy { database, peer });
             }
         }
     }
@@ -90,7 +107,7 @@ impl Replicas {
     /// Verifies one batch of the replicas of restarted members.
     pub(crate) fn ask_restarted(&mut self, cx: &mut Context) {
         for _ in 0..RECONCILE_BATCH {
-            let Some((database, peer)) = self.restarted.pop_first() else {
+            let Some(MemberCopy { database, peer }) = self.restarted.pop_first() else {
                 return;
             };
             cx.out.request_report(peer, database, Rpc::Rollback);
@@ -108,7 +125,10 @@ impl Replicas {
         ask: Rpc,
         report: &Report,
     ) {
-        let key = (database, from);
+        let key = MemberCopy {
+            database,
+            peer: from,
+        };
         let Some(replica) = self
             .all
             .get_mut(&key)
@@ -119,8 +139,8 @@ impl Replicas {
         if ask == Rpc::ConfirmRollback {
             if replica
                 .suspected
-                .take_if(|(last, _)| *last == id)
-                .is_some_and(|(_, acked)| !report.vv.dominates(&acked))
+                .take_if(|it| it.request == id)
+                .is_some_and(|it| !report.vv.dominates(&it.acked))
             {
                 tracing::warn!(peer = %from, database = cx.name(&database), "member has lost writes that it acknowledged");
                 cx.barrier.forget(&database, &from);
@@ -136,7 +156,7 @@ impl Replicas {
             let id = cx.out.request_report(from, database, Rpc::ConfirmRollback);
             let replica = Replica {
                 store: report.store,
-                suspected: Some((id, acked)),
+                suspected: Some(SuspectedRollback { request: id, acked }),
             };
             self.all.insert(key, replica);
         }

@@ -39,10 +39,18 @@ pub(super) struct Coordinator {
     queue: VecDeque<DatabaseId>,
     running: BTreeMap<DatabaseId, Job>,
     proposer: Proposer,
-    /// The number of the next decision, and when this node learned of the previous one.
-    progress: (u64, Moment),
+    progress: DecisionProgress,
     /// Something has happened that a job or the proposer may be waiting for.
     pub(super) is_woken: bool,
+}
+
+/// How far the decisions have come, as far as this node knows.
+#[derive(Debug, Default)]
+struct DecisionProgress {
+    /// The number of the next decision.
+    next: u64,
+    /// When this node learned of the previous decision.
+    since: Moment,
 }
 
 #[derive(Debug)]
@@ -91,7 +99,8 @@ impl Job {
         &mut self,
         cx: &mut Context,
         databases: &Databases,
-        (leases, sync): (&mut Leases, &mut RegistrySync),
+        leases: &mut Leases,
+        sync: &mut RegistrySync,
         database: DatabaseId,
     ) -> bool {
         let (is_verified, is_possible) = match (&mut self.phase, &self.step) {
@@ -186,15 +195,18 @@ impl Coordinator {
         leases: &mut Leases,
         sync: &mut RegistrySync,
     ) {
-        if self.progress.0 != cx.registry.decisions.next() {
-            self.progress = (cx.registry.decisions.next(), cx.last);
+        if self.progress.next != cx.registry.decisions.next() {
+            self.progress = DecisionProgress {
+                next: cx.registry.decisions.next(),
+                since: cx.last,
+            };
             self.review(View { cx, databases }, cx.registry_id);
         }
         self.proposer.advance(cx, sync);
         self.start_jobs(cx, databases);
         let mut ended = Vec::new();
         for (database, job) in &mut self.running {
-            if !job.advance(cx, databases, (leases, sync), *database) {
+            if !job.advance(cx, databases, leases, sync, *database) {
                 ended.push(*database);
             }
         }
@@ -203,7 +215,7 @@ impl Coordinator {
             self.review(View { cx, databases }, database);
         }
         if self.verified(cx).next().is_some()
-            && is_own_turn(cx, self.progress.1)
+            && is_own_turn(cx, self.progress.since)
             && self.proposer.lead(cx)
         {
             let entries = self.decision(View { cx, databases });
@@ -220,7 +232,7 @@ impl Coordinator {
             && let Some(database) = self.queue.front().copied()
         {
             if let Some(since) = self.waiting.get(&database) {
-                if !is_own_turn(cx, self.progress.1.max(*since)) {
+                if !is_own_turn(cx, self.progress.since.max(*since)) {
                     return;
                 }
                 self.waiting.remove(&database);

@@ -17,10 +17,16 @@ const MAX_DOUBLINGS: u64 = 5;
 #[derive(Debug, Default)]
 pub(super) struct Proposer {
     attempt: Option<Attempt>,
-    /// The highest open ballot, and until when this node does not preempt it.
-    rival: Option<(Ballot, Moment)>,
+    rival: Option<RivalBallot>,
     /// After a failed registry write, no new attempt starts before this moment.
     not_before: Moment,
+}
+
+/// The highest open ballot, and until when this node does not preempt it.
+#[derive(Debug, Clone, Copy)]
+struct RivalBallot {
+    ballot: Ballot,
+    until: Moment,
 }
 
 #[derive(Debug)]
@@ -60,7 +66,7 @@ impl Proposer {
     pub(super) fn lead(&mut self, cx: &mut Context) -> bool {
         if self.attempt.is_none()
             && cx.last >= self.not_before
-            && self.rival.is_none_or(|(_, until)| cx.last >= until)
+            && self.rival.is_none_or(|it| cx.last >= it.until)
         {
             let decisions = &cx.registry.decisions;
             let highest = decisions.highest_ballot().map_or(0, |it| it.round);
@@ -108,11 +114,13 @@ impl Proposer {
     /// each round, so that dueling proposers finish however slow the links or disks are.
     fn observe(&mut self, cx: &mut Context) {
         let highest = cx.registry.decisions.highest_ballot();
-        if highest != self.rival.map(|(ballot, _)| ballot) {
+        if highest != self.rival.map(|it| it.ballot) {
             let phases = cx.slowest_link();
             let time = phases + phases * u32::from(cx.out.random().to_le_bytes()[0]) / 256;
-            self.rival =
-                highest.map(|it| (it, cx.last + time * (1 << it.round.min(MAX_DOUBLINGS))));
+            self.rival = highest.map(|ballot| RivalBallot {
+                ballot,
+                until: cx.last + time * (1 << ballot.round.min(MAX_DOUBLINGS)),
+            });
         }
     }
 

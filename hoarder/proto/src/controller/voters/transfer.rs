@@ -25,10 +25,22 @@ pub(super) struct Transfer {
     is_trial: bool,
     /// The registry sync round requested after a majority stored the joint configuration. It shows which first voters have not started.
     round: Option<u64>,
-    /// When reports were first requested, and when they are requested again.
-    asked: Option<(Moment, Moment)>,
-    /// Each member's first and latest report.
-    reports: BTreeMap<PeerId, (Report, Report)>,
+    asked: Option<RequestSchedule>,
+    reports: BTreeMap<PeerId, TransferReports>,
+}
+
+/// When reports were first requested, and when they are requested again.
+#[derive(Debug)]
+struct RequestSchedule {
+    since: Moment,
+    due: Moment,
+}
+
+/// A member's first and latest report.
+#[derive(Debug)]
+struct TransferReports {
+    first: Report,
+    latest: Report,
 }
 
 impl Transfer {
@@ -49,8 +61,16 @@ impl Transfer {
             self.reports.get_mut(&from),
         ) {
             _ if id != self.id => {}
-            (Some(report), Some((_, latest))) if latest.store == report.store => *latest = report,
-            (Some(report), _) => drop(self.reports.insert(from, (report.clone(), report))),
+            (Some(report), Some(known)) if known.latest.store == report.store => {
+                known.latest = report;
+            }
+            (Some(report), _) => {
+                let reports = TransferReports {
+                    first: report.clone(),
+                    latest: report,
+                };
+                self.reports.insert(from, reports);
+            }
             (None, _) => drop(self.reports.remove(&from)),
         }
     }
@@ -95,7 +115,10 @@ impl Transfer {
         if !cx.debts.owes_sync(&database) {
             self.report(self.id, cx.me, View { cx, databases }.report(&database));
         }
-        let (since, due) = self.asked.get_or_insert((now, now));
+        let RequestSchedule { since, due } = self.asked.get_or_insert(RequestSchedule {
+            since: now,
+            due: now,
+        });
         if now < *due {
             return;
         }
@@ -117,16 +140,18 @@ impl Transfer {
         let holders = cx.holders(database);
         let current = &holders.configuration.current;
         let reports = |peer: &PeerId| {
-            let is_valid =
-                |it: &&(Report, _)| *database == cx.registry_id || holders.is_valid(peer, &it.0);
+            let is_valid = |it: &&TransferReports| {
+                *database == cx.registry_id || holders.is_valid(peer, &it.first)
+            };
             self.reports
                 .get(peer)
                 .filter(is_valid)
                 .filter(|_| !self.is_trial || self.fence.has_reached(cx, peer))
         };
-        let is_copied = |(source, _): &(Report, Report)| {
-            let has_it =
-                |peer: &PeerId| reports(peer).is_some_and(|(_, it)| it.vv.dominates(&source.vv));
+        let is_copied = |source: &TransferReports| {
+            let has_it = |peer: &PeerId| {
+                reports(peer).is_some_and(|it| it.latest.vv.dominates(&source.first.vv))
+            };
             next.meets_all_reads(has_it)
                 && next
                     .peers

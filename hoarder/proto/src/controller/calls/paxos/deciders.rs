@@ -19,6 +19,7 @@ use crdt::ballots::Ballot;
 use kvdb_proto::PeerId;
 
 use crate::Moment;
+use crate::agreement::DeciderBallot;
 use crate::controller::holdings::View;
 use crate::limits::{
     DECIDER_MARGIN, DECIDER_MOVE_BACKOFF, DISTANT_DECIDER, FORWARD_PATIENCE, MAX_REROUTED_BYTES,
@@ -38,12 +39,19 @@ struct Decider {
     kept_until: Moment,
 }
 
+/// The decider that a call was sent to, and when.
+#[derive(Debug, Clone, Copy)]
+struct DeciderAttempt {
+    peer: PeerId,
+    since: Moment,
+}
+
 /// The decider of each database, as far as this node knows.
 #[derive(Debug, Default)]
 pub(crate) struct Deciders {
     known: BTreeMap<DatabaseId, Decider>,
-    /// For each call of a local client, the decider that it was sent to, and when.
-    attempts: BTreeMap<u64, (PeerId, Moment)>,
+    /// The latest attempt of each call of a local client.
+    attempts: BTreeMap<u64, DeciderAttempt>,
 }
 
 impl Deciders {
@@ -57,16 +65,12 @@ impl Deciders {
 
     /// Follows the decider of a ballot, unless a higher ballot is known. Calls that this decider refused earlier may be sent to it again;
     /// otherwise they would make this node take over in turn.
-    pub(super) fn learn(
-        &mut self,
-        calls: &mut Calls,
-        database: DatabaseId,
-        (ballot, peer): (Ballot, PeerId),
-    ) {
+    pub(super) fn learn(&mut self, calls: &mut Calls, database: DatabaseId, seen: DeciderBallot) {
+        let DeciderBallot { ballot, decider } = seen;
         let known = self.known.entry(database).or_default();
         if Some(ballot) > known.ballot {
-            (known.ballot, known.peer, known.suspected) = (Some(ballot), Some(peer), false);
-            calls.forget_attempts(&database, &peer);
+            (known.ballot, known.peer, known.suspected) = (Some(ballot), Some(decider), false);
+            calls.forget_attempts(&database, &decider);
         }
     }
 
@@ -146,8 +150,9 @@ impl Deciders {
     }
 
     pub(crate) fn attempt(&mut self, call: u64, peer: PeerId, now: Moment) {
-        if self.attempts.get(&call).is_none_or(|(at, _)| *at != peer) {
-            self.attempts.insert(call, (peer, now));
+        if self.attempts.get(&call).is_none_or(|it| it.peer != peer) {
+            self.attempts
+                .insert(call, DeciderAttempt { peer, since: now });
         }
     }
 
@@ -159,7 +164,7 @@ impl Deciders {
         decider: Option<PeerId>,
         now: Moment,
     ) {
-        if let Some(((peer, since), known)) = self
+        if let Some((DeciderAttempt { peer, since }, known)) = self
             .attempts
             .remove(&call)
             .zip(self.known.get_mut(&database))
@@ -178,7 +183,7 @@ impl Deciders {
         call: impl Fn(u64) -> Option<&'a Call>,
     ) -> Vec<(u64, DatabaseId, PeerId)> {
         let (mut overdue, mut others) = (Vec::new(), Vec::new());
-        for (&number, &(peer, since)) in &self.attempts {
+        for (&number, &DeciderAttempt { peer, since }) in &self.attempts {
             let Some(call) = call(number) else { continue };
             let is_large = matches!(&call.operation, Operation::Write { payload, .. } if payload.len() > MAX_REROUTED_BYTES);
             let timeout = if is_large {

@@ -6,18 +6,18 @@ mod votes;
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use crdt::ballots::Ballot;
 use crdt::mutation::{Defect, Mutation, active};
-use crdt::{Block, DatabaseId, Dot, RequestId};
+use crdt::{Block, DatabaseId, Dot};
 use kvdb_proto::PeerId;
 
 use crate::Moment;
-use crate::agreement::{Done, Kind, Outcome, Proposed};
+use crate::agreement::{DeciderBallot, Done, Kind, Outcome, Proposed};
 use crate::claims::Readiness;
-use crate::controller::context::Context;
+use crate::controller::context::{Context, MergedProposal};
 use crate::controller::holdings::{Databases, View};
 use crate::limits::SURVEY_DELAY;
+use crate::member::Commit;
 use crate::registry::LINKS_LEVEL;
 use crate::routing::Calls;
 use crate::wire::{Message, Report};
@@ -25,6 +25,21 @@ use crate::wire::{Message, Report};
 use deciders::Deciders;
 use terms::Term;
 use votes::{ConfigurationId, Polls};
+
+/// An unfinished proposal that a survey found, with the highest ballot at that time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct UnsettledProposal {
+    dot: Dot,
+    highest: Option<Ballot>,
+}
+
+/// A call that needs a new route.
+#[derive(Debug)]
+pub(super) struct ReleasedCall {
+    pub(super) call: u64,
+    /// This node is unable to decide the call.
+    pub(super) is_unable: bool,
+}
 
 /// This node's part in the agreement on each database.
 #[derive(Debug, Default)]
@@ -36,10 +51,9 @@ pub(crate) struct PaxosState {
     surveys: BTreeMap<DatabaseId, Moment>,
     /// The survey task in progress for each database.
     surveying: BTreeMap<DatabaseId, u64>,
-    /// The unfinished proposal that the last survey of each database found, with the highest ballot at that time.
-    unsettled: BTreeMap<DatabaseId, (Dot, Option<Ballot>)>,
-    /// Calls that need a new route, and whether this node is unable to decide them.
-    pub(super) released: Vec<(u64, bool)>,
+    /// The unfinished proposal that the last survey of each database found.
+    unsettled: BTreeMap<DatabaseId, UnsettledProposal>,
+    pub(super) released: Vec<ReleasedCall>,
     pub(super) chosen: Vec<Proposed>,
 }
 
@@ -71,25 +85,30 @@ impl Paxos<'_> {
     }
 
     /// Queues a call for the next proposal, and takes over first if necessary.
-    pub(super) fn propose(&mut self, database: DatabaseId, write: (u64, RequestId, Bytes)) {
+    pub(super) fn propose(&mut self, database: DatabaseId, write: Commit) {
+        let (call, ..) = write;
         self.review(database);
         if !self.is_ready(&database) {
-            return self.state.released.push((write.0, true));
+            return self.release(call, true);
         }
         // Another holder may have taken over during the call's quorum check.
         let is_elsewhere =
             |call| self.state.deciders.choose(self.view(), call, true) != Some(self.cx.me);
         if !self.state.terms.contains_key(&database)
-            && self.calls.get(write.0).is_some_and(is_elsewhere)
+            && self.calls.get(call).is_some_and(is_elsewhere)
             && !active(Mutation::FleetAllDecide)
         {
-            return self.state.released.push((write.0, false));
+            return self.release(call, false);
         }
         match self.take_over(database) {
             Some(term) => term.enqueue(write),
-            None => self.state.released.push((write.0, true)),
+            None => self.release(call, true),
         }
         self.advance(database);
+    }
+
+    fn release(&mut self, call: u64, is_unable: bool) {
+        self.state.released.push(ReleasedCall { call, is_unable });
     }
 
     fn take_over(&mut self, database: DatabaseId) -> Option<&mut Term> {
@@ -149,7 +168,7 @@ impl Paxos<'_> {
             .flat_map(Term::end);
         self.state
             .released
-            .extend(calls.map(|call| (call, is_unable)));
+            .extend(calls.map(|call| ReleasedCall { call, is_unable }));
     }
 
     /// Advances the poll and the term as far as the votes, the reports and this node's disk allow.
@@ -199,9 +218,11 @@ impl Paxos<'_> {
         }
         match message {
             Message::Vote(vote) => {
-                self.state
-                    .deciders
-                    .learn(self.calls, database, (vote.ballot, vote.decider));
+                let seen = DeciderBallot {
+                    ballot: vote.ballot,
+                    decider: vote.decider,
+                };
+                self.state.deciders.learn(self.calls, database, seen);
                 self.state.polls.receive(self.cx, database, from, vote);
                 // The decider repeats its vote if it has missed this node's.
                 if from == vote.decider
@@ -218,7 +239,7 @@ impl Paxos<'_> {
             Message::Preempted(ballot, decider) => {
                 self.state
                     .deciders
-                    .learn(self.calls, database, (ballot, decider));
+                    .learn(self.calls, database, DeciderBallot { ballot, decider });
             }
             Message::Merged(last, configuration) => {
                 if ConfigurationId::of(self.cx, &database).is_some_and(|it| it.id == configuration)
@@ -227,7 +248,11 @@ impl Paxos<'_> {
                     self.state.polls.merged(&database, from, last);
                 }
                 if self.cx.local.level >= LINKS_LEVEL {
-                    self.cx.out.merged.push((from, database, last));
+                    self.cx.out.merged.push(MergedProposal {
+                        peer: from,
+                        database,
+                        last,
+                    });
                 }
             }
             Message::Suspect(decider) if decider == self.cx.me => {}
@@ -284,11 +309,11 @@ impl Paxos<'_> {
             .filter(|it| it.awaits(id))
         {
             let successor = match outcome {
-                Outcome::Preempted(Some(it)) if Some(it.0) > term.ballot() => Some(it),
+                Outcome::Preempted(Some(it)) if Some(it.ballot) > term.ballot() => Some(it),
                 _ => None,
             };
-            if let Some(vote) = term.written(self.cx, outcome) {
-                self.state.polls.open(self.cx, database, vote);
+            if let Some((vote, blocks)) = term.written(self.cx, outcome) {
+                self.state.polls.open(self.cx, database, vote, blocks);
                 return self.advance(database);
             }
             match successor {
@@ -312,7 +337,7 @@ impl Paxos<'_> {
         if let Some(highest) = found.highest {
             self.state.deciders.learn(self.calls, database, highest);
         }
-        let unfinished = found.unfinished.as_ref().and_then(|it| it.1.last());
+        let unfinished = found.unfinished.as_ref().and_then(|it| it.blocks.last());
         let has_lost =
             |last: Dot| !found.merged.covers(&last) && unfinished.map(Block::dot) != Some(last);
         if self.cx.debts.inherited(&database).is_some_and(has_lost) {
@@ -322,7 +347,10 @@ impl Paxos<'_> {
         let Some(dot) = found.unsettled else {
             return;
         };
-        let seen = (dot, found.highest.map(|it| it.0));
+        let seen = UnsettledProposal {
+            dot,
+            highest: found.highest.map(|it| it.ballot),
+        };
         self.state.unsettled.insert(database, seen);
         self.state
             .surveys
@@ -401,8 +429,8 @@ impl Paxos<'_> {
                 self.resign(database, true);
             }
             self.calls.abandon(call);
-            if self.state.released.iter().all(|(it, _)| *it != call) {
-                self.state.released.push((call, peer == self.cx.me));
+            if self.state.released.iter().all(|it| it.call != call) {
+                self.release(call, peer == self.cx.me);
             }
         }
     }

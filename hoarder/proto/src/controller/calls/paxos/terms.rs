@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
 use crdt::ballots::{self, Ballot};
-use crdt::{Block, DatabaseId, Dot, RequestId};
+use crdt::{Block, DatabaseId, Dot};
 use kvdb_proto::PeerId;
 
 use super::votes::{ConfigurationId, Polls};
@@ -12,10 +11,9 @@ use crate::Moment;
 use crate::agreement::{Kind, Outcome, Proposed};
 use crate::controller::context::Context;
 use crate::limits::{CHECK_RETRY, MAX_GROUP_BYTES, MAX_GROUP_WRITES};
+use crate::member::Commit;
 use crate::routing::{Calls, Waiting};
 use crate::wire::{Report, Vote};
-
-type Write = (u64, RequestId, Bytes);
 
 /// This node's term as the decider of one database.
 #[derive(Debug)]
@@ -24,9 +22,9 @@ pub(super) struct Term {
     /// `None` until the promise is written.
     identity: Option<ballots::Term>,
     phase: Phase,
-    queue: VecDeque<Write>,
+    queue: VecDeque<Commit>,
     /// The calls of the proposal in progress.
-    batch: Vec<Write>,
+    batch: Vec<Commit>,
     /// A proposal is due even without calls, to replace those of earlier terms.
     owes_proposal: bool,
     asked: Moment,
@@ -78,7 +76,7 @@ impl Term {
         matches!(self.phase, Phase::Writing(id) if id == task)
     }
 
-    pub(super) fn enqueue(&mut self, write: Write) {
+    pub(super) fn enqueue(&mut self, write: Commit) {
         self.queue.push_back(write);
     }
 
@@ -173,17 +171,17 @@ impl Term {
             }
         }
         self.batch.retain(|(call, ..)| calls.get(*call).is_some());
-        let mut bytes: usize = self.batch.iter().map(|write| write.2.len()).sum();
+        let mut bytes: usize = self.batch.iter().map(|(_, _, payload)| payload.len()).sum();
         while self.batch.len() < MAX_GROUP_WRITES
             && bytes < MAX_GROUP_BYTES
-            && let Some(write) = self.queue.pop_front()
+            && let Some((call, request, payload)) = self.queue.pop_front()
         {
             // A call that is past its deadline is not proposed; the next tick fails it.
-            let is_timely = calls.get(write.0).is_some_and(|it| cx.last <= it.deadline);
-            if is_timely && calls.wake(write.0, Waiting::Term) {
-                calls.wait(write.0, Waiting::Verdict, cx.last);
-                bytes += write.2.len();
-                self.batch.push(write);
+            let is_timely = calls.get(call).is_some_and(|it| cx.last <= it.deadline);
+            if is_timely && calls.wake(call, Waiting::Term) {
+                calls.wait(call, Waiting::Verdict, cx.last);
+                bytes += payload.len();
+                self.batch.push((call, request, payload));
             }
         }
         if self.owes_proposal || !self.batch.is_empty() {
@@ -198,6 +196,6 @@ impl Term {
         self.batch
             .into_iter()
             .chain(self.queue)
-            .map(|write| write.0)
+            .map(|(call, ..)| call)
     }
 }

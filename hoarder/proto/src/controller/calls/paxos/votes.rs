@@ -12,9 +12,9 @@ use kvdb_proto::PeerId;
 use sha2::{Digest as _, Sha256};
 use smallvec::SmallVec;
 
-use crate::agreement::{Kind, Outcome};
+use crate::agreement::{DeciderBallot, Kind, Outcome};
 use crate::claims::Readiness;
-use crate::controller::context::Context;
+use crate::controller::context::{CachedConfigurationId, Context, MergedProposal};
 use crate::controller::holdings::{Databases, View};
 use crate::registry::{Holders, LINKS_LEVEL};
 use crate::wire::{Frame, Message, Vote};
@@ -27,8 +27,12 @@ pub(super) struct ConfigurationId {
 
 impl ConfigurationId {
     pub(super) fn of(cx: &Context, database: &DatabaseId) -> Option<Self> {
-        if let Some((_, id)) = cx.configuration_id.get().filter(|it| it.0 == *database) {
-            return Some(Self { id });
+        if let Some(cached) = cx
+            .configuration_id
+            .get()
+            .filter(|it| it.database == *database)
+        {
+            return Some(Self { id: cached.id });
         }
         cx.registry.live(database)?;
         let Holders {
@@ -49,7 +53,10 @@ impl ConfigurationId {
             hash.update([u8::from(claim.was_ready)]);
         }
         let id = *hash.finalize().first_chunk()?;
-        cx.configuration_id.set(Some((*database, id)));
+        cx.configuration_id.set(Some(CachedConfigurationId {
+            database: *database,
+            id,
+        }));
         Some(Self { id })
     }
 
@@ -132,12 +139,13 @@ impl Polls {
         if poll.vote == vote {
             poll.count(from);
         }
-        let higher = match poll.phase {
-            Phase::Preempted(ballot, decider) => (ballot, decider),
-            _ => (poll.vote.ballot, poll.vote.decider),
-        };
-        if from == vote.decider && higher.0 > vote.ballot {
-            cx.send(from, database, &Message::Preempted(higher.0, higher.1));
+        let higher = poll.highest();
+        if from == vote.decider && higher.ballot > vote.ballot {
+            cx.send(
+                from,
+                database,
+                &Message::Preempted(higher.ballot, higher.decider),
+            );
         }
     }
 
@@ -146,7 +154,8 @@ impl Polls {
         &mut self,
         cx: &mut Context,
         database: DatabaseId,
-        (vote, blocks): (Vote, Option<Vec<Block>>),
+        vote: Vote,
+        blocks: Option<Vec<Block>>,
     ) {
         self.receive(cx, database, cx.me, vote);
         if let Some((poll, blocks)) = self.0.get_mut(&database).zip(blocks)
@@ -278,7 +287,11 @@ impl Polls {
                     cx.send(poll.vote.decider, database, &merged);
                     // The decider extracts the blocks from its own proposal, so it has them already.
                     if cx.local.level >= LINKS_LEVEL {
-                        cx.out.merged.push((poll.vote.decider, database, last));
+                        cx.out.merged.push(MergedProposal {
+                            peer: poll.vote.decider,
+                            database,
+                            last,
+                        });
                     }
                 }
             }
@@ -331,7 +344,7 @@ impl Polls {
                 self.cast(cx, databases, database);
             }
             (Outcome::Inspected(found), _) if may_vote => match found.highest {
-                Some((ballot, decider))
+                Some(DeciderBallot { ballot, decider })
                     if ballot > poll.vote.ballot && !active(Mutation::FleetAllDecide) =>
                 {
                     poll.phase = Phase::Preempted(ballot, decider);
@@ -344,8 +357,8 @@ impl Polls {
                     }
                 }
                 _ => {
-                    let blocks = found.unfinished.filter(|(dot, _)| *dot == poll.vote.dot());
-                    poll.phase = Phase::Voted(blocks.map(|it| it.1).unwrap_or_default());
+                    let blocks = found.unfinished.filter(|it| it.dot == poll.vote.dot());
+                    poll.phase = Phase::Voted(blocks.map(|it| it.blocks).unwrap_or_default());
                     self.cast(cx, databases, database);
                 }
             },
@@ -367,11 +380,8 @@ impl Polls {
     }
 
     /// The highest ballot that the poll has seen, with its decider.
-    pub(super) fn highest(&self, database: &DatabaseId) -> Option<(Ballot, PeerId)> {
-        self.0.get(database).map(|poll| match poll.phase {
-            Phase::Preempted(ballot, decider) => (ballot, decider),
-            _ => (poll.vote.ballot, poll.vote.decider),
-        })
+    pub(super) fn highest(&self, database: &DatabaseId) -> Option<DeciderBallot> {
+        self.0.get(database).map(Poll::highest)
     }
 
     pub(super) fn remove(&mut self, database: &DatabaseId) {
@@ -384,6 +394,16 @@ fn defers_sync(cx: &Context, database: &DatabaseId) -> bool {
 }
 
 impl Poll {
+    fn highest(&self) -> DeciderBallot {
+        match self.phase {
+            Phase::Preempted(ballot, decider) => DeciderBallot { ballot, decider },
+            _ => DeciderBallot {
+                ballot: self.vote.ballot,
+                decider: self.vote.decider,
+            },
+        }
+    }
+
     /// Returns whether the vote is new.
     fn count(&mut self, voter: PeerId) -> bool {
         let is_new = !self.voters.contains(&voter);
