@@ -8,6 +8,14 @@ use crate::time::Time;
 /// The start of the simulation in Unix milliseconds, late enough for negative offsets.
 const BEGINNING_MS: i128 = 1_767_225_600_000;
 
+/// The time on a node's disk.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SavedTime {
+    pub(crate) anchor: Anchor,
+    /// The machine has run since without a restart.
+    pub(crate) is_same_boot: bool,
+}
+
 /// One node's wall clock.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeClock {
@@ -17,8 +25,7 @@ pub struct NodeClock {
     since: Time,
     /// The time of the running process.
     pub(crate) time: NodeTime,
-    /// The time on the node's disk, and whether the machine has run since without a restart.
-    pub(crate) saved: Option<(Anchor, bool)>,
+    pub(crate) saved: Option<SavedTime>,
 }
 
 impl NodeClock {
@@ -50,21 +57,23 @@ impl NodeClock {
         let Some(anchor) = self.time.to_save(self.reading(now)) else {
             return;
         };
-        let is_current = |(old, is_same_boot): (Anchor, bool)| {
-            is_same_boot
-                && old.predicts(&anchor)
-                && now < Time(old.at.boot_us) + Time::from_duration(SAVED_AGE / 2)
+        let is_current = |old: SavedTime| {
+            old.is_same_boot
+                && old.anchor.predicts(&anchor)
+                && now < Time(old.anchor.at.boot_us) + Time::from_duration(SAVED_AGE / 2)
         };
         if !self.saved.is_some_and(is_current) {
-            self.saved = Some((anchor, true));
+            self.saved = Some(SavedTime {
+                anchor,
+                is_same_boot: true,
+            });
         }
     }
 
     pub(crate) fn resumed(&self, now: Time) -> Resumed {
-        self.saved
-            .map_or(Resumed::Unsaved(Offset(0)), |(anchor, is_same_boot)| {
-                anchor.resume(is_same_boot, self.reading(now))
-            })
+        self.saved.map_or(Resumed::Unsaved(Offset(0)), |it| {
+            it.anchor.resume(it.is_same_boot, self.reading(now))
+        })
     }
 
     pub(crate) fn reading(&self, now: Time) -> Reading {

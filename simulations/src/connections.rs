@@ -6,7 +6,9 @@ use kvdb_proto::replication::gossip::Verdict;
 use kvdb_proto::replication::machine::{Input, StreamEvent};
 use kvdb_proto::{Multiaddr, PeerId};
 
-use crate::net::{Both, Conn, ConnId, DIAL_TIMEOUT, PING_INTERVAL, PING_TIMEOUT, Side, message_id};
+use crate::net::{
+    Both, Conn, ConnId, DIAL_TIMEOUT, NodePair, PING_INTERVAL, PING_TIMEOUT, Side, message_id,
+};
 use crate::observe::{NodeId, Observation};
 use crate::time::Time;
 use crate::world::{Event, GossipMessage, World};
@@ -32,7 +34,7 @@ impl World {
             && self
                 .net
                 .by_pair
-                .get(&(from.min(to), from.max(to)))
+                .get(&NodePair::of(from, to))
                 .is_some_and(|conns| !conns.is_empty())
         {
             let busy = self.net.conns_of(from, to).next().is_some() || self.dialling(from, to);
@@ -53,7 +55,7 @@ impl World {
         self.net.conns.insert(number, conn);
         self.net
             .by_pair
-            .entry((from.min(to), from.max(to)))
+            .entry(NodePair::of(from, to))
             .or_default()
             .push(number);
         // TCP's handshake, noise and yamux: three round trips.
@@ -74,7 +76,7 @@ impl World {
         let ids = self
             .net
             .by_pair
-            .get(&(from.min(to), from.max(to)))
+            .get(&NodePair::of(from, to))
             .into_iter()
             .flatten();
         ids.filter_map(|id| self.net.conns.get(id))

@@ -46,7 +46,19 @@ struct Add {
 }
 
 /// A node, and the writer of its process if it is a member.
-type Caller = (NodeId, u64);
+#[derive(Debug, Clone, Copy)]
+struct CounterCaller {
+    node: NodeId,
+    member_writer: u64,
+}
+
+/// One write of a local add: the put of a writer's subtotal, or a lookup under a writer.
+#[derive(Debug)]
+struct AddStep {
+    writer: u64,
+    op: WriteOp,
+    is_put: bool,
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
@@ -89,12 +101,16 @@ impl World {
         if self.fleet.directives.counters {
             self.fleet.counters.writers.remove(&id);
             let member_writer = self.random.next();
-            self.add_later((id, member_writer));
+            self.add_later(CounterCaller {
+                node: id,
+                member_writer,
+            });
         }
     }
 
     /// A node's adds take turns.
-    fn add_later(&mut self, caller @ (id, _): Caller) {
+    fn add_later(&mut self, caller: CounterCaller) {
+        let id = caller.node;
         let pause = Time(self.random.exponential(PAUSE.0));
         self.spawn(id, pause, move |world| {
             let has_begun = if world.fleet.members.contains(&id) {
@@ -151,7 +167,8 @@ impl World {
     }
 
     /// `CounterWriter::add` on a member: a listing with a quorum check, and a put that the holders agree on.
-    fn add_at_member(&mut self, caller @ (id, _): Caller) -> Option<()> {
+    fn add_at_member(&mut self, caller: CounterCaller) -> Option<()> {
+        let id = caller.node;
         let add = self.draw_add(id)?;
         let is_confirmed = |it: &Add| it.is_done && self.fleet.members.contains(&it.origin);
         let least = self.fleet.counters.sum(is_confirmed);
@@ -174,8 +191,9 @@ impl World {
         })
     }
 
-    fn put_at_member(&mut self, caller @ (id, run): Caller, add: Add, tally: &Tally) -> Option<()> {
-        let writer = tally.writer_for(run, add.amount);
+    fn put_at_member(&mut self, caller: CounterCaller, add: Add, tally: &Tally) -> Option<()> {
+        let id = caller.node;
+        let writer = tally.writer_for(caller.member_writer, add.amount);
         let op = tally.add(key_of(writer)?, writer, add.amount)?;
         let put = Asked {
             request: add.request,
@@ -206,7 +224,8 @@ impl World {
 
     /// `CounterWriter::add` on other nodes: looks for a request that has a marker under every other writer, and then replaces this
     /// writer's subtotal. An add that began elsewhere is only looked for.
-    fn add_locally(&mut self, caller @ (id, _): Caller) -> Option<()> {
+    fn add_locally(&mut self, caller: CounterCaller) -> Option<()> {
+        let id = caller.node;
         let (database, tally) = self.local_tally(id)?;
         let (merged, add) = (self.stored(id, &database)?, self.draw_add(id)?);
         let writers = &mut self.fleet.counters.writers;
@@ -225,22 +244,32 @@ impl World {
         let is_retry = has_record(copy, (marker_of(add)?, None), &view).ok()?;
         let others = tally.others(writer).into_iter().filter(|_| is_retry);
         let searched = others.chain(put.is_none().then_some(writer));
-        let mut steps = Vec::from_iter(put.map(|op| (writer, op, true)));
+        let mut steps = Vec::from_iter(put.map(|op| AddStep {
+            writer,
+            op,
+            is_put: true,
+        }));
         for other in searched {
-            steps.push((other, lookup(key_of(other)?), false));
+            steps.push(AddStep {
+                writer: other,
+                op: lookup(key_of(other)?),
+                is_put: false,
+            });
         }
-        self.continue_add(caller, (database, add), steps);
+        self.continue_add(caller, database, add, steps);
         Some(())
     }
 
-    /// Commits the steps from the last to the first, until one succeeds. Each has a writer and an op, which may be the put.
+    /// Commits the steps from the last to the first, until one succeeds.
     fn continue_add(
         &mut self,
-        caller @ (id, _): Caller,
-        (database, add): (DatabaseId, Add),
-        mut steps: Vec<(u64, WriteOp, bool)>,
+        caller: CounterCaller,
+        database: DatabaseId,
+        add: Add,
+        mut steps: Vec<AddStep>,
     ) {
-        let Some((writer, op, is_put)) = steps.pop() else {
+        let id = caller.node;
+        let Some(AddStep { writer, op, is_put }) = steps.pop() else {
             if add.origin != id {
                 self.count("adds_unknown_elsewhere");
             }
@@ -253,7 +282,8 @@ impl World {
             ..Write::default()
         };
         self.write_locally(
-            (id, database),
+            id,
+            database,
             write,
             Durability::Sync,
             move |world, result| {
@@ -270,7 +300,7 @@ impl World {
                         world.added(id, add, &written.ops, "adds_found_under_earlier_writer");
                     }
                     Err(WriteError::Refused(WriteRefusal::Condition { .. })) => {
-                        return world.continue_add(caller, (database, add), steps);
+                        return world.continue_add(caller, database, add, steps);
                     }
                     Err(_) => {}
                 }

@@ -14,6 +14,8 @@ use crdt::{
 use hoarder_proto::StoreId;
 use thiserror::Error;
 
+use crate::ids::{BlockId, DatabaseKey};
+
 /// An injected or real error of the store.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum DiskError {
@@ -52,12 +54,20 @@ pub struct DiskFaults {
     pub full: bool,
     /// The process ends during the next commit, which is written but not synced.
     pub end_in_commit: bool,
-    damaged_rows: BTreeSet<(DatabaseId, Key)>,
-    damaged_blocks: BTreeSet<(DatabaseId, Dot)>,
+    damaged_rows: BTreeSet<DatabaseKey>,
+    damaged_blocks: BTreeSet<BlockId>,
 }
 
 /// One batch, as it was committed.
 pub type Batch = Rc<[WriteSet]>;
+
+/// The write sets that a deleted database had in one batch.
+#[derive(Debug, Clone)]
+struct DeletedSets {
+    /// The batch's position in the history.
+    at: usize,
+    sets: Batch,
+}
 
 /// A database that was deleted.
 #[derive(Debug, Clone)]
@@ -66,7 +76,16 @@ struct Deleted {
     /// The number of batches before the deletion.
     at: usize,
     /// Its write sets in those batches.
-    had: Vec<(usize, Batch)>,
+    had: Vec<DeletedSets>,
+}
+
+/// A version of the store's id and opening count.
+#[derive(Debug, Clone)]
+struct StoreOpening {
+    /// The number of batches before it.
+    at: usize,
+    store: StoreId,
+    opening: u64,
 }
 
 /// The disk of one node.
@@ -82,8 +101,8 @@ pub struct SimDisk {
     said: usize,
     /// Databases that were deleted, in order.
     deleted: Vec<Deleted>,
-    /// Each version of the store's id and opening count, after the number of batches before it.
-    states: Vec<(usize, StoreId, u64)>,
+    /// Oldest first.
+    states: Vec<StoreOpening>,
     /// What goes wrong.
     pub faults: DiskFaults,
 }
@@ -113,7 +132,10 @@ impl SimDisk {
                 .cloned()
                 .partition(|set| set.database == database);
             if !of_it.is_empty() {
-                had.push((at, of_it.into()));
+                had.push(DeletedSets {
+                    at,
+                    sets: of_it.into(),
+                });
                 *batch = others.into();
             }
         }
@@ -138,28 +160,26 @@ impl SimDisk {
     /// The store's id and opening count.
     #[must_use]
     pub fn state(&self) -> Option<(StoreId, u64)> {
-        self.states
-            .last()
-            .map(|(_, store, opening)| (*store, *opening))
+        self.states.last().map(|it| (it.store, it.opening))
     }
 
     /// Writes them down, synced.
     pub fn set_state(&mut self, store: StoreId, opening: u64) {
-        self.states.push((self.history.len(), store, opening));
+        self.states.push(StoreOpening {
+            at: self.history.len(),
+            store,
+            opening,
+        });
     }
 
     /// Restores an image from before the last opening, if there is one. Returns the number of lost batches.
     pub fn restore_opening(&mut self, which: u64) -> usize {
-        let last = self
-            .states
-            .last()
-            .map_or(0, |(at, _, _)| *at)
-            .min(self.synced);
+        let last = self.states.last().map_or(0, |it| it.at).min(self.synced);
         if last == 0 {
             return 0;
         }
         let batches = usize::try_from(which % last as u64).unwrap_or(0);
-        self.states.retain(|(at, _, _)| *at <= batches);
+        self.states.retain(|it| it.at <= batches);
         while self
             .deleted
             .last()
@@ -169,7 +189,7 @@ impl SimDisk {
                 break;
             };
             self.databases.insert(database);
-            for (at, sets) in had {
+            for DeletedSets { at, sets } in had {
                 if let Some(batch) = self.history.get_mut(at) {
                     *batch = batch.iter().chain(sets.iter()).cloned().collect();
                 }
@@ -268,12 +288,14 @@ impl SimDisk {
 
     /// Corrupts a row until it is rewritten.
     pub fn damage_row(&mut self, database: DatabaseId, key: Key) {
-        self.faults.damaged_rows.insert((database, key));
+        self.faults
+            .damaged_rows
+            .insert(DatabaseKey { database, key });
     }
 
     /// Corrupts a block.
     pub fn damage_block(&mut self, database: DatabaseId, dot: Dot) {
-        self.faults.damaged_blocks.insert((database, dot));
+        self.faults.damaged_blocks.insert(BlockId { database, dot });
     }
 
     /// Whether any record is corrupt.
@@ -352,7 +374,7 @@ impl Store for SimDisk {
                 {
                     self.faults
                         .damaged_rows
-                        .remove(&(set.database, row.key.clone()));
+                        .remove(&DatabaseKey::new(set.database, row.key.clone()));
                 }
             }
         }
@@ -379,7 +401,7 @@ impl SimView<'_> {
     fn row_read(&self, key: &Key) -> Result<(), DiskError> {
         self.disk.read()?;
         let damaged = &self.disk.faults.damaged_rows;
-        if !damaged.is_empty() && damaged.contains(&(self.database, key.clone())) {
+        if !damaged.is_empty() && damaged.contains(&DatabaseKey::new(self.database, key.clone())) {
             Err(DiskError::Damaged)
         } else {
             Ok(())
@@ -403,7 +425,7 @@ impl SimView<'_> {
     fn block_read(&self, dot: &Dot) -> Result<(), DiskError> {
         self.disk.read()?;
         let damaged = &self.disk.faults.damaged_blocks;
-        if damaged.contains(&(self.database, *dot)) {
+        if damaged.contains(&BlockId::new(self.database, *dot)) {
             Err(DiskError::Damaged)
         } else {
             Ok(())

@@ -7,6 +7,7 @@ use kvdb_proto::replication::internal::outgoing;
 use kvdb_proto::replication::machine::{Input, Output, Ticket};
 use kvdb_proto::replication::ranges::read_range;
 
+use crate::engine::DeliverySize;
 use crate::net::Side;
 use crate::node::{Reservation, Sender};
 use crate::observe::{NodeId, Observation};
@@ -178,7 +179,8 @@ impl World {
                     let refusal = Err(kvdb_proto::WriteError::Read {
                         cause: "no read quorum".to_owned(),
                     });
-                    world.session_delivered(id, session, (bytes, count), room, database, refusal);
+                    let size = DeliverySize { bytes, count };
+                    world.session_delivered(id, session, size, room, database, refusal);
                 };
                 if needs_check {
                     self.check_quorum(id, database, deliver);

@@ -11,8 +11,9 @@ use kvdb_proto::replication::machine::Input;
 
 use crdt::{Durability, Store as _};
 
+use crate::clock::SavedTime;
 use crate::disk::{Batch, SimDisk};
-use crate::node::Sender;
+use crate::node::{RunningSync, Sender, WaitingWork};
 use crate::observe::{End, NodeId, Observation};
 use crate::time::Time;
 use crate::world::{Event, ReadJob, World};
@@ -21,6 +22,13 @@ use crate::world::{Event, ReadJob, World};
 const COMMIT: (u64, u64) = (20, 40);
 /// The mean duration of an fsync in microseconds.
 const SYNC: u64 = 1_500;
+
+/// The size and the number of the blocks that a session hands to the engine.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DeliverySize {
+    pub(crate) bytes: u64,
+    pub(crate) count: usize,
+}
 
 /// Whether a turn with this task waits for an fsync.
 pub(crate) fn syncs(task: &Task) -> bool {
@@ -101,7 +109,12 @@ impl World {
         let bytes = work.bytes();
         let cost = inbox_cost(bytes);
         if !process.lobby.is_empty() || process.inbox_used + cost > MAX_INBOX_BYTES {
-            process.lobby.push_back((deadline, work, bytes, sender));
+            process.lobby.push_back(WaitingWork {
+                deadline,
+                work,
+                bytes,
+                sender,
+            });
             let incarnation = self.incarnation(id);
             self.count("inbox_full");
             self.at(deadline, Event::Lobby(id, incarnation));
@@ -305,7 +318,7 @@ impl World {
                 self.answered(client, attempt, id, &answer);
             }
             (Sender::Crowd(client, database, request, ops), Reply::Written(answer)) => {
-                self.crowd_answered(id, (client, database, request), &ops, &answer);
+                self.crowd_answered(id, client, database, request, &ops, &answer);
             }
             (
                 Sender::Session {
@@ -317,7 +330,8 @@ impl World {
                 },
                 Reply::Delivered(answer),
             ) => {
-                self.session_delivered(id, session, (bytes, count), room, database, answer);
+                let size = DeliverySize { bytes, count };
+                self.session_delivered(id, session, size, room, database, answer);
             }
             (Sender::Gossip(database, from, author), Reply::Delivered(answer)) => {
                 let delivery = answer.ok();
@@ -362,7 +376,7 @@ impl World {
         &mut self,
         id: NodeId,
         session: kvdb_proto::replication::sync::SessionId,
-        (bytes, count): (u64, usize),
+        DeliverySize { bytes, count }: DeliverySize,
         room: Vec<crate::node::Reservation>,
         database: crdt::DatabaseId,
         answer: Result<kvdb_proto::engine::types::Delivery, WriteError>,
@@ -395,14 +409,23 @@ impl World {
             let Some(process) = self.process_mut(id) else {
                 return;
             };
-            let Some((deadline, _, bytes, _)) = process.lobby.front() else {
+            let Some(WaitingWork {
+                deadline, bytes, ..
+            }) = process.lobby.front()
+            else {
                 break;
             };
             let (late, cost) = (*deadline <= now, inbox_cost(*bytes));
             if !late && process.inbox_used + cost > MAX_INBOX_BYTES {
                 break;
             }
-            let Some((_, work, bytes, sender)) = process.lobby.pop_front() else {
+            let Some(WaitingWork {
+                work,
+                bytes,
+                sender,
+                ..
+            }) = process.lobby.pop_front()
+            else {
                 break;
             };
             if late {
@@ -460,7 +483,10 @@ impl World {
         if entries.is_empty() {
             return;
         }
-        process.sync_began = Some((now, process.engine.commits()));
+        process.sync_began = Some(RunningSync {
+            began: now,
+            commits: process.engine.commits(),
+        });
         let mark = process.engine.store().begin_sync();
         let takes = Time(COMMIT.0 + self.random.exponential(SYNC) * factor);
         self.after(takes, Event::EndSync(id, incarnation, entries, mark));
@@ -489,7 +515,7 @@ impl World {
                 None
             }
         };
-        if let Some((began, commits)) = process.sync_began.take() {
+        if let Some(RunningSync { began, commits }) = process.sync_began.take() {
             let beside = process.engine.has_only_background_commits(commits);
             process.sync_schedule.synced(
                 began.since(process.started).duration(),
@@ -580,7 +606,10 @@ impl World {
         node.clock.time = kvdb_proto::clock::internal::NodeTime::default();
         node.clock.saved = match how {
             End::Process | End::Gone => node.clock.saved,
-            End::Power | End::Restored => node.clock.saved.map(|it| (it.0, false)),
+            End::Power | End::Restored => node.clock.saved.map(|it| SavedTime {
+                is_same_boot: false,
+                ..it
+            }),
             End::Disk => None,
         };
         node.gone |= how == End::Gone;

@@ -273,8 +273,8 @@ impl World {
     pub(crate) fn sound_path(&self, from: NodeId, to: NodeId) -> crate::net::Path {
         let mut path = self.scenario.path();
         let far = self.fleet.directives.far;
-        if let Some((_, delay)) = far.filter(|(node, _)| [from, to].contains(node)) {
-            path.latency.0 += delay.0;
+        if let Some(far) = far.filter(|it| [from, to].contains(&it.node)) {
+            path.latency.0 += far.delay.0;
         }
         path
     }

@@ -66,6 +66,7 @@ pub mod fleet;
 mod gate;
 mod groups;
 mod hostile;
+mod ids;
 mod maintenance;
 pub mod net;
 pub mod node;

@@ -190,13 +190,36 @@ pub(crate) struct Stream {
     pub(crate) room: Both<Rc<Cell<u64>>>,
 }
 
+/// One side of a sync stream.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StreamSide {
+    pub(crate) stream: StreamId,
+    pub(crate) side: Side,
+}
+
+/// Two nodes, regardless of direction.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct NodePair {
+    low: NodeId,
+    high: NodeId,
+}
+
+impl NodePair {
+    pub(crate) fn of(one: NodeId, other: NodeId) -> Self {
+        Self {
+            low: one.min(other),
+            high: one.max(other),
+        }
+    }
+}
+
 /// All of it.
 #[derive(Debug, Default)]
 pub(crate) struct Net {
     nodes: usize,
     paths: Vec<Path>,
     pub(crate) conns: BTreeMap<ConnId, Conn>,
-    pub(crate) by_pair: BTreeMap<(NodeId, NodeId), Vec<ConnId>>,
+    pub(crate) by_pair: BTreeMap<NodePair, Vec<ConnId>>,
     pub(crate) streams: BTreeMap<StreamId, Stream>,
     pub(crate) verified: Verified,
     pub(crate) next: u64,
@@ -240,7 +263,7 @@ impl Net {
         node: NodeId,
         with: NodeId,
     ) -> impl Iterator<Item = (ConnId, Side)> + '_ {
-        let pair = (node.min(with), node.max(with));
+        let pair = NodePair::of(node, with);
         let ids = self.by_pair.get(&pair).into_iter().flatten();
         ids.filter_map(move |id| {
             let conn = self.conns.get(id)?;
@@ -267,10 +290,7 @@ impl Net {
             .is_some_and(|conn| !conn.up.0 && !conn.up.1)
             && let Some(conn) = self.conns.remove(&id)
         {
-            let pair = (
-                conn.nodes.0.min(conn.nodes.1),
-                conn.nodes.0.max(conn.nodes.1),
-            );
+            let pair = NodePair::of(conn.nodes.0, conn.nodes.1);
             if let Some(ids) = self.by_pair.get_mut(&pair) {
                 ids.retain(|other| *other != id);
             }

@@ -25,7 +25,7 @@ use crate::clock::NodeClock;
 use crate::disk::SimDisk;
 use crate::faults::Stalls;
 use crate::maintenance::Callback;
-use crate::net::{Side, StreamId};
+use crate::net::{StreamId, StreamSide};
 use crate::observe::{ClientId, End, NodeId};
 use crate::random::Random;
 use crate::time::Time;
@@ -94,6 +94,23 @@ pub enum Sender {
     Nobody,
 }
 
+/// Work that waits for inbox capacity.
+#[derive(Debug)]
+pub(crate) struct WaitingWork {
+    pub(crate) deadline: Time,
+    pub(crate) work: Task,
+    pub(crate) bytes: usize,
+    pub(crate) sender: Sender,
+}
+
+/// A background fsync in progress.
+#[derive(Debug)]
+pub(crate) struct RunningSync {
+    pub(crate) began: Time,
+    /// The number of commits before it.
+    pub(crate) commits: u64,
+}
+
 /// A process that runs.
 #[derive(Debug)]
 #[expect(
@@ -109,8 +126,7 @@ pub struct Process {
     /// The uptime for which the gate's timer is set.
     pub(crate) gate_wake: Option<std::time::Duration>,
     pub(crate) queue: WorkQueue<(usize, Sender)>,
-    /// Work that waits for inbox capacity, with its deadline.
-    pub(crate) lobby: VecDeque<(Time, Task, usize, Sender)>,
+    pub(crate) lobby: VecDeque<WaitingWork>,
     /// The tasks of the turn in progress.
     pub(crate) turn: Vec<Task>,
     pub(crate) inbox_used: usize,
@@ -121,12 +137,11 @@ pub struct Process {
     pub(crate) suspended: Option<Time>,
     pub(crate) busy: bool,
     pub(crate) sync_due: bool,
-    /// The start of the running fsync, and the number of commits before it.
-    pub(crate) sync_began: Option<(Time, u64)>,
+    pub(crate) sync_began: Option<RunningSync>,
     pub(crate) sync_schedule: SyncSchedule,
     pub(crate) events_due: bool,
     pub(crate) wake_at: Option<Time>,
-    pub(crate) links: BTreeMap<NodeId, (StreamId, Side)>,
+    pub(crate) links: BTreeMap<NodeId, StreamSide>,
     pub(crate) topics: BTreeSet<String>,
     /// What the connected peers said they are subscribed to.
     pub(crate) subscribed: BTreeMap<NodeId, BTreeSet<String>>,

@@ -10,6 +10,7 @@ use crdt::{
 use kvdb_proto::engine::types::{Delivery, WriteError, Written};
 use kvdb_proto::watch::{WatchEvent, WatchToken};
 
+use crate::ids::NodeKey;
 use crate::node::Node;
 use crate::time::Time;
 
@@ -18,7 +19,7 @@ pub type NodeId = usize;
 
 /// The values that each replica has set aside at a key; none for a delete.
 pub(crate) type Excluded =
-    std::collections::BTreeMap<(NodeId, crdt::Key), std::collections::BTreeSet<bytes::Bytes>>;
+    std::collections::BTreeMap<NodeKey, std::collections::BTreeSet<bytes::Bytes>>;
 /// A client of the world, from 0.
 pub type ClientId = usize;
 

@@ -10,7 +10,8 @@ use crate::random::Random;
 pub(crate) fn vary(
     ops: &[LocalOp],
     row: impl Fn(&Key) -> Option<Row>,
-    (percent, now): (u64, WallTime),
+    percent: u64,
+    now: WallTime,
     random: &mut Random,
 ) -> Vec<WriteOp> {
     let mut all: Vec<_> = ops.iter().cloned().map(WriteOp::from).collect();

@@ -23,8 +23,10 @@ pub fn drawn(scenario: &Scenario, seed: u64) -> Scenario {
         crate::fleet::mix::draw(&mut drawn, &mut random);
         return drawn;
     }
-    if let Some((drill, earliest)) = directives.drill {
-        drill.draw(earliest, &mut drawn, &mut random);
+    if let Some(planned) = directives.drill {
+        planned
+            .drill
+            .draw(planned.earliest, &mut drawn, &mut random);
         return drawn;
     }
     if scenario.fleet.members > 0 {

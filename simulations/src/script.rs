@@ -232,7 +232,7 @@ pub(crate) fn enter(world: &mut World) {
         .directives
         .steps
         .iter()
-        .map(|(at, _)| *at)
+        .map(|it| it.at)
         .collect();
     for (index, at) in script
         .acts
@@ -364,8 +364,15 @@ impl World {
             return;
         };
         if self.process(node).is_some() {
-            let write = (Write::from_local(ops, None), Durability::Buffered);
-            self.submit_write(SCRIPT_CLIENT, (node, database), write, Sender::Nobody);
+            let (write, durability) = (Write::from_local(ops, None), Durability::Buffered);
+            self.submit_write(
+                SCRIPT_CLIENT,
+                node,
+                database,
+                write,
+                durability,
+                Sender::Nobody,
+            );
         }
     }
 }

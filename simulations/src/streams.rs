@@ -19,7 +19,9 @@ use kvdb_proto::replication::wire::{ErrorCode, Frame, SnapshotFrame};
 use rustc_hash::FxHashMap;
 
 use crate::fleet::FleetEvent;
-use crate::net::{Both, ConnId, Flow, Item, STREAM_WINDOW_BYTES, Side, Stream, StreamId};
+use crate::net::{
+    Both, ConnId, Flow, Item, STREAM_WINDOW_BYTES, Side, Stream, StreamId, StreamSide,
+};
 use crate::node::Reservation;
 use crate::observe::{NodeId, Observation};
 use crate::time::Time;
@@ -119,7 +121,10 @@ impl World {
         let Some(peer) = self.peer_of(from) else {
             return;
         };
-        self.arriving = Some((id, Side::Second));
+        self.arriving = Some(StreamSide {
+            stream: id,
+            side: Side::Second,
+        });
         self.input(to, Input::StreamAccepted(peer));
         self.arriving = None;
         let taken = self
@@ -156,7 +161,10 @@ impl World {
         let Some(peer) = self.peer_of(other) else {
             return;
         };
-        self.arriving = Some((id, Side::First));
+        self.arriving = Some(StreamSide {
+            stream: id,
+            side: Side::First,
+        });
         self.input(me, Input::StreamOpened(peer, Ok(())));
         self.arriving = None;
         if self
@@ -170,7 +178,8 @@ impl World {
     }
 
     pub(crate) fn link(&mut self, id: NodeId, peer: PeerId, epoch: u64) {
-        let (Some((stream, side)), Some(other)) = (self.arriving.take(), self.node_of(&peer))
+        let (Some(StreamSide { stream, side }), Some(other)) =
+            (self.arriving.take(), self.node_of(&peer))
         else {
             return;
         };
@@ -178,12 +187,13 @@ impl World {
             return;
         };
         *state.epochs.of(side) = Some(epoch);
-        let before = self
-            .nodes
-            .get_mut(id)
-            .and_then(|node| node.process_mut()?.links.insert(other, (stream, side)));
-        if let Some((before, side)) = before {
-            self.let_go(before, side);
+        let before = self.nodes.get_mut(id).and_then(|node| {
+            node.process_mut()?
+                .links
+                .insert(other, StreamSide { stream, side })
+        });
+        if let Some(before) = before {
+            self.let_go(before.stream, before.side);
         }
         self.at(self.now, Event::ReadOn(stream, side));
     }
@@ -196,7 +206,7 @@ impl World {
             .nodes
             .get_mut(id)
             .and_then(|node| node.process_mut()?.links.remove(&other));
-        if let Some((stream, side)) = link {
+        if let Some(StreamSide { stream, side }) = link {
             self.let_go(stream, side);
         }
     }
@@ -260,7 +270,9 @@ impl World {
             .get(id)
             .and_then(|node| node.process()?.links.get(&other))
             .copied();
-        let Some((stream, side)) = link else { return };
+        let Some(StreamSide { stream, side }) = link else {
+            return;
+        };
         if matches!(frame, AnyFrame::Packed(_)) {
             self.count("frames_packed");
         }

@@ -189,7 +189,7 @@ impl World {
                 ..Write::default()
             };
             let sender = Sender::Client(id, number);
-            self.submit_write(id, (node, database), (write, durability), sender);
+            self.submit_write(id, node, database, write, durability, sender);
         }
     }
 
@@ -257,7 +257,7 @@ impl World {
             } = client.next(id, database, now, &workload);
             let write = Write::from_local(ops.clone(), Some(request));
             let sender = Sender::Crowd(id, database, request, ops);
-            self.submit_write(id, (node, database), (write, Durability::Buffered), sender);
+            self.submit_write(id, node, database, write, Durability::Buffered, sender);
         }
         true
     }
@@ -266,7 +266,9 @@ impl World {
     pub(crate) fn crowd_answered(
         &mut self,
         node: NodeId,
-        (client, database, request): (ClientId, DatabaseId, RequestId),
+        client: ClientId,
+        database: DatabaseId,
+        request: RequestId,
         ops: &[LocalOp],
         answer: &Result<Written, WriteError>,
     ) {
@@ -374,7 +376,7 @@ impl Attempt {
             }
         }
         let row = |key: &Key| store?.view(&self.database).ok()?.row(key).ok();
-        self.exact = ops::vary(&self.ops, row, (directives.update_percent, now), random);
+        self.exact = ops::vary(&self.ops, row, directives.update_percent, now, random);
         self.ops = self.exact.iter().map(|op| op.to_local(now)).collect();
     }
 

@@ -14,7 +14,7 @@ use kvdb_proto::replication::sync::{ReadFrom, SessionId};
 
 use crate::fleet::{Fleet, FleetEvent};
 use crate::maintenance::purge::Purges;
-use crate::net::{ConnId, Net, Side, StreamId};
+use crate::net::{ConnId, Net, Side, StreamId, StreamSide};
 use crate::node::{Node, Process, Reservation, Sender};
 use crate::observe::{Checker, ClientId, NodeId, Observation, Violation, WorldView};
 use crate::random::Random;
@@ -207,7 +207,7 @@ pub struct World {
     pub(crate) faults: crate::faults::Plan,
     events: u64,
     /// The incoming stream that a machine is deciding on.
-    pub(crate) arriving: Option<(StreamId, Side)>,
+    pub(crate) arriving: Option<StreamSide>,
     pub(crate) verdict: Option<Verdict>,
     /// The faults are over.
     pub(crate) healed: bool,
@@ -335,10 +335,10 @@ impl World {
     }
 
     fn lengthen_far_paths(&mut self) {
-        if let Some((far, _)) = self.fleet.directives.far {
+        if let Some(far) = self.fleet.directives.far {
             for other in 0..self.nodes.len() {
-                self.restore_path(far, other);
-                self.restore_path(other, far);
+                self.restore_path(far.node, other);
+                self.restore_path(other, far.node);
             }
         }
     }

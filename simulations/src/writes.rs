@@ -36,7 +36,8 @@ impl World {
     /// `Database::batch` on a node that commits it without a quorum. `then` gets the result, unless the process ends first.
     pub(crate) fn write_locally(
         &mut self,
-        (id, database): (NodeId, DatabaseId),
+        id: NodeId,
+        database: DatabaseId,
         mut write: Write,
         durability: Durability,
         then: impl FnOnce(&mut Self, Result<Written, WriteError>) + 'static,
@@ -45,7 +46,7 @@ impl World {
             return then(self, Err(error));
         }
         let client = self.new_caller();
-        let question = self.ask(client, (id, database), &write, durability);
+        let question = self.ask(client, id, database, &write, durability);
         let replied = move |world: &mut Self, reply: Reply| {
             if let Reply::Written(result) = reply {
                 world.observe_answer(id, &question, &result);
@@ -60,12 +61,14 @@ impl World {
     pub(crate) fn submit_write(
         &mut self,
         client: ClientId,
-        (id, database): (NodeId, DatabaseId),
-        (mut write, durability): (Write, Durability),
+        id: NodeId,
+        database: DatabaseId,
+        mut write: Write,
+        durability: Durability,
         sender: Sender,
     ) {
         let prepared = self.prepare_write(id, &database, &mut write);
-        self.ask(client, (id, database), &write, durability);
+        self.ask(client, id, database, &write, durability);
         match prepared {
             Ok(()) => self.submit(id, Task::Write(database, write, durability), sender),
             Err(error) => self.replied(id, sender, Reply::Written(Err(error))),
@@ -119,7 +122,8 @@ impl World {
     pub(crate) fn ask(
         &mut self,
         client: ClientId,
-        (node, database): (NodeId, DatabaseId),
+        node: NodeId,
+        database: DatabaseId,
         write: &Write,
         durability: Durability,
     ) -> Question {
@@ -174,12 +178,13 @@ impl World {
     #[cfg(test)]
     pub(crate) fn write_unchecked(
         &mut self,
-        (id, database): (NodeId, DatabaseId),
+        id: NodeId,
+        database: DatabaseId,
         write: Write,
         durability: Durability,
     ) {
         let client = self.new_caller();
-        self.ask(client, (id, database), &write, durability);
+        self.ask(client, id, database, &write, durability);
         self.submit(id, Task::Write(database, write, durability), Sender::Nobody);
     }
 }

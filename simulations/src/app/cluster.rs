@@ -10,11 +10,12 @@ use crdt::{DatabaseId, DatabaseName, Prefix};
 use futures::future::try_join_all;
 use hoarder_proto::internal::Grant;
 
-use super::executor::{Executor, Process};
+use super::executor::Executor;
 use super::history::{History, names, seconds};
 use super::traps::Traps;
 use super::{Node, Result};
 use crate::clock::NodeClock;
+use crate::ids::ProcessId;
 use crate::observe::{End, NodeId};
 use crate::random::Random;
 use crate::time::Time;
@@ -43,13 +44,13 @@ pub(super) struct Shared {
 
 impl Shared {
     /// The node's process, if it accepts calls.
-    pub(super) fn serving(&self, world: &World, id: NodeId) -> Option<Process> {
+    pub(super) fn serving(&self, world: &World, id: NodeId) -> Option<ProcessId> {
         if world.fleet.members.contains(&id) {
             world.member(id)?;
         } else {
             world.process(id)?.engine.replica(&self.database)?;
         }
-        Some((id, world.incarnation(id)))
+        Some(ProcessId::new(id, world.incarnation(id)))
     }
 }
 
@@ -266,7 +267,7 @@ impl Cluster {
             .into())
     }
 
-    async fn until_serving(&self, id: NodeId) -> Process {
+    async fn until_serving(&self, id: NodeId) -> ProcessId {
         self.0.executor.until(|it| self.0.serving(it, id)).await
     }
 

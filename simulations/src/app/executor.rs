@@ -14,6 +14,7 @@ use std::thread::{self, ThreadId};
 use futures::future::{FutureExt as _, LocalBoxFuture};
 
 use super::Result;
+use crate::ids::ProcessId;
 use crate::observe::NodeId;
 use crate::time::Time;
 use crate::world::World;
@@ -36,9 +37,6 @@ pub(super) enum Halt {
     /// The world has found a fault of its own.
     Violation(String),
 }
-
-/// A node and its incarnation.
-pub(super) type Process = (NodeId, u64);
 
 struct Signal {
     thread: ThreadId,
@@ -130,12 +128,12 @@ impl Executor {
     /// Runs a future as a part of a process: a pause delays it, and a crash drops it and gives `None`.
     pub(super) async fn within<T>(
         &self,
-        (id, incarnation): Process,
+        process: ProcessId,
         future: impl Future<Output = T>,
     ) -> Option<T> {
-        let mut future = pin!(future);
+        let (id, mut future) = (process.node, pin!(future));
         poll_fn(|context| {
-            if !self.world(|it| it.lives(id, incarnation)) {
+            if !self.world(|it| it.lives(id, process.incarnation)) {
                 return Poll::Ready(None);
             }
             self.wakers.borrow_mut().push(context.waker().clone());

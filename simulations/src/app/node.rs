@@ -19,6 +19,7 @@ use super::{
     Change, Cluster, Db, DbError, Durability, Entry, ErrorKind, Op, Result, Update, Written,
     counters,
 };
+use crate::ids::ProcessId;
 use crate::observe::NodeId;
 use crate::time::Time;
 use crate::world::World;
@@ -91,7 +92,10 @@ impl Node {
     pub fn spawn(&self, task: impl Future<Output = Result> + 'static) {
         let (node, incarnation) = (self.clone(), self.world(|it| it.incarnation(self.id)));
         self.shared.executor.spawn(async move {
-            let task = node.shared.executor.within((node.id, incarnation), task);
+            let task = node
+                .shared
+                .executor
+                .within(ProcessId::new(node.id, incarnation), task);
             (task.await.unwrap_or(Ok(()))).map_err(|error| node.blame(&*error))
         });
     }
@@ -173,7 +177,7 @@ impl Node {
         if let Some(length) = pause {
             self.count(|it| it.outlasted_leases += 1);
             self.cluster().pause(self.id, length.duration());
-            let process = (self.id, self.world(|it| it.incarnation(self.id)));
+            let process = ProcessId::new(self.id, self.world(|it| it.incarnation(self.id)));
             executor.within(process, async {}).await;
         }
     }

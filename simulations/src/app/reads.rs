@@ -9,11 +9,11 @@ use hoarder_proto::read::{
 };
 use kvdb_proto::{ListItem, ListOptions, WatchChange, WatchFrom, WatchOptions, WatchPut};
 
-use super::executor::Process;
 use super::history::History;
 use super::node::Label;
 use super::{Change, Db as _, DbError, Entry, ErrorKind, Node};
 use crate::fleet::HostedRead;
+use crate::ids::ProcessId;
 
 fn failed(failure: ReadFailure) -> DbError {
     DbError::new(kind_of_read(&failure), failure)
@@ -100,7 +100,7 @@ impl Node {
 /// A watch that moves to another holder when its own fails, and lists again if it has missed changes.
 struct Watch {
     node: Node,
-    process: Process,
+    process: ProcessId,
     prefix: Prefix,
     resume: WatchResume,
     read: HostedRead,
@@ -112,7 +112,7 @@ impl Watch {
         let resume = WatchResume::new(options, None, false);
         let read = node.open(node.request(resume.query())).await;
         Ok(Self {
-            process: (node.id, node.world(|it| it.incarnation(node.id))),
+            process: ProcessId::new(node.id, node.world(|it| it.incarnation(node.id))),
             read: read.map_err(failed)?,
             node,
             prefix,

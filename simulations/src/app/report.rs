@@ -75,7 +75,8 @@ impl Failure {
     /// `None` if the run has passed.
     pub(super) fn of(
         replay: &Replay,
-        (strikes, drawn): (&[Strike], usize),
+        strikes: &[Strike],
+        drawn: usize,
         run: &Run,
         most_lines: usize,
     ) -> Option<Self> {

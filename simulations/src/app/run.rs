@@ -141,7 +141,8 @@ fn grant(simulation: &Simulation, name: &DatabaseName) -> Grant {
 impl Run {
     pub(super) fn of(
         simulation: &Simulation,
-        (seed, strikes): (u64, Vec<Strike>),
+        seed: u64,
+        strikes: Vec<Strike>,
         test: &impl AsyncFn(Cluster) -> Result,
         is_quiet: bool,
     ) -> Self {

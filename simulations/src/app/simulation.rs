@@ -142,12 +142,11 @@ impl Simulation {
         let seeds = match self.selected() {
             Some(replay) if replay.faults.is_some() => {
                 let (strikes, drawn) = self.strikes(&replay);
-                let run = Run::of(self, (replay.seed, strikes.clone()), &test, false);
+                let run = Run::of(self, replay.seed, strikes.clone(), &test, false);
                 if run.cause.is_none() {
                     run.history.coverage.print(1);
                 }
-                return Failure::of(&replay, (&strikes, drawn), &run, usize::MAX)
-                    .map_or(Ok(()), Err);
+                return Failure::of(&replay, &strikes, drawn, &run, usize::MAX).map_or(Ok(()), Err);
             }
             Some(replay) => replay.seed..=replay.seed,
             None => 0..=seeds - 1,
@@ -209,7 +208,7 @@ impl Simulation {
     }
 
     fn run_once(&self, replay: &Replay, test: &impl AsyncFn(Cluster) -> Result) -> Run {
-        Run::of(self, (replay.seed, self.strikes(replay).0), test, true)
+        Run::of(self, replay.seed, self.strikes(replay).0, test, true)
     }
 
     fn check_replay(
@@ -251,6 +250,6 @@ impl Simulation {
         };
         let replay = with(Some(kept));
         let strikes = self.strikes(&replay).0;
-        Failure::of(&replay, (&strikes, drawn), &run, Failure::SHOWN_LINES)
+        Failure::of(&replay, &strikes, drawn, &run, Failure::SHOWN_LINES)
     }
 }

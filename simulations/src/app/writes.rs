@@ -10,14 +10,14 @@ use hoarder_proto::internal::{
     Ordering, Outcome, WriteMode, kind_of_refusal, kind_of_write, submit_write,
 };
 use hoarder_proto::limits::{ANSWER_GRACE, DEFAULT_DEADLINE, MAX_HOLDERS};
-use hoarder_proto::wire::{Answer, Code, Refusal, decode_outcomes};
+use hoarder_proto::wire::{Code, Refusal, decode_outcomes};
 use kvdb_proto::internal::needs_time;
 use kvdb_proto::replication::internal::confirming;
 
 use super::faults::cut_off;
 use super::node::Label;
 use super::{Db as _, DbError, Durability, ErrorKind, Node, Written};
-use crate::observe::NodeId;
+use crate::fleet::CallReply;
 use crate::time::Time;
 use crate::world::World;
 
@@ -55,11 +55,14 @@ fn refused(refusal: Refusal) -> DbError {
 }
 
 /// Ends a member's call, also if its future is dropped.
-struct Call<'a>(&'a Node, u64);
+struct Call<'a> {
+    node: &'a Node,
+    token: u64,
+}
 
 impl Drop for Call<'_> {
     fn drop(&mut self) {
-        self.0.world(|it| it.end_call((self.0.id, self.1)));
+        self.node.world(|it| it.end_call(self.node.id, self.token));
     }
 }
 
@@ -177,10 +180,11 @@ impl Node {
     ) -> Result<Written, DbError> {
         let (name, began) = (&self.shared.name, self.shared.executor.now());
         if needs_time(write) && self.world(|it| self.trusted_time(it)).is_none() {
-            let ask = |world: &mut World, call| {
-                world.await_time(call, (name, durability), self.deadline / 2);
+            let ask = |world: &mut World, token| {
+                world.await_time(self.id, token, name, durability, self.deadline / 2);
             };
-            if !matches!(self.ask_member(ask).await, Some((Code::Done, _))) {
+            let reply = self.ask_member(ask).await;
+            if reply.is_none_or(|it| it.code != Code::Done) {
                 return Err(not_ready());
             }
         }
@@ -200,8 +204,8 @@ impl Node {
         let call =
             submit_write((name, request), write, mode, now).map_err(|it| refused(it.into()))?;
         let left = self.time_left(began);
-        let reply = self.ask_member(|world, token| world.submit_call(token, call, left));
-        let (code, answer) = reply.await.ok_or_else(unknown)?;
+        let reply = self.ask_member(|world, token| world.submit_call(self.id, token, call, left));
+        let CallReply { code, answer } = reply.await.ok_or_else(unknown)?;
         match (Outcome::of(code, &answer), code) {
             (Outcome::Confirmed, _) => Ok(Written {
                 dot: answer.dot,
@@ -222,13 +226,13 @@ impl Node {
         }
     }
 
-    async fn ask_member(
-        &self,
-        submit: impl FnOnce(&mut World, (NodeId, u64)),
-    ) -> Option<(Code, Answer)> {
+    async fn ask_member(&self, submit: impl FnOnce(&mut World, u64)) -> Option<CallReply> {
         let (then, reply) = self.callback();
-        let call = Call(self, self.world(|it| it.begin_call(then)));
-        self.world(|it| submit(it, (self.id, call.1)));
+        let call = Call {
+            node: self,
+            token: self.world(|it| it.begin_call(then)),
+        };
+        self.world(|it| submit(it, call.token));
         self.timeout(self.deadline + ANSWER_GRACE, reply).await
     }
 
@@ -245,8 +249,10 @@ impl Node {
         }
         let (then, reply) = self.callback();
         self.world(|world| {
-            let (copy, sync) = ((self.id, database), crdt::Durability::Sync);
-            world.write_locally(copy, write, sync, move |_, result| then(result));
+            let sync = crdt::Durability::Sync;
+            world.write_locally(self.id, database, write, sync, move |_, result| {
+                then(result);
+            });
         });
         let written = reply.await;
         let written = written.map_err(|error| DbError::new(kind_of_write(&error), error))?;

@@ -2,20 +2,28 @@
 
 use std::collections::BTreeMap;
 
-use crdt::{DatabaseId, Dot};
+use crdt::Dot;
 
 use super::{Check, Model, Verdict};
 use crate::fleet::FleetObservation;
-use crate::observe::{NodeId, Observation};
+use crate::ids::CopyId;
+use crate::observe::Observation;
 use crate::time::Time;
 
 /// An acknowledgement that was queued when its replica was deleted goes out within this time.
 const QUEUED: Time = Time::ms(1);
 
+/// When a replica was deleted, and what it had synced.
+#[derive(Debug)]
+struct ReleasedCopy {
+    at: Time,
+    synced: Vec<Dot>,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Acks {
-    /// When each replica was last deleted, and what it had synced.
-    deleted: BTreeMap<(NodeId, DatabaseId), (Time, Vec<Dot>)>,
+    /// The last deletion of each replica.
+    deleted: BTreeMap<CopyId, ReleasedCopy>,
 }
 
 impl Check for Acks {
@@ -27,7 +35,8 @@ impl Check for Acks {
         if let Observation::Fleet(FleetObservation::Released { node, database }) = seen {
             let copy = model.copy(*node, *database);
             let synced = copy.order.iter().take(copy.said_synced).copied().collect();
-            self.deleted.insert((*node, *database), (model.now, synced));
+            let (id, at) = (CopyId::new(*node, *database), model.now);
+            self.deleted.insert(id, ReleasedCopy { at, synced });
         }
         let Observation::Acked {
             node,
@@ -41,11 +50,11 @@ impl Check for Acks {
         let copy = model.copy(*node, *database);
         let deleted = self
             .deleted
-            .get(&(*node, *database))
-            .filter(|(at, _)| model.now <= *at + QUEUED);
+            .get(&CopyId::new(*node, *database))
+            .filter(|it| model.now <= it.at + QUEUED);
         for &(replica, seq) in *durable {
             let dot = Dot { replica, seq };
-            let queued = deleted.is_some_and(|(_, synced)| synced.contains(&dot));
+            let queued = deleted.is_some_and(|it| it.synced.contains(&dot));
             let synced = copy.order.iter().take(copy.said_synced);
             if !queued && !synced.rev().any(|known| *known == dot) {
                 return Err(format!(

@@ -6,24 +6,39 @@ use crdt::{Condition, DatabaseId, Dot, Key, OpOutcome, RequestId, WallTime, Writ
 use kvdb_proto::engine::types::WriteError;
 
 use super::{Check, Merging, Model, Verdict};
-use crate::observe::{ClientId, NodeId, Observation};
+use crate::ids::{BlockId, ClientRequest, NodeKey};
+use crate::observe::{NodeId, Observation};
+
+/// A condition's key, with its write count and its winner when the request arrived.
+#[derive(Debug)]
+struct KeyAtArrival {
+    key: Key,
+    touched: u64,
+    winner: Option<Dot>,
+}
+
+/// A request at one node.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct NodeRequest {
+    node: NodeId,
+    request: RequestId,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Conditions {
     /// Whether any write had a condition.
     any: bool,
     /// The winners that each block found at its keys when it was created.
-    found: BTreeMap<(DatabaseId, Dot), BTreeMap<Key, Option<Dot>>>,
+    found: BTreeMap<BlockId, BTreeMap<Key, Option<Dot>>>,
     /// How often each key was touched on each node.
-    touched: BTreeMap<(NodeId, Key), u64>,
-    /// The key, its write count and its winner when each request arrived.
-    asked: BTreeMap<(ClientId, RequestId), (Key, u64, Option<Dot>)>,
+    touched: BTreeMap<NodeKey, u64>,
+    asked: BTreeMap<ClientRequest, KeyAtArrival>,
     /// Refused requests that were not retried.
-    refused: BTreeSet<(NodeId, RequestId)>,
+    refused: BTreeSet<NodeRequest>,
     /// The request records without ops, which include those of refusals.
     records: BTreeSet<RequestId>,
     /// Attempts whose request already had a recorded refusal. They are refused again, also if the condition holds by now.
-    repeated: BTreeSet<(ClientId, RequestId)>,
+    repeated: BTreeSet<ClientRequest>,
     judged: u64,
 }
 
@@ -44,7 +59,10 @@ impl Check for Conditions {
         }
         let (node, block, before) = (merging.node, merging.block, merging.before);
         for op in block.ops() {
-            *self.touched.entry((node, op.key.clone())).or_default() += 1;
+            *self
+                .touched
+                .entry(NodeKey::new(node, op.key.clone()))
+                .or_default() += 1;
         }
         if merging.local {
             let found = block
@@ -52,12 +70,14 @@ impl Check for Conditions {
                 .iter()
                 .map(|op| (op.key.clone(), before.winner(&op.key, merging.wall)))
                 .collect();
-            self.found.insert((merging.database, block.dot()), found);
-            if let Some(answer) = block
-                .answers()
-                .iter()
-                .find(|answer| self.refused.contains(&(node, answer.request)))
-            {
+            self.found
+                .insert(BlockId::new(merging.database, block.dot()), found);
+            if let Some(answer) = block.answers().iter().find(|answer| {
+                self.refused.contains(&NodeRequest {
+                    node,
+                    request: answer.request,
+                })
+            }) {
                 return Err(format!(
                     "{} of n{node} contains the refused write {:?}",
                     block.dot(),
@@ -78,7 +98,10 @@ impl Check for Conditions {
                 ops,
                 ..
             } => {
-                self.refused.remove(&(*node, *request));
+                self.refused.remove(&NodeRequest {
+                    node: *node,
+                    request: *request,
+                });
                 let Some(op) = ops.iter().find(|op| {
                     op.terms
                         .as_ref()
@@ -89,11 +112,11 @@ impl Check for Conditions {
                 self.any = true;
                 let refusal = model.refusal_id(*request, ops);
                 if refusal.is_some_and(|it| self.records.contains(&it)) {
-                    self.repeated.insert((*client, *request));
+                    self.repeated.insert(ClientRequest::new(*client, *request));
                 }
                 let touched = self
                     .touched
-                    .get(&(*node, op.key.clone()))
+                    .get(&NodeKey::new(*node, op.key.clone()))
                     .copied()
                     .unwrap_or(0);
                 // A value with an expiry can stop being the winner without a write.
@@ -103,11 +126,15 @@ impl Check for Conditions {
                     .get(&op.key)
                     .is_none_or(|puts| puts.values().all(|put| put.expiry.is_none()));
                 // An earlier attempt may have gone to another node.
-                self.asked.remove(&(*client, *request));
+                self.asked.remove(&ClientRequest::new(*client, *request));
                 if plain {
                     self.asked.insert(
-                        (*client, *request),
-                        (op.key.clone(), touched, copy.winner(&op.key, WallTime(0))),
+                        ClientRequest::new(*client, *request),
+                        KeyAtArrival {
+                            key: op.key.clone(),
+                            touched,
+                            winner: copy.winner(&op.key, WallTime(0)),
+                        },
                     );
                 }
                 Ok(())
@@ -121,8 +148,8 @@ impl Check for Conditions {
                 answer,
                 ..
             } => {
-                let asked = self.asked.remove(&(*client, *request));
-                let is_repeated = self.repeated.remove(&(*client, *request));
+                let asked = self.asked.remove(&ClientRequest::new(*client, *request));
+                let is_repeated = self.repeated.remove(&ClientRequest::new(*client, *request));
                 for (at, op) in ops.iter().enumerate() {
                     let Some(condition) = op.terms.as_ref().and_then(|terms| terms.condition)
                     else {
@@ -137,7 +164,10 @@ impl Check for Conditions {
                             if *key == op.key =>
                         {
                             self.judged += 1;
-                            self.refused.insert((*node, *request));
+                            self.refused.insert(NodeRequest {
+                                node: *node,
+                                request: *request,
+                            });
                             // The op's condition on the expiry may be the one that has failed.
                             let exact = model.exact_ops(request).get(at);
                             let is_alone = exact.is_none_or(|it| it.if_expiry.is_none());
@@ -174,7 +204,8 @@ impl Conditions {
         condition: Condition,
         dot: Option<Dot>,
     ) -> Verdict {
-        let Some(found) = dot.and_then(|dot| self.found.get(&(database, dot))?.get(key)) else {
+        let Some(found) = dot.and_then(|dot| self.found.get(&BlockId { database, dot })?.get(key))
+        else {
             return Ok(());
         };
         if holds(condition, *found) {
@@ -191,18 +222,19 @@ impl Conditions {
         node: NodeId,
         condition: Option<Condition>,
         current: Option<Dot>,
-        asked: Option<&(Key, u64, Option<Dot>)>,
+        asked: Option<&KeyAtArrival>,
     ) -> Verdict {
         if let Some(condition) = condition.filter(|it| holds(*it, current)) {
             return Err(format!(
                 "n{node} refuses a write under {condition:?}, but reports the winner {current:?}"
             ));
         }
-        let untouched = |(key, touched, _): &&(Key, u64, Option<Dot>)| {
-            self.touched.get(&(node, key.clone())).copied().unwrap_or(0) == *touched
+        let untouched = |it: &&KeyAtArrival| {
+            let touched = self.touched.get(&NodeKey::new(node, it.key.clone()));
+            touched.copied().unwrap_or(0) == it.touched
         };
         match asked.filter(untouched) {
-            Some((key, _, winner)) if *winner != current => Err(format!(
+            Some(KeyAtArrival { key, winner, .. }) if *winner != current => Err(format!(
                 "n{node} refuses a write at {key} because of {current:?}, but the winner was {winner:?} throughout"
             )),
             _ => Ok(()),

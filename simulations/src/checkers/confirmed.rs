@@ -7,14 +7,22 @@ use crdt::{Block, Change, DatabaseId, Dot, Durability, Op, WriteSet};
 
 use super::model::{aliases, replaces};
 use super::{Check, Copy, Model, Verdict, lacking};
+use crate::ids::{CopyId, NodeKey};
 use crate::observe::{NodeId, Observation, WorldView};
+
+/// A confirmed block that a rebase has removed from a copy.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct DiscardedWrite {
+    copy: CopyId,
+    dot: Dot,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Confirmed {
     /// The writes that each node confirmed and really synced, until its disk is replaced.
-    confirmed: BTreeMap<(NodeId, DatabaseId), BTreeSet<Dot>>,
+    confirmed: BTreeMap<CopyId, BTreeSet<Dot>>,
     /// Those that a rebase has discarded since.
-    discarded: BTreeSet<(NodeId, DatabaseId, Dot)>,
+    discarded: BTreeSet<DiscardedWrite>,
 }
 
 /// Whether every node has a block, or another that speaks for the same values.
@@ -64,12 +72,14 @@ impl Check for Confirmed {
     /// A rebase discards blocks, and issues their values again under other dots.
     fn committed(&mut self, node: NodeId, set: &WriteSet, model: &Model) -> Verdict {
         if replaces(set)
-            && let Some(dots) = self.confirmed.get_mut(&(node, set.database))
+            && let Some(dots) = self.confirmed.get_mut(&CopyId::new(node, set.database))
         {
             let copy = model.copy(node, set.database);
             let lost = dots.iter().filter(|dot| !copy.covers(dot));
-            self.discarded
-                .extend(lost.map(|dot| (node, set.database, *dot)));
+            self.discarded.extend(lost.map(|dot| DiscardedWrite {
+                copy: CopyId::new(node, set.database),
+                dot: *dot,
+            }));
             dots.retain(|dot| copy.covers(dot));
         }
         Ok(())
@@ -89,7 +99,7 @@ impl Check for Confirmed {
             let on_disk = |count: usize| copy.order.iter().take(count).any(|known| *known == dot);
             if on_disk(copy.synced) {
                 self.confirmed
-                    .entry((*node, *database))
+                    .entry(CopyId::new(*node, *database))
                     .or_default()
                     .insert(dot);
             } else if !on_disk(copy.said_synced) {
@@ -102,7 +112,7 @@ impl Check for Confirmed {
             seen
             && model.has_group
         {
-            self.confirmed.remove(&(*node, *database));
+            self.confirmed.remove(&CopyId::new(*node, *database));
         }
         Ok(())
     }
@@ -118,8 +128,9 @@ impl Check for Confirmed {
         let now = model.copy(node, database);
         if image {
             // Unreplicated writes are lost with the disk.
-            self.confirmed.remove(&(node, database));
-            self.discarded.retain(|it| (it.0, it.1) != (node, database));
+            self.confirmed.remove(&CopyId { node, database });
+            self.discarded
+                .retain(|it| it.copy != CopyId { node, database });
             return Ok(());
         }
         match before
@@ -134,7 +145,7 @@ impl Check for Confirmed {
     }
 
     fn finish(&mut self, world: &WorldView<'_>, model: &Model) -> Verdict {
-        for ((by, database), dots) in &self.confirmed {
+        for (CopyId { node: by, database }, dots) in &self.confirmed {
             // A node that left for good, or that its group has shut out, may have had unreplicated writes.
             let is_present = world.is_up(*by) && (!model.has_group || world.keeps(*by, database));
             for dot in dots.iter().filter(|_| is_present) {
@@ -143,12 +154,15 @@ impl Check for Confirmed {
                 }
             }
         }
-        for &(by, database, dot) in self.discarded.iter().filter(|it| world.is_up(it.0)) {
+        for &DiscardedWrite { copy, dot } in
+            self.discarded.iter().filter(|it| world.is_up(it.copy.node))
+        {
+            let CopyId { node: by, database } = copy;
             let Some(block) = model.blocks.get(&(database, dot)) else {
                 return Err(format!("n{by} confirmed the unknown block {dot}"));
             };
             for op in block.ops() {
-                let excluded = world.excluded.get(&(by, op.key.clone()));
+                let excluded = world.excluded.get(&NodeKey::new(by, op.key.clone()));
                 let has_survived = match value(op) {
                     Some(value) => {
                         excluded.is_some_and(|it| it.contains(value))

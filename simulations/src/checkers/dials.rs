@@ -10,10 +10,25 @@ use crate::time::Time;
 /// The upper limit of the backoff.
 const MAX_BACKOFF: Time = Time(kvdb_proto::replication::limits::MAX_REDIAL.as_secs() * 1_000_000);
 
+/// An address that a node dials.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct DialTarget {
+    node: NodeId,
+    address: String,
+}
+
+/// The last dial of an address.
+#[derive(Debug, Clone, Copy)]
+struct LastDial {
+    stray: Stray,
+    at: Time,
+    /// The minimum delay before the next dial.
+    wait: Time,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Dials {
-    /// The last dial of each address, and the minimum delay before the next.
-    last: BTreeMap<(NodeId, String), (Stray, Time, Time)>,
+    last: BTreeMap<DialTarget, LastDial>,
 }
 
 impl Check for Dials {
@@ -26,7 +41,7 @@ impl Check for Dials {
             // A restart resets the backoff.
             Observation::Booted { node } => self
                 .last
-                .retain(|(of, _), (stray, _, _)| of != node && *stray == Stray::Itself),
+                .retain(|target, last| target.node != *node && last.stray == Stray::Itself),
             Observation::StrayDial {
                 node,
                 address,
@@ -34,9 +49,18 @@ impl Check for Dials {
             } => {
                 let now = model.now;
                 let first = Time::secs(kvdb_proto::replication::limits::MIN_REDIAL.as_secs());
-                let target = (*node, address.to_string());
-                let Some((_, before, wait)) =
-                    self.last.insert(target.clone(), (*stray, now, first))
+                let target = DialTarget {
+                    node: *node,
+                    address: address.to_string(),
+                };
+                let dial = |wait| LastDial {
+                    stray: *stray,
+                    at: now,
+                    wait,
+                };
+                let Some(LastDial {
+                    at: before, wait, ..
+                }) = self.last.insert(target.clone(), dial(first))
                 else {
                     return Ok(());
                 };
@@ -47,7 +71,7 @@ impl Check for Dials {
                     ));
                 }
                 self.last
-                    .insert(target, (*stray, now, Time((wait.0 * 2).min(MAX_BACKOFF.0))));
+                    .insert(target, dial(Time((wait.0 * 2).min(MAX_BACKOFF.0))));
             }
             _ => {}
         }

@@ -2,18 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::{DatabaseId, Dot, RequestId};
+use crdt::Dot;
 
 use super::{Check, Model, Verdict};
 use crate::fleet::FleetObservation;
-use crate::observe::{ClientId, NodeId, Observation};
+use crate::ids::{ClientRequest, CopyId};
+use crate::observe::Observation;
 
 #[derive(Debug, Default)]
 pub(super) struct Effects {
     /// Attempts without a response.
-    open: BTreeMap<(ClientId, RequestId), u32>,
+    open: BTreeMap<ClientRequest, u32>,
     /// The blocks of each copy when it was last deleted. Some may still be queued for sending.
-    deleted: BTreeMap<(NodeId, DatabaseId), BTreeSet<Dot>>,
+    deleted: BTreeMap<CopyId, BTreeSet<Dot>>,
 }
 
 impl Check for Effects {
@@ -25,7 +26,10 @@ impl Check for Effects {
         match seen {
             Observation::Asked {
                 client, request, ..
-            } => *self.open.entry((*client, *request)).or_default() += 1,
+            } => {
+                let open = self.open.entry(ClientRequest::new(*client, *request));
+                *open.or_default() += 1;
+            }
             Observation::Answered {
                 client,
                 request,
@@ -36,7 +40,7 @@ impl Check for Effects {
             } => {
                 let Some(left) = self
                     .open
-                    .get_mut(&(*client, *request))
+                    .get_mut(&ClientRequest::new(*client, *request))
                     .filter(|left| **left > 0)
                 else {
                     return Err(format!(
@@ -56,7 +60,8 @@ impl Check for Effects {
             }
             Observation::Fleet(FleetObservation::Released { node, database }) => {
                 let blocks = model.copy(*node, *database).order.iter().copied();
-                self.deleted.insert((*node, *database), blocks.collect());
+                self.deleted
+                    .insert(CopyId::new(*node, *database), blocks.collect());
             }
             Observation::Sent {
                 node,
@@ -64,7 +69,7 @@ impl Check for Effects {
                 blocks,
                 ..
             } => {
-                let deleted = self.deleted.get(&(*node, *database));
+                let deleted = self.deleted.get(&CopyId::new(*node, *database));
                 let committed = |dot| {
                     model.copy(*node, *database).covers(&dot)
                         || deleted.is_some_and(|it| it.contains(&dot))

@@ -9,15 +9,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::{DatabaseId, Dot, ReplicaId, WriteSet};
 
 use super::{Check, Model, Verdict};
+use crate::ids::CopyId;
 use crate::observe::{NodeId, Observation};
+
+/// The writer that an acknowledgement is about.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct AckedWriter {
+    database: DatabaseId,
+    replica: ReplicaId,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct History {
     holders: usize,
     /// The highest seq of each writer that each node has acknowledged.
-    acked: BTreeMap<(DatabaseId, ReplicaId), BTreeMap<NodeId, u64>>,
+    acked: BTreeMap<AckedWriter, BTreeMap<NodeId, u64>>,
     /// The blocks that each node had when it last compacted under one of those exceptions.
-    alone: BTreeMap<(NodeId, DatabaseId), BTreeSet<Dot>>,
+    alone: BTreeMap<CopyId, BTreeSet<Dot>>,
     dropped: u64,
 }
 
@@ -39,7 +47,8 @@ impl Check for History {
         match seen {
             Observation::CompactsAlone { node, database } => {
                 let had = model.copy(*node, *database).order.iter().copied();
-                self.alone.insert((*node, *database), had.collect());
+                self.alone
+                    .insert(CopyId::new(*node, *database), had.collect());
             }
             Observation::Acked {
                 node,
@@ -53,7 +62,11 @@ impl Check for History {
                 durable,
             } => {
                 for (replica, seq) in *durable {
-                    let nodes = self.acked.entry((*database, *replica)).or_default();
+                    let writer = AckedWriter {
+                        database: *database,
+                        replica: *replica,
+                    };
+                    let nodes = self.acked.entry(writer).or_default();
                     let highest = nodes.entry(*node).or_default();
                     *highest = (*highest).max(*seq);
                 }
@@ -64,14 +77,14 @@ impl Check for History {
     }
 
     fn trimming(&mut self, node: NodeId, set: &WriteSet, _: &Model) -> Verdict {
-        let alone = self.alone.get(&(node, set.database));
+        let alone = self.alone.get(&CopyId::new(node, set.database));
         let entries = set.truncation.entries.iter();
         for dot in entries.filter(|it| it.names_block()).map(|it| it.dot) {
-            let acks = self
-                .acked
-                .get(&(set.database, dot.replica))
-                .into_iter()
-                .flatten();
+            let writer = AckedWriter {
+                database: set.database,
+                replica: dot.replica,
+            };
+            let acks = self.acked.get(&writer).into_iter().flatten();
             let copies = acks.filter(|(other, seq)| **other != node && **seq >= dot.seq);
             if copies.count() < self.holders && alone.is_none_or(|had| !had.contains(&dot)) {
                 return Err(format!(

@@ -28,7 +28,8 @@ impl Lifetimes {
     /// The expiries that an update may keep, and those that a condition may have found.
     fn allowed(
         &self,
-        (asked, op): (&WriteOp, &Op),
+        asked: &WriteOp,
+        op: &Op,
         at: &Merging<'_>,
     ) -> Option<[Vec<Option<Expiry>>; 2]> {
         let expiry = |dot: &Dot| Some(at.before.alive.get(&op.key)?.get(dot)?.expiry);
@@ -52,8 +53,8 @@ impl Lifetimes {
         self.are_touches_ordered.then_some([kept, found])
     }
 
-    fn check(&mut self, (asked, op): (&WriteOp, &Op), at: &Merging<'_>) -> Verdict {
-        let Some([kept, found]) = self.allowed((asked, op), at) else {
+    fn check(&mut self, asked: &WriteOp, op: &Op, at: &Merging<'_>) -> Verdict {
+        let Some([kept, found]) = self.allowed(asked, op, at) else {
             return Ok(());
         };
         let (dot, key) = (at.block.dot(), &op.key);
@@ -96,7 +97,7 @@ impl Check for Lifetimes {
                 let all = model.exact_ops(&answer.request).iter();
                 // Several ops of a batch on one key combine.
                 if let [asked] = all.filter(|it| it.key == op.key).collect::<Vec<_>>()[..] {
-                    self.check((asked, op), merging)?;
+                    self.check(asked, op, merging)?;
                 }
             }
         }

@@ -15,6 +15,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::disk::Batch;
 use crate::fleet::{Asked, FleetObservation};
+use crate::ids::{CopyId, PutId};
 use crate::observe::{NodeId, Observation, WorldView};
 use crate::time::Time;
 use crate::writes::ExactOps;
@@ -26,6 +27,14 @@ pub struct Put {
     pub stamp: Stamp,
     /// When it stops being visible.
     pub expiry: Option<Expiry>,
+}
+
+/// Orders the touches of a put: by generation, then by expiry.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct TouchRank {
+    generation: u64,
+    /// `u64::MAX` if the put never expires.
+    expiry_ms: u64,
 }
 
 /// One node's copy of one database, as the model expects it.
@@ -59,8 +68,8 @@ pub struct Copy {
     named: FxHashSet<Dot>,
     /// The stamps of `answers`.
     answer_stamps: FxHashMap<RequestId, Stamp>,
-    /// The greatest generation and expiry among the touches of each put.
-    touches: FxHashMap<(Key, Dot), (u64, u64)>,
+    /// The greatest touch of each put.
+    touches: FxHashMap<PutId, TouchRank>,
     /// The disk batch of each block in `order`.
     batches: Vec<usize>,
 }
@@ -139,15 +148,18 @@ impl Copy {
         for op in block.ops() {
             if let Some(touch) = op.touch() {
                 // A snapshot can bring a touch before its put.
-                let rank = (
-                    touch.generation,
-                    touch.expiry.map_or(u64::MAX, Expiry::unix_ms),
-                );
+                let rank = TouchRank {
+                    generation: touch.generation,
+                    expiry_ms: touch.expiry.map_or(u64::MAX, Expiry::unix_ms),
+                };
                 for dot in &op.superseded {
-                    let best = self.touches.entry((op.key.clone(), *dot)).or_default();
+                    let best = self
+                        .touches
+                        .entry(PutId::new(op.key.clone(), *dot))
+                        .or_default();
                     *best = rank.max(*best);
                     if let Some(put) = self.alive.get_mut(&op.key).and_then(|it| it.get_mut(dot)) {
-                        put.expiry = Expiry::at_unix_ms(best.1);
+                        put.expiry = Expiry::at_unix_ms(best.expiry_ms);
                     }
                 }
                 continue;
@@ -170,10 +182,10 @@ impl Copy {
             if let Change::Put { expiry, .. } = &op.change
                 && !self.dead.contains(&(op.key.clone(), dot))
             {
-                let touch = self.touches.get(&(op.key.clone(), dot));
+                let touch = self.touches.get(&PutId::new(op.key.clone(), dot));
                 let put = Put {
                     stamp: block.stamp(),
-                    expiry: touch.map_or(*expiry, |it| Expiry::at_unix_ms(it.1)),
+                    expiry: touch.map_or(*expiry, |it| Expiry::at_unix_ms(it.expiry_ms)),
                 };
                 self.alive
                     .entry(op.key.clone())
@@ -240,7 +252,11 @@ impl Copy {
 }
 
 /// The state that a set of blocks gives.
-type Folded = (FxHashSet<Dot>, Rc<Reference>);
+#[derive(Debug)]
+struct Folded {
+    merged: FxHashSet<Dot>,
+    fold: Rc<Reference>,
+}
 
 /// All copies of all nodes, and every block ever committed.
 #[derive(Debug, Default)]
@@ -252,7 +268,7 @@ pub struct Model {
     /// The first block committed under each dot.
     pub blocks: FxHashMap<(DatabaseId, Dot), Block>,
     names: FxHashMap<Bytes, Dot>,
-    copies: BTreeMap<(NodeId, DatabaseId), Copy>,
+    copies: BTreeMap<CopyId, Copy>,
     /// Complete batches of each node's disk.
     batches: BTreeMap<NodeId, usize>,
     /// Each node's databases with unsynced blocks.
@@ -276,14 +292,18 @@ impl Model {
     /// A node's copy, empty if it has none.
     #[must_use]
     pub fn copy(&self, node: NodeId, database: DatabaseId) -> &Copy {
-        self.copies.get(&(node, database)).unwrap_or(&self.empty)
+        self.copies
+            .get(&CopyId { node, database })
+            .unwrap_or(&self.empty)
     }
 
     /// A node's copies.
     pub fn databases(&self, node: NodeId) -> impl Iterator<Item = (DatabaseId, &Copy)> {
         self.copies
-            .range((node, DatabaseId([0; 32]))..=(node, DatabaseId([255; 32])))
-            .map(|((_, id), copy)| (*id, copy))
+            .range(
+                CopyId::new(node, DatabaseId([0; 32]))..=CopyId::new(node, DatabaseId([255; 32])),
+            )
+            .map(|(id, copy)| (id.database, copy))
     }
 
     /// Keeps those ops of a request that its observation cannot show.
@@ -362,7 +382,7 @@ impl Model {
         let database = block.database();
         self.register(block);
         let batch = self.batches.get(&node).copied().unwrap_or(0);
-        let copy = self.copies.entry((node, database)).or_default();
+        let copy = self.copies.entry(CopyId { node, database }).or_default();
         copy.take(block);
         copy.batches.resize(copy.order.len(), batch);
         self.unsynced.entry(node).or_default().insert(database);
@@ -376,11 +396,11 @@ impl Model {
         let batch = self.batches.get(&node).copied().unwrap_or(0);
         let mut copy = self
             .copies
-            .remove(&(node, set.database))
+            .remove(&CopyId::new(node, set.database))
             .unwrap_or_default();
         let switched = self.switch_copy(&mut copy, set);
         copy.batches.resize(copy.order.len(), batch);
-        self.copies.insert((node, set.database), copy);
+        self.copies.insert(CopyId::new(node, set.database), copy);
         self.unsynced.entry(node).or_default().insert(set.database);
         switched.map_err(|what| format!("n{node} {what}"))
     }
@@ -409,7 +429,7 @@ impl Model {
     /// Drops history and outcomes of requests from a node's copy.
     pub fn trim(&mut self, node: NodeId, set: &WriteSet) {
         self.forgotten.extend(discarded(set));
-        if let Some(copy) = self.copies.get_mut(&(node, set.database)) {
+        if let Some(copy) = self.copies.get_mut(&CopyId::new(node, set.database)) {
             copy.trim(set);
         }
     }
@@ -434,7 +454,7 @@ impl Model {
             return;
         };
         unsynced.retain(|database| {
-            let Some(copy) = copies.get_mut(&(node, *database)) else {
+            let Some(copy) = copies.get_mut(&CopyId::new(node, *database)) else {
                 return false;
             };
             copy.said_synced = copy.batches.partition_point(|batch| *batch < said);
@@ -480,13 +500,13 @@ impl Model {
         self.unsynced.entry(node).or_default().insert(database);
         Ok(self
             .copies
-            .insert((node, database), copy)
+            .insert(CopyId { node, database }, copy)
             .unwrap_or_default())
     }
 
     /// Records that a node deleted its copy.
     pub fn forget(&mut self, node: NodeId, database: DatabaseId) {
-        self.copies.remove(&(node, database));
+        self.copies.remove(&CopyId { node, database });
     }
 
     /// The dot of a committed block, by its bytes.
@@ -501,7 +521,7 @@ impl Model {
     /// If the set is not causally closed.
     pub fn fold(&self, node: NodeId, database: DatabaseId) -> Result<Rc<Reference>, String> {
         let copy = self.copy(node, database);
-        if let Some((merged, fold)) = self.folded.borrow().get(&database)
+        if let Some(Folded { merged, fold }) = self.folded.borrow().get(&database)
             && *merged == copy.merged
         {
             return Ok(Rc::clone(fold));
@@ -518,9 +538,11 @@ impl Model {
             }
         }
         let fold = Rc::new(Reference::fold(blocks));
-        self.folded
-            .borrow_mut()
-            .insert(database, (copy.merged.clone(), Rc::clone(&fold)));
+        let folded = Folded {
+            merged: copy.merged.clone(),
+            fold: Rc::clone(&fold),
+        };
+        self.folded.borrow_mut().insert(database, folded);
         Ok(fold)
     }
 }

@@ -7,9 +7,17 @@ use crdt::{DatabaseId, Dot, OpOutcome};
 use super::{Check, Model, Verdict};
 use crate::observe::{ClientId, NodeId, Observation};
 
+/// A client of one node's copy of a database.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ClientAtCopy {
+    node: NodeId,
+    client: ClientId,
+    database: DatabaseId,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct ClientOrder {
-    last: BTreeMap<(NodeId, ClientId, DatabaseId), Dot>,
+    last: BTreeMap<ClientAtCopy, Dot>,
 }
 
 impl Check for ClientOrder {
@@ -19,7 +27,7 @@ impl Check for ClientOrder {
 
     fn seen(&mut self, seen: &Observation<'_>, _: &Model) -> Verdict {
         match seen {
-            Observation::Booted { node } => self.last.retain(|(at, _, _), _| at != node),
+            Observation::Booted { node } => self.last.retain(|it, _| it.node != *node),
             Observation::Answered {
                 client,
                 node,
@@ -33,7 +41,12 @@ impl Check for ClientOrder {
                 else {
                     return Ok(());
                 };
-                let before = self.last.insert((*node, *client, *database), dot);
+                let writer = ClientAtCopy {
+                    node: *node,
+                    client: *client,
+                    database: *database,
+                };
+                let before = self.last.insert(writer, dot);
                 if let Some(before) =
                     before.filter(|before| before.replica == dot.replica && before.seq > dot.seq)
                 {

@@ -2,17 +2,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::{DatabaseId, Dot, Key, RequestId, Stamp, WallTime, WriteSet};
+use crdt::{Dot, Key, RequestId, Stamp, WallTime, WriteSet};
 use kvdb_proto::limits::{EXPIRY_PATIENCE, UPKEEP_KEYS};
 
 use super::{Check, Copy, Model, Verdict};
+use crate::ids::CopyId;
 use crate::observe::{NodeId, Observation};
+
+/// Cleanup may discard the request outcomes before `cutoff`, and those beyond `count`.
+#[derive(Debug, Clone, Copy)]
+struct RetentionLimit {
+    cutoff: Stamp,
+    count: u64,
+}
 
 #[derive(Debug)]
 pub(super) struct Retention {
     grace_ms: u64,
     /// The most lenient retention so far: the latest cutoff stamp, and the lowest count to keep.
-    keep: BTreeMap<(NodeId, DatabaseId), (Stamp, u64)>,
+    keep: BTreeMap<CopyId, RetentionLimit>,
     forgotten: u64,
 }
 
@@ -54,13 +62,13 @@ impl Check for Retention {
         else {
             return Ok(());
         };
-        let (stamp, most) = self
+        let (cutoff, count) = *keep;
+        let limit = self
             .keep
-            .get(&(*node, *database))
-            .copied()
-            .unwrap_or((keep.0, keep.1));
-        self.keep
-            .insert((*node, *database), (stamp.max(keep.0), most.min(keep.1)));
+            .entry(CopyId::new(*node, *database))
+            .or_insert(RetentionLimit { cutoff, count });
+        limit.cutoff = limit.cutoff.max(cutoff);
+        limit.count = limit.count.min(count);
         let copy = model.copy(*node, *database);
         let due = self.expired(
             copy,
@@ -105,11 +113,14 @@ impl Check for Retention {
             return Ok(());
         };
         let copy = model.copy(node, set.database);
-        let (before, keep) = self
+        let RetentionLimit { cutoff, count } = self
             .keep
-            .get(&(node, set.database))
+            .get(&CopyId::new(node, set.database))
             .copied()
-            .unwrap_or((Stamp(0), u64::MAX));
+            .unwrap_or(RetentionLimit {
+                cutoff: Stamp(0),
+                count: u64::MAX,
+            });
         self.forgotten += forgotten.len() as u64;
         let stamp = |dot: &Dot| {
             model
@@ -132,7 +143,7 @@ impl Check for Retention {
             ));
         }
         let left = set.meta.requests;
-        if last >= before && left < keep {
+        if last >= cutoff && left < count {
             return Err(format!(
                 "n{node} discards a request stamped {last:?} too early, with {left} left"
             ));

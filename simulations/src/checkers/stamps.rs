@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 
 use crdt::limits::MAX_CLOCK_DRIFT_MS;
-use crdt::{Change, DatabaseId, Key, Op, WallTime};
+use crdt::{Change, Key, Op, WallTime};
 
 use super::{Check, Merging, Model, Verdict, needs};
 use crate::fleet::FleetObservation;
-use crate::observe::{NodeId, Observation};
+use crate::ids::CopyId;
+use crate::observe::Observation;
 
 #[derive(Debug, Default)]
 pub(super) struct Stamps {
     /// When each holder's latest group commit began its quorum check. Its requests may be stamped with that time.
-    attempts: BTreeMap<(NodeId, DatabaseId), WallTime>,
+    attempts: BTreeMap<CopyId, WallTime>,
 }
 
 impl Check for Stamps {
@@ -27,7 +28,7 @@ impl Check for Stamps {
             began,
         }) = seen
         {
-            self.attempts.insert((*node, *database), *began);
+            self.attempts.insert(CopyId::new(*node, *database), *began);
         }
         Ok(())
     }
@@ -48,7 +49,7 @@ impl Check for Stamps {
         }
         let began = self
             .attempts
-            .get(&(node, block.database()))
+            .get(&CopyId::new(node, block.database()))
             .filter(|_| !block.answers().is_empty());
         // Ballots and a holder's own deletes take no time from its clock.
         let is_value = |op: &Op| op.change != Change::Tombstone && op.key != Key::ballots();

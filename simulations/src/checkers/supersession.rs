@@ -9,7 +9,8 @@ use crdt::{Block, Change, DatabaseId, Dot, Key, Op};
 use super::model::aliases;
 use super::{Check, Copy, Merging, Model, Verdict};
 use crate::fleet::FleetObservation;
-use crate::observe::{NodeId, Observation};
+use crate::ids::NodeKey;
+use crate::observe::Observation;
 
 /// Whether an op only removes values that a holder may remove unasked: those that another merged block has put for the same request,
 /// ordered values that leave another ordered value or are below a quorum put that has ended, and values that are also merged under another dot.
@@ -75,11 +76,11 @@ fn with_equals(seen: &BTreeSet<Dot>, key: &Key, at: &Merging<'_>, model: &Model)
 pub(super) struct Supersession {
     is_fleet: bool,
     /// The number of pending puts of each key.
-    open: BTreeMap<(NodeId, Key), u64>,
+    open: BTreeMap<NodeKey, u64>,
     /// Likewise for deletes.
-    deleting: BTreeMap<(NodeId, Key), u64>,
+    deleting: BTreeMap<NodeKey, u64>,
     /// The seen dots of the submitted writes of each key.
-    named: BTreeMap<(NodeId, Key), Vec<BTreeSet<Dot>>>,
+    named: BTreeMap<NodeKey, Vec<BTreeSet<Dot>>>,
 }
 
 impl Check for Supersession {
@@ -118,7 +119,7 @@ impl Check for Supersession {
                     op.key
                 ));
             }
-            if let Some(sets) = self.named.get_mut(&(node, op.key.clone()))
+            if let Some(sets) = self.named.get_mut(&NodeKey::new(node, op.key.clone()))
                 && let Some(at) = sets
                     .iter()
                     .position(|set| named == with_equals(set, &op.key, merging, model))
@@ -133,10 +134,10 @@ impl Check for Supersession {
             // records that as the outcome of its request, and only there may another node have taken the call.
             let alone = self
                 .open
-                .get(&(node, op.key.clone()))
+                .get(&NodeKey::new(node, op.key.clone()))
                 .is_none_or(|open| *open == 0);
             let is_outcome = block.answers().iter().any(|it| it.ops == [position]);
-            let is_asked = self.deleting.get(&(node, op.key.clone())) > Some(&0);
+            let is_asked = self.deleting.get(&NodeKey::new(node, op.key.clone())) > Some(&0);
             let is_call = self.is_fleet && !block.answers().is_empty();
             let removes_expired = !had.is_empty() && (is_call || (is_asked && !is_outcome));
             if op.change == Change::Tombstone
@@ -180,7 +181,7 @@ impl Check for Supersession {
         for op in ops.iter().filter(|op| asked && op.touches().is_none()) {
             if let Some(seen) = op.terms.as_ref().and_then(|terms| terms.seen.as_ref()) {
                 self.named
-                    .entry((node, op.key.clone()))
+                    .entry(NodeKey::new(node, op.key.clone()))
                     .or_default()
                     .push(seen.iter().copied().collect());
             }
@@ -191,7 +192,9 @@ impl Check for Supersession {
                 Change::Tombstone if op.touches().is_none() => &mut self.deleting,
                 Change::Tombstone => continue,
             };
-            let open = counts.entry((node, op.key.clone())).or_default();
+            let open = counts
+                .entry(NodeKey::new(node, op.key.clone()))
+                .or_default();
             *open = if asked {
                 *open + 1
             } else {

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use crdt::{BlockHash, DatabaseId, Dot};
+use crdt::BlockHash;
 
 use super::{Check, Merging, Model, Verdict};
+use crate::ids::BlockId;
 
 #[derive(Debug, Default)]
 pub(super) struct UniqueDots {
-    hashes: BTreeMap<(DatabaseId, Dot), BlockHash>,
+    hashes: BTreeMap<BlockId, BlockHash>,
 }
 
 impl Check for UniqueDots {
@@ -20,7 +21,7 @@ impl Check for UniqueDots {
         let (dot, hash) = (merging.block.dot(), merging.block.hash());
         let known = *self
             .hashes
-            .entry((merging.block.database(), dot))
+            .entry(BlockId::new(merging.block.database(), dot))
             .or_insert(hash);
         if known == hash {
             Ok(())

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crdt::{DatabaseId, Dot};
-
 use super::{Check, Merging, Model, Verdict};
+use crate::ids::BlockId;
 use crate::time::Time;
 
 /// Nodes are still connecting before this time.
@@ -13,7 +12,7 @@ const WARM_UP: Time = Time::secs(5);
 #[derive(Debug)]
 pub(super) struct Visible {
     limit: Option<Time>,
-    created: BTreeMap<(DatabaseId, Dot), Time>,
+    created: BTreeMap<BlockId, Time>,
 }
 
 impl Visible {
@@ -36,7 +35,10 @@ impl Check for Visible {
             return Ok(());
         };
         let (dot, at) = (merging.block.dot(), merging.at);
-        let created = *self.created.entry((merging.database, dot)).or_insert(at);
+        let created = *self
+            .created
+            .entry(BlockId::new(merging.database, dot))
+            .or_insert(at);
         if created >= WARM_UP && at.since(created) > limit {
             return Err(format!(
                 "{dot} reached n{} {} s after its creation, the limit is {limit} s",

@@ -48,8 +48,15 @@ mod switched {
         conditions upkeep expiry reads hostile strangers crowd";
     const FLEET_SCENARIOS: &str = "chaos-fleet situation_14 situation_05 situation_07 situation_09 situation_01 situation_04 agreement";
 
+    /// One seed of a scenario. Problems are listed by scenario, then by seed.
+    #[derive(PartialEq, Eq, PartialOrd, Ord)]
+    struct ScenarioSeed {
+        name: String,
+        seed: u64,
+    }
+
     /// The violation, if any, of each scenario and seed that ran without a mutation.
-    type Baselines = BTreeMap<(String, u64), Option<String>>;
+    type Baselines = BTreeMap<ScenarioSeed, Option<String>>;
 
     /// Prints the table. Fails if a mutation is missed, or a seed also fails without one.
     pub(in crate::cli) fn mutations(args: &MutationArgs) -> Result<(), Failure> {
@@ -76,12 +83,16 @@ mod switched {
                 println!("| {name} | {about} | {found} |");
             }
         }
-        problems.extend(baselines.into_iter().filter_map(|((name, seed), what)| {
-            Some(format!(
-                "{name} fails without a mutation at seed {seed}: {}",
-                what?
-            ))
-        }));
+        problems.extend(
+            baselines
+                .into_iter()
+                .filter_map(|(ScenarioSeed { name, seed }, what)| {
+                    Some(format!(
+                        "{name} fails without a mutation at seed {seed}: {}",
+                        what?
+                    ))
+                }),
+        );
         if problems.is_empty() {
             Ok(())
         } else {
@@ -106,7 +117,11 @@ mod switched {
                     .next()
             };
             while let Some((seed, checker, _)) = first_violation(mutation, seeds.clone()) {
-                let baseline = baselines.entry((name.to_owned(), seed)).or_insert_with(|| {
+                let run = ScenarioSeed {
+                    name: name.to_owned(),
+                    seed,
+                };
+                let baseline = baselines.entry(run).or_insert_with(|| {
                     first_violation("", seed..seed + 1)
                         .map(|(_, rule, what)| format!("{rule}: {what}"))
                 });

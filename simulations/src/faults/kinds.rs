@@ -404,7 +404,7 @@ pub(super) fn strike(world: &mut World, kind: Kind, strike: &Strike) -> bool {
         | Kind::Bandwidth
         | Kind::SilentMesh => impair(world, kind, strike),
         Kind::Partition => partition(world, size, true),
-        Kind::OneWay => node != other && cut(world, &[(node, other)], true),
+        Kind::OneWay => node != other && cut(world, &[PathId::new(node, other)], true),
         Kind::Flapping => flap(world, strike),
         Kind::MovingPartition => move_partition(world, strike),
         Kind::HalfOpen => half_open(world, node, other),
@@ -440,7 +440,7 @@ pub(super) fn mend(world: &mut World, kind: Kind, strike: &Strike) {
     } = *strike;
     match kind {
         Kind::Partition => _ = partition(world, size, false),
-        Kind::OneWay => _ = cut(world, &[(node, other)], false),
+        Kind::OneWay => _ = cut(world, &[PathId::new(node, other)], false),
         Kind::Drop
         | Kind::Duplicate
         | Kind::Reorder
@@ -470,14 +470,30 @@ pub(super) fn mend(world: &mut World, kind: Kind, strike: &Strike) {
     }
 }
 
+/// Names one direction between two nodes.
+#[derive(Debug, Clone, Copy)]
+struct PathId {
+    from: NodeId,
+    to: NodeId,
+}
+
+impl PathId {
+    fn new(from: NodeId, to: NodeId) -> Self {
+        Self { from, to }
+    }
+}
+
 /// The paths that a network fault affects.
-fn paths_of(world: &World, kind: Kind, strike: &Strike) -> Vec<(NodeId, NodeId)> {
+fn paths_of(world: &World, kind: Kind, strike: &Strike) -> Vec<PathId> {
     match kind {
         Kind::DelaySpike | Kind::Bandwidth => (0..world.nodes.len())
             .filter(|other| *other != strike.node)
-            .map(|other| (strike.node, other))
+            .map(|to| PathId::new(strike.node, to))
             .collect(),
-        _ => vec![(strike.node, strike.other), (strike.other, strike.node)],
+        _ => vec![
+            PathId::new(strike.node, strike.other),
+            PathId::new(strike.other, strike.node),
+        ],
     }
 }
 
@@ -485,7 +501,7 @@ fn impair(world: &mut World, kind: Kind, strike: &Strike) -> bool {
     let mut random = Random::new(strike.size);
     let millionths = u32::try_from(random.between(10_000, 300_000)).unwrap_or(0);
     let slow = random.between(500_000, 5_000_000);
-    for (from, to) in paths_of(world, kind, strike) {
+    for PathId { from, to } in paths_of(world, kind, strike) {
         let Some(path) = world.net.path(from, to) else {
             continue;
         };
@@ -505,7 +521,7 @@ fn impair(world: &mut World, kind: Kind, strike: &Strike) -> bool {
 }
 
 fn restore(world: &mut World, kind: Kind, strike: &Strike) {
-    for (from, to) in paths_of(world, kind, strike) {
+    for PathId { from, to } in paths_of(world, kind, strike) {
         let fresh = world.sound_path(from, to);
         let Some(path) = world.net.path(from, to) else {
             continue;
@@ -523,21 +539,19 @@ fn restore(world: &mut World, kind: Kind, strike: &Strike) {
     }
 }
 
-fn cut(world: &mut World, paths: &[(NodeId, NodeId)], cut: bool) -> bool {
-    for (from, to) in paths {
+fn cut(world: &mut World, paths: &[PathId], cut: bool) -> bool {
+    for PathId { from, to } in paths {
         world.cut_path(*from, *to, cut);
     }
     true
 }
 
 /// The paths between two groups. Each bit of `sides` assigns one node.
-fn border(world: &World, sides: u64) -> Vec<(NodeId, NodeId)> {
+fn border(world: &World, sides: u64) -> Vec<PathId> {
     let nodes = world.nodes.len();
     let side = |node: NodeId| sides >> (node % 64) & 1;
-    let pairs = (0..nodes).flat_map(|from| (0..nodes).map(move |to| (from, to)));
-    pairs
-        .filter(|(from, to)| side(*from) != side(*to))
-        .collect()
+    let pairs = (0..nodes).flat_map(|from| (0..nodes).map(move |to| PathId { from, to }));
+    pairs.filter(|it| side(it.from) != side(it.to)).collect()
 }
 
 fn partition(world: &mut World, sides: u64, on: bool) -> bool {

@@ -26,12 +26,18 @@ const STEPS: [&str; 8] = [
     "paused_before_acknowledgement",
 ];
 
+/// The step before which a process pauses next, and for how long.
+#[derive(Debug, Clone, Copy)]
+struct Breakpoint {
+    step: &'static str,
+    length: Time,
+}
+
 /// The stalls of one node.
 #[derive(Debug, Default)]
 pub(crate) struct Stalls {
     fsync_hangs_until: Time,
-    /// The step before which the process pauses next, and for how long.
-    breakpoint: Option<(&'static str, Time)>,
+    breakpoint: Option<Breakpoint>,
 }
 
 fn step_of(event: &Event, turn: &[Task]) -> Option<&'static str> {
@@ -86,7 +92,10 @@ impl World {
         let stalls = &mut self.nodes.get_mut(id)?.stalls;
         match FAULTS.get(strike.number)?.name {
             "hung-sync" => stalls.fsync_hangs_until = now + length,
-            "pause-in-call" => stalls.breakpoint = Some((self.random.pick(&STEPS)?, length)),
+            "pause-in-call" => {
+                let step = *self.random.pick(&STEPS)?;
+                stalls.breakpoint = Some(Breakpoint { step, length });
+            }
             "suspend" if self.pause(id, length) => self.process_mut(id)?.suspended = Some(now),
             "suspend" => return Some(false),
             _ => return None,
@@ -121,7 +130,7 @@ impl World {
         let breakpoint = self.nodes.get(id).and_then(|node| node.stalls.breakpoint);
         let turn = self.process(id).map_or(&[][..], |it| it.turn.as_slice());
         let needs_fsync = waits_for_fsync(&event, turn);
-        if let Some((step, length)) = breakpoint
+        if let Some(Breakpoint { step, length }) = breakpoint
             && step_of(&event, turn) == Some(step)
             && self.fleet.clients.iter().any(FleetClient::is_waiting)
             && self.pause(id, length)

@@ -19,14 +19,27 @@ use crate::world::World;
 /// The client of [`World::call_then`].
 pub(super) const CALLBACK_CLIENT: usize = SCRIPTED - 3;
 
+/// A member's reply to a call.
+#[derive(Debug)]
+pub(crate) struct CallReply {
+    pub(crate) code: Code,
+    pub(crate) answer: Answer,
+}
+
+/// The member that has forwarded a call, and its own number for it.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ForwardedCall {
+    sender: NodeId,
+    call: u64,
+}
+
 /// The numbers of the calls, by what a message says about them.
 #[derive(Debug, Default)]
 pub(crate) struct Calls {
     /// Several calls may share a request id, with different durabilities.
     by_request: BTreeMap<RequestId, Vec<u64>>,
     by_token: BTreeMap<u64, u64>,
-    /// By the member that has forwarded a call, and its own number for it.
-    forwarded: BTreeMap<(NodeId, u64), u64>,
+    forwarded: BTreeMap<ForwardedCall, u64>,
     /// The ops of the calls whose `Asked` may show only an approximation.
     pub(super) ops: BTreeMap<u64, Vec<WriteOp>>,
     /// The reads that are gets. The others return all siblings at and below their key; see [`super::listing`].
@@ -36,7 +49,7 @@ pub(crate) struct Calls {
     /// The calls that their members are to retry, by token, until the member takes them.
     pub(super) submissions: BTreeMap<u64, Submission>,
     /// What continues after each call of [`World::call_then`], by token.
-    pub(super) callbacks: BTreeMap<u64, Callback<(Code, Answer)>>,
+    pub(super) callbacks: BTreeMap<u64, Callback<CallReply>>,
 }
 
 impl World {
@@ -53,7 +66,7 @@ impl World {
         self.fleet.asked.insert(number, asked.clone());
         let token = self.fleet.number();
         self.call_fleet(node, token, number).then_some(())?;
-        let replied = move |world: &mut Self, (code, answer): (Code, Answer)| {
+        let replied = move |world: &mut Self, CallReply { code, answer }| {
             world.observe_fleet(&FleetObservation::Answered {
                 node,
                 asked: &asked,
@@ -95,8 +108,10 @@ impl Calls {
     /// Records a `Call` frame, if it forwards a client's write.
     pub(super) fn forward(
         &mut self,
-        sender: (NodeId, u64),
-        (request, body): (RequestId, &Bytes),
+        sender: NodeId,
+        call: u64,
+        request: RequestId,
+        body: &Bytes,
         asked: &BTreeMap<u64, Asked>,
     ) -> Option<()> {
         let mut numbers = self.by_request.get(&request)?.iter();
@@ -108,13 +123,14 @@ impl Calls {
                 .get(*number)
                 .is_some_and(|it| it.durability == durability)
         };
-        self.forwarded.insert(sender, *numbers.rfind(is_it)?);
+        self.forwarded
+            .insert(ForwardedCall { sender, call }, *numbers.rfind(is_it)?);
         Some(())
     }
 
     /// The call that a `Reply` frame to this member belongs to.
-    pub(super) fn forwarded(&self, sender: (NodeId, u64)) -> Option<u64> {
-        self.forwarded.get(&sender).copied()
+    pub(super) fn forwarded(&self, sender: NodeId, call: u64) -> Option<u64> {
+        self.forwarded.get(&ForwardedCall { sender, call }).copied()
     }
 
     /// A call as its member submits it. Times to live count from `now`.

@@ -14,7 +14,7 @@ use hoarder_proto::{Durability, Input};
 use super::calls::CALLBACK_CLIENT;
 use super::listing::{self, Version};
 use super::mix::MAX_TTL_MS;
-use super::{Directives, FleetEvent, FleetObservation, request};
+use super::{Directives, FleetEvent, FleetObservation, ProbeTarget, TokenOwner, request};
 use crate::observe::NodeId;
 use crate::ops;
 use crate::random::Random;
@@ -62,6 +62,14 @@ pub struct Asked {
     pub stale: bool,
 }
 
+/// The winner of a client's last read, for a later `if-match`.
+#[derive(Debug)]
+struct LastRead {
+    /// The index of the database's name.
+    name: usize,
+    winner: Version,
+}
+
 /// One client.
 #[derive(Debug)]
 pub(crate) struct FleetClient {
@@ -75,8 +83,7 @@ pub(crate) struct FleetClient {
     first_key: u64,
     /// A pinned client makes one kind of default call through one member, until the faults end.
     pinned: Option<Role>,
-    /// The database and winner of the last read, for a later `if-match`.
-    last_read: Option<(usize, Version)>,
+    last_read: Option<LastRead>,
     /// The latest value of [`CHAIN`] that the client has seen, by database.
     chain: BTreeMap<usize, Dot>,
 }
@@ -290,7 +297,7 @@ impl World {
         let (database, _) = self.controller(node)?.registry().current(name)?;
         let (now, mut random) = (self.view().wall(node, self.now), self.random.split());
         let row = |key: &Key| (0..self.nodes.len()).find_map(|id| self.row(id, &database, key));
-        let mut ops = ops::vary(&asked.ops, row, (percent, now), &mut random);
+        let mut ops = ops::vary(&asked.ops, row, percent, now, &mut random);
         // The checkers of histories expect a write to replace all siblings, so these have their own keys and durability.
         if let [op] = ops.as_mut_slice()
             && op.key.as_str().starts_with("/kept/")
@@ -356,7 +363,9 @@ impl World {
         let asked = attempt.asked;
         self.at(now + timeout, Event::Fleet(FleetEvent::Timeout(id, number)));
         if self.call_fleet(node, token, asked) {
-            self.fleet.tokens.insert(token, (id, number));
+            self.fleet
+                .tokens
+                .insert(token, TokenOwner { client: id, number });
         }
     }
 
@@ -442,7 +451,7 @@ impl World {
 
     /// A member has answered.
     pub(crate) fn fleet_answer(&mut self, node: NodeId, token: u64, code: Code, answer: &Answer) {
-        let Some((id, number)) = self.fleet.tokens.remove(&token) else {
+        let Some(TokenOwner { client: id, number }) = self.fleet.tokens.remove(&token) else {
             return;
         };
         if id == OPERATOR {
@@ -506,11 +515,9 @@ impl World {
         {
             client.follow_chain(&asked, code, answer);
         } else if asked.read.is_some() && code == Code::Done {
-            client.last_read = listing::decode(&answer.payload)
-                .into_iter()
-                .flatten()
-                .next()
-                .map(|winner| (asked.name, winner));
+            let versions = listing::decode(&answer.payload).unwrap_or_default();
+            let (name, winner) = (asked.name, versions.into_iter().next());
+            client.last_read = winner.map(|winner| LastRead { name, winner });
         }
         let mut wait = Time(client.random.exponential(think_ms * 1_000));
         let repeat =
@@ -681,7 +688,7 @@ impl World {
                 stale: false,
             };
             self.fleet.asked.insert(number, asked);
-            self.fleet.probes.insert((name, node), number);
+            self.fleet.probes.insert(ProbeTarget { name, node }, number);
             self.ask_probe(name, node);
         }
         self.fleet.probes.is_empty()
@@ -689,13 +696,15 @@ impl World {
 
     /// Repeats a probe until it is confirmed.
     pub(crate) fn ask_probe(&mut self, name: usize, node: NodeId) {
-        let Some(number) = self.fleet.probes.get(&(name, node)).copied() else {
+        let Some(number) = self.fleet.probes.get(&ProbeTarget { name, node }).copied() else {
             return;
         };
         let token = self.fleet.number();
-        self.fleet
-            .tokens
-            .insert(token, (OPERATOR, (name as u64) << 32 | node as u64));
+        let owner = TokenOwner {
+            client: OPERATOR,
+            number: (name as u64) << 32 | node as u64,
+        };
+        self.fleet.tokens.insert(token, owner);
         self.call_fleet(node, token, number);
         // The process may end before it responds, and broken connections take a while to be detected.
         self.after(PROBE_AGAIN, Event::Fleet(FleetEvent::Probe(name, node)));
@@ -705,7 +714,7 @@ impl World {
         let part = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
         let (name, node) = (part(number >> 32), part(number & 0xffff_ffff));
         if code == Code::Done {
-            self.fleet.probes.remove(&(name, node));
+            self.fleet.probes.remove(&ProbeTarget { name, node });
         }
     }
 }
@@ -792,7 +801,7 @@ impl FleetClient {
         };
         // Keys below `/once` are never overwritten.
         self.last_read
-            .take_if(|(of, winner)| *of != name || winner.key.as_str().starts_with("/once/"));
+            .take_if(|it| it.name != name || it.winner.key.as_str().starts_with("/once/"));
         let count = if batch && !conditional {
             self.random.between(2, 5)
         } else {
@@ -817,8 +826,7 @@ impl FleetClient {
     fn op(&mut self, id: usize, at: u64, conditional: bool, spec: &FleetSpec) -> Option<LocalOp> {
         let value = Bytes::from(format!("{id}/{}/{at}", self.made));
         if conditional {
-            if let Some(Version { key, dot, .. }) = self.last_read.take().map(|(_, winner)| winner)
-            {
+            if let Some(Version { key, dot, .. }) = self.last_read.take().map(|it| it.winner) {
                 // Nothing is deleted below `/kept`.
                 let deletes = key.as_str().starts_with("/keys/") && self.made.is_multiple_of(4);
                 let mut op = put_if(key, value, Condition::IfMatch(dot));

@@ -63,6 +63,34 @@ pub(crate) enum Step {
     Invite(NodeId, [NodeId; 2]),
 }
 
+/// A step, and when it runs.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TimedStep {
+    pub(crate) at: Time,
+    pub(crate) step: Step,
+}
+
+/// The edge replica of a script.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct EdgeDirective {
+    pub(crate) node: NodeId,
+    pub(crate) read_only: bool,
+}
+
+/// A distant node, and what that adds to its links.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FarNode {
+    pub(crate) node: NodeId,
+    pub(crate) delay: Time,
+}
+
+/// A drill, and the earliest time of its fault.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PlannedDrill {
+    pub(crate) drill: Drill,
+    pub(crate) earliest: Time,
+}
+
 /// The level of service that a scenario demands.
 #[derive(Debug, Clone, Copy, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "independent switches")]
@@ -107,22 +135,20 @@ pub(crate) struct Directives {
     pub(crate) touch_percent: u64,
     pub(crate) update_percent: u64,
     pub(crate) ttl_percent: u64,
-    /// The edge replica, and whether it is read-only.
-    pub(crate) edge: Option<(NodeId, bool)>,
+    pub(crate) edge: Option<EdgeDirective>,
     pub(crate) site: Vec<NodeId>,
     pub(crate) send_interval: Time,
     pub(crate) counters: bool,
     /// By node.
     pub(crate) zones: Vec<Zone>,
-    /// A distant node, and what that adds to its links.
-    pub(crate) far: Option<(NodeId, Time)>,
+    pub(crate) far: Option<FarNode>,
     pub(crate) max_open: Option<usize>,
     pub(crate) quiet: Range<Time>,
     pub(crate) quiet_reads: bool,
     pub(crate) purge: Option<Time>,
-    pub(crate) drill: Option<(Drill, Time)>,
+    pub(crate) drill: Option<PlannedDrill>,
     pub(crate) expect: Expectations,
-    pub(crate) steps: Vec<(Time, Step)>,
+    pub(crate) steps: Vec<TimedStep>,
 }
 
 impl Directives {
@@ -139,10 +165,19 @@ impl Directives {
         Self::default().add(words).is_some()
     }
 
+    fn schedule(&mut self, at: Time, step: Step) {
+        self.steps.push(TimedStep { at, step });
+    }
+
     fn add(&mut self, words: &[&str]) -> Option<()> {
         match words {
             ["quorum", quorum] => self.quorum = Some(quorum.parse().ok()?),
-            ["drill", fault, at] => self.drill = Some((Drill::named(fault)?, time(at)?)),
+            ["drill", fault, at] => {
+                self.drill = Some(PlannedDrill {
+                    drill: Drill::named(fault)?,
+                    earliest: time(at)?,
+                });
+            }
             ["expect", "plain", limit] => self.expect.plain = Some(time(limit)?),
             ["expect", "conditional", limit] => self.expect.conditional = Some(time(limit)?),
             ["defaults"] => self.defaults = true,
@@ -163,12 +198,15 @@ impl Directives {
             ["touch", percent] => self.touch_percent = percent.parse().ok()?,
             ["update", percent] => self.update_percent = percent.parse().ok()?,
             ["expect", "time"] => self.expect.time = true,
-            [at, "hang", node, seconds] => self
-                .steps
-                .push((time(at)?, Step::Hang(who(node)?, time(seconds)?))),
+            [at, "hang", node, seconds] => {
+                self.schedule(time(at)?, Step::Hang(who(node)?, time(seconds)?));
+            }
             ["ttl", percent] => self.ttl_percent = percent.parse().ok()?,
             ["edge", node, access @ ("writable" | "read-only")] => {
-                self.edge = Some((node.parse().ok()?, *access == "read-only"));
+                self.edge = Some(EdgeDirective {
+                    node: node.parse().ok()?,
+                    read_only: *access == "read-only",
+                });
             }
             ["site", tills @ ..] => {
                 self.site = tills
@@ -184,7 +222,12 @@ impl Directives {
                     .map(|it| it.parse().ok())
                     .collect::<Option<_>>()?;
             }
-            ["far", node, ms] => self.far = Some((node.parse().ok()?, Time::ms(ms.parse().ok()?))),
+            ["far", node, ms] => {
+                self.far = Some(FarNode {
+                    node: node.parse().ok()?,
+                    delay: Time::ms(ms.parse().ok()?),
+                });
+            }
             ["max-open", databases] => self.max_open = Some(databases.parse().ok()?),
             ["quiet", from, to, calls @ ("reads" | "nothing")] => {
                 (self.quiet, self.quiet_reads) = (time(from)?..time(to)?, *calls == "reads");
@@ -198,16 +241,15 @@ impl Directives {
             ["expect", "no-copy"] => self.expect.no_copy = true,
             ["expect", "one-winner"] => self.expect.one_winner = true,
             ["expect", "stable"] => self.expect.stable = true,
-            [at, "require", node, quorum] => self
-                .steps
-                .push((time(at)?, Step::Require(who(node)?, quorum.parse().ok()?))),
-            [at, "if-absent", node] => self.steps.push((time(at)?, Step::IfAbsent(who(node)?))),
+            [at, "require", node, quorum] => {
+                self.schedule(time(at)?, Step::Require(who(node)?, quorum.parse().ok()?));
+            }
+            [at, "if-absent", node] => self.schedule(time(at)?, Step::IfAbsent(who(node)?)),
             [at, "invite", issuer, one, other] => {
                 let joiners = [one.parse().ok()?, other.parse().ok()?];
-                self.steps
-                    .push((time(at)?, Step::Invite(issuer.parse().ok()?, joiners)));
+                self.schedule(time(at)?, Step::Invite(issuer.parse().ok()?, joiners));
             }
-            [at, "remove", node] => self.steps.push((time(at)?, Step::Remove(who(node)?))),
+            [at, "remove", node] => self.schedule(time(at)?, Step::Remove(who(node)?)),
             _ => return None,
         }
         Some(())

@@ -17,7 +17,7 @@ use hoarder_proto::{Controller, Input, Moment, Output, PeerId, StoreId};
 use kvdb_proto::health::internal::{Impact, Impairment};
 
 use super::monitor::Observed;
-use super::{FleetEvent, FleetObservation, Handle, Member, store};
+use super::{CallReply, FleetEvent, FleetObservation, Handle, Member, TwinProcess, store};
 use crate::observe::{NodeId, Observation};
 use crate::random::Random;
 use crate::time::Time;
@@ -98,7 +98,10 @@ impl World {
     /// How a member loads each database on its disk, if it may open `slots` of them.
     fn loads(&self, id: NodeId, mut slots: usize) -> Vec<(DatabaseId, Load)> {
         let mut registry = Registry::default();
-        for (key, value) in store::entries(self, id).into_iter().flat_map(|it| it.2) {
+        for (key, value) in store::entries(self, id)
+            .into_iter()
+            .flat_map(|it| it.entries)
+        {
             registry.apply(&key, Some(&value));
         }
         let Some(node) = self.nodes.get(id) else {
@@ -233,7 +236,11 @@ impl World {
                 Some((database, found))
             })
             .collect();
-        let (revision, merged, entries) = store::entries(self, id).unwrap_or_default();
+        let store::Registered {
+            revision,
+            merged,
+            entries,
+        } = store::entries(self, id).unwrap_or_default();
         let all = entries
             .iter()
             .map(|(key, value)| (key.clone(), Some(value.clone())));
@@ -434,7 +441,11 @@ impl World {
         if Some(self.member(id)?.revision) == store::registry_revision(self, id) {
             return None;
         }
-        let (revision, merged, entries) = store::entries(self, id)?;
+        let store::Registered {
+            revision,
+            merged,
+            entries,
+        } = store::entries(self, id)?;
         let member = self.member_mut(id)?;
         let old = std::mem::replace(&mut member.entries, entries);
         member.revision = revision;
@@ -691,7 +702,10 @@ impl World {
             self.served(id, number, code, answer);
         }
         match self.fleet.calls.callbacks.remove(&token) {
-            Some(then) => then.call(self, (code, answer.clone())),
+            Some(then) => {
+                let answer = answer.clone();
+                then.call(self, CallReply { code, answer });
+            }
             None => self.fleet_answer(id, token, code, answer),
         }
     }
@@ -766,11 +780,11 @@ impl World {
         } = frame
         {
             let (calls, request) = (&mut self.fleet.calls, RequestId(*request));
-            calls.forward((id, *call), (request, body), &self.fleet.asked);
+            calls.forward(id, *call, request, body, &self.fleet.asked);
         }
         if let Frame::Reply { call, code, body } = frame
             && let Some(sender) = self.node_of(&peer)
-            && let Some(number) = self.fleet.calls.forwarded((sender, *call))
+            && let Some(number) = self.fleet.calls.forwarded(sender, *call)
             && let Ok(answer) = Answer::decode(body.clone())
         {
             self.served(id, number, *code, &answer);
@@ -782,12 +796,12 @@ impl World {
             return;
         };
         let now = self.now;
-        if let (Frame::Probe { id: probe }, Some((boot, _))) = (
+        if let (Frame::Probe { id: probe }, Some(TwinProcess { boot, .. })) = (
             frame,
             self.fleet
                 .twins
                 .get(&to)
-                .filter(|(_, until)| *until > now)
+                .filter(|it| it.until > now)
                 .copied(),
         ) && self.random.below(2) == 0
         {

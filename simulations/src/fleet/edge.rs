@@ -22,6 +22,7 @@ use kvdb_proto::internal::{
 use kvdb_proto::replication::access::Access;
 use kvdb_proto::replication::internal::{download, hurry, sessions, set_send_interval};
 
+use crate::ids::NodeKey;
 use crate::node::Sender;
 use crate::observe::{End, NodeId};
 use crate::time::Time;
@@ -216,7 +217,7 @@ impl World {
                 let (number, began) = (self.fleet.number(), self.now);
                 self.fleet.edges.get_mut(&id)?.polls.insert(member, number);
                 self.spawn(id, Time::ms(1), move |world| {
-                    _ = world.serve_poll(id, (member, number), poll, (began, true));
+                    _ = world.serve_poll(id, member, number, poll, began, true);
                 });
             }
             EdgeAction::Store(record) => {
@@ -306,7 +307,11 @@ impl World {
         let copies: Vec<_> = CopyRecord::all(records).ok()?.into_values().collect();
         let writes = excluded_page(records, &copies, Authors::Site, 0).ok()?;
         for write in writes {
-            let values = self.fleet.excluded.entry((id, write.key)).or_default();
+            let values = self
+                .fleet
+                .excluded
+                .entry(NodeKey::new(id, write.key))
+                .or_default();
             values.extend(write.value);
         }
         Some(())
@@ -453,9 +458,11 @@ impl World {
     fn serve_poll(
         &mut self,
         id: NodeId,
-        (peer, number): (PeerId, u64),
+        peer: PeerId,
+        number: u64,
         mut poll: LongPoll,
-        (began, is_new): (Time, bool),
+        began: Time,
+        is_new: bool,
     ) -> Option<()> {
         self.fleet
             .edges
@@ -498,7 +505,7 @@ impl World {
             }
             Err(pause) => {
                 let check = move |world: &mut Self| {
-                    _ = world.serve_poll(id, (peer, number), poll, (began, false));
+                    _ = world.serve_poll(id, peer, number, poll, began, false);
                 };
                 self.spawn(id, Time::from_duration(pause), check);
                 Some(())

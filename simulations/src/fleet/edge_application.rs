@@ -6,6 +6,7 @@ use crdt::{Change, DatabaseId, Durability, Key, LocalOp};
 use hoarder_proto::replicas::{POLL_INTERVAL, ReplicaGrant, Standing};
 use kvdb_proto::clock::internal::Terms;
 
+use super::directives::EdgeDirective;
 use super::request;
 use crate::observe::NodeId;
 use crate::time::Time;
@@ -19,10 +20,7 @@ impl World {
     }
 
     fn has_edge_application(&self, id: NodeId) -> bool {
-        self.fleet
-            .directives
-            .edge
-            .is_some_and(|(edge, _)| edge == id)
+        self.fleet.directives.edge.is_some_and(|it| it.node == id)
     }
 
     /// Also keeps the time of every edge replica.
@@ -56,7 +54,10 @@ impl World {
 
     /// The operator grants all databases, and repeats that until the members know the replica.
     fn grant_edge(&mut self, member: NodeId) -> Option<()> {
-        let (id, read_only) = self.fleet.directives.edge?;
+        let EdgeDirective {
+            node: id,
+            read_only,
+        } = self.fleet.directives.edge?;
         let databases = self.fleet.names.iter().map(base_name).collect();
         let grant = ReplicaGrant {
             databases,
@@ -86,7 +87,7 @@ impl World {
             let (value, expiry) = (number.to_string().into(), self.draw_expiry(id));
             let ops = vec![LocalOp::new(key, Change::Put { value, expiry })];
             let write = Write::from_local(ops, Some(request(number)));
-            self.write_locally((id, database), write, Durability::Sync, |world, result| {
+            self.write_locally(id, database, write, Durability::Sync, |world, result| {
                 if result.is_ok() {
                     world.count("edge_writes");
                 }

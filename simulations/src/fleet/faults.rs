@@ -3,7 +3,7 @@
 use crdt::internal::partition::base_name;
 use hoarder_proto::{Durability, Input};
 
-use super::{FleetEvent, FleetObservation};
+use super::{FleetEvent, FleetObservation, TwinProcess};
 use crate::faults::{Kind, Strike};
 use crate::observe::{End, NodeId};
 use crate::time::Time;
@@ -256,7 +256,13 @@ impl World {
             return false;
         };
         let until = self.now + lasts;
-        self.fleet.twins.insert(of, (boot >> 1, until));
+        self.fleet.twins.insert(
+            of,
+            TwinProcess {
+                boot: boot >> 1,
+                until,
+            },
+        );
         let members: Vec<NodeId> = self.fleet.members.iter().copied().collect();
         for beat in 0..=lasts.0 / 1_000_000 {
             for to in &members {

@@ -8,8 +8,8 @@ use hoarder_proto::Durability;
 use hoarder_proto::internal::{Callers, Grant, Submission, change_grant, replica_states};
 use hoarder_proto::limits::DEFAULT_DEADLINE;
 use hoarder_proto::replicas::ReplicaGrant;
-use hoarder_proto::wire::{Answer, Code};
 
+use super::CallReply;
 use crate::maintenance::Callback;
 use crate::observe::NodeId;
 use crate::world::World;
@@ -59,7 +59,7 @@ impl World {
     }
 
     /// The token for a call whose reply `then` receives. End it with [`Self::end_call`].
-    pub(crate) fn begin_call(&mut self, then: impl FnOnce((Code, Answer)) + 'static) -> u64 {
+    pub(crate) fn begin_call(&mut self, then: impl FnOnce(CallReply) + 'static) -> u64 {
         let (token, then) = (self.fleet.number(), Callback::new(|_, reply| then(reply)));
         self.fleet.calls.callbacks.insert(token, then);
         token
@@ -68,7 +68,8 @@ impl World {
     /// Passes a write to a member, which retries it while no holder is ready.
     pub(crate) fn submit_call(
         &mut self,
-        (id, token): (NodeId, u64),
+        id: NodeId,
+        token: u64,
         call: Submission,
         timeout: Duration,
     ) {
@@ -82,8 +83,10 @@ impl World {
     /// Asks a member to reply once a time to live may count from its clock.
     pub(crate) fn await_time(
         &mut self,
-        (id, token): (NodeId, u64),
-        (name, durability): (&DatabaseName, Option<Durability>),
+        id: NodeId,
+        token: u64,
+        name: &DatabaseName,
+        durability: Option<Durability>,
         timeout: Duration,
     ) {
         self.run_member(id, |it, now| {
@@ -92,7 +95,7 @@ impl World {
     }
 
     /// The caller is gone, so its member makes no further attempt.
-    pub(crate) fn end_call(&mut self, (id, token): (NodeId, u64)) {
+    pub(crate) fn end_call(&mut self, id: NodeId, token: u64) {
         self.fleet.calls.callbacks.remove(&token);
         if let Some(member) = self.member_mut(id) {
             member.generations.remove(&token);

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use hoarder_proto::Input;
 use hoarder_proto::wire::Frame;
 
-use super::{FleetEvent, Link, MemberStream};
+use super::{FleetEvent, Link, MemberStream, WaitingFrame};
 use crate::net::{ConnId, STREAM_WINDOW_BYTES, Side};
 use crate::observe::NodeId;
 use crate::time::Time;
@@ -23,7 +23,7 @@ impl Link {
         while self
             .queue
             .front()
-            .is_some_and(|(queued, _)| *queued + WRITE_TIMEOUT < now)
+            .is_some_and(|it| it.queued + WRITE_TIMEOUT < now)
         {
             self.queue.pop_front();
         }
@@ -45,14 +45,14 @@ impl World {
         if link.queue.len() >= QUEUE {
             return self.count("fleet_frames_lost");
         }
-        link.queue.push_back((now, bytes));
+        link.queue.push_back(WaitingFrame { queued: now, bytes });
         self.pump(from, to);
     }
 
     pub(crate) fn pump(&mut self, from: NodeId, to: NodeId) {
         let now = self.now;
         let conn = self.net.conns_of(from, to).next().map(|(conn, _)| conn);
-        let incarnations = (self.incarnation(from), self.incarnation(to));
+        let (from_incarnation, to_incarnation) = (self.incarnation(from), self.incarnation(to));
         let fresh = self.fleet.number();
         let Some(member) = self.member_mut(from) else {
             return;
@@ -69,7 +69,7 @@ impl World {
                 link.reopen_at = now + REOPEN;
                 return self.at(
                     now + REOPEN,
-                    Event::Fleet(FleetEvent::Pump(from, incarnations.0, to)),
+                    Event::Fleet(FleetEvent::Pump(from, from_incarnation, to)),
                 );
             };
             link.stream = Some(fresh);
@@ -77,7 +77,7 @@ impl World {
                 conn,
                 from,
                 to,
-                incarnations,
+                to_incarnation,
                 in_flight: 0,
                 last_arrival: now,
             };
@@ -122,7 +122,7 @@ impl World {
                 return;
             }
             link.stuck_since = None;
-            let Some((_, bytes)) = link.queue.pop_front() else {
+            let Some(WaitingFrame { bytes, .. }) = link.queue.pop_front() else {
                 return;
             };
             stream.in_flight += bytes.len() as u64;
@@ -187,7 +187,7 @@ impl World {
             return;
         };
         let conn = stream.conn;
-        let incarnation = stream.incarnations.1;
+        let incarnation = stream.to_incarnation;
         stream.in_flight = stream.in_flight.saturating_sub(bytes.len() as u64);
         let up = self.net.conns.get(&conn).is_some_and(|conn| {
             let side = if conn.nodes.0 == to {

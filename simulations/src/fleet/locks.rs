@@ -38,13 +38,20 @@ struct Grant {
     over_at: Time,
 }
 
+/// When a call began, and the grant that it renews.
+#[derive(Debug, Clone, Copy)]
+struct LockCall {
+    began: Time,
+    renews: Option<Dot>,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Locks {
     grants: BTreeMap<Dot, Grant>,
     /// What each client renews.
     owners: BTreeMap<usize, Dot>,
-    /// When each unanswered call began, and the grant that it renews.
-    calls: BTreeMap<u64, (Time, Option<Dot>)>,
+    /// The unanswered calls, by number.
+    calls: BTreeMap<u64, LockCall>,
     /// The end of the session's acknowledged lifetime.
     session_until: Time,
     clock_error_ms: i64,
@@ -111,7 +118,13 @@ impl World {
         };
         let mut op = WriteOp::new(Key::parse("/lock").ok()?, action);
         op.condition = Some(owned.map_or(Condition::IfAbsent, Condition::IfMatch));
-        locks.calls.insert(asked.number, (self.now, owned));
+        locks.calls.insert(
+            asked.number,
+            LockCall {
+                began: self.now,
+                renews: owned,
+            },
+        );
         (asked.ops, asked.conditional) = (vec![op.to_local(time)], true);
         (asked.name, asked.read, asked.durability) = (0, None, None);
         Some(())
@@ -124,7 +137,7 @@ impl World {
         answer: &Answer,
     ) -> Option<()> {
         let (ttl_ms, locks, now) = (self.lock_ttl_ms(), &mut self.fleet.locks, self.now);
-        let (began, renews) = *locks.calls.get(&asked.number)?;
+        let LockCall { began, renews } = *locks.calls.get(&asked.number)?;
         let (event, verdict) = match (code, Refusal::decode(answer.payload.clone())) {
             (Code::Done, _) => {
                 let dot = renews.or(answer.dot)?;
@@ -171,7 +184,8 @@ impl World {
             ..Write::default()
         };
         self.write_locally(
-            (id, database),
+            id,
+            database,
             write,
             Durability::Sync,
             move |world, result| {

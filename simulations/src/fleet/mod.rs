@@ -33,11 +33,13 @@ use hoarder_proto::controller::Options;
 use hoarder_proto::registry::registry_id;
 use hoarder_proto::{Durability, Input, member};
 
+use crate::ids::CopyId;
 use crate::net::ConnId;
 use crate::observe::NodeId;
 use crate::scenario::Scenario;
 use crate::time::Time;
 
+pub(crate) use calls::CallReply;
 pub use clients::Asked;
 pub(crate) use clients::FleetClient;
 pub(crate) use directives::{Directives, Expectations};
@@ -106,12 +108,18 @@ impl FleetEvent {
     }
 }
 
+/// A frame that waits for its link, and when it was queued.
+#[derive(Debug)]
+struct WaitingFrame {
+    queued: Time,
+    bytes: Bytes,
+}
+
 /// What a member has to say to another one.
 #[derive(Debug, Default)]
 pub(crate) struct Link {
     stream: Option<u64>,
-    /// Frames and when they were queued.
-    queue: VecDeque<(Time, Bytes)>,
+    queue: VecDeque<WaitingFrame>,
     reopen_at: Time,
     stuck_since: Option<Time>,
 }
@@ -122,8 +130,8 @@ pub(crate) struct MemberStream {
     conn: ConnId,
     from: NodeId,
     to: NodeId,
-    /// The processes at its ends.
-    incarnations: (u64, u64),
+    /// The process that reads it.
+    to_incarnation: u64,
     in_flight: u64,
     pub(crate) last_arrival: Time,
 }
@@ -158,6 +166,51 @@ pub(crate) struct Member {
     reads: reads::Reads,
 }
 
+/// The client that gets a call's response, and its own number for that attempt.
+#[derive(Debug)]
+struct TokenOwner {
+    client: usize,
+    number: u64,
+}
+
+/// A request that a holder has committed.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct HolderCommit {
+    node: NodeId,
+    dot: Dot,
+    request: RequestId,
+}
+
+/// A commit's database, and its default durability at that time.
+#[derive(Debug, Clone, Copy)]
+struct CommitTarget {
+    database: DatabaseId,
+    default: Durability,
+}
+
+/// A write, and the holder that its response names.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ServedWrite {
+    holder: kvdb_proto::PeerId,
+    dot: Dot,
+    request: RequestId,
+}
+
+/// A second process with a node's identity, and until when it runs.
+#[derive(Debug, Clone, Copy)]
+struct TwinProcess {
+    boot: u64,
+    until: Time,
+}
+
+/// The database and the member that a probe writes to.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ProbeTarget {
+    /// The index of the database's name.
+    name: usize,
+    node: NodeId,
+}
+
 /// What the world knows of its fleet.
 #[derive(Debug, Default)]
 pub(crate) struct Fleet {
@@ -181,12 +234,11 @@ pub(crate) struct Fleet {
     calls: calls::Calls,
     pub(crate) exact_ops: crate::writes::ExactOps,
     /// Callers by the token of their call.
-    pub(crate) tokens: BTreeMap<u64, (usize, u64)>,
+    tokens: BTreeMap<u64, TokenOwner>,
     pub(crate) next: u64,
-    /// The database of each request that a holder has committed, and its default durability at that time.
-    dots: BTreeMap<(NodeId, Dot, RequestId), (DatabaseId, Durability)>,
+    dots: BTreeMap<HolderCommit, CommitTarget>,
     /// The writes for which a holder has responded in its own name.
-    served: BTreeSet<(kvdb_proto::PeerId, Dot, RequestId)>,
+    served: BTreeSet<ServedWrite>,
     /// Requests in the registry's and the databases' names, so that each write has a caller of its own.
     pub(crate) callers: usize,
     /// Members that were not there from the beginning.
@@ -198,10 +250,9 @@ pub(crate) struct Fleet {
     /// Nodes that are told to hold nothing.
     pub(crate) draining: BTreeSet<NodeId>,
 
-    /// Another start of a node's identity that is about, and until when.
-    pub(crate) twins: BTreeMap<NodeId, (u64, Time)>,
+    twins: BTreeMap<NodeId, TwinProcess>,
     /// The last probes after healing: databases and nodes whose write has not been confirmed yet, and its number.
-    pub(crate) probes: BTreeMap<(usize, NodeId), u64>,
+    probes: BTreeMap<ProbeTarget, u64>,
     pub(crate) probed: bool,
     /// Databases that the operator has made, by name, and calls of his on their way.
     pub(crate) made: BTreeSet<usize>,
@@ -213,7 +264,7 @@ pub(crate) struct Fleet {
     /// Since when fewer than half of the members can be reached from a node.
     pub(crate) alone: BTreeMap<NodeId, Time>,
     /// The holder count under which each claim was withdrawn. A higher one may arrive before the copy is deleted.
-    pub(crate) withdrawals: BTreeMap<(NodeId, DatabaseId), u8>,
+    withdrawals: BTreeMap<CopyId, u8>,
 }
 
 impl Fleet {

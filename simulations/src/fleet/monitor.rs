@@ -8,7 +8,8 @@ use hoarder_proto::registry::registry_id;
 use hoarder_proto::wire::{Answer, Code};
 use hoarder_proto::{Controller, Durability, Epoch, PeerId};
 
-use super::FleetObservation;
+use super::{CommitTarget, FleetObservation, HolderCommit, ServedWrite};
+use crate::ids::CopyId;
 use crate::observe::NodeId;
 use crate::time::Time;
 use crate::world::World;
@@ -80,7 +81,7 @@ impl World {
         let known = self
             .controller(node)
             .map_or(0, |it| it.holders_of(&database));
-        let withdrawn = self.fleet.withdrawals.remove(&(node, database));
+        let withdrawn = self.fleet.withdrawals.remove(&CopyId { node, database });
         let holders = withdrawn.map_or(known, |holders| holders.min(known));
         self.observe_fleet(&FleetObservation::Releases {
             node,
@@ -111,7 +112,7 @@ impl World {
             self.fleet
                 .twins
                 .get(other)
-                .is_some_and(|(_, until)| *until + lately > self.now)
+                .is_some_and(|it| it.until + lately > self.now)
         };
         // Forgotten members do not count, and an added member counts only once its start is recorded.
         let known = |other: &&NodeId| {
@@ -190,18 +191,30 @@ impl World {
             return;
         };
         // Both a relayed and a delegated write name another holder, but only the former has been served there.
-        let write = (answer.served_by, dot, asked.request);
+        let write = ServedWrite {
+            holder: answer.served_by,
+            dot,
+            request: asked.request,
+        };
         if self.peer_of(id) == Some(answer.served_by) {
             self.fleet.served.insert(write);
         } else if self.fleet.served.contains(&write) {
             return;
         }
-        let committed = |by: NodeId| self.fleet.dots.get(&(by, dot, asked.request)).copied();
-        let delegated = || {
-            let (database, _) = (0..self.nodes.len()).find_map(committed)?;
-            Some((database, self.default_durability(id, &database)))
+        let committed = |node: NodeId| {
+            let commit = HolderCommit {
+                node,
+                dot,
+                request: asked.request,
+            };
+            self.fleet.dots.get(&commit).copied()
         };
-        let Some((database, default)) = committed(id).or_else(delegated) else {
+        let delegated = || {
+            let database = (0..self.nodes.len()).find_map(committed)?.database;
+            let default = self.default_durability(id, &database);
+            Some(CommitTarget { database, default })
+        };
+        let Some(CommitTarget { database, default }) = committed(id).or_else(delegated) else {
             return;
         };
         let durability = asked.durability.unwrap_or(default);
@@ -285,7 +298,9 @@ impl World {
         let dropped = controller.registry().live(&database).is_none();
         if !put {
             let holders = controller.holders_of(&database);
-            self.fleet.withdrawals.insert((id, database), holders);
+            self.fleet
+                .withdrawals
+                .insert(CopyId::new(id, database), holders);
         }
         let up_for = self.since_start(id);
         let alone_for = self

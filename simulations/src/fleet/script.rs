@@ -27,8 +27,8 @@ use hoarder_proto::claims::Readiness;
 use hoarder_proto::registry::registry_id;
 
 use super::clients::{SCRIPTED, put_if};
-use super::directives::Step;
-use super::{Asked, FleetEvent, request};
+use super::directives::{Step, TimedStep};
+use super::{Asked, FleetEvent, TokenOwner, request};
 use crate::observe::NodeId;
 use crate::script::Act;
 use crate::time::Time;
@@ -256,7 +256,7 @@ impl World {
     }
 
     pub(crate) fn fleet_step(&mut self, index: usize) {
-        let Some(&(_, step)) = self.fleet.directives.steps.get(index) else {
+        let Some(&TimedStep { step, .. }) = self.fleet.directives.steps.get(index) else {
             return;
         };
         match step {
@@ -346,7 +346,13 @@ impl World {
     pub(super) fn scripted_call(&mut self, node: NodeId, token: u64, asked: Asked) {
         let number = asked.number;
         self.fleet.asked.insert(number, asked);
-        self.fleet.tokens.insert(token, (SCRIPTED, number));
+        self.fleet.tokens.insert(
+            token,
+            TokenOwner {
+                client: SCRIPTED,
+                number,
+            },
+        );
         if !self.call_fleet(node, token, number) {
             self.count("script_unheard");
         }

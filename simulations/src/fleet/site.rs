@@ -14,6 +14,7 @@ use kvdb_proto::internal::own_scope;
 
 use super::clients::SCRIPTED;
 use super::{Asked, request};
+use crate::ids::ProcessId;
 use crate::observe::NodeId;
 use crate::ops;
 use crate::time::Time;
@@ -58,7 +59,7 @@ pub(crate) struct Site {
     /// The keys that somebody has tried to delete.
     voided: BTreeSet<Key>,
     /// The process that had each entry when it asked for its delete.
-    deleting: BTreeMap<Key, (NodeId, u64)>,
+    deleting: BTreeMap<Key, ProcessId>,
     /// The entries that have then disappeared there.
     archived: BTreeSet<Key>,
 }
@@ -134,7 +135,7 @@ impl World {
             deleting,
             ..
         } = &self.fleet.site;
-        let process = (id, self.incarnation(id));
+        let process = ProcessId::new(id, self.incarnation(id));
         let entries = sales.iter().rev().filter(|it| it.kind == Kind::Entry);
         let (deleted, kept): (Vec<_>, Vec<_>) = entries.partition(|it| voided.contains(&it.key));
         let is_gone =
@@ -219,7 +220,7 @@ impl World {
         let at = match recent.filter(|_| self.random.below(4) == 0) {
             Some(at) => at,
             None => {
-                let sale = self.draw_sale((id, database), recent)?;
+                let sale = self.draw_sale(id, database, recent)?;
                 self.fleet.site.sales.push(sale);
                 count
             }
@@ -231,18 +232,18 @@ impl World {
         }
         sale.attempts += 1;
         let write = sale.write.clone();
-        self.write_locally(
-            (id, database),
-            write,
-            Durability::Sync,
-            move |it, result| {
-                it.sold(at, &result);
-            },
-        );
+        self.write_locally(id, database, write, Durability::Sync, move |it, result| {
+            it.sold(at, &result);
+        });
         Some(())
     }
 
-    fn draw_sale(&mut self, till: (NodeId, DatabaseId), recent: Option<usize>) -> Option<Sale> {
+    fn draw_sale(
+        &mut self,
+        till: NodeId,
+        database: DatabaseId,
+        recent: Option<usize>,
+    ) -> Option<Sale> {
         let number = self.fleet.number();
         let put = |key: &str| {
             let (value, expiry) = (format!("sale/{number}").into(), None);
@@ -251,7 +252,7 @@ impl World {
                 Change::Put { value, expiry },
             ))
         };
-        let price = self.draw_price(till.0, number)?;
+        let price = self.draw_price(till, number)?;
         let receipt = put(&format!("/in/receipts/{number}"))?;
         let earlier = recent.and_then(|at| self.fleet.site.sales.get_mut(at));
         let (kind, ops) = match (self.random.below(12), earlier) {
@@ -271,15 +272,15 @@ impl World {
             (8, _) => (Kind::Trespass, vec![put("/trespass")?, receipt]),
             _ => (Kind::Receipt, vec![receipt]),
         };
-        let (now, mut random) = (self.view().wall(till.0, self.now), self.random.split());
-        let row = |key: &Key| self.row(till.0, &till.1, key);
+        let (now, mut random) = (self.view().wall(till, self.now), self.random.split());
+        let row = |key: &Key| self.row(till, &database, key);
         let percent = self.fleet.directives.update_percent;
         Some(Sale {
             kind,
             key: ops.first()?.key.clone(),
             write: Write {
                 request: Some(request(number)),
-                ops: ops::vary(&ops, row, (percent, now), &mut random),
+                ops: ops::vary(&ops, row, percent, now, &mut random),
                 ..Write::default()
             },
             attempts: 0,

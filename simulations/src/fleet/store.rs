@@ -25,7 +25,7 @@ use kvdb_proto::internal::prepare_standalone;
 use kvdb_proto::list::{Entry, visible};
 
 use super::listing::{self, Version};
-use super::{FleetObservation, Handle};
+use super::{CommitTarget, FleetObservation, Handle, HolderCommit};
 use crate::node::Sender;
 use crate::observe::NodeId;
 use crate::world::World;
@@ -78,7 +78,7 @@ impl World {
         };
         prepare_standalone(&mut write);
         let (client, database) = (self.new_caller(), registry_id());
-        let question = self.ask(client, (id, database), &write, Durability::Sync);
+        let question = self.ask(client, id, database, &write, Durability::Sync);
         let sender = Sender::Fleet(FleetWork::Registry { token, question });
         self.submit(
             id,
@@ -127,7 +127,7 @@ impl World {
             match decode_commit(commit, mode) {
                 Ok(write) => {
                     let client = self.new_caller();
-                    let question = self.ask(client, (id, database), &write, COMMIT_DURABILITY);
+                    let question = self.ask(client, id, database, &write, COMMIT_DURABILITY);
                     let work = FleetWork::Commit {
                         call,
                         number: 0,
@@ -172,7 +172,7 @@ impl World {
             for (call, result) in std::mem::take(&mut plan.results) {
                 if let Some((_, request, _)) = proposed_calls(&task).iter().find(|it| it.0 == call)
                 {
-                    let response = self.answer((id, database), (call, *request), &result);
+                    let response = self.answer(id, database, call, *request, &result);
                     plan.responses.push(response);
                 }
             }
@@ -315,8 +315,7 @@ impl World {
         match (work, reply) {
             (FleetWork::Commit { call, question, .. }, Reply::Written(result)) => {
                 self.observe_answer(id, &question, &result);
-                let answer =
-                    self.answer((id, question.database), (call, question.request), &result);
+                let answer = self.answer(id, question.database, call, question.request, &result);
                 let response = self
                     .check_replay(id, call, &result, &question)
                     .unwrap_or(answer);
@@ -355,15 +354,22 @@ impl World {
     /// The response to a write that a holder has committed or proposed.
     fn answer(
         &mut self,
-        (id, database): (NodeId, DatabaseId),
-        (call, request): (u64, RequestId),
+        id: NodeId,
+        database: DatabaseId,
+        call: u64,
+        request: RequestId,
         result: &Result<Written, WriteError>,
     ) -> Input {
         if let Ok(Written { dot: Some(dot), .. }) = result {
             let default = self.default_durability(id, &database);
+            let commit = HolderCommit {
+                node: id,
+                dot: *dot,
+                request,
+            };
             self.fleet
                 .dots
-                .insert((id, *dot, request), (database, default));
+                .insert(commit, CommitTarget { database, default });
         }
         let merged = || self.stored(id, &database).unwrap_or_default();
         answer_commit(call, result, merged)
@@ -436,8 +442,13 @@ impl World {
     }
 }
 
-/// The registry as a node reads it: its revision, what is merged, and its entries.
-pub(super) type Registered = (u64, VersionVector, BTreeMap<Key, Bytes>);
+/// The registry as a node reads it.
+#[derive(Debug, Default)]
+pub(super) struct Registered {
+    pub(super) revision: u64,
+    pub(super) merged: VersionVector,
+    pub(super) entries: BTreeMap<Key, Bytes>,
+}
 
 pub(super) fn registry_revision(world: &World, id: NodeId) -> Option<u64> {
     Some(
@@ -479,9 +490,9 @@ pub(super) fn entries(world: &World, id: NodeId) -> Option<Registered> {
         Projection::Rows,
     );
     let entry = |(key, row): (Key, crdt::Row)| Some((key, row.siblings().first()?.value.clone()?));
-    Some((
+    Some(Registered {
         revision,
         merged,
-        rows.filter_map(|row| entry(row.ok()?)).collect(),
-    ))
+        entries: rows.filter_map(|row| entry(row.ok()?)).collect(),
+    })
 }

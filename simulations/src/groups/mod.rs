@@ -65,8 +65,7 @@ struct Subscriber {
 /// The state of a scenario with `group` lines.
 #[derive(Debug, Default)]
 pub(crate) struct Groups {
-    /// The mean interval of each operation at each node.
-    rates: Vec<(Operation, Time)>,
+    rates: Vec<operations::OperationRate>,
     nodes: BTreeMap<NodeId, Subscriber>,
     tickets: Vec<tickets::TicketAudit>,
     /// No request is lost.
@@ -91,7 +90,7 @@ impl Groups {
     fn has_tickets(&self) -> bool {
         self.rates
             .iter()
-            .any(|(it, _)| matches!(it, Operation::Share(_)))
+            .any(|it| matches!(it.operation, Operation::Share(_)))
     }
 
     fn node(&mut self, id: NodeId) -> &mut Subscriber {

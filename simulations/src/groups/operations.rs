@@ -44,8 +44,15 @@ pub(crate) enum Operation {
     ChangeSpace,
 }
 
+/// The mean interval of an operation at each node.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct OperationRate {
+    pub(super) operation: Operation,
+    interval: Time,
+}
+
 impl Operation {
-    pub(crate) fn parse(words: &[&str]) -> Option<(Self, Time)> {
+    pub(crate) fn parse(words: &[&str]) -> Option<OperationRate> {
         let ["group", name, interval] = words else {
             return None;
         };
@@ -66,7 +73,10 @@ impl Operation {
             "change-space" => Self::ChangeSpace,
             _ => return None,
         };
-        Some((operation, time(interval)?))
+        Some(OperationRate {
+            operation,
+            interval: time(interval)?,
+        })
     }
 }
 
@@ -78,7 +88,11 @@ impl World {
             self.follow_advice(id);
             return;
         }
-        for (operation, interval) in self.groups.rates.clone() {
+        for OperationRate {
+            operation,
+            interval,
+        } in self.groups.rates.clone()
+        {
             if self.random.below(interval.0) < TICK.0
                 && self.groups.node(id).departure.is_none()
                 && let Some(mark) = self.run_operation(id, operation)
@@ -228,7 +242,7 @@ impl World {
             expiry: Expiry::at_unix_ms(end).filter(|_| self.random.below(4) == 0),
         };
         let write = Write::from_local(vec![LocalOp::new(key, put)], None);
-        self.write_locally((id, database), write, Durability::Buffered, |_, _| ());
+        self.write_locally(id, database, write, Durability::Buffered, |_, _| ());
         Some("group_written")
     }
 

@@ -55,7 +55,8 @@ impl Group {
         };
         let write = Write::from_local(vec![LocalOp::new(key, put)], None);
         self.0.write_locally(
-            (node, self.0.databases[0]),
+            node,
+            self.0.databases[0],
             write,
             Durability::Sync,
             |_, _| (),

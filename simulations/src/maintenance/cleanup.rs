@@ -142,7 +142,7 @@ impl World {
                     ops,
                     ..Write::default()
                 };
-                world.write_locally((id, database), write, crdt::Durability::Sync, |_, _| {});
+                world.write_locally(id, database, write, crdt::Durability::Sync, |_, _| {});
             }
         });
         Some(())

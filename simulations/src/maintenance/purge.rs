@@ -30,6 +30,7 @@ use kvdb_proto::replication::status::{NetworkView, PeerStatus};
 
 use super::Network;
 use crate::fleet::FleetObservation;
+use crate::ids::{DatabaseRequest, PutId};
 use crate::node::Sender;
 use crate::observe::{End, NodeId, Observation};
 use crate::time::Time;
@@ -42,7 +43,7 @@ const RECHECK: Time = Time::ms(20);
 /// The kind and the round that precede the payload of a promise or proposal.
 const RECORD_HEADER_BYTES: usize = 9;
 
-type Values = BTreeSet<(Key, Dot)>;
+type Values = BTreeSet<PutId>;
 
 /// The purges of all nodes.
 #[derive(Debug, Default)]
@@ -50,7 +51,7 @@ pub(crate) struct Purges {
     hosts: BTreeMap<NodeId, Host>,
     started: Vec<Started>,
     /// The puts of each request, from all attempts that any node has merged.
-    attempts: BTreeMap<(DatabaseId, RequestId), Values>,
+    attempts: BTreeMap<DatabaseRequest, Values>,
 }
 
 impl Purges {
@@ -129,12 +130,12 @@ impl Host {
     }
 }
 
-fn puts(block: &Block) -> impl Iterator<Item = (Key, Dot)> {
+fn puts(block: &Block) -> impl Iterator<Item = PutId> {
     let puts = block
         .ops()
         .iter()
         .filter(|op| op.change != Change::Tombstone);
-    puts.map(|op| (op.key.clone(), block.dot()))
+    puts.map(|op| PutId::new(op.key.clone(), block.dot()))
 }
 
 fn requested_puts(block: &Block) -> Vec<(RequestId, Key)> {
@@ -173,16 +174,16 @@ fn live(view: &impl View) -> Values {
     );
     let mut values = Values::new();
     for (key, row) in rows.flatten() {
-        values.extend(row.dots().map(|dot| (key.clone(), dot)));
+        values.extend(row.dots().map(|dot| PutId::new(key.clone(), dot)));
     }
     values
 }
 
-fn staged(view: &impl View) -> Vec<(Key, Dot)> {
+fn staged(view: &impl View) -> Vec<PutId> {
     let (goal, merged) = (Goal::Join, &VersionVector::default());
-    Mirror { view, goal, merged }
-        .staged_values()
-        .unwrap_or_default()
+    let values = Mirror { view, goal, merged }.staged_values();
+    let values = values.unwrap_or_default().into_iter();
+    values.map(|(key, dot)| PutId { key, dot }).collect()
 }
 
 /// The values in the rows, the history and the mirror.
@@ -290,8 +291,11 @@ impl World {
                     host.committed(set);
                     for (_, block) in &set.blocks {
                         for (request, key) in requested_puts(block) {
-                            let puts = self.purges.attempts.entry((set.database, request));
-                            puts.or_default().insert((key, block.dot()));
+                            let puts = self
+                                .purges
+                                .attempts
+                                .entry(DatabaseRequest::new(set.database, request));
+                            puts.or_default().insert(PutId::new(key, block.dot()));
                         }
                     }
                 }
@@ -468,8 +472,8 @@ impl World {
         let files = self.purges.hosts.get(&id)?.files.get(&request.database)?;
         let left = self.purges.covered_by(request).find_map(|purge| {
             let mut values = files.values.difference(&purge.live);
-            let value = values.find(|(_, dot)| purge.merged.covers(dot));
-            let value = value.map(|(key, dot)| format!("{dot} at {key}"));
+            let value = values.find(|it| purge.merged.covers(&it.dot));
+            let value = value.map(|PutId { key, dot }| format!("{dot} at {key}"));
             value.or_else(|| files.chunks.then(|| "snapshot chunks".to_owned()))
         })?;
         let what = format!("n{id} reports a purge as done, but its files contain {left}");
@@ -485,13 +489,15 @@ impl World {
         let merged = disk.view(&request.database).ok()?.state().ok()?.merged();
         let is_purged = |puts: &Values| {
             self.purges.covered_by(request).any(|purge| {
-                puts.iter().any(|(_, dot)| purge.merged.covers(dot))
-                    && puts.is_disjoint(&purge.live)
+                puts.iter().any(|it| purge.merged.covers(&it.dot)) && puts.is_disjoint(&purge.live)
             })
         };
         let (block, _) = files.carried.iter().find(|(block, requests)| {
-            let mut puts = (requests.iter())
-                .filter_map(|it| self.purges.attempts.get(&(request.database, *it)));
+            let mut puts = (requests.iter()).filter_map(|it| {
+                self.purges
+                    .attempts
+                    .get(&DatabaseRequest::new(request.database, *it))
+            });
             // A power failure may have taken the block back.
             merged.covers(block) && puts.any(is_purged)
         })?;

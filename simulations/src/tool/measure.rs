@@ -4,17 +4,17 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use crdt::RequestId;
 use kvdb_proto::replication::wire::Message;
 
 use super::plot::as_f64;
 use super::report::Samples;
-use crate::observe::{Checker, ClientId, Observation, WorldView};
+use crate::ids::ClientRequest;
+use crate::observe::{Checker, Observation, WorldView};
 use crate::time::Time;
 
 #[derive(Debug, Default)]
 struct Totals {
-    asked: BTreeMap<(ClientId, RequestId), Time>,
+    asked: BTreeMap<ClientRequest, Time>,
     latencies: Vec<f64>,
     sent_bytes: u64,
     blocks: u64,
@@ -41,7 +41,10 @@ impl Checker for Measure {
             Observation::Asked {
                 client, request, ..
             } => {
-                totals.asked.entry((*client, *request)).or_insert(at);
+                totals
+                    .asked
+                    .entry(ClientRequest::new(*client, *request))
+                    .or_insert(at);
             }
             Observation::Answered {
                 client,
@@ -49,7 +52,7 @@ impl Checker for Measure {
                 answer: Ok(_),
                 ..
             } => {
-                if let Some(asked) = totals.asked.remove(&(*client, *request)) {
+                if let Some(asked) = totals.asked.remove(&ClientRequest::new(*client, *request)) {
                     totals.latencies.push(milliseconds(at.since(asked)));
                 }
             }

@@ -101,14 +101,7 @@ impl Checker for Recorder {
         seen: &Observation<'_>,
         _: &WorldView<'_>,
     ) -> Result<(), String> {
-        let (node, from, kind, text) = describe(seen);
-        let record = Record {
-            at,
-            node,
-            from,
-            kind,
-            text,
-        };
+        let record = describe(at, seen);
         if self.filter.shows(&record) {
             self.records.borrow_mut().push(record);
         }
@@ -116,13 +109,18 @@ impl Checker for Recorder {
     }
 }
 
-type Described = (Option<NodeId>, Option<NodeId>, &'static str, String);
-
 #[expect(clippy::too_many_lines, reason = "one arm per observation")]
-fn describe(seen: &Observation<'_>) -> Described {
+fn describe(at: Time, seen: &Observation<'_>) -> Record {
+    let record = |node, from, kind, text| Record {
+        at,
+        node,
+        from,
+        kind,
+        text,
+    };
     match seen {
-        Observation::Booted { node } => (Some(*node), None, "boot", "starts".to_owned()),
-        Observation::Ended { node, how, lost } => (
+        Observation::Booted { node } => record(Some(*node), None, "boot", "starts".to_owned()),
+        Observation::Ended { node, how, lost } => record(
             Some(*node),
             None,
             "end",
@@ -151,18 +149,18 @@ fn describe(seen: &Observation<'_>) -> Described {
                     let _ = write!(text, " drops {dropped} of the log");
                 }
             }
-            (Some(*node), None, "commit", text)
+            record(Some(*node), None, "commit", text)
         }
-        Observation::Switched { node, .. } => (
+        Observation::Switched { node, .. } => record(
             Some(*node),
             None,
             "commit",
             "switches to a snapshot's rows".to_owned(),
         ),
         Observation::CompactsAlone { node, .. } => {
-            (Some(*node), None, "ask", "compacts alone".to_owned())
+            record(Some(*node), None, "ask", "compacts alone".to_owned())
         }
-        Observation::Tidies { node, ops, .. } => (
+        Observation::Tidies { node, ops, .. } => record(
             Some(*node),
             None,
             "ask",
@@ -173,13 +171,13 @@ fn describe(seen: &Observation<'_>) -> Described {
             node,
             what,
             ..
-        } => (
+        } => record(
             Some(*node),
             None,
             "watch",
             format!("watcher {watcher}: {}", watched_text(what)),
         ),
-        Observation::Synced { node, lied, .. } => (
+        Observation::Synced { node, lied, .. } => record(
             Some(*node),
             None,
             "sync",
@@ -196,7 +194,7 @@ fn describe(seen: &Observation<'_>) -> Described {
             ops,
             durability,
             ..
-        } => (
+        } => record(
             Some(*node),
             None,
             "ask",
@@ -221,7 +219,7 @@ fn describe(seen: &Observation<'_>) -> Described {
                 ),
                 Err(error) => error.to_string(),
             };
-            (
+            record(
                 Some(*node),
                 None,
                 "answer",
@@ -232,7 +230,7 @@ fn describe(seen: &Observation<'_>) -> Described {
                 ),
             )
         }
-        Observation::Published { node, message, .. } => (
+        Observation::Published { node, message, .. } => record(
             Some(*node),
             None,
             "publish",
@@ -245,7 +243,7 @@ fn describe(seen: &Observation<'_>) -> Described {
                 .iter()
                 .filter_map(|bytes| Block::from_store(bytes.clone()).ok());
             let text: Vec<String> = blocks.map(|block| block_text(&block)).collect();
-            (
+            record(
                 Some(*to),
                 Some(*node),
                 "send",
@@ -264,7 +262,7 @@ fn describe(seen: &Observation<'_>) -> Described {
                     })
                 })
                 .collect();
-            (
+            record(
                 Some(*to),
                 Some(*node),
                 "ack",
@@ -272,9 +270,9 @@ fn describe(seen: &Observation<'_>) -> Described {
             )
         }
         Observation::AckForged { node, durable, .. } => {
-            (Some(*node), None, "ack", format!("forges {durable:?}"))
+            record(Some(*node), None, "ack", format!("forges {durable:?}"))
         }
-        Observation::Delivered { node, delivery, .. } => (
+        Observation::Delivered { node, delivery, .. } => record(
             Some(*node),
             None,
             "take",
@@ -285,13 +283,13 @@ fn describe(seen: &Observation<'_>) -> Described {
         ),
         Observation::Disagreement {
             node, with, dots, ..
-        } => (
+        } => record(
             Some(*node),
             None,
             "alarm",
             format!("disagrees with n{with} about {dots:?}"),
         ),
-        Observation::CutOff { node, what } => (
+        Observation::CutOff { node, what } => record(
             Some(*node),
             None,
             "alarm",
@@ -301,13 +299,13 @@ fn describe(seen: &Observation<'_>) -> Described {
             node,
             address,
             stray,
-        } => (
+        } => record(
             Some(*node),
             None,
             "dial",
             format!("fails to dial {address}: {stray:?}"),
         ),
-        Observation::Fault { number, node } => (
+        Observation::Fault { number, node } => record(
             *node,
             None,
             "fault",
@@ -318,10 +316,10 @@ fn describe(seen: &Observation<'_>) -> Described {
         ),
         Observation::Fleet(seen) => {
             let (node, text) = seen.described();
-            (node, None, "fleet", text)
+            record(node, None, "fleet", text)
         }
-        Observation::Healed => (None, None, "world", "fault injection has ended".to_owned()),
-        Observation::Equal => (
+        Observation::Healed => record(None, None, "world", "fault injection has ended".to_owned()),
+        Observation::Equal => record(
             None,
             None,
             "world",

@@ -10,6 +10,7 @@ use hoarder_proto::wire::{Answer, Code, Refusal};
 
 use super::super::{Check, Merging, Model, Verdict};
 use crate::fleet::{Asked, FleetObservation, listing};
+use crate::ids::DatabaseKey;
 use crate::observe::Observation;
 
 #[derive(Debug, Default)]
@@ -20,11 +21,18 @@ struct Links {
     observed: usize,
 }
 
+/// A call's database, and the links observed before its first attempt.
+#[derive(Debug, Clone, Copy)]
+struct ChainStart {
+    database: DatabaseId,
+    observed: usize,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Chain {
-    chains: BTreeMap<(DatabaseId, Key), Links>,
-    /// The database of each call, and the links observed before its first attempt.
-    starts: BTreeMap<u64, (DatabaseId, usize)>,
+    chains: BTreeMap<DatabaseKey, Links>,
+    /// By the call's number.
+    starts: BTreeMap<u64, ChainStart>,
     applied: BTreeSet<RequestId>,
     refused: BTreeSet<RequestId>,
     checked: u64,
@@ -41,7 +49,11 @@ fn key_of(asked: &Asked) -> Option<&Key> {
 
 impl Chain {
     fn response(&mut self, asked: &Asked, code: Code, answer: &Answer) -> Option<Verdict> {
-        let (key, (database, start)) = (key_of(asked)?, *self.starts.get(&asked.number)?);
+        let key = key_of(asked)?;
+        let ChainStart {
+            database,
+            observed: start,
+        } = *self.starts.get(&asked.number)?;
         let seen = match (code, &asked.read) {
             (Code::Done | Code::Absent, Some(_)) if asked.is_confirmed_read() => {
                 listing::decode(&answer.payload)?.first().map(|it| it.dot)
@@ -61,7 +73,10 @@ impl Chain {
             }
             _ => return None,
         };
-        let links = self.chains.entry((database, key.clone())).or_default();
+        let links = self
+            .chains
+            .entry(DatabaseKey::new(database, key.clone()))
+            .or_default();
         let position = links
             .dots
             .iter()
@@ -87,7 +102,7 @@ impl Check for Chain {
         for op in block.ops().iter().filter(|op| is_chain(&op.key)) {
             let dots = &mut self
                 .chains
-                .entry((merging.database, op.key.clone()))
+                .entry(DatabaseKey::new(merging.database, op.key.clone()))
                 .or_default()
                 .dots;
             if dots.contains(&block.dot()) {
@@ -126,11 +141,12 @@ impl Check for Chain {
                 if let Some(key) = key_of(asked) {
                     let observed = self
                         .chains
-                        .get(&(*database, key.clone()))
+                        .get(&DatabaseKey::new(*database, key.clone()))
                         .map_or(0, |it| it.observed);
-                    self.starts
-                        .entry(asked.number)
-                        .or_insert((*database, observed));
+                    self.starts.entry(asked.number).or_insert(ChainStart {
+                        database: *database,
+                        observed,
+                    });
                 }
                 Ok(())
             }

@@ -10,19 +10,31 @@ use super::super::{Check, Merging, Model, Verdict};
 use crate::fleet::FleetObservation;
 use crate::observe::Observation;
 
+/// A value that an ordered block has replaced.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ReplacedValue {
+    database: DatabaseId,
+    key: Key,
+    dot: Dot,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Composition {
     /// The ops of the requests that agreement must order.
     ordered: BTreeMap<RequestId, Vec<LocalOp>>,
     /// The ordered block that has replaced each value.
-    successors: BTreeMap<(DatabaseId, Key, Dot), Dot>,
+    successors: BTreeMap<ReplacedValue, Dot>,
 }
 
 impl Composition {
     fn check(&mut self, block: &Block, op: &Op, merging: &Merging<'_>) -> Verdict {
         let (dot, key) = (block.dot(), &op.key);
         for replaced in &op.superseded {
-            let value = (merging.database, key.clone(), *replaced);
+            let value = ReplacedValue {
+                database: merging.database,
+                key: key.clone(),
+                dot: *replaced,
+            };
             let first = *self.successors.entry(value).or_insert(dot);
             if first != dot {
                 return Err(format!(

@@ -7,6 +7,7 @@ use hoarder_proto::Durability;
 
 use super::super::{Copy, Model};
 use crate::fleet::FleetObservation;
+use crate::ids::CopyId;
 use crate::observe::{End, NodeId, Observation};
 use crate::time::Time;
 
@@ -37,7 +38,7 @@ impl Confirmed {
     }
 }
 
-type DotsByCopy = BTreeMap<(NodeId, DatabaseId), BTreeSet<Dot>>;
+type DotsByCopy = BTreeMap<CopyId, BTreeSet<Dot>>;
 
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
@@ -71,7 +72,7 @@ fn proposal_of(database: DatabaseId, dot: Dot, model: &Model) -> Option<Dot> {
 }
 
 fn contains(dots: &DotsByCopy, node: NodeId, database: DatabaseId, dot: &Dot) -> bool {
-    dots.get(&(node, database))
+    dots.get(&CopyId { node, database })
         .is_some_and(|dots| dots.contains(dot))
 }
 
@@ -91,7 +92,10 @@ impl Ledger {
                 }
             }
             Observation::Fleet(FleetObservation::Released { node, database }) => {
-                let released = self.released.entry((*node, *database)).or_default();
+                let released = self
+                    .released
+                    .entry(CopyId::new(*node, *database))
+                    .or_default();
                 released.extend(synced(model.copy(*node, *database)));
             }
             Observation::Fleet(FleetObservation::Drops { database }) => {
@@ -153,7 +157,7 @@ impl Ledger {
             }
         }
         self.destroyed
-            .entry((node, database))
+            .entry(CopyId { node, database })
             .or_default()
             .extend(lost);
     }

@@ -7,11 +7,30 @@ use crdt::{Change, Condition, DatabaseId, Dot, Key, RequestId, WriteRefusal};
 use hoarder_proto::wire::{Answer, Code, Refusal};
 
 use super::super::{Check, Model, Verdict};
+use super::recency::CallStart;
 use super::recency::chains::Chains;
 use super::recency::register::Position;
 use crate::counters::is_counter_call;
 use crate::fleet::{Asked, FleetObservation, listing};
+use crate::ids::DatabaseKey;
 use crate::observe::{Observation, WorldView};
+
+/// A confirmed write, by the number of its call.
+#[derive(Debug, Clone, Copy)]
+struct ConfirmedCall {
+    write: u64,
+    start: Position,
+    end: Position,
+}
+
+/// The winner that a call has found.
+#[derive(Debug, Clone, Copy)]
+struct SeenWinner {
+    dot: Dot,
+    start: Position,
+    /// `None` if a later call may miss this winner.
+    end: Option<Position>,
+}
 
 /// What the clients have seen of one key. Only the disks tell which value a dot stands for.
 #[derive(Debug, Default)]
@@ -20,27 +39,31 @@ struct History {
     has_ended: bool,
     writers: BTreeMap<Bytes, u64>,
     conditions: BTreeMap<u64, Dot>,
-    confirmed: Vec<(u64, Position, Position)>,
-    winners: Vec<(Dot, Position, Option<Position>)>,
+    confirmed: Vec<ConfirmedCall>,
+    winners: Vec<SeenWinner>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Linearizable {
     position: Position,
-    /// The database and the start of each request's first attempt.
-    starts: BTreeMap<RequestId, (DatabaseId, Position)>,
-    keys: BTreeMap<(DatabaseId, Key), History>,
+    starts: BTreeMap<RequestId, CallStart>,
+    keys: BTreeMap<DatabaseKey, History>,
     dropped: BTreeSet<DatabaseId>,
     conflicts: u64,
 }
 
 impl Linearizable {
     fn key(&mut self, database: DatabaseId, key: &Key) -> &mut History {
-        self.keys.entry((database, key.clone())).or_default()
+        self.keys
+            .entry(DatabaseKey::new(database, key.clone()))
+            .or_default()
     }
 
     fn request(&mut self, database: DatabaseId, asked: &Asked, model: &Model) {
-        let start = (database, self.position);
+        let start = CallStart {
+            database,
+            start: self.position,
+        };
         self.starts.entry(asked.request).or_insert(start);
         for op in &asked.ops {
             let key = self.key(database, &op.key);
@@ -56,7 +79,7 @@ impl Linearizable {
     }
 
     fn response(&mut self, asked: &Asked, code: Code, answer: &Answer, model: &Model) {
-        let Some(&(database, start)) = self.starts.get(&asked.request) else {
+        let Some(&CallStart { database, start }) = self.starts.get(&asked.request) else {
             return;
         };
         let end = self.position;
@@ -72,7 +95,11 @@ impl Linearizable {
                     };
                     let key = self.key(database, &winner.key);
                     if !key.has_ended {
-                        key.winners.push((winner.dot, start, end));
+                        key.winners.push(SeenWinner {
+                            dot: winner.dot,
+                            start,
+                            end,
+                        });
                         self.conflicts += u64::from(siblings.len() > 1);
                     }
                 }
@@ -80,7 +107,11 @@ impl Linearizable {
             (None, Code::Done) => {
                 for op in asked.ops.iter().filter(|op| op.touches().is_none()) {
                     let key = self.key(database, &op.key);
-                    let confirmed = (!key.has_ended).then_some((asked.number, start, end));
+                    let confirmed = (!key.has_ended).then_some(ConfirmedCall {
+                        write: asked.number,
+                        start,
+                        end,
+                    });
                     key.confirmed.extend(confirmed);
                 }
             }
@@ -91,7 +122,11 @@ impl Linearizable {
                 })) = Refusal::decode(answer.payload.clone())
                 {
                     let key = self.key(database, &key);
-                    let winner = (!key.has_ended).then_some((dot, start, Some(end)));
+                    let winner = (!key.has_ended).then_some(SeenWinner {
+                        dot,
+                        start,
+                        end: Some(end),
+                    });
                     key.winners.extend(winner);
                 }
             }
@@ -129,7 +164,7 @@ impl Check for Linearizable {
     }
 
     fn finish(&mut self, _: &WorldView<'_>, model: &Model) -> Verdict {
-        for ((database, key), history) in &self.keys {
+        for (DatabaseKey { database, key }, history) in &self.keys {
             if self.dropped.contains(database) {
                 continue;
             }
@@ -146,10 +181,10 @@ impl Check for Linearizable {
                     chains.derive(*write, parent);
                 }
             }
-            for &(write, start, end) in &history.confirmed {
+            for &ConfirmedCall { write, start, end } in &history.confirmed {
                 chains.observe(write, start, Some(end));
             }
-            for &(dot, start, end) in &history.winners {
+            for &SeenWinner { dot, start, end } in &history.winners {
                 if let Some(write) = writer(dot) {
                     chains.observe(write, start, end);
                 }

@@ -16,11 +16,32 @@ use super::super::{Check, Model, Verdict};
 use crate::fleet::{Asked, FleetObservation};
 use crate::observe::{NodeId, Observation, WorldView};
 
+/// The block that has applied a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RequestOutcome {
+    request: RequestId,
+    dot: Dot,
+}
+
+/// An outcome that a node has on record.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct RecordedOutcome {
+    node: NodeId,
+    outcome: RequestOutcome,
+}
+
+/// A node's engine, after the node has ended `run` times.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct EngineRun {
+    node: NodeId,
+    run: u64,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Once {
     outcomes: BTreeMap<RequestId, Dot>,
     /// The outcomes that engines have responded with.
-    committed: BTreeSet<(RequestId, Dot)>,
+    committed: BTreeSet<RequestOutcome>,
     /// The registry on each node's disk, until the first fault.
     registries: BTreeMap<NodeId, Registry>,
     /// Requests that may have skipped the quorum check.
@@ -35,11 +56,11 @@ pub(super) struct Once {
     /// How often engines were asked to commit each request. Proposals are not counted.
     submissions: BTreeMap<RequestId, u64>,
     /// The node and run of each of those engines.
-    engines: BTreeMap<RequestId, BTreeSet<(NodeId, u64)>>,
+    engines: BTreeMap<RequestId, BTreeSet<EngineRun>>,
     /// Conditional writes that may do without agreement, and may be in a proposal too.
     proposed: BTreeSet<RequestId>,
     /// Each outcome that a node has recorded for one of those.
-    recorded: BTreeSet<(NodeId, RequestId, Dot)>,
+    recorded: BTreeSet<RecordedOutcome>,
 }
 
 impl Once {
@@ -83,9 +104,15 @@ impl Check for Once {
         let records = set
             .requests
             .iter()
-            .filter(|it| self.proposed.contains(&it.0));
+            .filter(|(request, _)| self.proposed.contains(request));
         self.recorded
-            .extend(records.map(|it| (node, it.0, it.1.dot)));
+            .extend(records.map(|(request, record)| RecordedOutcome {
+                node,
+                outcome: RequestOutcome {
+                    request: *request,
+                    dot: record.dot,
+                },
+            }));
         if !self.faults && set.database == registry_id() {
             let registry = self.registries.entry(node).or_default();
             for write in &set.rows {
@@ -108,7 +135,7 @@ impl Check for Once {
                 self.engines
                     .entry(*request)
                     .or_default()
-                    .insert((*node, run));
+                    .insert(EngineRun { node: *node, run });
                 *self.submissions.entry(*request).or_default() += 1;
             }
             Observation::Answered {
@@ -116,8 +143,10 @@ impl Check for Once {
                 answer: Ok(written),
                 ..
             } => {
-                self.committed
-                    .extend(written.dot.map(|dot| (*request, dot)));
+                self.committed.extend(written.dot.map(|dot| RequestOutcome {
+                    request: *request,
+                    dot,
+                }));
             }
             Observation::Fleet(FleetObservation::Asked {
                 database, asked, ..
@@ -155,11 +184,17 @@ impl Check for Once {
                     && !model.quorums.needs_agreement(database, asked)
                     && is_proposed(dot)
                     && first.is_some_and(|it| !is_proposed(it));
+                let outcome = RequestOutcome {
+                    request: asked.request,
+                    dot: *dot,
+                };
                 // The response has the outcome of the commit, here or at a delegate. A higher copy may have arrived since.
-                let was_outcome =
-                    self.committed.contains(&(asked.request, *dot)) && first.is_some();
+                let was_outcome = self.committed.contains(&outcome) && first.is_some();
                 // The same for a retry that found its record in a proposal, which no engine responds to.
-                let was_recorded = self.recorded.contains(&(*node, asked.request, *dot));
+                let was_recorded = self.recorded.contains(&RecordedOutcome {
+                    node: *node,
+                    outcome,
+                });
                 let one_of_them = (is_unsure || is_overtaken || was_outcome || was_recorded)
                     && answers(model, *database, dot, &asked.request);
                 if !one_of_them
@@ -213,7 +248,12 @@ impl Check for Once {
         let is_lost_at_edge = |block: &Block| {
             let (dot, mut requests) = (block.dot(), block.answers().iter());
             edges.contains(&block.author().public_key)
-                && requests.all(|it| !self.committed.contains(&(it.request, dot)))
+                && requests.all(|it| {
+                    !self.committed.contains(&RequestOutcome {
+                        request: it.request,
+                        dot,
+                    })
+                })
                 && (0..world.nodes()).all(|it| !model.copy(it, block.database()).covers(&dot))
         };
         for block in model.blocks.values().filter(|it| !is_reissue(it)) {

@@ -2,19 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use crdt::{Change, DatabaseId, Dot, Key};
+use crdt::{Change, Dot};
 use hoarder_proto::wire::Code;
 
 use super::super::Verdict;
 use super::Ledger;
 use crate::fleet::FleetObservation;
+use crate::ids::DatabaseKey;
 
 pub(super) const NAME: &str = "confirmed keys are found";
 
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     /// The confirmed puts of keys that are never deleted.
-    kept: BTreeMap<(DatabaseId, Key), Vec<Dot>>,
+    kept: BTreeMap<DatabaseKey, Vec<Dot>>,
 }
 
 impl Reads {
@@ -29,7 +30,10 @@ impl Reads {
             } => {
                 for op in &asked.ops {
                     if op.change != Change::Tombstone && op.key.as_str().starts_with("/kept/") {
-                        let puts = self.kept.entry((*database, op.key.clone())).or_default();
+                        let puts = self
+                            .kept
+                            .entry(DatabaseKey::new(*database, op.key.clone()))
+                            .or_default();
                         puts.push(*dot);
                     }
                 }
@@ -42,7 +46,7 @@ impl Reads {
                 since: Some(since),
             } => {
                 let mut due = ledger.due(database, *since);
-                if let Some(puts) = self.kept.get(&(*database, (*key).clone()))
+                if let Some(puts) = self.kept.get(&DatabaseKey::new(*database, (*key).clone()))
                     && let Some(write) = due.find(|write| puts.contains(&write.dot))
                 {
                     return Err(format!(

@@ -16,6 +16,7 @@ use super::super::{Check, Model, Verdict};
 use crate::counters::is_counter_call;
 use crate::fleet::listing::{self, Version};
 use crate::fleet::{Asked, FleetObservation};
+use crate::ids::DatabaseRequest;
 use crate::observe::Observation;
 use register::{Anomaly, Observer, Position, Register, Write};
 
@@ -37,16 +38,38 @@ fn check_siblings(
     Ok(present.len() as u64)
 }
 
+/// A call's number and its request.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct NumberedCall {
+    number: u64,
+    request: RequestId,
+}
+
+impl NumberedCall {
+    fn of(asked: &Asked) -> Self {
+        Self {
+            number: asked.number,
+            request: asked.request,
+        }
+    }
+}
+
+/// A call's database, and the start of its request's first attempt.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CallStart {
+    pub(super) database: DatabaseId,
+    pub(super) start: Position,
+}
+
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Recency {
     /// Since when no member is outdated.
     upgraded: Option<Position>,
     position: Position,
-    /// The database and start of each call, by its number.
-    calls: BTreeMap<(u64, RequestId), (DatabaseId, Position)>,
+    calls: BTreeMap<NumberedCall, CallStart>,
     /// A retry can return its first attempt's outcome, so it keeps that attempt's start.
-    starts: BTreeMap<(DatabaseId, RequestId), Position>,
+    starts: BTreeMap<DatabaseRequest, Position>,
     registers: BTreeMap<DatabaseId, BTreeMap<Key, Register>>,
     dropped: BTreeSet<DatabaseId>,
     marks: BTreeMap<&'static str, u64>,
@@ -64,10 +87,15 @@ impl Recency {
         let started = self.position;
         let first = self
             .starts
-            .entry((database, asked.request))
+            .entry(DatabaseRequest::new(database, asked.request))
             .or_insert(started);
-        self.calls
-            .insert((asked.number, asked.request), (database, *first));
+        self.calls.insert(
+            NumberedCall::of(asked),
+            CallStart {
+                database,
+                start: *first,
+            },
+        );
         // The last operation of a batch on a key is the one that counts.
         let (touches, others): (Vec<_>, Vec<_>) =
             asked.ops.iter().partition(|op| op.touches().is_some());
@@ -107,7 +135,7 @@ impl Recency {
     }
 
     fn response(&mut self, asked: &Asked, code: Code, answer: &Answer, model: &Model) -> Verdict {
-        let Some(&(database, start)) = self.calls.get(&(asked.number, asked.request)) else {
+        let Some(&CallStart { database, start }) = self.calls.get(&NumberedCall::of(asked)) else {
             return Ok(());
         };
         let promised = if asked.read.is_some() {

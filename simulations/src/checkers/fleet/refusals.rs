@@ -13,14 +13,21 @@ use crate::counters::is_counter_call;
 use crate::fleet::FleetObservation;
 use crate::observe::Observation;
 
+/// The ops of a call, and whether their condition has failed.
+#[derive(Debug)]
+struct RequestForm {
+    ops: Vec<LocalOp>,
+    is_refused: bool,
+}
+
 #[derive(Debug, Default)]
 struct Request {
     /// The database of the latest call.
     database: Option<DatabaseId>,
     /// Calls that have not ended as not written.
     undecided: u64,
-    /// The ops of the calls so far, and whether their condition has failed.
-    forms: Vec<(Vec<LocalOp>, bool)>,
+    /// The forms of the calls so far.
+    forms: Vec<RequestForm>,
     is_applied: bool,
 }
 
@@ -31,7 +38,7 @@ pub(super) struct Refusals {
 
 impl Request {
     fn check(&self, id: &RequestId) -> Verdict {
-        if self.is_applied && (self.undecided == 0 || self.forms.iter().all(|it| it.1)) {
+        if self.is_applied && (self.undecided == 0 || self.forms.iter().all(|it| it.is_refused)) {
             return Err(format!("{id:?} was refused, but has taken effect"));
         }
         Ok(())
@@ -62,9 +69,12 @@ impl Check for Refusals {
                 request.database = Some(*database);
                 request.undecided += 1;
                 if request.forms.is_empty()
-                    || is_counter_call(asked) && request.forms.iter().all(|it| it.0 != asked.ops)
+                    || is_counter_call(asked) && request.forms.iter().all(|it| it.ops != asked.ops)
                 {
-                    request.forms.push((asked.ops.clone(), false));
+                    request.forms.push(RequestForm {
+                        ops: asked.ops.clone(),
+                        is_refused: false,
+                    });
                 }
                 Ok(())
             }
@@ -84,7 +94,7 @@ impl Check for Refusals {
                     && request.database.is_some_and(is_agreed)
                     && !model.is_forgotten(&asked.request)
                     && matches!(refusal, Ok(Refusal::Write(WriteRefusal::Condition { .. })));
-                for (ops, is_refused) in &mut request.forms {
+                for RequestForm { ops, is_refused } in &mut request.forms {
                     *is_refused |= has_failed && (*ops == asked.ops || !is_counter_call(asked));
                 }
                 request.check(&asked.request)

@@ -2,20 +2,27 @@
 
 use std::collections::BTreeMap;
 
-use crdt::{DatabaseId, Dot, Key, RequestId};
+use crdt::{Dot, RequestId};
 use hoarder_proto::Epoch;
 
 use super::super::{Check, Model, Verdict};
 use crate::fleet::FleetObservation;
+use crate::ids::DatabaseKey;
 use crate::observe::Observation;
 
 /// A winning write's block, request and view, and whether it needed agreement.
-type Won = (Dot, RequestId, Epoch, bool);
+#[derive(Debug)]
+struct Won {
+    dot: Dot,
+    request: RequestId,
+    epoch: Epoch,
+    is_agreed: bool,
+}
 
 /// Nothing is ever deleted below `/once`.
 #[derive(Debug, Default)]
 pub(super) struct Winner {
-    won: BTreeMap<(DatabaseId, Key), Vec<Won>>,
+    won: BTreeMap<DatabaseKey, Vec<Won>>,
     faults: bool,
     /// The rule also holds across views, which needs write quorums that intersect.
     across_views: bool,
@@ -56,22 +63,30 @@ impl Check for Winner {
                     .iter()
                     .filter(|op| op.key.as_str().starts_with("/once/"))
                 {
-                    let won = self.won.entry((*database, op.key.clone())).or_default();
-                    let other = won.iter().find(|(other, request, seen, was_agreed)| {
-                        other != dot
-                            && *request != asked.request
-                            && (seen == epoch
+                    let won = self
+                        .won
+                        .entry(DatabaseKey::new(*database, op.key.clone()))
+                        .or_default();
+                    let other = won.iter().find(|it| {
+                        it.dot != *dot
+                            && it.request != asked.request
+                            && (it.epoch == *epoch
                                 || !self.faults
                                 || self.across_views
-                                || (is_agreed && *was_agreed))
+                                || (is_agreed && it.is_agreed))
                     });
-                    if let Some((other, ..)) = other {
+                    if let Some(Won { dot: other, .. }) = other {
                         return Err(format!(
                             "n{node} lets {dot} win at {}, where {other} has won already",
                             op.key
                         ));
                     }
-                    won.push((*dot, asked.request, *epoch, is_agreed));
+                    won.push(Won {
+                        dot: *dot,
+                        request: asked.request,
+                        epoch: *epoch,
+                        is_agreed,
+                    });
                 }
             }
             _ => {}

@@ -87,11 +87,18 @@ impl Call {
     }
 }
 
+/// A reader's call, and the request that each of its attempts sends.
+#[derive(Debug)]
+struct ReaderCall {
+    call: Call,
+    request: Request,
+}
+
 /// Requests listings and siblings, one at a time, and retries each until it succeeds.
 #[derive(Debug, Default)]
 pub(super) struct Reader {
     idle_until: Time,
-    call: Option<(Call, Request)>,
+    call: Option<ReaderCall>,
     read: Option<Read>,
     stale: bool,
     versions: Vec<Version>,
@@ -103,7 +110,7 @@ impl Reader {
             return;
         }
         self.call = self.call.take().or_else(|| Self::draw(world, node));
-        let Some((call, request)) = &self.call else {
+        let Some(ReaderCall { call, request }) = &self.call else {
             return;
         };
         self.read = self
@@ -147,7 +154,7 @@ impl Reader {
         };
     }
 
-    fn draw(world: &mut World, node: NodeId) -> Option<(Call, Request)> {
+    fn draw(world: &mut World, node: NodeId) -> Option<ReaderCall> {
         let random = &mut world.random;
         let name = random.index(world.fleet.names.len());
         let prefix = *random.pick(&["/keys", "/kept", "/once"])?;
@@ -169,7 +176,7 @@ impl Reader {
         request.confirmed = random.below(CONFIRMED_EVERY) == 0;
         request.stale = !request.confirmed && random.below(10) == 0;
         let call = Call::begin(world, node, READ_CLIENT, name, path, request.stale)?;
-        Some((call, request))
+        Some(ReaderCall { call, request })
     }
 }
 

@@ -285,7 +285,7 @@ impl<'a> Snapshot<'a> {
             failed_checks: 0,
         };
         if options.from != WatchFrom::List {
-            return Ok((vec![feed.update(self, (None, None), token)?], feed));
+            return Ok((vec![feed.update(self, None, None, token)?], feed));
         }
         let mut records = Vec::new();
         for item in self.list(&ListOptions::new(options.prefix.clone()))? {
@@ -298,11 +298,11 @@ impl<'a> Snapshot<'a> {
                     len: entry.len,
                     value: Some(entry.value),
                 };
-                let change = (Some(WatchChange::Put(put)), entry.expiry);
-                records.push(feed.update(self, change, None)?);
+                let change = Some(WatchChange::Put(put));
+                records.push(feed.update(self, change, entry.expiry, None)?);
             }
         }
-        records.push(feed.update(self, (Some(WatchChange::Listed), None), token)?);
+        records.push(feed.update(self, Some(WatchChange::Listed), None, token)?);
         Ok((records, feed))
     }
 
@@ -334,7 +334,7 @@ impl Feed {
                 .watcher
                 .read_with_expiry(&snapshot.view, snapshot.now)?
             {
-                records.push(self.update(snapshot, (Some(event.change), expiry), event.token)?);
+                records.push(self.update(snapshot, Some(event.change), expiry, event.token)?);
             }
         }
         Ok(records)
@@ -343,7 +343,8 @@ impl Feed {
     fn update(
         &mut self,
         snapshot: &Snapshot<'_>,
-        (change, expiry): (Option<WatchChange>, Option<Expiry>),
+        change: Option<WatchChange>,
+        expiry: Option<Expiry>,
         token: Option<WatchToken>,
     ) -> Result<Record, ReadError> {
         let cursor = token.map(|token| self.writers.cursor(token, &snapshot.view));

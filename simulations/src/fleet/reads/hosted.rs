@@ -16,7 +16,8 @@ pub(crate) struct HostedRead(Source);
 enum Source {
     Fleet(Box<Read>),
     Local {
-        copy: (NodeId, DatabaseId),
+        node: NodeId,
+        database: DatabaseId,
         responses: VecDeque<Response>,
         feed: Option<Box<Feed>>,
     },
@@ -39,7 +40,8 @@ impl HostedRead {
         responses.extend(records.into_iter().map(Response::Record));
         responses.extend(feed.is_none().then_some(Response::End));
         Ok(Self(Source::Local {
-            copy: (id, database),
+            node: id,
+            database,
             responses,
             feed: feed.map(Box::new),
         }))
@@ -50,7 +52,8 @@ impl HostedRead {
         match &mut self.0 {
             Source::Fleet(read) => read.poll(world),
             Source::Local {
-                copy: (id, database),
+                node: id,
+                database,
                 responses,
                 feed,
             } => {

@@ -11,8 +11,14 @@ use crate::observe::NodeId;
 use crate::time::Time;
 use crate::world::World;
 
-/// Messages with their arrival times.
-type Queue = Rc<RefCell<VecDeque<(Time, Bytes)>>>;
+/// A message, and when it arrives.
+#[derive(Debug)]
+struct TimedMessage {
+    arrival: Time,
+    message: Bytes,
+}
+
+type Queue = Rc<RefCell<VecDeque<TimedMessage>>>;
 
 #[derive(Debug)]
 pub(super) struct StreamEnd {
@@ -54,7 +60,9 @@ impl StreamEnd {
             Some(path) => path.send(world.now, message.len(), &mut world.random).1,
             None => world.now,
         };
-        self.outbox.borrow_mut().push_back((arrival, message));
+        self.outbox
+            .borrow_mut()
+            .push_back(TimedMessage { arrival, message });
         world.wake_reads(self.remote, arrival);
     }
 
@@ -62,10 +70,10 @@ impl StreamEnd {
         let stalled = world.net.is_cut(self.remote, self.node)
             || world.nodes.get(self.node)?.reads_blocked_until > world.now;
         let mut inbox = self.inbox.borrow_mut();
-        if inbox.front()?.0 > world.now || (stalled && self.conn.is_some()) {
+        if inbox.front()?.arrival > world.now || (stalled && self.conn.is_some()) {
             return None;
         }
-        inbox.pop_front().map(|(_, message)| message)
+        inbox.pop_front().map(|it| it.message)
     }
 
     pub(super) fn is_broken(&self, world: &World) -> bool {

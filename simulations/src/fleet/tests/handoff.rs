@@ -6,6 +6,7 @@ use hoarder_proto::wire::{Code, Frame};
 
 use super::harness::{Harness, SECOND, Write, name, seeds};
 use super::interceptor::STATE_REQUEST;
+use crate::ids::CopyId;
 
 fn assert_no_call_failed(fleet: &Harness) {
     let mut replies = fleet.recorded().replies.values();
@@ -85,7 +86,11 @@ fn handoff_decided_before_the_holder_count_rises_may_finish() {
         fleet.world.nodes[holder].sync_factor = 300;
         fleet.drain(holder);
         fleet.until_exactly(90, |fleet| {
-            fleet.world.fleet.withdrawals.contains_key(&(holder, db))
+            fleet
+                .world
+                .fleet
+                .withdrawals
+                .contains_key(&CopyId::new(holder, db))
         });
         let live = fleet.controller(holder).registry().live(&db).unwrap();
         let mut settings = live.settings.clone();

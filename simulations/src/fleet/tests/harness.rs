@@ -19,7 +19,7 @@ use super::interceptor::{Interceptor, RegistryResult};
 use crate::checkers;
 use crate::disk::SimDisk;
 use crate::fleet::clients::SCRIPTED;
-use crate::fleet::{Asked, FleetEvent, FleetObservation, request};
+use crate::fleet::{Asked, FleetEvent, FleetObservation, TokenOwner, request};
 use crate::observe::{End, NodeId, Observation};
 use crate::scenario::{Scenario, Topology};
 use crate::time::Time;
@@ -628,7 +628,13 @@ impl Harness {
         });
         self.world.fleet.calls.begin(token, &asked);
         self.world.fleet.asked.insert(token, asked);
-        self.world.fleet.tokens.insert(token, (SCRIPTED, token));
+        self.world.fleet.tokens.insert(
+            token,
+            TokenOwner {
+                client: SCRIPTED,
+                number: token,
+            },
+        );
         self.input(
             node,
             Input::Call {

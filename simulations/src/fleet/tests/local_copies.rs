@@ -30,7 +30,7 @@ fn write_unsynced(fleet: &mut Harness, node: NodeId, database: DatabaseId) {
     let write = crdt::internal::Write::from_local(ops, Some(request(number)));
     fleet
         .world
-        .write_unchecked((node, database), write, Durability::Buffered);
+        .write_unchecked(node, database, write, Durability::Buffered);
 }
 
 fn unready_cause(fleet: &Harness, node: NodeId) -> Option<String> {

@@ -71,7 +71,7 @@ impl Harness {
         let ops = vec![put(key(number), "edge")];
         let write = crdt::internal::Write::from_local(ops, Some(request(number)));
         self.world
-            .write_unchecked((EDGE, database), write, crdt::Durability::Sync);
+            .write_unchecked(EDGE, database, write, crdt::Durability::Sync);
     }
 }
 

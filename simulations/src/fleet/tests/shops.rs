@@ -109,7 +109,7 @@ impl Harness {
             .request(id, &[&ops[0].key]);
         let write = crdt::internal::Write::from_local(ops, Some(id));
         self.world
-            .write_unchecked((node, sales(node)), write, crdt::Durability::Sync);
+            .write_unchecked(node, sales(node), write, crdt::Durability::Sync);
     }
 
     /// Polls a member, and returns the seconds until the next poll.

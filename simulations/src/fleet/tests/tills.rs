@@ -157,7 +157,8 @@ impl Shop {
         let write = crdt::internal::Write::from_local(vec![op], Some(id));
         let receipts = Rc::clone(&self.receipts);
         world.write_locally(
-            (till, self.sales),
+            till,
+            self.sales,
             write,
             Durability::Sync,
             move |_, result| {
@@ -416,12 +417,11 @@ fn till_omits_an_expired_value_until_an_absent_till_renews_it() {
         touch
             .ops
             .push(WriteOp::new(key.clone(), Action::Touch(Lifetime::Forever)));
-        shop.fleet.world.write_locally(
-            (absent, shop.sales),
-            touch,
-            Durability::Sync,
-            |_, result| assert!(result.is_ok()),
-        );
+        shop.fleet
+            .world
+            .write_locally(absent, shop.sales, touch, Durability::Sync, |_, result| {
+                assert!(result.is_ok());
+            });
         let edge = shop.fleet.world.fleet.edges.get_mut(&till).unwrap();
         edge.space = Space::default().measured(30 << 20, 64 << 20);
         shop.until(60, |it| it.record(till).unwrap().eviction.is_some());

@@ -15,12 +15,18 @@ use super::register::Position;
 #[error("shows #{0} or its successor both before and after #{1} or its successor")]
 pub struct Interleaved(pub u64, pub u64);
 
+/// The first end and the last start among the calls of a write or chain.
+#[derive(Debug, Clone, Copy)]
+struct CallZone {
+    first_end: Position,
+    last_start: Position,
+}
+
 /// The chains of one key. Writes are named by their numbers.
 #[derive(Debug, Default)]
 pub struct Chains {
     parents: BTreeMap<u64, u64>,
-    /// The first end and the last start among the calls of each write.
-    zones: BTreeMap<u64, (Position, Position)>,
+    zones: BTreeMap<u64, CallZone>,
 }
 
 impl Chains {
@@ -31,11 +37,11 @@ impl Chains {
 
     /// A write was the latest at some point after `start`. `end` is given if no later call can miss the write.
     pub fn observe(&mut self, write: u64, start: Position, end: Option<Position>) {
-        widen(
-            &mut self.zones,
-            write,
-            (end.unwrap_or(Position::MAX), start),
-        );
+        let zone = CallZone {
+            first_end: end.unwrap_or(Position::MAX),
+            last_start: start,
+        };
+        widen(&mut self.zones, write, zone);
     }
 
     /// The two chains that interleave earliest, with the start of the call that completes the contradiction.
@@ -47,16 +53,19 @@ impl Chains {
             widen(&mut chains, *root.unwrap_or(write), *zone);
         }
         // At least one of the two has a call that began after another of its calls had ended.
-        let long = chains.iter().filter(|(_, (end, start))| end < start);
+        let long = chains.iter().filter(|(_, it)| it.first_end < it.last_start);
         let pairs = long.flat_map(|x| chains.iter().map(move |y| (x, y)));
         pairs
-            .filter(|((a, x), (b, y))| a != b && x.0 < y.1 && y.0 < x.1)
-            .map(|((a, x), (b, y))| (Interleaved(*a, *b), x.1.max(y.1)))
+            .filter(|((a, x), (b, y))| {
+                a != b && x.first_end < y.last_start && y.first_end < x.last_start
+            })
+            .map(|((a, x), (b, y))| (Interleaved(*a, *b), x.last_start.max(y.last_start)))
             .min_by_key(|it| it.1)
     }
 }
 
-fn widen(zones: &mut BTreeMap<u64, (Position, Position)>, write: u64, by: (Position, Position)) {
+fn widen(zones: &mut BTreeMap<u64, CallZone>, write: u64, by: CallZone) {
     let zone = zones.entry(write).or_insert(by);
-    *zone = (zone.0.min(by.0), zone.1.max(by.1));
+    zone.first_end = zone.first_end.min(by.first_end);
+    zone.last_start = zone.last_start.max(by.last_start);
 }
