@@ -34,7 +34,24 @@ pub(super) struct Dialer {
     /// When the backoff was last reset.
     since: Moment,
     /// The last failure of the best address that has failed.
-    pub(super) failure: Option<(Option<Multiaddr>, String)>,
+    pub(super) failure: Option<FailedDial>,
+}
+
+/// Why a peer could not be reached or used.
+#[derive(Debug, Clone)]
+pub(super) struct FailedDial {
+    /// The address that failed, if the error concerns one.
+    pub(super) address: Option<Multiaddr>,
+    pub(super) cause: String,
+}
+
+impl FailedDial {
+    pub(super) fn without_address(cause: &str) -> Self {
+        Self {
+            address: None,
+            cause: cause.to_owned(),
+        }
+    }
 }
 
 impl Dialer {
@@ -173,8 +190,12 @@ impl Dialer {
         self.next_attempt = self.next_attempt.min(now);
         let plan = self.plan();
         let rank = |address| plan.iter().take_while(|at| *at != address).count();
-        if !matches!(&self.failure, Some((Some(best), _)) if rank(best) < rank(&address)) {
-            self.failure = Some((Some(address), cause));
+        if !matches!(&self.failure, Some(FailedDial { address: Some(best), .. }) if rank(best) < rank(&address))
+        {
+            self.failure = Some(FailedDial {
+                address: Some(address),
+                cause,
+            });
         }
     }
 }

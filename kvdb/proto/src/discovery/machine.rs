@@ -8,7 +8,7 @@ use multiaddr::{Multiaddr, Protocol};
 
 use super::address::{circuit, is_loopback, is_quic, is_relayed, ranked, without_peer};
 use super::connections::{Connections, Surplus};
-use super::dialer::Dialer;
+use super::dialer::{Dialer, FailedDial};
 use super::limits::{
     DISCOVERED_PEERS, MAX_CANDIDATES, MAX_DIALS, MAX_DISCOVERED_PEERS, MAX_RELAYS,
     PEERS_PER_DATABASE, PRUNE_AFTER, SMALL_NETWORK,
@@ -139,7 +139,7 @@ pub fn relay_statuses(discovery: &Discovery) -> Vec<RelayStatus> {
         let peer = discovery.peers.get(id)?;
         let state = match &peer.dialer.failure {
             _ if peer.holds_reservation() => RelayState::Ready,
-            Some((_, cause)) => RelayState::Failed(cause.clone()),
+            Some(failure) => RelayState::Failed(failure.cause.clone()),
             None => RelayState::Connecting,
         };
         let is_own = addresses.first() == own.as_ref();
@@ -177,6 +177,13 @@ struct Session {
     /// The peer's entry in the routing table.
     route: Vec<Multiaddr>,
     relay: Relay,
+}
+
+/// A dial in progress.
+#[derive(Debug)]
+struct PendingDial {
+    peer: PeerId,
+    address: Multiaddr,
 }
 
 #[derive(Debug, Default)]
@@ -241,7 +248,7 @@ pub struct Discovery {
     me: PeerId,
     options: DiscoveryOptions,
     peers: BTreeMap<PeerId, Peer>,
-    dials: BTreeMap<ConnectionId, (PeerId, Multiaddr)>,
+    dials: BTreeMap<ConnectionId, PendingDial>,
     seeds: Seeds,
     relays: Relays,
     refresh: Backoff,
@@ -335,12 +342,13 @@ impl Discovery {
                 }
             }
             Event::Dialling(id, address, Ok(connection)) => {
-                self.dials.insert(connection, (id, address));
+                self.dials
+                    .insert(connection, PendingDial { peer: id, address });
             }
             Event::Dialling(id, address, Err(cause)) => self.failed(id, address, cause, now),
             Event::DialFailed(connection, cause) => {
-                if let Some((id, address)) = self.dials.remove(&connection) {
-                    self.failed(id, address, cause, now);
+                if let Some(dial) = self.dials.remove(&connection) {
+                    self.failed(dial.peer, dial.address, cause, now);
                 }
             }
             Event::Reported(id, addresses) => {
@@ -388,7 +396,7 @@ impl Discovery {
 
     /// Whether a dial of this machine to the peer is in progress.
     pub fn is_dialling(&self, id: &PeerId) -> bool {
-        self.dials.values().any(|(peer, _)| peer == id)
+        self.dials.values().any(|dial| dial.peer == *id)
     }
 
     /// The connections to a peer that count toward its limit.
@@ -407,7 +415,7 @@ impl Discovery {
             .filter(|(id, _)| !self.relays.used.contains_key(id));
         let missing = peers.filter(|(_, peer)| peer.is_wanted() && peer.session.is_none());
         let peers = missing.filter_map(|(id, peer)| {
-            let (address, cause) = peer.dialer.failure.clone()?;
+            let FailedDial { address, cause } = peer.dialer.failure.clone()?;
             Some(DialFailure {
                 kept: peer.kept,
                 ..DialFailure::new(Some(*id), address, cause)
@@ -539,7 +547,7 @@ impl Discovery {
             && let Relay::Reserved { is_confirmed, .. } = session.relay
         {
             let is_first_refusal = self.relays.used.contains_key(&id)
-                && !matches!(&dialer.failure, Some((_, cause)) if cause == REFUSED);
+                && !matches!(&dialer.failure, Some(failure) if failure.cause == REFUSED);
             let pause = if is_confirmed || is_first_refusal {
                 RESERVE_LOST
             } else {
@@ -547,7 +555,7 @@ impl Discovery {
             };
             session.relay = Relay::Offered(now + pause);
             if !is_confirmed {
-                dialer.failure = Some((None, REFUSED.to_owned()));
+                dialer.failure = Some(FailedDial::without_address(REFUSED));
             }
         }
     }
@@ -566,8 +574,8 @@ impl Discovery {
     fn connected(&mut self, id: PeerId, connection: ConnectionId, route: Route, now: Moment) {
         let peer = self.peers.entry(id).or_default();
         let dial = self.dials.remove(&connection);
-        if let Some((_, address)) = &dial {
-            peer.dialer.succeeded(address);
+        if let Some(dial) = &dial {
+            peer.dialer.succeeded(&dial.address);
         }
         if route != Route::Relayed {
             peer.dialer.stop();
@@ -575,8 +583,9 @@ impl Discovery {
             // returns. TCP dials continue, because the listener can finish the handshake first, so each end might cancel the connection
             // that the other has kept.
             let dials = self.dials.iter();
-            let redundant =
-                dials.filter(|(_, (to, at))| *to == id && is_quic(at) && !is_relayed(at));
+            let redundant = dials.filter(|(_, it)| {
+                it.peer == id && is_quic(&it.address) && !is_relayed(&it.address)
+            });
             self.out
                 .extend(redundant.map(|(dial, _)| Action::Close(*dial)));
         }
@@ -601,7 +610,7 @@ impl Discovery {
         let short = now < session.since + SHORT_CONNECTION;
         let rejected = short && session.initiated && !session.identified;
         if !self.relays.used.contains_key(&id) {
-            peer.dialer.failure = rejected.then(|| (None, REJECTED.to_owned()));
+            peer.dialer.failure = rejected.then(|| FailedDial::without_address(REJECTED));
         }
         if !short {
             peer.dialer.reset(now);
@@ -789,7 +798,7 @@ impl Discovery {
                 if !dialer.is_active() {
                     let cause =
                         "no address is known; start the peer, or add its address to `bootstrap`";
-                    dialer.failure = Some((None, cause.to_owned()));
+                    dialer.failure = Some(FailedDial::without_address(cause));
                 }
             }
             while pending < MAX_DIALS
