@@ -19,7 +19,6 @@ use libp2p_identity::PeerId;
 use multiaddr::Multiaddr;
 use sha2::{Digest as _, Sha256};
 
-use super::Moment;
 use super::gossip::{self, GossipMachine, GossipOptions, Verdict};
 use super::lanes::{Lanes, Load};
 use super::peers::{DialReason, PeerBook, peer_in};
@@ -29,6 +28,7 @@ use super::sync::{
     self, Holders, OpenedView, RangeReader, ReadChunk, ReadFrom, SessionId, SyncMachine,
 };
 use super::wire::{ChunkName, Frame};
+use super::{Moment, PeerReplica, Wakeup};
 use crate::ConnectionId;
 use crate::engine::types::{Delivery, EngineEvent, LogChunk};
 use crate::health::Reason;
@@ -329,11 +329,11 @@ pub struct NetMachine<R> {
     subscriptions: BTreeMap<PeerId, BTreeSet<String>>,
     /// Diverged replicas. The flag marks two blocks with one dot, which later equality does not
     /// clear.
-    disagreements: BTreeMap<(PeerId, DatabaseId), bool>,
+    disagreements: BTreeMap<PeerReplica, bool>,
     /// Peers disconnected in order to reconnect, with their addresses.
     redial: BTreeMap<PeerId, Vec<Multiaddr>>,
     /// When to disconnect misbehaving peers; the delay lets them read the error frame.
-    pending_disconnects: BTreeSet<(Moment, PeerId)>,
+    pending_disconnects: BTreeSet<Wakeup<PeerId>>,
     epoch: Epoch,
     /// The memory reservation of the blocks being passed to the sync machine.
     room: Option<R>,
@@ -491,7 +491,7 @@ impl<R> NetMachine<R> {
         self.out.extend(
             answers
                 .into_iter()
-                .map(|(ticket, outcome)| Output::DialDone(ticket, outcome)),
+                .map(|it| Output::DialDone(it.ticket, it.outcome)),
         );
         std::mem::take(&mut self.out)
     }
@@ -581,7 +581,7 @@ impl<R> NetMachine<R> {
     /// When the driver must next send `Tick`.
     #[must_use]
     pub fn wake(&self) -> Option<Moment> {
-        let pending_disconnects = self.pending_disconnects.first().map(|(at, _)| *at);
+        let pending_disconnects = self.pending_disconnects.first().map(|it| it.at);
         [
             self.sync.wake(),
             self.gossip.wake(),
@@ -733,8 +733,8 @@ impl<R> NetMachine<R> {
         for peer in self.book.due_streams(now) {
             self.out.push(Output::OpenStream(peer));
         }
-        while let Some((_, peer)) = super::pop_due(&mut self.pending_disconnects, now) {
-            self.out.push(Output::Disconnect(peer));
+        while let Some(due) = super::pop_due(&mut self.pending_disconnects, now) {
+            self.out.push(Output::Disconnect(due.id));
         }
     }
 }

@@ -21,13 +21,30 @@ pub mod wire;
 
 use std::collections::BTreeSet;
 
+use crdt::DatabaseId;
+use libp2p_identity::PeerId;
+
 pub use peers::peer_in;
 
 /// Time elapsed since the driver started.
 pub type Moment = std::time::Duration;
 
+/// A peer's replica of a database. Ordered by peer first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PeerReplica {
+    peer: PeerId,
+    database: DatabaseId,
+}
+
+/// A timer for the session, peer or database that `id` names. Ordered by time first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Wakeup<T> {
+    at: Moment,
+    id: T,
+}
+
 /// Removes and returns the earliest timer, if it is due.
-fn pop_due<T: Ord>(timers: &mut BTreeSet<(Moment, T)>, now: Moment) -> Option<(Moment, T)> {
-    timers.first().filter(|(at, _)| *at <= now)?;
+fn pop_due<T: Ord>(timers: &mut BTreeSet<Wakeup<T>>, now: Moment) -> Option<Wakeup<T>> {
+    timers.first().filter(|it| it.at <= now)?;
     timers.pop_first()
 }

@@ -91,15 +91,28 @@ pub(super) struct PeerRecord {
 /// Disconnected peers whose addresses are kept for dialling on demand.
 const MAX_DEPARTED: usize = 100;
 
+/// A disconnected peer, and the addresses that it had.
+#[derive(Debug)]
+struct DepartedPeer {
+    peer: PeerId,
+    addresses: Vec<Multiaddr>,
+}
+
+/// The outcome of a dial that a caller waits for.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct DialResult {
+    pub(super) ticket: Ticket,
+    pub(super) outcome: Result<(), String>,
+}
+
 /// The addresses to dial, and the state of connected and penalized peers.
 #[derive(Debug, Default)]
 pub(super) struct PeerBook {
     targets: Vec<Target>,
     known: BTreeMap<PeerId, PeerRecord>,
     /// Newest first.
-    departed: VecDeque<(PeerId, Vec<Multiaddr>)>,
-    /// Outcomes for callers that wait.
-    dial_results: Vec<(Ticket, Result<(), String>)>,
+    departed: VecDeque<DepartedPeer>,
+    dial_results: Vec<DialResult>,
 }
 
 /// The peer id at the end of an address.
@@ -236,7 +249,10 @@ impl PeerBook {
         for (index, target) in self.targets.iter_mut().enumerate() {
             if target.is_connected(&self.known) {
                 self.dial_results
-                    .extend(target.waiting.take().map(|waiting| (waiting, Ok(()))));
+                    .extend(target.waiting.take().map(|ticket| DialResult {
+                        ticket,
+                        outcome: Ok(()),
+                    }));
             } else if target.dialing.is_none() && target.next <= now {
                 due.push((index, peer_in(&target.address), target.address.clone()));
             }
@@ -295,7 +311,10 @@ impl PeerBook {
             return;
         };
         if let Some(waiting) = target.waiting.take() {
-            self.dial_results.push((waiting, Err(cause.clone())));
+            self.dial_results.push(DialResult {
+                ticket: waiting,
+                outcome: Err(cause.clone()),
+            });
             // Do not retry a caller's address that was never reachable.
             if target.connected_at.is_none() && target.reason == DialReason::Asked {
                 self.targets.remove(index);
@@ -352,8 +371,11 @@ impl PeerBook {
                 known.open_at = None;
                 known.opening = false;
                 if !known.guest && !known.addresses.is_empty() {
-                    self.departed.retain(|(other, _)| *other != peer);
-                    self.departed.push_front((peer, known.addresses.clone()));
+                    self.departed.retain(|it| it.peer != peer);
+                    self.departed.push_front(DepartedPeer {
+                        peer,
+                        addresses: known.addresses.clone(),
+                    });
                     self.departed.truncate(MAX_DEPARTED);
                 }
             }
@@ -384,8 +406,8 @@ impl PeerBook {
 
     /// The addresses that a peer had when it last disconnected.
     pub(super) fn last_addresses(&self, peer: &PeerId) -> Option<Vec<Multiaddr>> {
-        let found = self.departed.iter().find(|(other, _)| other == peer);
-        found.map(|(_, addresses)| addresses.clone())
+        let found = self.departed.iter().find(|it| it.peer == *peer);
+        found.map(|it| it.addresses.clone())
     }
 
     /// Keeps only connected peers and a bounded number of penalized ones.
@@ -526,7 +548,7 @@ impl PeerBook {
     }
 
     /// Drains the dial results for waiting callers.
-    pub(super) fn take_dial_results(&mut self) -> Vec<(Ticket, Result<(), String>)> {
+    pub(super) fn take_dial_results(&mut self) -> Vec<DialResult> {
         std::mem::take(&mut self.dial_results)
     }
 
@@ -669,7 +691,10 @@ mod tests {
         book.dial_failed(id(1), false, "refused".into(), Moment::ZERO, 0);
         assert_eq!(
             book.take_dial_results(),
-            [(Ticket(1), Err("refused".to_owned()))]
+            [DialResult {
+                ticket: Ticket(1),
+                outcome: Err("refused".to_owned())
+            }]
         );
         assert_eq!(
             (book.wake(), book.due(MIN_REDIAL).len()),

@@ -6,11 +6,25 @@ use std::time::Duration;
 use crdt::{Backoff, DatabaseId};
 use libp2p_identity::PeerId;
 
-use crate::replication::Moment;
 use crate::replication::limits::{DEAF_AFTER_INTERVALS, REBROADCAST_INTERVAL};
+use crate::replication::{Moment, PeerReplica, Wakeup};
 
 /// Caps the growth of the timeout for a peer that stays silent across reconnects.
 const MAX_TIMEOUT_FACTOR: u32 = 64;
+
+/// When a subscriber must next be heard, and the announcement interval that this is based on.
+#[derive(Debug, Clone, Copy)]
+struct SubscriberDeadline {
+    at: Moment,
+    interval: Duration,
+}
+
+impl SubscriberDeadline {
+    fn wakeup(self, peer: PeerId, database: DatabaseId) -> Wakeup<PeerReplica> {
+        let id = PeerReplica { peer, database };
+        Wakeup { at: self.at, id }
+    }
+}
 
 /// Deadlines for the connected peers that share a topic with this node.
 #[derive(Debug)]
@@ -18,9 +32,9 @@ pub(super) struct Liveness {
     /// The announcement interval assumed until a peer states its own.
     interval: Duration,
     connected: BTreeSet<PeerId>,
-    /// Deadline and announcement interval per peer and open database.
-    until: BTreeMap<PeerId, BTreeMap<DatabaseId, (Moment, Duration)>>,
-    by_time: BTreeSet<(Moment, PeerId, DatabaseId)>,
+    /// The deadline per peer and open database.
+    until: BTreeMap<PeerId, BTreeMap<DatabaseId, SubscriberDeadline>>,
+    by_time: BTreeSet<Wakeup<PeerReplica>>,
     /// Timeouts per peer. Messages do not reset the count, or a peer with a longer interval would
     /// be disconnected in every interval.
     silent: BTreeMap<PeerId, u32>,
@@ -43,8 +57,8 @@ impl Liveness {
 
     pub(super) fn disconnected(&mut self, peer: &PeerId) {
         self.connected.remove(peer);
-        for (database, (at, _)) in self.until.remove(peer).unwrap_or_default() {
-            self.by_time.remove(&(at, *peer, database));
+        for (database, deadline) in self.until.remove(peer).unwrap_or_default() {
+            self.by_time.remove(&deadline.wakeup(*peer, database));
         }
         // Bound the map to connected and recently disconnected peers.
         if self.silent.len() > self.connected.len() + 64 {
@@ -75,17 +89,17 @@ impl Liveness {
     }
 
     pub(super) fn unsubscribed(&mut self, peer: &PeerId, database: &DatabaseId) {
-        let at = self
+        let deadline = self
             .until
             .get_mut(peer)
             .and_then(|databases| databases.remove(database));
-        if let Some((at, _)) = at {
-            self.by_time.remove(&(at, *peer, *database));
+        if let Some(deadline) = deadline {
+            self.by_time.remove(&deadline.wakeup(*peer, *database));
         }
     }
 
     pub(super) fn heard(&mut self, peer: PeerId, database: DatabaseId, now: Moment) {
-        if let Some((_, interval)) = self
+        if let Some(SubscriberDeadline { interval, .. }) = self
             .until
             .get(&peer)
             .and_then(|databases| databases.get(&database))
@@ -121,18 +135,14 @@ impl Liveness {
     }
 
     pub(super) fn wake(&self) -> Option<Moment> {
-        self.by_time.first().map(|(at, _, _)| *at)
+        self.by_time.first().map(|it| it.at)
     }
 
     /// Returns the timed-out peers, each with one affected database, and extends their deadlines.
     pub(super) fn timed_out(&mut self, now: Moment) -> Vec<(PeerId, DatabaseId)> {
         let mut timed_out = BTreeMap::new();
-        while let Some((_, peer, database)) = self
-            .by_time
-            .first()
-            .copied()
-            .filter(|(at, _, _)| *at <= now)
-        {
+        while let Some(due) = self.by_time.first().filter(|it| it.at <= now) {
+            let PeerReplica { peer, database } = due.id;
             if timed_out.insert(peer, database).is_none() {
                 *self.silent.entry(peer).or_default() += 1;
             }
@@ -144,15 +154,16 @@ impl Liveness {
     fn set(&mut self, peer: PeerId, database: DatabaseId, interval: Duration, now: Moment) {
         let timeouts = self.silent.get(&peer).copied().unwrap_or(0);
         let timeout = interval * DEAF_AFTER_INTERVALS;
-        let until = now + Backoff::new(timeout, timeout * MAX_TIMEOUT_FACTOR).after(timeouts);
-        if let Some((before, _)) = self
+        let at = now + Backoff::new(timeout, timeout * MAX_TIMEOUT_FACTOR).after(timeouts);
+        let deadline = SubscriberDeadline { at, interval };
+        if let Some(before) = self
             .until
             .entry(peer)
             .or_default()
-            .insert(database, (until, interval))
+            .insert(database, deadline)
         {
-            self.by_time.remove(&(before, peer, database));
+            self.by_time.remove(&before.wakeup(peer, database));
         }
-        self.by_time.insert((until, peer, database));
+        self.by_time.insert(deadline.wakeup(peer, database));
     }
 }

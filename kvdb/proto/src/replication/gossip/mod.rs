@@ -24,7 +24,6 @@ use crdt::mutation::{Mutation, active};
 use crdt::{Block, DatabaseId, Dot, Signer, Verifier};
 use libp2p_identity::PeerId;
 
-use super::Moment;
 use super::budget::{self, Budget};
 use super::limits::{
     GOSSIP_BLOCK_COST, GOSSIP_COST, GOSSIP_COST_PER_PEER, GOSSIP_COST_PER_PEER_PER_SECOND,
@@ -34,6 +33,7 @@ use super::limits::{
 };
 use super::local::Locals;
 use super::wire::{Announce, Message, WireError};
+use super::{Moment, Wakeup};
 use crate::engine::types::Progress;
 use crate::identity::peer_of;
 use liveness::Liveness;
@@ -159,7 +159,14 @@ struct Topic {
     announce_at: Moment,
     announced_at: Option<Moment>,
     /// Each publisher's boot ids with their last counters, newest last.
-    publishers: BTreeMap<[u8; 32], Vec<(u64, u64)>>,
+    publishers: BTreeMap<[u8; 32], Vec<BootCounter>>,
+}
+
+/// The last announcement counter seen from one boot of a publisher.
+#[derive(Debug)]
+struct BootCounter {
+    boot: u64,
+    counter: u64,
 }
 
 /// The gossip state machine of one node.
@@ -169,7 +176,7 @@ pub struct GossipMachine {
     pub(crate) is_in_fleet: bool,
     topics: BTreeMap<DatabaseId, Topic>,
     /// When each database is announced.
-    due: BTreeSet<(Moment, DatabaseId)>,
+    due: BTreeSet<Wakeup<DatabaseId>>,
     liveness: Liveness,
     /// The announcement counter. All databases share it, so that a reopened database repeats no number.
     counter: u64,
@@ -233,7 +240,10 @@ impl GossipMachine {
             Input::Opened(database) => self.opened(database, now),
             Input::Closed(database) => {
                 if let Some(topic) = self.topics.remove(&database) {
-                    self.due.remove(&(topic.announce_at, database));
+                    self.due.remove(&Wakeup {
+                        at: topic.announce_at,
+                        id: database,
+                    });
                     self.liveness.closed(&database);
                     self.out.push(Output::Unsubscribe(database));
                 }
@@ -281,7 +291,7 @@ impl GossipMachine {
     pub fn wake(&self) -> Option<Moment> {
         self.due
             .first()
-            .map(|(at, _)| *at)
+            .map(|it| it.at)
             .into_iter()
             .chain(self.liveness.wake())
             .min()
@@ -309,17 +319,26 @@ impl GossipMachine {
         match self.topics.insert(database, topic) {
             None => self.out.push(Output::Subscribe(database)),
             Some(before) => {
-                self.due.remove(&(before.announce_at, database));
+                self.due.remove(&Wakeup {
+                    at: before.announce_at,
+                    id: database,
+                });
             }
         }
-        self.due.insert((announce_at, database));
+        self.due.insert(Wakeup {
+            at: announce_at,
+            id: database,
+        });
     }
 
     fn announce_at(&mut self, database: DatabaseId, at: Moment) {
         if let Some(topic) = self.topics.get_mut(&database) {
-            self.due.remove(&(topic.announce_at, database));
+            self.due.remove(&Wakeup {
+                at: topic.announce_at,
+                id: database,
+            });
             topic.announce_at = at;
-            self.due.insert((at, database));
+            self.due.insert(Wakeup { at, id: database });
         }
     }
 
@@ -415,8 +434,8 @@ impl GossipMachine {
     }
 
     fn tick(&mut self, locals: &Locals, now: Moment) {
-        while let Some((_, database)) = self.due.first().copied().filter(|(at, _)| *at <= now) {
-            self.announce(database, locals, now);
+        while let Some(due) = self.due.first().copied().filter(|it| it.at <= now) {
+            self.announce(due.id, locals, now);
         }
         for (peer, database) in self.liveness.timed_out(now) {
             if self.topics.contains_key(&database) {
@@ -602,7 +621,7 @@ impl Topic {
             .get(&announce.publisher)
             .into_iter()
             .flatten();
-        boots.any(|(boot, counter)| *boot == announce.boot && *counter >= announce.counter)
+        boots.any(|it| it.boot == announce.boot && it.counter >= announce.counter)
     }
 
     /// Records the counter, evicting a publisher at the limit. Replaying an evicted publisher costs
@@ -614,13 +633,16 @@ impl Topic {
             self.publishers.pop_first();
         }
         let boots = self.publishers.entry(announce.publisher).or_default();
-        match boots.iter_mut().find(|(boot, _)| *boot == announce.boot) {
-            Some((_, counter)) => *counter = announce.counter,
+        match boots.iter_mut().find(|it| it.boot == announce.boot) {
+            Some(known) => known.counter = announce.counter,
             None => {
                 if boots.len() >= MAX_BOOTS_PER_PUBLISHER {
                     boots.remove(0);
                 }
-                boots.push((announce.boot, announce.counter));
+                boots.push(BootCounter {
+                    boot: announce.boot,
+                    counter: announce.counter,
+                });
             }
         }
     }

@@ -14,13 +14,20 @@ use crate::replication::{Moment, sync};
 /// A dialled peer that has not begun to sync after this time has refused this node.
 const REFUSAL_TIMEOUT: Moment = Moment::from_secs(3);
 
-/// The latest failure with each peer, and its time.
+/// A failure, and when it happened.
+#[derive(Debug)]
+struct RecordedFault {
+    at: Moment,
+    fault: Fault,
+}
+
+/// The latest failure with each peer.
 #[derive(Debug, Default)]
-pub(super) struct Faults(BTreeMap<PeerId, (Moment, Fault)>);
+pub(super) struct Faults(BTreeMap<PeerId, RecordedFault>);
 
 impl Faults {
     fn insert(&mut self, peer: PeerId, fault: Fault, now: Moment) {
-        self.0.insert(peer, (now, fault));
+        self.0.insert(peer, RecordedFault { at: now, fault });
         if self.0.len() > MAX_REMEMBERED_PEERS {
             self.0.pop_first();
         }
@@ -38,9 +45,9 @@ impl<R> NetMachine<R> {
     pub fn observe(&mut self, now: Moment) -> NetworkSample {
         self.now = self.now.max(now);
         // Expire old faults. A fault that persists is recorded again at the next dial, or when the penalty ends.
-        self.faults.0.retain(|peer, (at, _)| {
+        self.faults.0.retain(|peer, fault| {
             self.book.is_refused(peer, now)
-                || (now < *at + 2 * MAX_REDIAL && !self.sync.is_established(peer))
+                || (now < fault.at + 2 * MAX_REDIAL && !self.sync.is_established(peer))
         });
         let mut peers = self.sync.observe(self.now);
         for (id, record) in self.book.connected_peers() {
@@ -53,17 +60,17 @@ impl<R> NetMachine<R> {
                 }
             }
         }
-        for (id, (_, fault)) in &self.faults.0 {
+        for (id, RecordedFault { fault, .. }) in &self.faults.0 {
             peers.entry(*id).or_default().fault = Some(fault.clone());
         }
         peers.retain(|id, _| self.access().of(id).replicates());
         for (id, peer) in &mut peers {
             peer.wanted = self.book.is_configured(id);
         }
-        for (id, database) in self.disagreements.keys() {
+        for replica in self.disagreements.keys() {
             if let Some(pair) = peers
-                .get_mut(id)
-                .and_then(|peer| peer.databases.get_mut(database))
+                .get_mut(&replica.peer)
+                .and_then(|peer| peer.databases.get_mut(&replica.database))
             {
                 pair.diverged = true;
             }

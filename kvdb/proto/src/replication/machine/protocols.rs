@@ -179,8 +179,10 @@ impl<R> NetMachine<R> {
         // Queued frames, including the error frame, are still flushed.
         self.end_link(peer);
         if misbehaved {
-            self.pending_disconnects
-                .insert((self.now + LAST_WORDS, peer));
+            self.pending_disconnects.insert(Wakeup {
+                at: self.now + LAST_WORDS,
+                id: peer,
+            });
         }
     }
 
@@ -189,8 +191,9 @@ impl<R> NetMachine<R> {
             Report::Synced(peer, database) => {
                 self.count("sync_synced");
                 // Equality clears a divergence, unless two blocks share a dot.
-                if self.disagreements.get(&(peer, database)) == Some(&false) {
-                    self.disagreements.remove(&(peer, database));
+                let replica = PeerReplica { peer, database };
+                if self.disagreements.get(&replica) == Some(&false) {
+                    self.disagreements.remove(&replica);
                 }
                 tracing::debug!(%peer, %database, "replicas are in sync");
             }
@@ -226,10 +229,11 @@ impl<R> NetMachine<R> {
     fn disagreement(&mut self, peer: PeerId, database: DatabaseId, dots: Vec<Dot>) {
         self.count("disagreements");
         // Report each pair once; the status keeps showing it.
-        let known = self.disagreements.get(&(peer, database)).copied();
+        let replica = PeerReplica { peer, database };
+        let known = self.disagreements.get(&replica).copied();
         let two_blocks = known == Some(true) || !dots.is_empty();
         if known.is_some() || self.disagreements.len() < MAX_REMEMBERED_PEERS {
-            self.disagreements.insert((peer, database), two_blocks);
+            self.disagreements.insert(replica, two_blocks);
         }
         if known.is_none() {
             tracing::error!(%peer, %database, ?dots, "replicas diverged: heads or digests differ at equal version vectors, or two blocks share a dot");

@@ -13,7 +13,14 @@ use crate::replication::limits::{
     NEW_WRITERS_PER_SECOND, UNREADY_BYTES, UNREADY_BYTES_PER_PEER,
     UNREADY_BYTES_PER_PEER_PER_SECOND, UNREADY_BYTES_PER_SECOND,
 };
-use crate::replication::pop_due;
+use crate::replication::{Wakeup, pop_due};
+
+/// A writer whose first block in a database is not yet merged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct NewWriter {
+    database: DatabaseId,
+    replica: ReplicaId,
+}
 
 /// Rate limits for new writers and for blocks with missing dependencies.
 #[derive(Debug)]
@@ -22,12 +29,12 @@ pub(super) struct Admission {
     unready: Budget,
     /// Configured peers, which are exempt.
     trusted: BTreeSet<PeerId>,
-    /// Admitted writers whose first block is not yet merged, with their arrival numbers.
-    admitted: BTreeMap<(DatabaseId, ReplicaId), u64>,
-    order: BTreeMap<u64, (DatabaseId, ReplicaId)>,
+    /// The admitted writers, with their arrival numbers.
+    admitted: BTreeMap<NewWriter, u64>,
+    order: BTreeMap<u64, NewWriter>,
     next: u64,
     /// When to release withheld credit.
-    withheld: BTreeSet<(Moment, SessionId)>,
+    withheld: BTreeSet<Wakeup<SessionId>>,
 }
 
 impl Default for Admission {
@@ -65,7 +72,10 @@ impl Admission {
         let Some(local) = locals.get(&database) else {
             return true;
         };
-        let writer = (database, dot.replica);
+        let writer = NewWriter {
+            database,
+            replica: dot.replica,
+        };
         if local.vv().get(&dot.replica) > 0 {
             if let Some(number) = self.admitted.remove(&writer) {
                 self.order.remove(&number);
@@ -91,12 +101,12 @@ impl Admission {
 
     pub(super) fn ended(&mut self, id: SessionId, withheld: Option<Moment>) {
         if let Some(at) = withheld {
-            self.withheld.remove(&(at, id));
+            self.withheld.remove(&Wakeup { at, id });
         }
     }
 
     pub(super) fn wake(&self) -> Option<Moment> {
-        self.withheld.first().map(|(at, _)| *at)
+        self.withheld.first().map(|it| it.at)
     }
 }
 
@@ -135,13 +145,14 @@ impl SyncMachine {
         else {
             return;
         };
-        session.receiver.withheld_until = Some(self.now + wait);
-        self.admission.withheld.insert((self.now + wait, id));
+        let at = self.now + wait;
+        session.receiver.withheld_until = Some(at);
+        self.admission.withheld.insert(Wakeup { at, id });
     }
 
     /// Releases withheld credit that is due.
     pub(super) fn release_credit_tick(&mut self) {
-        while let Some((_, id)) = pop_due(&mut self.admission.withheld, self.now) {
+        while let Some(Wakeup { id, .. }) = pop_due(&mut self.admission.withheld, self.now) {
             if let Some(session) = self.sessions.get_mut(&id) {
                 session.receiver.withheld_until = None;
                 self.give_credit(id);

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use crdt::{DatabaseId, VersionVector, WallTime};
 
 use super::session::Session;
-use super::{PeerId, SyncMachine};
+use super::{DatabasePeer, PeerId, SyncMachine};
 use crate::replication::access::Policy;
 use crate::replication::limits::MAX_FRAME_ENTRIES;
 
@@ -25,14 +25,21 @@ pub struct Contact {
 #[derive(Debug, Default)]
 struct Entry {
     contact: Contact,
-    /// The start of the last session, and the blocks that this node lacked at its end. Another holder may have them.
-    awaited: Option<(WallTime, VersionVector)>,
+    awaited: Option<AwaitedBlocks>,
+}
+
+/// The blocks that this node lacked at the end of the last session. Another holder may have them.
+#[derive(Debug)]
+struct AwaitedBlocks {
+    /// The start of that session.
+    began: WallTime,
+    missing: VersionVector,
 }
 
 impl Entry {
     fn settle(&mut self, merged: &VersionVector) {
-        if let Some((began, _)) = self.awaited.take_if(|it| merged.dominates(&it.1)) {
-            self.contact.synced = began;
+        if let Some(awaited) = self.awaited.take_if(|it| merged.dominates(&it.missing)) {
+            self.contact.synced = awaited.began;
         }
     }
 }
@@ -42,10 +49,10 @@ impl Entry {
 pub(super) struct Contacts {
     /// The last reading of the fleet's time.
     pub(super) time: WallTime,
-    entries: BTreeMap<(DatabaseId, PeerId), Entry>,
+    entries: BTreeMap<DatabasePeer, Entry>,
 }
 
-fn is_awaited(policy: &Policy, (database, peer): &(DatabaseId, PeerId)) -> bool {
+fn is_awaited(policy: &Policy, DatabasePeer { database, peer }: &DatabasePeer) -> bool {
     !policy.counts_as_copy(peer) && policy.may_write(peer, database)
 }
 
@@ -56,7 +63,11 @@ impl Contacts {
         merged: &VersionVector,
         policy: &Policy,
     ) {
-        let (key, durable) = ((session.database, session.peer), &session.durable);
+        let key = DatabasePeer {
+            database: session.database,
+            peer: session.peer,
+        };
+        let durable = &session.durable;
         // The peer's vector may be incomplete if it fills its last frame exactly, because another frame may have followed.
         let is_whole =
             durable.entries.is_empty() || !durable.entries.len().is_multiple_of(MAX_FRAME_ENTRIES);
@@ -65,22 +76,23 @@ impl Contacts {
             missing.merge(&session.reported.beyond(merged));
             let entry = self.entries.entry(key).or_default();
             entry.settle(merged);
-            entry.awaited = Some((session.began_after, missing));
+            entry.awaited = Some(AwaitedBlocks {
+                began: session.began_after,
+                missing,
+            });
         }
     }
 
     pub(super) fn released(
         &mut self,
-        (peer, database): (PeerId, DatabaseId),
+        peer: PeerId,
+        database: DatabaseId,
         time: WallTime,
         policy: &Policy,
     ) {
-        if is_awaited(policy, &(database, peer)) {
-            self.entries
-                .entry((database, peer))
-                .or_default()
-                .contact
-                .released = time;
+        let key = DatabasePeer { database, peer };
+        if is_awaited(policy, &key) {
+            self.entries.entry(key).or_default().contact.released = time;
         }
     }
 
@@ -98,7 +110,10 @@ impl SyncMachine {
     ) -> BTreeMap<PeerId, Contact> {
         self.contacts.time = now;
         let contact = |peer| {
-            let entry = self.contacts.entries.get_mut(&(database, peer))?;
+            let entry = self
+                .contacts
+                .entries
+                .get_mut(&DatabasePeer { database, peer })?;
             entry.settle(self.locals.get(&database)?.vv());
             Some((peer, entry.contact))
         };

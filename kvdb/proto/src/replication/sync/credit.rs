@@ -7,11 +7,17 @@ use crdt::Dot;
 use crate::replication::Moment;
 use crate::replication::limits::SYNC_CREDIT_BYTES;
 
+/// A block that the peer has not fully acknowledged.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SentBlock {
+    pub(super) dot: Dot,
+    pub(super) unacked_bytes: u64,
+}
+
 /// Blocks sent and not yet acknowledged.
 #[derive(Debug, Default)]
 pub(super) struct SendWindow {
-    /// Each block with its unacknowledged bytes.
-    blocks: VecDeque<(Dot, u64)>,
+    blocks: VecDeque<SentBlock>,
     sent: u64,
     acked: u64,
     credit: u64,
@@ -30,11 +36,11 @@ impl SendWindow {
     }
 
     pub(super) fn dots(&self) -> impl Iterator<Item = Dot> {
-        self.blocks.iter().map(|(dot, _)| *dot)
+        self.blocks.iter().map(|it| it.dot)
     }
 
-    /// The first unacknowledged block, with its bytes.
-    pub(super) fn oldest(&self) -> Option<(Dot, u64)> {
+    /// The first unacknowledged block.
+    pub(super) fn oldest(&self) -> Option<SentBlock> {
         self.blocks.front().copied()
     }
 
@@ -47,7 +53,10 @@ impl SendWindow {
     pub(super) fn try_send(&mut self, dot: Dot, len: u64) -> bool {
         let allowed = fits(self.in_flight(), len, self.credit);
         if allowed {
-            self.blocks.push_back((dot, len));
+            self.blocks.push_back(SentBlock {
+                dot,
+                unacked_bytes: len,
+            });
             self.sent += len;
         }
         allowed
@@ -60,12 +69,12 @@ impl SendWindow {
         }
         let mut bytes = total - self.acked;
         self.acked = total;
-        while let Some((_, left)) = self.blocks.front_mut() {
-            if bytes < *left {
-                *left -= bytes;
+        while let Some(oldest) = self.blocks.front_mut() {
+            if bytes < oldest.unacked_bytes {
+                oldest.unacked_bytes -= bytes;
                 break;
             }
-            bytes -= *left;
+            bytes -= oldest.unacked_bytes;
             self.blocks.pop_front();
         }
         true

@@ -13,7 +13,8 @@ use crate::replication::limits::{REPLICA_START_BURST, REPLICA_START_GAP};
 /// peer is an edge replica whose snapshot would bring back blocks that a rebase has discarded.
 pub(super) fn wants_all(
     policy: &Policy,
-    (peer, database): (&PeerId, &crdt::DatabaseId),
+    peer: &PeerId,
+    database: &crdt::DatabaseId,
     ours: &VersionVector,
     theirs: &VersionVector,
 ) -> bool {

@@ -6,8 +6,8 @@ use super::edge::wants_all;
 use super::round::Request;
 use super::session::{Duty, Lag, Session};
 use super::{
-    DatabaseId, Frame, Local, Locals, Misbehaviour, Moment, PeerId, Progress, Report, SessionId,
-    SyncMachine,
+    BothSides, DatabaseId, Frame, Local, Locals, Misbehaviour, Moment, PeerId, Progress, Report,
+    SessionId, SyncMachine,
 };
 use crate::replication::access::Policy;
 use crate::replication::limits::{
@@ -15,8 +15,8 @@ use crate::replication::limits::{
     MAX_SYNC_DELAY, MAX_SYNC_GAP, MIN_SYNC_GAP, PEERS_PER_SYNC_GAP, SYNC_GAP_PER_WRITER,
     SYNC_QUIET,
 };
-use crate::replication::pop_due;
 use crate::replication::wire::{HaveEntry, HaveKind, Summary};
+use crate::replication::{Wakeup, pop_due};
 
 /// A session with its database, unless either has ended.
 fn with_local<'a>(
@@ -163,7 +163,10 @@ impl SyncMachine {
             return;
         };
         let (peer, database) = (session.peer, session.database);
-        let pair = (ours.vv_hash, theirs.vv_hash);
+        let pair = BothSides {
+            ours: ours.vv_hash,
+            theirs: theirs.vv_hash,
+        };
         if session.round.compared.replace(pair) == Some(pair) {
             session.round.backoff.increase();
         } else {
@@ -208,7 +211,11 @@ impl SyncMachine {
         self.set_timer(id, self.now + gap);
         if ours != theirs && ![ours.digest, theirs.digest].contains(&NO_DIGEST) {
             self.report(Report::Disagreement(peer, database));
-            self.disagrees(database, peer, (ours.digest, theirs.digest));
+            let digests = BothSides {
+                ours: ours.digest,
+                theirs: theirs.digest,
+            };
+            self.disagrees(database, peer, digests);
             return;
         }
         self.agrees(database, peer);
@@ -271,8 +278,9 @@ impl SyncMachine {
         }
         let theirs = std::mem::take(&mut session.round.incoming);
         let before = session.status();
-        let (link, listed) = ((&peer, &session.database), &theirs.vector.entries);
-        (session.lag, session.below_floor) = if wants_all(&self.access, link, local.vv(), listed) {
+        let listed = &theirs.vector.entries;
+        let is_wanted = wants_all(&self.access, &peer, &session.database, local.vv(), listed);
+        (session.lag, session.below_floor) = if is_wanted {
             session.offered.take_if(|it| local.covers(it));
             let needs_rows = theirs.below_floor || session.offered.is_some();
             (Lag::between(local, &theirs.vector), needs_rows)
@@ -361,7 +369,7 @@ impl SyncMachine {
             return;
         };
         self.spreads.retry(&database, id, self.now);
-        if announced.is_none() || announced != session.round.compared.map(|(_, theirs)| theirs) {
+        if announced.is_none() || announced != session.round.compared.map(|it| it.theirs) {
             session.round.backoff.reset();
         }
         if session.round.due.is_none() {
@@ -374,7 +382,7 @@ impl SyncMachine {
     }
 
     pub(super) fn tick(&mut self) {
-        while let Some((at, id)) = pop_due(&mut self.timers, self.now) {
+        while let Some(Wakeup { at, id }) = pop_due(&mut self.timers, self.now) {
             let Some(session) = self.sessions.get_mut(&id) else {
                 continue;
             };

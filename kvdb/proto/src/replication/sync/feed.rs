@@ -11,7 +11,7 @@ use super::{
 use crate::replication::limits::{
     BULK_FRAME_BYTES, MAX_CREDIT_DELAY, MAX_FRAME_ENTRIES, MAX_SYNC_DELAY, PEER_QUEUE_BYTES,
 };
-use crate::replication::pop_due;
+use crate::replication::{PeerReplica, Wakeup, pop_due};
 
 fn author(block: &Block) -> Option<PeerId> {
     crate::identity::peer_of(&block.author().public_key)
@@ -95,12 +95,13 @@ impl SyncMachine {
             }
             return true;
         }
+        let replica = PeerReplica { peer, database };
         // Wait for any read of an earlier session; its completion resumes this one.
         if let Some(session) = self.sessions.get_mut(&id)
             && let Some(bytes) = session.sender.wanted_bytes()
-            && !self.reads.values().any(|key| *key == (peer, database))
+            && !self.reads.values().any(|it| *it == replica)
         {
-            self.reads.insert(id, (peer, database));
+            self.reads.insert(id, replica);
             self.out.push(Output::ReadLog {
                 session: id,
                 database,
@@ -113,7 +114,7 @@ impl SyncMachine {
     }
 
     pub(super) fn log_read(&mut self, id: SessionId, chunk: Option<LogChunk>) {
-        if let Some((peer, database)) = self.reads.remove(&id)
+        if let Some(PeerReplica { peer, database }) = self.reads.remove(&id)
             && !self.sessions.contains_key(&id)
         {
             if let Some(next) = self.session_id(&peer, &database) {
@@ -366,9 +367,9 @@ impl SyncMachine {
         };
         let (database, mut durable) = (&session.database, Cow::from(durable));
         if session.pulls {
-            durable.to_mut().retain_mut(|entry| {
-                entry.1 = self.holds.shown(database, *entry);
-                session.announced.get(&entry.0) < entry.1
+            durable.to_mut().retain_mut(|(writer, seq)| {
+                *seq = self.holds.shown(database, *writer, *seq);
+                session.announced.get(writer) < *seq
             });
         }
         let Some(local) = self.locals.get(database).filter(|_| !durable.is_empty()) else {
@@ -449,15 +450,15 @@ impl SyncMachine {
             && session.flush_at.is_none_or(|at| due < at)
         {
             if let Some(later) = session.flush_at.replace(due) {
-                self.flushes.remove(&(later, id));
+                self.flushes.remove(&Wakeup { at: later, id });
             }
-            self.flushes.insert((due, id));
+            self.flushes.insert(Wakeup { at: due, id });
         }
     }
 
     /// Sends the delayed acknowledgements and relays that are due.
     pub(super) fn flush_tick(&mut self) {
-        while let Some((_, id)) = pop_due(&mut self.flushes, self.now) {
+        while let Some(Wakeup { id, .. }) = pop_due(&mut self.flushes, self.now) {
             let Some(session) = self.sessions.get_mut(&id) else {
                 continue;
             };

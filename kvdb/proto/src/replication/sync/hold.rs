@@ -42,13 +42,13 @@ pub(super) struct Hold {
 
 impl Holds {
     /// Caps a version vector entry so that it excludes held blocks.
-    pub(super) fn shown(&self, database: &DatabaseId, (writer, seq): (ReplicaId, u64)) -> u64 {
+    pub(super) fn shown(&self, database: &DatabaseId, writer: ReplicaId, seq: u64) -> u64 {
         let limit = (self.copies.get(database)).and_then(|it| it.limits.get(&writer));
         limit.map_or(seq, |it| seq.min(*it))
     }
 
     pub(super) fn is_held(&self, database: &DatabaseId, dot: &Dot) -> bool {
-        self.shown(database, (dot.replica, dot.seq)) < dot.seq
+        self.shown(database, dot.replica, dot.seq) < dot.seq
     }
 
     pub(super) fn is_own(&self, database: &DatabaseId, writer: ReplicaId) -> bool {
@@ -191,10 +191,10 @@ impl SyncMachine {
         if paced.is_empty() && self.holds.copies.get(database)?.limits.is_empty() {
             return None;
         }
-        let due = |entry: (ReplicaId, u64)| {
-            let announced = paced.iter().map(|(_, it)| it.announced.get(&entry.0));
-            let shown = self.holds.shown(database, entry);
-            (entry.0, announced.fold(shown, u64::min))
+        let due = |(writer, seq)| {
+            let announced = paced.iter().map(|(_, it)| it.announced.get(&writer));
+            let shown = self.holds.shown(database, writer, seq);
+            (writer, announced.fold(shown, u64::min))
         };
         Some(self.locals.get(database)?.vv().iter().map(due).collect())
     }

@@ -9,9 +9,16 @@ use super::session::Session;
 use super::{Frame, Local, Moment, Output, Policy, SyncMachine};
 use crate::replication::limits::{MAX_DROPPED_DATABASES, MAX_KNOWN_HOLDERS};
 
+/// A disconnected peer's progress in one database.
+#[derive(Debug)]
+struct OfflinePeer {
+    recorded_at: Moment,
+    durable: VersionVector,
+}
+
 /// The last durable version vectors of disconnected peers, per database.
 #[derive(Debug, Default)]
-pub(super) struct OfflinePeers(BTreeMap<DatabaseId, BTreeMap<PeerId, (Moment, VersionVector)>>);
+pub(super) struct OfflinePeers(BTreeMap<DatabaseId, BTreeMap<PeerId, OfflinePeer>>);
 
 impl OfflinePeers {
     /// Records the peer's progress when its session ends. Until the peer's version vector has arrived, its acknowledgements can be
@@ -50,11 +57,17 @@ impl OfflinePeers {
             .map(|(replica, seq)| (replica, seq.min(local.vv().get(&replica))))
             .collect();
         let peers = self.0.entry(database).or_default();
-        peers.insert(peer, (now, known));
+        peers.insert(
+            peer,
+            OfflinePeer {
+                recorded_at: now,
+                durable: known,
+            },
+        );
         if peers.len() > MAX_KNOWN_HOLDERS
             && let Some(oldest) = peers
                 .iter()
-                .min_by_key(|(peer, (at, _))| (access.counts_as_copy(peer), *at))
+                .min_by_key(|(peer, it)| (access.counts_as_copy(peer), it.recorded_at))
                 .map(|(peer, _)| *peer)
         {
             peers.remove(&oldest);
@@ -147,7 +160,10 @@ impl SyncMachine {
             let known = self.offline.0.entry(database).or_default();
             for (peer, durable) in peers {
                 if known.len() < MAX_KNOWN_HOLDERS {
-                    known.entry(peer).or_insert((self.now, durable));
+                    known.entry(peer).or_insert(OfflinePeer {
+                        recorded_at: self.now,
+                        durable,
+                    });
                 }
             }
         }
@@ -196,7 +212,7 @@ impl SyncMachine {
         let mut holders: BTreeMap<PeerId, VersionVector> = offline
             .into_iter()
             .flatten()
-            .map(|(peer, (_, durable))| (*peer, durable.clone()))
+            .map(|(peer, it)| (*peer, it.durable.clone()))
             .collect();
         for id in &self.ranked_sessions(database) {
             let Some(session) = self.sessions.get(id) else {

@@ -46,13 +46,13 @@ use libp2p_identity::PeerId;
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
-use super::Moment;
 use super::access::groups::StreamNumber;
 use super::access::{LocalRole, Policy};
 use super::limits::{MAX_QUESTIONS_PER_SECOND, SYNC_CREDIT_BYTES};
 use super::local::{Local, Locals};
 use super::ranges::{RangeRead, RangeTask};
 use super::wire::{ChunkName, ErrorCode, Frame, PROTOCOL_VERSION};
+use super::{Moment, PeerReplica, Wakeup};
 use crate::edge::quota::ManifestQuota;
 use crate::engine::types::{Delivery, EngineEvent, LogChunk, Progress};
 use admission::Admission;
@@ -78,6 +78,20 @@ struct DeferredOffer {
     at: Moment,
     peer: PeerId,
     database: DatabaseId,
+}
+
+/// One of a database's peers. Unlike [`PeerReplica`], it is ordered by database first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct DatabasePeer {
+    database: DatabaseId,
+    peer: PeerId,
+}
+
+/// A hash of the local replica, and the same hash of the peer's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct BothSides<T> {
+    ours: T,
+    theirs: T,
 }
 
 /// An input to the state machine.
@@ -330,9 +344,9 @@ pub struct SyncMachine {
     sessions: BTreeMap<SessionId, Session>,
     /// Sessions of each database, nearest peer first.
     ranks: BTreeMap<DatabaseId, BTreeMap<[u8; 32], SessionId>>,
-    timers: BTreeSet<(Moment, SessionId)>,
+    timers: BTreeSet<Wakeup<SessionId>>,
     /// Timers of delayed acknowledgements and relays.
-    flushes: BTreeSet<(Moment, SessionId)>,
+    flushes: BTreeSet<Wakeup<SessionId>>,
     next_session: u64,
     last_stream: StreamNumber,
     offline: OfflinePeers,
@@ -342,7 +356,7 @@ pub struct SyncMachine {
     dropped: BTreeSet<DatabaseId>,
     /// Log reads in flight, including those of ended sessions. At most one per peer and database,
     /// however often the peer reopens it.
-    reads: BTreeMap<SessionId, (PeerId, DatabaseId)>,
+    reads: BTreeMap<SessionId, PeerReplica>,
     snapshots: Snapshots,
     catch_up: CatchUp,
     /// On an edge replica, the databases whose source is being checked.
@@ -441,11 +455,11 @@ impl SyncMachine {
         let timers = self
             .timers
             .first()
-            .map(|(at, _)| *at)
+            .map(|it| it.at)
             .into_iter()
             .chain(self.deferred.first().map(|offer| offer.at));
         let timers = timers
-            .chain(self.flushes.first().map(|(at, _)| *at))
+            .chain(self.flushes.first().map(|it| it.at))
             .chain(self.admission.wake())
             .chain(self.holds.due)
             .chain(self.spreads.due)
@@ -645,9 +659,9 @@ impl SyncMachine {
             return;
         };
         if let Some(before) = session.round.timer.replace(at) {
-            self.timers.remove(&(before, id));
+            self.timers.remove(&Wakeup { at: before, id });
         }
-        self.timers.insert((at, id));
+        self.timers.insert(Wakeup { at, id });
     }
 }
 

@@ -37,18 +37,15 @@ impl SyncMachine {
                 match self.session_of(&id, database) {
                     Some(session) => {
                         if session.pulls {
-                            let shown = |it: (_, _)| (it.0, self.holds.shown(database, it));
+                            let shown =
+                                |(writer, seq)| (writer, self.holds.shown(database, writer, seq));
                             pair.ours = local.vv().iter().map(shown).collect();
                         }
                         theirs.merge(&session.reported);
                         self.spreads
                             .add_unreported(session, &mut theirs, &pair.ours, now);
-                        if !super::edge::wants_all(
-                            &self.access,
-                            (&id, database),
-                            &pair.ours,
-                            &theirs,
-                        ) && !pair.ours.dominates(&theirs)
+                        if !super::edge::wants_all(&self.access, &id, database, &pair.ours, &theirs)
+                            && !pair.ours.dominates(&theirs)
                         {
                             // Blocks that may never be accepted are not lag.
                             let shared = |(replica, seq): (_, u64)| {

@@ -543,7 +543,7 @@ impl SyncMachine {
         self.suspend_comparison(database, with);
         if let Some(session) = self.sessions.remove(&id) {
             if let Some(timer) = session.round.timer {
-                self.timers.remove(&(timer, id));
+                self.timers.remove(&Wakeup { at: timer, id });
             }
             self.catch_up_session_ended(&session);
             self.admission.ended(id, session.receiver.withheld_until);

@@ -84,7 +84,7 @@ impl Comparison {
 
 #[derive(Debug, Default)]
 pub(super) struct Comparisons {
-    own: BTreeMap<(DatabaseId, PeerId), Own>,
+    own: BTreeMap<DatabasePeer, Own>,
     /// Reads in flight for peers; they outlive their sessions.
     reads: BTreeMap<SessionId, u64>,
     numbers: u64,
@@ -97,13 +97,13 @@ struct Own {
     /// A caller requested it, so it is reported even if the replicas are equal.
     asked_for: bool,
     /// The local and the peer's digest at the start.
-    digests: Option<(Digest, Digest)>,
+    digests: Option<BothSides<Digest>>,
     /// A stack of the ranges still to compare.
     left: Vec<Span>,
     step: Step,
     tries: u32,
-    /// The last mismatching version vector hashes (local, peer's), and how often they repeated.
-    last: Option<([u8; 32], [u8; 32])>,
+    /// The last mismatching version vector hashes, and how often they repeated.
+    last: Option<BothSides<[u8; 32]>>,
     still: u32,
     /// Start order, for eviction.
     age: u64,
@@ -208,7 +208,7 @@ impl Own {
 impl Comparisons {
     pub(super) fn wake(&self, sessions: &BTreeMap<PeerId, Peer>) -> Option<Moment> {
         let running = self.own.iter().filter(|(_, own)| own.runs());
-        let due = running.filter_map(|((database, peer), own)| match own.step {
+        let due = running.filter_map(|(DatabasePeer { database, peer }, own)| match own.step {
             Step::Due(at) => sessions
                 .get(peer)?
                 .sessions
@@ -228,7 +228,7 @@ impl SyncMachine {
         let known = self.session_of(&peer, &database).is_some();
         if known {
             let now = self.now;
-            self.comparison((database, peer), |own| {
+            self.comparison(DatabasePeer { database, peer }, |own| {
                 own.asked_for = true;
                 own.begin(now);
             });
@@ -243,7 +243,7 @@ impl SyncMachine {
         self.comparisons
             .own
             .iter()
-            .filter(move |((of, _), _)| *of == database)
+            .filter(move |(name, _)| name.database == database)
             .map(|(_, own)| &own.so_far)
     }
 
@@ -252,9 +252,9 @@ impl SyncMachine {
         &mut self,
         database: DatabaseId,
         peer: PeerId,
-        digests: (Digest, Digest),
+        digests: BothSides<Digest>,
     ) {
-        let (now, name) = (self.now, (database, peer));
+        let (now, name) = (self.now, DatabasePeer { database, peer });
         self.comparison(name, |own| {
             let old = own.digests.replace(digests) != Some(digests)
                 || own.so_far.state != CompareState::Done;
@@ -267,7 +267,7 @@ impl SyncMachine {
 
     /// Records dots that identify different blocks on this node and the peer.
     pub(super) fn two_blocks(&mut self, database: DatabaseId, peer: PeerId, dots: &[Dot]) {
-        self.comparison((database, peer), |own| {
+        self.comparison(DatabasePeer { database, peer }, |own| {
             let room = MAX_TWO_BLOCKS.saturating_sub(own.so_far.two_blocks.len());
             own.so_far.two_blocks.extend(dots.iter().take(room));
         });
@@ -276,15 +276,16 @@ impl SyncMachine {
 
     /// Clears earlier differences, because the replicas are now equal.
     pub(super) fn agrees(&mut self, database: DatabaseId, peer: PeerId) {
-        let own = self.comparisons.own.get(&(database, peer));
+        let name = DatabasePeer { database, peer };
+        let own = self.comparisons.own.get(&name);
         if own.is_some_and(|own| !own.asked_for && own.so_far.two_blocks.is_empty()) {
-            self.comparisons.own.remove(&(database, peer));
+            self.comparisons.own.remove(&name);
         }
     }
 
     /// Applies `change` to the comparison of a database with a peer, starting one if needed. At the limit, evicts the oldest comparison,
     /// finished ones first.
-    fn comparison(&mut self, name: (DatabaseId, PeerId), change: impl FnOnce(&mut Own)) {
+    fn comparison(&mut self, name: DatabasePeer, change: impl FnOnce(&mut Own)) {
         let (of, now) = (&mut self.comparisons, self.now);
         if !of.own.contains_key(&name) && of.own.len() >= MAX_COMPARISONS {
             let oldest = of
@@ -299,17 +300,20 @@ impl SyncMachine {
         change(
             of.own
                 .entry(name)
-                .or_insert_with(|| Own::new(name.1, age, now)),
+                .or_insert_with(|| Own::new(name.peer, age, now)),
         );
     }
 
     pub(super) fn comparisons_closed(&mut self, database: &DatabaseId) {
-        self.comparisons.own.retain(|(of, _), _| of != database);
+        self.comparisons
+            .own
+            .retain(|name, _| name.database != *database);
     }
 
     /// Suspends a comparison until the next session.
     pub(super) fn suspend_comparison(&mut self, database: DatabaseId, peer: PeerId) {
-        if let Some(own) = self.comparisons.own.get_mut(&(database, peer)) {
+        let name = DatabasePeer { database, peer };
+        if let Some(own) = self.comparisons.own.get_mut(&name) {
             own.step = Step::Due(self.now);
         }
     }
@@ -318,7 +322,7 @@ impl SyncMachine {
     pub(super) fn compare_tick(&mut self) {
         let now = self.now;
         let mut asks = Vec::new();
-        for ((database, peer), own) in self
+        for (DatabasePeer { database, peer }, own) in self
             .comparisons
             .own
             .iter_mut()
@@ -408,7 +412,8 @@ impl SyncMachine {
     }
 
     fn asked(&mut self, database: DatabaseId, peer: PeerId, number: u64) -> Option<&mut Own> {
-        let own = self.comparisons.own.get_mut(&(database, peer))?;
+        let name = DatabasePeer { database, peer };
+        let own = self.comparisons.own.get_mut(&name)?;
         matches!(own.step, Step::Asked(asked, _) if asked == number && own.runs()).then_some(own)
     }
 
@@ -487,7 +492,7 @@ impl SyncMachine {
         let Some(own) = self
             .comparisons
             .own
-            .get_mut(&(database, peer))
+            .get_mut(&DatabasePeer { database, peer })
             .filter(|own| own.runs())
         else {
             return;
@@ -510,12 +515,16 @@ impl SyncMachine {
         if vv_hash != theirs {
             let wait = Backoff::new(RANGE_RETRY, RANGE_RETRY * 8).after(own.tries);
             own.tries += 1;
-            own.still = if own.last == Some((vv_hash, theirs)) {
+            let hashes = BothSides {
+                ours: vv_hash,
+                theirs,
+            };
+            own.still = if own.last == Some(hashes) {
                 own.still + 1
             } else {
                 0
             };
-            own.last = Some((vv_hash, theirs));
+            own.last = Some(hashes);
             own.step = Step::Due(now + wait.max(RANGE_GAP));
             if own.tries >= MAX_RANGE_TRIES || own.still >= MAX_RANGE_STILL {
                 own.so_far.state = CompareState::Moving;

@@ -17,6 +17,7 @@
 
 use crdt::{Backoff, ReplicaId, VersionVector};
 
+use super::BothSides;
 use crate::replication::Moment;
 use crate::replication::limits::{MAX_STRANGE_ENTRIES, MAX_SYNC_GAP, MIN_SYNC_GAP};
 use crate::replication::local::Local;
@@ -35,7 +36,7 @@ pub(super) struct Round {
     pub(super) list_sent: bool,
     pub(super) incoming: IncomingList,
     /// The local and the peer's version vector hashes in the last round.
-    pub(super) compared: Option<([u8; 32], [u8; 32])>,
+    pub(super) compared: Option<BothSides<[u8; 32]>>,
     /// Those hashes matched, and the local replica has not advanced since.
     pub(super) equal: bool,
     /// Minimum time between requests; grows while neither replica changes.

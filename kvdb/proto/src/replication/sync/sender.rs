@@ -19,6 +19,13 @@ use crate::replication::limits::{
 use crate::replication::local::Local;
 use crate::replication::wire::spread::Feed;
 
+/// An encoded block that waits to be sent.
+#[derive(Debug)]
+struct QueuedBlock {
+    dot: Dot,
+    bytes: Bytes,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Sender {
     /// Blocks that the peer has, that are in flight to it, or that it has chosen to get elsewhere.
@@ -37,7 +44,7 @@ pub(super) struct Sender {
     owed: VersionVector,
     peer: PeerPosition,
     /// Blocks read and not yet sent.
-    queue: VecDeque<(Dot, Bytes)>,
+    queue: VecDeque<QueuedBlock>,
     cursor: LogCursor,
     read: LogRead,
     /// The revision of the block that did not fit into the last read.
@@ -125,13 +132,13 @@ impl Sender {
             Offer::None if self.catching_up && !self.needs_snapshot() => {}
             _ => return None,
         }
-        let missing = || self.queue.iter().filter(|it| !self.assumed.covers(&it.0));
+        let missing = || self.queue.iter().filter(|it| !self.assumed.covers(&it.dot));
         let is_newcomer = || local.vv().iter().all(|it| self.assumed.get(&it.0) == 0);
-        let bytes: usize = missing().map(|it| it.1.len()).sum();
+        let bytes: usize = missing().map(|it| it.bytes.len()).sum();
         // A read that stops at a large block can be short, although the history is long.
         let is_long = newcomer_bytes.is_some_and(|it| bytes > it || self.left_over.is_some())
             && is_newcomer();
-        let dot = missing().find(|it| is_long || Some(it.0) == cut)?.0;
+        let dot = missing().find(|it| is_long || Some(it.dot) == cut)?.dot;
         self.queue.clear();
         (self.offer, self.cursor) = (Offer::Made(dot), LogCursor::FirstMissing);
         Some(dot)
@@ -270,7 +277,10 @@ impl Sender {
             self.cursor = LogCursor::At(revision);
         } else if self.live && all_local && self.queue.is_empty() && at == next {
             // Skips the log read, which would dominate replication latency.
-            let entry = |block: &Block| (block.dot(), block.bytes().clone());
+            let entry = |block: &Block| QueuedBlock {
+                dot: block.dot(),
+                bytes: block.bytes().clone(),
+            };
             self.queue.extend(sealed.iter().map(entry));
         } else {
             self.cursor = LogCursor::At(at);
@@ -298,13 +308,15 @@ impl Sender {
     /// The block that would be sent next, if it has this dot.
     pub(super) fn next_if(&mut self, wanted: Dot) -> Option<Bytes> {
         self.skip_unwanted();
-        let (dot, bytes) = self.queue.front().filter(|_| !self.is_withholding())?;
+        let QueuedBlock { dot, bytes } = self.queue.front().filter(|_| !self.is_withholding())?;
         (*dot == wanted).then(|| bytes.clone())
     }
 
     /// Drops the first queued blocks while the peer has them or cannot merge them.
     fn skip_unwanted(&mut self) {
-        while let Some((dot, bytes)) = self.queue.front().filter(|_| !self.is_withholding()) {
+        while let Some(QueuedBlock { dot, bytes }) =
+            self.queue.front().filter(|_| !self.is_withholding())
+        {
             let is_missing = !self.assumed.covers(dot);
             if let Some(unreadable) = self
                 .unreadable
@@ -325,7 +337,9 @@ impl Sender {
         let mut blocks = Vec::new();
         let mut frame_bytes = 0;
         self.skip_unwanted();
-        while let Some((dot, bytes)) = self.queue.front().filter(|_| !self.is_withholding()) {
+        while let Some(QueuedBlock { dot, bytes }) =
+            self.queue.front().filter(|_| !self.is_withholding())
+        {
             frame_bytes += bytes.len();
             let full = blocks.len() >= MAX_FRAME_BLOCKS || frame_bytes > BLOCKS_FRAME_BYTES;
             if is_held(dot)
@@ -335,7 +349,7 @@ impl Sender {
                 break;
             }
             self.assumed.raise(dot.replica, dot.seq);
-            blocks.extend(self.queue.pop_front().map(|(_, bytes)| bytes));
+            blocks.extend(self.queue.pop_front().map(|it| it.bytes));
             self.skip_unwanted();
         }
         blocks
@@ -362,8 +376,8 @@ impl Sender {
             return;
         }
         self.left_over = (!chunk.end).then_some(chunk.next);
-        self.queue
-            .extend(chunk.blocks.into_iter().map(|(_, dot, bytes)| (dot, bytes)));
+        let queued = |(_, dot, bytes)| QueuedBlock { dot, bytes };
+        self.queue.extend(chunk.blocks.into_iter().map(queued));
         self.cursor = if chunk.end && revision < chunk.next {
             LogCursor::End(chunk.next)
         } else {

@@ -19,8 +19,14 @@ const MOVING_FOR: Moment = crate::limits::MAX_HEALTH_INTERVAL;
 pub(super) struct Movement {
     moved_at: Option<Moment>,
     repeated_at: Option<Moment>,
-    /// When part of a frame last arrived, and how many frames had come before it.
-    partial: Option<(Moment, u64)>,
+    partial: Option<PartialArrival>,
+}
+
+/// The latest arrival of part of a frame.
+#[derive(Debug, Clone, Copy)]
+struct PartialArrival {
+    at: Moment,
+    frames_before: u64,
 }
 
 impl SyncMachine {
@@ -38,7 +44,10 @@ impl SyncMachine {
         self.now = self.now.max(now);
         for id in from {
             if let Some(peer) = self.peers.get_mut(id) {
-                peer.movement.partial = Some((self.now, peer.arrivals.frames));
+                peer.movement.partial = Some(PartialArrival {
+                    at: self.now,
+                    frames_before: peer.arrivals.frames,
+                });
             }
             self.frame_progressed(id);
         }
@@ -48,8 +57,8 @@ impl SyncMachine {
     /// Whether the rest of a frame can still be expected from the peer.
     pub(super) fn is_within_frame(&self, id: &PeerId) -> bool {
         self.peers.get(id).is_some_and(|peer| {
-            peer.movement.partial.is_some_and(|(at, frames)| {
-                frames == peer.arrivals.frames && self.now < at + FRAME_TIMEOUT
+            peer.movement.partial.is_some_and(|it| {
+                it.frames_before == peer.arrivals.frames && self.now < it.at + FRAME_TIMEOUT
             })
         })
     }

@@ -594,7 +594,7 @@ impl SyncMachine {
         };
         match reason {
             EndReason::Joined | EndReason::Unwanted => {
-                self.release_view((peer, database), id);
+                self.release_view(PeerReplica { peer, database }, id);
                 self.snapshots.sender.release(peer, id, &mut self.out);
             }
             EndReason::Busy | EndReason::Unable => {

@@ -159,26 +159,37 @@ impl Fetch {
 #[derive(Debug, Default)]
 pub(super) struct Meter {
     pub(super) bytes: u64,
-    /// Two recent times, each with the bytes received before it. The rate is measured since the older one.
-    marks: Option<[(Moment, u64); 2]>,
+    /// Two recent readings. The rate is measured since the older one.
+    marks: Option<[MeterMark; 2]>,
+}
+
+/// A reading of a [`Meter`].
+#[derive(Debug, Clone, Copy)]
+struct MeterMark {
+    at: Moment,
+    bytes: u64,
 }
 
 impl Meter {
     const WINDOW: Moment = Moment::from_secs(5);
 
     pub(super) fn add(&mut self, bytes: usize, now: Moment) {
-        let mark = (now, self.bytes);
+        let mark = MeterMark {
+            at: now,
+            bytes: self.bytes,
+        };
         let [older, newer] = self.marks.get_or_insert([mark; 2]);
-        if now >= newer.0 + Self::WINDOW {
+        if now >= newer.at + Self::WINDOW {
             *older = std::mem::replace(newer, mark);
         }
         self.bytes += bytes as u64;
     }
 
     pub(super) fn bytes_per_second(&self, now: Moment) -> u64 {
-        self.marks.map_or(0, |[(since, before), _]| {
-            let millis = u64::try_from(now.saturating_sub(since).as_millis()).unwrap_or(u64::MAX);
-            (self.bytes - before).saturating_mul(1_000) / millis.max(1_000)
+        self.marks.map_or(0, |[older, _]| {
+            let millis =
+                u64::try_from(now.saturating_sub(older.at).as_millis()).unwrap_or(u64::MAX);
+            (self.bytes - older.bytes).saturating_mul(1_000) / millis.max(1_000)
         })
     }
 }

@@ -20,7 +20,7 @@ use crdt::{DatabaseId, Dot, SnapshotId};
 
 use super::session::Session;
 use super::snapshot::Ending;
-use super::{Moment, OpenedView, PeerId, SessionId, SyncMachine};
+use super::{Moment, OpenedView, PeerId, PeerReplica, SessionId, SyncMachine};
 use crate::edge::scope::may_replace;
 use crate::engine::mirror::{MAX_IN_PLACE_BYTES, MirrorStep, Received, Taken};
 use crate::engine::types::SnapshotOutcome;
@@ -113,17 +113,31 @@ struct Mirrored {
     /// The sender, which had the `witness` block.
     sender: Option<PeerId>,
     meter: Meter,
-    /// The last attempt's total and remaining number of keys.
-    keys: (u64, u64),
+    /// The last attempt's progress.
+    keys: KeyCounts,
     /// The number of attempts that failed because of the local store.
     failures: u8,
 }
 
-/// A database's queued steps for the engine, each with its attempt's id. They run one at a time, to keep their order.
+/// The number of keys in an attempt's view, and an estimate of how many remain.
+#[derive(Debug, Default, Clone, Copy)]
+struct KeyCounts {
+    total: u64,
+    left: u64,
+}
+
+/// A database's queued steps for the engine. They run one at a time, to keep their order.
 #[derive(Debug, Default)]
 struct Steps {
-    waiting: VecDeque<(u64, MirrorStep)>,
-    running: Option<(u64, Running)>,
+    waiting: VecDeque<AttemptStep<MirrorStep>>,
+    running: Option<AttemptStep<Running>>,
+}
+
+/// A step, and the id of the attempt that it belongs to.
+#[derive(Debug)]
+struct AttemptStep<T> {
+    attempt: u64,
+    step: T,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -162,8 +176,7 @@ impl CatchUp {
     pub(super) fn is_busy_with(&self, session: &Session) -> bool {
         session.sender.is_withholding()
             || (session.below_floor && self.is_fetching(&session.database))
-            || (session.sender.needs_snapshot()
-                && self.server.serves(&(session.peer, session.database)))
+            || (session.sender.needs_snapshot() && self.server.serves(&session.peer_replica()))
     }
 
     pub(super) fn is_staging(&self, database: &DatabaseId) -> bool {
@@ -193,12 +206,16 @@ impl CatchUp {
     fn stage(&mut self, database: DatabaseId, attempt: u64, step: MirrorStep) {
         let steps = self.steps.entry(database).or_default();
         match (steps.waiting.back_mut(), step) {
-            (Some((last, MirrorStep::Take(all))), MirrorStep::Take(mut more))
-                if *last == attempt && weight(all) < STAGED_BYTES =>
-            {
+            (
+                Some(AttemptStep {
+                    attempt: last,
+                    step: MirrorStep::Take(all),
+                }),
+                MirrorStep::Take(mut more),
+            ) if *last == attempt && weight(all) < STAGED_BYTES => {
                 all.append(&mut more);
             }
-            (_, step) => steps.waiting.push_back((attempt, step)),
+            (_, step) => steps.waiting.push_back(AttemptStep { attempt, step }),
         }
         self.run_next_step(database);
     }
@@ -207,7 +224,7 @@ impl CatchUp {
         let Some(steps) = (self.steps.get_mut(&database)).filter(|it| it.running.is_none()) else {
             return;
         };
-        let Some((attempt, step)) = steps.waiting.pop_front() else {
+        let Some(AttemptStep { attempt, step }) = steps.waiting.pop_front() else {
             self.steps.remove(&database);
             return;
         };
@@ -217,7 +234,10 @@ impl CatchUp {
             MirrorStep::Finish(..) => Running::Finish,
             MirrorStep::Stop => Running::Stop,
         };
-        steps.running = Some((attempt, running));
+        steps.running = Some(AttemptStep {
+            attempt,
+            step: running,
+        });
         self.actions.push(Action::Stage(database, step));
     }
 }
@@ -234,7 +254,7 @@ impl SyncMachine {
             Event::Frame(peer, database, frame) => self.catch_up_frame(peer, database, frame),
             Event::Responded(ticket, frames) => {
                 let failed = self.serve(|it, effects| it.responded(ticket, frames, effects));
-                if let Some(id) = failed.and_then(|it| self.session_id(&it.0, &it.1)) {
+                if let Some(id) = failed.and_then(|it| self.session_id(&it.peer, &it.database)) {
                     self.rows_declined(id);
                 }
             }
@@ -283,7 +303,7 @@ impl SyncMachine {
         if !self.sessions.get(&id).is_some_and(|it| it.fetches_rows) {
             return;
         }
-        let (client, now) = ((peer, database), self.now);
+        let (client, now) = (PeerReplica { peer, database }, self.now);
         let fetch = self.catch_up.fetches.get_mut(&database);
         let awaiting = |number| fetch.filter(|it| it.awaits(&peer, number));
         let taken = match frame {
@@ -291,11 +311,11 @@ impl SyncMachine {
             CatchUpFrame::Spread(frame) => return self.spread_frame(id, frame),
             CatchUpFrame::Decline => return self.rows_declined(id),
             CatchUpFrame::Piece(dot, len, offset, piece) => {
-                return self.piece_received(client, (dot, len), offset, &piece);
+                return self.piece_received(client, dot, len, offset, &piece);
             }
             CatchUpFrame::Held(offset) => return self.piece_held(id, offset),
             CatchUpFrame::Release(time) => {
-                return self.contacts.released(client, time, &self.access);
+                return self.contacts.released(peer, database, time, &self.access);
             }
             CatchUpFrame::Open(number) if self.access.omits(&database).is_some() => {
                 let refusal = CatchUpFrame::Refused(number, Refusal::Busy);
@@ -350,13 +370,16 @@ impl SyncMachine {
         }
     }
 
-    fn open_view(&mut self, id: SessionId, client: server::Client, number: u64) {
-        let revision = self.locals.get(&client.1).map(super::Local::revision);
+    fn open_view(&mut self, id: SessionId, client: PeerReplica, number: u64) {
+        let revision = self
+            .locals
+            .get(&client.database)
+            .map(super::Local::revision);
         if let Some(revision) = revision.filter(|_| self.count_request(id)) {
             let theirs = self.sessions.get(&id).map(|it| it.reported.clone());
             let request = OpenRequest {
                 number,
-                is_copy: self.access.counts_as_copy(&client.0),
+                is_copy: self.access.counts_as_copy(&client.peer),
                 theirs: &theirs.unwrap_or_default(),
                 revision,
                 fresh: self.snapshots.next_view(),
@@ -404,12 +427,13 @@ impl SyncMachine {
         let Some(steps) = self.catch_up.steps.get_mut(&database) else {
             return;
         };
-        let Some((attempt, step)) = steps.running.take() else {
+        let Some(AttemptStep { attempt, step }) = steps.running.take() else {
             return;
         };
         if taken.is_none() {
             // The rest of the response would fail too.
-            (steps.waiting).retain(|it| it.0 != attempt || !matches!(it.1, MirrorStep::Take(_)));
+            (steps.waiting)
+                .retain(|it| it.attempt != attempt || !matches!(it.step, MirrorStep::Take(_)));
         }
         self.catch_up.run_next_step(database);
         let fetch = self.catch_up.fetches.get_mut(&database);
@@ -589,7 +613,7 @@ impl SyncMachine {
 
     pub(super) fn catch_up_session_ended(&mut self, session: &Session) {
         let all = &mut self.catch_up;
-        all.server.session_ended((session.peer, session.database));
+        all.server.session_ended(session.peer_replica());
         all.cuts.session_ended(session);
         if let Some(fetch) = all.fetches.get_mut(&session.database)
             && fetch.peer == session.peer
@@ -619,7 +643,7 @@ impl SyncMachine {
         Ok(())
     }
 
-    pub(super) fn release_view(&mut self, client: server::Client, id: SnapshotId) {
+    pub(super) fn release_view(&mut self, client: PeerReplica, id: SnapshotId) {
         self.serve(|it, effects| it.release_view(client, id, effects));
     }
 
@@ -666,16 +690,15 @@ impl SyncMachine {
                 }
                 _ => return None,
             };
-            let (keys, keys_left) =
-                (fetch.and_then(keys).or(mirror.map(|it| it.keys))).unwrap_or_default();
+            let keys = (fetch.and_then(keys).or(mirror.map(|it| it.keys))).unwrap_or_default();
             let meter = mirror.map(|it| &it.meter);
             let rate = meter.filter(|_| phase == TransferPhase::Receiving);
             Some(Transfer {
                 database,
                 peer,
                 phase,
-                keys,
-                keys_left,
+                keys: keys.total,
+                keys_left: keys.left,
                 received_bytes: meter.map_or(0, |it| it.bytes),
                 bytes_per_second: rate.map_or(0, |it| it.bytes_per_second(now.max(self.now))),
             })
@@ -684,11 +707,9 @@ impl SyncMachine {
     }
 }
 
-/// The total and the remaining number of keys of an attempt's view.
-fn keys(fetch: &Fetch) -> Option<(u64, u64)> {
-    let keys = fetch.head?.keys;
-    Some((
-        keys,
-        fetch.pass.as_ref().map_or(keys, |it| it.keys_left(keys)),
-    ))
+/// An attempt's progress, once its view is open.
+fn keys(fetch: &Fetch) -> Option<KeyCounts> {
+    let total = fetch.head?.keys;
+    let left = fetch.pass.as_ref().map_or(total, |it| it.keys_left(total));
+    Some(KeyCounts { total, left })
 }

@@ -180,13 +180,19 @@ impl<S: Store> Node<S> {
     }
 }
 
+/// A value, or a piece of one, that has crossed a [`Link`].
+pub(super) struct CrossedValue {
+    key: Key,
+    dot: Dot,
+    len: usize,
+}
+
 /// A pass over a view, with every frame encoded and decoded.
 pub(super) struct Link {
     view: MemoryStore,
     pass: Pass,
     pub(super) bytes: usize,
-    /// The values and pieces that have crossed: key, dot, offset and length.
-    pub(super) values: Vec<(Key, Dot, u32, usize)>,
+    pub(super) values: Vec<CrossedValue>,
 }
 
 impl Link {
@@ -242,14 +248,22 @@ impl Link {
     fn note(&mut self, received: &Received) {
         match received {
             Received::Piece(it, piece) => {
-                (self.values).push((it.key.clone(), it.dot, it.offset, piece.len()));
+                self.values.push(CrossedValue {
+                    key: it.key.clone(),
+                    dot: it.dot,
+                    len: piece.len(),
+                });
             }
             Received::Listed(.., entries) => {
                 for entry in entries {
                     if let Entry::Sibling(key, it, _) = entry
                         && let Some(value) = it.value.as_ref().filter(|it| !it.is_empty())
                     {
-                        self.values.push((key.clone(), it.dot, 0, value.len()));
+                        self.values.push(CrossedValue {
+                            key: key.clone(),
+                            dot: it.dot,
+                            len: value.len(),
+                        });
                     }
                 }
             }
@@ -322,7 +336,7 @@ pub fn check<S: Store>(store: S, database: DatabaseId, seed: u64) -> S {
             act(&mut node, &mut senders, random);
             let merged = node.engine.replica(&database).unwrap().vv();
             is_complete = link.advance(&mut node, goal, 200 << random.below(6));
-            for (key, dot, _, len) in link.values.drain(..) {
+            for CrossedValue { key, dot, len } in link.values.drain(..) {
                 let view = link.view.view(&database).unwrap();
                 let row = view.row(&key).unwrap();
                 let whole = row.siblings().iter().find(|it| it.dot == dot).unwrap().len as usize;

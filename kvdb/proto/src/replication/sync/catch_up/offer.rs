@@ -13,12 +13,11 @@ use crdt::{DatabaseId, Dot};
 
 use super::super::session::Session;
 use super::{Action, CatchUpFrame, SessionId, SyncMachine};
-use crate::PeerId;
 use crate::edge::scope::{may_replace, own_scope};
-use crate::replication::Moment;
 use crate::replication::access::LocalRole;
 use crate::replication::limits::{BLOCKS_FRAME_BYTES, MAX_REMEMBERED_PEERS, SNAPSHOT_PATIENCE};
 use crate::replication::sync::edge::wants_all;
+use crate::replication::{Moment, PeerReplica};
 
 /// How often a link must be cut during one block before rows are offered. A single cut is more likely a restart than a link that cannot
 /// carry the block.
@@ -26,33 +25,39 @@ const MAX_CUTS: u8 = 2;
 /// How long a read-only subscriber's offer waits for a session with a writer, because a new subscriber's sessions begin in any order.
 const WRITER_WAIT: Moment = Moment::from_secs(2);
 
-/// For each peer and database, the large block that was in flight when its last sessions ended, and how many sessions ended that way.
+/// The large block that was in flight when the last sessions ended, and how many sessions ended that way.
+#[derive(Debug)]
+struct CutBlock {
+    dot: Dot,
+    cuts: u8,
+}
+
+/// The interrupted block of each peer and database.
 #[derive(Debug, Default)]
-pub(super) struct Cuts(BTreeMap<(PeerId, DatabaseId), (Dot, u8)>);
+pub(super) struct Cuts(BTreeMap<PeerReplica, CutBlock>);
 
 impl Cuts {
     pub(super) fn session_ended(&mut self, session: &Session) {
         let oldest = session.sender.window.oldest();
-        if let Some((dot, _)) = oldest.filter(|it| it.1 > BLOCKS_FRAME_BYTES as u64) {
+        let large = oldest.filter(|it| it.unacked_bytes > BLOCKS_FRAME_BYTES as u64);
+        if let Some(dot) = large.map(|it| it.dot) {
             if self.0.len() >= MAX_REMEMBERED_PEERS {
                 self.0.pop_first();
             }
-            let cut = self.0.entry((session.peer, session.database));
-            let cut = cut.or_insert((dot, 0));
-            *cut = (
-                dot,
-                if cut.0 == dot {
-                    cut.1.saturating_add(1)
-                } else {
-                    1
-                },
-            );
+            let cut = self.0.entry(session.peer_replica());
+            let cut = cut.or_insert(CutBlock { dot, cuts: 0 });
+            let cuts = if cut.dot == dot {
+                cut.cuts.saturating_add(1)
+            } else {
+                1
+            };
+            *cut = CutBlock { dot, cuts };
         }
     }
 
     pub(super) fn block(&self, session: &Session) -> Option<Dot> {
-        let (dot, cuts) = self.0.get(&(session.peer, session.database))?;
-        (*cuts >= MAX_CUTS).then_some(*dot)
+        let block = self.0.get(&session.peer_replica())?;
+        (block.cuts >= MAX_CUTS).then_some(block.dot)
     }
 }
 
@@ -151,7 +156,8 @@ impl SyncMachine {
         if !is_relay
             && wants_all(
                 &self.access,
-                (&peer, &database),
+                &peer,
+                &database,
                 local.vv(),
                 &session.reported,
             )

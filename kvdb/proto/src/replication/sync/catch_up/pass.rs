@@ -31,6 +31,13 @@ enum Queue {
     Values,
 }
 
+/// The items of the outstanding request that still have no response.
+#[derive(Debug)]
+struct AskedItems {
+    queue: Queue,
+    left: usize,
+}
+
 #[derive(Debug)]
 pub(super) struct Pass {
     /// The ranges still to divide. Subranges come first (depth first), which bounds the queues.
@@ -39,8 +46,7 @@ pub(super) struct Pass {
     compared: VecDeque<Surveyed>,
     listed: VecDeque<Listing>,
     wanted: VecDeque<Wanted>,
-    /// The queue of the outstanding request, and how many of its items still have no response.
-    asked: Option<(Queue, usize)>,
+    asked: Option<AskedItems>,
     /// The number of the sender's siblings in the ranges that are done, because they were equal or have been listed.
     siblings: u64,
     /// Listings carry values. Otherwise the receiver asks for those that it needs.
@@ -171,7 +177,8 @@ impl Pass {
             let all = all.take(limit(BUDGET_PER_SUMMARY)).cloned();
             (Queue::Compare, Request::Compare(all.collect()))
         };
-        self.asked = Some((queue, crate::replication::wire::catch_up::items(&request)));
+        let left = crate::replication::wire::catch_up::items(&request);
+        self.asked = Some(AskedItems { queue, left });
         Some(request)
     }
 
@@ -250,7 +257,7 @@ impl Pass {
     /// The number of items of a queue that await their response, which is at least one.
     fn left(&mut self, queue: Queue) -> Result<&mut usize, Unexpected> {
         match &mut self.asked {
-            Some((asked, left @ 1..)) if *asked == queue => Ok(left),
+            Some(asked) if asked.queue == queue && asked.left > 0 => Ok(&mut asked.left),
             _ => Err(Unexpected),
         }
     }

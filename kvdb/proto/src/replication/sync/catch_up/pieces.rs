@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use crdt::{DatabaseId, Dot};
+use crdt::Dot;
 
 use super::super::Misbehaviour;
 use super::{Action, CatchUpFrame, SessionId, SyncMachine, Verify};
-use crate::PeerId;
+use crate::replication::PeerReplica;
 
 const PIECE_BYTES: usize = 16 << 10;
 /// Maximum partly received blocks, which bounds the receiver's memory.
@@ -28,9 +28,16 @@ pub(in super::super) enum Resume {
     Done,
 }
 
-/// The first bytes of one block for each sender and database.
+/// The first bytes of a block.
+#[derive(Debug)]
+struct PartialBlock {
+    dot: Dot,
+    bytes: Vec<u8>,
+}
+
+/// At most one partial block for each sender and database.
 #[derive(Debug, Default)]
-pub(super) struct PartialBlocks(BTreeMap<(PeerId, DatabaseId), (Dot, Vec<u8>)>);
+pub(super) struct PartialBlocks(BTreeMap<PeerReplica, PartialBlock>);
 
 impl SyncMachine {
     /// Returns whether the session's next block goes in pieces, and sends one if it is due.
@@ -76,20 +83,22 @@ impl SyncMachine {
     /// Stores a piece, and delivers the block once it is complete. An empty piece asks for the offset at which to resume.
     pub(super) fn piece_received(
         &mut self,
-        from @ (peer, database): (PeerId, DatabaseId),
-        (dot, len): (Dot, usize),
+        from: PeerReplica,
+        dot: Dot,
+        len: usize,
         offset: usize,
         piece: &Bytes,
     ) {
+        let PeerReplica { peer, database } = from;
         self.frame_progressed(&peer);
         if piece.is_empty() {
             let held = CatchUpFrame::Held(self.keep_partial(from, dot));
             return (self.catch_up.actions).push(Action::Send(peer, database, held));
         }
         let all = &mut self.catch_up.partial_blocks.0;
-        let Some((_, held)) = all
+        let Some(PartialBlock { bytes: held, .. }) = all
             .get_mut(&from)
-            .filter(|it| it.0 == dot && it.1.len() == offset && offset + piece.len() <= len)
+            .filter(|it| it.dot == dot && it.bytes.len() == offset && offset + piece.len() <= len)
         else {
             return self.misbehaved(peer, Misbehaviour::Unasked);
         };
@@ -109,17 +118,24 @@ impl SyncMachine {
 
     /// Reserves a slot for a block's pieces, evicting the partial block of an ended session if needed. Returns the number of bytes already
     /// received, or `None` if no slot is free.
-    fn keep_partial(&mut self, from: (PeerId, DatabaseId), dot: Dot) -> Option<usize> {
+    fn keep_partial(&mut self, from: PeerReplica, dot: Dot) -> Option<usize> {
         let all = &self.catch_up.partial_blocks.0;
         if all.len() >= MAX_PARTIAL_BLOCKS && !all.contains_key(&from) {
-            let ended = *(all.keys()).find(|it| self.session_id(&it.0, &it.1).is_none())?;
+            let ended =
+                *(all.keys()).find(|it| self.session_id(&it.peer, &it.database).is_none())?;
             self.catch_up.partial_blocks.0.remove(&ended);
         }
         let partial = self.catch_up.partial_blocks.0.entry(from);
-        let partial = partial.or_insert((dot, Vec::new()));
-        if partial.0 != dot {
-            *partial = (dot, Vec::new());
+        let partial = partial.or_insert(PartialBlock {
+            dot,
+            bytes: Vec::new(),
+        });
+        if partial.dot != dot {
+            *partial = PartialBlock {
+                dot,
+                bytes: Vec::new(),
+            };
         }
-        Some(partial.1.len())
+        Some(partial.bytes.len())
     }
 }

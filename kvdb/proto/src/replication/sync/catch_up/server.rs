@@ -9,17 +9,13 @@ use crdt::internal::mirror::{Request, Response};
 use crdt::{DatabaseId, SnapshotHead, SnapshotId, VersionVector};
 
 use super::Action;
-use crate::PeerId;
-use crate::replication::Moment;
 use crate::replication::limits::{
     MAX_CATCH_UP_READS, MAX_LEASES, MAX_LEASES_PER_PEER, MAX_RESPONSE_BYTES, MAX_VIEWS,
     MAX_VIEWS_PER_DATABASE, VIEW_IDLE_TIMEOUT, VIEW_LIFETIME, VIEW_LIFETIME_PER_KEY,
 };
 use crate::replication::sync::{OpenedView, Output};
 use crate::replication::wire::catch_up::{CatchUpFrame, Refusal};
-
-/// A receiver of one database.
-pub(super) type Client = (PeerId, DatabaseId);
+use crate::replication::{Moment, PeerReplica};
 
 #[derive(Debug)]
 struct Served {
@@ -44,7 +40,7 @@ impl Served {
     }
 }
 
-/// A client's use of a view.
+/// A client's use of a view. A *client* is the receiver of one database.
 #[derive(Debug)]
 struct Lease {
     view: SnapshotId,
@@ -97,7 +93,7 @@ pub(super) struct AskRequest {
 /// The request that a running read responds to.
 #[derive(Debug)]
 struct ReplyTo {
-    client: Client,
+    client: PeerReplica,
     number: u64,
 }
 
@@ -109,7 +105,7 @@ pub(super) struct Effects<'a> {
 }
 
 impl Effects<'_> {
-    fn send(&mut self, (peer, database): Client, frame: CatchUpFrame) {
+    fn send(&mut self, PeerReplica { peer, database }: PeerReplica, frame: CatchUpFrame) {
         self.actions.push(Action::Send(peer, database, frame));
     }
 }
@@ -117,9 +113,9 @@ impl Effects<'_> {
 #[derive(Debug, Default)]
 pub(super) struct Server {
     views: BTreeMap<SnapshotId, Served>,
-    leases: BTreeMap<Client, Lease>,
+    leases: BTreeMap<PeerReplica, Lease>,
     /// The clients whose reads wait, in the order of their requests.
-    queue: VecDeque<Client>,
+    queue: VecDeque<PeerReplica>,
     /// The running reads by ticket, each with its client and request number unless that session has ended.
     reads: BTreeMap<u64, Option<ReplyTo>>,
     tickets: u64,
@@ -130,7 +126,7 @@ impl Server {
         self.views.contains_key(id)
     }
 
-    pub(super) fn serves(&self, client: &Client) -> bool {
+    pub(super) fn serves(&self, client: &PeerReplica) -> bool {
         self.leases.contains_key(client)
     }
 
@@ -148,16 +144,16 @@ impl Server {
     /// that it has blocks beyond `theirs`, the client's version vector. A new view gets the id `fresh`.
     pub(super) fn open(
         &mut self,
-        client: Client,
+        client: PeerReplica,
         request: &OpenRequest<'_>,
         effects: &mut Effects<'_>,
     ) {
-        let (peer, database) = client;
+        let PeerReplica { peer, database } = client;
         let OpenRequest {
             number, is_copy, ..
         } = *request;
         self.release(client, effects);
-        let own = self.leases.iter().filter(|((owner, _), _)| *owner == peer);
+        let own = self.leases.iter().filter(|(owner, _)| owner.peer == peer);
         if own.clone().count() >= MAX_LEASES_PER_PEER
             && let Some((&oldest, _)) = own.min_by_key(|(_, it)| it.used_at)
         {
@@ -251,7 +247,7 @@ impl Server {
 
     pub(super) fn ask(
         &mut self,
-        client: Client,
+        client: PeerReplica,
         view: SnapshotId,
         mut ask: AskRequest,
         effects: &mut Effects<'_>,
@@ -272,7 +268,7 @@ impl Server {
     /// Starts queued reads. Edge replicas never get the last slot, so they cannot keep a receiver that counts as a copy waiting.
     fn read(&mut self, effects: &mut Effects<'_>) {
         while self.reads.len() < MAX_CATCH_UP_READS {
-            let is_copy = |it: &Client| self.leases.get(it).is_some_and(|it| it.is_copy);
+            let is_copy = |it: &PeerReplica| self.leases.get(it).is_some_and(|it| it.is_copy);
             let any = (self.reads.len() + 1 < MAX_CATCH_UP_READS).then_some(0);
             let next = self.queue.iter().position(is_copy).or(any);
             let Some(client) = next.and_then(|at| self.queue.remove(at)) else {
@@ -305,7 +301,7 @@ impl Server {
         ticket: u64,
         frames: Option<Vec<Response>>,
         effects: &mut Effects<'_>,
-    ) -> Option<Client> {
+    ) -> Option<PeerReplica> {
         let asked = self.reads.remove(&ticket).flatten();
         self.read(effects);
         let ReplyTo { client, number } = asked?;
@@ -328,7 +324,7 @@ impl Server {
     }
 
     /// Forgets the requests of an ended session. Its lease stays, so that the client can go on in the next one.
-    pub(super) fn session_ended(&mut self, client: Client) {
+    pub(super) fn session_ended(&mut self, client: PeerReplica) {
         if let Some(lease) = self.leases.get_mut(&client) {
             lease.waiting = None;
             self.queue.retain(|it| *it != client);
@@ -340,7 +336,7 @@ impl Server {
 
     pub(super) fn release_view(
         &mut self,
-        client: Client,
+        client: PeerReplica,
         id: SnapshotId,
         effects: &mut Effects<'_>,
     ) {
@@ -349,7 +345,7 @@ impl Server {
         }
     }
 
-    fn release(&mut self, client: Client, effects: &mut Effects<'_>) {
+    fn release(&mut self, client: PeerReplica, effects: &mut Effects<'_>) {
         if let Some(view) = self.remove_lease(client, Refusal::Expired, effects)
             && self.leases.values().all(|it| it.view != view)
         {
@@ -359,7 +355,7 @@ impl Server {
 
     fn remove_lease(
         &mut self,
-        client: Client,
+        client: PeerReplica,
         reason: Refusal,
         effects: &mut Effects<'_>,
     ) -> Option<SnapshotId> {

@@ -13,9 +13,10 @@ use crdt::{
 
 use super::model::{Link, Node, check};
 use super::pass::Pass;
-use super::server::{AskRequest, Client, Effects, OpenRequest, Server};
+use super::server::{AskRequest, Effects, OpenRequest, Server};
 use super::{Action, CatchUpFrame, MirrorStep, Moment, OpenedView, PeerId, Received, Refusal};
 use crate::engine::types::SnapshotOutcome;
+use crate::replication::PeerReplica;
 use crate::replication::limits::{MAX_VIEWS, VIEW_IDLE_TIMEOUT, VIEW_LIFETIME};
 use crate::replication::sync::Output;
 
@@ -187,13 +188,13 @@ impl Sender {
     }
 
     /// A new client of a database that has changed since the last one.
-    fn open(&mut self, database: u16, is_copy: bool) -> Result<(Client, SnapshotId), Refusal> {
+    fn open(&mut self, database: u16, is_copy: bool) -> Result<(PeerReplica, SnapshotId), Refusal> {
         self.views += 1;
         let [a, b] = database.to_be_bytes();
-        let client = (
-            PeerId::random(),
-            DatabaseId(std::array::from_fn(|it| if it == 0 { a } else { b })),
-        );
+        let client = PeerReplica {
+            peer: PeerId::random(),
+            database: DatabaseId(std::array::from_fn(|it| if it == 0 { a } else { b })),
+        };
         let (revision, id) = (
             self.views,
             SnapshotId {
@@ -224,7 +225,7 @@ impl Sender {
     }
 
     /// Whether the read starts at once.
-    fn ask(&mut self, (client, view): (Client, SnapshotId)) -> Result<bool, Refusal> {
+    fn ask(&mut self, (client, view): (PeerReplica, SnapshotId)) -> Result<bool, Refusal> {
         let ask = AskRequest {
             number: 2,
             request: Request::List(Vec::new()),
