@@ -52,7 +52,7 @@ use super::verifier::BlockVerifier;
 use callers::WaitingCallers;
 use status_timer::StatusTimer;
 use store_tasks::{Deliveries, StoreTasks};
-use tasks::{Done, TaskSpawner};
+use tasks::{Done, HeldView, TaskSpawner};
 
 /// The sync protocol.
 const SYNC: &str = "/kvdb/sync/1";
@@ -223,6 +223,13 @@ pub(super) struct Driver<B: Backend> {
     /// Bytes queued for all peers.
     queued: Arc<AtomicUsize>,
     tasks: TaskSpawner<B::View>,
+}
+
+/// The gossip message that an [`Output::Verdict`] is about.
+#[derive(Clone, Copy)]
+struct ReceivedGossip<'a> {
+    id: &'a MessageId,
+    from: &'a PeerId,
 }
 
 impl<B: Backend> Driver<B> {
@@ -436,7 +443,7 @@ impl<B: Backend> Driver<B> {
             .handle(Input::Gossip(from, topic, data), self.now());
 
         for output in outputs {
-            self.output(output, Some((id, &from)));
+            self.output(output, Some(ReceivedGossip { id, from: &from }));
         }
         self.execute(Vec::new());
     }
@@ -457,7 +464,7 @@ impl<B: Backend> Driver<B> {
     fn output(
         &mut self,
         output: Output<OwnedSemaphorePermit>,
-        message: Option<(&MessageId, &PeerId)>,
+        message: Option<ReceivedGossip<'_>>,
     ) {
         match output {
             Output::Dial {
@@ -527,7 +534,7 @@ impl<B: Backend> Driver<B> {
                 self.count(outcome.err().unwrap_or("gossip_published"));
             }
             Output::Verdict(verdict) => {
-                if let Some((id, from)) = message {
+                if let Some(ReceivedGossip { id, from }) = message {
                     self.network.verdict(id, from, verdict);
                 }
             }
@@ -592,7 +599,7 @@ impl<B: Backend> Driver<B> {
         self.touch_status();
         match done {
             Done::ViewOpened(id, opened) => {
-                let opened = opened.map(|(opened, view)| {
+                let opened = opened.map(|HeldView { opened, view }| {
                     self.views.insert(id, view);
                     opened
                 });

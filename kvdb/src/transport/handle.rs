@@ -148,11 +148,13 @@ impl DurableChanges {
 }
 
 type Machine = NetMachine<tokio::sync::OwnedSemaphorePermit>;
+type MachineCall = Box<dyn FnOnce(&mut Machine) + Send>;
+type PolicyChange = Box<dyn FnOnce(&mut Policy) + Send>;
 
 /// A request from a handle to the driver.
 pub(super) enum Command {
     /// A call of the state machine that follows the earlier commands.
-    Call(Box<dyn FnOnce(&mut Machine) + Send>),
+    Call(MachineCall),
     Dial(
         Multiaddr,
         oneshot::Sender<Result<(), String>>,
@@ -181,7 +183,7 @@ pub(super) enum Command {
         Purpose,
         oneshot::Sender<Result<(), RepairFailure>>,
     ),
-    Access(Box<dyn FnOnce(&mut Policy) + Send>, oneshot::Sender<()>),
+    Access(PolicyChange, oneshot::Sender<()>),
     /// Starts using the relay that a ticket names, and replies once the relay has a status.
     Visit(RelayAddress, oneshot::Sender<()>),
     LatestAddress(PeerId, oneshot::Sender<Option<Multiaddr>>),

@@ -31,18 +31,26 @@ impl<O> Handshakes<O> {
     }
 }
 
-/// Pending handshakes, oldest first, each with its cancellation channel.
+/// An inbound handshake in progress.
+#[derive(Debug)]
+struct PendingHandshake {
+    ip: Option<IpAddr>,
+    /// Aborts the handshake.
+    end: oneshot::Sender<()>,
+}
+
+/// Pending handshakes, oldest first.
 #[derive(Debug, Default)]
-struct Waiting(VecDeque<(Option<IpAddr>, oneshot::Sender<()>)>);
+struct Waiting(VecDeque<PendingHandshake>);
 
 impl Waiting {
     /// Registers a handshake and returns the signal that aborts it.
     fn add(&mut self, from: &Multiaddr) -> oneshot::Receiver<()> {
-        self.0.retain(|(_, end)| !end.is_closed());
+        self.0.retain(|it| !it.end.is_closed());
         while self.0.len() >= MAX_PENDING_INCOMING {
             let mut counts: BTreeMap<Option<IpAddr>, usize> = BTreeMap::new();
-            for (ip, _) in &self.0 {
-                *counts.entry(*ip).or_default() += 1;
+            for handshake in &self.0 {
+                *counts.entry(handshake.ip).or_default() += 1;
             }
             let most = counts
                 .into_iter()
@@ -51,15 +59,18 @@ impl Waiting {
             let oldest = self
                 .0
                 .iter()
-                .position(|(ip, _)| Some(*ip) == most)
+                .position(|it| Some(it.ip) == most)
                 .unwrap_or(0);
-            if let Some((_, end)) = self.0.remove(oldest) {
+            if let Some(handshake) = self.0.remove(oldest) {
                 // The handshake may have finished.
-                let _ = end.send(());
+                let _ = handshake.end.send(());
             }
         }
         let (end, ended) = oneshot::channel();
-        self.0.push_back((address::ip(from), end));
+        self.0.push_back(PendingHandshake {
+            ip: address::ip(from),
+            end,
+        });
         ended
     }
 }

@@ -82,9 +82,15 @@ impl Link {
 #[derive(Clone, Default)]
 pub(super) struct Links(Arc<Mutex<State>>);
 
+/// A connection, and the peer at its other end.
+struct PeerLink {
+    peer: PeerId,
+    link: Link,
+}
+
 #[derive(Default)]
 struct State {
-    links: Vec<(PeerId, Link)>,
+    links: Vec<PeerLink>,
     listeners: BTreeMap<&'static str, mpsc::Sender<(PeerId, Stream)>>,
     /// The peers whose connection is awaited. A failed dial sends its cause.
     awaited: BTreeMap<PeerId, watch::Sender<String>>,
@@ -95,9 +101,9 @@ struct State {
 
 impl State {
     fn to(&self, peer: PeerId) -> impl DoubleEndedIterator<Item = &Link> {
-        let links = self.links.iter().filter(move |(id, _)| *id == peer);
+        let links = self.links.iter().filter(move |it| it.peer == peer);
         links
-            .map(|(_, link)| link)
+            .map(|it| &it.link)
             .filter(|it| !it.requests.is_closed())
     }
 }
@@ -185,13 +191,13 @@ impl Links {
     fn connected(&self, peer: PeerId, id: ConnectionId) -> Handler {
         let (sender, requests) = mpsc::channel(MAX_NEGOTIATIONS);
         let links = &mut self.0.lock().links;
-        links.retain(|(_, link)| !link.requests.is_closed());
+        links.retain(|it| !it.link.requests.is_closed());
         let link = Link {
             requests: sender,
             connection: id,
             predates_0_5: Arc::default(),
         };
-        links.push((peer, link));
+        links.push(PeerLink { peer, link });
         Handler {
             peer,
             links: self.clone(),
@@ -299,7 +305,7 @@ impl ConnectionHandler for Handler {
     ) {
         match event {
             ConnectionEvent::FullyNegotiatedInbound(inbound) => {
-                let (name, stream) = inbound.protocol;
+                let NegotiatedStream { name, stream } = inbound.protocol;
                 if let Some(listener) = self.links.0.lock().listeners.get(name) {
                     drop(listener.try_send((self.peer, stream)));
                 }
@@ -322,6 +328,12 @@ impl ConnectionHandler for Handler {
     }
 }
 
+/// An inbound stream, and the name of its protocol.
+pub(super) struct NegotiatedStream {
+    name: &'static str,
+    stream: Stream,
+}
+
 /// Accepts any of these protocols.
 pub(super) struct Protocols(Vec<&'static str>);
 
@@ -335,11 +347,11 @@ impl UpgradeInfo for Protocols {
 }
 
 impl InboundUpgrade<Stream> for Protocols {
-    type Output = (&'static str, Stream);
+    type Output = NegotiatedStream;
     type Error = Infallible;
     type Future = Ready<Result<Self::Output, Infallible>>;
 
     fn upgrade_inbound(self, stream: Stream, name: &'static str) -> Self::Future {
-        ready(Ok((name, stream)))
+        ready(Ok(NegotiatedStream { name, stream }))
     }
 }

@@ -52,14 +52,19 @@ impl Logins {
 #[derive(Default)]
 struct Pause {
     rejections: u32,
-    /// The end of the latest pause, and its cause.
-    latest: Option<(Instant, String)>,
+    latest: Option<RejectedLogin>,
+}
+
+/// A rejection that began a pause.
+struct RejectedLogin {
+    paused_until: Instant,
+    cause: String,
 }
 
 impl Pause {
     fn check(&self, now: Instant) -> io::Result<()> {
         match &self.latest {
-            Some((end, cause)) if now < *end => Err(io::Error::other(cause.clone())),
+            Some(it) if now < it.paused_until => Err(io::Error::other(it.cause.clone())),
             _ => Ok(()),
         }
     }
@@ -68,7 +73,10 @@ impl Pause {
         match outcome {
             Ok(_) => *self = Self::default(),
             Err(error) if is_rejection(error) && self.check(now).is_ok() => {
-                self.latest = Some((now + PAUSE.after(self.rejections), error.to_string()));
+                self.latest = Some(RejectedLogin {
+                    paused_until: now + PAUSE.after(self.rejections),
+                    cause: error.to_string(),
+                });
                 self.rejections = self.rejections.saturating_add(1);
             }
             Err(_) => {}

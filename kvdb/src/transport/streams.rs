@@ -70,7 +70,7 @@ pub(super) struct Link {
     vector_bytes: AtomicUsize,
     /// If set, the next frame is not written until this receiver resolves.
     pub(super) pause: parking_lot::Mutex<Option<oneshot::Receiver<()>>>,
-    frames: mpsc::UnboundedSender<(AnyFrame, Queued)>,
+    frames: mpsc::UnboundedSender<UnwrittenFrame>,
     queued: Arc<AtomicUsize>,
     /// Bytes queued on all links together.
     all: Arc<AtomicUsize>,
@@ -89,6 +89,13 @@ pub(super) struct Link {
 )]
 pub(super) struct QueueFull {
     queued: usize,
+}
+
+/// A frame in a link's write queue.
+#[derive(Debug)]
+struct UnwrittenFrame {
+    frame: AnyFrame,
+    counted: Queued,
 }
 
 /// Counts a frame's bytes as queued until the frame is written or discarded.
@@ -216,7 +223,7 @@ impl Link {
             return Err(QueueFull { queued });
         }
         // Fails only if the writer has ended, which it reports itself.
-        let _ = self.frames.send((frame, counted));
+        let _ = self.frames.send(UnwrittenFrame { frame, counted });
         Ok(())
     }
 }
@@ -254,7 +261,7 @@ impl Writer {
     async fn run<W: AsyncWrite + Unpin>(
         self,
         mut stream: W,
-        mut frames: mpsc::UnboundedReceiver<(AnyFrame, Queued)>,
+        mut frames: mpsc::UnboundedReceiver<UnwrittenFrame>,
         gone: oneshot::Receiver<()>,
     ) {
         let late = async {
@@ -283,10 +290,10 @@ impl Writer {
     async fn write<W: AsyncWrite + Unpin>(
         &self,
         stream: &mut W,
-        frames: &mut mpsc::UnboundedReceiver<(AnyFrame, Queued)>,
+        frames: &mut mpsc::UnboundedReceiver<UnwrittenFrame>,
     ) -> std::io::Result<()> {
         let (mut unreported, mut body) = (0, crdt::codec::cbor::Writer::default());
-        while let Some((frame, mut counted)) = frames.recv().await {
+        while let Some(UnwrittenFrame { frame, mut counted }) = frames.recv().await {
             if let Some(pause) = counted.pause.take() {
                 self.patiently(stream.flush()).await?;
                 drop(pause.await);

@@ -12,7 +12,7 @@ use kvdb_proto::replication::lanes;
 use kvdb_proto::replication::machine::{Input, Output};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::tasks::{Done, TaskSpawner};
+use super::tasks::{Done, HeldView, TaskSpawner};
 
 /// The deliveries of received blocks that the engine has not finished yet.
 pub(super) type Deliveries = FuturesUnordered<BoxFuture<'static, Input<OwnedSemaphorePermit>>>;
@@ -90,9 +90,12 @@ impl<B: Backend> StoreTasks<'_, B> {
         match output {
             Output::OpenView { id, database } => {
                 self.tasks.spawn_blocking(move || {
-                    let opened = backend
-                        .view(&database)
-                        .and_then(|view| Ok((view.opened(id)?, Arc::new(view))));
+                    let opened = backend.view(&database).and_then(|view| {
+                        Ok(HeldView {
+                            opened: view.opened(id)?,
+                            view: Arc::new(view),
+                        })
+                    });
                     if let Err(error) = &opened {
                         tracing::warn!(%database, %error, "cannot open a view for a snapshot");
                     }

@@ -10,6 +10,13 @@ use kvdb_proto::replication::sync::OpenedView;
 use libp2p::{PeerId, Stream};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
+/// A store view for the driver to hold, and its description for the machine.
+#[derive(Debug)]
+pub(super) struct HeldView<V> {
+    pub(super) opened: OpenedView,
+    pub(super) view: Arc<V>,
+}
+
 /// The result of a spawned task.
 #[derive(Debug)]
 pub(super) enum Done<V> {
@@ -17,7 +24,7 @@ pub(super) enum Done<V> {
     Input(Box<Input<OwnedSemaphorePermit>>),
     Discovery(DiscoveryEvent),
     CatchUp(CatchUpEvent),
-    ViewOpened(SnapshotId, Option<(OpenedView, Arc<V>)>),
+    ViewOpened(SnapshotId, Option<HeldView<V>>),
     Opened(PeerId, Result<Stream, String>),
     Incoming(PeerId, Stream),
 }

@@ -37,17 +37,27 @@ pub(crate) struct GateControl {
 
 /// The peer that most recently caused some event, such as a guest's dial, and the time of that event.
 #[derive(Debug, Default)]
-pub(crate) struct Sighting(Mutex<Option<(PeerId, Instant)>>);
+pub(crate) struct Sighting(Mutex<Option<SightedPeer>>);
+
+/// A peer, and when it was seen.
+#[derive(Debug, Clone, Copy)]
+struct SightedPeer {
+    peer: PeerId,
+    at: Instant,
+}
 
 impl Sighting {
     pub(in crate::transport) fn record(&self, peer: PeerId) {
-        *self.0.lock() = Some((peer, Instant::now()));
+        *self.0.lock() = Some(SightedPeer {
+            peer,
+            at: Instant::now(),
+        });
         crate::idle::note_activity();
     }
 
     /// The recorded peer, unless the sighting is older than `SIGHTING_TIMEOUT`.
     pub(crate) fn recent(&self) -> Option<PeerId> {
-        let (peer, at) = (*self.0.lock())?;
+        let SightedPeer { peer, at } = (*self.0.lock())?;
         (at.elapsed() < SIGHTING_TIMEOUT).then_some(peer)
     }
 }
