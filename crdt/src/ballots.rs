@@ -20,7 +20,7 @@ use crate::data::{
     VersionVector,
 };
 use crate::edge::reissue::manifest::Manifest;
-use crate::interface::write::Write;
+use crate::interface::write::{QueuedWrite, Write};
 use crate::interface::{
     Effect, LocalOp, LocalWrite, ReplicaState, Token, View, WriteOutcome, WriteRefusal,
 };
@@ -151,6 +151,12 @@ pub struct Proposal {
     pub recovers: bool,
 }
 
+/// The blocks to propose, and the result of each write if they are chosen.
+struct SealedWrites {
+    blocks: Vec<Block>,
+    results: Vec<(Token, Result<WriteOutcome, WriteRefusal>)>,
+}
+
 impl Ballots {
     /// Reads the reserved row.
     ///
@@ -219,7 +225,7 @@ impl Ballots {
         };
         let promises = self.records.iter().filter(|it| it.kind == Kind::Promise);
         let op = term.op(Kind::Promise, &[], promises.map(|it| it.dot).collect(), []);
-        Ok((term, self.seal((&term, false), 1, op, env)?))
+        Ok((term, self.seal(&term, false, 1, op, env)?))
     }
 
     /// Evaluates the writes and proposes their blocks, or proposes the blocks of an unfinished
@@ -235,9 +241,9 @@ impl Ballots {
         env: &mut Env<'_>,
         view: &V,
     ) -> Result<Option<Proposal>, V::Error> {
-        let writes: Vec<_> = writes.iter().cloned().map(Write::with_token).collect();
+        let writes = writes.iter().cloned().map(QueuedWrite::from_local);
         Ok(self
-            .propose_writes((term, false), &writes, env, view)?
+            .propose_writes(term, false, &writes, env, view)?
             .map(|it| it.0))
     }
 
@@ -245,8 +251,9 @@ impl Ballots {
     /// because a later decider that runs an older release would ignore them.
     pub(crate) fn propose_writes<V: View>(
         &self,
-        (term, may_link): (&Term, bool),
-        writes: &[(Token, Write)],
+        term: &Term,
+        may_link: bool,
+        writes: &(impl Iterator<Item = QueuedWrite> + Clone),
         env: &mut Env<'_>,
         view: &V,
     ) -> Result<Option<(Proposal, Vec<Block>)>, V::Error> {
@@ -273,7 +280,8 @@ impl Ballots {
             None => {
                 let mut parts = 1;
                 loop {
-                    let (blocks, results) = self.judge(term, seq + parts, writes, env, view)?;
+                    let SealedWrites { blocks, results } =
+                        self.judge(term, seq + parts, writes.clone(), env, view)?;
                     let needed = encoded_len(&blocks).div_ceil(PART_BYTES).max(1) as u64;
                     if needed == parts {
                         merged.raise(term.ballot.writer, seq + parts + blocks.len() as u64);
@@ -286,7 +294,7 @@ impl Ballots {
                 }
             }
         };
-        let stored = self.store((term, may_link), seq, &encode(&proposed), env);
+        let stored = self.store(term, may_link, seq, &encode(&proposed), env);
         let proposal = stored.map(|blocks| Proposal {
             blocks,
             results,
@@ -297,15 +305,14 @@ impl Ballots {
     }
 
     /// Seals the writes into the blocks after `seq` on a scratch replica, which is never committed.
-    #[expect(clippy::type_complexity, reason = "the fields of a proposal")]
     fn judge<V: View>(
         &self,
         term: &Term,
         seq: u64,
-        writes: &[(Token, Write)],
+        writes: impl Iterator<Item = QueuedWrite>,
         env: &mut Env<'_>,
         view: &V,
-    ) -> Result<(Vec<Block>, Vec<(Token, Result<WriteOutcome, WriteRefusal>)>), V::Error> {
+    ) -> Result<SealedWrites, V::Error> {
         const SETTLES: Token = Token(u64::MAX);
         let mut state = self.state.clone();
         if let Some(entry) = state.vv.get_mut(&term.ballot.writer) {
@@ -324,8 +331,11 @@ impl Ballots {
                 seen,
             })
         });
-        let settle = Write::from_local(vec![settle], None);
-        let writes = writes.iter().cloned().chain([(SETTLES, settle)]).collect();
+        let settle = QueuedWrite {
+            token: SETTLES,
+            write: Write::from_local(vec![settle], None),
+        };
+        let writes = writes.chain([settle]).collect();
         let mut turn = replica.begin();
         handle_writes(&mut replica, writes, env, view, &mut turn)?;
         let (mut blocks, mut results) = (Vec::new(), Vec::new());
@@ -343,14 +353,15 @@ impl Ballots {
         if blocks.iter().all(only_settles) {
             blocks.clear();
         }
-        Ok((blocks, results))
+        Ok(SealedWrites { blocks, results })
     }
 
     /// Seals the records of a proposal. Only the last record supersedes earlier ones, so a partly
     /// replicated proposal does not hide the previous proposal.
     fn store(
         &self,
-        (term, may_link): (&Term, bool),
+        term: &Term,
+        may_link: bool,
         last: u64,
         payload: &[u8],
         env: &Env<'_>,
@@ -363,7 +374,7 @@ impl Ballots {
         for part in parts.chunks(PART_BYTES) {
             let kept = own.clone().map(|it| it.dot.seq).chain(last + 1..seq);
             let op = term.op(Kind::Part, part, Vec::new(), kept);
-            blocks.push(self.seal((term, may_link), seq, op, env).ok()?);
+            blocks.push(self.seal(term, may_link, seq, op, env).ok()?);
             seq += 1;
         }
         // A put implicitly supersedes its own writer's values, so only the records of other ballots
@@ -371,13 +382,14 @@ impl Ballots {
         let others = self.records.iter().filter(|it| it.ballot != term.ballot);
         let replaced = others.map(|it| it.dot).collect();
         let op = term.op(Kind::Proposal, rest, replaced, last + 1..seq);
-        blocks.push(self.seal((term, may_link), seq, op, env).ok()?);
+        blocks.push(self.seal(term, may_link, seq, op, env).ok()?);
         Some(blocks)
     }
 
     fn seal(
         &self,
-        (term, may_link): (&Term, bool),
+        term: &Term,
+        may_link: bool,
         seq: u64,
         op: Op,
         env: &Env<'_>,

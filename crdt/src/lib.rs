@@ -24,13 +24,15 @@ pub mod internal {
     pub use crate::data::prefixes::AddOnly;
     pub use crate::edge::add_only::{needs_quorum_check, only_adding};
     pub use crate::edge::omitted::{Omitted, OmittedId, OmittedValue, key_hash};
-    pub use crate::edge::reissue::manifest::{Fate, Manifest, Manifests, encloses, greatest};
+    pub use crate::edge::reissue::manifest::{
+        Fate, ListedOriginal, Manifest, Manifests, encloses, greatest,
+    };
     pub use crate::fleet::role::Role;
     pub use crate::fleet::settlement::{plain_batch_id, retried_id, settled_id};
     pub use crate::interface::buffers::Buffers;
     pub use crate::interface::records::{PINNED_REQUESTS, displaced_id, is_derived, refusal_id};
     pub use crate::interface::write::{
-        Action, IfExpiry, Lifetime, OrderVersion, Origin, Write, WriteOp,
+        Action, IfExpiry, Lifetime, OrderVersion, Origin, QueuedWrite, Write, WriteOp,
     };
     pub use crate::merge::inheritance::{keeps_expiry_of, updates_id};
     pub use crate::merge::replica::{
@@ -126,7 +128,11 @@ pub mod internal {
         env: &mut Env<'_>,
         view: &V,
     ) -> Result<Option<(Proposal, Vec<Block>)>, V::Error> {
-        ballots.propose_writes((term, may_link), writes, env, view)
+        let writes = writes
+            .iter()
+            .cloned()
+            .map(|(token, write)| QueuedWrite { token, write });
+        ballots.propose_writes(term, may_link, &writes, env, view)
     }
 }
 

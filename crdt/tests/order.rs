@@ -9,7 +9,9 @@ mod outages;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use crdt::internal::{Action, Lifetime, OrderVersion, Origin, Write, WriteOp, handle_writes};
+use crdt::internal::{
+    Action, Lifetime, OrderVersion, Origin, QueuedWrite, Write, WriteOp, handle_writes,
+};
 use crdt::testing::FakeSigner;
 use crdt::{
     Block, Condition, Dot, Durability, Effect, Env, Expiry, PendingLimits, Replica, RequestId,
@@ -64,7 +66,11 @@ fn run(replica: &mut Replica, node: &Node, write: Write, nonce: u64) -> Step {
         random: &mut || nonce,
     };
     let (view, mut turn) = (node.store.view(&database()).unwrap(), replica.begin());
-    handle_writes(replica, vec![(Token(0), write)], &mut env, &view, &mut turn).unwrap();
+    let writes = vec![QueuedWrite {
+        token: Token(0),
+        write,
+    }];
+    handle_writes(replica, writes, &mut env, &view, &mut turn).unwrap();
     replica.finish(turn)
 }
 

@@ -170,8 +170,15 @@ pub fn sync_as_engine(node: &mut Node, other: &Node, nonce: u64) {
             signer: &FakeSigner([200; 32]),
             random: &mut || nonce,
         };
-        let last = (joined, piece.writes);
-        let steps = switch_steps(&mut node.replica, under_way, last, false, &mut env, &view);
+        let steps = switch_steps(
+            &mut node.replica,
+            under_way,
+            joined,
+            piece.writes,
+            false,
+            &mut env,
+            &view,
+        );
         Step::commit_all(steps.unwrap().into(), &mut node.store, Durability::Buffered).unwrap();
         return;
     }

@@ -1,6 +1,6 @@
 //! Touches, and attempts of a request that change nothing.
 
-use crdt::internal::{Action, Write, WriteOp, handle_writes};
+use crdt::internal::{Action, QueuedWrite, Write, WriteOp, handle_writes};
 use crdt::limits::MAX_ROW_VALUE_BYTES;
 use crdt::{
     Block, Durability, Env, Expiry, LocalOp, OpOutcome, RequestId, Step, Store as _, Token,
@@ -198,14 +198,14 @@ fn touch_of_a_surplus_copy_passes_to_the_copy_that_counts() {
 /// Puts a value that keeps the expiry, at the node with this number.
 fn update(node: &mut Node, number: u8) {
     let ops = vec![WriteOp::new(key("/k"), Action::Update("new".into()))];
-    let writes = vec![(
-        Token(1),
-        Write {
+    let writes = vec![QueuedWrite {
+        token: Token(1),
+        write: Write {
             add_only: crdt::internal::AddOnly::default(),
             ops,
             ..Write::default()
         },
-    )];
+    }];
     let mut env = Env {
         now: node.now,
         signer: &crdt::testing::FakeSigner([number; 32]),

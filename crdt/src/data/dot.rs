@@ -158,7 +158,7 @@ impl VersionVector {
     /// Raises the entry; a lower seq changes nothing.
     pub fn raise(&mut self, replica: ReplicaId, seq: u64) {
         if seq > self.get(&replica) {
-            self.0.set((replica, seq), 0);
+            self.0.set(Dot { replica, seq }, 0);
         }
     }
 
@@ -198,7 +198,7 @@ impl VersionVector {
     #[must_use]
     pub fn first_beyond(&self, other: &Self) -> Option<Dot> {
         let beyond = self.0.visit_beyond(&other.0, 0, &mut ControlFlow::Break);
-        beyond.break_value().map(|(replica, _)| Dot {
+        beyond.break_value().map(|Dot { replica, .. }| Dot {
             replica,
             seq: other.get(&replica) + 1,
         })
@@ -206,7 +206,7 @@ impl VersionVector {
 
     /// The entries in ascending order of replica; no seq is 0.
     pub fn iter(&self) -> impl Iterator<Item = (ReplicaId, u64)> + '_ {
-        self.0.iter()
+        self.0.iter().map(|it| (it.replica, it.seq))
     }
 
     /// The number of entries.

@@ -16,6 +16,13 @@ use crate::util::sha256::Sha256;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Check(pub u128);
 
+/// Identifies the value that a block put at a key. Sorts by key, then by dot.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ValueId {
+    pub(crate) key: Key,
+    pub(crate) dot: Dot,
+}
+
 /// A put that no merged op has superseded.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Sibling {
@@ -38,14 +45,15 @@ impl Sibling {
     /// The sibling that a put adds at a key.
     #[must_use]
     pub fn of(key: &Key, dot: Dot, stamp: Stamp, value: Bytes, expiry: Option<Expiry>) -> Self {
-        Self::hashed(key, dot, stamp, (value, None), expiry)
+        Self::hashed(key, dot, stamp, value, None, expiry)
     }
 
     fn hashed(
         key: &Key,
         dot: Dot,
         stamp: Stamp,
-        (value, hash): (Bytes, Option<[u8; 32]>),
+        value: Bytes,
+        hash: Option<[u8; 32]>,
         expiry: Option<Expiry>,
     ) -> Self {
         let hash = hash.unwrap_or_else(|| Sha256::digest(&value));
@@ -230,12 +238,13 @@ impl Row {
     /// value of a put. Returns the removed siblings. All of the writer's earlier blocks must have
     /// been applied. A touch is ignored, because applying it needs the store.
     pub fn apply(&mut self, op: &Op, dot: Dot, stamp: Stamp) -> Vec<Sibling> {
-        self.apply_hashed((op, None), dot, stamp).into_vec()
+        self.apply_hashed(op, None, dot, stamp).into_vec()
     }
 
     pub(crate) fn apply_hashed(
         &mut self,
-        (op, hash): (&Op, Option<[u8; 32]>),
+        op: &Op,
+        hash: Option<[u8; 32]>,
         dot: Dot,
         stamp: Stamp,
     ) -> Siblings {
@@ -261,7 +270,7 @@ impl Row {
             self.remove(|dot| superseded.contains(dot) || outlived(dot))
         };
         if let Change::Put { value, expiry } = &op.change {
-            let sibling = Sibling::hashed(&op.key, dot, stamp, (value.clone(), hash), *expiry);
+            let sibling = Sibling::hashed(&op.key, dot, stamp, value.clone(), hash, *expiry);
             let at = self
                 .siblings
                 .partition_point(|other| other.rank() > sibling.rank());

@@ -58,65 +58,74 @@ pub(crate) fn outlives(sibling: &Sibling, expiry: Option<Expiry>) -> bool {
     expiry.is_some_and(|expiry| sibling.expiry.is_none_or(|own| own > expiry))
 }
 
+/// A sibling, with the role of the op that put it.
+#[derive(Clone, Copy)]
+struct SiblingWithRole<'a> {
+    sibling: &'a Sibling,
+    role: Role,
+}
+
 /// The siblings that are overwritten, and would be the winner now or after an expiry. `siblings` are in descending rank.
-fn overwritten(siblings: &[(&Sibling, Role)], last_put: Option<Rank>) -> Vec<Dot> {
-    let rank = |it: &Sibling| (it.stamp, it.dot);
-    let agreed = siblings.iter().find(|(_, role)| role.is_agreed());
+fn overwritten(siblings: &[SiblingWithRole<'_>], last_put: Option<Rank>) -> Vec<Dot> {
+    let agreed = siblings.iter().find(|it| it.role.is_agreed());
     let had_expired = |put: &Sibling| {
-        agreed.is_some_and(|(agreed, role)| {
-            let time = agreed.stamp.unix_ms();
-            *role == Role::Timed
+        agreed.is_some_and(|agreed| {
+            let time = agreed.sibling.stamp.unix_ms();
+            agreed.role == Role::Timed
                 && put.is_expired(WallTime(time))
                 && time > put.stamp.unix_ms() + IN_FLIGHT_MS
         })
     };
-    let mut puts = siblings.iter().filter(|(_, role)| *role == Role::Quorum);
-    let put = puts.find(|(put, _)| !had_expired(put)).map(|(put, _)| *put);
-    let put = put.filter(|it| Some(rank(it)) >= last_put);
+    let mut puts = siblings.iter().filter(|it| it.role == Role::Quorum);
+    let put = puts
+        .find(|it| !had_expired(it.sibling))
+        .map(|it| it.sibling);
+    let put = put.filter(|it| Some(Rank::of(it)) >= last_put);
     // No retry can still confirm a put that is so much older than the agreed write, so the put need
     // not overwrite it.
     let is_abandoned = |put: &Sibling, agreed: &Sibling| {
         agreed.stamp.unix_ms() > put.stamp.unix_ms() + REPEATED_WITHIN_MS
             || Defect::UnseenPutReplaced.is_active()
     };
-    let current = match (put, agreed.map(|(agreed, _)| *agreed)) {
+    let current = match (put, agreed.map(|it| it.sibling)) {
         (Some(put), Some(agreed)) if is_abandoned(put, agreed) => Some(agreed),
         (put, agreed) => put.or(agreed),
     };
     let would_win = |it: &Sibling| {
-        current.is_none_or(|current| rank(it) > rank(current) || outlives(it, current.expiry))
+        current
+            .is_none_or(|current| Rank::of(it) > Rank::of(current) || outlives(it, current.expiry))
     };
-    let ordered = siblings.iter().filter(|it| it.1 != Role::Unordered);
+    let ordered = siblings.iter().filter(|it| it.role != Role::Unordered);
     ordered
-        .filter(|it| would_win(it.0))
-        .map(|it| it.0.dot)
+        .filter(|it| would_win(it.sibling))
+        .map(|it| it.sibling.dot)
         .collect()
 }
 
 /// The late attempts among a key's siblings, and the siblings that are overwritten without those.
 fn to_remove<V: View>(
     key: &Key,
-    mut siblings: Vec<(&Sibling, Role)>,
+    mut siblings: Vec<SiblingWithRole<'_>>,
     view: &V,
     turn: &Turn,
 ) -> Result<Vec<Dot>, V::Error> {
     let (mut removed, mut replaced) = (Vec::new(), Vec::new());
-    for (put, _) in siblings.iter().filter(|(_, role)| *role == Role::Quorum) {
-        let rank = (put.stamp, put.dot);
-        let is_ended = ended::has_ended_attempt(key, rank, view, turn)?;
+    for SiblingWithRole { sibling: put, .. } in siblings.iter().filter(|it| it.role == Role::Quorum)
+    {
+        let is_ended = ended::has_ended_attempt(key, Rank::of(put), view, turn)?;
         match settlement::verdict(key, put.dot, view, turn)? {
             Verdict::Replaced if !is_ended => replaced.push(put.dot),
             Verdict::Open if !is_ended => {}
             _ => removed.push(put.dot),
         }
     }
-    siblings.retain(|(it, _)| !removed.contains(&it.dot));
+    siblings.retain(|it| !removed.contains(&it.sibling.dot));
     let last = last_put(key, view, turn)?;
     if !replaced.is_empty() {
         let mut others = siblings.clone();
-        others.retain(|(it, _)| !replaced.contains(&it.dot));
+        others.retain(|it| !replaced.contains(&it.sibling.dot));
         let losers = overwritten(&others, last);
-        if (others.iter()).any(|(it, role)| !role.is_agreed() && !losers.contains(&it.dot)) {
+        if (others.iter()).any(|it| !it.role.is_agreed() && !losers.contains(&it.sibling.dot)) {
             removed.extend(replaced);
             siblings = others;
         }
@@ -168,7 +177,9 @@ impl Precedence {
     /// siblings that the op removed. Call [`Self::record`] after the block's last op.
     pub(crate) fn observe(
         &mut self,
-        (op, role, dot): (&Op, Role, Dot),
+        op: &Op,
+        role: Role,
+        dot: Dot,
         row: &Row,
         dropped: &[Sibling],
         now: WallTime,
@@ -213,7 +224,7 @@ impl Precedence {
     ) -> Result<(), V::Error> {
         for key in self.agreed.drain(..) {
             if settlement::close(&key, block, records)? {
-                self.bound = self.bound.max(block.0);
+                self.bound = self.bound.max(block.stamp);
             }
         }
         let mut stamps = BTreeMap::new();
@@ -224,7 +235,7 @@ impl Precedence {
             };
             stamps.insert(dot, stamp);
             if let Some(stamp) = stamp {
-                let put = (stamp, dot);
+                let put = Rank { stamp, dot };
                 self.bound = self.bound.max(stamp);
                 records.derive(last_put_id(&key), put)?;
                 if role.is_version_2() {
@@ -272,11 +283,12 @@ impl Precedence {
             let mut siblings = Vec::with_capacity(row.siblings().len());
             for it in row.siblings() {
                 let role = Role::recorded(
-                    (&key, it.dot),
+                    &key,
+                    it.dot,
                     |id| turn.request(view, id),
                     || turn.block(view, &it.dot),
                 )?;
-                siblings.push((it, role));
+                siblings.push(SiblingWithRole { sibling: it, role });
             }
             let dots = to_remove(&key, siblings, view, turn)?;
             if !dots.is_empty() {
@@ -307,15 +319,17 @@ impl Findings {
     /// has blocks that the snapshot lacks; otherwise the sender has already applied the rule.
     pub(crate) fn row<V: View>(
         &mut self,
-        (key, row): (&Key, &Row),
-        (mine, theirs): (&VersionVector, &VersionVector),
+        key: &Key,
+        row: &Row,
+        mine: &VersionVector,
+        theirs: &VersionVector,
         view: &V,
     ) -> Result<(), V::Error> {
         let is_contested = match row.siblings() {
             _ if key.is_reserved() || self.contested.len() >= MAX_JOINED => false,
             [it] if !mine.covers(&it.dot) => view
                 .request(&last_put_id(key))?
-                .is_some_and(|last| last.rank() > (it.stamp, it.dot)),
+                .is_some_and(|last| last.rank() > Rank::of(it)),
             _ => row
                 .dots()
                 .any(|it| !mine.covers(&it) || !theirs.covers(&it)),

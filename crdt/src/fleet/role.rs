@@ -89,7 +89,8 @@ impl Role {
     /// The role of a merged value. If its block has unordered ops and has been discarded, the value
     /// may be one of those, and counts as `Unordered`.
     pub(crate) fn recorded<E>(
-        (key, dot): (&Key, Dot),
+        key: &Key,
+        dot: Dot,
         record: impl Fn(&RequestId) -> Result<Option<RequestRecord>, E>,
         block: impl FnOnce() -> Result<Option<Block>, E>,
     ) -> Result<Self, E> {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use crate::data::limits::REPEATED_WITHIN_MS;
-use crate::data::{Answer, Block, Dot, Expiry, RequestId, Stamp, VersionVector};
+use crate::data::{Answer, Block, Dot, Expiry, RequestId, Sibling, Stamp, VersionVector};
 use crate::interface::write::{IfExpiry, WriteOp};
 use crate::interface::{Condition, RequestRecord, Turn, View};
 use crate::util::mutation::{Mutation, active};
@@ -25,8 +25,28 @@ const NO_OP: u32 = u32::MAX;
 pub(crate) const MAX_REPLAYED_BLOCKS: usize = 4_096;
 pub(crate) const MAX_REPLAYED_BYTES: u64 = 16 << 20;
 
-/// The order of blocks that also picks the winner among siblings.
-pub(crate) type Rank = (Stamp, Dot);
+/// The order of blocks that also picks the winner among siblings: by stamp, then by dot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Rank {
+    pub(crate) stamp: Stamp,
+    pub(crate) dot: Dot,
+}
+
+impl Rank {
+    pub(crate) fn of(sibling: &Sibling) -> Self {
+        Self {
+            stamp: sibling.stamp,
+            dot: sibling.dot,
+        }
+    }
+
+    pub(crate) fn of_block(block: &Block) -> Self {
+        Self {
+            stamp: block.stamp(),
+            dot: block.dot(),
+        }
+    }
+}
 
 /// Another attempt of a request that a block applies, as found in the request's record.
 #[derive(Debug)]
@@ -56,7 +76,10 @@ impl<'a> Twin<'a> {
 
 impl RequestRecord {
     pub(crate) fn rank(&self) -> Rank {
-        (self.stamp, self.dot)
+        Rank {
+            stamp: self.stamp,
+            dot: self.dot,
+        }
     }
 }
 
@@ -145,7 +168,7 @@ impl<V: View> Records<'_, V> {
     ) -> Result<(), V::Error> {
         let others = twins.iter().filter(|it| !it.ops.is_empty());
         if let Some(oldest) = others.map(|it| it.record.rank()).min()
-            && oldest < (block.stamp(), block.dot())
+            && oldest < Rank::of_block(block)
         {
             self.derive(displaced_id(block.dot()), oldest)?;
         }
@@ -156,7 +179,7 @@ impl<V: View> Records<'_, V> {
     pub(crate) fn derive(
         &mut self,
         id: RequestId,
-        (stamp, dot): Rank,
+        Rank { stamp, dot }: Rank,
     ) -> Result<Option<Rank>, V::Error> {
         let ops = vec![NO_OP];
         let previous = self.offer(id, RequestRecord { dot, ops, stamp })?;
@@ -190,7 +213,8 @@ impl<V: View> Records<'_, V> {
     pub(crate) fn forget(
         &mut self,
         before: Stamp,
-        (keep, mut pinned): (u64, u64),
+        keep: u64,
+        mut pinned: u64,
         mut limit: usize,
     ) -> Result<usize, V::Error> {
         let mut discarded = 0;

@@ -8,6 +8,24 @@ use crate::data::prefixes::AddOnly;
 use crate::data::{Change, Dot, Expiry, Key, RequestId, Row, Sibling, WallTime};
 use crate::interface::{Condition, LocalOp, LocalWrite, Terms, Token, WriteRefusal};
 
+/// A write, with the token that identifies its caller in the effects.
+#[derive(Debug, Clone)]
+pub struct QueuedWrite {
+    /// Returned in the effect that reports the write's result.
+    pub token: Token,
+    /// The write.
+    pub write: Write,
+}
+
+impl QueuedWrite {
+    pub(crate) fn from_local(write: LocalWrite) -> Self {
+        Self {
+            token: write.token,
+            write: Write::from_local(write.ops, write.request),
+        }
+    }
+}
+
 /// One caller's batch, applied atomically.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Write {
@@ -275,10 +293,6 @@ impl Write {
             Some(began) => self.origin = Origin::Attempt(began),
             None => self.ops.push(op),
         }
-    }
-
-    pub(crate) fn with_token(write: LocalWrite) -> (Token, Self) {
-        (write.token, Self::from_local(write.ops, write.request))
     }
 
     /// When the write began, if it is an attempt in a fleet.

@@ -140,10 +140,17 @@ pub(crate) enum Judged {
     Refused(WriteRefusal),
 }
 
+/// An op that a write would add to the group.
+struct PlannedOp {
+    /// The op's index in the write.
+    index: usize,
+    op: Op,
+    terms: Kind,
+}
+
 /// What a write would add to the group.
 pub(crate) struct Plan {
-    /// Each op with its index in the write.
-    ops: SmallVec<[(usize, Op, Kind); 1]>,
+    ops: SmallVec<[PlannedOp; 1]>,
     outcomes: Vec<OpOutcome>,
     updates: Vec<Key>,
     roles: Roles,
@@ -160,19 +167,9 @@ impl Plan {
 
     /// Applies a touch to the write's own earlier op.
     fn touch(&mut self, index: usize, new: Option<Expiry>) -> OpOutcome {
-        let at = self
-            .ops
-            .binary_search_by_key(&index, |(index, ..)| *index)
-            .ok();
-        let Some((
-            _,
-            Op {
-                change: Change::Put { expiry, .. },
-                ..
-            },
-            _,
-        )) = at.and_then(|at| self.ops.get_mut(at))
-        else {
+        let at = self.ops.binary_search_by_key(&index, |it| it.index).ok();
+        let planned = at.and_then(|at| self.ops.get_mut(at));
+        let Some(Change::Put { expiry, .. }) = planned.map(|it| &mut it.op.change) else {
             return OpOutcome::Absent;
         };
         *expiry = new;
@@ -187,7 +184,7 @@ impl Plan {
             .iter()
             .filter(|it| matches!(it.action, Action::Touch(_)));
         let touched: BTreeSet<&Key> = touched.map(|it| &it.key).collect();
-        for (index, op, _) in self.ops.iter().filter(|_| write.began().is_none()) {
+        for PlannedOp { index, op, .. } in self.ops.iter().filter(|_| write.began().is_none()) {
             if let Some(Action::Update(_)) = write.ops.get(*index).map(|it| &it.action)
                 && matches!(
                     op.change,
@@ -209,17 +206,23 @@ impl Plan {
     }
 }
 
+/// A key that may have more siblings than one op can supersede, with the op's change.
+pub(crate) struct CrowdedKey {
+    pub(crate) key: Key,
+    pub(crate) change: Change,
+}
+
 /// The parts of a sealed group.
 pub(crate) struct Gathered {
     pub(crate) ops: Vec<Op>,
     pub(crate) answers: Vec<Answer>,
     /// The ops that may inherit a touch.
     pub(crate) updates: Vec<u32>,
-    /// The block's role, and the ops to which it does not apply.
-    pub(crate) role: (Role, Vec<u32>),
+    pub(crate) role: Role,
+    /// The ops to which the role does not apply.
+    pub(crate) unordered: Vec<u32>,
     pub(crate) callers: Vec<Caller>,
-    /// The keys that may have more siblings than one op can supersede, each with its change.
-    pub(crate) crowded: Vec<(Key, Change)>,
+    pub(crate) crowded: Vec<CrowdedKey>,
     pub(crate) began: WallTime,
     pub(crate) has_attempts: bool,
 }
@@ -319,15 +322,18 @@ impl GroupCommit {
                 let hashed: usize = op.touched(row, now).map(|it| it.len as usize).sum();
                 plan.bytes += touch.as_ref().map_or(0, op_bytes) + hashed / TOUCHED_BYTES_DIVISOR;
                 added += usize::from(touch.is_some());
-                plan.ops
-                    .extend(touch.map(|touch| (index, touch, Kind::Seen)));
+                plan.ops.extend(touch.map(|op| PlannedOp {
+                    index,
+                    op,
+                    terms: Kind::Seen,
+                }));
                 continue;
             }
             let Replacement {
                 change,
                 superseded,
                 role,
-            } = Replacement::of((op, write.role()), row, view, now)?;
+            } = Replacement::of(op, write.role(), row, view, now)?;
             let Some((outcome, kind)) = decide(op, row, mine, &superseded, now) else {
                 return Ok(Judged::Closes);
             };
@@ -355,7 +361,11 @@ impl GroupCommit {
                 plan.bytes += op_bytes(&op);
                 added += usize::from(mine.is_none());
                 plan.roles.add(&op, role, write.role());
-                plan.ops.push((index, op, kind));
+                plan.ops.push(PlannedOp {
+                    index,
+                    op,
+                    terms: kind,
+                });
             }
         }
         Ok(self.fits(write, plan, added))
@@ -406,7 +416,7 @@ impl GroupCommit {
         // The sizes of overridden ops stay counted: an upper bound is enough.
         self.bytes += plan.bytes;
         if let Some(request) = request.filter(|_| plan.recorded || !is_noop) {
-            let keys = plan.ops.iter().map(|(_, op, _)| &op.key);
+            let keys = plan.ops.iter().map(|it| &it.op.key);
             let named = keys.filter(|key| !is_noop && !write.add_only.covers(key));
             self.answers.insert(request, named.cloned().collect());
         }
@@ -416,7 +426,7 @@ impl GroupCommit {
         self.updates.extend(plan.updates);
         self.roles.block = self.roles.block.or(plan.roles.block);
         self.roles.unordered.extend(plan.roles.unordered);
-        for (_, op, terms) in plan.ops {
+        for PlannedOp { op, terms, .. } in plan.ops {
             let asked = request.is_some();
             self.ops.insert(op.key.clone(), Joined { op, terms, asked });
         }
@@ -455,19 +465,23 @@ impl GroupCommit {
         };
         let (answers, updates) = (answers.iter().map(answer).collect(), positions(&updates));
         let role = roles.block.unwrap_or(Role::Unordered);
-        let role = (role, positions(&roles.unordered));
+        let unordered = positions(&roles.unordered);
         drop(index);
         let crowded = ops
             .values()
             .filter(|joined| {
                 joined.terms != Kind::Seen && joined.op.superseded.len() == MAX_OP_SUPERSEDED
             })
-            .map(|joined| (joined.op.key.clone(), joined.op.change.clone()))
+            .map(|joined| CrowdedKey {
+                key: joined.op.key.clone(),
+                change: joined.op.change.clone(),
+            })
             .collect();
         Gathered {
             answers,
             updates,
             role,
+            unordered,
             callers,
             crowded,
             began,

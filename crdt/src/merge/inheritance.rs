@@ -11,6 +11,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::data::row::ValueId;
 use crate::data::touch::{Kind, Touch};
 use crate::data::{Block, Change, Dot, Expiry, Key, Op, RequestId, Row};
 use crate::interface::{Turn, View};
@@ -45,7 +46,7 @@ fn update<'a>(block: &'a Block, key: &Key) -> Option<(&'a Op, Option<Expiry>)> {
 
 /// The touches of replaced values that the current input has revealed.
 #[derive(Debug, Default)]
-pub(crate) struct Inheritance(BTreeMap<(Key, Dot), Touch>);
+pub(crate) struct Inheritance(BTreeMap<ValueId, Touch>);
 
 impl Inheritance {
     /// Records the touches that merging an op into this row would lose.
@@ -59,7 +60,11 @@ impl Inheritance {
                 _ => None,
             };
             if let Some(touch) = lost {
-                let greatest = self.0.entry((op.key.clone(), *dot)).or_insert(touch);
+                let id = ValueId {
+                    key: op.key.clone(),
+                    dot: *dot,
+                };
+                let greatest = self.0.entry(id).or_insert(touch);
                 if touch.beats(*greatest) {
                     *greatest = touch;
                 }
@@ -75,7 +80,7 @@ impl Inheritance {
         view: &V,
         turn: &mut Turn,
     ) -> Result<Option<Op>, V::Error> {
-        while let Some(((key, touched), touch)) = self.0.pop_first() {
+        while let Some((ValueId { key, dot: touched }, touch)) = self.0.pop_first() {
             // Generations are comparable only among the touches of one value, so start a new one.
             let touch = Touch::after([], touch.expiry);
             let row = &turn.row(view, &key)?.row;

@@ -24,7 +24,8 @@ impl Replacement {
     /// Without `seen`, an op replaces every sibling. With `seen`, it replaces the named siblings
     /// and those with equal bytes and expiry.
     pub(crate) fn of<V: View>(
-        (op, role): (&WriteOp, Role),
+        op: &WriteOp,
+        role: Role,
         row: &Row,
         view: &V,
         now: WallTime,
@@ -64,7 +65,7 @@ impl Replacement {
                         .block(&dot)?
                         .and_then(|it| Block::from_store(it.bytes).ok()))
                 };
-                Role::recorded((&op.key, dot), |id| view.request(id), block)
+                Role::recorded(&op.key, dot, |id| view.request(id), block)
             };
             for it in row.siblings() {
                 if !gone.contains(&it.dot)

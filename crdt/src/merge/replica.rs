@@ -23,7 +23,7 @@ use crate::interface::input::{Input, Token};
 use crate::interface::records::{PINNED_REQUESTS, Records};
 use crate::interface::step::{Step, Turn};
 use crate::interface::store::{Meta, ReplicaState, View, VvEntry, seqs};
-use crate::interface::write::Write;
+use crate::interface::write::QueuedWrite;
 use crate::merge::inheritance::Inheritance;
 use crate::merge::pending::{Pending, PendingLimits};
 use crate::merge::quarantine::{Conflicts, Quarantined};
@@ -67,7 +67,9 @@ pub struct Replica {
     meta: Meta,
     pending: Pending,
     conflicts: Conflicts,
-    ahead: (u64, Option<ReplicaId>),
+    /// See [`Self::ahead`].
+    ahead_blocks: u64,
+    ahead_writer: Option<ReplicaId>,
     /// Whether this replica removes the surplus attempts of all requests, or only of those that it
     /// committed itself. It is set on a fleet's holders, and also enables the other rules that only
     /// holders apply.
@@ -98,7 +100,8 @@ impl Replica {
             meta: state.meta,
             pending: Pending::new(limits),
             conflicts: Conflicts::default(),
-            ahead: (0, None),
+            ahead_blocks: 0,
+            ahead_writer: None,
             removes_all_duplicates: false,
             site: None,
             duplicates: Duplicates::default(),
@@ -159,7 +162,7 @@ impl Replica {
         (self.now, self.public_key) = (env.now, env.signer.public_key());
         match input {
             Input::Write(writes) => {
-                let writes = writes.into_iter().map(Write::with_token).collect();
+                let writes = writes.into_iter().map(QueuedWrite::from_local).collect();
                 handle_writes(self, writes, env, view, turn)
             }
             Input::Blocks { blocks, source } => {
@@ -176,8 +179,10 @@ impl Replica {
                 limit,
             } => {
                 let pins = self.removes_all_duplicates && keep >= PINNED_REQUESTS;
-                let kept = (keep, if pins { PINNED_REQUESTS } else { 0 });
-                let requests = self.records(view, turn).forget(before, kept, limit)?;
+                let pinned = if pins { PINNED_REQUESTS } else { 0 };
+                let requests = self
+                    .records(view, turn)
+                    .forget(before, keep, pinned, limit)?;
                 turn.effect(Effect::Forgotten { token, requests });
                 Ok(())
             }
@@ -205,7 +210,7 @@ impl Replica {
     /// the writer of the latest.
     #[must_use]
     pub fn ahead(&self) -> (u64, Option<ReplicaId>) {
-        self.ahead
+        (self.ahead_blocks, self.ahead_writer)
     }
 
     /// Whether the block is merged.
@@ -402,7 +407,7 @@ pub fn rewrite_rows<V: View>(
 /// The view cannot be read; the replica and the turn must then be dropped.
 pub fn handle_writes<V: View>(
     replica: &mut Replica,
-    writes: Vec<(Token, Write)>,
+    writes: Vec<QueuedWrite>,
     env: &mut Env<'_>,
     view: &V,
     turn: &mut Turn,

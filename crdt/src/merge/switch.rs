@@ -23,7 +23,8 @@ use crate::transfer::snapshot::{Joined, SnapshotHead, SnapshotJoin};
 pub fn switch_steps<V: View>(
     replica: &mut Replica,
     mut join: SnapshotJoin,
-    (joined, writes): (Joined, Vec<SnapshotWrite>),
+    joined: Joined,
+    writes: Vec<SnapshotWrite>,
     is_watched: bool,
     env: &mut Env<'_>,
     view: &V,
@@ -76,10 +77,11 @@ pub fn join_mirror<V: View>(
     max_bytes: u64,
 ) -> Result<SnapshotJoin, MirrorError<V::Error>> {
     let is_in_place = mirror.fits_in_place(&head, replica.meta(), max_bytes)?;
-    let copy = (replica.database(), replica.meta().revision);
     Ok(SnapshotJoin::of_mirror(
-        copy,
-        (head, mirror.goal),
+        replica.database(),
+        replica.meta().revision,
+        head,
+        mirror.goal,
         is_in_place,
     ))
 }

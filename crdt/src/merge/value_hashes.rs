@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::data::{Dot, Key, Sibling};
+use crate::data::row::ValueId;
+use crate::data::{Key, Sibling};
 use crate::interface::View;
 use crate::util::sha256::Sha256;
 
@@ -13,7 +14,7 @@ const MAX_REMEMBERED: usize = 1_024;
 /// A cache of the hashes of recently touched large values. A sibling's checksum covers both its
 /// expiry and its value, so each touch needs the value's hash.
 #[derive(Debug, Default)]
-pub(crate) struct ValueHashes(BTreeMap<(Dot, Key), [u8; 32]>);
+pub(crate) struct ValueHashes(BTreeMap<ValueId, [u8; 32]>);
 
 impl ValueHashes {
     /// The hash of a sibling's value; `None` if the value is missing or corrupt. An error would keep the copy from merging any later block.
@@ -23,7 +24,10 @@ impl ValueHashes {
         sibling: &Sibling,
         view: &V,
     ) -> Result<Option<[u8; 32]>, V::Error> {
-        let id = (sibling.dot, key.clone());
+        let id = ValueId {
+            key: key.clone(),
+            dot: sibling.dot,
+        };
         if let Some(hash) = self.0.get(&id) {
             return Ok(Some(*hash));
         }

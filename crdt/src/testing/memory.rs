@@ -39,9 +39,23 @@ struct Contents {
     spilled: BTreeMap<Dot, Head>,
     meta: Meta,
     requests: BTreeMap<RequestId, RequestRecord>,
-    staged: Option<(Bytes, Vec<(Bytes, Bytes)>)>,
+    staged: Option<StagedSnapshot>,
     mirror: BTreeMap<Bytes, Bytes>,
     built: Option<Built>,
+}
+
+/// The part of a snapshot that has arrived.
+#[derive(Debug, Clone)]
+struct StagedSnapshot {
+    head: Bytes,
+    chunks: Vec<StagedChunk>,
+}
+
+/// The fields of a [`SnapshotWrite::Chunk`].
+#[derive(Debug, Clone)]
+struct StagedChunk {
+    next: Bytes,
+    bytes: Bytes,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -197,12 +211,19 @@ impl Contents {
             SnapshotWrite::Discard => (self.staged, self.built, self.mirror) = Default::default(),
             SnapshotWrite::Begin { head } => {
                 self.mirror.clear();
-                (self.staged, self.built) = (Some((head.clone(), Vec::new())), None);
+                self.staged = Some(StagedSnapshot {
+                    head: head.clone(),
+                    chunks: Vec::new(),
+                });
+                self.built = None;
             }
             SnapshotWrite::Chunk { index, next, bytes } => {
-                if let Some((_, chunks)) = &mut self.staged {
+                if let Some(StagedSnapshot { chunks, .. }) = &mut self.staged {
                     debug_assert_eq!(*index, chunks.len() as u64, "chunks come in order");
-                    chunks.push((next.clone(), bytes.clone()));
+                    chunks.push(StagedChunk {
+                        next: next.clone(),
+                        bytes: bytes.clone(),
+                    });
                 }
             }
             SnapshotWrite::Build => self.built = Some(Built::default()),
@@ -380,10 +401,10 @@ impl View for MemoryView<'_> {
     }
 
     fn staged(&self) -> Result<Option<Staged>, MemoryStoreError> {
-        Ok(self.0.staged.as_ref().map(|(head, chunks)| Staged {
-            head: head.clone(),
-            chunks: chunks.len() as u64,
-            next: chunks.last().map(|(next, _)| next.clone()),
+        Ok(self.0.staged.as_ref().map(|staged| Staged {
+            head: staged.head.clone(),
+            chunks: staged.chunks.len() as u64,
+            next: staged.chunks.last().map(|it| it.next.clone()),
         }))
     }
 
@@ -392,12 +413,12 @@ impl View for MemoryView<'_> {
             .0
             .staged
             .as_ref()
-            .map(|(_, chunks)| chunks.as_slice())
+            .map(|it| it.chunks.as_slice())
             .unwrap_or_default();
         Ok(usize::try_from(index)
             .ok()
             .and_then(|index| chunks.get(index))
-            .cloned())
+            .map(|it| (it.next.clone(), it.bytes.clone())))
     }
 
     fn mirror_records(

@@ -8,10 +8,8 @@ use std::sync::{Arc, OnceLock};
 
 use smallvec::SmallVec;
 
-use super::ReplicaId;
+use super::{Dot, ReplicaId};
 use crate::util::sha256::Sha256;
-
-type Entry = (ReplicaId, u64);
 
 /// A leaf with more entries is split. Ids are distinct, so splitting ends before their bits run
 /// out.
@@ -23,8 +21,8 @@ pub(super) struct Trie(Option<Arc<Node>>);
 
 #[derive(Clone, Default)]
 struct Node {
-    /// Sorted; empty in a branch.
-    entries: SmallVec<[Entry; 4]>,
+    /// Each replica's highest dot, sorted; empty in a branch.
+    entries: SmallVec<[Dot; 4]>,
     /// Indexed by the next bits of the id; empty in a leaf.
     children: Vec<Trie>,
     len: usize,
@@ -42,7 +40,7 @@ impl Trie {
         self.0.as_ref().map_or(0, |node| node.len)
     }
 
-    fn entries(&self) -> &[Entry] {
+    fn entries(&self) -> &[Dot] {
         self.0.as_ref().map_or(&[], |node| &node.entries)
     }
 
@@ -56,15 +54,15 @@ impl Trie {
             return child.get(replica, depth + 1);
         }
         let entries = self.entries();
-        let found = entries.binary_search_by_key(replica, |entry| entry.0);
+        let found = entries.binary_search_by_key(replica, |entry| entry.replica);
         found
             .ok()
             .and_then(|at| entries.get(at))
-            .map_or(0, |entry| entry.1)
+            .map_or(0, |entry| entry.seq)
     }
 
     /// Sets an entry, copying the shared nodes on its path. Returns whether the replica is new.
-    pub(super) fn set(&mut self, entry: Entry, depth: u32) -> bool {
+    pub(super) fn set(&mut self, entry: Dot, depth: u32) -> bool {
         let node = Arc::make_mut(self.0.get_or_insert_default());
         node.merkle_hash.take();
         node.flat_hash.take();
@@ -96,7 +94,7 @@ impl Trie {
         }
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = Entry> + '_ {
+    pub(super) fn iter(&self) -> impl Iterator<Item = Dot> + '_ {
         let mut pending: Vec<&Self> = self.children().iter().rev().collect();
         let below = std::iter::from_fn(move || {
             let next = pending.pop()?;
@@ -111,13 +109,13 @@ impl Trie {
         &self,
         other: &Self,
         depth: u32,
-        visit: &mut impl FnMut(Entry) -> ControlFlow<B>,
+        visit: &mut impl FnMut(Dot) -> ControlFlow<B>,
     ) -> ControlFlow<B> {
         if self == other {
             ControlFlow::Continue(())
         } else if self.children().is_empty() || other.children().is_empty() {
             self.iter()
-                .filter(|(replica, seq)| other.get(replica, depth) < *seq)
+                .filter(|Dot { replica, seq }| other.get(replica, depth) < *seq)
                 .try_for_each(visit)
         } else {
             let mut pairs = self.children().iter().zip(other.children());
@@ -144,7 +142,7 @@ impl Trie {
     pub(super) fn flat_hash(&self) -> [u8; 32] {
         let compute = || {
             let mut hash = Sha256::new_with_prefix(b"kvdb/vv/1");
-            for (replica, seq) in self.iter() {
+            for Dot { replica, seq } in self.iter() {
                 hash.update(replica.0);
                 hash.update(seq.to_be_bytes());
             }
@@ -157,16 +155,23 @@ impl Trie {
 }
 
 impl Node {
-    fn set(&mut self, (replica, seq): Entry, depth: u32) -> bool {
+    fn set(&mut self, new: Dot, depth: u32) -> bool {
+        let Dot { replica, seq } = new;
         if let Some(child) = self.children.get_mut(child_index(&replica, depth)) {
-            return child.set((replica, seq), depth + 1);
+            return child.set(new, depth + 1);
         }
-        let at = self.entries.partition_point(|entry| entry.0 < replica);
-        if let Some(entry) = self.entries.get_mut(at).filter(|entry| entry.0 == replica) {
-            entry.1 = seq;
+        let at = self
+            .entries
+            .partition_point(|entry| entry.replica < replica);
+        if let Some(entry) = self
+            .entries
+            .get_mut(at)
+            .filter(|entry| entry.replica == replica)
+        {
+            entry.seq = seq;
             return false;
         }
-        self.entries.insert(at, (replica, seq));
+        self.entries.insert(at, new);
         true
     }
 }
@@ -186,6 +191,8 @@ impl Eq for Trie {}
 
 impl std::fmt::Debug for Trie {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_map().entries(self.iter()).finish()
+        f.debug_map()
+            .entries(self.iter().map(|it| (it.replica, it.seq)))
+            .finish()
     }
 }

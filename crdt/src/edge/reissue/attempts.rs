@@ -23,19 +23,21 @@ pub(super) fn find<'a, V: View>(
     turn: &mut Turn,
 ) -> Result<Vec<(&'a Key, Dot, Dot)>, V::Error> {
     let mut found = Vec::new();
-    for ((stamp, dot), mut equal) in equal_siblings(block, view, turn)? {
+    for (rank, mut equal) in equal_siblings(block, view, turn)? {
         let mut restrict = |keys: BTreeSet<&Key>| equal.retain(|it| keys.contains(it));
-        if let Some(other) = turn.block(view, &dot)? {
+        if let Some(other) = turn.block(view, &rank.dot)? {
             restrict(possible_keys(block, shared_requests(block, &other), all));
             restrict(possible_keys(&other, shared_requests(&other, block), all));
         } else {
-            let recorded = twins.iter().filter(|it| it.record.dot == dot);
+            let recorded = twins.iter().filter(|it| it.record.dot == rank.dot);
             restrict(possible_keys(block, recorded.map(|it| it.ops), all));
         }
         for key in equal {
-            let [a, b] = [(block.stamp(), block.dot()), (stamp, dot)]
-                .map(|it| (it.0, all.original(key, it.1)));
-            found.extend((a.1 != b.1).then_some((key, a.min(b).1, a.max(b).1)));
+            let [a, b] = [Rank::of_block(block), rank].map(|it| Rank {
+                dot: all.original(key, it.dot),
+                ..it
+            });
+            found.extend((a.dot != b.dot).then_some((key, a.min(b).dot, a.max(b).dot)));
         }
     }
     Ok(found)
@@ -67,7 +69,7 @@ fn equal_siblings<'a, V: View>(
                     .as_ref()
                     == Some(value)
             {
-                found.entry((it.stamp, it.dot)).or_default().push(key);
+                found.entry(Rank::of(it)).or_default().push(key);
             }
         }
     }

@@ -19,6 +19,15 @@ use crate::data::{
 };
 use crate::interface::View;
 
+/// An original to list in a new manifest.
+#[derive(Debug, Clone, Copy)]
+pub struct ListedOriginal {
+    /// The original block.
+    pub dot: Dot,
+    /// Whether a reissue carries it.
+    pub is_carried: bool,
+}
+
 /// Consecutive originals of one writer.
 #[derive(Debug, Clone, Copy)]
 struct Run {
@@ -67,22 +76,22 @@ impl Manifest {
     /// The maximum number of originals in a manifest. This many always fit into one value.
     pub const MAX_ORIGINALS: usize = 1 << 15;
 
-    /// The op that stores a manifest. `originals` must be ascending, and each has a flag that says
-    /// whether a reissue carries it.
-    pub fn op(prefixes: &BTreeSet<Prefix>, originals: &[(Dot, bool)]) -> Op {
+    /// The op that stores a manifest. `originals` must be ascending.
+    pub fn op(prefixes: &BTreeSet<Prefix>, originals: &[ListedOriginal]) -> Op {
         let mut writer = Writer::default();
         writer.array(prefixes.len());
         for prefix in prefixes {
             writer.text(prefix.as_str());
         }
-        let runs = originals
-            .chunk_by(|a, b| (a.0.replica, a.0.seq + 1, a.1) == (b.0.replica, b.0.seq, b.1));
-        for ((first, is_carried), len) in runs.filter_map(|it| Some((*it.first()?, it.len()))) {
+        let runs = originals.chunk_by(|a, b| {
+            (a.dot.replica, a.dot.seq + 1, a.is_carried) == (b.dot.replica, b.dot.seq, b.is_carried)
+        });
+        for (first, len) in runs.filter_map(|it| Some((*it.first()?, it.len()))) {
             writer
-                .bytes(&first.replica.0)
-                .uint(first.seq)
+                .bytes(&first.dot.replica.0)
+                .uint(first.dot.seq)
                 .uint(len as u64)
-                .uint(is_carried.into());
+                .uint(first.is_carried.into());
         }
         Op {
             key: Key::ballots(),

@@ -17,6 +17,7 @@ pub(crate) mod manifest;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::data::row::ValueId;
 use crate::data::{Block, Change, Dot, Key, Op, Row, Touch, VersionVector};
 use crate::edge::omitted::Omitted;
 use crate::interface::records::Twin;
@@ -32,6 +33,19 @@ const MAX_JOINED: usize = 1 << 20;
 /// block's author finds the rest.
 const MAX_SEARCHED_BYTES: usize = 16 << 20;
 
+/// One side of a snapshot join at one key.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct JoinSide<'a> {
+    row: &'a Row,
+    merged: &'a VersionVector,
+}
+
+impl<'a> JoinSide<'a> {
+    pub(crate) fn new(row: &'a Row, merged: &'a VersionVector) -> Self {
+        Self { row, merged }
+    }
+}
+
 /// Whether any dot of a value was removed, and the greatest touch of any.
 #[derive(Debug, Default)]
 struct Finding {
@@ -41,11 +55,15 @@ struct Finding {
 
 /// The values to check, by key and original.
 #[derive(Debug, Default)]
-pub(crate) struct Findings(BTreeMap<(Key, Dot), Finding>);
+pub(crate) struct Findings(BTreeMap<ValueId, Finding>);
 
 impl Findings {
     fn add(&mut self, key: &Key, original: Dot, is_gone: bool, touch: Option<Touch>) {
-        let found = self.0.entry((key.clone(), original)).or_default();
+        let id = ValueId {
+            key: key.clone(),
+            dot: original,
+        };
+        let found = self.0.entry(id).or_default();
         found.is_gone |= is_gone;
         found.touch = greatest(found.touch.into_iter().chain(touch));
     }
@@ -274,16 +292,16 @@ impl Reissues {
         &mut self,
         key: &Key,
         joined: &Row,
-        sides: [(&Row, &VersionVector); 2],
+        sides: [JoinSide<'_>; 2],
         unreliable: &VersionVector,
     ) {
         let all = &self.manifests;
         for dot in joined.dots().filter(|it| all.concerns(*it)) {
             let original = all.original(key, dot);
             let is_reliable = all
-                .decider(key, original, sides[1].1)
+                .decider(key, original, sides[1].merged)
                 .is_none_or(|it| !unreliable.covers(&it));
-            for (row, merged) in sides.into_iter().take(1 + usize::from(is_reliable)) {
+            for JoinSide { row, merged } in sides.into_iter().take(1 + usize::from(is_reliable)) {
                 let fate = all.fate(key, original, row, merged);
                 if ![Fate::Unknown, Fate::Alive(dot)].contains(&fate)
                     && self.findings.0.len() < MAX_JOINED
@@ -318,7 +336,7 @@ impl Reissues {
         }
         let (all, mut blocks, mut counting) = (&self.manifests, Vec::new(), BTreeSet::new());
         let [mut gone, mut surplus]: [BTreeMap<Key, Vec<Dot>>; 2] = Default::default();
-        for ((key, original), found) in
+        for (ValueId { key, dot: original }, found) in
             std::iter::from_fn(|| self.findings.0.pop_first()).take(MAX_CORRECTED)
         {
             let row = &turn.row(view, &key)?.row;

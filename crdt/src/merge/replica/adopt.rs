@@ -51,10 +51,14 @@ impl Replica {
         let mut mine = BTreeSet::new();
         for (request, record) in theirs {
             let previous = self.records(view, turn).offer(*request, record.clone())?;
-            mine.extend(previous.map(|it| it.rank()).filter(|it| self.guards(&it.1)));
+            mine.extend(
+                previous
+                    .map(|it| it.rank())
+                    .filter(|it| self.guards(&it.dot)),
+            );
         }
-        for (_, dot) in mine {
-            if let Some(block) = turn.block(view, &dot)? {
+        for rank in mine {
+            if let Some(block) = turn.block(view, &rank.dot)? {
                 let mut twins = Twin::among(&block, theirs);
                 self.reissues
                     .take_twins(&block, &mut twins, &self.merged, view, turn)?;

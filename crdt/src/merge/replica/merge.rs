@@ -251,7 +251,8 @@ impl<V: View> Merger<'_, V> {
         }
         // A writer's stamps may lead its clock by the maximum drift, and two clocks may differ by as much again.
         if stamp.unix_ms() > self.replica.now.0.saturating_add(2 * MAX_CLOCK_DRIFT_MS) {
-            self.replica.ahead = (self.replica.ahead.0 + 1, Some(dot.replica));
+            self.replica.ahead_blocks += 1;
+            self.replica.ahead_writer = Some(dot.replica);
         }
         let entry = VvEntry {
             seq: dot.seq,
@@ -295,16 +296,16 @@ impl<V: View> Merger<'_, V> {
                     }
                 }
             }
-            let all_dropped = row.apply_hashed((op, hash), dot, stamp);
+            let all_dropped = row.apply_hashed(op, hash, dot, stamp);
             if let Some((role, unordered)) = roles {
                 let role = unordered
                     .binary_search(&at)
                     .map_or(role, |_| Role::Unordered);
                 let (precedence, now) = (&mut self.replica.precedence, self.replica.now);
-                precedence.observe((op, role, dot), row, &all_dropped, now);
+                precedence.observe(op, role, dot, row, &all_dropped, now);
             }
             if has_twins {
-                let ranks = all_dropped.iter().map(|it| (it.stamp, it.dot));
+                let ranks = all_dropped.iter().map(Rank::of);
                 replaced.insert(at, ranks.collect());
             }
             for dropped in all_dropped {
@@ -319,7 +320,7 @@ impl<V: View> Merger<'_, V> {
             }
         }
         let (precedence, mut records) = self.replica.precedence(self.view, self.turn);
-        precedence.record((stamp, dot), &mut records)?;
+        precedence.record(Rank { stamp, dot }, &mut records)?;
         Ok(replaced)
     }
 

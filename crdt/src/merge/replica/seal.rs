@@ -16,7 +16,7 @@ use crate::interface::input::Token;
 use crate::interface::records::refusal_id;
 use crate::interface::step::Turn;
 use crate::interface::store::View;
-use crate::interface::write::{Action, OrderVersion, Origin, Write, WriteOp};
+use crate::interface::write::{Action, OrderVersion, Origin, QueuedWrite, Write, WriteOp};
 use crate::merge::group_commit::{Gathered, GroupCommit, Judged};
 use crate::merge::inheritance::updates_id;
 use crate::merge::replacement::seen_all;
@@ -65,17 +65,17 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
         }
     }
 
-    pub(super) fn write(&mut self, writes: Vec<(Token, Write)>) -> Result<(), V::Error> {
-        let keys = writes.iter().flat_map(|it| &it.1.ops).map(|op| &op.key);
+    pub(super) fn write(&mut self, writes: Vec<QueuedWrite>) -> Result<(), V::Error> {
+        let keys = writes.iter().flat_map(|it| &it.write.ops).map(|op| &op.key);
         // Ignore a failed prefetch. A retried or refused write needs no row, and any other write
         // repeats the lookup and reports the error.
         drop(
             self.turn
                 .prefetch(self.view, keys.take(crate::data::limits::MAX_BLOCK_OPS)),
         );
-        self.may_link = writes.iter().all(|it| it.1.may_link);
+        self.may_link = writes.iter().all(|it| it.write.may_link);
         let mut group = GroupCommit::default();
-        for (token, mut write) in writes {
+        for QueuedWrite { token, mut write } in writes {
             let began = write.began();
             if write.order == OrderVersion::V2 {
                 self.order = write.order;
@@ -254,7 +254,7 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             return Ok(false);
         }
         for WriteOp { key, .. } in &write.ops {
-            let mut highest = last_put(key, self.view, self.turn)?.map(|(stamp, _)| stamp);
+            let mut highest = last_put(key, self.view, self.turn)?.map(|it| it.stamp);
             let dots: Vec<Dot> = self.turn.row(self.view, key)?.row.dots().collect();
             for dot in dots {
                 highest = highest.max(Role::quorum_stamp(dot, self.view, self.turn)?);
@@ -275,7 +275,8 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             mut ops,
             mut answers,
             updates,
-            role: (mut role, unordered),
+            mut role,
+            unordered,
             callers,
             crowded,
             began,
@@ -354,7 +355,7 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
         }
         crowded
             .into_iter()
-            .try_for_each(|(key, change)| self.fold(&key, &change))
+            .try_for_each(|it| self.fold(&it.key, &it.change))
     }
 
     /// The highest stamp among the siblings and last puts at the keys of `ops`. The last puts are
@@ -367,7 +368,7 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             highest = highest.max(winner.map_or(highest, |it| it.stamp));
             if !self.replica.precedence.is_above_all(earliest) {
                 let last = last_put(&op.key, self.view, self.turn)?;
-                highest = highest.max(last.map_or(highest, |it| it.0));
+                highest = highest.max(last.map_or(highest, |it| it.stamp));
             }
         }
         Ok(highest)

@@ -221,7 +221,8 @@ pub(super) fn of_state<'a>(
 
 /// The request records and siblings in a store.
 pub(super) fn of_store<'a, V: View>(
-    (view, merged): (&'a V, &'a VersionVector),
+    view: &'a V,
+    merged: &'a VersionVector,
     span: &Span,
     projection: Projection,
 ) -> impl Iterator<Item = Result<(Position, Entry), V::Error>> + use<'a, V> {

@@ -156,7 +156,8 @@ impl<V: View> Mirror<'_, V> {
         &self,
         database: &DatabaseId,
         span: &Span,
-        (equal, entries): (&[u128], Vec<Entry>),
+        equal: &[u128],
+        entries: Vec<Entry>,
         changes: &mut Changes,
     ) -> Read<(), V> {
         let slots = self.slots(span, Projection::Rows);

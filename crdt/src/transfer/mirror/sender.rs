@@ -176,7 +176,7 @@ impl<V: View> Sender<'_, V> {
         span: &'s Span,
         projection: Projection,
     ) -> impl Iterator<Item = Result<(Position, Entry), V::Error>> {
-        let stored = entry::of_store((self.view, &self.merged), span, projection);
+        let stored = entry::of_store(self.view, &self.merged, span, projection);
         entry::of_state(self.state, span).map(Ok).chain(stored)
     }
 

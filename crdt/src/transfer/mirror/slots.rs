@@ -182,7 +182,7 @@ impl<'a, V: View> Mirror<'a, V> {
         projection: Projection,
     ) -> impl Iterator<Item = Read<(Position, Slot), V>> + use<'a, V> {
         let own = (self.goal.uses_copy())
-            .then(|| entry::of_store((self.view, self.merged), span, projection));
+            .then(|| entry::of_store(self.view, self.merged, span, projection));
         let mut own = own.into_iter().flatten().peekable();
         let mut staged = self.records(span).peekable();
         let mut next = move || {

@@ -8,11 +8,19 @@ use super::slots::{Mirror, MirrorError, Read, Record};
 use crate::data::limits::MAX_JOIN_BYTES;
 use crate::data::{Key, Row, Sibling};
 use crate::interface::{Meta, View};
-use crate::transfer::snapshot::SnapshotHead;
 use crate::transfer::snapshot::codec::Items;
+use crate::transfer::snapshot::{RowTotals, SnapshotHead};
 
 /// The memory that a changed row takes in a commit, besides its key and values.
 const ROW_BYTES: u64 = 256;
+
+/// A sibling whose value, if large, is not loaded yet.
+#[derive(Debug)]
+struct UnfilledSibling {
+    key: Key,
+    sibling: Sibling,
+    generation: u64,
+}
 
 /// Reads a mirror in the order of a snapshot.
 #[derive(Debug)]
@@ -22,8 +30,7 @@ pub(crate) struct Source {
     front: Option<Span>,
     /// The unread rows.
     rows: Option<Span>,
-    /// Siblings with their generations, whose large values are not loaded yet.
-    siblings: VecDeque<(Key, Sibling, u64)>,
+    siblings: VecDeque<UnfilledSibling>,
 }
 
 impl Source {
@@ -55,13 +62,21 @@ impl Source {
                     self.rows = Some(Span { start, ..span });
                     break;
                 }
-                let entry = |it: &Sibling| (key.clone(), it.clone(), row.generation(&it.dot));
+                let entry = |it: &Sibling| UnfilledSibling {
+                    key: key.clone(),
+                    sibling: it.clone(),
+                    generation: row.generation(&it.dot),
+                };
                 self.siblings.extend(row.siblings().iter().map(entry));
             }
         }
         let (mut rows, mut bytes) = (Vec::new(), 0);
         while bytes < MAX_JOIN_BYTES
-            && let Some((key, mut sibling, generation)) = self.siblings.pop_front()
+            && let Some(UnfilledSibling {
+                key,
+                mut sibling,
+                generation,
+            }) = self.siblings.pop_front()
         {
             mirror.fill(&key, &mut sibling)?;
             bytes += sibling.value.as_ref().map_or(0, bytes::Bytes::len);
@@ -175,11 +190,14 @@ impl<V: View> Mirror<'_, V> {
         let Some(changed) = self.staged_keys(max_bytes)? else {
             return Ok(false);
         };
-        let mut totals = (meta.digest, meta.keys);
+        let mut totals = RowTotals {
+            digest: meta.digest,
+            keys: meta.keys,
+        };
         for key in changed {
             let (own, mirrored) = (self.view.row(&key)?, self.row(&key)?);
-            crate::transfer::snapshot::replace_in_totals(&mut totals, &key, &own, &mirrored);
+            totals.replace(&key, &own, &mirrored);
         }
-        Ok(totals == (head.digest, head.keys))
+        Ok(totals.digest == head.digest && totals.keys == head.keys)
     }
 }

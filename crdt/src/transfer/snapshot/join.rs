@@ -23,7 +23,7 @@ use crate::data::heads::{Head, Heads};
 use crate::data::key::{Key, KeyRange};
 use crate::data::limits::{MAX_CATCH_UP_BYTES, MAX_JOIN_BYTES, MAX_JOIN_ROWS, MAX_ROW_VALUE_BYTES};
 use crate::data::row::{Digest, Row, Sibling};
-use crate::edge::reissue::Reissues;
+use crate::edge::reissue::{JoinSide, Reissues};
 use crate::fleet::precedence::Findings;
 use crate::interface::records::is_derived;
 use crate::interface::store::{
@@ -62,13 +62,22 @@ fn mirror_error<E: std::error::Error>(error: MirrorError<E>) -> JoinError<E> {
     }
 }
 
-/// Updates a digest and a number of keys for one changed row.
-pub(crate) fn replace_in_totals(totals: &mut (Digest, u64), key: &Key, old: &Row, new: &Row) {
-    let (digest, keys) = totals;
-    old.siblings().iter().for_each(|it| digest.remove(it.check));
-    new.siblings().iter().for_each(|it| digest.add(it.check));
-    if !key.is_reserved() {
-        *keys = (*keys + u64::from(!new.is_empty())).saturating_sub((!old.is_empty()).into());
+/// The digest of a set of rows, and their number excluding the reserved one.
+#[derive(Debug, Default)]
+pub(crate) struct RowTotals {
+    pub(crate) digest: Digest,
+    pub(crate) keys: u64,
+}
+
+impl RowTotals {
+    /// Accounts for one changed row.
+    pub(crate) fn replace(&mut self, key: &Key, old: &Row, new: &Row) {
+        let Self { digest, keys } = self;
+        old.siblings().iter().for_each(|it| digest.remove(it.check));
+        new.siblings().iter().for_each(|it| digest.add(it.check));
+        if !key.is_reserved() {
+            *keys = (*keys + u64::from(!new.is_empty())).saturating_sub((!old.is_empty()).into());
+        }
     }
 }
 
@@ -125,10 +134,10 @@ pub struct SnapshotJoin {
     /// The last key whose row has been joined.
     after: Option<Key>,
     phase: Phase,
-    /// The digest and number of the snapshot's rows so far, to be compared with its header.
-    seen: (Digest, u64),
-    digest: Digest,
-    keys: u64,
+    /// The snapshot's rows so far, to be compared with its header.
+    seen: RowTotals,
+    /// The joined rows.
+    built: RowTotals,
     /// The local revision when the join began. Blocks merged after it are joined in the catch-up
     /// phase.
     base: u64,
@@ -202,8 +211,10 @@ impl SnapshotJoin {
     }
 
     pub(crate) fn of_mirror(
-        (database, revision): (DatabaseId, u64),
-        (head, goal): (SnapshotHead, Goal),
+        database: DatabaseId,
+        revision: u64,
+        head: SnapshotHead,
+        goal: Goal,
         is_in_place: bool,
     ) -> Self {
         Self {
@@ -232,9 +243,8 @@ impl SnapshotJoin {
             open: None,
             after: None,
             phase: Phase::Begin,
-            seen: (Digest::default(), 0),
-            digest: Digest::default(),
-            keys: 0,
+            seen: RowTotals::default(),
+            built: RowTotals::default(),
             base: revision,
             most_rows: MAX_JOIN_ROWS,
             duplicates: BTreeMap::new(),
@@ -326,7 +336,7 @@ impl SnapshotJoin {
             .run()?;
             if !self.their_vv.dominates(vv) {
                 for (key, row) in &rows {
-                    self.order.row((key, row), (vv, &self.their_vv), view)?;
+                    self.order.row(key, row, vv, &self.their_vv, view)?;
                 }
             }
             piece.writes.push(SnapshotWrite::Append(rows));
@@ -363,8 +373,8 @@ impl SnapshotJoin {
             vv: self.vv.clone(),
             heads: self.heads.iter().map(|(dot, head)| (*dot, *head)).collect(),
             replaces: self.purpose.replaces(),
-            digest: self.digest,
-            keys: self.keys,
+            digest: self.built.digest,
+            keys: self.built.keys,
         }
     }
 
@@ -379,7 +389,7 @@ impl SnapshotJoin {
         let (mirror, mut piece) = (Mirror { view, goal, merged }, JoinPiece::default());
         if !matches!(self.phase, Phase::CatchUp(_)) {
             let (rows, bytes) = (self.most_rows, MAX_JOIN_BYTES);
-            if self.load((view, merged), &mut piece, &mut Budget { rows, bytes })? {
+            if self.load(view, merged, &mut piece, &mut Budget { rows, bytes })? {
                 return Ok(piece);
             }
             self.complete().map_err(JoinError::Invalid)?;
@@ -398,7 +408,10 @@ impl SnapshotJoin {
             .replace(InPlace::default())
             .unwrap_or_default();
         let (meta, mut rows) = (view.state()?.meta, Vec::new());
-        let mut totals = (meta.digest, meta.keys);
+        let mut totals = RowTotals {
+            digest: meta.digest,
+            keys: meta.keys,
+        };
         for pair in pairs.pairs(&mirror).map_err(mirror_error)? {
             let (key, mine, theirs) = (&pair.key, &pair.mine, &pair.theirs);
             if let Some(dot) = theirs.dots().find(|it| !self.their_vv.covers(it)) {
@@ -407,21 +420,24 @@ impl SnapshotJoin {
             }
             let row = if goal == Goal::Join {
                 let row = Row::join(mine, merged, theirs, &self.their_vv);
-                let sides = [(mine, merged), (theirs, &self.their_vv)];
+                let sides = [
+                    JoinSide::new(mine, merged),
+                    JoinSide::new(theirs, &self.their_vv),
+                ];
                 (self.reissues).joined(key, &row, sides, &VersionVector::default());
                 if !self.their_vv.dominates(merged) {
-                    (self.order).row((key, &row), (merged, &self.their_vv), view)?;
+                    (self.order).row(key, &row, merged, &self.their_vv, view)?;
                 }
                 row
             } else {
                 theirs.clone()
             };
             if row != *mine {
-                replace_in_totals(&mut totals, key, mine, &row);
+                totals.replace(key, mine, &row);
                 rows.push(pair.write(row));
             }
         }
-        (self.digest, self.keys) = totals;
+        self.built = totals;
         piece.writes = vec![SnapshotWrite::Discard, SnapshotWrite::Patch(rows)];
         piece.joined = Some(self.joined());
         Ok(piece)
@@ -431,8 +447,8 @@ impl SnapshotJoin {
     fn totals(&self) -> Result<(), SnapshotError> {
         let total = |what| Err(SnapshotError::Total { what });
         match () {
-            () if self.seen.1 != self.head.keys => total("the number of keys"),
-            () if self.seen.0 != self.head.digest => total("the digest"),
+            () if self.seen.keys != self.head.keys => total("the number of keys"),
+            () if self.seen.digest != self.head.digest => total("the digest"),
             () => Ok(()),
         }
     }
@@ -468,7 +484,8 @@ impl SnapshotJoin {
     /// snapshot.
     fn load<V: View>(
         &mut self,
-        (view, merged): (&V, &VersionVector),
+        view: &V,
+        merged: &VersionVector,
         piece: &mut JoinPiece,
         budget: &mut Budget,
     ) -> Result<bool, JoinError<V::Error>> {
@@ -584,10 +601,12 @@ impl SnapshotJoin {
         for key in keys {
             let (mine, built) = (view.row(&key)?, view.built(&key)?);
             let joined = Row::join(&mine, vv, &built, &self.their_vv);
-            self.reissues
-                .joined(&key, &joined, [(&mine, vv), (&built, &self.their_vv)], vv);
-            self.order
-                .row((&key, &joined), (vv, &self.their_vv), view)?;
+            let sides = [
+                JoinSide::new(&mine, vv),
+                JoinSide::new(&built, &self.their_vv),
+            ];
+            self.reissues.joined(&key, &joined, sides, vv);
+            self.order.row(&key, &joined, vv, &self.their_vv, view)?;
             let known: BTreeSet<Dot> = built.dots().collect();
             for sibling in joined
                 .siblings()
@@ -602,9 +621,7 @@ impl SnapshotJoin {
                 }
             }
             let stored = built.siblings().iter().map(Dropped::of).collect();
-            let mut totals = (self.digest, self.keys);
-            replace_in_totals(&mut totals, &key, &built, &joined);
-            (self.digest, self.keys) = totals;
+            self.built.replace(&key, &built, &joined);
             rows.push(RowWrite::replacing(key, stored, joined));
         }
         if !rows.is_empty() {
@@ -640,7 +657,7 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
                 budget.spend(0);
                 if self
                     .join
-                    .load((self.view, self.vv), self.piece, &mut budget)?
+                    .load(self.view, self.vv, self.piece, &mut budget)?
                 {
                     continue;
                 }
@@ -662,7 +679,7 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
                         self.join.rows.push_front((key, row));
                         return Ok(false);
                     }
-                    self.join.seen.1 += u64::from(!key.is_reserved());
+                    self.join.seen.keys += u64::from(!key.is_reserved());
                     self.join.open = Some(Open {
                         key,
                         siblings: Vec::new(),
@@ -710,7 +727,7 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
                     what: "siblings",
                 }));
             }
-            self.join.seen.0.add(sibling.check);
+            self.join.seen.digest.add(sibling.check);
             let value = sibling
                 .value
                 .take_if(|value| value.len() > MAX_ROW_VALUE_BYTES);
@@ -771,7 +788,10 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
 
     fn join_rows(&mut self, key: &Key, mine: &Row, theirs: &Row) -> Row {
         let joined = Row::join(mine, self.vv, theirs, &self.join.their_vv);
-        let sides = [(mine, self.vv), (theirs, &self.join.their_vv)];
+        let sides = [
+            JoinSide::new(mine, self.vv),
+            JoinSide::new(theirs, &self.join.their_vv),
+        ];
         self.join
             .reissues
             .joined(key, &joined, sides, &VersionVector::default());
@@ -781,7 +801,7 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
     fn append(&mut self, key: Key, row: Row, apart: &BTreeSet<Dot>, budget: &mut Budget) {
         let mut bytes = 0;
         for sibling in row.siblings() {
-            self.join.digest.add(sibling.check);
+            self.join.built.digest.add(sibling.check);
             if sibling.value.is_none() && !apart.contains(&sibling.dot) {
                 bytes += usize::try_from(sibling.len).unwrap_or(usize::MAX);
                 self.piece.writes.push(SnapshotWrite::Copy {
@@ -793,7 +813,7 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
         budget.spend(bytes);
         self.join.after = Some(key.clone());
         if !row.is_empty() {
-            self.join.keys += u64::from(!key.is_reserved());
+            self.join.built.keys += u64::from(!key.is_reserved());
             self.rows.push((key, row));
         }
     }

@@ -22,7 +22,7 @@ use crate::data::row::Digest;
 use crate::util::mutation::{Mutation, active};
 
 pub use codec::{Chunk, chunk_hash};
-pub(crate) use join::replace_in_totals;
+pub(crate) use join::RowTotals;
 pub use join::{JoinError, JoinPiece, Joined, SnapshotJoin};
 pub use purpose::Purpose;
 pub use read::{Piece, SnapshotReadError, read_piece, snapshot_head};
