@@ -93,14 +93,14 @@ pub mod internal {
     };
     pub use crate::edge::switch::{Switch, SwitchPlan, is_built};
     pub use crate::edge::unsent::{obstacles, unsent_blocks};
-    pub use crate::format::ages::read_ages;
+    pub use crate::format::ages::{RequestAge, read_ages};
     pub use crate::format::shared_values::{
         omits_values, read_retained_bytes, read_retained_key, restore_block, retained_bytes_key,
         retained_prefix, write_block,
     };
     pub use crate::health::subscriptions::apply_subscriptions;
     pub use crate::list::conflict::is_conflict;
-    pub use crate::list::gaps::{MIN_GAP_TOMBSTONES, PinnedGaps, RowGaps};
+    pub use crate::list::gaps::{DeletedRow, MIN_GAP_TOMBSTONES, PinnedGaps, RowGaps};
     pub use crate::purge::late::{Late, LateSearch};
     pub use crate::replication::access::groups::{
         GroupRules, StreamNumber, Subscribers, group_rules, set_group_rules,

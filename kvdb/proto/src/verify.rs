@@ -268,6 +268,13 @@ fn row<V: View>(
     Ok(())
 }
 
+/// A block that waits for its batch to be verified, with the log entry that names it.
+struct UnverifiedBlock {
+    entry: LogEntry,
+    hash: crdt::BlockHash,
+    bytes: Bytes,
+}
+
 /// Verifies the retained blocks in log order.
 struct History<'a> {
     state: &'a ReplicaState,
@@ -276,7 +283,7 @@ struct History<'a> {
     next: BTreeMap<ReplicaId, u64>,
     /// The blocks read so far that no later block has as a parent. At the end, each must be a head.
     ends: BTreeSet<Dot>,
-    batch: Vec<(LogEntry, crdt::BlockHash, Bytes)>,
+    batch: Vec<UnverifiedBlock>,
     bytes: usize,
 }
 
@@ -300,7 +307,11 @@ impl History<'_> {
                 Some(block) => {
                     verified.blocks += 1;
                     self.bytes += block.bytes.len();
-                    self.batch.push((entry, block.hash, block.bytes));
+                    self.batch.push(UnverifiedBlock {
+                        entry,
+                        hash: block.hash,
+                        bytes: block.bytes,
+                    });
                 }
                 // A catch-up has raised the floor, so the store no longer keeps the block's large values.
                 None if self.state.floors.covers(&entry.dot) => {}
@@ -315,11 +326,12 @@ impl History<'_> {
 
     fn judge<V: View>(&mut self, view: &V, verified: &mut Verified) -> Result<(), V::Error> {
         self.bytes = 0;
-        let (names, bytes): (Vec<_>, Vec<_>) = std::mem::take(&mut self.batch)
-            .into_iter()
-            .map(|(entry, hash, bytes)| ((entry, hash), bytes))
-            .unzip();
-        for ((entry, hash), verdict) in names
+        let mut batch = std::mem::take(&mut self.batch);
+        let bytes: Vec<_> = batch
+            .iter_mut()
+            .map(|it| std::mem::take(&mut it.bytes))
+            .collect();
+        for (UnverifiedBlock { entry, hash, .. }, verdict) in batch
             .into_iter()
             .zip(Block::verify_all(bytes, self.verifier))
         {

@@ -18,7 +18,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use crdt::ballots::Ballots;
 use crdt::internal::{
-    Action, Manifest, Origin, Write, WriteOp, handle_writes, set_site, switch_steps,
+    Action, ListedOriginal, Manifest, Origin, QueuedWrite, Write, WriteOp, handle_writes, set_site,
+    switch_steps,
 };
 use crdt::snapshot::{Purpose, SnapshotJoin, read_piece, snapshot_head};
 use crdt::testing::{FakeSigner, MemoryStore};
@@ -159,15 +160,15 @@ impl Node {
     }
 
     fn batch(&mut self, request: Option<RequestId>, ops: Vec<WriteOp>) -> OpOutcome {
-        let writes = vec![(
-            Token(0),
-            Write {
+        let writes = vec![QueuedWrite {
+            token: Token(0),
+            write: Write {
                 request,
                 ops,
                 origin: Origin::Edge,
                 ..Write::default()
             },
-        )];
+        }];
         let ((), effects) =
             self.turn(|it, env, view, turn| handle_writes(it, writes, env, view, turn).unwrap());
         let outcome = |effect| match effect {
@@ -245,8 +246,17 @@ impl Node {
                 signer: &FakeSigner([self.number; 32]),
                 random: &mut || self.random.random(),
             };
-            let (last, view) = ((joined, piece.writes), self.store.view(&DB).unwrap());
-            let steps = switch_steps(&mut self.replica, join, last, false, env, &view).unwrap();
+            let view = self.store.view(&DB).unwrap();
+            let steps = switch_steps(
+                &mut self.replica,
+                join,
+                joined,
+                piece.writes,
+                false,
+                env,
+                &view,
+            )
+            .unwrap();
             Step::commit_all(steps.into(), &mut self.store, Durability::Sync).unwrap();
             // A crash may follow at once.
             if purpose.replaces() || self.random.random() {
@@ -661,7 +671,7 @@ fn block_may_record_only_its_own_sites_requests() {
     assert_eq!(permitted, [false, false, true]);
 }
 
-fn manifest_of(originals: &[(Dot, bool)]) -> Block {
+fn manifest_of(originals: &[ListedOriginal]) -> Block {
     let draft = Draft {
         database: *DB,
         author: Author {
@@ -682,7 +692,12 @@ fn manifest_affects_neither_other_keys_nor_later_writes() {
     let [mut holder, ..] = nodes(0);
     holder.write("/out/a", put("outside"));
     let replica = holder.blocks()[0].dot().replica;
-    let originals: Vec<_> = (1..9).map(|seq| (Dot { replica, seq }, false)).collect();
+    let originals: Vec<_> = (1..9)
+        .map(|seq| ListedOriginal {
+            dot: Dot { replica, seq },
+            is_carried: false,
+        })
+        .collect();
     let forged = manifest_of(&originals);
     assert_eq!(
         ["/in", "/in/a", "/i"].map(|it| scope(it).permits(&forged)),
@@ -836,14 +851,12 @@ fn quota_admits_a_long_rebase_whose_live_and_dead_originals_alternate() {
     till.write("/in/a", put("v"));
     till.rebase(&holder, "/in");
     let reissue = till.blocks().pop().unwrap();
-    let originals = (1 << 40..).map(|seq| {
-        (
-            Dot {
-                seq,
-                ..reissue.dot()
-            },
-            seq % 2 == 0,
-        )
+    let originals = (1 << 40..).map(|seq| ListedOriginal {
+        dot: Dot {
+            seq,
+            ..reissue.dot()
+        },
+        is_carried: seq % 2 == 0,
     });
     let manifest = manifest_of(&originals.take(Manifest::MAX_ORIGINALS).collect::<Vec<_>>());
     let (mut quota, peer) = (

@@ -16,6 +16,13 @@ const STEP_BLOCKS: usize = 256;
 /// Ranges of missing blocks that an error lists.
 const MAX_LISTED_GAPS: usize = 8;
 
+/// A block whose author may not write. Sorts by dot first, so that an error names the lowest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Unvouched {
+    dot: Dot,
+    author: Option<PeerId>,
+}
+
 /// One pass over a file.
 #[derive(Debug)]
 pub struct CarImport<R> {
@@ -25,7 +32,7 @@ pub struct CarImport<R> {
     me: PeerId,
     policy: Arc<Policy>,
     /// Blocks whose authors may not write. Each stays here until a later block links to it; any that remain fail the import.
-    unvouched: BTreeMap<BlockHash, (Dot, Option<PeerId>)>,
+    unvouched: BTreeMap<BlockHash, Unvouched>,
     new_writers: usize,
     missing: u64,
     gaps: Vec<String>,
@@ -74,7 +81,9 @@ impl<R: Read> CarImport<R> {
             let blocks = blocks.collect::<Result<Vec<_>, _>>()?;
             blocks.iter().try_for_each(|it| self.admit(it))?;
             let is_over = blocks.is_empty() || self.unvouched.len() > MAX_NEW_WRITERS;
-            if is_over && let Some((dot, author)) = self.unvouched.values().min().copied() {
+            if is_over
+                && let Some(Unvouched { dot, author }) = self.unvouched.values().min().copied()
+            {
                 return Err(CarError::Author { dot, author });
             } else if self.missing == 0 {
                 return Ok(blocks);
@@ -99,7 +108,8 @@ impl<R: Read> CarImport<R> {
         // A node is not on its own allow list, so its own blocks need an exception. In a shared database it is on the list of subscribers.
         let is_own = author == Some(self.me) && !self.policy.rules.groups.is_shared(&database);
         if !is_own && !self.policy.counts(block) {
-            self.unvouched.insert(block.hash(), (dot, author));
+            self.unvouched
+                .insert(block.hash(), Unvouched { dot, author });
         }
         let (writers, seq) = (known.len(), dot.seq - 1);
         for needed in [Dot { seq, ..dot }].into_iter().chain(block.builds_on()) {

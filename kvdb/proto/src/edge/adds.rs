@@ -75,7 +75,8 @@ impl<'a, V: View> Adds<'a, V> {
     /// Collects the puts for an add-only key. `values` are the old copy's values that the current copy has never seen, winner last.
     pub(super) fn offer(
         &mut self,
-        (key, current): (&Key, &Row),
+        key: &Key,
+        current: &Row,
         values: &[&Sibling],
         all: &Manifests,
     ) -> Result<(), RebaseError> {
@@ -122,7 +123,9 @@ impl<'a, V: View> Adds<'a, V> {
     /// the site delivered them.
     pub(super) fn missing(
         &self,
-        (key, current, is_add_only): (&Key, &Row, bool),
+        key: &Key,
+        current: &Row,
+        is_add_only: bool,
         values: &[&Sibling],
         all: &Manifests,
     ) -> Result<Vec<Dot>, RebaseError> {

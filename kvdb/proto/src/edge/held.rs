@@ -31,6 +31,13 @@ const MAX_EARLIER_HASHES: usize = 1 << 18;
 /// The memory limit for the results of one search.
 const SEARCH_BYTES: usize = 32 << 20;
 
+/// An encoded manifest that only the old copy had.
+#[derive(Debug)]
+pub(super) struct LostManifest {
+    pub(super) writer: ReplicaId,
+    pub(super) bytes: Bytes,
+}
+
 /// What one rebase has discarded.
 #[derive(Debug, Default)]
 pub struct Discarded {
@@ -38,8 +45,7 @@ pub struct Discarded {
     pub(super) lost: VersionVector,
     /// The new copy's version vector.
     pub(super) kept: VersionVector,
-    /// The manifests that only the old copy had.
-    pub(super) manifests: Vec<(ReplicaId, Bytes)>,
+    pub(super) manifests: Vec<LostManifest>,
     /// Hashes of the exported keys and of the evicted values.
     pub(super) exported: BTreeSet<[u8; 8]>,
 }
@@ -77,8 +83,8 @@ impl Discarded {
             }
         }
         writer.array(self.manifests.len());
-        for (id, manifest) in &self.manifests {
-            writer.bytes(&id.0).bytes(manifest);
+        for manifest in &self.manifests {
+            writer.bytes(&manifest.writer.0).bytes(&manifest.bytes);
         }
         for key in &self.exported {
             writer.bytes(key);
@@ -97,9 +103,10 @@ impl Discarded {
             }
         }
         for _ in 0..reader.array("manifests", reader.left())? {
-            let id = ReplicaId(reader.bytes_of("a writer")?);
-            this.manifests
-                .push((id, reader.bytes("a manifest", MAX_VALUE_BYTES)?));
+            this.manifests.push(LostManifest {
+                writer: ReplicaId(reader.bytes_of("a writer")?),
+                bytes: reader.bytes("a manifest", MAX_VALUE_BYTES)?,
+            });
         }
         while reader.left() > 0 {
             this.exported.insert(reader.bytes_of("a key")?);
@@ -108,13 +115,21 @@ impl Discarded {
     }
 }
 
+/// What the result of a search for deleted values depends on.
+#[derive(Debug, PartialEq, Eq)]
+struct SearchInputs {
+    /// The merged blocks that may contain a deleted value.
+    arrived: VersionVector,
+    scope: Option<Scope>,
+}
+
 /// The held deletes of one database.
 #[derive(Debug, Default)]
 pub struct HeldDeletes {
     rebases: Vec<Discarded>,
     manifests: Manifests,
-    /// The inputs of the last search, if it found nothing: the merged blocks that may contain a deleted value, and the grant.
-    searched: Option<(VersionVector, Option<Scope>)>,
+    /// The inputs of the last search, if it found nothing.
+    searched: Option<SearchInputs>,
 }
 
 impl HeldDeletes {
@@ -211,8 +226,8 @@ impl HeldDeletes {
             }
         }
 
-        for (writer, manifest) in &rebase.manifests {
-            self.manifests.add(*writer, manifest.clone());
+        for manifest in &rebase.manifests {
+            self.manifests.add(manifest.writer, manifest.bytes.clone());
         }
         self.rebases
             .extend((!rebase.lost.is_empty()).then_some(rebase));
@@ -247,7 +262,10 @@ impl HeldDeletes {
             let relevant = lost.unwrap_or(0).max(self.manifests.last_concerned(id));
             arrived.raise(*id, relevant.min(entry.seq));
         }
-        let inputs = Some((arrived, scope.cloned()));
+        let inputs = Some(SearchInputs {
+            arrived,
+            scope: scope.cloned(),
+        });
         let (mut ops, mut excluded, mut bytes) = (Vec::new(), Vec::new(), 0);
         if self.is_empty() || self.searched == inputs {
             return Ok(Default::default());

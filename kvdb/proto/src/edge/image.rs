@@ -497,6 +497,13 @@ impl ImagePlan {
     }
 }
 
+/// A stored record of an image.
+struct ImageEntry {
+    /// Its key, without the list and the database.
+    suffix: Vec<u8>,
+    value: Bytes,
+}
+
 /// Reads an image.
 pub(super) struct Image<'a>(Peekable<super::records::RecordScan<'a>>);
 
@@ -506,18 +513,21 @@ impl<'a> Image<'a> {
         database: &DatabaseId,
     ) -> Result<(Header, Self), RebaseError> {
         let mut this = Self(records.scan(List::Image.key(database, &[])).peekable());
-        let (_, header) = this
+        let header = this
             .next(|it| it == [HEADER])?
             .ok_or("the image is incomplete")?;
-        let mut header = Header::decode(&header)?.0;
-        if let Some((_, prefixes)) = this.next(|it| it == ADD_ONLY)? {
-            let mut reader = Reader::new(prefixes);
+        let mut header = Header::decode(&header.value)?.0;
+        if let Some(prefixes) = this.next(|it| it == ADD_ONLY)? {
+            let mut reader = Reader::new(prefixes.value);
             header.scope.add_only = read_prefixes(&mut reader)?;
             while reader.left() > 0 {
                 header.site.insert(reader.bytes_of("a public key")?);
             }
         }
-        if let Some(mut reader) = this.next(|it| it == SWITCH)?.map(|it| Reader::new(it.1)) {
+        if let Some(mut reader) = this
+            .next(|it| it == SWITCH)?
+            .map(|it| Reader::new(it.value))
+        {
             header.revision = Some(reader.uint("a revision")?);
             if reader.left() > 0 {
                 header.in_place = Some(WallTime(reader.uint("a time")?));
@@ -530,7 +540,7 @@ impl<'a> Image<'a> {
     fn next(
         &mut self,
         is_wanted: impl Fn(&[u8]) -> bool,
-    ) -> Result<Option<(Vec<u8>, Bytes)>, RebaseError> {
+    ) -> Result<Option<ImageEntry>, RebaseError> {
         let suffix = |key: &[u8]| {
             key.get(1 + size_of::<DatabaseId>()..)
                 .unwrap_or_default()
@@ -539,7 +549,10 @@ impl<'a> Image<'a> {
         let next = self
             .0
             .next_if(|it| it.as_ref().map_or(true, |(key, _)| is_wanted(&suffix(key))));
-        Ok(next.transpose()?.map(|(key, value)| (suffix(&key), value)))
+        Ok(next.transpose()?.map(|(key, value)| ImageEntry {
+            suffix: suffix(&key),
+            value,
+        }))
     }
 
     pub(super) fn next_row(
@@ -551,7 +564,7 @@ impl<'a> Image<'a> {
             |suffix: &[u8]| key_of(suffix).is_some_and(|it| it.map_or(true, |it| is_wanted(&it)));
         let Some((key, bytes)) = self
             .next(wanted)?
-            .and_then(|(suffix, it)| Some((key_of(&suffix)?, it)))
+            .and_then(|it| Some((key_of(&it.suffix)?, it.value)))
         else {
             return Ok(None);
         };
@@ -569,19 +582,19 @@ impl<'a> Image<'a> {
         let mut strays = strays.into_iter().flatten().peekable();
         let mut next = move || {
             let limit = strays.peek().and_then(|it| it.as_ref().ok());
-            if let Some(saved) = self.next_row(|key| limit.is_none_or(|it| *key <= it.0))? {
-                strays.next_if(|it| it.as_ref().is_ok_and(|it| it.0 == saved.0));
+            if let Some(saved) = self.next_row(|key| limit.is_none_or(|it| *key <= it.key))? {
+                strays.next_if(|it| it.as_ref().is_ok_and(|it| it.key == saved.0));
                 return Ok(Some(saved));
             }
             let stray = strays.next().transpose()?;
-            Ok(stray.map(|(key, [_, it])| (key, ImageRow::of(it))))
+            Ok(stray.map(|it| (it.key, ImageRow::of(it.strays))))
         };
         Ok(std::iter::from_fn(move || next().transpose()))
     }
 
     /// The next request record. Call this only after reading the last row.
     pub(super) fn next_record(&mut self) -> Result<Option<Record>, RebaseError> {
-        let Some(mut reader) = self.next(|_| true)?.map(|it| Reader::new(it.1)) else {
+        let Some(mut reader) = self.next(|_| true)?.map(|it| Reader::new(it.value)) else {
             return Ok(None);
         };
         let mut record = Record {

@@ -39,7 +39,8 @@ fn are_twins(all: &Manifests, key: &Key, a: Dot, b: Dot) -> bool {
 
 /// Finds the value of `dot` in a stored row, even if a rebase has given it another dot.
 pub(super) fn find_value(
-    (key, row): (&Key, &Row),
+    key: &Key,
+    row: &Row,
     dot: Dot,
     all: &Manifests,
     view: &impl View,
@@ -104,7 +105,7 @@ impl<'a, V: View> Planner<'a, V> {
             }
             self.mirror.fill(key, &mut it)?;
             if it.value.is_none() {
-                let twin = find_value((key, old), it.dot, &self.manifests, self.mirror.view)?;
+                let twin = find_value(key, old, it.dot, &self.manifests, self.mirror.view)?;
                 let twin = twin.map(|value| Sibling::of(key, it.dot, it.stamp, value, it.expiry));
                 it = twin.filter(|twin| twin.check == it.check).unwrap_or(it);
             }
@@ -193,7 +194,8 @@ fn size(key: &Key, row: &Row) -> usize {
 
 /// The next rows of the patch. Writing them is idempotent until the first reissue is merged.
 pub(super) fn next_patch(
-    (records, database): (&dyn Records, DatabaseId),
+    records: &dyn Records,
+    database: DatabaseId,
     after: Option<&Key>,
     view: &impl View,
 ) -> Result<Rows, RebaseError> {
@@ -242,11 +244,18 @@ pub(super) fn split(row: &Row, merged: &VersionVector) -> [Row; 2] {
     [true, false].map(|is_merged| retained(row, |it| merged.covers(&it.dot) == is_merged))
 }
 
-/// The keys with a stray, each with its [`split`] row.
+/// A stored row with a stray, [`split`] into its two parts.
+pub(super) struct StrayRow {
+    pub(super) key: Key,
+    merged: Row,
+    pub(super) strays: Row,
+}
+
+/// The rows with a stray.
 pub(super) fn strays<'a, V: View>(
     view: &'a V,
     after: Option<&Key>,
-) -> Result<impl Iterator<Item = Result<(Key, [Row; 2]), RebaseError>> + use<'a, V>, RebaseError> {
+) -> Result<impl Iterator<Item = Result<StrayRow, RebaseError>> + use<'a, V>, RebaseError> {
     let (merged, mut range) = (view.state()?.merged(), KeyRange::of(&Prefix::root()));
     if let Some(key) = after {
         range.start_from(Bound::Excluded(key.as_bytes()));
@@ -254,19 +263,36 @@ pub(super) fn strays<'a, V: View>(
     let rows = view.scan(range, Order::Ascending, Projection::Rows);
     Ok(rows.filter_map(move |found| match found {
         Ok((_, row)) if row.dots().all(|it| merged.covers(&it)) => None,
-        Ok((key, row)) => Some(Ok((key, split(&row, &merged)))),
+        Ok((key, row)) => {
+            let [merged, strays] = split(&row, &merged);
+            Some(Ok(StrayRow {
+                key,
+                merged,
+                strays,
+            }))
+        }
         Err(error) => Some(Err(error.into())),
     }))
 }
 
-/// The dot and the stamp of each reissue at a key.
-pub(super) type Reissued = BTreeMap<Key, Vec<(Dot, Stamp)>>;
+/// A put that a rebase has reissued. It has a new dot, but the stamp of the stray that it replaces.
+#[derive(Debug)]
+pub(super) struct ReissuedPut {
+    pub(super) dot: Dot,
+    pub(super) stamp: Stamp,
+}
+
+/// The reissues at each key.
+pub(super) type Reissued = BTreeMap<Key, Vec<ReissuedPut>>;
 
 /// The rows of reissued keys, without the strays that the reissues replace.
 pub(super) fn without_strays(puts: Reissued, view: &impl View) -> Result<Rows, RebaseError> {
     let (merged, mut rows) = (view.state()?.merged(), Vec::new());
     for (key, puts) in puts {
-        let is_reissued = |stamp| puts.iter().any(|it| merged.covers(&it.0) && it.1 == stamp);
+        let is_reissued = |stamp| {
+            puts.iter()
+                .any(|it| merged.covers(&it.dot) && it.stamp == stamp)
+        };
         let stored = view.row(&key)?;
         let row = retained(&stored, |it| {
             merged.covers(&it.dot) || !is_reissued(it.stamp)
@@ -278,14 +304,19 @@ pub(super) fn without_strays(puts: Reissued, view: &impl View) -> Result<Rows, R
 
 /// Copies the next strays that were not reissued into the image, and returns their rows without them.
 pub(super) fn next_sweep(
-    (records, database): (&dyn Records, DatabaseId),
+    records: &dyn Records,
+    database: DatabaseId,
     after: Option<&Key>,
     view: &impl View,
 ) -> Result<Rows, RebaseError> {
     let (mut all, mut update) = (strays(view, after)?, Update::new(records, database));
     let (mut rows, mut bytes) = (Vec::new(), 0);
     while bytes < COMMIT_BYTES
-        && let Some((key, [row, stray])) = all.next().transpose()?
+        && let Some(StrayRow {
+            key,
+            merged,
+            strays,
+        }) = all.next().transpose()?
     {
         let name = List::Image.key(&database, &row_suffix(&key));
         let saved = records
@@ -294,11 +325,11 @@ pub(super) fn next_sweep(
             .transpose()?
             .filter(|it| it.0 == name);
         let mut saved = ImageRow::decode(saved.unwrap_or_default().1)?;
-        let others = retained(&saved.row, |it| stray.dots().all(|dot| dot != it.dot));
-        saved.row = union(&others, &with_values(&key, &stray, view)?);
+        let others = retained(&saved.row, |it| strays.dots().all(|dot| dot != it.dot));
+        saved.row = union(&others, &with_values(&key, &strays, view)?);
         bytes += size(&key, &saved.row);
         update.put_last(List::Image, &row_suffix(&key), saved.encode());
-        rows.push((key, row));
+        rows.push((key, merged));
     }
     update.flush()?;
     Ok(rows)

@@ -5,7 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::internal::{
-    Fate, Manifest, Manifests, Omitted, OmittedValue, encloses, greatest, key_hash, updates_id,
+    Fate, ListedOriginal, Manifest, Manifests, Omitted, OmittedValue, encloses, greatest, key_hash,
+    updates_id,
 };
 use crdt::limits::{MAX_OP_SUPERSEDED, MAX_UINT, MAX_WRITER_SIBLINGS};
 use crdt::{
@@ -16,7 +17,7 @@ use crdt::{
 use super::adds::Adds;
 use super::eviction::list::EvictedList;
 use super::excluded::{ExcludedWrite, is_subtotal};
-use super::held::Discarded;
+use super::held::{Discarded, LostManifest};
 use super::image::{Header, Image, Record};
 use super::in_place::{find_value, split};
 use super::omissions::Omissions;
@@ -40,6 +41,9 @@ pub(super) fn weight(op: &Op) -> usize {
     };
     OVERHEAD_BYTES + op.key.as_bytes().len() + value + 32 * op.superseded.len()
 }
+
+/// Receives the difference at each key.
+type DifferenceVisitor<'a> = dyn FnMut(&Key, Difference<'_>) -> Result<(), RebaseError> + 'a;
 
 /// How a key's old row differs from its current one.
 struct Difference<'a> {
@@ -215,8 +219,14 @@ impl<'a, V: View> Rebase<'a, V> {
             if found.alive.is_empty() && !found.removed.is_empty() {
                 report(None, is_foreign.then(|| found.removed.clone()), 0)?;
             }
-            let granted = (key, found.current, scope.add_only.covers(key));
-            let missing = adds.missing(granted, &found.unknown(), found.manifests)?;
+            let is_add_only = scope.add_only.covers(key);
+            let missing = adds.missing(
+                key,
+                found.current,
+                is_add_only,
+                &found.unknown(),
+                found.manifests,
+            )?;
             found.alive.retain(|it| missing.contains(&it.sibling.dot));
             let with_value = found.touched.into_iter().filter(|it| it.sibling.is_some());
             for MissingTouch {
@@ -254,7 +264,12 @@ impl<'a, V: View> Rebase<'a, V> {
             lost: self.old.merged.beyond(&self.current),
             kept: self.current.clone(),
             manifests: lost
-                .filter_map(|it| Some((it.dot.replica, it.value.clone()?)))
+                .filter_map(|it| {
+                    Some(LostManifest {
+                        writer: it.dot.replica,
+                        bytes: it.value.clone()?,
+                    })
+                })
                 .collect(),
             exported: BTreeSet::new(),
         };
@@ -341,7 +356,8 @@ impl<'a, V: View> Rebase<'a, V> {
     /// The next deletes and touches of omitted values, for the keys after `last`. Advances `last`. Repeating these blocks is harmless.
     pub(super) fn next_omitted_blocks(
         &self,
-        (last, max_bytes): (&mut Option<Key>, usize),
+        last: &mut Option<Key>,
+        max_bytes: usize,
         env: &mut Env<'_>,
     ) -> Result<Vec<Block>, RebaseError> {
         // A block has only one op for each key.
@@ -494,7 +510,7 @@ impl<'a, V: View> Rebase<'a, V> {
     fn compare(
         &self,
         prefixes: &BTreeSet<Prefix>,
-        visit: &mut dyn FnMut(&Key, Difference<'_>) -> Result<(), RebaseError>,
+        visit: &mut DifferenceVisitor<'_>,
     ) -> Result<Image<'a>, RebaseError> {
         let (_, mut image) = Image::open(self.records, &self.old.database)?;
         for found in image.rows(&self.old, self.view)? {
@@ -504,7 +520,7 @@ impl<'a, V: View> Rebase<'a, V> {
             }
             let (stored, mut old) = (self.view.row(&key)?, row.siblings().to_vec());
             for it in old.iter_mut().filter(|it| it.value.is_none()) {
-                it.value = find_value((&key, &stored), it.dot, &self.manifests, self.view)?;
+                it.value = find_value(&key, &stored, it.dot, &self.manifests, self.view)?;
             }
             let new = union(&split(&stored, &self.current)[0], &omitted);
             visit(
@@ -592,7 +608,10 @@ impl<'a, V: View> Rebase<'a, V> {
         let is_carried = |it: &Remains| !(it.puts.is_empty() && it.records.is_empty());
         let listed: Vec<_> = originals
             .iter()
-            .map(|(dot, it)| (*dot, is_carried(it)))
+            .map(|(dot, it)| ListedOriginal {
+                dot: *dot,
+                is_carried: is_carried(it),
+            })
             .collect();
         let ops = vec![Manifest::op(prefixes, &listed)];
         let mut blocks = vec![Block::seal(
@@ -637,7 +656,7 @@ impl<'a, V: View> Rebase<'a, V> {
         let (mut ops, mut bytes) = (Vec::new(), 0);
         let mut image = self.compare(&prefixes.cloned().collect(), &mut |key, mut found| {
             if !scope.covers(key) {
-                return adds.offer((key, found.current), &found.unknown(), found.manifests);
+                return adds.offer(key, found.current, &found.unknown(), found.manifests);
             }
             found.retain(false);
             let touch = found.touched.first();

@@ -8,7 +8,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::eviction::Eviction;
 use crate::PeerId;
-use crate::engine::machine::Engine;
+use crate::engine::machine::{Engine, RebaseSpace};
 use crate::replication::access::{Access, AccessRules, LocalRole, Policy};
 
 /// What a replica may write in one database. The default permits nothing.
@@ -132,7 +132,10 @@ pub fn follow_edge_rules<S: crdt::Store>(engine: &mut Engine<S>, policy: &Policy
     engine.rebase_bytes.clear();
     engine
         .rebase_bytes
-        .extend(evicted.map(|(id, it)| (*id, it.rebase_bytes)));
+        .extend(evicted.map(|(id, it)| RebaseSpace {
+            database: *id,
+            bytes: it.rebase_bytes,
+        }));
 }
 
 /// Whether other replicas may have attempts of this node's requests. A rebase needs the unsent blocks to match them.

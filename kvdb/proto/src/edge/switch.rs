@@ -10,7 +10,7 @@ use crdt::{Block, Change, DatabaseId, Env, Key, Source, Store, VersionVector, Vi
 
 use super::held::HeldDeletes;
 use super::image::{Image, ImagePlan};
-use super::in_place::{Reissued, next_patch, next_sweep, without_strays};
+use super::in_place::{Reissued, ReissuedPut, next_patch, next_sweep, without_strays};
 use super::omissions::Omissions;
 use super::rebase::{Rebase, RebaseError};
 use super::records::{CopyRecord, List, Records, Update};
@@ -127,7 +127,7 @@ impl Switch {
         };
         self.next = match &self.next {
             Step::SaveImage(plan, revision) => {
-                self.save_image(engine, records, plan, (env.signer.public_key(), *revision))?;
+                self.save_image(engine, records, plan, env.signer.public_key(), *revision)?;
                 Step::Replace
             }
             Step::Replace => {
@@ -137,7 +137,7 @@ impl Switch {
             }
             Step::Resume => self.resume(records, &view)?,
             Step::Patch(after) => {
-                rows = next_patch((records, database), after.as_ref(), &view)?;
+                rows = next_patch(records, database, after.as_ref(), &view)?;
                 if let Some((last, _)) = rows.last() {
                     Step::Patch(Some(last.clone()))
                 } else {
@@ -159,7 +159,7 @@ impl Switch {
             Step::ReissueOmitted(after) => {
                 let mut last = after.clone();
                 self.sealed = rebase()?
-                    .next_omitted_blocks((&mut last, PASS_BYTES), sealing)?
+                    .next_omitted_blocks(&mut last, PASS_BYTES, sealing)?
                     .into();
                 if self.sealed.is_empty() {
                     Step::Sweep(None)
@@ -168,7 +168,7 @@ impl Switch {
                 }
             }
             Step::Sweep(after) => {
-                rows = next_sweep((records, database), after.as_ref(), &view)?;
+                rows = next_sweep(records, database, after.as_ref(), &view)?;
                 rows.last()
                     .map_or(Step::Conclude, |it| Step::Sweep(Some(it.0.clone())))
             }
@@ -208,7 +208,8 @@ impl Switch {
         engine: &Engine<S>,
         records: &dyn Records,
         SwitchPlan { scope, fleet }: &SwitchPlan,
-        (me, revision): ([u8; 32], u64),
+        me: [u8; 32],
+        revision: u64,
     ) -> Result<(), RebaseError> {
         let (database, view) = (self.database, engine.store().view(&self.database)?);
         let new = engine
@@ -238,7 +239,7 @@ impl Switch {
             fleet: new.clone(),
         };
         plan.complete(&mut update, &view, revision)?;
-        while record.count_dropped(&view, (&me, new))? {}
+        while record.count_dropped(&view, &me, new)? {}
         Omissions::follow_in(&mut update, &mut record, &scope.add_only, &view)?;
         record.is_rebasing = true;
         update.commit(&record)
@@ -273,7 +274,10 @@ impl Switch {
                     .filter(|it| it.change != Change::Tombstone);
                 for put in puts {
                     let at_key = self.reissued.entry(put.key.clone()).or_default();
-                    at_key.push((block.dot(), block.stamp()));
+                    at_key.push(ReissuedPut {
+                        dot: block.dot(),
+                        stamp: block.stamp(),
+                    });
                 }
             }
         }

@@ -37,12 +37,18 @@ pub enum Pressure {
     Full,
 }
 
+/// The rules that the last compaction applied, and the bytes that it kept.
+#[derive(Debug, Clone, Copy)]
+struct LastCompaction {
+    retention: Retention,
+    kept_bytes: u64,
+}
+
 /// One open database's history as of its last compaction.
 #[derive(Debug, Clone, Copy)]
 pub struct Growth {
     unreplicated: UnreplicatedBytes,
-    /// The rules that the last compaction applied, and the bytes that it kept.
-    last: Option<(Retention, u64)>,
+    last: Option<LastCompaction>,
     /// How many quarters of the hard limit were in use at the last warning check.
     quarters: u64,
 }
@@ -60,7 +66,10 @@ impl Growth {
     /// Records a compaction.
     pub fn compacted(&mut self, retention: Retention, kept_bytes: u64, unreplicated_bytes: u64) {
         self.unreplicated = UnreplicatedBytes::seen(unreplicated_bytes, kept_bytes);
-        self.last = Some((retention, kept_bytes));
+        self.last = Some(LastCompaction {
+            retention,
+            kept_bytes,
+        });
     }
 
     /// Records a measurement between compactions. Not part of the public API.
@@ -72,7 +81,7 @@ impl Growth {
     /// Estimates the bytes of history that too few peers have acknowledged.
     pub fn unreplicated_bytes(&self, history_bytes: u64) -> u64 {
         match self.last {
-            Some((retention, _)) if retention.holders == 0 => 0,
+            Some(last) if last.retention.holders == 0 => 0,
             _ => self.unreplicated.bytes(history_bytes),
         }
     }
@@ -83,9 +92,15 @@ impl Growth {
             return Pressure::Full;
         }
         // The first threshold is absolute, so that growth over many short runs adds up.
-        let (retention, kept) = self.last.unwrap_or_else(|| {
+        let LastCompaction {
+            retention,
+            kept_bytes,
+        } = self.last.unwrap_or_else(|| {
             let lone = Retention::new(options, 0, 0);
-            (lone, lone.max_bytes.min(options.hard_bytes / 4))
+            LastCompaction {
+                retention: lone,
+                kept_bytes: lone.max_bytes.min(options.hard_bytes / 4),
+            }
         });
         let step = match options.interval {
             Some(_) => retention
@@ -94,7 +109,7 @@ impl Growth {
                 .min(options.hard_bytes / 4),
             None => options.hard_bytes,
         };
-        if history_bytes > kept.saturating_add(step) {
+        if history_bytes > kept_bytes.saturating_add(step) {
             Pressure::High
         } else {
             Pressure::Normal

@@ -123,7 +123,14 @@ pub fn plan_with_replicas<E>(
 
 /// Samples of log revision over time, used to estimate the age of history.
 #[derive(Debug, Default)]
-pub struct Ages(VecDeque<(Duration, u64)>);
+pub struct Ages(VecDeque<RevisionSample>);
+
+/// The log's revision at a monotonic time.
+#[derive(Debug)]
+struct RevisionSample {
+    at: Duration,
+    revision: u64,
+}
 
 impl Ages {
     /// Records the revision at a monotonic time. Samples within 1/64 of `age` are coalesced.
@@ -132,13 +139,12 @@ impl Ages {
         if self
             .0
             .back()
-            .is_none_or(|(at, last)| *last < revision && *at + step <= now)
+            .is_none_or(|last| last.revision < revision && last.at + step <= now)
         {
-            self.0.push_back((now, revision));
+            self.0.push_back(RevisionSample { at: now, revision });
         }
         // Of the samples that have reached `age`, only the newest is needed.
-        while self.0.len() > 2 * MAX_AGE_MARKS
-            || self.0.get(1).is_some_and(|(at, _)| *at + age <= now)
+        while self.0.len() > 2 * MAX_AGE_MARKS || self.0.get(1).is_some_and(|it| it.at + age <= now)
         {
             self.0.pop_front();
         }
@@ -153,8 +159,8 @@ impl Ages {
         self.0
             .iter()
             .rev()
-            .find(|(at, _)| *at + age <= now)
-            .map_or(0, |(_, revision)| *revision)
+            .find(|it| it.at + age <= now)
+            .map_or(0, |it| it.revision)
     }
 }
 

@@ -80,8 +80,15 @@ pub fn reuse<S>(engine: &mut Engine<S>, outcome: TurnOutcome) {
     engine.spare.reuse(outcome);
 }
 
+/// The last block of one writer that a sync covers.
+#[derive(Debug, Clone, Copy)]
+pub struct UnsyncedBlock {
+    pub(super) database: DatabaseId,
+    pub(super) dot: Dot,
+}
+
 /// The last block of each writer that a sync covers, by database.
-pub type Unsynced = smallvec::SmallVec<[(DatabaseId, Dot); 4]>;
+pub type Unsynced = smallvec::SmallVec<[UnsyncedBlock; 4]>;
 
 /// As [`Engine::unsynced`].
 pub fn begin_sync<S: Store>(engine: &mut Engine<S>) -> Unsynced {
@@ -95,11 +102,11 @@ pub fn end_sync<S: Store>(engine: &mut Engine<S>, covered: Unsynced) -> Unsynced
 
 /// As [`EventBuffer::synced`].
 pub fn report_sync(events: &mut EventBuffer, covered: &Unsynced) {
-    for run in covered.chunk_by(|a, b| a.0 == b.0) {
-        if let Some((database, _)) = run.first() {
+    for run in covered.chunk_by(|a, b| a.database == b.database) {
+        if let Some(first) = run.first() {
             events.durable(
-                *database,
-                run.iter().map(|(_, it)| (it.replica, it.seq)).collect(),
+                first.database,
+                run.iter().map(|it| (it.dot.replica, it.dot.seq)).collect(),
             );
         }
     }

@@ -2,21 +2,28 @@
 
 use std::ops::Range;
 
-use crdt::internal::{Write, handle_writes};
+use crdt::internal::{QueuedWrite, handle_writes};
 use crdt::{Block, Effect, Env, Input, Replica, SnapshotWrite, Source, Token, Turn, View};
 
 use super::join::Staging;
 use super::turn::{Few, Reply, TurnEnv};
 use super::types::{Delivery, Truncated, WriteError, Written};
 
+/// An item that belongs to the turn's task and reply at `index`.
+#[derive(Debug)]
+pub(super) struct Indexed<T> {
+    pub(super) index: usize,
+    pub(super) item: T,
+}
+
 /// One database's work of a turn.
 #[derive(Debug, Default)]
 pub(super) struct Job {
-    pub(super) writes: Vec<(Token, Write)>,
+    pub(super) writes: Vec<QueuedWrite>,
     pub(super) deliveries: Few<Incoming>,
-    pub(super) stages: Vec<(usize, SnapshotWrite)>,
+    pub(super) stages: Vec<Indexed<SnapshotWrite>>,
     pub(super) truncations: Vec<Truncation>,
-    pub(super) forgets: Vec<(usize, Input)>,
+    pub(super) forgets: Vec<Indexed<Input>>,
     pub(super) sync: bool,
 }
 
@@ -43,7 +50,14 @@ pub(super) struct Completed {
     /// Whether the job merged received blocks, which now wait for a sync.
     pub(super) owes_sync: bool,
     /// The staging writes, each with the index of its reply, which is not yet set.
-    pub(super) stages: Vec<(usize, Staging)>,
+    pub(super) stages: Vec<Indexed<Staging>>,
+}
+
+/// The index of a delivery's reply, and the delivery's range in the step's effects.
+#[derive(Debug)]
+struct DeliverySlot {
+    index: usize,
+    effects: Range<usize>,
 }
 
 /// The indexes of the replies that one database's step must fill.
@@ -51,19 +65,14 @@ pub(super) struct Completed {
 pub(super) struct ReplySlots {
     writes: Few<usize>,
     truncations: Vec<usize>,
-    stages: Vec<(usize, Staging)>,
+    stages: Vec<Indexed<Staging>>,
     forgets: Vec<usize>,
-    /// For each delivery, the index of its reply and its range in the step's effects.
-    deliveries: Few<(usize, Range<usize>)>,
+    deliveries: Few<DeliverySlot>,
 }
 
 impl ReplySlots {
     pub(super) fn of(job: &Job) -> Self {
-        let writes = job
-            .writes
-            .iter()
-            .map(|(token, _)| index_of(*token))
-            .collect();
+        let writes = job.writes.iter().map(|it| index_of(it.token)).collect();
         let truncations = job
             .truncations
             .iter()
@@ -72,13 +81,19 @@ impl ReplySlots {
         let stages = job
             .stages
             .iter()
-            .map(|(index, write)| (*index, Staging::of(write)))
+            .map(|it| Indexed {
+                index: it.index,
+                item: Staging::of(&it.item),
+            })
             .collect();
-        let forgets = job.forgets.iter().map(|(index, _)| *index).collect();
+        let forgets = job.forgets.iter().map(|it| it.index).collect();
         let deliveries = job
             .deliveries
             .iter()
-            .map(|incoming| (incoming.index, 0..0))
+            .map(|incoming| DeliverySlot {
+                index: incoming.index,
+                effects: 0..0,
+            })
             .collect();
         Self {
             writes,
@@ -105,15 +120,13 @@ impl ReplySlots {
         if !job.writes.is_empty() {
             handle_writes(replica, job.writes, &mut env, view, turn)?;
         }
-        for (incoming, (_, effects)) in job.deliveries.into_iter().zip(&mut self.deliveries) {
+        for (incoming, slot) in job.deliveries.into_iter().zip(&mut self.deliveries) {
             let Incoming { blocks, source, .. } = incoming;
             let start = turn.effects();
             replica.handle(Input::Blocks { blocks, source }, &mut env, view, turn)?;
-            *effects = start..turn.effects();
+            slot.effects = start..turn.effects();
         }
-        job.stages
-            .into_iter()
-            .for_each(|(_, write)| turn.stage(write));
+        job.stages.into_iter().for_each(|it| turn.stage(it.item));
         for Truncation {
             token,
             through,
@@ -127,8 +140,8 @@ impl ReplySlots {
             };
             replica.handle(input, &mut env, view, turn)?;
         }
-        for (_, input) in job.forgets {
-            replica.handle(input, &mut env, view, turn)?;
+        for forget in job.forgets {
+            replica.handle(forget.item, &mut env, view, turn)?;
         }
         Ok(())
     }
@@ -139,23 +152,23 @@ impl ReplySlots {
         effects: &mut Vec<Effect>,
         replies: &mut [Option<Reply>],
     ) -> Completed {
-        let mut deliveries: Few<(usize, Range<usize>, Delivery)> = self
+        let mut deliveries: Few<(DeliverySlot, Delivery)> = self
             .deliveries
             .into_iter()
-            .map(|(index, effects)| (index, effects, Delivery::default()))
+            .map(|slot| (slot, Delivery::default()))
             .collect();
         let mut current = deliveries.iter_mut().peekable();
         let mut sealed = Vec::new();
         let mut owes_sync = false;
         for (at, effect) in effects.drain(..).enumerate() {
             while current
-                .next_if(|(_, effects, _)| effects.end <= at)
+                .next_if(|(slot, _)| slot.effects.end <= at)
                 .is_some()
             {}
             let delivery = current
                 .peek_mut()
-                .filter(|(_, effects, _)| effects.contains(&at))
-                .map(|(_, _, delivery)| delivery);
+                .filter(|(slot, _)| slot.effects.contains(&at))
+                .map(|(_, delivery)| delivery);
             match (effect, delivery) {
                 (Effect::Written { token, outcome }, _) => {
                     let written = Written {
@@ -205,8 +218,8 @@ impl ReplySlots {
                 (_, None) => {}
             }
         }
-        for (index, _, delivery) in deliveries {
-            set(replies, index, Reply::Delivered(Ok(delivery)));
+        for (slot, delivery) in deliveries {
+            set(replies, slot.index, Reply::Delivered(Ok(delivery)));
         }
         Completed {
             sealed,
@@ -235,7 +248,7 @@ impl ReplySlots {
         for index in self.writes {
             set(replies, index, Reply::Written(Err(error.clone())));
         }
-        for (index, _) in self.stages {
+        for Indexed { index, .. } in self.stages {
             set(replies, index, Reply::Done(Err(error.clone())));
         }
         for index in self.truncations {
@@ -244,7 +257,7 @@ impl ReplySlots {
         for index in self.forgets {
             set(replies, index, Reply::Forgotten(Err(error.clone())));
         }
-        for (index, _) in self.deliveries {
+        for DeliverySlot { index, .. } in self.deliveries {
             set(replies, index, Reply::Delivered(Err(error.clone())));
         }
     }

@@ -179,13 +179,13 @@ impl<S: Store> Engine<S> {
                 .and_then(|it| Some((it.goal, it.finished?)));
             let mut join = match (join, finished) {
                 (Some(join), _) => join,
-                (None, Some((goal, (head, in_place_bytes)))) => {
+                (None, Some((goal, end))) => {
                     let (view, merged) = (&view, &vv);
                     join_mirror(
                         replica,
                         &Mirror { view, goal, merged },
-                        head,
-                        in_place_bytes,
+                        end.head,
+                        end.in_place_bytes,
                     )
                     .map_err(|_| JoinFailure::Store)?
                     .in_pieces_of(rows)
@@ -228,14 +228,7 @@ impl<S: Store> Engine<S> {
             random: &mut *env.random,
         };
         let steps = self.store.view(&database).and_then(|view| {
-            switch_steps(
-                replica,
-                join,
-                (joined, piece.writes),
-                is_watched,
-                env,
-                &view,
-            )
+            switch_steps(replica, join, joined, piece.writes, is_watched, env, &view)
         });
         let Ok(steps) = steps else {
             self.read_anew(database);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crdt::internal::mirror::preserve;
-use crdt::internal::{Buffers, Site, Write, drain, emptied, is_in_place, set_site};
+use crdt::internal::{Buffers, QueuedWrite, Site, Write, drain, emptied, is_in_place, set_site};
 use crdt::limits::MAX_JOIN_ROWS;
 use crdt::mutation::{Mutation, active};
 use crdt::snapshot::{Purpose, SnapshotJoin};
@@ -14,8 +14,8 @@ use crdt::{
     ReplicaId, Step, Store, Token, VersionVector, View,
 };
 
-use super::internal::{Task, Unsynced};
-use super::job::{Incoming, Job, ReplySlots, Truncation, set};
+use super::internal::{Task, Unsynced, UnsyncedBlock};
+use super::job::{Incoming, Indexed, Job, ReplySlots, Truncation, set};
 use super::mirror::{MAX_IN_PLACE_BYTES, Pass};
 use super::sync_ledger::{SyncLedger, by_database};
 use super::turn::Few;
@@ -53,12 +53,18 @@ pub struct Engine<S> {
     pub(super) join_rows: usize,
     pub(super) removes_all_duplicates: bool,
     pub(crate) site: Option<Site>,
-    /// The space that each evicted copy needs for its rebase.
-    pub(crate) rebase_bytes: Vec<(DatabaseId, u64)>,
+    pub(crate) rebase_bytes: Vec<RebaseSpace>,
     pub(crate) omitted: BTreeMap<DatabaseId, crdt::internal::Omitted>,
     /// The writer ids that local writes must not continue.
     pub(crate) ended_writers: Arc<BTreeSet<ReplicaId>>,
     pub(super) spare: Spare,
+}
+
+/// The space that an evicted copy needs for its rebase.
+#[derive(Debug)]
+pub(crate) struct RebaseSpace {
+    pub(crate) database: DatabaseId,
+    pub(crate) bytes: u64,
 }
 
 /// Empty collections whose allocations the next turn reuses.
@@ -182,7 +188,10 @@ impl<S: Store> Engine<S> {
         let dots = covered.into_iter().flat_map(|(database, entries)| {
             entries
                 .into_iter()
-                .map(move |(replica, seq)| (database, Dot { replica, seq }))
+                .map(move |(replica, seq)| UnsyncedBlock {
+                    database,
+                    dot: Dot { replica, seq },
+                })
         });
         by_database(self.end_sync(dots.collect()))
     }
@@ -275,7 +284,11 @@ impl<S: Store> Engine<S> {
                 }
             }
         }
-        for (index, database) in closing {
+        for Indexed {
+            index,
+            item: database,
+        } in closing
+        {
             let built = self.built.remove(&database);
             let join = self.joins.remove(&database).flatten().or(built);
             if join.is_some_and(|it| !is_in_place(&it)) {
@@ -317,10 +330,11 @@ impl<S: Store> Engine<S> {
         let mut syncs = Vec::new();
         let mut closing = Vec::new();
         for (index, task) in works.drain(..).enumerate() {
+            let token = Token(index as u64);
             let mut add = |database, write, durability| {
                 let job = jobs.entry(database).or_default();
                 job.sync |= durability == Durability::Sync;
-                job.writes.push((Token(index as u64), write));
+                job.writes.push(QueuedWrite { token, write });
             };
             let work = match task {
                 Task::Work(work) => work,
@@ -357,7 +371,7 @@ impl<S: Store> Engine<S> {
                     limit,
                 } => {
                     let truncation = Truncation {
-                        token: Token(index as u64),
+                        token,
                         through,
                         limit,
                     };
@@ -370,7 +384,7 @@ impl<S: Store> Engine<S> {
                     .entry(database)
                     .or_default()
                     .stages
-                    .push((index, write)),
+                    .push(Indexed { index, item: write }),
                 Work::Forget {
                     database,
                     before,
@@ -378,7 +392,7 @@ impl<S: Store> Engine<S> {
                     limit,
                 } => {
                     let input = Input::Forget {
-                        token: Token(index as u64),
+                        token,
                         before,
                         keep,
                         limit,
@@ -386,7 +400,7 @@ impl<S: Store> Engine<S> {
                     jobs.entry(database)
                         .or_default()
                         .forgets
-                        .push((index, input));
+                        .push(Indexed { index, item: input });
                 }
                 Work::Freeze { database, frozen } => {
                     let known = self.open.contains_key(&database);
@@ -402,7 +416,7 @@ impl<S: Store> Engine<S> {
                 Work::Open(database) => {
                     set(replies, index, Reply::Done(self.open(database, outcome)));
                 }
-                Work::Close(database) => closing.push((index, database)),
+                Work::Close(item) => closing.push(Indexed { index, item }),
             }
         }
         self.spare.tasks = emptied(works);
@@ -575,8 +589,8 @@ impl<S: Store> Engine<S> {
         let completed = slots.complete(&mut step.effects, replies);
         self.ledger.owes_sync |= completed.owes_sync;
         self.spare.replica.effects = emptied(std::mem::take(&mut step.effects));
-        for (index, staging) in completed.stages {
-            self.staged(step.database, staging);
+        for Indexed { index, item } in completed.stages {
+            self.staged(step.database, item);
             set(replies, index, Reply::Done(Ok(())));
         }
         if !step.vv.is_empty() {
@@ -592,7 +606,7 @@ impl<S: Store> Engine<S> {
 struct Agenda {
     jobs: BTreeMap<DatabaseId, Job>,
     syncs: Vec<usize>,
-    closing: Vec<(usize, DatabaseId)>,
+    closing: Vec<Indexed<DatabaseId>>,
 }
 
 /// The whole version vector of an open database, for a consumer that starts now.

@@ -99,12 +99,18 @@ impl MirrorTask {
     }
 }
 
+/// The arguments of [`MirrorStep::Finish`].
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PassEnd {
+    pub(super) head: SnapshotHead,
+    pub(super) in_place_bytes: u64,
+}
+
 /// A pass in progress. It is never stored: after a restart or a failure, a new pass compares everything again.
 #[derive(Debug)]
 pub(super) struct Pass {
     pub(super) goal: Goal,
-    /// The arguments of [`MirrorStep::Finish`].
-    pub(super) finished: Option<(SnapshotHead, u64)>,
+    pub(super) finished: Option<PassEnd>,
     /// Mirror records to write once the current turn is committed.
     after_commit: Vec<RecordWrite>,
 }
@@ -126,14 +132,17 @@ impl<S: Store> Engine<S> {
                 sender,
                 is_fresh,
                 ..
-            } => self.start_pass(database, goal, (witness, sender), is_fresh)?,
+            } => self.start_pass(database, goal, witness, sender, is_fresh)?,
             MirrorStep::Take(all) => {
                 let goal = self.passes.get(&database).ok_or_else(ended)?.goal;
                 taken = self.take(database, goal, all)?;
             }
             MirrorStep::Finish(head, bytes) => {
                 let pass = self.passes.get_mut(&database).ok_or_else(ended)?;
-                pass.finished = Some((head, bytes.min(self.max_in_place_bytes)));
+                pass.finished = Some(PassEnd {
+                    head,
+                    in_place_bytes: bytes.min(self.max_in_place_bytes),
+                });
                 self.joins.insert(database, None);
             }
             MirrorStep::Stop => drop(self.passes.remove(&database)),
@@ -156,7 +165,8 @@ impl<S: Store> Engine<S> {
         &mut self,
         database: DatabaseId,
         goal: Goal,
-        (witness, sender): (Option<Dot>, Bytes),
+        witness: Option<Dot>,
+        sender: Bytes,
         is_fresh: bool,
     ) -> Result<(), WriteError> {
         let replica = self.open.get_mut(&database).ok_or(WriteError::Closed)?;
@@ -207,7 +217,7 @@ impl<S: Store> Engine<S> {
                 match next {
                     _ if changes.invalid.is_some() => Ok(()),
                     Received::Listed(span, equal, entries) => {
-                        mirror.correct(&database, &span, (&equal, entries), &mut changes)
+                        mirror.correct(&database, &span, &equal, entries, &mut changes)
                     }
                     Received::Piece(wanted, piece) => mirror.append(&wanted, piece, &mut changes),
                 }

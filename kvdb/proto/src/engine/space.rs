@@ -19,6 +19,7 @@ use crdt::{
 
 use super::advice::advice;
 use super::internal::{MirrorTask, Task};
+use super::job::Indexed;
 use super::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
 use super::mirror::MirrorStep;
 use super::oversized::Oversized;
@@ -261,9 +262,10 @@ impl Space {
                         && write.ops.iter().any(|op| op.action.value().is_some())
                         && !is_retry(engine.store(), database, write) =>
                 {
-                    screened
-                        .removed
-                        .push((index, Reply::Written(Err(error(database)))));
+                    screened.removed.push(Indexed {
+                        index,
+                        item: Reply::Written(Err(error(database))),
+                    });
                     continue;
                 }
                 Task::Work(Work::Blocks {
@@ -278,9 +280,10 @@ impl Space {
                     {
                         // Keep the blocks before the first refused one: their deletes may free space.
                         blocks.truncate(first);
-                        screened
-                            .failed
-                            .push((tasks.len(), Reply::Delivered(Err(error(database)))));
+                        screened.failed.push(Indexed {
+                            index: tasks.len(),
+                            item: Reply::Delivered(Err(error(database))),
+                        });
                         screened.behind.extend((!is_edge).then_some(*database));
                     }
                 }
@@ -304,9 +307,10 @@ impl Space {
                     // The parts staged so far cannot be applied, so free their space.
                     let write = SnapshotWrite::Discard;
                     task = Work::Stage { database, write }.into();
-                    screened
-                        .failed
-                        .push((tasks.len(), Reply::Done(Err(error(&database)))));
+                    screened.failed.push(Indexed {
+                        index: tasks.len(),
+                        item: Reply::Done(Err(error(&database))),
+                    });
                     screened.behind.insert(database);
                     oversized.failed(database, now);
                 }
@@ -317,9 +321,10 @@ impl Space {
                         oversized.progressed(joining, now);
                     }
                     if !oversized.admit(database, witness, keys, self.free, now) {
-                        screened
-                            .removed
-                            .push((index, Reply::Done(Err(error(&database)))));
+                        screened.removed.push(Indexed {
+                            index,
+                            item: Reply::Done(Err(error(&database))),
+                        });
                         continue;
                     }
                     let is_pass = matches!(task, Task::Mirror(_));
@@ -350,8 +355,8 @@ impl Space {
 
 /// The space set aside for the rebases of evicted copies. Later writes need none, because their reissues replace their history.
 fn set_aside<S: Store>(engine: &Engine<S>) -> u64 {
-    let open = (engine.rebase_bytes.iter()).filter(|it| engine.replica(&it.0).is_some());
-    open.map(|it| it.1).sum()
+    let open = (engine.rebase_bytes.iter()).filter(|it| engine.replica(&it.database).is_some());
+    open.map(|it| it.bytes).sum()
 }
 
 /// Whether the copy must rebase or send its own writes first. It needs the reserve for that, so replicated values may not use it.
@@ -459,9 +464,9 @@ fn is_edge_replica(policy: &Policy, sender: Source) -> bool {
 #[derive(Debug, Default)]
 pub struct Screened {
     /// Errors that replace the replies of tasks that still run, by index among the remaining tasks.
-    failed: Vec<(usize, Reply)>,
+    failed: Vec<Indexed<Reply>>,
     /// The replies of removed tasks, by index among the original tasks.
-    removed: Vec<(usize, Reply)>,
+    removed: Vec<Indexed<Reply>>,
     /// The databases that now lack values which other copies have.
     pub behind: BTreeSet<DatabaseId>,
     /// The database whose staged snapshot the disk cannot apply.
@@ -471,7 +476,7 @@ pub struct Screened {
 impl Screened {
     /// Adds `text`, which says why deleted or expired values still take space, to the errors of the refused writes.
     pub fn explain(&mut self, text: &str) {
-        for (_, reply) in &mut self.removed {
+        for Indexed { item: reply, .. } in &mut self.removed {
             if let Reply::Written(Err(WriteError::DiskFull { retained, .. })) = reply {
                 text.clone_into(retained);
             }
@@ -490,13 +495,13 @@ impl Screened {
             None => engine.run(tasks, env),
         };
         let replies = &mut outcome.replies;
-        for (index, refusal) in self.failed {
+        for Indexed { index, item } in self.failed {
             if let Some(reply) = replies.get_mut(index) {
-                *reply = refusal;
+                *reply = item;
             }
         }
-        for (index, refusal) in self.removed {
-            replies.insert(index.min(replies.len()), refusal);
+        for Indexed { index, item } in self.removed {
+            replies.insert(index.min(replies.len()), item);
         }
         outcome
     }

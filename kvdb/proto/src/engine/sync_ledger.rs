@@ -4,13 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{DatabaseId, Dot, Replica, ReplicaId};
 
-use super::internal::Unsynced;
+use super::internal::{Unsynced, UnsyncedBlock};
 use super::turn::Entries;
+
+/// A writer with unsynced blocks in a database. Sorts by database first, because the events of a sync are grouped by database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct UnsyncedWriter {
+    database: DatabaseId,
+    replica: ReplicaId,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct SyncLedger {
     /// Version vector entries committed but not yet synced.
-    unsynced: BTreeMap<(DatabaseId, ReplicaId), u64>,
+    unsynced: BTreeMap<UnsyncedWriter, u64>,
     /// Whether `unsynced` includes received blocks, for whose acknowledgement a peer is waiting.
     pub(super) owes_sync: bool,
     /// Databases replaced since the last background sync began. That sync does not cover the blocks that they merge a second time.
@@ -19,16 +26,20 @@ pub(super) struct SyncLedger {
 
 impl SyncLedger {
     pub(super) fn note_unsynced(&mut self, database: DatabaseId, vv: &[(ReplicaId, u64)]) {
-        self.unsynced
-            .extend(vv.iter().map(|(replica, seq)| ((database, *replica), *seq)));
+        self.unsynced.extend(
+            vv.iter()
+                .map(|&(replica, seq)| (UnsyncedWriter { database, replica }, seq)),
+        );
     }
 
     pub(super) fn note_replaced(&mut self, database: DatabaseId) {
         self.replaced_during_sync.insert(database);
     }
 
-    pub(super) fn is_synced(&self, database: DatabaseId, writer: ReplicaId) -> bool {
-        !self.unsynced.contains_key(&(database, writer))
+    pub(super) fn is_synced(&self, database: DatabaseId, replica: ReplicaId) -> bool {
+        !self
+            .unsynced
+            .contains_key(&UnsyncedWriter { database, replica })
     }
 
     /// The entries that a sync started now will cover.
@@ -37,7 +48,12 @@ impl SyncLedger {
         self.replaced_during_sync.clear();
         self.unsynced
             .iter()
-            .map(|(&(database, replica), &seq)| (database, Dot { replica, seq }))
+            .map(
+                |(&UnsyncedWriter { database, replica }, &seq)| UnsyncedBlock {
+                    database,
+                    dot: Dot { replica, seq },
+                },
+            )
             .collect()
     }
 
@@ -47,11 +63,16 @@ impl SyncLedger {
         mut covered: Unsynced,
         open: &BTreeMap<DatabaseId, Replica>,
     ) -> Unsynced {
-        covered.retain(|(database, _)| !self.replaced_during_sync.contains(database));
+        covered.retain(|it| !self.replaced_during_sync.contains(&it.database));
         // A replica that was replaced, or removed and opened again, may no longer have the blocks that the sync covered.
-        covered.retain(|(database, dot)| open.get(database).is_some_and(|it| it.covers(dot)));
-        for (database, dot) in &covered {
-            let writer = (*database, dot.replica);
+        covered.retain(|UnsyncedBlock { database, dot }| {
+            open.get(database).is_some_and(|it| it.covers(dot))
+        });
+        for UnsyncedBlock { database, dot } in &covered {
+            let writer = UnsyncedWriter {
+                database: *database,
+                replica: dot.replica,
+            };
             if self
                 .unsynced
                 .get(&writer)
@@ -77,7 +98,7 @@ impl SyncLedger {
 
 pub(super) fn by_database(dots: Unsynced) -> Entries {
     let mut entries = Entries::new();
-    for (database, dot) in dots {
+    for UnsyncedBlock { database, dot } in dots {
         entries
             .entry(database)
             .or_default()

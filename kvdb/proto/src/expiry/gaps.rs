@@ -35,7 +35,7 @@ impl IndexBound {
     }
 
     /// The range of exactly one entry.
-    pub fn around((expiry, key): (Expiry, Key)) -> Range<Self> {
+    pub fn around(expiry: Expiry, key: Key) -> Range<Self> {
         let start = Self::before(expiry.unix_ms(), Some(key));
         start.clone()..Self {
             is_after: true,
@@ -88,7 +88,7 @@ impl Gaps {
 
     /// Records a new index entry, which splits the gap that contains it.
     pub fn occupy(&mut self, expiry: Expiry, key: Key) {
-        let Range { start, end } = IndexBound::around((expiry, key));
+        let Range { start, end } = IndexBound::around(expiry, key);
         let at = self.known.partition_point(|gap| gap.range.end <= start);
         if let Some(gap) = self.known.get_mut(at).filter(|it| it.range.start <= start) {
             let mut later = gap.clone();
@@ -138,7 +138,7 @@ mod tests {
         entries.clone().for_each(|it| gaps.occupy(it.0, it.1));
         assert_eq!(gaps.known.len(), MAX_GAPS);
         let parts = gaps.occupied(IndexBound::MIN..IndexBound::MAX);
-        for entry in entries.map(IndexBound::around) {
+        for entry in entries.map(|(expiry, key)| IndexBound::around(expiry, key)) {
             assert!(parts.iter().any(|part| part.contains(&entry.start)));
         }
         assert_eq!(

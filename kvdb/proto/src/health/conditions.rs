@@ -61,10 +61,17 @@ impl Subject {
     }
 }
 
+/// Identifies a problem from one sample to the next. Sorts by reason first, so the most urgent problem comes first.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct FindingKey {
+    reason: Reason,
+    subject: Subject,
+}
+
 /// The problems in one sample. Counts all of them, and describes a bounded number.
 #[derive(Debug, Clone, Default)]
 pub struct Findings {
-    listed: BTreeMap<(Reason, Subject), String>,
+    listed: BTreeMap<FindingKey, String>,
     counts: BTreeMap<Reason, usize>,
 }
 
@@ -75,7 +82,7 @@ impl Findings {
         *count += 1;
         if *count <= MAX_LISTED_CONDITIONS {
             let (subject, message) = describe();
-            self.listed.insert((reason, subject), message);
+            self.listed.insert(FindingKey { reason, subject }, message);
         }
     }
 
@@ -94,19 +101,19 @@ impl Findings {
         let found = self
             .listed
             .iter()
-            .find(|((reason, _), _)| reasons.contains(reason));
+            .find(|(key, _)| reasons.contains(&key.reason));
         found.map(|(_, message)| message.as_str())
     }
 
     /// Replaces the message of a problem, if that is listed.
     pub(super) fn reword(&mut self, reason: Reason, subject: Subject, message: String) {
-        if let Some(listed) = self.listed.get_mut(&(reason, subject)) {
+        if let Some(listed) = self.listed.get_mut(&FindingKey { reason, subject }) {
             *listed = message;
         }
     }
 
     pub(super) fn has(&self, reason: Reason, subject: Subject) -> bool {
-        self.listed.contains_key(&(reason, subject))
+        self.listed.contains_key(&FindingKey { reason, subject })
     }
 
     fn unlisted(&self, reason: Reason) -> usize {
@@ -117,7 +124,7 @@ impl Findings {
 
 /// The findings of the previous sample.
 #[derive(Debug, Default)]
-pub(super) struct Conditions(BTreeMap<(Reason, Subject), Tracked>);
+pub(super) struct Conditions(BTreeMap<FindingKey, Tracked>);
 
 #[derive(Debug)]
 struct Tracked {
@@ -132,23 +139,24 @@ impl Conditions {
     }
 
     pub(super) fn update(&mut self, findings: &Findings, now: Moment) -> Health {
-        self.0.retain(|key @ (reason, subject), tracked| {
-            let listed = findings.listed.contains_key(key);
-            // If the list was truncated, the problem may only have dropped off it, so do not log it as cleared.
-            if !listed && tracked.reported && findings.unlisted(*reason) == 0 {
-                tracing::info!(
-                    reason = reason.as_str(),
-                    peer = subject.peer.map(display),
-                    database = subject.database,
-                    location = subject.location,
-                    seconds = now.saturating_sub(tracked.since).as_secs(),
-                    "health condition cleared"
-                );
-            }
-            listed
-        });
+        self.0
+            .retain(|key @ FindingKey { reason, subject }, tracked| {
+                let listed = findings.listed.contains_key(key);
+                // If the list was truncated, the problem may only have dropped off it, so do not log it as cleared.
+                if !listed && tracked.reported && findings.unlisted(*reason) == 0 {
+                    tracing::info!(
+                        reason = reason.as_str(),
+                        peer = subject.peer.map(display),
+                        database = subject.database,
+                        location = subject.location,
+                        seconds = now.saturating_sub(tracked.since).as_secs(),
+                        "health condition cleared"
+                    );
+                }
+                listed
+            });
         let mut health = Health::default();
-        for (key @ (reason, subject), message) in &findings.listed {
+        for (key @ FindingKey { reason, subject }, message) in &findings.listed {
             let tracked = self.0.entry(key.clone()).or_insert(Tracked {
                 since: now,
                 reported: false,

@@ -9,6 +9,15 @@ use libp2p_identity::PeerId;
 use super::{Findings, Reason, Subject};
 use crate::replication::internal::nearby_generations;
 
+/// The name and generation from which a database's id is derived.
+#[derive(Debug)]
+pub struct NamedGeneration {
+    /// The database's name.
+    pub name: DatabaseName,
+    /// Its generation.
+    pub generation: u64,
+}
+
 /// Matches peers' offers with the open databases of a standalone node. It hashes only when either has changed.
 #[derive(Debug, Default)]
 pub struct GenerationCheck {
@@ -27,7 +36,7 @@ impl GenerationCheck {
     /// Adds one finding per name. `open` has names and generations, and `offers` the databases that only peers have open.
     pub fn update(
         &mut self,
-        open: &BTreeMap<DatabaseId, (DatabaseName, u64)>,
+        open: &BTreeMap<DatabaseId, NamedGeneration>,
         offers: &BTreeMap<DatabaseId, Vec<PeerId>>,
         findings: &mut Findings,
     ) {
@@ -35,8 +44,8 @@ impl GenerationCheck {
             self.open = open.keys().copied().collect();
             self.offered = offers.keys().copied().collect();
             self.conflicts.clear();
-            for (name, ours) in open.values() {
-                self.search(name, *ours, offers);
+            for ours in open.values() {
+                self.search(&ours.name, ours.generation, offers);
             }
         }
         for (name, conflict) in &self.conflicts {

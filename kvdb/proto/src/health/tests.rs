@@ -221,7 +221,10 @@ fn database_that_the_peer_closed_isolates_a_node_but_not_an_edge_replica() {
 fn other_generation_of_a_name_is_one_finding_while_it_is_offered() {
     let at = |name: &str, generation| {
         let name: crdt::DatabaseName = name.parse().unwrap();
-        (crdt::DatabaseId::of(&name, generation), (name, generation))
+        (
+            crdt::DatabaseId::of(&name, generation),
+            internal::NamedGeneration { name, generation },
+        )
     };
     let (mut check, mut rig) = (internal::GenerationCheck::default(), Rig::new());
     let mut messages = |ours, offered: &[(&str, u64)]| {

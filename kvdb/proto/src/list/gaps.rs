@@ -100,12 +100,28 @@ fn successor(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 
+/// A row that a commit writes, in the database with row number `rows`.
+#[derive(Debug)]
+struct WrittenRow {
+    rows: u32,
+    key: Key,
+}
+
+/// A row that a commit has deleted. Sorts by row number, then by key, as the store does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DeletedRow<'a> {
+    /// The database's row number.
+    pub rows: u32,
+    /// The row's key.
+    pub key: &'a Key,
+}
+
 /// The gaps of all databases in a store, by row number. Only one commit may run at a time.
 #[derive(Debug, Default)]
 pub struct RowGaps {
     databases: BTreeMap<u32, Arc<Gaps>>,
     /// The latest rows passed to `before_write`, which a scan's snapshot may lack.
-    recent: VecDeque<(u32, Key)>,
+    recent: VecDeque<WrittenRow>,
     /// The total number of rows passed to `before_write`.
     announced: u64,
     /// The value of `announced` at the end of the last commit.
@@ -128,7 +144,10 @@ impl RowGaps {
             if self.recent.len() == MAX_RECENT_ROWS {
                 self.recent.pop_front();
             }
-            self.recent.push_back((rows, key.clone()));
+            self.recent.push_back(WrittenRow {
+                rows,
+                key: key.clone(),
+            });
             self.announced += 1;
         }
         if let Some(gaps) = self.databases.get_mut(&rows)
@@ -140,10 +159,10 @@ impl RowGaps {
         }
     }
 
-    /// Records that the announced rows are written, and that these keys, by row number, now have no row.
-    pub fn after_write<'a>(&mut self, deleted: impl Iterator<Item = (u32, &'a Key)>) {
+    /// Records that the announced rows are written, and that these rows are deleted.
+    pub fn after_write<'a>(&mut self, deleted: impl Iterator<Item = DeletedRow<'a>>) {
         self.written = self.announced;
-        for (rows, key) in deleted {
+        for DeletedRow { rows, key } in deleted {
             if let Some(gaps) = self.databases.get_mut(&rows) {
                 let (start, end) = (key.as_bytes(), successor(key.as_bytes()));
                 if !gaps.touching(start, &end).is_empty() {
@@ -168,7 +187,7 @@ impl RowGaps {
         }
         let gaps = Arc::make_mut(self.databases.entry(pinned.rows).or_default());
         gaps.insert(&range.start, &range.end, tombstones);
-        for (rows, key) in self.recent.range(seen..) {
+        for WrittenRow { rows, key } in self.recent.range(seen..) {
             if *rows == pinned.rows && (&*range.start..&*range.end).contains(&key.as_bytes()) {
                 gaps.split(key.as_bytes());
             }

@@ -27,10 +27,23 @@ struct Revival {
     until: WallTime,
 }
 
+/// A position in the expiry index: at an entry or, without a key, before all entries of a time.
+#[derive(Debug)]
+struct IndexPosition {
+    time: WallTime,
+    key: Option<Key>,
+}
+
+impl IndexPosition {
+    fn before(time: WallTime) -> Self {
+        Self { time, key: None }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Expirations {
     /// The first index position that has not been scanned.
-    cursor: (WallTime, Option<Key>),
+    cursor: IndexPosition,
     /// When to scan next; `None` while nothing is known to expire.
     due: Option<WallTime>,
     /// The clock reading against which expiry was last evaluated.
@@ -49,7 +62,7 @@ impl Expirations {
     /// Tracks the values that expire after `time`.
     pub(super) fn after(time: WallTime) -> Self {
         Self {
-            cursor: (WallTime(time.0.saturating_add(1)), None),
+            cursor: IndexPosition::before(WallTime(time.0.saturating_add(1))),
             due: Some(WallTime(0)),
             judged: time,
             revival: None,
@@ -71,7 +84,7 @@ impl Expirations {
 
     /// The time to which [`Self::reschedule`] would advance the next scan, if at all.
     pub(super) fn rescan(&self) -> Option<WallTime> {
-        let (WallTime(scanned), _) = self.cursor;
+        let WallTime(scanned) = self.cursor.time;
         let soon = WallTime(scanned.saturating_add(RESCAN_INTERVAL_MS));
         self.due.is_none_or(|due| soon < due).then_some(soon)
     }
@@ -99,8 +112,8 @@ impl Expirations {
                 key: None,
                 until,
             });
-            if from <= self.cursor.0 {
-                self.cursor = (from, None);
+            if from <= self.cursor.time {
+                self.cursor = IndexPosition::before(from);
             }
             self.due = Some(WallTime(0));
         }
@@ -133,8 +146,8 @@ impl Expirations {
             return Ok(keys);
         }
         self.due = None;
-        let end = (WallTime(now.0.saturating_add(1)), None);
-        let (time, key) = std::mem::replace(&mut self.cursor, end);
+        let end = IndexPosition::before(WallTime(now.0.saturating_add(1)));
+        let IndexPosition { time, key } = std::mem::replace(&mut self.cursor, end);
         for (scanned, entry) in view.expiring_from(time, key).enumerate() {
             let (expiry, key) = entry?;
             let time = WallTime(expiry.unix_ms());
@@ -143,7 +156,10 @@ impl Expirations {
                 break;
             }
             if scanned == MAX_WATCH_KEYS {
-                self.cursor = (time, Some(key));
+                self.cursor = IndexPosition {
+                    time,
+                    key: Some(key),
+                };
                 self.due = Some(time);
                 break;
             }
@@ -234,9 +250,9 @@ impl Expirations {
 
     fn schedule(&mut self, expiry: Expiry, now: WallTime) {
         let time = WallTime(expiry.unix_ms());
-        if time <= self.cursor.0 {
+        if time <= self.cursor.time {
             // The clock was set back.
-            self.cursor = (time, None);
+            self.cursor = IndexPosition::before(time);
         }
         let due = time.max(WallTime(now.0.saturating_add(WATCH_EXPIRY_INTERVAL_MS)));
         self.due = Some(self.due.map_or(due, |earlier| earlier.min(due)));

@@ -304,7 +304,7 @@ impl Watcher {
         &mut self,
         view: &V,
         now: WallTime,
-    ) -> Result<Vec<(WatchEvent, Option<Expiry>)>, ReadError> {
+    ) -> Result<EventsWithExpiry, ReadError> {
         Ok(self.next_events(view, now, now)?.events)
     }
 
@@ -520,6 +520,9 @@ pub fn report_revived(watcher: &mut Watcher, latest: WallTime) {
         expirations.judged = latest;
     }
 }
+
+/// The result of [`Watcher::read_with_expiry`].
+type EventsWithExpiry = Vec<(WatchEvent, Option<Expiry>)>;
 
 /// The result of [`read_checked`].
 #[derive(Debug)]

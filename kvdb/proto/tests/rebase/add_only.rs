@@ -33,7 +33,10 @@ impl Node {
             add_only: scope(GRANT).add_only,
             ..Write::default()
         };
-        let writes = vec![(Token(0), write)];
+        let writes = vec![QueuedWrite {
+            token: Token(0),
+            write,
+        }];
         let ((), effects) =
             self.turn(|it, env, view, turn| handle_writes(it, writes, env, view, turn).unwrap());
         let outcome = |effect| match effect {
@@ -102,7 +105,8 @@ fn forge(
         }
         3 => {
             let prefixes = scope(["/", "/receipts", "/stock", "+/"].choose(random)?).prefixes;
-            op = Manifest::op(&prefixes, &[(dot, random.random())]);
+            let is_carried = random.random();
+            op = Manifest::op(&prefixes, &[ListedOriginal { dot, is_carried }]);
             stamp = Manifest::STAMP;
         }
         4 | 5 => {
@@ -321,7 +325,10 @@ fn manifest_of_another_site_cannot_make_a_till_drop_a_receipt() {
         parents: Vec::new(),
         ops: vec![Manifest::op(
             &BTreeSet::new(),
-            &[(till.blocks()[0].dot(), false)],
+            &[ListedOriginal {
+                dot: till.blocks()[0].dot(),
+                is_carried: false,
+            }],
         )],
         answers: Vec::new(),
     };

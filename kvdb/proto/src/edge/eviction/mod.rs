@@ -55,6 +55,14 @@ enum Step {
     Done,
 }
 
+/// The request records that an eviction discards.
+#[derive(Debug)]
+struct OldRequests {
+    count: usize,
+    /// A stamp above theirs.
+    before: Stamp,
+}
+
 /// The remaining steps of one eviction. Other turns may run between them, and a crash may follow any.
 #[derive(Debug)]
 pub struct Evictor {
@@ -62,8 +70,7 @@ pub struct Evictor {
     selection: Selection,
     /// The state to store in the copy's record. The first step fills in `exposed`, `counted` and `removed`.
     result: Eviction,
-    /// The number of request records to discard, and a stamp above theirs.
-    old_requests: (usize, Stamp),
+    old_requests: OldRequests,
     next: Step,
     failure: Option<RebaseError>,
 }
@@ -79,7 +86,8 @@ impl CopyRecord {
     pub(super) fn count_dropped(
         &mut self,
         view: &impl View,
-        (me, confirmed): (&[u8; 32], &VersionVector),
+        me: &[u8; 32],
+        confirmed: &VersionVector,
     ) -> Result<bool, RebaseError> {
         let Some(eviction) = &mut self.eviction else {
             return Ok(false);
@@ -174,7 +182,7 @@ impl Evictor {
                 Work::Sync
             }
             Step::Truncate(rest) => {
-                self.next = if record.count_dropped(view, (me, &self.selection.confirmed))? {
+                self.next = if record.count_dropped(view, me, &self.selection.confirmed)? {
                     Step::Truncate(rest)
                 } else {
                     rest.map_or(Step::Forget, Step::Delete)
@@ -199,13 +207,13 @@ impl Evictor {
                 let is_shared = |dot: &Dot| exposed.covers(dot) || !is_by(&state, dot, me);
                 self.next_deletes(view, range, &mut update, is_shared)?
             }
-            Step::Forget if self.old_requests.0 > 0 => {
-                let limit = self.old_requests.0.min(UPKEEP_REQUESTS);
-                self.old_requests.0 -= limit;
+            Step::Forget if self.old_requests.count > 0 => {
+                let limit = self.old_requests.count.min(UPKEEP_REQUESTS);
+                self.old_requests.count -= limit;
                 self.next = Step::Forget;
                 Work::Forget {
                     database,
-                    before: self.old_requests.1,
+                    before: self.old_requests.before,
                     keep: u64::MAX,
                     limit,
                 }

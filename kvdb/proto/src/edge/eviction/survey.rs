@@ -9,7 +9,7 @@ use crdt::{
     Block, Dot, Key, KeyRange, Order, Prefix, Projection, Row, Sibling, Stamp, VersionVector, View,
 };
 
-use super::{Eviction, Evictor, Step, is_by};
+use super::{Eviction, Evictor, OldRequests, Step, is_by};
 use crate::clock::internal::Elapsed;
 use crate::edge::in_place::Planner;
 use crate::edge::pending::has_outlived;
@@ -83,16 +83,19 @@ pub(super) fn removed_by(block: &Block, confirmed: &VersionVector) -> u64 {
         .count() as u64
 }
 
-/// The number of request records that an eviction discards, and a stamp above theirs.
-fn old_requests(view: &impl View, now: Elapsed) -> Result<(usize, Stamp), RebaseError> {
+fn old_requests(view: &impl View, now: Elapsed) -> Result<OldRequests, RebaseError> {
     let excess = usize::try_from(view.state()?.meta.requests.saturating_sub(KEPT_REQUESTS))?;
-    let mut old = (0, Stamp(0));
+    let mut old = OldRequests {
+        count: 0,
+        before: Stamp(0),
+    };
     for found in view.oldest_requests().take(excess) {
         let (stamp, _) = found?;
         if now.ms_since(stamp) < KEPT_REQUESTS_MS {
             break;
         }
-        old = (old.0 + 1, Stamp(stamp.0.saturating_add(1)));
+        old.count += 1;
+        old.before = Stamp(stamp.0.saturating_add(1));
     }
     Ok(old)
 }
@@ -151,7 +154,7 @@ impl Sizes {
         let state = view.state()?;
         let beyond = |(writer, seq): (_, u64)| seq.saturating_sub(selection.confirmed.get(&writer));
         let unsent: u64 = state.merged().iter().map(beyond).sum();
-        let requests = state.meta.requests - old_requests(view, selection.elapsed)?.0 as u64;
+        let requests = state.meta.requests - old_requests(view, selection.elapsed)?.count as u64;
         sizes.envelopes = unsent.min(blocks) * BLOCK_BYTES;
         sizes.reissues +=
             unsent.min(blocks + requests) * BLOCK_BYTES + unsent.min(requests) * ENTRY_BYTES;
@@ -167,7 +170,8 @@ impl Sizes {
 /// The bytes of the add-only values that a rebase may set aside, because they are another site's or their key is taken.
 fn refused_adds(
     mirror: &Mirror<'_, impl View>,
-    (scope, fleet): (&Scope, &VersionVector),
+    scope: &Scope,
+    fleet: &VersionVector,
     record: &CopyRecord,
 ) -> Result<u64, RebaseError> {
     let (state, mut bytes) = (mirror.view.state()?, 0);
@@ -211,8 +215,10 @@ pub struct SwitchSpace {
 /// The view cannot be read.
 pub fn space_for_switch(
     view: &impl View,
-    (SwitchPlan { scope, fleet }, record): (&SwitchPlan, &CopyRecord),
-    (space, stored): (Space, u64),
+    SwitchPlan { scope, fleet }: &SwitchPlan,
+    record: &CopyRecord,
+    space: Space,
+    stored: u64,
 ) -> Result<SwitchSpace, RebaseError> {
     if space.reserve == 0 {
         return Ok(SwitchSpace {
@@ -229,7 +235,7 @@ pub fn space_for_switch(
     let needed = match Planner::open(view, &state.merged())? {
         Some(planner) => {
             let (siblings, [new, omitted]) = planner.mirror.staged_size()?;
-            let copied = sizes.copied + refused_adds(&planner.mirror, (scope, fleet), record)?;
+            let copied = sizes.copied + refused_adds(&planner.mirror, scope, fleet, record)?;
             space.for_rebases(copied + new + omitted.min(space.step()))
                 + blocks
                 + siblings * ENTRY_BYTES
