@@ -22,6 +22,7 @@ use super::time::{as_of, clock_of};
 use crate::batch::Batch;
 use crate::internal::op_of;
 use crate::maintenance::blocking;
+use crate::shards::FoundDatabase;
 use crate::{DatabaseInfo, OpenDatabaseError};
 
 /// The local record of a database that awaits conversion has this prefix, followed by the database's name.
@@ -196,7 +197,7 @@ fn record(name: &DatabaseName) -> String {
 
 /// Whether the database has a value with an expiry. Also true if the database cannot be found.
 fn has_expiries(node: &Node, name: &DatabaseName) -> Result<bool, ReadError> {
-    let Ok(Some((shard, record))) = node.inner().shards.find(name) else {
+    let Ok(Some(FoundDatabase { shard, record })) = node.inner().shards.find(name) else {
         return Ok(true);
     };
     shard.read(|store| {

@@ -388,7 +388,7 @@ impl Database {
         let store = self.read(|store| Ok(store.clone()))?;
         let shared = Arc::clone(&self.0.shared);
         let mut stream =
-            ListStream::start(store, (self.0.id, shared, self.now()), scan, place, opened);
+            ListStream::start(store, self.0.id, shared, self.now(), scan, place, opened);
         stream.database = Some(self.clone());
         Ok(stream)
     }
@@ -438,8 +438,8 @@ impl Database {
             pending_blocks: stats.pending_blocks,
             pending_bytes: stats.pending_bytes,
             conflicts: stats.conflicts,
-            ahead_blocks: stats.ahead.0,
-            ahead_writer: stats.ahead.1,
+            ahead_blocks: stats.ahead_blocks,
+            ahead_writer: stats.ahead_writer,
             disk_bytes,
             history_bytes: stats.meta.history_bytes,
             unsafe_bytes: self.0.shared.unsafe_bytes(),

@@ -57,7 +57,9 @@ impl ListStream {
     /// Starts the scan on a blocking thread. `opened` receives the log position of the listing's snapshot.
     pub(crate) fn start(
         store: RocksStore,
-        (database, shared, now): (DatabaseId, Arc<Shared>, crdt::WallTime),
+        database: DatabaseId,
+        shared: Arc<Shared>,
+        now: crdt::WallTime,
         scan: impl Into<Scan>,
         place: OwnedSemaphorePermit,
         opened: Option<oneshot::Sender<Position>>,

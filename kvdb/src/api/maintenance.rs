@@ -138,8 +138,8 @@ impl Node {
                 return Err(BackupError::Busy { path: to });
             };
             let _unchanged = node.inner().spanning.blocking_read();
-            let source = (node.peer_id(), node.inner().clocks.own.offset());
-            back_up(&node.inner().shards, source, &to, keep, &mut report)
+            let (peer, offset) = (node.peer_id(), node.inner().clocks.own.offset());
+            back_up(&node.inner().shards, peer, offset, &to, keep, &mut report)
         });
         task.await.map_err(|error| BackupError::Store {
             cause: error.to_string(),

@@ -31,7 +31,8 @@ use crate::maintenance::purge::Purger;
 use crate::maintenance::{blocking, peer_addresses, peer_progress, rebalance};
 use crate::options::{NodeConfig, NodeOptions};
 use crate::shards::{
-    DatabaseInfo, EngineBackend, PlaceError, Shard, ShardStatus, Shards, Stores, identity,
+    DatabaseInfo, EngineBackend, FoundDatabase, PlaceError, Shard, ShardStatus, Shards, Stores,
+    identity,
 };
 use crate::store::{DiskUse, RocksStore, StoreOptions, allowed_files};
 use crate::transport::{
@@ -201,7 +202,11 @@ impl Node {
         let opened = crate::task::spawn_blocking(move || {
             open_directory(&data_dir, &directories, &store_options)
         });
-        let (shards, keypair, signer) = opened
+        let OpenedDirectory {
+            shards,
+            keypair,
+            signer,
+        } = opened
             .await
             .map_err(|error| OpenError::Thread(error.into()))??;
         let (shards, peer_id) = (Arc::new(shards), keypair.public().to_peer_id());
@@ -442,7 +447,7 @@ impl Node {
             if open.len() >= MAX_OPEN_DATABASES
                 && !there
                     .as_ref()
-                    .is_some_and(|(_, record)| open.contains(&record.id))
+                    .is_some_and(|it| open.contains(&it.record.id))
             {
                 return Err(OpenDatabaseError::TooManyOpen {
                     limit: MAX_OPEN_DATABASES,
@@ -461,7 +466,10 @@ impl Node {
         let found = found.await.map_err(|error| OpenDatabaseError::Store {
             cause: error.to_string(),
         })?;
-        let (place, record) = found?;
+        let FoundDatabase {
+            shard: place,
+            record,
+        } = found?;
         self.0.partitions.write().set(name, true);
         let shared = place.open(record.id).await.map_err(|error| match error {
             WriteError::Closed => OpenDatabaseError::Closed,
@@ -591,8 +599,8 @@ impl Node {
 
     /// The corruption that made the last attempt to open a database fail, if any; see [`Node::begin_anew`].
     pub fn damage(&self, name: &DatabaseName) -> Option<String> {
-        let (place, record) = self.0.shards.find(name).ok()??;
-        place.damage(&record.id)
+        let found = self.0.shards.find(name).ok()??;
+        found.shard.damage(&found.record.id)
     }
 
     /// The stored state of an open or closed database; `None` if it does not exist. If the database has not been opened
@@ -611,7 +619,7 @@ impl Node {
             Err(PlaceError::Read(error)) => return Err(error),
             Err(PlaceError::Notes(cause)) => return Err(ReadError::Store { cause }),
         };
-        let Some((shard, record)) = found else {
+        let Some(FoundDatabase { shard, record }) = found else {
             return Ok(None);
         };
         let ballots = shard.read(|store| Ballots::read(record.id, &store.view(&record.id)?))?;
@@ -773,9 +781,11 @@ pub(super) async fn unlink(
     let (shards, wanted) = (Arc::clone(&node.shards), name.clone());
     let found = crate::task::spawn_blocking(move || shards.find(&wanted)).await;
     let found = found.map_err(drop_failed)??;
-    let found =
-        found.filter(|(_, record)| generation.is_none_or(|wanted| wanted == record.generation));
-    let (place, record) = found.ok_or_else(|| DropError::NotFound(name.clone()))?;
+    let found = found.filter(|it| generation.is_none_or(|wanted| wanted == it.record.generation));
+    let FoundDatabase {
+        shard: place,
+        record,
+    } = found.ok_or_else(|| DropError::NotFound(name.clone()))?;
     if dropped_for_all && group_rules(&node.gate.policy().rules).is_subscribed(&record.id) {
         return Err(DropError::Subscribed(name));
     }
@@ -845,12 +855,19 @@ fn warn_of_low_file_limit() {
     }
 }
 
+/// The stores and the identity of a node that is starting.
+struct OpenedDirectory {
+    shards: Shards,
+    keypair: Keypair,
+    signer: Arc<dyn crdt::Signer + Send + Sync>,
+}
+
 /// Opens the stores and the identity, and creates them if they are missing.
 fn open_directory(
     data_dir: &Path,
     directories: &[PathBuf],
     options: &StoreOptions,
-) -> Result<(Shards, Keypair, Arc<dyn crdt::Signer + Send + Sync>), OpenError> {
+) -> Result<OpenedDirectory, OpenError> {
     std::fs::create_dir_all(data_dir).map_err(|source| OpenError::Directory {
         path: data_dir.to_owned(),
         source,
@@ -862,5 +879,9 @@ fn open_directory(
         reason: "it is not an ed25519 key".to_owned(),
     })?;
     let signer: Arc<dyn crdt::Signer + Send + Sync> = Arc::new(signer);
-    Ok((stores.start(&signer)?, keypair, signer))
+    Ok(OpenedDirectory {
+        shards: stores.start(&signer)?,
+        keypair,
+        signer,
+    })
 }

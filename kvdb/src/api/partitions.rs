@@ -21,12 +21,19 @@ use crate::shards::{BALANCED, PlaceError};
 /// The name of the local intent record. Its value is `create NAME`, `drop NAME`, or empty.
 const INTENT: &str = "partitions.intent";
 
+/// A creation or drop that is not complete.
+#[derive(Debug, Clone)]
+struct Intent {
+    name: DatabaseName,
+    leaves: Leaves,
+}
+
 /// The partitions in the stores' catalogues.
 #[derive(Debug, Default)]
 pub(crate) struct Index {
     names: BTreeSet<DatabaseName>,
     layouts: Layouts,
-    intent: Option<(DatabaseName, Leaves)>,
+    intent: Option<Intent>,
     /// Counts the calls of [`Self::set`].
     version: u64,
 }
@@ -47,12 +54,15 @@ impl Index {
     }
 
     fn set_intent(&mut self, name: &DatabaseName, leaves: Option<Leaves>) {
-        self.intent = leaves.map(|it| (name.clone(), it));
+        self.intent = leaves.map(|leaves| Intent {
+            name: name.clone(),
+            leaves,
+        });
         self.update(name);
     }
 
     fn update(&mut self, base: &DatabaseName) {
-        let is_visible = self.intent.as_ref().is_none_or(|(name, _)| name != base);
+        let is_visible = self.intent.as_ref().is_none_or(|it| it.name != *base);
         let existing = self
             .names
             .range(partition_range(base))
@@ -207,7 +217,10 @@ impl Partitions<'_> {
                 } else {
                     Leaves::Nothing
                 };
-                Some((name.parse().ok()?, leaves))
+                Some(Intent {
+                    name: name.parse().ok()?,
+                    leaves,
+                })
             });
             let mut index = Index {
                 intent,
@@ -232,7 +245,7 @@ impl Partitions<'_> {
     /// Completes a pending intent: removes the partitions of the database that it names, and then clears the intent record.
     async fn settle(self) -> Result<(), DropError> {
         let node = self.0.inner();
-        let Some((name, leaves)) = node.partitions.read().intent.clone() else {
+        let Some(Intent { name, leaves }) = node.partitions.read().intent.clone() else {
             return Ok(());
         };
         self.record(&name, Some(leaves))

@@ -18,6 +18,7 @@ use crate::api::database::Database;
 use crate::api::node::{Inner, Node, remove_dropped};
 use crate::error::OpenDatabaseError;
 use crate::maintenance::blocking;
+use crate::shards::FoundDatabase;
 use crate::store::{RocksStore, SalvageError, SavedSibling, Unreadable};
 use crate::transport::NetHandle;
 
@@ -245,7 +246,7 @@ impl Database {
             .as_ref()
             .filter(|_| loss == RepairLoss::Refuse || shared.vv() == before);
         let replaced = self
-            .replace(&net, from, loss, salvage, (&verified, settled))
+            .replace(&net, from, loss, salvage, &verified, settled)
             .await;
         // `Busy` means that the staged snapshot belongs to another transfer, so it must not be discarded.
         if matches!(&replaced, Err(RepairError::Failed(failure)) if *failure != RepairFailure::Busy)
@@ -281,7 +282,8 @@ impl Database {
         from: PeerId,
         loss: RepairLoss,
         salvage: Box<dyn Salvage>,
-        (verified, compared): (&Verified, Option<&Comparison>),
+        verified: &Verified,
+        compared: Option<&Comparison>,
     ) -> Result<(u64, Unreadable), RepairError> {
         let purpose = match loss {
             RepairLoss::Accept => Purpose::ReplaceAndLose,
@@ -368,7 +370,10 @@ async fn begin_anew(
 ) -> Result<BegunAnew, RepairError> {
     let _one = node.lifecycle.lock().await;
     let (shards, wanted) = (Arc::clone(&node.shards), name.clone());
-    let (place, record) = blocking(move || Ok(shards.find(&wanted)))
+    let FoundDatabase {
+        shard: place,
+        record,
+    } = blocking(move || Ok(shards.find(&wanted)))
         .await?
         .map_err(OpenDatabaseError::from)?
         .ok_or(RepairError::NotDamaged)?;

@@ -51,8 +51,8 @@ impl SelectedKeys {
         slot: OwnedSemaphorePermit,
     ) -> Result<ListStream, ReadError> {
         let store = database.read(|store| Ok(store.clone()))?;
-        let source = (database.id(), Arc::clone(database.shared()), database.now());
-        let mut stream = ListStream::start(store, source, Scan::Keys(self), slot, None);
+        let (id, shared, now) = (database.id(), Arc::clone(database.shared()), database.now());
+        let mut stream = ListStream::start(store, id, shared, now, Scan::Keys(self), slot, None);
         stream.database = Some(database);
         Ok(stream)
     }

@@ -35,7 +35,7 @@ use crate::batch::Batch;
 use crate::clock::Clock;
 use inbox::{Caller, Inbox, Plan};
 use readers::{OpenDatabases, stats};
-use runner::{HistoryLimit, Runner};
+use runner::{CoalescedWrite, HistoryLimit, Runner};
 use syncer::Syncer;
 
 /// The cause that write errors report once a turn has panicked.
@@ -230,7 +230,11 @@ where
             };
             answers.push(room.map(|room| {
                 let (caller, answer) = Caller::new(room);
-                coalesced.push((work, bytes, caller));
+                coalesced.push(CoalescedWrite {
+                    work,
+                    bytes,
+                    caller,
+                });
                 answer
             }));
         }

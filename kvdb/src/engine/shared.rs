@@ -26,8 +26,10 @@ pub(crate) struct ReplicaStats {
     pub pending_bytes: usize,
     /// Contradictions between blocks that are listed in the quarantine.
     pub conflicts: usize,
-    /// The number of merged blocks that were stamped far ahead of the local clock, and the writer of the latest.
-    pub ahead: (u64, Option<ReplicaId>),
+    /// The number of merged blocks that were stamped far ahead of the local clock.
+    pub ahead_blocks: u64,
+    /// The writer of the latest of those blocks.
+    pub ahead_writer: Option<ReplicaId>,
 }
 
 /// One open database as readers see it: written by the engine after each commit, before the replies go out.

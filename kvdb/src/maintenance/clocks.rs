@@ -58,12 +58,19 @@ pub(super) async fn ask(net: &NetHandle, peer: PeerId) -> Result<Option<WallTime
     Ok(ask_with_offset(net, peer).await?.map(|it| it.0))
 }
 
+/// The time that a replica has reported.
+#[derive(Debug)]
+struct ReportedTime {
+    asked: std::time::Instant,
+    time: WallTime,
+}
+
 /// Caches the times that edge replicas have reported, so that a member does not query them over a metered link in every cleanup pass. A
 /// stale time only delays deletions, which are then batched into one block.
 #[derive(Debug)]
 pub(super) struct ReplicaTimes {
     max_age: Duration,
-    known: parking_lot::Mutex<BTreeMap<PeerId, (std::time::Instant, WallTime)>>,
+    known: parking_lot::Mutex<BTreeMap<PeerId, ReportedTime>>,
 }
 
 impl ReplicaTimes {
@@ -79,13 +86,18 @@ impl ReplicaTimes {
     pub(super) async fn get(&self, net: &NetHandle, peer: PeerId) -> Option<WallTime> {
         let now = clock::now();
         let is_recent = |at| now.duration_since(at) < self.max_age;
-        if let Some((_, time)) = self.known.lock().get(&peer).filter(|it| is_recent(it.0)) {
-            return Some(*time);
+        if let Some(known) = self
+            .known
+            .lock()
+            .get(&peer)
+            .filter(|it| is_recent(it.asked))
+        {
+            return Some(known.time);
         }
         let time = ask(net, peer).await.ok()??;
         let mut known = self.known.lock();
-        known.retain(|_, it| is_recent(it.0));
-        known.insert(peer, (now, time));
+        known.retain(|_, it| is_recent(it.asked));
+        known.insert(peer, ReportedTime { asked: now, time });
         Some(time)
     }
 }

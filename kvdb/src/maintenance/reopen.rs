@@ -210,7 +210,7 @@ mod tests {
 
     use super::*;
     use crate::api::list_stream::ListStream;
-    use crate::shards::Stores;
+    use crate::shards::{FoundDatabase, Stores};
 
     #[tokio::test(flavor = "multi_thread")]
     async fn what_a_join_was_building_makes_room_on_a_full_disk() {
@@ -220,7 +220,8 @@ mod tests {
             .unwrap()
             .start(&(Arc::new(Ed25519Signer::from_seed([1; 32])) as _));
         let shards = shards.unwrap();
-        let (shard, record) = shards.find_or_make(&"demo".parse().unwrap(), 0).unwrap();
+        let FoundDatabase { shard, record } =
+            shards.find_or_make(&"demo".parse().unwrap(), 0).unwrap();
         shard.open(record.id).await.unwrap();
         let key = Key::parse("/k").unwrap();
         let put = || {
@@ -282,7 +283,8 @@ mod tests {
             .unwrap()
             .start(&(Arc::new(Ed25519Signer::from_seed([1; 32])) as _));
         let shards = shards.unwrap();
-        let (shard, record) = shards.find_or_make(&"demo".parse().unwrap(), 0).unwrap();
+        let FoundDatabase { shard, record } =
+            shards.find_or_make(&"demo".parse().unwrap(), 0).unwrap();
         let opened = shard.open(record.id).await.unwrap();
         let put = |n: u32| {
             LocalOp::new(
@@ -300,7 +302,9 @@ mod tests {
         let place = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
         let mut stream = ListStream::start(
             store.clone(),
-            (record.id, opened, crdt::WallTime(0)),
+            record.id,
+            opened,
+            crdt::WallTime(0),
             ListOptions::new(Prefix::root()),
             place,
             None,

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 
-use crdt::{DatabaseId, DatabaseName};
+use crdt::DatabaseId;
 use kvdb_proto::engine::growth::Pressure;
 use kvdb_proto::engine::history::HistoryOptions;
 use kvdb_proto::engine::internal::{Level, advice};
+use kvdb_proto::health::internal::NamedGeneration;
 use kvdb_proto::health::{Findings, Reason, Sample, Subject};
 use kvdb_proto::histogram::Histogram;
 use kvdb_proto::limits::{DISK_STALL_TIMEOUT, HEAL_PROBE_BYTES, MAX_OPEN_DATABASES};
@@ -220,13 +221,11 @@ impl Shards {
     }
 
     /// The name and generation of each open database.
-    pub(crate) fn open_generations(&self) -> BTreeMap<DatabaseId, (DatabaseName, u64)> {
+    pub(crate) fn open_generations(&self) -> BTreeMap<DatabaseId, NamedGeneration> {
         let describe = |id| {
             let replica = self.of(&id)?.engine.shared(&id)?;
-            Some((
-                id,
-                (replica.name.get()?.clone(), *replica.generation.get()?),
-            ))
+            let (name, generation) = (replica.name.get()?.clone(), *replica.generation.get()?);
+            Some((id, NamedGeneration { name, generation }))
         };
         self.open_databases()
             .into_iter()

@@ -49,6 +49,13 @@ use index::IndexFile;
 use listing::DatabaseListing;
 use shard::Lost;
 
+/// A database's catalogue record, and the shard that has it.
+#[derive(Debug)]
+pub(crate) struct FoundDatabase {
+    pub(crate) shard: Arc<Shard>,
+    pub(crate) record: DatabaseRecord,
+}
+
 /// All data directories of a node.
 #[derive(Debug)]
 pub(crate) struct Shards {
@@ -139,17 +146,17 @@ impl Shards {
     }
 
     /// Finds a database's shard and catalogue record. A store's read error is returned only if no other store has the name.
-    pub(crate) fn find(
-        &self,
-        name: &DatabaseName,
-    ) -> Result<Option<(Arc<Shard>, DatabaseRecord)>, PlaceError> {
+    pub(crate) fn find(&self, name: &DatabaseName) -> Result<Option<FoundDatabase>, PlaceError> {
         let _stable = self.switching.read();
         let mut failed = None;
         let mut unserved = None;
         for (at, shard) in self.open.iter().enumerate() {
             match shard.read(|store| store.find_database(name)) {
                 Ok(Some(record)) if !self.is_shadowed(at, name) => {
-                    return Ok(Some((Arc::clone(shard), record)));
+                    return Ok(Some(FoundDatabase {
+                        shard: Arc::clone(shard),
+                        record,
+                    }));
                 }
                 Ok(Some(_)) if is_partition(name) => unserved = Some(shard),
                 Ok(_) => {}
@@ -174,7 +181,7 @@ impl Shards {
     /// The database's current generation or, if it does not exist, the lowest generation in which it can be created.
     pub(crate) fn generation(&self, name: &DatabaseName) -> Result<u64, PlaceError> {
         match self.find(name)? {
-            Some((_, record)) => Ok(record.generation),
+            Some(found) => Ok(found.record.generation),
             None => Ok(self.next_generation(name)?),
         }
     }
@@ -192,7 +199,7 @@ impl Shards {
         &self,
         name: &DatabaseName,
         at_least: u64,
-    ) -> Result<(Arc<Shard>, DatabaseRecord), PlaceError> {
+    ) -> Result<FoundDatabase, PlaceError> {
         if let Some(found) = self.find(name)? {
             return Ok(found);
         }
@@ -216,7 +223,7 @@ impl Shards {
                 .map_err(|error| PlaceError::Notes(error.to_string()))?;
         }
         let record = shard.read(|store| store.open_generation(name, generation))?;
-        Ok((shard, record))
+        Ok(FoundDatabase { shard, record })
     }
 
     /// Removes a database from a store. With `drop`, its generation ends; otherwise only this node's copy is removed. The engine must not
@@ -485,7 +492,7 @@ mod tests {
         let name = |text: &str| DatabaseName::parse(text).unwrap();
         let mut all = Vec::new();
         for text in ["one", "two"] {
-            let (shard, record) = shards.find_or_make(&name(text), 0).unwrap();
+            let FoundDatabase { shard, record } = shards.find_or_make(&name(text), 0).unwrap();
             shard.engine.open(record.id).await.unwrap();
             all.push((shard, record.id));
         }
@@ -522,7 +529,7 @@ mod tests {
         );
         for text in ["three", "four"] {
             assert_eq!(
-                shards.find_or_make(&name(text), 0).unwrap().0.directory,
+                shards.find_or_make(&name(text), 0).unwrap().shard.directory,
                 home
             );
         }
@@ -550,7 +557,7 @@ mod tests {
                 .unwrap()
         };
         let shards = open();
-        let (served, _) = shards.find(&demo).unwrap().unwrap();
+        let served = shards.find(&demo).unwrap().unwrap().shard;
         assert_eq!(served.directory, home);
         shards.unlink(&served, &demo, true).unwrap();
         assert!(shards.find(&demo).unwrap().is_none());
@@ -558,7 +565,10 @@ mod tests {
         shards
             .find_or_make(&DatabaseName::parse("first").unwrap(), 0)
             .unwrap();
-        let (made, record) = shards.find_or_make(&demo, 0).unwrap();
+        let FoundDatabase {
+            shard: made,
+            record,
+        } = shards.find_or_make(&demo, 0).unwrap();
         assert_eq!((&made.directory, record.generation), (&other, 1));
         assert!(shards.find(&demo).unwrap().is_some());
         shards.unlink(&made, &demo, true).unwrap();
@@ -584,7 +594,7 @@ mod tests {
             .unwrap();
         let name = |text: &str| DatabaseName::parse(text).unwrap();
         for text in ["one", "two"] {
-            let (shard, record) = shards.find_or_make(&name(text), 0).unwrap();
+            let FoundDatabase { shard, record } = shards.find_or_make(&name(text), 0).unwrap();
             shard.engine.open(record.id).await.unwrap();
             shard
                 .engine
@@ -638,7 +648,7 @@ mod tests {
                 "{family:?}"
             );
             assert_eq!(
-                shards.find(&name("one")).unwrap().unwrap().0.directory,
+                shards.find(&name("one")).unwrap().unwrap().shard.directory,
                 home
             );
         }

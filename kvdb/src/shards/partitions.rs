@@ -212,7 +212,7 @@ impl Shards {
             Ok(true)
         };
         from.engine
-            .hand_over(record.id, (&to.engine, step.target), || {
+            .hand_over(record.id, &to.engine, step.target, || {
                 switch().inspect_err(|error| {
                     from.damaged.lock().insert(
                         record.id,

@@ -347,11 +347,14 @@ fn versioned() -> Writer {
     record
 }
 
+/// Decodes a record from its key and value.
+type DecodeRecord<T> = fn(&[u8], &[u8]) -> Result<T, Malformed>;
+
 /// All records whose key starts with a tag.
 pub(super) fn tagged<T>(
     inner: &Inner,
     tag: u8,
-    decode: fn(&[u8], &[u8]) -> Result<T, Malformed>,
+    decode: DecodeRecord<T>,
 ) -> impl Iterator<Item = Result<T, StoreError>> {
     inner.scan(Family::Catalog, vec![tag]..vec![tag + 1], decode)
 }

@@ -1,16 +1,14 @@
 //! Turns write sets into one batch.
 
-use crdt::{HeadsChange, RequestId, RowWrite, Stamp, WriteSet};
+use crdt::{HeadsChange, RequestId, RowWrite, WriteSet};
 use kvdb_proto::format::layout::{self, Family, Writer};
-use kvdb_proto::internal::{read_ages, write_block};
+use kvdb_proto::internal::{RequestAge, read_ages, write_block};
 use rocksdb::{ColumnFamily, WriteBatch};
 use smallvec::SmallVec;
 
 use super::catalog::Numbers;
 use super::error::StoreError;
 use super::rocks::Inner;
-
-type Age = (Stamp, RequestId);
 
 /// The write batch of a commit, with key and record buffers that are reused for each of its records.
 pub(super) struct Assembly<'a> {
@@ -203,7 +201,10 @@ impl<'a> Assembly<'a> {
         for (request, stamp) in &set.forgotten {
             self.key.request_key(number, request);
             self.delete(requests);
-            ages.push((*stamp, *request));
+            ages.push(RequestAge {
+                stamp: *stamp,
+                request: *request,
+            });
         }
         ages.sort_unstable();
         let kept = self.remove_ages(&ages, number)?;
@@ -213,16 +214,19 @@ impl<'a> Assembly<'a> {
             self.key.request_key(number, request);
             self.record.request(record);
             self.put(requests);
-            ages.push((record.stamp, *request));
+            ages.push(RequestAge {
+                stamp: record.stamp,
+                request: *request,
+            });
         }
         ages.sort_unstable();
         // The requests of one block share its stamp, so they share one age record.
-        for group in ages.chunk_by(|a, b| a.0 == b.0) {
-            if let [(stamp, first), rest @ ..] = group {
-                self.key.age_key(number, *stamp, first);
+        for group in ages.chunk_by(|a, b| a.stamp == b.stamp) {
+            if let [first, rest @ ..] = group {
+                self.key.age_key(number, first.stamp, &first.request);
                 self.record.version();
-                for (_, request) in rest {
-                    self.record.put(&request.0);
+                for age in rest {
+                    self.record.put(&age.request.0);
                 }
                 self.put(self.inner.family(Family::Ages));
             }
@@ -231,16 +235,26 @@ impl<'a> Assembly<'a> {
     }
 
     /// Deletes the age records that list any request in `gone`, which must be sorted. Returns the other requests of those records.
-    fn remove_ages(&mut self, gone: &[Age], number: u32) -> Result<Vec<Age>, StoreError> {
+    fn remove_ages(
+        &mut self,
+        gone: &[RequestAge],
+        number: u32,
+    ) -> Result<Vec<RequestAge>, StoreError> {
         let (inner, mut kept) = (self.inner, Vec::new());
-        let is_gone = |age: &Age| gone.binary_search(age).is_ok();
-        for (stamp, last) in gone.chunk_by(|a, b| a.0 == b.0).filter_map(<[_]>::last) {
+        let is_gone = |age: &RequestAge| gone.binary_search(age).is_ok();
+        for RequestAge {
+            stamp,
+            request: last,
+        } in gone
+            .chunk_by(|a, b| a.stamp == b.stamp)
+            .filter_map(<[_]>::last)
+        {
             let mut key = |request| self.key.age_key(number, *stamp, request).bytes().to_vec();
             let range = key(&RequestId([0; 16]))..[key(last), vec![0]].concat();
             for group in inner.scan(Family::Ages, range, read_ages) {
                 let group = group?;
-                if let Some((_, first)) = group.first().filter(|_| group.iter().any(is_gone)) {
-                    self.key.age_key(number, *stamp, first);
+                if let Some(first) = group.first().filter(|_| group.iter().any(is_gone)) {
+                    self.key.age_key(number, *stamp, &first.request);
                     self.delete(inner.family(Family::Ages));
                     kept.extend(group.iter().filter(|it| !is_gone(it)));
                 }

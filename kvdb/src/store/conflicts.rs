@@ -43,14 +43,15 @@ enum Count {
 
 impl Conflicts {
     /// Runs a commit's write, and updates the counts if it succeeds.
-    pub(super) fn commit<'a>(
+    pub(super) fn commit(
         &self,
         inner: &Inner,
-        sets: impl Iterator<Item = (&'a WriteSet, &'a Arc<Numbers>)>,
+        sets: &[WriteSet],
+        numbers: &[Arc<Numbers>],
         write: impl FnOnce() -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         let _committing = self.committing.lock();
-        let counted = sets.filter(|(set, numbers)| {
+        let counted = sets.iter().zip(numbers).filter(|(set, numbers)| {
             let mut counts = self.counts.lock();
             if set.switches_in_place() {
                 // Drop the count, because the commit's next write set changes the same rows again and the changes cannot be added up.

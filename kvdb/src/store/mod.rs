@@ -106,8 +106,8 @@ struct Shared {
     buffers: Mutex<[kvdb_proto::format::layout::Writer; 2]>,
     /// Held while files are rewritten.
     reclaiming: Mutex<()>,
-    /// The latest measurement of the files, and its time.
-    usage: Mutex<Option<(std::time::Instant, usage::Usage)>>,
+    /// The latest measurement of the files.
+    usage: Mutex<Option<usage::MeasuredUsage>>,
     /// Whether background compactions move values out of old blob files.
     collects_blobs: AtomicBool,
     /// Set at shutdown to cancel manual compactions.
@@ -446,7 +446,8 @@ impl Store for RocksStore {
         for (set, numbers) in writes.iter().zip(&numbers) {
             if !set.snapshot.is_empty() {
                 let done = inner.staging_area().run(
-                    (**numbers, self.path()),
+                    **numbers,
+                    self.path(),
                     set,
                     &mut assembly,
                     &mut switches,
@@ -465,9 +466,7 @@ impl Store for RocksStore {
         self.0.departures.record(writes, &assembly.batch);
         let write = || {
             let write = || inner.write(assembly.batch, durability);
-            self.0
-                .conflicts
-                .commit(inner, writes.iter().zip(&numbers), write)
+            self.0.conflicts.commit(inner, writes, &numbers, write)
         };
         if switches.is_empty() {
             write()?;

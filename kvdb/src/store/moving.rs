@@ -19,7 +19,11 @@ use super::rocks::{Inner, Snapshot};
 use super::{DatabaseRecord, RocksStore, StoreId};
 
 /// A record's key, without its database or row number prefix, and its value.
-type Pair = (Vec<u8>, Vec<u8>);
+#[derive(PartialEq, Eq)]
+struct MovedRecord {
+    key: Vec<u8>,
+    value: Vec<u8>,
+}
 
 /// A copy of a database in the target store, which is not in that store's catalogue yet.
 #[derive(Debug)]
@@ -106,7 +110,9 @@ impl Copied {
                     return Err(layout::Malformed("the copy differs from the original")
                         .at(family, &new.number.to_be_bytes()));
                 }
-                let Some((key, value)) = pair else { break };
+                let Some(MovedRecord { key, value }) = pair else {
+                    break;
+                };
                 bytes += key.len() + value.len();
                 if bytes > BUILD_BATCH_BYTES {
                     bytes = 0;
@@ -176,7 +182,7 @@ impl RocksStore {
             while let Some(start) = next.take() {
                 let mut batch = WriteBatch::default();
                 for pair in pairs(there, None, family, *copy.original, &start) {
-                    let (key, value) = pair?;
+                    let MovedRecord { key, value } = pair?;
                     if batch.size_in_bytes() > BUILD_BATCH_BYTES {
                         next = Some(key);
                         break;
@@ -261,10 +267,13 @@ fn pairs<'a>(
     family: Family,
     numbers: Numbers,
     start: &[u8],
-) -> impl Iterator<Item = Result<Pair, StoreError>> {
+) -> impl Iterator<Item = Result<MovedRecord, StoreError>> {
     let mut range = layout::number_range(number_of(family, numbers));
     range.start.extend(start);
     inner.scan_at(snapshot, family, range, Order::Ascending, |key, value| {
-        Ok((key.get(4..).unwrap_or_default().to_vec(), value.to_vec()))
+        Ok(MovedRecord {
+            key: key.get(4..).unwrap_or_default().to_vec(),
+            value: value.to_vec(),
+        })
     })
 }

@@ -214,7 +214,7 @@ impl Inner {
     where
         F: FnMut(&[u8], &[u8]) -> Result<T, Malformed>,
     {
-        self.scan_within(snapshot, family, (range, order), None, decode)
+        self.scan_within(snapshot, family, range, order, None, decode)
     }
 
     /// As [`Self::scan_at`], but fails if one step passes more than `limit` deleted or superseded records.
@@ -222,7 +222,8 @@ impl Inner {
         &'a self,
         snapshot: Option<&'a Snapshot<'a>>,
         family: Family,
-        (range, order): (Range<Vec<u8>>, Order),
+        range: Range<Vec<u8>>,
+        order: Order,
         limit: Option<u64>,
         decode: F,
     ) -> Scan<'a, F>

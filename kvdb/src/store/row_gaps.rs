@@ -7,7 +7,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use crdt::{Key, KeyRange, Order, Projection, Row, WriteSet};
-use kvdb_proto::internal::{MIN_GAP_TOMBSTONES, PinnedGaps};
+use kvdb_proto::internal::{DeletedRow, MIN_GAP_TOMBSTONES, PinnedGaps};
 use rocksdb::perf::{PerfContext, PerfMetric};
 
 use super::catalog::Numbers;
@@ -32,7 +32,8 @@ fn tombstones() -> u64 {
 pub(super) fn scan<I: Iterator<Item = Result<(Key, Row), StoreError>>>(
     inner: &Inner,
     gaps: &PinnedGaps,
-    (range, order): (KeyRange, Order),
+    range: KeyRange,
+    order: Order,
     read: impl Fn(KeyRange) -> I,
 ) -> impl Iterator<Item = I::Item> {
     let (mut rest, mut part, mut previous) = (range.clone(), None::<I>, None::<Key>);
@@ -91,10 +92,14 @@ pub(super) fn after_write(inner: &Inner, sets: &[WriteSet], numbers: &[Arc<Numbe
     let mut deleted = BTreeMap::new();
     for (set, numbers) in sets.iter().zip(numbers) {
         for write in &set.rows {
+            let row = DeletedRow {
+                rows: numbers.rows,
+                key: &write.key,
+            };
             if write.row.is_empty() {
-                deleted.insert((numbers.rows, &write.key), numbers);
+                deleted.insert(row, numbers);
             } else {
-                deleted.remove(&(numbers.rows, &write.key));
+                deleted.remove(&row);
             }
         }
     }
@@ -104,10 +109,10 @@ pub(super) fn after_write(inner: &Inner, sets: &[WriteSet], numbers: &[Arc<Numbe
     }
     let limit = SURVEY_RECORDS + 4 * deleted.len() as u64;
     let first = rand::random_range(0..DELETES_PER_SURVEY);
-    for ((_, key), numbers) in deleted.iter().skip(first).step_by(DELETES_PER_SURVEY) {
+    for (row, numbers) in deleted.iter().skip(first).step_by(DELETES_PER_SURVEY) {
         let view = RocksView::listing(inner, Arc::clone(numbers));
         // The commit has succeeded, so ignore the error. Either the survey hit its limit, or the next reader of these rows reports it.
-        if survey(&view, key, limit).is_err() {
+        if survey(&view, row.key, limit).is_err() {
             return;
         }
     }
@@ -121,8 +126,8 @@ fn survey(view: &RocksView<'_>, key: &Key, limit: u64) -> Result<(), StoreError>
     let (mut before, mut after) = (KeyRange::stored(), KeyRange::stored());
     before.end_before(key.as_bytes());
     after.start_from(Bound::Included(key.as_bytes()));
-    for part in [(after, Order::Ascending), (before, Order::Descending)] {
-        let mut rows = view.scan_rows(part, Projection::Keys, Some(limit));
+    for (range, order) in [(after, Order::Ascending), (before, Order::Descending)] {
+        let mut rows = view.scan_rows(range, order, Projection::Keys, Some(limit));
         rows.next().transpose()?;
     }
     Ok(())

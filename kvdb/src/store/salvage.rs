@@ -27,6 +27,9 @@ pub struct SavedSibling {
 #[doc(hidden)]
 pub type RawRecord = (Vec<u8>, Vec<u8>);
 
+/// Saves the values of one key.
+type SaveSiblings<'a> = dyn FnMut(&Key, &[SavedSibling]) -> std::io::Result<()> + 'a;
+
 /// What could not be saved.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Unreadable {
@@ -47,7 +50,7 @@ impl RocksStore {
         &self,
         database: &DatabaseId,
         keys: Option<&BTreeSet<Key>>,
-        save: &mut dyn FnMut(&Key, &[SavedSibling]) -> std::io::Result<()>,
+        save: &mut SaveSiblings<'_>,
     ) -> Result<(u64, Unreadable), SalvageError> {
         let view = match self.snapshot(database) {
             Err(error @ StoreError::DamagedEntry(_)) => {

@@ -28,11 +28,24 @@ use super::view::RocksView;
 /// The large values that a commit removes from each database's rows, and the history floors that it raises. One commit may do both, in any
 /// order.
 #[derive(Default)]
-pub(super) struct Releases<'a>(BTreeMap<(u32, u32), Release<'a>>);
+pub(super) struct Releases<'a>(BTreeMap<ReleaseKey, Release<'a>>);
+
+/// A database's [`Numbers`] as a map key. Sorts by database number, then by row number.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ReleaseKey {
+    number: u32,
+    rows: u32,
+}
+
+/// A large value that a commit removes from the row at `key`.
+struct RemovedValue<'a> {
+    key: &'a Key,
+    dropped: &'a Dropped,
+}
 
 #[derive(Default)]
 struct Release<'a> {
-    values: Vec<(&'a Key, &'a Dropped)>,
+    values: Vec<RemovedValue<'a>>,
     floors: BTreeMap<ReplicaId, u64>,
     /// The commit discards all history, and [`delete_all_retained`] has run.
     is_replaced: bool,
@@ -42,10 +55,11 @@ struct Release<'a> {
 
 impl<'a> Releases<'a> {
     pub(super) fn add(&mut self, set: &'a WriteSet, Numbers { number, rows }: Numbers) {
+        let database = ReleaseKey { number, rows };
         if set.switches_in_place()
             && matches!(set.snapshot.last(), Some(SnapshotWrite::Replace { .. }))
         {
-            self.0.entry((number, rows)).or_default().is_replaced = true;
+            self.0.entry(database).or_default().is_replaced = true;
         }
         for write in &set.rows {
             // Replacing a copy can undo a touch. The sibling is then listed as removed, but its dot and value stay in the row.
@@ -54,13 +68,16 @@ impl<'a> Releases<'a> {
                 .removed()
                 .filter(|it| layout::is_apart(it.len) && !stays(it.dot))
             {
-                let release = self.0.entry((number, rows)).or_default();
+                let release = self.0.entry(database).or_default();
                 release.is_rewrite = set.blocks.is_empty() && set.snapshot.is_empty();
-                release.values.push((&write.key, dropped));
+                release.values.push(RemovedValue {
+                    key: &write.key,
+                    dropped,
+                });
             }
         }
         for (replica, floor) in &set.truncation.floors {
-            let release = self.0.entry((number, rows)).or_default();
+            let release = self.0.entry(database).or_default();
             release.floors.insert(*replica, *floor);
         }
     }
@@ -69,7 +86,9 @@ impl<'a> Releases<'a> {
     pub(super) fn write(self, assembly: &mut Assembly<'_>) -> Result<(), StoreError> {
         self.0
             .into_iter()
-            .try_for_each(|((number, rows), it)| it.write(Numbers { number, rows }, assembly))
+            .try_for_each(|(ReleaseKey { number, rows }, it)| {
+                it.write(Numbers { number, rows }, assembly)
+            })
     }
 }
 
@@ -88,7 +107,8 @@ impl Release<'_> {
             let freed = delete_retained(inner, &mut out.batch, rows, replica, seqs)?;
             bytes = bytes.saturating_sub(freed);
         }
-        for (key, Dropped { dot, len, .. }) in self.values {
+        for RemovedValue { key, dropped } in self.values {
+            let Dropped { dot, len, .. } = dropped;
             let floor = match self.floors.get(&dot.replica) {
                 Some(floor) => *floor,
                 None => *self

@@ -48,12 +48,15 @@ struct Built {
     unrestored: Option<u64>,
 }
 
-/// Encoded row keys and records.
-type Records = Vec<(Vec<u8>, Vec<u8>)>;
+/// A row as it is stored.
+struct EncodedRow {
+    key: Vec<u8>,
+    record: Vec<u8>,
+}
 
 /// Writes SST files of rows on a separate thread, because compressing the rows takes as long as merging them.
 struct Files {
-    records: Option<SyncSender<Records>>,
+    records: Option<SyncSender<Vec<EncodedRow>>>,
     writer: Option<JoinHandle<Result<Vec<PathBuf>, StoreError>>>,
 }
 
@@ -72,7 +75,7 @@ impl Files {
         })
     }
 
-    fn append(&mut self, records: Records) -> Result<(), StoreError> {
+    fn append(&mut self, records: Vec<EncodedRow>) -> Result<(), StoreError> {
         let sent = self
             .records
             .as_ref()
@@ -99,11 +102,11 @@ impl Files {
 fn write_files(
     directory: &Path,
     rows: u32,
-    received: &Receiver<Records>,
+    received: &Receiver<Vec<EncodedRow>>,
 ) -> Result<Vec<PathBuf>, StoreError> {
     let mut paths = Vec::new();
     let mut file: Option<SstFileWriter<'_>> = None;
-    for (key, record) in received.iter().flatten() {
+    for EncodedRow { key, record } in received.iter().flatten() {
         let writer = match &mut file {
             Some(writer) => writer,
             None => {
@@ -130,7 +133,8 @@ impl StagingArea {
     /// written at once. `switches` receives the numbers that apply once the batch is written.
     pub(super) fn run(
         &self,
-        (numbers, directory): (Numbers, &Path),
+        numbers: Numbers,
+        directory: &Path,
         set: &WriteSet,
         assembly: &mut Assembly<'_>,
         switches: &mut Vec<Numbers>,
@@ -267,7 +271,7 @@ impl StagingArea {
         let built = all.get_mut(&number).ok_or(NOTHING_BUILT)?;
         let mut key = Writer::with_capacity(1 << 7);
         let mut record = Writer::with_capacity(1 << 10);
-        let mut records = Records::with_capacity(rows.len());
+        let mut records = Vec::with_capacity(rows.len());
         for (at, row) in rows {
             for expiry in row.siblings().iter().filter_map(|sibling| sibling.expiry) {
                 apart.expires(built.rows, expiry, at)?;
@@ -283,7 +287,10 @@ impl StagingArea {
             }
             key.row_key(built.rows, at);
             record.row(row);
-            records.push((key.bytes().to_vec(), record.bytes().to_vec()));
+            records.push(EncodedRow {
+                key: key.bytes().to_vec(),
+                record: record.bytes().to_vec(),
+            });
         }
         built.files.append(records)
     }

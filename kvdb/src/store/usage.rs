@@ -20,6 +20,13 @@ const MIN_ROWS: usize = 4;
 const MAX_ROWS: usize = 4_096;
 /// How long a measurement is reused for queries about single databases.
 const MAX_AGE: Duration = Duration::from_secs(1);
+
+/// A measurement, and its time.
+#[derive(Debug)]
+pub(super) struct MeasuredUsage {
+    at: std::time::Instant,
+    usage: Usage,
+}
 /// The encoded size of a sibling's dot, stamp, expiry, length and checksum.
 const SIBLING_BYTES: u64 = 62;
 /// RocksDB measures ranges in whole blocks.
@@ -62,7 +69,7 @@ impl RocksStore {
     /// One database's part of a recent measurement. Measuring reads every database, so callers share it.
     pub(crate) fn bytes_of(&self, database: &DatabaseId) -> Option<u64> {
         let bytes = |usage: &Usage| usage.databases.get(database).map(|it| it.live + it.history);
-        if let Some((at, usage)) = &*self.0.usage.lock()
+        if let Some(MeasuredUsage { at, usage }) = &*self.0.usage.lock()
             && at.elapsed() < MAX_AGE
         {
             return bytes(usage);
@@ -116,7 +123,10 @@ impl RocksStore {
             );
         }
         usage.total.engine = allocated - usage.total.live - usage.total.history;
-        *self.0.usage.lock() = Some((crate::clock::now(), usage.clone()));
+        *self.0.usage.lock() = Some(MeasuredUsage {
+            at: crate::clock::now(),
+            usage: usage.clone(),
+        });
         Ok(usage)
     }
 

@@ -94,25 +94,32 @@ impl<'a> RocksView<'a> {
     /// As [`View::scan`], with the `limit` of [`Inner::scan_within`].
     pub(super) fn scan_rows(
         &self,
-        (range, order): (KeyRange, Order),
+        range: KeyRange,
+        order: Order,
         projection: Projection,
         limit: Option<u64>,
     ) -> impl Iterator<Item = Result<(Key, Row), StoreError>> {
         let read = move |range: KeyRange| {
             let bound = |bytes: &[u8]| [&self.numbers.rows.to_be_bytes(), bytes].concat();
-            let part = (bound(&range.start)..bound(&range.end), order);
+            let part = bound(&range.start)..bound(&range.end);
             let decode = move |key: &[u8], record: &[u8]| {
                 let key = layout::read_row_key(key)?;
                 Ok((key, layout::read_row(record, projection)?))
             };
-            self.inner
-                .scan_within(self.snapshot.as_ref(), Family::Rows, part, limit, decode)
+            self.inner.scan_within(
+                self.snapshot.as_ref(),
+                Family::Rows,
+                part,
+                order,
+                limit,
+                decode,
+            )
         };
         let (mut plain, mut jumping) = match &self.row_gaps {
             None => (Some(read(range)), None),
             Some(gaps) => (
                 None,
-                Some(row_gaps::scan(self.inner, gaps, (range, order), read)),
+                Some(row_gaps::scan(self.inner, gaps, range, order, read)),
             ),
         };
         std::iter::from_fn(move || match &mut plain {
@@ -192,8 +199,13 @@ impl<'a> RocksView<'a> {
         let nearest = |range, order| self.expiries(range, order).next().transpose();
         let previous = nearest(IndexBound::MIN..bound.clone(), Descending)?;
         let next = nearest(bound..IndexBound::MAX, Ascending)?;
-        let start = previous.map_or(IndexBound::MIN, |it| IndexBound::around(it).end);
-        Ok(start..next.map_or(IndexBound::MAX, |it| IndexBound::around(it).start))
+        let start = previous.map_or(IndexBound::MIN, |(expiry, key)| {
+            IndexBound::around(expiry, key).end
+        });
+        let end = next.map_or(IndexBound::MAX, |(expiry, key)| {
+            IndexBound::around(expiry, key).start
+        });
+        Ok(start..end)
     }
 
     /// The log revision at which a retained block was merged. `None` if the block is not merged, or is at or below its writer's floor. A
@@ -421,7 +433,7 @@ impl View for RocksView<'_> {
         order: Order,
         projection: Projection,
     ) -> impl Iterator<Item = Result<(Key, Row), StoreError>> {
-        self.scan_rows((range, order), projection, None)
+        self.scan_rows(range, order, projection, None)
     }
 
     fn expired(&self, until: WallTime) -> impl Iterator<Item = Result<(Expiry, Key), StoreError>> {
@@ -515,7 +527,7 @@ impl View for RocksView<'_> {
         range.start.extend_from_slice(&stamp.0.to_be_bytes());
         let groups = self.records(Family::Ages, range, Ascending, read_ages);
         groups.flat_map(|group| match group {
-            Ok(group) => group.into_iter().map(Ok).collect(),
+            Ok(group) => group.iter().map(|it| Ok((it.stamp, it.request))).collect(),
             Err(error) => vec![Err(error)],
         })
     }

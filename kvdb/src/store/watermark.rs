@@ -17,7 +17,14 @@ const FILE: &str = "kvdb.synced";
 
 /// The watermark of an open store. Does nothing before [`WatermarkFile::create`], and so in a read-only store.
 #[derive(Debug, Default)]
-pub(super) struct WatermarkFile(Mutex<Option<(File, Watermark)>>);
+pub(super) struct WatermarkFile(Mutex<Option<OpenWatermark>>);
+
+/// The open file, and its current content.
+#[derive(Debug)]
+struct OpenWatermark {
+    file: File,
+    watermark: Watermark,
+}
 
 /// Reads the watermark. Backups and stores of version 0.1.0 have none.
 pub(super) fn read(directory: &Path) -> io::Result<Option<Watermark>> {
@@ -71,7 +78,8 @@ impl WatermarkFile {
         };
         let path = directory.join(FILE);
         crate::fs::write_synced(directory, &path, &watermark.encode())?;
-        *self.0.lock() = Some((File::options().write(true).open(path)?, watermark));
+        let file = File::options().write(true).open(path)?;
+        *self.0.lock() = Some(OpenWatermark { file, watermark });
         Ok(())
     }
 
@@ -80,7 +88,7 @@ impl WatermarkFile {
         self.0
             .lock()
             .as_ref()
-            .is_some_and(|(_, watermark)| !watermark.closed)
+            .is_some_and(|it| !it.watermark.closed)
     }
 
     /// Records that the writes up to `sequence` are durable.
@@ -103,7 +111,7 @@ impl WatermarkFile {
 
     /// Records the current manifest if RocksDB has rolled over to a new one.
     pub(super) fn follow_manifest(&self, directory: &Path) -> io::Result<()> {
-        let known = self.0.lock().as_ref().map(|(_, it)| it.manifest);
+        let known = self.0.lock().as_ref().map(|it| it.watermark.manifest);
         if known == Some(open_manifest(directory)?.0) {
             return Ok(());
         }
@@ -117,11 +125,11 @@ impl WatermarkFile {
         self.0
             .lock()
             .as_ref()
-            .map_or(Ok(()), |(file, _)| file.sync_data())
+            .map_or(Ok(()), |it| it.file.sync_data())
     }
 
     fn update(&self, change: impl FnOnce(&mut Watermark)) -> io::Result<()> {
-        if let Some((file, watermark)) = &mut *self.0.lock() {
+        if let Some(OpenWatermark { file, watermark }) = &mut *self.0.lock() {
             let before = *watermark;
             change(watermark);
             if *watermark != before {

@@ -262,11 +262,11 @@ impl EdgeCopy {
             let (this, checked) = (self.clone(), plan.clone());
             let prepare = self.view(move |view| {
                 let space = this.0.shard().engine.gauge().measure();
-                let (records, disk) = (this.store().open()?, (space, this.stored_bytes()?));
+                let (records, stored) = (this.store().open()?, this.stored_bytes()?);
                 let record = CopyRecord::all(&records)?
                     .remove(&id)
                     .ok_or("the copy has no record")?;
-                let space = space_for_switch(view, (&checked, &record), disk)?;
+                let space = space_for_switch(view, &checked, &record, space, stored)?;
                 this.check_lacking(space.lacking)?;
                 prepare_image(&records, id, view, space.refill_bytes)
             });

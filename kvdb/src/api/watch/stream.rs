@@ -65,7 +65,7 @@ const QUEUED_INTERVAL: Duration = Duration::from_millis(500);
 pub struct WatchStream {
     database: Database,
     watcher: Option<Watcher>,
-    ready: VecDeque<Pending>,
+    ready: VecDeque<ReadyEvent>,
     expiry: Option<Expiry>,
     phase: Phase,
     check: Option<QuorumCheck>,
@@ -76,7 +76,16 @@ pub struct WatchStream {
 }
 
 /// An event, and the expiry of its value.
-type Pending = (WatchEvent, Option<Expiry>);
+struct ReadyEvent {
+    event: WatchEvent,
+    expiry: Option<Expiry>,
+}
+
+/// The result of a read on a blocking thread, and the watcher that the thread took.
+struct FinishedRead {
+    watcher: Watcher,
+    events: Result<Events, ReadError>,
+}
 
 type Wait<T> = Pin<Box<dyn Future<Output = T> + Send + Sync>>;
 
@@ -88,7 +97,7 @@ enum Phase {
     Listing(Position, ListStream),
     /// The watcher must check for new changes and expiries.
     Look,
-    Reading(crate::task::Blocking<(Watcher, Result<Events, ReadError>)>),
+    Reading(crate::task::Blocking<FinishedRead>),
     /// The next event waits for a quorum check, which began at this time.
     Checking(WallTime, JoinHandle<bool>),
     Waiting(Parked, Wait<()>),
@@ -376,7 +385,10 @@ impl WatchStream {
             change,
             token: None,
         };
-        self.ready.push_back((event, entry.expiry));
+        self.ready.push_back(ReadyEvent {
+            event,
+            expiry: entry.expiry,
+        });
     }
 
     fn end_listing(&mut self, at: Position) {
@@ -387,7 +399,10 @@ impl WatchStream {
             change: WatchChange::Listed,
             token: at.token(),
         };
-        self.ready.push_back((event, None));
+        self.ready.push_back(ReadyEvent {
+            event,
+            expiry: None,
+        });
         self.phase = Phase::Look;
     }
 
@@ -438,7 +453,7 @@ impl WatchStream {
                 }
                 Ok(events)
             });
-            (watcher, events)
+            FinishedRead { watcher, events }
         }));
     }
 }
@@ -449,7 +464,7 @@ impl Stream for WatchStream {
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
         loop {
-            if let Some((event, expiry)) = this.ready.pop_front() {
+            if let Some(ReadyEvent { event, expiry }) = this.ready.pop_front() {
                 this.expiry = expiry;
                 this.token = event.token.or(this.token);
                 if event.change == WatchChange::Reset {
@@ -487,9 +502,13 @@ impl Stream for WatchStream {
                 }
                 Phase::Reading(reading) => match std::task::ready!(Pin::new(reading).poll(context))
                 {
-                    Ok((watcher, Ok(read))) => {
+                    Ok(FinishedRead {
+                        watcher,
+                        events: Ok(read),
+                    }) => {
                         this.watcher = Some(watcher);
-                        this.ready = read.events.into();
+                        let ready = |(event, expiry)| ReadyEvent { event, expiry };
+                        this.ready = read.events.into_iter().map(ready).collect();
                         this.phase = match this.check.as_ref().filter(|_| read.needs_check) {
                             Some(check) => {
                                 Phase::Checking(this.database.watch_time(), (check.start)())
@@ -497,7 +516,9 @@ impl Stream for WatchStream {
                             None => Phase::Look,
                         };
                     }
-                    Ok((_, Err(error))) => return this.fail(error),
+                    Ok(FinishedRead {
+                        events: Err(error), ..
+                    }) => return this.fail(error),
                     Err(error) => return this.fail(read_error(&error)),
                 },
                 Phase::Opening(opened, _) => {

@@ -96,6 +96,7 @@ pub(super) fn stats<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> Repl
             pending_blocks: replica.pending().0,
             pending_bytes: replica.pending().1,
             conflicts: replica.conflicts(),
-            ahead: replica.ahead(),
+            ahead_blocks: replica.ahead().0,
+            ahead_writer: replica.ahead().1,
         })
 }

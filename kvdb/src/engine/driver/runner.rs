@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, MutexGuard, OnceLock, TryLockError};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crdt::internal::{Action, Write};
 use crdt::{DatabaseId, Durability, Signer, Store};
@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 use super::inbox::{Caller, Inbox, QueueEnd};
 use super::panicked;
 use super::readers::OpenDatabases;
-use super::syncer::Syncer;
+use super::syncer::{SyncTiming, Syncer};
 use crate::clock::{Clock, wall_time};
 use crate::engine::checksums::Subscribers;
 use crate::engine::events::EventSender;
@@ -56,6 +56,13 @@ pub(super) struct Runner<S> {
     /// Set once the compactor runs.
     pub(super) history: OnceLock<HistoryLimit>,
     pub(super) gauge: Gauge,
+}
+
+/// A write that has its share of the queue's capacity, and waits to be queued together with others.
+pub(super) struct CoalescedWrite<S> {
+    pub(super) work: Task,
+    pub(super) bytes: usize,
+    pub(super) caller: Caller<S>,
 }
 
 /// Links write admission to the compactor.
@@ -122,17 +129,22 @@ impl<S: Store + Clone> Runner<S> {
     }
 
     /// Queues these writes under one lock, so that they can share a turn.
-    pub(super) fn submit_all(&self, writes: SmallVec<[(Task, usize, Caller<S>); 1]>) {
+    pub(super) fn submit_all(&self, writes: SmallVec<[CoalescedWrite<S>; 1]>) {
         let mut queue = self.inbox.lock();
         if queue.closed {
             drop(queue);
-            for (_, _, caller) in writes {
+            for CoalescedWrite { caller, .. } in writes {
                 // The caller may have stopped waiting.
                 drop(caller.reply.send(Reply::Written(Err(self.ended()))));
             }
             return;
         }
-        for (work, bytes, caller) in writes {
+        for CoalescedWrite {
+            work,
+            bytes,
+            caller,
+        } in writes
+        {
             internal::push(&mut queue.works, work, bytes, caller);
         }
         drop(queue);
@@ -278,8 +290,8 @@ impl<S: Store + Clone> Runner<S> {
         }
     }
 
-    /// Syncs any unsynced commits. Returns the sync's start, its duration, and whether it counts toward the rate limit.
-    fn sync_once(&self) -> Option<(Instant, Duration, bool)> {
+    /// Syncs any unsynced commits.
+    fn sync_once(&self) -> Option<SyncTiming> {
         let (unsynced, commits) = {
             let mut engine = self.engine.lock().ok()?;
             let engine = engine.as_mut()?;
@@ -318,7 +330,11 @@ impl<S: Store + Clone> Runner<S> {
                 self.poison.lock().get_or_insert(error.to_string());
             }
         }
-        Some((began, took, beside))
+        Some(SyncTiming {
+            began,
+            took,
+            is_rate_limited: beside,
+        })
     }
 
     /// Updates readers and buffers the events for replication. Must precede the replies.

@@ -34,7 +34,8 @@ impl<S: Store + Clone + Send + 'static> EngineHandle<S> {
     pub(crate) fn hand_over(
         &self,
         database: DatabaseId,
-        (to, position): (&Self, usize),
+        to: &Self,
+        position: usize,
         switch: impl FnOnce() -> Result<bool, ReadError>,
     ) -> Result<bool, ReadError> {
         let mut locks = (self.0.engine.lock(), to.0.engine.lock());

@@ -17,6 +17,14 @@ struct State {
     closed: bool,
 }
 
+/// When a sync began, and how long it took.
+pub(super) struct SyncTiming {
+    pub(super) began: Instant,
+    pub(super) took: Duration,
+    /// Whether the sync counts toward the rate limit.
+    pub(super) is_rate_limited: bool,
+}
+
 impl Syncer {
     /// Asks for a sync soon.
     pub(super) fn owe(&self) {
@@ -30,9 +38,8 @@ impl Syncer {
         self.changed.notify_all();
     }
 
-    /// Calls `sync` whenever a sync is due, until the syncer is closed. `sync` returns its start time, its duration, and whether it counts
-    /// toward the rate limit.
-    pub(super) fn run(&self, sync: impl Fn() -> Option<(Instant, Duration, bool)>) {
+    /// Calls `sync` whenever a sync is due, until the syncer is closed.
+    pub(super) fn run(&self, sync: impl Fn() -> Option<SyncTiming>) {
         let (started, mut schedule) = (Instant::now(), SyncSchedule::default());
         loop {
             let mut state = self.state.lock();
@@ -47,8 +54,9 @@ impl Syncer {
             // Clear the request before syncing, so that a failing sync is not retried in a loop.
             state.owed = false;
             drop(state);
-            if let Some((began, took, counts)) = sync() {
-                schedule.synced(began.saturating_duration_since(started), took, counts);
+            if let Some(timing) = sync() {
+                let began = timing.began.saturating_duration_since(started);
+                schedule.synced(began, timing.took, timing.is_rate_limited);
             }
         }
     }

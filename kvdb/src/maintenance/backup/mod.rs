@@ -185,7 +185,8 @@ fn has_corrupt_copy(manifest: &Manifest) -> bool {
 /// Backs up all data directories. Blocks the thread.
 pub(crate) fn back_up(
     shards: &Shards,
-    (peer, offset): (PeerId, Offset),
+    peer: PeerId,
+    offset: Offset,
     to: &Path,
     keep: usize,
     told: &mut dyn FnMut(BackupProgress) -> Result<(), BackupError>,
@@ -204,7 +205,7 @@ pub(crate) fn back_up(
     // Remove the files left by an interrupted backup.
     target.prune(usize::MAX)?;
     let existing = target.objects()?;
-    let (manifest, copied) = copy_files(shards, (peer, offset), &target, told)
+    let (manifest, copied) = copy_files(shards, peer, offset, &target, told)
         // If this fails too, the next backup removes them.
         .inspect_err(|_| drop(target.retain_objects(&existing)))?;
     // After a failure the manifest may exist, and pruning then keeps its files.
@@ -227,7 +228,8 @@ pub(crate) fn back_up(
 /// Copies the files that the target lacks. Returns the manifest, and the bytes copied.
 fn copy_files(
     shards: &Shards,
-    (peer, offset): (PeerId, Offset),
+    peer: PeerId,
+    offset: Offset,
     target: &Target,
     told: &mut dyn FnMut(BackupProgress) -> Result<(), BackupError>,
 ) -> Result<(Manifest, u64), BackupError> {
@@ -237,16 +239,21 @@ fn copy_files(
     let mut views = Vec::new();
     for shard in shards.all() {
         let view = View::open(shard, offset)?;
-        let plan = |(name, len): &(String, u64)| {
+        let plan = |CheckpointFile { name, len }: &CheckpointFile| {
             let tail = tail(&view.path.join(name), *len)?;
             // A restored older disk image reuses file names for different contents, so the end of the file is compared too.
-            let known = before.0.get(&(shard.id, name.as_str(), *len));
-            let known = known.filter(|(same, hash)| *same == tail && target.has(*hash, *len));
+            let id = FileId {
+                store: shard.id,
+                name,
+                len: *len,
+            };
+            let known = before.0.get(&id);
+            let known = known.filter(|it| it.tail == tail && target.has(it.hash, *len));
             Ok(PlannedFile {
                 name: name.clone(),
                 len: *len,
                 tail,
-                hash: known.map(|(_, hash)| *hash),
+                hash: known.map(|it| it.hash),
             })
         };
         let files: Result<Vec<_>, BackupError> = view.files.iter().map(plan).collect();
@@ -289,7 +296,14 @@ fn copy_files(
 /// A checkpoint of a store's files, which is removed on drop.
 struct View {
     path: PathBuf,
-    files: Vec<(String, u64)>,
+    files: Vec<CheckpointFile>,
+}
+
+/// A file of a checkpoint. Sorts by name, which is the order in the manifest.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CheckpointFile {
+    name: String,
+    len: u64,
 }
 
 impl View {
@@ -321,7 +335,7 @@ impl View {
                 .map_err(|name| BackupError::Damaged {
                     what: format!("{}", name.display()),
                 })?;
-            view.files.push((name, len));
+            view.files.push(CheckpointFile { name, len });
         }
         view.files.sort();
         Ok(view)
@@ -335,16 +349,28 @@ impl Drop for View {
     }
 }
 
-/// The files of the last backup. Maps store id, name and length to the hashes of the file's tail and of its whole content.
-struct Before<'a>(BTreeMap<(crate::store::StoreId, &'a str, u64), (Hash, Hash)>);
+/// What identifies a store's file from one backup to the next, besides its tail.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct FileId<'a> {
+    store: crate::store::StoreId,
+    name: &'a str,
+    len: u64,
+}
+
+/// The files of the last backup.
+struct Before<'a>(BTreeMap<FileId<'a>, &'a StoredFile>);
 
 impl<'a> Before<'a> {
     fn of(manifest: Option<&'a Manifest>) -> Self {
         let mut files = BTreeMap::new();
         for shard in manifest.into_iter().flat_map(|manifest| &manifest.shards) {
             for file in &shard.files {
-                let key = (shard.store, file.name.as_str(), file.len);
-                files.insert(key, (file.tail, file.hash));
+                let key = FileId {
+                    store: shard.store,
+                    name: &file.name,
+                    len: file.len,
+                };
+                files.insert(key, file);
             }
         }
         Self(files)

@@ -129,7 +129,7 @@ fn copy_back(
                 continues.then_some(()).ok_or(BackupError::GivenUp)
             };
             let to = store.join(&file.name);
-            put_back(target, (file.hash, file.len), &to, &mut each)?;
+            put_back(target, file.hash, file.len, &to, &mut each)?;
         }
         // Write the format file last, because it marks the directory as a valid store.
         RocksStore::mark_restored(&store, shard.format).map_err(|source| BackupError::Store {
@@ -139,7 +139,8 @@ fn copy_back(
     if let Some(home) = directories.first() {
         if options.keep_identity {
             let to = identity::path(home);
-            put_back(target, manifest.identity, &to, &mut |_| Ok(()))?;
+            let (hash, len) = manifest.identity;
+            put_back(target, hash, len, &to, &mut |_| Ok(()))?;
         }
         mark_restored(home, &manifest.peer)?;
     }
@@ -323,7 +324,8 @@ fn end(directories: &[PathBuf]) -> Result<(), BackupError> {
 /// Copies a backup object to `to`, and verifies its hash and length.
 fn put_back(
     target: &Target,
-    (hash, len): (Hash, u64),
+    hash: Hash,
+    len: u64,
     to: &Path,
     each: &mut dyn FnMut(u64) -> Result<(), BackupError>,
 ) -> Result<(), BackupError> {

@@ -19,8 +19,8 @@ use sha2::{Digest as _, Sha256};
 use crate::maintenance::compaction::CompactError;
 use crate::maintenance::{Network, blocking};
 use crate::shards::markers::CHECKPOINT;
-use crate::shards::{PlaceError, Shard, Shards};
-use crate::store::{DatabaseRecord, RocksStore};
+use crate::shards::{FoundDatabase, PlaceError, Shard, Shards};
+use crate::store::RocksStore;
 use crate::transport::NetHandle;
 
 #[derive(Debug)]
@@ -48,7 +48,8 @@ impl PurgeStore for Disk {
 
     fn inspect(&self, request: &Request, accepted: Option<&Request>) -> Result<Stored, ReadError> {
         loop {
-            let Some((shard, record)) = self.find(accepted.unwrap_or(request))? else {
+            let Some(FoundDatabase { shard, record }) = self.find(accepted.unwrap_or(request))?
+            else {
                 return self.removals().map(|removals| Stored::Absent { removals });
             };
             let replica = shard.read(|store| {
@@ -89,7 +90,7 @@ impl PurgeStore for Disk {
     }
 
     fn search(&self, request: &Request, search: &mut LateSearch) -> Result<Late, ReadError> {
-        let Some((shard, record)) = self.find(request)? else {
+        let Some(FoundDatabase { shard, record }) = self.find(request)? else {
             return Ok(Late::None);
         };
         let now = shard.engine.now();
@@ -103,9 +104,9 @@ impl PurgeStore for Disk {
 }
 
 impl Disk {
-    fn find(&self, request: &Request) -> Result<Option<(Arc<Shard>, DatabaseRecord)>, ReadError> {
+    fn find(&self, request: &Request) -> Result<Option<FoundDatabase>, ReadError> {
         match self.shards.find(&request.name) {
-            Ok(found) => Ok(found.filter(|(_, record)| record.id == request.database)),
+            Ok(found) => Ok(found.filter(|it| it.record.id == request.database)),
             Err(PlaceError::Read(error)) => Err(error),
             Err(PlaceError::Unavailable { cause, .. } | PlaceError::Notes(cause)) => {
                 Err(ReadError::Store { cause })
