@@ -85,13 +85,34 @@ fn ops_at<'a>(block: &'a Block, indexes: &[u32]) -> Vec<&'a Op> {
     indexes.iter().filter_map(op).collect()
 }
 
+/// A write that supersedes `put` is treated as superseding `copy`, an attempt that counts. Sorts by
+/// `put`, then by `copy`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Alias {
+    put: Dot,
+    copy: Rank,
+}
+
+/// An attempt that counts, but whose lower attempt is gone without a successor, as after a delete.
+#[derive(Debug)]
+struct DoubtfulCopy {
+    key: Key,
+    copy: Rank,
+}
+
+/// A touch of a surplus attempt, to be applied to the attempt that counts.
+#[derive(Debug)]
+struct SurplusTouch {
+    key: Key,
+    surplus: Dot,
+    touch: Touch,
+}
+
 /// The facts about a key's attempts that its row no longer shows. They are needed until all writes
 /// that raced with the retry have arrived.
 #[derive(Debug, Default)]
 struct Trace {
-    /// Pairs of a put (the *alias*) and an attempt that counts. A write that supersedes the alias
-    /// is treated as superseding that attempt.
-    aliases: BTreeSet<(Dot, Rank)>,
+    aliases: BTreeSet<Alias>,
     /// The blocks whose write to this key has another attempt.
     retried: BTreeSet<Rank>,
     /// Attempts that count, and that had an alias superseded by a retried write. The attempt may
@@ -110,11 +131,9 @@ pub(crate) struct Duplicates {
     /// New aliases that a merged block may already have superseded. `replay` searches the log for
     /// such blocks.
     unresolved: BTreeSet<Dot>,
-    /// Attempts that count, but whose lower attempt is gone without a successor, as after a delete.
-    /// `replay` removes them too, unless the log shows that they are orphans.
-    doubtful: Vec<(Key, Rank)>,
-    /// Touches of surplus attempts, to be applied to the attempts that count.
-    touches: Vec<(Key, Dot, Touch)>,
+    /// `replay` removes these too, unless the log shows that they are orphans.
+    doubtful: Vec<DoubtfulCopy>,
+    touches: Vec<SurplusTouch>,
     /// Pairs of attempts that a holder has yet to store as request records (see `ended`).
     pub(crate) unrecorded: Vec<AttemptPair>,
 }
@@ -125,10 +144,6 @@ fn insert_bounded(ranks: &mut BTreeSet<Rank>, rank: Rank) {
     if ranks.len() > MAX_TRACED {
         ranks.pop_first();
     }
-}
-
-fn rank_of(block: &Block) -> Rank {
-    (block.stamp(), block.dot())
 }
 
 impl Duplicates {
@@ -145,7 +160,7 @@ impl Duplicates {
         if twins.is_empty() && self.traces.is_empty() {
             return Ok(());
         }
-        let (rank, by_op) = (rank_of(block), twins_by_op(twins));
+        let (rank, by_op) = (Rank::of_block(block), twins_by_op(twins));
         for (at, op) in puts(block) {
             if let Some(others) = by_op.get(&at) {
                 let replaced = replaced.get(&at).map_or(&[][..], Vec::as_slice);
@@ -167,7 +182,7 @@ impl Duplicates {
                 continue;
             };
             for op in ops_at(&copy, &ops) {
-                insert_bounded(&mut self.trace(&op.key).retried, rank_of(&copy));
+                insert_bounded(&mut self.trace(&op.key).retried, Rank::of_block(&copy));
             }
         }
         Ok(())
@@ -181,7 +196,7 @@ impl Duplicates {
         view: &V,
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
-        let (rank, by_op) = (rank_of(block), twins_by_op(twins));
+        let (rank, by_op) = (Rank::of_block(block), twins_by_op(twins));
         let mut stamps = BTreeMap::new();
         for (at, op) in puts(block) {
             let Some(others) = by_op.get(&at) else {
@@ -189,8 +204,8 @@ impl Duplicates {
             };
             if let Some(top) = others.iter().max().filter(|top| **top > rank) {
                 self.note_pairs(&op.key, rank, others);
-                self.yield_to(&op.key, rank.1, *top, view, turn)?;
-                self.unresolved.insert(rank.1);
+                self.yield_to(&op.key, rank.dot, *top, view, turn)?;
+                self.unresolved.insert(rank.dot);
                 continue;
             }
             let mut replaced = Vec::new();
@@ -201,7 +216,10 @@ impl Duplicates {
                 };
                 // A discarded block is assumed to have had the highest stamp possible.
                 let highest = Stamp(block.stamp().0.saturating_sub(1));
-                replaced.push((stamp.unwrap_or(highest), *dot));
+                replaced.push(Rank {
+                    stamp: stamp.unwrap_or(highest),
+                    dot: *dot,
+                });
             }
             self.compare(&op.key, rank, others, &replaced, view, turn)?;
         }
@@ -230,19 +248,18 @@ impl Duplicates {
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
         let siblings = turn.row(view, key)?.row.siblings().iter();
-        let rank = |it: &Sibling| (it.stamp, it.dot);
-        let mut alive: Vec<Rank> = siblings.map(rank).filter(|it| *it != copy).collect();
+        let mut alive: Vec<Rank> = siblings.map(Rank::of).filter(|it| *it != copy).collect();
         if let Some(removed) = turn.repeated.get(key) {
-            alive.retain(|(_, dot)| !removed.contains(dot));
+            alive.retain(|it| !removed.contains(&it.dot));
         }
         self.note_pairs(key, copy, others);
         let top = others.iter().fold(copy, |top, other| top.max(*other));
         if top != copy {
-            self.yield_to(key, copy.1, top, view, turn)?;
+            self.yield_to(key, copy.dot, top, view, turn)?;
         }
         for lower in others.iter().filter(|it| **it < copy) {
             if alive.contains(lower) {
-                self.yield_to(key, lower.1, top, view, turn)?;
+                self.yield_to(key, lower.dot, top, view, turn)?;
                 continue;
             }
             // The lower attempt was superseded. Stamps rise along a chain of overwrites, so the
@@ -256,18 +273,21 @@ impl Duplicates {
             // `precedence`). That is no reason to remove an attempt that ranks above the last put.
             let has_lost = last_put(key, view, turn)?.is_some_and(|it| *lower < it && it < copy);
             if between.is_empty() && !has_lost {
-                self.doubtful.push((key.clone(), copy));
+                self.doubtful.push(DoubtfulCopy {
+                    key: key.clone(),
+                    copy,
+                });
                 let trace = self.trace(key);
                 if trace.retried.contains(lower) {
                     insert_bounded(&mut trace.orphans, copy);
                 }
             }
-            for (_, dot) in between.into_iter().chain([*lower]) {
+            for Rank { dot, .. } in between.into_iter().chain([*lower]) {
                 self.alias(key, dot, copy);
             }
             let aliases = self.traces.get(key).into_iter().flat_map(|it| &it.aliases);
-            let earlier = aliases.filter(|(_, of)| of == lower).map(|(dot, _)| *dot);
-            self.unresolved.extend(earlier.chain([lower.1]));
+            let earlier = aliases.filter(|it| it.copy == *lower).map(|it| it.put);
+            self.unresolved.extend(earlier.chain([lower.dot]));
         }
         Ok(())
     }
@@ -311,10 +331,10 @@ impl Duplicates {
             }
             self.follow_aliases(block, &twins, turn);
         }
-        for (key, copy) in std::mem::take(&mut self.doubtful) {
+        for DoubtfulCopy { key, copy } in std::mem::take(&mut self.doubtful) {
             let is_orphan = |trace: &Trace| trace.orphans.contains(&copy);
             if !(is_complete && self.traces.get(&key).is_some_and(is_orphan)) {
-                remove(&key, copy.1, turn);
+                remove(&key, copy.dot, turn);
             }
         }
         Ok(())
@@ -322,7 +342,7 @@ impl Duplicates {
 
     /// Applies a block's puts and deletes to the attempts whose aliases they supersede.
     fn follow_aliases(&mut self, block: &Block, twins: &[Twin<'_>], turn: &mut Turn) {
-        let rank = rank_of(block);
+        let rank = Rank::of_block(block);
         let with_twins: BTreeSet<&u32> = twins.iter().flat_map(|it| it.ops).collect();
         for (at, op) in (0..).zip(block.ops()) {
             let Some(trace) = self.traces.get(&op.key) else {
@@ -333,8 +353,11 @@ impl Duplicates {
                     .superseded
                     .iter()
                     .filter(|it| trace.surplus.contains_key(it));
-                self.touches
-                    .extend(copies.map(|it| (op.key.clone(), *it, touch)));
+                self.touches.extend(copies.map(|it| SurplusTouch {
+                    key: op.key.clone(),
+                    surplus: *it,
+                    touch,
+                }));
             }
             // Only a client's writes count. Expiry cleanup and this module also delete values, but
             // without a request.
@@ -343,17 +366,15 @@ impl Duplicates {
             }
             let is_retried = with_twins.contains(&at) || trace.retried.contains(&rank);
             let aliases = trace.aliases.iter();
-            let named = aliases.filter(|(alias, _)| op.superseded.contains(alias));
-            let meant = named
-                .map(|(_, copy)| copy)
-                .chain(trace.orphans.range(..rank));
+            let named = aliases.filter(|it| op.superseded.contains(&it.put));
+            let meant = named.map(|it| &it.copy).chain(trace.orphans.range(..rank));
             let is_unseen =
                 |copy: &Rank| is_delete(op) && !is_retried && !trace.orphans.contains(copy);
             // An agreed write of a surplus attempt always replaces the attempt that counts: a
             // holder that has the write also has the attempt that it replaced, and so commits no
             // further attempt.
-            let replaces_copy = |(_, copy): &Rank| {
-                let is_meant = |it: &Dot| trace.surplus.get(it) == Some(copy);
+            let replaces_copy = |copy: &Rank| {
+                let is_meant = |it: &Dot| trace.surplus.get(it) == Some(&copy.dot);
                 op.superseded.iter().any(is_meant) && Role::of(block).0.is_agreed()
             };
             // A holder without the log cannot follow a copy's successors, and would remove the agreed value instead of the copy.
@@ -364,11 +385,11 @@ impl Duplicates {
             let meant = meant.map(|it| (*it, removes(it)));
             for (copy, removes) in meant.collect::<BTreeMap<_, _>>() {
                 if removes {
-                    remove(&op.key, copy.1, turn);
+                    remove(&op.key, copy.dot, turn);
                     continue;
                 }
                 if is_put(op) {
-                    self.alias(&op.key, rank.1, copy);
+                    self.alias(&op.key, rank.dot, copy);
                 }
                 if is_retried && rank != copy {
                     insert_bounded(&mut self.trace(&op.key).orphans, copy);
@@ -391,15 +412,18 @@ impl Duplicates {
             .row
             .touch_of(&surplus)
             .filter(|it| it.generation > 0);
-        self.touches
-            .extend(touch.map(|it| (key.clone(), surplus, it)));
+        self.touches.extend(touch.map(|touch| SurplusTouch {
+            key: key.clone(),
+            surplus,
+            touch,
+        }));
         remove(key, surplus, turn);
         self.alias(key, surplus, top);
         let copies = &mut self.trace(key).surplus;
         if copies.len() >= MAX_TRACED {
             copies.pop_first();
         }
-        copies.insert(surplus, top.1);
+        copies.insert(surplus, top.dot);
         Ok(())
     }
 
@@ -410,7 +434,12 @@ impl Duplicates {
         view: &V,
         turn: &mut Turn,
     ) -> Result<Option<Op>, V::Error> {
-        while let Some((key, surplus, touch)) = self.touches.pop() {
+        while let Some(SurplusTouch {
+            key,
+            surplus,
+            touch,
+        }) = self.touches.pop()
+        {
             let higher = |dot: &Dot| self.traces.get(&key)?.surplus.get(dot).copied();
             let top = std::iter::successors(higher(&surplus), higher)
                 .take(MAX_TRACED)
@@ -429,14 +458,14 @@ impl Duplicates {
         let Trace {
             aliases, orphans, ..
         } = self.trace(key);
-        if orphans.iter().any(|it| it.1 == put) {
+        if orphans.iter().any(|it| it.dot == put) {
             insert_bounded(orphans, copy);
         }
-        let inherited = aliases.iter().filter(|(_, of)| of.1 == put);
-        let inherited: Vec<_> = inherited.map(|(alias, _)| (*alias, copy)).collect();
-        aliases.extend(inherited.into_iter().chain([(put, copy)]));
+        let inherited = aliases.iter().filter(|it| it.copy.dot == put);
+        let inherited: Vec<_> = inherited.map(|it| Alias { copy, ..*it }).collect();
+        aliases.extend(inherited.into_iter().chain([Alias { put, copy }]));
         while aliases.len() > MAX_TRACED
-            && let Some(oldest) = aliases.iter().min_by_key(|(_, copy)| *copy).copied()
+            && let Some(oldest) = aliases.iter().min_by_key(|it| it.copy).copied()
         {
             aliases.remove(&oldest);
         }

@@ -32,7 +32,7 @@ impl AttemptPair {
     /// Inserts the lower attempt into the chain of records below the higher one.
     pub(crate) fn record<V: View>(&self, records: &mut Records<'_, V>) -> Result<(), V::Error> {
         let (mut higher, mut lower) = (self.higher, self.lower);
-        while let Some(known) = records.derive(id(LOWER, &self.key, higher.1), lower)?
+        while let Some(known) = records.derive(id(LOWER, &self.key, higher.dot), lower)?
             && known != lower
             && known < higher
         {
@@ -48,7 +48,7 @@ pub(crate) fn record<V: View>(
     put: Rank,
     records: &mut Records<'_, V>,
 ) -> Result<(), V::Error> {
-    records.derive(id(ENDED, key, put.1), put).map(drop)
+    records.derive(id(ENDED, key, put.dot), put).map(drop)
 }
 
 /// Whether an agreed write has ended this put.
@@ -68,11 +68,11 @@ pub(crate) fn has_ended_attempt<V: View>(
     view: &V,
     turn: &Turn,
 ) -> Result<bool, V::Error> {
-    while let Some(lower) = turn.request(view, &id(LOWER, key, put.1))?
+    while let Some(lower) = turn.request(view, &id(LOWER, key, put.dot))?
         && lower.rank() < put
     {
         put = lower.rank();
-        if is_ended(key, put.1, view, turn)? {
+        if is_ended(key, put.dot, view, turn)? {
             return Ok(true);
         }
     }

@@ -215,7 +215,8 @@ impl Retry<'_> {
         let settled = turn.request(view, &settled_id(self.request))?;
         let is_newer = settled.is_some_and(|it| value.stamp > it.stamp);
         let role = Role::recorded(
-            (self.key, value.dot),
+            self.key,
+            value.dot,
             |id| turn.request(view, id),
             || turn.block(view, &value.dot),
         )?;
