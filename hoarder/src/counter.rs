@@ -140,11 +140,18 @@ async fn read_tally(
     Ok(items.with(tally))
 }
 
-/// Reads the subtotals that an add by this run depends on. `marker` is the add's marker, with the copy in which to look it up.
+/// An add's marker, with the copy in which to look it up.
+struct MarkerLookup<'a> {
+    copy: &'a Database,
+    id: RequestId,
+}
+
+/// Reads the subtotals that an add by this run depends on.
 async fn read_for_add(
     reader: &Reader,
-    (add, run): (&Add<'_>, u64),
-    marker: Option<(&Database, RequestId)>,
+    add: &Add<'_>,
+    run: u64,
+    marker: Option<MarkerLookup<'_>>,
 ) -> Result<Tally, CounterError> {
     let first = read_tally(reader, add.key, |it| it.limit(FEW_SUBTOTALS)).await?;
     if first.value.count() < FEW_SUBTOTALS {
@@ -159,7 +166,7 @@ async fn read_for_add(
         include(&mut tally, add.key, entry)?;
     }
     let is_retry = match marker {
-        Some((copy, id)) => has_records(copy, vec![(id, None)]).await? == [true],
+        Some(MarkerLookup { copy, id }) => has_records(copy, vec![(id, None)]).await? == [true],
         None => false,
     };
     if is_retry || !tally.is_far_from_overflow(add.amount) {
@@ -180,7 +187,8 @@ async fn has_records(
 
 /// Returns the writers for which the copy has a record of this add. `id_of` gives the request id that a writer would have used.
 async fn attempted(
-    (copy, counter): (&Database, &Key),
+    copy: &Database,
+    counter: &Key,
     writers: Vec<u64>,
     id_of: impl Fn(u64) -> RequestId,
 ) -> Result<Vec<u64>, CounterError> {
@@ -239,7 +247,11 @@ pub async fn read_counter(reader: &Reader, key: &Key) -> Result<Served<i64>, Cou
 }
 
 /// The key of a semaphore: a whole database, which limits listings, or one counter, which serializes its adds.
-type Gate = (DatabaseName, Option<Key>);
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct GateKey {
+    database: DatabaseName,
+    counter: Option<Key>,
+}
 
 /// Performs the counter adds of one run of a node.
 #[derive(Debug)]
@@ -248,7 +260,7 @@ pub struct CounterWriter {
     id: u64,
     /// The writers of a standalone peer or edge replica, by database or partition.
     local: Mutex<BTreeMap<DatabaseName, LocalWriter>>,
-    gates: Mutex<BTreeMap<Gate, Weak<Semaphore>>>,
+    gates: Mutex<BTreeMap<GateKey, Weak<Semaphore>>>,
 }
 
 impl Default for CounterWriter {
@@ -318,7 +330,10 @@ impl CounterWriter {
         let deadline = add.options.deadline.min(MAX_DEADLINE);
         let left = || deadline.saturating_sub(began.elapsed());
         let enter = |key: Option<&Key>, permits| {
-            let gate = (database.name.clone(), key.cloned());
+            let gate = GateKey {
+                database: database.name.clone(),
+                counter: key.cloned(),
+            };
             self.enter(gate, permits, (!is_local).then(left))
         };
         let busy = || CounterError::Busy(add.key.clone());
@@ -343,7 +358,9 @@ impl CounterWriter {
             } else {
                 (self.id, None)
             };
-            let tally = read_for_add(&reader, (&add, run), copy.as_ref().zip(marker)).await?;
+            let in_copy = copy.as_ref().zip(marker);
+            let in_copy = in_copy.map(|(copy, id)| MarkerLookup { copy, id });
+            let tally = read_for_add(&reader, &add, run, in_copy).await?;
             drop(listing);
             // A rebase or repair during the read may have set the writer's subtotal back.
             if is_local && self.local_writer(database, add.key).await?.0 != run {
@@ -381,7 +398,7 @@ impl CounterWriter {
             let mut searched = Vec::new();
             if let Some((copy, id)) = copy.as_ref().zip(local_id) {
                 let id_of = |writer| scoped(local_request(id, writer));
-                searched = attempted((copy, add.key), tally.others(writer), id_of).await?;
+                searched = attempted(copy, add.key, tally.others(writer), id_of).await?;
             }
             // The put itself finds an earlier attempt by this writer, so a separate lookup is needed only if no put will be sent.
             searched.extend((add.request.is_some() && put.is_err()).then_some(writer));
@@ -403,7 +420,7 @@ impl CounterWriter {
     /// Waits for one of a gate's permits. A gate exists only while it is in use.
     async fn enter(
         &self,
-        gate: Gate,
+        gate: GateKey,
         permits: usize,
         timeout: Option<Duration>,
     ) -> Option<OwnedSemaphorePermit> {

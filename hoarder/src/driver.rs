@@ -46,9 +46,10 @@ use tokio::task::JoinHandle;
 
 use crate::error::FleetError;
 use crate::limits::{MAX_OPEN, MEMBER_TICK, RETRY_DELAY};
-use crate::types::{AccessRecords, Guard, Serving};
+use crate::types::{AccessRecords, Serving};
 
-pub(crate) use commands::{Command, Reply, WriteWindow};
+use commands::PendingCall;
+pub(crate) use commands::{CallResponse, Command, QueuedCall, WriteWindow};
 pub(crate) use import::Imports;
 use links::Links;
 pub(crate) use links::{DroppedFrames, put, receive, send};
@@ -321,7 +322,7 @@ struct Driver {
     records: RegistryReader,
     access: access::AccessState,
     recovery: recovery::Tasks,
-    callers: BTreeMap<u64, (Reply, Guard)>,
+    callers: BTreeMap<u64, PendingCall>,
     readers: BTreeMap<u64, oneshot::Sender<Result<Serving, FleetError>>>,
     changes: BTreeMap<u64, oneshot::Sender<Result<RecordDone, RegistryError>>>,
     token: u64,
@@ -408,7 +409,7 @@ impl Driver {
         }
         let is_wanted = |token| {
             let caller = self.callers.get(&token);
-            caller.is_some_and(|(reply, guard)| !reply.is_closed() && guard.allows())
+            caller.is_some_and(|it| !it.reply.is_closed() && it.guard.allows())
         };
         Callers(&mut self.member).resume(now, is_wanted);
         self.drive().await;
@@ -592,8 +593,8 @@ impl Driver {
                 }
             }
             Action::Reply(token, code, answer) => {
-                if let Some((caller, _)) = self.callers.remove(&token) {
-                    let _ = caller.send((code, answer));
+                if let Some(caller) = self.callers.remove(&token) {
+                    let _ = caller.reply.send(CallResponse { code, answer });
                 }
             }
             Action::Record(token, outcome) => respond(&mut self.changes, token, outcome),

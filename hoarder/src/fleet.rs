@@ -366,6 +366,7 @@ mod tests {
     use hoarder_proto::wire::{Answer, Code, Get, Operation};
 
     use super::*;
+    use crate::driver::{CallResponse, QueuedCall};
 
     impl Fleet {
         /// A handle whose commands the test receives in place of a driver.
@@ -419,7 +420,7 @@ mod tests {
                 let Command::Calls(left, _, mut calls) = command else {
                     continue;
                 };
-                let (call, reply) = calls.remove(0);
+                let QueuedCall { call, reply } = calls.remove(0);
                 let Operation::Read { payload, .. } = call.operation else {
                     continue;
                 };
@@ -428,7 +429,10 @@ mod tests {
                     wait < left,
                     "{wait:?} of {left:?}: the holder's own time ends first"
                 );
-                drop(reply.send((Code::Behind, Answer::plain(PeerId::random(), Bytes::new()))));
+                drop(reply.send(CallResponse {
+                    code: Code::Behind,
+                    answer: Answer::plain(PeerId::random(), Bytes::new()),
+                }));
             }
         });
         let dot = Dot {

@@ -21,12 +21,31 @@ use crate::types::{Guard, Placement, RecoveryRequest, Serving};
 type RegistryReply = oneshot::Sender<Result<RecordDone, RegistryError>>;
 
 /// The channel for the response to a call.
-pub(crate) type Reply = oneshot::Sender<(Code, Answer)>;
+pub(crate) type Reply = oneshot::Sender<CallResponse>;
+
+/// The member's response to a call.
+#[derive(Debug)]
+pub(crate) struct CallResponse {
+    pub(crate) code: Code,
+    pub(crate) answer: Answer,
+}
+
+/// A call on its way to the driver.
+pub(crate) struct QueuedCall {
+    pub(crate) call: Submission,
+    pub(crate) reply: Reply,
+}
+
+/// A call that the member has yet to respond to.
+pub(super) struct PendingCall {
+    pub(super) reply: Reply,
+    pub(super) guard: Guard,
+}
 
 /// A request, with the channel for its result.
 pub(crate) enum Command {
     /// Reads and writes with one timeout. They can share a group commit.
-    Calls(Duration, Guard, SmallVec<[(Submission, Reply); 1]>),
+    Calls(Duration, Guard, SmallVec<[QueuedCall; 1]>),
     /// Waits for the time from which a write with these options counts a time to live.
     Time(DatabaseName, WriteOptions, Reply),
     Locate(
@@ -71,7 +90,14 @@ const UNIT_BYTES: u64 = 8 << 10;
 /// Limits the bytes of large writes in flight at a member with a small disk. Holders accept writes independently, so each must be
 /// able to fit the other holders' writes into half of its disk reserve. The default has no limit.
 #[derive(Debug, Default)]
-pub(crate) struct WriteWindow(Option<(Semaphore, u32)>);
+pub(crate) struct WriteWindow(Option<WindowPermits>);
+
+/// The capacity of a [`WriteWindow`], in units of [`UNIT_BYTES`].
+#[derive(Debug)]
+struct WindowPermits {
+    free: Semaphore,
+    size: u32,
+}
 
 fn units(bytes: u64) -> u32 {
     u32::try_from(bytes / UNIT_BYTES).unwrap_or(u32::MAX)
@@ -79,11 +105,10 @@ fn units(bytes: u64) -> u32 {
 
 impl WriteWindow {
     pub(crate) fn new(bytes: Option<u64>) -> Self {
-        Self(
-            bytes
-                .map(units)
-                .map(|size| (Semaphore::new(size as usize), size)),
-        )
+        Self(bytes.map(units).map(|size| WindowPermits {
+            free: Semaphore::new(size as usize),
+            size,
+        }))
     }
 
     /// Returns a future that waits for capacity, or `None` if the write need not wait. A write that exceeds the window runs alone.
@@ -91,7 +116,7 @@ impl WriteWindow {
         &self,
         bytes: u64,
     ) -> Option<impl Future<Output = Option<SemaphorePermit<'_>>>> {
-        let (free, size) = self.0.as_ref().filter(|_| bytes >= UNIT_BYTES)?;
+        let WindowPermits { free, size } = self.0.as_ref().filter(|_| bytes >= UNIT_BYTES)?;
         Some(async move { free.acquire_many(units(bytes).min(*size)).await.ok() })
     }
 }
@@ -107,13 +132,14 @@ impl Driver {
         let patience = crate::limits::DEFAULT_DEADLINE;
         match command {
             Command::Calls(timeout, guard, calls) => {
-                for (call, reply) in calls {
+                for QueuedCall { call, reply } in calls {
                     self.call(call, timeout, guard.clone(), reply, now);
                 }
                 return;
             }
             Command::Time(name, options, reply) => {
-                self.callers.insert(token, (reply, Guard::default()));
+                let guard = Guard::default();
+                self.callers.insert(token, PendingCall { reply, guard });
                 let write = (&name, options.durability, options.attempt);
                 Callers(&mut self.member).await_time(token, write, now + options.deadline);
             }
@@ -215,13 +241,15 @@ impl Driver {
     ) {
         if !guard.allows() {
             let answer = Answer::plain(self.node.peer_id(), Bytes::new());
-            return drop(reply.send((Code::NotReady, answer)));
+            let code = Code::NotReady;
+            return drop(reply.send(CallResponse { code, answer }));
         }
         let age = |began| super::now().saturating_duration_since(began);
         call.age = guard.began.map(age);
         call.is_revocable = guard.is_revocable && matches!(call.operation, Operation::Write { .. });
         self.token += 1;
-        self.callers.insert(self.token, (reply, guard));
+        self.callers
+            .insert(self.token, PendingCall { reply, guard });
         Callers(&mut self.member).submit(self.token, call, timeout, now);
     }
 

@@ -10,11 +10,15 @@ use tokio::sync::SemaphorePermit;
 
 use super::{Fleet, FleetError, ReadDone, ReadOptions};
 use crate::Refusal;
-use crate::driver::{self, Command, new_request};
+use crate::driver::{self, CallResponse, Command, QueuedCall, new_request};
 use crate::limits::{ANSWER_GRACE, DOT_PATIENCE, MAX_DEADLINE, RETRY_DELAY};
 
 /// The final response to a call, and the time that it took.
-pub(super) type Response = (Code, Answer, Duration);
+pub(super) struct TimedResponse {
+    pub(super) code: Code,
+    pub(super) answer: Answer,
+    pub(super) took: Duration,
+}
 
 impl Fleet {
     /// As [`Fleet::get`], for a plain database or one partition.
@@ -45,7 +49,7 @@ impl Fleet {
             age: None,
             is_revocable: false,
         };
-        let (code, answer, took) = call.run(read).await?;
+        let TimedResponse { code, answer, took } = call.run(read).await?;
         let entry = match (code, at) {
             (Code::Done, _) => {
                 Some(decode_entry(key, answer.payload).map_err(|_| FleetError::NotReady)?)
@@ -132,7 +136,7 @@ impl<'a> Call<'a> {
     }
 
     /// Passes a call to the member, which retries it while no holder is ready.
-    pub(super) async fn run(&self, call: Submission) -> Result<Response, FleetError> {
+    pub(super) async fn run(&self, call: Submission) -> Result<TimedResponse, FleetError> {
         let silent = match call.operation {
             Operation::Write { .. } => FleetError::Unknown {
                 request: call.request,
@@ -140,13 +144,14 @@ impl<'a> Call<'a> {
             Operation::Read { .. } => FleetError::NotReady,
         };
         let (left, guard) = (self.remaining(), self.fleet.guard.clone());
-        let command = |reply| Command::Calls(left, guard, [(call, reply)].into());
+        let command = |reply| Command::Calls(left, guard, [QueuedCall { call, reply }].into());
         let response = self.fleet.ask_or(silent.clone(), command);
         Ok(self.ended(self.within(response).await.ok_or(silent)??))
     }
 
-    pub(super) fn ended(&self, (code, answer): (Code, Answer)) -> Response {
-        (code, answer, self.began.elapsed())
+    pub(super) fn ended(&self, CallResponse { code, answer }: CallResponse) -> TimedResponse {
+        let took = self.began.elapsed();
+        TimedResponse { code, answer, took }
     }
 }
 

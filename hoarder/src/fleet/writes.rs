@@ -14,9 +14,9 @@ use kvdb::internal::write_of;
 use kvdb::{Batch, Op};
 use tokio::sync::oneshot;
 
-use super::calls::{Call, Response, failure};
+use super::calls::{Call, TimedResponse, failure};
 use super::{Fleet, FleetError, Unconfirmed, WriteDone, WriteOptions};
-use crate::driver::{Command, new_request};
+use crate::driver::{CallResponse, Command, QueuedCall, new_request};
 use crate::limits::{MAX_GROUP_WRITES, MAX_HOLDERS, RETRY_DELAY};
 use crate::parts::Parts;
 use crate::{Durability, UnconfirmedReason};
@@ -191,7 +191,9 @@ impl Fleet {
         };
         let asked = self.ask(|reply| Command::Time(call.database.clone(), options, reply));
         match call.within(asked).await.transpose()? {
-            Some((Code::Done, _)) => Ok(self.counters.clock.current()),
+            Some(CallResponse {
+                code: Code::Done, ..
+            }) => Ok(self.counters.clock.current()),
             _ => Err(FleetError::NotReady),
         }
     }
@@ -277,7 +279,7 @@ impl Fleet {
         let submit = |write: Result<Submission, FleetError>| {
             let (write, (reply, response)) = (write?, oneshot::channel());
             let request = write.request;
-            calls.push((write, reply));
+            calls.push(QueuedCall { call: write, reply });
             Ok((request, maybe_done(response)))
         };
         let mut writes: Vec<Result<_, FleetError>> = admitted.into_iter().map(submit).collect();
@@ -357,7 +359,8 @@ fn encode(
     Ok(submission)
 }
 
-fn written(request: RequestId, (code, answer, took): Response) -> Result<WriteDone, WriteFailure> {
+fn written(request: RequestId, response: TimedResponse) -> Result<WriteDone, WriteFailure> {
+    let TimedResponse { code, answer, took } = response;
     let (outcome, unknown) = (Outcome::of(code, &answer), FleetError::Unknown { request });
     match outcome {
         Outcome::Confirmed => Ok(WriteDone {
@@ -399,9 +402,10 @@ mod tests {
         Batch::from(op).request(RequestId([id; 16]))
     }
 
-    fn response(code: Code) -> (Code, Answer) {
+    fn response(code: Code) -> CallResponse {
         let outcomes = encode_outcomes(&[OpOutcome::Put]);
-        (code, Answer::plain(PeerId::random(), outcomes))
+        let answer = Answer::plain(PeerId::random(), outcomes);
+        CallResponse { code, answer }
     }
 
     #[tokio::test]
@@ -411,7 +415,7 @@ mod tests {
             let Some(Command::Calls(.., calls)) = commands.recv().await else {
                 panic!("the writes were not submitted together")
             };
-            let replies: Vec<_> = calls.into_iter().map(|(_, reply)| reply).collect();
+            let replies: Vec<_> = calls.into_iter().map(|it| it.reply).collect();
             let [done, other, lost, slow] = replies.try_into().unwrap();
             done.send(response(Code::Done)).unwrap();
             drop(lost);

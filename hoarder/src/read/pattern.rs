@@ -217,7 +217,18 @@ fn behind<'a>(
     })
 }
 
-type Visited = (Visit, Result<Progress, ReadFailure>);
+/// A visit that has ended.
+struct Visited {
+    visit: Visit,
+    result: Result<Progress, ReadFailure>,
+}
+
+/// An item of a node's report stream.
+struct FeedItem {
+    node: PeerId,
+    /// `None` in the stream's last item.
+    report: Option<ChecksumReport>,
+}
 
 #[derive(Default)]
 struct Lane {
@@ -233,8 +244,8 @@ struct Scheduler {
     catalog: Catalog,
     clock: ClockSteps,
     databases: BTreeMap<DatabaseName, Followed>,
-    /// The nodes' report streams. Each yields `None` as its last item.
-    feeds: SelectAll<BoxStream<'static, (PeerId, Option<ChecksumReport>)>>,
+    /// The nodes' report streams.
+    feeds: SelectAll<BoxStream<'static, FeedItem>>,
     reports: Reports,
     /// The visits of databases with new reports.
     changed: Lane,
@@ -264,7 +275,7 @@ impl Scheduler {
             }
             tokio::select! {
                 _ = ticks.tick() => self.tick().await?,
-                Some((node, report)) = self.feeds.next() => self.record(node, report),
+                Some(FeedItem { node, report }) = self.feeds.next() => self.record(node, report),
                 Some(ended) = self.changed.visits.join_next() => self.visited(ended.map_err(panicked)?).await,
                 Some(ended) = self.background.visits.join_next() => self.visited(ended.map_err(panicked)?).await,
             }
@@ -325,7 +336,8 @@ impl Scheduler {
                     _ => feed::local(node.clone()),
                 };
                 let reports = reports.map(Some).chain(stream::iter([None]));
-                self.feeds.push(reports.map(move |it| (peer, it)).boxed());
+                let items = reports.map(move |report| FeedItem { node: peer, report });
+                self.feeds.push(items.boxed());
                 None
             });
         }
@@ -395,7 +407,7 @@ impl Scheduler {
             if let Some((mut visit, targets)) = self.plan_visit(name) {
                 lane(self).visits.spawn(async move {
                     let result = Box::pin(visit.run(&targets)).await;
-                    (visit, result)
+                    Visited { visit, result }
                 });
             }
         }
@@ -430,7 +442,7 @@ impl Scheduler {
         Some((visit, targets))
     }
 
-    async fn visited(&mut self, (visit, result): Visited) {
+    async fn visited(&mut self, Visited { visit, result }: Visited) {
         let name = visit.database;
         let Some(it) = self.databases.get_mut(&name) else {
             return;

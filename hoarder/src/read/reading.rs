@@ -22,8 +22,13 @@ use crate::{Fleet, FleetError, ReadDone, ReadOptions};
 /// The holder reads about 400 KiB ahead of the consumer. It disconnects a consumer that stalls for
 /// a day, or for ten minutes if another listing needs the slot.
 pub struct Reading<T> {
-    /// Each item, if any, with the state after it.
-    items: ReadStream<(Option<T>, Served<WatchState>)>,
+    items: ReadStream<ReadingItem<T>>,
+    source: Served<WatchState>,
+}
+
+/// An item, if any, with the state after it.
+struct ReadingItem<T> {
+    item: Option<T>,
     source: Served<WatchState>,
 }
 
@@ -77,7 +82,7 @@ impl<T> Stream for Reading<T> {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         while let Some(next) = ready!(self.items.poll_next_unpin(context)) {
-            let (item, source) = next.map_err(|failure| FleetError::CutShort {
+            let ReadingItem { item, source } = next.map_err(|failure| FleetError::CutShort {
                 cause: failure.message,
             })?;
             self.source = source;
@@ -134,10 +139,10 @@ impl Fleet {
             .await;
         let opened = opened.map_err(|failure| FleetError::of_read(failure, options.at))?;
         let source = opened.with(WatchState::default());
-        let items = opened
-            .items()
-            .value
-            .map_ok(move |item| (Some(item), source));
+        let items = opened.items().value.map_ok(move |item| ReadingItem {
+            item: Some(item),
+            source,
+        });
         Ok(Reading {
             items: items.boxed(),
             source,
@@ -226,7 +231,8 @@ impl Fleet {
             }
             let source = served.with(state);
             let change = served.value.change;
-            (change.map(|change| WatchEvent { change, token }), source)
+            let item = change.map(|change| WatchEvent { change, token });
+            ReadingItem { item, source }
         });
         Ok(Reading {
             items: items.boxed(),

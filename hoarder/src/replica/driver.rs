@@ -28,6 +28,12 @@ use crate::driver::{now, polls};
 /// How long the first opening of a formerly standalone database waits for the fleet's time.
 const TIME_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The result of a long poll.
+struct EndedPoll {
+    member: PeerId,
+    reply: Option<PollReply>,
+}
+
 pub(super) struct Driver {
     node: Node,
     store: EdgeStore,
@@ -40,7 +46,7 @@ pub(super) struct Driver {
     /// The last result of `release_deletes` for each copy.
     held: BTreeMap<DatabaseId, HeldDeletes>,
     targets: BTreeMap<PeerId, Vec<Multiaddr>>,
-    polls: JoinSet<(PeerId, Option<PollReply>)>,
+    polls: JoinSet<EndedPoll>,
     open_polls: BTreeMap<PeerId, AbortHandle>,
     /// The errors of the last plan, which are not logged again.
     errors: BTreeSet<String>,
@@ -91,7 +97,7 @@ impl Driver {
                 () = tokio::time::sleep(self.machine.pause()) => {}
                 () = signals.hurry.notified() => self.machine.hurry(),
                 Some(ended) = self.polls.join_next_with_id() => {
-                    let Ok((task, (member, reply))) = ended else { continue };
+                    let Ok((task, EndedPoll { member, reply })) = ended else { continue };
                     if self.open_polls.get(&member).is_some_and(|it| it.id() == task) {
                         if let Some(offset) = reply.as_ref().and_then(|it| it.offset) {
                             clock_of(&self.node).set_offset(offset);
@@ -334,7 +340,10 @@ impl Driver {
 
     fn poll(&mut self, member: PeerId, poll: LongPoll) {
         let node = self.node.clone();
-        let task = async move { (member, polls::long_poll(&node, member, poll).await) };
+        let task = async move {
+            let reply = polls::long_poll(&node, member, poll).await;
+            EndedPoll { member, reply }
+        };
         if let Some(earlier) = self.open_polls.insert(member, self.polls.spawn(task)) {
             earlier.abort();
         }

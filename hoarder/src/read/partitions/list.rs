@@ -9,11 +9,17 @@ use kvdb::{ListItem, Order};
 
 use crate::read::{ReadFailure, ReadStream};
 
+/// A listing with its next item.
+struct ListingHead {
+    item: ListItem,
+    listing: ReadStream<Record>,
+}
+
 struct Merge {
     /// The listings whose next item is unknown. Nothing is yielded while there are any, so a failure leaves no gap.
     pending: Vec<ReadStream<Record>>,
     /// The other listings with their next items, sorted so that the last one is yielded first.
-    heads: Vec<(ListItem, ReadStream<Record>)>,
+    heads: Vec<ListingHead>,
     order: Order,
     left: usize,
 }
@@ -42,15 +48,15 @@ impl Merge {
             match ready!(listing.poll_next_unpin(context)) {
                 None => drop(self.pending.pop()),
                 Some(Ok(Record::Item(item))) => {
-                    let position = self.heads.binary_search_by(|(head, _)| match self.order {
-                        Order::Ascending => compare(&item, head),
-                        Order::Descending => compare(head, &item),
+                    let position = self.heads.binary_search_by(|head| match self.order {
+                        Order::Ascending => compare(&item, &head.item),
+                        Order::Descending => compare(&head.item, &item),
                     });
                     // Several partitions can report the same common prefix.
                     if let Err(position) = position
                         && let Some(listing) = self.pending.pop()
                     {
-                        self.heads.insert(position, (item, listing));
+                        self.heads.insert(position, ListingHead { item, listing });
                     }
                 }
                 Some(Ok(_)) => {}
@@ -60,7 +66,7 @@ impl Merge {
                 }
             }
         }
-        Poll::Ready(self.heads.pop().map(|(item, listing)| {
+        Poll::Ready(self.heads.pop().map(|ListingHead { item, listing }| {
             self.left -= 1;
             self.pending.push(listing);
             Ok(Record::Item(item))

@@ -11,8 +11,14 @@ use crate::parts::Parts;
 use crate::read::{FailureKind, Only, ReadFailure, ReadStream, Reader, Served, WatchUpdate};
 
 type Updates = Served<ReadStream<Served<WatchUpdate>>>;
-/// One partition's updates, with its index.
-type Part = ReadStream<(usize, Served<WatchUpdate>)>;
+/// One partition's updates.
+type Part = ReadStream<PartUpdate>;
+
+/// An update, with the index of its partition.
+struct PartUpdate {
+    index: usize,
+    served: Served<WatchUpdate>,
+}
 
 fn too_old() -> ReadFailure {
     FailureKind::TooOld
@@ -124,8 +130,8 @@ impl WideWatch {
         Ok(self.reader.combined(parts).map(|parts| {
             for (index, (cursor, updates)) in parts.into_iter().enumerate() {
                 self.cursors.push(cursor);
-                self.active
-                    .push(updates.map_ok(move |it| (index, it)).boxed().into_future());
+                let part = updates.map_ok(move |served| PartUpdate { index, served });
+                self.active.push(part.boxed().into_future());
             }
             WatchUpdate {
                 change,
@@ -144,7 +150,7 @@ impl WideWatch {
     async fn next(&mut self) -> Result<Served<WatchUpdate>, ReadFailure> {
         loop {
             let (next, part) = self.active.next().await.ok_or_else(ended)?;
-            let (index, mut served) = next.ok_or_else(ended)??;
+            let PartUpdate { index, mut served } = next.ok_or_else(ended)??;
             let (update, mut has_moved) = (&mut served.value, false);
             if let (Some(new), Some(old)) = (update.cursor.take(), self.cursors.get_mut(index)) {
                 has_moved = old.as_ref() != Some(&new);
