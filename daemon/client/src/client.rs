@@ -42,6 +42,20 @@ pub struct Client {
     pub(crate) not_ready_for: Duration,
 }
 
+/// A header that only some requests have, such as a precondition.
+#[derive(Clone)]
+pub(crate) struct ExtraHeader {
+    pub(crate) name: &'static str,
+    pub(crate) value: String,
+}
+
+impl ExtraHeader {
+    pub(crate) fn new(name: &'static str, value: impl Into<String>) -> Self {
+        let value = value.into();
+        Self { name, value }
+    }
+}
+
 /// A request that can be sent to any server.
 struct Call<'a> {
     /// The request changes nothing.
@@ -49,7 +63,7 @@ struct Call<'a> {
     method: Method,
     path: &'a str,
     kind: &'a str,
-    header: Option<(&'a str, &'a str)>,
+    header: Option<&'a ExtraHeader>,
     body: &'a [u8],
 }
 
@@ -210,7 +224,7 @@ impl Client {
         method: Method,
         path: &str,
         kind: &str,
-        header: Option<(&str, &str)>,
+        header: Option<&ExtraHeader>,
         body: &[u8],
     ) -> Result<Response<Body>, ClientError> {
         self.run(&Call {
@@ -260,7 +274,7 @@ impl Client {
         at: usize,
         timing: Timing,
         path: &str,
-        header: Option<(&str, &str)>,
+        header: Option<&ExtraHeader>,
     ) -> Result<Response<Body>, ClientError> {
         let call = Call {
             reads: false,
@@ -286,7 +300,7 @@ impl Client {
             path,
             kind,
             // A refusal would otherwise be lost when the server stops reading.
-            header: Some(("expect", "100-continue")),
+            header: Some(&ExtraHeader::new("expect", "100-continue")),
             body: &[],
         };
         self.attempt_with(
@@ -380,8 +394,8 @@ impl Client {
             "{server}{}",
             Deadline::apply(timing.deadline, call.path)
         ));
-        if let Some((name, value)) = call.header {
-            request = request.header(name, value);
+        if let Some(extra) = call.header {
+            request = request.header(extra.name, extra.value.as_str());
         }
         if let Some(delay) = self.max_delay.filter(|_| !reads) {
             let health = self.get_once(at, timing, "/healthz")?;

@@ -12,7 +12,7 @@ use ureq::http::{HeaderMap, Method, Response};
 
 use crate::admin::Document;
 use crate::api::{BatchOp, BatchRequest, Heads, KeyHistory, Siblings, Waited};
-use crate::client::{Client, read_body, read_json};
+use crate::client::{Client, ExtraHeader, read_body, read_json};
 use crate::deadline::Deadline;
 use crate::encoding::Encoding;
 use crate::error::ClientError;
@@ -22,6 +22,9 @@ use crate::url::Url;
 use crate::watch::{Watch, WatchState};
 
 pub(crate) const SERVED_BY: &str = "kvdb-served-by";
+
+/// A tuple, because [`Database::get_with_expiry`] was released with one.
+type ValueWithExpiry = (Value, Option<u64>);
 
 /// Everything but what RFC 3986 calls unreserved.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
@@ -145,10 +148,10 @@ impl WriteOptions {
     }
 
     /// The header of a condition.
-    pub(crate) fn header(&self) -> Option<(&'static str, String)> {
+    pub(crate) fn header(&self) -> Option<ExtraHeader> {
         self.condition.map(|condition| match condition {
-            Condition::IfAbsent => ("if-none-match", "*".to_owned()),
-            Condition::IfMatch(dot) => ("if-match", format!("\"{dot}\"")),
+            Condition::IfAbsent => ExtraHeader::new("if-none-match", "*"),
+            Condition::IfMatch(dot) => ExtraHeader::new("if-match", format!("\"{dot}\"")),
         })
     }
 }
@@ -381,7 +384,7 @@ impl Database {
         &self,
         key: &Key,
         options: &ReadOptions,
-    ) -> Result<Option<(Value, Option<u64>)>, ClientError> {
+    ) -> Result<Option<ValueWithExpiry>, ClientError> {
         let path = format!("{}?{}", key_path(key), options.query());
         let response = match self.send(Method::GET, &path, "", &[]) {
             Err(error) if error.code() == Some(Code::KeyNotFound) => return Ok(None),
@@ -580,9 +583,8 @@ impl Database {
     ) -> Result<T, ClientError> {
         ClientError::check_body(body)?;
         let header = options.header();
-        let header = header.as_ref().map(|(name, value)| (*name, value.as_str()));
         self.client
-            .send_with(method, path, kind, header, body)
+            .send_with(method, path, kind, header.as_ref(), body)
             .and_then(|response| read_json(response, false))
             .map_err(|error| error.of_write(path))
     }
@@ -672,7 +674,7 @@ impl Database {
         keys_only: bool,
         options: &ReadOptions,
     ) -> Watch {
-        let state = WatchState::new(("prefix", prefix), from, keys_only, options);
+        let state = WatchState::new("prefix", prefix, from, keys_only, options);
         Watch::new(self.clone(), state)
     }
 
@@ -685,7 +687,7 @@ impl Database {
         keys_only: bool,
         options: &ReadOptions,
     ) -> Watch {
-        let state = WatchState::new(("key", key.as_str()), from, keys_only, options);
+        let state = WatchState::new("key", key.as_str(), from, keys_only, options);
         Watch::new(self.clone(), state)
     }
 

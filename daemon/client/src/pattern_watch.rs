@@ -1,7 +1,5 @@
 //! A watch of all databases that match a pattern, with automatic reconnection.
 
-use ureq::BodyReader;
-
 use crate::api::{DatabaseCursors, DatabaseEvent};
 use crate::client::Client;
 use crate::database::encode;
@@ -9,6 +7,7 @@ use crate::error::ClientError;
 use crate::limits::{RESPONSE_TIMEOUT, WATCH_IDLE_TIMEOUT, WATCH_PAUSE};
 use crate::problem::{Code, Problem};
 use crate::records::Lines;
+use crate::watch::WatchConnection;
 
 /// The options of [`Client::watch_databases`].
 #[derive(Debug, Clone, Default)]
@@ -30,8 +29,7 @@ pub struct DatabasesWatch {
     path: String,
     list: bool,
     cursors: DatabaseCursors,
-    /// The response, and the index of the server that sends it.
-    connection: Option<(Lines<BodyReader<'static>>, usize)>,
+    connection: Option<WatchConnection>,
 }
 
 impl Client {
@@ -69,7 +67,7 @@ impl DatabasesWatch {
     /// If a server rejects the watch permanently.
     #[expect(clippy::should_implement_trait, reason = "it has no end but errors")]
     pub fn next(&mut self) -> Result<DatabaseEvent, ClientError> {
-        let Some((lines, server)) = &mut self.connection else {
+        let Some(WatchConnection { lines, server }) = &mut self.connection else {
             std::thread::sleep(WATCH_PAUSE);
             return match self.connect() {
                 Ok(()) => self.next(),
@@ -116,7 +114,8 @@ impl DatabasesWatch {
                 .into_body()
                 .into_reader(),
         );
-        self.connection = Some((lines, self.client.current_server()));
+        let server = self.client.current_server();
+        self.connection = Some(WatchConnection { lines, server });
         Ok(())
     }
 }

@@ -12,7 +12,14 @@ use rustls::{ClientConfig, ClientConnection, Stream};
 #[derive(Debug)]
 pub(crate) struct Endpoint {
     pub(crate) address: SocketAddr,
-    pub(crate) tls: Option<(Arc<ClientConfig>, ServerName<'static>)>,
+    pub(crate) tls: Option<TlsTarget>,
+}
+
+/// The TLS configuration, and the name that the server's certificate must have.
+#[derive(Debug, Clone)]
+pub(crate) struct TlsTarget {
+    pub(crate) config: Arc<ClientConfig>,
+    pub(crate) name: ServerName<'static>,
 }
 
 impl Endpoint {
@@ -22,7 +29,7 @@ impl Endpoint {
         tcp.set_nodelay(true)?;
         tcp.set_read_timeout(Some(timeout))?;
         tcp.set_write_timeout(Some(timeout))?;
-        let Some((config, name)) = self.tls.clone() else {
+        let Some(TlsTarget { config, name }) = self.tls.clone() else {
             return Ok(Socket { tcp, tls: None });
         };
         let mut tls = ClientConnection::new(config, name).map_err(io::Error::other)?;

@@ -19,7 +19,7 @@ use ureq::{Agent, Error};
 
 use crate::host::Host;
 use crate::limits::{CONNECT_TIMEOUT, PROBE_AFTER, PROBE_INTERVAL};
-use crate::socket::{Endpoint, Socket};
+use crate::socket::{Endpoint, Socket, TlsTarget};
 use crate::tls::{TlsOptions, rejection, server_name};
 
 /// Longest single blocking socket call; timeouts are checked between calls.
@@ -119,7 +119,8 @@ impl Dialer {
         let mut endpoint = Endpoint { address, tls: None };
         if details.needs_tls() {
             let name = server_name(details.uri.host().unwrap_or_default())?;
-            endpoint.tls = Some((self.tls.config()?, name));
+            let config = self.tls.config()?;
+            endpoint.tls = Some(TlsTarget { config, name });
         }
         let socket = endpoint.connect(timeout)?;
         let configured = [

@@ -91,12 +91,18 @@ impl WatchEvent {
     }
 }
 
+/// The open response of a blocking watch.
+pub(crate) struct WatchConnection {
+    pub(crate) lines: Lines<BodyReader<'static>>,
+    /// The index of the server that sends it.
+    pub(crate) server: usize,
+}
+
 /// A blocking stream of changes that reconnects as needed.
 pub struct Watch {
     database: Database,
     state: WatchState,
-    /// The response, and the index of the server that sends it.
-    connection: Option<(Lines<BodyReader<'static>>, usize)>,
+    connection: Option<WatchConnection>,
 }
 
 impl Watch {
@@ -145,7 +151,8 @@ impl Watch {
             .database
             .send(Method::GET, &self.state.url(), "", &[])?;
         let lines = Lines::new(response.into_body().into_reader());
-        self.connection = Some((lines, self.database.client().current_server()));
+        let server = self.database.client().current_server();
+        self.connection = Some(WatchConnection { lines, server });
         Ok(())
     }
 
@@ -154,7 +161,7 @@ impl Watch {
         if let Some(reset) = self.state.take_reset() {
             return Some(Ok(reset));
         }
-        let Some((lines, server)) = &mut self.connection else {
+        let Some(WatchConnection { lines, server }) = &mut self.connection else {
             std::thread::sleep(self.state.pause());
             return self.open().err().map(|error| self.state.refused(error));
         };
@@ -191,7 +198,8 @@ pub(crate) struct WatchState {
 impl WatchState {
     /// `scope` is the parameter `prefix` or `key`.
     pub(crate) fn new(
-        (scope, path): (&str, &str),
+        scope: &str,
+        path: &str,
         from: &str,
         keys_only: bool,
         options: &ReadOptions,

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
 use super::defaults::Defaults;
-use super::router::{Attempt, Router};
+use super::router::{Router, ServerAttempt};
 use super::server::Call;
 use super::streams::{AsyncListing, AsyncWatch};
 use crate::api::internal::{Counter, CounterAdd};
@@ -218,18 +218,16 @@ impl AsyncDatabase {
         let pending = &writes;
         let attempt = |url: String, timing| async move {
             let body = pending.lock().body();
-            let (server, response) = match body.map(|it| Call::post(url, it, false)) {
+            let ServerAttempt { server, result } = match body.map(|it| Call::post(url, it, false)) {
                 Ok(call) => self.router.fetch(Call { timing, ..call }).await,
-                Err(error) => (self.router.server().index, Err(error)),
+                Err(error) => self.router.unsent(error),
             };
-            let result = pending.lock().record(response.map(|(_, body)| body));
+            let result = pending.lock().record(result.map(|(_, body)| body));
             if let Some(server) = self.router.servers.all.get(server) {
                 self.router.observe(server, pending.lock().served_by());
             }
-            (
-                server,
-                result.inspect_err(|error| self.router.failed(server, error)),
-            )
+            let result = result.inspect_err(|error| self.router.failed(server, error));
+            ServerAttempt { server, result }
         };
         let next_page = || writes.lock().next_page();
         while let Some(query) = next_page() {
@@ -384,7 +382,7 @@ impl AsyncDatabase {
         options: &ReadOptions,
     ) -> AsyncWatch {
         let options = &self.defaults.read(options);
-        let state = WatchState::new(("prefix", prefix), from, keys_only, options);
+        let state = WatchState::new("prefix", prefix, from, keys_only, options);
         AsyncWatch::new(Arc::clone(&self.router), state)
     }
 
@@ -397,7 +395,7 @@ impl AsyncDatabase {
         options: &ReadOptions,
     ) -> AsyncWatch {
         let options = &self.defaults.read(options);
-        let state = WatchState::new(("key", key.as_str()), from, keys_only, options);
+        let state = WatchState::new("key", key.as_str(), from, keys_only, options);
         AsyncWatch::new(Arc::clone(&self.router), state)
     }
 
@@ -451,12 +449,10 @@ impl AsyncDatabase {
         written.map_err(|error| error.of_write(&call.path))
     }
 
-    async fn attempt_write<T: DeserializeOwned>(&self, call: Call) -> Attempt<T> {
-        let (server, response) = self.router.fetch(call).await;
-        (
-            server,
-            response.and_then(|(_, body)| parse_json(&body, false)),
-        )
+    async fn attempt_write<T: DeserializeOwned>(&self, call: Call) -> ServerAttempt<T> {
+        let ServerAttempt { server, result } = self.router.fetch(call).await;
+        let result = result.and_then(|(_, body)| parse_json(&body, false));
+        ServerAttempt { server, result }
     }
 
     pub(super) fn key_url(&self, key: &Key, query: &str) -> String {

@@ -103,7 +103,11 @@ impl AsyncLease {
 
     /// Whether the lease is certain to be valid now. It reads the clock, so it is right even after a pause.
     pub fn is_held(&self) -> bool {
-        self.0.check().is_ok()
+        self.check().is_ok()
+    }
+
+    fn check(&self) -> Result<(), ClientError> {
+        self.0.check().map(drop)
     }
 
     /// Waits until the lease is lost or released, and returns the cause. Cancel safe.
@@ -178,7 +182,7 @@ pub struct AsyncRegistration(AsyncLease);
 impl AsyncRegistration {
     /// Succeeds while the key's lease is held, and otherwise returns the reason.
     pub fn check(&self) -> Result<(), ClientError> {
-        self.0.0.check().map(drop)
+        self.0.check()
     }
 
     /// Stops renewing, and deletes the key unless another writer has replaced it.

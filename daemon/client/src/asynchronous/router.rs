@@ -49,8 +49,12 @@ impl Servers {
     }
 }
 
-/// The index of the server that an attempt used, and its result.
-pub(super) type Attempt<T> = (usize, Result<T, ClientError>);
+/// The result of one attempt at one server.
+pub(super) struct ServerAttempt<T> {
+    /// The server's index.
+    pub(super) server: usize,
+    pub(super) result: Result<T, ClientError>,
+}
 
 pub(super) struct Router {
     pub(super) servers: Arc<Servers>,
@@ -103,7 +107,7 @@ impl Router {
     }
 
     /// Repeats an attempt as the retry rules allow. A call that is not idempotent is repeated only while none may have been written.
-    pub(super) async fn retry<T, F: Future<Output = Attempt<T>>>(
+    pub(super) async fn retry<T, F: Future<Output = ServerAttempt<T>>>(
         &self,
         url: &str,
         idempotent: bool,
@@ -111,9 +115,10 @@ impl Router {
     ) -> Result<T, ClientError> {
         let mut attempts = self.servers.settings.attempts(url, idempotent);
         loop {
-            match attempt(attempts.timing()).await {
-                (_, Ok(value)) => return Ok(value),
-                (server, Err(error)) => match attempts.failed(server, error)? {
+            let ServerAttempt { server, result } = attempt(attempts.timing()).await;
+            match result {
+                Ok(value) => return Ok(value),
+                Err(error) => match attempts.failed(server, error)? {
                     Retry::FailOver => self.fail_over(server),
                     Retry::After(delay) => sleep(delay).await,
                 },
@@ -122,7 +127,7 @@ impl Router {
     }
 
     /// Makes one attempt.
-    pub(super) async fn fetch(self: &Arc<Self>, call: Call) -> Attempt<(HeaderMap, Vec<u8>)> {
+    pub(super) async fn fetch(self: &Arc<Self>, call: Call) -> ServerAttempt<(HeaderMap, Vec<u8>)> {
         let router = Arc::clone(self);
         let fetch = |server: Arc<Server>, call: Call| async move {
             let (headers, body) = server.fetch(&call).await?;
@@ -152,14 +157,14 @@ impl Router {
         self: &Arc<Self>,
         call: Call,
         send: impl FnOnce(Arc<Server>, Call) -> F,
-    ) -> Attempt<T>
+    ) -> ServerAttempt<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, ClientError>> + Send + 'static,
     {
         let slot = match self.servers.lanes.enter(&call).await {
             Ok(slot) => slot,
-            Err(error) => return (self.server().index, Err(error)),
+            Err(error) => return self.unsent(error),
         };
         let (router, server) = (Arc::clone(self), self.server());
         let (index, reads) = (server.index, call.reads);
@@ -171,7 +176,18 @@ impl Router {
                 .inspect_err(|error| router.failed(index, error))
         });
         let stopped = |error| Err(ClientError::unanswered(reads, error));
-        (index, task.await.unwrap_or_else(stopped))
+        ServerAttempt {
+            server: index,
+            result: task.await.unwrap_or_else(stopped),
+        }
+    }
+
+    /// An attempt that failed before its request was sent.
+    pub(super) fn unsent<T>(&self, error: ClientError) -> ServerAttempt<T> {
+        ServerAttempt {
+            server: self.server().index,
+            result: Err(error),
+        }
     }
 
     /// Fails over if the error calls for it. The callers would too, but they may have been cancelled.

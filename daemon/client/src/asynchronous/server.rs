@@ -21,6 +21,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::response::Response;
+use crate::client::ExtraHeader;
 use crate::deadline::Deadline;
 use crate::delay::{NOT_AFTER, not_after, retry_age};
 use crate::fleet_id::FleetId;
@@ -52,6 +53,12 @@ impl Connection {
     }
 }
 
+/// A connection in the pool.
+struct IdleConnection {
+    connection: Connection,
+    since: Instant,
+}
+
 /// A request that can be sent to any server.
 #[derive(Clone, Default)]
 pub(super) struct Call {
@@ -59,7 +66,7 @@ pub(super) struct Call {
     pub(super) reads: bool,
     pub(super) method: Method,
     pub(super) path: String,
-    pub(super) header: Option<(&'static str, String)>,
+    pub(super) header: Option<ExtraHeader>,
     pub(super) body: Bytes,
     pub(super) timing: Timing,
 }
@@ -75,7 +82,8 @@ impl Call {
 
     /// Such a write never moves the client, since a lock alone gains nothing from that.
     pub(super) fn has_precondition(&self) -> bool {
-        matches!(self.header, Some(("if-match" | "if-none-match", _)))
+        let name = self.header.as_ref().map(|it| it.name);
+        matches!(name, Some("if-match" | "if-none-match"))
     }
 
     pub(super) fn timed(&self, timing: Timing) -> Self {
@@ -105,7 +113,7 @@ impl Call {
             reads,
             method: Method::POST,
             path,
-            header: Some(("content-type", "application/json".to_owned())),
+            header: Some(ExtraHeader::new("content-type", "application/json")),
             body: json.into(),
             timing: Timing::default(),
         }
@@ -127,7 +135,7 @@ pub(super) struct Server {
     fleet: FleetId,
     max_delay: Option<Duration>,
     tls: Option<TlsConnector>,
-    idle: Mutex<Vec<(Connection, Instant)>>,
+    idle: Mutex<Vec<IdleConnection>>,
     /// When a probe last had a response. A probe holds the lock, so waiting calls share one connection for it.
     probed: tokio::sync::Mutex<Option<Instant>>,
 }
@@ -250,7 +258,7 @@ impl Server {
         request
             .headers_mut()
             .extend(call.timing.began.map(retry_age));
-        if let Some((name, value)) = &call.header {
+        if let Some(ExtraHeader { name, value }) = &call.header {
             request.headers_mut().insert(*name, value.parse()?);
         }
         Ok(request)
@@ -264,7 +272,11 @@ impl Server {
     /// Returns a connection, and whether it comes from the pool.
     async fn checkout(&self) -> io::Result<(Connection, bool)> {
         loop {
-            let Some((mut connection, since)) = self.idle.lock().pop() else {
+            let Some(IdleConnection {
+                mut connection,
+                since,
+            }) = self.idle.lock().pop()
+            else {
                 return Ok((Box::pin(self.dial()).await?, false));
             };
             if since.elapsed() < MAX_IDLE_TIME
@@ -279,7 +291,10 @@ impl Server {
     }
 
     pub(super) fn release(&self, connection: Connection) {
-        self.idle.lock().push((connection, Instant::now()));
+        self.idle.lock().push(IdleConnection {
+            connection,
+            since: Instant::now(),
+        });
     }
 
     async fn dial(&self) -> io::Result<Connection> {

@@ -171,7 +171,11 @@ impl Lease {
 
     /// Whether the lease is certain to be valid now. It reads the clock, so it is right even after a pause.
     pub fn is_held(&self) -> bool {
-        self.0.tenure().check(now()).is_ok()
+        self.check().is_ok()
+    }
+
+    fn check(&self) -> Result<(), ClientError> {
+        self.0.tenure().check(now()).map(drop)
     }
 
     /// Waits until the lease is lost or released, and returns the cause; `None` if it is still held after the timeout.
@@ -261,7 +265,7 @@ impl Registration {
     /// # Errors
     /// The reason why it is not.
     pub fn check(&self) -> Result<(), ClientError> {
-        self.0.0.tenure().check(now()).map(drop)
+        self.0.check()
     }
 
     /// Stops renewing, and deletes the key unless another writer has replaced it.
@@ -324,7 +328,7 @@ fn watch_lock(database: &Database, key: &Key, limit: Duration, waiter: &mut Wait
     // A `Watch` has no time limit.
     let database = database.clone().with_retries(Duration::ZERO);
     let database = database.with_timeouts(limit, limit);
-    let mut state = WatchState::new(("key", key.as_str()), "list", true, &ReadOptions::default());
+    let mut state = WatchState::new("key", key.as_str(), "list", true, &ReadOptions::default());
     let Ok(response) = database.send(Method::GET, &state.url(), "", &[]) else {
         return waiter.pause();
     };

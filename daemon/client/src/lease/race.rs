@@ -84,13 +84,14 @@ impl Race {
 fn attempt(database: &Database, at: usize, began: Option<Instant>, touch: &Write) -> Reply {
     let path = database.write_path(&touch.key, &touch.options);
     let header = touch.options.header();
-    let header = header.as_ref().map(|(name, value)| (*name, value.as_str()));
     let timing = Timing {
         began,
         deadline: None,
     };
     read_json(
-        database.client().patch_once(at, timing, &path, header)?,
+        database
+            .client()
+            .patch_once(at, timing, &path, header.as_ref())?,
         false,
     )
 }

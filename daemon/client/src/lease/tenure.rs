@@ -257,12 +257,17 @@ pub(crate) enum Action {
     Stop(Option<Write>),
 }
 
+/// A renewal in progress.
+struct Renewal {
+    first_sent: Moment,
+    /// All attempts share this id. With a new id for each, a delayed one could shorten the lifetime that a later one has set.
+    request: String,
+}
+
 enum Phase {
     Held {
         since: Moment,
-        /// The first attempt and the request id of the renewal in progress. With a new id for each attempt, a delayed one could
-        /// shorten the lifetime that a later one has set.
-        renewal: Option<(Moment, String)>,
+        renewal: Option<Renewal>,
     },
     Lost(ClientError),
     /// The owner deletes the key.
@@ -336,7 +341,11 @@ impl Tenure {
                 if !due.is_zero() {
                     return Action::Wait(due.min(MAX_TIMER));
                 }
-                let (_, request) = renewal.get_or_insert_with(|| (now, new_request())).clone();
+                let renewal = renewal.get_or_insert_with(|| Renewal {
+                    first_sent: now,
+                    request: new_request(),
+                });
+                let request = renewal.request.clone();
                 let race = Race {
                     head_start: self.spec.term() / 10,
                     limit: self.spec.trusted().saturating_sub(now.since(*since)),
@@ -353,7 +362,7 @@ impl Tenure {
         };
         match unless_taken(reply) {
             Ok(Some(Receipt { dot: Some(_), .. })) => {
-                *since = renewal.take().map_or(*since, |(sent, _)| sent);
+                *since = renewal.take().map_or(*since, |it| it.first_sent);
                 self.backoff = RETRY;
             }
             Ok(_) => drop(self.lose("its key was deleted or replaced")),

@@ -11,6 +11,7 @@ use kvdb_db::{DbError, ErrorKind, Written};
 use crate::api::MAX_TTL_MS;
 use crate::api::internal::{BatchOp, BatchRequest, CounterAdd, MAX_EXPIRES_MS, MIN_EXPIRES_MS};
 use crate::asynchronous::server::Call;
+use crate::client::ExtraHeader;
 use crate::counter::add_path;
 use crate::database::key_path;
 use crate::encoding::Encoding;
@@ -83,7 +84,7 @@ pub(super) fn batch(db: &AsyncDatabase, ops: &[WriteOp]) -> Result<Call, ClientE
     ClientError::check_body(&body)?;
     let url = Url::new("batch").query(&db.defaults.write(&WriteOptions::default()).query());
     Ok(Call {
-        header: Some(("content-type", "application/x-ndjson".to_owned())),
+        header: Some(ExtraHeader::new("content-type", "application/x-ndjson")),
         ..Call::post(db.router.path(&url), body, false)
     })
 }
