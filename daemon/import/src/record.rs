@@ -20,7 +20,13 @@ const EXPECTED: &str = r#"expected records such as {"key": "/a", "value": "x"}"#
 type Notes<'a> = &'a mut dyn FnMut(&str);
 
 /// The fields of an object that have not been used yet. Names match in any letter case.
-pub(crate) struct Fields<'a>(Vec<(String, &'a str)>);
+pub(crate) struct Fields<'a>(Vec<JsonField<'a>>);
+
+/// A field of an object, with its value still unparsed.
+struct JsonField<'a> {
+    name: String,
+    json: &'a str,
+}
 
 impl<'a> Visitor<'a> for &mut Fields<'a> {
     type Value = ();
@@ -33,7 +39,8 @@ impl<'a> Visitor<'a> for &mut Fields<'a> {
         while self.0.len() <= MAX_FIELDS
             && let Some((name, value)) = map.next_entry::<String, &RawValue>()?
         {
-            self.0.push((name, value.get()));
+            let json = value.get();
+            self.0.push(JsonField { name, json });
         }
         Ok(())
     }
@@ -54,7 +61,7 @@ impl<'a> Fields<'a> {
     fn find(&self, name: &str) -> Option<usize> {
         self.0
             .iter()
-            .position(|(field, _)| field.eq_ignore_ascii_case(name))
+            .position(|field| field.name.eq_ignore_ascii_case(name))
     }
 
     pub(crate) fn has(&self, name: &str) -> bool {
@@ -62,7 +69,7 @@ impl<'a> Fields<'a> {
     }
 
     fn peek(&self, name: &str) -> Option<&'a str> {
-        Some(self.0.get(self.find(name)?)?.1)
+        Some(self.0.get(self.find(name)?)?.json)
     }
 
     fn has_number(&self, name: &str) -> bool {
@@ -71,7 +78,7 @@ impl<'a> Fields<'a> {
     }
 
     fn take(&mut self, name: &str) -> Result<Option<&'a str>, String> {
-        let json = self.find(name).map(|at| self.0.remove(at).1);
+        let json = self.find(name).map(|at| self.0.remove(at).json);
         if self.has(name) {
             return Err(format!("field {name:?}: given twice"));
         }
@@ -104,7 +111,7 @@ impl<'a> Fields<'a> {
     /// The count of an export's end record, if this is one.
     pub(crate) fn end_count(&self) -> Result<Option<u64>, String> {
         match self.0.as_slice() {
-            [(name, json)] if name == "end" => {
+            [JsonField { name, json }] if name == "end" => {
                 Self::parse(json)?.optional("count", "a whole number")
             }
             _ => Ok(None),
@@ -147,7 +154,7 @@ impl<'a> Fields<'a> {
     }
 
     fn report_unused(self, note: Notes<'_>) {
-        for (name, _) in self.0 {
+        for JsonField { name, .. } in self.0 {
             note(&format!("field {} not imported", quote(&name)));
         }
     }

@@ -5,8 +5,19 @@
 use crate::collector::{Collector, Record, Stop};
 use crate::{Format, ImportError, Position};
 
-/// A line number, and the name and value that start there. `None` is a name without a value.
-type Setting = (u64, Result<Option<(String, String)>, &'static str>);
+/// The setting that starts at a line.
+struct SettingLine {
+    line: u64,
+    /// `None` is a name without a value.
+    setting: Result<Option<Definition>, &'static str>,
+}
+
+/// A name with its value.
+#[derive(PartialEq)]
+struct Definition {
+    name: String,
+    value: String,
+}
 
 const BLANK: [char; 3] = [' ', '\t', '\x0c'];
 
@@ -18,16 +29,16 @@ pub(crate) fn read(
 ) -> Result<(), Stop> {
     let format = format.map_or_else(|| detect(text), Ok)?;
     out.report.format = Some(format);
-    let settings: &mut dyn Iterator<Item = Setting> = match format {
+    let settings: &mut dyn Iterator<Item = SettingLine> = match format {
         Format::Env => &mut env(text),
         _ => &mut properties(text),
     };
-    for (line, setting) in settings {
+    for SettingLine { line, setting } in settings {
         let position = Position::Line(line);
         if setting == Ok(None) {
             out.report.note(&position, "name without a value skipped");
         }
-        if let Ok(Some((name, value))) = &setting {
+        if let Ok(Some(Definition { name, value })) = &setting {
             let is_quoted = value.len() > 1 && value.starts_with('"') && value.ends_with('"');
             let doubts = [
                 (
@@ -47,7 +58,7 @@ pub(crate) fn read(
                 out.report.note(&position, doubt);
             }
         }
-        let record = setting.map(|it| it.map(|(key, value)| Record::new(key, value.into())));
+        let record = setting.map(|it| it.map(|it| Record::new(it.name, it.value.into())));
         out.push(&position, record.map_err(str::to_owned))?;
     }
     Ok(())
@@ -58,12 +69,14 @@ pub(crate) fn read(
 fn detect(text: &str) -> Result<Format, ImportError> {
     let mut format = Format::Env;
     for (line, number) in text.split('\n').zip(1..) {
-        let as_env = env(line).next().map(|(_, setting)| setting);
-        let as_properties = properties(line).next().map(|(_, setting)| setting);
+        let as_env = env(line).next().map(|it| it.setting);
+        let as_properties = properties(line).next().map(|it| it.setting);
         match (as_env, as_properties) {
             (a, b) if a == b => {}
             (Some(Err(_)), None) => format = Format::Properties,
-            (Some(Err(_)), Some(Ok(Some((name, value))))) if is_plain_pair(line, &name, &value) => {
+            (Some(Err(_)), Some(Ok(Some(Definition { name, value }))))
+                if is_plain_pair(line, &name, &value) =>
+            {
                 format = Format::Properties;
             }
             _ => {
@@ -94,22 +107,22 @@ fn is_end(rest: &str) -> bool {
     matches!(rest.trim_start().chars().next(), None | Some('#'))
 }
 
-fn env(text: &str) -> impl Iterator<Item = Setting> {
+fn env(text: &str) -> impl Iterator<Item = SettingLine> {
     let mut lines = text.split('\n').zip(1..);
     std::iter::from_fn(move || {
         let is_setting = |line: &str| !line.is_empty() && !line.starts_with('#');
         let (line, number) = lines.find(|(line, _)| is_setting(line.trim_start()))?;
-        Some((
-            number,
-            env_setting(line, &mut lines.by_ref().map(|(line, _)| line)),
-        ))
+        Some(SettingLine {
+            line: number,
+            setting: env_setting(line, &mut lines.by_ref().map(|(line, _)| line)),
+        })
     })
 }
 
 fn env_setting<'a>(
     line: &'a str,
     more: &mut dyn Iterator<Item = &'a str>,
-) -> Result<Option<(String, String)>, &'static str> {
+) -> Result<Option<Definition>, &'static str> {
     const EXPECTED: &str = "expected NAME=value";
     let is_name = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     // Compose takes the value of such a name from its own environment.
@@ -123,7 +136,8 @@ fn env_setting<'a>(
     };
     let mut chars = rest.trim_start().chars();
     let Some(quote @ ('"' | '\'')) = chars.next() else {
-        return Ok(Some((name, uncommented(rest).trim().to_owned())));
+        let value = uncommented(rest).trim().to_owned();
+        return Ok(Some(Definition { name, value }));
     };
     let mut value = String::new();
     loop {
@@ -155,7 +169,7 @@ fn env_setting<'a>(
     if !is_end(chars.as_str()) {
         return Err("unexpected text after the closing quote");
     }
-    Ok(Some((name, value)))
+    Ok(Some(Definition { name, value }))
 }
 
 /// Up to three words, which is enough to tell `NAME` and `export NAME` from other text.
@@ -164,7 +178,7 @@ fn words(text: &str) -> Vec<&str> {
 }
 
 /// Follows `java.util.Properties.load`.
-fn properties(text: &str) -> impl Iterator<Item = Setting> {
+fn properties(text: &str) -> impl Iterator<Item = SettingLine> {
     let mut lines = text
         .split('\n')
         .map(|line| line.trim_start_matches(BLANK))
@@ -191,12 +205,12 @@ fn properties(text: &str) -> impl Iterator<Item = Setting> {
             .unwrap_or(rest)
             .trim_start_matches(BLANK);
         let setting = unescape(name).zip(unescape(value));
-        Some((
-            number,
-            setting
-                .map(Some)
+        Some(SettingLine {
+            line: number,
+            setting: setting
+                .map(|(name, value)| Some(Definition { name, value }))
                 .ok_or("invalid \\u escape; write a backslash as \\\\"),
-        ))
+        })
     })
 }
 
