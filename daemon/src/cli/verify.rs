@@ -53,8 +53,8 @@ pub(super) fn verify(args: &VerifyArgs) -> Result<(), Failure> {
     };
     let mut failed = None;
     let mut verified = Vec::new();
-    for (name, report) in reports {
-        match report {
+    for DatabaseReport { name, result } in reports {
+        match result {
             Ok(report) => verified.push((name, report)),
             Err(failure) => {
                 print(format!("database {name} NOT VERIFIED: {}", failure.message))?;
@@ -94,8 +94,11 @@ pub(super) fn verify(args: &VerifyArgs) -> Result<(), Failure> {
     }
 }
 
-/// The result for each database, by name.
-type Reports = Vec<(String, Result<Verified, Failure>)>;
+/// The result for one database, or for a directory that cannot be read.
+struct DatabaseReport {
+    name: String,
+    result: Result<Verified, Failure>,
+}
 
 fn findings(report: &Verified, args: &VerifyArgs) -> Vec<String> {
     let mut lines = report.damages.clone();
@@ -203,7 +206,7 @@ fn unindexed_directories(home: &Path) -> Vec<PathBuf> {
 }
 
 /// Covers all directories of a stopped node, if `home` is its first.
-fn offline(home: &Path, args: &VerifyArgs) -> Result<Reports, Failure> {
+fn offline(home: &Path, args: &VerifyArgs) -> Result<Vec<DatabaseReport>, Failure> {
     let first = open(home)?;
     let others = further_directories(home, &first)?;
     let others = others
@@ -214,13 +217,16 @@ fn offline(home: &Path, args: &VerifyArgs) -> Result<Reports, Failure> {
     let others = others
         .chain(unindexed.iter().map(|it| (it.as_path(), open(it))))
         .inspect(|(dir, _)| note(format!("also verifying {}", dir.display())));
-    let (mut reports, mut unread, mut found) = (Reports::new(), Reports::new(), BTreeSet::new());
+    let (mut reports, mut unread, mut found) = (Vec::new(), Vec::new(), BTreeSet::new());
     for (dir, store) in std::iter::once((home, Ok(first))).chain(others) {
         let listed = store.and_then(|it| Ok((it.databases().map_err(Failure::bad_input)?, it)));
         let (mut records, store) = match listed {
             Ok(listed) => listed,
             Err(failure) => {
-                unread.push((format!("directory {}", dir.display()), Err(failure)));
+                unread.push(DatabaseReport {
+                    name: format!("directory {}", dir.display()),
+                    result: Err(failure),
+                });
                 continue;
             }
         };
@@ -233,10 +239,10 @@ fn offline(home: &Path, args: &VerifyArgs) -> Result<Reports, Failure> {
             let bar = progress(record.name.as_str(), at, records.len());
             let verified =
                 verify_stored(&store, &record.id, &mut bar.callback()).map_err(Failure::bad_input);
-            reports.push((
-                record.name.to_string(),
-                verified.map(|found| report(&found)),
-            ));
+            reports.push(DatabaseReport {
+                name: record.name.to_string(),
+                result: verified.map(|found| report(&found)),
+            });
             if !found.insert(record.name.clone()) {
                 note(format!(
                     "{} is in two directories; the next start resolves this if a move was interrupted",
@@ -262,12 +268,12 @@ fn offline(home: &Path, args: &VerifyArgs) -> Result<Reports, Failure> {
             } else {
                 "give the node's data_dir, which lists its other directories"
             };
-            reports.push((
-                name.to_string(),
-                Err(Failure::bad_input(format!(
+            reports.push(DatabaseReport {
+                name: name.to_string(),
+                result: Err(Failure::bad_input(format!(
                     "partition {name} is not here; {advice}"
                 ))),
-            ));
+            });
         }
     }
     Ok(reports)
@@ -318,7 +324,7 @@ fn verify_at_server(
     )
 }
 
-fn online(args: &VerifyArgs) -> Result<Reports, Failure> {
+fn online(args: &VerifyArgs) -> Result<Vec<DatabaseReport>, Failure> {
     let client = args.server.work_client()?;
     let names: Vec<String> = match &args.db {
         Some(name) => vec![name.to_string()],
@@ -328,7 +334,7 @@ fn online(args: &VerifyArgs) -> Result<Reports, Failure> {
             .map(|db| db.name.clone())
             .collect(),
     };
-    let mut reports = Reports::new();
+    let mut reports = Vec::new();
     for (at, name) in names.iter().enumerate() {
         let verify = |database: &Database, name: &str| {
             verify_at_server(
@@ -361,7 +367,10 @@ fn online(args: &VerifyArgs) -> Result<Reports, Failure> {
                         note_not_held(&name);
                     }
                 }
-                report => reports.push((name, report.map_err(Failure::from))),
+                report => reports.push(DatabaseReport {
+                    name,
+                    result: report.map_err(Failure::from),
+                }),
             }
         }
     }

@@ -80,10 +80,9 @@ impl Faults {
 
     /// As [`Self::number`], with further bounds that depend on other settings.
     pub(super) fn within(&mut self, setting: &Setting<u64>, low: u64, high: u64) -> u64 {
-        let (low, high) = setting
-            .spec
-            .range
-            .map_or((low, high), |(min, max)| (low.max(min), high.min(max)));
+        let (low, high) = setting.spec.range.as_ref().map_or((low, high), |it| {
+            (low.max(*it.start()), high.min(*it.end()))
+        });
         let number = setting.get();
         if !(low..=high).contains(&number) {
             self.add(setting, number, format!("must be from {low} to {high}"));

@@ -1,6 +1,7 @@
 //! One setting: derives its flag, environment variable, TOML parsing and template entry from its declaration.
 
 use std::fmt::Debug;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use clap::builder::{OsStringValueParser, StringValueParser, TypedValueParser as _, ValueParser};
@@ -24,7 +25,7 @@ pub(super) struct Spec {
     pub(super) key: &'static str,
     pub(super) alias: Option<&'static str>,
     pub(super) doc: &'static str,
-    pub(super) range: Option<(u64, u64)>,
+    pub(super) range: Option<RangeInclusive<u64>>,
     pub(super) example: Option<&'static str>,
     value_name: Option<&'static str>,
     switch: Option<&'static str>,
@@ -53,7 +54,7 @@ impl<T: Value> Setting<T> {
 
     /// The inclusive bounds of a number.
     pub(super) fn range(mut self, low: u64, high: u64) -> Self {
-        self.spec.range = Some((low, high));
+        self.spec.range = Some(low..=high);
         self
     }
 

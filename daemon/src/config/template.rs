@@ -25,7 +25,8 @@ pub fn template(data_dir: &Path) -> String {
         lines.extend(spec.doc.lines().map(|line| format!("#{line}")));
         lines.extend(
             spec.range
-                .map(|(low, high)| format!("# Range: {low} to {high}.")),
+                .as_ref()
+                .map(|it| format!("# Range: {} to {}.", it.start(), it.end())),
         );
         let value = match spec.key {
             "data_dir" => Some(toml::Value::from(&*data_dir.to_string_lossy()).to_string()),

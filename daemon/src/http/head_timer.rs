@@ -10,8 +10,10 @@ use std::time::{Duration, Instant};
 use hyper::rt::{Sleep, Timer};
 use parking_lot::Mutex;
 
+type PinnedSleep = Pin<Box<tokio::time::Sleep>>;
+
 #[derive(Clone, Default)]
-pub(super) struct HeadTimer(Arc<Mutex<Option<Pin<Box<tokio::time::Sleep>>>>>);
+pub(super) struct HeadTimer(Arc<Mutex<Option<PinnedSleep>>>);
 
 struct Deadline {
     timer: HeadTimer,

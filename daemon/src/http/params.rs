@@ -73,7 +73,14 @@ fn parse_flag(text: &str) -> Option<bool> {
 
 /// The validated parameters of a request.
 #[derive(Debug, PartialEq)]
-pub(super) struct Params(Vec<(&'static str, String)>);
+pub(super) struct Params(Vec<ParamValue>);
+
+/// One occurrence of a parameter in a request.
+#[derive(Debug, PartialEq)]
+struct ParamValue {
+    name: &'static str,
+    value: String,
+}
 
 impl Params {
     /// Decodes a query, in which `+` is a space. Rejects undeclared, repeated and invalid parameters.
@@ -121,13 +128,14 @@ impl Params {
 
     fn add(&mut self, param: &Param, value: String) -> Result<(), Problem> {
         param.check(&value)?;
-        self.0.push((param.name, value));
+        let name = param.name;
+        self.0.push(ParamValue { name, value });
         Ok(())
     }
 
     pub(super) fn all(&self, param: Param) -> impl Iterator<Item = &str> {
-        let pairs = self.0.iter().filter(move |(name, _)| *name == param.name);
-        pairs.map(|(_, value)| value.as_str())
+        let given = self.0.iter().filter(move |it| it.name == param.name);
+        given.map(|it| it.value.as_str())
     }
 
     pub(super) fn text(&self, param: Param) -> Option<&str> {

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use kvdb::{Batch, DatabaseName, Key, Op};
+use kvdb::{Batch, DatabaseName, Entry, Key, Op};
 use kvdb_client::ReadOptions;
 
 use super::client::Client;
 use super::command::{self, Command, ExpireIf, Lifetime, Property};
 use super::eval::{eval, string};
 use super::hash::Hashes;
-use super::job::{Job, Output, Statement};
+use super::job::{Job, Output, Replies, Statement};
 use super::limits::DELETE_PART_KEYS;
 use super::meter::{Abort, Allowance, STOPPED_STATUS};
 use super::reply::Reply;
@@ -18,15 +18,12 @@ use super::slow::SlowLane;
 use crate::config::Scope;
 use crate::limits::MAX_TTL_MS;
 use crate::problem::{Code, Outcome, Problem};
-use crate::service::budget::{Charge, Resource};
+use crate::service::budget::Resource;
 use crate::service::grant::Target;
 use crate::service::read::{Read, Values};
 use crate::service::transaction::Transaction;
 use crate::service::workspace::Workspace;
 use crate::service::{Caller, node};
-
-/// The replies, and the memory budget that they hold until they are sent.
-pub(super) type Replies = (Output, Charge);
 
 /// A client's selected database.
 #[derive(Clone, Copy)]
@@ -44,8 +41,11 @@ impl<'a> Keyspace<'a> {
         }
     }
 
-    fn time(self) -> (crdt::WallTime, kvdb::internal::Offset) {
-        (node::time(self.caller), node::offset(self.caller))
+    fn workspace<'k>(
+        self,
+        read: impl IntoIterator<Item = (&'k Key, &'k Option<Entry>)>,
+    ) -> Workspace {
+        Workspace::new(read, node::time(self.caller), node::offset(self.caller))
     }
 
     fn transaction(self) -> Transaction<'a> {
@@ -82,20 +82,16 @@ impl<'a> Keyspace<'a> {
                 Command::Inspect(_, Property::Value) => {
                     string(read.1.as_ref().map(|it| it.value.clone())).map(Reply::from)
                 }
-                _ => eval(
-                    command,
-                    &mut Workspace::new([read], self.time()),
-                    &mut Hashes::default(),
-                ),
+                _ => eval(command, &mut self.workspace([read]), &mut Hashes::default()),
             });
         let replies = replies.map(Reply::from).collect();
-        Ok((
-            Output {
+        Ok(Replies {
+            output: Output {
                 replies,
                 is_stale: false,
             },
-            found.memory,
-        ))
+            memory: found.memory,
+        })
     }
 
     /// Runs an authorized job.
@@ -148,7 +144,8 @@ impl<'a> Keyspace<'a> {
                     replies: vec![Reply::number(count)],
                     is_stale: !job.watched.is_empty(),
                 };
-                return Ok((output, self.caller.charge(Resource::Bytes)));
+                let memory = self.caller.charge(Resource::Bytes);
+                return Ok(Replies { output, memory });
             }
             if problem.code != Code::ConditionFailed {
                 return Err(problem);
@@ -159,7 +156,8 @@ impl<'a> Keyspace<'a> {
                     replies: Vec::new(),
                     is_stale: true,
                 };
-                return Ok((output, self.caller.charge(Resource::Bytes)));
+                let memory = self.caller.charge(Resource::Bytes);
+                return Ok(Replies { output, memory });
             }
             // Only writers that bypass the sequencer cause conflicts. A pipeline continues one command at a time.
             if Instant::now() >= end || (job.statements.len() > 1 && !job.is_guarded) {
@@ -177,7 +175,7 @@ impl<'a> Keyspace<'a> {
             .snapshot(&keys, command::values(job.commands()))
             .await?;
         let work = |allowance| {
-            let mut space = Workspace::new(keys.iter().zip(&found.entries), self.time());
+            let mut space = self.workspace(keys.iter().zip(&found.entries));
             let job = Arc::clone(job);
             move || job.run(&mut space, allowance)
         };
@@ -195,7 +193,10 @@ impl<'a> Keyspace<'a> {
             result => result?,
         };
         found.memory.set(output.size()).await?;
-        Ok((output, found.memory))
+        Ok(Replies {
+            output,
+            memory: found.memory,
+        })
     }
 
     /// Repeats a failed command as ops whose outcomes give its count, if it has such a form. These cannot conflict.

@@ -39,7 +39,9 @@ fn compare_with_lua(pattern: &[u8], text: &[u8]) {
     let ours = pattern::rehearse(
         text,
         pattern,
-        (0, usize::MAX, pattern::Mode::Match),
+        0,
+        usize::MAX,
+        pattern::Mode::Match,
         &mut |more| {
             steps += more;
             steps < 20_000

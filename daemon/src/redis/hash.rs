@@ -11,7 +11,7 @@ use super::errors::{overflow, wrong_type};
 use super::limits::MAX_CACHED_HASH_BYTES;
 use super::reply::{Error, Reply};
 use super::request::integer;
-use super::value::{EMPTY_HASH_BYTES, decode_hash, encode_hash, field_size, is_hash};
+use super::value::{EMPTY_HASH_BYTES, HashField, decode_hash, encode_hash, field_size, is_hash};
 use crate::service::workspace::Workspace;
 
 /// The hashes that one job has used. Until [`Self::flush`], the workspace has their existence and type, but may have old fields.
@@ -89,7 +89,7 @@ impl Decoded {
     fn new(stored: &Bytes) -> Option<Self> {
         let (fields, mut hash) = (decode_hash(stored)?, Self::default());
         hash.fields.reserve(fields.len());
-        for (name, value) in fields {
+        for HashField { name, value } in fields {
             hash.insert(stored.slice_ref(name), stored.slice_ref(value));
         }
         hash.is_dirty = false;
@@ -101,7 +101,8 @@ impl Decoded {
         if self.fields.is_empty() {
             space.delete(key);
         } else {
-            space.put(key, encode_hash(&self.ordered().collect()));
+            let field = |(name, value)| HashField { name, value };
+            space.put(key, encode_hash(&self.ordered().map(field).collect()));
         }
     }
 

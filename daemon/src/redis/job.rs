@@ -15,6 +15,7 @@ use super::request::{self, Request};
 use super::script;
 use crate::limits::MAX_VALUE_BYTES;
 use crate::problem::{Code, Problem};
+use crate::service::budget::Charge;
 use crate::service::workspace::{Version, Workspace};
 
 /// A command, and the words from which another member can parse it.
@@ -42,6 +43,12 @@ pub(super) struct Output {
     pub(super) replies: Vec<Reply>,
     /// A watched key has changed. A guarded job then has no replies.
     pub(super) is_stale: bool,
+}
+
+/// A job's replies, and the memory budget that they hold until they are sent.
+pub(super) struct Replies {
+    pub(super) output: Output,
+    pub(super) memory: Charge,
 }
 
 impl Output {

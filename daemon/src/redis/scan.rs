@@ -24,11 +24,19 @@ const CURSOR_LIMIT: u64 = 1 << 53;
 /// The latest scan positions. They belong to the node, because a pool may continue a scan on another connection. They are random, so
 /// that no other client and no other node mistakes one for its own.
 #[derive(Default)]
-pub(super) struct Cursors(Mutex<(HashMap<u64, Key>, VecDeque<u64>)>);
+pub(super) struct Cursors(Mutex<CursorTable>);
+
+/// The position of each cursor.
+#[derive(Default)]
+struct CursorTable {
+    positions: HashMap<u64, Key>,
+    /// The cursors, oldest first.
+    order: VecDeque<u64>,
+}
 
 impl Cursors {
     fn save(&self, position: Key) -> u64 {
-        let (positions, order) = &mut *self.0.lock();
+        let CursorTable { positions, order } = &mut *self.0.lock();
         if order.len() >= MAX_CURSORS
             && let Some(oldest) = order.pop_front()
         {
@@ -46,7 +54,7 @@ impl Cursors {
             Some(Ok(cursor)) => self
                 .0
                 .lock()
-                .0
+                .positions
                 .get(&cursor)
                 .cloned()
                 .map(Some)

@@ -10,9 +10,9 @@ use kvdb::Prefix;
 
 use super::client::Client;
 use super::command::Command;
-use super::data::{Keyspace, Replies};
+use super::data::Keyspace;
 use super::errors::{is_specific, not_an_integer, refused, script_unavailable, syntax};
-use super::job::{Job, Statement};
+use super::job::{Job, Replies, Statement};
 use super::limits::{COMMAND_COPIES, MAX_COMMAND_BYTES, MAX_RUN_BYTES, MAX_RUN_COMMANDS};
 use super::notify::{self, Subscriptions};
 use super::parse::parse;
@@ -359,7 +359,7 @@ impl Session {
                 }
             };
             let replies = match result.as_ref().map_err(|it| it.reply(&statement.command)) {
-                Ok((output, _)) => output.replies.get(at..=at).unwrap_or_default(),
+                Ok(Replies { output, .. }) => output.replies.get(at..=at).unwrap_or_default(),
                 Err(error) => &[Reply::Error(error)],
             };
             self.reply(route, began, replies).await?;
@@ -388,7 +388,7 @@ impl Session {
         let replies = Box::pin(space.atomically(&self.client, job))
             .await
             .map_err(Failure::Job)?;
-        if replies.0.is_stale {
+        if replies.output.is_stale {
             self.watches = Watches::Stale;
         }
         Ok(replies)
@@ -564,7 +564,7 @@ impl Session {
         };
         let only_deletes = job.commands().all(|it| matches!(it, Command::Delete(_)));
         let result = space.atomically(&self.client, job).await;
-        let (output, charge) = result.map_err(|mut problem| {
+        let done = result.map_err(|mut problem| {
             // Splitting it would break the atomicity that `MULTI` asks for.
             if only_deletes && problem.code == Code::BatchTooLarge {
                 problem.detail = format!(
@@ -574,11 +574,11 @@ impl Session {
             }
             problem
         })?;
-        *memory = Some(charge);
-        if output.is_stale {
+        *memory = Some(done.memory);
+        if done.output.is_stale {
             return Ok(Reply::NilArray);
         }
-        let mut replies = output.replies.into_iter();
+        let mut replies = done.output.replies.into_iter();
         Ok(Reply::Array(
             constants
                 .into_iter()

@@ -12,7 +12,14 @@ const HASH: u8 = b'h';
 pub(super) const EMPTY_HASH_BYTES: usize = TAG.len() + 1;
 
 /// In the order of insertion.
-pub(super) type Fields<'a> = Vec<(&'a [u8], &'a [u8])>;
+pub(super) type Fields<'a> = Vec<HashField<'a>>;
+
+/// One field of a hash.
+#[derive(Debug, PartialEq)]
+pub(super) struct HashField<'a> {
+    pub(super) name: &'a [u8],
+    pub(super) value: &'a [u8],
+}
 
 fn body(stored: &[u8], kind: u8) -> Option<&[u8]> {
     stored.strip_prefix(TAG)?.strip_prefix(&[kind])
@@ -45,7 +52,7 @@ pub(super) fn decode_string(stored: Bytes) -> Option<Bytes> {
 /// Names and values alternate, each after its length in four big-endian bytes.
 pub(super) fn encode_hash(fields: &Fields<'_>) -> Bytes {
     let mut stored = [TAG, &[HASH]].concat();
-    for part in fields.iter().flat_map(|(name, value)| [name, value]) {
+    for part in fields.iter().flat_map(|it| [it.name, it.value]) {
         stored.extend_from_slice(&u32::try_from(part.len()).unwrap_or(u32::MAX).to_be_bytes());
         stored.extend_from_slice(part);
     }
@@ -65,7 +72,10 @@ pub(super) fn decode_hash(stored: &[u8]) -> Option<Fields<'_>> {
     }
     let (mut rest, mut fields) = (body(stored, HASH)?, Fields::new());
     while !rest.is_empty() {
-        fields.push((part(&mut rest)?, part(&mut rest)?));
+        fields.push(HashField {
+            name: part(&mut rest)?,
+            value: part(&mut rest)?,
+        });
     }
     Some(fields)
 }
@@ -76,7 +86,10 @@ mod tests {
 
     #[test]
     fn stored_hash_is_stable_and_no_string_is_taken_for_one() {
-        let fields = Fields::from([(&b"f"[..], &b""[..])]);
+        let fields = vec![HashField {
+            name: b"f",
+            value: b"",
+        }];
         let stored = encode_hash(&fields);
         assert_eq!(stored, &b"\xffkvdb/redis\0\xc1h\0\0\0\x01f\0\0\0\0"[..]);
         assert_eq!(stored.len(), EMPTY_HASH_BYTES + field_size(b"f", b""));

@@ -12,6 +12,22 @@ use prometheus_client::registry::{Metric, Registry};
 /// Label names and values. Values are not escaped, so they must not contain free text.
 type Labels = Vec<(&'static str, String)>;
 
+/// A metric's value for one set of labels.
+#[derive(Debug)]
+pub(super) struct LabelledSample<V> {
+    pub(super) labels: Labels,
+    pub(super) value: V,
+}
+
+impl<V> LabelledSample<V> {
+    fn map<W>(self, convert: impl FnOnce(V) -> W) -> LabelledSample<W> {
+        LabelledSample {
+            labels: self.labels,
+            value: convert(self.value),
+        }
+    }
+}
+
 pub(super) struct Scrape(pub(super) String);
 
 impl Scrape {
@@ -45,19 +61,28 @@ impl Descriptor<'_> {
         label: &'static str,
         values: impl IntoIterator<Item = (L, V)>,
     ) {
-        let sample = |(text, value): (L, V)| (vec![(label, text.to_string())], value);
+        let sample = |(text, value): (L, V)| LabelledSample {
+            labels: vec![(label, text.to_string())],
+            value,
+        };
         self.samples(values.into_iter().map(sample));
     }
 
     /// One sample for each set of labels.
-    pub(super) fn samples(self, samples: impl Iterator<Item = (Labels, impl TryInto<u64>)>) {
-        let samples = samples.map(|(labels, value)| (labels, value.try_into().unwrap_or(u64::MAX)));
+    pub(super) fn samples(self, samples: impl Iterator<Item = LabelledSample<impl TryInto<u64>>>) {
+        let samples = samples.map(|it| it.map(|value| value.try_into().unwrap_or(u64::MAX)));
         if self.name.ends_with("_total") {
-            let counters = samples.map(|(labels, value)| (labels, ConstCounter::new(value)));
-            self.encode(Labelled(MetricType::Counter, counters.collect()));
+            let counters = samples.map(|it| it.map(ConstCounter::new));
+            self.encode(Labelled {
+                kind: MetricType::Counter,
+                samples: counters.collect(),
+            });
         } else {
-            let gauges = samples.map(|(labels, value)| (labels, ConstGauge::new(value)));
-            self.encode(Labelled(MetricType::Gauge, gauges.collect()));
+            let gauges = samples.map(|it| it.map(ConstGauge::new));
+            self.encode(Labelled {
+                kind: MetricType::Gauge,
+                samples: gauges.collect(),
+            });
         }
     }
 
@@ -67,8 +92,14 @@ impl Descriptor<'_> {
         label: &'static str,
         all: impl Iterator<Item = (impl ToString, &'a Histogram)>,
     ) {
-        let all = all.map(|(text, one)| (vec![(label, text.to_string())], Seconds(one.clone())));
-        self.encode(Labelled(MetricType::Histogram, all.collect()));
+        let all = all.map(|(text, one)| LabelledSample {
+            labels: vec![(label, text.to_string())],
+            value: Seconds(one.clone()),
+        });
+        self.encode(Labelled {
+            kind: MetricType::Histogram,
+            samples: all.collect(),
+        });
     }
 
     /// The library writes `OpenMetrics`. Format 0.0.4, which every scraper reads, differs in that a
@@ -118,17 +149,21 @@ impl EncodeMetric for Seconds {
     }
 }
 
+/// All samples of a metric with labels.
 #[derive(Debug)]
-struct Labelled<M>(MetricType, Vec<(Labels, M)>);
+struct Labelled<M> {
+    kind: MetricType,
+    samples: Vec<LabelledSample<M>>,
+}
 
 impl<M: EncodeMetric> EncodeMetric for Labelled<M> {
     fn encode(&self, mut encoder: MetricEncoder) -> fmt::Result {
-        self.1
+        self.samples
             .iter()
-            .try_for_each(|(labels, metric)| metric.encode(encoder.encode_family(labels)?))
+            .try_for_each(|it| it.value.encode(encoder.encode_family(&it.labels)?))
     }
 
     fn metric_type(&self) -> MetricType {
-        self.0
+        self.kind
     }
 }

@@ -249,34 +249,40 @@ pub(crate) async fn restrict(
     let service = caller.authorize_in(Scope::Admin, &name, Target::Database)?;
     let restrict = |groups: Groups| async move {
         let subscribers = groups.status(&name).await?.subscribers;
-        let known = subscribers.iter().map(|it| (it.peer, it.name.as_ref()));
-        let peer = find(
-            &peer,
-            known.map(|(id, name)| (id, name.map(hoarder::MemberName::as_str))),
-        )?;
+        let known = subscribers.iter().map(|it| NamedPeer {
+            peer: it.peer,
+            name: it.name.as_ref().map(hoarder::MemberName::as_str),
+        });
+        let peer = find(&peer, known)?;
         groups.restrict(&name, peer, right).await?;
         describe(&groups, &name).await
     };
     change(caller, service, restrict).await
 }
 
+/// A subscriber's id, and the name that it has chosen.
+struct NamedPeer<'a> {
+    peer: PeerId,
+    name: Option<&'a str>,
+}
+
 /// Nodes choose their own names, so a name never wins over a part of another node's id.
 fn find<'a>(
     text: &str,
-    subscribers: impl Iterator<Item = (PeerId, Option<&'a str>)>,
+    subscribers: impl Iterator<Item = NamedPeer<'a>>,
 ) -> Result<PeerId, Problem> {
     if let Ok(peer) = text.parse() {
         return Ok(peer);
     }
     let part = text.trim_start_matches('…');
-    let matches = |(peer, name): &(PeerId, Option<&str>)| {
+    let matches = |NamedPeer { peer, name }: &NamedPeer<'_>| {
         let id = peer.to_string();
         let is_qualified = |(plain, end): (&str, &str)| *name == Some(plain) && id.ends_with(end);
         *name == Some(text)
             || text.split_once('~').is_some_and(is_qualified)
             || (part.len() >= MIN_ID_CHARS && (id.starts_with(part) || id.ends_with(part)))
     };
-    let found: Vec<_> = subscribers.filter(matches).map(|it| it.0).collect();
+    let found: Vec<_> = subscribers.filter(matches).map(|it| it.peer).collect();
     match found[..] {
         [peer] => Ok(peer),
         [] => Err(no_subscriber(format!(
@@ -396,7 +402,9 @@ mod tests {
         let ids = [new(), new(), new(), new()];
         let [a, b, ..] = ids.map(|it| it.to_string());
         let names = [Some("a"), Some("twin"), Some("twin"), Some(&b[40..])];
-        let lookup = |text: &str| find(text, ids.into_iter().zip(names)).map_err(|it| it.code);
+        let known = ids.into_iter().zip(names);
+        let known = known.map(|(peer, name)| NamedPeer { peer, name });
+        let lookup = |text: &str| find(text, known.clone()).map_err(|it| it.code);
         for text in ["a", &a, &a[..20], &a[44..], &format!("…{}", &a[44..])] {
             assert_eq!(lookup(text), Ok(ids[0]), "{text}");
         }

@@ -11,10 +11,13 @@ use super::credential::{Credential, Digest, Source, digest};
 use super::grant::Grant;
 use crate::config::Token;
 
+/// The tokens of one source.
+type TokenTable = BTreeMap<Digest, Arc<Credential>>;
+
 pub(crate) struct Keyring {
     /// Stands for all clients of an open API. Revoking it closes the API and ends their streams.
     anonymous: Arc<Credential>,
-    tokens: RwLock<BTreeMap<Source, BTreeMap<Digest, Arc<Credential>>>>,
+    tokens: RwLock<BTreeMap<Source, TokenTable>>,
 }
 
 impl Keyring {

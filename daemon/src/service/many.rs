@@ -1,6 +1,6 @@
 //! Many independent gets or writes, each with its own authorization and result.
 
-use kvdb::{Batch, Entry, Key, Op, Prefix, RequestId};
+use kvdb::{Entry, Key, Prefix};
 use kvdb_client::api::{FoundValue, GetResult, GetResults};
 
 use super::budget::{Call, Resource};
@@ -8,7 +8,7 @@ use super::grant::Target;
 use super::node;
 use super::read::{Read, ReadResult};
 use super::receipt::Receipt;
-use super::write::{Write, WriteProblem};
+use super::write::{IndependentWrite, Write, WriteProblem};
 use crate::config::Scope;
 use crate::encoding::Encoding;
 use crate::problem::Problem;
@@ -69,7 +69,7 @@ impl Write<'_> {
     /// Runs the valid writes concurrently.
     pub(crate) async fn many(
         &self,
-        writes: Vec<Result<(Op, Option<RequestId>), Problem>>,
+        writes: Vec<Result<IndependentWrite, Problem>>,
     ) -> Result<WriteResults, Problem> {
         let caller = self.caller.after_first_sync(self.deadline).await?;
         let service = caller.authorize_in(Scope::Write, &self.database, Target::NoKeys)?;
@@ -77,10 +77,9 @@ impl Write<'_> {
         let mut verdicts = Vec::with_capacity(writes.len());
         for write in writes {
             let verdict = async {
-                let (op, request) = write?;
-                let batch = Batch::from(op);
-                self.admit(&batch).await?;
-                admitted.push((batch, request));
+                let write = write?;
+                self.admit(&write.batch).await?;
+                admitted.push(write);
                 Ok::<_, Problem>(())
             };
             verdicts.push(verdict.await);

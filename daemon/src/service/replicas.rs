@@ -14,7 +14,7 @@ use kvdb_client::api::internal::{EdgeReplica, EdgeReplicas, GrantRequest, Grante
 use super::auth::Caller;
 use super::backend::Service;
 use super::errors::in_registry;
-use super::exposition::Scrape;
+use super::exposition::{LabelledSample, Scrape};
 use super::strings;
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
@@ -174,11 +174,20 @@ pub(super) async fn member_metrics(service: &Service, out: &mut Scrape) -> Resul
             ("site", it.site.clone().unwrap_or_default()),
         ]
     };
-    let each =
-        |value: fn(&EdgeReplica) -> u64| replicas.iter().map(move |it| (labels(it), value(it)));
+    let each = |value: fn(&EdgeReplica) -> u64| {
+        replicas.iter().map(move |it| LabelledSample {
+            labels: labels(it),
+            value: value(it),
+        })
+    };
     let reported = |value: fn(&ReplicaReport) -> Option<u64>| {
         let all = replicas.iter();
-        all.filter_map(move |it| Some((labels(it), value(it.report.as_ref()?)?)))
+        all.filter_map(move |it| {
+            Some(LabelledSample {
+                labels: labels(it),
+                value: value(it.report.as_ref()?)?,
+            })
+        })
     };
     out.metric(
         "edge_last_sync_timestamp_seconds",

@@ -17,7 +17,7 @@ use strum::VariantArray as _;
 use super::auth::Caller;
 use super::backend::{Service, file_limit};
 use super::budget::{Budget, Resource};
-use super::exposition::{Scrape, Seconds};
+use super::exposition::{LabelledSample, Scrape, Seconds};
 use super::fleet::claim_state;
 use super::health::unless_stalled;
 use super::metrics::{Metrics, RouteMetrics, Series};
@@ -97,7 +97,8 @@ fn requests(metrics: &Metrics, out: &mut Scrape) {
         metrics.routes().flat_map(move |(route, metrics)| {
             counts(metrics).iter().map(move |(status, count)| {
                 let labels = vec![("route", route.to_owned()), ("status", status.to_string())];
-                (labels, count.get())
+                let value = count.get();
+                LabelledSample { labels, value }
             })
         })
     };
@@ -183,7 +184,8 @@ fn replication(health: &Health, out: &mut Scrape) {
             ("reason", reason.as_str().to_owned()),
             ("severity", reason.severity().as_str().to_owned()),
         ];
-        (labels, health.count(*reason))
+        let value = health.count(*reason);
+        LabelledSample { labels, value }
     });
     let mut peers: Vec<_> = health.peers.iter().collect();
     peers.sort_by_key(|peer| Reverse(peer.lag));
@@ -344,7 +346,7 @@ fn tolerance(least: Option<i64>, out: &mut Scrape) {
     let metric = out.metric("fleet_failure_tolerance", help);
     match least {
         Some(least) => metric.encode(ConstGauge::new(least)),
-        None => metric.samples(std::iter::empty::<(_, u64)>()),
+        None => metric.samples(std::iter::empty::<LabelledSample<u64>>()),
     }
 }
 

@@ -142,8 +142,7 @@ mod tests {
                 Key::parse(&format!("/{order}")).unwrap(),
                 hoarder::new_request(),
             );
-            let mut space =
-                Workspace::new([(&key, &None)], (WallTime(0), kvdb::internal::Offset(0)));
+            let mut space = Workspace::new([(&key, &None)], WallTime(0), kvdb::internal::Offset(0));
             space.put(&key, "1".into());
             let commit = async { it.commit(space, request).await.is_ok() };
             let settle = async || it.settle(request, Instant::now() + deadline).await.unwrap();

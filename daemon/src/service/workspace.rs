@@ -53,7 +53,8 @@ impl Workspace {
     /// Keys other than these may only be put.
     pub(crate) fn new<'a>(
         read: impl IntoIterator<Item = (&'a Key, &'a Option<Entry>)>,
-        (now, offset): (WallTime, Offset),
+        now: WallTime,
+        offset: Offset,
     ) -> Self {
         let slot = |entry: Option<&Entry>| Slot {
             read: Some(Version::of(entry)),

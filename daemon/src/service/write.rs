@@ -33,6 +33,12 @@ pub(crate) struct Write<'a> {
     pub(crate) attempt: bool,
 }
 
+/// One of several writes that succeed or fail separately.
+pub(crate) struct IndependentWrite {
+    pub(crate) batch: Batch,
+    pub(crate) request: Option<RequestId>,
+}
+
 /// A failed write.
 #[derive(Serialize)]
 pub(crate) struct WriteProblem {
@@ -135,7 +141,7 @@ impl Write<'_> {
     pub(super) async fn each(
         &self,
         service: &Service,
-        writes: Vec<(Batch, Option<RequestId>)>,
+        writes: Vec<IndependentWrite>,
     ) -> Vec<Result<Receipt, WriteProblem>> {
         let (began, database) = (Instant::now(), self.caller.guard(&self.database));
         let options = match self.options(service) {
@@ -145,10 +151,11 @@ impl Write<'_> {
         let locks: Vec<_> = writes
             .iter()
             .enumerate()
-            .filter_map(|(index, it)| takes_lock(service, &it.0).then_some(index))
+            .filter_map(|(index, it)| takes_lock(service, &it.batch).then_some(index))
             .collect();
-        let identify =
-            |(batch, id)| self.identify(&database, &options, self.in_fleet_time(batch), id);
+        let identify = |IndependentWrite { batch, request }| {
+            self.identify(&database, &options, self.in_fleet_time(batch), request)
+        };
         let (requests, batches): (Vec<_>, Vec<_>) = writes.into_iter().map(identify).unzip();
         let results = database.write_each(batches, options).await;
         let mut receipts = Vec::with_capacity(results.len());

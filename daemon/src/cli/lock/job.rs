@@ -28,6 +28,13 @@ const EAGER_TIME: Duration = Duration::from_secs(2);
 /// A process of another user cannot be paused, and may keep forking.
 const MAX_PAUSE_ROUNDS: usize = 8;
 
+/// A change to the environment that a command inherits.
+pub(super) struct EnvVariable {
+    pub(super) name: &'static str,
+    /// `None` removes the variable.
+    pub(super) value: Option<String>,
+}
+
 /// Dropping a job kills it, and waits until it is gone.
 pub(super) struct Job {
     command: Pid,
@@ -42,12 +49,9 @@ pub(super) struct Job {
 
 impl Job {
     /// Starts a command with these variables set or removed, and moves this process out of reach of the caller's job control.
-    pub(super) fn spawn(
-        command: &[OsString],
-        variables: &[(&str, Option<String>)],
-    ) -> io::Result<Self> {
+    pub(super) fn spawn(command: &[OsString], variables: &[EnvVariable]) -> io::Result<Self> {
         let mut environment: BTreeMap<_, _> = env::vars_os().collect();
-        for (name, value) in variables {
+        for EnvVariable { name, value } in variables {
             environment.remove(&OsString::from(name));
             environment.extend(value.as_ref().map(|value| (name.into(), value.into())));
         }

@@ -12,7 +12,7 @@ use kvdb_client::problem::Code;
 use kvdb_client::{ClientError, Database, Key, Lease, ReadOptions, WatchEvent, new_request};
 use nix::sys::signal::Signal;
 
-use super::job::{Job, POLL_INTERVAL};
+use super::job::{EnvVariable, Job, POLL_INTERVAL};
 use super::relay::{Link, Origin, Received};
 use super::{End, LockArgs, unsupervised};
 use crate::cli::failure::{Exit, Failure};
@@ -33,6 +33,13 @@ const RECHECK_UNWATCHED: Duration = Duration::from_secs(1);
 const CLEANUP_TIME: Duration = Duration::from_secs(3);
 /// How long the job may outlast its command before a note reports that.
 const QUIET_TIME: Duration = Duration::from_secs(1);
+
+/// One moment by both clocks.
+#[derive(Clone, Copy)]
+struct ClockReading {
+    monotonic: Instant,
+    wall: SystemTime,
+}
 
 enum Event {
     Signal(Received),
@@ -232,9 +239,18 @@ impl<'a> Supervisor<'a> {
         }
         let fence = serde_json::to_string(&grant.lease.fence()).map_err(unsupervised)?;
         let variables = [
-            ("KVDB_LOCK_FENCE", Some(fence)),
-            ("KVDB_LOCK_NUMBER", grant.number.map(|it| it.to_string())),
-            (Link::VARIABLE, None),
+            EnvVariable {
+                name: "KVDB_LOCK_FENCE",
+                value: Some(fence),
+            },
+            EnvVariable {
+                name: "KVDB_LOCK_NUMBER",
+                value: grant.number.map(|it| it.to_string()),
+            },
+            EnvVariable {
+                name: Link::VARIABLE,
+                value: None,
+            },
         ];
         Job::spawn(&self.args.command, &variables).map_err(|error| {
             let program = self.args.command.first().cloned().unwrap_or_default();
@@ -248,7 +264,11 @@ impl<'a> Supervisor<'a> {
         let dot = lease.dot().to_string();
         let (mut held_at, mut quiet_since) = (None, Some(Instant::now()));
         loop {
-            let (now, running) = ((Instant::now(), SystemTime::now()), job.reap());
+            let now = ClockReading {
+                monotonic: Instant::now(),
+                wall: SystemTime::now(),
+            };
+            let running = job.reap();
             if let Some(cause) = lease.wait_lost(Duration::ZERO) {
                 job.stop(held_at.map_or(Duration::ZERO, |at| self.grace(at)));
                 return Err(lost(cause.to_string()));
@@ -258,7 +278,7 @@ impl<'a> Supervisor<'a> {
                 return job.end().map_err(unsupervised);
             }
             if job.has_command() {
-                quiet_since = Some(now.0);
+                quiet_since = Some(now.monotonic);
             } else if quiet_since
                 .take_if(|it| it.elapsed() > QUIET_TIME)
                 .is_some()
@@ -285,9 +305,9 @@ impl<'a> Supervisor<'a> {
 
     /// The time that a job has left to end by itself. The key lasts for a fifth of the term after any moment at which the lease was
     /// held, and half of that is for killing. A suspend stops the monotonic clock, and may have used it all up.
-    fn grace(&self, held_at: (Instant, SystemTime)) -> Duration {
-        let wall = held_at.1.elapsed().unwrap_or_default();
-        (self.args.ttl.min(MAX_TERM) / 10).saturating_sub(held_at.0.elapsed().max(wall))
+    fn grace(&self, held_at: ClockReading) -> Duration {
+        let wall = held_at.wall.elapsed().unwrap_or_default();
+        (self.args.ttl.min(MAX_TERM) / 10).saturating_sub(held_at.monotonic.elapsed().max(wall))
     }
 
     /// Reads the key, since a watch can repeat old events.

@@ -13,6 +13,7 @@ use crate::http::route::{Route, route};
 use crate::limits::MAX_BATCH_BODY_BYTES;
 use crate::problem::{Code, Problem};
 use crate::service::read::ReadResult;
+use crate::service::write::IndependentWrite;
 
 pub(super) fn all() -> Vec<Route> {
     vec![
@@ -42,7 +43,8 @@ async fn write_many(call: Call) -> Result<Response, Problem> {
     let writes = parse(&call, |body| {
         let decode = |write: api::internal::SingleWrite| {
             let request = write.request.as_deref().map(request_id).transpose()?;
-            Ok((op_of(write.op.decode().map_err(Problem)?), request))
+            let batch = op_of(write.op.decode().map_err(Problem)?).into();
+            Ok(IndependentWrite { batch, request })
         };
         let request = api::internal::WriteMany::read(body).map_err(Problem)?;
         Ok(request.writes.into_iter().map(decode).collect())

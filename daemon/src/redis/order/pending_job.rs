@@ -7,14 +7,12 @@ use tokio::sync::oneshot;
 
 use crate::problem::{Code, Outcome, Problem};
 use crate::redis::errors::is_specific;
-use crate::redis::job::Output;
+use crate::redis::job::{Output, Replies};
 use crate::service::Caller;
-use crate::service::budget::{Charge, Resource};
+use crate::service::budget::Resource;
 
 pub(super) type Offer = protocol::Offer<Output>;
 pub(super) type Verdict = protocol::Verdict<Problem>;
-/// A job's replies, and the memory that they take.
-pub(super) type Replies = (Output, Charge);
 
 pub(super) fn fault(problem: &Problem) -> Fault {
     match problem.code {
@@ -71,7 +69,7 @@ impl PendingJob {
             self.finish(Verdict::Failed(problem));
             return false;
         }
-        let output = (output, memory);
+        let output = Replies { output, memory };
         state.ticket.accept(protocol::Offer { request, output })
     }
 

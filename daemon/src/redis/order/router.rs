@@ -21,9 +21,8 @@ use super::pending_job::{PendingJob, Verdict};
 use super::sequencer::{Entry, Sequencers};
 use crate::problem::{Code, Problem};
 use crate::redis::command::Command;
-use crate::redis::job::{Job, Output};
+use crate::redis::job::{Job, Replies};
 use crate::redis::slow::SlowLane;
-use crate::service::budget::Charge;
 use crate::service::transaction::Transaction;
 use crate::service::{Caller, Service, Voucher};
 
@@ -126,14 +125,14 @@ impl Router {
         .filter(|it| !it.closed.is_cancelled())
     }
 
-    /// Runs an authorized job at most once. The charge covers its replies.
+    /// Runs an authorized job at most once.
     pub(in crate::redis) async fn run(
         self: &Arc<Self>,
         client: Transaction<'_>,
         voucher: Option<&Voucher>,
         job: &Arc<Job>,
         end: Instant,
-    ) -> Result<(Output, Charge), Problem> {
+    ) -> Result<Replies, Problem> {
         // Each partition has its own decider and sequencer.
         let keys = job
             .commands()
@@ -193,7 +192,7 @@ impl Router {
         client: Transaction<'_>,
         job: Submit,
         end: Instant,
-    ) -> Result<Option<(Output, Charge)>, Problem> {
+    ) -> Result<Option<Replies>, Problem> {
         let (pending, verdict) = PendingJob::new(client.caller);
         link.submit(job, Arc::clone(&pending));
         let verdict = timeout(

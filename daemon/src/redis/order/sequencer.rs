@@ -310,10 +310,8 @@ impl Draft {
         let time = transaction.time(TIME_WAIT).await;
         let mut space = Workspace::new(
             keys.iter().zip(&found.entries),
-            (
-                time.unwrap_or_else(|| node::time(transaction.caller)),
-                node::offset(transaction.caller),
-            ),
+            time.unwrap_or_else(|| node::time(transaction.caller)),
+            node::offset(transaction.caller),
         );
         let (is_costly, memory) = (jobs.iter().any(|it| it.is_costly()), found.memory);
         let work = move || Self {

@@ -14,13 +14,29 @@ use crate::problem::{Code, Problem};
 const DURATION: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
-pub(in crate::redis) struct Doubts(RwLock<BTreeMap<(DatabaseName, Key), Instant>>);
+pub(in crate::redis) struct Doubts(RwLock<BTreeMap<DoubtedKey, Instant>>);
+
+/// A key, with its database.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct DoubtedKey {
+    database: DatabaseName,
+    key: Key,
+}
+
+impl DoubtedKey {
+    fn new(database: &DatabaseName, key: &Key) -> Self {
+        Self {
+            database: database.clone(),
+            key: key.clone(),
+        }
+    }
+}
 
 impl Doubts {
     pub(in crate::redis) fn add(&self, database: &DatabaseName, key: &Key) {
         let (mut doubts, now) = (self.0.write(), Instant::now());
         doubts.retain(|_, end| now < *end);
-        doubts.insert((database.clone(), key.clone()), now + DURATION);
+        doubts.insert(DoubtedKey::new(database, key), now + DURATION);
     }
 
     pub(in crate::redis) fn check(
@@ -31,7 +47,7 @@ impl Doubts {
         let doubts = self.0.read();
         if doubts.is_empty()
             || doubts
-                .get(&(database.clone(), key.clone()))
+                .get(&DoubtedKey::new(database, key))
                 .is_none_or(|end| *end <= Instant::now())
         {
             return Ok(());

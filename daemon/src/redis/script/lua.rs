@@ -218,7 +218,9 @@ pub(in crate::redis) fn run(
                     let matches = pattern::rehearse(
                         &text.as_bytes(),
                         &pattern.as_bytes(),
-                        (start, limit, mode),
+                        start,
+                        limit,
+                        mode,
                         &mut charge,
                     );
                     matches.ok_or_else(|| supervisor.refuse("a pattern is too complex"))

@@ -41,7 +41,9 @@ struct Search<'a> {
 pub(in crate::redis) fn rehearse(
     text: &[u8],
     whole: &[u8],
-    (mut at, limit, mode): (usize, usize, Mode),
+    mut at: usize,
+    limit: usize,
+    mode: Mode,
     charge: &mut dyn FnMut(usize) -> bool,
 ) -> Option<usize> {
     let pattern = whole.split(|it| *it == 0).next()?;
@@ -162,7 +164,7 @@ impl Search<'_> {
                 }
                 _ => match split_class(pattern).ok_or(Stop::Malformed)? {
                     (class, [kind @ (b'?' | b'*' | b'+' | b'-'), rest @ ..]) => {
-                        return self.repeat(at, (class, *kind), rest, depth + 1);
+                        return self.repeat(at, class, *kind, rest, depth + 1);
                     }
                     (class, rest) => {
                         end = self.accepts(at, class)?.then_some(at + 1);
@@ -179,7 +181,8 @@ impl Search<'_> {
     fn repeat(
         &mut self,
         start: usize,
-        (class, kind): (&[u8], u8),
+        class: &[u8],
+        kind: u8,
         rest: &[u8],
         depth: usize,
     ) -> Result<Option<usize>, Stop> {
