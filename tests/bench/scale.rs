@@ -81,8 +81,16 @@ pub(crate) fn members(scale: &Scale, report: &mut Report) {
     );
 }
 
-/// Writes at each node in turn. Returns the CPU milliseconds per write and node, and the seconds until the last is everywhere.
-fn write_cost(nodes: &[Node], scale: &Scale) -> (f64, f64) {
+/// The cost of a series of writes.
+struct WriteCost {
+    /// Per write and node.
+    cpu_ms: f64,
+    /// Until the last write is on every node.
+    everywhere_seconds: f64,
+}
+
+/// Writes at each node in turn.
+fn write_cost(nodes: &[Node], scale: &Scale) -> WriteCost {
     let writes = scale.latencies / 5;
     let path = |number| format!("/v1/databases/default/keys/{}/{number}", nodes.len());
     let cpu = cpu_per_node(nodes, || {
@@ -97,12 +105,15 @@ fn write_cost(nodes: &[Node], scale: &Scale) -> (f64, f64) {
     for node in nodes {
         wait_ok("the last write", || node.get(&path(writes - 1)));
     }
-    (1_000.0 * cpu / float(writes), start.elapsed().as_secs_f64())
+    WriteCost {
+        cpu_ms: 1_000.0 * cpu / float(writes),
+        everywhere_seconds: start.elapsed().as_secs_f64(),
+    }
 }
 
 pub(crate) fn peers(scale: &Scale, report: &mut Report) {
     let mut nodes: Vec<Node> = Vec::new();
-    let [few, many] = [FEW_NODES, scale.nodes].map(|size| {
+    let [(few_idle, few), (many_idle, many)] = [FEW_NODES, scale.nodes].map(|size| {
         while nodes.len() < size {
             let mut node = Node::new(program());
             node.bootstrap(nodes.first().map(|seed| seed.peer).as_slice());
@@ -114,18 +125,23 @@ pub(crate) fn peers(scale: &Scale, report: &mut Report) {
     add_pair(
         report,
         "many-peers.idle",
-        [few.0, many.0],
+        [few_idle, many_idle],
         "% core",
         Bound::AtMost(2.0),
     );
     add_pair(
         report,
         "many-peers.write",
-        [few.1.0, many.1.0],
+        [few.cpu_ms, many.cpu_ms],
         "ms",
         Bound::AtMost(1.5),
     );
-    report.add("many-peers.everywhere", many.1.1, "s", Bound::None);
+    report.add(
+        "many-peers.everywhere",
+        many.everywhere_seconds,
+        "s",
+        Bound::None,
+    );
 }
 
 /// Creates each database and writes to it. Returns the databases per second.
