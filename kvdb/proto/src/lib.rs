@@ -70,8 +70,8 @@ pub mod internal {
     pub use crate::discovery::relays::{RelayAddress, RelaySecret, RelayState, RelayStatus};
     pub use crate::edge::callers::{check_grant, needs_time, prepare_at_edge, prepare_standalone};
     pub use crate::edge::eviction::list::may_lack_selected;
-    pub use crate::edge::eviction::survey::{EvictionScan, SwitchSpace, space_for_switch};
-    pub use crate::edge::eviction::{Eviction, Evictor};
+    pub use crate::edge::eviction::scan::{EvictionScan, SwitchSpace, space_for_switch};
+    pub use crate::edge::eviction::{EvictionState, Evictor};
     pub use crate::edge::excluded::{
         Authors, SUBTOTAL, decode_excluded, encode_excluded, excluded_page, is_subtotal,
     };

@@ -17,9 +17,9 @@ const FRAME_OVERHEAD: u64 = 134;
 const CALL_OVERHEAD: u64 = 1_000;
 const WRITES: usize = 60;
 
-struct Group(World);
+struct GroupWorld(World);
 
-impl Group {
+impl GroupWorld {
     fn new(nodes: usize, script: &str) -> Self {
         let mut scenario = Scenario {
             nodes,
@@ -132,8 +132,8 @@ impl Group {
     }
 }
 
-fn assert_cheap_join(nodes: usize) -> Group {
-    let mut group = Group::new(nodes, "group share 1e9");
+fn assert_cheap_join(nodes: usize) -> GroupWorld {
+    let mut group = GroupWorld::new(nodes, "group share 1e9");
     group.0.groups.is_calm = true;
     for node in 1..nodes - 1 {
         group.join(node);
@@ -167,7 +167,7 @@ fn assert_cheap_join(nodes: usize) -> Group {
 
 #[test]
 fn write_reaches_each_of_64_peers_once() {
-    Group::new(64, "").assert_cheap_writes();
+    GroupWorld::new(64, "").assert_cheap_writes();
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn join_and_writes_are_cheap_in_the_largest_ticket_group() {
 
 #[test]
 fn peers_converge_although_all_gossip_is_lost() {
-    let mut group = Group::new(12, "");
+    let mut group = GroupWorld::new(12, "");
     group
         .0
         .net
@@ -201,7 +201,7 @@ fn peers_converge_although_all_gossip_is_lost() {
 #[test]
 fn blocks_cross_a_gap_once_and_survive_the_death_of_their_forwarder() {
     for dying in [0, 1] {
-        let mut group = Group::new(16, &format!("230 down {dying}"));
+        let mut group = GroupWorld::new(16, &format!("230 down {dying}"));
         (2..9).for_each(|one| (9..16).for_each(|other| group.cut(one, other, true)));
         group.run(80_000);
         for receivers in [15, 14] {
@@ -224,7 +224,7 @@ fn blocks_cross_a_gap_once_and_survive_the_death_of_their_forwarder() {
 
 #[test]
 fn silent_link_delays_only_the_first_block_and_only_briefly() {
-    let mut group = Group::new(7, "");
+    let mut group = GroupWorld::new(7, "");
     group.cut(5, 6, true);
     for limit in [4_500, 500, 500] {
         group.put(6);
@@ -242,7 +242,7 @@ fn silent_link_delays_only_the_first_block_and_only_briefly() {
 
 #[test]
 fn returning_peer_does_not_get_its_backlog_from_everybody() {
-    let mut group = Group::new(20, "10.5 down 0\n40 up 0");
+    let mut group = GroupWorld::new(20, "10.5 down 0\n40 up 0");
     group.run(1_000);
     for number in 0..100 {
         group.put(1 + number % 19);
@@ -256,7 +256,7 @@ fn returning_peer_does_not_get_its_backlog_from_everybody() {
 
 #[test]
 fn peers_report_at_once_when_a_caller_waits() {
-    let mut group = Group::new(12, "");
+    let mut group = GroupWorld::new(12, "");
     group.put(0);
     group.run(500);
     assert!(group.copies(1) < 6);
@@ -269,8 +269,8 @@ fn peers_report_at_once_when_a_caller_waits() {
 
 #[test]
 fn late_report_is_no_lag_but_a_missing_one_is() {
-    let (mut group, mut monitor) = (Group::new(8, ""), Monitor::default());
-    let mut lagging = |group: &mut Group, later: u64| {
+    let (mut group, mut monitor) = (GroupWorld::new(8, ""), Monitor::default());
+    let mut lagging = |group: &mut GroupWorld, later: u64| {
         let now = group.0.now + Time::secs(later);
         let process = group.0.process_mut(1).unwrap();
         let now = process.uptime(now).duration();

@@ -10,7 +10,7 @@ use crdt::codec::cbor::{Reader, Writer};
 use crdt::limits::MAX_KEY_BYTES;
 use crdt::{DatabaseId, DatabaseName, Dot, ReplicaId, VersionVector, WallTime};
 
-use super::eviction::Eviction;
+use super::eviction::EvictionState;
 use super::omissions::Omissions;
 use super::rebase::RebaseError;
 
@@ -256,7 +256,7 @@ pub struct CopyRecord {
     /// The sequence number of the next entry in the list of lost writes.
     pub(super) next_lost: u64,
     /// Set from an eviction until the next rebase.
-    pub eviction: Option<Eviction>,
+    pub eviction: Option<EvictionState>,
     /// Set while the copy lacks values that its last rebase has not downloaded.
     pub omissions: Option<Omissions>,
     /// The number of this replica's expired and deleted values that evictions dropped before the fleet confirmed them.
@@ -456,7 +456,7 @@ impl CopyRecord {
             this.site.insert(input.bytes_of("a key")?);
         }
         if flags & 2 > 0 {
-            this.eviction = Some(Eviction {
+            this.eviction = Some(EvictionState {
                 exposed: read_blocks(&mut input)?,
                 counted: input.uint("a revision")?,
                 removed: input.uint("a count")?,

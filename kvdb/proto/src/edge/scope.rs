@@ -6,7 +6,7 @@ use crdt::internal::{Action, AddOnly, Manifest, Omitted, Site, WriteOp, encloses
 use crdt::{Block, DatabaseId, Dot, Key, Prefix, RequestId, WallTime};
 use sha2::{Digest as _, Sha256};
 
-use super::eviction::Eviction;
+use super::eviction::EvictionState;
 use crate::PeerId;
 use crate::engine::machine::{Engine, RebaseSpace};
 use crate::replication::access::{Access, AccessRules, LocalRole, Policy};
@@ -105,7 +105,7 @@ pub struct EdgeRules {
     /// The copies that still have unsent writes after a failed rebase. Their rebase in place postpones downloading the fleet's new keys.
     pub sends_first: BTreeSet<DatabaseId>,
     /// The evicted copies. No peer gets their blocks or rows.
-    pub evicted: BTreeMap<DatabaseId, Eviction>,
+    pub evicted: BTreeMap<DatabaseId, EvictionState>,
     /// The values that each copy omits, and the time by which they had expired.
     pub omitted: BTreeMap<DatabaseId, (Omitted, WallTime)>,
     /// The copies in the middle of a rebase. They have no sync sessions, because a peer would wrongly conclude that it has all their

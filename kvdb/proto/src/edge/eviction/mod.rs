@@ -4,7 +4,7 @@
 //! It first lists the values that another node may have, so that the rebase can distinguish evictions from clients' deletes.
 
 pub(crate) mod list;
-pub(crate) mod survey;
+pub(crate) mod scan;
 
 use std::ops::Bound;
 
@@ -21,7 +21,7 @@ use super::records::{CopyRecord, Records, Update};
 use super::unsent::block;
 use crate::engine::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
 use crate::limits::{UPKEEP_DOTS, UPKEEP_KEYS, UPKEEP_REQUESTS};
-use survey::Selection;
+use scan::Selection;
 
 /// The maximum number of rows that one step reads.
 const STEP_ROWS: usize = 16_384;
@@ -30,7 +30,7 @@ const STEP_BYTES: u64 = 1 << 20;
 
 /// The stored state of a copy from its first eviction until its rebase.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Eviction {
+pub struct EvictionState {
     /// The version vector at the first eviction. No other node has the blocks that this replica wrote after it.
     pub(super) exposed: VersionVector,
     /// [`CopyRecord::dropped`] includes the deletes up to this revision.
@@ -69,7 +69,7 @@ pub struct Evictor {
     database: DatabaseId,
     selection: Selection,
     /// The state to store in the copy's record. The first step fills in `exposed`, `counted` and `removed`.
-    result: Eviction,
+    result: EvictionState,
     old_requests: OldRequests,
     next: Step,
     failure: Option<RebaseError>,
@@ -106,7 +106,7 @@ impl CopyRecord {
                     .filter(|it| it.change == Change::Tombstone && it.touch().is_none());
                 let values = deletes.flat_map(|it| &it.superseded);
                 self.dropped += values.filter(|it| is_unsent(it)).count() as u64;
-                eviction.removed += survey::removed_by(&block, confirmed);
+                eviction.removed += scan::removed_by(&block, confirmed);
             }
             eviction.counted = entry.revision;
             bytes += u64::from(entry.bytes);
@@ -116,7 +116,7 @@ impl CopyRecord {
 }
 
 impl Evictor {
-    /// See [`Eviction::rebase_bytes`].
+    /// See [`EvictionState::rebase_bytes`].
     pub fn rebase_bytes(&self) -> u64 {
         self.result.rebase_bytes
     }
@@ -172,7 +172,7 @@ impl Evictor {
                     .take()
                     .map(|it| (it.exposed, it.counted, it.removed));
                 let (exposed, counted, removed) = earlier.unwrap_or_else(|| (state.merged(), 0, 0));
-                record.eviction = Some(Eviction {
+                record.eviction = Some(EvictionState {
                     exposed,
                     counted,
                     removed,

@@ -9,7 +9,7 @@ use crdt::{
     Block, Dot, Key, KeyRange, Order, Prefix, Projection, Row, Sibling, Stamp, VersionVector, View,
 };
 
-use super::{Eviction, Evictor, OldRequests, Step, is_by};
+use super::{EvictionState, Evictor, OldRequests, Step, is_by};
 use crate::clock::internal::Elapsed;
 use crate::edge::in_place::Planner;
 use crate::edge::pending::has_outlived;
@@ -312,7 +312,7 @@ impl EvictionScan {
         Ok(helps.then(|| Evictor {
             database: self.record.id(),
             selection,
-            result: Eviction {
+            result: EvictionState {
                 horizon: now.reached(),
                 rebase_bytes: rebase(&sizes),
                 released: if has_renewals {
@@ -320,7 +320,7 @@ impl EvictionScan {
                 } else {
                     now.reached()
                 },
-                ..Eviction::default()
+                ..EvictionState::default()
             },
             old_requests,
             next: Step::Mark,
