@@ -7,14 +7,14 @@ use super::topology::{Home, Internet};
 use crate::networks::DEVICE;
 
 /// Two laptops in two homes that have subscribed to a server's database.
-struct Laptops {
+struct TwoHomes {
     laptops: [Machine; 2],
     server: Machine,
     homes: [Home; 2],
     net: Internet,
 }
 
-impl Laptops {
+impl TwoHomes {
     fn new(configure: impl Fn(&Home)) -> Self {
         let net = Internet::new();
         let server = net.server().running("peer");
@@ -54,21 +54,21 @@ impl Laptops {
 fn sync_continues_in_both_directions_after_hole_punching() {
     // Either laptop may close the relayed connection first.
     for _ in 0..3 {
-        Laptops::new(|_| ()).assert_syncs_without_the_server();
+        TwoHomes::new(|_| ()).assert_syncs_without_the_server();
     }
 }
 
 #[test]
 #[ignore = "needs root for network namespaces"]
 fn hole_punching_works_without_udp() {
-    Laptops::new(|home| home.rule("forward", "meta l4proto udp drop"))
+    TwoHomes::new(|home| home.rule("forward", "meta l4proto udp drop"))
         .assert_syncs_without_the_server();
 }
 
 #[test]
 #[ignore = "needs root for network namespaces"]
 fn peers_stay_relayed_behind_nats_with_random_ports() {
-    let group = Laptops::new(Home::randomize_ports);
+    let group = TwoHomes::new(Home::randomize_ports);
     let [a, b] = &group.laptops;
     exchange(a, b);
     a.confirm(3);
@@ -80,7 +80,7 @@ fn peers_stay_relayed_behind_nats_with_random_ports() {
 #[test]
 #[ignore = "needs root for network namespaces"]
 fn idle_connections_outlive_nat_timeouts_of_30_seconds() {
-    let group = Laptops::new(|home| {
+    let group = TwoHomes::new(|home| {
         home.router.shell(
             "for name in udp_timeout udp_timeout_stream tcp_timeout_established; do
                 sysctl -w net.netfilter.nf_conntrack_$name=30
@@ -102,7 +102,7 @@ fn idle_connections_outlive_nat_timeouts_of_30_seconds() {
 #[test]
 #[ignore = "needs root for network namespaces"]
 fn ticket_of_a_laptop_works_through_a_public_subscriber() {
-    let mut group = Laptops::new(Home::randomize_ports);
+    let mut group = TwoHomes::new(Home::randomize_ports);
     let home = group.net.home();
     let [c, d] = [(); 2].map(|()| home.laptop().running("peer"));
     let [a, b] = &mut group.laptops;
