@@ -123,7 +123,8 @@ pub mod internal {
     /// The view cannot be read.
     pub fn propose<V: View>(
         ballots: &Ballots,
-        (term, may_link): (&Term, bool),
+        term: &Term,
+        may_link: bool,
         writes: &[(Token, Write)],
         env: &mut Env<'_>,
         view: &V,

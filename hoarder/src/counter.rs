@@ -31,7 +31,7 @@ use hoarder_proto::internal::{
     LAST_SMALL_WRITER, LocalWriter, Tally, add_marker, local_request, lookup, markers_at_replicas,
     small_writer, subtotal_key,
 };
-use kvdb::internal::{EdgeCopy, batch_of, clock_of};
+use kvdb::internal::{EdgeCopy, RequestLookup, batch_of, clock_of};
 use kvdb::{
     After, Batch, Database, DatabaseName, Dot, Entry, Key, KeyError, ListItem, ListOptions, Prefix,
     RequestId,
@@ -166,7 +166,9 @@ async fn read_for_add(
         include(&mut tally, add.key, entry)?;
     }
     let is_retry = match marker {
-        Some(MarkerLookup { copy, id }) => has_records(copy, vec![(id, None)]).await? == [true],
+        Some(MarkerLookup { copy, id }) => {
+            has_records(copy, vec![RequestLookup { id, key: None }]).await? == [true]
+        }
         None => false,
     };
     if is_retry || !tally.is_far_from_overflow(add.amount) {
@@ -177,7 +179,7 @@ async fn read_for_add(
 
 async fn has_records(
     copy: &Database,
-    requests: Vec<(RequestId, Option<Key>)>,
+    requests: Vec<RequestLookup>,
 ) -> Result<Vec<bool>, CallError> {
     if requests.is_empty() {
         return Ok(Vec::new());
@@ -194,7 +196,10 @@ async fn attempted(
 ) -> Result<Vec<u64>, CounterError> {
     let mut requests = Vec::with_capacity(writers.len());
     for &writer in &writers {
-        requests.push((id_of(writer), Some(subtotal_key(counter, writer)?)));
+        requests.push(RequestLookup {
+            id: id_of(writer),
+            key: Some(subtotal_key(counter, writer)?),
+        });
     }
     let found = has_records(copy, requests).await?.into_iter().zip(writers);
     Ok(found.filter(|it| it.0).map(|it| it.1).collect())
@@ -231,7 +236,10 @@ async fn is_counted(
     } else {
         return Ok(false);
     };
-    let requests = ids.into_iter().map(|id| (id, None)).collect();
+    let requests = ids
+        .into_iter()
+        .map(|id| RequestLookup { id, key: None })
+        .collect();
     Ok(has_records(&copy, requests).await?.contains(&true))
 }
 

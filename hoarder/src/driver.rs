@@ -32,8 +32,8 @@ use futures::{FutureExt as _, StreamExt as _};
 use hoarder_proto::Moment;
 use hoarder_proto::controller::{Controller, Input, Options, RecordDone, RegistryError, Start};
 use hoarder_proto::internal::{
-    Callers, CommitMode, Request, Response, found_unfinished, layouts, next_merged,
-    report_impairments, report_sync_time,
+    BootClockReading, Callers, CommitMode, Request, Response, found_unfinished, layouts,
+    next_merged, report_impairments, report_sync_time,
 };
 use hoarder_proto::member::{self, Action, Found, Load, Member, Source};
 use hoarder_proto::registry::{Registry, registry_id};
@@ -451,7 +451,10 @@ impl Driver {
     fn observe_clock(&mut self) -> Moment {
         let now = self.now();
         let (clock, started) = (&self.counters.clock, self.started);
-        let by_boot_clock = || (clock.current(), started.elapsed());
+        let by_boot_clock = || BootClockReading {
+            time: clock.current(),
+            at: started.elapsed(),
+        };
         hoarder_proto::internal::observe_clocks(
             self.member.controller_mut(),
             wall_ms(),

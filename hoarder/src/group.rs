@@ -164,10 +164,17 @@ impl Groups {
             let presence = driver
                 .presence(&name, DatabaseId::of(&name, generation))
                 .await;
-            let database = (name.clone(), generation);
             let issued = driver.update(&name, |group, host| {
                 group.take_if(|_| is_new);
-                let found = || Group::found(node.peer_id(), rand::random(), database, host);
+                let found = || {
+                    Group::found(
+                        node.peer_id(),
+                        rand::random(),
+                        name.clone(),
+                        generation,
+                        host,
+                    )
+                };
                 let group = group.get_or_insert_with(found);
                 // A new group's roster must name its founder before it goes into a ticket.
                 group.observe(presence, host);

@@ -70,7 +70,7 @@ pub mod internal {
     pub use hoarder_proto::internal::{
         Grant, LastSync, LastVitals, Ordering, Outcome, replica_states, replica_vitals, site_grant,
     };
-    pub use hoarder_proto::internal::{survives, voters};
+    pub use hoarder_proto::internal::{Voters, survives, voters};
     pub use hoarder_proto::registry::registry_name;
 }
 

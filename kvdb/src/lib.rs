@@ -61,6 +61,7 @@ pub mod internal {
     pub use crate::api::discovery::{
         addresses_settled, latest_address, open_relay, path_to, reach,
     };
+    pub use crate::api::edge::guard::RequestLookup;
     pub use crate::api::edge::{EdgeCopy, EdgeStore, is_connected};
     pub use crate::api::fleet::set_quorum_check;
     pub use crate::api::generations::{forget_drop, peer_generations};
@@ -79,6 +80,7 @@ pub mod internal {
     pub use crate::api::watch::{QuorumCheck, ServedWatch};
     pub use crate::batch::internal::{batch_of, durability_of, ops_mut, write_of};
     pub use crate::clock::node::Clock;
+    pub use crate::engine::driver::PlannedDelivery;
     pub use crate::idle::{note_activity, pause as idle_pause};
     pub use crate::maintenance::backup::restore::restore_while;
     pub use crate::shards::{IndexedDirectory, indexed_directories};

@@ -48,7 +48,7 @@ impl World {
             return;
         };
         let now = process.uptime(now).duration();
-        for output in catch_up::handle(&mut process.machine, (event, epoch), now) {
+        for output in catch_up::handle(&mut process.machine, event, epoch, now) {
             self.output(id, output);
         }
         self.arm(id);
@@ -87,7 +87,7 @@ impl World {
                     .get(&view)
                     .and_then(|PlainView(store, database)| {
                         let view = store.view(database).ok()?;
-                        respond((&view, &view.state().ok()?), &request, budget, frame_bytes).ok()
+                        respond(&view, &view.state().ok()?, &request, budget, frame_bytes).ok()
                     });
                 Event::Responded(ticket, frames)
             }

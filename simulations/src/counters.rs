@@ -239,9 +239,9 @@ impl World {
         let put = put.filter(|_| add.origin == id);
         let process = self.process(id)?;
         let view = process.engine.store().view(&database).ok()?;
-        let copy = (process.machine.access(), &database);
+        let policy = process.machine.access();
         // All subtotals are small here.
-        let is_retry = has_record(copy, (marker_of(add)?, None), &view).ok()?;
+        let is_retry = has_record(policy, &database, marker_of(add)?, None, &view).ok()?;
         let others = tally.others(writer).into_iter().filter(|_| is_retry);
         let searched = others.chain(put.is_none().then_some(writer));
         let mut steps = Vec::from_iter(put.map(|op| AddStep {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use hoarder::controller::{DatabaseView, FleetStats, RegistryError};
 use hoarder::fleet::CanStop;
-use hoarder::internal::{survives, voters};
+use hoarder::internal::{Voters, survives, voters};
 use hoarder::membership::MemberState;
 use hoarder::recovery::{CopyKind, DatabasePlan, Plan, Risk};
 use hoarder::registry::ClaimState;
@@ -252,7 +252,7 @@ pub(crate) async fn claims(caller: &Caller, page: Page) -> Result<api::Claims, P
 struct Quorum {
     automatic: bool,
     survives: Option<usize>,
-    voters: Vec<(Vec<PeerId>, u8)>,
+    voters: Vec<Voters>,
 }
 
 impl Quorum {
@@ -279,11 +279,11 @@ async fn describe_all(
     let describe = |(quorum, view): (Quorum, DatabaseView)| {
         let mut response = api::PlacementResponse::from(describe_placement(&view, &names, &quorum));
         response.survives = Some(quorum.survives);
-        for (peers, write_quorum) in quorum.voters {
+        for Voters { peers, write } in quorum.voters {
             let mut set = api::Voters::default();
             set.name = view.name.to_string();
             set.peer_ids = strings(&peers);
-            set.write_quorum = write_quorum;
+            set.write_quorum = write;
             response.voters.push(set);
         }
         response
@@ -307,7 +307,7 @@ fn describe_placement(view: &DatabaseView, names: &MemberNames, quorum: &Quorum)
     api::Placement {
         automatic: quorum.automatic,
         member_names: members
-            .chain(quorum.voters.iter().flat_map(|(peers, _)| peers))
+            .chain(quorum.voters.iter().flat_map(|it| &it.peers))
             .filter_map(|peer| Some((peer.to_string(), names.get(peer)?)))
             .collect(),
         claims: claims.collect(),

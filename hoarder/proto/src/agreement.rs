@@ -210,7 +210,7 @@ impl Task {
                 }
                 let ballots = read()?;
                 if let Some((proposal, blocks)) =
-                    propose(&ballots, (term, self.may_link), &writes, env, view)?
+                    propose(&ballots, term, self.may_link, &writes, env, view)?
                     && let Some(dot) = proposal.blocks.last().map(Block::dot)
                 {
                     for (Token(call), result) in proposal.results {

@@ -34,8 +34,9 @@ mod voters;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crdt::{DatabaseId, Dot, RequestId, Signer, Verifier, VersionVector, WallTime};
+use crdt::{DatabaseId, Dot, RequestId, Signer, Verifier, VersionVector};
 use kvdb_proto::PeerId;
+use kvdb_proto::clock::internal::BootClockReading;
 
 use crate::Moment;
 use crate::agreement::Done;
@@ -247,7 +248,7 @@ impl Controller {
         &mut self,
         wall_ms: u64,
         now: Moment,
-        by_boot_clock: impl FnOnce() -> Option<(WallTime, Moment)>,
+        by_boot_clock: impl FnOnce() -> Option<BootClockReading>,
     ) {
         let jump = self.cx.clock.observe(wall_ms, now, by_boot_clock);
         self.pauses().clock_jumped(jump, now);

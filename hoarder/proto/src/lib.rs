@@ -39,6 +39,8 @@ pub mod internal {
         pub use crate::group::*;
     }
 
+    pub use kvdb_proto::clock::internal::BootClockReading;
+
     pub use crate::controller::causes::{explain, is_futile, report_impairments, sound_holders};
     pub use crate::controller::edge::{
         change_grant, markers_at_replicas, replica_states, replica_vitals, replicas_with_copy,
@@ -52,6 +54,7 @@ pub mod internal {
     pub use crate::db::kinds::{kind_of_read, kind_of_refusal, kind_of_write};
     pub use crate::member::callers::{Callers, Outcome, Submission};
     pub use crate::read::resume::is_repeat;
+    pub use crate::registry::configuration::Voters;
     pub use crate::registry::partitions::layouts;
     pub use crate::registry::replicas::{Copies, Grant, LastSync};
     pub use crate::registry::vitals::{LastVitals, Vitals};
@@ -73,6 +76,7 @@ pub mod internal {
     use std::collections::{BTreeMap, BTreeSet};
 
     use kvdb_proto::clock::internal::{Resumed, Terms};
+    use kvdb_proto::replication::internal::MergedProposal;
 
     use crate::agreement::{Kind, Plan, Task};
     use crate::wire::Body;
@@ -114,9 +118,7 @@ pub mod internal {
     }
 
     /// The next voter that has merged a block from a proposal on its disk, so that replication need not send it that block.
-    pub fn next_merged(
-        controller: &mut Controller,
-    ) -> Option<(kvdb_proto::PeerId, crdt::DatabaseId, crdt::Dot)> {
+    pub fn next_merged(controller: &mut Controller) -> Option<MergedProposal> {
         controller.next_merged()
     }
 
@@ -166,7 +168,8 @@ pub mod internal {
     pub fn create_partitioned(
         controller: &mut Controller,
         token: u64,
-        (name, partitioning): (&crdt::DatabaseName, crdt::Partitioning),
+        name: &crdt::DatabaseName,
+        partitioning: crdt::Partitioning,
         settings: Option<crate::DatabaseSettings>,
         deadline: crate::Moment,
     ) -> Vec<crate::Output> {
@@ -214,12 +217,8 @@ pub mod internal {
     }
 
     /// The voters of a database or of the registry, each set with its write quorum. There are two sets during a change.
-    pub fn voters(
-        controller: &Controller,
-        database: &crdt::DatabaseId,
-    ) -> Vec<(Vec<kvdb_proto::PeerId>, u8)> {
-        let sets = controller.configuration(database).sets();
-        sets.map(|it| (it.peers.clone(), it.write)).collect()
+    pub fn voters(controller: &Controller, database: &crdt::DatabaseId) -> Vec<Voters> {
+        controller.configuration(database).sets().cloned().collect()
     }
 
     /// How many more members can fail before a database's default calls do; `None` if they fail already.
@@ -271,7 +270,7 @@ pub mod internal {
         controller: &mut Controller,
         wall_ms: u64,
         now: Moment,
-        by_boot_clock: impl FnOnce() -> (crdt::WallTime, Moment),
+        by_boot_clock: impl FnOnce() -> BootClockReading,
     ) {
         controller.observe_clock(wall_ms, now, || Some(by_boot_clock()));
     }

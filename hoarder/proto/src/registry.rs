@@ -31,7 +31,7 @@
 //! | `/retiring/<peer>` | to be forgotten once no quorum needs it |
 //! | `/forgotten/<peer>` | permanently removed by an operator |
 
-mod configuration;
+pub(crate) mod configuration;
 pub(crate) mod decisions;
 mod grant;
 pub(crate) mod invitations;
@@ -55,6 +55,7 @@ use crdt::internal::partition::base_name;
 use crdt::internal::partition::twin;
 use crdt::{DatabaseId, DatabaseName, Key};
 use kvdb_proto::PeerId;
+use kvdb_proto::health::internal::NamedGeneration;
 
 use crate::names::{MemberName, Zone};
 use crate::placement::{self, Draw};
@@ -146,13 +147,6 @@ pub enum Touched {
     Nothing,
 }
 
-/// One generation of a database name. Sorts by name, and then by generation.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct GenerationName {
-    pub(crate) name: DatabaseName,
-    pub(crate) generation: u64,
-}
-
 /// A stage that a version of a database's settings has reached. Sorts by the fields in order, so a version's highest stage is its last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct StageRecord {
@@ -165,7 +159,7 @@ struct StageRecord {
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Registry {
     databases: BTreeMap<DatabaseName, BTreeMap<u64, Settings>>,
-    ids: BTreeMap<DatabaseId, GenerationName>,
+    ids: BTreeMap<DatabaseId, NamedGeneration>,
     layouts: Arc<Layouts>,
     dropped: BTreeMap<DatabaseName, BTreeMap<PeerId, u64>>,
     recreated: BTreeMap<DatabaseName, u64>,
@@ -354,7 +348,7 @@ impl Registry {
         set(
             &mut self.ids,
             id,
-            settings.is_some().then(|| GenerationName {
+            settings.is_some().then(|| NamedGeneration {
                 name: name.clone(),
                 generation,
             }),
@@ -440,7 +434,7 @@ impl Registry {
         let current = self
             .ids
             .get(&id)
-            .and_then(|GenerationName { name, generation }| {
+            .and_then(|NamedGeneration { name, generation }| {
                 let settings = self.databases.get(name)?.get(generation)?;
                 let record = |stage| StageRecord {
                     database: id,
@@ -596,7 +590,7 @@ impl Registry {
     /// A database by its id, unless it was dropped.
     #[must_use]
     pub fn live(&self, database: &DatabaseId) -> Option<Live<'_>> {
-        let GenerationName { name, generation } = self.ids.get(database)?;
+        let NamedGeneration { name, generation } = self.ids.get(database)?;
         let settings = self.databases.get(name)?.get(generation)?;
         self.live_one(database, name, *generation, settings)
     }

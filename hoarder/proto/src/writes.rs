@@ -48,7 +48,8 @@ pub struct WriteMode {
 /// # Errors
 /// The write exceeds a limit.
 pub fn submit_write(
-    (name, request): (&DatabaseName, RequestId),
+    name: &DatabaseName,
+    request: RequestId,
     write: &Write,
     mode: WriteMode,
     now: WallTime,

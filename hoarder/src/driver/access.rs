@@ -57,7 +57,7 @@ impl Driver {
             self.member.controller_mut(),
             is_new.then(|| self.node.time().0),
         );
-        let mut response = respond_to_poll(controller, (peer, request.report), standing, time);
+        let mut response = respond_to_poll(controller, peer, request.report, standing, time);
         let Standing::Replica(assignment) = &mut response.standing else {
             return response;
         };

@@ -140,8 +140,9 @@ impl Driver {
             Command::Time(name, options, reply) => {
                 let guard = Guard::default();
                 self.callers.insert(token, PendingCall { reply, guard });
-                let write = (&name, options.durability, options.attempt);
-                Callers(&mut self.member).await_time(token, write, now + options.deadline);
+                let (durability, deadline) = (options.durability, now + options.deadline);
+                let mut callers = Callers(&mut self.member);
+                callers.await_time(token, &name, durability, options.attempt, deadline);
             }
             Command::Locate(name, freshness, reply) => {
                 self.readers.insert(token, reply);

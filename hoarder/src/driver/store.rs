@@ -15,7 +15,7 @@ use hoarder_proto::internal::{
 use hoarder_proto::member::{self, Commit};
 
 use hoarder_proto::wire::{Code, Get, Refusal, encode_entry};
-use kvdb::internal::{batch_of, commit_group, plan_and_deliver};
+use kvdb::internal::{PlannedDelivery, batch_of, commit_group, plan_and_deliver};
 use kvdb::{
     Batch, Database, DropError, ListItem, ListOptions, Node, OpenDatabaseError, Prefix, ReadError,
     WaitError, WriteError, Written,
@@ -228,7 +228,10 @@ pub(super) async fn agree(database: Database, task: Task) -> member::Event<Datab
     let mut plan = if let Some(bytes) = write_bytes(task) {
         let delivered = plan_and_deliver(&database, bytes, move |replica, view, env| {
             let plan = run_task(&step.0, Some(replica), view, env).ok()?;
-            let delivery = (plan.blocks.clone(), plan.source);
+            let delivery = PlannedDelivery {
+                blocks: plan.blocks.clone(),
+                source: plan.source,
+            };
             *step.1.lock() = Some(plan);
             Some(delivery)
         });

@@ -51,7 +51,8 @@ impl Fleet {
                 create_partitioned(
                     fleet,
                     token,
-                    (&wanted, partitioning),
+                    &wanted,
+                    partitioning,
                     settings,
                     now + DEFAULT_DEADLINE,
                 )

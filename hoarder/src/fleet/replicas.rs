@@ -74,7 +74,7 @@ pub async fn change_grant(
     fleet.sync_registry(DEFAULT_DEADLINE).await?;
     let command = |reply| {
         Command::change(reply, move |fleet, token, now| {
-            internal::change_grant(fleet, token, (replica, &grant), now + DEFAULT_DEADLINE)
+            internal::change_grant(fleet, token, replica, &grant, now + DEFAULT_DEADLINE)
         })
     };
     fleet.ask(command).await??;

@@ -349,7 +349,7 @@ fn encode(
         stale: options.stale,
     };
     let request = batch.request_id().unwrap_or_else(new_request);
-    let submission = submit_write((database, request), write_of(batch), mode, now)
+    let submission = submit_write(database, request, write_of(batch), mode, now)
         .map_err(|refusal| FleetError::Refused(refusal.into()))?;
     if let Some(needed) = options.durability.map(Durability::needed)
         && !(1..=MAX_HOLDERS).contains(&needed)

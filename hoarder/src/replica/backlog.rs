@@ -110,7 +110,7 @@ impl Replica {
             Evidence::Live => sessions
                 .open
                 .into_iter()
-                .map(|(peer, it)| (peer, it.0))
+                .map(|(peer, it)| (peer, it.durable))
                 .collect(),
         };
         self.status()

@@ -171,7 +171,7 @@ impl Driver {
             let is_built = sessions.is_downloading && copy.is_built().await;
             let limits = (copy.space(), copy.is_history_full());
             let sample = copy.view(move |view| {
-                let mut sample = CopySample::of((&edge, &me), &record, (sessions, is_built), view)?;
+                let mut sample = CopySample::of(&edge, &me, &record, sessions, is_built, view)?;
                 (sample.space, sample.is_history_full) = limits;
                 Ok(sample)
             });

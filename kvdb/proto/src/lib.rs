@@ -88,10 +88,10 @@ pub mod internal {
         Completeness, CopyPhase, CopyRecord, RecordBatch, RecordScan, Records, Update,
     };
     pub use crate::edge::scope::{
-        EdgeRules, Scope, edge_rules, follow_edge_rules, has_record, keeps_unsent, may_replace,
-        own_scope,
+        EdgeRules, OmissionRule, Scope, SiteRule, edge_rules, follow_edge_rules, has_record,
+        keeps_unsent, may_replace, own_scope,
     };
-    pub use crate::edge::switch::{Switch, SwitchPlan, is_built};
+    pub use crate::edge::switch::{PreparedSwitch, Switch, SwitchPlan, is_built};
     pub use crate::edge::unsent::{obstacles, unsent_blocks};
     pub use crate::format::ages::{RequestAge, read_ages};
     pub use crate::format::shared_values::{

@@ -1,10 +1,12 @@
 //! Internal node calls that the fleet driver needs for each write.
 
 use crdt::ballots::Ballots;
-use crdt::{Block, DatabaseId, DatabaseName, Dot, Env, Replica, Source, VersionVector};
+use crdt::{DatabaseId, DatabaseName, Env, Replica, VersionVector};
+use kvdb_proto::replication::internal::MergedProposal;
 use libp2p::PeerId;
 use tokio::sync::broadcast;
 
+use crate::engine::driver::PlannedDelivery;
 use crate::store::RocksView;
 use crate::transport::{EventLoop, NetHandle};
 use crate::{Batch, Database, Node, ReadError, WriteError, Written};
@@ -34,7 +36,7 @@ impl Replication {
     }
 
     /// Records that a peer has merged a block from a proposal, so that replication does not send the block again.
-    pub fn assume_merged(&self, merged: (PeerId, DatabaseId, Dot)) {
+    pub fn assume_merged(&self, merged: MergedProposal) {
         self.0.assume_merged(merged);
     }
 
@@ -85,7 +87,7 @@ pub async fn commit_group(
 pub async fn plan_and_deliver(
     database: &Database,
     bytes: usize,
-    plan: impl FnOnce(&Replica, &RocksView<'_>, &mut Env<'_>) -> Option<(Vec<Block>, Source)>
+    plan: impl FnOnce(&Replica, &RocksView<'_>, &mut Env<'_>) -> Option<PlannedDelivery>
     + Send
     + 'static,
 ) -> Result<(), WriteError> {

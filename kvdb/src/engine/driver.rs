@@ -33,6 +33,7 @@ use super::gauge::Gauge;
 use super::shared::Shared;
 use crate::batch::Batch;
 use crate::clock::Clock;
+pub use inbox::PlannedDelivery;
 use inbox::{Caller, Inbox, Plan};
 use readers::{OpenDatabases, stats};
 use runner::{CoalescedWrite, HistoryLimit, Runner};

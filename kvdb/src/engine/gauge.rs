@@ -144,7 +144,7 @@ impl Gauge {
             let policy = self.policy().unwrap_or_default();
             // Work on a clone, so that readers of this lock do not wait while screening reads the disk.
             let mut oversized = self.oversized.lock().clone();
-            screened = space.screen(tasks, engine, &policy, (&mut oversized, self.uptime()));
+            screened = space.screen(tasks, engine, &policy, &mut oversized, self.uptime());
             *self.oversized.lock() = oversized;
             screened.explain(&self.retained.lock());
             if let Some(database) = screened.abandoned {

@@ -1,7 +1,7 @@
 //! Runs [`kvdb_proto::engine`] on threads and publishes its results to readers and replication.
 
 pub(crate) mod checksums;
-mod driver;
+pub(crate) mod driver;
 mod events;
 mod gauge;
 pub(crate) mod shared;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crdt::{DatabaseId, Expiry};
 use futures::future::{OptionFuture, join_all};
+use kvdb_proto::expiry::internal::ConsultedReplica;
 use kvdb_proto::expiry::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned, internal};
 use kvdb_proto::internal::is_withheld;
 use kvdb_proto::replication::internal::{Contact, contacts};
@@ -111,7 +112,9 @@ impl Cleanup {
                     } else if waiting.insert(database) {
                         tracing::warn!(%database, ?absent, "keeping expired values that absent peers may have renewed; start them, or see `kvdb peers --known DATABASE`");
                     }
-                    let absent = absent.into_iter().map(|peer| (peer, None));
+                    let absent = absent
+                        .into_iter()
+                        .map(|peer| ConsultedReplica { peer, time: None });
                     internal::replicas_consulted(
                         &mut machine,
                         replicas.into_iter().flatten().chain(absent).collect(),
@@ -196,7 +199,7 @@ impl Cleanup {
         &self,
         database: DatabaseId,
         times: Option<&ReplicaTimes>,
-    ) -> Option<Vec<(PeerId, Option<crdt::WallTime>)>> {
+    ) -> Option<Vec<ConsultedReplica>> {
         let Some(net) = &self.net else {
             return Some(Vec::new());
         };
@@ -206,7 +209,10 @@ impl Cleanup {
                 super::clocks::catch_up(shared, &vv?).await?;
                 times?.get(net, peer).await
             };
-            (peer, time.await)
+            ConsultedReplica {
+                peer,
+                time: time.await,
+            }
         };
         let replicas = net.writable_replicas(database).await?;
         Some(join_all(replicas.into_iter().map(consult)).await)

@@ -132,7 +132,7 @@ fn serve(
                     .send(read_piece(&view, &state, &at, CHUNK_BYTES).map_err(ExportError::from));
             }
             Ok(Ask::Respond(request, budget, reply)) => {
-                let frames = respond((&view, &state), &request, budget, RESPONSE_FRAME_BYTES);
+                let frames = respond(&view, &state, &request, budget, RESPONSE_FRAME_BYTES);
                 _ = reply.send(frames.map_err(ExportError::from));
             }
             Err(RecvTimeoutError::Timeout) => {}

@@ -11,6 +11,7 @@ use kvdb_proto::health::NetworkSample;
 use kvdb_proto::internal::{RelayAddress, RelayStatus};
 use kvdb_proto::limits::CAUGHT_UP_GRACE;
 use kvdb_proto::replication::access::Policy;
+use kvdb_proto::replication::internal::MergedProposal;
 use kvdb_proto::replication::limits::LISTEN_WAIT;
 use kvdb_proto::replication::machine::NetMachine;
 use kvdb_proto::replication::status::PeerStatus;
@@ -368,7 +369,7 @@ impl NetHandle {
             .unwrap_or_default()
     }
 
-    pub(crate) fn assume_merged(&self, merged: (PeerId, DatabaseId, crdt::Dot)) {
+    pub(crate) fn assume_merged(&self, merged: MergedProposal) {
         if let Some(machine) = self.machine.upgrade() {
             kvdb_proto::replication::internal::assume_merged(&mut machine.lock(), merged);
         }

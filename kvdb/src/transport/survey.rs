@@ -6,7 +6,7 @@ use std::time::Duration;
 use crdt::DatabaseId;
 use futures::{StreamExt as _, stream};
 use kvdb_proto::expiry::internal::{
-    Hop, MAX_REQUEST_BYTES, MAX_SURVEY_BYTES, PROTOCOL, Request, Survey, Waves,
+    Hop, MAX_REQUEST_BYTES, MAX_SURVEY_BYTES, NextPeer, PROTOCOL, Request, Survey, Waves,
 };
 use libp2p::PeerId;
 use parking_lot::Mutex;
@@ -72,7 +72,7 @@ impl Surveys {
             .call(move |it| Hop::new(it, me, from, &request))
             .await??;
         let request = &hop.request.encode();
-        let ask = |(peer, assumed)| async move {
+        let ask = |NextPeer { peer, assumed }| async move {
             match COPIES.ask(&net.streams, peer, request).await {
                 Err(OpenError::Unsupported(_)) => Some(assumed),
                 response => Survey::decode(response.ok()?),

@@ -202,7 +202,7 @@ impl Node {
         let request = write.request.unwrap_or_else(|| self.new_request());
         let now = self.world(|it| it.view().wall(self.id, it.now));
         let call =
-            submit_write((name, request), write, mode, now).map_err(|it| refused(it.into()))?;
+            submit_write(name, request, write, mode, now).map_err(|it| refused(it.into()))?;
         let left = self.time_left(began);
         let reply = self.ask_member(|world, token| world.submit_call(self.id, token, call, left));
         let CallReply { code, answer } = reply.await.ok_or_else(unknown)?;

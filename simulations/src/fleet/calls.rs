@@ -175,6 +175,6 @@ impl Calls {
         if let Some(exact) = self.ops.get(&asked.number) {
             write.ops.clone_from(exact);
         }
-        submit_write((name, asked.request), &write, mode, now).ok()
+        submit_write(name, asked.request, &write, mode, now).ok()
     }
 }

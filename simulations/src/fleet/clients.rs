@@ -604,7 +604,8 @@ impl World {
                         Some(it) => create_partitioned(
                             controller,
                             token,
-                            (&base_name(&text), it),
+                            &base_name(&text),
+                            it,
                             settings,
                             deadline,
                         ),

@@ -14,6 +14,7 @@ use hoarder_proto::member::{self, Action, Found, Freshness, Load};
 use hoarder_proto::registry::{Registry, registry_id};
 use hoarder_proto::wire::{Answer, Code, Frame};
 use hoarder_proto::{Controller, Input, Moment, Output, PeerId, StoreId};
+use kvdb_proto::clock::internal::BootClockReading;
 use kvdb_proto::health::internal::{Impact, Impairment};
 
 use super::monitor::Observed;
@@ -566,7 +567,7 @@ impl World {
         let time = clock.time.current(clock.reading(self.now));
         let machine = &mut self.member_mut(id)?.machine;
         hoarder_proto::internal::observe_clocks(machine.controller_mut(), wall_ms, now, || {
-            (time, now)
+            BootClockReading { time, at: now }
         });
         machine.controller_mut().notice_pause(now);
         let result = call(machine, now);

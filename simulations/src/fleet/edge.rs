@@ -16,8 +16,8 @@ use kvdb_proto::clock::internal::{Offset, Terms};
 use kvdb_proto::engine::internal::Space;
 use kvdb_proto::engine::machine::Work;
 use kvdb_proto::internal::{
-    Authors, CopyPhase, CopyRecord, EvictionScan, Evictor, HeldDeletes, Omissions, Records, Switch,
-    SwitchPlan, Update, excluded_page, is_built, prepare_image, refuse_missed,
+    Authors, CopyPhase, CopyRecord, EvictionScan, Evictor, HeldDeletes, Omissions, PreparedSwitch,
+    Records, Switch, SwitchPlan, Update, excluded_page, is_built, prepare_image, refuse_missed,
 };
 use kvdb_proto::replication::access::Access;
 use kvdb_proto::replication::internal::{download, hurry, sessions, set_send_interval};
@@ -124,13 +124,18 @@ impl World {
         let sample = |(name, generation)| {
             let database = DatabaseId::of(name, generation);
             process.engine.replica(&database)?;
-            let network = (
-                sessions(&process.machine, &database),
-                is_built(&process.engine, &database),
-            );
+            let sessions = sessions(&process.machine, &database);
+            let is_built = is_built(&process.engine, &database);
             let view = process.engine.store().view(&database).ok()?;
-            let mut sample =
-                CopySample::of((edge, &me), records.get(&database)?, network, &view).ok()?;
+            let mut sample = CopySample::of(
+                edge,
+                &me,
+                records.get(&database)?,
+                sessions,
+                is_built,
+                &view,
+            )
+            .ok()?;
             sample.space = state.space;
             Some((database, sample))
         };
@@ -243,7 +248,7 @@ impl World {
                 let sent = quorum.confirmed(&sessions(&process.machine, &database).acknowledged);
                 let view = process.engine.store().view(&database).ok()?;
                 let space = self.fleet.edges.get(&id)?.space;
-                record.revoke(&*records, &view, (&me, &sent), space).ok()?;
+                record.revoke(&*records, &view, &me, &sent, space).ok()?;
                 self.edge_wrote(id)?;
             }
             EdgeAction::Save(file) => {
@@ -296,7 +301,8 @@ impl World {
     ) -> Option<()> {
         let view = self.process(id)?.engine.store().view(&database).ok()?;
         Omissions::follow(
-            (&*self.fleet.edges.get(&id)?.records, database),
+            &*self.fleet.edges.get(&id)?.records,
+            database,
             add_only,
             &view,
         )
@@ -359,10 +365,8 @@ impl World {
         let mut prepared = None;
         if let Some(plan) = plan {
             let view = self.process(id)?.engine.store().view(&database).ok()?;
-            prepared = Some((
-                plan,
-                prepare_image(&*records, database, &view, u64::MAX).ok()?,
-            ));
+            let revision = prepare_image(&*records, database, &view, u64::MAX).ok()?;
+            prepared = Some(PreparedSwitch { plan, revision });
             self.edge_wrote(id)?;
         }
         let (mut switch, mut has_failed) = (Switch::new(database, prepared), false);
@@ -391,7 +395,8 @@ impl World {
         let view = self.process(id)?.engine.store().view(&database).ok()?;
         let evictor = survey
             .run(
-                (&view, &self.view().public_key(id)),
+                &view,
+                &self.view().public_key(id),
                 Some(Elapsed::until(self.view().wall(id, self.now))),
                 0,
             )
@@ -428,7 +433,7 @@ impl World {
             };
             let view = engine.store().view(&database).ok()?;
             let blocks = held
-                .release((&*records, database), scope.as_ref(), &view, sealing)
+                .release(&*records, database, scope.as_ref(), &view, sealing)
                 .ok()?;
             let source = Source::SEALED_HERE;
             has_released = !blocks.is_empty();
@@ -487,7 +492,8 @@ impl World {
                 let standing = it.replica_polled(&me, &poll.request.poll);
                 respond_to_poll(
                     it.controller_mut(),
-                    (me, poll.request.report),
+                    me,
+                    poll.request.report,
                     standing,
                     wall_ms,
                 )

@@ -46,7 +46,7 @@ impl World {
             let deadline = now + DEFAULT_DEADLINE;
             let outputs = match current {
                 None => it.add_replica(token, peer, &first, None, deadline),
-                Some(_) => change_grant(it, token, (Some(peer), grant), deadline),
+                Some(_) => change_grant(it, token, Some(peer), grant, deadline),
             };
             ((), outputs)
         });
@@ -90,7 +90,7 @@ impl World {
         timeout: Duration,
     ) {
         self.run_member(id, |it, now| {
-            Callers(it).await_time(token, (name, durability, false), now + timeout);
+            Callers(it).await_time(token, name, durability, false, now + timeout);
         });
     }
 

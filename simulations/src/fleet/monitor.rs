@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::DatabaseId;
 use hoarder_proto::claims::Readiness;
+use hoarder_proto::internal::Voters;
 use hoarder_proto::registry::registry_id;
 use hoarder_proto::wire::{Answer, Code};
 use hoarder_proto::{Controller, Durability, Epoch, PeerId};
@@ -424,9 +425,9 @@ impl World {
     }
 
     fn describe_voters(&self, controller: &Controller, database: &DatabaseId) -> String {
-        let describe = |(peers, quorum): &(Vec<PeerId>, u8)| {
+        let describe = |Voters { peers, write }: &Voters| {
             let nodes: BTreeSet<_> = peers.iter().filter_map(|it| self.node_of(it)).collect();
-            format!("{quorum} of {nodes:?}")
+            format!("{write} of {nodes:?}")
         };
         let sets = hoarder_proto::internal::voters(controller, database);
         sets.iter().map(describe).collect::<Vec<_>>().join(" and ")

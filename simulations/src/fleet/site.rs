@@ -119,7 +119,7 @@ impl World {
                     grant.base.read_only = true;
                     it.add_replica(token, peer, &grant.base, None, deadline)
                 }
-                replica => change_grant(it, token, (replica, &grant), deadline),
+                replica => change_grant(it, token, replica, &grant, deadline),
             };
             ((), outputs)
         })

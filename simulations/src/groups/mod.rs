@@ -124,7 +124,7 @@ impl World {
         self.update_group(id, |group, host| {
             *group = match group.take() {
                 Some(stored) => Group::decode(me, stored.encode()).ok(),
-                None => founds.then(|| Group::found(me, [7; 16], (name, 0), host)),
+                None => founds.then(|| Group::found(me, [7; 16], name, 0, host)),
             };
             if let Some(group) = group.as_mut().filter(|_| is_restored) {
                 group.tickets().void_all(host);

@@ -5,6 +5,7 @@ use crdt::internal::Write;
 use crdt::mutation::{Mutation, active};
 use crdt::{LocalOp, RequestId, Store as _, View as _, WallTime};
 use kvdb_proto::engine::machine::{Reply, Work};
+use kvdb_proto::expiry::internal::ConsultedReplica;
 use kvdb_proto::expiry::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned, internal};
 use kvdb_proto::internal::start_lifetimes;
 use kvdb_proto::limits::CLOCK_TOLERANCE_MS;
@@ -65,7 +66,8 @@ impl World {
                         .map(|(it, now)| contacts(&mut it.machine, database, now))
                         .unwrap_or_default();
                     machine.consulted(horizon.filter(|_| absent.is_some()));
-                    replicas.extend(absent.into_iter().flatten().map(|peer| (peer, None)));
+                    let absent = absent.into_iter().flatten();
+                    replicas.extend(absent.map(|peer| ConsultedReplica { peer, time: None }));
                     internal::replicas_consulted(&mut machine, replicas, contacts);
                     world.clean_up(id, machine);
                 };
@@ -228,19 +230,15 @@ impl World {
                 &request,
             )?;
             sum.add(hop.survey);
-            let new = hop.peers.into_iter().filter(|it| seen.insert(it.0));
-            queue.extend(new.map(|it| (to, it.0, hop.request.clone())));
+            let new = hop.peers.into_iter().filter(|it| seen.insert(it.peer));
+            queue.extend(new.map(|it| (to, it.peer, hop.request.clone())));
         }
         sum.is_everywhere(&sum.merged)
             .then(|| Vec::from_iter(sum.absent))
     }
 
     /// Reads the edge replicas' clocks.
-    fn consult_replicas(
-        &self,
-        id: NodeId,
-        database: crdt::DatabaseId,
-    ) -> Vec<(PeerId, Option<WallTime>)> {
+    fn consult_replicas(&self, id: NodeId, database: crdt::DatabaseId) -> Vec<ConsultedReplica> {
         let Some(process) = self.process(id) else {
             return Vec::new();
         };
@@ -252,7 +250,10 @@ impl World {
         let replicas = internal::writable_replicas(&process.machine, database);
         replicas
             .into_iter()
-            .map(|(peer, vv)| (peer, time(peer, vv)))
+            .map(|(peer, vv)| ConsultedReplica {
+                peer,
+                time: time(peer, vv),
+            })
             .collect()
     }
 

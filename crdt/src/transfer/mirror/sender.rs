@@ -148,7 +148,8 @@ type Sent<T, V> = Result<T, SnapshotReadError<<V as View>::Error>>;
 
 /// The frames of the response, of about `budget` bytes in all. The state must match the view.
 pub fn respond<V: View>(
-    (view, state): (&V, &ReplicaState),
+    view: &V,
+    state: &ReplicaState,
     request: &Request,
     budget: usize,
     max_frame_bytes: usize,

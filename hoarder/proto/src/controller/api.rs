@@ -10,6 +10,7 @@ use crdt::{DatabaseId, DatabaseName, Dot, Key, WallTime};
 use kvdb_proto::PeerId;
 use kvdb_proto::clock::internal::{Resumed, Terms};
 use kvdb_proto::replication::access::AccessRules;
+use kvdb_proto::replication::internal::MergedProposal;
 
 use super::calls::{self, forwarding_order};
 use super::changes::{self, Admission, Proposal, access, admin, partitions};
@@ -366,9 +367,8 @@ impl Controller {
         }
     }
 
-    pub(crate) fn next_merged(&mut self) -> Option<(PeerId, DatabaseId, Dot)> {
-        let merged = self.cx.out.merged.pop()?;
-        Some((merged.peer, merged.database, merged.last))
+    pub(crate) fn next_merged(&mut self) -> Option<MergedProposal> {
+        self.cx.out.merged.pop()
     }
 }
 

@@ -19,7 +19,8 @@ use crate::replicas::terms::{Report, Response};
 /// that it holds open.
 pub fn respond_to_poll(
     controller: &mut Controller,
-    (peer, report): (PeerId, Option<Report>),
+    peer: PeerId,
+    report: Option<Report>,
     mut standing: Standing,
     wall_ms: Option<u64>,
 ) -> Response {
@@ -95,7 +96,8 @@ pub fn site_grant(controller: &Controller, site: &MemberName) -> Option<Grant> {
 pub fn change_grant(
     controller: &mut Controller,
     token: u64,
-    (replica, grant): (Option<PeerId>, &Grant),
+    replica: Option<PeerId>,
+    grant: &Grant,
     deadline: Moment,
 ) -> Vec<Output> {
     let proposal = access::change_grant(&controller.cx, replica, grant);

@@ -120,7 +120,8 @@ impl Group {
     pub fn found(
         me: PeerId,
         id: GroupId,
-        (name, generation): (DatabaseName, u64),
+        name: DatabaseName,
+        generation: u64,
         host: &Host<'_>,
     ) -> Self {
         let mut roster = Roster::default();

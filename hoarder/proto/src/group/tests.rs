@@ -88,12 +88,7 @@ impl World {
         };
         let me = world.id(0);
         world.with(0, |group, host| {
-            *group = Some(Group::found(
-                me,
-                [7; 16],
-                ("notes".parse().unwrap(), 0),
-                host,
-            ));
+            *group = Some(Group::found(me, [7; 16], "notes".parse().unwrap(), 0, host));
         });
         world
     }

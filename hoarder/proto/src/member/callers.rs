@@ -159,7 +159,9 @@ impl<H: Clone> Callers<'_, H> {
     pub fn await_time(
         &mut self,
         token: u64,
-        (name, durability, attempt): (&DatabaseName, Option<Durability>, bool),
+        name: &DatabaseName,
+        durability: Option<Durability>,
+        attempt: bool,
         deadline: Moment,
     ) {
         let member = &mut *self.0;

@@ -11,13 +11,13 @@ use super::{Claim, ClaimState, majority};
 use crate::wire::codec::{Messages as _, Standard, invalid, messages, records};
 use crate::wire::{Report, WireError};
 
-/// A set of voters. Every write quorum of `write` voters intersects every read quorum of [`Self::read`] voters.
+/// A set of voters. Every write quorum of `write` voters intersects every read quorum of `read()` voters.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Voters {
+pub struct Voters {
     /// The voters, in ascending order.
-    pub(crate) peers: Vec<PeerId>,
+    pub peers: Vec<PeerId>,
     /// The write quorum W. While there are fewer than W voters, each voter has every confirmed write, and no new write can be confirmed.
-    pub(crate) write: u8,
+    pub write: u8,
 }
 
 impl Voters {

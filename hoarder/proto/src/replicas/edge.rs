@@ -7,7 +7,9 @@ use crdt::internal::partition::base_name;
 use crdt::{DatabaseId, DatabaseName, Dot, Prefix};
 use kvdb_proto::PeerId;
 use kvdb_proto::health::{Findings, FleetSample, Reason, Subject};
-use kvdb_proto::internal::{Completeness, CopyPhase, CopyRecord, Scope, edge_rules};
+use kvdb_proto::internal::{
+    Completeness, CopyPhase, CopyRecord, OmissionRule, Scope, SiteRule, edge_rules,
+};
 use kvdb_proto::replication::access::{Access, AccessRules};
 
 use super::Roster;
@@ -201,14 +203,19 @@ impl Edge {
             limits
                 .evicted
                 .extend(record.eviction.clone().map(|it| (*id, it)));
-            let omissions = record.omissions.iter();
-            (limits.omitted).extend(omissions.map(|it| (*id, (it.values.clone(), it.horizon))));
+            if let Some(it) = &record.omissions {
+                let (values, horizon) = (it.values.clone(), it.horizon);
+                limits.omitted.insert(*id, OmissionRule { values, horizon });
+            }
         }
         if let Some(grant) = self.grant() {
             let mut keys = self.site_keys(*me);
             keys.extend(records.values().flat_map(|it| &it.site));
             limits.is_in_site = grant.site.is_some();
-            limits.site = (grant.scope_of(me, BTreeSet::new()), keys.into());
+            limits.site = SiteRule {
+                scope: grant.scope_of(me, BTreeSet::new()),
+                signers: keys.into(),
+            };
         }
         let kept = records
             .iter()

@@ -9,6 +9,7 @@ use crdt::internal::AddOnly;
 use crdt::internal::partition::base_name;
 use crdt::{Backoff, DatabaseId, DatabaseName, VersionVector};
 use kvdb_proto::PeerId;
+use kvdb_proto::health::internal::NamedGeneration;
 use kvdb_proto::health::{FleetSample, Reason, Subject};
 use kvdb_proto::internal::{
     Completeness, CopyPhase, CopyRecord, EvictionScan, Evictor, SwitchPlan, edge_rules,
@@ -24,7 +25,6 @@ use super::sample::CopySample;
 use super::terms::{Quorum, Report};
 use super::{POLL_INTERVAL, Poll, Roster};
 use crate::Moment;
-use crate::registry::GenerationName;
 use crate::registry::replicas::Copies;
 use crate::registry::vitals::Vitals;
 
@@ -118,7 +118,7 @@ pub struct EdgeMachine {
     /// The contents of the state file.
     saved: Vec<u8>,
     /// The generations to delete before the next save.
-    dropped: BTreeSet<GenerationName>,
+    dropped: BTreeSet<NamedGeneration>,
     copies: BTreeMap<DatabaseId, Progress>,
     pollers: BTreeMap<PeerId, Poller>,
     /// The members whose last response gave this replica its site's turn to rebase. The turn is remembered here, because a member does not
@@ -321,7 +321,7 @@ impl EdgeMachine {
         records: &mut CopyRecords,
         actions: &mut Vec<EdgeAction>,
     ) -> BTreeSet<DatabaseId> {
-        for GenerationName { name, generation } in &self.dropped {
+        for NamedGeneration { name, generation } in &self.dropped {
             actions.push(EdgeAction::Drop(name.clone(), *generation));
             records.remove(&DatabaseId::of(name, *generation));
         }
@@ -626,7 +626,7 @@ impl EdgeMachine {
             match self.edge.receive(member, response, now) {
                 Some(dropped) => {
                     for (name, generation) in dropped {
-                        self.dropped.insert(GenerationName { name, generation });
+                        self.dropped.insert(NamedGeneration { name, generation });
                     }
                 }
                 None => outcome = Outcome::Stale,
@@ -657,7 +657,7 @@ impl EdgeMachine {
 
     /// Completes [`EdgeAction::Drop`], once the copy's record is [`CopyPhase::Gone`].
     pub fn dropped(&mut self, name: DatabaseName, generation: u64) {
-        self.dropped.remove(&GenerationName { name, generation });
+        self.dropped.remove(&NamedGeneration { name, generation });
     }
 
     /// Completes an [`EdgeAction::Switch`] that had a plan, or fails a download that cannot start. Returns the action that follows a failure.

@@ -74,9 +74,11 @@ impl CopySample {
     /// # Errors
     /// The view cannot be read.
     pub fn of(
-        (edge, me): (&Edge, &PeerId),
+        edge: &Edge,
+        me: &PeerId,
         record: &CopyRecord,
-        (sessions, is_built): (Sessions, bool),
+        sessions: Sessions,
+        is_built: bool,
         view: &impl View,
     ) -> Result<Self, RebaseError> {
         let (state, quorum) = (view.state()?, edge.quorum(&record.name));
@@ -95,13 +97,12 @@ impl CopySample {
             },
             ..Self::default()
         };
-        for (peer, (durable, is_synced)) in sessions.open.iter().filter(|it| quorum.includes(it.0))
-        {
+        for (peer, session) in sessions.open.iter().filter(|it| quorum.includes(it.0)) {
             sample.holders.push(HolderSession {
                 peer: *peer,
-                is_synced: *is_synced,
+                is_synced: session.is_synced,
             });
-            sample.fleet.merge(durable);
+            sample.fleet.merge(&session.durable);
         }
         if sample.holders.len() >= majority(quorum.ready.len()) {
             sample.base = sample.holders.first().map(|it| it.peer);
@@ -157,12 +158,12 @@ impl CopySample {
 
     /// Whether a holder's snapshot would include all the blocks that the copy has received from the fleet.
     pub(super) fn is_covered_by(&self, holder: &PeerId) -> bool {
-        self.sessions.open.get(holder).is_some_and(|(theirs, _)| {
+        self.sessions.open.get(holder).is_some_and(|session| {
             let mut beyond = self
                 .merged
                 .iter()
-                .filter(|(writer, seq)| *seq > theirs.get(writer));
-            beyond.all(|(writer, _)| self.fleet.get(&writer) <= theirs.get(&writer))
+                .filter(|(writer, seq)| *seq > session.durable.get(writer));
+            beyond.all(|(writer, _)| self.fleet.get(&writer) <= session.durable.get(&writer))
         })
     }
 }

@@ -81,6 +81,15 @@ impl Terms {
     }
 }
 
+/// The node's time by the boot clock, which runs through suspends.
+#[derive(Debug, Clone, Copy)]
+pub struct BootClockReading {
+    /// The node's time.
+    pub time: WallTime,
+    /// The caller's monotonic time just after it has read `time`.
+    pub at: Duration,
+}
+
 /// What a member knows about the fleet's time when it starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resumed {

@@ -26,7 +26,8 @@ pub fn needs_time(write: &Write) -> bool {
 /// The grant excludes a key, or `author` fails.
 pub fn prepare_at_edge(
     write: &mut Write,
-    (name, database): (&DatabaseName, &DatabaseId),
+    name: &DatabaseName,
+    database: &DatabaseId,
     policy: &Policy,
     author: impl Fn(&RequestId) -> Result<Option<[u8; 32]>, WriteError>,
 ) -> Result<(), WriteError> {

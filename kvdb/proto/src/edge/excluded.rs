@@ -162,7 +162,8 @@ impl CopyRecord {
         mut self,
         records: &dyn Records,
         view: &impl View,
-        (me, sent): (&[u8; 32], &VersionVector),
+        me: &[u8; 32],
+        sent: &VersionVector,
         space: Space,
     ) -> Result<(), RebaseError> {
         let (state, mut update) = (view.state()?, Update::new(records, self.id()));

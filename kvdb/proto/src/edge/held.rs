@@ -170,7 +170,8 @@ impl HeldDeletes {
     /// The view cannot be read, or the store cannot be written.
     pub fn release(
         &mut self,
-        (records, database): (&dyn Records, DatabaseId),
+        records: &dyn Records,
+        database: DatabaseId,
         scope: Option<&Scope>,
         view: &impl View,
         env: &mut Env<'_>,

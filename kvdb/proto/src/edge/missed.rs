@@ -27,7 +27,7 @@ pub fn may_miss(write: &Write, policy: &Policy, database: &DatabaseId) -> bool {
             || rules
                 .omitted
                 .get(database)
-                .is_some_and(|(values, _)| values.has_key(key))
+                .is_some_and(|it| it.values.has_key(key))
     };
     write.ops.iter().any(|op| {
         op.action == Action::Delete && may_lack(&op.key)

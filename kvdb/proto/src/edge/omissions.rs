@@ -33,7 +33,8 @@ impl Omissions {
     /// # Errors
     /// The view cannot be read, or the store cannot be written.
     pub fn follow(
-        (records, database): (&dyn Records, DatabaseId),
+        records: &dyn Records,
+        database: DatabaseId,
         add_only: &AddOnly,
         view: &impl View,
     ) -> Result<(), RebaseError> {

@@ -10,6 +10,7 @@ use super::eviction::EvictionState;
 use crate::PeerId;
 use crate::engine::machine::{Engine, RebaseSpace};
 use crate::replication::access::{Access, AccessRules, LocalRole, Policy};
+use crate::replication::internal::PeerReplica;
 
 /// What a replica may write in one database. The default permits nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -91,11 +92,29 @@ impl Scope {
     }
 }
 
+/// The expired values that a copy omits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OmissionRule {
+    /// The omitted values.
+    pub values: Omitted,
+    /// The time by which they had expired.
+    pub horizon: WallTime,
+}
+
+/// How a replica recognizes the requests and writes of its site.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SiteRule {
+    /// The site's empty scope.
+    pub scope: Scope,
+    /// The keys that sign the site's writes.
+    pub signers: Site,
+}
+
 /// The part of [`AccessRules`] that limits writes. A database without an entry has no such limit.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EdgeRules {
     /// What this node accepts from each replica.
-    pub peers: BTreeMap<(PeerId, DatabaseId), Scope>,
+    pub peers: BTreeMap<PeerReplica, Scope>,
     /// What this replica may write.
     pub own: BTreeMap<DatabaseId, Scope>,
     /// Blocks that a rebase has discarded. Only a member may bring them back.
@@ -106,13 +125,13 @@ pub struct EdgeRules {
     pub sends_first: BTreeSet<DatabaseId>,
     /// The evicted copies. No peer gets their blocks or rows.
     pub evicted: BTreeMap<DatabaseId, EvictionState>,
-    /// The values that each copy omits, and the time by which they had expired.
-    pub omitted: BTreeMap<DatabaseId, (Omitted, WallTime)>,
+    /// The values that each copy omits.
+    pub omitted: BTreeMap<DatabaseId, OmissionRule>,
     /// The copies in the middle of a rebase. They have no sync sessions, because a peer would wrongly conclude that it has all their
     /// writes.
     pub switching: BTreeSet<DatabaseId>,
-    /// The empty scope of this replica's site, and the keys that sign its writes.
-    pub site: (Scope, Site),
+    /// This replica's site.
+    pub site: SiteRule,
     /// Whether this replica was invited to a site.
     pub is_in_site: bool,
 }
@@ -124,11 +143,11 @@ pub fn edge_rules(rules: &mut AccessRules) -> &mut EdgeRules {
 
 /// Applies [`crdt::internal::set_site`] and the ended writer ids to every database, and sets space aside for the rebases of evicted copies.
 pub fn follow_edge_rules<S: crdt::Store>(engine: &mut Engine<S>, policy: &Policy) {
-    engine.site = Some(policy.rules.edge.site.1.clone());
+    engine.site = Some(policy.rules.edge.site.signers.clone());
     engine.ended_writers = policy.rules.groups.ended_writers.clone();
     let evicted = policy.rules.edge.evicted.iter();
     let omitted = policy.rules.edge.omitted.iter();
-    engine.omitted = omitted.map(|(id, it)| (*id, it.0.clone())).collect();
+    engine.omitted = omitted.map(|(id, it)| (*id, it.values.clone())).collect();
     engine.rebase_bytes.clear();
     engine
         .rebase_bytes
@@ -189,7 +208,11 @@ pub(super) fn recorded_request<E>(
     ops: &[WriteOp],
     author: impl Fn(&RequestId) -> Result<Option<[u8; 32]>, E>,
 ) -> Result<RequestId, E> {
-    let ((site, signers), scope) = (&policy.rules.edge.site, own_scope(policy, database));
+    let SiteRule {
+        scope: site,
+        signers,
+    } = &policy.rules.edge.site;
+    let scope = own_scope(policy, database);
     let tagged = scope.unwrap_or(site).request(id, &identifying_keys(ops));
     let (current, other) = if scope.is_some() || is_in_site(policy) {
         (tagged, id)
@@ -211,11 +234,13 @@ pub(super) fn recorded_request<E>(
 /// # Errors
 /// The view cannot be read.
 pub fn has_record<V: crdt::View>(
-    (policy, database): (&Policy, &DatabaseId),
-    (id, key): (RequestId, Option<&Key>),
+    policy: &Policy,
+    database: &DatabaseId,
+    id: RequestId,
+    key: Option<&Key>,
     view: &V,
 ) -> Result<bool, V::Error> {
-    let site = &policy.rules.edge.site.0;
+    let site = &policy.rules.edge.site.scope;
     let scope = own_scope(policy, database).unwrap_or(site);
     for id in [id, scope.request(id, key.as_slice()), site.request(id, &[])] {
         if view.request(&id)?.is_some() {

@@ -31,10 +31,19 @@ pub struct SwitchPlan {
     pub fleet: VersionVector,
 }
 
+/// A rebase whose image `prepare_image` has started.
+#[derive(Debug)]
+pub struct PreparedSwitch {
+    /// The plan of the rebase.
+    pub plan: SwitchPlan,
+    /// The revision at which the image was started.
+    pub revision: u64,
+}
+
 #[derive(Debug)]
 enum Step {
-    /// Completes the image that `prepare_image` started at this revision.
-    SaveImage(SwitchPlan, u64),
+    /// Completes the image.
+    SaveImage(PreparedSwitch),
     Replace,
     /// Determines from the image and the copy which step comes next.
     Resume,
@@ -70,12 +79,10 @@ pub fn is_built<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> bool {
 
 impl Switch {
     /// Continues from the image that was prepared at a revision or, without one, from the record of an interrupted rebase.
-    pub fn new(database: DatabaseId, prepared: Option<(SwitchPlan, u64)>) -> Self {
+    pub fn new(database: DatabaseId, prepared: Option<PreparedSwitch>) -> Self {
         Self {
             database,
-            next: prepared.map_or(Step::Resume, |(plan, revision)| {
-                Step::SaveImage(plan, revision)
-            }),
+            next: prepared.map_or(Step::Resume, Step::SaveImage),
             sealed: VecDeque::new(),
             reissued: Reissued::new(),
             omitted: None,
@@ -126,7 +133,7 @@ impl Switch {
             random: &mut *env.random,
         };
         self.next = match &self.next {
-            Step::SaveImage(plan, revision) => {
+            Step::SaveImage(PreparedSwitch { plan, revision }) => {
                 self.save_image(engine, records, plan, env.signer.public_key(), *revision)?;
                 Step::Replace
             }

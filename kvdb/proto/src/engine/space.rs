@@ -246,7 +246,8 @@ impl Space {
         tasks: &mut Vec<Task>,
         engine: &Engine<S>,
         policy: &Policy,
-        (oversized, now): (&mut Oversized, Duration),
+        oversized: &mut Oversized,
+        now: Duration,
     ) -> Screened {
         let (mut screened, mut admitted) = (Screened::default(), BTreeSet::new());
         let is_full = self.level >= Level::Full;

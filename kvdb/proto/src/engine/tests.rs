@@ -935,7 +935,8 @@ fn reserve_refuses_new_values_before_replicated_ones_and_never_deletes() {
             &mut tasks,
             &rig.engine,
             &policy,
-            (&mut Oversized::default(), std::time::Duration::ZERO),
+            &mut Oversized::default(),
+            std::time::Duration::ZERO,
         );
         assert_eq!(screened.behind.len(), usize::from(free < 32));
         let mut env = TurnEnv {
@@ -978,9 +979,9 @@ fn full_disk_takes_an_edge_replicas_delete_only_after_its_dependencies() {
     let mut rig = Rig::new(1);
     for admitted in [0, 1] {
         let mut tasks = vec![Task::Work(received(delete.clone()))];
-        let transfers = (&mut Oversized::default(), std::time::Duration::ZERO);
+        let (mut oversized, now) = (Oversized::default(), std::time::Duration::ZERO);
         let space = Space::default().measured(63 << 20, 512 << 20);
-        space.screen(&mut tasks, &rig.engine, &policy, transfers);
+        space.screen(&mut tasks, &rig.engine, &policy, &mut oversized, now);
         assert!(
             matches!(&tasks[0], Task::Work(Work::Blocks { blocks, .. }) if blocks.len() == admitted)
         );

@@ -59,8 +59,17 @@ pub struct Hop {
     pub survey: Survey,
     /// The request to forward.
     pub request: Request,
-    /// The peers to forward to, each with the survey to assume if its release predates the protocol.
-    pub peers: Vec<(PeerId, Survey)>,
+    /// The peers to forward to.
+    pub peers: Vec<NextPeer>,
+}
+
+/// A peer to which a [`Hop`] forwards the request.
+#[derive(Debug)]
+pub struct NextPeer {
+    /// The peer.
+    pub peer: PeerId,
+    /// The survey to assume if the peer's release predates the protocol.
+    pub assumed: Survey,
 }
 
 /// The latest waves that have reached this node. The node responds to a repeated request with an empty survey.
@@ -109,7 +118,10 @@ impl Hop {
             request: Request { asked, ..*request },
             peers: copies
                 .into_iter()
-                .map(|(peer, vv)| (peer, Survey::of(peer, vv)))
+                .map(|(peer, vv)| NextPeer {
+                    peer,
+                    assumed: Survey::of(peer, vv),
+                })
                 .collect(),
         })
     }

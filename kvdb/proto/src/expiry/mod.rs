@@ -31,10 +31,10 @@ pub use schedule::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned}
 #[doc(hidden)]
 pub mod internal {
     pub use super::absent::{
-        Hop, MAX_REQUEST_BYTES, MAX_SURVEY_BYTES, PROTOCOL, Request, Survey, Waves,
+        Hop, MAX_REQUEST_BYTES, MAX_SURVEY_BYTES, NextPeer, PROTOCOL, Request, Survey, Waves,
     };
     pub use super::gaps::{Gaps, IndexBound};
-    pub use super::replicas::writable_replicas;
+    pub use super::replicas::{ConsultedReplica, writable_replicas};
     pub use super::requests::awaited;
     pub use super::schedule::{assume_steady_time, first_expiry, replicas_consulted, scan};
 }

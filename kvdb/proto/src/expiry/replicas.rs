@@ -11,6 +11,15 @@ use crdt::{DatabaseId, VersionVector, WallTime};
 use crate::PeerId;
 use crate::replication::machine::NetMachine;
 
+/// The result of asking a replica for its time.
+#[derive(Debug, Clone, Copy)]
+pub struct ConsultedReplica {
+    /// The replica.
+    pub peer: PeerId,
+    /// Its current time; `None` if it did not respond, or has blocks that this node lacks.
+    pub time: Option<WallTime>,
+}
+
 /// The replicas that may touch a database's values, with the version vectors of those that are syncing it.
 pub fn writable_replicas<R>(
     net: &NetMachine<R>,
@@ -37,16 +46,15 @@ struct Progress {
 pub(super) struct ReplicaProgress(BTreeMap<DatabaseId, BTreeMap<PeerId, Progress>>);
 
 impl ReplicaProgress {
-    /// Records the time of each writable replica of a database; `None` if it did not respond, or has blocks that this node lacks.
-    /// Returns the time until which expired values may be deleted.
+    /// Records the time of each writable replica of a database. Returns the time until which expired values may be deleted.
     pub(super) fn update(
         &mut self,
         database: DatabaseId,
-        replicas: Vec<(PeerId, Option<WallTime>)>,
+        replicas: Vec<ConsultedReplica>,
         now: WallTime,
     ) -> WallTime {
         let (old, mut horizon) = (self.0.remove(&database).unwrap_or_default(), now);
-        for (peer, time) in replicas {
+        for ConsultedReplica { peer, time } in replicas {
             let mut progress = old.get(&peer).copied().unwrap_or_default();
             let previous =
                 std::mem::replace(&mut progress.reported, time.unwrap_or_default().min(now));
@@ -88,7 +96,11 @@ mod tests {
             progress
                 .update(
                     DatabaseId([0; 32]),
-                    peers.into_iter().zip(times).collect(),
+                    peers
+                        .into_iter()
+                        .zip(times)
+                        .map(|(peer, time)| ConsultedReplica { peer, time })
+                        .collect(),
                     now,
                 )
                 .0

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crdt::mutation::Defect;
 use crdt::{DatabaseId, Durability, Expiry, LocalOp, Stamp, VersionVector, View, WallTime};
 
-use super::replicas::ReplicaProgress;
+use super::replicas::{ConsultedReplica, ReplicaProgress};
 use super::{Due, Rest, cutoff, due, is_mine, requests};
 use crate::limits::{
     MAX_REQUESTS, REQUEST_RETENTION, UPKEEP_INTERVAL, UPKEEP_PAUSE, UPKEEP_REQUESTS,
@@ -124,12 +124,11 @@ pub fn scan<V: View>(
     })
 }
 
-/// Completes [`CleanupAction::Consult`] for the [writable replicas](super::internal::writable_replicas). A replica comes with its current
-/// time if it responded and this node has all its blocks, and otherwise with `None`. An [absent](super::internal::Survey) standalone peer
-/// is passed with `None`.
+/// Completes [`CleanupAction::Consult`] for the [writable replicas](super::internal::writable_replicas). An
+/// [absent](super::internal::Survey) standalone peer is passed without a time.
 pub fn replicas_consulted(
     machine: &mut CleanupMachine,
-    replicas: Vec<(PeerId, Option<WallTime>)>,
+    replicas: Vec<ConsultedReplica>,
     contacts: BTreeMap<PeerId, Contact>,
 ) {
     if let Some(visit) = machine.pass.as_mut().and_then(VecDeque::front_mut) {

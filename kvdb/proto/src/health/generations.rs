@@ -9,8 +9,8 @@ use libp2p_identity::PeerId;
 use super::{Findings, Reason, Subject};
 use crate::replication::internal::nearby_generations;
 
-/// The name and generation from which a database's id is derived.
-#[derive(Debug)]
+/// The name and generation from which a database's id is derived. Sorts by name, and then by generation.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NamedGeneration {
     /// The database's name.
     pub name: DatabaseName,

@@ -36,7 +36,8 @@ pub fn take_actions<R>(machine: &mut NetMachine<R>) -> Vec<Action> {
 /// Processes an event. A frame comes with the epoch of its stream, and is ignored if that stream has ended or been replaced.
 pub fn handle<R>(
     machine: &mut NetMachine<R>,
-    (event, epoch): (Event, Option<Epoch>),
+    event: Event,
+    epoch: Option<Epoch>,
     now: Moment,
 ) -> Vec<Output<R>> {
     if matches!(&event, Event::Frame(peer, ..) if machine.epoch_of(peer) != epoch) {

@@ -48,12 +48,31 @@ pub fn durable_into<R>(
     machine.durable_into(database, spare)
 }
 
+/// A peer's replica of a database. Ordered by peer first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PeerReplica {
+    /// The peer.
+    pub peer: PeerId,
+    /// The database.
+    pub database: DatabaseId,
+}
+
+/// A chosen proposal whose blocks a peer is known to have.
+#[derive(Debug, Clone, Copy)]
+pub struct MergedProposal {
+    /// The peer that has the blocks.
+    pub peer: PeerId,
+    /// The proposal's database.
+    pub database: DatabaseId,
+    /// The proposal's last block.
+    pub last: crdt::Dot,
+}
+
 /// Records that the peer has merged a block from a proposal, so that sync does not send the block again.
-pub fn assume_merged<R>(
-    machine: &mut NetMachine<R>,
-    (peer, database, dot): (PeerId, DatabaseId, crdt::Dot),
-) {
-    machine.sync.assume_merged(&peer, &database, dot);
+pub fn assume_merged<R>(machine: &mut NetMachine<R>, merged: MergedProposal) {
+    machine
+        .sync
+        .assume_merged(&merged.peer, &merged.database, merged.last);
 }
 
 /// The session's peer, if its blocks count as gossip: this node selects which new blocks the peer pushes (see `sync::spread`), and is not
@@ -189,11 +208,20 @@ pub fn contacts<R>(
     machine.sync.contacts(database, now)
 }
 
+/// The progress of a sync session with one peer.
+#[derive(Debug, Clone)]
+pub struct SessionProgress {
+    /// The peer's durable version vector.
+    pub durable: VersionVector,
+    /// Whether the local copy has caught up with the peer.
+    pub is_synced: bool,
+}
+
 /// The sync state of an edge replica's copy of one database.
 #[derive(Debug, Clone, Default)]
 pub struct Sessions {
-    /// For each peer with a session, its durable version vector, and whether the local copy has caught up with that peer.
-    pub open: BTreeMap<PeerId, (VersionVector, bool)>,
+    /// The peers with a session.
+    pub open: BTreeMap<PeerId, SessionProgress>,
     /// The last acknowledgements of all known peers.
     pub acknowledged: BTreeMap<PeerId, VersionVector>,
     /// A [`download`] is wanted or staged.

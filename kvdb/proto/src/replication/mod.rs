@@ -21,20 +21,12 @@ pub mod wire;
 
 use std::collections::BTreeSet;
 
-use crdt::DatabaseId;
-use libp2p_identity::PeerId;
+use internal::PeerReplica;
 
 pub use peers::peer_in;
 
 /// Time elapsed since the driver started.
 pub type Moment = std::time::Duration;
-
-/// A peer's replica of a database. Ordered by peer first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct PeerReplica {
-    peer: PeerId,
-    database: DatabaseId,
-}
 
 /// A timer for the session, peer or database that `id` names. Ordered by time first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -95,11 +95,7 @@ impl Node {
             is_stuck: false,
         };
         let mut evictor = survey
-            .run(
-                (&self.view(), &[self.number; 32]),
-                now.map(Elapsed::until),
-                0,
-            )
+            .run(&self.view(), &[self.number; 32], now.map(Elapsed::until), 0)
             .unwrap()
             .unwrap();
         loop {
@@ -351,9 +347,9 @@ fn revoked_copy_lists_its_unsent_writes_only_if_they_fit() {
         let [_, _, mut till, ..] = nodes(0);
         till.write("/in/a", lasting(&"x".repeat(1_000_000)));
         let space = Space::default().measured(free_mib << 20, 64 << 20);
-        let unsent = (&[till.number; 32], &VersionVector::default());
+        let (me, sent) = (&[till.number; 32], &VersionVector::default());
         till.record()
-            .revoke(&till.records, &till.view(), unsent, space)
+            .revoke(&till.records, &till.view(), me, sent, space)
             .unwrap();
         assert_eq!(till.record().phase, phase);
     }

@@ -4,6 +4,7 @@ use crdt::internal::mirror::{Goal, Listing, Omit, Request, Response, Span, respo
 use crdt::internal::set_omitted;
 use kvdb_proto::engine::internal::{MirrorStep, MirrorTask, Received, Screened, Task};
 use kvdb_proto::engine::machine::{Engine, TurnEnv, Work};
+use kvdb_proto::internal::PreparedSwitch;
 use kvdb_proto::internal::{
     Authors, CopyRecord, Omissions, Switch, SwitchPlan, excluded_page, is_built,
 };
@@ -26,7 +27,7 @@ fn download(engine: &mut Engine<MemoryStore>, from: &impl View, omit: Omit, env:
         mirrored: Vec::new(),
         omitted: Some(Vec::new()),
     }]);
-    let Response::Listed(mut all) = respond((from, &state), &request, 1 << 30, 1 << 30)
+    let Response::Listed(mut all) = respond(from, &state, &request, 1 << 30, 1 << 30)
         .unwrap()
         .remove(0)
     else {
@@ -70,7 +71,7 @@ impl Node {
     /// Brings the list of omitted values up to date.
     pub(super) fn omissions(&mut self, grant: &str) -> Option<Omissions> {
         if self.record().omissions.is_some() {
-            Omissions::follow((&self.records, *DB), &scope(grant).add_only, &self.view()).unwrap();
+            Omissions::follow(&self.records, *DB, &scope(grant).add_only, &self.view()).unwrap();
         }
         let omissions = self.record().omissions;
         set_omitted(&mut self.replica, omissions.as_ref().map(|it| &it.values));
@@ -109,7 +110,7 @@ impl Node {
                 scope: scope(grant),
                 fleet: holder.replica.vv(),
             };
-            let mut switch = Switch::new(*DB, Some((plan, revision)));
+            let mut switch = Switch::new(*DB, Some(PreparedSwitch { plan, revision }));
             while switch
                 .step(&mut engine, &self.records, env)
                 .unwrap()

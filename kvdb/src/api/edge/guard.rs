@@ -17,19 +17,25 @@ use super::{CHECK_INTERVAL, EdgeCopy};
 use crate::api::database::Database;
 use crate::batch::Batch;
 
+/// A request to look up among a copy's request records.
+#[derive(Debug)]
+pub struct RequestLookup {
+    /// The id that the caller gave the request.
+    pub id: RequestId,
+    /// The key that the request puts, if any.
+    pub key: Option<Key>,
+}
+
 impl EdgeCopy {
     /// Evaluates [`has_record`] for each request in one snapshot. Also works on a standalone node's copy.
-    pub async fn has_records(
-        &self,
-        requests: Vec<(RequestId, Option<Key>)>,
-    ) -> Result<Vec<bool>, ReadError> {
+    pub async fn has_records(&self, requests: Vec<RequestLookup>) -> Result<Vec<bool>, ReadError> {
         let copy = self.0.clone();
         let policy = copy.node().net().map(|it| it.gate.policy());
         let (policy, database) = (policy.unwrap_or_default(), copy.id());
         let found = crate::task::spawn_blocking(move || {
             copy.with_view(|view| {
-                let find = |(id, key): &(RequestId, Option<Key>)| {
-                    has_record((&policy, &database), (*id, key.as_ref()), view)
+                let find = |RequestLookup { id, key }: &RequestLookup| {
+                    has_record(&policy, &database, *id, key.as_ref(), view)
                         .map_err(|error| read_error(&error))
                 };
                 requests.iter().map(find).collect()
@@ -63,7 +69,7 @@ impl Database {
                     .map(|it| it.public_key))
             })
         };
-        prepare_at_edge(write, (self.name(), &id), &policy, |request| {
+        prepare_at_edge(write, self.name(), &id, &policy, |request| {
             author(request).map_err(|error| WriteError::Read {
                 cause: error.to_string(),
             })

@@ -5,7 +5,7 @@
     reason = "internal calls that fail with their store"
 )]
 
-mod guard;
+pub(crate) mod guard;
 mod released;
 
 use std::cell::Cell;
@@ -16,8 +16,8 @@ use crdt::internal::AddOnly;
 use crdt::{DatabaseId, Env, Source, VersionVector};
 use kvdb_proto::engine::internal::{Level, Space};
 use kvdb_proto::internal::{
-    CopyRecord, EvictionScan, Evictor, HeldDeletes, Omissions, RebaseError, Records, Switch,
-    SwitchPlan, Update, prepare_image, space_for_switch,
+    CopyRecord, EvictionScan, Evictor, HeldDeletes, Omissions, PreparedSwitch, RebaseError,
+    Records, Switch, SwitchPlan, Update, prepare_image, space_for_switch,
 };
 use kvdb_proto::purge::PurgeState;
 use kvdb_proto::replication::internal::{Sessions, sessions};
@@ -151,7 +151,7 @@ impl EdgeCopy {
         let (this, now) = (self.clone(), self.0.shard().engine.watch_time());
         let now = self.0.node().clocks.own.elapsed().map(|it| it.at_most(now));
         let me = self.0.node().signer().public_key();
-        self.view(move |view| survey.run((view, &me), now, this.stored_bytes()?))
+        self.view(move |view| survey.run(view, &me, now, this.stored_bytes()?))
             .await
     }
 
@@ -163,7 +163,7 @@ impl EdgeCopy {
     /// See [`Omissions::follow`].
     pub async fn follow_omitted(&self, add_only: AddOnly) -> Result<(), RebaseError> {
         let (store, id) = (self.store(), self.0.id());
-        self.view(move |view| Omissions::follow((&store.open()?, id), &add_only, view))
+        self.view(move |view| Omissions::follow(&store.open()?, id, &add_only, view))
             .await
     }
 
@@ -242,7 +242,7 @@ impl EdgeCopy {
         self.0.sync().await?;
         let (store, me) = (self.store(), self.0.node().signer().public_key());
         let space = self.space();
-        self.view(move |view| record.revoke(&store.open()?, view, (&me, &sent), space))
+        self.view(move |view| record.revoke(&store.open()?, view, &me, &sent, space))
             .await
     }
 
@@ -270,7 +270,8 @@ impl EdgeCopy {
                 this.check_lacking(space.lacking)?;
                 prepare_image(&records, id, view, space.refill_bytes)
             });
-            prepared = Some((plan, prepare.await?));
+            let revision = prepare.await?;
+            prepared = Some(PreparedSwitch { plan, revision });
         }
         let run = move || {
             let lock = &database.shared().switching;
@@ -322,7 +323,7 @@ impl EdgeCopy {
                 signer: signer.as_ref(),
                 random: &mut rand::random::<u64>,
             };
-            let blocks = held.release((&records, id), database.scope().as_ref(), view, env)?;
+            let blocks = held.release(&records, id, database.scope().as_ref(), view, env)?;
             Ok((held, blocks))
         });
         let (held, blocks) = search.await?;

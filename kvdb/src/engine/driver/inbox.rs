@@ -22,9 +22,18 @@ pub(super) struct Queue<S> {
     pub(super) closed: bool,
 }
 
+/// The delivery that a plan has created.
+#[derive(Debug)]
+pub struct PlannedDelivery {
+    /// The blocks to merge.
+    pub blocks: Vec<Block>,
+    /// Where the blocks come from.
+    pub source: Source,
+}
+
 /// Creates the blocks of a delivery from the engine's state just before the delivery's turn.
 pub(crate) type Plan<S> =
-    Box<dyn FnOnce(&Engine<S>, &mut Env<'_>) -> Option<(Vec<Block>, Source)> + Send>;
+    Box<dyn FnOnce(&Engine<S>, &mut Env<'_>) -> Option<PlannedDelivery> + Send>;
 
 pub(super) struct Caller<S> {
     pub(super) plan: Option<Plan<S>>,

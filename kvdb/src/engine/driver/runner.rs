@@ -196,8 +196,8 @@ impl<S: Store + Clone> Runner<S> {
                     signer: self.signer.as_ref(),
                     random: &mut rand::random::<u64>,
                 };
-                if let Some(planned) = plan(engine, env).filter(|it| !it.0.is_empty()) {
-                    (*blocks, *source) = planned;
+                if let Some(planned) = plan(engine, env).filter(|it| !it.blocks.is_empty()) {
+                    (*blocks, *source) = (planned.blocks, planned.source);
                 } else {
                     works.remove(at);
                     let nothing = Reply::Delivered(Ok(Delivery::default()));

@@ -9,7 +9,7 @@ use super::{Done, Driver};
 
 impl<B: Backend> Driver<B> {
     pub(super) fn catch_up_event(&mut self, event: Event, epoch: Option<Epoch>) {
-        let outputs = catch_up::handle(&mut self.machine.lock(), (event, epoch), self.now());
+        let outputs = catch_up::handle(&mut self.machine.lock(), event, epoch, self.now());
         self.execute(outputs);
     }
 

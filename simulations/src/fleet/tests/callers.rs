@@ -83,7 +83,7 @@ fn isolated_member_has_a_time_only_for_writes_that_need_no_other() {
         let token = fleet.world.fleet.number();
         fleet.world.run_member(0, |member, now| {
             let deadline = now + Duration::from_secs(2);
-            Callers(member).await_time(token, (&name("a"), None, attempt), deadline);
+            Callers(member).await_time(token, &name("a"), None, attempt, deadline);
         });
         fleet.await_reply(token, 3).0
     };

@@ -21,7 +21,7 @@ fn create(fleet: &mut Harness, count: u8) -> (Vec<DatabaseId>, Token) {
     fleet.world.run_controller(0, |it, now| {
         (
             (),
-            create_partitioned(it, token, (&name("a"), partitioning), None, now + TIMEOUT),
+            create_partitioned(it, token, &name("a"), partitioning, None, now + TIMEOUT),
         )
     });
     (ids, token)

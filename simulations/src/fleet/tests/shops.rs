@@ -92,7 +92,7 @@ impl Harness {
         self.world.run_controller(0, |it, now| {
             (
                 (),
-                change_grant(it, token, (peer, &grant(node, prefix)), now + TIMEOUT),
+                change_grant(it, token, peer, &grant(node, prefix), now + TIMEOUT),
             )
         });
     }
@@ -126,7 +126,8 @@ impl Harness {
         let controller = self.controller_mut(member);
         let response = respond_to_poll(
             controller,
-            (peer, report),
+            peer,
+            report,
             controller.standing_of(&peer),
             Some(wall_ms),
         );
@@ -214,8 +215,14 @@ fn new_health_is_recorded_at_once_and_new_numbers_wait() {
     let report = |fleet: &mut Harness, reason: Option<Reason>, unsent| {
         let (seen_ms, vitals) = (fleet.world.now.0 / 1_000, Vitals::of(reason, None, unsent));
         let member = fleet.controller_mut(0);
-        let poll = (peer, Some(Report::default()));
-        respond_to_poll(member, poll, member.standing_of(&peer), Some(seen_ms));
+        let report = Some(Report::default());
+        respond_to_poll(
+            member,
+            peer,
+            report,
+            member.standing_of(&peer),
+            Some(seen_ms),
+        );
         report_vitals(member, peer, LastVitals { seen_ms, vitals });
         fleet.run(4 * SECOND);
     };
@@ -245,7 +252,8 @@ fn released_replica_with_prefixes_never_counts_as_synced() {
     let controller = fleet.controller_mut(0);
     respond_to_poll(
         controller,
-        (peer, None),
+        peer,
+        None,
         controller.standing_of(&peer),
         Some(7),
     );

@@ -124,7 +124,7 @@ impl Shop {
             self.fleet.world.run_controller(0, |it, now| {
                 (
                     (),
-                    change_grant(it, token, (peer, &grant(database, prefixes)), now + TIMEOUT),
+                    change_grant(it, token, peer, &grant(database, prefixes), now + TIMEOUT),
                 )
             });
             self.fleet.await_record(token, 20).unwrap();
@@ -655,7 +655,7 @@ fn till_learns_a_grant_only_once_a_majority_stores_it() {
         grant("sales", &["/in", "/new"]),
     );
     shop.fleet.world.run_controller(0, |it, now| {
-        ((), change_grant(it, token, (None, &wider), now + TIMEOUT))
+        ((), change_grant(it, token, None, &wider, now + TIMEOUT))
     });
     for _ in 0..10 {
         shop.fleet.run(SECOND);

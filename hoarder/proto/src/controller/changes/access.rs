@@ -10,6 +10,7 @@ use crdt::{DatabaseName, Key};
 use kvdb_proto::PeerId;
 use kvdb_proto::internal::edge_rules;
 use kvdb_proto::replication::access::{Access, AccessRules};
+use kvdb_proto::replication::internal::PeerReplica;
 
 use super::Proposal;
 use crate::controller::context::Context;
@@ -49,7 +50,11 @@ pub(crate) fn rules(cx: &Context, registry: &Registry) -> AccessRules {
             let id = ids
                 .entry(name)
                 .or_insert_with(|| registry.current(name).map(|(id, _)| id));
-            let limit = id.map(|id| (*peer, id)).zip(grant.scope(peer, name));
+            let replica = id.map(|database| PeerReplica {
+                peer: *peer,
+                database,
+            });
+            let limit = replica.zip(grant.scope(peer, name));
             edge_rules(&mut rules).peers.extend(limit);
             databases.extend(*id);
         }

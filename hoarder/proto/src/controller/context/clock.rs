@@ -19,7 +19,7 @@ use crdt::limits::MAX_UINT;
 use crdt::mutation::Defect;
 use crdt::{Expiry, WallTime};
 use kvdb_proto::PeerId;
-use kvdb_proto::clock::internal::{Holdback, Offset, Resumed, SAVED_AGE, Terms};
+use kvdb_proto::clock::internal::{BootClockReading, Holdback, Offset, Resumed, SAVED_AGE, Terms};
 use kvdb_proto::limits::CLOCK_TOLERANCE_MS;
 
 use crate::Moment;
@@ -201,7 +201,7 @@ impl FleetClock {
         &mut self,
         wall_ms: u64,
         now: Moment,
-        by_boot_clock: impl FnOnce() -> Option<(WallTime, Moment)>,
+        by_boot_clock: impl FnOnce() -> Option<BootClockReading>,
     ) -> Duration {
         let system = offset(WallTime(wall_ms), now);
         let reading = SystemReading {
@@ -213,7 +213,7 @@ impl FleetClock {
         // A step back may hide a suspend. A monotonic clock that leaps looks like a long pause.
         if jump > micros(SUSPEND_THRESHOLD) || micros(now.saturating_sub(before.at)) > FAR {
             if let State::Agreed(time) | State::Measured(time) = self.state {
-                let measured = by_boot_clock().map(|(time, at)| offset(time, at));
+                let measured = by_boot_clock().map(|it| offset(it.time, it.at));
                 let suspended = measured.filter(|it| it - time > micros(SUSPEND_THRESHOLD));
                 self.state = State::Measured(suspended.unwrap_or(time));
             }

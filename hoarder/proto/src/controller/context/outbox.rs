@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crdt::DatabaseId;
 use kvdb_proto::PeerId;
+use kvdb_proto::replication::internal::MergedProposal;
 
 use crate::agreement::{Kind, Task};
 use crate::registry::Entries;
@@ -41,15 +42,6 @@ pub(crate) enum Rpc {
     Probe(Moment),
     /// An indirect probe, with the requester and its request id.
     ProbeFor(PeerId, u64),
-}
-
-/// A chosen proposal whose blocks a peer is known to have.
-#[derive(Debug)]
-pub(crate) struct MergedProposal {
-    pub(crate) peer: PeerId,
-    pub(crate) database: DatabaseId,
-    /// The proposal's last block.
-    pub(crate) last: crdt::Dot,
 }
 
 pub(crate) struct Outbox {

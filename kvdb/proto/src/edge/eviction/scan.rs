@@ -276,7 +276,8 @@ impl EvictionScan {
     /// The view cannot be read.
     pub fn run(
         &self,
-        (view, me): (&impl View, &[u8; 32]),
+        view: &impl View,
+        me: &[u8; 32],
         now: Option<Elapsed>,
         stored: u64,
     ) -> Result<Option<Evictor>, RebaseError> {

@@ -15,6 +15,7 @@ use crdt::{Block, DatabaseId};
 use libp2p_identity::PeerId;
 
 use crate::edge::scope::{EdgeRules, Scope};
+use crate::replication::PeerReplica;
 pub use gatekeeper::{Gatekeeper, Tier};
 use groups::{GroupRules, StreamNumber};
 use withheld::is_withheld;
@@ -213,7 +214,7 @@ impl Policy {
     /// values that no write has removed, so it sends neither the rows nor their digest to any peer.
     pub(crate) fn omits(&self, database: &DatabaseId) -> Option<crdt::internal::mirror::Omit> {
         let evicted = self.rules.edge.evicted.get(database).map(|it| it.horizon);
-        let omitted = self.rules.edge.omitted.get(database).map(|it| it.1);
+        let omitted = self.rules.edge.omitted.get(database).map(|it| it.horizon);
         Some(crdt::internal::mirror::Omit {
             expired_by: evicted.max(omitted)?,
             merged: evicted.is_some(),
@@ -222,7 +223,8 @@ impl Policy {
     }
 
     pub(crate) fn scope(&self, peer: &PeerId, database: &DatabaseId) -> Option<&Scope> {
-        self.rules.edge.peers.get(&(*peer, *database))
+        let (peer, database) = (*peer, *database);
+        self.rules.edge.peers.get(&PeerReplica { peer, database })
     }
 
     /// Whether the peer takes part in a database's gossip. Replicas do not, because subscriptions reveal every database.

@@ -7,6 +7,7 @@ use libp2p_identity::PeerId;
 
 use super::session::Session;
 use super::{Frame, Local, Moment, Output, Policy, SyncMachine};
+use crate::replication::internal::SessionProgress;
 use crate::replication::limits::{MAX_DROPPED_DATABASES, MAX_KNOWN_HOLDERS};
 
 /// A disconnected peer's progress in one database.
@@ -143,14 +144,14 @@ impl SyncMachine {
     }
 
     /// For each peer with a session, its durable version vector, and whether this node has caught up with it.
-    pub(crate) fn progress(
-        &self,
-        database: &DatabaseId,
-    ) -> BTreeMap<PeerId, (VersionVector, bool)> {
+    pub(crate) fn progress(&self, database: &DatabaseId) -> BTreeMap<PeerId, SessionProgress> {
         let ids = self.ranked_sessions(database).into_iter();
         ids.filter_map(|id| self.sessions.get(&id))
             .filter(|it| it.has_acknowledged || it.knows_progress())
-            .map(|it| (it.peer, (it.durable.entries.clone(), it.is_synced())))
+            .map(|it| {
+                let (durable, is_synced) = (it.durable.entries.clone(), it.is_synced());
+                (it.peer, SessionProgress { durable, is_synced })
+            })
             .collect()
     }
 

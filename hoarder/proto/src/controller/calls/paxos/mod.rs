@@ -10,11 +10,12 @@ use crdt::ballots::Ballot;
 use crdt::mutation::{Defect, Mutation, active};
 use crdt::{Block, DatabaseId, Dot};
 use kvdb_proto::PeerId;
+use kvdb_proto::replication::internal::MergedProposal;
 
 use crate::Moment;
 use crate::agreement::{DeciderBallot, Done, Kind, Outcome, Proposed};
 use crate::claims::Readiness;
-use crate::controller::context::{Context, MergedProposal};
+use crate::controller::context::Context;
 use crate::controller::holdings::{Databases, View};
 use crate::limits::SURVEY_DELAY;
 use crate::member::Commit;

@@ -9,12 +9,13 @@ use crdt::ballots::Ballot;
 use crdt::mutation::{Defect, Mutation, active};
 use crdt::{Block, DatabaseId, Dot};
 use kvdb_proto::PeerId;
+use kvdb_proto::replication::internal::MergedProposal;
 use sha2::{Digest as _, Sha256};
 use smallvec::SmallVec;
 
 use crate::agreement::{DeciderBallot, Kind, Outcome};
 use crate::claims::Readiness;
-use crate::controller::context::{CachedConfigurationId, Context, MergedProposal};
+use crate::controller::context::{CachedConfigurationId, Context};
 use crate::controller::holdings::{Databases, View};
 use crate::registry::{Holders, LINKS_LEVEL};
 use crate::wire::{Frame, Message, Vote};

@@ -1,5 +1,6 @@
 //! A model of the fleet's time: real clock machines under every short sequence of faults, of one member or of all at once.
 
+use kvdb_proto::clock::internal::BootClockReading;
 use kvdb_proto::clock::internal::{Anchor, NodeTime, Reading};
 
 use super::*;
@@ -107,7 +108,12 @@ impl Model {
         let Member {
             clock, time, saved, ..
         } = member;
-        clock.observe(reading.system.0, now, || Some((time.current(reading), now)));
+        clock.observe(reading.system.0, now, || {
+            Some(BootClockReading {
+                time: time.current(reading),
+                at: now,
+            })
+        });
         clock.review(census, now);
         if clock.is_agreed() {
             time.set(clock.time(now).reference, clock.terms(), reading);

@@ -227,8 +227,7 @@ impl Link {
         }
         if let Some(request) = self.pass.next_request(budget) {
             let view = self.view.view(&database).unwrap();
-            let frames =
-                respond((&view, &view.state().unwrap()), &request, budget, budget).unwrap();
+            let frames = respond(&view, &view.state().unwrap(), &request, budget, budget).unwrap();
             let id = SnapshotId { boot: 1, view: 1 };
             self.carry(database, CatchUpFrame::Ask(1, id, budget, request));
             for frame in frames {

@@ -146,7 +146,10 @@ impl World {
                     read_only: false,
                 },
             );
-            policy.rules.edge.peers.insert((peer, db), scope);
+            policy.rules.edge.peers.insert(
+                crate::replication::PeerReplica { peer, database: db },
+                scope,
+            );
         });
     }
 }
