@@ -75,6 +75,8 @@ pub struct Call {
     pub(crate) is_recorded: bool,
     /// While the call waits on this node for other holders: when to send the next progress notice to the members that forwarded it.
     waits: Option<Moment>,
+    /// When the call began to wait for the registry lease that it needs for its next route.
+    pub(crate) awaits_lease_since: Option<Moment>,
     /// The call's latest quorum check on this node.
     pub(crate) check: Option<Check>,
     /// The store's outcomes for the ops of a write.
@@ -221,6 +223,7 @@ impl Calls {
             needs_authorization: false,
             is_recorded: false,
             waits: None,
+            awaits_lease_since: None,
             check: None,
             outcomes: NOTHING,
             is_check_only: false,
@@ -303,6 +306,7 @@ impl Calls {
         if let Some(uses) = self.in_use.get_mut(&call.database) {
             uses.here = uses.here + usize::from(call.here) - usize::from(was_here);
         }
+        call.awaits_lease_since = None;
         call.unknown |= call.is_in_flight();
         call.waiting = match route {
             Route::Forward(peer) => {
@@ -345,6 +349,12 @@ impl Calls {
     pub fn waits(&mut self, number: u64, now: Moment) {
         if let Some(call) = self.open.get_mut(&number) {
             (call.waiting, call.waits) = (Waiting::Barrier, Some(now + UNDERWAY_INTERVAL));
+        }
+    }
+
+    pub(crate) fn await_lease(&mut self, number: u64, now: Moment) {
+        if let Some(call) = self.open.get_mut(&number) {
+            call.awaits_lease_since.get_or_insert(now);
         }
     }
 

@@ -229,6 +229,21 @@ fn put_that_its_first_attempt_confirms_late_undoes_no_later_update() {
 
 #[test]
 #[ignore = "slow"]
+fn agreed_writes_and_retries_succeed_when_a_round_trip_outlasts_the_registry_lease() {
+    let (mut fleet, links) = three_members();
+    for (from, to) in [(0, 1), (1, 0)] {
+        links.delay(from, to, Duration::from_millis(550));
+    }
+    let query = format!("?{REQUEST}&deadline_ms=20000");
+    fleet[0].confirm("/k", "x", &query);
+    fleet[2].kill();
+    fleet[1].confirm("/k", "x", &query);
+    swap(&fleet[0], "y");
+    assert_eq!(confirmed_read(&fleet[1], "/k").text(), "y");
+}
+
+#[test]
+#[ignore = "slow"]
 fn failed_put_that_has_expired_deletes_no_later_value() {
     let (fleet, links) = wait_for("a stranded put", || {
         let (fleet, links) = three_members();

@@ -92,6 +92,7 @@ impl Pipeline<'_> {
                 return self.end(group, Code::NotReady);
             }
             self.leases.renew(self.cx, now, now);
+            self.each(group, |it, call| it.state.calls.await_lease(call, now));
             return self.hold(group, now);
         } else if format_1::applies(self.cx, call) {
             let decider = self

@@ -213,12 +213,16 @@ impl Rules<'_> {
 
     /// Whether a local client's write must wait for a registry lease before it is forwarded, since the holder cannot check whether its
     /// credential was revoked. A member that reaches too few others for a lease does not wait.
+    ///
+    /// The lease must cover the start of the wait, not its end: over a link whose round trip exceeds the lease period, every lease has
+    /// expired by the time it arrives.
     pub(super) fn may_miss_revocation(&self, call: &Call, now: Moment) -> bool {
         let (cx, database) = (self.view.cx, &call.database);
         if !call.is_write() || !call.may_forward() || cx.registry.access().is_empty() {
             return false;
         }
-        !self.leases.covers(cx, database, now)
+        let since = call.awaits_lease_since.unwrap_or(now);
+        !self.leases.covers(cx, database, since)
             && Leases::can_grant(cx, database, |peer| cx.is_reachable(peer))
     }
 

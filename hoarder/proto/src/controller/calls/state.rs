@@ -159,6 +159,7 @@ impl CallState {
                 cx.impairments.is_empty()
                     && first.class().is_some()
                     && call.class() == first.class()
+                    && call.awaits_lease_since == first.awaits_lease_since
             }
         };
         let mut group = CallGroup::of(number, first);
