@@ -12,7 +12,6 @@ use kvdb_proto::engine::types::{WriteError, Written};
 use kvdb_proto::identity::peer_of;
 
 use crate::Input;
-use crate::member::Commit;
 use crate::wire::WireError;
 use crate::writes::refuse_malformed;
 
@@ -32,7 +31,7 @@ pub struct Task {
 pub(crate) enum Kind {
     /// Start a term with a ballot above this round.
     Promise(u64),
-    Propose(Term, Vec<Commit>),
+    Propose(Term, Vec<CallToPropose>),
     /// Vote for a proposal that is stored on this disk, unless the disk has a higher ballot.
     Vote {
         ballot: Ballot,
@@ -106,6 +105,14 @@ pub(crate) struct Proposed {
     pub(crate) responses: Vec<Input>,
 }
 
+/// A call's encoded write, on its way into a proposal.
+#[derive(Debug, Clone)]
+pub(crate) struct CallToPropose {
+    pub(crate) call: u64,
+    pub(crate) request: crdt::RequestId,
+    pub(crate) payload: Bytes,
+}
+
 /// A ballot, and the decider that it belongs to.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DeciderBallot {
@@ -144,9 +151,7 @@ impl Task {
     pub(crate) fn write_bytes(&self) -> Option<usize> {
         match &self.kind {
             Kind::Promise(_) | Kind::Vote { .. } => Some(0),
-            Kind::Propose(_, calls) => {
-                Some(calls.iter().map(|(_, _, payload)| payload.len()).sum())
-            }
+            Kind::Propose(_, calls) => Some(calls.iter().map(|it| it.payload.len()).sum()),
             Kind::Merge { blocks, .. } => Some(blocks.iter().map(|it| it.bytes().len()).sum()),
             Kind::Inspect | Kind::Survey | Kind::Lookup(_) => None,
         }
@@ -193,7 +198,12 @@ impl Task {
             }
             Kind::Propose(term, calls) => {
                 let mut writes = Vec::with_capacity(calls.len());
-                for (call, request, payload) in calls {
+                for CallToPropose {
+                    call,
+                    request,
+                    payload,
+                } in calls
+                {
                     match decode(*call, payload) {
                         Ok(ops) => {
                             let write = Write {

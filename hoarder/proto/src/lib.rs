@@ -122,11 +122,11 @@ pub mod internal {
         controller.next_merged()
     }
 
-    /// The calls that a task proposes.
-    pub fn proposed_calls(task: &Task) -> &[crate::member::Commit] {
+    /// The request id of a call, if the task proposes that call.
+    pub fn proposed_request(task: &Task, call: u64) -> Option<crdt::RequestId> {
         match &task.kind {
-            Kind::Propose(_, calls) => calls,
-            _ => &[],
+            Kind::Propose(_, calls) => calls.iter().find(|it| it.call == call).map(|it| it.request),
+            _ => None,
         }
     }
 

@@ -11,8 +11,8 @@ use crdt::{
 };
 use hoarder_proto::agreement::Task;
 use hoarder_proto::internal::{
-    COMMIT_DURABILITY, CommitMode, answer_commit, decode_commit, proposed_calls, refuse_malformed,
-    run_task, write_bytes,
+    COMMIT_DURABILITY, CommitMode, answer_commit, decode_commit, proposed_request,
+    refuse_malformed, run_task, write_bytes,
 };
 use hoarder_proto::member::{self, Commit};
 use hoarder_proto::registry::registry_id;
@@ -170,9 +170,8 @@ impl World {
         let mut delivery = None;
         if let Some(plan) = &mut plan {
             for (call, result) in std::mem::take(&mut plan.results) {
-                if let Some((_, request, _)) = proposed_calls(&task).iter().find(|it| it.0 == call)
-                {
-                    let response = self.answer(id, database, call, *request, &result);
+                if let Some(request) = proposed_request(&task, call) {
+                    let response = self.answer(id, database, call, request, &result);
                     plan.responses.push(response);
                 }
             }

@@ -20,7 +20,7 @@ use super::paxos::{Paxos, ReleasedCall};
 use super::quorum::{Need, Verdict};
 use super::rules::{Admission, Rules};
 use super::state::{CallGroup, CallState, Inspecting, InspectingCall, Phase};
-use crate::agreement::Kind;
+use crate::agreement::{CallToPropose, Kind};
 use crate::barrier::Durability;
 use crate::claims::{Holding, Readiness};
 use crate::controller::context::{Context, Leases};
@@ -319,7 +319,11 @@ impl Pipeline<'_> {
                 return self.confirmer().finish_empty(number, Code::NotReady);
             }
             Operation::Write { payload, .. } if self.rules().needs_agreement(call) => {
-                let write = (number, call.request, payload.clone());
+                let write = CallToPropose {
+                    call: number,
+                    request: call.request,
+                    payload: payload.clone(),
+                };
                 self.state.read_leases.wrote(database, None, now);
                 self.state.calls.wait(number, Waiting::Term, now);
                 return self.paxos(|it| it.propose(database, write));

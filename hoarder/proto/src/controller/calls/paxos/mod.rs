@@ -13,12 +13,11 @@ use kvdb_proto::PeerId;
 use kvdb_proto::replication::internal::MergedProposal;
 
 use crate::Moment;
-use crate::agreement::{DeciderBallot, Done, Kind, Outcome, Proposed};
+use crate::agreement::{CallToPropose, DeciderBallot, Done, Kind, Outcome, Proposed};
 use crate::claims::Readiness;
 use crate::controller::context::Context;
 use crate::controller::holdings::{Databases, View};
 use crate::limits::SURVEY_DELAY;
-use crate::member::Commit;
 use crate::registry::LINKS_LEVEL;
 use crate::routing::Calls;
 use crate::wire::{Message, Report};
@@ -86,8 +85,8 @@ impl Paxos<'_> {
     }
 
     /// Queues a call for the next proposal, and takes over first if necessary.
-    pub(super) fn propose(&mut self, database: DatabaseId, write: Commit) {
-        let (call, ..) = write;
+    pub(super) fn propose(&mut self, database: DatabaseId, write: CallToPropose) {
+        let call = write.call;
         self.review(database);
         if !self.is_ready(&database) {
             return self.release(call, true);

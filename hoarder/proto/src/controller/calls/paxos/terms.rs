@@ -8,10 +8,9 @@ use kvdb_proto::PeerId;
 
 use super::votes::{ConfigurationId, Polls};
 use crate::Moment;
-use crate::agreement::{Kind, Outcome, Proposed};
+use crate::agreement::{CallToPropose, Kind, Outcome, Proposed};
 use crate::controller::context::Context;
 use crate::limits::{CHECK_RETRY, MAX_GROUP_BYTES, MAX_GROUP_WRITES};
-use crate::member::Commit;
 use crate::routing::{Calls, Waiting};
 use crate::wire::{Report, Vote};
 
@@ -22,9 +21,9 @@ pub(super) struct Term {
     /// `None` until the promise is written.
     identity: Option<ballots::Term>,
     phase: Phase,
-    queue: VecDeque<Commit>,
+    queue: VecDeque<CallToPropose>,
     /// The calls of the proposal in progress.
-    batch: Vec<Commit>,
+    batch: Vec<CallToPropose>,
     /// A proposal is due even without calls, to replace those of earlier terms.
     owes_proposal: bool,
     asked: Moment,
@@ -76,7 +75,7 @@ impl Term {
         matches!(self.phase, Phase::Writing(id) if id == task)
     }
 
-    pub(super) fn enqueue(&mut self, write: Commit) {
+    pub(super) fn enqueue(&mut self, write: CallToPropose) {
         self.queue.push_back(write);
     }
 
@@ -170,18 +169,19 @@ impl Term {
                 chosen = Some(proposed);
             }
         }
-        self.batch.retain(|(call, ..)| calls.get(*call).is_some());
-        let mut bytes: usize = self.batch.iter().map(|(_, _, payload)| payload.len()).sum();
+        self.batch.retain(|it| calls.get(it.call).is_some());
+        let mut bytes: usize = self.batch.iter().map(|it| it.payload.len()).sum();
         while self.batch.len() < MAX_GROUP_WRITES
             && bytes < MAX_GROUP_BYTES
-            && let Some((call, request, payload)) = self.queue.pop_front()
+            && let Some(write) = self.queue.pop_front()
         {
+            let call = write.call;
             // A call that is past its deadline is not proposed; the next tick fails it.
             let is_timely = calls.get(call).is_some_and(|it| cx.last <= it.deadline);
             if is_timely && calls.wake(call, Waiting::Term) {
                 calls.wait(call, Waiting::Verdict, cx.last);
-                bytes += payload.len();
-                self.batch.push((call, request, payload));
+                bytes += write.payload.len();
+                self.batch.push(write);
             }
         }
         if self.owes_proposal || !self.batch.is_empty() {
@@ -193,9 +193,6 @@ impl Term {
 
     /// Ends the term, and returns its calls.
     pub(super) fn end(self) -> impl Iterator<Item = u64> {
-        self.batch
-            .into_iter()
-            .chain(self.queue)
-            .map(|(call, ..)| call)
+        self.batch.into_iter().chain(self.queue).map(|it| it.call)
     }
 }
