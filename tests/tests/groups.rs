@@ -225,12 +225,13 @@ fn five_peers_go_through_every_step_while_one_is_away() {
 
     // Restrictions reach the nodes that were away.
     wait_synced(&[&b, &c, &d, &e]);
-    let list = ok(&b, "subscribers notes");
+    // A link shows `differs` while a change of the subscribers, such as c's return, is on its way.
+    let list = wait_for("the reader's line", || {
+        let list = ok(&b, "subscribers notes");
+        let line = "right=read state=active link=connected lacks_blocks=0 name=e";
+        list.contains(line).then(|| list.clone()).ok_or(list)
+    });
     assert_eq!(list.lines().count(), 5, "{list}");
-    assert!(
-        list.contains("right=read state=active link=connected lacks_blocks=0 name=e"),
-        "{list}"
-    );
     let early = ok(&c, "share notes");
     d.kill();
     let (code, _, note) = run_with(&b, "subscribers notes --read-only d", "");
