@@ -353,11 +353,6 @@ impl Controller {
         self.cx.replicas_read_links && self.cx.supports(crate::registry::LINKS_LEVEL)
     }
 
-    /// See [`super::context::Context::has_all_attempts`].
-    pub(crate) fn has_all_attempts(&self, database: &DatabaseId, block: Dot) -> bool {
-        self.cx.has_all_attempts(database, block, None)
-    }
-
     /// The newest version of the rule for ordering a key's writes that every member supports.
     pub(crate) fn order_version(&self) -> OrderVersion {
         if self.cx.supports(crate::registry::ORDER_LEVEL) {

@@ -343,7 +343,7 @@ impl<H: Clone> Callers<'_, H> {
     }
 
     /// Turns a plain write that has found an earlier attempt of its request into a call for agreement, and returns whether it did. A third
-    /// attempt may be stranded at another holder, so the holders must settle the request before the caller sees success.
+    /// attempt may be stranded at another holder, or be in a backup, so the holders must settle the request before the caller sees success.
     fn needs_settlement(&self, caller: &mut Caller, answer: &Answer) -> bool {
         let (controller, operation) = (&self.0.controller, &mut caller.call.operation);
         let is_plain =
@@ -354,9 +354,7 @@ impl<H: Clone> Callers<'_, H> {
         if !is_plain(operation)
             || !is_repeated(&answer.payload)
             || controller.order_version() == OrderVersion::V1
-            || answer
-                .dot
-                .is_none_or(|it| controller.has_all_attempts(&database, it))
+            || answer.dot.is_none()
         {
             return false;
         }

@@ -95,10 +95,6 @@ impl Confirmer<'_> {
         attempt: Dot,
         outcomes: Bytes,
     ) {
-        // With these reports, later retries need no settlement while all members are up.
-        if let Some(call) = self.state.calls.get(number) {
-            self.cx.ask_for_copies(call.database);
-        }
         self.await_blocks(number, merged, None, Some(attempt), outcomes);
     }
 
