@@ -27,6 +27,7 @@ pub mod internal {
     pub use crate::edge::reissue::manifest::{
         Fate, ListedOriginal, Manifest, Manifests, encloses, greatest,
     };
+    pub use crate::fleet::late::LateAttempts;
     pub use crate::fleet::role::Role;
     pub use crate::fleet::settlement::{plain_batch_id, retried_id, settled_id};
     pub use crate::interface::buffers::Buffers;
@@ -36,7 +37,7 @@ pub mod internal {
     };
     pub use crate::merge::inheritance::{keeps_expiry_of, updates_id};
     pub use crate::merge::replica::{
-        Site, end_writers, handle_writes, rewrite_rows, set_omitted, set_site,
+        Site, end_writers, handle_writes, late_attempts, rewrite_rows, set_omitted, set_site,
     };
     pub use crate::merge::switch::{built_vv, is_in_place, join_mirror, switch_steps};
     pub use crate::snapshot::purpose::{is_rebase, rebase_head};

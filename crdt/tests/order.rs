@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use crdt::internal::{
     Action, Lifetime, OrderVersion, Origin, QueuedWrite, Write, WriteOp, handle_writes,
+    late_attempts,
 };
 use crdt::testing::FakeSigner;
 use crdt::{
@@ -723,6 +724,25 @@ fn a_settled_attempt_stays_if_it_has_superseded_its_replacement() {
     let (mut fleet, _) = after_settlement(&[(0, 1), (0, 2), (2, 2), (2, 1)], u64::MAX);
     fleet.settle();
     assert_eq!(fleet.nodes[0].get(KEY).unwrap(), [1][..]);
+}
+
+#[test]
+fn a_late_attempt_is_reported_only_if_it_changes_the_value() {
+    let reported = |puts: &[(usize, u8)]| {
+        let (mut fleet, _) = after_settlement(puts, u64::MAX);
+        let other_key = WriteOp {
+            key: key("/other"),
+            ..put(9, u64::MAX)
+        };
+        fleet.commit(1, write(9, other_key, Origin::Checked(WallTime(fleet.now))));
+        fleet.pull(1, 2);
+        late_attempts(&fleet.nodes[1].replica).keys.clone()
+    };
+    assert_eq!(reported(&[(0, 1), (0, 2), (2, 2), (2, 1)]), [key(KEY)]);
+    // The attempt replaces only its twin.
+    assert!(reported(&[(0, 1), (2, 1)]).is_empty());
+    // The settlement removes the attempt.
+    assert!(reported(&[(0, 1), (0, 2), (2, 1)]).is_empty());
 }
 
 #[test]

@@ -3,6 +3,7 @@
 
 pub(crate) mod duplicates;
 pub(crate) mod ended;
+pub(crate) mod late;
 pub(crate) mod precedence;
 pub(crate) mod role;
 pub(crate) mod settlement;

@@ -16,6 +16,7 @@ use crate::data::sign::Signer;
 use crate::edge::omitted::Omitted;
 use crate::edge::reissue::Reissues;
 use crate::fleet::duplicates::Duplicates;
+use crate::fleet::late::LateAttempts;
 use crate::fleet::precedence::Precedence;
 use crate::interface::buffers::Buffers;
 use crate::interface::effect::Effect;
@@ -79,6 +80,7 @@ pub struct Replica {
     duplicates: Duplicates,
     inheritance: Inheritance,
     precedence: Precedence,
+    late: LateAttempts,
     pub(crate) reissues: Reissues,
     hashes: ValueHashes,
 }
@@ -107,6 +109,7 @@ impl Replica {
             duplicates: Duplicates::default(),
             inheritance: Inheritance::default(),
             precedence: Precedence::new(state.meta.clock),
+            late: LateAttempts::default(),
             reissues: Reissues::default(),
             hashes: ValueHashes::default(),
         }
@@ -367,6 +370,12 @@ pub type Site = std::sync::Arc<BTreeSet<[u8; 32]>>;
 /// would reissue those attempts without their request ids.
 pub fn set_site(replica: &mut Replica, site: Option<Site>) {
     replica.site = site;
+}
+
+/// The late attempts of retried puts that have changed a value at this holder.
+#[must_use]
+pub fn late_attempts(replica: &Replica) -> &LateAttempts {
+    &replica.late
 }
 
 /// Makes the next local write draw a new writer id, if the current one is among these.

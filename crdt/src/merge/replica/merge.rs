@@ -242,6 +242,10 @@ impl<V: View> Merger<'_, V> {
             self.view,
             self.turn,
         )?;
+        if self.replica.removes_all_duplicates && stamp < self.replica.clock.last() {
+            let (late, now) = (&mut self.replica.late, self.replica.now);
+            late.observe(block, &twins, now, self.view, self.turn)?;
+        }
         let replaced = self.apply(block, !twins.is_empty())?;
         self.replica.meta.revision +=
             1 + u64::from(active(Mutation::LogSkips) && self.replica.meta.revision == 20);

@@ -159,4 +159,6 @@ reasons! {
     ReplicaStuck = "replica_stuck", Warning, after 0 s;
     /// A read or a verification has found corruption in this node's copy of a database.
     DatabaseCorrupt = "database_corrupt", Critical, after 0 s;
+    /// An attempt of a retried put has reached this holder late, and has changed a key's value.
+    LateAttempt = "late_attempt", Warning, after 0 s;
 }

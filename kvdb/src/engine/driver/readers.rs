@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use crdt::internal::late_attempts;
 use crdt::{DatabaseId, Store};
 use kvdb_proto::engine::machine::{Engine, TurnOutcome, whole_vv};
 use kvdb_proto::engine::types::SnapshotOutcome;
@@ -48,6 +49,9 @@ impl OpenDatabases {
             let database = &advance.database;
             if let Some(shared) = self.get(database) {
                 let stats = stats(engine, database);
+                if stats.late_attempts > 0 {
+                    log_late_attempts(engine, database, &shared);
+                }
                 if advance.switched {
                     shared.reset(whole_vv(engine, database), stats);
                 } else {
@@ -87,6 +91,21 @@ impl OpenDatabases {
     }
 }
 
+/// Logs the keys that late attempts have changed since `shared` was last updated. The health condition names no keys, because it needs no
+/// right to read them.
+fn log_late_attempts<S: Store>(engine: &Engine<S>, database: &DatabaseId, shared: &Shared) {
+    let Some(late) = engine.replica(database).map(late_attempts) else {
+        return;
+    };
+    let count = late.count.saturating_sub(shared.stats().late_attempts);
+    if count > 0 {
+        let keys: Vec<_> = (0..count).zip(&late.keys).map(|(_, key)| key).collect();
+        let name = shared.name.get();
+        let database = name.map_or_else(|| database.to_string(), ToString::to_string);
+        tracing::warn!(%database, count, ?keys, "a late attempt of a retried put has changed values");
+    }
+}
+
 pub(super) fn stats<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> ReplicaStats {
     engine
         .replica(database)
@@ -98,5 +117,7 @@ pub(super) fn stats<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> Repl
             conflicts: replica.conflicts(),
             ahead_blocks: replica.ahead().0,
             ahead_writer: replica.ahead().1,
+            late_attempts: late_attempts(replica).count,
+            last_late_attempt: late_attempts(replica).last,
         })
 }
