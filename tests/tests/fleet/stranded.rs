@@ -1,7 +1,7 @@
 //! Writes that pass their quorum check, and then reach only one holder until its links return.
 
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use harness::http::Response;
 use harness::{Links, Node, http, key_path, wait_for, wait_ok};
@@ -133,6 +133,52 @@ fn stranded_attempt_of_a_confirmed_put_leaves_the_key_absent() {
     confirm_retry(&fleet[2]);
     assert_eq!(confirmed_read(&fleet[2], "/k").status, 404);
     assert_ends_with(&fleet, &links, None);
+    for node in &fleet.nodes {
+        assert!(!node.log().contains("late attempt"));
+    }
+}
+
+/// Lets member 0 lose its disk with the stranded attempt, confirms the retry, runs `then`, and restores the member's old data.
+fn retry_around_a_restore(fleet: &mut DemoFleet, links: &Links, then: impl FnOnce(&Node)) {
+    let names = ["store", "fleet.state"];
+    let live = names.map(|name| fleet[0].path("data").join(name));
+    let [backup, newer] = ["backup", "newer"].map(|to| {
+        fs::create_dir(fleet[0].path(to)).unwrap();
+        names.map(|name| fleet[0].path(to).join(name))
+    });
+    let move_all = |from: &[_; 2], to: &[_; 2]| {
+        std::iter::zip(from, to).for_each(|(from, to)| fs::rename(from, to).unwrap());
+    };
+    fleet[0].kill();
+    move_all(&live, &backup);
+    links.heal();
+    fleet[0].spawn();
+    for node in fleet.nodes.iter().chain(&fleet.nodes) {
+        node.confirm("/exchanged", "", "?durability=require(3)");
+    }
+    confirm_retry(&fleet[2]);
+    then(&fleet[2]);
+    fleet[0].kill();
+    move_all(&live, &newer);
+    move_all(&backup, &live);
+    fleet[0].spawn();
+}
+
+#[test]
+#[ignore = "slow"]
+fn attempt_in_a_restored_backup_undoes_no_later_update() {
+    let (mut fleet, links) = two_attempts(put_and_delete);
+    retry_around_a_restore(&mut fleet, &links, |node| swap(node, "z"));
+    assert_ends_with(&fleet, &links, Some("z"));
+}
+
+#[test]
+#[ignore = "slow"]
+fn attempt_in_a_restored_backup_that_replaces_a_value_is_reported() {
+    let (mut fleet, links) = two_attempts(|node| drop(node.confirm("/k", "y", "")));
+    retry_around_a_restore(&mut fleet, &links, |_| ());
+    fleet[2].wait_condition("late_attempt");
+    fleet[2].wait_log(r#"database=demo count=1 keys=["/k"]"#);
 }
 
 #[test]
