@@ -728,21 +728,27 @@ fn a_settled_attempt_stays_if_it_has_superseded_its_replacement() {
 
 #[test]
 fn a_late_attempt_is_reported_only_if_it_changes_the_value() {
-    let reported = |puts: &[(usize, u8)]| {
+    let is_reported = |puts: &[(usize, u8)], receiver: u8, expiry: u64| {
         let (mut fleet, _) = after_settlement(puts, u64::MAX);
-        let other_key = WriteOp {
-            key: key("/other"),
-            ..put(9, u64::MAX)
-        };
-        fleet.commit(1, write(9, other_key, Origin::Checked(WallTime(fleet.now))));
-        fleet.pull(1, 2);
-        late_attempts(&fleet.nodes[1].replica).keys.clone()
+        fleet.nodes[0] = holder(receiver);
+        fleet.pull(0, 1);
+        fleet.advance(10);
+        let checked = Origin::Checked(WallTime(fleet.now));
+        fleet.commit(2, write(1, put(1, expiry), checked));
+        fleet.advance(10);
+        fleet.pull(0, 2);
+        late_attempts(&fleet.nodes[0].replica).last.is_some()
     };
-    assert_eq!(reported(&[(0, 1), (0, 2), (2, 2), (2, 1)]), [key(KEY)]);
+    let overwritten = [(0, 1), (0, 2), (2, 2)];
+    assert!(is_reported(&overwritten, 1, u64::MAX));
+    // The attempt has expired, and takes the value with it.
+    assert!(is_reported(&overwritten, 1, START + 55));
+    // Holder 100 signs the model's writes, and its own attempt may have reached no other disk.
+    assert!(!is_reported(&overwritten, 100, u64::MAX));
     // The attempt replaces only its twin.
-    assert!(reported(&[(0, 1), (2, 1)]).is_empty());
+    assert!(!is_reported(&[(0, 1)], 1, u64::MAX));
     // The settlement removes the attempt.
-    assert!(reported(&[(0, 1), (0, 2), (2, 1)]).is_empty());
+    assert!(!is_reported(&[(0, 1), (0, 2)], 1, u64::MAX));
 }
 
 #[test]

@@ -1,78 +1,89 @@
 //! Reports the late attempts of retried puts that change a key's value.
 //!
-//! A [settlement](crate::fleet::settlement) keeps such an attempt from undoing later writes, but only if a member saw a reason for
-//! one. It sees none if two attempts run at once, or if the other attempt is in a backup. A holder cannot tell whether the client
-//! was told of a success, so it keeps the attempt, and the operator gets a warning.
+//! A [settlement](crate::fleet::settlement) keeps such an attempt from undoing later writes, but not if two attempts run at once, and
+//! not always if the other attempt is in a backup. A holder cannot tell whether the client was told of a success, so it keeps the
+//! attempt, and the operator gets a warning.
 //!
-//! **The rule.** An attempt is reported if it arrives after a lower attempt of its request and after a block with a higher stamp, and
-//! becomes the value of a key whose value was not that lower attempt. Merging never depends on the result.
+//! **The rule.** A holder reports an attempt if it already has a lower attempt from another holder, and the new one replaces a value
+//! other than that attempt, or restores a deleted key. The lower attempt was then on two disks, so it may have been confirmed.
+//! Merging never depends on the result.
 
-use std::collections::VecDeque;
+use std::collections::BTreeSet;
 
 use crate::data::touch::Kind;
 use crate::data::{Block, Dot, Key, WallTime};
 use crate::interface::records::{Rank, Twin};
 use crate::interface::{Turn, View};
 
-const MAX_KEYS: usize = 16;
-
-/// A put that is reported unless its turn removes it.
+/// A late attempt's put, whose effect is known only after the turn's removals.
 #[derive(Debug)]
 struct Candidate {
     key: Key,
     dot: Dot,
+    /// The key's winner before the attempt was merged.
+    before: Option<Dot>,
 }
 
 /// The late attempts that have changed a value since the replica was resumed.
 #[derive(Debug, Default)]
 pub struct LateAttempts {
-    /// The number of changed values.
-    pub count: u64,
-    /// When the last one was merged.
+    /// The number of turns in which that happened.
+    pub turns: u64,
+    /// The time of the last such turn.
     pub last: Option<WallTime>,
-    /// The keys of the last few, newest first.
-    pub keys: VecDeque<Key>,
+    /// The keys that the last finished turn has changed in this way.
+    pub keys: BTreeSet<Key>,
+    /// The same for the current turn.
+    found: BTreeSet<Key>,
     candidates: Vec<Candidate>,
 }
 
 impl LateAttempts {
-    /// Examines a block that arrives after one with a higher stamp, before its ops are applied.
+    /// Examines a block before its ops are applied. `twin` is an attempt from another holder.
     pub(crate) fn observe<V: View>(
         &mut self,
         block: &Block,
-        twins: &[Twin<'_>],
+        twin: &Twin<'_>,
         now: WallTime,
         view: &V,
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
-        let rank = Rank::of_block(block);
-        for twin in twins.iter().filter(|it| it.record.rank() < rank) {
-            let ops = (twin.ops.iter()).filter_map(|at| block.ops().get(*at as usize));
-            for op in ops.filter(|it| it.kind() == Kind::Put) {
-                if winner(&op.key, now, view, turn)? != Some(twin.record.dot) {
-                    let (key, dot) = (op.key.clone(), block.dot());
-                    self.candidates.push(Candidate { key, dot });
-                }
+        if twin.record.rank() > Rank::of_block(block) {
+            return Ok(());
+        }
+        let ops = (twin.ops.iter()).filter_map(|at| block.ops().get(*at as usize));
+        for op in ops.filter(|it| it.kind() == Kind::Put) {
+            let before = winner(&op.key, now, view, turn)?;
+            if before != Some(twin.record.dot) {
+                let (key, dot) = (op.key.clone(), block.dot());
+                self.candidates.push(Candidate { key, dot, before });
             }
         }
         Ok(())
     }
 
-    /// Reports the candidates that are still their keys' values. Call it after the turn's removals.
-    pub(crate) fn report<V: View>(
+    /// Finds the candidates that have changed their keys. Call it after the removal of surplus and overwritten values.
+    pub(crate) fn judge<V: View>(
         &mut self,
         now: WallTime,
         view: &V,
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
-        for Candidate { key, dot } in std::mem::take(&mut self.candidates) {
-            if winner(&key, now, view, turn)? == Some(dot) {
-                (self.count, self.last) = (self.count + 1, Some(now));
-                self.keys.push_front(key);
-                self.keys.truncate(MAX_KEYS);
+        for Candidate { key, dot, before } in std::mem::take(&mut self.candidates) {
+            let after = winner(&key, now, view, turn)?;
+            // An attempt that has expired leaves the key without a value.
+            if after != before && after.is_none_or(|it| it == dot) {
+                self.found.insert(key);
             }
         }
         Ok(())
+    }
+
+    pub(crate) fn finish_turn(&mut self, now: WallTime) {
+        self.keys = std::mem::take(&mut self.found);
+        if !self.keys.is_empty() {
+            (self.turns, self.last) = (self.turns + 1, Some(now));
+        }
     }
 }
 

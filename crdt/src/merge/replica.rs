@@ -146,6 +146,7 @@ impl Replica {
 
     pub(crate) fn finish_with(&mut self, turn: Turn, spare: &mut Buffers) -> Step {
         self.meta.clock = self.clock.last();
+        self.late.finish_turn(self.now);
         let step = Step::new(self.database, turn, &self.heads, self.meta, spare);
         self.meta = step.meta();
         step

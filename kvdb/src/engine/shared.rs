@@ -30,9 +30,9 @@ pub(crate) struct ReplicaStats {
     pub ahead_blocks: u64,
     /// The writer of the latest of those blocks.
     pub ahead_writer: Option<ReplicaId>,
-    /// The number of values that late attempts of retried puts have changed.
-    pub late_attempts: u64,
-    /// When the last of those attempts was merged.
+    /// The number of turns in which late attempts of retried puts have changed values.
+    pub late_attempt_turns: u64,
+    /// The time of the last such turn.
     pub last_late_attempt: Option<WallTime>,
 }
 

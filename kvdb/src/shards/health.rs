@@ -216,7 +216,7 @@ impl Shards {
                 sample.findings.add(Reason::LateAttempt, || {
                     let message = format!(
                         "in database {name}, a late attempt of a retried put may have replaced a newer write; \
-                         search this node's log for \"late attempt\", and check those keys with `kvdb history`"
+                         search this node's log for \"late attempt\", check those keys, and write the wrong ones again"
                     );
                     (Subject::database(name), message)
                 });

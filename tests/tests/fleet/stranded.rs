@@ -178,7 +178,7 @@ fn attempt_in_a_restored_backup_that_replaces_a_value_is_reported() {
     let (mut fleet, links) = two_attempts(|node| drop(node.confirm("/k", "y", "")));
     retry_around_a_restore(&mut fleet, &links, |_| ());
     fleet[2].wait_condition("late_attempt");
-    fleet[2].wait_log(r#"database=demo count=1 keys=["/k"]"#);
+    fleet[2].wait_log(r#"database=demo key="/k""#);
 }
 
 #[test]

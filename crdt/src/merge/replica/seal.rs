@@ -438,7 +438,7 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             .precedence
             .find_overwritten(self.view, self.turn)?;
         self.remove_found()?;
-        (self.replica.late).report(self.env.now, self.view, self.turn)?;
+        (self.replica.late).judge(self.env.now, self.view, self.turn)?;
         self.reconcile()
     }
 

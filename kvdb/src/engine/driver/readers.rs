@@ -49,7 +49,7 @@ impl OpenDatabases {
             let database = &advance.database;
             if let Some(shared) = self.get(database) {
                 let stats = stats(engine, database);
-                if stats.late_attempts > 0 {
+                if stats.late_attempt_turns > 0 {
                     log_late_attempts(engine, database, &shared);
                 }
                 if advance.switched {
@@ -97,12 +97,13 @@ fn log_late_attempts<S: Store>(engine: &Engine<S>, database: &DatabaseId, shared
     let Some(late) = engine.replica(database).map(late_attempts) else {
         return;
     };
-    let count = late.count.saturating_sub(shared.stats().late_attempts);
-    if count > 0 {
-        let keys: Vec<_> = (0..count).zip(&late.keys).map(|(_, key)| key).collect();
-        let name = shared.name.get();
-        let database = name.map_or_else(|| database.to_string(), ToString::to_string);
-        tracing::warn!(%database, count, ?keys, "a late attempt of a retried put has changed values");
+    if late.turns == shared.stats().late_attempt_turns {
+        return;
+    }
+    let name = shared.name.get();
+    let database = name.map_or_else(|| database.to_string(), ToString::to_string);
+    for key in &late.keys {
+        tracing::warn!(%database, ?key, "a late attempt of a retried put has changed a value");
     }
 }
 
@@ -117,7 +118,7 @@ pub(super) fn stats<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> Repl
             conflicts: replica.conflicts(),
             ahead_blocks: replica.ahead().0,
             ahead_writer: replica.ahead().1,
-            late_attempts: late_attempts(replica).count,
+            late_attempt_turns: late_attempts(replica).turns,
             last_late_attempt: late_attempts(replica).last,
         })
 }
