@@ -149,7 +149,7 @@ enum Standing {
     Final,
     /// No harm while the key stays as it is: the put has expired, or an agreed write has [ended](crate::fleet::ended) it.
     Ended,
-    /// It could restore a deleted key. The settlement therefore includes an agreed delete.
+    /// It could restore a key that has no siblings. The settlement therefore includes an agreed delete.
     Absent,
     /// It could outrank the plain put that has replaced the recorded attempt. It cannot have superseded that put, since a holder
     /// that has both commits no other attempt. The settlement therefore tells the holders to remove it.
@@ -201,13 +201,11 @@ impl Retry<'_> {
     ) -> Result<Standing, V::Error> {
         let row = turn.row(view, self.key)?.row.clone();
         let has_attempt = row.dots().any(|it| it == self.attempt);
-        let Some(value) = row.winner(now) else {
-            // An expired attempt stays, since an absent edge replica may have renewed it.
-            return Ok(if has_attempt {
-                Standing::Ended
-            } else {
-                Standing::Absent
-            });
+        // An expired value still counts, since an absent edge replica may have renewed it.
+        let value = match (row.winner(now), row.siblings().first()) {
+            (None, None) => return Ok(Standing::Absent),
+            (None, Some(_)) if has_attempt => return Ok(Standing::Ended),
+            (Some(value), _) | (None, Some(value)) => value,
         };
         if value.dot == self.attempt {
             return Ok(Standing::Final);

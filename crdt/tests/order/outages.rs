@@ -121,10 +121,7 @@ impl Outages {
         let at = self.check();
         let (start, request) = (self.fleet.now, self.fleet.history.len());
         let request = u8::try_from(request).unwrap();
-        let (winner, expiry) = (
-            self.fleet.winner(at, start),
-            distant_expiry(&mut self.fleet),
-        );
+        let (winner, expiry) = (self.fleet.winner(at, start), random_expiry(&mut self.fleet));
         let (version, value) = (winner.map(|it| it.1), Some((request, expiry)));
         let found = Some((winner.map(|it| it.0), start));
         let (found, leaves) = match kind {
@@ -248,9 +245,11 @@ impl Outages {
     }
 }
 
-fn distant_expiry(fleet: &mut Fleet) -> u64 {
-    match fleet.random.below(4) {
+/// The expiry of another client's value: after the history, within the next calls, or never.
+fn random_expiry(fleet: &mut Fleet) -> u64 {
+    match fleet.random.below(5) {
         0 => fleet.now + HOUR,
+        1 => fleet.now + 4 + fleet.random.below(12) as u64,
         _ => u64::MAX,
     }
 }
@@ -281,30 +280,37 @@ fn a_confirmed_put_never_takes_effect_again() {
 }
 
 /// Puts race within the same milliseconds, are committed at several holders, and are settled at any time.
+///
+/// Some expire at once. The key is read as of the start, since an absent edge replica may have renewed those.
 #[test]
 fn settlements_of_racing_puts_never_lose_the_key() {
     for seed in 0..histories() {
         let mut fleet = Fleet::new(seed);
         let has_twins = seed % 2 == 0;
-        for step in 0..14 {
+        let expiring_percent = if seed % 4 == 1 { 80 } else { 0 };
+        let mut puts = Vec::new();
+        for step in 0..24 {
             let (at, ms) = (fleet.random.below(3), fleet.random.below(3) / 2);
             let other = fleet.other(at);
             let earlier = u8::try_from(fleet.random.below(usize::from(step) + 1)).unwrap();
             let checked = Origin::Checked(WallTime(fleet.now));
+            let expiry = (fleet.random.below(100) < expiring_percent).then_some(fleet.now + 1);
+            puts.push(put(step, expiry.unwrap_or(u64::MAX)));
+            let op = |request| puts[usize::from(request)].clone();
             let is_recorded = |fleet: &Fleet| {
                 let view = fleet.nodes[at].store.view(&database()).unwrap();
                 view.request(&RequestId([earlier; 16])).unwrap().is_some()
             };
             match fleet.random.below(6) {
-                0 | 1 => drop(fleet.commit(at, write(step, put(step, u64::MAX), checked))),
+                0 | 1 => drop(fleet.commit(at, write(step, op(step), checked))),
                 2 if has_twins => {
-                    fleet.commit(at, write(earlier, put(earlier, u64::MAX), checked));
+                    fleet.commit(at, write(earlier, op(earlier), checked));
                 }
                 3 | 4 if is_recorded(&fleet) => {
                     fleet.pull(at, fleet.decider);
                     fleet.decider = at;
                     let before = fleet.winner(at, START);
-                    let blocks = sealed(&fleet.propose(at, earlier, put(earlier, u64::MAX)));
+                    let blocks = sealed(&fleet.propose(at, earlier, op(earlier)));
                     fleet.nodes[at].deliver(blocks, 1);
                     let after = fleet.winner(at, START);
                     assert_eq!(before.is_some(), after.is_some(), "seed {seed}");
