@@ -202,7 +202,7 @@ impl Node {
     }
 
     pub fn freeze(&self) {
-        self.signal(Signal::STOP);
+        self.process.as_ref().expect("the node runs").freeze();
     }
 
     pub fn resume(&self) {

@@ -45,7 +45,6 @@ fn paused_member_refuses_changes_only_once_the_fleet_has_another() {
     fleet[0].confirm("/k", "v", "");
     let put_during_pause = |node: &Node, seconds| {
         node.freeze();
-        std::thread::sleep(Duration::from_millis(100));
         let put = send(node, "PUT", &key_path("/k"));
         std::thread::sleep(Duration::from_secs(seconds));
         node.resume();
@@ -69,8 +68,6 @@ fn late_prefix_deletion_spares_the_keys_written_after_it_failed() {
     let fleet = fleet();
     fleet[1].import("/p", 0, 10);
     fleet[0].freeze();
-    // The signal takes effect asynchronously.
-    std::thread::sleep(Duration::from_millis(100));
     let servers = [0, 1, 2].map(|at| fleet[at].url()).join(",");
     let late = fleet[1].client(&["rm", "-r", "/p", "--server", &servers]);
     assert_eq!(late.status.code(), Some(4), "{late:?}");
@@ -100,7 +97,6 @@ fn late_changes_leave_a_database_alone_that_was_created_again() {
     let mut begun = send(&fleet[0], "DELETE", "/v1/databases/later");
     std::thread::sleep(Duration::from_millis(100));
     fleet[0].freeze();
-    std::thread::sleep(Duration::from_millis(100));
     (1..3).for_each(|at| fleet[at].resume());
     let id = format!("?request={:032}", 1);
     let put = send(&fleet[0], "PUT", &(key_path("/k") + &id));
@@ -143,7 +139,6 @@ fn forwarded_delete_that_expired_at_a_frozen_holder_spares_a_later_put() {
         fleet.wait_settled(3);
         node.confirm(&key, "old", "");
         fleet[frozen].freeze();
-        std::thread::sleep(Duration::from_millis(20));
         let health = node.get("/healthz").unwrap();
         let now: u64 = health.header("kvdb-time-ms").unwrap().parse().unwrap();
         let bound = [("kvdb-not-after-ms", &*(now + 200).to_string())];
@@ -166,7 +161,6 @@ fn deletion_stops_with_its_client_unless_that_may_only_half_close() {
     for args in [&["rm", "-r", "/p"][..], &["db", "drop", "demo", "--yes"]] {
         // Without a quorum, the deletion waits.
         (1..3).for_each(|at| fleet[at].freeze());
-        std::thread::sleep(Duration::from_millis(100));
         let mut cli = fleet[0].cli(args).env("KVDB_DB", "demo").spawn().unwrap();
         std::thread::sleep(Duration::from_millis(500));
         cli.kill().unwrap();
@@ -201,7 +195,6 @@ fn pipeline_that_waited_in_a_frozen_member_is_not_executed() {
     let fleet = fleet();
     let mut redis = Connection::to(&fleet[0]);
     fleet[0].freeze();
-    std::thread::sleep(Duration::from_millis(100));
     redis
         .send(&redis::encode(["SET", "r", "v"]).repeat(100))
         .unwrap();
