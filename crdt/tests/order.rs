@@ -751,6 +751,45 @@ fn a_late_attempt_is_reported_only_if_it_changes_the_value() {
     assert!(!is_reported(&[(0, 1), (0, 2)], 1, u64::MAX));
 }
 
+/// Commits two attempts of put 1 at holders 0 and 2. Between them, holder 1 commits put 2. Holder 0 has the key that signs all of these.
+fn two_attempts_around_a_put() -> Fleet {
+    let mut fleet = Fleet::new(1);
+    fleet.nodes[0] = holder(100);
+    for (at, request) in [(0, 1), (1, 2), (2, 1)] {
+        let checked = Origin::Checked(WallTime(fleet.now));
+        fleet.commit(at, write(request, put(request, u64::MAX), checked));
+        fleet.advance(10);
+    }
+    fleet.pull(0, 1);
+    fleet
+}
+
+#[test]
+fn the_author_of_the_earlier_attempt_reports_a_lost_update() {
+    let mut fleet = two_attempts_around_a_put();
+    // An update that replaces the first attempt itself would also replace the second.
+    fleet.commit(
+        0,
+        write(4, put(4, u64::MAX), Origin::Checked(WallTime(START + 15))),
+    );
+    let version = fleet.winner(0, START).map(|it| it.1);
+    let blocks = sealed(&fleet.propose(0, 3, if_match(put(3, u64::MAX), version)));
+    fleet.nodes[0].deliver(blocks, 1);
+    fleet.pull(0, 2);
+    let is_lost = fleet.nodes[0].get(KEY).unwrap() != [3][..];
+    let is_reported = late_attempts(&fleet.nodes[0].replica).last.is_some();
+    assert!(is_lost && is_reported, "{is_lost} {is_reported}");
+}
+
+#[test]
+fn a_holder_that_merges_both_attempts_at_once_reports_neither() {
+    let fleet = two_attempts_around_a_put();
+    let mut restored = holder(4);
+    restored.deliver([0, 2].map(|at| fleet.nodes[at].blocks()).concat(), 1);
+    assert_eq!(restored.get(KEY).unwrap(), [1][..]);
+    assert_eq!(late_attempts(&restored.replica).last, None);
+}
+
 #[test]
 fn a_retry_is_unconfirmed_while_another_attempt_could_end_the_value() {
     assert!(!after_settlement(&[(0, 1), (0, 2)], START + HOUR).1);

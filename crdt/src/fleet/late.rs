@@ -4,9 +4,9 @@
 //! not always if the other attempt is in a backup. A holder cannot tell whether the client was told of a success, so it keeps the
 //! attempt, and the operator gets a warning.
 //!
-//! **The rule.** A holder reports an attempt if it already has a lower attempt from another holder, and the new one replaces a value
-//! other than that attempt, or restores a deleted key. The lower attempt was then on two disks, so it may have been confirmed.
-//! Merging never depends on the result.
+//! **The rule.** A holder that has stored a lower attempt reports a new one that replaces another value or restores a deleted key, if there
+//! is a sign that the request was confirmed before. One sign is that the lower attempt came from another holder, so it was on two disks.
+//! The other is that the replaced value is newer than both attempts. Merging never depends on the result.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ struct Candidate {
     key: Key,
     dot: Dot,
     /// The key's winner before the attempt was merged.
-    before: Option<Dot>,
+    before: Option<Rank>,
 }
 
 /// The late attempts that have changed a value since the replica was resumed.
@@ -39,22 +39,26 @@ pub struct LateAttempts {
 }
 
 impl LateAttempts {
-    /// Examines a block before its ops are applied. `twin` is an attempt from another holder.
+    /// Examines a block before its ops are applied. `is_own` says that this holder committed the attempt `twin`.
     pub(crate) fn observe<V: View>(
         &mut self,
         block: &Block,
         twin: &Twin<'_>,
+        is_own: bool,
         now: WallTime,
         view: &V,
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
-        if twin.record.rank() > Rank::of_block(block) {
+        let (rank, lower) = (Rank::of_block(block), twin.record.rank());
+        // A holder that catches up can receive both attempts at once, in an order that says nothing about the confirmation.
+        let is_unstored = || turn.blocks.iter().any(|(_, it)| it.dot() == lower.dot);
+        if lower > rank || is_unstored() {
             return Ok(());
         }
         let ops = (twin.ops.iter()).filter_map(|at| block.ops().get(*at as usize));
         for op in ops.filter(|it| it.kind() == Kind::Put) {
             let before = winner(&op.key, now, view, turn)?;
-            if before != Some(twin.record.dot) {
+            if before != Some(lower) && (!is_own || before > Some(rank)) {
                 let (key, dot) = (op.key.clone(), block.dot());
                 self.candidates.push(Candidate { key, dot, before });
             }
@@ -72,7 +76,7 @@ impl LateAttempts {
         for Candidate { key, dot, before } in std::mem::take(&mut self.candidates) {
             let after = winner(&key, now, view, turn)?;
             // An attempt that has expired leaves the key without a value.
-            if after != before && after.is_none_or(|it| it == dot) {
+            if after != before && after.is_none_or(|it| it.dot == dot) {
                 self.found.insert(key);
             }
         }
@@ -92,6 +96,6 @@ fn winner<V: View>(
     now: WallTime,
     view: &V,
     turn: &mut Turn,
-) -> Result<Option<Dot>, V::Error> {
-    Ok(turn.row(view, key)?.row.winner(now).map(|it| it.dot))
+) -> Result<Option<Rank>, V::Error> {
+    Ok(turn.row(view, key)?.row.winner(now).map(Rank::of))
 }

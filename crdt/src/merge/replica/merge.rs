@@ -274,14 +274,14 @@ impl<V: View> Merger<'_, V> {
             .merged(block, &twins, &replaced, self.view, self.turn)
     }
 
-    /// Lets a holder note the puts of which it has an attempt from another holder.
+    /// Lets a holder note the puts of which it has another attempt.
     fn observe_late(&mut self, block: &Block, twins: &[Twin<'_>]) -> Result<(), V::Error> {
         let replica = &mut *self.replica;
         for twin in twins {
             let writer = replica.vv.get(&twin.record.dot.replica);
             let is_own = writer.is_some_and(|it| it.author.public_key == replica.public_key);
-            if replica.removes_all_duplicates && !is_own {
-                (replica.late).observe(block, twin, replica.now, self.view, self.turn)?;
+            if replica.removes_all_duplicates {
+                (replica.late).observe(block, twin, is_own, replica.now, self.view, self.turn)?;
             }
         }
         Ok(())
