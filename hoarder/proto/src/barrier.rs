@@ -69,7 +69,7 @@ pub enum UnconfirmedReason {
     OnlyWriter,
     /// The write was retried or slow, and an absent member may have another attempt that would replace the key's value.
     #[error(
-        "an absent member may have another attempt of this request, which could still replace the key's value; a retry succeeds once that member is back (see `kvdb members`), or the key has been put or deleted again"
+        "an absent member may have another attempt of this request, which could still replace the key's value; a retry succeeds once that member is back or forgotten (see `kvdb members`), or the key has been put or deleted again"
     )]
     OtherAttempt,
 }
