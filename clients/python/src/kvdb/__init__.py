@@ -18,7 +18,7 @@ from ._model import Backlog, Delete, Entry, Event, Put, Written
 from ._node import NodeClient, start, start_peer, start_replica
 from ._watch import AsyncLocalMap, AsyncWatch
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 __all__ = [
     "AsyncClient",
