@@ -214,7 +214,7 @@ lint-wasm:
 	else echo 'skipped: crdt for wasm32-unknown-unknown (rustup target add wasm32-unknown-unknown)'; fi
 
 lint-shell:
-	@if command -v shellcheck >/dev/null; then shellcheck scripts/* packaging/debian/p* clients/check tests/e2e/*.sh .ci/run; \
+	@if command -v shellcheck >/dev/null; then shellcheck scripts/* packaging/debian/p* clients/check tests/e2e/*.sh .ci/run .ci/env .ci/rustc; \
 	else echo 'skipped: shellcheck is not installed'; fi
 
 lint-alerts:
