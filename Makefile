@@ -174,7 +174,10 @@ check-release: ## run every check, against every release (needs Linux and root)
 	scripts/setup.sh --ci
 	$(MAKE) -k check test-fleet $(SUITES) bench-quick test-git
 
-check-quick: lint-format lint-clippy lint-api lint-first-test lint-mutations lint-peers lint-fuzz lint-doc lint-wasm lint-shell lint-alerts lint-lua lint-web lint-python lint-clients ## check formatting, lints, the list of public items and rustdoc; runs no tests
+check-quick: lint-format lint-clippy lint-api lint-deny lint-first-test lint-mutations lint-peers lint-fuzz lint-doc lint-wasm lint-shell lint-alerts lint-lua lint-web lint-python lint-clients ## check formatting, lints, dependencies and the list of public items; installs the linters, and runs no tests
+
+lint-tools:
+	@scripts/setup.sh --lint
 
 lint-format: setup
 	cargo fmt --all --check
@@ -201,41 +204,37 @@ lint-peers:
 lint-iroh:
 	cargo clippy $(IROH) --target-dir $(TARGET)/iroh --locked -- -D warnings
 
-lint-fuzz: setup
-	@if command -v jq >/dev/null; then scripts/fuzz --check; else echo 'skipped: the fuzz targets, since jq is not installed'; fi
+lint-fuzz: lint-tools
+	scripts/fuzz --check
 
 lint-doc: setup
 	RUSTDOCFLAGS='-D warnings' cargo doc --no-deps --locked --keep-going
 
-lint-wasm:
-	@if rustup target list --installed 2>/dev/null | grep -qx wasm32-unknown-unknown; then \
-	  echo 'cargo build -p crdt --target wasm32-unknown-unknown'; \
-	  cargo build --release -p crdt --locked --target wasm32-unknown-unknown; \
-	else echo 'skipped: crdt for wasm32-unknown-unknown (rustup target add wasm32-unknown-unknown)'; fi
+lint-wasm: setup
+	scripts/check-wasm.sh
 
-lint-shell:
-	@if command -v shellcheck >/dev/null; then shellcheck scripts/* packaging/debian/p* clients/check tests/e2e/*.sh .ci/run .ci/env .ci/rustc; \
-	else echo 'skipped: shellcheck is not installed'; fi
+# The check of advisories needs the network; see deny.toml.
+lint-deny: setup
+	scripts/tool cargo-deny --locked check bans licenses sources
 
-lint-alerts:
-	@if command -v promtool >/dev/null; then promtool test rules monitoring/alerts.test.yml; \
-	else echo 'skipped: the alert rules, since promtool is not installed (scripts/setup.sh --ci)'; fi
+lint-shell: lint-tools
+	shellcheck scripts/* packaging/debian/p* clients/check tests/e2e/*.sh $(filter-out .ci/suites,$(wildcard .ci/*))
 
-lint-lua:
-	@if command -v luacheck >/dev/null; then luacheck --std lua51 daemon/src; else echo 'skipped: luacheck is not installed'; fi
+lint-alerts: lint-tools
+	promtool test rules monitoring/alerts.test.yml
 
-lint-web:
-	@for project in daemon/console tests/e2e/redis_clients; do \
-	  if [ -d $$project/node_modules ]; then npm --prefix $$project run check || exit 1; \
-	  else echo "skipped: tsc and Biome in $$project (scripts/setup.sh --ci)"; fi; \
-	done
+lint-lua: lint-tools
+	luacheck --std lua51 daemon/src
 
-lint-python:
-	@if [ -d tests/e2e/.venv ]; then cd tests/e2e && .venv/bin/ruff format --check && .venv/bin/ruff check && .venv/bin/mypy .; \
-	else echo 'skipped: Ruff and mypy (scripts/setup.sh --ci)'; fi
+lint-web: lint-tools
+	npm --prefix daemon/console run check
+	npm --prefix tests/e2e/redis_clients run check
 
-lint-clients:
-	@if [ -d tests/e2e/.venv ]; then clients/check; else echo 'skipped: the Python and Go clients (scripts/setup.sh --ci)'; fi
+lint-python: lint-tools
+	cd tests/e2e && .venv/bin/ruff format --check && .venv/bin/ruff check && .venv/bin/mypy .
+
+lint-clients: lint-tools
+	clients/check
 
 compat: compat-api compat-upgrade ## check the public API against every release, and a rolling upgrade from 0.5.0 on (select with RELEASES=latest)
 

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Installs what the build needs besides Rust, on Debian and Ubuntu, if it is missing. Elsewhere it only reports what is.
-# With --ci, also installs the tools for fault tests and lints.
+# With --lint, also installs the linters.
+# With --ci, also installs the linters and the tools for fault tests.
 # With --ci or --peers, also installs protoc, which etcd's client in tests/peers needs.
 # With --aarch64, also installs the cross compiler, the emulator and the other tools of `make test-aarch64`.
 # With --pgo, also installs llvm-profdata for `make dist`, if Rust comes from rustup.
@@ -33,9 +34,17 @@ fi
 packages=()
 cc=${CC:-cc} cxx=${CXX:-c++}
 if ! has "${cc%% *}" || ! has "${cxx%% *}"; then packages+=(build-essential); fi
+if [ "${1:-}" = --ci ] || [ "${1:-}" = --lint ]; then
+  has go || packages+=(golang-go)
+  has luacheck || packages+=(lua-check)
+  has npm || packages+=(npm)
+  python3 -c 'import ensurepip' 2>/dev/null || packages+=(python3-venv)
+  has jq || packages+=(jq)
+  has shellcheck || packages+=(shellcheck)
+  has promtool || packages+=(prometheus)
+fi
 if [ "${1:-}" = --ci ]; then
   has chromium || packages+=(chromium)
-  has go || packages+=(golang-go)
   has nginx || has /usr/sbin/nginx || packages+=(nginx-light)
   has tinyproxy || packages+=(tinyproxy-bin)
   has haproxy || has /usr/sbin/haproxy || packages+=(haproxy)
@@ -45,9 +54,6 @@ if [ "${1:-}" = --ci ]; then
   php --ri redis >/dev/null 2>&1 || packages+=(php-cli php-redis)
   has javac || packages+=(default-jdk-headless)
   has mvn || packages+=(maven)
-  has luacheck || packages+=(lua-check)
-  has npm || packages+=(npm)
-  python3 -c 'import ensurepip' 2>/dev/null || packages+=(python3-venv)
   has ip || packages+=(iproute2)
   has nft || packages+=(nftables)
   # Contains only the program. The service is in the package miniupnpd.
@@ -55,10 +61,8 @@ if [ "${1:-}" = --ci ]; then
   has dpkg-shlibdeps || packages+=(dpkg-dev)
   has systemd-analyze || packages+=(systemd)
   has ps || packages+=(procps)
-  for tool in adduser jq openssl socat valgrind; do has $tool || packages+=("$tool"); done
+  for tool in adduser openssl socat valgrind; do has $tool || packages+=("$tool"); done
   has mkfs.ext4 || packages+=(e2fsprogs)
-  has shellcheck || packages+=(shellcheck)
-  has promtool || packages+=(prometheus)
 fi
 if [ "${1:-}" = --ci ] || [ "${1:-}" = --peers ]; then
   # Debian packages the standard imports separately.
@@ -125,7 +129,7 @@ install_test_tools() {
 }
 
 if [ "${#packages[@]}" -gt 0 ]; then install_packages; fi
-if [ "${1:-}" = --ci ]; then install_test_tools; fi
+if [ "${1:-}" = --ci ] || [ "${1:-}" = --lint ]; then install_test_tools; fi
 if [ "${1:-}" = --pgo ] && has rustup && ! "$(dirname "$0")/pgo.sh" --check 2>/dev/null; then
   # If this fails, pgo.sh names the alternatives.
   rustup component add llvm-tools || "$(dirname "$0")/pgo.sh" --check
