@@ -38,10 +38,14 @@ CATCHING_UP := package(tests) & test(/^catching_up::/)
 EDGE := package(tests) & test(/^join::/)
 FLOODS := test(::floods::)
 SIMULATED := package(simulations)
+UPGRADE := test(upgrade::) - package(simulations)
+# Gives a command the last release's binary, which the upgrade tests need.
+WITH_RELEASE := KVDB_OLD_BINARY=$$(scripts/compat.sh binary latest) && export KVDB_OLD_BINARY &&
 PYTEST := KVDB_TEST_BINARY=$(TARGET)/debug/kvdb tests/e2e/.venv/bin/pytest -n 3 --dist loadfile --durations 5
 CLIENT_TESTS := $(wildcard tests/e2e/test_conformance*.py) $(wildcard tests/e2e/test_python_*.py)
 DOCS_TESTS := $(wildcard tests/e2e/test_snippets*.py)
 REDIS_TESTS := $(wildcard tests/e2e/test_redis*.py)
+E2E_SAMPLES = $(addprefix tests/e2e/,$(shell awk '/^[a-z]/ && $$2 ~ /\.py/ { print $$2 }' .ci/samples))
 SUITES = $(shell awk '/^[a-z]/ { print $$1 }' .ci/suites)
 
 # No target is a file.
@@ -70,13 +74,20 @@ t: ## run one package's tests without rebuilding dependencies: CRATE=crdt TEST=p
 	$(CARGO_TEST) -p $(CRATE) -p compat --tests -- $(if $(TEST),--include-ignored $(TEST)) $(ARGS)
 
 test-build: setup
+	scripts/compat.sh binary latest
 	$(CARGO_TEST) --no-run
 
 test-full: test ## also run all slow tests and fault injection (needs Linux and root)
-	scripts/nextest 'all()'
+	$(WITH_RELEASE) scripts/nextest 'all()'
 
 test-fleet: setup ## run the slow fleet, crash and history tests (needs Linux and root)
 	scripts/nextest '$(FLEET)'
+
+test-gate: setup ## run those of test-fleet, and the samples of the other slow suites in .ci/samples (needs Linux and root)
+	$(WITH_RELEASE) samples=$$(.ci/sample-filter) && scripts/nextest "$(FLEET) | $$samples"
+
+test-gate-e2e: e2e-build
+	$(PYTEST) $(E2E_SAMPLES)
 
 test-network: setup
 	scripts/nextest '$(NETWORK)'
@@ -91,7 +102,7 @@ test-floods: setup
 	scripts/nextest '$(FLOODS)'
 
 test-storage: setup
-	scripts/nextest 'not ($(FLEET) | $(NETWORK) | $(CATCHING_UP) | $(EDGE) | $(FLOODS) | $(SIMULATED))'
+	scripts/nextest 'not ($(FLEET) | $(NETWORK) | $(CATCHING_UP) | $(EDGE) | $(FLOODS) | $(SIMULATED) | ($(UPGRADE)))'
 
 e2e-build:
 	scripts/setup.sh --ci
@@ -172,9 +183,9 @@ check: check-quick test sim-short ## run the pre-commit checks: lints, quick tes
 
 check-release: ## run every check, against every release (needs Linux and root)
 	scripts/setup.sh --ci
-	$(MAKE) -k check test-fleet $(SUITES) bench-quick test-git
+	$(MAKE) -k check test-fleet test-dist $(SUITES) bench-quick test-git
 
-check-quick: lint-format lint-clippy lint-api lint-deny lint-first-test lint-mutations lint-peers lint-fuzz lint-doc lint-wasm lint-shell lint-alerts lint-lua lint-web lint-python lint-clients ## check formatting, lints, dependencies and the list of public items; installs the linters, and runs no tests
+check-quick: lint-format lint-clippy lint-api lint-deny lint-suites lint-shell lint-alerts lint-lua lint-web lint-python lint-clients ## check formatting, lints, dependencies and the list of public items; installs the linters, and runs no tests
 
 lint-tools:
 	@scripts/setup.sh --lint
@@ -217,8 +228,11 @@ lint-wasm: setup
 lint-deny: setup
 	scripts/tool cargo-deny --locked check bans licenses sources
 
+lint-suites:
+	.ci/check-suites
+
 lint-shell: lint-tools
-	shellcheck scripts/* packaging/debian/p* clients/check tests/e2e/*.sh $(filter-out .ci/suites,$(wildcard .ci/*))
+	shellcheck scripts/* packaging/debian/p* clients/check tests/e2e/*.sh $(filter-out .ci/samples .ci/suites,$(wildcard .ci/*))
 
 lint-alerts: lint-tools
 	promtool test rules monitoring/alerts.test.yml
