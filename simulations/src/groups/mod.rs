@@ -208,7 +208,7 @@ impl World {
         };
         if !before.as_ref().is_some_and(|it| it.is_stored_as(group)) {
             let text = self.describe_subscriber(id);
-            self.note(Some(id), "roster", || text);
+            self.note(Some(id), "group", || text);
             self.back_up_record(id);
             self.audit_roster(id, before.as_ref());
             self.apply_rules(id);
@@ -362,7 +362,7 @@ impl World {
         let now = self.process(id)?.uptime(self.now).duration();
         let plan = self.update_group(id, |group, host| group.as_mut()?.rollback(host, now))??;
         self.audit_rollback(id, &plan);
-        self.note(Some(id), "rollback", || format!("{plan:?}"));
+        self.note(Some(id), "group", || format!("{plan:?}"));
         let frozen = true;
         self.submit_then(
             id,
@@ -392,6 +392,7 @@ impl World {
         if let Output::Link(peer, _) = output
             && let Some(other) = self.node_of(peer)
         {
+            self.note(Some(id), "group", || format!("a stream to n{other} opens"));
             self.audit_stream(id, other);
             self.spawn(id, Time::ZERO, move |world| {
                 world.observe_presence(id);
@@ -400,6 +401,9 @@ impl World {
             });
         }
         if let Output::Repaired(database, outcome) = output {
+            self.note(Some(id), "group", || {
+                format!("the rollback ends: {outcome:?}")
+            });
             let (database, write, frozen) = (*database, SnapshotWrite::Discard, false);
             if outcome.as_ref().is_err_and(|it| *it != RepairFailure::Busy) {
                 self.submit_then(id, Work::Stage { database, write }, |_, _| ());

@@ -17,7 +17,7 @@ use crate::time::Time;
 /// The kinds of records.
 pub const KINDS: &[&str] = &[
     "ask", "answer", "commit", "sync", "send", "ack", "publish", "take", "watch", "dial", "fleet",
-    "boot", "end", "fault", "alarm", "world",
+    "boot", "end", "fault", "alarm", "world", "group",
 ];
 
 /// One event.
@@ -88,6 +88,29 @@ impl Recorder {
     pub fn take(&self) -> Vec<Record> {
         std::mem::take(&mut *self.records.borrow_mut())
     }
+
+    /// Records the events of groups, which no checker observes.
+    #[cfg(feature = "cli")]
+    pub(crate) fn group_sink(&self) -> crate::world::TraceSink {
+        let recorder = self.clone();
+        Box::new(move |line| {
+            if line.kind == "group" {
+                recorder.keep(Record {
+                    at: line.at,
+                    node: line.node,
+                    from: None,
+                    kind: line.kind,
+                    text: line.text,
+                });
+            }
+        })
+    }
+
+    fn keep(&self, record: Record) {
+        if self.filter.shows(&record) {
+            self.records.borrow_mut().push(record);
+        }
+    }
 }
 
 impl Checker for Recorder {
@@ -101,10 +124,7 @@ impl Checker for Recorder {
         seen: &Observation<'_>,
         _: &WorldView<'_>,
     ) -> Result<(), String> {
-        let record = describe(at, seen);
-        if self.filter.shows(&record) {
-            self.records.borrow_mut().push(record);
-        }
+        self.keep(describe(at, seen));
         Ok(())
     }
 }
