@@ -25,6 +25,7 @@ mod reach;
 mod revocation;
 mod rollback;
 mod roster;
+mod search;
 #[cfg(test)]
 mod tests;
 mod ticket;

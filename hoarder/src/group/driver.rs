@@ -314,7 +314,7 @@ impl Driver {
         };
         let before = applied.state.groups.get(name);
         let is_new = !before.is_some_and(|it| it.is_stored_as(&group));
-        let has_new_rules = is_new || !before.is_some_and(|it| it.has_streams_of(&group));
+        let has_new_rules = is_new || !before.is_some_and(|it| it.has_links_of(&group));
         let rights = |it: &Group| it.roster().rights();
         let changes = is_new.then(|| (before.map(rights).unwrap_or_default(), rights(&group)));
         applied.state.put_group(&self.node, group).await?;

@@ -212,7 +212,7 @@ impl World {
             self.back_up_record(id);
             self.audit_roster(id, before.as_ref());
             self.apply_rules(id);
-        } else if !before.is_some_and(|it| it.has_streams_of(group)) {
+        } else if !before.is_some_and(|it| it.has_links_of(group)) {
             self.apply_rules(id);
         }
         Some(result)
@@ -283,8 +283,10 @@ impl World {
 
     /// Stands in for discovery, which keeps the subscribers connected.
     fn dial_subscriber(&mut self, id: NodeId, other: NodeId) -> Option<()> {
-        let (peer, address) = (self.peer_of(other)?, self.nodes.get(other)?.address.clone());
-        if self.random.below(4) == 0 && self.groups.group(id)?.wanted_peers().contains_key(&peer) {
+        let peer = self.peer_of(other)?;
+        if self.random.below(4) == 0 {
+            let wanted = self.groups.group(id)?.wanted_peers();
+            let address = wanted.get(&peer)?.first()?.clone();
             drop(self.dial(id, Some(peer), &address));
         }
         Some(())

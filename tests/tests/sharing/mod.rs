@@ -7,6 +7,7 @@ mod fleets;
 mod idle;
 mod locks;
 mod pauses;
+mod returns;
 mod rollback;
 mod upgrade;
 

@@ -9,6 +9,22 @@ use crate::limits::{MAX_ADDRESS_BYTES, MAX_ADDRESSES};
 
 /// Most addresses of dedicated relays that one group can have.
 const MAX_GROUP_RELAYS: usize = 4;
+/// Most addresses that the roster keeps of a node that has left. Far more nodes can have left than can subscribe at once.
+const MAX_LAST_ADDRESSES: usize = 3;
+
+/// The addresses that a node leaves behind, so that it can be found if it returns. They omit the secrets of its relays, so that the group
+/// stops using those.
+pub(super) fn last_addresses(roster: &Roster, me: &PeerId) -> Vec<Multiaddr> {
+    let without_secret = |address: &Multiaddr| match RelayAddress::of(address) {
+        Some(relay) => relay.circuit(),
+        None => address.clone(),
+    };
+    let published = roster.presence(me).into_iter().flat_map(|it| &it.addresses);
+    published
+        .take(MAX_LAST_ADDRESSES)
+        .map(without_secret)
+        .collect()
+}
 
 /// The dedicated relays in the addresses of the group's nodes. The relays of writers come first.
 pub(super) fn relays(roster: &Roster) -> Vec<RelayAddress> {

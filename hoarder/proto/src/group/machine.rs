@@ -17,6 +17,7 @@ use super::forwarding::{FEW_PEERS, Forwarding};
 use super::issuer::StoredTicket;
 use super::rollback::{Rollback, RollbackState};
 use super::roster::{RosterExtension, with_write_right};
+use super::search::Search;
 use super::{
     GroupError, GroupId, GroupProtocol, MAX_CHANGES, Presence, Request, Response, Right, Roster,
     SubscriptionState, Ticket, TicketAdmission, TicketIssuer, TicketRefusal, bounded,
@@ -85,6 +86,7 @@ pub struct Group {
     exchanges: BTreeMap<PeerId, RosterExchange>,
     forwarding: Forwarding,
     rollback: RollbackState,
+    search: Search,
 }
 
 #[expect(clippy::missing_errors_doc, reason = "`GroupError` gives the causes")]
@@ -113,6 +115,7 @@ impl Group {
             exchanges: BTreeMap::new(),
             forwarding: Forwarding::default(),
             rollback: RollbackState::default(),
+            search: Search::default(),
         }
     }
 
@@ -237,9 +240,9 @@ impl Group {
         Ok(Self::with_record(me, Record::decode(&me, bytes)?))
     }
 
-    /// Whether `self` and `other` allow the same sync streams to carry the database.
-    pub fn has_streams_of(&self, other: &Self) -> bool {
-        self.streams().eq(other.streams())
+    /// Whether `self` and `other`, given the same stored form, have the same access rules and wanted peers.
+    pub fn has_links_of(&self, other: &Self) -> bool {
+        self.streams().eq(other.streams()) && self.search == other.search
     }
 
     fn streams(&self) -> impl Iterator<Item = (PeerId, StreamNumber)> {
@@ -397,7 +400,7 @@ impl Group {
             (_, Right::Removed) => Some("this node was removed from the database's group"),
         };
         rules.share(database, subscribers);
-        rules.expect(self.others().into_keys());
+        rules.expect(self.others().into_keys().chain(self.sought_peers()));
         rules.read_only.extend(cause.map(|it| (database, it)));
         // A copy that was unreadable when a restriction arrived has no cutoffs for it.
         let is_reviewed = self.record.review.unheard(self.roster()).is_empty();
@@ -412,10 +415,27 @@ impl Group {
             return BTreeMap::new();
         }
         let addresses = |peer| self.roster().presence(&peer).map(|it| &it.addresses[..]);
-        let peers = self.others().into_keys();
+        let peers = self.others().into_keys().chain(self.sought_peers());
         peers
             .map(|it| (it, addresses(it).unwrap_or_default()))
             .collect()
+    }
+
+    /// The nodes that have left according to the roster, but may have returned.
+    fn sought_peers(&self) -> Vec<PeerId> {
+        if !self.is_subscribed() {
+            return Vec::new();
+        }
+        self.search.targets(self.roster(), &self.me)
+    }
+
+    /// Ends the search for each node that has compared rosters with this node, and is still away.
+    fn update_search(&mut self) {
+        for peer in self.sought_peers() {
+            if self.outcome(&peer).is_some_and(|it| *it != Outcome::Behind) {
+                self.search.confirm(peer);
+            }
+        }
     }
 
     pub(super) fn check_writer(&self) -> Result<(), GroupError> {
@@ -501,6 +521,7 @@ impl Group {
     pub fn leave(&mut self, kept: &VersionVector, host: &Host<'_>) {
         (self.record.phase, self.record.target) = (Phase::Leaving, bounded(kept));
         self.exchanges.clear();
+        self.search = Search::default();
         self.tickets().void_all(host);
     }
 
@@ -520,7 +541,8 @@ impl Group {
         presence.addresses = self.dialable(&presence.addresses, host);
         match host.copy {
             _ if !self.is_subscribed() => {
-                (presence.state, presence.addresses) = (SubscriptionState::Left, Vec::new());
+                presence.state = SubscriptionState::Left;
+                presence.addresses = super::addresses::last_addresses(self.roster(), &self.me);
             }
             // Report an unreadable copy as paused: release 0.6.0 ignores declarations, but it does not rely on a paused node's copy.
             None => presence.state = SubscriptionState::Paused,
@@ -533,6 +555,7 @@ impl Group {
         record
             .roster
             .set_presence(&record.id, self.me, host.signer, presence);
+        self.update_search();
         if self.record.phase == Phase::Leaving {
             let peers = self.wanted_peers();
             let has_heard = |peer| {
@@ -561,9 +584,8 @@ impl Group {
 
     /// The next call to a connected peer, if one is due.
     pub fn request(&self, peer: &PeerId) -> Option<RosterCall> {
-        if self.record.phase == Phase::Left
-            || self.roster().state(peer) == Some(SubscriptionState::Left)
-        {
+        let has_left = self.roster().state(peer) == Some(SubscriptionState::Left);
+        if self.record.phase == Phase::Left || (has_left && !self.sought_peers().contains(peer)) {
             return None;
         }
         let exchange = self

@@ -1,5 +1,6 @@
 //! The model of a group: nodes share, restrict, write, leave and restart in random order, and hear of it in random order.
 
+mod returns;
 mod tickets;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -117,6 +118,16 @@ impl World {
         let group = self.nodes[node].group.as_ref();
         let group = group.filter(|it| it.is_subscribed() && it.right() != Right::Removed)?;
         group.roster().subscribers().get(&self.id(of)).copied()
+    }
+
+    /// Whether one node lists another as a subscriber, or would if it knew that the other has returned.
+    fn should_reach(&self, node: usize, other: usize) -> bool {
+        let has_right = self
+            .group(node)
+            .roster()
+            .rights()
+            .contains_key(&self.id(other));
+        self.right(node, other).is_some() || (has_right && self.right(other, other).is_some())
     }
 
     fn copy(&self, node: usize) -> LocalCopy {
@@ -558,10 +569,7 @@ fn subscribers_converge_whatever_they_heard_first() {
         };
         // A node that only a former writer has admitted is refused by the others.
         for &writer in writers.iter().filter(|it| !is_refused(**it)) {
-            for other in ALL
-                .into_iter()
-                .filter(|it| world.right(writer, *it).is_some())
-            {
+            for other in ALL.into_iter().filter(|it| world.should_reach(writer, *it)) {
                 let context = || {
                     format!(
                         "seed {seed}, nodes {writer} and {other}\n{}",

@@ -1,0 +1,131 @@
+//! Nodes that leave and return.
+
+use kvdb_proto::Multiaddr;
+use kvdb_proto::internal::RelayAddress;
+
+use super::*;
+
+impl World {
+    fn force_leave(&mut self, node: usize) {
+        self.nodes[node].merged = VersionVector::default();
+        self.with(node, |group, host| {
+            group
+                .as_mut()
+                .unwrap()
+                .leave(&VersionVector::default(), host);
+        });
+    }
+
+    fn resume(&mut self, node: usize) {
+        self.with(node, |group, _| group.as_mut().unwrap().resume().unwrap());
+    }
+
+    fn restart(&mut self, node: usize) {
+        let stored = self.group(node).encode();
+        self.nodes[node].group = Some(Group::decode(self.id(node), stored).unwrap());
+        self.with(node, |_, _| ());
+    }
+
+    fn wants(&self, node: usize, other: usize) -> bool {
+        self.group(node)
+            .wanted_peers()
+            .contains_key(&self.id(other))
+    }
+}
+
+/// Both nodes leave and return, and each hears only of the other's departure, from node 0.
+fn return_unnoticed(world: &mut World, first: usize, second: usize) {
+    world.force_leave(first);
+    world.settle(&[0, first, second]);
+    world.force_leave(second);
+    world.settle(&[0, second]);
+    world.resume(first);
+    world.settle(&[0, first]);
+    world.resume(second);
+    assert_eq!(world.right(first, second), None);
+    assert_eq!(world.right(second, first), None);
+}
+
+#[test]
+fn nodes_that_each_believe_the_other_has_left_meet_again() {
+    for rights in [
+        [Right::Write; 2],
+        [Right::Write, Right::Read],
+        [Right::Read; 2],
+    ] {
+        for restarts in [false, true] {
+            let mut world = World::new(0);
+            world.admit(0, 1, rights[0]);
+            world.admit(0, 2, rights[1]);
+            world.settle(&ALL);
+            let block = world.write(0);
+            return_unnoticed(&mut world, 1, 2);
+            if restarts {
+                world.restart(1);
+                world.restart(2);
+            }
+            world.settle(&[1, 2]);
+            assert!(world.syncs(1, 2), "{rights:?}\n{}", world.describe());
+            assert_eq!(world.nodes[2].merged.get(&block), 1);
+        }
+    }
+}
+
+#[test]
+fn returned_nodes_meet_although_each_has_a_new_peer() {
+    let mut world = group_of_four();
+    return_unnoticed(&mut world, 1, 2);
+    world.admit(1, 4, Right::Write);
+    world.admit(2, 5, Right::Write);
+    world.settle(&[1, 4]);
+    world.settle(&[2, 5]);
+    let block = world.write(4);
+    world.settle(&[1, 2, 4, 5]);
+    assert_eq!(world.nodes[5].merged.get(&block), 1);
+}
+
+#[test]
+fn search_ends_once_the_absent_node_confirms_it() {
+    let mut world = group_of_four();
+    for node in [1, 2] {
+        world.force_leave(node);
+        world.settle(&ALL);
+    }
+    world.resume(1);
+    world.settle(&[0, 1]);
+    assert!(world.wants(1, 2));
+    world.settle(&[1, 2]);
+    assert!(!world.wants(1, 2));
+    world.restart(0);
+    assert!(!world.wants(0, 2), "node 0 has never left");
+}
+
+#[test]
+fn node_that_has_left_publishes_no_new_address_and_no_relay() {
+    let mut world = group_of_four();
+    let relay = RelayAddress {
+        id: member(9),
+        location: "/ip4/10.0.0.9/tcp/1".parse().unwrap(),
+        secret: Default::default(),
+    };
+    let direct: Multiaddr = "/ip4/10.0.0.1/tcp/1".parse().unwrap();
+    let at = |addresses| Presence {
+        addresses,
+        ..ACTIVE
+    };
+    let roster = world.with(1, |group, host| {
+        let group = group.as_mut().unwrap();
+        group.observe(at(vec![direct.clone(), relay.with_secret()]), host);
+        assert_eq!(
+            addresses::relays(group.roster()),
+            std::slice::from_ref(&relay)
+        );
+        group.leave(&VersionVector::default(), host);
+        group.observe(at(vec!["/ip4/10.0.0.2/tcp/1".parse().unwrap()]), host);
+        group.roster().clone()
+    });
+    let published = &roster.presence(&world.id(1)).unwrap().addresses;
+    assert_eq!(published.len(), 2);
+    assert!(published.contains(&direct) && published.contains(&relay.circuit()));
+    assert_eq!(addresses::relays(&roster), []);
+}
