@@ -156,7 +156,11 @@ impl World {
     }
 
     /// The coverage mark of an operation that has succeeded or begun.
-    fn run_operation(&mut self, id: NodeId, operation: Operation) -> Option<&'static str> {
+    pub(super) fn run_operation(
+        &mut self,
+        id: NodeId,
+        operation: Operation,
+    ) -> Option<&'static str> {
         Some(match operation {
             Operation::Write => self.write_shared(id)?,
             Operation::Share(right) => {

@@ -1,5 +1,7 @@
 //! Counts what writes and joins cost in large groups.
 
+mod cases;
+
 use bytes::Bytes;
 use crdt::internal::Write;
 use crdt::{Change, Durability, Key, LocalOp};
@@ -117,15 +119,16 @@ impl GroupWorld {
         assert!(bytes <= 2_400 && with_reports <= 2_600);
     }
 
-    fn join(&mut self, node: NodeId) {
+    fn admit(&mut self, issuer: NodeId, node: NodeId, right: Right) {
         // The issuer evicts idle guests, and a ticket may name a writer that is not connected.
-        let (issuer, address) = (self.0.nodes[0].peer, self.0.nodes[0].address.clone());
+        let peer = self.0.nodes[issuer].peer;
+        let address = self.0.nodes[issuer].address.clone();
         for _ in 0..50 {
-            let ticket = self.0.issue_ticket(0, Right::Write).unwrap();
+            let ticket = self.0.issue_ticket(issuer, right).unwrap();
             if self.0.redeem(node, &ticket, true) == Some("group_subscribed") {
                 return;
             }
-            drop(self.0.dial(node, Some(issuer), &address));
+            drop(self.0.dial(node, Some(peer), &address));
             self.run(300);
         }
         panic!("n{node} cannot subscribe");
@@ -136,11 +139,11 @@ fn assert_cheap_join(nodes: usize) -> GroupWorld {
     let mut group = GroupWorld::new(nodes, "group share 1e9");
     group.0.groups.is_calm = true;
     for node in 1..nodes - 1 {
-        group.join(node);
+        group.admit(0, node, Right::Write);
     }
     group.run(40_000);
     group.0.counters.clear();
-    group.join(nodes - 1);
+    group.admit(0, nodes - 1, Right::Write);
     group.run(20_000);
     let all: Vec<_> = (0..nodes)
         .map(|it| group.0.groups.group(it).unwrap())

@@ -1,6 +1,7 @@
 //! The model of a group: nodes share, restrict, write, leave and restart in random order, and hear of it in random order.
 
 mod returns;
+mod splits;
 mod tickets;
 
 use std::collections::{BTreeMap, BTreeSet};
