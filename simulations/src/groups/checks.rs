@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crdt::snapshot::Purpose;
 use crdt::{Dot, SnapshotWrite, Store as _, VersionVector, View as _, WriteSet};
 use hoarder_proto::internal::group::{
     Group, Right, Rollback, Roster, SubscriptionState, obstacle, union,
@@ -40,8 +41,6 @@ pub(super) struct Audit {
     false_claims: BTreeMap<NodeId, u32>,
     /// A rollback can complete after a restart.
     rollbacks: BTreeSet<NodeId>,
-    /// The nodes whose backups may have a staged rollback, which a restore repeats.
-    rolled_back: BTreeSet<NodeId>,
     healed_at: Option<Time>,
     diverged_at: Time,
     is_settled: bool,
@@ -295,10 +294,25 @@ impl World {
             let (copy, audit) = (self.shared_blocks(id), &mut self.groups.audit);
             audit.record_loss(id, copy, Some(self.now));
             audit.kept.remove(&id);
-            if how == End::Restored && audit.rolled_back.contains(&id) {
-                audit.rollbacks.insert(id);
-            }
         }
+    }
+
+    /// Runs after a restore. The node repeats a rollback only if its backup has that staged.
+    pub(super) fn audit_restore(&mut self, id: NodeId) {
+        let staged = self.staged_purpose(id);
+        let rollbacks = &mut self.groups.audit.rollbacks;
+        if staged == Some(Purpose::ReplaceAndLose) {
+            rollbacks.insert(id);
+        } else {
+            rollbacks.remove(&id);
+        }
+    }
+
+    fn staged_purpose(&self, id: NodeId) -> Option<Purpose> {
+        let store = self.nodes.get(id)?.disk().contents();
+        let staged = store.view(&self.shared()?).ok()?.staged().ok()??;
+        let (purpose, _) = Purpose::unwrap(staged.head).ok()?;
+        Some(purpose)
     }
 
     /// The blocks of one node whose authors, by the roster of another, have always been writers.
@@ -316,7 +330,6 @@ impl World {
     /// A rollback undoes only the blocks of restricted nodes. Any other block must be on another node too.
     pub(super) fn audit_rollback(&mut self, id: NodeId, plan: &Rollback) -> Option<()> {
         self.groups.audit.rollbacks.insert(id);
-        self.groups.audit.rolled_back.insert(id);
         let (counted, mut elsewhere) = (self.unrestricted_blocks(id, id)?, plan.accepted.clone());
         let undone = self
             .shared_blocks(id)

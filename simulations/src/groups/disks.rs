@@ -54,6 +54,9 @@ impl World {
         for backup in &mut subscriber.backups {
             backup.batches = backup.batches.min(batches);
         }
+        if how == End::Restored {
+            self.audit_restore(id);
+        }
         self.review_bans();
         Some(())
     }
