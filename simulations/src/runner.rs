@@ -136,6 +136,7 @@ fn run_world(world: &mut World, scenario: &Scenario) -> Option<Time> {
             world.finish();
             world.check_site();
             world.check_counters();
+            world.finish_other_parts();
             return Some(equal_after);
         }
     }

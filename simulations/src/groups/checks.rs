@@ -44,6 +44,8 @@ pub(super) struct Audit {
     healed_at: Option<Time>,
     diverged_at: Time,
     is_settled: bool,
+    /// Once the group has settled, its parts other than the largest. A node with a copy that syncs with no writer is a part by itself.
+    other_parts: BTreeSet<BTreeSet<NodeId>>,
 }
 
 /// Blocks that a node no longer has.
@@ -391,7 +393,8 @@ impl World {
         Some(())
     }
 
-    /// Once the subscribers have converged, leaves the largest part of the group to the other checkers.
+    /// Once the subscribers have converged, leaves the largest part of the group to the other checkers. [`Self::finish_other_parts`]
+    /// gives them the rest.
     pub(super) fn audit_convergence(&mut self) -> Option<()> {
         let healed_at = self.groups.audit.healed_at?;
         let writers = (0..self.nodes.len()).filter(|it| self.groups.is_writer(*it));
@@ -414,11 +417,39 @@ impl World {
                     0 | 1 => "group_dissolved",
                     _ => "group_converged",
                 });
-                let outside = self.nodes.iter_mut().filter(|it| !largest.contains(&it.id));
-                outside.for_each(|it| it.databases.clear());
+                let mut others = BTreeSet::from_iter(parts);
+                for id in 0..self.nodes.len() {
+                    let is_in_part = others.iter().any(|it| it.contains(&id));
+                    if !is_in_part && self.groups.subscribed(id).is_some() {
+                        others.insert([id].into());
+                    }
+                }
+                others.remove(&largest);
+                self.groups.audit.other_parts = others;
+                self.show_only(&largest);
             }
         }
         Some(())
+    }
+
+    /// Hides the copies of all other nodes from the checkers.
+    fn show_only(&mut self, part: &BTreeSet<NodeId>) {
+        let shared = self.shared();
+        for node in &mut self.nodes {
+            node.databases.clear();
+            if part.contains(&node.id) {
+                node.databases.extend(shared);
+            }
+        }
+    }
+
+    /// Repeats the final checks for each part of a group that has split.
+    pub(crate) fn finish_other_parts(&mut self) {
+        for part in std::mem::take(&mut self.groups.audit.other_parts) {
+            self.count("group_other_parts_checked");
+            self.show_only(&part);
+            self.finish();
+        }
     }
 
     /// Writers that restrict each other split the group, unless a third writer is left that both sides accept.
