@@ -94,7 +94,9 @@ impl World {
                 .get(dot)
                 .is_some_and(|it| group.roster().term(&it.author) > it.term)
         };
-        let new = blocks.beyond(&audit.accepted);
+        let new = blocks
+            .beyond(&audit.accepted)
+            .beyond(&self.acknowledged_by_rogues(id, group.roster()));
         if let Some(dot) = new
             .iter()
             .map(|(replica, seq)| Dot { replica, seq })
@@ -104,6 +106,19 @@ impl World {
         }
         self.audit_accepted(id, &blocks);
         Some(())
+    }
+
+    /// The blocks that a rogue may have seen acknowledged by another rogue, which its roster lists as a writer. Two rogues sync without
+    /// exchanging rosters, so the first never hears that the second is restricted.
+    fn acknowledged_by_rogues(&self, id: NodeId, roster: &Roster) -> VersionVector {
+        let is_rogue = |node: NodeId| self.groups.nodes.get(&node).is_some_and(|it| it.is_rogue);
+        let mut blocks = VersionVector::default();
+        for writer in roster.writers().iter().filter_map(|it| self.node_of(it)) {
+            if writer != id && is_rogue(id) && is_rogue(writer) {
+                blocks.merge(&self.shared_blocks(writer));
+            }
+        }
+        blocks
     }
 
     pub(super) fn audit_stream(&mut self, id: NodeId, other: NodeId) -> Option<()> {
