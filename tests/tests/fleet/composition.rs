@@ -94,20 +94,34 @@ fn updates_continue_from_a_confirmed_put() {
 /// Puts `short`, with this query, and `long` at the same moment through two members, until one key has shown `is_raced`.
 fn race_puts(
     fleet: &DemoFleet,
+    links: &Links,
     name: &str,
     query: &str,
     is_raced: fn(&Response) -> bool,
 ) -> String {
     let mut keys = (0..).map(|number| (number, format!("/{name}/{number}")));
     wait_for("overlapping puts", || {
-        // Two members may delegate their puts to the same holder, but not all three.
         let (number, key) = keys.next()?;
+        // One holder can end up committing the puts of all three members, in one order. Other latencies end that.
+        if number > 0 && number % 6 == 0 {
+            slow_down_one_link(links, number / 6 % 3);
+        }
         thread::scope(|scope| {
             scope.spawn(|| fleet[number % 3].confirm(&key, "short", query));
             fleet[(number + 1) % 3].confirm(&key, "long", "");
         });
         is_raced(&fleet[0].read(&key)?).then_some(key)
     })
+}
+
+/// Makes the link from a member to the next one far slower than the other two.
+fn slow_down_one_link(links: &Links, member: usize) {
+    for from in 0..3 {
+        let to = (from + 1) % 3;
+        let delay = Duration::from_millis(if from == member { 40 } else { 10 });
+        links.delay(from, to, delay);
+        links.delay(to, from, delay);
+    }
 }
 
 /// A fleet whose links are slow enough for two puts to overlap.
@@ -134,7 +148,7 @@ fn assert_ended(fleet: &DemoFleet, key: &str) {
 #[test]
 #[ignore = "slow"]
 fn losing_sibling_does_not_return_after_a_conditional_write() {
-    let (fleet, _links) = distant_fleet();
+    let (fleet, links) = distant_fleet();
     let has_sibling = |read: &Response| read.header("kvdb-siblings") == Some("2");
     for (name, method, query) in [
         ("delete", "DELETE", ""),
@@ -142,7 +156,7 @@ fn losing_sibling_does_not_return_after_a_conditional_write() {
         ("update", "PUT", "?ttl_ms=200&seen=DOT"),
         ("touch", "PATCH", "?ttl_ms=200"),
     ] {
-        let key = race_puts(&fleet, name, "", has_sibling);
+        let key = race_puts(&fleet, &links, name, "", has_sibling);
         let read = fleet[0].read(&key).unwrap();
         let path = key_path(&key) + &query.replace("DOT", read.header("kvdb-dot").unwrap());
         let version = [("if-match", read.header("etag").unwrap())];
@@ -156,10 +170,10 @@ fn losing_sibling_does_not_return_after_a_conditional_write() {
 #[test]
 #[ignore = "slow"]
 fn losing_put_does_not_return_when_the_winner_expires() {
-    let (fleet, _links) = distant_fleet();
+    let (fleet, links) = distant_fleet();
     let has_won = |read: &Response| read.text() == "short";
     let keys: Vec<_> = (0..10)
-        .map(|round| race_puts(&fleet, &round.to_string(), "?ttl_ms=2000", has_won))
+        .map(|round| race_puts(&fleet, &links, &round.to_string(), "?ttl_ms=2000", has_won))
         .collect();
     thread::sleep(Duration::from_millis(2_200));
     for key in &keys {
