@@ -6,7 +6,7 @@ use kvdb_proto::engine::internal::{MirrorTask, Task};
 use kvdb_proto::engine::machine::Reply;
 use kvdb_proto::replication::backend::PlainView;
 use kvdb_proto::replication::internal::catch_up::{
-    self, Action, AnyFrame, CatchUpFrame, Event, NEWCOMER_BYTES, RESPONSE_FRAME_BYTES, SpreadFrame,
+    self, Action, AnyFrame, CatchUpFrame, CatchUpOptions, Event, RESPONSE_FRAME_BYTES, SpreadFrame,
 };
 use kvdb_proto::replication::machine::Epoch;
 
@@ -16,30 +16,35 @@ use crate::observe::NodeId;
 use crate::time::Time;
 use crate::world::World;
 
+/// The parameters of a node's state machines.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Configuration {
+    /// `None` for a release that transfers whole snapshots.
+    pub(crate) catch_up: Option<CatchUpOptions>,
+    /// The engine builds new rows for any difference, instead of applying a small one in place.
+    pub(crate) always_builds_rows: bool,
+    pub(crate) join_rows: usize,
+}
+
 impl World {
     /// Scales the limits with the scenario's chunks, so that small databases take every path. The seed decides which nodes build
     /// new rows for any difference and, if chunks are small, which run a release that transfers whole snapshots.
-    pub(crate) fn configure_catch_up(&mut self, id: NodeId) -> Option<()> {
+    pub(crate) fn configuration(&self, id: NodeId) -> Option<Configuration> {
         let chunk_bytes = self.scenario.history.chunk_bytes;
-        let [kind, other, ..] = self
-            .nodes
-            .get(id)?
-            .peer
-            .to_bytes()
-            .last_chunk::<2>()
-            .copied()?;
-        let is_earlier = self.fleet.directives.gossipsub && id.is_multiple_of(2);
-        let process = self.process_mut(id)?;
-        catch_up::verify_pieces_with(&mut process.machine, |bytes| {
-            crdt::Block::verify(bytes, &mut crdt::testing::FakeVerifier)
-        });
-        if kind % 4 == 0 {
-            kvdb_proto::engine::internal::limit_in_place(&mut process.engine, 0);
-        }
-        if !is_earlier && (other % 6 != 0 || chunk_bytes >= RESPONSE_FRAME_BYTES) {
-            catch_up::enable(&mut process.machine, NEWCOMER_BYTES.min(chunk_bytes * 8));
-        }
-        Some(())
+        let peer = self.nodes.get(id)?.peer.to_bytes();
+        let [engine_draw, release_draw] = peer.last_chunk().copied()?;
+        let is_earlier = (self.fleet.directives.gossipsub && id.is_multiple_of(2))
+            || (release_draw % 6 == 0 && chunk_bytes < RESPONSE_FRAME_BYTES);
+        let shipped = CatchUpOptions::default();
+        let scaled = CatchUpOptions {
+            newcomer_bytes: shipped.newcomer_bytes.min(chunk_bytes * 8),
+            verify: |bytes| crdt::Block::verify(bytes, &mut crdt::testing::FakeVerifier),
+        };
+        Some(Configuration {
+            catch_up: (!is_earlier).then_some(scaled),
+            always_builds_rows: engine_draw % 4 == 0,
+            join_rows: self.scenario.history.join_rows,
+        })
     }
 
     pub(crate) fn catch_up_event(&mut self, id: NodeId, event: Event, epoch: Option<Epoch>) {

@@ -58,6 +58,9 @@ impl World {
     pub(crate) fn boot(&mut self, id: NodeId) {
         let mut random = self.random.split();
         let fleet = self.fleet.is_enabled().then(|| self.databases_at_start(id));
+        let Some(configuration) = self.configuration(id) else {
+            return;
+        };
         let Some(node) = self
             .nodes
             .get_mut(id)
@@ -68,13 +71,12 @@ impl World {
         if let Some(databases) = fleet {
             node.databases = databases.into_iter().collect();
         }
-        node.start(self.now, self.scenario.history.join_rows, &mut random);
+        node.start(self.now, configuration, &mut random);
         let databases = node.databases.clone();
         let is_holder = self.fleet.is_enabled() && !self.is_edge(id);
         if let Some(process) = self.process_mut(id) {
             process.engine.remove_all_duplicates(is_holder);
         }
-        self.configure_catch_up(id);
         self.observe(&Observation::Booted { node: id });
         self.count("boots");
         for database in databases {

@@ -8,7 +8,7 @@ use crdt::testing::{FakeSigner, FakeVerifier, MemoryStore};
 use crdt::{DatabaseId, Ed25519Signer, Signer as _, SnapshotId, SnapshotWrite};
 use kvdb_proto::engine::events::EventBuffer;
 use kvdb_proto::engine::history::Ages;
-use kvdb_proto::engine::internal::Task;
+use kvdb_proto::engine::internal::{Task, limit_in_place};
 use kvdb_proto::engine::machine::{Engine, Reply};
 use kvdb_proto::engine::queue::WorkQueue;
 use kvdb_proto::engine::sync_schedule::SyncSchedule;
@@ -16,11 +16,13 @@ use kvdb_proto::identity::peer_of;
 use kvdb_proto::replication::access::Gatekeeper;
 use kvdb_proto::replication::backend::PlainView;
 use kvdb_proto::replication::gossip::GossipOptions;
+use kvdb_proto::replication::internal::current_machine;
 use kvdb_proto::replication::machine::{NetMachine, NetMachineOptions};
 use kvdb_proto::replication::sync::SessionId;
 use kvdb_proto::watch::Recent;
 use kvdb_proto::{Multiaddr, PeerId};
 
+use crate::catch_up::Configuration;
 use crate::clock::NodeClock;
 use crate::disk::SimDisk;
 use crate::faults::Stalls;
@@ -291,7 +293,7 @@ impl Node {
     }
 
     /// Starts a process on the node's disk.
-    pub(crate) fn start(&mut self, now: Time, join_rows: usize, random: &mut Random) {
+    pub(crate) fn start(&mut self, now: Time, configuration: Configuration, random: &mut Random) {
         let Life::Down(disk) = &mut self.life else {
             return;
         };
@@ -305,7 +307,7 @@ impl Node {
         }
         self.incarnation += 1;
         let (mut for_gossip, mut for_dials) = (random.split(), random.split());
-        let machine = NetMachine::new(NetMachineOptions {
+        let options = NetMachineOptions {
             me: self.peer,
             bootstrap: self.bootstrap.clone(),
             gossip: GossipOptions {
@@ -316,9 +318,16 @@ impl Node {
             verifier: Box::new(FakeVerifier),
             gossip_random: Box::new(move || for_gossip.next()),
             random: Box::new(move || for_dials.next()),
-        });
+        };
+        let machine = match configuration.catch_up {
+            Some(catch_up) => current_machine(options, catch_up),
+            None => NetMachine::new(options),
+        };
         let mut engine = Engine::new(disk);
-        engine.set_join_rows(join_rows);
+        engine.set_join_rows(configuration.join_rows);
+        if configuration.always_builds_rows {
+            limit_in_place(&mut engine, 0);
+        }
         self.life = Life::Up(Box::new(Process {
             engine,
             machine,

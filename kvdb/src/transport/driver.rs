@@ -26,11 +26,12 @@ use kvdb_proto::replication::access::{Access, Policy};
 use kvdb_proto::replication::backend::Backend;
 use kvdb_proto::replication::gossip::GossipOptions;
 use kvdb_proto::replication::internal::catch_up::{
-    AnyFrame, Event as CatchUpEvent, NEWCOMER_BYTES, enable, take_actions,
+    AnyFrame, CatchUpOptions, Event as CatchUpEvent, take_actions,
 };
 use kvdb_proto::replication::internal::{
-    abort_interrupted_snapshots, ask_peers, dial_added_peers, download, exchange_reports,
-    frames_arriving, hurry, moving_links, outgoing, postpone_challenges, send_interval_to,
+    abort_interrupted_snapshots, ask_peers, current_machine, dial_added_peers, download,
+    exchange_reports, frames_arriving, hurry, moving_links, outgoing, postpone_challenges,
+    send_interval_to,
 };
 use kvdb_proto::replication::limits::{EVENT_QUEUE, MAX_DURABLE_CHANGES};
 use kvdb_proto::replication::machine::{Input, NetMachine, NetMachineOptions, Output};
@@ -114,7 +115,7 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
     let streams = Streams::new(network.control(), commands.downgrade(), network.links());
     let (durable, _) = broadcast::channel(MAX_DURABLE_CHANGES);
 
-    let mut machine = NetMachine::new(NetMachineOptions {
+    let machine_options = NetMachineOptions {
         me,
         bootstrap,
         gossip: GossipOptions {
@@ -125,11 +126,14 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
         verifier: Box::new(Zip215(rand::make_rng::<rand::rngs::StdRng>())),
         gossip_random: Box::new(rand::random),
         random: Box::new(rand::random),
-    });
-    if B::KEEPS_MIRRORS {
-        enable(&mut machine, NEWCOMER_BYTES);
-    }
-    let (machine, event_loop) = (Arc::new(Mutex::new(machine)), network.event_loop.clone());
+    };
+    let machine = if B::KEEPS_MIRRORS {
+        current_machine(machine_options, CatchUpOptions::default())
+    } else {
+        NetMachine::new(machine_options)
+    };
+    let machine = Arc::new(Mutex::new(machine));
+    let event_loop = network.event_loop.clone();
     let handle = NetHandle {
         peer: me,
         gate: network.gate(),

@@ -8,25 +8,12 @@ use crdt::internal::mirror::{Goal, Mirror, MirrorError, Split};
 use super::Moment;
 use super::machine::{Epoch, NetMachine, Output};
 pub use super::sync::catch_up::model::check as check_model;
-pub use super::sync::catch_up::{Action, Event, MirrorSummaries, Verify};
+pub use super::sync::catch_up::{Action, CatchUpOptions, Event, MirrorSummaries, Verify};
 pub use super::wire::catch_up::{AnyFrame, CatchUpFrame};
 pub use super::wire::spread::SpreadFrame;
 
-/// The default for [`enable`]: the longest history, in bytes, that is sent as blocks to a peer with an empty copy.
-pub const NEWCOMER_BYTES: usize = 64 << 10;
 /// The largest frame of a response, apart from its last entry.
 pub const RESPONSE_FRAME_BYTES: usize = 128 << 10;
-
-/// Enables catching up by rows. Call it before any peer connects. The driver must then call [`take_actions`] after each call of the
-/// machine.
-pub fn enable<R>(machine: &mut NetMachine<R>, newcomer_bytes: usize) {
-    machine.sync.enable_catch_up(newcomer_bytes);
-}
-
-/// Replaces the signature check of blocks that arrive in pieces. Simulations need this, because their blocks have no real signatures.
-pub fn verify_pieces_with<R>(machine: &mut NetMachine<R>, verify: Verify) {
-    machine.sync.verify_pieces_with(verify);
-}
 
 /// Takes the pending actions. The driver executes them after the outputs of its last call of the machine.
 pub fn take_actions<R>(machine: &mut NetMachine<R>) -> Vec<Action> {

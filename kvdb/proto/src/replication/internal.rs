@@ -6,7 +6,8 @@ use crdt::{DatabaseId, VersionVector, WallTime};
 
 use super::Moment;
 use super::access::Policy;
-use super::machine::{NetMachine, Output};
+use super::machine::{NetMachine, NetMachineOptions, Output};
+use super::sync::SyncMachine;
 pub use super::sync::catch_up::{Transfer, TransferPhase};
 pub use super::sync::contacts::Contact;
 pub use super::sync::offers::nearby_generations;
@@ -20,6 +21,19 @@ pub use crate::discovery::idle::{IdlePings, MAX_INTERVAL as MAX_IDLE_PING_INTERV
 /// Catching up by rows.
 pub mod catch_up {
     pub use crate::replication::catch_up::*;
+}
+
+/// A machine of the current release, without databases and connections.
+///
+/// After each call of the machine, the driver executes the outputs in order, with [`outgoing`] for each [`Output::Send`], and then the
+/// actions of [`catch_up::take_actions`]. It passes catch-up frames and the results of actions to [`catch_up::handle`], and calls [`hurry`]
+/// when a caller begins to wait for acknowledgements.
+pub fn current_machine<R>(
+    options: NetMachineOptions,
+    catch_up: catch_up::CatchUpOptions,
+) -> NetMachine<R> {
+    let sync = SyncMachine::current(options.me, options.gossip.boot, catch_up);
+    NetMachine::around(sync, options)
 }
 
 /// The copies that are catching up by rows.
@@ -126,17 +140,12 @@ pub fn hurry<R>(
 /// Exchanges the delayed acknowledgements with the peers before this node stops. Each side keeps that record of the other's progress until
 /// they reconnect.
 pub fn exchange_reports<R>(machine: &mut NetMachine<R>, now: Moment) -> Vec<Output<R>> {
-    machine.call_sync(now, super::sync::SyncMachine::exchange_reports)
+    machine.call_sync(now, SyncMachine::exchange_reports)
 }
 
 /// Chooses the encoding of [`Output::Send`].
 pub fn outgoing<R>(machine: &NetMachine<R>, peer: &PeerId, frame: Frame) -> AnyFrame {
-    match &frame {
-        Frame::Blocks { blocks, .. } if blocks.len() > 1 && machine.sync.packs_for(peer) => {
-            AnyFrame::Packed(frame)
-        }
-        _ => AnyFrame::Sync(frame),
-    }
+    machine.sync.outgoing(peer, frame)
 }
 
 /// Closes the views of all catch-up passes, and of the snapshots whose receivers have disconnected, so that they do not block a purge.

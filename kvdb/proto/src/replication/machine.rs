@@ -350,8 +350,15 @@ impl<R> std::fmt::Debug for NetMachine<R> {
 
 impl<R> NetMachine<R> {
     /// A machine without databases and connections.
+    ///
+    /// It needs only [`Input`] and [`Output`], so it transfers whole snapshots and does not spread blocks, like release 0.5.0.
     #[must_use]
     pub fn new(options: NetMachineOptions) -> Self {
+        let sync = SyncMachine::new(options.me, options.gossip.boot);
+        Self::around(sync, options)
+    }
+
+    pub(super) fn around(mut sync: SyncMachine, options: NetMachineOptions) -> Self {
         let NetMachineOptions {
             me,
             bootstrap,
@@ -362,7 +369,6 @@ impl<R> NetMachine<R> {
             random,
         } = options;
         let mut book = PeerBook::default();
-        let mut sync = SyncMachine::new(me, gossip.boot);
         bootstrap
             .iter()
             .filter_map(peer_in)

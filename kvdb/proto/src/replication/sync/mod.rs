@@ -56,7 +56,7 @@ use super::{Moment, PeerReplica, Wakeup};
 use crate::edge::quota::ManifestQuota;
 use crate::engine::types::{Delivery, EngineEvent, LogChunk, Progress};
 use admission::Admission;
-use catch_up::CatchUp;
+use catch_up::{CatchUp, CatchUpOptions};
 use hold::Holds;
 pub use holders::Holders;
 use holders::OfflinePeers;
@@ -378,7 +378,16 @@ pub struct SyncMachine {
 }
 
 impl SyncMachine {
+    /// A machine of the current release, without databases and peers. Its driver must also execute the [`catch_up::Action`]s.
+    pub(crate) fn current(me: PeerId, boot: u64, options: CatchUpOptions) -> Self {
+        let mut machine = Self::new(me, boot);
+        machine.catch_up.options = Some(options);
+        machine
+    }
+
     /// A machine without databases and peers. The boot id is drawn at each start, below 2^63.
+    ///
+    /// It needs only [`Input`] and [`Output`], so it transfers whole snapshots and does not spread blocks, like release 0.5.0.
     #[must_use]
     pub fn new(me: PeerId, boot: u64) -> Self {
         Self {

@@ -14,6 +14,7 @@ use crate::replication::limits::{
     STANDBY_ACK_GAP, WIDE_PEERS,
 };
 use crate::replication::wire::Hello;
+use crate::replication::wire::catch_up::AnyFrame;
 
 /// A peer's requests for one database in the current one-second window.
 #[derive(Debug, Default)]
@@ -118,8 +119,8 @@ impl SyncMachine {
             _ => 0,
         };
         self.wants_standby |= standby == WANTS_STANDBY;
-        let rows = self.catch_up.newcomer_bytes.map_or(0, |_| FETCHES_ROWS);
-        // The features below need a driver that has enabled catching up by rows. Other drivers decode only `Frame`, and do not report
+        let rows = self.catch_up.options.map_or(0, |_| FETCHES_ROWS);
+        // The features below need a driver of the current release. Other drivers decode only `Frame`, and do not report
         // callers that wait for acknowledgements.
         let is_metered = standby != 0 && rows != 0;
         let metered = if is_metered {
@@ -149,7 +150,7 @@ impl SyncMachine {
 
     /// Whether this node offers to spread blocks without gossipsub.
     pub(crate) fn spreads_blocks(&self) -> bool {
-        self.catch_up.newcomer_bytes.is_some() && self.access.is_standalone()
+        self.catch_up.options.is_some() && self.access.is_standalone()
     }
 
     /// Whether the peer takes part in a database's gossipsub topic, as fleet members and earlier releases do.
@@ -159,8 +160,14 @@ impl SyncMachine {
         !spreads && self.access.may_gossip(id, database)
     }
 
-    pub(crate) fn packs_for(&self, id: &PeerId) -> bool {
-        self.peers.get(id).is_some_and(|it| it.shares(READS_PACKED))
+    /// Chooses the encoding of [`Output::Send`].
+    pub(crate) fn outgoing(&self, to: &PeerId, frame: Frame) -> AnyFrame {
+        let has_several_blocks = matches!(&frame, Frame::Blocks { blocks, .. } if blocks.len() > 1);
+        if has_several_blocks && self.peers.get(to).is_some_and(|it| it.shares(READS_PACKED)) {
+            AnyFrame::Packed(frame)
+        } else {
+            AnyFrame::Sync(frame)
+        }
     }
 
     pub(super) fn peer_down(&mut self, id: &PeerId) {

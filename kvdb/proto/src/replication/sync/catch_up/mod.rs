@@ -24,7 +24,7 @@ use super::{Moment, OpenedView, PeerId, PeerReplica, SessionId, SyncMachine};
 use crate::edge::scope::may_replace;
 use crate::engine::mirror::{MAX_IN_PLACE_BYTES, MirrorStep, Received, Taken};
 use crate::engine::types::SnapshotOutcome;
-use crate::replication::limits::{MAX_FETCHES_PER_PEER, STAGED_BYTES};
+use crate::replication::limits::{MAX_FETCHES_PER_PEER, NEWCOMER_BYTES, STAGED_BYTES};
 use crate::replication::wire::catch_up::{CatchUpFrame, Refusal};
 use fetch::{Fetch, Link, Meter};
 use pass::Pass;
@@ -58,6 +58,24 @@ pub enum Action {
 
 /// Decodes a block and checks its signature.
 pub type Verify = fn(bytes::Bytes) -> Result<crdt::Block, crdt::BlockError>;
+
+/// The parameters of catching up by rows. Nodes use the default; simulations scale the size down, and have no real signatures.
+#[derive(Debug, Clone, Copy)]
+pub struct CatchUpOptions {
+    /// The longest history, in bytes, that is sent as blocks to a peer with an empty copy.
+    pub newcomer_bytes: usize,
+    /// Checks a block that has arrived in pieces.
+    pub verify: Verify,
+}
+
+impl Default for CatchUpOptions {
+    fn default() -> Self {
+        Self {
+            newcomer_bytes: NEWCOMER_BYTES,
+            verify: |bytes| crdt::internal::verify_block(bytes, |_| false),
+        }
+    }
+}
 
 /// The summarized parts of the mirror, and the ranges that remain to be divided.
 pub type MirrorSummaries = (Vec<Surveyed>, Vec<Split>);
@@ -150,11 +168,9 @@ enum Running {
 
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
-    /// The longest history that is sent as blocks to a peer with an empty copy. `None` if the driver does not execute [`Action`]s.
-    pub(super) newcomer_bytes: Option<usize>,
+    /// `None` if the driver does not execute [`Action`]s.
+    pub(super) options: Option<CatchUpOptions>,
     pub(super) actions: Vec<Action>,
-    /// Replaces the check of real signatures for a block that arrives in pieces.
-    pub(super) verify: Option<Verify>,
     server: Server,
     fetches: BTreeMap<DatabaseId, Fetch>,
     mirrors: BTreeMap<DatabaseId, Mirrored>,
@@ -271,14 +287,6 @@ impl SyncMachine {
             Event::Staged(database, taken) => self.step_done(database, taken),
         }
         std::mem::take(&mut self.out)
-    }
-
-    pub(crate) fn enable_catch_up(&mut self, newcomer_bytes: usize) {
-        self.catch_up.newcomer_bytes = Some(newcomer_bytes);
-    }
-
-    pub(crate) fn verify_pieces_with(&mut self, verify: Verify) {
-        self.catch_up.verify = Some(verify);
     }
 
     pub(crate) fn take_actions(&mut self) -> Vec<Action> {

@@ -74,7 +74,8 @@ impl SyncMachine {
             self.access.rules.role != LocalRole::Full && self.access.counts_as_copy(&session.peer);
         // No peer accepts rows from a read-only subscriber. If it may have to relay the block, it needs the block itself, in pieces.
         let cut = cut.filter(|_| !self.is_relaying_reader(session));
-        let history = self.catch_up.newcomer_bytes.filter(|_| !is_upload);
+        let options = self.catch_up.options.filter(|_| !is_upload);
+        let history = options.map(|it| it.newcomer_bytes);
         if let Some(session) = self.sessions.get_mut(&id)
             && let Some(local) = self.locals.get(&session.database)
             && let Some(dot) = session.sender.withhold(local, history, cut)

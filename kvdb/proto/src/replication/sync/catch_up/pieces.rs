@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crdt::Dot;
 
 use super::super::Misbehaviour;
-use super::{Action, CatchUpFrame, SessionId, SyncMachine, Verify};
+use super::{Action, CatchUpFrame, SessionId, SyncMachine};
 use crate::replication::PeerReplica;
 
 const PIECE_BYTES: usize = 16 << 10;
@@ -109,8 +109,8 @@ impl SyncMachine {
         }
         let bytes = std::mem::take(held).into();
         all.remove(&from);
-        let signed: Verify = |bytes| crdt::internal::verify_block(bytes, |_| false);
-        match self.catch_up.verify.unwrap_or(signed)(bytes) {
+        let verify = self.catch_up.options.unwrap_or_default().verify;
+        match verify(bytes) {
             Ok(block) => self.blocks(peer, database, vec![block]),
             Err(error) => self.misbehaved(peer, Misbehaviour::Garbage(error.to_string())),
         }

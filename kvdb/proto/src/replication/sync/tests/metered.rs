@@ -22,7 +22,8 @@ impl Device {
         let (mut world, db) = (World::of(4), database("d"));
         for n in 0..4 {
             if !old.contains(&n) {
-                world.nodes[n].machine.enable_catch_up(usize::MAX);
+                let node = &mut world.nodes[n];
+                node.machine = SyncMachine::current(node.id, 1, CatchUpOptions::default());
             }
             world.open(n, db);
         }
