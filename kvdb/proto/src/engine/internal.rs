@@ -5,7 +5,7 @@ use crdt::{DatabaseId, Dot, Durability, Store};
 
 pub use super::advice::{advice, compaction_advice, expired_values_advice};
 use super::events::EventBuffer;
-use super::machine::{Engine, TurnOutcome, Work};
+use super::machine::{Engine, TurnEnv, TurnOutcome, Work};
 pub use super::mirror::{MirrorStep, MirrorTask, Received, Taken};
 pub use super::oversized::Oversized;
 use super::queue::{self, WorkQueue};
@@ -73,6 +73,15 @@ pub fn take<T, S>(queue: &mut WorkQueue<T>, engine: &mut Engine<S>) -> (Vec<Task
 /// Lowers the size up to which a mirror is applied in place, so that tests with small stores also exercise building new rows.
 pub fn limit_in_place<S>(engine: &mut Engine<S>, bytes: u64) {
     engine.max_in_place_bytes = bytes;
+}
+
+/// Replaces a copy with the one that its rebase has built, without the rest of a [`Switch`](crate::internal::Switch).
+pub fn switch_to_built<S: Store>(
+    engine: &mut Engine<S>,
+    database: DatabaseId,
+    env: &mut TurnEnv<'_>,
+) -> TurnOutcome {
+    engine.switch_to_built(database, env)
 }
 
 /// Recycles an outcome's allocations for the next turn.

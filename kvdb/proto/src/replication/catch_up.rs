@@ -7,7 +7,7 @@ use crdt::internal::mirror::{Goal, Mirror, MirrorError, Split};
 
 use super::Moment;
 use super::machine::{Epoch, NetMachine, Output};
-pub use super::sync::catch_up::model::check as check_model;
+pub use super::sync::catch_up::pass::{Pass, Unexpected};
 pub use super::sync::catch_up::{Action, CatchUpOptions, Event, MirrorSummaries, Verify};
 pub use super::wire::catch_up::{AnyFrame, CatchUpFrame};
 pub use super::wire::spread::SpreadFrame;

@@ -1,10 +1,14 @@
 //! Large values that a block and a row share.
 
+#[path = "../../../proto/src/replication/sync/catch_up/tests/model.rs"]
+mod model;
+
 use bytes::Bytes;
 use crdt::{
     Block, BlockHash, Change, Durability, Ed25519Signer, Env, Input, LocalOp, LocalWrite,
     SnapshotWrite, Step, Store as _, Token, View as _, WallTime,
 };
+use kvdb_proto as proto;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::{Fixture, key, noise, put, truncation};
@@ -63,7 +67,7 @@ fn catching_up_leaves_a_sound_store_without_stray_values() {
             writer,
         } = Fixture::new();
         let id = writer.replica.database();
-        let store = kvdb_proto::replication::internal::catch_up::check_model(store, id, seed);
+        let store = model::check(store, id, seed);
         let verified = store.verify(&id).unwrap();
         assert!(verified.is_sound(), "seed {seed}: {:?}", verified.damages);
         store.remove_dropped().unwrap();

@@ -5,9 +5,8 @@
 //! staged, and the next pass starts from them, with any sender. [`super::snapshot`] decides when to fetch, and from which peer.
 
 mod fetch;
-pub(crate) mod model;
 mod offer;
-mod pass;
+pub(crate) mod pass;
 mod pieces;
 mod server;
 #[cfg(test)]

@@ -22,7 +22,7 @@ const BUDGET_PER_SUMMARY: usize = 64;
 
 /// A response that does not match its request.
 #[derive(Debug)]
-pub(super) struct Unexpected;
+pub struct Unexpected;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Queue {
@@ -38,8 +38,9 @@ struct AskedItems {
     left: usize,
 }
 
+/// The state of one pass.
 #[derive(Debug)]
-pub(super) struct Pass {
+pub struct Pass {
     /// The ranges still to divide. Subranges come first (depth first), which bounds the queues.
     splits: VecDeque<Split>,
     is_surveying: bool,
@@ -79,7 +80,7 @@ impl Pass {
     }
 
     /// Whether all queues are empty. Staging a received listing can still reveal missing values, which adds work.
-    pub(super) fn is_done(&self) -> bool {
+    pub fn is_done(&self) -> bool {
         !self.is_surveying
             && self.splits.is_empty()
             && self.compared.is_empty()
@@ -93,7 +94,7 @@ impl Pass {
     }
 
     /// The parts of the mirror to read next.
-    pub(super) fn next_survey(&mut self) -> Option<Vec<Split>> {
+    pub fn next_survey(&mut self) -> Option<Vec<Split>> {
         let is_ahead = self.compared.len() + self.listed.len() >= MAX_ASKED_ITEMS;
         if self.is_surveying || is_ahead {
             return None;
@@ -108,7 +109,8 @@ impl Pass {
         Some(splits)
     }
 
-    pub(super) fn surveyed(&mut self, parts: Vec<Surveyed>, rest: Vec<Split>) {
+    /// Takes the result of a survey: the summarized parts, and the ranges that remain to be divided.
+    pub fn surveyed(&mut self, parts: Vec<Surveyed>, rest: Vec<Split>) {
         self.is_surveying = false;
         self.splits.extend(rest);
         for part in parts {
@@ -147,12 +149,13 @@ impl Pass {
         }
     }
 
-    pub(super) fn want(&mut self, values: Vec<Wanted>) {
+    /// Queues values that the engine has found missing.
+    pub fn want(&mut self, values: Vec<Wanted>) {
         self.wanted.extend(values);
     }
 
     /// Builds the next request, which replaces any outstanding one. Values come first, so that their queue stays short.
-    pub(super) fn next_request(&mut self, budget: usize) -> Option<Request> {
+    pub fn next_request(&mut self, budget: usize) -> Option<Request> {
         let limit = |each: usize| (budget / each).clamp(1, MAX_ASKED_ITEMS);
         let bytes = budget.min(MAX_ASKED_BYTES) as u64;
         let len = |it: &Span| (it.start.len() + it.end.len()) as u64;
@@ -183,7 +186,10 @@ impl Pass {
     }
 
     /// Processes one frame of the response, and returns the records to stage.
-    pub(super) fn receive(&mut self, response: Response) -> Result<Vec<Received>, Unexpected> {
+    ///
+    /// # Errors
+    /// The response does not match the outstanding request.
+    pub fn receive(&mut self, response: Response) -> Result<Vec<Received>, Unexpected> {
         let mut received = Vec::new();
         match response {
             Response::Verdicts(all) => {

@@ -1,3 +1,5 @@
+mod model;
+
 use bytes::Bytes;
 use crdt::internal::mirror::{
     Entry, Goal, Header, Listed, Request, Response, Span, Verdict, may_hold_values_of,
@@ -11,14 +13,15 @@ use crdt::{
     VersionVector, View as _,
 };
 
-use super::model::{Link, Node, check};
 use super::pass::Pass;
 use super::server::{AskRequest, Effects, OpenRequest, Server};
 use super::{Action, CatchUpFrame, MirrorStep, Moment, OpenedView, PeerId, Received, Refusal};
+use crate as proto;
 use crate::engine::types::SnapshotOutcome;
 use crate::replication::PeerReplica;
 use crate::replication::limits::{MAX_VIEWS, VIEW_IDLE_TIMEOUT, VIEW_LIFETIME};
 use crate::replication::sync::Output;
+use model::{Link, Node, check};
 
 #[test]
 fn any_sequence_of_passes_gives_the_state_of_the_blocks() {

@@ -3,8 +3,8 @@
 //! Three nodes write and exchange blocks at random. The receiver then runs passes that break off, with either sender, while all
 //! three keep writing. Once a pass completes, a join must give the fold of both sets of blocks, and a rebase or a repair the
 //! sender's view. No byte of a value may cross the link twice, unless the receiver has removed that value itself.
-
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "test support")]
+//!
+//! The tests of `kvdb`'s store include this file too, so it reaches `kvdb-proto` through its parent module's alias `proto`.
 
 use std::collections::BTreeMap;
 
@@ -19,13 +19,13 @@ use crdt::{
     SnapshotId, Source, Store, View as _, WallTime,
 };
 
-use super::pass::Pass;
-use crate::engine::internal::Task;
-use crate::engine::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
-use crate::engine::mirror::{MirrorStep, MirrorTask, Received, Taken};
-use crate::engine::types::SnapshotOutcome;
-use crate::replication::catch_up::survey;
-use crate::replication::wire::catch_up::{AnyFrame, CatchUpFrame};
+use super::proto::engine::internal::{
+    MirrorStep, MirrorTask, Received, Screened, Taken, Task, switch_to_built,
+};
+use super::proto::engine::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
+use super::proto::engine::types::SnapshotOutcome;
+use super::proto::internal::is_built;
+use super::proto::replication::internal::catch_up::{AnyFrame, CatchUpFrame, Pass, survey};
 
 pub(super) struct Node<S> {
     pub(super) engine: Engine<S>,
@@ -70,9 +70,7 @@ impl<S: Store> Node<S> {
     }
 
     fn turn(&mut self, tasks: Vec<Task>) -> TurnOutcome {
-        let outcome = self.with_env(|engine, env| {
-            crate::engine::internal::Screened::default().turn(engine, tasks, env)
-        });
+        let outcome = self.with_env(|engine, env| Screened::default().turn(engine, tasks, env));
         let sealed = outcome.advanced.iter().flat_map(|it| &it.sealed);
         self.blocks.extend(sealed.cloned());
         outcome
@@ -281,8 +279,8 @@ impl Link {
         node.step(MirrorStep::Finish(head, in_place_bytes));
         loop {
             meanwhile(node);
-            let mut outcome = if node.engine.built.contains_key(&database) {
-                node.with_env(|engine, env| engine.switch_to_built(database, env))
+            let mut outcome = if is_built(&node.engine, &database) {
+                node.with_env(|engine, env| switch_to_built(engine, database, env))
             } else {
                 node.turn(Vec::new())
             };
@@ -294,10 +292,7 @@ impl Link {
 }
 
 /// Runs one seed with this empty store at the receiver, and returns the store.
-///
-/// # Panics
-/// The model does not hold.
-pub fn check<S: Store>(store: S, database: DatabaseId, seed: u64) -> S {
+pub(super) fn check<S: Store>(store: S, database: DatabaseId, seed: u64) -> S {
     let random = &mut Rng(seed);
     let keys = [3, 30, 150][random.below(3)];
     let goals = [
