@@ -157,12 +157,6 @@ impl SyncMachine {
         views.map(|view| view.revision + 1).min()
     }
 
-    /// Views opened for snapshots since the start.
-    #[cfg(test)]
-    pub(super) fn snapshot_count(&self) -> u64 {
-        self.snapshots.sender.views
-    }
-
     /// Whether a snapshot is being received or joined.
     #[must_use]
     pub fn takes_snapshot(&self, database: &DatabaseId) -> bool {

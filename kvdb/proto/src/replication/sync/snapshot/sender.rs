@@ -110,7 +110,7 @@ pub(super) struct SnapshotSender {
     /// Random for each process start.
     boot: u64,
     /// The number of view ids issued, including those for catch-up passes.
-    pub(super) views: u64,
+    views: u64,
     serving: BTreeMap<SnapshotId, Serving>,
 }
 

@@ -1,18 +1,9 @@
 //! Sync under an access policy. Node 0 enforces it; its peers ignore their restrictions unless a test says otherwise.
 
 use super::*;
-use crate::replication::access::{Access, LocalRole};
 use crate::replication::limits::{MAX_FEEDS_PER_DATABASE, MAX_KNOWN_HOLDERS};
 
 impl World {
-    pub(super) fn change_access(&mut self, n: usize, change: impl FnOnce(&mut Policy)) {
-        let machine = &mut self.nodes[n].machine;
-        let mut policy = machine.access().clone();
-        change(&mut policy);
-        machine.out = machine.set_access(Arc::new(policy), self.now);
-        self.input(n, Input::Tick);
-    }
-
     fn grant(&mut self, to: usize, db: DatabaseId, read_only: bool) {
         let (peer, databases) = (self.nodes[to].id, [db].into());
         let access = Access::Replica {
@@ -40,9 +31,9 @@ impl World {
     }
 }
 
-fn opened(nodes: u8) -> (World, DatabaseId) {
+fn opened(nodes: usize) -> (World, DatabaseId) {
     let (mut world, db) = (World::of(nodes), database("d"));
-    (0..nodes).for_each(|n| world.open(n.into(), db));
+    (0..nodes).for_each(|n| world.open(n, db));
     (world, db)
 }
 
@@ -119,7 +110,7 @@ fn read_only_replica_uploads_nothing_until_it_becomes_writable() {
 #[test]
 fn replicas_take_neither_the_feed_nor_the_offline_record_of_a_full_peer() {
     let nodes = MAX_KNOWN_HOLDERS.max(MAX_FEEDS_PER_DATABASE) + 3;
-    let (mut world, db) = opened(u8::try_from(nodes).unwrap());
+    let (mut world, db) = opened(nodes);
     (2..nodes).for_each(|n| world.grant(n, db, true));
     (1..nodes).for_each(|n| world.connect(0, n));
     world.settle();
@@ -172,15 +163,15 @@ fn member_refuses_blocks_and_snapshots_beyond_the_prefix_whoever_signed_them() {
 
 #[test]
 fn idle_rounds_grow_apart_with_the_number_of_standalone_peers_only() {
-    for (peers, access, gaps) in [
-        (7, Access::Peer, 1),
-        (39, Access::Peer, 4),
-        (39, Access::Member, 1),
-    ] {
+    for (peers, are_members, gaps) in [(7, false, 1), (39, false, 4), (39, true, 1)] {
         let (mut world, db) = opened(peers + 1);
-        for n in 1..=usize::from(peers) {
-            let (id, access) = (world.nodes[n].id, access.clone());
-            world.change_access(0, |policy| drop(policy.rules.peers.insert(id, access)));
+        for n in 1..=peers {
+            if are_members {
+                let id = world.nodes[n].id;
+                world.change_access(0, |policy| {
+                    drop(policy.rules.peers.insert(id, Access::Member))
+                });
+            }
             world.connect(0, n);
         }
         world.settle();

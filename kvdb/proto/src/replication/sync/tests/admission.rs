@@ -290,42 +290,32 @@ fn unknown_block_writers_are_bounded() {
 
 #[test]
 fn truncated_acknowledgements_are_resent_once_writers_are_known() {
-    let mut world = World::of(2);
     let db = database("d");
-    (0..2).for_each(|n| world.open(n, db));
     let many: Vec<Block> = (0..MAX_STRANGE_ENTRIES as u64 + 500)
         .map(|nonce| block(nonce, 1, 1))
         .collect();
-    for blocks in many.chunks(500) {
-        let (_, news) = world.nodes[0]
-            .engine
-            .deliver(db, blocks.to_vec(), Source(9));
-        let EngineEvent::Advanced(_, progress) = news.unwrap() else {
-            panic!()
-        };
-        world.news(
-            0,
-            EngineEvent::Advanced(
-                db,
-                Progress {
-                    durable: progress.vv.clone(),
-                    ..progress
-                },
-            ),
+    for is_newcomer in [false, true] {
+        let mut world = World::of(2);
+        (0..2).for_each(|n| world.open(n, db));
+        if !is_newcomer {
+            world.share_first_block(db);
+        }
+        for blocks in many.chunks(500) {
+            world.import(0, db, blocks.to_vec());
+        }
+        while world.step() {}
+        world.connect(0, 1);
+        world.settle();
+        world.assert_equal(&db);
+        assert_eq!(world.nodes[1].begun > 0, is_newcomer);
+        let known = world.nodes[1].machine.durable(&peer(1), &db).unwrap();
+        assert!(
+            many.iter().all(|block| known.covers(&block.dot())),
+            "{} of {}",
+            known.len(),
+            many.len()
         );
     }
-    while world.step() {}
-    world.connect(0, 1);
-    world.settle();
-    world.assert_equal(&db);
-    let (first, second) = (world.nodes[0].id, &world.nodes[1]);
-    let known = second.machine.durable(&first, &db).unwrap();
-    assert!(
-        many.iter().all(|block| known.covers(&block.dot())),
-        "{} of {}",
-        known.len(),
-        many.len()
-    );
 }
 
 #[test]
@@ -382,7 +372,7 @@ fn a_database_that_cannot_be_merged_into_stops_no_other() {
         (0..2).for_each(|n| world.open(n, db));
         (0..100).for_each(|i| world.put(0, db, &format!("/k{i}"), 10_000));
     }
-    world.nodes[1].engine.damaged = Some(damaged);
+    world.nodes[1].engine.corrupt = Some(damaged);
     world.connect(0, 1);
     world.pass(MAX_CREDIT_DELAY / 2);
     assert_eq!(
@@ -407,7 +397,7 @@ fn a_database_that_cannot_be_merged_into_stops_no_other() {
         session.receiver.withheld_until.is_some() && !session.is_synced(),
         "it is tried again, but not at once"
     );
-    world.nodes[1].engine.damaged = None;
+    world.nodes[1].engine.corrupt = None;
     world.settle();
     world.assert_equal(&damaged);
 }
@@ -418,14 +408,15 @@ fn rounds_of_a_healthy_session_are_rarer_with_many_writers() {
         let mut world = World::of(2);
         let db = database("d");
         for n in 0..2 {
-            let mut opened = world.nodes[n].engine.open(db);
+            world.nodes[n].engine.open(db);
+            let mut opened = world.nodes[n].engine.take_events().remove(0);
             let EngineEvent::Opened(_, progress) = &mut opened else {
                 panic!("not an opening")
             };
             progress.vv = (0..writers)
                 .map(|id| (crdt::ReplicaId(id.to_le_bytes()), 1))
                 .collect();
-            world.news(n, opened);
+            world.input(n, Input::News(opened));
         }
         world.connect(0, 1);
         world.settle();

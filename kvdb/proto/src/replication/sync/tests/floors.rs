@@ -3,10 +3,13 @@
 use super::*;
 use crate::replication::limits::{MAX_DROPPED_DATABASES, MAX_KNOWN_HOLDERS};
 
+/// A node keeps asking for the rows that it cannot get, so these tests wait this long instead of until all is quiet.
+const MINUTE: Duration = Duration::from_secs(60);
+
 /// Two nodes with a database, of which the first has dropped all its history, the second lacking some of it.
 fn below_the_floor() -> (World, DatabaseId) {
     let mut world = World::of(2);
-    world.snapshots = false;
+    world.opens_views = false;
     let db = database("d");
     (0..2).for_each(|n| world.open(n, db));
     (0..50).for_each(|i| world.put(0, db, &format!("/k{i}"), 100));
@@ -21,7 +24,7 @@ fn a_peer_below_the_floor_is_told_and_nothing_loops() {
     let (mut world, db) = below_the_floor();
     world.put(1, db, "/own", 10);
     world.connect(0, 1);
-    world.settle();
+    world.pass(MINUTE);
     let (a, b) = (world.nodes[0].id, world.nodes[1].id);
     // What the one lacks has come; what the other lacks is not there to be sent.
     assert_eq!(world.nodes[0].engine.replica(&db).meta().revision, 51);
@@ -39,7 +42,10 @@ fn a_peer_below_the_floor_is_told_and_nothing_loops() {
     );
     // Neither an hour of waiting nor writes on either side make it busy.
     world.nodes.iter_mut().for_each(|node| node.sent.clear());
-    world.pass(Duration::from_secs(3_600));
+    let begun = world.nodes[1].begun;
+    world.pass(60 * MINUTE);
+    let attempts = world.nodes[1].begun - begun;
+    assert!((1..=61).contains(&attempts), "{attempts}");
     let sent = |world: &World, kind: &str| {
         world
             .nodes
@@ -56,11 +62,11 @@ fn a_peer_below_the_floor_is_told_and_nothing_loops() {
 fn writes_of_both_go_on_below_a_floor_and_only_what_merges_is_sent() {
     let (mut world, db) = below_the_floor();
     world.connect(0, 1);
-    world.settle();
+    world.pass(MINUTE);
     for i in 0..20 {
         world.put(1, db, &format!("/late{i}"), 10);
         world.put(0, db, &format!("/early{i}"), 10);
-        world.settle();
+        world.pass(MINUTE);
     }
     assert_eq!(world.nodes[0].engine.replica(&db).meta().revision, 90);
     assert_eq!(world.nodes[1].engine.replica(&db).pending(), (0, 0));
@@ -72,16 +78,17 @@ fn writes_of_both_go_on_below_a_floor_and_only_what_merges_is_sent() {
 #[test]
 fn compacted_blocks_come_from_another_peer() {
     for seed in 0..30 {
-        let mut world = World::new((1..=3).map(ToyEngine::new).collect(), seed);
+        let mut world = World::seeded(3, seed);
+        world.opens_views = seed % 4 < 2;
         let db = database("d");
         (0..3).for_each(|n| world.open(n, db));
         (0..60).for_each(|i| world.put(0, db, &format!("/k{}", i % 7), 2_000));
         world.connect(0, 2);
-        world.settle();
+        world.pass(MINUTE);
         world.truncate(0, db, 30);
         world.connect(0, 1);
         if seed % 2 == 0 {
-            world.settle();
+            world.pass(MINUTE);
         }
         (0..seed).for_each(|_| {
             world.step();
@@ -98,17 +105,21 @@ fn compacted_blocks_come_from_another_peer() {
 fn history_dropped_while_it_is_sent_is_noticed() {
     for steps in 0..60 {
         let mut world = World::of(2);
-        world.snapshots = false;
+        world.opens_views = false;
         let db = database("d");
         (0..2).for_each(|n| world.open(n, db));
-        (0..400).for_each(|i| world.put(0, db, &format!("/k{i}"), 2_000));
+        // A newcomer is offered rows first, and gets blocks once that has failed.
+        if steps % 2 == 0 {
+            world.share_first_block(db);
+        }
+        (0..200).for_each(|i| world.put(0, db, &format!("/k{i}"), 4_000));
         while world.step() {}
         world.connect(0, 1);
-        (0..steps * 10).for_each(|_| {
+        (0..steps * 2).for_each(|_| {
             world.step();
         });
-        world.truncate(0, db, 400);
-        world.settle();
+        world.truncate(0, db, u64::MAX);
+        world.pass(MINUTE);
         let b = world.nodes[1].id;
         if world.equal(&db) {
             assert!(
@@ -175,10 +186,8 @@ fn compaction_is_reported_before_the_next_round() {
     while world.step() {}
     world.input(0, Input::PeerUp(other));
     let hello = Hello {
-        version: 1,
-        features: 0,
-        max_frame_bytes: MAX_FRAME_BYTES as u64,
         credit_bytes: 1,
+        ..Release::Current.hello()
     };
     for frame in [
         Frame::Hello(hello),
@@ -191,6 +200,7 @@ fn compaction_is_reported_before_the_next_round() {
     ] {
         world.receive(0, other, &frame);
     }
+    world.receive_any(0, other, &AnyFrame::CatchUp(db, CatchUpFrame::Decline));
     // One block is on its way, for the next there is no credit.
     while world.step() {}
     assert_eq!(world.nodes[0].reports, []);
@@ -209,7 +219,7 @@ fn a_writer_below_the_floor_does_not_make_others_read_their_whole_log_again_and_
     world.restart(0, &[db]);
     world.put(0, db, "/k1", 10);
     world.connect(0, 1);
-    world.settle();
+    world.pass(MINUTE);
     world.nodes[0].sent.clear();
     let begin = world.now;
     for i in 0..200 {
@@ -273,8 +283,8 @@ fn offline_peer_keeps_its_last_acknowledged_progress() {
     world.settle();
     assert_eq!(holders(&world), BTreeMap::from([(other, all.clone())]));
     // Until it has said something new, and then that alone: it may have lost its disk.
-    world.nodes[1].engine = ToyEngine::new(9);
-    world.nodes[1].engine.lazy = true;
+    world.nodes[1].engine = TestEngine::new(9);
+    world.nodes[1].engine.never_syncs = true;
     world.open(1, db);
     world.connect(0, 1);
     assert_eq!(holders(&world), BTreeMap::from([(other, all)]));
@@ -284,9 +294,8 @@ fn offline_peer_keeps_its_last_acknowledged_progress() {
         holders(&world),
         BTreeMap::from([(other, VersionVector::default())])
     );
-    world.nodes[0].engine.lazy = true;
-    let closed = EngineEvent::Closed(db);
-    world.input(0, Input::News(closed));
+    world.nodes[0].engine.never_syncs = true;
+    world.close(0, db);
     assert_eq!(
         holders(&world),
         BTreeMap::from([(other, VersionVector::default())]),
@@ -318,18 +327,10 @@ fn peer_offering_a_dropped_database_is_notified() {
     world.put(0, db, "/a", 1);
     world.settle();
     world.nodes[1].reports.clear();
-    let drop_there = |world: &mut World| {
-        let outputs = world.nodes[0].machine.drop_databases(&[db]);
-        for output in outputs {
-            let Output::Send(_, frame) = output else {
-                panic!("{output:?}")
-            };
-            let from = world.nodes[0].id;
-            world.receive(1, from, &frame);
-        }
-    };
-    world.input(0, Input::News(EngineEvent::Closed(db)));
-    drop_there(&mut world);
+    world.close(0, db);
+    while world.step() {}
+    world.call(0, |machine, _| machine.drop_databases(&[db]));
+    while world.step() {}
     let a = world.nodes[0].id;
     assert_eq!(world.nodes[1].reports, [Report::Dropped(a, db)]);
     // Also one that was away meanwhile, once for each time it offers it, and nothing else comes of it.
@@ -362,7 +363,7 @@ fn offer_is_listed_throughout_a_local_drop_until_the_peer_withdraws_it() {
     world.settle();
     let offered = BTreeMap::from([(db, vec![world.nodes[1].id])]);
     let offers = |world: &World| world.nodes[0].machine.offers(|_| true, world.now);
-    world.input(0, Input::News(EngineEvent::Closed(db)));
+    world.close(0, db);
     drop(world.nodes[0].machine.drop_databases(&[db]));
     assert_eq!(offers(&world), offered);
     while world.step() {
@@ -370,7 +371,7 @@ fn offer_is_listed_throughout_a_local_drop_until_the_peer_withdraws_it() {
     }
     world.pass(Duration::from_secs(60));
     assert_eq!(offers(&world), offered);
-    world.input(1, Input::News(EngineEvent::Closed(db)));
+    world.close(1, db);
     world.settle();
     assert_eq!(offers(&world), BTreeMap::new());
 }
@@ -381,7 +382,7 @@ fn offer_ends_when_both_peers_close_at_once() {
     (0..2).for_each(|n| world.open(n, db));
     world.connect(0, 1);
     world.settle();
-    (0..2).for_each(|n| world.input(n, Input::News(EngineEvent::Closed(db))));
+    (0..2).for_each(|n| world.close(n, db));
     world.pass(Duration::from_secs(2));
     assert!(
         world.nodes[0]
@@ -418,7 +419,7 @@ fn longest_offline_peer_is_evicted() {
         );
     }
     // Nor does an earlier run bring more of them.
-    let mut machine = SyncMachine::new(peer(0), 1);
+    let mut machine = Release::Current.machine(peer(0), 1);
     machine.recall(BTreeMap::from([(
         db,
         peers.iter().map(|id| (*id, durable.clone())).collect(),
@@ -432,7 +433,7 @@ fn dropped_databases_are_remembered_up_to_a_limit() {
         .map(|n| database(&format!("d{n}")))
         .collect();
     let (last, before) = databases.split_last().unwrap();
-    let mut machine = SyncMachine::new(peer(1), 1);
+    let mut machine = Release::Current.machine(peer(1), 1);
     machine.drop_databases(before);
     assert!(before.iter().all(|db| machine.dropped.contains(db)));
     machine.drop_databases(&[*last]);

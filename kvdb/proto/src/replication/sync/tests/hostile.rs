@@ -7,12 +7,7 @@ use crate::replication::limits::{
 use crate::replication::wire::HaveKind;
 
 pub(super) fn hello() -> Frame {
-    Frame::Hello(Hello {
-        version: 1,
-        features: 0,
-        max_frame_bytes: MAX_FRAME_BYTES as u64,
-        credit_bytes: 262_144,
-    })
+    Frame::Hello(Release::Current.hello())
 }
 
 /// A node with one database of one block, and a peer that says what the test says.
@@ -56,7 +51,7 @@ fn opening_and_closing_for_ever_costs_one_read_at_a_time() {
         world.nodes[0]
             .jobs
             .iter()
-            .filter(|job| matches!(job, Job::Read(..)))
+            .filter(|job| job.is_log_read())
             .count()
     };
     assert_eq!(reads(&world), 1);
@@ -90,7 +85,7 @@ fn frequent_reopening_defers_the_session() {
     world.connect(0, 1);
     for _ in 0..10 {
         while world.step() {}
-        world.input(1, Input::News(EngineEvent::Closed(db)));
+        world.close(1, db);
         world.open(1, db);
     }
     world.put(0, db, "/k", 1);
@@ -112,15 +107,11 @@ fn a_peer_that_breaks_the_protocol_is_cut_off_and_told_why() {
     };
     let version = Frame::Hello(Hello {
         version: 2,
-        features: 0,
-        max_frame_bytes: 1,
-        credit_bytes: 1,
+        ..Release::Current.hello()
     });
     let small = Frame::Hello(Hello {
-        version: 1,
-        features: 0,
         max_frame_bytes: 1,
-        credit_bytes: 1,
+        ..Release::Current.hello()
     });
     let list = |n: u8| {
         let entries = vec![HaveEntry {
@@ -140,11 +131,10 @@ fn a_peer_that_breaks_the_protocol_is_cut_off_and_told_why() {
         durable: vec![(ReplicaId([1; 16]), seq)],
     };
     let block = |name: &str, len: usize| {
-        let mut engine = ToyEngine::new(9);
+        let mut engine = TestEngine::new(9);
         engine.open(database(name));
         engine
             .put(database(name), "/k", &vec![0; len])
-            .0
             .bytes()
             .clone()
     };
@@ -280,10 +270,8 @@ fn peer_request_and_credit_limits_are_exact() {
     };
     let credit = |credit_bytes| {
         vec![Frame::Hello(Hello {
-            version: 1,
-            features: 0,
-            max_frame_bytes: MAX_FRAME_BYTES as u64,
             credit_bytes,
+            ..Release::Current.hello()
         })]
     };
     let most = usize::try_from(MAX_QUESTIONS_PER_SECOND).unwrap();
@@ -366,9 +354,7 @@ fn stale_log_read_is_repeated() {
         last: true,
     };
     world.receive(0, other, &list);
-    let Some(Job::Read(..)) = world.nodes[0].jobs.last() else {
-        panic!()
-    };
+    assert!(world.nodes[0].jobs.last().unwrap().is_log_read());
     world.receive(0, other, &list);
     let read = world.nodes[0].jobs.pop().unwrap();
     world.job(0, read);
@@ -391,21 +377,14 @@ fn write_during_a_log_read_is_sent() {
         world.job(0, job);
     };
     // It did not fit into the news, so the log is read for it.
-    let EngineEvent::Advanced(_, progress) = world.nodes[0].engine.put(db, "/first", b"v").1 else {
+    world.nodes[0].engine.put(db, "/first", b"v");
+    let EngineEvent::Advanced(_, mut progress) = world.nodes[0].engine.take_events().remove(0)
+    else {
         panic!()
     };
-    world.news(
-        0,
-        EngineEvent::Advanced(
-            db,
-            Progress {
-                sealed: Vec::new(),
-                sealed_overflow: true,
-                ..progress
-            },
-        ),
-    );
-    next(&mut world);
+    progress.sealed.clear();
+    progress.sealed_overflow = true;
+    world.input(0, Input::News(EngineEvent::Advanced(db, progress)));
     // Read, and before it is handed in:
     next(&mut world);
     world.put(0, db, "/second", 1);
@@ -423,12 +402,7 @@ fn local_write_is_sent_without_a_log_read() {
     world.settle();
     for writer in [0, 0, 1, 1, 0] {
         world.put(writer, db, "/k", 1);
-        assert!(
-            !world.nodes[writer]
-                .jobs
-                .iter()
-                .any(|job| matches!(job, Job::Read(..)))
-        );
+        assert!(!world.nodes[writer].jobs.iter().any(Job::is_log_read));
         while world.step() {}
         world.assert_equal(&db);
     }
@@ -457,6 +431,7 @@ fn databases_share_a_full_queue_in_turn() {
                 last: true,
             },
         );
+        world.receive_any(0, other, &AnyFrame::CatchUp(*db, CatchUpFrame::Decline));
     }
     while world.step() {}
     let queued = world.nodes[0].order.len();
@@ -556,7 +531,7 @@ fn rounds_back_off_on_a_permanent_difference() {
 
 quickcheck! {
     fn nodes_with_any_faults_are_equal_in_the_end(seed: u64, script: Vec<(u8, u8)>) -> bool {
-        let mut world = World::new((1..=4).map(ToyEngine::new).collect(), seed);
+        let mut world = World::seeded(4, seed);
         let dbs = [database("a"), database("b")];
         for db in dbs {
             (0..4).for_each(|n| world.open(n, db));
@@ -565,7 +540,7 @@ quickcheck! {
         for (what, with) in script {
             let n = usize::from(with) % 4;
             let (a, b) = pairs[n];
-            let linked = world.nodes[a].links.contains_key(&world.nodes[b].id);
+            let linked = world.is_connected(a, b);
             match what % 8 {
                 0 if !linked => world.connect(a, b),
                 1 if linked => world.disconnect(a, b),
@@ -580,7 +555,7 @@ quickcheck! {
             }
         }
         for (a, b) in pairs {
-            if !world.nodes[a].links.contains_key(&world.nodes[b].id) {
+            if !world.is_connected(a, b) {
                 world.connect(a, b);
             }
         }
@@ -597,17 +572,14 @@ quickcheck! {
 fn older_peer_is_asked_to_upgrade_instead_of_getting_format_version_2() {
     let db = database("d");
     for (features, compacted) in [(0, false), (0, true), (1, false), (1, true)] {
-        let Frame::Hello(hello) = hello() else {
-            unreachable!()
-        };
+        let hello = Release::V0_5.hello();
         let mut world = against(vec![Frame::Hello(Hello { features, ..hello })]);
         let touch = crdt::LocalOp::touch("/a".parse().unwrap(), crdt::Expiry::at_unix_ms(1 << 50));
-        let (_, news) = world.nodes[0].engine.write(db, touch);
-        world.news(0, news);
+        world.write(0, db, touch);
         while world.step() {}
         let request = if compacted {
             world.truncate(0, db, 2);
-            Frame::Snapshot(db, crate::replication::wire::SnapshotFrame::Want(None))
+            Frame::Snapshot(db, SnapshotFrame::Want(None))
         } else {
             Frame::HaveList {
                 database: db,

@@ -4,7 +4,6 @@ use crdt::{Expiry, LocalOp};
 
 use super::*;
 use crate::health::{Monitor, NetworkSample, Sample};
-use crate::replication::access::Access;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -17,16 +16,15 @@ struct Device {
 }
 
 impl Device {
-    /// It has used up its burst of acknowledgements. The `old` nodes lack the features for pacing.
+    /// It has used up its burst of acknowledgements. The `old` nodes run release 0.5.0, which neither paces nor packs.
     fn new(interval: Duration, old: &[usize]) -> Self {
-        let (mut world, db) = (World::of(4), database("d"));
-        for n in 0..4 {
-            if !old.contains(&n) {
-                let node = &mut world.nodes[n];
-                node.machine = SyncMachine::current(node.id, 1, CatchUpOptions::default());
-            }
-            world.open(n, db);
+        let mut releases = [Release::Current; 4];
+        for &n in old {
+            releases[n] = Release::V0_5;
         }
+        let mut world = World::mixed(&releases, 1);
+        let db = database("d");
+        (0..4).for_each(|n| world.open(n, db));
         for member in 1..4 {
             let (replica, id) = (world.nodes[0].id, world.nodes[member].id);
             world.change_access(0, |policy| {
@@ -104,9 +102,8 @@ impl Device {
 
     fn hurry(&mut self) {
         let blocks = self.vv(0);
-        let machine = &mut self.world.nodes[0].machine;
-        machine.out = machine.hurry(self.db, &blocks, self.world.now);
-        self.world.input(0, Input::Tick);
+        self.world
+            .call(0, |machine, now| machine.hurry(self.db, &blocks, now));
     }
 }
 
@@ -145,6 +142,21 @@ fn caller_that_waits_gets_every_acknowledgement_at_once_in_any_mix_of_releases()
 }
 
 #[test]
+fn held_blocks_are_packed_unless_either_end_runs_release_0_5() {
+    for old in [&[][..], &[0], &[1]] {
+        let mut device = Device::new(MINUTE, old);
+        device.log(3);
+        (0..3).for_each(|_| device.world.put(0, device.db, "/burst", 100));
+        device.hurry();
+        device.world.pass(MOMENT);
+        assert_eq!(device.vv(1), device.vv(0));
+        let mut sent = device.world.log.iter();
+        let is_packed = sent.any(|sent| sent.to == 1 && matches!(sent.frame, AnyFrame::Packed(_)));
+        assert_eq!(is_packed, old.is_empty(), "{old:?}");
+    }
+}
+
+#[test]
 fn hold_lets_the_fleets_writes_in_and_ends_with_a_touch() {
     let mut device = Device::new(MINUTE, &[]);
     for _ in 0..40 {
@@ -154,8 +166,7 @@ fn hold_lets_the_fleets_writes_in_and_ends_with_a_touch() {
         assert_ne!(device.vv(0), device.vv(1));
     }
     let touch = LocalOp::touch("/config".parse().unwrap(), Expiry::at_unix_ms(1 << 50));
-    let (_, event) = device.world.nodes[0].engine.write(device.db, touch);
-    device.world.news(0, event);
+    device.world.write(0, device.db, touch);
     device.world.pass(MOMENT);
     assert_eq!(device.confirmations(), 3);
 }

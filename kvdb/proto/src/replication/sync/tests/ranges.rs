@@ -7,12 +7,12 @@ use crate::replication::limits::{
     MAX_COMPARISONS, MAX_DIFFERING_KEYS, MAX_RANGE_KEYS, MAX_RANGE_READS, MAX_RANGE_STILL,
     MAX_RANGE_TRIES, MAX_RANGES_LEFT, MAX_TWO_BLOCKS,
 };
-use crate::replication::ranges::{Differing, RangeFound};
-use crate::replication::wire::{RangeRefusal, Span};
+use crate::replication::ranges::{Differing, RangeFound, read_range};
+use crate::replication::wire::{RangeFrame, RangeRefusal, Span};
 
 /// Two equal replicas of so many keys.
 fn pair(keys: usize, seed: u64) -> (World, DatabaseId) {
-    let mut world = World::new((1..=2).map(ToyEngine::new).collect(), seed);
+    let mut world = World::seeded(2, seed);
     let db = database("d");
     (0..2).for_each(|n| world.open(n, db));
     (0..keys).for_each(|i| world.put(i % 2, db, &key(i).to_string(), 3));
@@ -35,11 +35,14 @@ impl World {
                 .iter()
                 .fold(0_u128, |sum, one| sum.wrapping_add(one.check.0))
         };
-        self.nodes[n].engine.store.damage(&db, key, |row, digest| {
-            let before = sum(row);
-            change(row);
-            *digest = Digest(digest.0.wrapping_sub(before).wrapping_add(sum(row)));
-        });
+        self.nodes[n]
+            .engine
+            .store_mut()
+            .damage(&db, key, |row, digest| {
+                let before = sum(row);
+                change(row);
+                *digest = Digest(digest.0.wrapping_sub(before).wrapping_add(sum(row)));
+            });
     }
 
     fn lose(&mut self, n: usize, db: DatabaseId, key: &Key) {
@@ -163,12 +166,12 @@ fn a_comparison_survives_cuts_and_writes_meanwhile() {
 #[test]
 fn resolved_differences_are_cleared() {
     let (mut world, db) = pair(20, 1);
-    let kept = world.nodes[1].engine.store.clone();
+    let kept = world.nodes[1].engine.store().clone();
     world.lose(1, db, &key(4));
     world.reopen(db);
     world.settle();
     assert_eq!(world.found(0, &db).keys.len(), 1);
-    world.nodes[1].engine.store = kept;
+    *world.nodes[1].engine.store_mut() = kept;
     world.restart(1, &[db]);
     world.connect(0, 1);
     world.settle();
@@ -184,17 +187,7 @@ fn equal_replicas_are_compared_on_request() {
     assert!(!world.nodes[0].machine.compare(database("other"), other).0);
     let (begun, outputs) = world.nodes[0].machine.compare(db, other);
     assert!(begun && outputs.len() == 1);
-    for output in outputs {
-        let Output::Send(_, frame) = output else {
-            panic!()
-        };
-        let from = world.nodes[0].id;
-        world.nodes[1]
-            .links
-            .get_mut(&from)
-            .unwrap()
-            .push_back(frame);
-    }
+    world.call(0, |_, _| outputs);
     world.settle();
     assert!(world.found(0, &db).is_equal());
     assert_eq!(
@@ -247,7 +240,7 @@ fn mismatched_range_response_ends_the_stream() {
 
 /// A node with an empty database, and so many peers that have it open too.
 fn with_peers(peers: usize) -> (World, DatabaseId) {
-    let mut world = World::of(u8::try_from(peers + 1).unwrap());
+    let mut world = World::of(peers + 1);
     let db = database("d");
     (0..=peers).for_each(|n| world.open(n, db));
     (1..=peers).for_each(|n| world.connect(0, n));
@@ -426,7 +419,7 @@ fn of_too_many_comparisons_the_oldest_is_forgotten() {
         .collect();
     let other = peer(2);
     for (count, first) in [(MAX_COMPARISONS, true), (MAX_COMPARISONS + 1, false)] {
-        let mut machine = SyncMachine::new(peer(1), 1);
+        let mut machine = Release::Current.machine(peer(1), 1);
         for db in &databases[..count] {
             machine.two_blocks(*db, other, &[]);
         }
@@ -445,7 +438,7 @@ fn of_too_many_comparisons_the_oldest_is_forgotten() {
 #[test]
 fn conflicting_dots_are_bounded() {
     let (db, other) = (database("d"), peer(2));
-    let mut machine = SyncMachine::new(peer(1), 1);
+    let mut machine = Release::Current.machine(peer(1), 1);
     let dots: Vec<Dot> = (1..)
         .map(|seq| Dot {
             replica: ReplicaId([1; 16]),
@@ -467,22 +460,24 @@ fn conflicting_dots_are_bounded() {
 #[test]
 fn range_response_is_bounded_and_reports_its_end() {
     let (db, keys) = (database("d"), usize::try_from(MAX_RANGE_KEYS).unwrap());
-    let mut engine = ToyEngine::new(1);
+    let mut engine = TestEngine::new(1);
     engine.open(db);
     engine.put(db, "/one", b"v");
     // Written once and copied: what counts is that there are rows.
     let mut row = Row::default();
     engine
-        .store
+        .store_mut()
         .damage(&db, &Key::parse("/one").unwrap(), |one, _| {
             row = std::mem::take(one);
         });
-    let copy = |engine: &mut ToyEngine, i: usize| {
-        engine.store.damage(&db, &key(i), |at, _| *at = row.clone());
+    let copy = |engine: &mut TestEngine, i: usize| {
+        engine
+            .store_mut()
+            .damage(&db, &key(i), |at, _| *at = row.clone());
     };
-    let read = |engine: &ToyEngine| {
+    let read = |engine: &TestEngine| {
         let read = read_range(
-            &engine.store.view(&db).unwrap(),
+            &engine.store().view(&db).unwrap(),
             &RangeTask::Divide(Span::default()),
         )
         .unwrap();

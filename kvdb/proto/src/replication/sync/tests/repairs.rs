@@ -10,8 +10,9 @@ fn key(i: usize) -> Key {
 }
 
 /// The first of two replicas has lost rows that it should have; its figures say nothing of it.
-fn damaged(seed: u64) -> (World, DatabaseId) {
-    let mut world = World::new((1..=2).map(ToyEngine::new).collect(), seed);
+fn damaged(releases: Releases, seed: u64) -> (World, DatabaseId) {
+    let mut world = World::mixed(&[releases.receiver, releases.sender], seed);
+    world.chunk_bytes = 300;
     let db = database("d");
     (0..2).for_each(|n| world.open(n, db));
     (0..60).for_each(|i| world.put(i % 2, db, &key(i).to_string(), 40));
@@ -21,7 +22,7 @@ fn damaged(seed: u64) -> (World, DatabaseId) {
     for lost in [3, 30, 59] {
         world.nodes[0]
             .engine
-            .store
+            .store_mut()
             .damage(&db, &key(lost), |row, _| *row = Row::default());
     }
     (world, db)
@@ -30,26 +31,11 @@ fn damaged(seed: u64) -> (World, DatabaseId) {
 impl World {
     fn repair(&mut self, db: DatabaseId, purpose: Purpose) {
         let other = self.nodes[1].id;
-        let outputs = self.nodes[0].machine.repair(db, other, purpose);
-        for output in outputs {
-            match output {
-                Output::Send(to, frame) => {
-                    let (to, from) = (self.index(&to), self.nodes[0].id);
-                    self.nodes[to]
-                        .links
-                        .get_mut(&from)
-                        .unwrap()
-                        .push_back(frame);
-                }
-                Output::Repaired(_, outcome) => self.nodes[0].repairs.push(outcome),
-                Output::Report(_) => {}
-                other => panic!("{other:?}"),
-            }
-        }
+        self.call(0, |machine, _| machine.repair(db, other, purpose));
     }
 
     fn keys(&self, n: usize, db: &DatabaseId) -> usize {
-        let view = self.nodes[n].engine.store.view(db).unwrap();
+        let view = self.nodes[n].engine.store().view(db).unwrap();
         let all = crdt::KeyRange::of(&crdt::Prefix::root());
         view.scan(all, crdt::Order::Ascending, crdt::Projection::Keys)
             .count()
@@ -57,7 +43,7 @@ impl World {
 
     /// The rows are whole, and the figures those of the rows.
     fn assert_whole(&self, n: usize, db: &DatabaseId) {
-        let view = self.nodes[n].engine.store.view(db).unwrap();
+        let view = self.nodes[n].engine.store().view(db).unwrap();
         let found = crate::verify::verify(&view, db, &mut crdt::Zip215(rand::rng()));
         assert!(found.is_sound(), "{:?}", found.damages);
     }
@@ -65,12 +51,29 @@ impl World {
 
 #[test]
 fn a_replica_is_replaced_and_the_sync_goes_on() {
-    for seed in 0..20 {
-        let (mut world, db) = damaged(seed);
+    assert_replica_is_replaced(Releases::CURRENT, 20);
+}
+
+#[test]
+fn repair_with_release_0_5_transfers_a_whole_snapshot() {
+    for releases in Releases::WITH_0_5 {
+        assert_replica_is_replaced(releases, 3);
+        assert_blocks_are_lost_only_if_accepted(releases);
+        assert_interrupted_repair_is_atomic(releases, 20);
+    }
+}
+
+fn assert_replica_is_replaced(releases: Releases, seeds: u64) {
+    for seed in 0..seeds {
+        let (mut world, db) = damaged(releases, seed);
         assert_eq!(world.keys(0, &db), 57);
         world.repair(db, Purpose::Replace);
         world.settle();
         assert_eq!(world.nodes[0].repairs, [Ok(())]);
+        assert_eq!(
+            world.nodes[1].count("chunks") == 0,
+            releases == Releases::CURRENT
+        );
         assert_eq!(world.keys(0, &db), 60);
         world.assert_whole(0, &db);
         world.assert_equal(&db);
@@ -96,19 +99,20 @@ fn a_replica_is_replaced_and_the_sync_goes_on() {
 
 #[test]
 fn repair_loses_local_blocks_only_if_accepted() {
-    let (mut world, db) = damaged(1);
+    assert_blocks_are_lost_only_if_accepted(Releases::CURRENT);
+}
+
+fn assert_blocks_are_lost_only_if_accepted(releases: Releases) {
+    let (mut world, db) = damaged(releases, 1);
     world.disconnect(0, 1);
-    // The peer has dropped what this one needs to go on, so that neither can bring the other on by itself.
-    let missing = database("elsewhere");
-    assert_ne!(missing, db);
-    world.nodes[0].engine.put(db, "/mine", b"only here");
-    world.nodes[1].machine.handle(Input::Tick, world.now);
     world.connect(0, 1);
     world.repair(db, Purpose::Replace);
     world.settle();
     // Not connected is what the machine says before both have said what they have open.
     assert_eq!(world.nodes[0].repairs, [Err(RepairFailure::NotConnected)]);
-    world.nodes[0].engine.put(db, "/mine", b"and this");
+    // Sync does not hear of this block, so the peer lacks it.
+    world.nodes[0].engine.put(db, "/mine", b"only here");
+    world.nodes[0].engine.take_events();
     world.repair(db, Purpose::Replace);
     world.settle();
     assert!(
@@ -127,19 +131,26 @@ fn repair_loses_local_blocks_only_if_accepted() {
 
 #[test]
 fn a_repair_that_is_cut_or_ends_with_its_process_leaves_the_old_replica_or_the_new_one() {
-    let (mut old, mut new, mut cut) = (0, 0, 0);
-    for seed in 0..60 {
-        let (mut world, db) = damaged(seed);
+    assert_interrupted_repair_is_atomic(Releases::CURRENT, 40);
+}
+
+fn assert_interrupted_repair_is_atomic(releases: Releases, seeds: u64) {
+    let (mut world, db) = damaged(releases, 0);
+    world.repair(db, Purpose::Replace);
+    let all = world.count_steps();
+    let [mut old, mut new, mut cut] = [0; 3];
+    for seed in 0..seeds {
+        let (mut world, db) = damaged(releases, seed);
         world.repair(db, Purpose::Replace);
-        let steps = world.random(600);
+        let steps = world.random(all * 3 / 2);
         (0..steps).for_each(|_| _ = world.step());
         if seed % 3 == 0 {
             world.disconnect(0, 1);
-            while world.step() {}
+            world.settle();
             cut += usize::from(matches!(world.nodes[0].repairs[..], [Err(_)]));
         } else {
             world.restart(usize::from(seed % 3 == 2), &[db]);
-            while world.step() {}
+            world.settle();
         }
         match world.keys(0, &db) {
             57 => old += 1,

@@ -1,7 +1,6 @@
 //! An edge replica, node 0, whose frames arrive slowly.
 
 use super::*;
-use crate::replication::access::Access;
 use crate::replication::limits::FRAME_TIMEOUT;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -32,8 +31,7 @@ fn replica_of_two() -> (World, DatabaseId) {
 impl World {
     fn part_arrives(&mut self, n: usize, from: usize) {
         let from = self.nodes[from].id;
-        let machine = &mut self.nodes[n].machine;
-        machine.out = machine.frames_arriving(&[from], self.now);
+        self.call(n, |machine, now| machine.frames_arriving(&[from], now));
         self.input(n, Input::Tick);
     }
 
