@@ -53,6 +53,8 @@ pub(super) struct Session {
     pub(super) below_floor: bool,
     /// As `below_floor`, but this node does not accept rows from the peer, so it cannot catch up from it.
     pub(super) refuses_rows: bool,
+    /// The number of transfers of rows from the peer that have stalled.
+    pub(super) stalls: u32,
     /// Both sides can catch up by comparing ranges.
     pub(super) fetches_rows: bool,
     /// Both sides were standalone when their stream began, and read the frames of `spread`.
@@ -92,6 +94,7 @@ impl Session {
             lag: Lag::Unknown,
             below_floor: false,
             refuses_rows: false,
+            stalls: 0,
             fetches_rows: false,
             spreads: false,
             requested_feed: Feed::All,

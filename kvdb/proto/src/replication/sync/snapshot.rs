@@ -423,7 +423,10 @@ impl SyncMachine {
                 return;
             }
             Ending::Disconnected => (RepairFailure::NotConnected, now),
-            Ending::Stalled => (RepairFailure::PeerUnable, now),
+            Ending::Stalled => {
+                self.count_stall(&peer, &database);
+                (RepairFailure::PeerUnable, now)
+            }
             Ending::Busy => (RepairFailure::PeerBusy, now + SNAPSHOT_PATIENCE),
             Ending::Unable => {
                 let retry = self.snapshots.backoff.refuse(database, now);
@@ -446,6 +449,25 @@ impl SyncMachine {
         if !self.repaired(database, Err(failure)) {
             self.snapshots.due.insert(database, retry);
         }
+    }
+
+    fn count_stall(&mut self, peer: &PeerId, database: &DatabaseId) {
+        let id = self.session_id(peer, database);
+        if let Some(session) = id.and_then(|id| self.sessions.get_mut(&id)) {
+            session.stalls = session.stalls.saturating_add(1);
+        }
+    }
+
+    /// The session to ask for rows after an attempt with the peer `last` has ended.
+    ///
+    /// A sender that has stalled is asked again only after every other one, so silent peers cannot keep the node from one that responds.
+    /// Among equals, a peer other than `last` is preferred.
+    fn next_sender(&self, database: &DatabaseId, last: Option<PeerId>) -> Option<SessionId> {
+        let below = self.sessions_below_floor(database).into_iter();
+        below.min_by_key(|id| {
+            let session = self.sessions.get(id);
+            session.map(|session| (session.stalls, Some(session.peer) == last))
+        })
     }
 
     /// The sessions whose peers have rows that this node needs. Those that can send only the difference come first.
@@ -673,6 +695,9 @@ impl SyncMachine {
         self.snapshots.sender.expire(now, &mut self.out);
         let bulk_of = |peer: &PeerId| self.peers.get(peer).map_or(0, |it| it.arrivals.bulk);
         for database in self.snapshots.receiver.check_stalls(bulk_of, now) {
+            if let Some(peer) = self.snapshots.receiver.sender(&database) {
+                self.count_stall(&peer, &database);
+            }
             if !self.repaired(database, Err(RepairFailure::PeerUnable)) {
                 self.snapshots.due.insert(database, now);
             }
@@ -710,13 +735,8 @@ impl SyncMachine {
                 self.resume_rebase(database);
                 continue;
             }
-            // Use the nearest peer that can serve a snapshot; otherwise the next round finds one.
-            let below = self.sessions_below_floor(&database);
-            // Prefer a peer other than the one whose transfer has just failed.
-            let other = below
-                .iter()
-                .find(|id| self.sessions.get(id).map(|session| session.peer) != last);
-            if let Some(session) = other.or(below.first()).copied() {
+            // If no peer can serve a snapshot, the next round finds one.
+            if let Some(session) = self.next_sender(&database, last) {
                 self.want_snapshot(session);
             }
         }

@@ -317,6 +317,11 @@ impl SnapshotReceiver {
         }
     }
 
+    /// The sender of the database's transfer.
+    pub(super) fn sender(&self, database: &DatabaseId) -> Option<PeerId> {
+        self.receiving.get(database).map(|it| it.peer)
+    }
+
     /// Whether the database's transfer runs over this session.
     pub(super) fn uses_session(&self, database: &DatabaseId, session: SessionId) -> bool {
         self.receiving

@@ -3,7 +3,9 @@
 use crdt::SnapshotHead;
 
 use super::*;
-use crate::replication::limits::{BLOCKS_FRAME_BYTES, NEWCOMER_BYTES, SNAPSHOT_PATIENCE};
+use crate::replication::limits::{
+    BLOCKS_FRAME_BYTES, NEWCOMER_BYTES, SNAPSHOT_PATIENCE, SNAPSHOT_STALL,
+};
 
 /// The first nodes have written and dropped history, while the last one, the receiver, has been away.
 pub(super) fn away(releases: Releases, nodes: usize, seed: u64) -> (World, DatabaseId) {
@@ -192,6 +194,24 @@ fn interrupted_pass_continues_after_a_restart_of_either_node() {
         world.assert_equal(&db);
         let bytes = bytes_sent(&world);
         assert!(bytes < KEYS * 700, "{restarted:?}: {bytes} bytes");
+    }
+}
+
+#[test]
+fn silent_senders_are_given_up_for_one_that_responds() {
+    for releases in Releases::ALL {
+        for responding in 0..3 {
+            let (mut world, db) = away(releases, 4, 4);
+            for n in (0..3).filter(|n| *n != responding) {
+                world.nodes[n].views_hang = true;
+                world.connect(n, 3);
+            }
+            while world.step() {}
+            world.connect(responding, 3);
+            world.pass(2 * SNAPSHOT_STALL + SNAPSHOT_PATIENCE);
+            world.assert_equal(&db);
+            assert!(world.nodes[3].begun > 1);
+        }
     }
 }
 
