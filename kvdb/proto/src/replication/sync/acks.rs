@@ -177,3 +177,17 @@ fn keep_highest(entries: &mut Vec<(ReplicaId, u64)>) {
     entries.sort_unstable_by_key(|(replica, seq)| (*replica, std::cmp::Reverse(*seq)));
     entries.dedup_by_key(|(replica, _)| *replica);
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replication::limits::MAX_STRANGE_ENTRIES;
+
+    #[test]
+    fn requested_reports_of_unknown_writers_are_bounded() {
+        let mut ack = PendingAck::default();
+        let writers = (0..2 * MAX_STRANGE_ENTRIES as u128).map(|it| ReplicaId(it.to_be_bytes()));
+        ack.requested(writers.map(|it| (it, 1)), &Local::default());
+        assert_eq!(ack.requested.len(), MAX_STRANGE_ENTRIES);
+    }
+}

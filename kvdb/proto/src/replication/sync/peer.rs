@@ -32,7 +32,7 @@ const FETCHES_ROWS: u64 = 8;
 const PACES_ACKS: u64 = 16;
 const READS_PACKED: u64 = 32;
 const READS_LINKS: u64 = 64;
-const SPREADS: u64 = 128;
+pub(super) const SPREADS: u64 = 128;
 
 /// The stream with one peer.
 #[derive(Debug, Default)]

@@ -10,6 +10,7 @@ mod metered;
 mod ranges;
 mod repairs;
 mod slow_links;
+mod spreading;
 mod whole_snapshots;
 mod world;
 

@@ -11,6 +11,8 @@
 mod origins;
 mod pulls;
 mod sources;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
