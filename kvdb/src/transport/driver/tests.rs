@@ -1,9 +1,11 @@
 mod access;
+mod catch_up;
 mod gossip;
 mod routing;
 
 use std::time::Duration;
 
+use crdt::testing::MemoryStore;
 use kvdb_proto::engine::types::Delivery;
 use kvdb_proto::replication::gossip::topic;
 use kvdb_proto::replication::limits::{
@@ -18,7 +20,7 @@ use libp2p::swarm::ConnectionId;
 use super::*;
 use crate::transport::handle::DurableChange;
 use crate::transport::options::{DialOptions, NetworkKey};
-use crate::transport::testing::ToyBackend;
+use crate::transport::testing::{MemoryBackend, MemoryEngine};
 
 fn keypair(seed: u8) -> Keypair {
     Keypair::from(ed25519::Keypair::from(
@@ -27,7 +29,7 @@ fn keypair(seed: u8) -> Keypair {
 }
 
 struct Node {
-    backend: ToyBackend,
+    engine: MemoryEngine,
     net: NetHandle,
 }
 
@@ -40,11 +42,25 @@ fn options() -> NetworkOptions {
 
 impl Node {
     async fn start(seed: u8, options: NetworkOptions) -> Self {
-        Self::with(ToyEngine::new(seed), seed, options).await
+        Self::with::<true>(MemoryStore::default(), seed, options).await
     }
 
-    async fn with(engine: ToyEngine, seed: u8, options: NetworkOptions) -> Self {
-        let (backend, news) = ToyBackend::new(engine);
+    /// A node that speaks the protocol of release 0.5.0.
+    async fn without_mirrors(seed: u8, options: NetworkOptions) -> Self {
+        Self::with::<false>(MemoryStore::default(), seed, options).await
+    }
+
+    /// Starts a node on a copy of this one's store.
+    async fn restart(&self, seed: u8, options: NetworkOptions) -> Self {
+        Self::with::<true>(self.engine.store(), seed, options).await
+    }
+
+    async fn with<const KEEPS_MIRRORS: bool>(
+        store: MemoryStore,
+        seed: u8,
+        options: NetworkOptions,
+    ) -> Self {
+        let (engine, events) = MemoryEngine::new(seed, store);
         let listens = !options.listen.is_empty();
         let net = spawn_with(
             &options,
@@ -52,11 +68,11 @@ impl Node {
             &DialOptions::default(),
             false,
             &keypair(seed),
-            backend.clone(),
-            news,
+            MemoryBackend::<KEEPS_MIRRORS>(engine.clone()),
+            events,
         )
         .unwrap();
-        let node = Self { backend, net };
+        let node = Self { engine, net };
         eventually("listening", || {
             !listens || !node.net.listen_addresses().is_empty()
         })
@@ -64,13 +80,19 @@ impl Node {
         node
     }
 
+    async fn set_access(&self, peer: PeerId, access: Access) {
+        self.net
+            .change_access(move |policy| drop(policy.rules.peers.insert(peer, access)))
+            .await;
+    }
+
     fn address(&self) -> Multiaddr {
         self.net.listen_addresses()[0].clone()
     }
 
     fn state(&self, db: &DatabaseId) -> (crdt::VersionVector, crdt::Heads, crdt::Digest) {
-        self.backend.with(|engine| {
-            let replica = engine.replica(db);
+        self.engine.with(|engine| {
+            let replica = engine.replica(db).unwrap();
             (replica.vv(), replica.heads().clone(), replica.meta().digest)
         })
     }
@@ -112,14 +134,14 @@ async fn two_nodes_over_sockets_are_equal_without_a_write_and_then_live() {
     let a = Node::start(1, options()).await;
     let b = Node::start(2, dialling(options(), &[&a])).await;
     for (node, key) in [(&a, "/a"), (&b, "/b")] {
-        node.backend.open(db);
+        node.engine.open(db);
         for i in 0..200 {
-            node.backend.put(db, &format!("{key}{i}"), &[7; 3_000]);
+            node.engine.put(db, &format!("{key}{i}"), &[7; 3_000]);
         }
     }
     equal(&[&a, &b], &db).await;
     assert_eq!(a.state(&db).0.iter().map(|(_, seq)| seq).sum::<u64>(), 400);
-    let dot = a.backend.put(db, "/live", b"v");
+    let dot = a.engine.put(db, "/live", b"v");
     eventually("the live block", || b.state(&db).0.covers(&dot)).await;
     let durable = a.net.durable(db).await;
     eventually("a synced peer in the status", || {
@@ -145,11 +167,11 @@ async fn three_in_a_line_over_quic_and_tcp_converge() {
     let b = Node::start(2, dialling(options(), &[&a])).await;
     let c = Node::start(3, dialling(options(), &[&b])).await;
     for node in [&a, &b, &c] {
-        node.backend.open(db);
+        node.engine.open(db);
     }
     for i in 0..50 {
-        a.backend.put(db, &format!("/a{i}"), b"v");
-        c.backend.put(db, &format!("/c{i}"), b"v");
+        a.engine.put(db, &format!("/a{i}"), b"v");
+        c.engine.put(db, &format!("/c{i}"), b"v");
     }
     equal(&[&a, &b, &c], &db).await;
     assert_eq!(a.state(&db).0.iter().map(|(_, seq)| seq).sum::<u64>(), 100);
@@ -158,25 +180,30 @@ async fn three_in_a_line_over_quic_and_tcp_converge() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_without_any_peer_are_no_error_and_arrive_later() {
     let db = database("d");
-    let a = Node::start(
-        1,
-        NetworkOptions {
+    for is_member in [false, true] {
+        let fast = NetworkOptions {
             rebroadcast_interval: Duration::from_millis(100),
             ..options()
-        },
-    )
-    .await;
-    a.backend.open(db);
-    for i in 0..100 {
-        a.backend.put(db, &format!("/k{i}"), b"v");
+        };
+        let a = Node::start(1, fast).await;
+        if is_member {
+            a.set_access(keypair(2).public().to_peer_id(), Access::Member)
+                .await;
+        }
+        a.engine.open(db);
+        for i in 0..100 {
+            a.engine.put(db, &format!("/k{i}"), b"v");
+        }
+        // A standalone node publishes only for subscribers.
+        eventually("publishing to nobody counted", || {
+            !is_member || a.count("gossip_publish_no_peers") > 0
+        })
+        .await;
+        let b = Node::start(2, dialling(options(), &[&a])).await;
+        b.engine.open(db);
+        equal(&[&a, &b], &db).await;
+        assert_eq!(a.count("gossip_publish_no_peers") > 0, is_member);
     }
-    eventually("publishing to nobody counted", || {
-        a.count("gossip_publish_no_peers") > 0
-    })
-    .await;
-    let b = Node::start(2, dialling(options(), &[&a])).await;
-    b.backend.open(db);
-    equal(&[&a, &b], &db).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -190,28 +217,22 @@ async fn a_restarted_peer_is_dialled_again_and_caught_up() {
     let a = Node::start(1, alone).await;
     let address = a.address();
     let b = Node::start(2, dialling(options(), &[&a])).await;
-    a.backend.open(db);
-    b.backend.open(db);
-    a.backend.put(db, "/1", b"v");
+    a.engine.open(db);
+    b.engine.open(db);
+    a.engine.put(db, "/1", b"v");
     equal(&[&a, &b], &db).await;
     a.net.close().await;
     assert!(a.net.dial(b.address()).await.is_err());
     eventually("the loss is seen", || b.net.peers().is_empty()).await;
     eventually("a redial that fails", || b.count("dials_failed") > 0).await;
-    b.backend.put(db, "/2", b"v");
-    let mut engine = ToyEngine::new(11);
-    engine.store = a.backend.with(|engine| engine.store.clone());
-    let a = Node::with(
-        engine,
-        1,
-        NetworkOptions {
-            listen: vec![address],
-            ..options()
-        },
-    )
-    .await;
-    a.backend.open(db);
-    a.backend.put(db, "/3", b"v");
+    b.engine.put(db, "/2", b"v");
+    let same_address = NetworkOptions {
+        listen: vec![address],
+        ..options()
+    };
+    let a = a.restart(1, same_address).await;
+    a.engine.open(db);
+    a.engine.put(db, "/3", b"v");
     equal(&[&a, &b], &db).await;
     assert_eq!(b.state(&db).0.len(), 3);
 }
@@ -222,10 +243,10 @@ async fn nodes_that_dial_each_other_at_once_stay_connected() {
     for round in 0..200 {
         let a = Node::start(1, options()).await;
         let b = Node::start(2, options()).await;
-        a.backend.open(db);
-        b.backend.open(db);
-        a.backend.put(db, "/a", &[round]);
-        b.backend.put(db, "/b", &[round]);
+        a.engine.open(db);
+        b.engine.open(db);
+        a.engine.put(db, "/a", &[round]);
+        b.engine.put(db, "/b", &[round]);
         let (there, back) = tokio::join!(a.net.dial(b.address()), b.net.dial(a.address()));
         assert!(there.is_ok() && back.is_ok(), "{there:?} {back:?}");
         equal(&[&a, &b], &db).await;
@@ -299,18 +320,18 @@ async fn a_node_does_not_stay_dialling_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn more_databases_than_the_default_filter_takes_all_hear_gossip() {
+async fn peer_of_release_0_5_hears_gossip_of_more_databases_than_the_default_filter_takes() {
     let interval = Duration::from_millis(300);
     let fast = || NetworkOptions {
         rebroadcast_interval: interval,
         ..options()
     };
     let a = &Node::start(1, fast()).await;
-    let b = &Node::start(2, dialling(fast(), &[a])).await;
+    let b = &Node::without_mirrors(2, dialling(fast(), &[a])).await;
     let dbs: Vec<DatabaseId> = (0..150).map(|i| database(&format!("d{i}"))).collect();
     for db in &dbs {
-        a.backend.open(*db);
-        b.backend.open(*db);
+        a.engine.open(*db);
+        b.engine.open(*db);
     }
     eventually("announcements of all", || b.count("gossip_accepted") > 400).await;
     // By now each knows what the other is subscribed to: none of the topics is published to nobody.
@@ -335,7 +356,7 @@ async fn more_databases_than_the_default_filter_takes_all_hear_gossip() {
         }
         assert!(round < 20, "it never settles");
     }
-    a.backend.put(dbs[149], "/k", b"v");
+    a.engine.put(dbs[149], "/k", b"v");
     equal(&[a, b], &dbs[149]).await;
 }
 
@@ -371,7 +392,7 @@ async fn bad_bytes_on_the_sync_stream_cost_their_sender_the_connection() {
         .enumerate()
     {
         let a = Node::start(1, options()).await;
-        a.backend.open(db);
+        a.engine.open(db);
         let before = a.state(&db);
         let (_, mut network) = stranger(a.net.peer_id(), a.address()).await;
         let mut control = network.control();
@@ -421,7 +442,7 @@ async fn bad_bytes_on_the_sync_stream_cost_their_sender_the_connection() {
 async fn forged_gossip_costs_its_sender_the_connection() {
     let db = database("d");
     let a = Node::start(1, options()).await;
-    a.backend.open(db);
+    a.engine.open(db);
     let before = a.state(&db);
     let (_, mut network) = stranger(a.net.peer_id(), a.address()).await;
     network.subscribe(&topic(&db)).unwrap();
@@ -459,7 +480,7 @@ async fn lagging_durability_subscriber_is_notified_of_missed_changes() {
 }
 
 fn machine(key: &Keypair) -> NetMachine<()> {
-    NetMachine::new(NetMachineOptions {
+    let options = NetMachineOptions {
         me: key.public().to_peer_id(),
         bootstrap: Vec::new(),
         gossip: GossipOptions {
@@ -470,7 +491,8 @@ fn machine(key: &Keypair) -> NetMachine<()> {
         verifier: Box::new(Zip215(rand::make_rng::<rand::rngs::StdRng>())),
         gossip_random: Box::new(|| 300),
         random: Box::new(|| 0),
-    })
+    };
+    current_machine(options, CatchUpOptions::default())
 }
 
 fn counts(outputs: &[Output<()>], what: &str) -> usize {
@@ -623,9 +645,9 @@ async fn durable_state_omits_a_peer_that_left_after_its_last_acknowledgement() {
     let a = Node::start(1, options()).await;
     let b = Node::start(2, dialling(options(), &[&a])).await;
     let _changes = a.net.durable_changes();
-    a.backend.open(db);
-    b.backend.open(db);
-    b.backend.put(db, "/k", b"v");
+    a.engine.open(db);
+    b.engine.open(db);
+    b.engine.put(db, "/k", b"v");
     equal(&[&a, &b], &db).await;
     eventually("connected", || !a.net.peers().is_empty()).await;
     assert_eq!(a.net.durable(db).await.len(), 2);

@@ -1,15 +1,10 @@
 //! The gate on real connections.
 
 use futures::{AsyncReadExt as _, AsyncWriteExt as _};
+use kvdb_proto::replication::access::LocalRole;
 
 use super::*;
 use crate::transport::ConnectionPin;
-
-async fn set(node: &Node, peer: PeerId, access: Access) {
-    node.net
-        .change_access(move |policy| drop(policy.rules.peers.insert(peer, access)))
-        .await;
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn guest_can_only_join_and_replicates_from_admission_until_removal() {
@@ -27,8 +22,8 @@ async fn guest_can_only_join_and_replicates_from_admission_until_removal() {
     let (host_id, guest_id) = (host.net.peer_id(), guest.net.peer_id());
     host.net.change_access(|policy| policy.guests = true).await;
     let _accepting = [&host, &guest].map(|node| {
-        node.backend.open(db);
-        node.backend.put(db, "/k", b"v");
+        node.engine.open(db);
+        node.engine.put(db, "/k", b"v");
         node.net.streams().accept(OTHER)
     });
     let mut joins = host.net.streams().accept(JOIN).unwrap();
@@ -43,7 +38,7 @@ async fn guest_can_only_join_and_replicates_from_admission_until_removal() {
     let mut request = guest.net.streams().open(host_id, JOIN).await.unwrap();
     let (_, mut response) = joins.next().await.unwrap();
     let pin = ConnectionPin::new(Arc::clone(&host.net.gate), guest_id);
-    set(&host, guest_id, Access::Member).await;
+    host.set_access(guest_id, Access::Member).await;
     response.write_all(b"!").await.unwrap();
     response.flush().await.unwrap();
     request.read_exact(&mut [0]).await.unwrap();
@@ -51,7 +46,7 @@ async fn guest_can_only_join_and_replicates_from_admission_until_removal() {
     equal(&[&host, &guest], &db).await;
     guest.net.streams().open(host_id, OTHER).await.unwrap();
 
-    set(&host, guest_id, Access::Refused).await;
+    host.set_access(guest_id, Access::Refused).await;
     eventually("disconnected", || guest.net.peers().is_empty()).await;
 }
 
@@ -63,8 +58,7 @@ async fn replica_gets_blocks_without_gossip_and_is_not_a_copy() {
         Node::start(2, options()).await,
     );
     let (host_id, edge_id) = (host.net.peer_id(), edge.net.peer_id());
-    set(
-        &host,
+    host.set_access(
         edge_id,
         Access::Replica {
             databases: [db].into(),
@@ -72,10 +66,18 @@ async fn replica_gets_blocks_without_gossip_and_is_not_a_copy() {
         },
     )
     .await;
-    host.backend.open(db);
-    edge.backend.open(db);
+    edge.set_access(host_id, Access::Member).await;
+    edge.net
+        .change_access(|policy| policy.rules.role = LocalRole::Replica)
+        .await;
+    host.engine.open(db);
+    edge.engine.open(db);
+    // These are uploaded in a packed frame.
+    for i in 0..20 {
+        edge.engine.put(db, &format!("/edge{i}"), b"v");
+    }
     edge.net.dial(host.address()).await.unwrap();
-    let dot = host.backend.put(db, "/k", b"v");
+    let dot = host.engine.put(db, "/k", b"v");
     equal(&[&host, &edge], &db).await;
     assert!(
         edge.net
@@ -132,7 +134,8 @@ async fn paused_gate_applies_later_rules_to_waiting_connections() {
     for node in [&removed, &member] {
         node.net.probe(host.address()).await.unwrap();
     }
-    set(&host, removed.net.peer_id(), Access::Refused).await;
+    host.set_access(removed.net.peer_id(), Access::Refused)
+        .await;
     host.net.gate.set_paused(false);
     eventually("both handled", || {
         host.count("incoming_failed") > 0 && host.count("sync_streams") > 0

@@ -150,11 +150,18 @@ fn fast() -> NetworkOptions {
     }
 }
 
+/// Connects two nodes as members of a fleet. Standalone peers do not use gossipsub with each other.
+async fn connect_members(a: &Node, b: &Node) {
+    a.set_access(b.net.peer_id(), Access::Member).await;
+    b.set_access(a.net.peer_id(), Access::Member).await;
+    b.net.dial(a.address()).await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn silent_subscriber_is_reconnected() {
     let db = database("d");
     let node = Node::start(1, fast()).await;
-    node.backend.open(db);
+    node.engine.open(db);
     let mut silent = Network::new(
         &keypair(2),
         &options(),
@@ -191,24 +198,23 @@ async fn silent_subscriber_is_reconnected() {
 async fn after_quick_restarts_with_the_same_identity_everything_is_fetched() {
     let db = database("d");
     let a = Node::start(1, fast()).await;
-    let mut b = Node::start(2, dialling(fast(), &[&a])).await;
-    a.backend.open(db);
-    b.backend.open(db);
+    let mut b = Node::start(2, fast()).await;
+    connect_members(&a, &b).await;
+    a.engine.open(db);
+    b.engine.open(db);
     for round in 0..4_u8 {
         eventually("it hears", || b.count("gossip_accepted") > 0).await;
         let heard = a.count("gossip_accepted");
         eventually("and is heard", || a.count("gossip_accepted") > heard).await;
-        let dot = a.backend.put(db, &format!("/k{round}"), b"v");
+        let dot = a.engine.put(db, &format!("/k{round}"), b"v");
         eventually("the block", || b.state(&db).0.covers(&dot)).await;
-        let store = b.backend.with(|engine| engine.store.clone());
         b.net.close().await;
         for n in 0..200 {
-            a.backend.put(db, &format!("/away/{round}/{n}"), b"v");
+            a.engine.put(db, &format!("/away/{round}/{n}"), b"v");
         }
-        let mut engine = ToyEngine::new(20 + round);
-        engine.store = store;
-        b = Node::with(engine, 2, dialling(fast(), &[&a])).await;
-        b.backend.open(db);
+        b = b.restart(2, fast()).await;
+        connect_members(&a, &b).await;
+        b.engine.open(db);
         equal(&[&a, &b], &db).await;
     }
 }
@@ -218,16 +224,17 @@ async fn after_quick_restarts_with_the_same_identity_everything_is_fetched() {
 async fn gossip_survives_a_long_idle_period() {
     let db = database("d");
     let a = Node::start(1, fast()).await;
-    let b = Node::start(2, dialling(fast(), &[&a])).await;
-    a.backend.open(db);
-    b.backend.open(db);
+    let b = Node::start(2, fast()).await;
+    connect_members(&a, &b).await;
+    a.engine.open(db);
+    b.engine.open(db);
     // Many minutes by usual intervals in which nobody writes: announcements come less and less often.
     eventually("nine announcements of each", || {
         a.count("gossip_accepted").min(b.count("gossip_accepted")) >= 9
     })
     .await;
     let heard = b.count("gossip_accepted");
-    let dot = a.backend.put(db, "/after", b"v");
+    let dot = a.engine.put(db, "/after", b"v");
     eventually("the block", || b.state(&db).0.covers(&dot)).await;
     eventually("more gossip", || b.count("gossip_accepted") > heard).await;
 }
