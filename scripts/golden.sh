@@ -18,12 +18,18 @@
 #   corrected/expected           `kvdb export --siblings` of `demo`
 #   group/NAME/data              the peers of the ticket group `notes`: `founder` and `writer`, a `reader`, a `removed` node with the
 #                                refused key /refused, and a node that was removed and then `readmitted`
-#   group/NAME/expected          `kvdb export --siblings` at that peer; subscribers.json is its `kvdb subscribers`
-#   group/tickets/NAME           `write` and `read` last for a year from the Unix time in group/time; a removal has ended `void`
+#   group/NAME/expected          `kvdb export --siblings` at that peer; subscribers.json is its `kvdb subscribers`, and tickets.json a
+#                                writer's `kvdb tickets`
+#   group/tickets/NAME           `write` and `revoked` from the founder, and `read` from the writer. They name the other writers, and last
+#                                for a year from the Unix time in group/time. The writer has revoked `revoked`; a removal has ended `void`
+#   air-gap/NAME/data            `near` shares `notes`, and has admitted `far` by its peer id. `far` has not used its ticket yet
+#   air-gap/expected             `kvdb export --siblings` at `near`
+#   air-gap/tickets/NAME         `far` is that ticket; `left` is from a writer that has unsubscribed, and lasts a year from air-gap/time
 #
 # `demo` and `quorum` have data of format version 2: touched values, and in the fleet also ballots and a block without ops.
 # `events` has four partitions, which need format version 3. Format version 4 has the fleet's voters, the replicas' records, and blocks
-# that omit their large values, of which /overwritten has left its row.
+# that omit their large values, of which /overwritten has left its row. Format version 6 has the groups' cutoffs and revocations.
+# From protocol level 7, the fleet's `demo` and `quorum` have settled a retry of each key below /settled.
 #
 # Needs a C compiler. The fixtures contain private keys and tokens. Never use them outside tests.
 # KVDB_GOLDEN_PORT is the first of the twenty loopback ports used (7300); the test expects the default.
@@ -55,7 +61,7 @@ stop_last_node() {
 trap 'stop_nodes KILL; rm -rf "$WORK"' EXIT
 
 # Node 0 is the standalone node or the fleet of one; nodes 1 to 3 are the fleet, and node 4 is each of its replicas in turn.
-# Nodes 10 to 14 are the ticket group.
+# Nodes 10 to 14 are the peers of each ticket group in turn.
 at() { KVDB_SERVER="http://127.0.0.1:$((PORT + $1))" "$BINARY" "${@:2}"; }
 peer_address() { echo "/ip4/127.0.0.1/tcp/$((PORT + 5 + $1))"; }
 
@@ -71,6 +77,8 @@ retry() {
 start_node() {
   local node=$1 home=$2 command=$3
   mkdir -p "$home"
+  # The log of an earlier run says "ready" until the background job opens it.
+  rm -f "$WORK/node-$node.log"
   (cd "$home" && exec "$BINARY" "$command" --data-dir data --databases '' --http-listen "127.0.0.1:$((PORT + node))" \
     --p2p-listen "$(peer_address "$node")" "${@:4}") >"$WORK/node-$node.log" 2>&1 &
   PIDS+=($!)
@@ -110,6 +118,23 @@ fill() {
   printf 'retained%.0s' {1..200} | at "$node" put /overwritten -
   at "$node" put /overwritten small
   at "$node" counter add /counter 7
+} >/dev/null
+
+# Leaves one settlement of each kind: with an agreed delete, with the record of a plain put, and with a touch.
+settle_retries() {
+  local node=$1 attempt
+  local -x KVDB_DB=$2
+  for attempt in first retry; do
+    at "$node" put /settled/deleted once --request 03030303030303030303030303030303
+    at "$node" put /settled/replaced once --request 04040404040404040404040404040404
+    at "$node" put /settled/expiring once --request 05050505050505050505050505050505 --ttl 36135d
+    if [ "$attempt" = first ]; then
+      at "$node" rm /settled/deleted
+      at "$node" put /settled/replaced later
+    fi
+  done
+  # An import is the only batch that the holders do not agree on.
+  printf '{"key":"/imported/%s","value":"1"}\n' a b | at "$node" import -
 } >/dev/null
 
 fill_partitions() {
@@ -194,6 +219,8 @@ fleet() {
   at 1 drop dropped --yes
   fill 1 demo
   fill 2 quorum
+  settle_retries 1 demo
+  settle_retries 2 quorum
   fill_partitions 3
   till
   for node in 1 2 3; do
@@ -250,10 +277,11 @@ corrected() {
 has_subscribers() { [ "$(at "$1" subscribers notes | grep -c 'link=connected lacks_blocks=0')" -eq "$2" ]; }
 is_removed() { at "$1" subscribers notes --json | grep -E '"right": ?"removed"'; }
 peer_id() { sed -n 's/^ready .* //p' "$WORK/node-$1.log"; }
+lacks_ticket() { [[ $(at "$1" tickets notes) != *"$2"* ]]; }
 await_group() { for peer in "$@"; do retry has_subscribers "$peer" $(($# - 1)); done; }
 
 group() {
-  local node others names=([10]=founder [11]=writer [12]=reader [13]=removed [14]=readmitted)
+  local node others revoked_id names=([10]=founder [11]=writer [12]=reader [13]=removed [14]=readmitted)
   local -x KVDB_DB=notes
   for node in 10 11 12 14 13; do start_node "$node" "group/${names[node]}" peer --name "${names[node]}"; done
   mkdir group/tickets
@@ -281,14 +309,38 @@ group() {
   kill -CONT "${others[@]}"
   retry is_removed 13
   await_group 10 11 12 14
+  # The founder hears of the revocation from another writer.
+  at 10 share notes --ttl 365d >group/tickets/revoked
+  revoked_id=$(at 10 tickets notes | cut -d' ' -f2)
+  at 11 tickets notes --revoke - <group/tickets/revoked
+  retry lacks_ticket 10 "$revoked_id"
   at 10 share notes --ttl 365d >group/tickets/write
   at 11 share notes --ttl 365d --read-only >group/tickets/read
   for node in "${!names[@]}"; do
     export_databases "$node" "group/${names[node]}/expected" notes
     at "$node" subscribers notes --json >"group/${names[node]}/subscribers.json"
   done
+  for node in 10 11 14; do at "$node" tickets notes --json >"group/${names[node]}/tickets.json"; done
   stop_nodes TERM
   date +%s >group/time
+}
+
+air_gap() {
+  local -x KVDB_DB=notes
+  start_node 11 air-gap/far peer --name far
+  stop_last_node
+  start_node 10 air-gap/near peer --name near
+  start_node 12 "$WORK/left" peer --name left
+  mkdir air-gap/tickets
+  at 10 share notes | at 12 subscribe - --timeout 2m
+  at 12 put /via/left accepted
+  await_group 10 12
+  at 12 share notes --ttl 365d >air-gap/tickets/left
+  at 12 unsubscribe notes
+  at 10 share notes --peer "$(peer_id 11)" >air-gap/tickets/far
+  export_databases 10 air-gap/expected notes
+  stop_nodes TERM
+  date +%s >air-gap/time
 }
 
 mkdir "$WORK/fixtures"
@@ -297,8 +349,9 @@ standalone
 fleet
 corrected
 group
+air_gap
 # These files describe the machine, not the data. `peers` would make tests dial the ports of this run.
-find {standalone,corrected}/data fleet/{node-*,replica,till}/data group/*/data \
+find {standalone,corrected}/data fleet/{node-*,replica,till}/data {group,air-gap}/*/data \
   \( -name 'LOG*' -o -name 'OPTIONS-*' -o -name LOCK -o -name kvdb.lock -o -name kvdb.toml -o -name peers \) -delete
 if grep -rlF "$WORK" .; then die 'the files above contain a path of this machine'; fi
 cp -R . "$OUTPUT"

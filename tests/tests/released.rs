@@ -8,8 +8,10 @@ use std::process::Output;
 use std::time::SystemTime;
 
 use crdt::ballots::Ballots;
+use crdt::internal::{retried_id, settled_id};
 use crdt::{Key, RequestId, Row, View as _};
 use harness::{Clock, Node, wait_for};
+use hoarder::group::Ticket;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
@@ -23,6 +25,7 @@ const ABSENT: i32 = 1;
 const RECORDED_PORT: u16 = 7306;
 /// The same for a ticket group. Its addresses are signed, so its nodes must listen on the recorded ports.
 const GROUP_PORT: u16 = 7315;
+const GROUP_PEERS: [&str; 5] = ["founder", "writer", "reader", "removed", "readmitted"];
 
 /// The fixtures of a release.
 #[derive(Clone, Copy)]
@@ -64,8 +67,18 @@ const V0_6: Release = Release {
     commit: "f373062b",
     ..V0_5
 };
-const RELEASES: [Release; 6] = [V0_1, V0_2, V0_3, V0_4, V0_5, V0_6];
-const INVITED: [Release; 5] = [V0_2, V0_3, V0_4, V0_5, V0_6];
+const V0_7: Release = Release {
+    commit: "c3fb775d",
+    ..V0_6
+};
+const RELEASES: [Release; 7] = [V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7];
+
+/// This release and all later ones.
+fn since(first: Release) -> impl Iterator<Item = Release> {
+    RELEASES
+        .into_iter()
+        .skip_while(move |release| release.commit != first.commit)
+}
 
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
@@ -236,6 +249,35 @@ impl Release {
         }
     }
 
+    /// A stopped peer whose clock starts when the group in the directory `group` was written, since tickets last a year at most.
+    fn new_peer(self, group: &str) -> Node {
+        let written: i64 = self.read(&format!("{group}/time")).trim().parse().unwrap();
+        let now = i64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs()).unwrap();
+        let mut node = Node::new(harness::program());
+        Clock::of(&mut node).set_ahead((written + 1 - now) * 1_000);
+        node
+    }
+
+    /// Stopped peers with a group's data and its recorded ports. The names must be in the order of those ports.
+    fn peers<const N: usize>(self, group: &str, names: [&str; N]) -> [Node; N] {
+        let mut ports = GROUP_PORT..;
+        names.map(|name| {
+            let mut node = self.new_peer(group);
+            copy(
+                &self.path(&format!("{group}/{name}/data")),
+                &node.path("data"),
+            );
+            node.peer = ports.next().unwrap();
+            node
+        })
+    }
+
+    fn ticket(self, group: &str, name: &str) -> String {
+        self.read(&format!("{group}/tickets/{name}"))
+            .trim()
+            .to_owned()
+    }
+
     fn assert_fleet_serves(self, nodes: &[Node; 3]) {
         for node in nodes {
             self.assert_contents(
@@ -316,7 +358,7 @@ fn fleet_directories_keep_their_contents_and_settings_and_accept_writes() {
 
 #[test]
 fn invited_fleet_keeps_its_tokens() {
-    for release in INVITED {
+    for release in since(V0_2) {
         let expected: Value = serde_json::from_str(&release.read("fleet/token.json")).unwrap();
         let nodes = release.fleet();
         for node in &nodes {
@@ -339,7 +381,7 @@ fn invited_fleet_keeps_its_tokens() {
 
 #[test]
 fn edge_replica_keeps_its_grant_and_syncs_its_offline_write() {
-    for release in INVITED {
+    for release in since(V0_2) {
         let nodes = release.fleet();
         let mut replica = release.node("fleet/replica", "data");
         relocate(&replica, nodes.each_ref().map(|node| node.peer));
@@ -358,7 +400,7 @@ fn edge_replica_keeps_its_grant_and_syncs_its_offline_write() {
 
 #[test]
 fn rebased_till_keeps_its_partitions_its_prefix_and_its_excluded_write() {
-    for release in [V0_4, V0_5, V0_6] {
+    for release in since(V0_4) {
         let nodes = release.fleet();
         let mut till = release.node("fleet/till", "data");
         relocate(&till, nodes.each_ref().map(|node| node.peer));
@@ -385,7 +427,7 @@ fn rebased_till_keeps_its_partitions_its_prefix_and_its_excluded_write() {
 
 #[test]
 fn till_keeps_its_add_only_prefix_and_its_counter() {
-    for release in [V0_5, V0_6] {
+    for release in since(V0_5) {
         let nodes = release.fleet();
         let mut till = release.node("fleet/till", "data");
         relocate(&till, nodes.each_ref().map(|node| node.peer));
@@ -408,7 +450,7 @@ fn till_keeps_its_add_only_prefix_and_its_counter() {
 
 #[test]
 fn fleet_keeps_its_agreed_voters() {
-    for release in [V0_5, V0_6] {
+    for release in since(V0_5) {
         let mut members: Vec<_> = release
             .read("fleet/members")
             .lines()
@@ -430,7 +472,7 @@ fn fleet_keeps_its_agreed_voters() {
 /// A running fleet would adapt its offset to this machine's clock.
 #[test]
 fn data_and_backup_of_a_fleet_with_corrected_clocks_keep_their_expiries() {
-    for release in [V0_5, V0_6] {
+    for release in since(V0_5) {
         for mut node in [
             release.node("corrected", "data"),
             release.restored("corrected"),
@@ -483,7 +525,7 @@ fn till_that_was_killed_during_a_rebase_completes_it_without_its_fleet() {
 #[test]
 fn stores_keep_their_touches_ballots_and_request_records() {
     let members = |release| (1..=3).map(move |number| (release, number));
-    for (release, number) in [V0_3, V0_4, V0_5, V0_6].into_iter().flat_map(members) {
+    for (release, number) in since(V0_3).flat_map(members) {
         let node = release.node(&format!("fleet/node-{number}"), "data");
         let store = open_store(node.path("data"));
         for name in ["demo", "quorum"] {
@@ -516,6 +558,28 @@ fn stores_keep_their_touches_ballots_and_request_records() {
                 (dot(&row("/requested")), vec![0])
             );
             assert!(request(2).ops.is_empty(), "a delete that found nothing");
+        }
+    }
+}
+
+/// Reads the stores without a node, for the same reason.
+#[test]
+fn stores_keep_their_settlements() {
+    for release in since(V0_7) {
+        for number in 1..=3 {
+            let node = release.node(&format!("fleet/node-{number}"), "data");
+            let store = open_store(node.path("data"));
+            for name in ["demo", "quorum"] {
+                let database = store.open_database(&name.parse().unwrap()).unwrap().id;
+                let view = store.snapshot(&database).unwrap();
+                let block_of = |id| view.request(&id).unwrap().map(|record| record.dot);
+                for (byte, key) in (3..).zip(["deleted", "replaced", "expiring"]) {
+                    let key = Key::parse(&format!("/settled/{key}")).unwrap();
+                    let settlement = block_of(settled_id(RequestId([byte; 16])));
+                    assert!(settlement.is_some(), "{name} {key}");
+                    assert_eq!(block_of(retried_id(&key)), settlement, "{name} {key}");
+                }
+            }
         }
     }
 }
@@ -559,60 +623,56 @@ fn backups_of_a_configured_fleet_restore_with_new_identities() {
     V0_1.assert_fleet_serves(&nodes);
 }
 
+/// Reserves the recorded ports of the groups until the result is dropped.
+fn reserve_group_ports() -> TcpListener {
+    wait_for("the recorded ports", || {
+        TcpListener::bind(("127.0.0.1", GROUP_PORT - 1))
+    })
+}
+
+#[track_caller]
+fn assert_refused(bearer: &Node, ticket: &str, reason: &str) {
+    let refused = try_cli(bearer, &["subscribe", ticket]);
+    assert!(format!("{refused:?}").contains(reason), "{refused:?}");
+}
+
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "sets the nodes' clocks")]
 fn ticket_group_keeps_its_rights_its_data_and_its_tickets() {
-    let _turn = wait_for("the recorded ports", || {
-        TcpListener::bind(("127.0.0.1", GROUP_PORT - 1))
-    });
-    // Tickets last a year at most, so the nodes run at the time of the fixture.
-    let written: i64 = V0_6.read("group/time").trim().parse().unwrap();
-    let now = i64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs()).unwrap();
-    let new_node = || {
-        let mut node = Node::new(harness::program());
-        Clock::of(&mut node).set_ahead((written + 1 - now) * 1_000);
-        node
-    };
-    let mut ports = GROUP_PORT..;
-    let mut nodes = ["founder", "writer", "reader", "removed", "readmitted"].map(|name| {
-        let mut node = new_node();
-        copy(
-            &V0_6.path(&format!("group/{name}/data")),
-            &node.path("data"),
-        );
-        node.peer = ports.next().unwrap();
+    since(V0_6).for_each(assert_group_serves);
+}
+
+fn assert_group_serves(release: Release) {
+    let _ports = reserve_group_ports();
+    let mut nodes = release.peers("group", GROUP_PEERS);
+    for (node, name) in nodes.iter_mut().zip(GROUP_PEERS) {
         // Alone, so that no other node can make up for what this one has misread.
-        sharing::start(&mut node);
-        V0_6.assert_contents(&node, &format!("group/{name}/expected"), &["notes"]);
-        let recorded = V0_6.read(&format!("group/{name}/subscribers.json"));
+        sharing::start(node);
+        release.assert_contents(node, &format!("group/{name}/expected"), &["notes"]);
+        let recorded = release.read(&format!("group/{name}/subscribers.json"));
         assert_eq!(
-            sharing::rights(&sharing::subscription(&node)),
+            sharing::rights(&sharing::subscription(node)),
             sharing::rights(&serde_json::from_str(&recorded).unwrap()),
             "{name}"
         );
         node.stop();
-        node
-    });
+    }
     nodes.iter_mut().for_each(sharing::start);
     let [founder, writer, reader, removed, readmitted] = &nodes;
     assert_group(&[founder, writer, readmitted], &[reader]);
     assert_removed(removed);
 
-    let ticket = |name| {
-        V0_6.read(&format!("group/tickets/{name}"))
-            .trim()
-            .to_owned()
-    };
-    let [mut new_writer, mut new_reader] = [new_node(), new_node()];
+    let mut new_writer = release.new_peer("group");
+    let mut new_reader = release.new_peer("group");
     sharing::start(&mut new_writer);
     sharing::start(&mut new_reader);
-    let refused = try_cli(&new_writer, &["subscribe", &ticket("void")]);
-    assert!(
-        format!("{refused:?}").contains("no longer valid"),
-        "{refused:?}"
+    assert_refused(
+        &new_writer,
+        &release.ticket("group", "void"),
+        "no longer valid",
     );
-    subscribe(&new_writer, &ticket("write"));
-    subscribe(&new_reader, &ticket("read"));
+    subscribe(&new_writer, &release.ticket("group", "write"));
+    subscribe(&new_reader, &release.ticket("group", "read"));
     assert_group(
         &[founder, writer, readmitted, &new_writer],
         &[reader, &new_reader],
@@ -628,9 +688,9 @@ fn ticket_group_keeps_its_rights_its_data_and_its_tickets() {
         &new_reader,
     ] {
         wait_for("the delete", || !run(node, "ls").contains("/probe"));
-        V0_6.assert_contents(node, "group/founder/expected", &["notes"]);
+        release.assert_contents(node, "group/founder/expected", &["notes"]);
     }
-    V0_6.assert_contents(removed, "group/removed/expected", &["notes"]);
+    release.assert_contents(removed, "group/removed/expected", &["notes"]);
 
     run(
         writer,
@@ -640,4 +700,63 @@ fn ticket_group_keeps_its_rights_its_data_and_its_tickets() {
     assert_removed(readmitted);
     assert_writable(writer, "notes");
     nodes.iter_mut().for_each(stop_and_verify);
+}
+
+/// Each writer runs alone, so it decides by its own record, and two of them stand in for the issuer.
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "sets the nodes' clocks")]
+fn every_writer_refuses_the_revoked_ticket_and_redeems_a_valid_one() {
+    for release in since(V0_7) {
+        let _ports = reserve_group_ports();
+        let revoked = release.ticket("group", "revoked");
+        let revoked_id = revoked.parse::<Ticket>().unwrap().id().to_string();
+        let valid = release.ticket("group", "write");
+        let valid_id = valid.parse::<Ticket>().unwrap().id().to_string();
+        let peers = release
+            .peers("group", GROUP_PEERS)
+            .into_iter()
+            .zip(GROUP_PEERS);
+        for (mut writer, name) in peers.filter(|(_, name)| !["reader", "removed"].contains(name)) {
+            sharing::start(&mut writer);
+            let listed = document(&writer, &["tickets", "notes"]);
+            let recorded = release.read(&format!("group/{name}/tickets.json"));
+            assert_eq!(listed, serde_json::from_str::<Value>(&recorded).unwrap());
+            // A writer lists only its own valid tickets.
+            let listed = listed.to_string();
+            assert_eq!(listed.contains(&valid_id), name == "founder", "{listed}");
+            assert!(!listed.contains(&revoked_id), "{listed}");
+
+            let mut bearer = release.new_peer("group");
+            sharing::start(&mut bearer);
+            assert_refused(&bearer, &revoked, "was revoked");
+            subscribe(&bearer, &valid);
+            release.assert_contents(&bearer, "group/founder/expected", &["notes"]);
+        }
+    }
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "sets the nodes' clocks")]
+fn ticket_for_one_node_admits_it_offline_and_a_departed_writers_ticket_stays_void() {
+    for release in since(V0_7) {
+        let _ports = reserve_group_ports();
+        let [mut near, mut far] = release.peers("air-gap", ["near", "far"]);
+        sharing::start(&mut far);
+        cli(
+            &far,
+            &["subscribe", "--no-wait", &release.ticket("air-gap", "far")],
+        );
+        assert_eq!(sharing::subscription(&far)["right"], "write");
+
+        sharing::start(&mut near);
+        wait_for("the first sync", || run(&far, "ls") == "/via/left");
+        release.assert_contents(&far, "air-gap/expected", &["notes"]);
+        let mut bearer = release.new_peer("air-gap");
+        sharing::start(&mut bearer);
+        assert_refused(
+            &bearer,
+            &release.ticket("air-gap", "left"),
+            "no longer valid",
+        );
+    }
 }
