@@ -1,19 +1,25 @@
 #!/usr/bin/env bash
 # Checks this checkout against every release, or those given as further arguments: commits, or `latest`.
 #
-#   compat.sh api          the library crates' public API has only grown
-#   compat.sh check-list   it equals the list in tests/compat/api.txt
-#   compat.sh list         updates that list
-#   compat.sh upgrade      a running fleet of the release, from 0.5.0 on, is upgraded under writes and loses no confirmed write;
-#                          a ticket group, from 0.6.0 on, keeps syncing and keeps its rights and tickets
+#   compat.sh api       the library crates' public API has only grown
+#   compat.sh upgrade   a running fleet of the release, from 0.5.0 on, is upgraded under writes and loses no confirmed write;
+#                       its edge replicas keep their grants and their offline writes;
+#                       a ticket group, from 0.6.0 on, keeps syncing and keeps its rights and tickets
 #
-# KVDB_OLD_BINARY names the only `kvdb` to upgrade from; without it the binaries are built from git.
+# Further commands:
+#
+#   compat.sh check-list                the public API equals the list in tests/compat/api.txt
+#   compat.sh list                      updates that list
+#   compat.sh binary [latest | COMMIT]  builds a release's `kvdb` unless it is cached, and prints its path
+#
+# KVDB_OLD_BINARY names the only `kvdb` that `upgrade` starts from; without it the binaries are built from git.
 # A release is built in the usual target directory with this checkout's dev profile, so that it shares RocksDB and most other
 # dependencies. Its binary and API description are cached there under compat/, as is cargo-semver-checks.
 set -euo pipefail
 
-RELEASES=(d7badaa 98b8e6a a216ce64 c31955cd 8b202d63 f373062b)
-if [ "${2:-}" = latest ]; then RELEASES=("${RELEASES[-1]}"); elif [ $# -gt 1 ]; then RELEASES=("${@:2}"); fi
+RELEASES=(d7badaa 98b8e6a a216ce64 c31955cd 8b202d63 f373062b c3fb775d)
+readonly LATEST=${RELEASES[-1]}
+if [ "${2:-}" = latest ]; then RELEASES=("$LATEST"); elif [ $# -gt 1 ]; then RELEASES=("${@:2}"); fi
 # Must read the rustdoc JSON of the toolchain.
 readonly SEMVER_CHECKS=0.48.0
 readonly CRATES=(crdt kvdb_db kvdb_proto kvdb hoarder_proto hoarder kvdb_client kvdb_import daemon simulations)
@@ -29,9 +35,11 @@ die() { printf 'compat: %s\n' "$*" >&2; exit 1; }
 # Runs from this checkout, so that both versions get the same Cargo configuration.
 cargo_in() { (cd "$ROOT" && cargo "$2" --manifest-path "$1/Cargo.toml" "${@:3}"); }
 
+require_commit() { git -C "$ROOT" cat-file -e "$1^{commit}" || die "commit $1 is not in this clone; run: git fetch --unshallow"; }
+
 extract_release() {
   local release=$1 source=$WORK/$1
-  git -C "$ROOT" cat-file -e "$release^{commit}" || die "commit $release is not in this clone; run: git fetch --unshallow"
+  require_commit "$release"
   mkdir -p "$source" "$CACHE/$release"
   git -C "$ROOT" archive "$release" | tar -x -m -C "$source"
   # A distinct version keeps the release's artifacts apart from this checkout's.
@@ -101,13 +109,15 @@ build_release() {
   local binary=$CACHE/$1/kvdb
   [ ! -x "$binary" ] || return 0
   extract_release "$1"
-  cargo_in "$WORK/$1" build --workspace --locked --bin kvdb
-  cp "$CARGO_TARGET_DIR/debug/kvdb" "$binary.partial"
+  # Under its own name, the release's program would replace this checkout's in the target directory.
+  sed -i 's/^name = "kvdb"$/name = "released-kvdb"/' "$WORK/$1/daemon/Cargo.toml"
+  cargo_in "$WORK/$1" build --workspace --locked --bin released-kvdb
+  cp "$CARGO_TARGET_DIR/debug/released-kvdb" "$binary.partial"
   mv "$binary.partial" "$binary"
 }
 
 upgrade() {
-  local release old binaries=()
+  local release old tests binaries=()
   if [ -n "${KVDB_OLD_BINARY:-}" ]; then
     [ -x "$KVDB_OLD_BINARY" ] || die "KVDB_OLD_BINARY=$KVDB_OLD_BINARY is not an executable; unset it to build the releases from git"
     binaries=("$(realpath "$KVDB_OLD_BINARY")")
@@ -118,18 +128,26 @@ upgrade() {
       binaries+=("$CACHE/$release/kvdb")
     done
   fi
-  cargo_in "$ROOT" build --workspace --locked --bin kvdb --bin history
+  cargo_in "$ROOT" build --workspace --locked --bin kvdb
   for old in "${binaries[@]}"; do
     echo "compat: upgrading from $old"
-    "$CARGO_TARGET_DIR/debug/history" --upgrade-from "$old" --seed 1 --seconds 10 --features plain,counters,confirmed-reads,watches
-    if "$old" share --help >/dev/null 2>&1; then
-      KVDB_OLD_BINARY=$old make -C "$ROOT" t CRATE=tests TEST=sharing::upgrade::
-    fi
+    # Groups came with 0.6.0, and their vouchers and revocations with 0.7.0.
+    case $("$old" --version) in
+      'kvdb 0.5.'*) tests='test(upgrade::) - test(sharing::)' ;;
+      'kvdb 0.6.'*) tests='test(upgrade::) - test(vouchers_and_revocations)' ;;
+      *) tests='test(upgrade::)' ;;
+    esac
+    KVDB_OLD_BINARY=$old "$ROOT/scripts/nextest" "$tests" --test tests --bin history
   done
 }
 
 case "${1:-}" in
   api) api ;;
+  binary)
+    [ $# -le 2 ] || die 'binary takes one release: latest, or a commit'
+    build_release "${RELEASES[-1]}" >&2
+    echo "$CACHE/${RELEASES[-1]}/kvdb"
+    ;;
   check-list)
     describe_checkout
     diff -u "$ROOT/tests/compat/api.txt" "$WORK/api.txt" ||
@@ -140,5 +158,5 @@ case "${1:-}" in
     cp "$WORK/api.txt" "$ROOT/tests/compat/api.txt"
     ;;
   upgrade) upgrade ;;
-  *) die 'usage: compat.sh api | check-list | list | upgrade [latest | COMMIT...]' ;;
+  *) die 'usage: compat.sh api|upgrade [latest|COMMIT...] | binary [latest|COMMIT] | check-list | list' ;;
 esac

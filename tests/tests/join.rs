@@ -11,6 +11,7 @@ mod peers;
 mod reports;
 mod revocation;
 mod shops;
+mod upgrade;
 
 use std::fs;
 use std::path::PathBuf;

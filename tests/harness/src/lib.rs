@@ -18,6 +18,7 @@ pub mod embedded;
 mod fleet;
 pub mod http;
 mod node;
+mod old_release;
 mod ports;
 mod process;
 mod proxy;
@@ -28,6 +29,7 @@ pub use clock::Clock;
 pub use demo::{key_path, wait_equal};
 pub use fleet::{Fleet, has_full_tolerance, strings};
 pub use node::{Node, program};
+pub use old_release::OldRelease;
 pub use ports::{free_port, free_ports};
 pub use process::{
     Process, Signal, command, compile_c, cpu_seconds, loopback, memory, output, resident, stdout,

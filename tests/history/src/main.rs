@@ -23,6 +23,8 @@ mod run;
 #[cfg(test)]
 mod tests;
 mod transactions;
+#[cfg(test)]
+mod upgrade;
 mod workload;
 
 use std::collections::BTreeMap;

@@ -1,17 +1,28 @@
-//! A ticket group is upgraded one node at a time. `make compat-upgrade` names the old release in `KVDB_OLD_BINARY`; without that,
-//! this is a rolling restart.
+//! A ticket group is upgraded one node at a time, from the [`OldRelease`].
 
-use std::path::PathBuf;
-
-use harness::{Node, output, program};
+use harness::{Node, OldRelease, output, program, wait_for};
 
 use super::{assert_group, assert_removed, run, start, subscribe};
 
 fn old_peer() -> Node {
-    let mut node =
-        Node::new(std::env::var_os("KVDB_OLD_BINARY").map_or_else(program, PathBuf::from));
+    let mut node = Node::new(OldRelease::get().program());
     start(&mut node);
     node
+}
+
+fn new_peer() -> Node {
+    let mut node = Node::new(program());
+    start(&mut node);
+    node
+}
+
+fn is_upgraded(node: &Node) -> bool {
+    node.program == program()
+}
+
+/// Release 0.6.0 has no revocations, and cannot read a ticket that names other writers.
+fn is_from_0_6() -> bool {
+    OldRelease::get().is_before(0, 7)
 }
 
 fn upgrade(node: &mut Node) {
@@ -44,7 +55,7 @@ fn old_group() -> [Node; 4] {
 
 /// A restriction would void the ticket, so those have their own tests.
 #[test]
-#[ignore = "slow"]
+#[ignore = "needs the binary of a release"]
 fn writes_flow_and_an_old_ticket_admits_after_each_step() {
     let mut nodes = old_group();
     let (ticket, kept) = (run(&nodes[0], "share notes"), run(&nodes[3], "ls"));
@@ -52,10 +63,11 @@ fn writes_flow_and_an_old_ticket_admits_after_each_step() {
     // A new node joins through the old issuer, and then both kinds through the upgraded one.
     for (at, is_newcomer_old) in [(2, false), (0, true), (3, false), (1, true)] {
         upgrade(&mut nodes[at]);
-        let mut newcomer = old_peer();
-        if !is_newcomer_old {
-            upgrade(&mut newcomer);
-        }
+        let newcomer = if is_newcomer_old {
+            old_peer()
+        } else {
+            new_peer()
+        };
         subscribe(&newcomer, &ticket);
         assert_eq!(run(&newcomer, "ls"), run(&nodes[0], "ls"));
         newcomers.push(newcomer);
@@ -64,11 +76,60 @@ fn writes_flow_and_an_old_ticket_admits_after_each_step() {
         assert_removed(&nodes[3]);
         assert_eq!(run(&nodes[3], "ls"), kept);
         let note = output(&mut nodes[2].cli(&["subscribers", "notes"]), "").stderr;
-        let (note, last) = (String::from_utf8_lossy(&note), newcomers.last().unwrap());
-        let id = last.peer_id();
-        let is_named = note.contains("still on kvdb 0.6.0") && note.contains(&id[id.len() - 8..]);
-        assert_eq!(is_named, last.program != program(), "{note}");
+        let note = String::from_utf8_lossy(&note);
+        assert_eq!(
+            note.contains("still on kvdb 0.6.0"),
+            is_from_0_6(),
+            "{note}"
+        );
+        let id = newcomers.last().unwrap().peer_id();
+        let is_named = note.contains(&id[id.len() - 8..]);
+        assert_eq!(is_named, is_from_0_6() && is_newcomer_old, "{note}");
     }
+}
+
+/// Checks that `present` acts on a revocation and a voucher that `absent` signed before it stopped. The bearer becomes a reader.
+fn stand_in(present: &Node, absent: &mut Node, bearer: &Node) {
+    let lists_write_ticket = || run(present, "tickets notes").contains("right=write");
+    let revoked = run(present, "share notes");
+    assert!(lists_write_ticket());
+    run(absent, &format!("tickets notes --revoke {revoked}"));
+    wait_for("the revocation", || !lists_write_ticket());
+    let valid = run(absent, "share notes --read-only");
+    absent.stop();
+    assert_revoked(bearer, &revoked);
+    subscribe(bearer, &valid);
+    start(absent);
+}
+
+#[track_caller]
+fn assert_revoked(bearer: &Node, ticket: &str) {
+    let refused = output(&mut bearer.cli(&["subscribe", ticket]), "");
+    assert!(
+        format!("{refused:?}").contains("was revoked"),
+        "{refused:?}"
+    );
+}
+
+#[test]
+#[ignore = "needs the binary of release 0.7.0 or later"]
+fn old_and_new_writers_honour_each_others_vouchers_and_revocations() {
+    let mut old = old_peer();
+    let mut new = old_peer();
+    let first = run(&old, "share notes");
+    subscribe(&new, &first);
+    run(&old, &format!("tickets notes --revoke {first}"));
+    upgrade(&mut new);
+    assert_group(&[&old, &new], &[]);
+    let new_reader = new_peer();
+    stand_in(&old, &mut new, &new_reader);
+    assert_group(&[&old, &new], &[&new_reader]);
+    let old_reader = old_peer();
+    stand_in(&new, &mut old, &old_reader);
+    assert_group(&[&old, &new], &[&new_reader, &old_reader]);
+
+    upgrade(&mut old);
+    assert_revoked(&new_peer(), &first);
 }
 
 /// After each step, each writer undoes the other's restrictions. The next step finds the fourth node removed again.
@@ -79,9 +140,8 @@ fn change_rights_while_upgrading(order: [usize; 4]) {
         let [first, second, reader, node] = &nodes;
         assert_group(&[first, second], &[reader]);
         assert_removed(node);
-        let is_upgraded = |it: &Node| it.program == program();
-        if [first, second, reader].into_iter().all(is_upgraded) && !is_upgraded(node) {
-            // Tickets now name other writers, and release 0.6.0 cannot read those.
+        let names_writers = [first, second, reader].into_iter().all(is_upgraded);
+        if is_from_0_6() && names_writers && !is_upgraded(node) {
             let refused = output(
                 &mut node.cli(&["subscribe", &run(first, "share notes")]),
                 "",
@@ -106,13 +166,13 @@ fn change_rights_while_upgrading(order: [usize; 4]) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "needs the binary of a release"]
 fn restrictions_and_readmissions_spread_if_the_writers_are_upgraded_first() {
     change_rights_while_upgrading([0, 1, 2, 3]);
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "needs the binary of a release"]
 fn restrictions_and_readmissions_spread_if_the_writers_are_upgraded_last() {
     change_rights_while_upgrading([3, 2, 1, 0]);
 }
