@@ -8,8 +8,10 @@
 #
 # Further commands:
 #
-#   compat.sh check-list                the public API equals the list in tests/compat/api.txt
-#   compat.sh list                      updates that list
+#   compat.sh check-list                the public API equals the list in tests/compat/api.txt, and passes `check-frozen`
+#   compat.sh list                      updates that list, if it passes `check-frozen`
+#   compat.sh check-frozen NEW [OLD]    the list NEW has no item of the proto crates or of the simulator's internals that the list OLD
+#                                       lacks; the default is the last release's list
 #   compat.sh binary [latest | COMMIT]  builds a release's `kvdb` unless it is cached, and prints its path
 #
 # KVDB_OLD_BINARY names the only `kvdb` that `upgrade` starts from; without it the binaries are built from git.
@@ -80,6 +82,20 @@ describe_checkout() {
   done >"$WORK/api.txt"
 }
 
+# Only `simulations::app`, the API for applications' tests, may grow in these crates.
+check_frozen() {
+  local new=$1 old=${2:-$WORK/released-api.txt} added
+  if [ $# -lt 2 ]; then
+    require_commit "$LATEST"
+    git -C "$ROOT" show "$LATEST:tests/compat/api.txt" >"$old"
+  fi
+  added=$(awk 'FILENAME == ARGV[1] { released[$0]; next }
+    /^(kvdb_proto|hoarder_proto|simulations)::/ && !/^simulations::app(::| )/ && !($0 in released)' "$old" "$new")
+  [ -z "$added" ] || die "the proto crates and the simulator's internals must not add to the public API, but the last release lacks:
+$added
+Make a new item private, or export it only from the crate's hidden \"internal\" module. Leave a released item as it was."
+}
+
 api() {
   local release baseline file crate failed=() tools=$CACHE/cargo-semver-checks-$SEMVER_CHECKS
   # Its dev profile optimizes the dependencies, and avoids link-time optimization.
@@ -148,15 +164,21 @@ case "${1:-}" in
     build_release "${RELEASES[-1]}" >&2
     echo "$CACHE/${RELEASES[-1]}/kvdb"
     ;;
+  check-frozen)
+    [ $# -eq 2 ] || [ $# -eq 3 ] || die 'usage: compat.sh check-frozen NEW_LIST [OLD_LIST]'
+    check_frozen "${@:2}"
+    ;;
   check-list)
     describe_checkout
+    check_frozen "$WORK/api.txt"
     diff -u "$ROOT/tests/compat/api.txt" "$WORK/api.txt" ||
       die 'the public items differ from the list; move internals to an "internal" module, or run: make api-list'
     ;;
   list)
     describe_checkout
+    check_frozen "$WORK/api.txt"
     cp "$WORK/api.txt" "$ROOT/tests/compat/api.txt"
     ;;
   upgrade) upgrade ;;
-  *) die 'usage: compat.sh api|upgrade [latest|COMMIT...] | binary [latest|COMMIT] | check-list | list' ;;
+  *) die 'usage: compat.sh api|upgrade [latest|COMMIT...] | binary [latest|COMMIT] | check-list | list | check-frozen NEW [OLD]' ;;
 esac

@@ -8,6 +8,7 @@
     reason = "a test fails by panicking"
 )]
 
+mod api_list;
 mod architecture;
 mod backup;
 mod barrier;
