@@ -349,6 +349,17 @@ impl SyncMachine {
         true
     }
 
+    /// As [`Self::repaired`], for a failure of the sender. A complete snapshot no longer depends on its sender, so its repair ends only
+    /// with the engine's outcome. The caller discards the snapshot of a failed repair, and that outcome would then never come.
+    fn sender_failed(&mut self, database: DatabaseId, failure: RepairFailure) -> bool {
+        let is_complete = self.snapshots.receiver.is_writing_last(&database)
+            || self.snapshots.joining.contains(&database);
+        if is_complete {
+            return self.snapshots.repairs.contains_key(&database);
+        }
+        self.repaired(database, Err(failure))
+    }
+
     /// Requests or schedules a snapshot, because the peer has compacted history that this node
     /// lacks.
     pub(super) fn below_floor(&mut self, session: SessionId) {
@@ -622,7 +633,7 @@ impl SyncMachine {
                     } else {
                         RepairFailure::PeerUnable
                     };
-                    if self.repaired(database, Err(failure)) {
+                    if self.sender_failed(database, failure) {
                         return;
                     }
                     // A peer with a read error is retried after the next round, which backs off.
@@ -665,7 +676,7 @@ impl SyncMachine {
     ) {
         if self.snapshots.receiver.uses_session(&database, session) {
             self.snapshots.receiver.abandon(&database);
-            if !self.repaired(database, Err(RepairFailure::NotConnected))
+            if !self.sender_failed(database, RepairFailure::NotConnected)
                 && !self.is_rebasing(&database)
             {
                 self.snapshots
@@ -698,7 +709,7 @@ impl SyncMachine {
             if let Some(peer) = self.snapshots.receiver.sender(&database) {
                 self.count_stall(&peer, &database);
             }
-            if !self.repaired(database, Err(RepairFailure::PeerUnable)) {
+            if !self.sender_failed(database, RepairFailure::PeerUnable) {
                 self.snapshots.due.insert(database, now);
             }
             self.snapshots.receiver.cancel(database, &mut self.out);
@@ -743,7 +754,7 @@ impl SyncMachine {
     }
 
     fn bad_snapshot(&mut self, peer: PeerId, database: DatabaseId, cause: String) {
-        self.repaired(database, Err(RepairFailure::Invalid(cause.clone())));
+        self.sender_failed(database, RepairFailure::Invalid(cause.clone()));
         self.snapshots.receiver.abandon(&database);
         self.misbehaved(peer, Misbehaviour::Snapshot(cause));
     }

@@ -50,12 +50,20 @@ struct Receiving {
     bulk: u64,
 }
 
+/// A staging write that is on its way to the engine.
+#[derive(Debug)]
+struct PendingWrite {
+    id: SnapshotId,
+    /// It completes the snapshot, which the engine then joins by itself.
+    is_last: bool,
+}
+
 /// A node's incoming snapshots.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotReceiver {
     receiving: BTreeMap<DatabaseId, Receiving>,
     /// Staging writes in flight to the engine. A new transfer waits for them.
-    writing: BTreeMap<DatabaseId, SnapshotId>,
+    writing: BTreeMap<DatabaseId, PendingWrite>,
     /// The resume point of each partially staged snapshot.
     staged: BTreeMap<DatabaseId, Resume>,
 }
@@ -67,6 +75,11 @@ impl SnapshotReceiver {
 
     pub(super) fn is_writing(&self, database: &DatabaseId) -> bool {
         self.writing.contains_key(database)
+    }
+
+    /// Whether the last chunk of a snapshot is on its way to the engine.
+    pub(super) fn is_writing_last(&self, database: &DatabaseId) -> bool {
+        self.writing.get(database).is_some_and(|it| it.is_last)
     }
 
     pub(super) fn has_resume_point(&self, database: &DatabaseId) -> bool {
@@ -229,7 +242,8 @@ impl SnapshotReceiver {
             return;
         };
         if let Some(write) = receiving.queue.pop_front() {
-            self.writing.insert(database, id);
+            let is_last = receiving.ended && receiving.queue.is_empty();
+            self.writing.insert(database, PendingWrite { id, is_last });
             out.push(Output::Stage {
                 database,
                 id,
@@ -247,7 +261,7 @@ impl SnapshotReceiver {
         out: &mut Vec<Output>,
     ) -> Option<StagingEnd> {
         // The join's outcome may arrive before this result.
-        if self.writing.get(&database) != Some(&id) {
+        if self.writing.get(&database).map(|it| it.id) != Some(id) {
             return None;
         }
         self.writing.remove(&database);
@@ -285,7 +299,8 @@ impl SnapshotReceiver {
     pub(super) fn discard(&mut self, database: DatabaseId) -> Output {
         let id = NO_VIEW;
         self.staged.remove(&database);
-        self.writing.insert(database, id);
+        let is_last = false;
+        self.writing.insert(database, PendingWrite { id, is_last });
         Output::Stage {
             database,
             id,
@@ -298,6 +313,8 @@ impl SnapshotReceiver {
         self.staged.remove(&database);
         if self.receiving.get(&database).is_some_and(|one| one.ended) {
             self.receiving.remove(&database);
+        }
+        if self.is_writing_last(&database) {
             self.writing.remove(&database);
         }
     }

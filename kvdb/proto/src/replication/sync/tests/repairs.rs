@@ -134,6 +134,30 @@ fn a_repair_that_is_cut_or_ends_with_its_process_leaves_the_old_replica_or_the_n
     assert_interrupted_repair_is_atomic(Releases::CURRENT, 40);
 }
 
+#[test]
+fn repair_that_loses_its_sender_reports_whether_it_has_replaced_the_copy() {
+    for releases in [Releases::CURRENT, Releases::WITH_0_5[0]] {
+        let (mut world, db) = damaged(releases, 0);
+        world.repair(db, Purpose::Replace);
+        let all = world.count_steps();
+        for steps in 0..all {
+            let (mut world, db) = damaged(releases, 0);
+            world.repair(db, Purpose::Replace);
+            (0..steps).for_each(|_| _ = world.step());
+            world.disconnect(0, 1);
+            world.settle();
+            let is_replaced = world.keys(0, &db) == 60;
+            let [outcome] = &world.nodes[0].repairs[..] else {
+                panic!("after {steps} steps: {:?}", world.nodes[0].repairs);
+            };
+            assert_eq!(outcome.is_ok(), is_replaced, "after {steps} steps");
+            if is_replaced {
+                break;
+            }
+        }
+    }
+}
+
 fn assert_interrupted_repair_is_atomic(releases: Releases, seeds: u64) {
     let (mut world, db) = damaged(releases, 0);
     world.repair(db, Purpose::Replace);
