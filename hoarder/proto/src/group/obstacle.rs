@@ -142,11 +142,14 @@ impl ActiveSubscription<'_> {
             .filter(|it| !it.has_refused_rows);
         carriers.for_each(|it| available.merge(&it.merged));
         let mut sessions = view.peers.sessions.iter();
-        let (reader, receiver) = match sessions
-            .find(|(_, it)| !available.dominates(&self.copy.counted(&it.merged, &rules)))
-        {
-            Some((reader, _)) => (*reader, me),
-            None => (me, view.stranded_peer()?),
+        // This node's own values come first, so that each of several such readers names itself.
+        let (reader, receiver) = match view.stranded_peer() {
+            Some(receiver) => (me, receiver),
+            None => {
+                let (reader, _) = sessions
+                    .find(|(_, it)| !available.dominates(&self.copy.counted(&it.merged, &rules)))?;
+                (*reader, me)
+            }
         };
         let remedy = if rules.writers.contains(&receiver) {
             "two writers must meet"
