@@ -8,6 +8,7 @@ use hoarder_proto::internal::group::{
     Group, Right, Rollback, Roster, SubscriptionState, obstacle, union,
 };
 use kvdb_proto::replication::internal::catch_up::CatchUpFrame;
+use kvdb_proto::replication::internal::peer_connections;
 use kvdb_proto::replication::machine::Output;
 use kvdb_proto::replication::wire::{Frame, SnapshotFrame};
 
@@ -346,12 +347,22 @@ impl World {
         Some(())
     }
 
+    /// Whether a node has a sync stream with another. After its power loss, the other end of the old stream looks open until a timeout.
+    fn has_stream(&self, id: NodeId, other: NodeId) -> bool {
+        let Some((process, peer)) = self.process(id).zip(self.peer_of(other)) else {
+            return false;
+        };
+        let connections = peer_connections(&process.machine);
+        connections.get(&peer).is_some_and(|it| it.stream.is_some())
+    }
+
     /// After the faults, a node that has caught up has the writers' blocks of every peer that it syncs with.
     fn audit_status(&mut self, id: NodeId) -> Option<()> {
         let merged = self.shared_blocks(id);
         let lacked = self.inspect_group(id, |view| {
-            let mut peers = view.peers.sessions.keys().filter_map(|it| self.node_of(it));
+            let peers = view.peers.sessions.keys().filter_map(|it| self.node_of(it));
             peers
+                .filter(|it| self.has_stream(*it, id))
                 .find_map(|it| self.unrestricted_blocks(it, id)?.first_beyond(&merged))
                 .filter(|_| view.is_caught_up())
         })?;
