@@ -15,7 +15,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::arena::Arena;
 use super::peer::{
-    Adversary, BlockWriter, GOSSIP, PUSH, SYNC, SyncPeer, framed, hello, keypair, smaller_than,
+    Adversary, BlockWriter, GOSSIP, HELLO, PUSH, SYNC, SyncPeer, framed, hello, keypair,
+    smaller_than,
 };
 
 /// Invalid bytes after a valid hello, with the expected error.
@@ -111,18 +112,14 @@ fn violations(database: DatabaseId) -> Vec<(&'static str, Vec<Frame>)> {
             "version 7",
             vec![Frame::Hello(Hello {
                 version: 7,
-                features: 0,
-                max_frame_bytes: 1,
-                credit_bytes: 1,
+                ..HELLO
             })],
         ),
         (
             "the credit",
             vec![Frame::Hello(Hello {
-                version: 1,
-                features: 0,
-                max_frame_bytes: 4_259_840,
                 credit_bytes: 1 << 40,
+                ..HELLO
             })],
         ),
         (

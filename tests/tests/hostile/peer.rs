@@ -1,5 +1,6 @@
 //! A raw peer with libp2p's encryption and streams, but none of kvdb's protocol logic.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -7,8 +8,10 @@ use crdt::{Author, Block, Change, Draft, Ed25519Signer, Op, Parent, Signer as _,
 use futures::{AsyncReadExt as _, AsyncWriteExt as _, StreamExt as _};
 use harness::TIMEOUT;
 use harness::embedded::{eventually, in_time};
+use kvdb::net::limits::{MAX_FRAME_BYTES, SYNC_CREDIT_BYTES};
 use kvdb::net::wire::{ErrorCode, Frame, Hello, frame_len, header};
 use kvdb::{DatabaseId, Dot, Key, Keypair, PeerId};
+use kvdb_proto::replication::internal::catch_up::{AnyFrame, CatchUpFrame};
 use libp2p::swarm::{NetworkBehaviour, SwarmEvent};
 use libp2p::{Stream, StreamProtocol, SwarmBuilder, noise, ping, tcp, yamux};
 use tokio::sync::watch;
@@ -183,7 +186,9 @@ pub(super) struct Received {
     pub(super) consumed: u64,
     pub(super) opened: bool,
     pub(super) blocks: u64,
-    greeted: bool,
+    hello: Option<Hello>,
+    /// The catch-up and spread frames that the test has not taken yet.
+    pub(super) catch_up: VecDeque<CatchUpFrame>,
     pub(super) error: Option<(ErrorCode, String)>,
     pub(super) ended: bool,
 }
@@ -193,6 +198,7 @@ pub(super) struct SyncPeer {
     pub(super) adversary: Adversary,
     writing: futures::io::WriteHalf<Stream>,
     received: Arc<Mutex<Received>>,
+    pub(super) database: DatabaseId,
     sent: u64,
 }
 
@@ -200,13 +206,16 @@ pub(super) fn framed(body: &[u8]) -> Vec<u8> {
     [&header(body).unwrap()[..], body].concat()
 }
 
+/// What a standalone node of this release announces: block formats 2 and 3, catching up by rows, and spreading.
+pub(super) const HELLO: Hello = Hello {
+    version: 1,
+    features: 1 | 8 | 64 | 128,
+    max_frame_bytes: MAX_FRAME_BYTES as u64,
+    credit_bytes: SYNC_CREDIT_BYTES,
+};
+
 pub(super) fn hello() -> Frame {
-    Frame::Hello(Hello {
-        version: 1,
-        features: 0,
-        max_frame_bytes: 4_259_840,
-        credit_bytes: 262_144,
-    })
+    Frame::Hello(HELLO)
 }
 
 impl SyncPeer {
@@ -220,7 +229,7 @@ impl SyncPeer {
             tokio::spawn(listen(reading, Arc::clone(&received)));
             let state = || {
                 let received = received.lock().unwrap();
-                (received.greeted, received.ended)
+                (received.hello.is_some(), received.ended)
             };
             eventually("a hello or the end of the stream", async || {
                 state() != (false, false)
@@ -230,10 +239,13 @@ impl SyncPeer {
             greeted.then_some((writing, received))
         })
         .await;
+        let announced = received.lock().unwrap().hello;
+        assert_eq!(announced, Some(HELLO), "the hostile peer is out of date");
         Self {
             adversary,
             writing,
             received,
+            database: target.database,
             sent: 0,
         }
     }
@@ -253,6 +265,11 @@ impl SyncPeer {
     }
 
     pub(super) async fn send(&mut self, frame: &Frame) -> bool {
+        self.raw(&framed(&frame.encode())).await
+    }
+
+    pub(super) async fn send_catch_up(&mut self, frame: CatchUpFrame) -> bool {
+        let frame = AnyFrame::CatchUp(self.database, frame);
         self.raw(&framed(&frame.encode())).await
     }
 
@@ -340,8 +357,15 @@ impl SyncPeer {
 async fn listen(mut reading: futures::io::ReadHalf<Stream>, shared: Arc<Mutex<Received>>) {
     while let Some(frame) = read(&mut reading).await {
         let mut received = shared.lock().unwrap();
+        let frame = match frame {
+            AnyFrame::Sync(frame) | AnyFrame::Packed(frame) => frame,
+            AnyFrame::CatchUp(_, frame) => {
+                received.catch_up.push_back(frame);
+                continue;
+            }
+        };
         match frame {
-            Frame::Hello(_) => received.greeted = true,
+            Frame::Hello(hello) => received.hello = Some(hello),
             Frame::Ack { consumed, .. } => received.consumed = received.consumed.max(consumed),
             Frame::Open(_) => received.opened = true,
             Frame::Blocks { blocks, .. } => received.blocks += blocks.len() as u64,
@@ -352,12 +376,12 @@ async fn listen(mut reading: futures::io::ReadHalf<Stream>, shared: Arc<Mutex<Re
     shared.lock().unwrap().ended = true;
 }
 
-async fn read(stream: &mut (impl futures::AsyncRead + Unpin)) -> Option<Frame> {
+async fn read(stream: &mut (impl futures::AsyncRead + Unpin)) -> Option<AnyFrame> {
     let mut head = [0; 4];
     stream.read_exact(&mut head).await.ok()?;
     let mut body = vec![0; frame_len(head).ok()?];
     stream.read_exact(&mut body).await.ok()?;
-    Some(Frame::decode(body.into()).expect("the victim sends frames"))
+    Some(AnyFrame::decode(body.into()).expect("the victim sends frames"))
 }
 
 /// Orphans have higher sequence numbers, which distinguishes them from delayed honest blocks.

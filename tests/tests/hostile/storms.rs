@@ -9,6 +9,7 @@ use harness::embedded::{eventually, in_time};
 use harness::{TIMEOUT, wait_equal};
 use kvdb::net::limits::{MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER};
 use kvdb::net::wire::Frame;
+use kvdb_proto::replication::internal::catch_up::CatchUpFrame;
 use libp2p::core::muxing::{StreamMuxer, StreamMuxerEvent};
 use libp2p::core::upgrade::{InboundConnectionUpgrade, OutboundConnectionUpgrade, UpgradeInfo};
 use libp2p::core::{Endpoint, transport::PortUse, upgrade};
@@ -94,6 +95,8 @@ async fn stalled_peer_uses_bounded_memory() {
         let stopped = Instant::now();
         // A second peer keeps requesting all blocks and never returns credit.
         let mut greedy = SyncPeer::open(&arena.target).await;
+        // Otherwise the victim would offer rows, and withhold its blocks.
+        greedy.send_catch_up(CatchUpFrame::Decline).await;
         for n in 0..200 {
             // Resumes before the honest node's clients time out.
             if stopped.elapsed() > Duration::from_secs(30) {
@@ -114,6 +117,7 @@ async fn stalled_peer_uses_bounded_memory() {
             }
         }
         arena.honest.resume();
+        greedy.wait_until(|received| received.blocks > 0).await;
     });
     wait_equal(&[&arena.victim, &arena.honest], |keys| keys >= 202);
 }
