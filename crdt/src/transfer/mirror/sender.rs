@@ -258,7 +258,8 @@ impl<V: View> Sender<'_, V> {
             while !rest.is_empty() {
                 let piece = rest.split_to(rest.len().min(frames.max_bytes - frames.bytes));
                 frames.bytes += piece.len();
-                if !frames.push(piece) {
+                // A slice would keep the whole value in memory, although the budget counts only the piece.
+                if !frames.push(Bytes::copy_from_slice(&piece)) {
                     return Ok(frames.finish(Response::Pieces));
                 }
             }

@@ -306,3 +306,27 @@ fn view_ends_however_busy_its_receiver_is() {
     assert_eq!((sender.open_views(), sender.server.wake()), (0, None));
     assert_eq!(sender.ask(busy), Err(Refusal::Expired));
 }
+
+#[test]
+fn piece_of_a_value_does_not_keep_the_value_in_memory() {
+    let mut sender = Node::in_memory(database(), 1);
+    sender.write(vec![put(1, 100_000)], None);
+    let view = sender.engine.store().view(&database()).unwrap();
+    let key = put(1, 0).0;
+    let dot = view.row(&key).unwrap().siblings()[0].dot;
+    let stored = view.value(&key, &dot).unwrap().unwrap();
+    let last_byte = crdt::internal::mirror::Wanted {
+        key,
+        dot,
+        offset: 99_999,
+        len: 100_000,
+    };
+    let request = Request::Values(vec![last_byte]);
+    let state = view.state().unwrap();
+    let frames = crdt::internal::mirror::respond(&view, &state, &request, 1_000, 1_000).unwrap();
+    let [Response::Pieces(pieces)] = &frames[..] else {
+        panic!("{frames:?}");
+    };
+    assert_eq!(pieces, &[stored.slice(99_999..)]);
+    assert!(pieces[0].is_unique());
+}
