@@ -39,6 +39,11 @@ struct PartialBlock {
 #[derive(Debug, Default)]
 pub(super) struct PartialBlocks(BTreeMap<PeerReplica, PartialBlock>);
 
+/// Copies a part of a block. A slice would keep the whole block in the peer's send queue, which counts only the piece.
+fn copy_of(block: &Bytes, range: std::ops::Range<usize>) -> Bytes {
+    Bytes::copy_from_slice(&block.slice(range))
+}
+
 impl SyncMachine {
     /// Returns whether the session's next block goes in pieces, and sends one if it is due.
     pub(in super::super) fn send_piece(&mut self, id: SessionId) -> bool {
@@ -66,7 +71,7 @@ impl SyncMachine {
             // A large block fills a frame alone.
             sender.next_frame(|_| false);
         }
-        let piece = CatchUpFrame::Piece(dot, block.len(), range.start, block.slice(range));
+        let piece = CatchUpFrame::Piece(dot, block.len(), range.start, copy_of(&block, range));
         (self.catch_up.actions).push(Action::Send(session.peer, session.database, piece));
         true
     }
@@ -137,5 +142,18 @@ impl SyncMachine {
             };
         }
         Some(partial.bytes.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn piece_does_not_keep_its_block_in_memory() {
+        let block = Bytes::from(vec![1, 2, 3, 4]);
+        let piece = copy_of(&block, 1..3);
+        assert!(block.is_unique());
+        assert_eq!(piece, [2, 3][..]);
     }
 }
