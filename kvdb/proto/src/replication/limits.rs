@@ -302,7 +302,7 @@ pub(crate) const MAX_CATCH_UP_READS: usize = 3;
 pub(crate) const MAX_VIEWS: usize = 256;
 /// Once a database has this many views, an edge replica shares the newest, or waits if it already has all of that view's blocks.
 pub(crate) const MAX_VIEWS_PER_DATABASE: usize = 4;
-/// Maximum receivers for which a node keeps a view or history. Beyond it, only receivers that count as copies are accepted.
+/// Maximum receivers for which a node keeps a view or history. Beyond it, a receiver that counts as a copy evicts another.
 pub(crate) const MAX_LEASES: usize = 4_096;
 /// Maximum leases on views per peer, including those for databases whose fetched rows the peer is still applying.
 pub(crate) const MAX_LEASES_PER_PEER: usize = 4 * MAX_FETCHES_PER_PEER;

@@ -159,7 +159,17 @@ impl Server {
         {
             self.release(oldest, effects);
         }
-        let has_room = is_copy || self.leases.len() < MAX_LEASES;
+        // On an open node every new identity counts as a copy, so copies cannot be exempt from the limit.
+        if is_copy
+            && self.leases.len() >= MAX_LEASES
+            && let Some((&oldest, _)) = self
+                .leases
+                .iter()
+                .min_by_key(|(_, it)| (it.is_copy, it.used_at))
+        {
+            self.release(oldest, effects);
+        }
+        let has_room = self.leases.len() < MAX_LEASES;
         let view = has_room.then(|| self.choose(database, request, effects));
         let Some(view) = view.flatten() else {
             return effects.send(client, CatchUpFrame::Refused(number, Refusal::Busy));
@@ -399,5 +409,49 @@ impl Server {
                 effects.outputs.push(Output::CloseView(*id));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::PeerId;
+
+    /// Gives a new client a lease, at a later time than all earlier clients.
+    fn open(server: &mut Server, is_copy: bool, now: &mut Moment) -> PeerReplica {
+        *now += Moment::from_millis(1);
+        let client = PeerReplica {
+            peer: PeerId::random(),
+            database: DatabaseId([1; 32]),
+        };
+        let request = OpenRequest {
+            number: 1,
+            is_copy,
+            theirs: &VersionVector::default(),
+            revision: 1,
+            fresh: SnapshotId { boot: 1, view: 1 },
+        };
+        let effects = &mut Effects {
+            outputs: &mut Vec::new(),
+            actions: &mut Vec::new(),
+            now: *now,
+        };
+        server.open(client, &request, effects);
+        client
+    }
+
+    #[test]
+    fn copy_beyond_the_limit_evicts_a_replica_or_else_the_oldest_copy() {
+        let mut server = Server::default();
+        let now = &mut Moment::default();
+        let oldest = open(&mut server, true, now);
+        let replica = open(&mut server, false, now);
+        for _ in 2..=MAX_LEASES {
+            open(&mut server, true, now);
+        }
+        assert!(server.serves(&oldest) && !server.serves(&replica));
+        let newest = open(&mut server, true, now);
+        assert!(server.serves(&newest) && !server.serves(&oldest));
+        assert_eq!(server.leases.len(), MAX_LEASES);
     }
 }
