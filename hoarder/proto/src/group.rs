@@ -26,6 +26,7 @@ mod revocation;
 mod rollback;
 mod roster;
 mod search;
+mod slots;
 #[cfg(test)]
 mod tests;
 mod ticket;
@@ -49,6 +50,7 @@ pub use obstacle::{Obstacle, obstacle};
 pub use reach::TicketReach;
 pub use rollback::Rollback;
 pub use roster::{GroupId, Presence, Right, Roster, SubscriptionState};
+pub use slots::{GuestSlots, MAX_SERVED};
 pub use ticket::{Redeemer, Ticket};
 pub use view::SubscriptionView;
 pub use voucher::{TicketAdmission, Voucher};

@@ -6,7 +6,9 @@ use std::time::Duration;
 use crdt::Backoff;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use hoarder_proto::internal::group::{GroupProtocol, MAX_MESSAGE_BYTES, Request, Response};
+use hoarder_proto::internal::group::{
+    GroupProtocol, GuestSlots, MAX_MESSAGE_BYTES, MAX_SERVED, Request, Response,
+};
 use kvdb::internal::{Exchange, StreamError};
 use kvdb::{DatabaseName, Node, PeerId, Stream};
 use tokio::time::{sleep, timeout};
@@ -20,8 +22,6 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const FIRST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum consecutive requests to one peer in an exchange.
 const MAX_CALLS: usize = 6;
-/// Maximum concurrent inbound requests for each version of the protocol.
-const MAX_SERVED: usize = 64;
 /// How long a connection stays pinned after a response. Admitting a guest reconnects it, and the guest must read the response first.
 const LINGER: Duration = Duration::from_millis(200);
 
@@ -108,9 +108,16 @@ pub(super) async fn serve(
     protocol: GroupProtocol,
     incoming: BoxStream<'static, (PeerId, Stream)>,
 ) {
+    let slots = &parking_lot::Mutex::new(GuestSlots::default());
     let serve_one = |(peer, stream)| {
         let driver = driver.clone();
         async move {
+            let is_guest = driver
+                .upgrade()
+                .is_some_and(|it| !it.node.access(&peer).replicates());
+            if is_guest && !slots.lock().take(peer) {
+                return;
+            }
             let _pin = driver.upgrade().map(|it| it.node.pin_connection(peer));
             let handle = |peer, bytes| async move {
                 let (driver, request) = (driver.upgrade()?, Request::decode(bytes)?);
@@ -120,6 +127,9 @@ pub(super) async fn serve(
             };
             limits(protocol).respond(peer, stream, handle).await;
             sleep(LINGER).await;
+            if is_guest {
+                slots.lock().release(peer);
+            }
         }
     };
     incoming.for_each_concurrent(MAX_SERVED, serve_one).await;
