@@ -8,7 +8,7 @@ use harness::{Node, compile_c, loopback, resident, wait_equal};
 use kvdb::{DatabaseId, Multiaddr, PeerId};
 use serde_json::Value;
 
-use super::peer::ORPHANS;
+use super::peer::{ORPHANS, SyncPeer, keypair};
 
 pub(crate) struct Arena {
     pub(crate) victim: Node,
@@ -31,25 +31,30 @@ pub(crate) struct Report {
     pub(crate) grown: u64,
 }
 
+/// On Linux, an open node serves its peers at a low priority. On a busy machine, it then reads too slowly to reach
+/// its rate limits, and its own handshake timeout expires. This node keeps the normal priority.
+pub(super) fn fix_priority(mut node: Node) -> Node {
+    if cfg!(target_os = "linux") {
+        let source = include_str!("../../c/priority.c");
+        let library = compile_c("fixed-priority", source, &["-shared", "-fPIC"]);
+        node.set("LD_PRELOAD", library);
+    }
+    node
+}
+
 impl Arena {
-    /// On Linux, an open node serves its peers at a low priority. On a busy machine, it then reads too slowly to reach
-    /// its rate limits, and its own handshake timeout expires. These nodes therefore keep the normal priority.
     pub(super) fn new() -> Self {
-        let node = || {
-            let mut node = Node::demo();
-            if cfg!(target_os = "linux") {
-                let source = include_str!("../../c/priority.c");
-                let library = compile_c("fixed-priority", source, &["-shared", "-fPIC"]);
-                node.set("LD_PRELOAD", library);
-            }
-            node
-        };
-        Self::start(node(), node())
+        Self::start(fix_priority(Node::demo()), fix_priority(Node::demo()))
     }
 
     pub(crate) fn start(mut victim: Node, mut honest: Node) -> Self {
         honest.start();
         victim.start_with(&[honest.peer]);
+        Self::of(victim, honest)
+    }
+
+    /// The arena of two running nodes that sync an empty `demo`.
+    pub(super) fn of(victim: Node, honest: Node) -> Self {
         for node in [&victim, &honest] {
             assert_eq!(
                 node.put(&format!("/of/{}", node.http), b"1", "")
@@ -104,8 +109,32 @@ impl Arena {
         eventually("orphans in the pool", async || self.orphans() >= least).await;
     }
 
+    /// Waits until the victim has ended a peer's stream for a violation with these words. Reads them from the log, because a busy
+    /// machine may close the connection before the error frame is sent.
+    pub(super) async fn expect_ban(&self, peer: &SyncPeer, words: &str) {
+        peer.wait_until(|received| received.ended).await;
+        let id = keypair(peer.adversary.seed).public().to_peer_id();
+        let start = format!("peer={id} reason=the peer violated the sync protocol: ");
+        let reason = eventually(&format!("a ban for {words:?}"), async || {
+            let log = self.victim.log();
+            let (_, rest) = log.split_once(&start)?;
+            Some(rest.split_once('\n')?.0.to_owned())
+        })
+        .await;
+        assert!(reason.contains(words), "{reason:?} does not say {words:?}");
+    }
+
+    /// Requests the reports that compute with the numbers that peers claim.
+    pub(super) fn read_reports(&self) {
+        let subscribers = "/v1/databases/demo/subscribers";
+        for path in ["/v1/status", "/v1/peers", "/metrics", subscribers] {
+            assert_eq!(self.victim.get(path).unwrap().status, 200, "{path}");
+        }
+        assert!(self.victim.get("/v1/health").unwrap().json()["counts"].is_object());
+    }
+
     /// Runs an attack while clients write to both nodes. Every put must succeed, memory may grow by
-    /// at most `most_mib`, and the nodes must converge.
+    /// at most `most_mib`, and the nodes must converge, keep their first keys and never panic.
     pub(crate) fn withstand(
         &self,
         name: &str,
@@ -145,6 +174,12 @@ impl Arena {
             report.grown
         );
         wait_equal(&[&self.victim, &self.honest], |_| true);
+        for node in [&self.victim, &self.honest] {
+            let first = self.victim.read(&format!("/of/{}", node.http));
+            assert_eq!(first.unwrap().text(), "1", "{name}: a key was lost");
+            // A process survives the panic of a task.
+            assert!(!node.log().contains("panicked"), "{name}: a node panicked");
+        }
         report
     }
 }

@@ -9,3 +9,13 @@ mod frames;
 mod gossip;
 mod peer;
 pub(crate) mod storms;
+
+// The benchmark includes this module, but has neither these tests' dependencies nor a use for them.
+#[cfg(test)]
+mod catch_up;
+#[cfg(test)]
+mod groups;
+#[cfg(test)]
+mod packed;
+#[cfg(test)]
+mod spread;

@@ -4,12 +4,14 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crdt::{Author, Block, Change, Draft, Ed25519Signer, Op, Parent, Signer as _, Stamp};
+use crdt::{
+    Author, Block, Change, Draft, Ed25519Signer, Op, Parent, Signer as _, Stamp, VersionVector,
+};
 use futures::{AsyncReadExt as _, AsyncWriteExt as _, StreamExt as _};
 use harness::TIMEOUT;
 use harness::embedded::{eventually, in_time};
 use kvdb::net::limits::{MAX_FRAME_BYTES, SYNC_CREDIT_BYTES};
-use kvdb::net::wire::{ErrorCode, Frame, Hello, frame_len, header};
+use kvdb::net::wire::{ErrorCode, Frame, Hello, SnapshotFrame, frame_len, header};
 use kvdb::{DatabaseId, Dot, Key, Keypair, PeerId};
 use kvdb_proto::replication::internal::catch_up::{AnyFrame, CatchUpFrame};
 use libp2p::swarm::{NetworkBehaviour, SwarmEvent};
@@ -156,6 +158,11 @@ impl Adversary {
         }
     }
 
+    /// The streams of a protocol that the victim opens from now on.
+    pub(super) fn accept(&self, protocol: StreamProtocol) -> libp2p_stream::IncomingStreams {
+        self.control.clone().accept(protocol).unwrap()
+    }
+
     /// Writes to a stream of this connection, and waits out backpressure. Returns whether the write succeeded.
     pub(super) async fn write(
         &self,
@@ -184,11 +191,14 @@ impl Adversary {
 pub(super) struct Received {
     /// The bytes of blocks that the victim has acknowledged.
     pub(super) consumed: u64,
+    /// The blocks that the victim has acknowledged as durable.
+    pub(super) durable: VersionVector,
     pub(super) opened: bool,
     pub(super) blocks: u64,
     hello: Option<Hello>,
     /// The catch-up and spread frames that the test has not taken yet.
     pub(super) catch_up: VecDeque<CatchUpFrame>,
+    pub(super) snapshot: Vec<SnapshotFrame>,
     pub(super) error: Option<(ErrorCode, String)>,
     pub(super) ended: bool,
 }
@@ -198,7 +208,10 @@ pub(super) struct SyncPeer {
     pub(super) adversary: Adversary,
     writing: futures::io::WriteHalf<Stream>,
     received: Arc<Mutex<Received>>,
+    is_reading: watch::Sender<bool>,
     pub(super) database: DatabaseId,
+    /// Whether [`Self::blocks`] sends packed frames.
+    pub(super) packs: bool,
     sent: u64,
 }
 
@@ -221,12 +234,21 @@ pub(super) fn hello() -> Frame {
 impl SyncPeer {
     /// Opens the stream without sending. Retries, because libp2p may drop simultaneous streams.
     pub(super) async fn silent(target: &Target) -> Self {
-        let adversary = Adversary::new(target).await;
+        Self::over(Adversary::new(target).await, target).await
+    }
+
+    /// As `silent`, on an existing connection.
+    pub(super) async fn over(adversary: Adversary, target: &Target) -> Self {
+        let is_reading = watch::Sender::new(true);
         let (writing, received) = eventually("a stream with a hello", async || {
             let stream = adversary.open(SYNC).await.expect("a sync stream");
             let (reading, writing) = stream.split();
             let received: Arc<Mutex<Received>> = Arc::default();
-            tokio::spawn(listen(reading, Arc::clone(&received)));
+            tokio::spawn(listen(
+                reading,
+                Arc::clone(&received),
+                is_reading.subscribe(),
+            ));
             let state = || {
                 let received = received.lock().unwrap();
                 (received.hello.is_some(), received.ended)
@@ -245,7 +267,9 @@ impl SyncPeer {
             adversary,
             writing,
             received,
+            is_reading,
             database: target.database,
+            packs: false,
             sent: 0,
         }
     }
@@ -253,10 +277,19 @@ impl SyncPeer {
     /// Opens the stream and the database, as an honest peer would.
     pub(super) async fn open(target: &Target) -> Self {
         let mut peer = Self::silent(target).await;
-        peer.send(&hello()).await;
-        peer.send(&Frame::Open(target.database)).await;
-        peer.wait_until(|received| received.opened).await;
+        peer.begin_session(HELLO).await;
         peer
+    }
+
+    pub(super) async fn begin_session(&mut self, hello: Hello) {
+        self.send(&Frame::Hello(hello)).await;
+        self.send(&Frame::Open(self.database)).await;
+        self.wait_until(|received| received.opened).await;
+    }
+
+    /// While the peer does not read, the victim's frames stay in its send queue.
+    pub(super) fn set_reading(&self, is_reading: bool) {
+        self.is_reading.send_replace(is_reading);
     }
 
     /// Writes raw bytes. Returns whether the write succeeded.
@@ -271,6 +304,16 @@ impl SyncPeer {
     pub(super) async fn send_catch_up(&mut self, frame: CatchUpFrame) -> bool {
         let frame = AnyFrame::CatchUp(self.database, frame);
         self.raw(&framed(&frame.encode())).await
+    }
+
+    /// Takes the catch-up and spread frames up to the first that `select` accepts. Returns `None` if the stream ends first.
+    pub(super) async fn take<T>(&self, select: impl Fn(CatchUpFrame) -> Option<T>) -> Option<T> {
+        eventually("a catch-up frame from the victim", async || {
+            let mut received = self.received.lock().unwrap();
+            let found = std::iter::from_fn(|| received.catch_up.pop_front()).find_map(&select);
+            (found.is_some() || received.ended).then_some(found)
+        })
+        .await
     }
 
     pub(super) async fn wait_until(&self, what: impl Fn(&Received) -> bool) {
@@ -290,12 +333,13 @@ impl SyncPeer {
 
     /// Sends blocks within the credit. Returns whether the victim acknowledged them all.
     pub(super) async fn blocks(&mut self, database: DatabaseId, blocks: &[Block]) -> bool {
+        let frame_bytes = if self.packs { 64 << 10 } else { 128 << 10 };
         let mut left = blocks;
         while !left.is_empty() {
             let mut bytes = 0;
             let fits = |block: &&Block| {
                 bytes += block.bytes().len();
-                bytes <= 128 << 10
+                bytes <= frame_bytes
             };
             let count = left.iter().take(1_024).take_while(fits).count().max(1);
             let (part, rest) = left.split_at(count);
@@ -314,7 +358,13 @@ impl SyncPeer {
             }
             self.sent += bytes;
             let blocks = part.iter().map(|block| block.bytes().clone()).collect();
-            if !self.send(&Frame::Blocks { database, blocks }).await {
+            let frame = Frame::Blocks { database, blocks };
+            let frame = if self.packs {
+                AnyFrame::Packed(frame)
+            } else {
+                AnyFrame::Sync(frame)
+            };
+            if !self.raw(&framed(&frame.encode())).await {
                 return false;
             }
         }
@@ -354,8 +404,14 @@ impl SyncPeer {
     }
 }
 
-async fn listen(mut reading: futures::io::ReadHalf<Stream>, shared: Arc<Mutex<Received>>) {
-    while let Some(frame) = read(&mut reading).await {
+async fn listen(
+    mut reading: futures::io::ReadHalf<Stream>,
+    shared: Arc<Mutex<Received>>,
+    mut is_reading: watch::Receiver<bool>,
+) {
+    while is_reading.wait_for(|it| *it).await.is_ok()
+        && let Some(frame) = read(&mut reading).await
+    {
         let mut received = shared.lock().unwrap();
         let frame = match frame {
             AnyFrame::Sync(frame) | AnyFrame::Packed(frame) => frame,
@@ -366,7 +422,13 @@ async fn listen(mut reading: futures::io::ReadHalf<Stream>, shared: Arc<Mutex<Re
         };
         match frame {
             Frame::Hello(hello) => received.hello = Some(hello),
-            Frame::Ack { consumed, .. } => received.consumed = received.consumed.max(consumed),
+            Frame::Ack {
+                consumed, durable, ..
+            } => {
+                received.consumed = received.consumed.max(consumed);
+                received.durable.merge(&durable.into_iter().collect());
+            }
+            Frame::Snapshot(_, frame) => received.snapshot.push(frame),
             Frame::Open(_) => received.opened = true,
             Frame::Blocks { blocks, .. } => received.blocks += blocks.len() as u64,
             Frame::Error { code, text } => received.error = Some((code, text)),
