@@ -32,8 +32,8 @@ use futures::{FutureExt as _, StreamExt as _};
 use hoarder_proto::Moment;
 use hoarder_proto::controller::{Controller, Input, Options, RecordDone, RegistryError, Start};
 use hoarder_proto::internal::{
-    BootClockReading, Callers, CommitMode, Request, Response, found_unfinished, layouts,
-    next_merged, report_impairments, report_sync_time,
+    BootClockReading, Callers, CommitMode, ControllerSetup, Request, Response, found_unfinished,
+    layouts, next_merged, report_impairments, report_sync_time,
 };
 use hoarder_proto::member::{self, Action, Found, Load, Member, Source};
 use hoarder_proto::registry::{Registry, registry_id};
@@ -152,7 +152,6 @@ pub(crate) async fn start(
     Disks(&node).warn_below(options.reserve);
     let mut controller = new_controller(&node, &state, options);
     controller.import_with(imports.settings);
-    hoarder_proto::internal::enable_order_level(&mut controller);
     let saved = counters.clock.join_fleet(node.data_dir());
     hoarder_proto::internal::resume_time(&mut controller, saved, started.elapsed());
     // An empty controller has no actions yet.
@@ -254,16 +253,14 @@ fn new_controller(node: &Node, state: &State, options: Options) -> Controller {
         opening: state.opening,
         databases: Vec::new(),
     };
-    let signer = Box::new(store::NodeSigner(node.signer()));
-    let verifier = Box::new(Zip215(rand::make_rng::<rand::rngs::StdRng>()));
-    Controller::new(
+    let setup = ControllerSetup {
         start,
         options,
-        signer,
-        verifier,
-        Box::new(rand::random),
-        Moment::ZERO,
-    )
+        signer: Box::new(store::NodeSigner(node.signer())),
+        verifier: Box::new(Zip215(rand::make_rng::<rand::rngs::StdRng>())),
+        random: Box::new(rand::random),
+    };
+    setup.current(Moment::ZERO)
 }
 
 /// Loads the fleet's local databases. One that cannot be read is left out, so that the others are still served.

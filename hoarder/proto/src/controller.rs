@@ -24,6 +24,7 @@ mod liveness;
 mod options;
 mod pauses;
 mod ring;
+pub(crate) mod setup;
 pub(crate) mod slow_disk;
 mod status;
 mod store_check;
@@ -103,7 +104,7 @@ impl std::fmt::Debug for Controller {
 }
 
 impl Controller {
-    /// Creates a controller. Supply the registry entries and durable version vectors before the first tick.
+    /// Creates a controller of protocol level 2. Supply the registry entries and durable version vectors before the first tick.
     #[must_use]
     pub fn new(
         start: Start,

@@ -39,6 +39,10 @@ pub mod internal {
         pub use crate::group::*;
     }
 
+    /// The protocol levels that a simulated member can announce.
+    pub const LEVELS: std::ops::RangeInclusive<u64> =
+        crate::registry::QUORUM_CHECK_LEVEL..=crate::registry::CURRENT_LEVEL;
+
     pub use kvdb_proto::clock::internal::BootClockReading;
 
     pub use crate::controller::causes::{explain, is_futile, report_impairments, sound_holders};
@@ -46,6 +50,7 @@ pub mod internal {
         change_grant, markers_at_replicas, replica_states, replica_vitals, replicas_with_copy,
         report_copies, report_vitals, respond_to_poll, site_grant,
     };
+    pub use crate::controller::setup::ControllerSetup;
     pub use crate::controller::slow_disk::report_sync_time;
     pub use crate::counter::{
         LAST_SMALL_WRITER, LocalWriter, Tally, add_marker, local_request, lookup, small_writer,
@@ -204,16 +209,6 @@ pub mod internal {
                 .collect()
         })
         .collect()
-    }
-
-    /// Announces protocol level 4, whose driver must use [`run_task`] and [`decode_commit`].
-    pub fn enable_expiry_level(controller: &mut Controller) {
-        controller.set_level(crate::registry::EXPIRY_LEVEL);
-    }
-
-    /// Announces protocol level 7, whose driver must also use [`found_unfinished`], and drain [`next_merged`] after each poll.
-    pub fn enable_order_level(controller: &mut Controller) {
-        controller.set_level(crate::registry::ORDER_LEVEL);
     }
 
     /// The voters of a database or of the registry, each set with its write quorum. There are two sets during a change.

@@ -104,6 +104,8 @@ pub(crate) const VOTERS_LEVEL: u64 = 5;
 pub(crate) const LINKS_LEVEL: u64 = 6;
 /// The level from which holders apply [`OrderVersion::V2`](crdt::internal::OrderVersion).
 pub(crate) const ORDER_LEVEL: u64 = 7;
+/// The level of this release's members.
+pub(crate) const CURRENT_LEVEL: u64 = ORDER_LEVEL;
 
 /// [`REGISTRY_NAME`], parsed.
 #[must_use]

@@ -143,7 +143,7 @@ pub fn all(scenario: &Scenario) -> Vec<Box<dyn Checker>> {
     let mut all = Checkers::new();
     all.model.has_group = crate::groups::Groups::of(&scenario.script).is_enabled();
     if scenario.fleet.members > 0 {
-        all.model.quorums.is_outdated = !Directives::of(&scenario.script).outdated.is_empty();
+        all.model.quorums.is_outdated = Directives::of(&scenario.script).upgrades.has_level_2();
         all.checks.extend(fleet::all(scenario));
     }
     let is_ordered = Directives::of(&scenario.script).default_durability;

@@ -16,9 +16,8 @@
 //! chain                   # half of the conditional writes and reads go to keys that nothing else writes
 //! locks                   # clients compete for a lock of 3 s, and the clocks keep changing
 //! locks 20                # the same, with a lock of 20 s
-//! level-3 2               # node 2 runs at protocol level 3, that of 0.3.0, until it restarts
-//! level-4 2               # likewise for level 4, that of 0.4.0
-//! outdated 2              # node 2 runs at level 2 until it restarts, and no node above level 3
+//! level 5 0 1 2           # nodes 0 to 2 run at protocol level 5 until their `upgrade` line, or without one until they restart
+//! level-3 2               # the same as `level 3 2`; likewise `level-4`, and `outdated` for level 2
 //! gossipsub               # the nodes with even numbers run an earlier release, which spreads blocks by gossipsub
 //! explicit-quorum         # conditional writes ask for the `quorum` with require(k), instead of by default
 //! default-durability      # no client asks for one disk
@@ -40,6 +39,7 @@
 //! 40  require h0 1        # sets the write quorum of the first database
 //! 40  if-absent h0        # a conditional put, always of the same key; another through that member is a retry
 //! 40  invite 0 3 4        # nodes 3 and 4 race for one invitation of member 0; the loser gets another
+//! 40  upgrade 2 1         # node 2 says good-bye, and is back with the current release after 1 s
 //! 40  remove h0           # deletes the key of `write` and `read`
 //! ```
 
@@ -48,6 +48,7 @@ use std::ops::Range;
 use hoarder_proto::names::Zone;
 
 use super::drill::Drill;
+use super::upgrades::Upgrades;
 use super::who;
 use crate::observe::NodeId;
 use crate::script::{time, words};
@@ -61,6 +62,8 @@ pub(crate) enum Step {
     Remove(NodeId),
     Hang(NodeId, Time),
     Invite(NodeId, [NodeId; 2]),
+    /// The node, and how long it is down.
+    Upgrade(NodeId, Time),
 }
 
 /// A step, and when it runs.
@@ -127,9 +130,7 @@ pub(crate) struct Directives {
     pub(crate) lock_seconds: Option<u64>,
     pub(crate) explicit_quorum: bool,
     pub(crate) default_durability: bool,
-    pub(crate) level_3: Vec<NodeId>,
-    pub(crate) level_4: Vec<NodeId>,
-    pub(crate) outdated: Vec<NodeId>,
+    pub(crate) upgrades: Upgrades,
     /// All clients move to new keys this often, so that no later write hides a lost value. 0 means never.
     pub(crate) move_keys_ms: u64,
     pub(crate) touch_percent: u64,
@@ -190,9 +191,16 @@ impl Directives {
             ["gossipsub"] => self.gossipsub = true,
             ["chain"] => self.chain = true,
             ["explicit-quorum"] => self.explicit_quorum = true,
-            ["level-4", node] => self.level_4.push(node.parse().ok()?),
-            ["level-3", node] => self.level_3.push(node.parse().ok()?),
-            ["outdated", node] => self.outdated.push(node.parse().ok()?),
+            ["level", level, nodes @ ..] => self.upgrades.start_at(level.parse().ok()?, nodes)?,
+            ["level-4", node] => self.upgrades.start_at(4, &[node])?,
+            ["level-3", node] => self.upgrades.start_at(3, &[node])?,
+            ["outdated", node] => self.upgrades.start_at(2, &[node])?,
+            [at, "upgrade", node, seconds] => {
+                let at = time(at)?;
+                let node = node.parse().ok()?;
+                self.schedule(at, Step::Upgrade(node, time(seconds)?));
+                self.upgrades.times.insert(node, at);
+            }
             ["default-durability"] => self.default_durability = true,
             ["move-keys", ms] => self.move_keys_ms = ms.parse().ok()?,
             ["touch", percent] => self.touch_percent = percent.parse().ok()?,

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crdt::testing::{FakeSigner, FakeVerifier};
 use crdt::{DatabaseId, DatabaseName, RequestId};
 use hoarder_proto::controller::{FleetTime, Options, Start};
-use hoarder_proto::internal::Callers;
+use hoarder_proto::internal::{Callers, ControllerSetup};
 use hoarder_proto::limits::{BEST_EFFORT_CHECK, MEMBER_TICK};
 use hoarder_proto::member::{self, Action, Found, Freshness, Load};
 use hoarder_proto::registry::{Registry, registry_id};
@@ -181,6 +181,7 @@ impl World {
             StoreId(self.random.id()),
             self.random.next(),
         );
+        let old_level = self.old_level_at_start(id);
         let Some(node) = self.nodes.get_mut(id) else {
             return;
         };
@@ -201,17 +202,22 @@ impl World {
             opening,
             databases: Vec::new(),
         };
-        let random = Box::new(move || random.next());
-        let now = self.since_start(id).duration();
-        let mut controller = Controller::new(
+        let setup = ControllerSetup {
             start,
             options,
-            Box::new(FakeSigner(key)),
-            Box::new(FakeVerifier),
-            random,
-            now,
-        );
-        self.set_level(id, opening > 1, &mut controller);
+            signer: Box::new(FakeSigner(key)),
+            verifier: Box::new(FakeVerifier),
+            random: Box::new(move || random.next()),
+        };
+        let now = self.since_start(id).duration();
+        let upgrades = &self.fleet.directives.upgrades;
+        let mut controller = match old_level.or(upgrades.ceiling()) {
+            Some(level) => setup.at_level(level, now),
+            None => setup.current(now),
+        };
+        if old_level.is_none() && upgrades.levels.contains_key(&id) {
+            self.count("members_upgraded");
+        }
         if let Some(saved) = self.nodes.get(id).map(|it| it.clock.resumed(self.now)) {
             hoarder_proto::internal::resume_time(&mut controller, saved, now);
         }
@@ -254,6 +260,7 @@ impl World {
                 is_shared,
                 now,
             ),
+            old_level,
             entries,
             revision,
             links: BTreeMap::new(),
@@ -276,27 +283,6 @@ impl World {
         self.run_member(id, |_, _| ());
         self.start_reads(id);
         self.tick_member(id, incarnation);
-    }
-
-    fn set_level(&mut self, id: NodeId, has_restarted: bool, controller: &mut Controller) {
-        let outdated = &self.fleet.directives.outdated;
-        let was_level_3 = self.fleet.directives.level_3.contains(&id);
-        let was_level_4 = self.fleet.directives.level_4.contains(&id);
-        if !outdated.is_empty() {
-            // Only level 3 decides conditional writes together with level 2.
-            if has_restarted || !outdated.contains(&id) {
-                controller.enable_format_2();
-            }
-        } else if was_level_3 && !has_restarted {
-            controller.enable_format_2();
-        } else if was_level_4 && !has_restarted {
-            hoarder_proto::internal::enable_expiry_level(controller);
-        } else {
-            hoarder_proto::internal::enable_order_level(controller);
-            if was_level_3 || was_level_4 {
-                self.count("members_upgraded");
-            }
-        }
     }
 
     fn fleet_options(&self) -> Options {

@@ -23,6 +23,7 @@ mod site;
 mod store;
 #[cfg(test)]
 mod tests;
+pub(crate) mod upgrades;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -145,6 +146,8 @@ pub(crate) struct Member {
     /// Calls that the driver has yet to take.
     pub(super) calls: Vec<hoarder_proto::Input>,
     machine: member::Member<Handle>,
+    /// Its protocol level, if the process runs the release from before its upgrade.
+    old_level: Option<u64>,
     /// The registry as last reported, and the revision that it was read at.
     entries: BTreeMap<Key, Bytes>,
     revision: u64,

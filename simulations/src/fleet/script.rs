@@ -283,6 +283,8 @@ impl World {
                 let node = self.meant(node);
                 self.hang_fsyncs(node, length);
             }
+            // A member that is down or still starting needs no restart to run the current release.
+            Step::Upgrade(node, down_for) => _ = self.farewell(node, down_for),
             Step::Remove(node) => {
                 let Ok(key) = Key::parse("/kept/script") else {
                     return;

@@ -105,6 +105,12 @@ fn parse(name: &str, text: &str) -> Result<Scenario, String> {
             "{name}: the write quorum is {quorum}; with {holders} holders it must be 1 to {holders}"
         ));
     }
+    if let Some(node) = directives.upgrades.stranger(scenario.nodes) {
+        return Err(format!(
+            "{name}: cannot upgrade node {node}; the nodes are 0 to {}, and an `upgrade` line needs a `level` line",
+            scenario.nodes.saturating_sub(1)
+        ));
+    }
     if (directives.drill.is_some() || directives.mix) && !scenario.swarm {
         return Err(format!(
             "{name}: each seed draws its own drill or mix; set `swarm = true`"
@@ -154,6 +160,9 @@ mod tests {
             ("script = 'quorum 3'", "must be 1 to 2"),
             ("script = 'drill kill 10'", "swarm = true"),
             ("script = 'expect plain soon'", "expect plain soon"),
+            ("script = 'level 99 0'", "level 99 0"),
+            ("nodes = 2\nscript = 'level 5 0 2'", "upgrade node 2"),
+            ("script = '8 upgrade 0 1'", "needs a `level` line"),
             ("nodez = 2", "nodez"),
         ] {
             assert!(parse("x", text).unwrap_err().contains(says), "{text}");

@@ -47,10 +47,6 @@ impl Controller {
         self.cx.local.level = FORMAT_2_LEVEL;
     }
 
-    pub(crate) fn set_level(&mut self, level: u64) {
-        self.cx.local.level = level;
-    }
-
     pub(crate) fn resume_time(&mut self, resumed: Resumed, now: Moment) {
         self.cx.clock.resume(resumed, now);
     }

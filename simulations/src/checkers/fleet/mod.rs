@@ -30,7 +30,7 @@ use ledger::{Ledger, synced};
 
 pub(super) fn all(scenario: &Scenario) -> Vec<Box<dyn Check>> {
     let directives = Directives::of(&scenario.script);
-    let is_upgraded = directives.outdated.is_empty();
+    let is_upgraded = !directives.upgrades.has_level_2();
     vec![
         Box::new(recency::Recency::new(is_upgraded)),
         Box::new(linearizable::Linearizable::default()),

@@ -72,7 +72,7 @@ fn a_name_with_two_layouts_is_refused_until_one_is_dropped() {
 #[test]
 fn partitions_need_every_member_upgraded() {
     let mut fleet = Harness::stopped(1, 3);
-    fleet.world.fleet.directives.level_3.push(2);
+    fleet.world.fleet.directives.upgrades.levels.insert(2, 3);
     (0..3).for_each(|node| fleet.start(node));
     fleet.run(15 * SECOND);
     let (_, token) = create(&mut fleet, 2);

@@ -232,7 +232,7 @@ fn forget_waits_for_a_slow_holder() {
 #[test]
 fn drain_waits_for_the_last_upgrade_and_then_moves_all_databases_at_once() {
     let mut fleet = Harness::stopped(8, 3);
-    fleet.world.fleet.directives.level_4.push(2);
+    fleet.world.fleet.directives.upgrades.levels.insert(2, 4);
     fleet.members().for_each(|node| fleet.start(node));
     fleet.run(15 * SECOND);
     let databases: Vec<_> = (0..12)
