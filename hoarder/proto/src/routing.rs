@@ -14,6 +14,14 @@ use crate::limits::{
 };
 use crate::wire::{Code, Operation};
 
+/// Logs that a write may now be committed twice. The checker in `tests/history` reads these lines.
+pub(crate) fn log_failover(request: RequestId) {
+    tracing::debug!(
+        request = %format_args!("{:032x}", u128::from_be_bytes(request.0)),
+        "an attempt of a write has an unknown outcome"
+    );
+}
+
 /// The source of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Origin {

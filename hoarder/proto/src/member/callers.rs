@@ -12,6 +12,7 @@ use super::{Action, Member};
 use crate::barrier::UnconfirmedReason;
 use crate::controller::causes::is_futile;
 use crate::limits::{RETRY_DELAY, WAY_BACK};
+use crate::routing::log_failover;
 use crate::wire::{Answer, Code, Operation, is_repeated};
 use crate::{Durability, Input, Moment};
 
@@ -314,6 +315,7 @@ impl<H: Clone> Callers<'_, H> {
             && (code == Code::Broken || may_settle)
         {
             caller.earlier.in_doubt = database;
+            log_failover(caller.call.request);
         }
         caller.earlier.was_behind |= code == Code::Behind;
         if code == Code::NoDatabase && !caller.has_synced {

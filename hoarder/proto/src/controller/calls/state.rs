@@ -182,6 +182,12 @@ impl CallState {
     }
 
     pub(crate) fn reroute(&mut self, call: u64) {
+        if let Some(rerouted) = self.calls.get(call)
+            && rerouted.is_write()
+            && (rerouted.unknown || rerouted.is_in_flight())
+        {
+            crate::routing::log_failover(rerouted.request);
+        }
         self.enqueue(call, Phase::Route);
     }
 
