@@ -95,9 +95,6 @@ impl Anomaly {
     }
 }
 
-/// A member forwards a call to a second holder after this time at the earliest. A busy machine causes that without a fault.
-const FAILOVER_US: u64 = 400_000;
-
 pub(crate) type Violation<'a> = (&'a Call, Anomaly);
 
 /// The calls of one key.
@@ -317,8 +314,9 @@ impl<'a> KeyHistory<'a> {
         Ok(())
     }
 
+    /// A member that a fault has killed may not have logged its failovers.
     pub(crate) fn may_have_failed_over(&self, call: &Call) -> bool {
-        call.failed() || call.end - call.start >= FAILOVER_US || self.history.overlaps_outage(call)
+        call.failed() || self.history.overlaps_outage(call) || self.history.failovers.include(call)
     }
 
     /// An early expiry is a lost put. This checks the opposite.

@@ -10,6 +10,7 @@
 mod check;
 mod contended;
 mod draw;
+mod failovers;
 mod grants;
 mod impatient;
 mod leases;
@@ -124,7 +125,8 @@ fn run_and_report(args: &Args) -> (History, bool) {
         .filter(|call| history.overlaps_outage(call))
         .count();
     println!(
-        "{calls} calls and events, {exempt} during faults, {failed} failed; {} violations",
+        "{calls} calls and events, {exempt} during faults, {failed} failed, {} failed over; {} violations",
+        history.failovers.requests.len(),
         failures.len()
     );
     let mut kinds = BTreeMap::<&str, usize>::new();

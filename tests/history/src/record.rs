@@ -4,6 +4,8 @@ use std::fmt;
 
 use crdt::Dot;
 
+use crate::failovers::Failovers;
+
 pub(crate) type Time = u64;
 pub(crate) const SECOND: Time = 1_000_000;
 /// A dot and its value. Each request writes a different value.
@@ -160,6 +162,7 @@ pub(crate) struct History {
     /// In the order of their ends.
     pub calls: Vec<Call>,
     pub outages: Vec<Outage>,
+    pub failovers: Failovers,
     /// The nodes at which a watch of all keys started.
     pub watches: Vec<usize>,
 }

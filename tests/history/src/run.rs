@@ -16,7 +16,7 @@ use crate::impatient::Impatient;
 use crate::plan::{Fault, Feature, Plan, SHORT_GRACE, Step};
 use crate::record::{Call, History, Op, Outage, Outcome, SECOND, Time};
 use crate::workload::{Workload, database, version};
-use crate::{Args, grants, leases, operator};
+use crate::{Args, failovers, grants, leases, operator};
 
 const CLIENTS_PER_MEMBER: usize = 2;
 /// Calls may still fail for this long after every member has served one again: a watch reconnects once a second.
@@ -60,7 +60,8 @@ pub(crate) fn run(args: &Args, plan: Plan) -> (History, Vec<String>) {
     let mut fleet = Fleet {
         nodes,
         ids: Vec::new(),
-    };
+    }
+    .with("KVDB_LOG", failovers::LOG_FILTER);
     if plan.has(Feature::Redis) || plan.has(Feature::Transactions) {
         fleet.nodes.iter_mut().for_each(harness::redis::enable);
     }
@@ -124,10 +125,10 @@ pub(crate) fn run(args: &Args, plan: Plan) -> (History, Vec<String>) {
     run.clients
         .drain(..)
         .for_each(|client| client.join().unwrap());
-    (
-        run.final_history(),
-        run.fleet.nodes.iter().map(Node::log).collect(),
-    )
+    let mut history = run.final_history();
+    let logs: Vec<_> = run.fleet.nodes.iter().map(Node::log).collect();
+    logs.iter().for_each(|log| history.failovers.read(log));
+    (history, logs)
 }
 
 impl Run<'_> {
@@ -316,6 +317,7 @@ impl Run<'_> {
         self.fleet
             .create(&name, r#"{"holders":2,"durability":"prefer(2)"}"#);
         self.fleet[node].stop();
+        self.workload.history.lock().failovers.unlogged_until = self.workload.now();
         self.fleet[node].program = self.args.program();
         self.spawn(node, &["up"]);
         let member = node % self.workload.plan.members;

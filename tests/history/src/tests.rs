@@ -5,11 +5,11 @@ use crdt::{Dot, ReplicaId};
 
 use crate::plan::{Fault, Feature, Plan, Step};
 use crate::record::{Call, Command, History, Op, Outage, Outcome};
-use crate::{Args, check, draw, mixed, run_and_report};
+use crate::{Args, check, draw, failovers, mixed, run_and_report};
 
 /// Parses calls of the form `START-END OP ARGUMENTS`, in milliseconds. Request N writes the value N with the dot N, and its
 /// second copy is `N'`. A write ends in `?` if its outcome is unknown, `!` if it failed,
-/// and `!N` for a 412 that names N.
+/// and `!N` for a 412 that names N. `failover N` is a member's log line for request N, and `old` the time of an earlier release.
 fn parse(text: &str) -> History {
     let mut history = History::default();
     let version = |name: &str| {
@@ -36,6 +36,19 @@ fn parse(text: &str) -> History {
                     start,
                     end,
                 });
+                continue;
+            }
+            "failover" => {
+                let id = failovers::request_id(words[3].parse().unwrap());
+                let line = format!(
+                    "DEBUG hoarder_proto::routing: {} request={id}",
+                    failovers::MESSAGE
+                );
+                history.failovers.read(&line);
+                continue;
+            }
+            "old" => {
+                history.failovers.unlogged_until = end;
                 continue;
             }
             "put" => Op::Put(value()),
@@ -163,9 +176,27 @@ fn requests_must_apply_once() {
          0-9 fault; 1-2 swap 1 x; 3-4 swap 1 x !1 => confirmed attempt
          1-2 put 1; 3-4 put 1' => applied twice
          1-2 put 1; 3-4 get 1 1' => applied twice
-         1-300 put 1; 200-201 get 1' => applied twice
-         1-600 put 1; 500-501 get 1' =>
-         1-600 put 1; 700-701 get 1 1' => applied twice",
+         1-300 put 1; 200-201 get 1' => applied twice",
+    );
+}
+
+#[test]
+fn second_dot_needs_evidence_of_a_failover() {
+    assert_reports(
+        "1-600 put 1; 500-501 get 1' => applied twice
+         1-600 put 1; 400-400 failover 2; 500-501 get 1' => applied twice
+         1-600 put 1; 400-400 failover 1; 500-501 get 1' =>
+         1-600 put 1; 400-400 failover 1; 700-701 get 1 1' => applied twice
+         1-600 put 1; 100-200 fault; 500-501 get 1' =>",
+    );
+}
+
+#[test]
+fn slow_call_counts_as_a_failover_only_while_an_earlier_release_runs() {
+    assert_reports(
+        "0-900 old; 1-600 put 1; 500-501 get 1' =>
+         0-900 old; 1-300 put 1; 200-201 get 1' => applied twice
+         0-10 old; 11-600 put 1; 500-501 get 1' => applied twice",
     );
 }
 
@@ -381,6 +412,8 @@ fn reads_and_conditions_must_use_the_winner() {
         "1-3 put 1; 2-4 put 2; 5-6 siblings 2 1; 7-8 swap 3 2; 9-10 siblings 3 =>
          1-3 put 1; 2-4 put 2; 5-6 siblings 2 1; 7-8 swap 3 1; 9-10 siblings 3 2 => the winner
          1-2 put 1; 3-4 swap 2 1 !1 => the winner
+         1-2 put 1; 3-600 swap 2 1 !1 => the winner
+         1-2 put 1; 3-600 swap 2 1 !1; 400-400 failover 2 =>
          0-9 fault; 1-2 put 1; 3-4 swap 2 1 !1 =>",
     );
 }

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use kvdb_client::problem::{self, Code};
 use kvdb_client::{
     Client, ClientError, Condition, Database, Entry, Key, ReadOptions, WatchEvent, WriteOptions,
-    new_request,
 };
 use parking_lot::{Mutex, RwLock};
 use rand::rngs::StdRng;
@@ -18,7 +17,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use crate::impatient::Impatient;
 use crate::plan::{Feature, Plan};
 use crate::record::{Call, History, Op, Outcome, SECOND, Time, Version};
-use crate::{leases, mixed, redis, transactions};
+use crate::{failovers, leases, mixed, redis, transactions};
 
 /// Clients move to new keys after this many writes. That keeps each key's history short, and limits how long a write with an
 /// unknown outcome can excuse a lost one.
@@ -246,7 +245,9 @@ impl Workload {
                 op,
                 Op::Put(_) | Op::ExpiringPut(..) | Op::Swap(..) | Op::Delete | Op::Unlock(_)
             );
-        let (id, mut target, mut attempts) = (new_request(), own.clone(), 0);
+        let id = failovers::request_id(request);
+        let mut target = own.clone();
+        let mut attempts = 0;
         loop {
             let start = self.now();
             let outcome = send(&target, &Key::parse(key).unwrap(), op, &id)
