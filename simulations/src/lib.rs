@@ -40,7 +40,7 @@
 //! - Discovery, relays, connection gating and the join protocol's streams. Nodes start with each other's addresses.
 //! - Backups, restores, repairs, moves between directories, and reopening a failed store: the process restarts instead.
 //! - Disk usage. Tests declare a disk full.
-//! - Changing N and W in one call, and the code of older releases. `fleet-upgrade` only lowers a member's protocol level.
+//! - Changing N and W in one call, and the code of older releases. An old member runs today's code at an earlier protocol level.
 //! - The exchange of clocks between standalone peers, and the write-back of `confirmed` listings.
 //! - An edge replica's saved time, and rules 8 to 11 of `docs/design/expiry.md` for reads and watches.
 //! - Prefix deletion, so a simulated purge covers only the deletes and overwrites of the workload.

@@ -143,7 +143,9 @@ pub fn all(scenario: &Scenario) -> Vec<Box<dyn Checker>> {
     let mut all = Checkers::new();
     all.model.has_group = crate::groups::Groups::of(&scenario.script).is_enabled();
     if scenario.fleet.members > 0 {
-        all.model.quorums.is_outdated = Directives::of(&scenario.script).upgrades.has_level_2();
+        let upgrades = Directives::of(&scenario.script).upgrades;
+        all.model.quorums.is_outdated = upgrades.has_level_2();
+        all.model.old_levels = upgrades.levels;
         all.checks.extend(fleet::all(scenario));
     }
     let is_ordered = Directives::of(&scenario.script).default_durability;
@@ -377,6 +379,9 @@ impl Checker for Checkers {
 
     fn observe(&mut self, at: Time, seen: &Observation<'_>, world: &WorldView<'_>) -> Verdict {
         self.model.now = at;
+        self.model
+            .old_levels
+            .retain(|node, _| !world.is_upgraded(*node));
         self.model.quorums.seen(seen);
         self.model.learn_ops(seen, world);
         match seen {

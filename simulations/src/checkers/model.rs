@@ -285,6 +285,8 @@ pub struct Model {
     asked_keys: FxHashSet<Key>,
     /// The ids under which settlements list those keys, and those that mark plain batches.
     settlement_ids: FxHashSet<RequestId>,
+    /// The protocol level of each member that has yet to be upgraded.
+    pub(super) old_levels: BTreeMap<NodeId, u64>,
     pub(super) quorums: super::fleet::quorums::Quorums,
 }
 

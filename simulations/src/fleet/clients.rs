@@ -399,6 +399,7 @@ impl World {
         let Some(mut submission) = self.fleet.calls.encode(&asked, name, true, now) else {
             return false;
         };
+        submission.prefers_agreement &= asked.deletes() || self.agrees_on_batches(node);
         self.keep_exact_ops(asked.request, &exact.unwrap_or_default());
         self.observe_fleet(&FleetObservation::Asked {
             node,

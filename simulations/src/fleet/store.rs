@@ -126,6 +126,7 @@ impl World {
             let call = commit.0;
             match decode_commit(commit, mode) {
                 Ok(write) => {
+                    let write = self.as_released(id, write);
                     let client = self.new_caller();
                     let question = self.ask(client, id, database, &write, COMMIT_DURABILITY);
                     let work = FleetWork::Commit {

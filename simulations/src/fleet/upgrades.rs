@@ -1,15 +1,30 @@
 //! Rolling upgrades: which release each member's process runs.
 //!
-//! An old member is today's state machine at an earlier protocol level.
+//! An old member is today's state machine at an earlier protocol level. For the releases that support a rolling upgrade, the driver
+//! also imitates these differences:
+//!
+//! | Release | Difference |
+//! | --- | --- |
+//! | 0.5.0 and 0.6.0 | A batch of plain puts needs no agreement |
+//! | 0.5.0 | A plain put does not say that it has passed a quorum check |
+//!
+//! All members merge and propose by today's rules. `checkers::fleet::upgrades` therefore checks that an old member gets no block that
+//! its release would reject or treat differently.
 
 use std::collections::BTreeMap;
 
+use crdt::internal::{Origin, Write};
 use hoarder_proto::internal::LEVELS;
 use hoarder_proto::registry::FORMAT_2_LEVEL;
 
-use crate::observe::NodeId;
+use crate::observe::{NodeId, WorldView};
 use crate::time::Time;
 use crate::world::World;
+
+/// The protocol level of release 0.5.0.
+pub(crate) const RELEASE_0_5: u64 = 5;
+/// The protocol level of release 0.6.0.
+pub(crate) const RELEASE_0_6: u64 = 6;
 
 /// The `level` and `upgrade` lines of a script.
 #[derive(Debug, Default)]
@@ -60,6 +75,31 @@ impl World {
             None => self.nodes.get(id)?.disk().state().is_none(),
         };
         is_old.then_some(level)
+    }
+
+    /// Whether the release of this member asks for agreement on a batch of plain puts.
+    pub(super) fn agrees_on_batches(&self, id: NodeId) -> bool {
+        let level = self.member(id).and_then(|member| member.old_level);
+        !matches!(level, Some(RELEASE_0_5 | RELEASE_0_6))
+    }
+
+    /// A write as the release of this holder commits it.
+    pub(super) fn as_released(&self, id: NodeId, mut write: Write) -> Write {
+        if let Origin::Checked(began) = write.origin
+            && self.member(id).and_then(|member| member.old_level) == Some(RELEASE_0_5)
+        {
+            write.origin = Origin::Attempt(began);
+        }
+        write
+    }
+}
+
+impl WorldView<'_> {
+    /// Whether a node's member runs, and is past its upgrade.
+    pub(crate) fn is_upgraded(&self, id: NodeId) -> bool {
+        let process = self.nodes.get(id).and_then(|node| node.process());
+        let member = process.and_then(|process| process.member.as_ref());
+        member.is_some_and(|member| member.old_level.is_none())
     }
 }
 

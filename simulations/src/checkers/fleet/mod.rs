@@ -17,6 +17,7 @@ mod refusals;
 mod releases;
 #[cfg(test)]
 mod tests;
+mod upgrades;
 mod winner;
 mod zones;
 
@@ -44,6 +45,7 @@ pub(super) fn all(scenario: &Scenario) -> Vec<Box<dyn Check>> {
         Box::new(winner::Winner::new(directives.expect.one_winner)),
         Box::new(refusals::Refusals::default()),
         Box::new(composition::Composition::default()),
+        Box::new(upgrades::MixedFleet::default()),
     ]
 }
 

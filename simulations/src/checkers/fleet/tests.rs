@@ -7,8 +7,8 @@ use hoarder_proto::wire::{Answer, Code};
 use hoarder_proto::{Durability, Epoch, PeerId};
 
 use super::super::tests::{DATABASE, assert_reports, block, empty_set, row_write};
-use super::super::{Check, Copy, Model, Verdict};
-use super::{Confirmations, once, winner};
+use super::super::{Check, Copy, Merging, Model, Verdict};
+use super::{Confirmations, once, upgrades, winner};
 use crate::fleet::{Asked, FleetObservation};
 use crate::observe::Observation;
 use crate::time::Time;
@@ -264,4 +264,45 @@ fn destroyed_disk_excuses_a_release_only_if_it_had_a_full_copy() {
     assert_reports(release(&mut check, &model, 0, 2), "only 1 of 2");
     check.started(2, DATABASE, &full, true, &model).unwrap();
     assert_eq!(release(&mut check, &model, 0, 2), Ok(()));
+}
+
+/// The verdict on a block at a member of this protocol level, or at an upgraded one.
+fn merge_at_level(block: &crdt::Block, level: Option<u64>) -> Verdict {
+    let mut model = Model::default();
+    model.old_levels.insert(NODE + 1, 5);
+    model.old_levels.extend(level.map(|level| (NODE, level)));
+    let merging = Merging {
+        node: NODE,
+        database: DATABASE,
+        block,
+        before: model.copy(NODE, DATABASE),
+        at: Time::ZERO,
+        wall: crdt::WallTime(0),
+        local: false,
+    };
+    upgrades::MixedFleet::default().merging(&merging, &model)
+}
+
+#[test]
+fn linked_value_is_reported_only_at_a_member_of_level_5() {
+    let change = Change::Put {
+        value: vec![0; crdt::internal::links::MAX_UNLINKED_BYTES + 1].into(),
+        expiry: None,
+    };
+    let plain = block(1, 10, change, &[]);
+    let draft = crdt::Draft {
+        database: DATABASE,
+        author: plain.author(),
+        seq: 1,
+        stamp: plain.stamp(),
+        parents: Vec::new(),
+        ops: plain.ops().to_vec(),
+        answers: Vec::new(),
+    };
+    let signer = crdt::testing::FakeSigner([1; 32]);
+    let linked = crdt::internal::links::seal(draft, &signer).unwrap();
+    assert_eq!(merge_at_level(&plain, Some(5)), Ok(()));
+    assert_reports(merge_at_level(&linked, Some(5)), "version 3");
+    assert_eq!(merge_at_level(&linked, Some(6)), Ok(()));
+    assert_eq!(merge_at_level(&linked, None), Ok(()));
 }
