@@ -1,7 +1,8 @@
-//! A holder that knows a request's outcome responds to retries with it. A request has one outcome, with three exceptions:
+//! A holder that knows a request's outcome responds to retries with it. A request has one outcome, with four exceptions:
 //!
 //! - It skips the quorum check: the retry of a local write, or of one below the write quorum, can overtake its block.
 //! - It reached two runs of an engine without agreement, and a fault came before its confirmation.
+//! - It is a batch that a member of 0.5.0 or 0.6.0 sent to an engine, and that an upgraded member has retried by agreement after a fault.
 //! - Two edge replicas were each asked for it. A rebase also repeats a request, with the same outcome under another dot.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +14,7 @@ use hoarder_proto::registry::{Registry, registry_id};
 use hoarder_proto::wire::Code;
 
 use super::super::{Check, Model, Verdict};
+use crate::fleet::upgrades::{RELEASE_0_5, RELEASE_0_6};
 use crate::fleet::{Asked, FleetObservation};
 use crate::observe::{NodeId, Observation, WorldView};
 
@@ -57,7 +59,9 @@ pub(super) struct Once {
     submissions: BTreeMap<RequestId, u64>,
     /// The node and run of each of those engines.
     engines: BTreeMap<RequestId, BTreeSet<EngineRun>>,
-    /// Conditional writes that may do without agreement, and may be in a proposal too.
+    /// The batches for which an old member has asked for no agreement.
+    plain_batches: BTreeSet<RequestId>,
+    /// Conditional writes and batches that may do without agreement, and may be in a proposal too.
     proposed: BTreeSet<RequestId>,
     /// Each outcome that a node has recorded for one of those.
     recorded: BTreeSet<RecordedOutcome>,
@@ -80,6 +84,24 @@ impl Once {
             self.exempt.insert(asked.request);
             self.exempt
                 .extend(model.refusal_id(asked.request, &asked.ops));
+        }
+    }
+
+    fn call_begins(&mut self, node: NodeId, database: &DatabaseId, asked: &Asked, model: &Model) {
+        self.note_exemption(database, asked, model);
+        // A database that was dropped and created again has none of the records.
+        if self.databases.entry(asked.request).or_insert(*database) != database {
+            self.exempt.insert(asked.request);
+            self.exempt
+                .extend(model.refusal_id(asked.request, &asked.ops));
+        }
+        let level = model.old_levels.get(&node).copied();
+        if matches!(level, Some(RELEASE_0_5 | RELEASE_0_6))
+            && asked.ops.len() > 1
+            && !asked.conditional
+            && !asked.deletes()
+        {
+            self.plain_batches.insert(asked.request);
         }
     }
 
@@ -137,6 +159,7 @@ impl Check for Once {
                     .or_default()
                     .insert(EngineRun { node: *node, run });
                 *self.submissions.entry(*request).or_default() += 1;
+                self.proposed.extend(self.plain_batches.get(request));
             }
             Observation::Answered {
                 request,
@@ -149,16 +172,10 @@ impl Check for Once {
                 }));
             }
             Observation::Fleet(FleetObservation::Asked {
-                database, asked, ..
-            }) => {
-                self.note_exemption(database, asked, model);
-                // A database that was dropped and created again has none of the records.
-                if self.databases.entry(asked.request).or_insert(*database) != database {
-                    self.exempt.insert(asked.request);
-                    self.exempt
-                        .extend(model.refusal_id(asked.request, &asked.ops));
-                }
-            }
+                node,
+                database,
+                asked,
+            }) => self.call_begins(*node, database, asked, model),
             Observation::Fleet(FleetObservation::Served {
                 node,
                 database,
@@ -173,15 +190,16 @@ impl Check for Once {
                 let first = copy.answers.get(&asked.request);
                 // If one snapshot brings two outcomes, the node keeps its sender's choice, which the model cannot know.
                 let is_unsure = copy.unsure.contains(&asked.request);
-                // A conditional write that does without a quorum can be committed elsewhere while its proposal awaits votes.
+                // A plain batch, or a conditional write that does without a quorum, can be committed elsewhere while its proposal awaits votes.
                 let is_proposed = |dot: &Dot| {
                     model
                         .blocks
                         .get(&(*database, *dot))
                         .is_some_and(|it| model.is_term(it))
                 };
-                let is_overtaken = asked.durability.is_some()
-                    && !model.quorums.needs_agreement(database, asked)
+                let is_weak =
+                    asked.durability.is_some() && !model.quorums.needs_agreement(database, asked);
+                let is_overtaken = (is_weak || self.plain_batches.contains(&asked.request))
                     && is_proposed(dot)
                     && first.is_some_and(|it| !is_proposed(it));
                 let outcome = RequestOutcome {

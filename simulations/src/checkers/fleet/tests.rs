@@ -306,3 +306,40 @@ fn linked_value_is_reported_only_at_a_member_of_level_5() {
     assert_eq!(merge_at_level(&linked, Some(6)), Ok(()));
     assert_eq!(merge_at_level(&linked, None), Ok(()));
 }
+
+#[test]
+fn second_outcome_of_a_batch_is_allowed_only_if_an_old_member_skipped_agreement() {
+    for (level, reaches_engine, allowed) in [(6, true, true), (6, false, false), (7, true, false)] {
+        let mut model = Model::default();
+        model.old_levels.insert(NODE, level);
+        let mut asked = put(1, "/keys/1");
+        asked.ops.extend(put(1, "/keys/2").ops);
+        asked.conditional = false;
+        asked.durability = None;
+        let call = FleetObservation::Asked {
+            node: NODE,
+            database: DATABASE,
+            asked: &asked,
+        };
+        let fault = Observation::Fault {
+            number: 0,
+            node: None,
+        };
+        let commit = Observation::Asked {
+            client: 1,
+            node: NODE,
+            database: DATABASE,
+            request: asked.request,
+            ops: &asked.ops,
+            durability: crdt::Durability::Buffered,
+        };
+        let mut check = once::Once::default();
+        let events = [Observation::Fleet(&call), fault].into_iter();
+        for seen in events.chain(reaches_engine.then_some(commit)) {
+            check.seen(&seen, &model).unwrap();
+        }
+        answered(&mut check, &asked, Some(dot(1)), false).unwrap();
+        let second = answered(&mut check, &asked, Some(dot(2)), false);
+        assert_eq!(second.is_ok(), allowed, "{level} {reaches_engine}");
+    }
+}
