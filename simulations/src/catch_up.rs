@@ -34,6 +34,7 @@ impl World {
         let peer = self.nodes.get(id)?.peer.to_bytes();
         let [engine_draw, release_draw] = peer.last_chunk().copied()?;
         let is_earlier = (self.fleet.directives.gossipsub && id.is_multiple_of(2))
+            || self.old_level_at_start(id) == Some(crate::fleet::upgrades::RELEASE_0_5)
             || (release_draw % 6 == 0 && chunk_bytes < RESPONSE_FRAME_BYTES);
         let shipped = CatchUpOptions::default();
         let scaled = CatchUpOptions {

@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | 0.5.0 and 0.6.0 | A batch of plain puts needs no agreement |
 //! | 0.5.0 | A plain put does not say that it has passed a quorum check |
+//! | 0.5.0 | Replication transfers whole snapshots, and has none of the later frames |
 //!
 //! All members merge and propose by today's rules. `checkers::fleet::upgrades` therefore checks that an old member gets no block that
 //! its release would reject or treat differently.
