@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use crdt::{Change, Condition, DatabaseId, Dot, Key, RequestId, WriteRefusal};
+use crdt::{Change, Condition, DatabaseId, Dot, Key, LocalOp, RequestId, WriteRefusal};
 use hoarder_proto::wire::{Answer, Code, Refusal};
 
 use super::super::{Check, Copy, Merging, Model, Verdict};
@@ -15,6 +15,7 @@ use super::recency::CallStart;
 use super::recency::chains::Chains;
 use super::recency::register::Position;
 use crate::counters::is_counter_call;
+use crate::fleet::upgrades::RELEASE_0_5;
 use crate::fleet::{Asked, FleetObservation, listing};
 use crate::ids::DatabaseKey;
 use crate::observe::{End, NodeId, Observation, WorldView};
@@ -134,7 +135,7 @@ impl Linearizable {
         let is_weak = model.quorums.is_outdated
             || (asked.durability.is_some() && !model.names_quorum(&database, asked));
         if is_weak && asked.read.is_none() && self.weak.insert(asked.request) {
-            return self.weaken(database, asked, model);
+            return self.weaken(database, &asked.request, &asked.ops, model);
         }
         if self.weak.contains(&asked.request) {
             return;
@@ -151,11 +152,17 @@ impl Linearizable {
     }
 
     /// Takes a request out of the order. It has blocks already if it has turned out weak after its start.
-    fn weaken(&mut self, database: DatabaseId, asked: &Asked, model: &Model) {
+    fn weaken(
+        &mut self,
+        database: DatabaseId,
+        request: &RequestId,
+        ops: &[LocalOp],
+        model: &Model,
+    ) {
         let blocks: BTreeSet<Dot> = copies(&self.nodes, database, model)
-            .filter_map(|copy| copy.answers.get(&asked.request).copied())
+            .filter_map(|copy| copy.answers.get(request).copied())
             .collect();
-        for op in &asked.ops {
+        for op in ops {
             if let Change::Put { value, .. } = &op.change {
                 self.key(database, &op.key).writers.remove(value);
             }
@@ -278,6 +285,19 @@ impl Check for Linearizable {
                 how: End::Gone,
                 ..
             } => _ = self.nodes.remove(node),
+            // A holder of 0.5.0 does not mark its plain puts, so no holder can order them against agreed writes.
+            Observation::Asked {
+                node,
+                database,
+                request,
+                ops,
+                ..
+            } if model.old_levels.get(node) == Some(&RELEASE_0_5)
+                && self.starts.contains_key(request) =>
+            {
+                self.weak.insert(*request);
+                self.weaken(*database, request, ops, model);
+            }
             _ => {}
         }
         let Observation::Fleet(seen) = seen else {

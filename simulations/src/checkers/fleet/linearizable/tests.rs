@@ -1,6 +1,6 @@
 //! Histories of one key at two holders. Write `n` has the value `n`, and a writer of its own.
 
-use crdt::{Block, LocalOp, WallTime};
+use crdt::{Block, WallTime};
 use hoarder_proto::{Durability, PeerId};
 
 use super::*;
@@ -190,5 +190,25 @@ fn weak_write_interrupts_the_order_only_when_it_is_committed() {
             run.store(node, WEAK);
         }
         assert_eq!(run.read(1).is_ok(), is_committed);
+    }
+}
+
+#[test]
+fn put_is_weak_only_if_a_holder_of_level_5_commits_it() {
+    for (old_node, level, is_weak) in [(0, 5, true), (0, 6, false), (1, 5, false)] {
+        let mut run = Run::new();
+        run.model.old_levels.insert(old_node, level);
+        let asked = write(2);
+        run.start(&asked);
+        run.observe(&Observation::Asked {
+            client: 0,
+            node: 0,
+            database: DATABASE,
+            request: asked.request,
+            ops: &asked.ops,
+            durability: crdt::Durability::Buffered,
+        });
+        run.confirm(2);
+        assert_eq!(run.read(1).is_ok(), is_weak, "n{old_node} at {level}");
     }
 }
