@@ -97,6 +97,16 @@ enum Role {
 
 const ROLES: [Role; 3] = [Role::Reader, Role::Writer, Role::ConditionalWriter];
 
+/// The coverage mark of a response to a script.
+pub(super) fn scripted_mark(code: Code) -> &'static str {
+    match code {
+        Code::Done => "script_done",
+        Code::Unconfirmed => "script_unconfirmed",
+        Code::Absent => "script_absent",
+        _ => "script_refused",
+    }
+}
+
 pub(super) fn put_if(key: Key, value: Bytes, condition: Condition) -> LocalOp {
     let mut op = LocalOp::new(
         key,
@@ -459,12 +469,7 @@ impl World {
             return self.probed(number, code);
         }
         if id == SCRIPTED {
-            self.count(match code {
-                Code::Done => "script_done",
-                Code::Unconfirmed => "script_unconfirmed",
-                Code::Absent => "script_absent",
-                _ => "script_refused",
-            });
+            self.count(scripted_mark(code));
             if let Some(asked) = self.fleet.asked.get(&number).cloned() {
                 self.observe_fleet(&FleetObservation::Answered {
                     node,

@@ -40,6 +40,7 @@
 //! 40  if-absent h0        # a conditional put, always of the same key; another through that member is a retry
 //! 40  invite 0 3 4        # nodes 3 and 4 race for one invitation of member 0; the loser gets another
 //! 40  upgrade 2 1         # node 2 says good-bye, and is back with the current release after 1 s
+//! 40  call 1 put /k x     # a call like a client's; `scripted_calls.rs` has its forms
 //! 40  remove h0           # deletes the key of `write` and `read`
 //! ```
 
@@ -48,6 +49,7 @@ use std::ops::Range;
 use hoarder_proto::names::Zone;
 
 use super::drill::Drill;
+use super::scripted_calls::ScriptedCall;
 use super::upgrades::Upgrades;
 use super::who;
 use crate::observe::NodeId;
@@ -64,6 +66,8 @@ pub(crate) enum Step {
     Invite(NodeId, [NodeId; 2]),
     /// The node, and how long it is down.
     Upgrade(NodeId, Time),
+    /// An index into the script's calls.
+    Call(usize),
 }
 
 /// A step, and when it runs.
@@ -150,6 +154,7 @@ pub(crate) struct Directives {
     pub(crate) drill: Option<PlannedDrill>,
     pub(crate) expect: Expectations,
     pub(crate) steps: Vec<TimedStep>,
+    pub(crate) calls: Vec<ScriptedCall>,
 }
 
 impl Directives {
@@ -256,6 +261,10 @@ impl Directives {
             [at, "invite", issuer, one, other] => {
                 let joiners = [one.parse().ok()?, other.parse().ok()?];
                 self.schedule(time(at)?, Step::Invite(issuer.parse().ok()?, joiners));
+            }
+            [at, "call", call @ ..] => {
+                self.schedule(time(at)?, Step::Call(self.calls.len()));
+                self.calls.push(ScriptedCall::parse(call)?);
             }
             [at, "remove", node] => self.schedule(time(at)?, Step::Remove(who(node)?)),
             _ => return None,

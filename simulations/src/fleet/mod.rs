@@ -19,6 +19,7 @@ mod monitor;
 mod observation;
 mod reads;
 mod script;
+mod scripted_calls;
 mod site;
 mod store;
 #[cfg(test)]

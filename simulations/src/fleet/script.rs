@@ -285,6 +285,7 @@ impl World {
             }
             // A member that is down or still starting needs no restart to run the current release.
             Step::Upgrade(node, down_for) => _ = self.farewell(node, down_for),
+            Step::Call(index) => self.make_scripted_call(index),
             Step::Remove(node) => {
                 let Ok(key) = Key::parse("/kept/script") else {
                     return;
