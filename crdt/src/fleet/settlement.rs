@@ -29,6 +29,7 @@ use crate::interface::records::{
 };
 use crate::interface::write::{Action, Lifetime, Write};
 use crate::interface::{Turn, View};
+use crate::util::mutation::Defect;
 
 /// The maximum number of keys in one block of a settlement, which keeps it below the limits on bytes and requests.
 const MAX_BLOCK_KEYS: usize = 1_024;
@@ -102,7 +103,8 @@ impl Settlement {
                 may_be_removed: !is_batch && matches!(action, Action::Put(_, Lifetime::Forever)),
             };
             let standing = retry.standing(now, view, turn)?;
-            settlement.is_exposed |= standing == Standing::Exposed;
+            settlement.is_exposed |=
+                standing == Standing::Exposed && !Defect::ExposedRetryConfirmed.is_active();
             let op = retry.op(standing, view, turn)?;
             let retried = turn.request(view, &retried_id(key))?.map(|it| it.rank());
             let is_recorded = settled.is_some() && retried >= settled;
@@ -174,12 +176,13 @@ impl Retry<'_> {
             kept: Vec::new(),
         };
         Ok(match standing {
-            Standing::Absent => Some(delete()),
+            Standing::Absent => (!Defect::AbsenceUnsettled.is_active()).then(delete),
             // The delete removes nothing, but makes the holder of a stranded attempt examine the key.
             Standing::Replaced => {
                 let record = turn.request(view, &replaced_id(self.request))?;
                 record.is_none().then(delete)
             }
+            Standing::Final | Standing::Ended if Defect::ExpiryUnsettled.is_active() => None,
             Standing::Final | Standing::Ended => {
                 let current = turn.row(view, self.key)?.row.touch_of(&self.attempt);
                 let untouched = current.filter(|it| it.expiry.is_some() && it.generation == 0);
@@ -325,10 +328,14 @@ pub(crate) fn verdict<V: View>(
     let (closed, mut verdict) = (turn.request(view, &closed_id(key))?, Verdict::Open);
     for answer in block.answers().iter().filter(|it| it.ops.contains(&at)) {
         let settled = turn.request(view, &settled_id(answer.request))?;
-        if (settled.zip(closed.as_ref())).is_some_and(|(settled, it)| settled.rank() <= it.rank()) {
+        if (settled.zip(closed.as_ref())).is_some_and(|(settled, it)| settled.rank() <= it.rank())
+            && !Defect::SettledAttemptWins.is_active()
+        {
             return Ok(Verdict::Late);
         }
-        if turn.request(view, &replaced_id(answer.request))?.is_some() {
+        if turn.request(view, &replaced_id(answer.request))?.is_some()
+            && !Defect::ReplacedAttemptStays.is_active()
+        {
             verdict = Verdict::Replaced;
         }
     }

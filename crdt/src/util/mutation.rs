@@ -164,6 +164,12 @@ mutations! {
     RevocationIgnored "group-revocation-ignored" "A writer redeems a ticket that it knows to be revoked."
     ReadmissionMerges "group-readmission-merges" "A new ticket lets a node's refused writes in."
     ReadersUnawaited "group-readers-unawaited" "A node reports that it has caught up although a connected reader has more."
+    SettledAttemptWins "fleet-settled-attempt-wins" "A late attempt of a settled put replaces the agreed writes after its settlement."
+    AbsenceUnsettled "fleet-absence-unsettled" "The settlement of a put whose key is absent includes no delete."
+    ReplacedAttemptStays "fleet-replaced-attempt-stays" "A late attempt stays although its settlement found the put replaced."
+    ExposedRetryConfirmed "fleet-exposed-retry-confirmed" "A retry is confirmed although another attempt may have superseded the value."
+    ExpiryUnsettled "fleet-expiry-unsettled" "A settlement leaves each attempt its own expiry."
+    EndedAttemptForgotten "fleet-ended-attempt-forgotten" "An agreed write that replaces an attempt does not end the higher ones."
 }
 
 #[cfg(not(feature = "mutations"))]
