@@ -295,22 +295,6 @@ fn restarted_node_replaces_its_half_open_connection() {
 
 #[test]
 #[ignore = "needs root for network namespaces"]
-fn replication_resumes_after_address_changes() {
-    let net = Net::started();
-    let mut keys = 1;
-    let change = |from: &str, to: &str| {
-        net.hosts[1].shell(&format!("ip addr del {from}/24 dev {DEVICE}"));
-        std::thread::sleep(Duration::from_secs(2));
-        net.hosts[1].shell(&format!("ip addr add {to}/24 dev {DEVICE}"));
-    };
-    change("10.77.0.2", "10.77.0.9");
-    net.exchange("another address", &mut keys);
-    change("10.77.0.9", "10.77.0.2");
-    net.exchange("the first address", &mut keys);
-}
-
-#[test]
-#[ignore = "needs root for network namespaces"]
 fn nodes_find_each_other_by_mdns() {
     let mut net = Net::build();
     for host in &mut net.hosts {

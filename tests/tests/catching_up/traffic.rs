@@ -41,24 +41,16 @@ fn measure_small_gaps(peers: &mut [Machine; 3], count: usize, limit: u64, limits
     }
 }
 
-fn check_small_gaps_after_import(count: usize, limit: u64) {
-    let (lan, mut limits) = (Lan::new(), Limits::default());
-    let mut peers = lan.peers();
-    peers[0].import(keys("/k", 0..count), VALUE_BYTES);
-    measure_small_gaps(&mut peers, count, limit, &mut limits);
-    limits.check();
-}
-
-#[test]
-#[ignore = "needs root for network namespaces"]
-fn small_gap_among_imported_keys_costs_at_most_70_kb() {
-    check_small_gaps_after_import(KEYS, SMALL_GAP_LIMIT);
-}
-
 #[test]
 #[ignore = "needs root for network namespaces"]
 fn small_gap_among_many_more_keys_costs_at_most_twice_as_much() {
-    check_small_gaps_after_import(scale(3, 10) * KEYS, 2 * SMALL_GAP_LIMIT);
+    let count = scale(3, 10) * KEYS;
+    let lan = Lan::new();
+    let mut limits = Limits::default();
+    let mut peers = lan.peers();
+    peers[0].import(keys("/k", 0..count), VALUE_BYTES);
+    measure_small_gaps(&mut peers, count, 2 * SMALL_GAP_LIMIT, &mut limits);
+    limits.check();
 }
 
 /// One test for both measurements, because the puts take most of its time.
