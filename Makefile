@@ -32,13 +32,13 @@ TEST ?=
 export RUST_TEST_THREADS ?= 4
 
 # The ignored tests of each suite, as filters of cargo-nextest. `test-storage` takes the rest, so none is left out.
-FLEET := (test(/^(redis::)?(fleet|crash|released)::/) - package(simulations)) | package(hoarder) | package(history)
+UPGRADE := ((package(tests) | package(history)) & test(upgrade::))
+FLEET := (test(/^(redis::)?(fleet|crash|released)::/) - package(simulations)) | package(hoarder) | (package(history) - $(UPGRADE))
 NETWORK := test(/^(networks|hostile|transport)::/)
 CATCHING_UP := package(tests) & test(/^catching_up::/)
-EDGE := package(tests) & test(/^join::/)
-FLOODS := test(::floods::)
+EDGE := (package(tests) & test(/^join::/)) - $(UPGRADE)
+FLOODS := package(daemon) & test(::floods::)
 SIMULATED := package(simulations)
-UPGRADE := test(upgrade::) - package(simulations)
 # Gives a command the last release's binary, which the upgrade tests need.
 WITH_RELEASE := KVDB_OLD_BINARY=$$(scripts/compat.sh binary latest) && export KVDB_OLD_BINARY &&
 PYTEST := KVDB_TEST_BINARY=$(TARGET)/debug/kvdb tests/e2e/.venv/bin/pytest -n 3 --dist loadfile --durations 5
@@ -102,7 +102,7 @@ test-floods: setup
 	scripts/nextest '$(FLOODS)'
 
 test-storage: setup
-	scripts/nextest 'not ($(FLEET) | $(NETWORK) | $(CATCHING_UP) | $(EDGE) | $(FLOODS) | $(SIMULATED) | ($(UPGRADE)))'
+	scripts/nextest 'not ($(FLEET) | $(NETWORK) | $(CATCHING_UP) | ($(EDGE)) | $(FLOODS) | $(SIMULATED) | $(UPGRADE))'
 
 e2e-build:
 	scripts/setup.sh --ci
