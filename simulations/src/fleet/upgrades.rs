@@ -72,7 +72,7 @@ impl World {
         let upgrades = &self.fleet.directives.upgrades;
         let level = *upgrades.levels.get(&id)?;
         let is_old = match upgrades.times.get(&id) {
-            Some(upgraded) => self.now < *upgraded,
+            Some(time) => self.now < *time,
             None => self.nodes.get(id)?.disk().state().is_none(),
         };
         is_old.then_some(level)

@@ -127,7 +127,9 @@ pub(crate) fn run(args: &Args, plan: Plan) -> (History, Vec<String>) {
         .for_each(|client| client.join().unwrap());
     let mut history = run.final_history();
     let logs: Vec<_> = run.fleet.nodes.iter().map(Node::log).collect();
-    logs.iter().for_each(|log| history.failovers.read(log));
+    for log in &logs {
+        history.failovers.read(log);
+    }
     (history, logs)
 }
 

@@ -57,10 +57,10 @@ fn lies() -> Vec<Lie> {
             }
         }),
         Lie::in_response(MISMATCH, |response| {
-            *response = Response::Verdicts(vec![Verdict::Sparse; 1_024])
+            *response = Response::Verdicts(vec![Verdict::Sparse; 1_024]);
         }),
         Lie::in_response(MISMATCH, |response| {
-            *response = Response::Pieces(vec![VALUE.into()])
+            *response = Response::Pieces(vec![VALUE.into()]);
         }),
         Lie::in_response(MISMATCH, |response| {
             if let Response::Listed(all) = response {
@@ -76,13 +76,13 @@ fn lies() -> Vec<Lie> {
         Lie::in_response(MISMATCH, |it| replace_piece(it, Vec::new())),
         Lie::in_response(MISMATCH, |it| replace_piece(it, vec![7; VALUE.len() + 1])),
         Lie::in_response("checksum mismatch", |it| {
-            replace_piece(it, vec![7; VALUE.len()])
+            replace_piece(it, vec![7; VALUE.len()]);
         }),
         Lie::in_rows("checksum mismatch", |rows| {
-            rows.sibling().value = Some(vec![7; VALUE.len()].into())
+            rows.sibling().value = Some(vec![7; VALUE.len()].into());
         }),
         Lie::in_rows("entries are out of order", |rows| {
-            rows.entries.extend_from_within(..)
+            rows.entries.extend_from_within(..);
         }),
         Lie::in_rows("invalid value for a writer", |rows| {
             if let Entry::Writer(id, _) = &mut rows.entries[0] {
@@ -95,13 +95,13 @@ fn lies() -> Vec<Lie> {
             rows.head.heads = 0;
         }),
         Lie::in_rows("the number of keys does not match", |rows| {
-            rows.head.keys = MAX_UINT
+            rows.head.keys = MAX_UINT;
         }),
         Lie::in_rows("the number of heads does not match", |rows| {
-            rows.head.heads = 1 << 22
+            rows.head.heads = 1 << 22;
         }),
         Lie::in_rows("the digest does not match", |rows| {
-            rows.head.digest = Digest(7)
+            rows.head.digest = Digest(7);
         }),
     ]
 }

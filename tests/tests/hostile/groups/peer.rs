@@ -98,8 +98,8 @@ impl SharedArena {
         // A connection stays a guest's if the victim has not yet seen the last one close.
         let peer = eventually("a subscriber's connection", async || {
             let peer = self.connect(identity).await?;
-            let identify = peer.adversary.open(StreamProtocol::new("/ipfs/id/1.0.0"));
-            identify.await.map(|_| peer)
+            let stream = peer.adversary.open(StreamProtocol::new("/ipfs/id/1.0.0"));
+            stream.await.map(|_| peer)
         })
         .await;
         let me = identity.id();

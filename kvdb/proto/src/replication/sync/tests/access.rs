@@ -169,7 +169,7 @@ fn idle_rounds_grow_apart_with_the_number_of_standalone_peers_only() {
             if are_members {
                 let id = world.nodes[n].id;
                 world.change_access(0, |policy| {
-                    drop(policy.rules.peers.insert(id, Access::Member))
+                    drop(policy.rules.peers.insert(id, Access::Member));
                 });
             }
             world.connect(0, n);

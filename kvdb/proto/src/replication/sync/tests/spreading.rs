@@ -118,7 +118,7 @@ fn peers_of_release_0_5_do_not_count_and_members_are_never_selective() {
         let mut world = World::mixed(&releases, 1);
         if is_member {
             world.change_access(0, |policy| {
-                drop(policy.rules.peers.insert(peer(2), Access::Member))
+                drop(policy.rules.peers.insert(peer(2), Access::Member));
             });
         }
         (0..7).for_each(|n| world.open(n, db));
@@ -168,7 +168,7 @@ fn forwarders_report_within_three_seconds_and_the_others_once_a_minute() {
     assert!((0..8).all(|n| world.confirming(n, &db).len() == 7));
     world.log.clear();
     let mut times = BTreeSet::new();
-    for second in 0..REPORT_INTERVAL.as_secs() + 1 {
+    for second in 0..=REPORT_INTERVAL.as_secs() {
         world.put(7, db, "/k", 10);
         world.pass(SECOND);
         for sent in world

@@ -293,7 +293,7 @@ impl World {
                 node.jobs.push(Job::Output(output));
             }
             Output::CloseView(id) => {
-                assert!(node.views.remove(&id).is_some(), "{id:?} is not open")
+                assert!(node.views.remove(&id).is_some(), "{id:?} is not open");
             }
             Output::Repaired(_, outcome) => node.repairs.push(outcome),
             Output::Disconnect(peer, reason) => node.cut.push((peer, reason)),
