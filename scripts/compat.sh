@@ -82,7 +82,7 @@ describe_checkout() {
   done >"$WORK/api.txt"
 }
 
-# Only `simulations::app`, the API for applications' tests, may grow in these crates.
+# Only `simulations::app`, the API for applications' tests, may grow in these crates. The mutations belong to the simulator.
 check_frozen() {
   local new=$1 old=${2:-$WORK/released-api.txt} added
   if [ $# -lt 2 ]; then
@@ -90,7 +90,7 @@ check_frozen() {
     git -C "$ROOT" show "$LATEST:tests/compat/api.txt" >"$old"
   fi
   added=$(awk 'FILENAME == ARGV[1] { released[$0]; next }
-    /^(kvdb_proto|hoarder_proto|simulations)::/ && !/^simulations::app(::| )/ && !($0 in released)' "$old" "$new")
+    /^(kvdb_proto|hoarder_proto|simulations|crdt::mutation)::/ && !/^simulations::app(::| )/ && !($0 in released)' "$old" "$new")
   [ -z "$added" ] || die "the proto crates and the simulator's internals must not add to the public API, but the last release lacks:
 $added
 Make a new item private, or export it only from the crate's hidden \"internal\" module. Leave a released item as it was."

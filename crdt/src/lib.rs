@@ -41,6 +41,7 @@ pub mod internal {
     };
     pub use crate::merge::switch::{built_vv, is_in_place, join_mirror, switch_steps};
     pub use crate::snapshot::purpose::{is_rebase, rebase_head};
+    pub use crate::util::flaw::Flaw;
     pub use crate::util::reuse::{drain, emptied, refill};
 
     /// Blocks of version 3.

@@ -32,6 +32,7 @@ fn new_or_changed_internal_item_is_refused_with_advice() {
         "kvdb_proto::Limit::new (function) fn() -> Self",
         "simulations::world::World (struct)",
         "simulations::applied (module)",
+        "crdt::mutation::Defect::New (variant)",
     ] {
         let output = check_with(line);
         assert_eq!(output.status.code(), Some(1), "{output:?}");

@@ -11,7 +11,7 @@
 use crate::data::{Dot, Key, RequestId};
 use crate::interface::records::{Rank, Records, derived_id};
 use crate::interface::{Turn, View};
-use crate::util::mutation::Defect;
+use crate::util::flaw::Flaw;
 
 const ENDED: &[u8] = b"kvdb/ended/1";
 const LOWER: &[u8] = b"kvdb/lower-attempt/1";
@@ -73,7 +73,7 @@ pub(crate) fn has_ended_attempt<V: View>(
         && lower.rank() < put
     {
         put = lower.rank();
-        if is_ended(key, put.dot, view, turn)? && !Defect::EndedAttemptForgotten.is_active() {
+        if is_ended(key, put.dot, view, turn)? && !Flaw::EndedAttemptForgotten.is_active() {
             return Ok(true);
         }
     }

@@ -29,7 +29,7 @@ use crate::interface::records::{
 };
 use crate::interface::write::{Action, Lifetime, Write};
 use crate::interface::{Turn, View};
-use crate::util::mutation::Defect;
+use crate::util::flaw::Flaw;
 
 /// The maximum number of keys in one block of a settlement, which keeps it below the limits on bytes and requests.
 const MAX_BLOCK_KEYS: usize = 1_024;
@@ -104,7 +104,7 @@ impl Settlement {
             };
             let standing = retry.standing(now, view, turn)?;
             settlement.is_exposed |=
-                standing == Standing::Exposed && !Defect::ExposedRetryConfirmed.is_active();
+                standing == Standing::Exposed && !Flaw::ExposedRetryConfirmed.is_active();
             let op = retry.op(standing, view, turn)?;
             let retried = turn.request(view, &retried_id(key))?.map(|it| it.rank());
             let is_recorded = settled.is_some() && retried >= settled;
@@ -176,13 +176,13 @@ impl Retry<'_> {
             kept: Vec::new(),
         };
         Ok(match standing {
-            Standing::Absent => (!Defect::AbsenceUnsettled.is_active()).then(delete),
+            Standing::Absent => (!Flaw::AbsenceUnsettled.is_active()).then(delete),
             // The delete removes nothing, but makes the holder of a stranded attempt examine the key.
             Standing::Replaced => {
                 let record = turn.request(view, &replaced_id(self.request))?;
                 record.is_none().then(delete)
             }
-            Standing::Final | Standing::Ended if Defect::ExpiryUnsettled.is_active() => None,
+            Standing::Final | Standing::Ended if Flaw::ExpiryUnsettled.is_active() => None,
             Standing::Final | Standing::Ended => {
                 let current = turn.row(view, self.key)?.row.touch_of(&self.attempt);
                 let untouched = current.filter(|it| it.expiry.is_some() && it.generation == 0);
@@ -329,12 +329,12 @@ pub(crate) fn verdict<V: View>(
     for answer in block.answers().iter().filter(|it| it.ops.contains(&at)) {
         let settled = turn.request(view, &settled_id(answer.request))?;
         if (settled.zip(closed.as_ref())).is_some_and(|(settled, it)| settled.rank() <= it.rank())
-            && !Defect::SettledAttemptWins.is_active()
+            && !Flaw::SettledAttemptWins.is_active()
         {
             return Ok(Verdict::Late);
         }
         if turn.request(view, &replaced_id(answer.request))?.is_some()
-            && !Defect::ReplacedAttemptStays.is_active()
+            && !Flaw::ReplacedAttemptStays.is_active()
         {
             verdict = Verdict::Replaced;
         }

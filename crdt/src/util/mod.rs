@@ -1,6 +1,7 @@
 //! Helpers that know nothing of the data model.
 
 pub(crate) mod backoff;
+pub(crate) mod flaw;
 pub mod mutation;
 pub(crate) mod reuse;
 pub(crate) mod sha256;

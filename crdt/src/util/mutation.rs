@@ -35,9 +35,10 @@ macro_rules! mutations {
         }
     };
 }
+pub(super) use mutations;
 
 mutations! {
-    /// An injectable bug. This enum is exhaustive and cannot grow: add new bugs to [`Defect`].
+    /// An injectable bug. This enum is exhaustive and cannot grow: new bugs are internal.
     Mutation:
     MergeBeforeParents "merge-before-parents" "A block is merged before its parent."
     MergeBeforeSuperseded "merge-before-superseded" "A block is merged before a dot that it supersedes."
@@ -114,7 +115,7 @@ mutations! {
 }
 
 mutations! {
-    /// An injectable bug, like a [`Mutation`], in an enum that can grow.
+    /// An injectable bug, like a [`Mutation`].
     #[non_exhaustive]
     Defect:
     ReadSkipsQuorum "fleet-read-skips-quorum" "A default read is served without the quorum check."
@@ -164,12 +165,6 @@ mutations! {
     RevocationIgnored "group-revocation-ignored" "A writer redeems a ticket that it knows to be revoked."
     ReadmissionMerges "group-readmission-merges" "A new ticket lets a node's refused writes in."
     ReadersUnawaited "group-readers-unawaited" "A node reports that it has caught up although a connected reader has more."
-    SettledAttemptWins "fleet-settled-attempt-wins" "A late attempt of a settled put replaces the agreed writes after its settlement."
-    AbsenceUnsettled "fleet-absence-unsettled" "The settlement of a put whose key is absent includes no delete."
-    ReplacedAttemptStays "fleet-replaced-attempt-stays" "A late attempt stays although its settlement found the put replaced."
-    ExposedRetryConfirmed "fleet-exposed-retry-confirmed" "A retry is confirmed although another attempt may have superseded the value."
-    ExpiryUnsettled "fleet-expiry-unsettled" "A settlement leaves each attempt its own expiry."
-    EndedAttemptForgotten "fleet-ended-attempt-forgotten" "An agreed write that replaces an attempt does not end the higher ones."
 }
 
 #[cfg(not(feature = "mutations"))]

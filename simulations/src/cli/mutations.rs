@@ -35,6 +35,7 @@ mod switched {
     use std::collections::BTreeMap;
     use std::ops::Range;
 
+    use crdt::internal::Flaw;
     use crdt::mutation::{Defect, Mutation, switch};
 
     use super::{Failure, MutationArgs};
@@ -62,7 +63,8 @@ mod switched {
     pub(in crate::cli) fn mutations(args: &MutationArgs) -> Result<(), Failure> {
         let mutations = Mutation::ALL.iter().map(|it| (it.name(), it.about()));
         let defects = Defect::ALL.iter().map(|it| (it.name(), it.about()));
-        let (names, abouts): (Vec<_>, Vec<_>) = mutations.chain(defects).unzip();
+        let flaws = Flaw::ALL.iter().map(|it| (it.name(), it.about()));
+        let (names, abouts): (Vec<_>, Vec<_>) = mutations.chain(defects).chain(flaws).unzip();
         if let Some(name) = args.only.iter().find(|it| !names.contains(&it.as_str())) {
             let names = names.join(", ");
             return Err(Failure::Input(format!(
@@ -111,6 +113,7 @@ mod switched {
             let first_violation = |mutation, seeds| {
                 switch(Mutation::named(mutation));
                 Defect::switch(Defect::named(mutation));
+                Flaw::switch(Flaw::named(mutation));
                 many(&scenario, seeds, args.jobs, false)
                     .violations
                     .into_iter()

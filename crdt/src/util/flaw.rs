@@ -1,0 +1,47 @@
+//! The injectable bugs that are no part of the API. The lists in `mutation` are released, so new bugs go here.
+
+use super::mutation::mutations;
+
+mutations! {
+    /// An injectable bug, like a [`Mutation`](super::Mutation).
+    Flaw:
+    SettledAttemptWins "fleet-settled-attempt-wins" "A late attempt of a settled put replaces the agreed writes after its settlement."
+    AbsenceUnsettled "fleet-absence-unsettled" "The settlement of a put whose key is absent includes no delete."
+    ReplacedAttemptStays "fleet-replaced-attempt-stays" "A late attempt stays although its settlement found the put replaced."
+    ExposedRetryConfirmed "fleet-exposed-retry-confirmed" "A retry is confirmed although another attempt may have superseded the value."
+    ExpiryUnsettled "fleet-expiry-unsettled" "A settlement leaves each attempt its own expiry."
+    EndedAttemptForgotten "fleet-ended-attempt-forgotten" "An agreed write that replaces an attempt does not end the higher ones."
+}
+
+#[cfg(not(feature = "mutations"))]
+impl Flaw {
+    /// Whether this flaw is switched on.
+    #[inline]
+    #[must_use]
+    pub const fn is_active(self) -> bool {
+        false
+    }
+}
+
+#[cfg(feature = "mutations")]
+mod switch {
+    use std::sync::atomic::{AtomicU8, Ordering};
+
+    use super::Flaw;
+
+    const NONE: u8 = u8::MAX;
+    static ACTIVE: AtomicU8 = AtomicU8::new(NONE);
+
+    impl Flaw {
+        /// Whether this flaw is switched on.
+        #[must_use]
+        pub fn is_active(self) -> bool {
+            ACTIVE.load(Ordering::Relaxed) == self as u8
+        }
+
+        /// Switches on one flaw for the whole process, or none.
+        pub fn switch(flaw: Option<Self>) {
+            ACTIVE.store(flaw.map_or(NONE, |it| it as u8), Ordering::SeqCst);
+        }
+    }
+}
