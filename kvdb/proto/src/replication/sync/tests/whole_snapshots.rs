@@ -26,7 +26,9 @@ impl World {
     fn chunks_of_view(&self, n: usize) -> usize {
         let PlainView(store, db) = self.nodes[n].views.values().next().unwrap();
         let view = store.view(db).unwrap();
-        let (state, mut at, mut count) = (view.state().unwrap(), Some(Cursor::START), 0);
+        let state = view.state().unwrap();
+        let mut at = Some(Cursor::START);
+        let mut count = 0;
         while let Some(place) = at {
             at = read_view(&view, &state, &place, self.chunk_bytes)
                 .unwrap()
@@ -287,10 +289,8 @@ fn receiver_follows_a_restarted_transfer() {
                 assert!(world.step());
             }
             // As if the receiver had asked again, which it has not.
-            let (receiver, id) = (
-                world.nodes[1].id,
-                *world.nodes[0].views.keys().next().unwrap(),
-            );
+            let receiver = world.nodes[1].id;
+            let id = *world.nodes[0].views.keys().next().unwrap();
             for frame in [
                 SnapshotFrame::End {
                     id,
@@ -310,7 +310,8 @@ fn receiver_follows_a_restarted_transfer() {
 fn peer_that_cannot_read_linked_values_gets_a_snapshot_instead() {
     use crdt::Signer as _;
     for (features, wants_snapshot) in [(1, true), (65, false)] {
-        let (mut world, db) = (with_old_peers(1), database("d"));
+        let mut world = with_old_peers(1);
+        let db = database("d");
         (0..2).for_each(|n| world.open(n, db));
         world.connect(0, 1);
         for frame in world
