@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use super::driver::Driver;
 use super::messages::exchange;
 use super::state::failed;
-use crate::driver::now;
+use crate::driver::{now, wall_ms};
 use crate::salvage::SalvageFile;
 
 /// The interval between ticks on an active node. It also batches the roster changes that a node forwards.
@@ -38,6 +38,7 @@ struct GroupSummary {
     name: DatabaseName,
     id: DatabaseId,
     is_subscribed: bool,
+    is_due: bool,
 }
 
 impl GroupSummary {
@@ -46,6 +47,7 @@ impl GroupSummary {
             name: group.database().0.clone(),
             id: group.database_id(),
             is_subscribed: group.is_subscribed(),
+            is_due: group.is_due(wall_ms()),
         }
     }
 }
@@ -114,8 +116,10 @@ impl Ticker {
             name,
             id,
             is_subscribed,
+            is_due,
         } in &groups
         {
+            let may_call = may_call || *is_due;
             let is_due = may_call || (*is_subscribed && !self.is_settled(driver, name).await);
             if is_due || !self.jobs.is_empty() {
                 note_activity();

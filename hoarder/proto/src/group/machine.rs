@@ -421,21 +421,29 @@ impl Group {
             .collect()
     }
 
-    /// The nodes that have left according to the roster, but may have returned.
-    fn sought_peers(&self) -> Vec<PeerId> {
-        if !self.is_subscribed() {
-            return Vec::new();
-        }
-        self.search.targets(self.roster(), &self.me)
+    /// The nodes that have left according to the roster, and that this node is now asking whether they have returned.
+    fn sought_peers(&self) -> BTreeSet<PeerId> {
+        self.search.targets().clone()
     }
 
-    /// Ends the search for each node that has compared rosters with this node, and is still away.
-    fn update_search(&mut self) {
-        for peer in self.sought_peers() {
+    /// The search as it should be at this time.
+    fn next_search(&self, now_ms: u64) -> Search {
+        if !self.is_subscribed() {
+            return Search::default();
+        }
+        let mut search = self.search.clone();
+        search.step(self.roster(), &self.me, now_ms);
+        for peer in search.targets().clone() {
             if self.outcome(&peer).is_some_and(|it| *it != Outcome::Behind) {
-                self.search.confirm(peer);
+                search.reached(&peer);
             }
         }
+        search
+    }
+
+    /// Whether [`Self::observe`] is due because time has passed.
+    pub fn is_due(&self, now_ms: u64) -> bool {
+        self.next_search(now_ms) != self.search
     }
 
     pub(super) fn check_writer(&self) -> Result<(), GroupError> {
@@ -555,7 +563,7 @@ impl Group {
         record
             .roster
             .set_presence(&record.id, self.me, host.signer, presence);
-        self.update_search();
+        self.search = self.next_search(host.now_ms);
         if self.record.phase == Phase::Leaving {
             let peers = self.wanted_peers();
             let has_heard = |peer| {
@@ -585,7 +593,7 @@ impl Group {
     /// The next call to a connected peer, if one is due.
     pub fn request(&self, peer: &PeerId) -> Option<RosterCall> {
         let has_left = self.roster().state(peer) == Some(SubscriptionState::Left);
-        if self.record.phase == Phase::Left || (has_left && !self.sought_peers().contains(peer)) {
+        if self.record.phase == Phase::Left || (has_left && !self.search.targets().contains(peer)) {
             return None;
         }
         let exchange = self

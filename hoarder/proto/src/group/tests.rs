@@ -470,6 +470,7 @@ impl World {
             self.run(nodes);
             // A guest is disconnected after a while, and asks again.
             self.connected_at += DAY;
+            self.now += Duration::from_millis(search::ROUND_INTERVAL_MS);
             for &node in nodes {
                 self.with(node, |_, _| ());
             }

@@ -55,7 +55,7 @@ fn writers_that_each_believe_the_other_has_left_converge() {
     assert!(!group.lists(1, 2) && !group.lists(2, 1) && !group.is_equal(1..3));
 
     group.cut(1, 2, false);
-    group.run(60_000);
+    group.run(330_000);
     assert!(group.lists(1, 2) && group.lists(2, 1) && group.is_equal(1..3));
 }
 

@@ -85,17 +85,22 @@ fn returned_nodes_meet_although_each_has_a_new_peer() {
 }
 
 #[test]
-fn search_ends_once_the_absent_node_confirms_it() {
+fn search_is_brief_and_repeats() {
     let mut world = group_of_four();
     for node in [1, 2] {
         world.force_leave(node);
         world.settle(&ALL);
     }
     world.resume(1);
-    world.settle(&[0, 1]);
     assert!(world.wants(1, 2));
-    world.settle(&[1, 2]);
-    assert!(!world.wants(1, 2));
+    world.exchange_all(1, 2);
+    assert!(!world.wants(1, 2), "node 2 has responded");
+    for (seconds, is_wanted) in [(300, true), (15, false), (285, true)] {
+        world.now += Duration::from_secs(seconds);
+        world.connected_at += DAY;
+        world.with(1, |_, _| ());
+        assert_eq!(world.wants(1, 2), is_wanted, "after {seconds} s");
+    }
     world.restart(0);
     assert!(!world.wants(0, 2), "node 0 has never left");
 }
