@@ -86,6 +86,7 @@ impl World {
         if self.healed {
             self.tidy_group(id);
             self.follow_advice(id);
+            self.follow_split_advice(id);
             return;
         }
         for OperationRate {
@@ -133,6 +134,26 @@ impl World {
         let ticket = self.issue_ticket(self.node_of(&issuer)?, Right::Write)?;
         self.redeem(id, &ticket, merge)?;
         self.count("group_reader_promoted");
+        Some(())
+    }
+
+    /// Removes the writer that a reader names as split off, on a writer that it refuses too.
+    pub(super) fn follow_split_advice(&mut self, id: NodeId) -> Option<()> {
+        let group = self.groups.subscribed(id).filter(|it| !it.is_writer())?;
+        let found = self.inspect_group(id, |it| obstacle(it, group.database().0))??;
+        let (_, advice) = found.message.split_once("the group has split")?;
+        let writers = group.roster().writers();
+        let named = *writers.iter().find(|it| advice.contains(&it.to_string()))?;
+        let is_on_this_side = |node: &NodeId| {
+            let group = self.groups.subscribed(*node);
+            group.is_some_and(|it| it.is_writer() && it.is_refused_by(&named))
+        };
+        let mut nodes = writers.iter().filter_map(|it| self.node_of(it));
+        let writer = nodes.find(is_on_this_side)?;
+        self.update_group(writer, |group, host| {
+            group.as_mut()?.restrict(named, Right::Removed, host).ok()
+        })??;
+        self.count("group_split_writer_removed");
         Some(())
     }
 

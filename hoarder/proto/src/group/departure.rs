@@ -15,7 +15,7 @@ use kvdb_proto::internal::GroupRules;
 use kvdb_proto::replication::internal::PeerStates;
 
 use super::revocation::Revoked;
-use super::rollback::undeclared_writers;
+use super::rollback::awaited_writers;
 use super::{Group, Right, SubscriptionState, SubscriptionView, missing, union};
 use crate::Moment;
 use crate::limits::DEFAULT_DEADLINE;
@@ -157,7 +157,7 @@ impl Departure {
 fn may_have_unheard_change(group: &Group, peers: &PeerStates) -> bool {
     let (roster, writers) = (group.roster(), group.other_writers().len());
     let is_unheard =
-        roster.restrictions().next().is_some() && undeclared_writers(group, peers).len() == writers;
+        roster.restrictions().next().is_some() && awaited_writers(group, peers).len() == writers;
     let mut revocations = roster.extension.revocations.all.iter();
     writers > 0
         && (is_unheard

@@ -210,7 +210,11 @@ impl ActiveSubscription<'_> {
             .iter()
             .map(|it| self.label(it))
             .collect();
+        let refusing = writers.iter().find(|it| self.group.is_refused_by(it));
         let waits = |reader: &PeerId| {
+            if let Some(writer) = refusing.filter(|it| awaited.contains(&self.label(it))) {
+                return self.split_advice(reader, writer);
+            }
             format!(
                 "{} cannot tell yet which writes to {name} the group has kept from a node that was removed or made read-only, and will \
                  undo only those that no writer has; it waits for every writer, so start {}, \
@@ -239,6 +243,19 @@ impl ActiveSubscription<'_> {
             )
         };
         Some(Obstacle::blocking(Reason::RefusedWrites, message))
+    }
+
+    /// The advice for a reader that waits for a writer which refuses this node. That writer may have split off for good. But it may
+    /// also have missed an admission, and have accepted the blocks in question, so only a user can decide.
+    fn split_advice(&self, reader: &PeerId, writer: &PeerId) -> String {
+        let name = self.name;
+        format!(
+            "{} cannot tell yet which writes to {name} the group has refused, because the writer {} does not accept this node; let that \
+             writer connect to the other writers. If it refuses them too, the group has split: run `kvdb subscribers {name} --remove {writer}` \
+             on a writer of this side, or subscribe with a ticket from the other",
+            self.label(reader),
+            self.label(writer)
+        )
     }
 
     /// Detects that a restricted writer had itself restricted another node, and that this node has refused that change.

@@ -1,8 +1,8 @@
 //! Decides when a node undoes the blocks that its group has refused.
 //!
-//! **The rule.** A reader waits until every writer has declared its cutoffs, or has refused the reader. It then replaces its copy with the
-//! copy of a writer that has all the reader's accepted blocks. A node with a new write ticket does not wait for absent writers, because it
-//! cannot write meanwhile. If an absent writer has accepted one of the undone blocks, the node gets that block back when the writer returns.
+//! **The rule.** A reader waits until every writer has declared its cutoffs. It then replaces its copy with the copy of a writer that has
+//! all the reader's accepted blocks. A node with a new write ticket does not wait for absent writers, because it cannot write meanwhile. If
+//! an absent writer has accepted one of the undone blocks, the node gets that block back when the writer returns.
 
 use crdt::VersionVector;
 use crdt::mutation::Defect;
@@ -40,15 +40,8 @@ pub(super) enum RollbackState {
     Running,
 }
 
-/// The writers that a reader waits for. A writer that refuses the reader, as after a split, will never send it a declaration.
-pub(super) fn awaited_writers(group: &Group, peers: &PeerStates) -> Vec<PeerId> {
-    let mut writers = undeclared_writers(group, peers);
-    writers.retain(|writer| !group.is_refused_by(writer));
-    writers
-}
-
 /// The other writers that have not declared their cutoffs for the known restrictions, and so may have accepted further blocks.
-pub(super) fn undeclared_writers(group: &Group, peers: &PeerStates) -> Vec<PeerId> {
+pub(super) fn awaited_writers(group: &Group, peers: &PeerStates) -> Vec<PeerId> {
     let heard = |peer| group.roster().declaration(&peer).map(|it| it.heard);
     let has_declared = |peer: &PeerId| match heard(*peer) {
         None => peers.sessions.contains_key(peer) && group.agrees_with(peer),

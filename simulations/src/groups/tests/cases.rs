@@ -60,7 +60,7 @@ fn writers_that_each_believe_the_other_has_left_converge() {
 }
 
 #[test]
-fn reader_undoes_refused_blocks_although_a_writer_has_split_off() {
+fn reader_undoes_refused_blocks_once_the_writer_that_it_names_as_split_off_is_removed() {
     let mut group = GroupWorld::founded(5, &[Right::Write]);
     group.isolate(1, true);
     group.remove(1, 0);
@@ -87,6 +87,12 @@ fn reader_undoes_refused_blocks_although_a_writer_has_split_off() {
     group.cut(1, 2, false);
     group.cut(1, 3, false);
     group.run(60_000);
-    assert!(group.lists(3, 1) && !group.lists(1, 3));
+    assert!(group.lists(3, 1) && !group.lists(1, 3) && !group.is_equal(2..4));
+    let has_followed = (0..60).any(|_| {
+        group.run(1_000);
+        group.0.follow_split_advice(3).is_some()
+    });
+    assert!(has_followed);
+    group.run(30_000);
     assert!(group.is_equal(2..4));
 }

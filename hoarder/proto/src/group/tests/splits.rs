@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn reader_does_not_wait_for_a_writer_that_refuses_it() {
+fn reader_names_a_writer_that_refuses_it_and_waits_until_that_is_removed() {
     let mut world = World::new(0);
     world.admit(0, 1, Right::Write);
     world.settle(&ALL);
@@ -21,5 +21,55 @@ fn reader_does_not_wait_for_a_writer_that_refuses_it() {
 
     world.settle(&[1, 2, 3]);
     assert!(world.group(3).is_refused_by(&world.id(1)));
+    let view = SubscriptionView {
+        group: Some(world.group(3)),
+        copy: Some(&world.copy(3)),
+        peers: &synced_with(&world, 3, 2),
+        is_paused: false,
+    };
+    let advice = obstacle(&view, &"notes".parse().unwrap()).unwrap().message;
+    assert!(
+        advice.contains(&format!("--remove {}", world.id(1))),
+        "{advice}"
+    );
+
+    assert!(world.restrict(2, 1, Right::Removed));
+    world.settle(&[1, 2, 3]);
     assert_eq!(world.nodes[3].merged.get(&block), 0);
+}
+
+/// The state of a node that has compared its blocks with one peer, and is otherwise connected only to node 1.
+fn synced_with(world: &World, node: usize, peer: usize) -> PeerStates {
+    let mut peers = world.sessions(node);
+    peers
+        .connections
+        .retain(|id, _| [1, peer].contains(&world.number(id)));
+    peers
+        .sessions
+        .values_mut()
+        .for_each(|it| it.is_synced = true);
+    peers
+}
+
+#[test]
+fn reader_keeps_a_block_while_the_writer_that_accepted_it_has_missed_its_admission() {
+    let mut world = World::new(0);
+    for node in [1, 2, 4] {
+        world.admit(0, node, Right::Write);
+    }
+    world.settle(&ALL);
+    let block = world.write(4);
+    assert!(world.sync(4, 1) && world.restrict(1, 2, Right::Removed));
+    world.admit(2, 3, Right::Read);
+    world.settle(&[0, 2, 3]);
+    // The block reaches the reader alone.
+    world.nodes[3].merged.raise(block, 1);
+    assert!(world.restrict(0, 4, Right::Removed) && world.restrict(0, 2, Right::Removed));
+    world.settle(&[0, 3]);
+
+    world.settle(&[1, 3]);
+    assert!(world.group(3).is_refused_by(&world.id(1)));
+    assert_eq!(world.nodes[3].merged.get(&block), 1);
+    world.settle(&ALL);
+    assert_eq!(world.nodes[0].merged.get(&block), 1);
 }
