@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::snapshot::Purpose;
-use crdt::{Dot, SnapshotWrite, Store as _, VersionVector, View as _, WriteSet};
+use crdt::{Change, Dot, SnapshotWrite, Store as _, VersionVector, View as _, WriteSet};
 use hoarder_proto::internal::group::{
     Group, Right, Rollback, Roster, SubscriptionState, obstacle, union,
 };
@@ -38,6 +38,8 @@ pub(super) struct Audit {
     /// What each writer has had on disk since it became one.
     kept: BTreeMap<NodeId, VersionVector>,
     losses: Vec<Loss>,
+    /// The blocks with which leaving nodes have removed a duplicate attempt. Every writer that merges both attempts does so itself.
+    duplicate_removals: BTreeSet<Dot>,
     /// For how many ticks each node has wrongly reported that it has caught up.
     false_claims: BTreeMap<NodeId, u32>,
     /// A rollback can complete after a restart.
@@ -165,6 +167,9 @@ impl World {
                 self.fail_group(NOT_LOST, &format!("n{id} replaces its copy unasked"));
             }
         }
+        if self.groups.node(id).departure.is_some() {
+            self.note_duplicate_removals(set);
+        }
         for dot in set.blocks.iter().map(|(_, block)| block.dot()) {
             let audit = &mut self.groups.audit;
             if !audit.written.covers(&dot) {
@@ -186,6 +191,26 @@ impl World {
         if let Some((dot, carriers)) = bans.find(|it| merged.covers(it.0) && !it.1.contains(&id)) {
             let what = format!("n{id} merges {dot}, which only the non-writers {carriers:?} had");
             self.fail_group(RESTRICTED, &what);
+        }
+    }
+
+    /// Finds the new blocks that answer no request, and only delete keys which a request's block from a peer puts in the same commit.
+    fn note_duplicate_removals(&mut self, set: &WriteSet) {
+        let audit = &mut self.groups.audit;
+        let blocks = || set.blocks.iter().map(|(_, block)| block);
+        let received: BTreeSet<_> = blocks()
+            .filter(|block| audit.written.covers(&block.dot()) && !block.answers().is_empty())
+            .flat_map(crdt::Block::ops)
+            .filter(|op| op.change != Change::Tombstone)
+            .map(|op| &op.key)
+            .collect();
+        for block in blocks().filter(|it| !audit.written.covers(&it.dot())) {
+            let mut ops = block.ops().iter();
+            if block.answers().is_empty()
+                && ops.all(|op| op.change == Change::Tombstone && received.contains(&op.key))
+            {
+                audit.duplicate_removals.insert(block.dot());
+            }
         }
     }
 
@@ -284,6 +309,11 @@ impl World {
         };
         for other in (0..self.nodes.len()).filter(|it| *it != id && counts(*it)) {
             elsewhere.merge(&self.shared_blocks(other));
+        }
+        for dot in &self.groups.audit.duplicate_removals {
+            if elsewhere.get(&dot.replica) + 1 == dot.seq {
+                elsewhere.raise(dot.replica, dot.seq);
+            }
         }
         if let Some(dot) = copy.first_beyond(&elsewhere) {
             let what = format!("n{id} unsubscribes with the last copy of {dot}");
