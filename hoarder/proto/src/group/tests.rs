@@ -470,12 +470,20 @@ impl World {
             self.run(nodes);
             // A guest is disconnected after a while, and asks again.
             self.connected_at += DAY;
-            self.now += Duration::from_millis(search::ROUND_INTERVAL_MS);
             for &node in nodes {
                 self.with(node, |_, _| ());
             }
         }
         self.run(nodes);
+    }
+
+    /// Lets every node begin its next search for the nodes that have left.
+    fn search_again(&mut self) {
+        self.now += Duration::from_millis(search::ROUND_INTERVAL_MS);
+        self.connected_at += DAY;
+        for node in ALL {
+            self.with(node, |_, _| ());
+        }
     }
 
     fn describe(&self) -> String {
@@ -552,6 +560,8 @@ fn subscribers_converge_whatever_they_heard_first() {
     for seed in 0..seeds {
         let (mut world, mut tickets) = (World::new(seed), Vec::new());
         (0..150).for_each(|_| world.step(&mut tickets));
+        world.settle(&ALL);
+        world.search_again();
         world.settle(&ALL);
         let writers = world.writers();
         for &writer in &writers {

@@ -80,6 +80,7 @@ fn returned_nodes_meet_although_each_has_a_new_peer() {
     world.settle(&[1, 4]);
     world.settle(&[2, 5]);
     let block = world.write(4);
+    world.search_again();
     world.settle(&[1, 2, 4, 5]);
     assert_eq!(world.nodes[5].merged.get(&block), 1);
 }
