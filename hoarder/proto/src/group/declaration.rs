@@ -37,6 +37,26 @@ impl LocalCopy {
             .collect()
     }
 
+    /// The blocks of a peer that count. Only a node that has a writer id's blocks knows their author. So if this copy has none, and the
+    /// peer declares no cutoff for that id, they all count: another node's cutoff may date from before their author's admission.
+    pub(super) fn counted_at(
+        &self,
+        peer: &PeerId,
+        blocks: &VersionVector,
+        roster: &Roster,
+    ) -> VersionVector {
+        let mut counted = self.counted(blocks, &block_rules(roster));
+        let Some(declared) = roster.declaration(peer) else {
+            return counted;
+        };
+        for (id, seq) in blocks.iter() {
+            if !self.authors.contains_key(&id) && !declared.cutoffs.contains_key(&id) {
+                counted.raise(id, seq);
+            }
+        }
+        counted
+    }
+
     /// The blocks of this copy that count by the roster, or that a writer has acknowledged. A writer of release 0.6.0 declares no cutoffs,
     /// so its last acknowledgement is used instead.
     pub(super) fn accepted(&self, roster: &Roster, peers: &PeerStates) -> VersionVector {

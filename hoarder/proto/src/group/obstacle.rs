@@ -146,8 +146,13 @@ impl ActiveSubscription<'_> {
         let (reader, receiver) = match view.stranded_peer() {
             Some(receiver) => (me, receiver),
             None => {
-                let (reader, _) = sessions
-                    .find(|(_, it)| !available.dominates(&self.copy.counted(&it.merged, &rules)))?;
+                let (reader, _) = sessions.find(|(peer, it)| {
+                    !available.dominates(&self.copy.counted_at(
+                        peer,
+                        &it.merged,
+                        self.group.roster(),
+                    ))
+                })?;
                 (*reader, me)
             }
         };

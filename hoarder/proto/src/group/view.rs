@@ -114,12 +114,12 @@ impl SubscriptionView<'_> {
         let Some(copy) = self.copy else {
             return Vec::new();
         };
-        let rules = self.group.map(|it| block_rules(it.roster()));
-        let has_more = |peer, theirs: &VersionVector| match &rules {
-            Some(rules) if !rules.writers.contains(peer) => {
-                !copy.merged.dominates(&copy.counted(theirs, rules))
-            }
-            _ => !copy.merged.dominates(theirs),
+        let has_more = |peer, theirs: &VersionVector| match self.group.map(Group::roster) {
+            _ if copy.merged.dominates(theirs) => false,
+            Some(roster) if !roster.writers().contains(peer) => !copy
+                .merged
+                .dominates(&copy.counted_at(peer, theirs, roster)),
+            _ => true,
         };
         let ahead = self
             .peers

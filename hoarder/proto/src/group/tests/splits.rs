@@ -73,3 +73,24 @@ fn reader_keeps_a_block_while_the_writer_that_accepted_it_has_missed_its_admissi
     world.settle(&ALL);
     assert_eq!(world.nodes[0].merged.get(&block), 1);
 }
+
+#[test]
+fn writer_awaits_a_readers_block_although_its_author_had_set_it_aside() {
+    let mut world = World::new(0);
+    world.admit(0, 1, Right::Read);
+    let block = world.write(2);
+    world.admit(0, 2, Right::Write);
+    world.settle(&[0, 2]);
+    assert!(world.group(2).is_writer() && world.nodes[2].merged.is_empty());
+    world.settle(&ALL);
+    world.nodes[1].merged.raise(block, 1);
+    world.with(1, |_, _| ());
+    world.exchange_all(0, 1);
+    let view = SubscriptionView {
+        group: Some(world.group(0)),
+        copy: Some(&world.copy(0)),
+        peers: &world.sessions(0),
+        is_paused: false,
+    };
+    assert_eq!(view.lacked_from(), [world.id(1)]);
+}
