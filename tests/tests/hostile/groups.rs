@@ -37,11 +37,25 @@ fn forgeries(shared: &SharedArena, peer: &GroupPeer) -> Vec<RawRoster> {
     rosters
 }
 
-/// The victim's whole roster, as a subscriber gets it.
-async fn roster_of_victim(subscriber: &GroupPeer) -> Response {
-    let response = subscriber.compare().await.unwrap();
-    assert!(matches!(response, Response::Roster(_)), "{response:?}");
-    response
+/// The victim's roster, as a subscriber gets it.
+async fn roster_of_victim(subscriber: &GroupPeer) -> String {
+    without_addresses(&subscriber.compare().await.unwrap())
+}
+
+/// Describes a roster. Honest nodes announce new addresses whenever they gain a relay, so a presence gives only its state and name.
+fn without_addresses(response: &Response) -> String {
+    let Response::Roster(roster) = response else {
+        panic!("not a roster: {response:?}");
+    };
+    let whole = format!("{roster:?}");
+    let (changes, rest) = whole.split_once("presences: ").unwrap();
+    let (_, extension) = rest.split_once("extension: ").unwrap();
+    let mut presences = Vec::new();
+    for peer in roster.rights().keys() {
+        let presence = roster.presence(peer).unwrap();
+        presences.push((presence.state, &presence.name));
+    }
+    format!("{changes}{presences:?}, {extension}")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -129,7 +143,7 @@ async fn reader_changes_nothing_by_requests_or_responses() {
     shared.arena.withstand("a reader", 64, async {
         let forgeries = forgeries(&shared, &reader);
         for roster in &forgeries {
-            assert_eq!(reader.merge(roster).await, before);
+            assert_eq!(without_addresses(&reader.merge(roster).await), before);
         }
         let mut responses: Vec<_> = forgeries.iter().map(RawRoster::response).collect();
         let mut difference = Writer::default();
