@@ -372,9 +372,22 @@ impl World {
         for other in (0..self.nodes.len()).filter(|it| *it != id) {
             elsewhere.merge(&self.shared_blocks(other));
         }
+        elsewhere.merge(&self.blocks_of_failed_writers(id)?);
         let dot = counted.first_beyond(&elsewhere)?;
         self.fail_group(NOT_LOST, &format!("n{id} undoes the last copy of {dot}"));
         Some(())
+    }
+
+    /// The blocks that writers had reported to a node before they failed, on streams that still look open to it. The node cannot know
+    /// that they have lost some of them, and no confirmation has counted its own copy.
+    fn blocks_of_failed_writers(&self, id: NodeId) -> Option<VersionVector> {
+        let has_failed =
+            |other| self.right_at(id, other) == Some(Right::Write) && !self.has_stream(other, id);
+        self.inspect_group(id, |view| {
+            let sessions = view.peers.sessions.iter();
+            let failed = sessions.filter(|(peer, _)| self.node_of(peer).is_some_and(has_failed));
+            union(failed.map(|(_, session)| &session.merged))
+        })
     }
 
     /// Whether a node has a sync stream with another. After its power loss, the other end of the old stream looks open until a timeout.
