@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::snapshot::Purpose;
-use crdt::{Change, Dot, SnapshotWrite, Store as _, VersionVector, View as _, WriteSet};
+use crdt::{Change, Dot, RequestId, SnapshotWrite, Store as _, VersionVector, View as _, WriteSet};
 use hoarder_proto::internal::group::{
     Group, Right, Rollback, Roster, SubscriptionState, obstacle, union,
 };
@@ -38,6 +38,8 @@ pub(super) struct Audit {
     /// What each writer has had on disk since it became one.
     kept: BTreeMap<NodeId, VersionVector>,
     losses: Vec<Loss>,
+    /// The blocks that answer each request.
+    attempts: BTreeMap<RequestId, BTreeSet<Dot>>,
     /// The blocks with which leaving nodes have removed a duplicate attempt. Every writer that merges both attempts does so itself.
     duplicate_removals: BTreeSet<Dot>,
     /// For how many ticks each node has wrongly reported that it has caught up.
@@ -167,6 +169,12 @@ impl World {
                 self.fail_group(NOT_LOST, &format!("n{id} replaces its copy unasked"));
             }
         }
+        for (_, block) in &set.blocks {
+            for answer in block.answers() {
+                let attempts = self.groups.audit.attempts.entry(answer.request);
+                attempts.or_default().insert(block.dot());
+            }
+        }
         if self.groups.node(id).departure.is_some() {
             self.note_duplicate_removals(set);
         }
@@ -194,12 +202,17 @@ impl World {
         }
     }
 
-    /// Finds the new blocks that answer no request, and only delete keys which a request's block from a peer puts in the same commit.
+    /// Finds the new blocks that answer no request, and only delete keys which a peer's attempt of a repeated request puts in the same commit.
     fn note_duplicate_removals(&mut self, set: &WriteSet) {
         let audit = &mut self.groups.audit;
         let blocks = || set.blocks.iter().map(|(_, block)| block);
+        let is_repeated = |answer: &crdt::Answer| {
+            let attempts = audit.attempts.get(&answer.request);
+            attempts.is_some_and(|dots| dots.len() > 1)
+        };
         let received: BTreeSet<_> = blocks()
-            .filter(|block| audit.written.covers(&block.dot()) && !block.answers().is_empty())
+            .filter(|block| audit.written.covers(&block.dot()))
+            .filter(|block| block.answers().iter().any(is_repeated))
             .flat_map(crdt::Block::ops)
             .filter(|op| op.change != Change::Tombstone)
             .map(|op| &op.key)
