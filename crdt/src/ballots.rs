@@ -90,7 +90,8 @@ type Records = SmallVec<[Record; 2]>;
 /// Reads the ballot records, and counts the rebase manifests, which are stored in the same row.
 fn read_records<V: View>(view: &V) -> Result<(Records, usize), V::Error> {
     let key = Key::ballots();
-    let (mut records, mut manifests) = (Records::new(), 0);
+    let mut records = Records::new();
+    let mut manifests = 0;
     for sibling in view.row(&key)?.siblings() {
         if Manifest::is_stored_in(sibling) {
             manifests += 1;
@@ -338,7 +339,8 @@ impl Ballots {
         let writes = writes.chain([settle]).collect();
         let mut turn = replica.begin();
         handle_writes(&mut replica, writes, env, view, &mut turn)?;
-        let (mut blocks, mut results) = (Vec::new(), Vec::new());
+        let mut blocks = Vec::new();
+        let mut results = Vec::new();
         for effect in turn.effects {
             match effect {
                 Effect::Sealed { block, .. } => blocks.push(block),

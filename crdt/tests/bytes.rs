@@ -190,10 +190,8 @@ fn vectors() -> Vec<(String, bool, Signed)> {
         else {
             panic!("{line}")
         };
-        let (public_key, signature) = (
-            hex(key).try_into().unwrap(),
-            hex(signature).try_into().unwrap(),
-        );
+        let public_key = hex(key).try_into().unwrap();
+        let signature = hex(signature).try_into().unwrap();
         vectors.push((
             name.to_owned(),
             verdict == "good",

@@ -84,7 +84,8 @@ fn current(node: &mut Node, ops: Vec<LocalOp>) -> Option<Dot> {
 
 /// A node with two concurrent values at `/k`: the winner's dot and the other one.
 fn with_two_siblings() -> (Node, Dot, Dot) {
-    let (mut node, mut other) = (Node::new(1), Node::new(2));
+    let mut node = Node::new(1);
+    let mut other = Node::new(2);
     let lost = node.put("/k", "earlier");
     other.now.0 += 10;
     let won = other.put("/k", "later");
@@ -149,7 +150,8 @@ fn if_match_compares_the_winner_as_get_sees_it() {
         "nothing is there"
     );
     // Once the winner has expired, the next one is what get sees.
-    let (mut node, mut other) = (Node::new(1), Node::new(2));
+    let mut node = Node::new(1);
+    let mut other = Node::new(2);
     let stays = node.put("/k", "stays");
     other.now.0 += 10;
     let now = other.now.0;
@@ -236,7 +238,8 @@ fn conditions_in_a_group_see_what_stands_before_them_under_its_dot() {
         put("/k", "3"),
         if_match(put("/k", "4"), dot),
     ]));
-    let (second, third) = (outcomes(&effects)[&1].dot, outcomes(&effects)[&2].dot);
+    let second = outcomes(&effects)[&1].dot;
+    let third = outcomes(&effects)[&2].dot;
     assert!(second != third && node.get("/k").unwrap() == "3");
     assert!(
         matches!(refusals(&effects).as_slice(), [(3, WriteRefusal::Condition { current, .. })] if *current == third)
@@ -385,7 +388,8 @@ fn dots_named_as_seen_at_the_limit_and_above() {
 
 #[test]
 fn values_written_here_stand_beside_each_other_up_to_a_limit() {
-    let (mut node, mut other) = (Node::new(1), Node::new(2));
+    let mut node = Node::new(1);
+    let mut other = Node::new(2);
     let beside = || vec![seen(put("/k", "x"), &[])];
     let first = node.put("/k", "first");
     for _ in 1..MAX_WRITER_SIBLINGS {
@@ -505,7 +509,8 @@ impl Ask {
 #[test]
 fn a_group_decides_as_its_writes_would_one_by_one() {
     fn law(asks: Vec<Ask>) {
-        let (mut grouped, mut single) = (Node::new(1), Node::new(1));
+        let mut grouped = Node::new(1);
+        let mut single = Node::new(1);
         let mut dots = [None; 3];
         for (key, dot) in dots.iter_mut().enumerate().take(2) {
             *dot = Some(grouped.put(&format!("/{key}"), "before"));
@@ -562,7 +567,8 @@ fn a_refused_attempt_stays_refused_at_every_node() {
         let effects = node.group(vec![(Some(crdt::RequestId([id; 16])), ops)]);
         !crate::world::outcomes(&effects).is_empty()
     };
-    let (mut one, mut two) = (Node::new(1), Node::new(2));
+    let mut one = Node::new(1);
+    let mut two = Node::new(2);
     one.put("/lock", "owner");
     assert!(!attempt(&mut one, 7, crdt::Condition::IfAbsent));
     one.delete("/lock");
@@ -585,7 +591,10 @@ fn a_refused_attempt_stays_refused_at_every_node() {
 #[test]
 fn a_write_that_names_a_value_also_replaces_its_equals() {
     for value in ["short", "long enough to be stored apart from its row"] {
-        let (mut a, mut b, mut c, mut d) = (Node::new(1), Node::new(2), Node::new(3), Node::new(4));
+        let mut a = Node::new(1);
+        let mut b = Node::new(2);
+        let mut c = Node::new(3);
+        let mut d = Node::new(4);
         let read = a.put("/k", value);
         b.put("/k", value);
         let other = c.put("/k", value.to_uppercase());

@@ -327,7 +327,8 @@ fn bytes_of_a_batch_at_the_limit_and_above() {
         vec![(None, ops)]
     };
     // The bound is an upper one: find where it lies. Everything up to it must make a valid block.
-    let (mut fits, mut over) = (0, MAX_VALUE_BYTES);
+    let mut fits = 0;
+    let mut over = MAX_VALUE_BYTES;
     while over - fits > 1 {
         let middle = usize::midpoint(fits, over);
         if outcomes(&node.group(batch(middle))).is_empty() {
@@ -606,7 +607,8 @@ fn the_same_id_is_another_request_after_a_while_or_for_who_knew_of_the_first() {
 #[test]
 fn a_write_without_a_request_does_not_go_with_one_that_was_asked_twice() {
     let request = RequestId([7; 16]);
-    let (mut silent, mut other) = (Node::new(1), Node::new(2));
+    let mut silent = Node::new(1);
+    let mut other = Node::new(2);
     silent.group(vec![
         (Some(request), vec![put("/k", "1")]),
         (None, vec![put("/k", "2")]),
@@ -644,7 +646,8 @@ fn a_retry_within_one_turn_is_answered_with_the_first_dot() {
 #[test]
 fn a_block_answers_its_requests_by_op_index() {
     let mut node = Node::new(1);
-    let (one, two) = (RequestId([9; 16]), RequestId([3; 16]));
+    let one = RequestId([9; 16]);
+    let two = RequestId([3; 16]);
     let writes = vec![
         (Some(one), vec![put("/c", "1"), put("/a", "1")]),
         (None, vec![put("/bb", "1")]),

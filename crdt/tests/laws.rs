@@ -365,7 +365,8 @@ fn twins(history: &[(u8, Event)], rng: &mut Rng) -> (Node, Node, Vec<Block>) {
         .collect();
     rng.shuffle(&mut all);
     let later = all.split_off(all.len() / 2);
-    let (mut one, mut two) = (Node::new(100), Node::new(100));
+    let mut one = Node::new(100);
+    let mut two = Node::new(100);
     one.deliver(all.clone(), 1);
     two.deliver(all, 1);
     (one, two, later)

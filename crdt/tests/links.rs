@@ -96,7 +96,8 @@ fn digest_does_not_depend_on_which_values_are_linked() {
         blocks: vec![block.clone()],
         source: Source(1),
     };
-    let (view, mut turn) = (store.view(&DATABASE).unwrap(), replica.begin());
+    let view = store.view(&DATABASE).unwrap();
+    let mut turn = replica.begin();
     replica.handle(input, env, &view, &mut turn).unwrap();
     assert_eq!(replica.meta().digest, Reference::fold([&block]).digest);
 }

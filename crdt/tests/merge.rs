@@ -88,10 +88,8 @@ fn chain(author: Author, len: u64) -> Vec<Block> {
 
 #[test]
 fn two_blocks_with_one_name_are_a_disagreement_and_the_first_stays() {
-    let (first, second) = (
-        block(author(9, 1), 1, vec![], "/k", "1"),
-        block(author(9, 1), 1, vec![], "/k", "2"),
-    );
+    let first = block(author(9, 1), 1, vec![], "/k", "1");
+    let second = block(author(9, 1), 1, vec![], "/k", "2");
     let expected = Effect::Disagreement {
         dot: first.dot(),
         kept: first.hash(),
@@ -163,10 +161,8 @@ fn a_parent_with_another_address_is_a_disagreement_and_the_block_merges() {
 
 #[test]
 fn d21_what_cannot_be_merged_is_listed_with_the_reason_bounded_and_forgotten_on_request() {
-    let (first, second) = (
-        block(author(9, 1), 1, vec![], "/k", "1"),
-        block(author(9, 1), 1, vec![], "/k", "2"),
-    );
+    let first = block(author(9, 1), 1, vec![], "/k", "1");
+    let second = block(author(9, 1), 1, vec![], "/k", "2");
     let forged = Parent {
         dot: first.dot(),
         hash: BlockHash([7; 32]),
@@ -195,28 +191,26 @@ fn d21_what_cannot_be_merged_is_listed_with_the_reason_bounded_and_forgotten_on_
         seq: 1,
         ..orphan.dot()
     };
-    let (waits, conflicts) = (
+    let waits = (
+        orphan.hash(),
+        QuarantineReason::Waits {
+            missing,
+            bytes: orphan.bytes().len(),
+        },
+    );
+    let conflicts = [
         (
-            orphan.hash(),
-            QuarantineReason::Waits {
-                missing,
-                bytes: orphan.bytes().len(),
+            second.hash(),
+            QuarantineReason::SecondOfItsName { kept: first.hash() },
+        ),
+        (
+            forged.hash,
+            QuarantineReason::LinkDiffers {
+                kept: first.hash(),
+                by: child.hash(),
             },
         ),
-        [
-            (
-                second.hash(),
-                QuarantineReason::SecondOfItsName { kept: first.hash() },
-            ),
-            (
-                forged.hash,
-                QuarantineReason::LinkDiffers {
-                    kept: first.hash(),
-                    by: child.hash(),
-                },
-            ),
-        ],
-    );
+    ];
     assert_eq!(
         listed(&node),
         conflicts.into_iter().chain([waits]).collect()
@@ -277,7 +271,8 @@ fn the_same_block_again_is_a_duplicate() {
 
 /// A node copied with its memory: both copies write under one replica id.
 fn copied() -> (Node, Vec<Block>) {
-    let (mut node, mut copy) = (Node::new(1), Node::new(1));
+    let mut node = Node::new(1);
+    let mut copy = Node::new(1);
     node.put("/k", "mine");
     copy.put("/k", "mine");
     assert_eq!(node.blocks(), copy.blocks(), "until now they are one");
@@ -679,7 +674,8 @@ fn a_writer_that_never_names_its_own_values_has_no_more_of_them_than_it_may_keep
             }
         },
     ];
-    let (mut node, mut late) = (Node::new(1), Node::new(2));
+    let mut node = Node::new(1);
+    let mut late = Node::new(2);
     let mut all = Vec::new();
     for (number, keeps) in (3..).zip(keeps) {
         for seq in 1..=200 {

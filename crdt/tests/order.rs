@@ -66,7 +66,8 @@ fn run(replica: &mut Replica, node: &Node, write: Write, nonce: u64) -> Step {
         signer: &FakeSigner([100; 32]),
         random: &mut || nonce,
     };
-    let (view, mut turn) = (node.store.view(&database()).unwrap(), replica.begin());
+    let view = node.store.view(&database()).unwrap();
+    let mut turn = replica.begin();
     let writes = vec![QueuedWrite {
         token: Token(0),
         write,
@@ -191,7 +192,8 @@ impl Fleet {
     }
 
     fn commit(&mut self, at: usize, write: Write) -> Vec<Effect> {
-        let (node, nonce) = (&mut self.nodes[at], self.random.next());
+        let node = &mut self.nodes[at];
+        let nonce = self.random.next();
         let unused = resumed(node);
         let mut replica = std::mem::replace(&mut node.replica, unused);
         let step = run(&mut replica, node, write, nonce);
@@ -206,7 +208,8 @@ impl Fleet {
     }
 
     fn propose_all(&mut self, at: usize, request: u8, ops: Vec<WriteOp>) -> Vec<Effect> {
-        let (node, nonce) = (&self.nodes[at], self.random.next());
+        let node = &self.nodes[at];
+        let nonce = self.random.next();
         let mut write = batch(request, ops, Origin::Proposal(node.now));
         write.order = self.order;
         let step = run(&mut resumed(node), node, write, nonce);
@@ -309,8 +312,10 @@ impl Fleet {
         self.begin(client, None);
         let at = self.check();
         self.pull(at, self.decider);
-        (self.decider, self.is_deciding) = (at, true);
-        let (value, expiry) = (client.request, self.expiry());
+        self.decider = at;
+        self.is_deciding = true;
+        let value = client.request;
+        let expiry = self.expiry();
         let (op, leaves) = match self.random.below(6) {
             0 => (delete(), None),
             1 => (if_match(delete(), version), None),
@@ -436,7 +441,9 @@ fn check(kinds: &[(Kind, u8)], retries: bool) {
 
 #[test]
 fn overlapping_puts_and_agreed_writes_are_linearizable() {
-    let (put, read, update) = (Kind::Put, Kind::Read, Kind::Update);
+    let put = Kind::Put;
+    let read = Kind::Read;
+    let update = Kind::Update;
     check(
         &[(put, 2), (put, 1), (put, 1), (read, 3), (update, 3)],
         false,
@@ -517,7 +524,8 @@ fn an_agreed_batch_of_plain_puts_outranks_an_older_stranded_put() {
 
 #[test]
 fn a_put_over_an_imported_value_from_the_future_keeps_its_place() {
-    let (mut fleet, mut imported) = (Fleet::new(1), Node::new(9));
+    let mut fleet = Fleet::new(1);
+    let mut imported = Node::new(9);
     imported.now = WallTime(START + 24 * HOUR);
     imported.put(KEY, "imported");
     fleet.nodes[0].pull(&imported);
@@ -542,7 +550,8 @@ fn a_put_with_seen_changes_only_its_own_place_in_the_order() {
         seen: Some(Vec::new()),
         ..put(value, u64::MAX)
     };
-    let (mut fleet, checked) = (Fleet::new(1), Origin::Checked(WallTime(START)));
+    let mut fleet = Fleet::new(1);
+    let checked = Origin::Checked(WallTime(START));
     let mut first = write(1, put(1, u64::MAX), checked);
     first.ops.push(WriteOp {
         seen: None,

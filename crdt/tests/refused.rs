@@ -916,7 +916,8 @@ fn shown(error: &BlockError) -> String {
 fn r06_every_forbidden_form_is_refused_with_its_own_error() {
     Block::verify(Form::rich().bytes(), &mut Zip215(rand::rng()))
         .expect("the block that all cases are made from is valid");
-    let (mut names, mut kept) = (BTreeSet::new(), String::new());
+    let mut names = BTreeSet::new();
+    let mut kept = String::new();
     for Case { name, bytes, error } in cases() {
         assert!(names.insert(name.clone()), "two cases are called {name}");
         let found = Block::verify(bytes.clone(), &mut Zip215(rand::rng())).expect_err(&name);

@@ -53,7 +53,8 @@ impl History<'_> {
     fn share_ops(&self, plan: &Plan, chain: &mut [Block], holder: u8) {
         for at in 0..chain.len() {
             let block = &chain[at];
-            let (mut answers, mut parents) = (block.answers().to_vec(), block.parents().to_vec());
+            let mut answers = block.answers().to_vec();
+            let mut parents = block.parents().to_vec();
             for (last, others) in plan
                 .iter()
                 .flat_map(|it| self.runs(it))
@@ -269,7 +270,8 @@ impl<'a> Check<'a> {
     }
 
     fn has_one_copy_of_each(&self, node: &Node) {
-        let (row, view) = (node.row(KEY), node.store.view(&database()).unwrap());
+        let row = node.row(KEY);
+        let view = node.store.view(&database()).unwrap();
         for (request, _) in (0..).zip(self.history.kinds) {
             let top = self.copies(request).max_by_key(|it| (it.stamp(), it.dot()));
             let record = view.request(&id(request)).unwrap();

@@ -136,14 +136,16 @@ pub fn sync(node: &mut Node, other: &Node) {
 /// Joins a snapshot as the engine does, removing the surplus copies of requests.
 pub fn sync_requests(node: &mut Node, other: &Node) {
     stage_all(node, &transfer(&other.store, 4_096));
-    let (mut under_way, before) = (join(node).unwrap(), node.vv());
+    let mut under_way = join(node).unwrap();
+    let before = node.vv();
     while !piece(node, &mut under_way).unwrap() {}
     let mut env = Env {
         now: node.now,
         signer: &FakeSigner([200; 32]),
         random: &mut || 1,
     };
-    let (view, mut turn) = (node.store.view(&database()).unwrap(), node.replica.begin());
+    let view = node.store.view(&database()).unwrap();
+    let mut turn = node.replica.begin();
     let theirs = under_way.into_duplicates(&before);
     node.replica
         .remove_duplicates(&theirs, &mut env, &view, &mut turn)
@@ -289,7 +291,8 @@ fn a_snapshot_joined_beside_writes_gives_the_state_of_both_merged_sets() {
         let before = world.rng.below(60);
         world.activity(before);
         for _ in 0..3 {
-            let (from, to) = (world.rng.below(3), world.rng.below(3));
+            let from = world.rng.below(3);
+            let to = world.rng.below(3);
             let max_bytes = [1, 200, 5_000, 1 << 20][world.rng.below(4)];
             let transfer = transfer(&world.nodes[from].store, max_bytes);
             let meanwhile = world.rng.below(20);
@@ -353,7 +356,8 @@ fn blocks_that_waited_for_what_a_snapshot_brings_merge_after_it() {
 
 #[test]
 fn d08_a_key_deleted_while_a_node_was_away_is_gone_after_its_snapshot() {
-    let (mut one, mut away) = (Node::new(1), Node::new(2));
+    let mut one = Node::new(1);
+    let mut away = Node::new(2);
     for at in ["/stays", "/goes", "/big"] {
         one.put(at, vec![1; 600]);
     }
@@ -384,7 +388,8 @@ fn d08_a_key_deleted_while_a_node_was_away_is_gone_after_its_snapshot() {
 
 #[test]
 fn a_join_whose_history_was_dropped_meanwhile_starts_anew() {
-    let (mut one, mut two) = (Node::new(1), Node::new(2));
+    let mut one = Node::new(1);
+    let mut two = Node::new(2);
     one.put("/a", "1");
     stage_all(&mut two, &transfer(&one.store, 1 << 20));
     let mut under_way = join(&two).unwrap();
@@ -402,7 +407,8 @@ fn a_join_whose_history_was_dropped_meanwhile_starts_anew() {
 
 #[test]
 fn requests_answered_elsewhere_come_along() {
-    let (mut one, mut two) = (Node::new(1), Node::new(2));
+    let mut one = Node::new(1);
+    let mut two = Node::new(2);
     let request = RequestId([9; 16]);
     one.group(vec![(Some(request), vec![put("/a", "1")])]);
     stage_all(&mut two, &transfer(&one.store, 1 << 20));
@@ -420,7 +426,8 @@ fn requests_answered_elsewhere_come_along() {
 
 #[test]
 fn many_outcomes_of_requests_come_in_many_pieces() {
-    let (mut one, mut two) = (Node::new(1), Node::new(2));
+    let mut one = Node::new(1);
+    let mut two = Node::new(2);
     for n in 0..100 {
         one.group(vec![(Some(RequestId([n; 16])), vec![put("/a", vec![n])])]);
     }
@@ -440,7 +447,8 @@ fn many_outcomes_of_requests_come_in_many_pieces() {
 #[test]
 fn own_blocks_that_only_a_snapshot_knows_of_cost_the_own_name() {
     // Two processes on two copies of one disk, with one name, that have not heard of each other.
-    let (mut one, mut copy) = (Node::new(1), Node::new(1));
+    let mut one = Node::new(1);
+    let mut copy = Node::new(1);
     assert_eq!(one.put("/a", "1"), copy.put("/a", "1"));
     let later = one.put("/a", "2");
     stage_all(&mut copy, &transfer(&one.store, 1 << 20));
@@ -570,7 +578,8 @@ fn a_snapshot_has_so_many_writers_and_heads_and_not_one_more() {
     one.put("/k", "v");
     let head = transfer(&one.store, 1 << 20).head;
     let begin = |head: SnapshotHead| SnapshotJoin::new(database(), head.encode(), 0).map(drop);
-    let (most, more) = (MAX_SNAPSHOT_REPLICAS, MAX_SNAPSHOT_REPLICAS + 1);
+    let most = MAX_SNAPSHOT_REPLICAS;
+    let more = MAX_SNAPSHOT_REPLICAS + 1;
     assert_eq!(
         begin(SnapshotHead {
             replicas: most,

@@ -76,7 +76,8 @@ fn concurrent_touch_neither_revives_a_value_nor_beats_a_newer_one() {
         (delete("/k"), vec![]),
         (put_until("/k", "new", FAR + 1), vec![Some(FAR + 1)]),
     ] {
-        let (mut one, mut other) = (Node::new(1), Node::new(2));
+        let mut one = Node::new(1);
+        let mut other = Node::new(2);
         one.batch(vec![put_until("/k", "old", FAR)]);
         other.pull(&one);
         one.batch(vec![op]);
@@ -94,9 +95,11 @@ fn concurrent_touch_neither_revives_a_value_nor_beats_a_newer_one() {
 #[test]
 fn touches_converge_through_blocks_and_snapshots() {
     for seed in 0..100 {
-        let (mut random, mut nodes) = (Rng(seed), [1, 2, 3].map(Node::new));
+        let mut random = Rng(seed);
+        let mut nodes = [1, 2, 3].map(Node::new);
         for _ in 0..30 {
-            let (at, until) = (random.below(3), [0, FAR, FAR + 1, FAR + 2][random.below(4)]);
+            let at = random.below(3);
+            let until = [0, FAR, FAR + 1, FAR + 2][random.below(4)];
             let [node, other] = nodes
                 .get_disjoint_mut([at, (at + 1 + random.below(2)) % 3])
                 .unwrap();
@@ -150,7 +153,8 @@ fn attempt_of_a_delete_that_finds_nothing_removes_no_later_put() {
 
 #[test]
 fn batch_that_touches_too_many_bytes_is_refused() {
-    let (mut node, value) = (Node::new(1), bytes::Bytes::from(vec![7; 1 << 20]));
+    let mut node = Node::new(1);
+    let value = bytes::Bytes::from(vec![7; 1 << 20]);
     let keys: Vec<String> = (0..64).map(|n| format!("/{n}")).collect();
     for at in &keys {
         node.put(at, value.clone());
@@ -211,7 +215,8 @@ fn update(node: &mut Node, number: u8) {
         signer: &crdt::testing::FakeSigner([number; 32]),
         random: &mut || 7,
     };
-    let (mut turn, view) = (node.replica.begin(), node.store.view(&database()).unwrap());
+    let mut turn = node.replica.begin();
+    let view = node.store.view(&database()).unwrap();
     handle_writes(&mut node.replica, writes, &mut env, &view, &mut turn).unwrap();
     let step = node.replica.finish(turn);
     Step::commit_all(vec![step], &mut node.store, Durability::Buffered).unwrap();
@@ -235,7 +240,8 @@ fn renewal_survives_the_touches_and_updates_that_had_not_seen_it() {
                 _ => drop(replica.batch(vec![touch("/k", FAR - 2_000 + step * 1_000)])),
             }
         }
-        let (online, offline) = (holder.blocks(), replica.blocks());
+        let online = holder.blocks();
+        let offline = replica.blocks();
         for node in [&mut holder, &mut replica, &mut lagging] {
             for block in offline.iter().chain(&online) {
                 node.deliver(vec![block.clone()], 1);
@@ -254,7 +260,8 @@ fn renewal_survives_the_touches_and_updates_that_had_not_seen_it() {
 #[test]
 fn update_inherits_no_touch_of_an_earlier_value_and_none_that_is_shorter() {
     for own in [put_until("/k", "other", FAR), touch("/k", FAR + 9_000)] {
-        let (mut one, mut other) = (Node::new(1), Node::new(2));
+        let mut one = Node::new(1);
+        let mut other = Node::new(2);
         one.batch(vec![put_until("/k", "old", FAR)]);
         other.pull(&one);
         one.batch(vec![touch("/k", FAR + 1_000)]);
@@ -268,7 +275,8 @@ fn update_inherits_no_touch_of_an_earlier_value_and_none_that_is_shorter() {
 
 #[test]
 fn inherited_touch_does_not_shorten_a_renewed_update() {
-    let (mut one, mut other) = (Node::new(1), Node::new(2));
+    let mut one = Node::new(1);
+    let mut other = Node::new(2);
     for op in [
         put_until("/k", "old", FAR),
         touch("/k", 0),

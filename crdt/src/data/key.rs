@@ -296,7 +296,8 @@ fn check_normal(text: &str) -> Result<(), KeyError> {
         match byte {
             b'/' => {
                 check_shape(segment, dots)?;
-                (segment, dots) = (0, 0);
+                segment = 0;
+                dots = 0;
                 continue;
             }
             b'.' => dots += 1,

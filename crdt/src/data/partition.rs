@@ -93,7 +93,8 @@ impl Partitioning {
     }
 
     fn entity(self, path: &str) -> &[u8] {
-        let (mut end, mut slashes) = (0, 0);
+        let mut end = 0;
+        let mut slashes = 0;
         for &byte in path.as_bytes() {
             if byte == b'/' {
                 if slashes == self.depth {

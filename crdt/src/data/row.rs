@@ -342,7 +342,8 @@ impl Row {
         }
         for sibling in &mut self.siblings {
             if let Some((touch, check)) = latest.get(&sibling.dot) {
-                (sibling.expiry, sibling.check) = (touch.expiry, *check);
+                sibling.expiry = touch.expiry;
+                sibling.check = *check;
                 self.generations.insert(sibling.dot, touch.generation);
             }
         }

@@ -53,7 +53,8 @@ fn decode(entry: &[u8; ENTRY_BYTES]) -> OmittedValue {
         *(entry.get(at..).and_then(<[u8]>::first_chunk)).unwrap_or(&[0; N])
     }
     let [seq, generation, expiry] = [24, 32, 40].map(|at| u64::from_be_bytes(field(entry, at)));
-    let (replica, expiry) = (ReplicaId(field(entry, 8)), Expiry::at_unix_ms(expiry));
+    let replica = ReplicaId(field(entry, 8));
+    let expiry = Expiry::at_unix_ms(expiry);
     let touch = (generation > 0).then_some(Touch { generation, expiry });
     let id = OmittedId {
         key: field(entry, 0),
@@ -88,7 +89,8 @@ impl Omitted {
     }
 
     fn at(&self, key: &Key) -> impl Iterator<Item = OmittedValue> {
-        let (all, hash) = (self.0.as_chunks().0, key_hash(key));
+        let all = self.0.as_chunks().0;
+        let hash = key_hash(key);
         let rest = all
             .iter()
             .skip(all.partition_point(|it| decode(it).id.key < hash));

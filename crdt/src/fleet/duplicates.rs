@@ -71,7 +71,8 @@ pub(crate) fn drop_reused_ids<V: View>(
         if let Some(other) = turn.block(view, &dot)? {
             twins.retain(|it| {
                 it.record.dot != dot || {
-                    let (ours, theirs) = (ops_at(block, it.ops), ops_at(&other, &it.record.ops));
+                    let ours = ops_at(block, it.ops);
+                    let theirs = ops_at(&other, &it.record.ops);
                     !(puts_more(&ours, &theirs) && puts_more(&theirs, &ours))
                 }
             });
@@ -160,7 +161,8 @@ impl Duplicates {
         if twins.is_empty() && self.traces.is_empty() {
             return Ok(());
         }
-        let (rank, by_op) = (Rank::of_block(block), twins_by_op(twins));
+        let rank = Rank::of_block(block);
+        let by_op = twins_by_op(twins);
         for (at, op) in puts(block) {
             if let Some(others) = by_op.get(&at) {
                 let replaced = replaced.get(&at).map_or(&[][..], Vec::as_slice);
@@ -196,7 +198,8 @@ impl Duplicates {
         view: &V,
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
-        let (rank, by_op) = (Rank::of_block(block), twins_by_op(twins));
+        let rank = Rank::of_block(block);
+        let by_op = twins_by_op(twins);
         let mut stamps = BTreeMap::new();
         for (at, op) in puts(block) {
             let Some(others) = by_op.get(&at) else {
@@ -303,13 +306,15 @@ impl Duplicates {
         if self.unresolved.is_empty() {
             return Ok(());
         }
-        let (mut first, mut is_complete) = (None, true);
+        let mut first = None;
+        let mut is_complete = true;
         for dot in std::mem::take(&mut self.unresolved) {
             let revision = view.block(&dot)?.map(|it| it.revision);
             is_complete &= revision.is_some() || turn.blocks.iter().any(|it| it.1.dot() == dot);
             first = first.into_iter().chain(revision).min();
         }
-        let (mut blocks, mut bytes) = (Vec::new(), 0);
+        let mut blocks = Vec::new();
+        let mut bytes = 0;
         for entry in first.into_iter().flat_map(|first| view.log(first)) {
             let entry = entry?;
             bytes += u64::from(entry.bytes);

@@ -32,12 +32,14 @@ pub(crate) struct AttemptPair {
 impl AttemptPair {
     /// Inserts the lower attempt into the chain of records below the higher one.
     pub(crate) fn record<V: View>(&self, records: &mut Records<'_, V>) -> Result<(), V::Error> {
-        let (mut higher, mut lower) = (self.higher, self.lower);
+        let mut higher = self.higher;
+        let mut lower = self.lower;
         while let Some(known) = records.derive(id(LOWER, &self.key, higher.dot), lower)?
             && known != lower
             && known < higher
         {
-            (higher, lower) = (known.max(lower), known.min(lower));
+            higher = known.max(lower);
+            lower = known.min(lower);
         }
         Ok(())
     }

@@ -49,7 +49,8 @@ impl LateAttempts {
         view: &V,
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
-        let (rank, lower) = (Rank::of_block(block), twin.record.rank());
+        let rank = Rank::of_block(block);
+        let lower = twin.record.rank();
         // A holder that catches up can receive both attempts at once, in an order that says nothing about the confirmation.
         let is_unstored = || turn.blocks.iter().any(|(_, it)| it.dot() == lower.dot);
         if lower > rank || is_unstored() {
@@ -59,7 +60,8 @@ impl LateAttempts {
         for op in ops.filter(|it| it.kind() == Kind::Put) {
             let before = winner(&op.key, now, view, turn)?;
             if before != Some(lower) && (!is_own || before > Some(rank)) {
-                let (key, dot) = (op.key.clone(), block.dot());
+                let key = op.key.clone();
+                let dot = block.dot();
                 self.candidates.push(Candidate { key, dot, before });
             }
         }
@@ -86,7 +88,8 @@ impl LateAttempts {
     pub(crate) fn finish_turn(&mut self, now: WallTime) {
         self.keys = std::mem::take(&mut self.found);
         if !self.keys.is_empty() {
-            (self.turns, self.last) = (self.turns + 1, Some(now));
+            self.turns = self.turns + 1;
+            self.last = Some(now);
         }
     }
 }

@@ -109,7 +109,8 @@ fn to_remove<V: View>(
     view: &V,
     turn: &Turn,
 ) -> Result<Vec<Dot>, V::Error> {
-    let (mut removed, mut replaced) = (Vec::new(), Vec::new());
+    let mut removed = Vec::new();
+    let mut replaced = Vec::new();
     for SiblingWithRole { sibling: put, .. } in siblings.iter().filter(|it| it.role == Role::Quorum)
     {
         let is_ended = ended::has_ended_attempt(key, Rank::of(put), view, turn)?;

@@ -43,7 +43,8 @@ impl Role {
             .finalize();
         let id = |half: Option<&[u8; 16]>| RequestId(half.copied().unwrap_or_default());
         let inverted = |id: RequestId| RequestId(id.0.map(|byte| !byte));
-        let (quorum, agreed) = (id(hash.first_chunk()), id(hash.last_chunk()));
+        let quorum = id(hash.first_chunk());
+        let agreed = id(hash.last_chunk());
         [
             (Self::Quorum, quorum),
             (Self::Agreed, agreed),

@@ -88,7 +88,8 @@ impl Settlement {
         view: &V,
         turn: &mut Turn,
     ) -> Result<Self, V::Error> {
-        let (mut settlement, is_batch) = (Self::default(), write.ops.len() > 1);
+        let mut settlement = Self::default();
+        let is_batch = write.ops.len() > 1;
         if is_batch && turn.request(view, &plain_batch_id(request))?.is_none() {
             return Ok(settlement);
         }
@@ -325,7 +326,8 @@ pub(crate) fn verdict<V: View>(
     let Some((at, _)) = (0..).zip(block.ops()).find(|(_, op)| op.key == *key) else {
         return Ok(Verdict::Open);
     };
-    let (closed, mut verdict) = (turn.request(view, &closed_id(key))?, Verdict::Open);
+    let closed = turn.request(view, &closed_id(key))?;
+    let mut verdict = Verdict::Open;
     for answer in block.answers().iter().filter(|it| it.ops.contains(&at)) {
         let settled = turn.request(view, &settled_id(answer.request))?;
         if (settled.zip(closed.as_ref())).is_some_and(|(settled, it)| settled.rank() <= it.rank())

@@ -357,7 +357,8 @@ impl Step {
         durability: Durability,
         spare: &mut Buffers,
     ) -> Result<SmallVec<[Committed; 1]>, S::Error> {
-        let (mut writes, mut committed) = (SmallVec::<[_; 1]>::new(), SmallVec::new());
+        let mut writes = SmallVec::<[_; 1]>::new();
+        let mut committed = SmallVec::new();
         for step in steps {
             let database = step.writes.database;
             let meta = step.writes.meta;

@@ -254,7 +254,8 @@ impl GroupCommit {
     pub(crate) fn add_op(&mut self, op: Op, role: Role) {
         self.bytes += op_bytes(&op);
         self.roles.block = Some(role);
-        let (terms, asked) = (Kind::Seen, false);
+        let terms = Kind::Seen;
+        let asked = false;
         self.ops.insert(op.key.clone(), Joined { op, terms, asked });
     }
 
@@ -463,7 +464,8 @@ impl GroupCommit {
             request,
             ops: positions(keys),
         };
-        let (answers, updates) = (answers.iter().map(answer).collect(), positions(&updates));
+        let answers = answers.iter().map(answer).collect();
+        let updates = positions(&updates);
         let role = roles.block.unwrap_or(Role::Unordered);
         let unordered = positions(&roles.unordered);
         drop(index);

@@ -35,7 +35,8 @@ pub fn updates_id(block: Dot) -> RequestId {
 /// The block's op at a key and its expiry, if the block lists that op as an update.
 fn update<'a>(block: &'a Block, key: &Key) -> Option<(&'a Op, Option<Expiry>)> {
     let at = block.ops().binary_search_by_key(&key, |op| &op.key).ok()?;
-    let (op, id) = (block.ops().get(at)?, updates_id(block.dot()));
+    let op = block.ops().get(at)?;
+    let id = updates_id(block.dot());
     let updates = block.answers().iter().find(|it| it.request == id)?;
     updates.ops.binary_search(&u32::try_from(at).ok()?).ok()?;
     match op.change {
@@ -131,7 +132,8 @@ fn inherits<E>(
     beats: impl Fn(Option<Expiry>) -> bool,
     block: impl Fn(&Dot) -> Result<Option<Block>, E>,
 ) -> Result<bool, E> {
-    let (mut chain, mut bytes) = (vec![heir], 0);
+    let mut chain = vec![heir];
+    let mut bytes = 0;
     for _ in 0..MAX_CHAIN_BLOCKS {
         let Some(dot) = chain.pop().filter(|_| bytes < MAX_CHAIN_BYTES) else {
             break;

@@ -163,7 +163,8 @@ impl Replica {
         view: &V,
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
-        (self.now, self.public_key) = (env.now, env.signer.public_key());
+        self.now = env.now;
+        self.public_key = env.signer.public_key();
         match input {
             Input::Write(writes) => {
                 let writes = writes.into_iter().map(QueuedWrite::from_local).collect();
@@ -300,7 +301,8 @@ impl Replica {
         view: &V,
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
-        let (mut blocks, mut bytes) = (0, 0);
+        let mut blocks = 0;
+        let mut bytes = 0;
         for entry in view.log(self.meta.log_floor + 1).take(limit) {
             let entry = entry?;
             if entry.revision > through {
@@ -403,7 +405,8 @@ pub fn rewrite_rows<V: View>(
 ) -> Result<Step, V::Error> {
     let mut turn = replica.begin();
     for (key, new) in rows {
-        let (row, digest) = (turn.row(view, &key)?.change(), &mut replica.meta.digest);
+        let row = turn.row(view, &key)?.change();
+        let digest = &mut replica.meta.digest;
         row.siblings().iter().for_each(|it| digest.remove(it.check));
         new.siblings().iter().for_each(|it| digest.add(it.check));
         *row = new;

@@ -235,7 +235,8 @@ impl Contents {
                 if !is_in_place {
                     let built = self.built.take().unwrap_or_default();
                     debug_assert!(built.sealed, "rows are sealed before they are switched to");
-                    (self.rows, self.values) = (built.rows, built.values);
+                    self.rows = built.rows;
+                    self.values = built.values;
                 }
                 (self.staged, self.mirror) = Default::default();
                 self.log.insert(*revision, LogEntry::switch(*revision));

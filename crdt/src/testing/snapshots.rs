@@ -189,7 +189,8 @@ fn stage_all<S: Store>(to: &mut Rig<S>, from: &Rig<S>, database: DatabaseId) {
     let state = view.state().unwrap();
     let head = snapshot_head(SnapshotId { boot: 1, view: 1 }, &state).encode();
     to.stage(database, vec![SnapshotWrite::Begin { head }]);
-    let (mut at, mut index) = (Some(Cursor::START), 0);
+    let mut at = Some(Cursor::START);
+    let mut index = 0;
     while let Some(cursor) = at {
         let piece = read_piece(&view, &state, &cursor, 4_000).unwrap();
         let next = piece.next.as_ref().map(Cursor::encode).unwrap_or_default();
@@ -201,7 +202,8 @@ fn stage_all<S: Store>(to: &mut Rig<S>, from: &Rig<S>, database: DatabaseId) {
                 bytes: piece.bytes,
             }],
         );
-        (at, index) = (piece.next, index + 1);
+        at = piece.next;
+        index = index + 1;
     }
 }
 

@@ -11,10 +11,8 @@ const NODES: usize = 3;
 pub fn walk(data: &[u8]) {
     let mut nodes: Vec<Node> = (1..=3).map(Node::new).collect();
     for pair in data.chunks_exact(2).take(200) {
-        let (node, other) = (
-            usize::from(pair[1]) % NODES,
-            usize::from(pair[1] >> 2) % NODES,
-        );
+        let node = usize::from(pair[1]) % NODES;
+        let other = usize::from(pair[1] >> 2) % NODES;
         step(&mut nodes, node, other, (pair[0], pair[1] >> 5));
     }
     for _ in 0..2 {

@@ -104,7 +104,8 @@ impl Outages {
     /// A put at the holder that has just been cut off with an attempt. Its client never learns the outcome.
     fn strand_another_put(&mut self, at: usize) {
         self.fleet.advance(3);
-        let (start, request) = (self.fleet.now, self.fleet.history.len());
+        let start = self.fleet.now;
+        let request = self.fleet.history.len();
         let request = u8::try_from(request).unwrap();
         let checked = Origin::Checked(WallTime(start));
         (self.fleet).commit(at, write(request, put(request, u64::MAX), checked));
@@ -119,10 +120,13 @@ impl Outages {
     /// A call of another client, which completes. `kind` selects a put, an update, a delete or a read.
     fn call(&mut self, kind: usize) {
         let at = self.check();
-        let (start, request) = (self.fleet.now, self.fleet.history.len());
+        let start = self.fleet.now;
+        let request = self.fleet.history.len();
         let request = u8::try_from(request).unwrap();
-        let (winner, expiry) = (self.fleet.winner(at, start), random_expiry(&mut self.fleet));
-        let (version, value) = (winner.map(|it| it.1), Some((request, expiry)));
+        let winner = self.fleet.winner(at, start);
+        let expiry = random_expiry(&mut self.fleet);
+        let version = winner.map(|it| it.1);
+        let value = Some((request, expiry));
         let found = Some((winner.map(|it| it.0), start));
         let (found, leaves) = match kind {
             0 => {
@@ -200,7 +204,8 @@ impl Outages {
     /// Whether the history is allowed.
     fn run(mut self) -> Result<(), Vec<Call>> {
         self.calls();
-        let (start, stranded) = (self.fleet.now, self.fleet.random.below(3));
+        let start = self.fleet.now;
+        let stranded = self.fleet.random.below(3);
         for _ in 0..stranded {
             let at = self.attempt().0;
             self.cut = Some(at);
@@ -290,7 +295,8 @@ fn settlements_of_racing_puts_never_lose_the_key() {
         let expiring_percent = if seed % 4 == 1 { 80 } else { 0 };
         let mut puts = Vec::new();
         for step in 0..24 {
-            let (at, ms) = (fleet.random.below(3), fleet.random.below(3) / 2);
+            let at = fleet.random.below(3);
+            let ms = fleet.random.below(3) / 2;
             let other = fleet.other(at);
             let earlier = u8::try_from(fleet.random.below(usize::from(step) + 1)).unwrap();
             let checked = Origin::Checked(WallTime(fleet.now));

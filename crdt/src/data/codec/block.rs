@@ -183,9 +183,11 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<(Draft, ReplicaId), BlockError> {
 /// signature is all zeros. Returns `None` if `block` cannot be decoded.
 pub fn predict_successor(block: &Bytes) -> Option<Bytes> {
     let (mut draft, replica) = decode(block).ok()?;
-    let (seq, hash) = (draft.seq, BlockHash::of(block));
+    let seq = draft.seq;
+    let hash = BlockHash::of(block);
     let dot = Dot { replica, seq };
-    (draft.seq, draft.parents) = (seq + 1, vec![Parent { dot, hash }]);
+    draft.seq = seq + 1;
+    draft.parents = vec![Parent { dot, hash }];
     let mut next = encode_unsigned(&draft, replica, links_values(block));
     next.bytes(&[0; 64]);
     Some(next.into_bytes())

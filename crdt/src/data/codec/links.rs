@@ -83,7 +83,8 @@ pub fn split(block: &Bytes) -> (Bytes, Vec<Linked>) {
     if !links_values(block) || crate::data::Block::from_store(block.clone()).is_err() {
         return (block.clone(), Vec::new());
     }
-    let ((linked, hashes), mut rest) = (link(block), &block[..]);
+    let (linked, hashes) = link(block);
+    let mut rest = &block[..];
     let values = std::iter::from_fn(|| Item::take(&mut rest))
         .filter(|it| it.has_bytes_over(MAX_UNLINKED_BYTES))
         .map(|it| block.slice_ref(it.content));

@@ -105,23 +105,23 @@ impl Manifest {
     }
 
     fn decode(bytes: Bytes) -> Option<Self> {
-        let (mut reader, mut this) = (Reader::new(bytes), Self::default());
+        let mut reader = Reader::new(bytes);
+        let mut this = Self::default();
         for _ in 0..reader.array("prefixes", reader.left()).ok()? {
             let text = reader.text("a prefix", MAX_KEY_BYTES).ok()?;
             this.prefixes
                 .insert(Prefix::parse(str::from_utf8(&text).ok()?).ok()?);
         }
-        let (mut seq, mut left) = (2, Self::MAX_ORIGINALS as u64);
+        let mut seq = 2;
+        let mut left = Self::MAX_ORIGINALS as u64;
         while reader.left() > 0 {
             let replica = ReplicaId(reader.bytes_of("a writer").ok()?);
             let first = Dot {
                 replica,
                 seq: reader.uint("a seq").ok()?,
             };
-            let (len, is_carried) = (
-                reader.uint("a count").ok()?,
-                reader.uint("a flag").ok()? > 0,
-            );
+            let len = reader.uint("a count").ok()?;
+            let is_carried = reader.uint("a flag").ok()? > 0;
             left = left.checked_sub(len)?;
             if len == 0 || this.runs.last().is_some_and(|it| first < it.dot(it.len)) {
                 return None;

@@ -154,7 +154,8 @@ impl Reissues {
         if let Some(manifest) = Manifest::of(block) {
             self.manifests.insert(block.dot().replica, manifest);
         }
-        let (all, first) = (&self.manifests, block.ops().first());
+        let all = &self.manifests;
+        let first = block.ops().first();
         if all.is_empty() || first.is_some_and(|it| it.key.is_reserved() && it.touch().is_some()) {
             return Ok(());
         }
@@ -173,7 +174,8 @@ impl Reissues {
                 );
             }
             if is_concerned && is_put(op) {
-                let (original, row) = (all.original(key, block.dot()), &turn.row(view, key)?.row);
+                let original = all.original(key, block.dot());
+                let row = &turn.row(view, key)?.row;
                 let fate = all.fate(key, original, row, merged);
                 if fate != Fate::Unknown {
                     self.findings.add(
@@ -207,7 +209,9 @@ impl Reissues {
         view: &V,
         turn: &Turn,
     ) -> Result<(), V::Error> {
-        let (all, Dot { replica, seq }, mut bytes) = (&self.manifests, block.dot(), 0);
+        let all = &self.manifests;
+        let Dot { replica, seq } = block.dot();
+        let mut bytes = 0;
         let Some(manifest) = all.get(&replica) else {
             return Ok(());
         };
@@ -252,7 +256,8 @@ impl Reissues {
         view: &V,
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
-        let (all, dot) = (&self.manifests, block.dot());
+        let all = &self.manifests;
+        let dot = block.dot();
         for Twin { ops, record } in
             twins.extract_if(.., |it| all.concerns(dot) || all.concerns(it.record.dot))
         {
@@ -334,7 +339,9 @@ impl Reissues {
         if self.findings.0.is_empty() {
             return Ok(None);
         }
-        let (all, mut blocks, mut counting) = (&self.manifests, Vec::new(), BTreeSet::new());
+        let all = &self.manifests;
+        let mut blocks = Vec::new();
+        let mut counting = BTreeSet::new();
         let [mut gone, mut surplus]: [BTreeMap<Key, Vec<Dot>>; 2] = Default::default();
         for (ValueId { key, dot: original }, found) in
             std::iter::from_fn(|| self.findings.0.pop_first()).take(MAX_CORRECTED)

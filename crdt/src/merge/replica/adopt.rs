@@ -45,7 +45,8 @@ impl Replica {
         view: &V,
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
-        (self.now, self.public_key) = (env.now, env.signer.public_key());
+        self.now = env.now;
+        self.public_key = env.signer.public_key();
         self.reissues.load(view)?;
         self.leave_listed_writer();
         let mut mine = BTreeSet::new();

@@ -85,7 +85,8 @@ impl<V: View> Merger<'_, V> {
             .writer
             .leave_if_copied(&block, &self.replica.merged, self.replica.now);
         self.replica.reissues.load(self.view)?;
-        let (missing, add_only) = (self.missing(&block), block.add_only());
+        let missing = self.missing(&block);
+        let add_only = block.add_only();
         // A block with add-only prefixes is merged at once or dropped. The pending pool holds one
         // block per dot, so this block would keep out a member's block with the same dot.
         if !add_only.is_empty()
@@ -202,7 +203,8 @@ impl<V: View> Merger<'_, V> {
     }
 
     fn merge(&mut self, block: &Block) -> Result<(), V::Error> {
-        let (dot, stamp) = (block.dot(), block.stamp());
+        let dot = block.dot();
+        let stamp = block.stamp();
         let mut twins = self.replica.records(self.view, self.turn).merge(block)?;
         twins.retain(|it| {
             let other = self
@@ -293,7 +295,8 @@ impl<V: View> Merger<'_, V> {
         block: &Block,
         has_twins: bool,
     ) -> Result<BTreeMap<u32, Vec<Rank>>, V::Error> {
-        let (dot, stamp) = (block.dot(), block.stamp());
+        let dot = block.dot();
+        let stamp = block.stamp();
         let roles = self.replica.removes_all_duplicates.then(|| Role::of(block));
         let mut replaced = BTreeMap::new();
         for (at, (op, hash)) in (0_u32..).zip(block.hashed_ops()) {
@@ -315,7 +318,8 @@ impl<V: View> Merger<'_, V> {
                 let role = unordered
                     .binary_search(&at)
                     .map_or(role, |_| Role::Unordered);
-                let (precedence, now) = (&mut self.replica.precedence, self.replica.now);
+                let precedence = &mut self.replica.precedence;
+                let now = self.replica.now;
                 precedence.observe(op, role, dot, row, &all_dropped, now);
             }
             if has_twins {

@@ -45,7 +45,8 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
         view: &'a V,
         turn: &'a mut Turn,
     ) -> Self {
-        (replica.now, replica.public_key) = (env.now, env.signer.public_key());
+        replica.now = env.now;
+        replica.public_key = env.signer.public_key();
         Self {
             replica,
             env,
@@ -57,7 +58,9 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
     }
 
     pub(super) fn merger(&mut self) -> Merger<'_, V> {
-        let (replica, view, turn) = (&mut *self.replica, self.view, &mut *self.turn);
+        let replica = &mut *self.replica;
+        let view = self.view;
+        let turn = &mut *self.turn;
         Merger {
             replica,
             view,
@@ -298,8 +301,8 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             has_attempts && self.replica.removes_all_duplicates && draft.stamp.unix_ms() > began.0;
         if is_late {
             let highest = self.highest_stamp(&draft.ops, began)?;
-            (draft.stamp, self.replica.clock) =
-                (clock.stamp_attempts(began, highest, self.env.now), clock);
+            draft.stamp = clock.stamp_attempts(began, highest, self.env.now);
+            self.replica.clock = clock;
         }
         let lead = (draft.stamp.unix_ms()).saturating_sub(began.max(self.env.now).0);
         if role == Role::Agreed && self.order == OrderVersion::V2 {
@@ -481,7 +484,8 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
 
     /// Applies the rule for reissued values.
     fn reconcile(&mut self) -> Result<(), V::Error> {
-        let (is_holder, me) = (self.replica.removes_all_duplicates, self.replica.public_key);
+        let is_holder = self.replica.removes_all_duplicates;
+        let me = self.replica.public_key;
         loop {
             let guards = |dot: &Dot| {
                 is_holder

@@ -164,8 +164,10 @@ impl Entry {
             Ok(HEADS) => codec::head(input).map(|(dot, head)| Self::Head(dot, head))?,
             Ok(REQUESTS) => codec::request(input).map(|(id, it)| Self::Request(id, it))?,
             Ok(ROWS) => {
-                let (key, dot) = (codec::key(input)?, codec::dot(input)?);
-                let (stamp, generation) = (input.uint("a stamp")?, input.uint("a generation")?);
+                let key = codec::key(input)?;
+                let dot = codec::dot(input)?;
+                let stamp = input.uint("a stamp")?;
+                let generation = input.uint("a generation")?;
                 let sibling = Sibling {
                     dot,
                     stamp: Stamp(stamp),
@@ -263,7 +265,8 @@ fn requests<'a, V: View>(
     span: &Span,
 ) -> impl Iterator<Item = Result<(Position, Entry), V::Error>> + use<'a, V> {
     let first = Stamp(u64::from_be_bytes(start_in(span, REQUESTS)));
-    let (mut ages, span) = (view.requests_since(first).peekable(), span.clone());
+    let mut ages = view.requests_since(first).peekable();
+    let span = span.clone();
     let mut group = VecDeque::new();
     let mut next = move || loop {
         if group.is_empty() {

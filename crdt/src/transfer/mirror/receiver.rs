@@ -87,7 +87,8 @@ pub(super) fn is_value_of(key: &Key, sibling: &Sibling, value: &[u8]) -> bool {
 }
 
 fn wrong_check(key: &Key, sibling: &Sibling) -> SnapshotError {
-    let (key, dot) = (key.clone(), sibling.dot);
+    let key = key.clone();
+    let dot = sibling.dot;
     SnapshotError::Check { key, dot }
 }
 
@@ -108,7 +109,8 @@ impl<V: View> Mirror<'_, V> {
     /// any.
     pub fn survey(&self, split: &Split) -> Read<(Vec<Surveyed>, Option<Split>), V> {
         let Span { start, end } = &split.span;
-        let (mut parts, mut part) = (Vec::new(), Surveyed::from(start.clone(), end));
+        let mut parts = Vec::new();
+        let mut part = Surveyed::from(start.clone(), end);
         let mut previous = Position::new();
         for found in self.slots(&split.span, Projection::Keys) {
             let (position, slot) = found?;
@@ -117,7 +119,8 @@ impl<V: View> Mirror<'_, V> {
                 let next = Surveyed::from(part.summary.span.end.clone(), end);
                 parts.push(std::mem::replace(&mut part, next));
                 if parts.len() == MAX_PARTS {
-                    let (span, size) = (part.summary.span, split.size);
+                    let span = part.summary.span;
+                    let size = split.size;
                     return Ok((parts, Some(Split { span, size })));
                 }
             }
@@ -320,7 +323,8 @@ pub struct Preserved {
 
 /// Stages the siblings that an uncommitted turn removes or touches, and hides those that it adds.
 pub fn preserve<V: View>(view: &V, goal: Goal, turn: &Turn) -> Read<Preserved, V> {
-    let (mut preserved, merged) = (Preserved::default(), &VersionVector::default());
+    let mut preserved = Preserved::default();
+    let merged = &VersionVector::default();
     if !goal.uses_copy() || Defect::MirrorUnpreserved.is_active() {
         return Ok(preserved);
     }

@@ -184,9 +184,11 @@ impl<V: View> Sender<'_, V> {
     /// Compares a span with the receiver's summary. Stops once the span has more entries than the
     /// receiver's, which bounds the work.
     fn compare(&self, theirs: &Summary) -> Result<Verdict, V::Error> {
-        let (mut count, mut sum) = (0, 0_u128);
+        let mut count = 0;
+        let mut sum = 0_u128;
         for found in self.entries(&theirs.span, Projection::Keys) {
-            (count, sum) = (count + 1, sum.wrapping_add(found?.1.hash()));
+            count = count + 1;
+            sum = sum.wrapping_add(found?.1.hash());
             if count > theirs.count.max(LEAF_ENTRIES) {
                 return Ok(Verdict::Differs);
             }

@@ -142,7 +142,9 @@ impl<'a, V: View> Mirror<'a, V> {
     /// The number of staged siblings, and the downloaded bytes of their values: first those of
     /// unmerged blocks, then those of merged ones.
     pub fn staged_size(&self) -> Read<(u64, [u64; 2]), V> {
-        let (mut count, mut new, mut merged) = (0, 0, 0);
+        let mut count = 0;
+        let mut new = 0;
+        let mut merged = 0;
         for found in self.records(&Span::ROWS) {
             if let (_, Record::Present(Entry::Sibling(_, it, _), received)) = found? {
                 let bytes = if self.merged.covers(&it.dot) {
@@ -274,7 +276,8 @@ impl<'a, V: View> Mirror<'a, V> {
             let Some((key, sibling, generation)) = entries.next().transpose()? else {
                 return Ok(None);
             };
-            let (mut generations, mut siblings) = (vec![(sibling.dot, generation)], vec![sibling]);
+            let mut generations = vec![(sibling.dot, generation)];
+            let mut siblings = vec![sibling];
             while let Some(more) = entries.next_if(|it| it.as_ref().map_or(true, |it| it.0 == key))
             {
                 let (_, sibling, generation) = more?;

@@ -70,7 +70,8 @@ impl Source {
                 self.siblings.extend(row.siblings().iter().map(entry));
             }
         }
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         while bytes < MAX_JOIN_BYTES
             && let Some(UnfilledSibling {
                 key,
@@ -94,13 +95,16 @@ impl Source {
         span: Span,
         limit: usize,
     ) -> Read<Items, V> {
-        let (mut writers, mut heads, mut requests) = (Vec::new(), Vec::new(), Vec::new());
+        let mut writers = Vec::new();
+        let mut heads = Vec::new();
+        let mut requests = Vec::new();
         let mut section = None;
         for (count, found) in mirror.records(&span).enumerate() {
             let (position, record) = found?;
             let first = position.first().copied();
             if count >= limit || *section.get_or_insert(first) != first {
-                let (start, end) = (position, span.end);
+                let start = position;
+                let end = span.end;
                 self.front = Some(Span { start, end });
                 break;
             }
@@ -129,7 +133,8 @@ impl<V: View> Mirror<'_, V> {
     /// Whether a join removes at least as many bytes of keys and values as it adds.
     pub fn frees_space(&self) -> Read<bool, V> {
         let size = |position: &[u8], it: &Sibling| position.len() as u64 + u64::from(it.len);
-        let (theirs, mut growth) = (self.blocks()?, 0);
+        let theirs = self.blocks()?;
+        let mut growth = 0;
         for found in self.records(&Span::ROWS) {
             if let (position, Record::Present(Entry::Sibling(key, sibling, _), _)) = found?
                 && self.needs_value(&key, &sibling)
@@ -155,7 +160,8 @@ impl<V: View> Mirror<'_, V> {
 
     /// The keys with staged records, unless changing their rows would take more than `max_bytes`.
     pub(crate) fn staged_keys(&self, max_bytes: u64) -> Read<Option<BTreeSet<Key>>, V> {
-        let (mut keys, mut bytes) = (BTreeSet::new(), 0);
+        let mut keys = BTreeSet::new();
+        let mut bytes = 0;
         for found in self.records(&Span::ROWS) {
             let (position, record) = found?;
             bytes += ROW_BYTES + position.len() as u64;
@@ -195,7 +201,8 @@ impl<V: View> Mirror<'_, V> {
             keys: meta.keys,
         };
         for key in changed {
-            let (own, mirrored) = (self.view.row(&key)?, self.row(&key)?);
+            let own = self.view.row(&key)?;
+            let mirrored = self.row(&key)?;
             totals.replace(&key, &own, &mirrored);
         }
         Ok(totals.digest == head.digest && totals.keys == head.keys)

@@ -364,7 +364,8 @@ fn rows(input: &mut Reader, count: usize) -> Result<Vec<(Key, Row)>, SnapshotErr
             return Err(SnapshotError::Value { what: "a sibling" });
         }
         let key = key(input)?;
-        let (dot, stamp) = (dot(input)?, Stamp(input.uint("a stamp")?));
+        let dot = dot(input)?;
+        let stamp = Stamp(input.uint("a stamp")?);
         let expiry = expiry(input)?;
         let check = Check(u128::from_be_bytes(input.bytes_of("a check")?));
         let value = input.bytes("a value", MAX_VALUE_BYTES)?;

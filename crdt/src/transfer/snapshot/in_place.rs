@@ -45,7 +45,8 @@ impl InPlace {
         reissues: &mut Reissues,
         limit: usize,
     ) -> Result<bool, MirrorError<V::Error>> {
-        let (all, key) = (&mut reissues.manifests, Key::ballots());
+        let all = &mut reissues.manifests;
+        let key = Key::ballots();
         all.read(&mirror.filled(&key, &mirror.row(&key)?)?, mirror.view)?;
         let new = theirs.beyond(mirror.merged);
         if new.iter().all(|(writer, _)| all.get(&writer).is_none()) {
@@ -79,7 +80,8 @@ impl InPlace {
         let mut keys = mirror.staged_keys(u64::MAX)?.unwrap_or_default();
         keys.extend(self.concerned);
         let pair = |key| {
-            let (mine, theirs) = (mirror.view.row(&key)?, mirror.row(&key)?);
+            let mine = mirror.view.row(&key)?;
+            let theirs = mirror.row(&key)?;
             let theirs = mirror.filled(&key, &theirs)?;
             Ok(Pair { key, mine, theirs })
         };

@@ -386,9 +386,11 @@ impl SnapshotJoin {
         merged: &VersionVector,
     ) -> Result<JoinPiece, JoinError<V::Error>> {
         let goal = self.mirror.as_ref().map_or(Goal::Join, |it| it.goal);
-        let (mirror, mut piece) = (Mirror { view, goal, merged }, JoinPiece::default());
+        let mirror = Mirror { view, goal, merged };
+        let mut piece = JoinPiece::default();
         if !matches!(self.phase, Phase::CatchUp(_)) {
-            let (rows, bytes) = (self.most_rows, MAX_JOIN_BYTES);
+            let rows = self.most_rows;
+            let bytes = MAX_JOIN_BYTES;
             if self.load(view, merged, &mut piece, &mut Budget { rows, bytes })? {
                 return Ok(piece);
             }
@@ -407,13 +409,16 @@ impl SnapshotJoin {
             .in_place
             .replace(InPlace::default())
             .unwrap_or_default();
-        let (meta, mut rows) = (view.state()?.meta, Vec::new());
+        let meta = view.state()?.meta;
+        let mut rows = Vec::new();
         let mut totals = RowTotals {
             digest: meta.digest,
             keys: meta.keys,
         };
         for pair in pairs.pairs(&mirror).map_err(mirror_error)? {
-            let (key, mine, theirs) = (&pair.key, &pair.mine, &pair.theirs);
+            let key = &pair.key;
+            let mine = &pair.mine;
+            let theirs = &pair.theirs;
             if let Some(dot) = theirs.dots().find(|it| !self.their_vv.covers(it)) {
                 let what = "the sibling";
                 return Err(JoinError::Invalid(SnapshotError::NotCovered { what, dot }));
@@ -499,7 +504,8 @@ impl SnapshotJoin {
             items.map_err(mirror_error)?
         } else {
             let (next, bytes) = view.staged_chunk(self.chunk)?.ok_or(JoinError::Stale)?;
-            (self.chunk, self.ended) = (self.chunk + 1, next.is_empty());
+            self.chunk = self.chunk + 1;
+            self.ended = next.is_empty();
             decode(&self.database, bytes).map_err(JoinError::Invalid)?
         };
         let late = SnapshotError::Order { what: "parts" };
@@ -575,7 +581,8 @@ impl SnapshotJoin {
         to: u64,
         piece: &mut JoinPiece,
     ) -> Result<u64, JoinError<V::Error>> {
-        let (mut at, mut bytes) = (from, 0);
+        let mut at = from;
+        let mut bytes = 0;
         let mut keys = BTreeSet::new();
         if from < to {
             for entry in view.log(from + 1) {
@@ -599,7 +606,8 @@ impl SnapshotJoin {
         }
         let mut rows = Vec::new();
         for key in keys {
-            let (mine, built) = (view.row(&key)?, view.built(&key)?);
+            let mine = view.row(&key)?;
+            let built = view.built(&key)?;
             let joined = Row::join(&mine, vv, &built, &self.their_vv);
             let sides = [
                 JoinSide::new(&mine, vv),
