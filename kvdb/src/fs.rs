@@ -59,7 +59,8 @@ pub(crate) fn check_space(path: &Path, bytes: u64, kept: u64) -> std::io::Result
         0 => String::new(),
         kept => format!(" besides the {kept} MiB that the node needs"),
     };
-    let (bytes, free) = (bytes.div_ceil(1 << 20), free >> 20);
+    let bytes = bytes.div_ceil(1 << 20);
+    let free = free >> 20;
     let message = format!(
         "no space for {bytes} MiB more{reserve}: {free} MiB are free; free space or use another disk"
     );

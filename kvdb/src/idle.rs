@@ -43,7 +43,8 @@ pub(crate) fn is_idle() -> bool {
 
 /// Sleeps for `interval`. In an idle process, the sleep also lasts until the next activity or the next periodic wake-up of all jobs.
 pub async fn pause(interval: Duration) {
-    let (due, resumed) = (now() + interval, RESUMED.notified());
+    let due = now() + interval;
+    let resumed = RESUMED.notified();
     if is_idle() {
         let round = (START.elapsed().as_secs() + 1).next_multiple_of(ROUND.as_secs());
         drop(timeout_at((*START + Duration::from_secs(round)).into(), resumed).await);

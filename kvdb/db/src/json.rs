@@ -13,8 +13,10 @@ impl Entry {
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, DbError> {
         // The parser's own message quotes the value, which may be a secret.
         serde_json::from_slice(&self.value).map_err(|error| {
-            let (key, kind) = (&self.key, std::any::type_name::<T>());
-            let (line, column) = (error.line(), error.column());
+            let key = &self.key;
+            let kind = std::any::type_name::<T>();
+            let line = error.line();
+            let column = error.column();
             let cause = format!(
                 "the value of {key} is not a {kind} in JSON (line {line}, column {column})"
             );

@@ -170,7 +170,8 @@ fn check<V: View>(
         }
     }
     let entries = state.meta.revision.saturating_sub(state.meta.log_floor);
-    let (mut done, total) = (0_u64, state.meta.keys.saturating_add(entries));
+    let mut done = 0_u64;
+    let total = state.meta.keys.saturating_add(entries);
     let mut advance = || {
         if done.is_multiple_of(PROGRESS_STEP) {
             progress(done.min(total), total);

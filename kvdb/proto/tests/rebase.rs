@@ -46,7 +46,8 @@ fn site() -> BTreeSet<[u8; 32]> {
 
 /// A prefix that starts with `+` is add-only.
 fn scope(prefixes: &str) -> Scope {
-    let (all, parse) = (prefixes.split(' '), |it| Prefix::parse(it).unwrap());
+    let all = prefixes.split(' ');
+    let parse = |it| Prefix::parse(it).unwrap();
     let writable = all.clone().filter(|it| !it.starts_with('+'));
     let add_only = all.filter_map(|it| it.strip_prefix('+'));
     Scope::new(b"shop", writable.map(parse).collect()).adding(add_only.map(parse).collect())
@@ -212,12 +213,11 @@ impl Node {
     }
 
     fn join(&mut self, from: &Self, purpose: Purpose, mut meanwhile: impl FnMut(&mut Self)) {
-        let (view, state) = (from.view(), from.view().state().unwrap());
+        let view = from.view();
+        let state = from.view().state().unwrap();
         let head = purpose.wrap(snapshot_head(SnapshotId { boot: 1, view: 1 }, &state).encode());
-        let (mut writes, mut at) = (
-            vec![SnapshotWrite::Begin { head: head.clone() }],
-            Some(Cursor::START),
-        );
+        let mut writes = vec![SnapshotWrite::Begin { head: head.clone() }];
+        let mut at = Some(Cursor::START);
         while let Some(cursor) = at {
             let piece = read_piece(&view, &state, &cursor, 1_024).unwrap();
             let next = piece.next.as_ref().map_or(Bytes::new(), Cursor::encode);
@@ -278,7 +278,8 @@ impl Node {
             me: [self.number; 32],
             fleet: holder.replica.vv(),
         };
-        let (image, mut excluded) = (std::mem::take(&mut self.records), Vec::new());
+        let image = std::mem::take(&mut self.records);
+        let mut excluded = Vec::new();
         let mut is_saved = false;
         self.join(holder, Purpose::ReplaceAndLose, |node| {
             if !std::mem::replace(&mut is_saved, true) {
@@ -319,7 +320,8 @@ impl Node {
 
     /// Returns the excluded deletes.
     fn release_deletes(&mut self, prefixes: &str) -> Vec<ExcludedWrite> {
-        let (mut held, scope) = (std::mem::take(&mut self.held), scope(prefixes));
+        let mut held = std::mem::take(&mut self.held);
+        let scope = scope(prefixes);
         let ((blocks, excluded), _) =
             self.turn(|_, env, view, _| held.search(*DB, Some(&scope), view, env).unwrap());
         assert!(blocks.iter().all(|it| scope.permits(it)));
@@ -330,7 +332,8 @@ impl Node {
 
     /// The values of the keys that start with a text, sorted.
     fn entries(&self, start: &str) -> Vec<(String, Touch)> {
-        let (view, mut all) = (self.view(), Vec::new());
+        let view = self.view();
+        let mut all = Vec::new();
         let rows = view.scan(KeyRange::stored(), Order::Ascending, Projection::Rows);
         for (key, row) in rows
             .map(Result::unwrap)
@@ -369,10 +372,12 @@ struct Model {
 
 impl Model {
     fn write(&mut self, node: &mut Node, step: u64, random: &mut StdRng) {
-        let (mut ops, mut touched) = (Vec::new(), Vec::new());
+        let mut ops = Vec::new();
+        let mut touched = Vec::new();
         for keys in [["/in/all/a", "/out/a"], ["/in/all/b", "/in/some/a"]] {
             let key = *keys.choose(random).unwrap();
-            let (value, kind) = (format!("{key} {step}"), random.random_range(0..6));
+            let value = format!("{key} {step}");
+            let kind = random.random_range(0..6);
             let mut op = WriteOp::new(key.parse().unwrap(), put(&value));
             match kind {
                 0 => op.action = touch(random.random_range(4_000..9_000)),
@@ -421,17 +426,22 @@ fn converge(nodes: &mut [Node]) {
 }
 
 fn check_history(seed: u64) {
-    let (random, mut nodes) = (&mut StdRng::seed_from_u64(!seed), nodes(seed));
-    let (mut model, mut exported, mut retried) = (Model::default(), BTreeSet::new(), Vec::new());
+    let random = &mut StdRng::seed_from_u64(!seed);
+    let mut nodes = nodes(seed);
+    let mut model = Model::default();
+    let mut exported = BTreeSet::new();
+    let mut retried = Vec::new();
     // In these histories, only a rebase takes a snapshot, and only replicas compact.
-    let (mut reported, keeps_history) = (BTreeSet::new(), seed % 4 == 3);
+    let mut reported = BTreeSet::new();
+    let keeps_history = seed % 4 == 3;
     let mut shown = [(); 5].map(|()| BTreeSet::new());
     for step in 0..random.random_range(10..90) {
         let chosen = [(); 3].map(|()| random.random_range(0..5));
         let Ok([node, other, third]) = nodes.get_disjoint_mut(chosen) else {
             continue;
         };
-        let (before, is_holder) = (node.values(), node.number < HOLDERS);
+        let before = node.values();
+        let is_holder = node.number < HOLDERS;
         node.now = WallTime(1_000 + 2 * step);
         // Every other history has many requests that fail over.
         match random.random_range(0..16 + seed % 2 * 8) {
@@ -662,8 +672,10 @@ fn excluded_or_compacted_block_is_an_obstacle_once_the_rest_is_sent() {
 
 #[test]
 fn block_may_record_only_its_own_sites_requests() {
-    let ([.., mut till], id) = (nodes(0), RequestId([5; 16]));
-    let (own, other) = (scope("/in"), Scope::new(b"other", BTreeSet::new()));
+    let [.., mut till] = nodes(0);
+    let id = RequestId([5; 16]);
+    let own = scope("/in");
+    let other = Scope::new(b"other", BTreeSet::new());
     let permitted = [id, other.request(id, &[]), own.request(id, &[])].map(|request| {
         till.attempt(Some(request), "/in/a", put(""));
         own.permits(till.blocks().last().unwrap())
@@ -789,7 +801,8 @@ fn restored_fleet_gets_the_delete_of_a_members_value_and_no_export_of_a_returned
 fn late_attempt_inherits_what_happened_to_the_reissued_one() {
     for (syncs, rebases) in [(false, false), (false, true), (true, false), (true, true)] {
         let [mut holder, _, mut a, mut b, _] = nodes(0);
-        (b.now, holder.now) = (WallTime(1_001), WallTime(1_002));
+        b.now = WallTime(1_001);
+        holder.now = WallTime(1_002);
         let changes = [
             ("/in/a", Action::Delete),
             ("/in/b", put("new")),
@@ -835,7 +848,8 @@ fn quota_limits_only_the_manifests_of_one_replica() {
     let [holder, _, mut till, ..] = nodes(0);
     till.write("/in/a", put("v"));
     till.rebase(&holder, "/in");
-    let (blocks, mut quota) = (till.blocks(), ManifestQuota::default());
+    let blocks = till.blocks();
+    let mut quota = ManifestQuota::default();
     let [greedy, other] = [1, 2].map(|it| PeerId::from_bytes(&[0, 1, it]).unwrap());
     for (now, admitted) in [(Duration::ZERO, 256), (Duration::from_secs(3_600), 6)] {
         let taken = (0..300).filter(|_| quota.admit(greedy, &blocks[0], now));
@@ -859,10 +873,8 @@ fn quota_admits_a_long_rebase_whose_live_and_dead_originals_alternate() {
         is_carried: seq % 2 == 0,
     });
     let manifest = manifest_of(&originals.take(Manifest::MAX_ORIGINALS).collect::<Vec<_>>());
-    let (mut quota, peer) = (
-        ManifestQuota::default(),
-        PeerId::from_bytes(&[0, 1, 1]).unwrap(),
-    );
+    let mut quota = ManifestQuota::default();
+    let peer = PeerId::from_bytes(&[0, 1, 1]).unwrap();
     for _ in 0..300 {
         assert!(quota.admit(peer, &manifest, Duration::ZERO));
         assert!((0..Manifest::MAX_ORIGINALS / 2).all(|_| quota.admit(

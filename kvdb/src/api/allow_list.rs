@@ -18,7 +18,8 @@ impl AllowList<'_> {
     /// # Errors
     /// The list is too long.
     pub fn check(peers: &BTreeSet<PeerId>) -> Result<(), NetworkError> {
-        let (what, len) = ("allow", peers.len());
+        let what = "allow";
+        let len = peers.len();
         if len > MAX_CONFIGURED_ADDRESSES {
             return Err(NetworkError::TooMany { what, len });
         }

@@ -117,7 +117,8 @@ impl Dag {
 
     /// Validates the whole file, and then merges its blocks as if a peer had sent them. They are durable on return.
     pub async fn import(&self, file: File, me: PeerId) -> Result<Imported, CarError> {
-        let (file, mut imported) = (Arc::new(file), Imported::default());
+        let file = Arc::new(file);
+        let mut imported = Imported::default();
         let mut check = self.begin(&file, me).await?;
         while let Some((blocks, next)) = step(check).await? {
             let dag = self.clone();

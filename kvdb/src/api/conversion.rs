@@ -92,9 +92,11 @@ impl Conversions<'_> {
     /// # Errors
     /// A store cannot be read or written.
     pub async fn begin(self, names: Vec<DatabaseName>) -> Result<(), ReadError> {
-        let (node, offset) = (self.0.clone(), clock_of(self.0).offset());
+        let node = self.0.clone();
+        let offset = clock_of(self.0).offset();
         blocking(move || {
-            let (records, touches) = (node.local_records()?, Vec::new());
+            let records = node.local_records()?;
+            let touches = Vec::new();
             let progress = Progress { offset, touches }.encode();
             for name in names {
                 if !records.contains_key(&record(&name)) && has_expiries(&node, &name)? {
@@ -113,7 +115,8 @@ impl Conversions<'_> {
     pub async fn resume(self) -> Result<Vec<DatabaseInfo>, ReadError> {
         let node = self.0.clone();
         let pending = blocking(move || {
-            let (records, mut databases) = (node.local_records()?, node.databases()?);
+            let records = node.local_records()?;
+            let mut databases = node.databases()?;
             databases.retain(|it| records.contains_key(&record(&it.name)));
             Ok(databases)
         });
@@ -129,7 +132,9 @@ impl Conversions<'_> {
     /// # Errors
     /// The node lacks the fleet's time, or a store cannot be read or written. The call can be repeated.
     pub async fn finish(self, info: &DatabaseInfo) -> Result<(), Failure> {
-        let (node, name, clock) = (self.0.clone(), record(&info.name), clock_of(self.0));
+        let node = self.0.clone();
+        let name = record(&info.name);
+        let clock = clock_of(self.0);
         if !clock.has_fleet() || clock.known().is_none() {
             return Err("the fleet's time is not known yet".into());
         }
@@ -147,7 +152,8 @@ impl Conversions<'_> {
                     Err(error) => return Err(error.into()),
                 }
             }
-            let (node, name) = (self.0.clone(), record(&info.name));
+            let node = self.0.clone();
+            let name = record(&info.name);
             blocking(move || node.home()?.read(|store| store.remove_local_record(&name))).await?;
         }
         self.withhold(vec![info.id], false).await;
@@ -163,7 +169,8 @@ impl Conversions<'_> {
         tracing::info!(database = %database.name(), from_ms = progress.offset.0, to_ms = to.0, "converting expiries to the fleet's time");
         loop {
             write(database, &progress.touches).await?;
-            let (node, database) = (self.0.clone(), database.clone());
+            let node = self.0.clone();
+            let database = database.clone();
             let plan = blocking(move || {
                 progress.touches = next_page(&node, &database, &progress, to)?;
                 if !progress.touches.is_empty() {
@@ -293,7 +300,8 @@ mod tests {
             let options = NodeOptions::new(directory.path());
             let node = Node::open(options).await.unwrap();
             let name = DatabaseName::parse("a").unwrap();
-            let (database, now) = (node.database(&name).await.unwrap(), node.time().0);
+            let database = node.database(&name).await.unwrap();
+            let now = node.time().0;
             let at = |ms| Expiry::at_unix_ms(now + ms).unwrap();
             let puts = (0..=PAGE_KEYS).map(|n| Op::put_until(key(n), "v", at(3 * HOUR_MS)));
             let puts = puts.fold(Batch::new(), Batch::op);
@@ -319,7 +327,8 @@ mod tests {
             node.act_as_holder(Box::new(|_| Box::pin(std::future::ready(Some(false)))));
             clock_of(&node).join_fleet(directory.path());
             conversions.finish(info).await.unwrap_err();
-            let (offset, holdback) = (Offset(-2 * HOUR_MS.cast_signed()), None);
+            let offset = Offset(-2 * HOUR_MS.cast_signed());
+            let holdback = None;
             clock_of(&node).set(None, Terms { offset, holdback });
 
             let mut progress = Progress::decode(b"0").unwrap();

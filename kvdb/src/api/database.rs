@@ -322,7 +322,8 @@ impl Database {
         timeout: Duration,
     ) -> Result<Option<Entry>, ReadAtError> {
         self.wait_for(dot, timeout).await?;
-        let (database, key) = (self.clone(), key.clone());
+        let database = self.clone();
+        let key = key.clone();
         Ok(blocking(move || database.get(&key)).await?)
     }
 

@@ -33,7 +33,8 @@ impl Database {
         &self,
         read: impl FnOnce(&RocksView<'_>, &mut Env<'_>) -> Result<T, StoreError>,
     ) -> Result<T, ReadError> {
-        let (signer, mut random) = (self.node().signer(), rand::random::<u64>);
+        let signer = self.node().signer();
+        let mut random = rand::random::<u64>;
         let mut env = Env {
             now: self.now(),
             signer: signer.as_ref(),

@@ -21,7 +21,8 @@ pub async fn peer_generations(node: &Node, name: &DatabaseName) -> BTreeMap<u64,
     let Some(net) = node.inner().net() else {
         return BTreeMap::new();
     };
-    let (shards, name) = (Arc::clone(&node.inner().shards), name.clone());
+    let shards = Arc::clone(&node.inner().shards);
+    let name = name.clone();
     let candidates = blocking(move || {
         let here = shards.generation(&name).unwrap_or(0);
         let generations = (0..FIRST_GENERATIONS).chain(nearby_generations(here));

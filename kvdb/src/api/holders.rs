@@ -65,7 +65,8 @@ impl Database {
         let Some(net) = self.node().net() else {
             return Vec::new();
         };
-        let (known, mine) = (net.holders(self.id()).await, self.shared().vv());
+        let known = net.holders(self.id()).await;
+        let mine = self.shared().vv();
         let lacks = |theirs: VersionVector| {
             mine.iter()
                 .map(|(replica, seq)| seq.saturating_sub(theirs.get(&replica)))

@@ -65,7 +65,8 @@ impl ListStream {
         opened: Option<oneshot::Sender<Position>>,
     ) -> Self {
         let (sender, chunks) = mpsc::channel(2);
-        let (scan, runtime) = (scan.into(), Handle::current());
+        let scan = scan.into();
+        let runtime = Handle::current();
         crate::task::spawn_blocking(move || {
             let recalls = store.recalls();
             let is_recalled = || recalls.has_changed().unwrap_or(true);

@@ -122,7 +122,9 @@ impl Node {
         options: &BackupOptions,
         mut progress: impl FnMut(BackupProgress) + Send + 'static,
     ) -> Result<BackupInfo, BackupError> {
-        let (node, to, keep) = (self.clone(), to.to_owned(), options.keep.max(1));
+        let node = self.clone();
+        let to = to.to_owned();
+        let keep = options.keep.max(1);
         let wanted = CancelOnDrop(Arc::new(AtomicBool::new(true)));
         let still = Arc::clone(&wanted.0);
         let task = crate::task::spawn_blocking(move || {
@@ -138,7 +140,8 @@ impl Node {
                 return Err(BackupError::Busy { path: to });
             };
             let _unchanged = node.inner().spanning.blocking_read();
-            let (peer, offset) = (node.peer_id(), node.inner().clocks.own.offset());
+            let peer = node.peer_id();
+            let offset = node.inner().clocks.own.offset();
             back_up(&node.inner().shards, peer, offset, &to, keep, &mut report)
         });
         task.await.map_err(|error| BackupError::Store {

@@ -64,7 +64,9 @@ pub async fn commit_group(
         // With a full history, admission reads the store to recognize retries. Use a separate task, so that these reads do not block the
         // caller, which is the event loop.
         Ok(()) if database.node().compactor.is_history_full(database.shared()) => {
-            let (engine, id, count) = (database.engine().clone(), database.id(), batches.len());
+            let engine = database.engine().clone();
+            let id = database.id();
+            let count = batches.len();
             let task = tokio::spawn(async move { engine.write_all(id, batches).await });
             task.await.unwrap_or_else(|error| {
                 let cause = error.to_string();
@@ -91,7 +93,8 @@ pub async fn plan_and_deliver(
     + Send
     + 'static,
 ) -> Result<(), WriteError> {
-    let (_pinned, id) = (database.pin().await, database.id());
+    let _pinned = database.pin().await;
+    let id = database.id();
     let planned = database.engine().deliver_planned(
         id,
         bytes,

@@ -198,7 +198,8 @@ impl Node {
             check_advertised(&config.discovery.advertise)?;
         }
         let health = HealthOptions::new(network.as_ref(), history.clone());
-        let (home, stores) = (data_dir.clone(), directories.len() + 1);
+        let home = data_dir.clone();
+        let stores = directories.len() + 1;
         let opened = crate::task::spawn_blocking(move || {
             open_directory(&data_dir, &directories, &store_options)
         });
@@ -209,7 +210,8 @@ impl Node {
         } = opened
             .await
             .map_err(|error| OpenError::Thread(error.into()))??;
-        let (shards, peer_id) = (Arc::new(shards), keypair.public().to_peer_id());
+        let shards = Arc::new(shards);
+        let peer_id = keypair.public().to_peer_id();
         let clocks = Arc::<Clocks>::default();
         crate::idle::note_activity();
         crate::maintenance::idle_watch::start(&shards, clocks.own.clone())
@@ -218,8 +220,10 @@ impl Node {
         let backend = EngineBackend::new(Arc::clone(&shards));
         let listeners = network.as_ref().map_or(0, |it| it.listeners().count());
         let start = |(net, first): (_, &Arc<Shard>)| {
-            let (events, dial) = (first.engine.news(), &config.dial);
-            let (discovery, paused) = (config.discovery, config.await_access);
+            let events = first.engine.news();
+            let dial = &config.dial;
+            let discovery = config.discovery;
+            let paused = config.await_access;
             spawn_with(&net, discovery, dial, paused, &keypair, backend, events)
         };
         let net = network.zip(shards.all().first()).map(start).transpose();
@@ -249,7 +253,8 @@ impl Node {
         let heal = crate::maintenance::reopen::run(Arc::clone(&shards), store_options, gone);
         let removal = crate::maintenance::removal::run(Arc::clone(&shards));
 
-        let (lifecycle, spanning) = (Arc::default(), Arc::default());
+        let lifecycle = Arc::default();
+        let spanning = Arc::default();
         let moves = rebalance::run(&shards, &lifecycle, &spanning);
         let purger = Purger::load(Arc::clone(&shards), net.clone(), Arc::clone(&lifecycle)).await;
         let purging = Arc::clone(&purger).run();
@@ -259,7 +264,8 @@ impl Node {
         let space =
             crate::maintenance::space::run(shards.clone(), compactor.clone(), clocks.clone());
         let upkeep = crate::task::spawn(async {
-            let (upkeep, monitor) = (upkeep.run(), monitor.run());
+            let upkeep = upkeep.run();
+            let monitor = monitor.run();
             let disks = async { tokio::join!(heal, removal, space, moves) };
             tokio::join!(upkeep, disks, purging, monitor, comparing);
         })
@@ -428,7 +434,8 @@ impl Node {
     ) -> Result<Database, OpenDatabaseError> {
         // The lock prevents a drop between the catalogue lookup and the open.
         let _one = self.0.lifecycle.lock().await;
-        let (shards, wanted) = (Arc::clone(&self.0.shards), name.clone());
+        let shards = Arc::clone(&self.0.shards);
+        let wanted = name.clone();
         let open = shards.open_databases();
         let layout = Partitions(self).layout(name);
         let found = crate::task::spawn_blocking(move || {
@@ -778,7 +785,8 @@ pub(super) async fn unlink(
     leaves: Leaves,
 ) -> Result<(), DropError> {
     let dropped_for_all = leaves == Leaves::Generation;
-    let (shards, wanted) = (Arc::clone(&node.shards), name.clone());
+    let shards = Arc::clone(&node.shards);
+    let wanted = name.clone();
     let found = crate::task::spawn_blocking(move || shards.find(&wanted)).await;
     let found = found.map_err(drop_failed)??;
     let found = found.filter(|it| generation.is_none_or(|wanted| wanted == it.record.generation));

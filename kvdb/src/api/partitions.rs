@@ -93,7 +93,8 @@ impl Partitions<'_> {
 
     /// Whether this node already has a database with the same base name but a different partitioning.
     pub async fn conflicts_with(self, name: &DatabaseName) -> bool {
-        let (base, own) = (base_name(name), partitioning_of(name));
+        let base = base_name(name);
+        let own = partitioning_of(name);
         match self.layout(&base) {
             Ok(Some(layout)) => Some(layout.partitioning()) != own,
             Ok(None) => own.is_some() && self.is_stored(&base).await.unwrap_or(true),
@@ -118,7 +119,8 @@ impl Partitions<'_> {
         partitioning: Partitioning,
     ) -> Result<bool, OpenDatabaseError> {
         let layout = Layout::new(name, partitioning)?;
-        let (node, name) = (self.0.clone(), name.clone());
+        let node = self.0.clone();
+        let name = name.clone();
         // Spawn a task, so that the creation completes even if the caller's future is dropped.
         let task = tokio::spawn(async move {
             let is_new = Partitions(&node).create_atomically(&name, &layout).await?;

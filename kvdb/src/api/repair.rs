@@ -369,7 +369,8 @@ async fn begin_anew(
     salvage: Box<dyn Salvage>,
 ) -> Result<BegunAnew, RepairError> {
     let _one = node.lifecycle.lock().await;
-    let (shards, wanted) = (Arc::clone(&node.shards), name.clone());
+    let shards = Arc::clone(&node.shards);
+    let wanted = name.clone();
     let FoundDatabase {
         shard: place,
         record,

@@ -31,7 +31,8 @@ impl SelectedKeys {
         database: &Database,
         max_bytes: usize,
     ) -> Result<Option<Vec<ListItem>>, ReadError> {
-        let (mut items, mut bytes) = (Vec::new(), 0);
+        let mut items = Vec::new();
+        let mut bytes = 0;
         let mut take = |item: ListItem| {
             bytes += item.bytes();
             items.push(item);
@@ -51,7 +52,9 @@ impl SelectedKeys {
         slot: OwnedSemaphorePermit,
     ) -> Result<ListStream, ReadError> {
         let store = database.read(|store| Ok(store.clone()))?;
-        let (id, shared, now) = (database.id(), Arc::clone(database.shared()), database.now());
+        let id = database.id();
+        let shared = Arc::clone(database.shared());
+        let now = database.now();
         let mut stream = ListStream::start(store, id, shared, now, Scan::Keys(self), slot, None);
         stream.database = Some(database);
         Ok(stream)

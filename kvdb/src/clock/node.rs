@@ -63,7 +63,8 @@ impl Clock {
     /// [`Self::for_reads`], if that is ahead of [`Self::now`].
     pub(crate) fn ahead(&self) -> Option<WallTime> {
         self.0.edge.get()?;
-        let (time, at) = (self.0.time.read(), read());
+        let time = self.0.time.read();
+        let at = read();
         Some(time.latest(at)).filter(|it| time.now(at) < *it)
     }
 
@@ -134,7 +135,8 @@ impl Clock {
     /// I/O.
     pub(crate) fn inherit_offset(&self, home: &Path) {
         let saved = saved::load(home).map(|it| it.0.terms.offset);
-        let (offset, holdback) = (saved.unwrap_or_else(|| saved::restored_offset(home)), None);
+        let offset = saved.unwrap_or_else(|| saved::restored_offset(home));
+        let holdback = None;
         self.set(None, Terms { offset, holdback });
     }
 

@@ -59,9 +59,12 @@ fn encode(anchor: &Anchor, boot: Option<&str>) -> String {
     let guesses = jumps
         .guesses
         .map(|it| format!(" {} {}", it.resumed.0, it.total_ms));
-    let (learnt, guesses) = (jumps.learnt.0, guesses.unwrap_or_default());
+    let learnt = jumps.learnt.0;
+    let guesses = guesses.unwrap_or_default();
     let (until, lag) = terms.holdback.map_or((0, 0), |it| (it.until.0, it.lag_ms));
-    let (time, system, offset) = (time.0, at.system.0, terms.offset.0);
+    let time = time.0;
+    let system = at.system.0;
+    let offset = terms.offset.0;
     format!(
         "{time} {system} {} {} {offset} {until} {lag} {learnt}{guesses}\n",
         at.boot_us,
@@ -159,7 +162,9 @@ pub(crate) async fn save_last(clock: &Clock) {
 
 /// Saves the time of a member or an edge replica, until it is aborted.
 pub(crate) async fn run(clock: Clock) {
-    let (mut last, mut used, mut is_failing) = (None::<(std::time::Instant, Anchor)>, None, false);
+    let mut last = None::<(std::time::Instant, Anchor)>;
+    let mut used = None;
+    let mut is_failing = false;
     let mut is_needed = false;
     loop {
         let began = super::now();

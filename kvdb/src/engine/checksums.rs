@@ -20,7 +20,8 @@ pub(crate) struct Subscribers(Mutex<Vec<Weak<Subscription>>>);
 impl Subscribers {
     /// Returns whether the subscription is new.
     pub(crate) fn add(&self, subscription: &Arc<Subscription>) -> bool {
-        let (mut all, new) = (self.0.lock(), Arc::downgrade(subscription));
+        let mut all = self.0.lock();
+        let new = Arc::downgrade(subscription);
         all.retain(|it| it.strong_count() > 0);
         let is_new = !all.iter().any(|it| it.ptr_eq(&new));
         all.extend(is_new.then_some(new));

@@ -519,7 +519,8 @@ where
     ) -> Option<Result<(), E>> {
         let mut engine = self.0.engine.lock().ok()?;
         let mut second = self.0.store.lock();
-        let (databases, frozen) = (self.open_databases(), engine.as_ref()?.frozen().clone());
+        let databases = self.open_databases();
+        let frozen = engine.as_ref()?.frozen().clone();
         let store = match exchange(&mut || {
             drop(engine.take());
             drop(second.take());

@@ -130,8 +130,10 @@ impl Gauge {
     /// more than a small disk's reserve.
     pub(super) fn screen<S: Store>(&self, tasks: &mut Vec<Task>, engine: &Engine<S>) -> Screened {
         let bytes = |tasks: &[Task]| tasks.iter().map(|it| inbox_cost(it.bytes()) as u64).sum();
-        let (before, mut added): (u64, u64) = (self.work_bytes.load(Relaxed), bytes(tasks));
-        let (mut space, mut screened) = (self.space(), Screened::default());
+        let before: u64 = self.work_bytes.load(Relaxed);
+        let mut added: u64 = bytes(tasks);
+        let mut space = self.space();
+        let mut screened = Screened::default();
         let is_staging = tasks.iter().any(Task::is_staging);
         if space.refuses_puts(engine)
             || is_staging

@@ -187,7 +187,8 @@ impl Shared {
         } = &mut *current;
         let woken = idle.wake_all(recent);
         recent.reset(stats.meta.revision, *sum);
-        (current.vv, current.stats) = (vv, stats);
+        current.vv = vv;
+        current.stats = stats;
         drop(current);
         drop(woken);
         self.signal();
@@ -247,7 +248,8 @@ impl Shared {
         if self.is_closed() {
             return None;
         }
-        let (id, shared) = (idle.park(watcher, recent, waker)?, Arc::clone(self));
+        let id = idle.park(watcher, recent, waker)?;
+        let shared = Arc::clone(self);
         Some((Parked { shared, id }, woken))
     }
 

@@ -50,7 +50,8 @@ impl Cleanup {
         let mut first_expiries = BTreeMap::new();
         // `expiring` lists the databases, open or closed, that have expiring values. `changed` lists those that may have new pending
         // lifetimes to start.
-        let (mut expiring, mut changed) = (BTreeSet::new(), BTreeSet::new());
+        let mut expiring = BTreeSet::new();
+        let mut changed = BTreeSet::new();
         let times = ReplicaTimes::new(self.grace);
         let network = Network(self.net.as_ref());
         loop {
@@ -191,7 +192,8 @@ impl Cleanup {
     }
 
     async fn contacts(&self, database: DatabaseId) -> Option<BTreeMap<PeerId, Contact>> {
-        let (net, now) = (self.net.as_ref()?, self.clocks.own.known()?);
+        let net = self.net.as_ref()?;
+        let now = self.clocks.own.known()?;
         net.call(move |it| contacts(it, database, now)).await
     }
 

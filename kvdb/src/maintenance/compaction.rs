@@ -223,7 +223,8 @@ impl Compactor {
 
     /// Determines why a disk still holds expired or deleted values, and stores the advice for use in its errors and health conditions.
     pub(crate) async fn explain(&self, shard: &Arc<Shard>, now: WallTime) {
-        let (gauge, reader) = (shard.engine.gauge(), Arc::clone(shard));
+        let gauge = shard.engine.gauge();
+        let reader = Arc::clone(shard);
         let expired = async {
             let net = self.net.as_ref()?;
             let databases = shard.engine.open_databases().into_iter();

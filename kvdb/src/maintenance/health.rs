@@ -96,7 +96,8 @@ impl HealthTask {
         options: HealthOptions,
         clocks: Arc<super::clocks::Clocks>,
     ) -> (Self, HealthHandle) {
-        let (fleet, latest) = (watch::Sender::default(), watch::Sender::default());
+        let fleet = watch::Sender::default();
+        let latest = watch::Sender::default();
         let mut task = Self {
             shards,
             net,
@@ -161,7 +162,8 @@ impl HealthTask {
             sample.findings.add_node(Reason::ClockSkew, message);
         }
         if self.shards.has_unusable(&sample) {
-            let (shards, mut copy) = (Arc::clone(&self.shards), sample.clone());
+            let shards = Arc::clone(&self.shards);
+            let mut copy = sample.clone();
             let read = crate::task::spawn_blocking(move || {
                 shards.observe_unusable(&mut copy);
                 copy
@@ -170,7 +172,8 @@ impl HealthTask {
         }
         if let Some(net) = &self.net {
             // Rosters may still name a relay's earlier identity, so only the best relay at each location counts.
-            let (mut relays, mut seen) = (net.relays(), BTreeSet::new());
+            let mut relays = net.relays();
+            let mut seen = BTreeSet::new();
             relays.retain(|it| seen.insert(it.address.location.clone()) || it.is_own);
             for relay in relays {
                 if let Some(message) = relay.problem() {

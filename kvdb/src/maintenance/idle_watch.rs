@@ -22,7 +22,8 @@ pub(crate) fn start(shards: &Arc<Shards>, clock: Clock) -> std::io::Result<()> {
 
 fn run(shards: &Weak<Shards>, own: &Clock) {
     while shards.strong_count() > 0 && !own.has_fleet() {
-        let (began, time) = (clock::now(), clock::system_time());
+        let began = clock::now();
+        let time = clock::system_time();
         if idle::is_idle() && shards.upgrade().is_some_and(|it| it.has_disk_problem()) {
             idle::note_activity();
         }

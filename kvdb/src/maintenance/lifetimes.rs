@@ -22,7 +22,8 @@ pub(super) async fn start(shards: &Shards, clocks: &Clocks, database: DatabaseId
     };
     loop {
         clocks.own.known()?;
-        let (reader, now) = (Arc::clone(shard), clocks.own.current());
+        let reader = Arc::clone(shard);
+        let now = clocks.own.current();
         let read = move || reader.read(|store| start_lifetimes(&store.snapshot(&database)?, now));
         let ops = super::blocking(read).await.ok()?;
         if ops.is_empty() {

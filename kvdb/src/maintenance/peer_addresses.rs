@@ -78,13 +78,16 @@ pub(crate) async fn run(net: NetHandle, data_dir: PathBuf) {
         }
         let before = remembered.clone();
         // The file is small: leave out edge replicas, and prefer the peers that accept connections.
-        let (mut peers, policy) = (net.peers(), net.gate.policy());
+        let mut peers = net.peers();
+        let policy = net.gate.policy();
         peers.retain(|status| !matches!(policy.of(&status.peer), Access::Replica { .. }));
         peers.sort_by_key(|status| !status.outgoing);
         remembered.learn(&peers);
         if remembered != before {
             net.discover(Event::Saved(remembered.0.clone())).await;
-            let (dir, to, text) = (data_dir.clone(), path.clone(), remembered.encode());
+            let dir = data_dir.clone();
+            let to = path.clone();
+            let text = remembered.encode();
             let written =
                 crate::task::spawn_blocking(move || write_synced(&dir, &to, text.as_bytes())).await;
             if let Ok(Err(error)) = written {
@@ -105,10 +108,8 @@ mod tests {
     #[test]
     fn so_much_of_the_file_is_read() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, most) = (
-            dir.path().join(FILE),
-            usize::try_from(MAX_REMEMBERED_BYTES).unwrap(),
-        );
+        let path = dir.path().join(FILE);
+        let most = usize::try_from(MAX_REMEMBERED_BYTES).unwrap();
         let address = format!("/ip4/192.0.2.1/tcp/1/p2p/{}", PeerId::random());
         // An address at the very end of so many bytes.
         let known = |bytes: usize| {

@@ -43,7 +43,8 @@ async fn save(data_dir: &Path, holders: &Holders) {
             "peer progress file reached its size limit; some entries were not saved"
         );
     }
-    let (dir, path) = (data_dir.to_owned(), data_dir.join(FILE));
+    let dir = data_dir.to_owned();
+    let path = data_dir.join(FILE);
     let written =
         crate::task::spawn_blocking(move || write_synced(&dir, &path, text.as_bytes())).await;
     if let Ok(Err(error)) = written {
@@ -66,7 +67,8 @@ pub(crate) async fn run(
     mut written: Holders,
     mut new_peers: mpsc::Receiver<oneshot::Sender<()>>,
 ) {
-    let (mut met, mut looked_at) = (0, clock::now());
+    let mut met = 0;
+    let mut looked_at = clock::now();
     loop {
         let mut sessions = Vec::new();
         tokio::select! {
@@ -78,7 +80,8 @@ pub(crate) async fn run(
         if sessions.is_empty() && net.met() == met && looked_at.elapsed() < REMEMBER_INTERVAL {
             continue;
         }
-        (met, looked_at) = (net.met(), clock::now());
+        met = net.met();
+        looked_at = clock::now();
         let Some(holders) = net.all_holders().await else {
             return;
         };

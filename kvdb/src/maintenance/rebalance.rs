@@ -59,7 +59,8 @@ impl Rebalancer {
     }
 
     async fn rebalance(&self) -> Result<(), ReadError> {
-        let (mut has_warned, mut polls) = (false, Backoff::new(MIN_RETRY, MAX_SPACE_INTERVAL));
+        let mut has_warned = false;
+        let mut polls = Backoff::new(MIN_RETRY, MAX_SPACE_INTERVAL);
         while self.shards.all().len() > 1 {
             let shards = Arc::clone(&self.shards);
             let step = match blocking(move || shards.plan()).await? {
@@ -74,7 +75,8 @@ impl Rebalancer {
                 }
                 Plan::Done => break,
             };
-            let (database, to) = (&step.record.name, step.to.directory.display());
+            let database = &step.record.name;
+            let to = step.to.directory.display();
             tracing::info!(%database, %to, "moving a partition");
             if let Err(error) = self.perform(&step).await {
                 blocking(move || {
@@ -131,11 +133,9 @@ impl Rebalancer {
             )),
             None => None,
         };
-        let (shards, step, copied) = (
-            Arc::clone(&self.shards),
-            Arc::clone(step),
-            Arc::clone(copied),
-        );
+        let shards = Arc::clone(&self.shards);
+        let step = Arc::clone(step);
+        let copied = Arc::clone(copied);
         Some(blocking(move || shards.switch(&step, &copied)).await)
     }
 }

@@ -52,7 +52,8 @@ pub(crate) async fn run(
             if !needs_reopening(shard) {
                 continue;
             }
-            let (one, options) = (Arc::clone(shard), options);
+            let one = Arc::clone(shard);
+            let options = options;
             let readers = if *held < HEAL_POLITE_LOOKS {
                 Readers::WaitedFor
             } else {
@@ -317,7 +318,8 @@ mod tests {
         assert_eq!(look(&shard, &options, Readers::Recalled), Look::Healed);
         write(vec![put(10_000)]).await.unwrap();
         // What was read ahead is there, and the end is none.
-        let (mut read, mut last) = (1, None);
+        let mut read = 1;
+        let mut last = None;
         while let Some(item) = stream.next().await {
             read += usize::from(item.is_ok());
             last = item.err();

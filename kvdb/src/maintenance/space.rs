@@ -54,7 +54,8 @@ async fn measure(shard: &Arc<Shard>) {
 
 async fn relieve(shard: &Arc<Shard>, compactor: &Compactor, clocks: &Clocks) {
     let gauge = shard.engine.gauge();
-    let (mut last_pass, mut last_accepting) = (clock::now(), clock::now());
+    let mut last_pass = clock::now();
+    let mut last_accepting = clock::now();
     loop {
         let is_filling = tokio::select! {
             () = gauge.filling.notified() => true,

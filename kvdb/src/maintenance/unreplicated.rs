@@ -52,7 +52,8 @@ pub(crate) async fn measure(
     needed: usize,
 ) -> Option<u64> {
     let replica = shard.engine.shared(&id)?;
-    let (own, meta) = (replica.vv(), replica.stats().meta);
+    let own = replica.vv();
+    let meta = replica.stats().meta;
     let Some(net) = net else {
         return Some(0);
     };

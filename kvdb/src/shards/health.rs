@@ -56,7 +56,8 @@ impl Shards {
         for shard in self.all() {
             let space = shard.engine.gauge().space();
             let mut report = |reason, effect: String| {
-                let (directory, free) = (shard.directory.display(), space.free >> 20);
+                let directory = shard.directory.display();
+                let free = space.free >> 20;
                 let message =
                     format!("the disk of {directory} has only {free} MiB left, and {effect}");
                 findings.add(reason, || (Subject::location(&directory), message));
@@ -67,10 +68,8 @@ impl Shards {
             let policy = shard.engine.gauge().policy().unwrap_or_default();
             let advice = advice(&policy, None, space.level).to_owned()
                 + &shard.engine.gauge().retained.lock();
-            let (needed, least) = (
-                space.needed().div_ceil(1 << 20),
-                self.warn_below.load(Relaxed),
-            );
+            let needed = space.needed().div_ceil(1 << 20);
+            let least = self.warn_below.load(Relaxed);
             // Report this before a write fails: the preallocated log can hide a full disk from writers for a long time.
             if space.free < HEAL_PROBE_BYTES as u64 && shard.engine.poison().is_none() {
                 report(
@@ -179,7 +178,8 @@ impl Shards {
                 crate::idle::note_activity();
             }
             if let Some(busy) = busy.filter(|busy| *busy >= DISK_STALL_TIMEOUT) {
-                let (directory, seconds) = (shard.directory.display(), busy.as_secs());
+                let directory = shard.directory.display();
+                let seconds = busy.as_secs();
                 let message = format!(
                     "a write to {directory} has not returned for {seconds} s; check the disk"
                 );
@@ -237,7 +237,8 @@ impl Shards {
     pub(crate) fn open_generations(&self) -> BTreeMap<DatabaseId, NamedGeneration> {
         let describe = |id| {
             let replica = self.of(&id)?.engine.shared(&id)?;
-            let (name, generation) = (replica.name.get()?.clone(), *replica.generation.get()?);
+            let name = replica.name.get()?.clone();
+            let generation = *replica.generation.get()?;
             Some((id, NamedGeneration { name, generation }))
         };
         self.open_databases()

@@ -74,7 +74,8 @@ impl Shard {
         }
         let space = self.engine.gauge().space();
         if space.level >= Level::Full {
-            let (free, needed) = (space.free >> 20, space.needed().div_ceil(1 << 20));
+            let free = space.free >> 20;
+            let needed = space.needed().div_ceil(1 << 20);
             add(
                 Impact::Full,
                 everything(),

@@ -109,7 +109,9 @@ fn describe(
     record: DatabaseRecord,
     open: &BTreeSet<DatabaseId>,
 ) -> DatabaseInfo {
-    let (name, id, generation) = (record.name, record.id, record.generation);
+    let name = record.name;
+    let id = record.id;
+    let generation = record.generation;
     let is_open = open.contains(&id);
     match shard
         .damage(&id)

@@ -343,7 +343,8 @@ impl Shards {
 
     /// The total disk usage. Skips unreadable directories, whose errors appear in their status, and fails only if all are unreadable.
     pub(crate) fn usage(&self) -> Result<Usage, ReadError> {
-        let (mut sum, mut last) = (Usage::default(), None);
+        let mut sum = Usage::default();
+        let mut last = None;
         let mut read = 0;
         for shard in self.all() {
             match shard.read(RocksStore::usage) {
@@ -479,7 +480,8 @@ mod tests {
     #[tokio::test]
     async fn a_store_that_refuses_writes_leaves_the_others_serving_and_gets_no_new_databases() {
         let dir = tempfile::tempdir().unwrap();
-        let (home, other) = (dir.path().join("a"), dir.path().join("b"));
+        let home = dir.path().join("a");
+        let other = dir.path().join("b");
         let stores = Stores::open(
             &home,
             std::slice::from_ref(&other),
@@ -539,7 +541,8 @@ mod tests {
     #[tokio::test]
     async fn a_database_that_was_in_two_directories_is_dropped_from_both() {
         let dir = tempfile::tempdir().unwrap();
-        let (home, other) = (dir.path().join("a"), dir.path().join("b"));
+        let home = dir.path().join("a");
+        let other = dir.path().join("b");
         let demo = DatabaseName::parse("demo").unwrap();
         for directory in [&home, &other] {
             let store = RocksStore::open(&store_path(directory), &StoreOptions::default()).unwrap();
@@ -582,7 +585,8 @@ mod tests {
     #[tokio::test]
     async fn a_directory_that_cannot_be_read_hides_nothing_of_the_others_and_says_so() {
         let dir = tempfile::tempdir().unwrap();
-        let (home, other) = (dir.path().join("a"), dir.path().join("b"));
+        let home = dir.path().join("a");
+        let other = dir.path().join("b");
         let stores = Stores::open(
             &home,
             std::slice::from_ref(&other),

@@ -175,7 +175,8 @@ fn copy(
     record: &DatabaseRecord,
     progress: &mut dyn FnMut(u64) -> ControlFlow<()>,
 ) -> Result<Copied, MoveError> {
-    let (kept, mut refusal) = (target.space()?.kept_by_copies(), None);
+    let kept = target.space()?.kept_by_copies();
+    let mut refusal = None;
     let copied = target.copy_from(source, record, &mut |bytes| {
         // Check the actual free space as the copy grows, because the database's size is only an estimate.
         if crate::fs::check_space(target.path(), 0, kept).is_ok() {

@@ -35,10 +35,8 @@ pub(crate) enum Plan {
 impl Move {
     /// Copies the partition while the source keeps serving it. `None` if the move must start over.
     pub(crate) fn copy(&self) -> Result<Option<Copied>, ReadError> {
-        let (source, target) = (
-            self.from.read(|it| Ok(it.clone()))?,
-            self.to.read(|it| Ok(it.clone()))?,
-        );
+        let source = self.from.read(|it| Ok(it.clone()))?;
+        let target = self.to.read(|it| Ok(it.clone()))?;
         let gauge = self.to.engine.gauge();
         self.to.read(|it| it.adapt_to(gauge.measure()))?;
         let mut proceed = |_| {
@@ -111,7 +109,8 @@ impl Shards {
     /// The next move. Once none is left, marks the new directories, so that a later `db move` is not undone.
     pub(crate) fn plan(&self) -> Result<Plan, ReadError> {
         let bases: BTreeSet<_> = self.partitions().iter().map(base_name).collect();
-        let (mut new, mut plan) = (Vec::new(), Plan::Done);
+        let mut new = Vec::new();
+        let mut plan = Plan::Done;
         for shard in self.all() {
             if !bases.is_empty()
                 && !shard
@@ -184,7 +183,8 @@ impl Shards {
         let Move {
             record, from, to, ..
         } = step;
-        let (mut notes, _unseen) = (self.notes.lock(), self.switching.write());
+        let mut notes = self.notes.lock();
+        let _unseen = self.switching.write();
         let mut index = index::of_shards(&self.open, &self.lost)?;
         index
             .places

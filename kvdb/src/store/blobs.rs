@@ -40,7 +40,8 @@ impl RocksStore {
     }
 
     fn set_blob_cutoff(&self, cutoff: f64) -> Result<(), StoreError> {
-        let (inner, cutoff) = (&self.0.inner, cutoff.to_string());
+        let inner = &self.0.inner;
+        let cutoff = cutoff.to_string();
         let option = [("blob_garbage_collection_age_cutoff", cutoff.as_str())];
         Ok(inner
             .rocks()
@@ -102,7 +103,8 @@ impl RocksStore {
     /// enough small files to justify that cost.
     pub(super) fn merge_small_blobs(&self) -> Result<(), StoreError> {
         let _one = self.0.reclaiming.lock();
-        let (space, (live, _)) = (self.space()?, self.blob_bytes()?);
+        let space = self.space()?;
+        let (live, _) = self.blob_bytes()?;
         // The size of new files was fixed at opening, and the disk may have grown since.
         let mut at_opening = space;
         at_opening.reserve = self.reserve();

@@ -240,7 +240,8 @@ impl<'a> Assembly<'a> {
         gone: &[RequestAge],
         number: u32,
     ) -> Result<Vec<RequestAge>, StoreError> {
-        let (inner, mut kept) = (self.inner, Vec::new());
+        let inner = self.inner;
+        let mut kept = Vec::new();
         let is_gone = |age: &RequestAge| gone.binary_search(age).is_ok();
         for RequestAge {
             stamp,

@@ -126,7 +126,8 @@ impl RocksStore {
         database: &DatabaseId,
         wanted: impl Fn() -> bool,
     ) -> Result<Option<u64>, StoreError> {
-        let (conflicts, recalls) = (&self.0.conflicts, self.recalls());
+        let conflicts = &self.0.conflicts;
+        let recalls = self.recalls();
         let (view, numbers) = {
             // Take these locks in the same order as a commit does, to avoid a deadlock.
             let all = self.0.numbers.read();
@@ -164,7 +165,8 @@ impl RocksStore {
     /// Adopts the saved counts whose rows have not changed. A corrupt record only costs a scan.
     pub(super) fn load_conflicts(&self) {
         let saved = self.0.inner.get(Family::Catalog, &[CONFLICTS], |bytes| {
-            let (mut reader, mut saved) = (Reader::record(bytes)?, Vec::new());
+            let mut reader = Reader::record(bytes)?;
+            let mut saved = Vec::new();
             while !reader.is_empty() {
                 saved.push((DatabaseId(reader.array()?), reader.array()?, reader.u64()?));
             }

@@ -86,10 +86,8 @@ impl Departures {
         let mut families = BTreeMap::new();
         for family in FAMILIES {
             // The only way to learn a column family's id is to read it back from a write batch.
-            let (mut probe, prefix) = (
-                WriteBatch::default(),
-                number_of(family, numbers).to_be_bytes(),
-            );
+            let mut probe = WriteBatch::default();
+            let prefix = number_of(family, numbers).to_be_bytes();
             probe.delete_cf(inner.family(family), prefix);
             visit(&probe, |id, _, _| {
                 families.insert(id, FamilyPrefix { family, prefix });

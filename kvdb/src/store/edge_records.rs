@@ -51,7 +51,8 @@ impl Records for EdgeRecords {
     }
 
     fn commit(&self, RecordBatch { cleared, puts }: RecordBatch) -> Result<(), RebaseError> {
-        let (inner, mut batch) = (&self.store.0.inner, WriteBatch::default());
+        let inner = &self.store.0.inner;
+        let mut batch = WriteBatch::default();
         for prefix in cleared {
             let Range { start, end } = range(&prefix);
             // Use a point delete for a single record, because range tombstones slow every read of the catalogue.

@@ -37,7 +37,8 @@ impl RocksStore {
     }
 
     pub(crate) fn remove_local_record(&self, name: &str) -> Result<(), StoreError> {
-        let (inner, mut batch) = (&self.0.inner, WriteBatch::default());
+        let inner = &self.0.inner;
+        let mut batch = WriteBatch::default();
         batch.delete_cf(inner.family(Family::Catalog), local_record_key(name));
         inner.write_synced(batch)
     }

@@ -27,8 +27,10 @@ impl RocksStore {
         database: &DatabaseId,
         records: &[(Bytes, Option<Bytes>)],
     ) -> Result<(), StoreError> {
-        let (inner, number) = (&self.0.inner, self.numbers(database)?.number);
-        let (family, mut batch) = (inner.family(Family::Staging), WriteBatch::default());
+        let inner = &self.0.inner;
+        let number = self.numbers(database)?.number;
+        let family = inner.family(Family::Staging);
+        let mut batch = WriteBatch::default();
         let [at, bytes] = &mut *self.0.buffers.lock();
         for (position, record) in records {
             let at = key(at, number, position);

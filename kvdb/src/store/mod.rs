@@ -442,7 +442,8 @@ impl Store for RocksStore {
         let inner = &self.0.inner;
         let mut buffers = self.0.buffers.lock();
         let mut assembly = Assembly::new(inner, writes, &mut buffers);
-        let (mut switches, mut releases) = (Vec::new(), shared_values::Releases::default());
+        let mut switches = Vec::new();
+        let mut releases = shared_values::Releases::default();
         for (set, numbers) in writes.iter().zip(&numbers) {
             if !set.snapshot.is_empty() {
                 let done = inner.staging_area().run(
@@ -489,7 +490,8 @@ impl Store for RocksStore {
     }
 
     fn prepare_switch(&mut self, database: &DatabaseId) -> Result<bool, StoreError> {
-        let (inner, numbers) = (&self.0.inner, self.numbers(database)?);
+        let inner = &self.0.inner;
+        let numbers = self.numbers(database)?;
         let staging = inner.staging_area();
         staging.restore_history(inner, *numbers, crdt::limits::MAX_JOIN_BYTES)
     }

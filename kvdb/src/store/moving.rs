@@ -69,7 +69,8 @@ impl Copied {
             return Ok(false);
         };
         if !changes.is_empty() {
-            let (inner, mut batch) = (&self.target.0.inner, WriteBatch::default());
+            let inner = &self.target.0.inner;
+            let mut batch = WriteBatch::default();
             for JournalEntry { family, key, value } in changes {
                 let key = self.key(family, &key);
                 match value {
@@ -88,11 +89,9 @@ impl Copied {
         &self,
         mut proceed: impl FnMut() -> Result<bool, StoreError>,
     ) -> Result<bool, StoreError> {
-        let (here, there, new) = (
-            &self.target.0.inner,
-            &self.source.0.inner,
-            numbers(&self.arrival),
-        );
+        let here = &self.target.0.inner;
+        let there = &self.source.0.inner;
+        let new = numbers(&self.arrival);
         let (original, changes) = {
             let _no_commit = self.source.0.buffers.lock();
             (there.rocks().snapshot(), self.source.0.departures.take())
@@ -100,7 +99,8 @@ impl Copied {
         if !self.replay(changes)? {
             return Ok(false);
         }
-        let (copy, mut bytes) = (here.rocks().snapshot(), 0);
+        let copy = here.rocks().snapshot();
+        let mut bytes = 0;
         for family in FAMILIES {
             let mut expected = pairs(there, Some(&original), family, *self.original, &[]);
             let mut found = pairs(here, Some(&copy), family, new, &[]);
@@ -157,7 +157,8 @@ impl RocksStore {
         record: &DatabaseRecord,
         on_bytes: &mut dyn FnMut(u64) -> ControlFlow<()>,
     ) -> Result<Option<Copied>, StoreError> {
-        let (here, there) = (&self.0.inner, &from.0.inner);
+        let here = &self.0.inner;
+        let there = &from.0.inner;
         let copy = Copied {
             // This fails for a corrupt catalogue entry, whose records could not be found and whose copy would be empty.
             original: from.numbers(&record.id)?,

@@ -84,10 +84,8 @@ impl RocksStore {
             let range = tables.windows(SMALL_FILES).find_map(|run| {
                 let limit = SMALL_TABLES_BYTES.min(space.step());
                 (run.iter().map(|it| it.size as u64).sum::<u64>() <= limit).then_some(())?;
-                let (start, end) = (
-                    &run.first()?.start_key,
-                    run.iter().map(|it| &it.end_key).max()?,
-                );
+                let start = &run.first()?.start_key;
+                let end = run.iter().map(|it| &it.end_key).max()?;
                 let overlapping = tables
                     .iter()
                     .filter(|it| it.start_key <= *end && *start <= it.end_key);
@@ -173,7 +171,8 @@ impl RocksStore {
 
     /// Frees the space of deleted data in all databases. Costs little if there is none. Blocks the thread.
     pub(crate) fn reclaim_deleted(&self) -> Result<(), StoreError> {
-        let (inner, space) = (&self.0.inner, self.space()?);
+        let inner = &self.0.inner;
+        let space = self.space()?;
         let sum = |name| {
             FAMILIES
                 .iter()

@@ -36,13 +36,16 @@ pub(super) fn scan<I: Iterator<Item = Result<(Key, Row), StoreError>>>(
     order: Order,
     read: impl Fn(KeyRange) -> I,
 ) -> impl Iterator<Item = I::Item> {
-    let (mut rest, mut part, mut previous) = (range.clone(), None::<I>, None::<Key>);
+    let mut rest = range.clone();
+    let mut part = None::<I>;
+    let mut previous = None::<Key>;
     let mut is_done = false;
     std::iter::from_fn(move || {
         if is_done {
             return None;
         }
-        let (before, mut seeks) = (tombstones(), 0);
+        let before = tombstones();
+        let mut seeks = 0;
         let item = loop {
             if let Some(item) = part.as_mut().and_then(Iterator::next) {
                 break Some(item);
@@ -123,7 +126,8 @@ fn survey(view: &RocksView<'_>, key: &Key, limit: u64) -> Result<(), StoreError>
     if view.row_gaps().is_some_and(|it| it.skips(key)) {
         return Ok(());
     }
-    let (mut before, mut after) = (KeyRange::stored(), KeyRange::stored());
+    let mut before = KeyRange::stored();
+    let mut after = KeyRange::stored();
     before.end_before(key.as_bytes());
     after.start_from(Bound::Included(key.as_bytes()));
     for (range, order) in [(after, Order::Ascending), (before, Order::Descending)] {

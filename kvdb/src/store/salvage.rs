@@ -64,7 +64,8 @@ impl RocksStore {
             }
             view => view?,
         };
-        let (mut saved, mut unreadable) = (0, Unreadable::default());
+        let mut saved = 0;
+        let mut unreadable = Unreadable::default();
         let mut take = |key: &Key, row: &Row, unreadable: &mut Unreadable| {
             let siblings = row.siblings().iter().map(|sibling| {
                 let value = sibling

@@ -94,8 +94,10 @@ impl<'a> Releases<'a> {
 
 impl Release<'_> {
     fn write(mut self, numbers: Numbers, out: &mut Assembly<'_>) -> Result<(), StoreError> {
-        let (inner, rows) = (out.inner, numbers.rows);
-        let (view, values) = (live(inner, numbers), inner.family(Family::Values));
+        let inner = out.inner;
+        let rows = numbers.rows;
+        let view = live(inner, numbers);
+        let values = inner.family(Family::Values);
         let before = if self.is_replaced {
             0
         } else {
@@ -164,9 +166,12 @@ fn delete_retained(
 ) -> Result<u64, StoreError> {
     let at = |seq| retained_prefix(rows, &Dot { replica, seq });
     let range = at(*seqs.start())..at(seqs.end().saturating_add(1));
-    let (values, mut value_key, mut bytes) = (inner.family(Family::Values), Writer::default(), 0);
+    let values = inner.family(Family::Values);
+    let mut value_key = Writer::default();
+    let mut bytes = 0;
     for found in inner.scan(Family::Values, range, |at, record| {
-        let (value, len) = (read_retained_key(at)?, read_retained_bytes(record)?);
+        let value = read_retained_key(at)?;
+        let len = read_retained_bytes(record)?;
         Ok((at.to_vec(), value, len))
     }) {
         let (at, (seq, key), len) = found?;
@@ -179,7 +184,8 @@ fn delete_retained(
 }
 
 fn put_retained_bytes(inner: &Inner, batch: &mut WriteBatch, rows: u32, bytes: u64) {
-    let (values, at) = (inner.family(Family::Values), retained_bytes_key(rows));
+    let values = inner.family(Family::Values);
+    let at = retained_bytes_key(rows);
     match bytes {
         0 => batch.delete_cf(values, at),
         _ => batch.put_cf(values, at, Writer::default().version().u64(bytes).bytes()),
@@ -206,8 +212,10 @@ pub(super) fn restore_history(
     if values.next().transpose()?.is_none() {
         return Ok(false);
     }
-    let (view, mut passed) = (live(inner, numbers), 0_usize);
-    let (mut key, mut record) = (Writer::default(), Writer::default());
+    let view = live(inner, numbers);
+    let mut passed = 0_usize;
+    let mut key = Writer::default();
+    let mut record = Writer::default();
     for entry in view.log(*next) {
         let entry = entry?;
         if passed >= limit {

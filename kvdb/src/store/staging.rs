@@ -403,7 +403,8 @@ impl Apart<'_> {
 
     /// Adds a built row to the expiry index.
     fn expires(&mut self, rows: u32, expiry: Expiry, key: &Key) -> Result<(), StoreError> {
-        let (mut at, mut record) = (Writer::with_capacity(1 << 7), Writer::with_capacity(1));
+        let mut at = Writer::with_capacity(1 << 7);
+        let mut record = Writer::with_capacity(1);
         at.expiry_key(rows, expiry, key);
         self.add(Family::Expiries, &at, record.version())
     }
@@ -462,7 +463,8 @@ impl Assembly<'_> {
     fn note_staged(&mut self, number: u32) {
         let sequence = self.inner.rocks().latest_sequence_number();
         self.record.version().put(&sequence.to_be_bytes());
-        let (catalog, key) = (self.inner.family(Family::Catalog), last_chunk_key(number));
+        let catalog = self.inner.family(Family::Catalog);
+        let key = last_chunk_key(number);
         self.batch.put_cf(catalog, key, self.record.bytes());
     }
 

@@ -131,9 +131,12 @@ impl RocksStore {
     }
 
     fn estimate(&self, database: &DatabaseId, limit: usize) -> Result<Estimate, StoreError> {
-        let (numbers, view) = (self.numbers(database)?, self.view(database)?);
+        let numbers = self.numbers(database)?;
+        let view = self.view(database)?;
         let meta = view.meta()?;
-        let (mut keys, mut rows, mut blobs) = (0, 0, 0);
+        let mut keys = 0;
+        let mut rows = 0;
+        let mut blobs = 0;
         // Stopping at the last row avoids the tombstones behind it.
         let limit = limit.min(meta.keys.try_into().unwrap_or(limit));
         for row in view

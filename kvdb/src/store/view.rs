@@ -342,7 +342,8 @@ impl<'a> RocksView<'a> {
         let mut key = Writer::with_capacity(KEY_CAPACITY);
         for entry in log {
             let entry = entry?;
-            let (revision, dot) = (entry.revision, entry.dot);
+            let revision = entry.revision;
+            let dot = entry.dot;
             self.check_gap(chunk.next, revision)?;
             if !skip(&dot) {
                 if !chunk.blocks.is_empty() && bytes + entry.bytes as usize > max_bytes {

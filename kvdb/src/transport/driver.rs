@@ -297,7 +297,8 @@ impl<B: Backend> Driver<B> {
     }
 
     fn link(&self, stream: Stream, peer: PeerId, epoch: u64) -> Link {
-        let (verifier, queued) = (Arc::clone(&self.verifier), Arc::clone(&self.queued));
+        let verifier = Arc::clone(&self.verifier);
+        let queued = Arc::clone(&self.queued);
         Link::start(
             &self.network.event_loop,
             stream,

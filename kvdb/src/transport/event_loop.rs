@@ -75,7 +75,8 @@ impl EventLoop {
         peer: PeerId,
         part: impl Future<Output = ()> + Send + 'static,
     ) -> AbortHandle {
-        let ((part, handle), this) = (abortable(part), self.clone());
+        let (part, handle) = abortable(part);
+        let this = self.clone();
         let mut part = part.map(drop).boxed();
         crate::task::spawn(async move {
             let is_member = poll_fn(|cx| {
@@ -95,7 +96,8 @@ impl EventLoop {
 /// Polls the parts as they are woken. `FuturesUnordered` does not suit: it would reschedule the task whenever one part wakes another, and
 /// keep polling after the task's cooperative budget is spent.
 async fn run(mut ready: mpsc::UnboundedReceiver<Ready>) {
-    let (mut parts, mut last) = (BTreeMap::new(), 0);
+    let mut parts = BTreeMap::new();
+    let mut last = 0;
     while let Some(next) = ready.recv().await {
         let number = match next {
             Ready::Woken(number) => number,
@@ -129,15 +131,16 @@ mod tests {
 
     #[tokio::test]
     async fn part_moves_in_with_its_member_and_outlasts_busy_and_panicking_parts() {
-        let (event_loop, peer) = (EventLoop::start(), PeerId::random());
+        let event_loop = EventLoop::start();
+        let peer = PeerId::random();
         event_loop.add(Box::pin(async {
             loop {
                 consume_budget().await;
             }
         }));
         event_loop.add(Box::pin(async { std::panic::resume_unwind(Box::new(())) }));
-        let ((tasks, mut task), (resume, resumed)) =
-            (mpsc::unbounded_channel(), oneshot::channel());
+        let (tasks, mut task) = mpsc::unbounded_channel();
+        let (resume, resumed) = oneshot::channel();
         let own = tasks.clone();
         event_loop.add(Box::pin(async move { own.send(id()).unwrap() }));
         let shared = task.recv().await;

@@ -78,7 +78,8 @@ impl Shared {
         if sessions.peek().is_some() {
             self.behind_at = (!sessions.all(|session| session.synced)).then_some(at);
         }
-        (self.peers, self.peers_at) = (peers, Some(at));
+        self.peers = peers;
+        self.peers_at = Some(at);
     }
 
     fn caught_up(&self, now: Instant) -> bool {
@@ -663,7 +664,8 @@ mod tests {
 
     #[test]
     fn a_stream_that_breaks_off_in_a_catch_up_does_not_end_it() {
-        let (mut shared, start) = (Shared::default(), crate::clock::now());
+        let mut shared = Shared::default();
+        let start = crate::clock::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         assert!(shared.caught_up(start), "nobody is expected");
         shared.behind_at = Some(start);

@@ -289,7 +289,8 @@ impl ConnectionHandler for Handler {
         {
             if !request.reply.is_closed() {
                 self.negotiating += 1;
-                let (upgrade, timeout) = (ReadyUpgrade::new(request.protocol), request.timeout);
+                let upgrade = ReadyUpgrade::new(request.protocol);
+                let timeout = request.timeout;
                 let protocol = SubstreamProtocol::new(upgrade, request).with_timeout(timeout);
                 return Poll::Ready(ConnectionHandlerEvent::OutboundSubstreamRequest { protocol });
             }

@@ -99,7 +99,9 @@ mod tests {
 
     #[test]
     fn pause_doubles_until_a_login_succeeds() {
-        let (mut pause, start, mut sent) = (Pause::default(), Instant::now(), Vec::new());
+        let mut pause = Pause::default();
+        let start = Instant::now();
+        let mut sent = Vec::new();
         for minute in 0..210 {
             let now = start + Duration::from_secs(60 * minute);
             if pause.check(now).is_ok() {

@@ -86,7 +86,8 @@ async fn run(
     opened: mpsc::UnboundedSender<Substream>,
     mut requests: mpsc::UnboundedReceiver<()>,
 ) -> io::Result<()> {
-    let (mut opening, mut streams) = (false, Substreams::default());
+    let mut opening = false;
+    let mut streams = Substreams::default();
     let serve = poll_fn(|cx| {
         loop {
             while let Poll::Ready(request) = requests.poll_next_unpin(cx) {

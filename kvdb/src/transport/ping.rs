@@ -302,8 +302,10 @@ struct Schedule {
 }
 
 async fn run(link: Link, key: PingKey, mut schedule: Schedule, pongs: mpsc::Sender<Pong>) {
-    let (mut stream, mut unanswered) = (None, None);
-    let (mut changed_at, mut origin) = (Instant::now(), schedule.idle.started);
+    let mut stream = None;
+    let mut unanswered = None;
+    let mut changed_at = Instant::now();
+    let mut origin = schedule.idle.started;
     loop {
         schedule.idle.sent(key);
         let sent = *unanswered.get_or_insert_with(Instant::now);
@@ -369,7 +371,8 @@ async fn ping(link: &Link, kept: &mut Option<Stream>) -> Option<Duration> {
         Some(stream) => stream,
         None => link.open(PROTOCOL).await.ok()?,
     };
-    let (payload, mut echo) = (rand::random::<[u8; 32]>(), [0; 32]);
+    let payload = rand::random::<[u8; 32]>();
+    let mut echo = [0; 32];
     stream.write_all(&payload).await.ok()?;
     stream.flush().await.ok()?;
     let sent = Instant::now();

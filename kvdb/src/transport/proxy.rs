@@ -180,7 +180,8 @@ mod tests {
     /// The outcome, the request, and the bytes left for the peer's handshake.
     async fn exchange(url: &str, response: &[u8]) -> (Result<(), String>, String, Vec<u8>) {
         let mut socket = tokio::io::join(response, Vec::new());
-        let (proxy, target) = (Proxy::from_url(url).unwrap(), target("[2001:db8::1]:443"));
+        let proxy = Proxy::from_url(url).unwrap();
+        let target = target("[2001:db8::1]:443");
         let outcome = proxy.tunnel(&mut socket, &target).await;
         let (rest, request) = socket.into_inner();
         let request = String::from_utf8(request).unwrap();

@@ -100,7 +100,8 @@ impl RelayServer {
         let secret = identity
             .derive_secret(b"kvdb relay")
             .and_then(|it| it.first_chunk().copied());
-        let (secret, keeper) = (secret.ok_or(NetworkError::Identity)?, Keeper::default());
+        let secret = secret.ok_or(NetworkError::Identity)?;
+        let keeper = Keeper::default();
         change_users(&mut keeper.lock(), |_| {});
         let mut swarm = swarm(identity, &keeper).map_err(|cause| NetworkError::Setup { cause })?;
         for address in options.listen.iter().cloned() {

@@ -56,7 +56,8 @@ mod tests {
     #[test]
     fn later_pings_are_discarded_but_no_responses_or_data() {
         let header = |kind, flags| [0, kind, 0, flags, 0, 0, 0, 0, 0, 0, 0, 12];
-        let (ping, mut probes) = (header(PING, SYN), RttProbes::default());
+        let ping = header(PING, SYN);
+        let mut probes = RttProbes::default();
         for bytes in [ping, header(PING, 2), header(DATA, 0), ping] {
             assert!(!probes.is_surplus(&bytes));
             probes.written(&bytes, 5);

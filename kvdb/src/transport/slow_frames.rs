@@ -81,7 +81,8 @@ mod tests {
     #[tokio::test]
     async fn only_new_bytes_of_a_slow_incomplete_frame_are_progress() {
         let mut stream = SlowFrames::new(futures::io::repeat(7));
-        let (progress, mut byte) = (stream.progress(), [0]);
+        let progress = stream.progress();
+        let mut byte = [0];
         stream.read_exact(&mut byte).await.unwrap();
         tokio::time::sleep(SLOW).await;
         assert_eq!([progress.take(), progress.take()], [true, false]);

@@ -64,7 +64,8 @@ pub(super) fn build(
         tracing::info!("a network key is set: TCP only, QUIC is off");
     }
     let mut direct = private(tcp.boxed(), key, &noise, HANDSHAKE_TIMEOUT, event_loop);
-    let (dial, timeout) = (Arc::new(dial), tunnels::DIAL_TIMEOUT + HANDSHAKE_TIMEOUT);
+    let dial = Arc::new(dial);
+    let timeout = tunnels::DIAL_TIMEOUT + HANDSHAKE_TIMEOUT;
     let [proxied, unproxied] = [Route::Proxy(Arc::default()), Route::Direct].map(|route| {
         let sockets = Tunnels::new(Arc::clone(&dial), route).boxed();
         private(sockets, key, &noise, timeout, event_loop)

@@ -292,7 +292,8 @@ impl Writer {
         stream: &mut W,
         frames: &mut mpsc::UnboundedReceiver<UnwrittenFrame>,
     ) -> std::io::Result<()> {
-        let (mut unreported, mut body) = (0, crdt::codec::cbor::Writer::default());
+        let mut unreported = 0;
+        let mut body = crdt::codec::cbor::Writer::default();
         while let Some(UnwrittenFrame { frame, mut counted }) = frames.recv().await {
             if let Some(pause) = counted.pause.take() {
                 self.patiently(stream.flush()).await?;
@@ -467,7 +468,8 @@ async fn read_body<R: AsyncRead + Unpin>(
     first_byte: Option<Duration>,
     time_limit: Duration,
 ) -> Result<Bytes, ReadError> {
-    let (mut first, mut others) = ([0; 1], [0; 3]);
+    let mut first = [0; 1];
+    let mut others = [0; 3];
     let read = stream.read(&mut first);
     let read = match first_byte {
         Some(limit) => timeout(limit, read)
@@ -483,7 +485,8 @@ async fn read_body<R: AsyncRead + Unpin>(
             .read_exact(&mut others)
             .await
             .map_err(|_| ReadError::Cut)?;
-        let ([a], [b, c, d]) = (first, others);
+        let [a] = first;
+        let [b, c, d] = others;
         let len = frame_len([a, b, c, d])?;
         if len <= SMALL_FRAME_BYTES {
             if !spare.try_reclaim(len) {
@@ -643,7 +646,8 @@ mod tests {
     #[tokio::test]
     async fn frame_gets_through_a_link_that_several_peers_share() {
         // A piece takes a seventh of the limit, so 128 KiB exceed it.
-        let (body, each) = (vec![7; 256 << 10], Duration::from_millis(150));
+        let body = vec![7; 256 << 10];
+        let each = Duration::from_millis(150);
         let pieces = framed(&body).chunks(16 << 10).map(<[u8]>::to_vec).collect();
         let read = read_body(
             &mut BytesMut::new(),
@@ -710,7 +714,8 @@ mod tests {
             refused.to_string().contains(&WRITE_QUEUE_BYTES.to_string()),
             "{refused}"
         );
-        let (mine, of_all) = (link.queued(), all.load(Ordering::Relaxed));
+        let mine = link.queued();
+        let of_all = all.load(Ordering::Relaxed);
         assert!(mine > WRITE_QUEUE_BYTES && of_all == mine);
         drop(link);
         while all.load(Ordering::Relaxed) > 0 {
@@ -781,8 +786,8 @@ mod tests {
         }
         .encode();
         let stream = futures::io::Cursor::new(framed(&frame).repeat(room + 10));
-        let ((reports, mut events), verifier) =
-            (mpsc::channel(room + 10), BlockVerifier::default());
+        let (reports, mut events) = mpsc::channel(room + 10);
+        let verifier = BlockVerifier::default();
         // Without tokio's budget it goes on until it has to wait.
         let reader = tokio::task::coop::unconstrained(read(
             SlowFrames::new(stream),

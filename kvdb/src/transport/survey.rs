@@ -35,7 +35,8 @@ impl Surveys {
     /// does not respond, or does not catch up with the others.
     pub(crate) async fn start(&self, net: &NetHandle, database: DatabaseId) -> Option<Survey> {
         let mut survey = self.wave(net, database).await?;
-        let (first, mut pauses) = (survey.merged.clone(), PAUSES_MS.into_iter());
+        let first = survey.merged.clone();
+        let mut pauses = PAUSES_MS.into_iter();
         while survey.absent.is_empty() && !survey.is_everywhere(&first) {
             tokio::time::sleep(Duration::from_millis(pauses.next()?)).await;
             survey = self.wave(net, database).await?;

@@ -216,7 +216,8 @@ impl Network {
         let restricted = options.allow.is_some() || options.network_key.is_some();
         let relays = discovery.relay && (restricted || discovery.open_relay);
         let control = Arc::<GateControl>::default();
-        let (reserving, connecting) = (Arc::clone(&control), Arc::clone(&control));
+        let reserving = Arc::clone(&control);
+        let connecting = Arc::clone(&control);
         let service = relay_config(
             move |peer| reserving.policy().of(peer).replicates(),
             move |peer| connecting.may_open_circuit(peer),
@@ -747,7 +748,8 @@ fn translate(event: SwarmEvent<BehaviourEvent>) -> Option<Event> {
             error,
             ..
         } if !matches!(error, ListenError::LocalPeerId { .. }) => {
-            let (address, cause) = (send_back_addr, explain_listen(&error));
+            let address = send_back_addr;
+            let cause = explain_listen(&error);
             // Log these quietly: load balancers probe the port every few seconds, and a real peer reports the failure on its own side.
             if cause.contains(WEBSOCKET) {
                 tracing::debug!(%address, cause, "inbound connection is no WebSocket");

@@ -61,7 +61,8 @@ pub(super) async fn check(links: Links, peer: PeerId) {
 async fn notify(links: &Links, peer: PeerId) -> bool {
     let asked = links.to(peer).into_iter().map(|link| {
         timeout(TIMEOUT, async move {
-            let (mut stream, mut instance) = (link.open(PROTOCOL).await.ok()?, [0; 16]);
+            let mut stream = link.open(PROTOCOL).await.ok()?;
+            let mut instance = [0; 16];
             stream.read_exact(&mut instance).await.ok()?;
             Some((instance, stream))
         })

@@ -99,10 +99,8 @@ mod tests {
                 ops: Vec::new(),
             }],
         };
-        let (good, cache) = (
-            Block::seal(draft, &signer).unwrap(),
-            SignatureCache::default(),
-        );
+        let good = Block::seal(draft, &signer).unwrap();
+        let cache = SignatureCache::default();
         for at in 0..good.bytes().len() {
             assert_eq!(cache.verify(good.bytes().clone()).as_ref(), Ok(&good));
             let mut changed = good.bytes().to_vec();

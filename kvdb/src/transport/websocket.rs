@@ -63,7 +63,10 @@ pub(super) struct WebSocket {
 
 impl WebSocket {
     pub(super) fn of(address: &Multiaddr) -> Option<Self> {
-        let (mut tls, mut name, mut path, mut http_path) = (false, None, None, None);
+        let mut tls = false;
+        let mut name = None;
+        let mut path = None;
+        let mut http_path = None;
         for part in address {
             match part {
                 Protocol::Tls => tls = true,

@@ -37,7 +37,9 @@ impl CarExport {
         if let Some(dot) = state.floors.first_beyond(&done) {
             return Err(CarError::Compacted(dot));
         }
-        let (last, mut roots, mut end) = (state.merged().beyond(&done), BTreeSet::new(), None);
+        let last = state.merged().beyond(&done);
+        let mut roots = BTreeSet::new();
+        let mut end = None;
         for (replica, seq) in last.iter() {
             let dot = Dot { replica, seq };
             let block = retained(view, dot)?;
@@ -63,10 +65,12 @@ impl CarExport {
         let Some(wanted) = self.last.first_beyond(&self.done) else {
             return Ok(None);
         };
-        let (start, mut out) = (self.revision, Vec::new());
+        let start = self.revision;
+        let mut out = Vec::new();
         for entry in view.log(start).take(STEP_ENTRIES.into()) {
             let entry = entry.map_err(|error| read_error(&error))?;
-            let (dot, seq) = (entry.dot, self.done.get(&entry.dot.replica) + 1);
+            let dot = entry.dot;
+            let seq = self.done.get(&entry.dot.replica) + 1;
             self.revision = entry.revision + 1;
             if dot.seq < seq || !self.last.covers(&dot) {
                 continue;
@@ -103,7 +107,8 @@ pub fn find_block(
     hash: BlockHash,
     last: &mut u64,
 ) -> Result<Option<Bytes>, ReadError> {
-    let (end, next) = (*last, last.saturating_sub(STEP_ENTRIES.into()));
+    let end = *last;
+    let next = last.saturating_sub(STEP_ENTRIES.into());
     let entries: Result<Vec<_>, _> = view.log(next + 1).take(STEP_ENTRIES.into()).collect();
     let entries = entries.map_err(|error| read_error(&error))?;
     let is_above_floor = entries.first().is_some_and(|it| it.revision == next + 1);

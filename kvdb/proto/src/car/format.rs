@@ -37,7 +37,8 @@ pub fn car_header(roots: &BTreeSet<BlockHash>) -> Vec<u8> {
     for root in roots {
         header.raw(&LINK_PREFIX).raw(&CID_PREFIX).raw(&root.0);
     }
-    let (header, mut out) = (header.raw(HEADER_END).as_slice(), Vec::new());
+    let header = header.raw(HEADER_END).as_slice();
+    let mut out = Vec::new();
     push_varint(&mut out, header.len());
     out.extend_from_slice(header);
     out
@@ -78,7 +79,8 @@ impl<R: Read> CarReader<R> {
     /// # Errors
     /// The header is malformed or truncated.
     pub fn open(input: R) -> Result<Self, CarError> {
-        let (at, roots) = (0, BTreeSet::new());
+        let at = 0;
+        let roots = BTreeSet::new();
         let mut reader = Self { input, at, roots };
         let header = reader.section()?.ok_or(CarError::Truncated { bytes: 0 })?;
         let cause = if header == VERSION_2_PRAGMA {
@@ -95,7 +97,8 @@ impl<R: Read> CarReader<R> {
     /// # Errors
     /// The section is malformed, corrupt or truncated, or the file ends without one of its roots.
     pub fn next_block(&mut self) -> Result<Option<Bytes>, CarError> {
-        let (mut values, mut value_bytes) = (Vec::new(), 0);
+        let mut values = Vec::new();
+        let mut value_bytes = 0;
         loop {
             let at = self.at;
             let malformed = |cause| CarError::Malformed { at, cause };
@@ -139,7 +142,8 @@ impl<R: Read> CarReader<R> {
 
     /// `None` at the end of the file.
     fn section(&mut self) -> Result<Option<Bytes>, CarError> {
-        let (at, mut length) = (self.at, 0);
+        let at = self.at;
+        let mut length = 0;
         for index in 0..MAX_VARINT_BYTES {
             let byte = match self.take(1) {
                 Err(CarError::Truncated { .. }) if index == 0 => return Ok(None),
@@ -168,7 +172,8 @@ impl<R: Read> CarReader<R> {
 }
 
 fn read_roots(header: Bytes) -> Result<BTreeSet<BlockHash>, CborError> {
-    let (mut header, mut roots) = (Reader::new(header), BTreeSet::new());
+    let mut header = Reader::new(header);
+    let mut roots = BTreeSet::new();
     header.literal("a map", HEADER_START)?;
     for _ in 0..header.array("the roots", MAX_SECTION_BYTES)? {
         header.literal("a link", &LINK_PREFIX)?;

@@ -69,7 +69,8 @@ impl<R: Read> CarImport<R> {
     /// See [`CarError`]. After a gap, the call keeps reading so that it can report all missing blocks.
     pub fn step(&mut self, verifier: &mut dyn Verifier) -> Result<Vec<Block>, CarError> {
         loop {
-            let (mut sections, mut bytes) = (Vec::new(), 0);
+            let mut sections = Vec::new();
+            let mut bytes = 0;
             while sections.len() < STEP_BLOCKS
                 && bytes < STEP_BYTES
                 && let Some(block) = self.reader.next_block()?
@@ -88,14 +89,16 @@ impl<R: Read> CarImport<R> {
             } else if self.missing == 0 {
                 return Ok(blocks);
             } else if blocks.is_empty() {
-                let (count, listed) = (self.missing, self.gaps.join(", "));
+                let count = self.missing;
+                let listed = self.gaps.join(", ");
                 return Err(CarError::Missing { count, listed });
             }
         }
     }
 
     fn admit(&mut self, block: &Block) -> Result<(), CarError> {
-        let (database, dot) = (block.database(), block.dot());
+        let database = block.database();
+        let dot = block.dot();
         let known = self.known.get_mut(&database);
         let known = known.ok_or(CarError::Foreign(database))?;
         if known.covers(&dot) {
@@ -111,7 +114,8 @@ impl<R: Read> CarImport<R> {
             self.unvouched
                 .insert(block.hash(), Unvouched { dot, author });
         }
-        let (writers, seq) = (known.len(), dot.seq - 1);
+        let writers = known.len();
+        let seq = dot.seq - 1;
         for needed in [Dot { seq, ..dot }].into_iter().chain(block.builds_on()) {
             let seq = known.get(&needed.replica) + 1;
             if seq > needed.seq {

@@ -20,7 +20,8 @@ fn chain_of(writes: &[(u8, u64)]) -> Vec<Block> {
         let signer = Ed25519Signer::from_seed([author; 32]);
         // The second block links its value.
         let len = if blocks.len() == 1 { 257 } else { 1 };
-        let (public_key, value) = (signer.public_key(), vec![b'v'; len].into());
+        let public_key = signer.public_key();
+        let value = vec![b'v'; len].into();
         let parent = blocks.last().map(|it| Parent {
             dot: it.dot(),
             hash: it.hash(),
@@ -93,7 +94,8 @@ fn every_truncation_and_every_changed_byte_is_refused() {
 #[test]
 fn file_must_connect_to_the_version() {
     let blocks = chain();
-    let (last, first) = (file(&blocks[2..]), blocks[0].dot());
+    let last = file(&blocks[2..]);
+    let first = blocks[0].dot();
     let error = check(&last, "").unwrap_err().to_string();
     assert!(error.contains(&format!(": {first} to 2;")), "{error}");
     let error = check(&last, &first.to_string()).unwrap_err().to_string();

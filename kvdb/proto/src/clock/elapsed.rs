@@ -104,7 +104,8 @@ mod tests {
 
     impl Device {
         fn new() -> Self {
-            let (system, mut time) = (WallTime(50 * YEAR), NodeTime::default());
+            let system = WallTime(50 * YEAR);
+            let mut time = NodeTime::default();
             let clocks = Reading { system, boot_us: 0 };
             time.set(Some(system), Terms::default(), clocks);
             Self {

@@ -154,7 +154,8 @@ impl Anchor {
     /// The later time that the system clock suggests, if it has jumped ahead of the boot clock. `None` if it was merely set to the fleet's
     /// time.
     fn jumped_to(&self, now: Reading) -> Option<WallTime> {
-        let (time, later) = (self.by_boot_clock(now), self.by_system_clock(now));
+        let time = self.by_boot_clock(now);
+        let later = self.by_system_clock(now);
         let error = now.system.0.abs_diff(self.terms.offset.to_system(time));
         let has_jumped = later.saturating_sub(time) > JUMP_MS && error > JUMP_MS;
         has_jumped.then_some(WallTime(later))
@@ -276,14 +277,16 @@ impl NodeTime {
 
     /// Lower bounds on the time that has passed on an edge replica; `None` if it never had the fleet's time.
     pub fn elapsed(&self, now: Reading) -> Option<Elapsed> {
-        let (time, jumps) = (self.now(now), self.anchor?.jumps);
+        let time = self.now(now);
+        let jumps = self.anchor?.jumps;
         Some(Elapsed { time, jumps })
     }
 
     /// The anchor to save. `None` if the node follows the system clock, or if the time is untrusted for a reason that the anchor does not
     /// record, so that a restart would trust it again.
     pub fn to_save(&self, at: Reading) -> Option<Anchor> {
-        let (time, anchor) = (self.current(at), self.anchor?);
+        let time = self.current(at);
+        let anchor = self.anchor?;
         let is_wanted = anchor.jumps.guesses.is_some() || self.trusted(at).is_some();
         is_wanted.then_some(Anchor { time, at, ..anchor })
     }
@@ -324,7 +327,8 @@ mod tests {
 
     #[test]
     fn jump_that_the_boot_clock_missed_refuses_lifetimes() {
-        let (node, now) = (synced(0), reading(8 * HOUR, 10));
+        let node = synced(0);
+        let now = reading(8 * HOUR, 10);
         assert_eq!(
             (node.trusted(now), node.now(now), node.latest(now)),
             (None, time(10), time(8 * HOUR))

@@ -117,7 +117,8 @@ pub fn ranked<'a>(addresses: impl IntoIterator<Item = &'a Multiaddr>) -> Vec<Mul
             is_websocket(address),
         )
     });
-    let (mut direct, mut relayed) = (Vec::new(), Vec::new());
+    let mut direct = Vec::new();
+    let mut relayed = Vec::new();
     for address in all {
         let (list, limit) = if is_relayed(&address) {
             (&mut relayed, 2 * MAX_RELAYS)

@@ -122,7 +122,8 @@ impl Connections {
     /// The number of connections that count toward the per-peer limit. Direct and relayed connections are limited separately, so that
     /// circuits cannot block the direct connection that replaces them.
     pub(super) fn counted(&self) -> usize {
-        let (all, direct) = (self.0.len(), self.direct());
+        let all = self.0.len();
+        let direct = self.direct();
         // A count of 1 marks a peer's first connection, so one direct and one relayed connection must count as 2.
         direct.max(all - direct).max(all.min(2))
     }
@@ -159,7 +160,8 @@ impl Connections {
     pub(super) fn take_surplus(&mut self, rules: Surplus, timer: &mut Timer) -> Vec<ConnectionId> {
         let mut open: Vec<_> = self.0.iter_mut().filter(|(_, it)| !it.closing).collect();
         open.sort_by_key(|(_, it)| it.since);
-        let (mut kept, mut surplus) = (Vec::new(), Vec::new());
+        let mut kept = Vec::new();
+        let mut surplus = Vec::new();
         let has_live = open.iter().any(|(_, it)| it.challenge.is_none());
         for (id, each) in open {
             let is_relayed = each.route == Route::Relayed;
@@ -213,7 +215,8 @@ mod tests {
 
     #[test]
     fn challenge_does_not_fail_while_data_is_moving() {
-        let (mut connections, at) = (Connections::default(), Moment::from_secs);
+        let mut connections = Connections::default();
+        let at = Moment::from_secs;
         let [older, newer] = [1, 2].map(ConnectionId::new_unchecked);
         connections.add(older, Route::Relayed, at(0));
         connections.add(newer, Route::Relayed, at(1));

@@ -141,21 +141,26 @@ impl Dialer {
 
     /// Resets the backoff and allows a round at `at`.
     pub(super) fn reset(&mut self, at: Moment) {
-        (self.rounds, self.next_round, self.since) = (0, at, at);
+        self.rounds = 0;
+        self.next_round = at;
+        self.since = at;
     }
 
     /// Drops the pending dials and the backoff after a network change. Unlike [`Self::reset`], it keeps [`Self::absence`].
     pub(super) fn restart(&mut self, now: Moment) {
         self.queue.clear();
         self.pending.clear();
-        (self.rounds, self.next_round) = (0, now);
+        self.rounds = 0;
+        self.next_round = now;
     }
 
     /// Dials an address that has just become usable, and ends the backoff.
     pub(super) fn try_first(&mut self, address: Multiaddr, at: Moment) {
         self.queue.retain(|it| *it != address);
         self.queue.push_front(address);
-        (self.rounds, self.next_round, self.next_attempt) = (0, at, at);
+        self.rounds = 0;
+        self.next_round = at;
+        self.next_attempt = at;
     }
 
     /// How long the peer has been missing.

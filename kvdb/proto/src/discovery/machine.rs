@@ -302,7 +302,8 @@ impl Discovery {
             }
             Event::Identified { peer, .. } if self.relays.used.contains_key(&peer) => {
                 if let Some(session) = self.session_mut(&peer).filter(|it| !it.identified) {
-                    (session.identified, session.relay) = (true, Relay::Offered(now));
+                    session.identified = true;
+                    session.relay = Relay::Offered(now);
                 }
             }
             Event::Release(id) => {
@@ -327,7 +328,8 @@ impl Discovery {
                 routes,
                 relays,
             } => {
-                let (full, routers) = (node.is_full_peer(&peer), self.routers());
+                let full = node.is_full_peer(&peer);
+                let routers = self.routers();
                 self.identified(peer, &addresses, routes && full, relays && full, now);
                 if self.refreshed_with > 0 && node.is_standalone_link(&peer) {
                     // Delay the next refresh: the running one has probably found this peer, and will query it too.
@@ -483,7 +485,8 @@ impl Discovery {
 
     /// Records the addresses that a node has announced on the LAN. Announcements are unauthenticated, so only kept peers are dialled.
     fn nearby(&mut self, id: PeerId, addresses: &[Multiaddr], now: Moment) {
-        let (peer, addresses) = (self.peers.entry(id).or_default(), ranked(addresses));
+        let peer = self.peers.entry(id).or_default();
+        let addresses = ranked(addresses);
         let best = addresses.first().cloned();
         peer.dialer.report(addresses);
         if let Some(best) = best.filter(|_| peer.kept && !peer.is_direct()) {
@@ -664,7 +667,8 @@ impl Discovery {
         }
         if routes && self.options.enabled && session.route != addresses {
             if let Some(refresh) = refresh.filter(|_| session.route.is_empty()) {
-                (self.refresh, self.next_refresh) = (refresh, now);
+                self.refresh = refresh;
+                self.next_refresh = now;
             }
             session.route.clone_from(&addresses);
             self.out.push(Action::SetRoute(id, addresses.clone()));
@@ -744,14 +748,16 @@ impl Discovery {
                 && node.is_standalone_link(id)
         });
         let mut pace = DialPace::of(missing.map(|(_, it)| &it.dialer));
-        let (routers, relays) = (self.routers(), relay_statuses(self));
+        let routers = self.routers();
+        let relays = relay_statuses(self);
         let mut pending: usize = self.peers.values().map(|peer| peer.dialer.pending()).sum();
         let peers = self.peers.iter_mut();
         let mut peers: Vec<_> = peers.filter(|(_, peer)| !peer.is_direct()).collect();
         // Longest wait first, so that unreachable peers cannot starve the others.
         peers.sort_by_key(|(_, peer)| peer.dialer.next_attempt());
         for (id, peer) in peers {
-            let (dialer, relayed) = (&mut peer.dialer, peer.session.is_some());
+            let dialer = &mut peer.dialer;
+            let relayed = peer.session.is_some();
             if timer.now < SEED_HANDSHAKE && dialer.known().iter().any(|at| node.is_dialling(at)) {
                 timer.wake_at(SEED_HANDSHAKE);
                 continue;
@@ -863,7 +869,9 @@ impl Discovery {
                 .as_ref()
                 .map(|it| (!it.relay.is_reserved(), it.since))
         });
-        let (mut reserved, mut public, mut served) = (0, 0, BTreeSet::new());
+        let mut reserved = 0;
+        let mut public = 0;
+        let mut served = BTreeSet::new();
         for (id, peer) in peers {
             let dedicated = self.relays.used.get(id).and_then(|it| it.first());
             let location = peer.relay_location(node.is_subscriber(id)).cloned();

@@ -60,7 +60,8 @@ impl Reach {
 pub fn interleave(addresses: &mut [Multiaddr]) {
     let mut seen = BTreeMap::<_, usize>::new();
     addresses.sort_by_cached_key(|address| {
-        let (is_local, reach) = (is_loopback(address), Reach::of(address));
+        let is_local = is_loopback(address);
+        let reach = Reach::of(address);
         let count = seen.entry((is_local, reach)).or_default();
         *count += 1;
         (is_local, *count, reach)

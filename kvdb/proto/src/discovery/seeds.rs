@@ -57,7 +57,8 @@ impl Seeds {
         let records = ips.filter_map(|ip| address::with_ip(name, *ip));
         let records: Vec<_> = records.take(MAX_SEED_RECORDS).collect();
         if !records.is_empty() {
-            (seed.records, seed.error) = (records, None);
+            seed.records = records;
+            seed.error = None;
             return;
         }
         let error = result.err();

@@ -102,7 +102,8 @@ impl Rig {
     }
 
     fn run(&mut self, millis: u64) -> Vec<Action> {
-        let (end, mut all) = (self.now + Moment::from_millis(millis), Vec::new());
+        let end = self.now + Moment::from_millis(millis);
+        let mut all = Vec::new();
         while let Some(now) = self.machine.wake().filter(|now| *now <= end) {
             self.now = now;
             let actions = self.machine.poll(&self.node, now);
@@ -201,7 +202,8 @@ fn released_peer_is_no_longer_dialled() {
 
 #[test]
 fn circuit_is_tried_after_the_best_direct_addresses_stay_silent() {
-    let (mut rig, circuit) = (Rig::new(), address::circuit(id(9), &at(9)));
+    let mut rig = Rig::new();
+    let circuit = address::circuit(id(9), &at(9));
     let hints = vec![circuit.clone(), at(1), at(2), at(3), at(4)];
     rig.send(Event::Keep(id(1), hints));
     assert_eq!(rig.dials(100), [at(1)]);
@@ -278,7 +280,8 @@ fn reservations_use_dialled_full_peers_and_move_when_a_relay_is_lost() {
 
 #[test]
 fn restricted_peer_is_neither_dialled_nor_routed() {
-    let (mut rig, peer) = (Rig::new(), id(RESTRICTED));
+    let mut rig = Rig::new();
+    let peer = id(RESTRICTED);
     rig.send(Event::Saved(vec![(peer, vec![at(1)])]));
     rig.send(Event::Reported(peer, vec![at(2)]));
     assert_eq!(rig.run(1_000), [Action::Skip(peer)]);
@@ -601,7 +604,8 @@ fn address_that_is_newer_than_the_known_interfaces_comes_before_bridges() {
 
 #[test]
 fn network_change_replaces_a_pending_dial_with_one_other() {
-    let (mut rig, first) = (Rig::new(), ConnectionId::new_unchecked(1));
+    let mut rig = Rig::new();
+    let first = ConnectionId::new_unchecked(1);
     rig.send(Event::Keep(id(STANDALONE), vec![at(2)]));
     rig.run(100);
     rig.change(Change::Network);

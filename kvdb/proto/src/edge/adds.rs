@@ -52,7 +52,8 @@ impl<'a, V: View> Adds<'a, V> {
 
     /// Whether the snapshot says that the site has delivered the value's original.
     fn is_delivered(&self, value: &Sibling, all: &Manifests) -> bool {
-        let (original, within) = (all.first_added(value.dot), &self.downloaded);
+        let original = all.first_added(value.dot);
+        let within = &self.downloaded;
         let mut blocks = all.added_again(original, within);
         within.covers(&original) || blocks.any(|it| self.trusted.contains(&it.replica))
     }
@@ -92,11 +93,10 @@ impl<'a, V: View> Adds<'a, V> {
             if (op.is_some() || self.is_present(key, value)?)
                 && self.postponed.is_none_or(|it| original < it)
             {
-                let (remains, bytes) = (
-                    self.originals.entry(original).or_default(),
-                    op.as_ref().map_or(0, weight),
-                );
-                (remains.stamp, remains.bytes) = (value.stamp, remains.bytes + bytes);
+                let remains = self.originals.entry(original).or_default();
+                let bytes = op.as_ref().map_or(0, weight);
+                remains.stamp = value.stamp;
+                remains.bytes = remains.bytes + bytes;
                 remains.puts.extend(op);
                 self.bytes += bytes;
             }
@@ -108,7 +108,8 @@ impl<'a, V: View> Adds<'a, V> {
                 }
                 && let Some((last, remains)) = self.originals.pop_last()
             {
-                (self.postponed, self.bytes) = (Some(last), self.bytes - remains.bytes);
+                self.postponed = Some(last);
+                self.bytes = self.bytes - remains.bytes;
             }
         }
         Ok(())

@@ -166,7 +166,8 @@ impl CopyRecord {
         sent: &VersionVector,
         space: Space,
     ) -> Result<(), RebaseError> {
-        let (state, mut update) = (view.state()?, Update::new(records, self.id()));
+        let state = view.state()?;
+        let mut update = Update::new(records, self.id());
         let mark = unsent_blocks(&state, sent, &self.site);
         self.phase = CopyPhase::Revoked(0);
         let mut bytes = 0;
@@ -210,9 +211,11 @@ impl CopyRecord {
         records: &dyn Records,
         view: &impl View,
     ) -> Result<(), RebaseError> {
-        let (merged, mut manifests) = (view.state()?.merged(), Manifests::default());
+        let merged = view.state()?.merged();
+        let mut manifests = Manifests::default();
         manifests.read(&view.row(&Key::ballots())?, view)?;
-        let (mut update, mut regained) = (Update::new(records, self.id()), 0);
+        let mut update = Update::new(records, self.id());
+        let mut regained = 0;
         let all = records.scan(List::Lost.key(&self.id(), &[]));
         for found in all.take(usize::try_from(self.lost)?) {
             let (name, bytes) = found?;
@@ -259,7 +262,8 @@ pub fn excluded_page(
     authors: Authors,
     mut skip: u64,
 ) -> std::io::Result<Vec<ExcludedWrite>> {
-    let (mut page, mut bytes) = (Vec::new(), 0);
+    let mut page = Vec::new();
+    let mut bytes = 0;
     for copy in copies {
         let lists = match (authors, copy.phase) {
             (Authors::Others, _) => vec![(List::Lost, copy.lost)],

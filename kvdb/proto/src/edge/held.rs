@@ -93,7 +93,8 @@ impl Discarded {
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, RebaseError> {
-        let (mut reader, mut this) = (Reader::new(bytes), Self::default());
+        let mut reader = Reader::new(bytes);
+        let mut this = Self::default();
         for merged in [&mut this.lost, &mut this.kept] {
             for _ in 0..reader.array("writers", reader.left())? {
                 merged.raise(
@@ -178,10 +179,8 @@ impl HeldDeletes {
     ) -> Result<Vec<Block>, RebaseError> {
         let (blocks, excluded) = self.search(database, scope, view, env)?;
         if !excluded.is_empty() {
-            let (mut record, mut update) = (
-                CopyRecord::load(records, &database)?,
-                Update::new(records, database),
-            );
+            let mut record = CopyRecord::load(records, &database)?;
+            let mut update = Update::new(records, database);
             let writers = view.state()?.vv;
             for mut write in excluded {
                 // The fleet lacks another node's value only after a restore, which has probably lost its delete too.
@@ -267,7 +266,9 @@ impl HeldDeletes {
             arrived,
             scope: scope.cloned(),
         });
-        let (mut ops, mut excluded, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut ops = Vec::new();
+        let mut excluded = Vec::new();
+        let mut bytes = 0;
         if self.is_empty() || self.searched == inputs {
             return Ok(Default::default());
         }
@@ -297,7 +298,8 @@ impl HeldDeletes {
                 let mut write = ExcludedWrite::of(&key, winner);
                 // Recorded as another node's write, the delete stays listed until these values are gone. The maximum generation keeps a
                 // touch from clearing it.
-                (write.foreign, write.generation) = (op.superseded, MAX_UINT);
+                write.foreign = op.superseded;
+                write.generation = MAX_UINT;
                 write.value = winner
                     .map(|it| crate::list::value(view, &key, it))
                     .transpose()?;

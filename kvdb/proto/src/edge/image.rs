@@ -90,7 +90,8 @@ impl Header {
     pub(super) fn decode(bytes: &Bytes) -> Result<(Self, u64), RebaseError> {
         let mut reader = Reader::new(bytes.clone());
         let database = DatabaseId(reader.bytes_of("a database")?);
-        let (mut own_keys, mut number) = (None, 0);
+        let mut own_keys = None;
+        let mut number = 0;
         let mut ahead = Reader::new(bytes.slice(bytes.len() - reader.left()..));
         if ahead.uint("a number").is_ok() {
             number = reader.uint("a number")?;
@@ -115,7 +116,8 @@ impl Header {
             in_place: None,
         };
         while reader.left() > 0 {
-            let (Dot { replica, seq }, flags) = (read_dot(&mut reader)?, reader.uint("flags")?);
+            let Dot { replica, seq } = read_dot(&mut reader)?;
+            let flags = reader.uint("flags")?;
             header.merged.raise(replica, seq);
             header.writers.extend((flags & 1 > 0).then_some(replica));
             header.others.extend((flags & 2 > 0).then_some(replica));
@@ -209,7 +211,8 @@ impl Update<'_> {
     ) -> Result<(), RebaseError> {
         self.clear(List::Patch, &[]);
         self.clear(List::Image, &[]);
-        let (mut next, mut all) = ([None, None], Manifests::default());
+        let mut next = [None, None];
+        let mut all = Manifests::default();
         loop {
             for (next, rows) in next
                 .iter_mut()
@@ -290,10 +293,8 @@ pub fn prepare_image(
     refill_bytes: u64,
 ) -> Result<u64, RebaseError> {
     const DISCARDED: &str = "the download was discarded";
-    let (staged, mut update) = (
-        view.staged()?.ok_or(DISCARDED)?,
-        Update::new(records, database),
-    );
+    let staged = view.staged()?.ok_or(DISCARDED)?;
+    let mut update = Update::new(records, database);
     if let Some(mirror::Header { goal, merged, .. }) = mirror::Header::decode(&staged.head) {
         let merged = &merged;
         let mirror = mirror::Mirror { view, goal, merged };
@@ -347,7 +348,8 @@ impl ImagePlan {
     ) -> Result<(), RebaseError> {
         const COMPACTED: &str = "the latest history was compacted";
         let state = view.state()?;
-        let (mut log, mut keys) = (view.log(revision + 1), BTreeSet::new());
+        let mut log = view.log(revision + 1);
+        let mut keys = BTreeSet::new();
         for revision in revision + 1..=state.meta.revision {
             let entry = log.next().transpose()?.filter(|it| it.revision == revision);
             let block = block(view, &entry.ok_or(COMPACTED)?.dot)?.ok_or(COMPACTED)?;
@@ -464,8 +466,10 @@ impl ImagePlan {
         request: RequestId,
         record: &crdt::RequestRecord,
     ) -> Result<Option<Bytes>, RebaseError> {
-        let (dot, mut writer) = (record.dot, Writer::default());
-        let (stored, is_request) = (block(view, &dot)?, request != updates_id(dot));
+        let dot = record.dot;
+        let mut writer = Writer::default();
+        let stored = block(view, &dot)?;
+        let is_request = request != updates_id(dot);
         let op = |at: &u32| stored.as_ref()?.ops().get(usize::try_from(*at).ok()?);
         let ops = record.ops.iter().filter_map(op);
         let puts: Vec<_> = ops

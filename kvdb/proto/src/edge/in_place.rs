@@ -76,7 +76,8 @@ impl<'a, V: View> Planner<'a, V> {
         let Some(goal @ Goal::RebaseInPlace(omit)) = header.map(|it| it.goal) else {
             return Ok(None);
         };
-        let (mirror, key) = (Mirror { view, goal, merged }, Key::ballots());
+        let mirror = Mirror { view, goal, merged };
+        let key = Key::ballots();
         let mut manifests = Manifests::default();
         manifests.read(&view.row(&key)?, view)?;
         manifests.read(&mirror.filled(&key, &mirror.row(&key)?)?, view)?;
@@ -93,7 +94,8 @@ impl<'a, V: View> Planner<'a, V> {
     /// Splits the fleet's row `new` into the siblings that the patch writes and those that the copy omits. The former carry a value only if
     /// `old` lacks it.
     fn divide(&mut self, key: &Key, old: &Row, new: &Row) -> Result<[Row; 2], RebaseError> {
-        let (mut written, mut omitted) = (Vec::new(), Vec::new());
+        let mut written = Vec::new();
+        let mut omitted = Vec::new();
         for mut it in new.siblings().iter().cloned() {
             if !self.fleet.covers(&it.dot) {
                 return Err("the download has a value without its block".into());
@@ -149,7 +151,8 @@ impl<'a, V: View> Planner<'a, V> {
             let source = self.mirror.local_source(key, it)?;
             delivered.extend(source.filter(|own| are_twins(all, key, *own, it.dot)));
         }
-        let (mut siblings, mut strays) = (old.siblings().to_vec(), Vec::new());
+        let mut siblings = old.siblings().to_vec();
+        let mut strays = Vec::new();
         for it in &mut siblings {
             // A stray is matched to its reissue by stamp, so a value can stay in place only if its stamp is unique in the row.
             let may_stay = fate(it.dot, old, self.mirror.merged) == Fate::Alive(it.dot)
@@ -204,12 +207,14 @@ pub(super) fn next_patch(
         .unwrap_or_default();
     let prefix = List::Patch.key(&database, &[]);
     let mut all = records.scan_from(prefix.clone(), List::Patch.key(&database, &start));
-    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut bytes = 0;
     while bytes < COMMIT_BYTES
         && let Some((name, record)) = all.next().transpose()?
     {
         let key = Key::from_stored(name.get(prefix.len()..).unwrap_or_default())?;
-        let (stored, new) = (view.row(&key)?, ImageRow::decode(record)?.row);
+        let stored = view.row(&key)?;
+        let new = ImageRow::decode(record)?.row;
         let complete = |it: &Sibling| -> Result<_, RebaseError> {
             let value = match stored.siblings().iter().find(|own| own.dot == it.dot) {
                 Some(own) if own.expiry == it.expiry => return Ok(own.clone()),
@@ -256,7 +261,8 @@ pub(super) fn strays<'a, V: View>(
     view: &'a V,
     after: Option<&Key>,
 ) -> Result<impl Iterator<Item = Result<StrayRow, RebaseError>> + use<'a, V>, RebaseError> {
-    let (merged, mut range) = (view.state()?.merged(), KeyRange::of(&Prefix::root()));
+    let merged = view.state()?.merged();
+    let mut range = KeyRange::of(&Prefix::root());
     if let Some(key) = after {
         range.start_from(Bound::Excluded(key.as_bytes()));
     }
@@ -287,7 +293,8 @@ pub(super) type Reissued = BTreeMap<Key, Vec<ReissuedPut>>;
 
 /// The rows of reissued keys, without the strays that the reissues replace.
 pub(super) fn without_strays(puts: Reissued, view: &impl View) -> Result<Rows, RebaseError> {
-    let (merged, mut rows) = (view.state()?.merged(), Vec::new());
+    let merged = view.state()?.merged();
+    let mut rows = Vec::new();
     for (key, puts) in puts {
         let is_reissued = |stamp| {
             puts.iter()
@@ -309,8 +316,10 @@ pub(super) fn next_sweep(
     after: Option<&Key>,
     view: &impl View,
 ) -> Result<Rows, RebaseError> {
-    let (mut all, mut update) = (strays(view, after)?, Update::new(records, database));
-    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let mut all = strays(view, after)?;
+    let mut update = Update::new(records, database);
+    let mut rows = Vec::new();
+    let mut bytes = 0;
     while bytes < COMMIT_BYTES
         && let Some(StrayRow {
             key,

@@ -54,12 +54,14 @@ pub fn refuse_missed(
         return Ok(None);
     };
     let merged = view.state()?.merged();
-    let (evicted, mut all) = (EvictedList::open(records, database)?, Manifests::default());
+    let evicted = EvictedList::open(records, database)?;
+    let mut all = Manifests::default();
     if write.ops.iter().any(|it| it.seen.is_some()) {
         all.read(&view.row(&Key::ballots())?, view)?;
     }
     for op in &write.ops {
-        let (key, seen) = (&op.key, op.seen.iter().flatten());
+        let key = &op.key;
+        let seen = op.seen.iter().flatten();
         if let Some(list) = evicted.as_ref().filter(|_| op.action == Action::Delete) {
             let mut is_missed = op.seen.is_none() && list.has_key(key)?;
             for dot in seen.clone() {

@@ -69,9 +69,11 @@ impl Omissions {
 
     /// Returns whether the list has changed.
     fn apply_log(&mut self, add_only: &AddOnly, view: &impl View) -> Result<bool, RebaseError> {
-        let (meta, mut all) = (view.state()?.meta, Manifests::default());
+        let meta = view.state()?.meta;
+        let mut all = Manifests::default();
         all.read(&view.row(&Key::ballots())?, view)?;
-        let (mut removed, mut touches) = (BTreeSet::new(), BTreeMap::new());
+        let mut removed = BTreeSet::new();
+        let mut touches = BTreeMap::new();
         // A discarded block or a snapshot may have renewed any value.
         self.is_due |= !(meta.log_floor..=meta.revision).contains(&self.followed);
         for entry in view.log(self.followed + 1) {

@@ -46,7 +46,8 @@ pub struct ManifestQuota(BTreeMap<PeerId, Debt>);
 impl ManifestQuota {
     /// Accounts for a new block that the grant permits, and returns whether to accept it.
     pub fn admit(&mut self, peer: PeerId, block: &Block, now: Duration) -> bool {
-        let (debt, bytes) = (self.0.entry(peer).or_default(), block.bytes().len() as u64);
+        let debt = self.0.entry(peer).or_default();
+        let bytes = block.bytes().len() as u64;
         if !block.ops().first().is_some_and(|it| it.key.is_reserved()) {
             debt.repay(REISSUE_BYTES, bytes);
             return true;

@@ -132,7 +132,8 @@ impl Pass {
     /// Charges `bytes` to an original. If the pass exceeds its memory limit, the last originals are left to a later pass.
     fn grow(&mut self, original: Dot, stamp: Stamp, bytes: usize) -> Option<&mut Remains> {
         let remains = self.originals.get_mut(&original)?;
-        (remains.stamp, remains.bytes) = (stamp, remains.bytes + bytes);
+        remains.stamp = stamp;
+        remains.bytes = remains.bytes + bytes;
         self.bytes += bytes;
         while self.bytes > self.max_bytes && self.originals.len() > 1 {
             self.bytes -= self.originals.pop_last()?.1.bytes;
@@ -169,8 +170,8 @@ impl<'a, V: View> Rebase<'a, V> {
         database: &DatabaseId,
         view: &'a V,
     ) -> Result<Self, RebaseError> {
-        let ((old, mut image), mut manifests) =
-            (Image::open(records, database)?, Manifests::default());
+        let (old, mut image) = Image::open(records, database)?;
+        let mut manifests = Manifests::default();
         manifests.read(&view.row(&Key::ballots())?, view)?;
         let reserved = image
             .next_row(Key::is_reserved)?
@@ -196,9 +197,11 @@ impl<'a, V: View> Rebase<'a, V> {
         mut self,
         report: &mut dyn FnMut(ExcludedWrite) -> Result<(), RebaseError>,
     ) -> Result<(), RebaseError> {
-        let (others, own_keys) = (self.old.others.clone(), self.old.own_keys.take());
+        let others = self.old.others.clone();
+        let own_keys = self.old.own_keys.take();
         let mates = std::mem::take(&mut self.old.mates);
-        let (adds, scope) = (Adds::new(&self.old, self.view, 0)?, self.old.scope.clone());
+        let adds = Adds::new(&self.old, self.view, 0)?;
+        let scope = self.old.scope.clone();
         self.compare(&[Prefix::root()].into(), &mut |key, mut found| {
             let mut report = |sibling, foreign: Option<Vec<Dot>>, generation| {
                 let foreign = foreign.unwrap_or_default();
@@ -238,7 +241,8 @@ impl<'a, V: View> Rebase<'a, V> {
                 report(sibling, is_foreign.then(|| vec![dot]), touch.generation)?;
             }
             found.alive.into_iter().try_for_each(|survivor| {
-                let (sibling, original) = (survivor.sibling, survivor.original);
+                let sibling = survivor.sibling;
+                let original = survivor.original;
                 let is_foreign = others.contains(&sibling.dot.replica)
                     || (is_subtotal(key) && mates.contains(&original.replica));
                 report(
@@ -361,7 +365,8 @@ impl<'a, V: View> Rebase<'a, V> {
         env: &mut Env<'_>,
     ) -> Result<Vec<Block>, RebaseError> {
         // A block has only one op for each key.
-        let (mut rounds, mut bytes) = (BTreeMap::<usize, Vec<Op>>::new(), 0);
+        let mut rounds = BTreeMap::<usize, Vec<Op>>::new();
+        let mut bytes = 0;
         self.compare(&self.old.scope.prefixes, &mut |key, mut found| {
             if bytes <= max_bytes && Some(key) > last.as_ref() {
                 found.retain(true);
@@ -390,8 +395,8 @@ impl<'a, V: View> Rebase<'a, V> {
 
     /// The omitted values whose keys also have a value in the image, and so may be the target of a reissue.
     pub(super) fn omitted_siblings(&self) -> Result<Omitted, RebaseError> {
-        let (mut values, (_, mut image)) =
-            (Vec::new(), Image::open(self.records, &self.old.database)?);
+        let mut values = Vec::new();
+        let (_, mut image) = Image::open(self.records, &self.old.database)?;
         while let Some((key, ImageRow { row, omitted })) = image.next_row(|_| true)? {
             let dots = omitted.dots().filter(|_| !row.is_empty());
             values.extend(
@@ -406,7 +411,8 @@ impl<'a, V: View> Rebase<'a, V> {
         let Some(horizon) = self.old.in_place else {
             return Ok(Omissions::default());
         };
-        let (mut values, mut is_due) = (Vec::new(), false);
+        let mut values = Vec::new();
+        let mut is_due = false;
         self.compare(&[Prefix::root()].into(), &mut |key, found| {
             let is_deleted = |dot| self.old.scope.covers(key) && found.removed.contains(&dot);
             for value in found
@@ -474,9 +480,11 @@ impl<'a, V: View> Rebase<'a, V> {
         &self,
         only: Option<&BTreeSet<Dot>>,
     ) -> (BTreeSet<Prefix>, BTreeMap<Dot, Remains>) {
-        let (mut chosen, mut originals) = (BTreeSet::new(), BTreeMap::new());
+        let mut chosen = BTreeSet::new();
+        let mut originals = BTreeMap::new();
         for &replica in &self.old.writers {
-            let (granted, manifest) = (&self.old.scope.prefixes, self.manifests.get(&replica));
+            let granted = &self.old.scope.prefixes;
+            let manifest = self.manifests.get(&replica);
             let known = manifest.map_or(granted, |it| &it.prefixes);
             let mut prefixes = granted | known;
             prefixes.retain(|it| encloses(granted, it) && encloses(known, it));
@@ -518,7 +526,8 @@ impl<'a, V: View> Rebase<'a, V> {
             if key.is_reserved() || !prefixes.iter().any(|it| it.covers(&key)) {
                 continue;
             }
-            let (stored, mut old) = (self.view.row(&key)?, row.siblings().to_vec());
+            let stored = self.view.row(&key)?;
+            let mut old = row.siblings().to_vec();
             for it in old.iter_mut().filter(|it| it.value.is_none()) {
                 it.value = find_value(&key, &stored, it.dot, &self.manifests, self.view)?;
             }
@@ -648,12 +657,11 @@ impl<'a, V: View> Rebase<'a, V> {
         max_bytes: usize,
         env: &mut Env<'_>,
     ) -> Result<Vec<Block>, RebaseError> {
-        let (scope, mut adds) = (
-            self.old.scope.clone(),
-            Adds::new(&self.old, self.view, max_bytes)?,
-        );
+        let scope = self.old.scope.clone();
+        let mut adds = Adds::new(&self.old, self.view, max_bytes)?;
         let prefixes = scope.prefixes.iter().chain(scope.add_only.prefixes());
-        let (mut ops, mut bytes) = (Vec::new(), 0);
+        let mut ops = Vec::new();
+        let mut bytes = 0;
         let mut image = self.compare(&prefixes.cloned().collect(), &mut |key, mut found| {
             if !scope.covers(key) {
                 return adds.offer(key, found.current, &found.unknown(), found.manifests);
@@ -687,7 +695,8 @@ impl<'a, V: View> Rebase<'a, V> {
 
 /// Seals a draft with the remaining puts of an original, and adds the original's request records.
 fn seal_reissue(mut draft: Draft, records: &Requests, env: &Env<'_>) -> Result<Block, RebaseError> {
-    let (replica, seq) = (draft.author.replica(&draft.database), draft.seq);
+    let replica = draft.author.replica(&draft.database);
+    let seq = draft.seq;
     let index = |ops: &[Op], key: &Key| {
         u32::try_from(ops.binary_search_by_key(&key, |op| &op.key).ok()?).ok()
     };
@@ -751,9 +760,11 @@ pub(super) fn seal_ops(
     mut ops: Vec<Op>,
     env: &mut Env<'_>,
 ) -> Result<Vec<Block>, RebaseError> {
-    let (mut writer, mut blocks) = (new_writer(database, None, env), Vec::new());
+    let mut writer = new_writer(database, None, env);
+    let mut blocks = Vec::new();
     while !ops.is_empty() {
-        let (mut draft, mut bytes) = (writer.clone(), 0);
+        let mut draft = writer.clone();
+        let mut bytes = 0;
         while let Some(op) = ops.pop_if(|_| bytes < BLOCK_BYTES) {
             bytes += weight(&op);
             draft.ops.push(op);

@@ -86,7 +86,8 @@ impl ImageRow {
         let mut input = Reader::new(bytes);
         let [mut row, mut omitted]: [(Vec<_>, Vec<_>); 2] = Default::default();
         while input.left() > 0 {
-            let (dot, generation) = (read_dot(&mut input)?, input.uint("a generation")?);
+            let dot = read_dot(&mut input)?;
+            let generation = input.uint("a generation")?;
             let stamp = Stamp(u64::from_be_bytes(input.bytes_of("a stamp")?));
             let expiry = Expiry::at_unix_ms(input.uint("an expiry")?);
             let value = input.bytes_or_null("a value", MAX_VALUE_BYTES)?;

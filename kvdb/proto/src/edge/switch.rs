@@ -124,7 +124,8 @@ impl Switch {
         records: &dyn Records,
         env: &mut TurnEnv<'_>,
     ) -> Result<Option<TurnOutcome>, RebaseError> {
-        let (database, mut rows) = (self.database, Vec::new());
+        let database = self.database;
+        let mut rows = Vec::new();
         let view = engine.store().view(&database)?;
         let rebase = || Rebase::new(records, &database, &view);
         let sealing = &mut Env {
@@ -218,7 +219,8 @@ impl Switch {
         me: [u8; 32],
         revision: u64,
     ) -> Result<(), RebaseError> {
-        let (database, view) = (self.database, engine.store().view(&self.database)?);
+        let database = self.database;
+        let view = engine.store().view(&self.database)?;
         let new = engine
             .built
             .get(&database)
@@ -234,10 +236,8 @@ impl Switch {
         }
         // Check now that the held deletes load. After the replacement, a failure would leave the copy unavailable.
         HeldDeletes::load(records, &database)?;
-        let (mut record, mut update) = (
-            CopyRecord::load(records, &database)?,
-            Update::new(records, database),
-        );
+        let mut record = CopyRecord::load(records, &database)?;
+        let mut update = Update::new(records, database);
         let plan = ImagePlan {
             database,
             scope: scope.clone(),
@@ -263,8 +263,10 @@ impl Switch {
 
     /// Commits the next sealed blocks durably.
     fn merge<S: Store>(&mut self, engine: &mut Engine<S>, env: &mut TurnEnv<'_>) -> TurnOutcome {
-        let (database, source) = (self.database, Source::SEALED_HERE);
-        let (mut blocks, mut bytes) = (Vec::new(), 0);
+        let database = self.database;
+        let source = Source::SEALED_HERE;
+        let mut blocks = Vec::new();
+        let mut bytes = 0;
         while bytes < COMMIT_BYTES
             && let Some(block) = self.sealed.pop_front()
         {
@@ -316,11 +318,10 @@ impl Switch {
         engine: &Engine<S>,
         records: &dyn Records,
     ) -> Result<(), RebaseError> {
-        let (database, view) = (self.database, engine.store().view(&self.database)?);
-        let (mut record, mut update) = (
-            CopyRecord::load(records, &database)?,
-            Update::new(records, database),
-        );
+        let database = self.database;
+        let view = engine.store().view(&self.database)?;
+        let mut record = CopyRecord::load(records, &database)?;
+        let mut update = Update::new(records, database);
         Rebase::new(records, &database, &view)?
             .excluded(&mut |it| update.exclude(&mut record, &it))?;
         let discarded = Rebase::new(records, &database, &view)?.discarded()?;

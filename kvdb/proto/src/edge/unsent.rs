@@ -42,7 +42,8 @@ pub fn obstacles(
     fleet: &VersionVector,
     scope: &Scope,
 ) -> Result<Vec<Dot>, RebaseError> {
-    let (mut found, mut manifests) = (Vec::new(), Manifests::default());
+    let mut found = Vec::new();
+    let mut manifests = Manifests::default();
     if !scope.add_only.is_empty() && !fleet.dominates(merged) {
         manifests.read(&view.row(&Key::ballots())?, view)?;
     }

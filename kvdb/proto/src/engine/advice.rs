@@ -12,7 +12,8 @@ use crate::replication::machine::NetMachine;
 
 /// Advice on how to free space, limited to the actions that this node may take. On an edge replica it depends on the grant for `database`.
 pub fn advice(policy: &Policy, database: Option<&DatabaseId>, level: Level) -> &'static str {
-    let (groups, grants) = (&policy.rules.groups, &policy.rules.edge.own);
+    let groups = &policy.rules.groups;
+    let grants = &policy.rules.edge.own;
     let may_delete = |id| grants.get(id).is_none_or(|it| !it.prefixes.is_empty());
     // An exhausted member refuses replicated puts, and the fleet's deletes queue behind them, so deleting keys would not help.
     let is_behind = level == Level::Exhausted && !policy.is_standalone();
@@ -38,7 +39,8 @@ pub fn advice(policy: &Policy, database: Option<&DatabaseId>, level: Level) -> &
 /// Names a node that keeps a database's expired values from being removed, and says what to do about it. The text omits the database's
 /// name, because clients of other databases see it too.
 pub fn expired_values_advice<R>(net: &NetMachine<R>, database: DatabaseId) -> Option<String> {
-    let (policy, groups) = (net.access(), &net.access().rules.groups);
+    let policy = net.access();
+    let groups = &net.access().rules.groups;
     let (mut absent, command): (BTreeSet<PeerId>, _) = if groups.is_shared(&database) {
         let all = groups.subscribers(&database).copied();
         (

@@ -234,7 +234,8 @@ mod tests {
             superseded: Vec::new(),
             kept: Vec::new(),
         };
-        let (database, stamp) = (DatabaseId([1; 32]), Stamp(1));
+        let database = DatabaseId([1; 32]);
+        let stamp = Stamp(1);
         let draft = Draft {
             database,
             author,

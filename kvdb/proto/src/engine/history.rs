@@ -96,7 +96,8 @@ pub fn plan_with_replicas<E>(
     replicas: &[VersionVector],
 ) -> Result<Plan, E> {
     let mut plan = Plan::default();
-    let (mut wanted, mut stopped) = (false, false);
+    let mut wanted = false;
+    let mut stopped = false;
     for entry in log {
         let entry = entry?;
         let holders = known
@@ -304,7 +305,9 @@ mod tests {
 
     #[test]
     fn t06_nothing_goes_before_enough_nodes_have_it_and_nothing_early_that_a_known_one_lacks() {
-        let (some, more, all) = (up_to(30), up_to(70), up_to(100));
+        let some = up_to(30);
+        let more = up_to(70);
+        let all = up_to(100);
         check(&known(&[]), 0);
         check(
             &RetentionInputs {
@@ -385,11 +388,9 @@ mod tests {
 
     #[test]
     fn age_is_counted_from_when_a_revision_was_seen() {
-        let (mut ages, hour, minute) = (
-            Ages::default(),
-            Duration::from_secs(3_600),
-            Duration::from_secs(60),
-        );
+        let mut ages = Ages::default();
+        let hour = Duration::from_secs(3_600);
+        let minute = Duration::from_secs(60);
         for at in 0..1_000_u32 {
             ages.note(minute * at, u64::from(at) * 5, hour);
             assert!(ages.0.len() <= MAX_AGE_MARKS + 2, "{}", ages.0.len());
@@ -404,7 +405,8 @@ mod tests {
 
     #[test]
     fn what_nobody_writes_to_is_looked_at_less_and_less() {
-        let (mut looks, minute) = (CheckSchedule::default(), Duration::from_secs(60));
+        let mut looks = CheckSchedule::default();
+        let minute = Duration::from_secs(60);
         let due: Vec<u32> = (1..=100)
             .filter(|at| looks.are_due(minute * *at, 5))
             .collect();

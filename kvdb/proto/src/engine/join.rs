@@ -170,7 +170,9 @@ impl<S: Store> Engine<S> {
         replica.remove_all_duplicates(self.removes_all_duplicates);
         set_site(replica, self.site.clone());
         crdt::internal::set_omitted(replica, self.omitted.get(&database));
-        let (vv, revision, rows) = (replica.vv(), replica.meta().revision, self.join_rows);
+        let vv = replica.vv();
+        let revision = replica.meta().revision;
+        let rows = self.join_rows;
         let (join, piece) = {
             let view = self.store.view(&database).map_err(|_| JoinFailure::Store)?;
             let finished = self
@@ -180,7 +182,8 @@ impl<S: Store> Engine<S> {
             let mut join = match (join, finished) {
                 (Some(join), _) => join,
                 (None, Some((goal, end))) => {
-                    let (view, merged) = (&view, &vv);
+                    let view = &view;
+                    let merged = &vv;
                     join_mirror(
                         replica,
                         &Mirror { view, goal, merged },

@@ -201,7 +201,8 @@ impl<S: Store> Engine<S> {
         all: Vec<Received>,
     ) -> Result<Taken, WriteError> {
         let merged = &self.open.get(&database).ok_or(WriteError::Closed)?.vv();
-        let (mut changes, mut all) = (Changes::default(), all.into_iter().peekable());
+        let mut changes = Changes::default();
+        let mut all = all.into_iter().peekable();
         while changes.invalid.is_none() && all.peek().is_some() {
             let view = self.store.view(&database).map_err(failure)?;
             let mirror = Mirror {

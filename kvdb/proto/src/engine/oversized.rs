@@ -67,7 +67,8 @@ impl Oversized {
             }
             _ => true,
         });
-        let (mut failures, mut is_repeat) = (0, false);
+        let mut failures = 0;
+        let mut is_repeat = false;
         if let Some(last) = self.0.get_mut(&database) {
             let may_fit =
                 free.saturating_sub(last.free) > last.free / 8 || keys < last.keys - last.keys / 8;
@@ -182,7 +183,8 @@ mod tests {
 
     #[test]
     fn unchanged_snapshot_is_transferred_ever_more_rarely() {
-        let (mut oversized, mut transfers) = (Oversized::default(), Vec::new());
+        let mut oversized = Oversized::default();
+        let mut transfers = Vec::new();
         for minute in 0..100 {
             let now = Duration::from_secs(60 * minute);
             if oversized.admit(COPY, WITNESS, 800, 800, now) {
@@ -198,7 +200,8 @@ mod tests {
 
     #[test]
     fn snapshots_that_fail_together_take_turns() {
-        let (mut oversized, other) = (Oversized::default(), DatabaseId([2; 32]));
+        let mut oversized = Oversized::default();
+        let other = DatabaseId([2; 32]);
         let now = Duration::ZERO;
         assert!(
             oversized.admit(COPY, WITNESS, 8, 8, now) && oversized.admit(other, None, 8, 8, now)
@@ -215,7 +218,8 @@ mod tests {
     #[test]
     fn more_space_or_fewer_keys_end_the_pause() {
         for (keys, free, is_admitted) in [(700, 900, false), (699, 800, true), (800, 901, true)] {
-            let (mut oversized, now) = (Oversized::default(), Duration::ZERO);
+            let mut oversized = Oversized::default();
+            let now = Duration::ZERO;
             assert!(oversized.admit(COPY, WITNESS, 800, 800, now));
             oversized.failed(COPY, now);
             assert_eq!(oversized.admit(COPY, WITNESS, keys, free, now), is_admitted);

@@ -84,7 +84,8 @@ impl<T> WorkQueue<T> {
             (&mut self.own, MAX_TURN_BYTES),
             (&mut self.received, MAX_TURN_RECEIVED_BYTES),
         ] {
-            let (mut bytes, mut count) = (0, 0);
+            let mut bytes = 0;
+            let mut count = 0;
             while count < MAX_TURN_WORKS / 2 && bytes < limit {
                 let Some(Queued { work, size, sender }) = queue.pop_front() else {
                     break;

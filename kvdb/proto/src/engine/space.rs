@@ -249,7 +249,8 @@ impl Space {
         oversized: &mut Oversized,
         now: Duration,
     ) -> Screened {
-        let (mut screened, mut admitted) = (Screened::default(), BTreeSet::new());
+        let mut screened = Screened::default();
+        let mut admitted = BTreeSet::new();
         let is_full = self.level >= Level::Full;
         let error = |database: &DatabaseId| self.refusal(engine, policy, database);
         // Reserved databases are exempt, because dropping a database is a put in the fleet's registry.

@@ -49,11 +49,9 @@ mod tests {
 
     #[test]
     fn the_first_sync_comes_at_once_and_many_take_no_more_than_their_share() {
-        let (mut pace, hour, ms) = (
-            SyncSchedule::default(),
-            Duration::from_secs(3_600),
-            Duration::from_millis(1),
-        );
+        let mut pace = SyncSchedule::default();
+        let hour = Duration::from_secs(3_600);
+        let ms = Duration::from_millis(1);
         assert_eq!(pace.wait(hour), Duration::ZERO, "nothing came before");
         pace.synced(hour, ms, true);
         assert_eq!(
@@ -74,11 +72,9 @@ mod tests {
 
     #[test]
     fn writes_one_after_the_other_never_wait_for_the_sync_before_theirs() {
-        let (mut pace, mut now, ms) = (
-            SyncSchedule::default(),
-            Duration::from_secs(1),
-            Duration::from_millis(1),
-        );
+        let mut pace = SyncSchedule::default();
+        let mut now = Duration::from_secs(1);
+        let ms = Duration::from_millis(1);
         for _ in 0..1_000 {
             assert_eq!(pace.wait(now), Duration::ZERO);
             pace.synced(now, ms, false);
@@ -89,7 +85,8 @@ mod tests {
     #[test]
     fn no_debt_waits_longer_than_the_limit_however_slow_the_disk_is() {
         let mut pace = SyncSchedule::default();
-        let (begin, slow) = (Duration::from_secs(10), Duration::from_secs(30));
+        let begin = Duration::from_secs(10);
+        let slow = Duration::from_secs(30);
         pace.synced(begin, slow, true);
         assert_eq!(pace.wait(begin + slow), SYNC_DELAY);
         pace.synced(begin, Duration::MAX, true);

@@ -494,7 +494,8 @@ fn write_that_replaces_either_copy_of_a_request_replaces_both() {
 
 #[test]
 fn history_that_came_since_a_join_began_stays_until_it_has_ended() {
-    let (mut author, mut rig) = (Rig::new(2), Rig::new(1));
+    let mut author = Rig::new(2);
+    let mut rig = Rig::new(1);
     author.turn(vec![put("one", "/theirs", "1", Durability::Buffered)]);
     rig.turn(vec![put("one", "/before", "1", Durability::Buffered)]);
     rig.stage("one", &author);
@@ -532,7 +533,8 @@ fn history_that_came_since_a_join_began_stays_until_it_has_ended() {
 
 #[test]
 fn a_database_closed_during_a_join_leaves_no_rows_that_were_built_and_joins_when_it_is_opened() {
-    let (mut author, mut rig) = (Rig::new(2), Rig::new(1));
+    let mut author = Rig::new(2);
+    let mut rig = Rig::new(1);
     author.turn(vec![put("one", "/k", "1", Durability::Buffered)]);
     rig.stage("one", &author);
     rig.turn(Vec::new());
@@ -710,7 +712,8 @@ fn of_more_closed_databases_than_are_remembered_the_first_gets_a_new_writer_and_
         rig.turn(vec![Work::Close(database(name))]);
         assert_eq!(rig.engine.writers.len(), MAX_WRITERS_KEPT);
     }
-    let (new, known) = (write(&mut rig, names[0]), write(&mut rig, names[1]));
+    let new = write(&mut rig, names[0]);
+    let known = write(&mut rig, names[1]);
     assert_eq!((known.replica, known.seq), (second.replica, 2));
     assert!(new.replica != first.replica && new.seq == 1, "{new}");
     assert_eq!(
@@ -776,10 +779,8 @@ fn d20_a_writer_s_parents_are_exactly_the_heads_at_its_commit() {
             source: Source(2),
         }]);
     }
-    let (a, b) = (
-        author.engine.replica(&database("one")).unwrap(),
-        rig.engine.replica(&database("one")).unwrap(),
-    );
+    let a = author.engine.replica(&database("one")).unwrap();
+    let b = rig.engine.replica(&database("one")).unwrap();
     assert_eq!(
         (a.vv(), a.meta().digest, a.heads()),
         (b.vv(), b.meta().digest, b.heads())
@@ -858,7 +859,8 @@ fn what_a_failed_commit_left_in_the_store_is_not_called_durable() {
 
 #[test]
 fn only_commits_without_request_ids_are_background_load() {
-    let (mut author, mut peer) = (Rig::new(1), Rig::new(2));
+    let mut author = Rig::new(1);
+    let mut peer = Rig::new(2);
     for id in [None, Some(RequestId([1; 16])), None] {
         let before = [&author, &peer].map(|rig| rig.engine.commits());
         assert!(!author.engine.has_only_background_commits(before[0]));
@@ -898,7 +900,8 @@ fn full_disk_needs_more_space_to_resume_than_to_continue() {
 
 #[test]
 fn reserve_refuses_new_values_before_replicated_ones_and_never_deletes() {
-    let (edge, mut policy) = (crate::PeerId::random(), Policy::default());
+    let edge = crate::PeerId::random();
+    let mut policy = Policy::default();
     // Like an edge replica, it does not count as a copy.
     policy.rules.peers.insert(edge, Access::Guest);
     policy.rules.reserved.insert(database("two"));
@@ -959,9 +962,13 @@ fn reserve_refuses_new_values_before_replicated_ones_and_never_deletes() {
 
 #[test]
 fn full_disk_takes_an_edge_replicas_delete_only_after_its_dependencies() {
-    let (edge, mut policy, mut writer) = (crate::PeerId::random(), Policy::default(), Rig::new(2));
+    let edge = crate::PeerId::random();
+    let mut policy = Policy::default();
+    let mut writer = Rig::new(2);
     policy.rules.peers.insert(edge, Access::Guest);
-    let (database, source, durability) = (database("one"), source(&edge), Durability::Sync);
+    let database = database("one");
+    let source = source(&edge);
+    let durability = Durability::Sync;
     let ops = vec![LocalOp::new(Key::parse("/k").unwrap(), Change::Tombstone)];
     let delete = Work::Write {
         database,
@@ -979,7 +986,8 @@ fn full_disk_takes_an_edge_replicas_delete_only_after_its_dependencies() {
     let mut rig = Rig::new(1);
     for admitted in [0, 1] {
         let mut tasks = vec![Task::Work(received(delete.clone()))];
-        let (mut oversized, now) = (Oversized::default(), std::time::Duration::ZERO);
+        let mut oversized = Oversized::default();
+        let now = std::time::Duration::ZERO;
         let space = Space::default().measured(63 << 20, 512 << 20);
         space.screen(&mut tasks, &rig.engine, &policy, &mut oversized, now);
         assert!(

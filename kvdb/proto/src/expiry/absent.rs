@@ -97,7 +97,9 @@ impl Hop {
         from: PeerId,
         request: &Request,
     ) -> Option<Self> {
-        let (database, sync, access) = (&request.database, net.sync_machine(), net.access());
+        let database = &request.database;
+        let sync = net.sync_machine();
+        let access = net.access();
         let is_standalone = |peer: &PeerId| {
             access.counts_as_copy(peer) && access.rules.peers.get(peer) != Some(&Access::Member)
         };

@@ -92,7 +92,8 @@ impl Gaps {
         let at = self.known.partition_point(|gap| gap.range.end <= start);
         if let Some(gap) = self.known.get_mut(at).filter(|it| it.range.start <= start) {
             let mut later = gap.clone();
-            (gap.range.end, later.range.start) = (start, end);
+            gap.range.end = start;
+            later.range.start = end;
             std::cmp::min_by_key(gap, &mut later, |it| it.width()).survey = None;
             self.known.insert(at + 1, later);
             self.trim();

@@ -53,7 +53,8 @@ impl ReplicaProgress {
         replicas: Vec<ConsultedReplica>,
         now: WallTime,
     ) -> WallTime {
-        let (old, mut horizon) = (self.0.remove(&database).unwrap_or_default(), now);
+        let old = self.0.remove(&database).unwrap_or_default();
+        let mut horizon = now;
         for ConsultedReplica { peer, time } in replicas {
             let mut progress = old.get(&peer).copied().unwrap_or_default();
             let previous =
@@ -86,10 +87,8 @@ mod tests {
 
     #[test]
     fn deletion_waits_for_every_replica_until_it_is_revoked() {
-        let (mut progress, peers) = (
-            ReplicaProgress::default(),
-            [PeerId::random(), PeerId::random()],
-        );
+        let mut progress = ReplicaProgress::default();
+        let peers = [PeerId::random(), PeerId::random()];
         let mut horizon = |now, online: &[bool]| {
             let now = WallTime(now);
             let times = online.iter().map(|it| it.then_some(now));

@@ -106,7 +106,8 @@ pub(super) fn due<V: View>(
         return Ok(None);
     }
     let merged = view.state()?.merged();
-    let (mut settled, mut before) = (0, Stamp(0));
+    let mut settled = 0;
+    let mut before = Stamp(0);
     for found in oldest {
         let (stamp, request) = found?;
         let dot = view.request(&request)?.map(|it| it.dot);
@@ -115,7 +116,8 @@ pub(super) fn due<V: View>(
         if !is_settled && !Defect::RecordsUnheld.is_active() {
             break;
         }
-        (settled, before) = (settled + 1, Stamp(stamp.0.saturating_add(1)));
+        settled = settled + 1;
+        before = Stamp(stamp.0.saturating_add(1));
     }
     if settled > 0 {
         return Ok(forget(before, settled));

@@ -224,7 +224,8 @@ impl CleanupMachine {
     /// has their touches. `None` postpones the deletes to the next pass.
     pub fn consulted(&mut self, horizon: Option<WallTime>) {
         if let Some(visit) = self.pass.as_mut().and_then(VecDeque::front_mut) {
-            (visit.horizon, visit.scanned) = (Some(horizon.unwrap_or_default()), None);
+            visit.horizon = Some(horizon.unwrap_or_default());
+            visit.scanned = None;
         }
     }
 

@@ -244,7 +244,8 @@ fn one_write_takes_so_many_keys_and_says_when_there_are_more() {
 
 #[test]
 fn a_database_rests_until_something_is_due_or_it_is_written_to() {
-    let (minute, hour) = (Duration::from_secs(60), Duration::from_secs(3_600));
+    let minute = Duration::from_secs(60);
+    let hour = Duration::from_secs(3_600);
     let expiry = Expiry::at_unix_ms(1_000_000);
     let request = Some(Stamp(2_000_000 << 16));
     let rest = Rest::new(7, (expiry, minute), (request, hour));
@@ -323,7 +324,8 @@ impl crate::replication::status::NetworkView for NoPeers {
 fn request_records_age_only_after_two_hours_without_a_step() {
     let mut machine = CleanupMachine::new(peer(1), CleanupOptions::new(Duration::from_secs(60)));
     let mut discards_at = |minute: u64| loop {
-        let (open, now) = (|| [(database("d"), 1)].into(), WallTime(minute * 60_000));
+        let open = || [(database("d"), 1)].into();
+        let now = WallTime(minute * 60_000);
         if let CleanupAction::Scan(scan) = machine.next(open, &NoPeers, now) {
             return scan.before > Stamp(0);
         }

@@ -137,7 +137,8 @@ pub fn read_database(key: &[u8], bytes: &[u8]) -> Result<DatabaseRecord, Malform
     };
     let id = DatabaseId(reader.array()?);
     let generation = reader.u64()?;
-    let (number, row_number) = (reader.u32()?, reader.u32()?);
+    let number = reader.u32()?;
+    let row_number = reader.u32()?;
     let store_id = StoreId(reader.array()?);
     let format = reader.u32()?;
     reader.end()?;
@@ -244,7 +245,8 @@ pub fn read_arrival(key: &[u8], bytes: &[u8]) -> Result<Arrival, Malformed> {
         _ => return Err(Malformed("the state of an arrival is not known")),
     };
     let from = StoreId(reader.array()?);
-    let (generation, number) = (reader.u64()?, reader.u32()?);
+    let generation = reader.u64()?;
+    let number = reader.u32()?;
     reader.end()?;
     Ok(Arrival {
         name,
@@ -359,10 +361,8 @@ mod tests {
     #[test]
     fn golden_bytes_of_what_is_left_of_a_dropped_database() {
         let name = DatabaseName::parse("demo").unwrap();
-        let (key, bytes) = (
-            remainder_key(3),
-            Writer::default().version().u32(4).bytes().to_vec(),
-        );
+        let key = remainder_key(3);
+        let bytes = Writer::default().version().u32(4).bytes().to_vec();
         assert_eq!(
             (key.as_slice(), bytes.as_slice()),
             (&[3, 0, 0, 0, 3][..], &[1, 0, 0, 0, 4][..])
@@ -375,10 +375,8 @@ mod tests {
             read_remainder(&key[..4], &bytes).is_err()
                 && read_remainder(&key, &bytes[..4]).is_err()
         );
-        let (key, bytes) = (
-            generation_key(&name),
-            Writer::default().version().u64(5).bytes().to_vec(),
-        );
+        let key = generation_key(&name);
+        let bytes = Writer::default().version().u64(5).bytes().to_vec();
         assert_eq!(
             (key.as_slice(), bytes.as_slice()),
             (&b"\x04demo"[..], &[1, 0, 0, 0, 0, 0, 0, 0, 5][..])
@@ -400,7 +398,8 @@ mod tests {
             number: 3,
             whole: true,
         };
-        let (key, bytes) = (arrival_key(&name), write_arrival(&arrival).bytes().to_vec());
+        let key = arrival_key(&name);
+        let bytes = write_arrival(&arrival).bytes().to_vec();
         let golden = [&[1, 1][..], &[5; 16], &[0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 3]].concat();
         assert_eq!(
             (key.as_slice(), bytes.as_slice()),

@@ -150,8 +150,10 @@ impl Manifest {
             return Some(());
         }
         let mut words = line.strip_prefix("file ")?.splitn(4, ' ');
-        let (hash, len) = (Hash::parse(words.next()?)?, words.next()?.parse().ok()?);
-        let (tail, name) = (Hash::parse(words.next()?)?, words.next()?.to_owned());
+        let hash = Hash::parse(words.next()?)?;
+        let len = words.next()?.parse().ok()?;
+        let tail = Hash::parse(words.next()?)?;
+        let name = words.next()?.to_owned();
         // Reject names that could lead outside the directory.
         let plain = !name.is_empty() && !name.starts_with('.') && !name.contains(['/', '\\']);
         self.shards
@@ -215,7 +217,9 @@ mod tests {
         };
         let text = manifest.encode();
         let lines: Vec<&str> = text.lines().collect();
-        let (one, two, four) = ("01".repeat(32), "02".repeat(32), "04".repeat(32));
+        let one = "01".repeat(32);
+        let two = "02".repeat(32);
+        let four = "04".repeat(32);
         assert_eq!(lines[..3], ["kvdb-backup 1", "taken 9", "peer 12D3"]);
         assert_eq!(lines[3], format!("identity {four} 68"));
         assert_eq!(lines[4], format!("shard {} 1 /data", "03".repeat(16)));

@@ -125,7 +125,8 @@ mod tests {
                 .map(|_| status(PeerId::random(), &["/ip4/192.0.2.1/tcp/1"]))
                 .collect::<Vec<_>>()
         };
-        let (gone, there) = (of(MAX_REMEMBERED_DIALS), of(2 * MAX_REMEMBERED_DIALS));
+        let gone = of(MAX_REMEMBERED_DIALS);
+        let there = of(2 * MAX_REMEMBERED_DIALS);
         remembered.learn(&gone);
         for _ in 0..3 {
             remembered.learn(&there);

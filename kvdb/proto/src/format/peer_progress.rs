@@ -15,7 +15,8 @@ const HEAD: &str = "kvdb-holders 1\n";
 /// Encodes one line per database and peer: the database id, the peer id and the version vector as dots. The last line is the hash of the
 /// preceding text. Also returns the number of lines that did not fit within the size limit.
 pub fn encode(holders: &Holders) -> (String, usize) {
-    let (mut text, mut left_out) = (HEAD.to_owned(), 0);
+    let mut text = HEAD.to_owned();
+    let mut left_out = 0;
     for (database, peers) in holders {
         for (peer, durable) in peers {
             let dots: String = durable
@@ -87,7 +88,8 @@ mod tests {
 
     #[test]
     fn what_is_written_is_read_and_nothing_that_is_damaged() {
-        let (one, other) = (PeerId::random(), PeerId::random());
+        let one = PeerId::random();
+        let other = PeerId::random();
         let peers = BTreeMap::from([(one, vv(&[(1, 7), (2, u64::MAX >> 1)])), (other, vv(&[]))]);
         let holders = Holders::from([
             (DatabaseId([0xab; 32]), peers),

@@ -131,7 +131,8 @@ mod tests {
     use super::*;
 
     fn known() -> ShardIndex {
-        let (first, second) = (StoreId([1; 16]), StoreId([0xfe; 16]));
+        let first = StoreId([1; 16]);
+        let second = StoreId([0xfe; 16]);
         let place = |store, generation, live| Place {
             store,
             generation,

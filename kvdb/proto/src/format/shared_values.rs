@@ -29,7 +29,8 @@ pub fn write_block(
     }
     record.version().u64(revision).put(&block.hash().0);
     record.put(&[OMITS_VALUES]);
-    let (mut rest, mut previous) = (&block.bytes()[..], Item::default());
+    let mut rest = &block.bytes()[..];
+    let mut previous = Item::default();
     while let Some(item) = Item::take(&mut rest) {
         // Only values are this long, and each follows its key.
         if item.has_bytes_over(MAX_INLINE_VALUE_BYTES) && is_stored(previous.content) {
@@ -54,7 +55,8 @@ pub fn restore_block<E>(
     stored: &[u8],
     mut value_at: impl FnMut(&Key) -> Result<Option<Bytes>, E>,
 ) -> Result<Result<Bytes, Malformed>, E> {
-    let (mut rest, mut previous) = (stored.get(1..).unwrap_or_default(), Item::default());
+    let mut rest = stored.get(1..).unwrap_or_default();
+    let mut previous = Item::default();
     let mut block = Vec::with_capacity(stored.len());
     while let Some(item) = Item::take(&mut rest) {
         if item.head == [OMITTED] {

@@ -189,7 +189,8 @@ fn scan(mut file: impl Read, mut report: impl FnMut(Item<'_>)) -> io::Result<()>
         let mut rest = block.as_slice();
         while rest.len() >= HEADER_BYTES {
             if is_zero(rest) {
-                (after_zeros, rest) = (true, &[]);
+                after_zeros = true;
+                rest = &[];
                 break;
             }
             if std::mem::take(&mut after_zeros) {

@@ -77,7 +77,8 @@ impl Lag {
     /// Records that data is flowing on the link, which counts as progress even if no block is complete yet.
     pub(super) fn link_moved(&mut self, now: Moment) {
         if let Some(checkpoint) = &mut self.checkpoint {
-            (checkpoint.progressed_at, checkpoint.probed) = (now, false);
+            checkpoint.progressed_at = now;
+            checkpoint.probed = false;
         }
     }
 
@@ -117,7 +118,8 @@ mod tests {
     #[test]
     fn discarded_blocks_are_no_lag() {
         let at = |seq| VersionVector::from_iter([(crdt::ReplicaId([1; 16]), seq)]);
-        let (mut lag, now) = (Lag::default(), Moment::from_secs(9));
+        let mut lag = Lag::default();
+        let now = Moment::from_secs(9);
         for (ours, time) in [(at(5), Moment::ZERO), (at(2), now)] {
             let pair = ReplicaPair {
                 ours,

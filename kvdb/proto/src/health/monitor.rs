@@ -67,7 +67,8 @@ impl Monitor {
     /// Evaluates a sample, and logs the conditions that were raised or cleared.
     pub fn update(&mut self, mut sample: Sample, now: Moment) -> Health {
         let mut findings = std::mem::take(&mut sample.findings);
-        let (mut peers, moving) = (Vec::new(), std::mem::take(&mut self.moving));
+        let mut peers = Vec::new();
+        let moving = std::mem::take(&mut self.moving);
         if let Some(mut network) = sample.network.take() {
             if let Some(members) = &sample.members {
                 // It is normal for edge replicas and former members to be disconnected, so do not report them.
@@ -182,10 +183,8 @@ impl PeerHistory {
             health.databases += 1;
             health.lag = health.lag.max(lag.age(now));
             if let Some(theirs) = &pair.theirs {
-                let (behind, ahead) = (
-                    blocks_beyond(theirs, &pair.ours),
-                    blocks_beyond(&pair.ours, theirs),
-                );
+                let behind = blocks_beyond(theirs, &pair.ours);
+                let ahead = blocks_beyond(&pair.ours, theirs);
                 health.behind_blocks = health.behind_blocks.saturating_add(behind);
                 health.ahead_blocks = health.ahead_blocks.saturating_add(ahead);
             }

@@ -40,7 +40,8 @@ impl Rig {
 
     fn set(&mut self, ours: u64, theirs: u64) -> &mut ReplicaPair {
         let pair = self.peer.databases.entry(database("d")).or_default();
-        (pair.ours, pair.theirs) = (blocks(ours), Some(blocks(theirs)));
+        pair.ours = blocks(ours);
+        pair.theirs = Some(blocks(theirs));
         pair
     }
 
@@ -226,7 +227,8 @@ fn other_generation_of_a_name_is_one_finding_while_it_is_offered() {
             internal::NamedGeneration { name, generation },
         )
     };
-    let (mut check, mut rig) = (internal::GenerationCheck::default(), Rig::new());
+    let mut check = internal::GenerationCheck::default();
+    let mut rig = Rig::new();
     let mut messages = |ours, offered: &[(&str, u64)]| {
         let offer = |(name, generation): &(&str, u64)| (at(name, *generation).0, vec![rig.id]);
         let offers = offered.iter().map(offer).collect();
@@ -252,13 +254,15 @@ fn other_generation_of_a_name_is_one_finding_while_it_is_offered() {
 
 #[test]
 fn refused_seed_is_a_fault_only_for_a_node_without_peers() {
-    let (mut sample, seed) = (NetworkSample::default(), PeerId::random());
+    let mut sample = NetworkSample::default();
+    let seed = PeerId::random();
     let failure = DialFailure::new(Some(seed), None, "not allowed".into());
     let policy = |allow| crate::replication::access::Policy {
         allow,
         ..Default::default()
     };
-    let (open, closed) = (policy(None), policy(Some([].into())));
+    let open = policy(None);
+    let closed = policy(Some([].into()));
     assert!(!internal::is_shut_out(&failure, &sample, &closed));
     sample.peers.entry(PeerId::random()).or_default().connected = true;
     assert!(internal::is_shut_out(&failure, &sample, &closed));
@@ -268,7 +272,8 @@ fn refused_seed_is_a_fault_only_for_a_node_without_peers() {
 #[test]
 fn absent_peer_is_reported_with_what_is_kept_for_it() {
     let mut rig = Rig::new();
-    (rig.peer.connected, rig.peer.wanted) = (false, true);
+    rig.peer.connected = false;
+    rig.peer.wanted = true;
     rig.set(501, 1);
     let message = rig.run(11).conditions.remove(1).message;
     let forget = format!("`kvdb peers --known d --forget {}`", rig.id);

@@ -62,7 +62,8 @@ impl Gaps {
     /// Adds an empty range, joined with the gaps that it touches.
     fn insert(&mut self, start: &[u8], end: &[u8], tombstones: u64) {
         let touching = self.touching(start, end);
-        let (at, range) = (touching.start, start.into()..end.into());
+        let at = touching.start;
+        let range = start.into()..end.into();
         let join = |all: Gap, gap: Gap| Gap {
             range: all.range.start.min(gap.range.start)..all.range.end.max(gap.range.end),
             tombstones: all.tombstones.saturating_add(gap.tombstones),
@@ -164,7 +165,8 @@ impl RowGaps {
         self.written = self.announced;
         for DeletedRow { rows, key } in deleted {
             if let Some(gaps) = self.databases.get_mut(&rows) {
-                let (start, end) = (key.as_bytes(), successor(key.as_bytes()));
+                let start = key.as_bytes();
+                let end = successor(key.as_bytes());
                 if !gaps.touching(start, &end).is_empty() {
                     Arc::make_mut(gaps).insert(start, &end, 1);
                 }
@@ -219,10 +221,12 @@ impl PinnedGaps {
             match (self.next_gap(rest, order), order) {
                 (None, _) => rest.end.clear(),
                 (Some(gap), Order::Ascending) => {
-                    (part.end, rest.start) = (gap.start.to_vec(), gap.end.to_vec());
+                    part.end = gap.start.to_vec();
+                    rest.start = gap.end.to_vec();
                 }
                 (Some(gap), Order::Descending) => {
-                    (part.start, rest.end) = (gap.end.to_vec(), gap.start.to_vec());
+                    part.start = gap.end.to_vec();
+                    rest.end = gap.start.to_vec();
                 }
             }
             if !part.is_empty() {

@@ -72,7 +72,10 @@ pub fn walk<V: View>(
                 value(view, &key, winner)?
             };
             left -= 1;
-            let (dot, stamp, expiry, len) = (winner.dot, winner.stamp, winner.expiry, winner.len);
+            let dot = winner.dot;
+            let stamp = winner.stamp;
+            let expiry = winner.expiry;
+            let len = winner.len;
             let entry = Entry {
                 key,
                 value,
@@ -104,7 +107,10 @@ pub fn visible<V: View>(
     let siblings = row.visible(now).count();
     let entry = |sibling: &Sibling| {
         let value = value(view, key, sibling)?;
-        let (dot, stamp, expiry, len) = (sibling.dot, sibling.stamp, sibling.expiry, sibling.len);
+        let dot = sibling.dot;
+        let stamp = sibling.stamp;
+        let expiry = sibling.expiry;
+        let len = sibling.len;
         Ok(Entry {
             key: key.clone(),
             value,
@@ -240,7 +246,8 @@ mod tests {
     fn a_search_that_finds_nothing_ends_once_nobody_waits_for_it() {
         let engine = filled();
         let options = ListOptions::new(Prefix::root()).matching(Patterns::new(["none"]).unwrap());
-        let (asked, found) = (Cell::new(0), Cell::new(0));
+        let asked = Cell::new(0);
+        let found = Cell::new(0);
         let walk_while = |wanted: bool| {
             asked.set(0);
             let mut take = |_| {

@@ -46,7 +46,8 @@ impl LateSearch {
     /// Starts after the target, unless the search follows this copy already.
     pub(super) fn follow(&mut self, target: Target) {
         if self.copy.replace(target.copy) != Some(target.copy) {
-            (self.revision, self.has_found) = (target.through, false);
+            self.revision = target.through;
+            self.has_found = false;
             self.recent_writers.clear();
         }
     }
@@ -73,7 +74,8 @@ impl LateSearch {
         if !self.has_found {
             return Ok(Late::None);
         }
-        let (name, heads) = (request.name.clone(), view.state()?.heads);
+        let name = request.name.clone();
+        let heads = view.state()?.heads;
         Ok(Late::Found(Request::new(request.database, name, &heads)))
     }
 
@@ -216,7 +218,8 @@ mod tests {
 
     #[test]
     fn writes_that_race_with_the_purge_do_not_extend_it() {
-        let (mut holder, mut other) = (Holder::purged(), Holder::new(2));
+        let mut holder = Holder::purged();
+        let mut other = Holder::new(2);
         let mut blocks = other.write(3, Some("a"), PURGED_AT - 3);
         blocks.extend(other.write(4, Some("b"), PURGED_AT - 2));
         holder.turn(

@@ -62,7 +62,8 @@ impl Budget {
 
     /// Takes tokens if both the peer's and the global bucket have them.
     pub(super) fn allows(&mut self, peer: PeerId, amount: u64, now: Moment) -> bool {
-        let (each, all) = (self.each, self.all);
+        let each = self.each;
+        let all = self.all;
         let spent = self.bucket_of(peer, now);
         if !spent.has(amount, each, now) || !self.spent_by_all.has(amount, all, now) {
             return false;

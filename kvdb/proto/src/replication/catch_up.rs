@@ -42,7 +42,8 @@ pub fn survey<V: View>(
     goal: Goal,
     splits: &[Split],
 ) -> Result<MirrorSummaries, MirrorError<V::Error>> {
-    let (merged, mut found) = (&view.state()?.merged(), MirrorSummaries::default());
+    let merged = &view.state()?.merged();
+    let mut found = MirrorSummaries::default();
     for split in splits {
         let (parts, rest) = Mirror { view, goal, merged }.survey(split)?;
         found.0.extend(parts);

@@ -532,7 +532,8 @@ impl PeerBook {
         addresses: Vec<Multiaddr>,
     ) {
         if let Some(known) = self.known.get_mut(peer) {
-            (known.agent, known.protocol) = (agent, protocol);
+            known.agent = agent;
+            known.protocol = protocol;
             // Drop the outdated addresses, but not the dialled one.
             known.addresses.truncate(known.outgoing.into());
             for address in addresses {
@@ -704,7 +705,8 @@ mod tests {
 
     #[test]
     fn old_penalties_expire() {
-        let (mut book, peer) = (PeerBook::default(), PeerId::random());
+        let mut book = PeerBook::default();
+        let peer = PeerId::random();
         book.connected(peer, id(1), address(1), false, 1, Moment::ZERO);
         let mut now = Moment::ZERO;
         for _ in 0..10 {

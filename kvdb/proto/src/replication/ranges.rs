@@ -94,7 +94,8 @@ fn scan<'a, V: View>(
 fn divide<V: View>(view: &V, span: &Span) -> Result<RangeFound, V::Error> {
     let mut parts: Vec<Part> = Vec::with_capacity(MAX_RANGE_PARTS);
     // `size` is the number of keys per part. Whenever there would be too many parts, it doubles and the parts are joined in pairs.
-    let (mut size, mut read) = (1, 0);
+    let mut size = 1;
+    let mut read = 0;
     for found in scan(view, span) {
         let (key, digest) = found?;
         if read == MAX_RANGE_KEYS {
@@ -147,7 +148,10 @@ fn check<V: View>(view: &V, span: &Span, parts: &[Part]) -> Result<RangeFound, V
         .map(|part| (Some(&part.through), part.keys, part.digest))
         .chain([(None, 0, Digest::default())]);
     for (through, theirs, digest) in ends {
-        let (mut mine, mut sum, mut keys, mut last) = (0, Digest::default(), Vec::new(), None);
+        let mut mine = 0;
+        let mut sum = Digest::default();
+        let mut keys = Vec::new();
+        let mut last = None;
         while let Some(found) = rows.next_if(|found| {
             found.as_ref().map_or(true, |(key, _)| {
                 through.is_none_or(|through| key <= through)

@@ -103,7 +103,8 @@ impl ToyEngine {
             return Some(vec![EngineEvent::Snapshot(id, SnapshotOutcome::Failed)]);
         }
         let replica = self.replicas.get_mut(&id)?;
-        let (vv, revision) = (replica.vv(), replica.meta().revision);
+        let vv = replica.vv();
+        let revision = replica.meta().revision;
         let mut join = self
             .joins
             .remove(&id)
@@ -269,7 +270,8 @@ impl ToyEngine {
             .unwrap()
             .pop()
             .unwrap();
-        let (vv, floors) = (committed.vv, committed.floors);
+        let vv = committed.vv;
+        let floors = committed.floors;
         let news = (!vv.is_empty() || !floors.is_empty()).then(|| {
             let durable = if self.lazy { Vec::new() } else { vv.clone() };
             EngineEvent::Advanced(

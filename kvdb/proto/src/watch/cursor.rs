@@ -128,7 +128,8 @@ fn locate<V: View>(
     if !merged.dominates(&named) {
         return Ok(None);
     }
-    let (mut revision, mut sum) = (state.meta.revision, VvSum::of(&merged));
+    let mut revision = state.meta.revision;
+    let mut sum = VvSum::of(&merged);
     // The checksum at `revision`, with the named entries in place of the local ones. It stops changing once it matches `wanted`.
     let mut candidate = named.iter().fold(sum, |sum, (replica, seq)| {
         sum.raised(&replica, merged.get(&replica), seq)
@@ -162,7 +163,8 @@ fn locate<V: View>(
             _ if revision > latest.revision => return Ok(None),
             _ => {}
         }
-        (revision, sum) = (revision - 1, sum.without(&dot));
+        revision = revision - 1;
+        sum = sum.without(&dot);
     }
     Ok((candidate == wanted).then(Position::default))
 }

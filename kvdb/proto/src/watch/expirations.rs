@@ -190,7 +190,8 @@ impl Expirations {
         view: &V,
         scope: &Selection,
     ) -> Result<Vec<Key>, V::Error> {
-        let (Revival { from, key, until }, mut keys) = (revival, Vec::new());
+        let Revival { from, key, until } = revival;
+        let mut keys = Vec::new();
         for (scanned, entry) in view.expiring_from(from, key).enumerate() {
             let (expiry, key) = entry?;
             let from = WallTime(expiry.unix_ms());

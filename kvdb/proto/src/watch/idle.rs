@@ -71,7 +71,8 @@ impl<W> Idle<W> {
             return None;
         }
         self.issued += 1;
-        let (id, scope) = (ParkingId(self.issued), watcher.scope().clone());
+        let id = ParkingId(self.issued);
+        let scope = watcher.scope().clone();
         self.by_path.entry(path(&scope)).or_default().insert(id);
         if watcher.awaits_minor_change() {
             self.by_minor_change.insert(id);

@@ -151,7 +151,8 @@ impl Watcher {
         {
             return Ok(false);
         }
-        let (mut reached, mut sum) = (at.revision, at.sum);
+        let mut reached = at.revision;
+        let mut sum = at.sum;
         for (revision, entry) in (at.revision + 1..=latest.revision).zip(log) {
             let entry = entry.map_err(|error| read_error(&error))?;
             if entry.revision != revision {
@@ -161,7 +162,8 @@ impl Watcher {
                 // An entry without a block marks a replacement of all rows, which invalidates earlier tokens.
                 return Ok(active(Mutation::TokenAcrossReset));
             }
-            (reached, sum) = (revision, sum.with(&entry.dot));
+            reached = revision;
+            sum = sum.with(&entry.dot);
             if !agrees(revision, sum) {
                 return Ok(false);
             }
@@ -209,7 +211,8 @@ impl Watcher {
     /// Skips commits that changed no key in the scope. Nothing may be pending.
     pub(super) fn skip_to(&mut self, to: Position) {
         if to.revision > self.at.revision && self.source == Source::Recent {
-            (self.at, self.to) = (to, to);
+            self.at = to;
+            self.to = to;
         }
     }
 
@@ -239,8 +242,11 @@ impl Watcher {
         if let Some(expirations) = &mut self.expirations {
             expirations.restart();
         }
-        (self.behind, self.seen) = (None, None);
-        (self.at, self.to, self.settled) = (at, at, at);
+        self.behind = None;
+        self.seen = None;
+        self.at = at;
+        self.to = at;
+        self.settled = at;
     }
 
     /// Collects recent changes and returns whether to call [`Watcher::read`].
@@ -342,7 +348,9 @@ impl Watcher {
             self.seen = Some(end_of(view, self.latest)?);
         }
         let mut events = Vec::new();
-        let (mut bytes, mut needs_check, mut has_expired) = (0, false, false);
+        let mut bytes = 0;
+        let mut needs_check = false;
+        let mut has_expired = false;
         while events.len() < MAX_WATCH_BATCH_EVENTS && bytes < MAX_WATCH_BATCH_BYTES {
             let Some(key) = self.keys.pop_first() else {
                 break;

@@ -45,7 +45,8 @@ impl Recent {
 
     /// Records a completed turn. `changes` is absent if the database was not watched.
     pub fn advance(&mut self, revision: u64, sum: VvSum, changes: Option<Changes>) {
-        (self.latest, self.sum) = (self.latest.max(revision), sum);
+        self.latest = self.latest.max(revision);
+        self.sum = sum;
         let Some(mut changes) = changes else { return };
         if changes.from != self.end.revision {
             // The turns since `end` were not watched, so the buffer has a gap.
@@ -77,7 +78,8 @@ impl Recent {
     /// Records that a snapshot, restore or repair replaced the state, so watchers must list again. The revision must exceed
     /// all earlier ones, because revisions are never reused.
     pub fn reset(&mut self, revision: u64, sum: VvSum) {
-        (self.latest, self.sum) = (revision, sum);
+        self.latest = revision;
+        self.sum = sum;
         self.resets += 1;
         self.forget(revision);
     }

@@ -74,7 +74,8 @@ impl Node {
         let outcome = self.engine.turn(works, env);
         for advance in &outcome.advanced {
             let sum = VvSum::of(&self.engine.replica(&id()).unwrap().vv());
-            let (revision, changes) = (advance.meta.revision, advance.changes.as_ref());
+            let revision = advance.meta.revision;
+            let changes = advance.changes.as_ref();
             self.woken
                 .extend(self.idle.commit(&self.recent, revision, changes));
             self.recent
@@ -207,7 +208,8 @@ fn apply(map: &mut BTreeMap<Key, Dot>, events: &[WatchEvent]) {
 
 #[test]
 fn f01_a_change_of_the_winner_is_an_event_and_a_losing_sibling_is_none() {
-    let (mut a, mut b) = (Node::new(1), Node::new(2));
+    let mut a = Node::new(1);
+    let mut b = Node::new(2);
     let mut watcher = a.watcher("/");
     let first = a.put("/k", "1");
     assert_eq!(a.told(&mut watcher), ["/k=1"]);
@@ -335,9 +337,12 @@ fn tokens_from_fuzzing_have_one_form() {
 
 #[test]
 fn a_token_is_too_old_on_a_disk_that_has_lost_something_that_it_stands_on() {
-    let (mut writer, mut other) = (Node::new(1), Node::new(2));
-    let (a, b) = (writer.put("/a", "1"), other.put("/b", "1"));
-    let (mut node, mut again) = (Node::new(3), Node::new(3));
+    let mut writer = Node::new(1);
+    let mut other = Node::new(2);
+    let a = writer.put("/a", "1");
+    let b = other.put("/b", "1");
+    let mut node = Node::new(3);
+    let mut again = Node::new(3);
     let mut watcher = node.watcher("/");
     node.receive(a.clone());
     let first = node.events(&mut watcher).pop().unwrap().token.unwrap();
@@ -355,7 +360,8 @@ fn a_token_is_too_old_on_a_disk_that_has_lost_something_that_it_stands_on() {
     node.receive(c);
     assert_eq!(node.told(&mut node.resume(both).unwrap()), ["/a-"]);
     // One more block before the token's own, which stands at its place all the same: the watcher never heard of it.
-    let (mut full, mut cut) = (Node::new(4), Node::new(4));
+    let mut full = Node::new(4);
+    let mut cut = Node::new(4);
     let [lost, instead, newest] =
         [5, 6, 7].map(|seed| Node::new(seed).put(&format!("/{seed}"), "1"));
     let mut watcher = full.watcher("/");
@@ -371,8 +377,10 @@ fn a_token_is_too_old_on_a_disk_that_has_lost_something_that_it_stands_on() {
 #[test]
 fn a_token_in_the_middle_of_a_turn_resumes_from_the_log() {
     let mut writer = Node::new(1);
-    let (put, delete) = (writer.put("/a", "1"), writer.write(&[("/a", None)]));
-    let (mut full, mut cut) = (Node::new(2), Node::new(2));
+    let put = writer.put("/a", "1");
+    let delete = writer.write(&[("/a", None)]);
+    let mut full = Node::new(2);
+    let mut cut = Node::new(2);
     let mut watcher = full.watcher("/");
     full.receive(put.clone());
     let told = full.events(&mut watcher).pop().unwrap();
@@ -447,8 +455,10 @@ fn every_event_but_the_last_of_a_round_carries_the_token_before_it() {
 #[test]
 fn a_watcher_that_falls_behind_the_memory_reads_the_log() {
     let mut node = Node::new(1);
-    let (mut slow, mut quick) = (node.watcher("/"), node.watcher("/"));
-    let (mut of_slow, mut of_quick) = (BTreeMap::new(), BTreeMap::new());
+    let mut slow = node.watcher("/");
+    let mut quick = node.watcher("/");
+    let mut of_slow = BTreeMap::new();
+    let mut of_quick = BTreeMap::new();
     let long = "k".repeat(900);
     for n in 0..1_000 {
         node.put(&format!("/{}/{long}", n % 700), &n.to_string());
@@ -517,7 +527,8 @@ fn a_reset_drops_what_waits_and_says_so() {
 #[test]
 fn what_the_log_no_longer_has_is_told_by_a_reset_or_refused() {
     let mut node = Node::new(1);
-    let (mut behind, mut up_to_date) = (node.watcher("/"), node.watcher("/"));
+    let mut behind = node.watcher("/");
+    let mut up_to_date = node.watcher("/");
     let long = "k".repeat(900);
     for n in 0..400 {
         node.put(&format!("/{n}/{long}"), "x");
@@ -671,8 +682,10 @@ fn cursor_resumes_from_any_event_on_a_replica_with_another_merge_order() {
         };
         let mut nodes = [1, 2, 3].map(Node::new);
         let mut written: [Vec<Block>; 3] = Default::default();
-        let (mut watcher, mut writers) = (nodes[0].watcher("/"), cursor::RecentWriters::default());
-        let (mut mirror, mut checkpoints) = (BTreeMap::new(), Vec::new());
+        let mut watcher = nodes[0].watcher("/");
+        let mut writers = cursor::RecentWriters::default();
+        let mut mirror = BTreeMap::new();
+        let mut checkpoints = Vec::new();
         for _ in 0..80 {
             let at = draw(3);
             match draw(5) {
@@ -706,7 +719,8 @@ fn cursor_resumes_from_any_event_on_a_replica_with_another_merge_order() {
 
 #[test]
 fn cursor_is_refused_until_the_replica_has_every_reported_value() {
-    let (mut first, mut second) = (Node::new(1), Node::new(2));
+    let mut first = Node::new(1);
+    let mut second = Node::new(2);
     second.receive(first.put("/old", "0"));
     let mut watcher = first.watcher("/");
     let blocks = first.write(&[("/a", Some("1")), ("/b", Some("2"))]);
@@ -735,7 +749,8 @@ fn cursor_is_refused_until_the_replica_has_every_reported_value() {
 
 #[test]
 fn cursor_stays_bounded_with_many_writers_and_resumes_far_back() {
-    let (mut first, mut second) = (Node::new(1), Node::new(2));
+    let mut first = Node::new(1);
+    let mut second = Node::new(2);
     let blocks: Vec<Block> = (10..40)
         .flat_map(|seed| Node::new(seed).put(&format!("/{seed}"), "v"))
         .collect();
@@ -765,10 +780,12 @@ fn malformed_cursors_are_rejected() {
 
 #[test]
 fn losing_sibling_is_an_event_only_on_request() {
-    let (mut node, mut loser) = (Node::new(1), Node::new(2));
+    let mut node = Node::new(1);
+    let mut loser = Node::new(2);
     loser.now.0 -= 1;
     node.put("/k", "winner");
-    let (mut plain, mut asking) = (node.watcher("/"), node.watcher("/"));
+    let mut plain = node.watcher("/");
+    let mut asking = node.watcher("/");
     super::machine::report_losers(&mut asking);
     assert!(node.told(&mut asking).is_empty());
     for value in [Some("first"), Some("second"), None] {

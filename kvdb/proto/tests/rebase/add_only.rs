@@ -48,7 +48,8 @@ impl Node {
     }
 
     fn obstacles(&self, holder: &Self) -> Vec<Dot> {
-        let (merged, fleet) = (self.replica.vv(), holder.replica.vv());
+        let merged = self.replica.vv();
+        let fleet = holder.replica.vv();
         obstacles(&self.view(), &merged, &fleet, &scope(GRANT)).unwrap()
     }
 
@@ -89,7 +90,8 @@ fn forge(
         superseded: Vec::new(),
         kept: Vec::new(),
     };
-    let (mut stamp, mut answers) = (Stamp(u64::MAX >> 2), Vec::new());
+    let mut stamp = Stamp(u64::MAX >> 2);
+    let mut answers = Vec::new();
     match random.random_range(0..7) {
         0 => op.superseded.push(dot),
         1 => (op.change, op.superseded) = (Change::Tombstone, vec![dot]),
@@ -134,7 +136,8 @@ fn forge(
 /// Returns the number of receipts that were lost, changed or hidden.
 fn theft(seed: u64, grant: &str) -> usize {
     let [mut first, mut second, mut till, ..] = nodes(seed);
-    let (mut random, mut receipts) = (StdRng::seed_from_u64(seed), Vec::new());
+    let mut random = StdRng::seed_from_u64(seed);
+    let mut receipts = Vec::new();
     for number in 0..4 {
         let key = format!("/receipts/{number}");
         let ops = [("/stock/a", put("1")), (&*key, put("paid"))];

@@ -42,7 +42,8 @@ impl Node {
 
     /// Whether a rebase would set part of a batch aside, because the holder lacks the batch and the other part is omitted.
     fn would_split_batch(&self, holder: &Self) -> bool {
-        let (view, mut all) = (self.view(), crdt::internal::Manifests::default());
+        let view = self.view();
+        let mut all = crdt::internal::Manifests::default();
         all.read(&view.row(&crdt::Key::ballots()).unwrap(), &view)
             .unwrap();
         let omitted = self.record().omissions.unwrap_or_default().values;
@@ -124,7 +125,8 @@ impl Node {
 }
 
 fn check_history(seed: u64) {
-    let (random, mut nodes) = (&mut StdRng::seed_from_u64(!seed), nodes(seed));
+    let random = &mut StdRng::seed_from_u64(!seed);
+    let mut nodes = nodes(seed);
     let mut model = Model::default();
     for step in 0..random.random_range(10..90) {
         let [a, b] = [0, 1].map(|it| nodes[it].replica.vv());
@@ -133,7 +135,8 @@ fn check_history(seed: u64) {
         let Ok([node, other]) = nodes.get_disjoint_mut(chosen) else {
             continue;
         };
-        let (is_replica, meets_holder) = (node.number >= HOLDERS, other.number < HOLDERS);
+        let is_replica = node.number >= HOLDERS;
+        let meets_holder = other.number < HOLDERS;
         node.now = WallTime(1_000 + 2 * step);
         match random.random_range(0..16) {
             0..4 => model.write(node, step, random),
@@ -259,7 +262,8 @@ fn replica_without_a_time_evicts_no_later_expiries() {
 
 #[test]
 fn rebase_of_an_evicted_copy_stores_no_unsent_deleted_or_expired_value() {
-    let ([mut holder, _, mut till, ..], large) = (nodes(0), "x".repeat(10_000));
+    let [mut holder, _, mut till, ..] = nodes(0);
+    let large = "x".repeat(10_000);
     till.write("/in/expired", put(&large));
     till.write("/in/deleted", lasting(&large));
     till.write("/in/replaced", lasting(&large));
@@ -284,7 +288,8 @@ fn rebase_of_an_evicted_copy_stores_no_unsent_deleted_or_expired_value() {
 
 #[test]
 fn rebase_of_an_evicted_copy_stores_no_sibling_and_no_value_that_its_site_has_delivered() {
-    let ([mut holder, _, mut first, mut second, _], large) = (nodes(0), "x".repeat(10_000));
+    let [mut holder, _, mut first, mut second, _] = nodes(0);
+    let large = "x".repeat(10_000);
     for key in ["/in/conflict", "/in/alone", "/log/added"] {
         first.write(key, lasting(&large));
     }
@@ -324,7 +329,8 @@ fn omitted_value_returns_once_it_is_renewed() {
 
 #[test]
 fn renewed_values_return_in_parts_that_fit() {
-    let ([mut holder, _, mut till, ..], keys) = (nodes(0), ["/in/a", "/in/b", "/out/c"]);
+    let [mut holder, _, mut till, ..] = nodes(0);
+    let keys = ["/in/a", "/in/b", "/out/c"];
     for key in keys {
         holder.write(key, put(&"x".repeat(10_000)));
     }
@@ -347,7 +353,8 @@ fn revoked_copy_lists_its_unsent_writes_only_if_they_fit() {
         let [_, _, mut till, ..] = nodes(0);
         till.write("/in/a", lasting(&"x".repeat(1_000_000)));
         let space = Space::default().measured(free_mib << 20, 64 << 20);
-        let (me, sent) = (&[till.number; 32], &VersionVector::default());
+        let me = &[till.number; 32];
+        let sent = &VersionVector::default();
         till.record()
             .revoke(&till.records, &till.view(), me, sent, space)
             .unwrap();
@@ -403,7 +410,8 @@ fn site_pins_a_batch_that_arrives_after_the_first_eviction() {
 
 #[test]
 fn unsent_writes_leave_before_the_fleets_new_keys_arrive() {
-    let ([mut holder, _, mut till, ..], large) = (nodes(0), "x".repeat(10_000));
+    let [mut holder, _, mut till, ..] = nodes(0);
+    let large = "x".repeat(10_000);
     holder.write("/out/config", lasting("old"));
     till.pull(&holder);
     till.write("/in/a", lasting("reading"));

@@ -85,8 +85,10 @@ impl Node {
         grant: &str,
         omit: Omit,
     ) -> (Vec<ExcludedWrite>, usize) {
-        let (mut record, mut update) = (self.record(), Update::new(&self.records, *DB));
-        (record.excluded, record.lost) = (0, 0);
+        let mut record = self.record();
+        let mut update = Update::new(&self.records, *DB);
+        record.excluded = 0;
+        record.lost = 0;
         self.held.save(&mut update, &mut record);
         update.commit(&record).unwrap();
         let mut random = StdRng::seed_from_u64(self.random.random());
@@ -95,7 +97,8 @@ impl Node {
             signer: &FakeSigner([self.number; 32]),
             random: &mut || random.random(),
         };
-        let (revision, mut peak) = (self.replica.meta().revision, 0);
+        let revision = self.replica.meta().revision;
+        let mut peak = 0;
         while self.replica.meta().revision == revision {
             let mut engine = open(&self.store, env);
             download(&mut engine, &holder.view(), omit, env);
@@ -118,7 +121,8 @@ impl Node {
             {
                 peak = peak.max(self.records.borrow().values().map(Bytes::len).sum());
                 if switch.is_halfway() && self.random.random_ratio(1, 10) {
-                    (engine, switch) = (open(engine.store(), env), Switch::new(*DB, None));
+                    engine = open(engine.store(), env);
+                    switch = Switch::new(*DB, None);
                 }
             }
             self.store = engine.store().clone();

@@ -31,7 +31,8 @@ impl EdgeCopy {
     pub async fn has_records(&self, requests: Vec<RequestLookup>) -> Result<Vec<bool>, ReadError> {
         let copy = self.0.clone();
         let policy = copy.node().net().map(|it| it.gate.policy());
-        let (policy, database) = (policy.unwrap_or_default(), copy.id());
+        let policy = policy.unwrap_or_default();
+        let database = copy.id();
         let found = crate::task::spawn_blocking(move || {
             copy.with_view(|view| {
                 let find = |RequestLookup { id, key }: &RequestLookup| {
@@ -53,7 +54,8 @@ impl Database {
 
     /// See [`prepare_at_edge`]. A node without a network has no grant to enforce.
     pub(crate) fn prepare_at_edge(&self, write: &mut Write) -> Result<(), WriteError> {
-        let (net, id) = (self.node().net(), self.id());
+        let net = self.node().net();
+        let id = self.id();
         let policy = net.map(|it| it.gate.policy()).unwrap_or_default();
         let author = |request: &RequestId| {
             self.shard().read(|store| {
@@ -84,7 +86,8 @@ impl Database {
         if !self.node().clocks.own.is_edge() {
             return Ok(None);
         }
-        let (net, id) = (self.node().net(), self.id());
+        let net = self.node().net();
+        let id = self.id();
         let policy = net.map(|it| it.gate.policy()).unwrap_or_default();
         let mut lock = None;
         for batch in batches {
@@ -94,7 +97,8 @@ impl Database {
             if lock.is_none() {
                 lock = Some(self.shared().compacting.lock().await);
             }
-            let (copy, write) = (EdgeCopy::new(self), batch.write.clone());
+            let copy = EdgeCopy::new(self);
+            let write = batch.write.clone();
             let store = copy.store();
             let refusal = copy.view(move |view| refuse_missed(&write, &store.open()?, id, view));
             let refusal = Box::pin(refusal).await.map_err(|error| WriteError::Read {
@@ -133,7 +137,9 @@ impl Database {
             return Ok(None);
         }
         let lock = self.shared().compacting.lock().await;
-        let (store, id, selection) = (EdgeCopy::new(self).store(), self.id(), selection.clone());
+        let store = EdgeCopy::new(self).store();
+        let id = self.id();
+        let selection = selection.clone();
         match store.with(move |it| may_lack_selected(it, id, &selection)).await {
             Ok(false) => Ok(Some(lock)),
             Ok(true) => Err(WriteError::NotGranted {

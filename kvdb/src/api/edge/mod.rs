@@ -148,7 +148,8 @@ impl EdgeCopy {
     /// See [`EvictionScan::run`].
     pub async fn survey(&self, survey: EvictionScan) -> Result<Option<Evictor>, RebaseError> {
         // Read the time before opening the view, so that the view contains every touch of a value that has expired by that time.
-        let (this, now) = (self.clone(), self.0.shard().engine.watch_time());
+        let this = self.clone();
+        let now = self.0.shard().engine.watch_time();
         let now = self.0.node().clocks.own.elapsed().map(|it| it.at_most(now));
         let me = self.0.node().signer().public_key();
         self.view(move |view| survey.run(view, &me, now, this.stored_bytes()?))
@@ -162,14 +163,16 @@ impl EdgeCopy {
 
     /// See [`Omissions::follow`].
     pub async fn follow_omitted(&self, add_only: AddOnly) -> Result<(), RebaseError> {
-        let (store, id) = (self.store(), self.0.id());
+        let store = self.store();
+        let id = self.0.id();
         self.view(move |view| Omissions::follow(&store.open()?, id, &add_only, view))
             .await
     }
 
     /// Runs all steps of an eviction, and frees the space.
     pub async fn evict(&self, mut evictor: Evictor) -> Result<(), RebaseError> {
-        let (this, store) = (self.clone(), self.store());
+        let this = self.clone();
+        let store = self.store();
         let _one = self.0.shared().compacting.lock().await;
         let run = move || {
             while this.0.shard().engine.evict(&mut evictor, || store.open())? {
@@ -197,7 +200,8 @@ impl EdgeCopy {
     /// `compacted_at`, the free bytes after the previous full compaction.
     fn reclaim_replaced(&self, compacted_at: &Cell<u64>) {
         self.reclaim_from(Level::Full);
-        let (shard, space) = (self.0.shard(), self.space());
+        let shard = self.0.shard();
+        let space = self.space();
         if space.free + space.step() < compacted_at.get().min(space.reserve - space.reserve / 4) {
             if let Err(error) = shard.read(|it| it.reclaim(&self.0.id(), Reclaim::Everything)) {
                 tracing::debug!(%error, "cannot free the space of replaced rows");
@@ -240,7 +244,8 @@ impl EdgeCopy {
     /// See [`CopyRecord::revoke`].
     pub async fn revoke(&self, record: CopyRecord, sent: VersionVector) -> Result<(), RebaseError> {
         self.0.sync().await?;
-        let (store, me) = (self.store(), self.0.node().signer().public_key());
+        let store = self.store();
+        let me = self.0.node().signer().public_key();
         let space = self.space();
         self.view(move |view| record.revoke(&store.open()?, view, &me, &sent, space))
             .await
@@ -255,14 +260,18 @@ impl EdgeCopy {
 
     /// Switches to the download of a rebase or, without a plan, completes an interrupted switch.
     pub async fn switch(&self, plan: Option<SwitchPlan>) -> Result<(), RebaseError> {
-        let (id, store, database) = (self.0.id(), self.store(), self.0.clone());
+        let id = self.0.id();
+        let store = self.store();
+        let database = self.0.clone();
         let _history_stays = self.0.shared().compacting.lock().await;
         let mut prepared = None;
         if let Some(plan) = plan {
-            let (this, checked) = (self.clone(), plan.clone());
+            let this = self.clone();
+            let checked = plan.clone();
             let prepare = self.view(move |view| {
                 let space = this.0.shard().engine.gauge().measure();
-                let (records, stored) = (this.store().open()?, this.stored_bytes()?);
+                let records = this.store().open()?;
+                let stored = this.stored_bytes()?;
                 let record = CopyRecord::all(&records)?
                     .remove(&id)
                     .ok_or("the copy has no record")?;
@@ -313,9 +322,11 @@ impl EdgeCopy {
         &self,
         cached: Option<HeldDeletes>,
     ) -> Result<HeldDeletes, RebaseError> {
-        let (database, store) = (self.0.clone(), self.store());
+        let database = self.0.clone();
+        let store = self.store();
         let search = self.view(move |view| {
-            let (records, id) = (store.open()?, database.id());
+            let records = store.open()?;
+            let id = database.id();
             let mut held = cached.map_or_else(|| HeldDeletes::load(&records, &id), Ok)?;
             let signer = database.node().signer();
             let env = &mut Env {
@@ -329,7 +340,8 @@ impl EdgeCopy {
         let (held, blocks) = search.await?;
         let mut blocks = blocks.into_iter().peekable();
         while blocks.peek().is_some() {
-            let (mut delivery, mut bytes) = (Vec::new(), 0);
+            let mut delivery = Vec::new();
+            let mut bytes = 0;
             while let Some(block) = blocks.next_if(|_| bytes < DELIVERY_BYTES) {
                 bytes += block.bytes().len();
                 delivery.push(block);

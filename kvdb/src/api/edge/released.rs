@@ -22,7 +22,9 @@ const CHECKSUM_BYTES: usize = 8;
 fn read(path: &Path) -> io::Result<impl Iterator<Item = Result<Bytes, RebaseError>>> {
     let mut file = BufReader::new(File::open(path)?);
     let mut next = move || {
-        let (mut length, mut checksum, mut record) = ([0; 4], [0; CHECKSUM_BYTES], Vec::new());
+        let mut length = [0; 4];
+        let mut checksum = [0; CHECKSUM_BYTES];
+        let mut record = Vec::new();
         file.read_exact(&mut length)?;
         file.read_exact(&mut checksum)?;
         (&mut file)
@@ -55,11 +57,10 @@ struct Part {
 impl Part {
     fn parse(path: PathBuf) -> Option<(DatabaseName, Self)> {
         let mut fields = path.file_name()?.to_str()?.rsplitn(3, '.');
-        let (count, cause) = (fields.next()?.parse().ok()?, fields.next()?);
-        let (cause, name) = (
-            cause.parse().map_err(|_| cause.to_owned()),
-            fields.next()?.parse().ok()?,
-        );
+        let count = fields.next()?.parse().ok()?;
+        let cause = fields.next()?;
+        let cause = cause.parse().map_err(|_| cause.to_owned());
+        let name = fields.next()?.parse().ok()?;
         Some((name, Self { cause, count, path }))
     }
 }
@@ -103,7 +104,8 @@ impl EdgeStore {
         mut parts: Vec<Part>,
         mut record: CopyRecord,
     ) -> Result<(), RebaseError> {
-        let (id, this) = (record.id(), self.clone());
+        let id = record.id();
+        let this = self.clone();
         let image = self.0.data_dir().join("rebase").join(id.to_string());
         let held = image.with_extension("held");
         record.is_rebasing = image.try_exists()?;

@@ -55,7 +55,8 @@ impl Follower {
     pub fn changes(&mut self) -> Result<Vec<WatchChange>, ReadError> {
         let mut changes = Vec::new();
         while self.has_changes() {
-            let (watcher, now) = (&mut self.watcher, self.database.watch_time());
+            let watcher = &mut self.watcher;
+            let now = self.database.watch_time();
             let events = self.database.with_view(|view| watcher.read(view, now))?;
             changes.extend(events.into_iter().map(|event| event.change));
         }

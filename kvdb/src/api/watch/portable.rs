@@ -55,7 +55,8 @@ impl WatchCursors {
         if let Some(last) = self.last.as_ref().filter(|last| last.token() == token) {
             return last.clone();
         }
-        let (database, mut writers) = (self.database.clone(), std::mem::take(&mut self.writers));
+        let database = self.database.clone();
+        let mut writers = std::mem::take(&mut self.writers);
         let read = crate::task::spawn_blocking(move || {
             (
                 database.with_view(|view| writers.cursor(token, view)),
@@ -141,7 +142,9 @@ impl Database {
     ) -> Result<WatchToken, WatchError> {
         // The translation below reports a block that did not arrive.
         futures::future::join_all(cursor.dots().map(|dot| self.wait_for(dot, timeout))).await;
-        let (database, cursor, token) = (self.clone(), cursor.clone(), cursor.token());
+        let database = self.clone();
+        let token = cursor.token();
+        let cursor = cursor.clone();
         let translated = blocking(move || {
             let latest = database.shared().recent(Recent::latest);
             database.with_view(|view| {

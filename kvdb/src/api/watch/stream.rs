@@ -281,7 +281,8 @@ impl Database {
     fn revived_since(&self, from: Position) -> Option<WallTime> {
         let clocks = &self.node().clocks;
         // Read the time under the lock, so that a stale reading is not mistaken for a clock that was set back.
-        let (mut setbacks, now) = (clocks.setbacks.state.lock(), clocks.own.for_reads());
+        let mut setbacks = clocks.setbacks.state.lock();
+        let now = clocks.own.for_reads();
         let latest = self.shared().recent(kvdb_proto::watch::Recent::latest);
         setbacks.revived(self.id(), from.revision, latest.revision, now)
     }
@@ -411,7 +412,8 @@ impl WatchStream {
         let Some(watcher) = &mut self.watcher else {
             return self.phase = Phase::Ended;
         };
-        let (shared, now) = (self.database.shared(), self.database.watch_time());
+        let shared = self.database.shared();
+        let now = self.database.watch_time();
         if self.database.look(watcher) || watcher.is_due(now) {
             return self.read(now);
         }
@@ -491,8 +493,8 @@ impl Stream for WatchStream {
                     this.phase = Phase::Look;
                 }
                 Phase::Checking(began, running) => {
-                    let (began, passed) =
-                        (*began, std::task::ready!(Pin::new(running).poll(context)));
+                    let began = *began;
+                    let passed = std::task::ready!(Pin::new(running).poll(context));
                     if let (Ok(true), Some(check)) = (passed, &mut this.check) {
                         check.began = began;
                         this.read(began);

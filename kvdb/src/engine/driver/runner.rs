@@ -197,7 +197,8 @@ impl<S: Store + Clone> Runner<S> {
                     random: &mut rand::random::<u64>,
                 };
                 if let Some(planned) = plan(engine, env).filter(|it| !it.blocks.is_empty()) {
-                    (*blocks, *source) = (planned.blocks, planned.source);
+                    *blocks = planned.blocks;
+                    *source = planned.source;
                 } else {
                     works.remove(at);
                     let nothing = Reply::Delivered(Ok(Delivery::default()));

@@ -22,7 +22,8 @@ impl<S: Store + Clone + Send + 'static> EngineHandle<S> {
         after_step: impl Fn(),
     ) -> Result<(), RebaseError> {
         let mut engine = self.0.engine.lock().map_err(|_| panicked())?;
-        let (engine, records) = (engine.as_mut().ok_or("the engine has stopped")?, records()?);
+        let engine = engine.as_mut().ok_or("the engine has stopped")?;
+        let records = records()?;
         while self.step(engine, |engine, env| switch.step(engine, &records, env))? {
             after_step();
         }
@@ -36,7 +37,8 @@ impl<S: Store + Clone + Send + 'static> EngineHandle<S> {
         records: impl FnOnce() -> Result<R, RebaseError>,
     ) -> Result<bool, RebaseError> {
         let mut engine = self.0.engine.lock().map_err(|_| panicked())?;
-        let (engine, records) = (engine.as_mut().ok_or("the engine has stopped")?, records()?);
+        let engine = engine.as_mut().ok_or("the engine has stopped")?;
+        let records = records()?;
         self.step(engine, |engine, env| evictor.step(engine, &records, env))
     }
 

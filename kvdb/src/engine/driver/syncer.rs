@@ -40,7 +40,8 @@ impl Syncer {
 
     /// Calls `sync` whenever a sync is due, until the syncer is closed.
     pub(super) fn run(&self, sync: impl Fn() -> Option<SyncTiming>) {
-        let (started, mut schedule) = (Instant::now(), SyncSchedule::default());
+        let started = Instant::now();
+        let mut schedule = SyncSchedule::default();
         loop {
             let mut state = self.state.lock();
             self.changed

@@ -333,7 +333,8 @@ fn s12_what_the_store_refuses_is_told_while_a_turn_waits_for_the_disk() {
     let gate = Arc::clone(&store.gate);
     let handle = EngineHandle::start(store, Arc::new(Ed25519Signer::from_seed([1; 32]))).unwrap();
     let closed = gate.lock();
-    let (waiting, asking) = (handle.clone(), handle.clone());
+    let waiting = handle.clone();
+    let asking = handle.clone();
     let synced = std::thread::spawn(move || futures::executor::block_on(waiting.sync()));
     std::thread::sleep(std::time::Duration::from_millis(100));
     let (answer, answered) = std::sync::mpsc::channel();

@@ -165,7 +165,8 @@ fn info(number: u64, manifest: &Manifest) -> BackupInfo {
         .iter()
         .map(|shard| shard.directory.clone())
         .collect();
-    let (taken_ms, peer_id) = (manifest.taken, manifest.peer.clone());
+    let taken_ms = manifest.taken;
+    let peer_id = manifest.peer.clone();
     BackupInfo {
         number,
         taken_ms,
@@ -410,7 +411,8 @@ impl Copying<'_> {
             self.advance(file.len)?;
             hash
         } else {
-            let (target, path) = (self.target, view.join(&file.name));
+            let target = self.target;
+            let path = view.join(&file.name);
             let from = File::open(&path).map_err(failed(&path))?;
             let (hash, copied) = target.take_in(from, &mut |bytes| {
                 self.missing = self.missing.saturating_sub(bytes);

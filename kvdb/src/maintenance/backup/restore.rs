@@ -148,7 +148,8 @@ fn copy_back(
 }
 
 fn mark_restored(home: &Path, source: &str) -> Result<(), BackupError> {
-    let (path, line) = (home.join(RESTORED), format!("{source}\n"));
+    let path = home.join(RESTORED);
+    let line = format!("{source}\n");
     crate::fs::write_synced(home, &path, line.as_bytes()).map_err(failed(&path))
 }
 
@@ -268,7 +269,8 @@ fn choose(target: &Target, number: Option<u64>) -> Result<(u64, Manifest), Backu
 
 /// Marks a directory as being restored. It must be empty or hold an interrupted restore, whose files are removed.
 fn begin(directory: &Path) -> Result<(), BackupError> {
-    let (marker, io) = (directory.join(RESTORING), failed(directory));
+    let marker = directory.join(RESTORING);
+    let io = failed(directory);
     let begin = || {
         fs::create_dir_all(directory)?;
         if !marker.exists() && !is_empty(directory, &[])? {

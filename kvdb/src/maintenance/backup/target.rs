@@ -162,7 +162,8 @@ impl Target {
 
     /// Atomically and durably writes a backup's manifest, and returns the backup's number. All its objects must be stored already.
     pub(super) fn add(&self, manifest: &Manifest) -> Result<u64, BackupError> {
-        let (objects, backups) = (self.path.join(OBJECTS), self.path.join(BACKUPS));
+        let objects = self.path.join(OBJECTS);
+        let backups = self.path.join(BACKUPS);
         sync_directory(&objects)?;
         let number = self
             .manifests()?
@@ -227,7 +228,8 @@ pub(super) fn copy(
     each: &mut dyn FnMut(u64) -> Result<(), BackupError>,
 ) -> Result<(Hash, u64), BackupError> {
     let mut file = create_private_file(to).map_err(failed(to))?;
-    let (mut hasher, mut len) = (Sha256::new(), 0);
+    let mut hasher = Sha256::new();
+    let mut len = 0;
     let mut piece = vec![0; BACKUP_PIECE_BYTES];
     loop {
         let read = from.read(&mut piece).map_err(failed(to))?;
@@ -259,7 +261,8 @@ pub(super) fn tail(path: &Path, len: u64) -> Result<Hash, BackupError> {
 /// The hash and length of a file.
 pub(super) fn hash_of(path: &Path) -> io::Result<(Hash, u64)> {
     let mut file = File::open(path)?;
-    let (mut hasher, mut len) = (Sha256::new(), 0);
+    let mut hasher = Sha256::new();
+    let mut len = 0;
     let mut piece = vec![0; BACKUP_PIECE_BYTES];
     loop {
         let read = file.read(&mut piece)?;

@@ -94,7 +94,8 @@ impl Purger {
     /// first poll.
     pub(crate) fn run(self: Arc<Self>) -> impl Future<Output = ()> {
         let server = self.disk.net.as_ref().map(|net| {
-            let (purger, gate) = (Arc::clone(&self), Arc::clone(&net.gate));
+            let purger = Arc::clone(&self);
+            let gate = Arc::clone(&net.gate);
             transport::serve(&net.streams(), move |peer, request: Request| {
                 let permitted = may_replace(&gate.policy(), &peer, &request.database);
                 permitted.then(|| Arc::clone(&purger).respond(request))

@@ -123,8 +123,10 @@ fn with_a_database_goes_what_was_being_built_of_it() {
 fn step_in_the_commit_of_a_switch_changes_the_new_rows() {
     let mut fixture = Fixture::new();
     fixture.put("/a", b"1");
-    let ((a, row), database) = (fixture.row("/a"), fixture.writer.replica.database());
-    let (dot, value) = (row.siblings()[0].dot, bytes::Bytes::from("built"));
+    let (a, row) = fixture.row("/a");
+    let database = fixture.writer.replica.database();
+    let dot = row.siblings()[0].dot;
+    let value = bytes::Bytes::from("built");
     let apart = SnapshotWrite::Value {
         key: key("/b"),
         dot,
@@ -138,10 +140,8 @@ fn step_in_the_commit_of_a_switch_changes_the_new_rows() {
             SnapshotWrite::Seal,
         ])
         .unwrap();
-    let (replica, view) = (
-        &mut fixture.writer.replica,
-        fixture.store.view(&database).unwrap(),
-    );
+    let replica = &mut fixture.writer.replica;
+    let view = fixture.store.view(&database).unwrap();
     assert_eq!(view.built_value(&key("/b"), &dot).unwrap(), Some(value));
 
     let switch = replica.stage(vec![SnapshotWrite::Switch { revision: 2 }], Vec::new());

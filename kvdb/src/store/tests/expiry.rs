@@ -11,7 +11,8 @@ const HOUR: u64 = 3_600_000;
 /// Puts numbered keys with their expiries.
 fn lease(fixture: &mut Fixture, leases: impl IntoIterator<Item = (u64, u64)>) {
     let op = |(number, until)| {
-        let (value, expiry) = ("v".into(), Expiry::at_unix_ms(until));
+        let value = "v".into();
+        let expiry = Expiry::at_unix_ms(until);
         LocalOp::new(key(&format!("/{number}")), Change::Put { value, expiry })
     };
     let input = Input::Write(vec![LocalWrite {
@@ -58,7 +59,8 @@ fn scans_and_commits_skip_the_tombstones_of_past_renewals() {
 #[test]
 fn gaps_hide_no_entry_from_current_or_earlier_snapshots() {
     let mut fixture = Fixture::new();
-    let (store, id) = (fixture.store.clone(), fixture.writer.replica.database());
+    let store = fixture.store.clone();
+    let id = fixture.writer.replica.database();
     let mut random = rand::rngs::SmallRng::seed_from_u64(1);
     for _ in 0..200 {
         let time = WallTime(random.random_range(2_000..2_300));

@@ -9,18 +9,22 @@ use super::{Fixture, Writer, key, name, noise, open, put};
 
 #[test]
 fn a_copy_has_the_commits_made_meanwhile_and_the_original_stays_for_its_readers() {
-    let (mut from, dir) = (Fixture::new(), TempDir::new().unwrap());
-    let (source, target) = (from.store.clone(), open(dir.path()));
+    let mut from = Fixture::new();
+    let dir = TempDir::new().unwrap();
+    let source = from.store.clone();
+    let target = open(dir.path());
     // The database gets another number.
     Writer::new(&target, "other");
     for n in 0..30 {
         from.put(&format!("/{n}"), &noise(n, 300_000));
     }
-    let (record, mut round) = (source.find_database(&name("demo")).unwrap().unwrap(), 0);
+    let record = source.find_database(&name("demo")).unwrap().unwrap();
+    let mut round = 0;
     let mut commit = |_| {
         round += 1;
         from.delete(&format!("/{}", 30 - round));
-        let (writer, store) = (&mut from.writer, &mut from.store);
+        let writer = &mut from.writer;
+        let store = &mut from.store;
         writer
             .write(
                 store,
@@ -62,8 +66,10 @@ fn a_copy_has_the_commits_made_meanwhile_and_the_original_stays_for_its_readers(
 
 #[test]
 fn a_copy_is_abandoned_if_it_falls_behind_or_its_database_is_dropped() {
-    let (mut from, dir) = (Fixture::new(), TempDir::new().unwrap());
-    let (source, target) = (from.store.clone(), open(dir.path()));
+    let mut from = Fixture::new();
+    let dir = TempDir::new().unwrap();
+    let source = from.store.clone();
+    let target = open(dir.path());
     let copy = |database| {
         let record = source.open_database(&name(database)).unwrap();
         target

@@ -143,10 +143,8 @@ fn a_store_whose_files_are_gone_is_not_made_anew() {
 fn numbers_are_never_given_twice() {
     let dir = TempDir::new().unwrap();
     let store = open(dir.path());
-    let (b, a) = (
-        store.open_database(&name("b")).unwrap(),
-        store.open_database(&name("a")).unwrap(),
-    );
+    let b = store.open_database(&name("b")).unwrap();
+    let a = store.open_database(&name("a")).unwrap();
     assert_eq!((b.number, a.number, a.generation), (1, 2, 0));
     assert_eq!(store.open_database(&name("b")).unwrap(), b);
     assert_eq!(b.id, DatabaseId::of(&name("b"), 0));

@@ -105,7 +105,8 @@ fn heads_of_neighbouring_queues_with_a_backlog_stay_cheap() {
 fn head_of_a_queue_with_random_ids_stays_cheap() {
     let mut fixture = Fixture::new();
     let mut random = rand::rngs::SmallRng::seed_from_u64(1);
-    let (mut waiting, mut cost) = (BTreeSet::new(), 0);
+    let mut waiting = BTreeSet::new();
+    let mut cost = 0;
     for _ in 0..500 {
         waiting.extend((0..10).map(|_| format!("/q/{:016x}", random.random::<u64>())));
         write(&mut fixture, waiting.clone(), &put(b"job"));
@@ -135,7 +136,8 @@ fn forgotten_gaps_slow_only_one_listing() {
 #[test]
 fn listings_equal_plain_scans_of_their_snapshot_during_writes() {
     let mut fixture = Fixture::new();
-    let (store, id) = (fixture.store.clone(), fixture.writer.replica.database());
+    let store = fixture.store.clone();
+    let id = fixture.writer.replica.database();
     let is_done = AtomicBool::new(false);
     let read = |order| {
         while !is_done.load(Relaxed) {

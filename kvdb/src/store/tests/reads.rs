@@ -21,14 +21,13 @@ fn keys<V: View>(view: &V, prefix: &str, order: Order) -> Vec<String> {
 fn k03_databases_do_not_see_each_other() {
     let dir = TempDir::new().unwrap();
     let mut store = open(dir.path());
-    let (mut a, mut b) = (Writer::new(&store, "a"), Writer::new(&store, "b"));
+    let mut a = Writer::new(&store, "a");
+    let mut b = Writer::new(&store, "b");
     a.put(&mut store, "/same", b"a");
     b.put(&mut store, "/same", b"b");
     b.put(&mut store, "/other", b"b");
-    let (a, b) = (
-        store.view(&a.replica.database()).unwrap(),
-        store.view(&b.replica.database()).unwrap(),
-    );
+    let a = store.view(&a.replica.database()).unwrap();
+    let b = store.view(&b.replica.database()).unwrap();
     assert_eq!(
         a.row(&key("/same")).unwrap().siblings()[0].value.as_deref(),
         Some(&b"a"[..])
@@ -519,7 +518,8 @@ fn remove(store: &RocksStore, family: Family, key: impl FnOnce(&mut layout::Writ
 #[test]
 fn batched_lookup_keeps_order_and_reads_its_snapshot() {
     let mut fixture = Fixture::new();
-    let (store, id) = (fixture.store.clone(), fixture.writer.replica.database());
+    let store = fixture.store.clone();
+    let id = fixture.writer.replica.database();
     let inner = &store.0.inner;
     for number in (0..300).step_by(3) {
         fixture.put(&format!("/{number}"), b"old");
@@ -543,7 +543,8 @@ fn batched_lookup_reports_a_corrupt_row() {
     let mut fixture = Fixture::new();
     fixture.put("/b", b"1");
     let inner = &fixture.store.0.inner;
-    let (rocks, rows) = (inner.rocks(), inner.family(Family::Rows));
+    let rocks = inner.rocks();
+    let rows = inner.family(Family::Rows);
     let mut records = rocks.iterator_cf(rows, rocksdb::IteratorMode::Start);
     let (stored, _) = records.next().unwrap().unwrap();
     rocks.put_cf(rows, stored, [0xff]).unwrap();

@@ -170,7 +170,8 @@ fn s13_few_large_values_of_a_dropped_database_leave_the_disk() {
 #[test]
 fn requests_of_a_block_share_an_age_record_until_the_last_is_forgotten() {
     let mut fixture = Fixture::new();
-    let (writer, store) = (&mut fixture.writer, &mut fixture.store);
+    let writer = &mut fixture.writer;
+    let store = &mut fixture.store;
     let database = writer.replica.database();
     let number = store.numbers(&database).unwrap().number;
     let block = |ids: [u8; 3]| {

@@ -40,7 +40,8 @@ impl Fixture {
 
     /// Commits the inputs in one turn.
     fn commit(&mut self, inputs: Vec<Input>) {
-        let (replica, signer) = (&mut self.writer.replica, Ed25519Signer::from_seed([7; 32]));
+        let replica = &mut self.writer.replica;
+        let signer = Ed25519Signer::from_seed([7; 32]);
         let mut env = Env {
             now: WallTime(1_000),
             signer: &signer,
@@ -152,7 +153,8 @@ fn abandoned_join_leaves_no_second_copy_of_a_retained_value() {
 #[test]
 fn history_stays_readable_while_its_values_move() {
     let mut fixture = Fixture::new();
-    let (id, mut store) = (fixture.writer.replica.database(), fixture.store.clone());
+    let id = fixture.writer.replica.database();
+    let mut store = fixture.store.clone();
     for seed in 0..2_000 {
         fixture.put("/a", &noise(seed, 600));
     }
@@ -169,7 +171,8 @@ fn history_stays_readable_while_its_values_move() {
 
 #[test]
 fn stored_values_are_those_of_the_rows_and_the_history() {
-    let (mut fixture, mut random) = (Fixture::new(), rand::rngs::SmallRng::seed_from_u64(1));
+    let mut fixture = Fixture::new();
+    let mut random = rand::rngs::SmallRng::seed_from_u64(1);
     let id = fixture.writer.replica.database();
     let mut retained = 0;
     for round in 0..300 {

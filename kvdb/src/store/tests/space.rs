@@ -181,7 +181,8 @@ fn blob_file_that_a_crash_left_unfinished_is_deleted() {
     let mut fixture = Fixture::new();
     fixture.put("/stays", &noise(2, 2_000));
     fixture.store.0.flush().unwrap();
-    let (id, killed) = (fixture.writer.replica.database(), fixture.killed());
+    let id = fixture.writer.replica.database();
+    let killed = fixture.killed();
     std::fs::write(killed.path().join("000900.blob"), noise(1, 2_000)).unwrap();
     // Live files must be recognized however the path is written.
     let store = open(&killed.path().join(".//"));
@@ -251,7 +252,8 @@ fn short_runs_leave_a_bounded_number_of_tables() {
 
 #[test]
 fn backups_leave_a_bounded_number_of_small_files() {
-    let (mut fixture, backups) = (Fixture::new(), tempfile::tempdir().unwrap());
+    let mut fixture = Fixture::new();
+    let backups = tempfile::tempdir().unwrap();
     for n in 0..60 {
         fixture.put(&format!("/{n:02}"), &noise(n, 2_000));
         let path = backups.path().join(n.to_string());

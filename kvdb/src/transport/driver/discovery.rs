@@ -32,7 +32,8 @@ impl<B: Backend> Driver<B> {
     }
 
     pub(super) fn apply(&mut self, change: Change) {
-        let (now, machine) = (self.now(), &mut *self.machine.lock());
+        let now = self.now();
+        let machine = &mut *self.machine.lock();
         if matches!(change, Change::Network) {
             redial_seeds(machine, now);
         }
@@ -93,7 +94,8 @@ impl<B: Backend> Driver<B> {
 
     /// Resolves a seed on a detached thread. At shutdown, the runtime would wait for a blocking task that hangs on a name server.
     fn resolve(&mut self, seed: Multiaddr) {
-        let (done, name) = (self.tasks.done.clone(), seed.clone());
+        let done = self.tasks.done.clone();
+        let name = seed.clone();
         let thread = std::thread::Builder::new().name("kvdb-resolve".to_owned());
         let started = thread.spawn(move || {
             let result = lookup(&name);

@@ -465,7 +465,8 @@ async fn forged_gossip_costs_its_sender_the_connection() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_durability_subscriber_is_notified_of_missed_changes() {
-    let (db, node) = (database("d"), Node::start(1, options()).await);
+    let db = database("d");
+    let node = Node::start(1, options()).await;
     let mut changes = node.net.durable_changes();
     let all_kept = DurableChange::Of([db].into_iter().collect());
     for (count, told) in [
@@ -568,7 +569,9 @@ fn per_peer_connection_limit_applies_to_every_peer() {
 
 #[test]
 fn gossip_deliveries_are_bounded_and_sync_recovers_the_rest() {
-    let (db, key, from) = (database("d"), keypair(1), keypair(3).public().to_peer_id());
+    let db = database("d");
+    let key = keypair(1);
+    let from = keypair(3).public().to_peer_id();
     let mut machine = machine(&key);
     machine.handle(Input::News(ToyEngine::new(1).open(db)), Moment::ZERO);
     let mut author = ToyEngine::new(2);

@@ -81,7 +81,8 @@ impl Lan {
         };
         if let Some(tasks) = &mut self.mdns {
             let (found, receiver) = mpsc::channel(64);
-            (*tasks, self.found) = (JoinSet::new(), receiver);
+            *tasks = JoinSet::new();
+            self.found = receiver;
             let mut served = Vec::new();
             for (local, interface) in &host.addresses {
                 let me = Neighbour {

@@ -49,16 +49,16 @@ async fn serve(
     found: &mpsc::Sender<Neighbour>,
 ) -> io::Result<()> {
     let [receiver, sender] = sockets(local, index)?;
-    let (group, service) = (
-        receiver.local_addr()?,
-        Name::from_ascii(SERVICE).map_err(io::Error::other)?,
-    );
+    let group = receiver.local_addr()?;
+    let service = Name::from_ascii(SERVICE).map_err(io::Error::other)?;
     let mut query = Message::query();
     query.add_query(Query::query(service.clone(), RecordType::PTR));
     let query = query.to_vec().map_err(io::Error::other)?;
     let response = response(me, &service).map_err(io::Error::other)?;
-    let (mut next_query, mut next_response) = (Instant::now(), Instant::now());
-    let (mut backoff, mut buffer) = (QUERIES, vec![0; 9_000]);
+    let mut next_query = Instant::now();
+    let mut next_response = Instant::now();
+    let mut backoff = QUERIES;
+    let mut buffer = vec![0; 9_000];
     loop {
         let (length, from) = tokio::select! {
             packet = receiver.recv_from(&mut buffer) => packet?,
@@ -91,7 +91,8 @@ fn sockets(local: IpAddr, index: u32) -> io::Result<[UdpSocket; 2]> {
         let socket = Socket::new(Domain::for_address(from), Type::DGRAM, None)?;
         socket.set_nonblocking(true).map(|()| socket)
     };
-    let (receiver, sender) = (open()?, open()?);
+    let receiver = open()?;
+    let sender = open()?;
     receiver.set_reuse_address(true)?;
     receiver.set_reuse_port(true)?;
     sender.bind(&from.into())?;

@@ -104,7 +104,8 @@ impl<'a> EvictedList<'a> {
         let Some((_, bytes)) = found.next().transpose()? else {
             return Ok(omitted.map(|it| Evicted { touch: it.touch }));
         };
-        let (mut input, mut touch) = (Reader::new(bytes), None);
+        let mut input = Reader::new(bytes);
+        let mut touch = None;
         if input.left() > 0 {
             touch = Some(Touch {
                 generation: input.uint("a generation")?,
@@ -136,7 +137,8 @@ impl<'a> EvictedList<'a> {
         let decode = |key: &[u8]| {
             let (rest, hash) = key.split_last_chunk()?;
             let (rest, seq) = rest.split_last_chunk()?;
-            let (replica, seq) = (ReplicaId(*rest.last_chunk()?), u64::from_be_bytes(*seq));
+            let replica = ReplicaId(*rest.last_chunk()?);
+            let seq = u64::from_be_bytes(*seq);
             Some((Dot { replica, seq }, *hash))
         };
         let all = self.records.scan(List::Evicted.key(&self.database, &[]));

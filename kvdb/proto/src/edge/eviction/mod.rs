@@ -92,7 +92,8 @@ impl CopyRecord {
         let Some(eviction) = &mut self.eviction else {
             return Ok(false);
         };
-        let (state, mut bytes) = (view.state()?, 0);
+        let state = view.state()?;
+        let mut bytes = 0;
         let is_unsent = |dot: &Dot| is_by(&state, dot, me) && !confirmed.covers(dot);
         for entry in view.log(eviction.counted.max(state.meta.log_floor) + 1) {
             if bytes >= STEP_BYTES {
@@ -161,7 +162,8 @@ impl Evictor {
         records: &dyn Records,
         me: &[u8; 32],
     ) -> Result<Option<Work>, RebaseError> {
-        let (database, state) = (self.database, view.state()?);
+        let database = self.database;
+        let state = view.state()?;
         let mut record = CopyRecord::load(records, &database)?;
         let mut update = Update::new(records, database);
         Omissions::follow_in(&mut update, &mut record, &AddOnly::default(), view)?;
@@ -231,7 +233,9 @@ impl Evictor {
         update: &mut Update<'_>,
         is_shared: impl Fn(&Dot) -> bool,
     ) -> Result<Work, RebaseError> {
-        let (mut manifests, mut ops, mut dots) = (Manifests::default(), Vec::new(), 0);
+        let mut manifests = Manifests::default();
+        let mut ops = Vec::new();
+        let mut dots = 0;
         manifests.read(&view.row(&Key::ballots())?, view)?;
         self.next = Step::Truncate(None);
         let rows = view.scan(range.clone(), Order::Ascending, Projection::Keys);

@@ -126,10 +126,14 @@ impl Sizes {
         scope: &Scope,
         stored: u64,
     ) -> Result<Self, RebaseError> {
-        let (mut sizes, mut last, mut values, mut blocks) = (Self::default(), None, 0, 0);
+        let mut sizes = Self::default();
+        let mut last = None;
+        let mut values = 0;
+        let mut blocks = 0;
         each_value(view, |key, _, value, all| {
-            let (dot, len, key_len) =
-                (value.dot, u64::from(value.len), key.as_bytes().len() as u64);
+            let dot = value.dot;
+            let len = u64::from(value.len);
+            let key_len = key.as_bytes().len() as u64;
             let bytes = ENTRY_BYTES + key_len + len;
             let is_confirmed = selection.confirmed.covers(&dot);
             values += 1;
@@ -174,7 +178,8 @@ fn refused_adds(
     fleet: &VersionVector,
     record: &CopyRecord,
 ) -> Result<u64, RebaseError> {
-    let (state, mut bytes) = (mirror.view.state()?, 0);
+    let state = mirror.view.state()?;
+    let mut bytes = 0;
     for range in scope.add_only.prefixes().map(KeyRange::of) {
         let mut taken = mirror.rows().peekable();
         for found in mirror.view.scan(range, Order::Ascending, Projection::Keys) {
@@ -230,7 +235,8 @@ pub fn space_for_switch(
         confirmed: fleet.clone(),
         ..Selection::default()
     };
-    let (sizes, state) = (Sizes::of(view, &selection, scope, stored)?, view.state()?);
+    let sizes = Sizes::of(view, &selection, scope, stored)?;
+    let state = view.state()?;
     let blocks = sizes.reissues.saturating_sub(state.meta.history_bytes);
     let needed = match Planner::open(view, &state.merged())? {
         Some(planner) => {
@@ -281,7 +287,8 @@ impl EvictionScan {
         now: Option<Elapsed>,
         stored: u64,
     ) -> Result<Option<Evictor>, RebaseError> {
-        let (space, earlier) = (self.space, self.record.eviction.as_ref());
+        let space = self.space;
+        let earlier = self.record.eviction.as_ref();
         let released = earlier.map(|it| it.released).unwrap_or_default();
         let horizon = earlier.map(|it| it.horizon).unwrap_or_default();
         let now = now.unwrap_or(Elapsed::until(horizon));
@@ -336,10 +343,8 @@ impl EvictionScan {
         me: &[u8; 32],
         now: Elapsed,
     ) -> Result<(Selection, bool), RebaseError> {
-        let (mut pinned, mut has_renewals) = (
-            BTreeSet::new(),
-            self.record.omissions.as_ref().is_some_and(|it| it.is_due),
-        );
+        let mut pinned = BTreeSet::new();
+        let mut has_renewals = self.record.omissions.as_ref().is_some_and(|it| it.is_due);
         let state = view.state()?;
         let exposed = [
             self.record.eviction.as_ref().map(|it| &it.exposed),
@@ -373,7 +378,8 @@ impl EvictionScan {
             .eviction
             .as_ref()
             .map(|it| (it.counted, it.removed));
-        let ((counted, mut removed), mut bytes) = (earlier.unwrap_or_default(), 0);
+        let (counted, mut removed) = earlier.unwrap_or_default();
+        let mut bytes = 0;
         for entry in view.log(counted + 1) {
             let dot = entry?.dot;
             if !self.confirmed.covers(&dot)

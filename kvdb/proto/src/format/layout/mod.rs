@@ -400,7 +400,8 @@ pub fn read_log(key: &[u8], record: &[u8]) -> Result<LogEntry, Malformed> {
     let revision = key.u64()?;
     key.end()?;
     let mut reader = Reader::record(record)?;
-    let (dot, bytes) = (reader.dot()?, reader.u32()?);
+    let dot = reader.dot()?;
+    let bytes = reader.u32()?;
     reader.end()?;
     Ok(LogEntry {
         revision,
@@ -645,7 +646,8 @@ pub fn read_any(key: &[u8], record: &[u8]) -> usize {
     let number = key
         .first_chunk()
         .map_or(0, |number| u32::from_be_bytes(*number));
-    let (mut writer, mut kinds) = (Writer::default(), 0);
+    let mut writer = Writer::default();
+    let mut kinds = 0;
     let mut read = |is_same: bool| {
         assert!(
             is_same,

@@ -126,7 +126,8 @@ impl Gatekeeper {
 
     /// The peers to disconnect now. Call it after every change, and at [`Self::wake`].
     pub fn due(&mut self, now: Moment) -> Vec<PeerId> {
-        let (mut due, mut guests) = (Vec::new(), Vec::new());
+        let mut due = Vec::new();
+        let mut guests = Vec::new();
         for (peer, state) in self.open() {
             if self.deadline(peer, state).is_some_and(|at| at <= now) {
                 due.push(*peer);

@@ -185,7 +185,8 @@ impl Policy {
     /// Whether a block *counts*: its author had the right to write it. A block from a file or a read-only subscriber is accepted only if it
     /// counts, or if an accepted block builds on it.
     pub(crate) fn counts(&self, block: &Block) -> bool {
-        let (database, dot) = (block.database(), block.dot());
+        let database = block.database();
+        let dot = block.dot();
         let Some(author) = crate::identity::peer_of(&block.author().public_key) else {
             return false;
         };
@@ -223,7 +224,8 @@ impl Policy {
     }
 
     pub(crate) fn scope(&self, peer: &PeerId, database: &DatabaseId) -> Option<&Scope> {
-        let (peer, database) = (*peer, *database);
+        let peer = *peer;
+        let database = *database;
         self.rules.edge.peers.get(&PeerReplica { peer, database })
     }
 

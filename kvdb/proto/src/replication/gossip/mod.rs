@@ -217,7 +217,9 @@ impl GossipMachine {
                 per_second: GOSSIP_COST_PER_SECOND,
             },
         );
-        let (topics, due, out) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
+        let topics = BTreeMap::new();
+        let due = BTreeSet::new();
+        let out = Vec::new();
         Self {
             me,
             options,
@@ -308,7 +310,8 @@ impl GossipMachine {
 
     fn opened(&mut self, database: DatabaseId, now: Moment) {
         let announce_at = now + self.jittered(self.options.interval);
-        let (rate, publishers) = (Rate::new(now), BTreeMap::new());
+        let rate = Rate::new(now);
+        let publishers = BTreeMap::new();
         let topic = Topic {
             rate,
             active_at: now,

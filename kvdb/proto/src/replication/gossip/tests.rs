@@ -116,7 +116,8 @@ fn published(outputs: &[Output]) -> Vec<Bytes> {
 #[test]
 fn block_is_published_validated_and_delivered_once() {
     let db = database("d");
-    let (mut a, mut b) = (Node::new(1, db), Node::new(2, db));
+    let mut a = Node::new(1, db);
+    let mut b = Node::new(2, db);
     let (block, outputs) = a.put(db, 10, false, secs(1));
     let data = published(&outputs).remove(0);
     let (verdict, outputs) = b.message(db, peer(3), &data, secs(1));
@@ -171,8 +172,10 @@ fn a_block_that_waits_for_others_starts_a_sync_with_its_author_if_connected() {
 
 #[test]
 fn malformed_forged_and_foreign_messages_are_rejected() {
-    let (db, other) = (database("d"), database("other"));
-    let (mut a, mut b) = (Node::new(1, db), Node::new(2, db));
+    let db = database("d");
+    let other = database("other");
+    let mut a = Node::new(1, db);
+    let mut b = Node::new(2, db);
     let (block, _) = a.put(db, 10, false, secs(0));
     let mut forged = block.bytes().to_vec();
     *forged.last_mut().unwrap() ^= 1;
@@ -313,7 +316,8 @@ fn idle_standalone_peer_sends_no_more_announcements_in_a_larger_group() {
 #[test]
 fn liveness_timeout_follows_the_announced_interval() {
     let db = database("d");
-    let (mut a, mut b) = (Node::new(1, db), Node::new(2, db));
+    let mut a = Node::new(1, db);
+    let mut b = Node::new(2, db);
     a.handle(Input::Connected(peer(2)), secs(0));
     a.handle(Input::Subscribed(peer(2), db), secs(0));
     let reconnects = |outputs: &[Output]| outputs.contains(&Output::Reconnect(peer(2)));
@@ -335,7 +339,8 @@ fn liveness_timeout_follows_the_announced_interval() {
 #[test]
 fn the_first_announcement_that_comes_through_starts_a_sync() {
     let db = database("d");
-    let (mut a, mut b) = (Node::new(1, db), Node::new(2, db));
+    let mut a = Node::new(1, db);
+    let mut b = Node::new(2, db);
     b.handle(Input::Connected(peer(1)), secs(0));
     let mut announcements = Vec::new();
     for n in 1..=51 {
@@ -365,7 +370,9 @@ fn the_first_announcement_that_comes_through_starts_a_sync() {
 #[test]
 fn announcements_of_an_earlier_boot_are_stale_too() {
     let db = database("d");
-    let (mut first, mut again, mut b) = (Node::new(1, db), Node::new(1, db), Node::new(2, db));
+    let mut first = Node::new(1, db);
+    let mut again = Node::new(1, db);
+    let mut b = Node::new(2, db);
     again.machine.options.boot = 77;
     let announce = |node: &mut Node, n| {
         node.machine.announce_at(db, secs(n));
@@ -384,7 +391,8 @@ fn announcements_of_an_earlier_boot_are_stale_too() {
 #[test]
 fn announcements_after_reopening_are_not_stale() {
     let db = database("d");
-    let (mut a, mut b) = (Node::new(1, db), Node::new(2, db));
+    let mut a = Node::new(1, db);
+    let mut b = Node::new(2, db);
     for n in [1, 2] {
         a.machine.announce_at(db, secs(n));
         let said = published(&a.handle(Input::Tick, secs(n))).remove(0);
@@ -397,7 +405,8 @@ fn announcements_after_reopening_are_not_stale() {
 #[test]
 fn equal_vectors_with_another_digest_are_a_disagreement() {
     let db = database("d");
-    let (mut a, mut b) = (Node::new(1, db), Node::new(2, db));
+    let mut a = Node::new(1, db);
+    let mut b = Node::new(2, db);
     let odd = Progress {
         digest: Digest(9),
         ..Progress::default()
@@ -459,7 +468,8 @@ fn gossip_is_rate_limited_and_sync_recovers_the_excess() {
     let mut node = Node::new(1, db);
     let block = Node::new(2, db).put(db, 100, false, secs(1)).0;
     let data = Message::Block(block.bytes().clone()).encode();
-    let (flood, honest) = (peer(3), peer(4));
+    let flood = peer(3);
+    let honest = peer(4);
     let pause = |outputs: &[Output]| {
         let pauses = outputs.iter().filter_map(|output| {
             if let Output::Pause(_, pause) = output {
@@ -526,8 +536,10 @@ fn gossip_is_rate_limited_and_sync_recovers_the_excess() {
 
 #[test]
 fn publishers_are_remembered_up_to_a_limit() {
-    let (rate, active_at, announce_at, publishers) =
-        (Rate::new(secs(0)), secs(0), secs(0), BTreeMap::new());
+    let rate = Rate::new(secs(0));
+    let active_at = secs(0);
+    let announce_at = secs(0);
+    let publishers = BTreeMap::new();
     let mut topic = Topic {
         rate,
         active_at,
@@ -538,7 +550,10 @@ fn publishers_are_remembered_up_to_a_limit() {
     let announce = |n: usize, boot| {
         let mut publisher = [0; 32];
         publisher[..16].copy_from_slice(&ReplicaId((n as u128).to_be_bytes()).0);
-        let (database, heads_hash, vv_hash, digest) = (database("d"), [0; 32], [0; 32], Digest(0));
+        let database = database("d");
+        let heads_hash = [0; 32];
+        let vv_hash = [0; 32];
+        let digest = Digest(0);
         Announce {
             database,
             publisher,

@@ -18,7 +18,8 @@ impl<R> NetMachine<R> {
     /// removed nodes.
     #[must_use]
     pub fn copies_and_replicas(&self, database: &DatabaseId) -> [Vec<VersionVector>; 2] {
-        let (mut copies, mut replicas) = (Vec::new(), Vec::new());
+        let mut copies = Vec::new();
+        let mut replicas = Vec::new();
         let holders = self.holders(database);
         // Only a limited number of offline peers are remembered. A replica without a record may need all history, so it counts as empty.
         let mut granted = self.access().replicas_of(*database);

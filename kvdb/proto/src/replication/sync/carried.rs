@@ -27,7 +27,8 @@ impl CarriedBlocks {
         policy: &Policy,
         local: &Local,
     ) -> bool {
-        let (received, mut needs_more) = (blocks.len(), false);
+        let received = blocks.len();
+        let mut needs_more = false;
         blocks.reverse();
         blocks.retain(|block| {
             let counts = policy.counts(block) || self.needed.covers(&block.dot());

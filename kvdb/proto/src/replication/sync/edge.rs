@@ -34,12 +34,15 @@ impl SyncMachine {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };
-        let (peer, database) = (&session.peer, &session.database);
+        let peer = &session.peer;
+        let database = &session.database;
         if is_rebasing {
             return blocks.clear();
         }
         if !self.access.may_write(peer, database) {
-            let (groups, peer, database) = (&self.access.rules.groups, *peer, *database);
+            let groups = &self.access.rules.groups;
+            let peer = *peer;
+            let database = *database;
             let is_carrier = groups.is_shared(&database) && !groups.leaving.contains(&database);
             let Some(local) = self.locals.get(&database).filter(|_| is_carrier) else {
                 return blocks.clear();
@@ -49,10 +52,8 @@ impl SyncMachine {
             }
             return;
         }
-        let (scope, discarded) = (
-            self.access.scope(peer, database),
-            &self.access.rules.edge.discarded,
-        );
+        let scope = self.access.scope(peer, database);
+        let discarded = &self.access.rules.edge.discarded;
         let is_limited =
             scope.is_some() || !(discarded.is_empty() || self.access.counts_as_copy(peer));
         let Some(local) = self.locals.get(database).filter(|_| is_limited) else {

@@ -55,7 +55,8 @@ impl SyncMachine {
             session.round.request = Request::Sent;
             session.round.requested_at = Some(self.now);
             session.round.list_sent = false;
-            let (peer, database) = (session.peer, session.database);
+            let peer = session.peer;
+            let database = session.database;
             let summary = summary(local, &self.access, &database);
             let frame = Frame::Have {
                 database,
@@ -102,7 +103,8 @@ impl SyncMachine {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };
-        let (peer, database) = (session.peer, session.database);
+        let peer = session.peer;
+        let database = session.database;
         let Some(local) = self.locals.get(&database) else {
             return;
         };
@@ -162,7 +164,8 @@ impl SyncMachine {
         let Some((session, local)) = with_local(self.sessions.get_mut(&id), &self.locals) else {
             return;
         };
-        let (peer, database) = (session.peer, session.database);
+        let peer = session.peer;
+        let database = session.database;
         let pair = BothSides {
             ours: ours.vv_hash,
             theirs: theirs.vv_hash,
@@ -194,7 +197,8 @@ impl SyncMachine {
         if session.is_selective() {
             session.ack.requested(local.vv().iter(), local);
         }
-        (session.below_floor, session.offered) = (false, None);
+        session.below_floor = false;
+        session.offered = None;
         session.refuses_rows = false;
         session.round.completed = session.round.responded;
         if session.durable.truncated {
@@ -234,7 +238,8 @@ impl SyncMachine {
         if std::mem::replace(&mut session.round.list_sent, true) {
             return;
         }
-        let (peer, database) = (session.peer, session.database);
+        let peer = session.peer;
+        let database = session.database;
         let mut floors = local.floors().clone();
         if let Some(unreadable) = &session.sender.unreadable {
             floors.merge(unreadable);
@@ -289,7 +294,8 @@ impl SyncMachine {
         };
         session.round.completed = session.round.responded;
         session.refuses_rows = theirs.below_floor && !session.below_floor;
-        let (below_floor, is_synced) = (session.below_floor, session.is_synced());
+        let below_floor = session.below_floor;
+        let is_synced = session.is_synced();
         session.reported.clone_from(&theirs.vector.entries);
         if !session.sender.knows_peer() {
             self.spreads.met(session, local.vv(), self.now);
@@ -451,7 +457,8 @@ impl SyncMachine {
             return;
         };
         if session.sender.check_floor(local) {
-            let (peer, database) = (session.peer, session.database);
+            let peer = session.peer;
+            let database = session.database;
             self.report(Report::NeedsSnapshot(peer, database));
             self.schedule_round(id, self.now);
         }

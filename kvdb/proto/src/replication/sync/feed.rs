@@ -23,7 +23,8 @@ impl SyncMachine {
         let Some(session) = self.sessions.get(&id) else {
             return;
         };
-        let (peer, database) = (session.peer, session.database);
+        let peer = session.peer;
+        let database = session.database;
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.ready.insert(database);
         }
@@ -156,7 +157,8 @@ impl SyncMachine {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };
-        let (peer, in_flight) = (session.peer, session.sender.window.in_flight());
+        let peer = session.peer;
+        let in_flight = session.sender.window.in_flight();
         let falls = durable
             .iter()
             .any(|(replica, seq)| session.durable.entries.get(replica) > *seq);
@@ -180,7 +182,8 @@ impl SyncMachine {
         }
         self.spreads
             .reported(session, durable.iter().copied(), local.vv(), self.now);
-        let (database, pulls) = (session.database, session.pulls);
+        let database = session.database;
+        let pulls = session.pulls;
         let must_respond = session.responds() && !durable.is_empty();
         let is_first = !std::mem::replace(&mut session.has_acknowledged, true);
         if pulls && session.duty == Duty::Standby && (is_first || !session.is_synced()) {
@@ -311,7 +314,8 @@ impl SyncMachine {
             return self.blocks_refused(id);
         };
         session.receiver.refused_at.take_if(|_| delivery.merged > 0);
-        let (peer, database) = (session.peer, session.database);
+        let peer = session.peer;
+        let database = session.database;
         let deferred = std::mem::take(&mut session.receiver.deferred_blocks);
         // A selective node gets a block's dependencies from other peers, so some blocks arrive early through no fault of the sender.
         let early = if session.is_selective() {
@@ -365,7 +369,8 @@ impl SyncMachine {
         let Some(session) = self.sessions.get_mut(&id).filter(|_| !durable.is_empty()) else {
             return;
         };
-        let (database, mut durable) = (&session.database, Cow::from(durable));
+        let database = &session.database;
+        let mut durable = Cow::from(durable);
         if session.pulls {
             durable.to_mut().retain_mut(|(writer, seq)| {
                 *seq = self.holds.shown(database, *writer, *seq);
@@ -416,7 +421,8 @@ impl SyncMachine {
         }
         let announced = (session.pulls && !durable.is_empty()).then_some(session.database);
         let mut send = |durable| {
-            let (database, consumed) = (session.database, session.receiver.acknowledge());
+            let database = session.database;
+            let consumed = session.receiver.acknowledge();
             self.out.push(Output::Send(
                 session.peer,
                 Frame::Ack {
@@ -463,7 +469,8 @@ impl SyncMachine {
                 continue;
             };
             session.flush_at = None;
-            let (relays, is_live) = (session.sender.relay_overdue(self.now), session.sender.live);
+            let relays = session.sender.relay_overdue(self.now);
+            let is_live = session.sender.live;
             if session.ack.due().is_some_and(|due| due <= self.now) {
                 self.send_ack(id);
             }

@@ -32,7 +32,9 @@ impl OfflinePeers {
         access: &Policy,
         now: Moment,
     ) {
-        let (database, peer, durable) = (session.database, session.peer, &session.durable.entries);
+        let database = session.database;
+        let peer = session.peer;
+        let durable = &session.durable.entries;
         let is_recorded = self
             .0
             .get(&database)
@@ -149,7 +151,8 @@ impl SyncMachine {
         ids.filter_map(|id| self.sessions.get(&id))
             .filter(|it| it.has_acknowledged || it.knows_progress())
             .map(|it| {
-                let (durable, is_synced) = (it.durable.entries.clone(), it.is_synced());
+                let durable = it.durable.entries.clone();
+                let is_synced = it.is_synced();
                 (it.peer, SessionProgress { durable, is_synced })
             })
             .collect()

@@ -675,10 +675,8 @@ impl SyncMachine {
 }
 
 fn distance(a: &PeerId, b: &PeerId) -> [u8; 32] {
-    let (mut a, b): ([u8; 32], [u8; 32]) = (
-        Sha256::digest(a.to_bytes()).into(),
-        Sha256::digest(b.to_bytes()).into(),
-    );
+    let mut a: [u8; 32] = Sha256::digest(a.to_bytes()).into();
+    let b: [u8; 32] = Sha256::digest(b.to_bytes()).into();
     a.iter_mut().zip(b).for_each(|(a, b)| *a ^= b);
     a
 }

@@ -297,7 +297,8 @@ impl SyncMachine {
             let reason = DisconnectReason::Limit { what, value, limit };
             self.disconnect(from, ErrorCode::Limit, reason);
         };
-        let (frame, credit) = (hello.max_frame_bytes, hello.credit_bytes);
+        let frame = hello.max_frame_bytes;
+        let credit = hello.credit_bytes;
         if frame < MAX_FRAME_BYTES as u64 {
             return refuse("the largest frame in bytes", frame, MAX_FRAME_BYTES as u64);
         }
@@ -494,7 +495,8 @@ impl SyncMachine {
                 STANDBY_ACK_GAP
             };
             session.ack.gap = peer.shares(PACES_ACKS).then_some(gap);
-            (session.duty, session.idle_gap) = (Duty::Standby, REPLICA_SYNC_GAP);
+            session.duty = Duty::Standby;
+            session.idle_gap = REPLICA_SYNC_GAP;
         }
         if is_standby && !session.pulls {
             // The replica sends its blocks to its source, so a member on standby does not lag behind it.
@@ -577,7 +579,8 @@ impl SyncMachine {
     /// Chooses the sessions that get a live feed: the `MAX_FEEDS_PER_DATABASE` gossipsub peers nearest by XOR distance of their hashed ids,
     /// and all peers that do not use gossipsub.
     pub(super) fn rank(&mut self, database: DatabaseId) {
-        let (mut feeds, ranked) = (0, self.ranked_sessions(&database));
+        let mut feeds = 0;
+        let ranked = self.ranked_sessions(&database);
         self.review_spread(database);
         let gossips = |id: &&SessionId| {
             let session = self.sessions.get(*id);

@@ -144,10 +144,13 @@ impl Own {
 
     /// Restarts from the first key. Keeps conflicting dots, which comparing rows cannot find.
     fn begin(&mut self, now: Moment) {
-        (self.so_far.keys, self.so_far.more, self.so_far.state) =
-            (BTreeMap::new(), 0, CompareState::Running);
-        (self.left, self.step, self.tries, self.still) =
-            (vec![Span::default()], Step::Due(now), 0, 0);
+        self.so_far.keys = BTreeMap::new();
+        self.so_far.more = 0;
+        self.so_far.state = CompareState::Running;
+        self.left = vec![Span::default()];
+        self.step = Step::Due(now);
+        self.tries = 0;
+        self.still = 0;
     }
 
     fn runs(&self) -> bool {
@@ -254,7 +257,8 @@ impl SyncMachine {
         peer: PeerId,
         digests: BothSides<Digest>,
     ) {
-        let (now, name) = (self.now, DatabasePeer { database, peer });
+        let now = self.now;
+        let name = DatabasePeer { database, peer };
         self.comparison(name, |own| {
             let old = own.digests.replace(digests) != Some(digests)
                 || own.so_far.state != CompareState::Done;
@@ -286,7 +290,8 @@ impl SyncMachine {
     /// Applies `change` to the comparison of a database with a peer, starting one if needed. At the limit, evicts the oldest comparison,
     /// finished ones first.
     fn comparison(&mut self, name: DatabasePeer, change: impl FnOnce(&mut Own)) {
-        let (of, now) = (&mut self.comparisons, self.now);
+        let of = &mut self.comparisons;
+        let now = self.now;
         if !of.own.contains_key(&name) && of.own.len() >= MAX_COMPARISONS {
             let oldest = of
                 .own
@@ -503,7 +508,8 @@ impl SyncMachine {
         if *asked != number {
             return;
         }
-        let (theirs, through) = (*theirs, through.clone());
+        let theirs = *theirs;
+        let through = through.clone();
         let Some(RangeRead {
             vv_hash,
             found: RangeFound::Differing(parts),
@@ -531,7 +537,8 @@ impl SyncMachine {
             }
             return;
         }
-        (own.tries, own.still) = (0, 0);
+        own.tries = 0;
+        own.still = 0;
         if let (Some(span), Some(through)) = (own.left.pop(), through) {
             own.left.push(Span {
                 after: Some(through),

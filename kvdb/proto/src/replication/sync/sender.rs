@@ -140,7 +140,8 @@ impl Sender {
             && is_newcomer();
         let dot = missing().find(|it| is_long || Some(it.dot) == cut)?.dot;
         self.queue.clear();
-        (self.offer, self.cursor) = (Offer::Made(dot), LogCursor::FirstMissing);
+        self.offer = Offer::Made(dot);
+        self.cursor = LogCursor::FirstMissing;
         Some(dot)
     }
 

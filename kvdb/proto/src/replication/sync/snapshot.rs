@@ -202,7 +202,9 @@ impl SyncMachine {
         let Some(of) = self.sessions.get(&session) else {
             return;
         };
-        let (peer, database, now) = (of.peer, of.database, self.now);
+        let peer = of.peer;
+        let database = of.database;
+        let now = self.now;
         if self.access.omits(&database).is_some() {
             return send_end(&mut self.out, peer, database, NO_VIEW, EndReason::Busy);
         }

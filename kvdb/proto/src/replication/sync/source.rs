@@ -77,7 +77,8 @@ impl SyncMachine {
 
     /// Prefers a holder with new blocks, and then the first after `previous`.
     fn next_source(&self, database: &DatabaseId, previous: Option<SessionId>) -> Option<SessionId> {
-        let (mut all, local) = (self.pulls(database), self.locals.get(database)?);
+        let mut all = self.pulls(database);
+        let local = self.locals.get(database)?;
         let at = all.iter().position(|(id, _)| Some(*id) == previous);
         all.rotate_left(at.unwrap_or(0));
         all.retain(|(_, it)| it.duty == Duty::Standby);
@@ -91,7 +92,8 @@ impl SyncMachine {
         if let Some(session) = self.sessions.get_mut(&id)
             && session.duty == Duty::Standby
         {
-            (session.duty, session.lag) = (Duty::Exchange, Lag::Unknown);
+            session.duty = Duty::Exchange;
+            session.lag = Lag::Unknown;
             self.flush_ack(id);
         }
     }
@@ -127,7 +129,8 @@ impl SyncMachine {
 
     /// The source's outstanding work, and how long a slow link may need for the next frames in both directions.
     fn pending(&self, database: &DatabaseId) -> Option<(Pending, Moment)> {
-        let ((source, session), local) = (self.source(database)?, self.locals.get(database)?);
+        let (source, session) = self.source(database)?;
+        let local = self.locals.get(database)?;
         let mut offered = VersionVector::default();
         let mut others = self.pulls(database);
         others.retain(|(id, _)| *id != source);

@@ -300,10 +300,8 @@ fn an_announcement_of_what_was_never_seen_brings_everything() {
     (0..50).for_each(|i| put_and_lose(&mut world, db, &format!("/k{i}")));
     world.settle();
     assert!(!world.equal(&db));
-    let (from, hash) = (
-        world.nodes[0].id,
-        world.nodes[0].engine.replica(&db).vv().hash(),
-    );
+    let from = world.nodes[0].id;
+    let hash = world.nodes[0].engine.replica(&db).vv().hash();
     world.input(1, Input::StartSync(db, from, Some(hash)));
     world.settle();
     world.assert_equal(&db);
@@ -355,7 +353,8 @@ fn blocks_larger_than_credit_and_frame_pass_one_at_a_time() {
 #[test]
 fn a_database_that_is_never_merged_stops_no_other_and_memory_is_bounded() {
     let mut world = World::of(2);
-    let (slow, quick) = (database("slow"), database("quick"));
+    let slow = database("slow");
+    let quick = database("quick");
     for db in [slow, quick] {
         (0..2).for_each(|n| world.open(n, db));
         world.share_first_block(db);
@@ -426,10 +425,8 @@ fn assert_only_the_nearest_are_fed(mut world: World) {
         .filter(|n| world.nodes[*n].engine.replica(&db).vv().is_empty())
         .collect();
     assert_eq!(behind.len(), 10 - 8);
-    let (from, hash) = (
-        world.nodes[0].id,
-        world.nodes[0].engine.replica(&db).vv().hash(),
-    );
+    let from = world.nodes[0].id;
+    let hash = world.nodes[0].engine.replica(&db).vv().hash();
     for n in behind {
         world.input(n, Input::StartSync(db, from, Some(hash)));
     }
@@ -499,7 +496,8 @@ fn frames_of_an_ended_session_are_ignored() {
 
 #[test]
 fn with_too_many_gaps_the_log_is_read_from_its_start() {
-    let (db, other) = (database("d"), peer(2));
+    let db = database("d");
+    let other = peer(2);
     let writer = |n: usize| ReplicaId((n as u128).to_be_bytes());
     let read_from = |gaps: usize| {
         let mut machine = Release::Current.machine(peer(1), 1);

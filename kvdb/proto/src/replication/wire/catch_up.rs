@@ -218,8 +218,10 @@ impl CatchUpFrame {
             24 => return Ok(Self::Offer(dot(input)?)),
             25 => return Ok(Self::Decline),
             31 => {
-                let (dot, len) = (dot(input)?, number(input, "a length")?);
-                let (offset, piece) = (number(input, "an offset")?, input.bytes("a piece", len)?);
+                let dot = dot(input)?;
+                let len = number(input, "a length")?;
+                let offset = number(input, "an offset")?;
+                let piece = input.bytes("a piece", len)?;
                 return (len <= MAX_BLOCK_BYTES && offset <= len)
                     .then_some(Self::Piece(dot, len, offset, piece))
                     .ok_or(invalid("a piece"));
@@ -243,7 +245,8 @@ impl CatchUpFrame {
                 Self::Opened(asked, head.map_err(|_| invalid("a head"))?)
             }
             28 => {
-                let (view, budget) = (Standard.read(input)?, number(input, "a budget")?);
+                let view = Standard.read(input)?;
+                let budget = number(input, "a budget")?;
                 Self::Ask(asked, view, budget, read_request(input)?)
             }
             29 => {
@@ -283,7 +286,8 @@ impl Positions {
             self.0 = [shared, &rest].concat().into();
             Ok(self.0.clone())
         };
-        let (start, end) = (next()?, next()?);
+        let start = next()?;
+        let end = next()?;
         self.1 += start.len() + end.len();
         (start < end && end <= Span::ALL.end && self.1 <= 2 * MAX_ASKED_BYTES)
             .then_some(Span { start, end })
@@ -352,10 +356,12 @@ fn sequence<T>(
 }
 
 fn read_request(input: &mut Reader) -> Decoded<Request> {
-    let (mut positions, mut compared) = (Positions::default(), 0_u64);
+    let mut positions = Positions::default();
+    let mut compared = 0_u64;
     Ok(match input.uint("a type")? {
         0 => Request::Compare(sequence(input, MAX_ASKED_ITEMS, |input| {
-            let (span, count) = (positions.read(input)?, input.uint("a count")?);
+            let span = positions.read(input)?;
+            let count = input.uint("a count")?;
             let sum = u128::from_be_bytes(input.bytes_of("a sum")?);
             compared = compared.saturating_add(count);
             (compared <= MAX_COMPARED_ENTRIES)

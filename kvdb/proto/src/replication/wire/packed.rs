@@ -49,14 +49,16 @@ pub(super) fn write(database: &DatabaseId, blocks: &[Bytes], out: &mut Writer) {
 /// Reads what follows the kind. The blocks are not verified.
 pub(super) fn read(input: &mut Reader) -> Decoded<Frame> {
     let database = Standard.read(input)?;
-    let (mut blocks, mut left) = (Vec::new(), BLOCKS_FRAME_BYTES);
+    let mut blocks = Vec::new();
+    let mut left = BLOCKS_FRAME_BYTES;
     while blocks.is_empty() || input.left() > 0 {
         let len: usize = number(input, "a length")?;
         if len > left || blocks.len() == MAX_FRAME_BLOCKS {
             return Err(invalid("the size of the packed blocks"));
         }
         left -= len;
-        let (predicted, mut block) = (prediction(blocks.last()), Vec::with_capacity(len));
+        let predicted = prediction(blocks.last());
+        let mut block = Vec::with_capacity(len);
         while block.len() < len {
             let count: usize = number(input, "a count")?;
             let rest = predicted.get(block.len()..len.min(predicted.len()));
@@ -78,7 +80,8 @@ mod tests {
     use crate::replication::testing::{ToyEngine, database};
 
     fn frame_of(values: impl IntoIterator<Item = Vec<u8>>) -> AnyFrame {
-        let (mut engine, database) = (ToyEngine::new(1), database("d"));
+        let mut engine = ToyEngine::new(1);
+        let database = database("d");
         engine.open(database);
         let put = |(n, value): (usize, Vec<u8>)| {
             let (block, _) = engine.put(database, &format!("/readings/{n:06}"), &value);
@@ -106,7 +109,8 @@ mod tests {
         fn blocks_arrive_unchanged_and_a_cut_or_corrupt_frame_differs(values: Vec<Vec<u8>>, at: usize) -> bool {
             let frame = frame_of(values.into_iter().take(6).chain([vec![1]]));
             let bytes = frame.encode();
-            let (at, mut corrupt) = (at % bytes.len(), bytes.to_vec());
+            let at = at % bytes.len();
+            let mut corrupt = bytes.to_vec();
             corrupt[at] ^= 0x11;
             let is_intact = |bytes| AnyFrame::decode(bytes).as_ref() == Ok(&frame);
             !is_intact(corrupt.into()) && !is_intact(bytes.slice(..at)) && is_intact(bytes)

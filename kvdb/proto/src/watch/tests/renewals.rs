@@ -22,7 +22,8 @@ impl Node {
 
 /// A node whose value `/k` expires in a second, and a renewal that it has not received.
 fn lagging() -> (Node, Vec<Block>) {
-    let (mut node, mut peer) = (Node::new(1), Node::new(2));
+    let mut node = Node::new(1);
+    let mut peer = Node::new(2);
     peer.receive(node.put_for(["/k"], 1_000));
     (node, peer.touch("/k", 9_000))
 }
@@ -32,7 +33,8 @@ fn renewals_cause_no_wake_up_no_read_and_no_buffering() {
     let mut node = Node::new(1);
     node.put_for(["/k"], 1_000);
     let mut watcher = node.watcher("/").expiring_after(NOW);
-    let (ticket, bytes) = (node.park(&mut watcher, 0), node.recent.bytes());
+    let ticket = node.park(&mut watcher, 0);
+    let bytes = node.recent.bytes();
     (1_001..1_100).for_each(|ms| drop(node.touch("/k", ms)));
     assert_eq!((node.woken.len(), node.recent.bytes()), (0, bytes));
     let token = node.idle.token(ticket, &watcher, &node.recent);

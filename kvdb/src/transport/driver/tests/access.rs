@@ -15,11 +15,10 @@ async fn guest_can_only_join_and_replicates_from_admission_until_removal() {
         allow: Some([].into()),
         ..options()
     };
-    let (host, guest) = (
-        Node::start(1, private()).await,
-        Node::start(2, options()).await,
-    );
-    let (host_id, guest_id) = (host.net.peer_id(), guest.net.peer_id());
+    let host = Node::start(1, private()).await;
+    let guest = Node::start(2, options()).await;
+    let host_id = host.net.peer_id();
+    let guest_id = guest.net.peer_id();
     host.net.change_access(|policy| policy.guests = true).await;
     let _accepting = [&host, &guest].map(|node| {
         node.engine.open(db);
@@ -53,11 +52,10 @@ async fn guest_can_only_join_and_replicates_from_admission_until_removal() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replica_gets_blocks_without_gossip_and_is_not_a_copy() {
     let db = database("d");
-    let (host, edge) = (
-        Node::start(1, options()).await,
-        Node::start(2, options()).await,
-    );
-    let (host_id, edge_id) = (host.net.peer_id(), edge.net.peer_id());
+    let host = Node::start(1, options()).await;
+    let edge = Node::start(2, options()).await;
+    let host_id = host.net.peer_id();
+    let edge_id = edge.net.peer_id();
     host.set_access(
         edge_id,
         Access::Replica {
@@ -100,7 +98,8 @@ async fn replica_gets_blocks_without_gossip_and_is_not_a_copy() {
 #[test]
 fn gossip_of_a_reserved_database_is_merged_and_relayed_only_from_members() {
     use kvdb_proto::replication::gossip::Verdict;
-    let (db, from) = (database("d"), keypair(3).public().to_peer_id());
+    let db = database("d");
+    let from = keypair(3).public().to_peer_id();
     let mut machine = machine(&keypair(1));
     machine.handle(Input::News(ToyEngine::new(1).open(db)), Moment::ZERO);
     let mut author = ToyEngine::new(2);
@@ -127,10 +126,8 @@ fn gossip_of_a_reserved_database_is_merged_and_relayed_only_from_members() {
 async fn paused_gate_applies_later_rules_to_waiting_connections() {
     let host = Node::start(1, options()).await;
     host.net.gate.set_paused(true);
-    let (removed, member) = (
-        Node::start(2, options()).await,
-        Node::start(3, options()).await,
-    );
+    let removed = Node::start(2, options()).await;
+    let member = Node::start(3, options()).await;
     for node in [&removed, &member] {
         node.net.probe(host.address()).await.unwrap();
     }

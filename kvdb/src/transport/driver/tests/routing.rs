@@ -28,7 +28,9 @@ async fn search_finds_the_providers_of_a_database_through_a_node_without_it() {
     });
     let (found, mut results) = mpsc::unbounded_channel();
     for (seed, name) in [(2, "other"), (3, "shared"), (4, "shared")] {
-        let (mut node, found, address) = (start(seed), found.clone(), address.clone());
+        let mut node = start(seed);
+        let found = found.clone();
+        let address = address.clone();
         node.dial(None, vec![address.clone()]).unwrap();
         node.route(|table| table.set_route(id(1), vec![address]));
         tokio::spawn(async move {

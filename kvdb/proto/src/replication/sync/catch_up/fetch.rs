@@ -135,7 +135,8 @@ impl Fetch {
             (self.outstanding.as_mut().zip(self.pass.as_mut())).ok_or(Unexpected)?;
         outstanding.bytes += response.size_hint();
         outstanding.heard_at = now;
-        let (bytes, took) = (outstanding.bytes, now.saturating_sub(outstanding.sent_at));
+        let bytes = outstanding.bytes;
+        let took = now.saturating_sub(outstanding.sent_at);
         if bytes > 2 * self.budget + EXCESS_BYTES {
             return Err(Unexpected);
         }

@@ -210,7 +210,8 @@ impl CatchUp {
     /// Registers a staged mirror that was found when the database was opened.
     pub(super) fn found(&mut self, database: DatabaseId, header: &Header) {
         let mirror = self.mirrors.entry(database).or_default();
-        (mirror.witness, mirror.sender) = (header.witness, PeerId::from_bytes(&header.sender).ok());
+        mirror.witness = header.witness;
+        mirror.sender = PeerId::from_bytes(&header.sender).ok();
     }
 
     /// Forgets a database's mirror, because its staging area was emptied.
@@ -310,7 +311,8 @@ impl SyncMachine {
         if !self.sessions.get(&id).is_some_and(|it| it.fetches_rows) {
             return;
         }
-        let (client, now) = (PeerReplica { peer, database }, self.now);
+        let client = PeerReplica { peer, database };
+        let now = self.now;
         let fetch = self.catch_up.fetches.get_mut(&database);
         let awaiting = |number| fetch.filter(|it| it.awaits(&peer, number));
         let taken = match frame {
@@ -351,7 +353,8 @@ impl SyncMachine {
             }
             CatchUpFrame::Opened(number, head) => awaiting(number).map(|fetch| {
                 fetch.opened(head)?;
-                let (goal, keys) = (fetch.goal, head.keys);
+                let goal = fetch.goal;
+                let keys = head.keys;
                 let start = MirrorStep::Start {
                     goal,
                     witness: None,
@@ -399,7 +402,8 @@ impl SyncMachine {
         let Some(session) = self.sessions.get(&id) else {
             return;
         };
-        let (peer, database) = (session.peer, session.database);
+        let peer = session.peer;
+        let database = session.database;
         let mirror = self.catch_up.mirrors.entry(database).or_default();
         mirror.meter.add(bytes, self.now);
         if let MirrorStep::Start {
@@ -414,7 +418,8 @@ impl SyncMachine {
             let ahead = ahead.map(|(replica, seq)| Dot { replica, seq });
             *witness = (ahead.filter(|it| !local.covers(it)))
                 .max_by_key(|it| it.seq - local.vv().get(&it.replica));
-            (mirror.witness, mirror.sender) = (*witness, Some(peer));
+            mirror.witness = *witness;
+            mirror.sender = Some(peer);
             *is_fresh = mirror.failures >= MAX_STORE_FAILURES;
             mirror.failures %= MAX_STORE_FAILURES;
         }
@@ -504,7 +509,8 @@ impl SyncMachine {
         let Some(fetch) = all.fetches.get_mut(&database) else {
             return;
         };
-        let (peer, attempt) = (fetch.peer, fetch.id);
+        let peer = fetch.peer;
+        let attempt = fetch.id;
         if let Some(head) = fetch.completed() {
             self.remove_fetch(database);
             let finish = MirrorStep::Finish(head, MAX_IN_PLACE_BYTES);
@@ -683,7 +689,8 @@ impl SyncMachine {
         let all = &self.catch_up;
         let databases: BTreeSet<_> = all.mirrors.keys().chain(all.fetches.keys()).collect();
         let transfer = |&database| {
-            let (fetch, mirror) = (all.fetches.get(&database), all.mirrors.get(&database));
+            let fetch = all.fetches.get(&database);
+            let mirror = all.mirrors.get(&database);
             let (peer, phase) = match (fetch, self.snapshots.joined_from(&database)) {
                 (Some(it), _) if it.link == Link::Up && it.head.is_some() => {
                     (Some(it.peer), TransferPhase::Receiving)

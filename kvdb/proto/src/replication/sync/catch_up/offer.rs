@@ -145,12 +145,14 @@ impl SyncMachine {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };
-        let (peer, database) = (session.peer, session.database);
+        let peer = session.peer;
+        let database = session.database;
         let Some(local) = self.locals.get(&database).filter(|it| !it.covers(&dot)) else {
             // This node already has the withheld block, which a new round shows to the peer.
             return self.schedule_round(id, self.now);
         };
-        (session.offered, session.below_floor) = (Some(dot), true);
+        session.offered = Some(dot);
+        session.below_floor = true;
         // Another replica may have unsent writes, which a replica that is limited to prefixes can relay only as blocks.
         let is_relay =
             own_scope(&self.access, &database).is_some() && !self.access.counts_as_copy(&peer);

@@ -56,7 +56,8 @@ pub struct Pass {
 
 impl Default for Pass {
     fn default() -> Self {
-        let (span, size) = (Span::ALL, TOP_ENTRIES);
+        let span = Span::ALL;
+        let size = TOP_ENTRIES;
         Self {
             splits: [Split { span, size }].into(),
             is_surveying: false,
@@ -127,7 +128,8 @@ impl Pass {
         match verdict {
             Verdict::Equal => self.siblings += part.siblings,
             _ if part.size <= LEAF_ENTRIES => {
-                let (mirrored, omitted) = (part.hashes, self.lists_values.then_some(part.values));
+                let mirrored = part.hashes;
+                let omitted = self.lists_values.then_some(part.values);
                 self.listed.push_back(Listing {
                     span,
                     mirrored,
@@ -135,7 +137,8 @@ impl Pass {
                 });
             }
             Verdict::Sparse => {
-                let (mirrored, omitted) = (Vec::new(), None);
+                let mirrored = Vec::new();
+                let omitted = None;
                 self.listed.push_back(Listing {
                     span,
                     mirrored,
@@ -246,7 +249,8 @@ impl Pass {
         let mut span = left.clone();
         match rest {
             Some(rest) if span.start < rest && rest < span.end => {
-                (left.start, span.end) = (rest.clone(), rest);
+                left.start = rest.clone();
+                span.end = rest;
             }
             Some(_) => return Err(Unexpected),
             None => {

@@ -267,7 +267,8 @@ impl Server {
         let Some((lease, served)) = lease.zip(served) else {
             return effects.send(client, CatchUpFrame::Refused(ask.number, Refusal::Expired));
         };
-        (lease.used_at, served.used_at) = (effects.now, effects.now);
+        lease.used_at = effects.now;
+        served.used_at = effects.now;
         ask.budget = ask.budget.min(MAX_RESPONSE_BYTES);
         if lease.waiting.replace(PendingRequest::Ask(ask)).is_none() {
             self.queue.push_back(client);

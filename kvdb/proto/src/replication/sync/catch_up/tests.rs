@@ -88,7 +88,8 @@ fn join_stages_no_value_of_a_block_that_it_has_merged() {
     let view = receiver.engine.store().view(&database()).unwrap();
     let Header { goal, merged, .. } =
         Header::decode(&view.staged().unwrap().unwrap().head).unwrap();
-    let (view, merged) = (&view, &merged);
+    let view = &view;
+    let merged = &merged;
     let staged = crdt::internal::mirror::Mirror { view, goal, merged }
         .staged_values()
         .unwrap();
@@ -107,7 +108,8 @@ fn join_stages_no_value_of_a_block_that_it_has_merged() {
 #[test]
 fn invalid_entries_are_refused() {
     let entry = |at: &str, value: &'static str, sent: &'static str| {
-        let (replica, seq) = (ReplicaId([1; 16]), 1);
+        let replica = ReplicaId([1; 16]);
+        let seq = 1;
         let sibling = Sibling::of(&key(at), Dot { replica, seq }, Stamp(1), value.into(), None);
         let value = Some(Bytes::from(sent));
         Entry::Sibling(key(at), Sibling { value, ..sibling }, 0)
@@ -118,7 +120,8 @@ fn invalid_entries_are_refused() {
         let step = MirrorStep::Take(vec![Received::Listed(span, Vec::new(), entries)]);
         node.step(step).invalid
     };
-    let (a, b) = (entry("/a", "x", "x"), entry("/b", "x", "x"));
+    let a = entry("/a", "x", "x");
+    let b = entry("/b", "x", "x");
     assert_eq!(invalid(Span::ALL, vec![a.clone(), b.clone()]), None);
     let order = Some(SnapshotError::Order { what: "entries" });
     assert_eq!(invalid(Span::ALL, vec![b.clone(), a.clone()]), order);
@@ -154,7 +157,8 @@ fn response_must_match_its_request() {
         (Response::Verdicts(vec![Verdict::Equal]), false),
         (Response::Pieces(vec!["x".into()]), false),
     ] {
-        let (node, mut pass) = (Node::in_memory(database(), 1), Pass::default());
+        let node = Node::in_memory(database(), 1);
+        let mut pass = Pass::default();
         let view = node.engine.store().view(&database()).unwrap();
         let splits = pass.next_survey().unwrap();
         let (parts, rest) =
@@ -198,13 +202,11 @@ impl Sender {
             peer: PeerId::random(),
             database: DatabaseId(std::array::from_fn(|it| if it == 0 { a } else { b })),
         };
-        let (revision, id) = (
-            self.views,
-            SnapshotId {
-                boot: 1,
-                view: self.views,
-            },
-        );
+        let revision = self.views;
+        let id = SnapshotId {
+            boot: 1,
+            view: self.views,
+        };
         let request = OpenRequest {
             number: 1,
             is_copy,
@@ -287,7 +289,8 @@ fn copy_evicts_the_view_of_a_replica() {
 #[test]
 fn view_ends_however_busy_its_receiver_is() {
     let mut sender = Sender::default();
-    let (busy, _idle) = (sender.open(0, true).unwrap(), sender.open(1, true).unwrap());
+    let busy = sender.open(0, true).unwrap();
+    let _idle = sender.open(1, true).unwrap();
     while sender.now < VIEW_LIFETIME {
         assert!(sender.ask(busy).is_ok());
         let open = 1 + usize::from(sender.now < VIEW_IDLE_TIMEOUT);

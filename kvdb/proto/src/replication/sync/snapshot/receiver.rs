@@ -174,7 +174,9 @@ impl SnapshotReceiver {
             return Err("the header resumes a different transfer".to_owned());
         }
         receiving.queue.clear();
-        (receiving.id, receiving.next, receiving.received_at) = (Some(head.id), index, now);
+        receiving.id = Some(head.id);
+        receiving.next = index;
+        receiving.received_at = now;
         Ok(Some(head.id))
     }
 

@@ -253,7 +253,8 @@ impl SnapshotSender {
             out.push(Output::CloseView(id));
             return;
         };
-        let (peer, database) = (serving.peer, serving.database);
+        let peer = serving.peer;
+        let database = serving.database;
         match opened {
             Some(opened) => {
                 let head = opened.head.encode();
@@ -307,13 +308,15 @@ impl SnapshotSender {
             self.read_next_chunk(id, out);
             return None;
         }
-        let (peer, database) = (serving.peer, serving.database);
+        let peer = serving.peer;
+        let database = serving.database;
         let name = ChunkName {
             id,
             index: serving.sent,
             next: chunk.next.as_ref().map_or(Bytes::new(), Cursor::encode),
         };
-        (serving.next, serving.sent) = (chunk.next, serving.sent + 1);
+        serving.next = chunk.next;
+        serving.sent = serving.sent + 1;
         let ReadChunk { hash, bytes, .. } = chunk;
         Some(OutgoingChunk {
             peer,
@@ -365,7 +368,8 @@ impl SnapshotSender {
         if index == serving.taken {
             return Ok(());
         }
-        (serving.taken, serving.progressed_at) = (index, now);
+        serving.taken = index;
+        serving.progressed_at = now;
         if serving.is_done() {
             // Later history stays pinned, because the receiver requests it next.
             out.push(Output::CloseView(id));
@@ -420,7 +424,9 @@ impl SnapshotSender {
         let Some(serving) = self.serving.get(&id) else {
             return;
         };
-        let (peer, database, disconnected) = (serving.peer, serving.database, serving.disconnected);
+        let peer = serving.peer;
+        let database = serving.database;
+        let disconnected = serving.disconnected;
         self.stop_serving(id, out);
         if !disconnected {
             send_end(out, peer, database, id, EndReason::Unable);

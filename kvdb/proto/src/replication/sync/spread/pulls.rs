@@ -155,7 +155,8 @@ impl Pulls {
         }
         let supplier = suppliers.iter().find(|it| it.session == pull.session)?;
         if left < pull.left || supplier.is_moving {
-            (pull.left, pull.progressed) = (left, now);
+            pull.left = left;
+            pull.progressed = now;
         }
         // A peer that has failed before must not hold up the others again.
         let is_retry = self.failures.contains_key(&pull.session);

@@ -5,7 +5,8 @@ use crate::replication::limits::{MAX_FEEDS_PER_DATABASE, MAX_KNOWN_HOLDERS};
 
 impl World {
     fn grant(&mut self, to: usize, db: DatabaseId, read_only: bool) {
-        let (peer, databases) = (self.nodes[to].id, [db].into());
+        let peer = self.nodes[to].id;
+        let databases = [db].into();
         let access = Access::Replica {
             databases,
             read_only,
@@ -32,14 +33,16 @@ impl World {
 }
 
 fn opened(nodes: usize) -> (World, DatabaseId) {
-    let (mut world, db) = (World::of(nodes), database("d"));
+    let mut world = World::of(nodes);
+    let db = database("d");
     (0..nodes).for_each(|n| world.open(n, db));
     (world, db)
 }
 
 #[test]
 fn replica_syncs_exactly_the_databases_of_its_current_grant() {
-    let ((mut world, db), other) = (opened(2), database("other"));
+    let (mut world, db) = opened(2);
+    let other = database("other");
     (0..2).for_each(|n| world.open(n, other));
     world.grant(1, db, false);
     world.connect(0, 1);
@@ -55,7 +58,8 @@ fn replica_syncs_exactly_the_databases_of_its_current_grant() {
 
 #[test]
 fn replica_receives_no_frame_about_another_database() {
-    let ((mut world, db), other) = (opened(2), database("other"));
+    let (mut world, db) = opened(2);
+    let other = database("other");
     world.grant(1, db, false);
     world.connect(0, 1);
     world.settle();
@@ -126,7 +130,8 @@ fn replicas_take_neither_the_feed_nor_the_offline_record_of_a_full_peer() {
 
 impl World {
     fn limit(&mut self, member: usize, replica: usize, db: DatabaseId, prefix: &str) {
-        let (peer, databases) = (self.nodes[replica].id, [db].into());
+        let peer = self.nodes[replica].id;
+        let databases = [db].into();
         let scope =
             crate::internal::Scope::new(b"shop", [crdt::Prefix::parse(prefix).unwrap()].into());
         self.change_access(member, |policy| {

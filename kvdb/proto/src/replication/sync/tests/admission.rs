@@ -26,7 +26,8 @@ fn block(nonce: u64, seq: u64, len: usize) -> Block {
         superseded: Vec::new(),
         kept: Vec::new(),
     };
-    let (database, stamp) = (database("d"), Stamp(seq));
+    let database = database("d");
+    let stamp = Stamp(seq);
     let draft = Draft {
         database,
         author,
@@ -94,7 +95,8 @@ impl Fixture {
 fn new_writers_beyond_the_burst_are_deferred() {
     let mut fixture = Fixture::new();
     let own = fixture.writers();
-    let (all, more) = (NEW_WRITERS_PER_PEER, 100);
+    let all = NEW_WRITERS_PER_PEER;
+    let more = 100;
     for nonces in (0..all).collect::<Vec<_>>().chunks(500) {
         fixture.blocks(
             &nonces
@@ -107,7 +109,8 @@ fn new_writers_beyond_the_burst_are_deferred() {
     let rest: Vec<Block> = (all..all + more).map(|nonce| block(nonce, 1, 1)).collect();
     fixture.blocks(&rest);
     assert_eq!((fixture.writers() - own, fixture.deferred()), (all, true));
-    let (session, now) = (fixture.session(), fixture.world.now);
+    let session = fixture.session();
+    let now = fixture.world.now;
     assert!(
         !session.is_synced() && session.round.due.is_some(),
         "what was put off is asked for again"
@@ -140,7 +143,8 @@ fn new_writers_beyond_the_burst_are_deferred() {
 #[test]
 fn oldest_admitted_writer_is_evicted_at_the_limit() {
     let mut fixture = Fixture::new();
-    let (peer, now) = (fixture.peer, fixture.world.now);
+    let peer = fixture.peer;
+    let now = fixture.world.now;
     let machine = &mut fixture.world.nodes[0].machine;
     // Or what one peer may bring would end first.
     machine.trust(peer);
@@ -331,7 +335,8 @@ fn credit_for_unmergeable_blocks_is_delayed() {
             "{sent} bytes came for nothing, and nothing is late"
         );
         fixture.blocks(std::slice::from_ref(&orphan));
-        (sent, seq) = (sent + orphan.bytes().len() as u64, seq + 1);
+        sent = sent + orphan.bytes().len() as u64;
+        seq = seq + 1;
     }
     assert!(sent > UNREADY_BYTES_PER_PEER, "{sent}");
     let before = fixture.session().receiver.acked;
@@ -367,7 +372,8 @@ fn credit_for_unmergeable_blocks_is_delayed() {
 #[test]
 fn a_database_that_cannot_be_merged_into_stops_no_other() {
     let mut world = World::of(2);
-    let (damaged, whole) = (database("damaged"), database("whole"));
+    let damaged = database("damaged");
+    let whole = database("whole");
     for db in [damaged, whole] {
         (0..2).for_each(|n| world.open(n, db));
         (0..100).for_each(|i| world.put(0, db, &format!("/k{i}"), 10_000));
@@ -383,7 +389,8 @@ fn a_database_that_cannot_be_merged_into_stops_no_other() {
         world.nodes.iter().all(|node| node.cut.is_empty()),
         "the stream stands"
     );
-    let (first, second) = (world.nodes[0].id, world.nodes[1].id);
+    let first = world.nodes[0].id;
+    let second = world.nodes[1].id;
     assert!(
         world.nodes[0]
             .machine

@@ -25,7 +25,8 @@ fn a_peer_below_the_floor_is_told_and_nothing_loops() {
     world.put(1, db, "/own", 10);
     world.connect(0, 1);
     world.pass(MINUTE);
-    let (a, b) = (world.nodes[0].id, world.nodes[1].id);
+    let a = world.nodes[0].id;
+    let b = world.nodes[1].id;
     // What the one lacks has come; what the other lacks is not there to be sent.
     assert_eq!(world.nodes[0].engine.replica(&db).meta().revision, 51);
     assert_eq!(world.nodes[1].engine.replica(&db).meta().revision, 1);
@@ -70,7 +71,8 @@ fn writes_of_both_go_on_below_a_floor_and_only_what_merges_is_sent() {
     }
     assert_eq!(world.nodes[0].engine.replica(&db).meta().revision, 90);
     assert_eq!(world.nodes[1].engine.replica(&db).pending(), (0, 0));
-    let (a, b) = (world.nodes[0].id, world.nodes[1].id);
+    let a = world.nodes[0].id;
+    let b = world.nodes[1].id;
     assert_eq!(world.nodes[0].reports, [Report::NeedsSnapshot(b, db)]);
     assert_eq!(world.nodes[1].reports, [Report::BelowFloor(a, db)]);
 }
@@ -180,7 +182,8 @@ fn compaction_does_not_affect_a_synced_peer() {
 #[test]
 fn compaction_is_reported_before_the_next_round() {
     let mut world = World::of(2);
-    let (db, other) = (database("d"), world.nodes[1].id);
+    let db = database("d");
+    let other = world.nodes[1].id;
     world.open(0, db);
     (0..3).for_each(|i| world.put(0, db, &format!("/k{i}"), 10));
     while world.step() {}
@@ -226,10 +229,8 @@ fn a_writer_below_the_floor_does_not_make_others_read_their_whole_log_again_and_
         world.put(1, db, &format!("/own{i}"), 10);
         world.pass(Duration::from_millis(200));
     }
-    let (reads, seconds) = (
-        world.nodes[0].sent.get("read").copied().unwrap_or(0),
-        world.now.saturating_sub(begin).as_secs(),
-    );
+    let reads = world.nodes[0].sent.get("read").copied().unwrap_or(0);
+    let seconds = world.now.saturating_sub(begin).as_secs();
     assert_eq!(seconds, 40);
     // Each of them reads a chunk of the log, and that nothing follows it.
     assert!((1..=20).contains(&reads), "{reads} reads");
@@ -241,7 +242,8 @@ fn peer_that_has_acknowledged_a_block_is_remembered_whenever_it_disconnects() {
     let mut acknowledged = 0;
     for steps in 0..20 {
         let mut world = World::of(2);
-        let (db, other) = (database("d"), world.nodes[1].id);
+        let db = database("d");
+        let other = world.nodes[1].id;
         (0..2).for_each(|n| world.open(n, db));
         world.connect(0, 1);
         world.put(0, db, "/a", 1);
@@ -269,7 +271,8 @@ fn peer_that_has_acknowledged_a_block_is_remembered_whenever_it_disconnects() {
 #[test]
 fn offline_peer_keeps_its_last_acknowledged_progress() {
     let mut world = World::of(2);
-    let (db, other) = (database("d"), world.nodes[1].id);
+    let db = database("d");
+    let other = world.nodes[1].id;
     (0..2).for_each(|n| world.open(n, db));
     assert!(world.nodes[0].machine.holders(&db).is_empty());
     world.connect(0, 1);
@@ -319,7 +322,8 @@ fn offline_peer_keeps_its_last_acknowledged_progress() {
 #[test]
 fn peer_offering_a_dropped_database_is_notified() {
     let mut world = World::of(2);
-    let (db, kept) = (database("d"), database("kept"));
+    let db = database("d");
+    let kept = database("kept");
     for db in [db, kept] {
         (0..2).for_each(|n| world.open(n, db));
     }
@@ -357,7 +361,8 @@ fn peer_offering_a_dropped_database_is_notified() {
 
 #[test]
 fn offer_is_listed_throughout_a_local_drop_until_the_peer_withdraws_it() {
-    let (mut world, db) = (World::of(2), database("d"));
+    let mut world = World::of(2);
+    let db = database("d");
     (0..2).for_each(|n| world.open(n, db));
     world.connect(0, 1);
     world.settle();
@@ -378,7 +383,8 @@ fn offer_is_listed_throughout_a_local_drop_until_the_peer_withdraws_it() {
 
 #[test]
 fn offer_ends_when_both_peers_close_at_once() {
-    let (mut world, db) = (World::of(2), database("d"));
+    let mut world = World::of(2);
+    let db = database("d");
     (0..2).for_each(|n| world.open(n, db));
     world.connect(0, 1);
     world.settle();
@@ -394,7 +400,9 @@ fn offer_ends_when_both_peers_close_at_once() {
 
 #[test]
 fn longest_offline_peer_is_evicted() {
-    let (db, local, durable) = (database("d"), Local::default(), VersionVector::default());
+    let db = database("d");
+    let local = Local::default();
+    let durable = VersionVector::default();
     let peers: Vec<PeerId> = (1..=u8::MAX)
         .take(MAX_KNOWN_HOLDERS + 1)
         .map(peer)

@@ -98,7 +98,8 @@ fn frequent_reopening_defers_the_session() {
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn a_peer_that_breaks_the_protocol_is_cut_off_and_told_why() {
-    let (db, other) = (database("d"), database("other"));
+    let db = database("d");
+    let other = database("other");
     let summary = Summary {
         vv_hash: [1; 32],
         count: 1,
@@ -468,7 +469,8 @@ fn equal_vectors_with_another_digest_are_reported() {
 #[test]
 fn rounds_back_off_on_a_permanent_difference() {
     let mut world = against(vec![hello(), Frame::Open(database("d"))]);
-    let (db, other) = (database("d"), world.nodes[1].id);
+    let db = database("d");
+    let other = world.nodes[1].id;
     let theirs = Summary {
         vv_hash: [1; 32],
         count: 1,

@@ -26,12 +26,14 @@ impl Device {
         let db = database("d");
         (0..4).for_each(|n| world.open(n, db));
         for member in 1..4 {
-            let (replica, id) = (world.nodes[0].id, world.nodes[member].id);
+            let replica = world.nodes[0].id;
+            let id = world.nodes[member].id;
             world.change_access(0, |policy| {
                 policy.rules.role = LocalRole::Replica;
                 policy.rules.peers.insert(id, Access::Member);
             });
-            let (databases, read_only) = ([db].into(), false);
+            let databases = [db].into();
+            let read_only = false;
             world.change_access(member, |policy| {
                 let access = Access::Replica {
                     databases,

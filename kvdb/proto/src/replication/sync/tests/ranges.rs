@@ -75,7 +75,9 @@ fn flip(row: &mut Row) {
 fn differing_keys_are_reported_on_both_sides() {
     for (keys, seed) in [(1, 1), (5, 2), (63, 3), (64, 4), (65, 5), (700, 6)] {
         let (mut world, db) = pair(keys, seed);
-        let (first, last, middle) = (key(0), key(keys - 1), key(keys / 2));
+        let first = key(0);
+        let last = key(keys - 1);
+        let middle = key(keys / 2);
         world.damage(0, db, &first, flip);
         world.lose(1, db, &last);
         world.lose(0, db, &middle);
@@ -252,7 +254,8 @@ fn with_peers(peers: usize) -> (World, DatabaseId) {
 fn few_ranges_are_read_for_peers_at_a_time_and_the_next_one_asks_again() {
     let (mut world, db) = with_peers(MAX_RANGE_READS + 1);
     let ask = |world: &mut World, n: usize| {
-        let (from, now) = (world.nodes[n].id, world.now);
+        let from = world.nodes[n].id;
+        let now = world.now;
         let frame = Frame::Ranges(
             db,
             RangeFrame::Ask {
@@ -311,7 +314,8 @@ fn answered(
 /// How often a peer is asked whose replica never has the blocks of this one; the hash of what is here, each time.
 fn asked_in_vain(hash: fn(u8) -> [u8; 32]) -> u32 {
     let (mut world, db) = with_peers(1);
-    let (other, mut now) = (world.nodes[1].id, world.now);
+    let other = world.nodes[1].id;
+    let mut now = world.now;
     let machine = &mut world.nodes[0].machine;
     let mut outputs = machine.compare(db, other).1;
     for round in 1..=u8::MAX {
@@ -343,10 +347,12 @@ fn comparison_of_changing_replicas_has_limited_retries() {
 fn a_peer_that_leaves_too_many_ranges_to_ask_about_is_cut_off() {
     for (count, cut) in [(MAX_RANGES_LEFT, false), (MAX_RANGES_LEFT + 1, true)] {
         let (mut world, db) = with_peers(1);
-        let (other, now) = (world.nodes[1].id, world.now);
+        let other = world.nodes[1].id;
+        let now = world.now;
         let machine = &mut world.nodes[0].machine;
         let asks = machine.compare(db, other).1;
-        let (span, digest) = (Span::default(), Digest::default());
+        let span = Span::default();
+        let digest = Digest::default();
         let part = Differing {
             span,
             theirs: 2,
@@ -375,7 +381,8 @@ fn a_peer_that_leaves_too_many_ranges_to_ask_about_is_cut_off() {
 #[test]
 fn key_counts_saturate() {
     let (mut world, db) = with_peers(1);
-    let (other, now) = (world.nodes[1].id, world.now);
+    let other = world.nodes[1].id;
+    let now = world.now;
     let machine = &mut world.nodes[0].machine;
     let asks = machine.compare(db, other).1;
     let part = |theirs, keys: usize| Differing {
@@ -437,7 +444,8 @@ fn of_too_many_comparisons_the_oldest_is_forgotten() {
 
 #[test]
 fn conflicting_dots_are_bounded() {
-    let (db, other) = (database("d"), peer(2));
+    let db = database("d");
+    let other = peer(2);
     let mut machine = Release::Current.machine(peer(1), 1);
     let dots: Vec<Dot> = (1..)
         .map(|seq| Dot {
@@ -459,7 +467,8 @@ fn conflicting_dots_are_bounded() {
 
 #[test]
 fn range_response_is_bounded_and_reports_its_end() {
-    let (db, keys) = (database("d"), usize::try_from(MAX_RANGE_KEYS).unwrap());
+    let db = database("d");
+    let keys = usize::try_from(MAX_RANGE_KEYS).unwrap();
     let mut engine = TestEngine::new(1);
     engine.open(db);
     engine.put(db, "/one", b"v");

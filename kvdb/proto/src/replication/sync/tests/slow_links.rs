@@ -7,10 +7,12 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// A replica that is in sync with two members, the first of which is its source.
 fn replica_of_two() -> (World, DatabaseId) {
-    let (mut world, db) = (World::of(3), database("d"));
+    let mut world = World::of(3);
+    let db = database("d");
     (0..3).for_each(|n| world.open(n, db));
     for member in [1, 2] {
-        let (replica, id) = (world.nodes[0].id, world.nodes[member].id);
+        let replica = world.nodes[0].id;
+        let id = world.nodes[member].id;
         world.change_access(0, |policy| {
             policy.rules.role = LocalRole::Replica;
             policy.rules.peers.insert(id, Access::Member);

@@ -121,7 +121,8 @@ impl<S: Store> Node<S> {
             .cloned()
             .collect();
         self.blocks.extend(blocks.clone());
-        let (database, source) = (self.database, Source(1));
+        let database = self.database;
+        let source = Source(1);
         let work = Work::Blocks {
             database,
             blocks,
@@ -274,7 +275,8 @@ impl Link {
         in_place_bytes: u64,
         mut meanwhile: impl FnMut(&mut Node<S>),
     ) -> SnapshotOutcome {
-        let (database, id) = (node.database, SnapshotId { boot: 1, view: 1 });
+        let database = node.database;
+        let id = SnapshotId { boot: 1, view: 1 };
         let head = snapshot_head(id, &self.view.view(&database).unwrap().state().unwrap());
         node.step(MirrorStep::Finish(head, in_place_bytes));
         loop {
@@ -323,7 +325,8 @@ pub(super) fn check<S: Store>(store: S, database: DatabaseId, seed: u64) -> S {
     let mut crossed = BTreeMap::<_, usize>::new();
     let (link, theirs) = loop {
         let sender = &senders[random.below(2)];
-        let (mut link, theirs) = (Link::to(sender), sender.blocks.clone());
+        let mut link = Link::to(sender);
+        let theirs = sender.blocks.clone();
         node.start(goal);
         let mut is_complete = false;
         for _ in 0..[2, 10, 10_000][random.below(3)] {
@@ -373,10 +376,8 @@ pub(super) fn check<S: Store>(store: S, database: DatabaseId, seed: u64) -> S {
     assert_eq!(outcome, SnapshotOutcome::Joined, "seed {seed}");
     let ours = node.blocks.iter().filter(|_| goal == Goal::Join);
     node.assert_is(&Reference::fold(ours.chain(&theirs)));
-    let (view, sent) = (
-        node.engine.store().view(&database).unwrap(),
-        link.view.view(&database).unwrap(),
-    );
+    let view = node.engine.store().view(&database).unwrap();
+    let sent = link.view.view(&database).unwrap();
     for found in sent.requests(None) {
         let (request, record) = found.unwrap();
         assert_eq!(view.request(&request).unwrap(), Some(record), "seed {seed}");
