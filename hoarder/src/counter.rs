@@ -133,7 +133,8 @@ async fn read_tally(
     select: impl FnOnce(ListOptions) -> ListOptions,
 ) -> Result<Served<Tally>, CounterError> {
     let options = select(ListOptions::new(Prefix::parse(counter.as_str())?));
-    let (mut items, mut tally) = (reader.list(options).await?, Tally::default());
+    let mut items = reader.list(options).await?;
+    let mut tally = Tally::default();
     while let Some(ListItem::Entry(entry)) = items.value.try_next().await? {
         include(&mut tally, counter, entry)?;
     }
@@ -216,7 +217,8 @@ async fn is_counted(
 ) -> Result<bool, CounterError> {
     let copies = &database.all.copies;
     let (copy, ids) = if let Some(fleet) = &database.fleet {
-        let (name, subtotal) = (part.clone(), subtotal_key(counter, 0)?);
+        let name = part.clone();
+        let subtotal = subtotal_key(counter, 0)?;
         let marker = add_marker(request, counter);
         let ids = fleet.look(move |it, _| markers_at_replicas(it, &name, &subtotal, marker));
         let ids = tokio::time::timeout(ANSWER_GRACE, ids).await;
@@ -249,7 +251,8 @@ async fn is_counted(
 /// The listing fails, has a foreign key, or sums to more than 64 bits.
 pub async fn read_counter(reader: &Reader, key: &Key) -> Result<Served<i64>, CounterError> {
     let tally = read_tally(reader, key, |all| all).await?;
-    let (counter, sum) = (key.clone(), tally.value.sum());
+    let counter = key.clone();
+    let sum = tally.value.sum();
     let value = i64::try_from(sum).map_err(|_| CounterError::OutOfRange { counter, sum })?;
     Ok(tally.with(value))
 }
@@ -309,10 +312,8 @@ impl CounterWriter {
         let Some(barrier) = barrier else {
             return Ok((written, None));
         };
-        let (copies, request) = (
-            &database.all.copies,
-            add.request.unwrap_or_else(new_request),
-        );
+        let copies = &database.all.copies;
+        let request = add.request.unwrap_or_else(new_request);
         let confirm = async {
             let unknown = FleetError::Unknown { request };
             let part = part_of(database, add.key).map_err(|_| unknown.clone())?;
@@ -334,7 +335,8 @@ impl CounterWriter {
         E: From<CounterError>,
         F: Future<Output = Result<Option<(Option<Dot>, T)>, E>>,
     {
-        let (is_local, began) = (database.fleet.is_none(), driver::now());
+        let is_local = database.fleet.is_none();
+        let began = driver::now();
         let deadline = add.options.deadline.min(MAX_DEADLINE);
         let left = || deadline.saturating_sub(began.elapsed());
         let enter = |key: Option<&Key>, permits| {
@@ -452,7 +454,8 @@ impl CounterWriter {
         database: &Handle<'_>,
         counter: &Key,
     ) -> Result<(u64, Database), CounterError> {
-        let (copies, name) = (&database.all.copies, &part_of(database, counter)?);
+        let copies = &database.all.copies;
+        let name = &part_of(database, counter)?;
         let copy = copies.open(name).await.map_err(CallError::from)?;
         // Below an add-only prefix, only the first add of each writer would succeed.
         let permitted = EdgeCopy::new(&copy).check_writable(&Prefix::parse(counter.as_str())?);
@@ -485,7 +488,8 @@ async fn quorum(
     name: &DatabaseName,
     options: WriteOptions,
 ) -> Result<Option<Durability>, CounterError> {
-    let (name, asked) = (name.clone(), options.durability);
+    let name = name.clone();
+    let asked = options.durability;
     let found = fleet.look(move |fleet, _| {
         let id = fleet.registry().current(&name)?.0;
         Some((fleet.durability(&id, asked), fleet.write_quorum(&id)))

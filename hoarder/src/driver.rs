@@ -146,9 +146,11 @@ pub(crate) async fn start(
         &counters.lost,
     )
     .ok_or("a fleet is already running on this node")?;
-    let (durable_changes, event_loop) = (replication.changes(), replication.event_loop());
+    let durable_changes = replication.changes();
+    let event_loop = replication.event_loop();
     let ended = events.clone();
-    let (started, limit) = (now(), options.max_open_databases);
+    let started = now();
+    let limit = options.max_open_databases;
     Disks(&node).warn_below(options.reserve);
     let mut controller = new_controller(&node, &state, options);
     controller.import_with(imports.settings);
@@ -270,7 +272,8 @@ async fn load(
     controller: &mut Controller,
     mut slots: usize,
 ) -> Result<Vec<(DatabaseId, Found<Database>)>, Failure> {
-    let (mut all, stored) = (Vec::new(), node.databases()?);
+    let mut all = Vec::new();
+    let stored = node.databases()?;
     if stored.len() > slots.max(MAX_OPEN) {
         // Too many databases to open them all. Opening an arbitrary subset would only delay the start, so open none.
         slots = 0;
@@ -353,7 +356,8 @@ impl Driver {
             }
             tokio::select! {
                 command = commands.recv() => {
-                    let (mut next, mut left) = (command, BURST);
+                    let mut next = command;
+                    let mut left = BURST;
                     if next.is_none() {
                         return;
                     }
@@ -385,7 +389,8 @@ impl Driver {
                 () = &mut alarm, if deadline.is_some() => self.wake().await,
                 _ = ticks.tick() => {
                     self.poll_recovery();
-                    let (refuses, wall_ms) = (self.report_impairments().await, wall_ms());
+                    let refuses = self.report_impairments().await;
+                    let wall_ms = wall_ms();
                     self.handle(member::Event::Tick { wall_ms, refuses }).await;
                 }
             }
@@ -426,7 +431,8 @@ impl Driver {
 
     /// Reports the disks' problems and fsync time to the controller. Returns whether a store refuses replicated writes.
     async fn report_impairments(&mut self) -> bool {
-        let (report, now) = (Disks(&self.node).impairments(), self.observe_clock());
+        let report = Disks(&self.node).impairments();
+        let now = self.observe_clock();
         let is_behind = report.iter().any(|it| it.impact == Impact::Behind);
         let sync_time = Disks(&self.node).sync_time();
         self.member
@@ -447,7 +453,8 @@ impl Driver {
     /// Gives the controller the current clock readings. Call it before each command and event: the host may have been suspended meanwhile.
     fn observe_clock(&mut self) -> Moment {
         let now = self.now();
-        let (clock, started) = (&self.counters.clock, self.started);
+        let clock = &self.counters.clock;
+        let started = self.started;
         let by_boot_clock = || BootClockReading {
             time: clock.current(),
             at: started.elapsed(),
@@ -533,7 +540,8 @@ impl Driver {
     }
 
     async fn perform(&mut self, action: Action<Database>, polled: Moment) {
-        let (node, events) = (&self.node, &self.events);
+        let node = &self.node;
+        let events = &self.events;
         match action {
             Action::Publish(heartbeat) => self.links.all(&Frame::Beat(heartbeat)),
             Action::Send(peer, frame) => self.links.send(peer, &frame),

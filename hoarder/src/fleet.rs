@@ -129,7 +129,8 @@ impl Fleet {
         options: ReadOptions,
         grace: Duration,
     ) -> Result<Serving, FleetError> {
-        let (confirmed, timeout) = (options.confirmed, options.deadline.min(MAX_DEADLINE));
+        let confirmed = options.confirmed;
+        let timeout = options.deadline.min(MAX_DEADLINE);
         let freshness = if options.stale && !confirmed {
             Freshness::Stale
         } else {

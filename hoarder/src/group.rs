@@ -117,7 +117,8 @@ impl Groups {
         &self,
         change: impl FnOnce(Self) -> F,
     ) -> Result<T, GroupError> {
-        let (driver, change) = (Arc::clone(&self.0), change(self.clone()));
+        let driver = Arc::clone(&self.0);
+        let change = change(self.clone());
         let task = tokio::spawn(async move {
             let _one = driver.changing.lock().await;
             change.await
@@ -134,9 +135,11 @@ impl Groups {
     ) -> Result<Ticket, GroupError> {
         let name = name.clone();
         self.change(|this| async move {
-            let (driver, node) = (&this.0, &this.0.node);
+            let driver = &this.0;
+            let node = &this.0.node;
             driver.check_private()?;
-            let (info, group) = (this.info(&name).await?, driver.group(&name).await);
+            let info = this.info(&name).await?;
+            let group = driver.group(&name).await;
             let is_new = group
                 .as_ref()
                 .is_none_or(|it| !it.is_subscribed() && info.is_some());
@@ -160,7 +163,8 @@ impl Groups {
             } else {
                 Right::Write
             };
-            let (secret, addresses) = (InvitationSecret(rand::random()), node.dialable_addresses());
+            let secret = InvitationSecret(rand::random());
+            let addresses = node.dialable_addresses();
             let presence = driver
                 .presence(&name, DatabaseId::of(&name, generation))
                 .await;
@@ -205,7 +209,8 @@ impl Groups {
         name: &DatabaseName,
         ticket_or_id: &str,
     ) -> Result<InvitationId, GroupError> {
-        let (name, text) = (name.clone(), ticket_or_id.to_owned());
+        let name = name.clone();
+        let text = ticket_or_id.to_owned();
         self.change(|this| async move {
             if this.0.group(&name).await.is_none() {
                 this.existing(&name).await?;
@@ -320,7 +325,8 @@ impl Groups {
         }
         let admission = redeem::redeem(&self.0.node, &ticket).await?;
         self.change(|this| async move {
-            let (name, me) = (ticket.database.clone(), this.0.node.peer_id());
+            let name = ticket.database.clone();
+            let me = this.0.node.peer_id();
             this.check_name(&ticket, &options).await?;
             this.prepare_copy(&name, ticket.generation, right_of(&ticket), options.merge)
                 .await?;
@@ -450,7 +456,8 @@ impl Groups {
     /// This node's subscription to a database, with the subscribers. Without tickets, those are the peers that it has synced with.
     pub async fn status(&self, name: &DatabaseName) -> Result<Subscription, GroupError> {
         self.0.check_plain(name)?;
-        let (me, last_seen) = (self.0.node.peer_id(), self.0.last_seen().await);
+        let me = self.0.node.peer_id();
+        let last_seen = self.0.last_seen().await;
         self.0
             .inspect(name, |view| Subscription::of(view, name, me, &last_seen))
             .await
@@ -518,7 +525,8 @@ impl Groups {
         let Some(info) = self.info(name).await? else {
             return Ok(None);
         };
-        let (keys, has_same_id) = (info.keys, info.id == DatabaseId::of(name, generation));
+        let keys = info.keys;
+        let has_same_id = info.id == DatabaseId::of(name, generation);
         let resolved = self.0.inspect(name, |&view| {
             let clash = (view.group.is_none() || !has_same_id).then_some(NameClash {
                 view,
@@ -562,10 +570,8 @@ impl Groups {
         right: Right,
         merge: bool,
     ) -> Result<Option<ClashResolution>, GroupError> {
-        let (node, resolution) = (
-            &self.0.node,
-            self.resolve_clash(name, generation, right, merge).await?,
-        );
+        let node = &self.0.node;
+        let resolution = self.resolve_clash(name, generation, right, merge).await?;
         if resolution == Some(ClashResolution::Remove) {
             let empty = self.existing(name).await?;
             node.remove_copy(name, empty.generation)

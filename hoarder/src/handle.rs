@@ -47,7 +47,8 @@ pub struct Databases {
 impl Databases {
     /// The handle of a name. The database need not exist.
     pub fn get<'a>(&'a self, name: &'a DatabaseName) -> Handle<'a> {
-        let (all, fleet) = (self, self.fleet.as_ref().map(Cow::Borrowed));
+        let all = self;
+        let fleet = self.fleet.as_ref().map(Cow::Borrowed);
         Handle { all, fleet, name }
     }
 
@@ -66,15 +67,13 @@ impl Databases {
         options: WatchOptions,
         deadline: Duration,
     ) -> PatternWatch {
-        let (
-            Self {
-                copies,
-                fleet,
-                demand,
-                ..
-            },
-            matches,
-        ) = (self.clone(), Arc::new(matches));
+        let Self {
+            copies,
+            fleet,
+            demand,
+            ..
+        } = self.clone();
+        let matches = Arc::new(matches);
         PatternWatch {
             fleet,
             copies,
@@ -212,7 +211,8 @@ impl Handle<'_> {
 
     /// The number of streams that a read of the selection opens.
     pub fn width(&self, selection: &Selection) -> Width {
-        let (parts, local) = (self.parts(), Partitions(&self.all.copies.node));
+        let parts = self.parts();
+        let local = Partitions(&self.all.copies.node);
         let names = parts.as_ref().map_or(&[][..], |it| it.of(selection));
         let remote = names
             .iter()
@@ -252,7 +252,8 @@ impl Handle<'_> {
     }
 
     async fn create_locally(&self, rule: Option<Partitioning>) -> Result<bool, OpenDatabaseError> {
-        let (copies, parts) = (&self.all.copies, self.parts()?);
+        let copies = &self.all.copies;
+        let parts = self.parts()?;
         if let Some(rule) = rule {
             return Partitions(&copies.node).create(self.name, rule).await;
         }
@@ -376,8 +377,10 @@ impl Handle<'_> {
     ) -> Result<Committed, CallError> {
         match result {
             Ok(mut done) => {
-                let (dot, ops) = (done.dot, std::mem::take(&mut done.ops));
-                let (written, fleet) = (Written { dot, ops }, Some(done));
+                let dot = done.dot;
+                let ops = std::mem::take(&mut done.ops);
+                let written = Written { dot, ops };
+                let fleet = Some(done);
                 Ok(Committed { written, fleet })
             }
             Err(failure) => Err(self.diagnosed(fleet, failure).await),

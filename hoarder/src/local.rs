@@ -26,7 +26,8 @@ impl LocalCopies {
     }
 
     pub(crate) fn parts(&self, name: &DatabaseName) -> Result<Parts, PartitionError> {
-        let (name, layout) = (name.clone(), Partitions(&self.node).layout(name)?);
+        let layout = Partitions(&self.node).layout(name)?;
+        let name = name.clone();
         Ok(Parts { name, layout })
     }
 

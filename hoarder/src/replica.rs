@@ -101,7 +101,8 @@ pub fn edge_of(replica: &Replica) -> Arc<Edge> {
 /// The granted databases whose copies, with all their partitions, have been downloaded whole.
 pub fn downloaded(replica: &Replica) -> BTreeSet<DatabaseName> {
     let status = replica.status.borrow();
-    let (mut whole, mut partial) = (BTreeSet::new(), BTreeSet::new());
+    let mut whole = BTreeSet::new();
+    let mut partial = BTreeSet::new();
     for (name, generation) in status.edge.follower().databases() {
         match status.records.get(&DatabaseId::of(name, generation)) {
             Some(record) if record.is_downloaded() => whole.insert(base_name(name)),

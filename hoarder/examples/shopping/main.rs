@@ -19,7 +19,8 @@ pub async fn main() -> Result<(), Box<dyn Error>> {
             .sharing()
     };
     let free_port = || std::net::TcpListener::bind("127.0.0.1:0")?.local_addr();
-    let (home, away) = (free_port()?, ([127, 0, 0, 1], 0).into());
+    let home = free_port()?;
+    let away = ([127, 0, 0, 1], 0).into();
 
     let laptop = device("laptop", home).open().await?;
     let mut ada = List::new(laptop.database("shopping").await?, "ada");

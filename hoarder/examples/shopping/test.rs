@@ -14,7 +14,8 @@ use simulations::app::{Db as _, Simulation};
 fn every_edit_counts_and_no_conflict_remains() {
     Simulation::peers(3).run(async |cluster| {
         // An edit that a crash interrupts may or may not count.
-        let (least, most) = (Cell::new(0), Cell::new(0));
+        let least = Cell::new(0);
+        let most = Cell::new(0);
         let people = cluster.run_on_all(async |node| {
             let mut list = List::new(node.clone(), &format!("person-{}", node.id()));
             for _ in 0..5 {
@@ -32,7 +33,8 @@ fn every_edit_counts_and_no_conflict_remains() {
         cluster.settle().await?;
 
         let missing = List::new(cluster.node(0), "person-0").missing().await?;
-        let (milk, expected) = (missing["milk"], least.get()..=most.get());
+        let milk = missing["milk"];
+        let expected = least.get()..=most.get();
         assert!(
             expected.contains(&milk),
             "/list/milk is {milk}, not {expected:?}"

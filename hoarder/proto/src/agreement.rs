@@ -193,7 +193,8 @@ impl Task {
         match &self.kind {
             Kind::Promise(round) => {
                 if let Ok((term, block)) = read()?.promise(*round, env) {
-                    (plan.blocks, plan.outcome) = (vec![block], Outcome::Promised(term));
+                    plan.blocks = vec![block];
+                    plan.outcome = Outcome::Promised(term);
                 }
             }
             Kind::Propose(term, calls) => {
@@ -294,7 +295,8 @@ impl Plan {
             Some(last) => Outcome::Merged { last, defers_sync },
             None => Outcome::Voted(Vec::new()),
         };
-        (self.blocks, self.source) = (blocks, Source::PROPOSAL);
+        self.blocks = blocks;
+        self.source = Source::PROPOSAL;
     }
 }
 

@@ -545,7 +545,8 @@ impl Barrier {
         let Some(acks) = self.databases.get_mut(database) else {
             return Vec::new();
         };
-        let (me, nothing) = (self.me, VersionVector::default());
+        let me = self.me;
+        let nothing = VersionVector::default();
         let stored = with_merged(&acks.durable, &mut acks.merged);
         let mine = stored.get(&me).unwrap_or(&nothing);
         let mut released = smallvec::SmallVec::<[_; 1]>::new();

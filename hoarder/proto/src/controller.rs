@@ -231,7 +231,8 @@ impl Controller {
             self.timekeeping.ask(&mut self.cx, now);
         }
         while std::mem::take(&mut self.coordinator.is_woken) {
-            let (cx, sync) = (&mut self.cx, &mut self.changes.sync);
+            let cx = &mut self.cx;
+            let sync = &mut self.changes.sync;
             self.coordinator
                 .advance(cx, &self.databases, &mut self.leases, sync);
             self.advance_registry_sync(now);
@@ -294,7 +295,8 @@ impl Controller {
                 operation,
                 patience,
             } => {
-                let (origin, deadline) = (Origin::Here(token), now + patience.min(MAX_DEADLINE));
+                let origin = Origin::Here(token);
+                let deadline = now + patience.min(MAX_DEADLINE);
                 self.call_path()
                     .call(origin, request, database, operation, deadline);
             }
@@ -437,10 +439,8 @@ impl Controller {
         }
         let before = self.holdings().prepare(database, now);
         if !changes::is_reserved(self.view(), &self.recovery, &database) {
-            let (in_use, sync) = (
-                self.calls.calls.serves(&database),
-                self.changes.sync.progress(),
-            );
+            let in_use = self.calls.calls.serves(&database);
+            let sync = self.changes.sync.progress();
             for want in self.holdings().step(database, in_use, sync, now) {
                 match want {
                     Want::Compare(round) => {
@@ -465,7 +465,8 @@ impl Controller {
     }
 
     fn review_voters(&mut self, database: DatabaseId) {
-        let (cx, databases) = (&self.cx, &self.databases);
+        let cx = &self.cx;
+        let databases = &self.databases;
         self.coordinator.review(View { cx, databases }, database);
     }
 
@@ -486,7 +487,8 @@ impl Controller {
             return;
         }
         self.cx.clock.heard();
-        let (cx, committer) = (&mut self.cx, &mut self.calls.committer);
+        let cx = &mut self.cx;
+        let committer = &mut self.calls.committer;
         // The frames of a delegated commit respond to no probe, so they say nothing about the link.
         match &frame {
             Frame::StateIs {
@@ -564,7 +566,8 @@ impl Controller {
                 database,
                 ref body,
             } => {
-                let (origin, request) = (Origin::Member(from, call), RequestId(request));
+                let origin = Origin::Member(from, call);
+                let request = RequestId(request);
                 let body = Body::decode(body.clone());
                 if !matches!(body, Ok(Body::Delegation(_))) {
                     liveness::observe_link(cx, from, &frame, now);
@@ -733,7 +736,8 @@ impl Controller {
 
     fn entries(&mut self, entries: &Entries, now: Moment) {
         // The records of one block take effect together.
-        let (mut databases, mut members) = (BTreeSet::new(), Vec::new());
+        let mut databases = BTreeSet::new();
+        let mut members = Vec::new();
         for (key, value) in entries {
             let credentials = self.cx.registry.access().len();
             self.cx.configuration_id.take();

@@ -285,7 +285,8 @@ mod tests {
 
     #[test]
     fn length_follows_steady_round_trips() {
-        let (links, now) = (&mut short_links(), ms(60_000));
+        let links = &mut short_links();
+        let now = ms(60_000);
         assert_eq!(measure(links, 1, &[15], 100, now), 1);
         assert_eq!(measure(links, 1, &[15], DISTANCE_SAMPLES, now), 15);
         assert_eq!(measure(links, 1, &[100, 110], SAMPLES - 1, now), 15);
@@ -295,7 +296,8 @@ mod tests {
 
     #[test]
     fn length_ignores_lasting_load() {
-        let (links, load) = (&mut short_links(), [40, 90, 55, 130, 70]);
+        let links = &mut short_links();
+        let load = [40, 90, 55, 130, 70];
         for second in 2..100 {
             for peer in [1, 2] {
                 assert_eq!(measure(links, peer, &load, 10, ms(second * 1_000)), 1);

@@ -244,7 +244,8 @@ impl Membership {
 
     /// Restarts the settle window after a process pause, since queued heartbeats are outdated.
     pub fn unsettle(&mut self, now: Moment) {
-        (self.partial, self.contact) = (Some(now), None);
+        self.partial = Some(now);
+        self.contact = None;
     }
 
     /// Marks this node as shutting down.
@@ -717,7 +718,9 @@ fn has_share(share: fn(usize) -> usize, members: impl Iterator<Item = bool>) -> 
 
 impl Boot {
     fn prove(&mut self, now: Moment) {
-        (self.heard, self.proven, self.expires) = (now, now, None);
+        self.heard = now;
+        self.proven = now;
+        self.expires = None;
     }
 }
 

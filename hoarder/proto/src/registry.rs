@@ -225,7 +225,8 @@ impl Registry {
     }
 
     fn take_drop(&mut self, name: &str, peer: &str, value: Option<&Bytes>) -> Option<Touched> {
-        let (name, peer) = (DatabaseName::parse(name).ok()?, peer.parse().ok()?);
+        let name = DatabaseName::parse(name).ok()?;
+        let peer = peer.parse().ok()?;
         let below = self.read(value, decode_number);
         self.counted(&name, |this| {
             set_below(&mut this.dropped, name.clone(), peer, below);
@@ -235,7 +236,9 @@ impl Registry {
 
     fn take(&mut self, key: &Key, value: Option<&Bytes>) -> Option<Touched> {
         let mut parts = key.as_str().strip_prefix('/')?.split('/');
-        let (kind, first, second) = (parts.next()?, parts.next()?, parts.next());
+        let kind = parts.next()?;
+        let first = parts.next()?;
+        let second = parts.next();
         if parts.next().is_some() {
             return None;
         }
@@ -251,18 +254,21 @@ impl Registry {
                 Some(Touched::Nothing)
             }
             ("raised", None) => {
-                let (database, change) = (parse_id(first)?, self.read(value, decode_number));
+                let database = parse_id(first)?;
+                let change = self.read(value, decode_number);
                 set(&mut self.raised, database, change);
                 Some(Touched::Databases(vec![database]))
             }
             ("claim", Some(peer)) => {
-                let (database, peer) = (parse_id(first)?, peer.parse().ok()?);
+                let database = parse_id(first)?;
+                let peer = peer.parse().ok()?;
                 let claim = self.read(value, Claim::decode);
                 self.set_claim(database, peer, claim);
                 Some(Touched::Databases(vec![database]))
             }
             ("declined", Some(peer)) => {
-                let (database, peer) = (parse_id(first)?, peer.parse().ok()?);
+                let database = parse_id(first)?;
+                let peer = peer.parse().ok()?;
                 let declines = self.read(value, decode_number).is_some();
                 let members = self.declined.entry(database).or_default();
                 if declines {
@@ -276,7 +282,8 @@ impl Registry {
                 Some(Touched::Databases(vec![database]))
             }
             ("offer", Some(peer)) => {
-                let (name, peer) = (DatabaseName::parse(first).ok()?, peer.parse().ok()?);
+                let name = DatabaseName::parse(first).ok()?;
+                let peer = peer.parse().ok()?;
                 let offer = self.read(value, records::decode);
                 set_below(&mut self.offers, name.clone(), peer, offer);
                 self.update_layout(&name);
@@ -291,7 +298,8 @@ impl Registry {
                 Some(Touched::Nothing)
             }
             ("store", None) => {
-                let (peer, store) = (first.parse().ok()?, self.read(value, records::decode));
+                let peer = first.parse().ok()?;
+                let store = self.read(value, records::decode);
                 set(&mut self.stores, peer, store);
                 Some(Touched::Store(peer))
             }
@@ -302,12 +310,14 @@ impl Registry {
                 Some(Touched::Store(peer))
             }
             ("name", None) => {
-                let (peer, name) = (first.parse().ok()?, self.read(value, MemberName::decode));
+                let peer = first.parse().ok()?;
+                let name = self.read(value, MemberName::decode);
                 set(&mut self.names, peer, name);
                 Some(Touched::Nothing)
             }
             ("zone", None) => {
-                let (peer, zone) = (first.parse().ok()?, self.read(value, MemberName::decode));
+                let peer = first.parse().ok()?;
+                let zone = self.read(value, MemberName::decode);
                 set(&mut self.zones, peer, zone.map(Zone));
                 Some(Touched::Nothing)
             }
@@ -316,7 +326,8 @@ impl Registry {
             }
             ("invite" | "redeemed", _) => self.take_invitation(kind, first, second, value),
             ("member", None) => {
-                let (peer, number) = (first.parse().ok()?, self.read(value, decode_number));
+                let peer = first.parse().ok()?;
+                let number = self.read(value, decode_number);
                 set(&mut self.added, peer, number.map(|number| number > 0));
                 Some(number.map_or(Touched::Nothing, |_| Touched::Added(peer)))
             }
@@ -384,7 +395,8 @@ impl Registry {
     ) -> Option<Touched> {
         let database = match (kind, second) {
             ("voters", Some(number)) => {
-                let (id, number) = (parse_id(first)?, parse_number(number)?);
+                let id = parse_id(first)?;
+                let number = parse_number(number)?;
                 let record = self
                     .read(value, Configuration::decode)
                     .filter(|it| it.number == number);
@@ -399,23 +411,20 @@ impl Registry {
                 id
             }
             ("recovered", None) => {
-                let (id, recovery) = (parse_id(first)?, self.read(value, decode_number));
+                let id = parse_id(first)?;
+                let recovery = self.read(value, decode_number);
                 set(&mut self.configurations.recoveries, id, recovery);
                 id
             }
             ("decided", None) => {
-                let (number, peer) = (
-                    parse_number(first)?,
-                    self.read(value, decisions::decode_coordinator),
-                );
+                let number = parse_number(first)?;
+                let peer = self.read(value, decisions::decode_coordinator);
                 set(&mut self.decisions.decided, number, peer);
                 return Some(Touched::Nothing);
             }
             ("ballot", Some(rest)) => {
-                let (ballot, entries) = (
-                    Ballot::parse(first, rest)?,
-                    self.read(value, decisions::decode_proposal),
-                );
+                let ballot = Ballot::parse(first, rest)?;
+                let entries = self.read(value, decisions::decode_proposal);
                 set(&mut self.decisions.ballots, ballot, entries);
                 return Some(Touched::Nothing);
             }
@@ -466,32 +475,28 @@ impl Registry {
                 set(&mut self.replicas.sites, id.into(), grant);
             }
             "copies" => {
-                let (peer, record) = (
-                    id.parse().ok()?,
-                    self.read(value, records::decode::<replicas::Copies>),
-                );
+                let peer = id.parse().ok()?;
+                let record = self.read(value, records::decode::<replicas::Copies>);
                 set(&mut self.replicas.copies, peer, record);
             }
             "vitals" => {
-                let (peer, record) = (id.parse().ok()?, self.read(value, records::decode));
+                let peer = id.parse().ok()?;
+                let record = self.read(value, records::decode);
                 set(&mut self.replicas.vitals, peer, record);
             }
             "add-only" => {
-                let (peer, record) = (
-                    id.parse().ok()?,
-                    self.read(value, records::decode::<replicas::FormerAddOnly>),
-                );
+                let peer = id.parse().ok()?;
+                let record = self.read(value, records::decode::<replicas::FormerAddOnly>);
                 set(&mut self.replicas.former_add_only, peer, record);
             }
             "synced" => {
-                let (peer, record) = (
-                    id.parse().ok()?,
-                    self.read(value, records::decode::<LastSync>),
-                );
+                let peer = id.parse().ok()?;
+                let record = self.read(value, records::decode::<LastSync>);
                 set(&mut self.replicas.synced, peer, record);
             }
             _ => {
-                let (peer, grant) = (id.parse().ok()?, self.read(value, Grant::decode));
+                let peer = id.parse().ok()?;
+                let grant = self.read(value, Grant::decode);
                 self.replicas.set(peer, grant);
             }
         }
@@ -512,7 +517,8 @@ impl Registry {
                 set(&mut self.invitations.records, id, record);
             }
             ("redeemed", Some(peer)) => {
-                let (peer, at) = (peer.parse().ok()?, self.read(value, decode_number));
+                let peer = peer.parse().ok()?;
+                let at = self.read(value, decode_number);
                 set_below(&mut self.invitations.redeemed, id, peer, at);
             }
             _ => return None,
@@ -831,7 +837,9 @@ fn set_below<A: Ord, K: Ord, V>(
 /// length, a value length (255 for a delete), the key and the value. The result must depend only on each key's last value.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn read_any(mut data: &[u8]) -> u64 {
-    let (mut registry, mut last, mut taken) = (Registry::default(), BTreeMap::new(), 0);
+    let mut registry = Registry::default();
+    let mut last = BTreeMap::new();
+    let mut taken = 0;
     while let Some(([key, value], rest)) = data.split_first_chunk() {
         let (key, rest) = rest.split_at(rest.len().min(usize::from(*key)));
         let is_there = *value != u8::MAX;

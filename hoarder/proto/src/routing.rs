@@ -356,7 +356,8 @@ impl Calls {
     /// Records that the call is committed locally and awaits acknowledgements.
     pub fn waits(&mut self, number: u64, now: Moment) {
         if let Some(call) = self.open.get_mut(&number) {
-            (call.waiting, call.waits) = (Waiting::Barrier, Some(now + UNDERWAY_INTERVAL));
+            call.waiting = Waiting::Barrier;
+            call.waits = Some(now + UNDERWAY_INTERVAL);
         }
     }
 
@@ -393,7 +394,8 @@ impl Calls {
     pub(crate) fn mark_recorded(&mut self, number: u64) {
         if let Some(call) = self.open.get_mut(&number) {
             // The write exists, so no later failure may report that nothing was written.
-            (call.is_recorded, call.unknown) = (true, true);
+            call.is_recorded = true;
+            call.unknown = true;
         }
     }
 

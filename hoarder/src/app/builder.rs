@@ -238,7 +238,8 @@ impl Builder {
 }
 
 fn listen_on(network: &mut NetworkOptions, address: SocketAddr) {
-    let (host, port) = (Multiaddr::from(address.ip()), address.port());
+    let host = Multiaddr::from(address.ip());
+    let port = address.port();
     network.listen.push(host.clone().with(Protocol::Tcp(port)));
     if network.network_key.is_none() {
         network

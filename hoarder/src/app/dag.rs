@@ -46,7 +46,8 @@ impl Database {
     }
 
     async fn dag(&self) -> Result<Dag, Error> {
-        let (parts, mut copies) = (self.handle()?.synced_parts().await?, Vec::new());
+        let parts = self.handle()?.synced_parts().await?;
+        let mut copies = Vec::new();
         for part in parts.all() {
             let Serving::Here(copy) = self.kvdb.databases.get(part).serving().await? else {
                 let cause = format!("this member is not a ready holder of {part}; use one that is");

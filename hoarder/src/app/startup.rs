@@ -81,7 +81,8 @@ impl Startup {
     /// See [`StartFailure`].
     pub async fn run(mut self) -> Result<Started, StartFailure> {
         self.check_durability()?;
-        let (directory, began) = (&self.node.base.data_dir, driver::now());
+        let directory = &self.node.base.data_dir;
+        let began = driver::now();
         // Networking waits for the access rules, except on a node that has yet to join: it needs the network to be admitted.
         let has_joined = self.bootstrap.is_none() || Enrollment::exists(directory);
         self.node.await_access =
@@ -120,7 +121,8 @@ impl Startup {
     }
 
     async fn start(mut self, node: Node) -> Result<Started, StartFailure> {
-        let (me, directory) = (node.peer_id(), node.data_dir().to_owned());
+        let me = node.peer_id();
+        let directory = node.data_dir().to_owned();
         if let Some(options) = self
             .member
             .as_mut()
@@ -142,13 +144,15 @@ impl Startup {
         }
         let is_new = enrollment.as_ref().is_some_and(Enrollment::is_new);
         let replacement = enrollment.as_ref().and_then(|it| it.replacement(&node));
-        let (mut fleet, mut replica) = (None, None);
+        let mut fleet = None;
+        let mut replica = None;
         let mut groups = None;
         if Replica::is_enrolled(&directory) {
             replica = Some(Replica::start(node.clone(), directory).await?);
         } else if let Some(options) = self.member {
             let imports = Imports::exclusive(self.settings).map_err(FleetError::from)?;
-            let (node, zone) = (node.clone(), self.zone);
+            let node = node.clone();
+            let zone = self.zone;
             let fleet = fleet.insert(match enrollment {
                 Some(it) => it.start_with(node, options, imports, zone).await?,
                 None => Fleet::start_with(node, directory, options, imports, zone, None).await?,
@@ -162,10 +166,8 @@ impl Startup {
                 wait_until_counted(fleet).await?;
             }
         } else if let Some(network) = &self.node.base.network {
-            let (name, has_key) = (
-                self.name.or_else(self.default_name),
-                network.network_key.is_some(),
-            );
+            let name = self.name.or_else(self.default_name);
+            let has_key = network.network_key.is_some();
             let started = Groups::start(node.clone(), name, has_key).await;
             groups = Some(started.map_err(|cause| FleetError::Start { cause })?);
             kvdb::internal::addresses_settled(&node, self.node.discovery.upnp).await;

@@ -44,7 +44,8 @@ impl AccessState {
 
 impl Driver {
     pub(super) fn spawn_access_tasks(&mut self) {
-        let (node, events) = (self.node.clone(), self.events.clone());
+        let node = self.node.clone();
+        let events = self.events.clone();
         self.access.tasks.spawn(async move {
             tokio::join!(serve(&node, &events), detect_removal(&node, &events));
         });
@@ -53,15 +54,14 @@ impl Driver {
     /// Builds the response to an edge replica's poll. `is_new` is `false` when a pending long poll is evaluated again.
     pub(super) fn polled(&mut self, peer: PeerId, request: &Request, is_new: bool) -> Response {
         let standing = self.member.replica_polled(&peer, &request.poll);
-        let (controller, time) = (
-            self.member.controller_mut(),
-            is_new.then(|| self.node.time().0),
-        );
+        let controller = self.member.controller_mut();
+        let time = is_new.then(|| self.node.time().0);
         let mut response = respond_to_poll(controller, peer, request.report, standing, time);
         let Standing::Replica(assignment) = &mut response.standing else {
             return response;
         };
-        let (me, now) = (self.node.peer_id(), self.now());
+        let me = self.node.peer_id();
+        let now = self.now();
         if now >= self.access.addresses_expire {
             let peers = self
                 .node
@@ -96,9 +96,11 @@ async fn serve(node: &Node, events: &mpsc::Sender<Event>) {
     };
     let mut incoming =
         futures::stream::select(plain.map(|it| (it, false)), long.map(|it| (it, true)));
-    let (mut running, mut tasks) = (BTreeMap::<PeerId, AbortHandle>::new(), JoinSet::new());
+    let mut running = BTreeMap::<PeerId, AbortHandle>::new();
+    let mut tasks = JoinSet::new();
     while let Some(((peer, stream), is_long)) = incoming.next().await {
-        let (node, events) = (node.clone(), events.clone());
+        let node = node.clone();
+        let events = events.clone();
         let exchange = if is_long {
             polls::LONG_POLL
         } else {
@@ -144,7 +146,8 @@ async fn hold(
     peer: PeerId,
     mut poll: LongPoll,
 ) -> Option<Bytes> {
-    let (began, mut is_new) = (super::now(), true);
+    let began = super::now();
+    let mut is_new = true;
     events
         .send(Event::Copies(peer, poll.copies.clone()))
         .await

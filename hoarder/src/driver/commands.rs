@@ -128,7 +128,8 @@ impl Driver {
             self.drive().await;
         }
         self.token += 1;
-        let (token, now) = (self.token, self.observe_clock());
+        let token = self.token;
+        let now = self.observe_clock();
         let patience = crate::limits::DEFAULT_DEADLINE;
         match command {
             Command::Calls(timeout, guard, calls) => {
@@ -140,7 +141,8 @@ impl Driver {
             Command::Time(name, options, reply) => {
                 let guard = Guard::default();
                 self.callers.insert(token, PendingCall { reply, guard });
-                let (durability, deadline) = (options.durability, now + options.deadline);
+                let durability = options.durability;
+                let deadline = now + options.deadline;
                 let mut callers = Callers(&mut self.member);
                 callers.await_time(token, &name, durability, options.attempt, deadline);
             }

@@ -41,7 +41,8 @@ impl Driver {
     }
 
     pub(super) fn publish_access_records(&self, loaded: bool) {
-        let (access, registry) = (&self.counters.access, self.controller().registry());
+        let access = &self.counters.access;
+        let registry = self.controller().registry();
         access.send_if_modified(|view| view.update(registry, loaded));
     }
 }

@@ -93,7 +93,9 @@ pub(super) async fn open_registry(
             .filter(|source| claims.get(source).is_some_and(|claim| claim.was_ready))
             .map(Origin::Backup)
     };
-    let (mut offers, mut new, mut imports) = (Vec::new(), Vec::new(), joining);
+    let mut offers = Vec::new();
+    let mut new = Vec::new();
+    let mut imports = joining;
     for info in node.databases()?.iter().filter(|info| info.name != name) {
         let Some(origin) = origin(info) else { continue };
         if origin == Origin::Standalone {

@@ -128,7 +128,8 @@ impl Links {
         let mut incoming = Box::pin(incoming.take_until(async move { ended.closed().await }));
         let peers = streams.clone();
         let allowed = Arc::new(RwLock::new(members.clone()));
-        let (known, parts) = (Arc::clone(&allowed), event_loop.clone());
+        let known = Arc::clone(&allowed);
+        let parts = event_loop.clone();
         kvdb::task::spawn(async move {
             let mut readers: BTreeMap<PeerId, futures::future::AbortHandle> = BTreeMap::new();
             while let Some((peer, stream)) = incoming.next().await {
@@ -258,7 +259,8 @@ impl Outbound {
             if runs_0_5_or_later(streams, peer, HOLD_PROTOCOL).await
                 && let Some(stream) = streams.open_concurrently(peer, FLEET).await
             {
-                let (stream, codec) = (BufWriter::new(stream), DeltaCodec::default());
+                let stream = BufWriter::new(stream);
+                let codec = DeltaCodec::default();
                 return Self { stream, codec };
             }
             tokio::time::sleep(backoff.next_delay()).await;

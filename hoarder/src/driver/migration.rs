@@ -72,7 +72,9 @@ async fn unstage(
 
 /// Adds every value of `from` that `to` lacks, as a sibling of any value that is there.
 async fn copy(from: &Database, to: &Database) -> Result<(), Failure> {
-    let (from, to, runtime) = (from.clone(), to.clone(), tokio::runtime::Handle::current());
+    let from = from.clone();
+    let to = to.clone();
+    let runtime = tokio::runtime::Handle::current();
     // Reads block on the disk.
     kvdb::task::spawn_blocking(move || runtime.block_on(copy_pages(&from, &to))).await?
 }
@@ -81,7 +83,8 @@ async fn copy_pages(from: &Database, to: &Database) -> Result<(), Failure> {
     let mut options = ListOptions::new(Prefix::root()).limit(PAGE_KEYS);
     loop {
         let page = from.list(&options)?;
-        let (mut batch, mut bytes) = (Batch::new(), 0);
+        let mut batch = Batch::new();
+        let mut bytes = 0;
         for item in page.items {
             let ListItem::Entry(entry) = item else {
                 continue;
@@ -148,9 +151,8 @@ mod tests {
             let node = Node::open(NodeOptions::new(directory.path()))
                 .await
                 .unwrap();
-            let (name, key) = (DatabaseName::parse("a").unwrap(), |n: usize| {
-                Key::parse(&format!("/{n}")).unwrap()
-            });
+            let name = DatabaseName::parse("a").unwrap();
+            let key = |n: usize| Key::parse(&format!("/{n}")).unwrap();
             let old = node.database_at(&name, 1).await.unwrap();
             old.batch((0..=PAGE_KEYS).fold(Batch::new(), |batch, n| batch.put(key(n), "v")))
                 .await

@@ -31,7 +31,8 @@ pub(crate) async fn long_poll(node: &Node, member: PeerId, long: LongPoll) -> Op
         timeout,
         ..LONG_POLL
     };
-    let (streams, request) = (node.streams()?, long.encode());
+    let streams = node.streams()?;
+    let request = long.encode();
     PollReply::decode(&exchange.try_call(&streams, member, &request).await?).ok()
 }
 

@@ -46,7 +46,8 @@ impl RegistryReader {
         {
             return Ok(Vec::new());
         }
-        let (registry, follower) = (self.registry.clone(), self.follower.take());
+        let registry = self.registry.clone();
+        let follower = self.follower.take();
         let look = kvdb::task::spawn_blocking(move || read_changes(&registry, follower)).await;
         let (follower, found) = look.map_err(|error| ReadError::Store {
             cause: error.to_string(),

@@ -198,8 +198,9 @@ pub(super) async fn commit(
     group: Vec<Commit>,
     mode: CommitMode,
 ) -> member::Event<Database> {
-    let (mut answers, mut calls, mut batches) =
-        (Vec::with_capacity(group.len()), Vec::new(), Vec::new());
+    let mut answers = Vec::with_capacity(group.len());
+    let mut calls = Vec::new();
+    let mut batches = Vec::new();
     for commit in group {
         let call = commit.0;
         match decode_commit(commit, mode) {
@@ -224,7 +225,8 @@ pub(super) async fn commit(
 /// Performs a step of agreement. A read-only step uses a snapshot and does not wait for the engine.
 pub(super) async fn agree(database: Database, task: Task) -> member::Event<Database> {
     let shared = Arc::new((task, parking_lot::Mutex::new(None)));
-    let (step, (task, planned)) = (Arc::clone(&shared), &*shared);
+    let step = Arc::clone(&shared);
+    let (task, planned) = &*shared;
     let mut plan = if let Some(bytes) = write_bytes(task) {
         let delivered = plan_and_deliver(&database, bytes, move |replica, view, env| {
             let plan = run_task(&step.0, Some(replica), view, env).ok()?;

@@ -128,7 +128,8 @@ impl Fleet {
         if let Some(cached) = self.counters.durabilities.read().get(name) {
             return Ok(*cached);
         }
-        let (name, shared) = (name.clone(), self.counters.clone());
+        let name = name.clone();
+        let shared = self.counters.clone();
         // Filling the cache on the driver's task cannot race with a registry change.
         let found = self.look(move |fleet, _| {
             let durability = fleet.durability(&fleet.registry().current(&name)?.0, None);

@@ -143,7 +143,8 @@ impl<'a> Call<'a> {
             },
             Operation::Read { .. } => FleetError::NotReady,
         };
-        let (left, guard) = (self.remaining(), self.fleet.guard.clone());
+        let left = self.remaining();
+        let guard = self.fleet.guard.clone();
         let command = |reply| Command::Calls(left, guard, [QueuedCall { call, reply }].into());
         let response = self.fleet.ask_or(silent.clone(), command);
         Ok(self.ended(self.within(response).await.ok_or(silent)??))

@@ -77,7 +77,8 @@ async fn observe(
     if inputs.is_some() && inputs == *clean {
         return Ok((sample, sample_interval(0)));
     }
-    let (mut after, before) = (None, sample.findings.count());
+    let mut after = None;
+    let before = sample.findings.count();
     loop {
         let page = fleet.look(move |controller, now| {
             (

@@ -44,7 +44,8 @@ impl Fleet {
         partitioning: Partitioning,
         settings: Option<DatabaseSettings>,
     ) -> Result<bool, FleetError> {
-        let (layout, wanted) = (Layout::new(name, partitioning)?, name.clone());
+        let layout = Layout::new(name, partitioning)?;
+        let wanted = name.clone();
         self.sync_registry(DEFAULT_DEADLINE).await?;
         let command = |reply| {
             Command::change(reply, move |fleet, token, now| {
@@ -88,7 +89,8 @@ impl Fleet {
 
     /// The parts of a name as far as this member knows. An unknown name is treated as a plain database.
     pub(crate) fn parts(&self, name: &DatabaseName) -> Result<Parts, PartitionError> {
-        let (name, layout) = (name.clone(), self.counters.layouts.read().get(name)?);
+        let layout = self.counters.layouts.read().get(name)?;
+        let name = name.clone();
         Ok(Parts { name, layout })
     }
 

@@ -86,7 +86,8 @@ impl LeastTolerance {
         {
             return Ok(scan.least);
         }
-        let (least, expires) = (scan(fleet).await?, now + SCAN_LIFETIME);
+        let least = scan(fleet).await?;
+        let expires = now + SCAN_LIFETIME;
         *cached = inputs.map(|inputs| Scan {
             inputs,
             expires,
@@ -98,7 +99,8 @@ impl LeastTolerance {
 
 /// Reads one page at a time, so that calls do not wait for all databases.
 async fn scan(fleet: &Fleet) -> Result<Option<i64>, FleetError> {
-    let (mut least, mut after) = (None, None);
+    let mut least = None;
+    let mut after = None;
     loop {
         let page = fleet.look(move |it, _| {
             let page = it

@@ -128,7 +128,8 @@ impl Fleet {
         options: WriteOptions,
         ordering: Ordering,
     ) -> Result<WriteDone, WriteFailure> {
-        let (batch, options) = (&batch, &options);
+        let batch = &batch;
+        let options = &options;
         self.routed(database, WriteFailure::is_missing, |parts| async move {
             let call = Call::new(self, parts.of_batch(batch)?, options.deadline)?;
             let write = self.prepare(batch, options, ordering, &call).await?;
@@ -146,7 +147,8 @@ impl Fleet {
         ordering: Ordering,
         call: &Call<'_>,
     ) -> Result<Submission, FleetError> {
-        let (ops, mut now) = (&write_of(batch).ops, WallTime(0));
+        let ops = &write_of(batch).ops;
+        let mut now = WallTime(0);
         if ops.iter().any(|op| op.action.sets_expiry()) {
             now = match self.counters.clock.trusted() {
                 Some(time) => time,
@@ -277,7 +279,8 @@ impl Fleet {
             Err(error) => return vec![Err(error.into()); batches.len()],
         };
         let submit = |write: Result<Submission, FleetError>| {
-            let (write, (reply, response)) = (write?, oneshot::channel());
+            let write = write?;
+            let (reply, response) = oneshot::channel();
             let request = write.request;
             calls.push(QueuedCall { call: write, reply });
             Ok((request, maybe_done(response)))
@@ -361,7 +364,8 @@ fn encode(
 
 fn written(request: RequestId, response: TimedResponse) -> Result<WriteDone, WriteFailure> {
     let TimedResponse { code, answer, took } = response;
-    let (outcome, unknown) = (Outcome::of(code, &answer), FleetError::Unknown { request });
+    let outcome = Outcome::of(code, &answer);
+    let unknown = FleetError::Unknown { request };
     match outcome {
         Outcome::Confirmed => Ok(WriteDone {
             dot: answer.dot,
@@ -450,7 +454,8 @@ mod tests {
             deadline: Duration::from_millis(10),
             ..WriteOptions::default()
         };
-        let (name, request) = ("a".parse().unwrap(), RequestId([1; 16]));
+        let name = "a".parse().unwrap();
+        let request = RequestId([1; 16]);
         // The first command fills the queue, so the second is known not to be written.
         for error in [FleetError::Unknown { request }, FleetError::NotReady] {
             assert_eq!(

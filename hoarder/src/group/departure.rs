@@ -77,7 +77,8 @@ async fn remove(
     generation: u64,
     has_copy: bool,
 ) -> Result<(), GroupError> {
-    let (sharing, id) = (Sharing(&driver.node), DatabaseId::of(name, generation));
+    let sharing = Sharing(&driver.node);
+    let id = DatabaseId::of(name, generation);
     let kept = union(sharing.peers(id).await.remembered.values());
     if has_copy {
         driver

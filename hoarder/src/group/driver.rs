@@ -68,7 +68,8 @@ impl Driver {
         has_key: bool,
     ) -> Result<Arc<Self>, String> {
         let state = State::load(&node).await?;
-        let (shared, groups) = (state.shared_database().cloned(), state.groups.clone());
+        let shared = state.shared_database().cloned();
+        let groups = state.groups.clone();
         let driver = Arc::new(Self {
             copies: LocalCopies::new(node.clone()),
             wake: Sharing(&node).stream_signal(),
@@ -120,10 +121,8 @@ impl Driver {
 
     /// Invalidates this node's tickets at the first start after a restore from a backup.
     async fn void_restored_tickets(&self) -> Result<(), GroupError> {
-        let (names, directory) = (
-            self.map_groups(|it| it.database().0.clone()).await,
-            self.node.data_dir(),
-        );
+        let names = self.map_groups(|it| it.database().0.clone()).await;
+        let directory = self.node.data_dir();
         // Without groups, keep the restore marker: a fleet member needs it, and never has groups.
         if names.is_empty() || restored_from(directory).map_err(failed)?.is_none() {
             return Ok(());
@@ -221,7 +220,8 @@ impl Driver {
             (None, Err(_)) if is_missing => return Err(GroupError::NotFound(name.clone())),
             (None, Err(error)) => return Err(failed(error)),
         };
-        let (peers, mut anonymous) = (&Sharing(&self.node).peers(id).await, LocalCopy::default());
+        let peers = &Sharing(&self.node).peers(id).await;
+        let mut anonymous = LocalCopy::default();
         let copy = match (group, opened) {
             (None, Ok(database)) => {
                 anonymous.merged = database.merged();
@@ -297,7 +297,8 @@ impl Driver {
         };
         let copy = applied.authors.read(name, opened).await;
         let result = {
-            let (signer, verifier) = (&*self.node.signer(), &mut Zip215(rand::rng()));
+            let signer = &*self.node.signer();
+            let verifier = &mut Zip215(rand::rng());
             change(
                 &mut group,
                 &mut Host {
@@ -345,7 +346,8 @@ impl Driver {
     }
 
     async fn apply(&self, applied: &mut Applied) {
-        let (node, mut rules) = (&self.node, applied.state.rules());
+        let node = &self.node;
+        let mut rules = applied.state.rules();
         let groups = applied.state.groups.values();
         rules.names = distinct_names(node.peer_id(), self.name.as_ref(), groups).into();
         if applied.rules.as_ref() != Some(&rules) {
@@ -392,7 +394,8 @@ impl Driver {
     pub(super) async fn announced(&self, name: &DatabaseName, limit: Duration) {
         self.hurry();
         let has_heard = |group: Group| {
-            let (wanted, connected) = (group.wanted_peers(), self.node.peers());
+            let wanted = group.wanted_peers();
+            let connected = self.node.peers();
             let mut peers = connected.iter().filter(|it| wanted.contains_key(&it.peer));
             peers.all(|it| group.is_subscribed() && group.request(&it.peer).is_none())
         };

@@ -50,7 +50,8 @@ pub(super) async fn ask(
 
 /// Exchanges rosters with a peer. `None` if the last call has failed.
 pub(super) async fn exchange(driver: Arc<Driver>, name: DatabaseName, peer: PeerId) -> Option<()> {
-    let (mut limit, mut has_response) = (Backoff::new(FIRST_TIMEOUT, TIMEOUT), false);
+    let mut limit = Backoff::new(FIRST_TIMEOUT, TIMEOUT);
+    let mut has_response = false;
     for _ in 0..MAX_CALLS {
         let Some(call) = driver.group(&name).await.and_then(|it| it.request(&peer)) else {
             return Some(());
@@ -120,7 +121,8 @@ pub(super) async fn serve(
             }
             let _pin = driver.upgrade().map(|it| it.node.pin_connection(peer));
             let handle = |peer, bytes| async move {
-                let (driver, request) = (driver.upgrade()?, Request::decode(bytes)?);
+                let driver = driver.upgrade()?;
+                let request = Request::decode(bytes)?;
                 // In a task, so that the exchange's timeout cannot interrupt an update.
                 let response = tokio::spawn(respond(driver, peer, protocol, request));
                 Some(response.await.ok()??.encode())

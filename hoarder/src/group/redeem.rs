@@ -65,7 +65,8 @@ pub(super) async fn redeem(node: &Node, ticket: &Ticket) -> Result<TicketAdmissi
 /// Retries until the writer responds. Tries an existing connection first, because a new one may be closed as a duplicate while it
 /// carries the request.
 async fn ask_until_response(node: &Node, writer: &Redeemer) -> Response {
-    let (mut limit, mut logged) = (Backoff::new(FIRST_TIMEOUT, REDEEM_TIMEOUT), None);
+    let mut limit = Backoff::new(FIRST_TIMEOUT, REDEEM_TIMEOUT);
+    let mut logged = None;
     // If another ticket of the same writer is redeemed meanwhile, the node would reconnect to the writer and lose this request.
     let _pin = node.pin_connection(writer.peer);
     let mut pause = Duration::ZERO;

@@ -32,7 +32,9 @@ pub(super) struct State {
 impl State {
     /// Loads the records. An unreadable record is an error, because without it the node would not know which peers to refuse.
     pub(super) async fn load(node: &Node) -> Result<Self, String> {
-        let (me, node, mut state) = (node.peer_id(), node.clone(), Self::default());
+        let me = node.peer_id();
+        let node = node.clone();
+        let mut state = Self::default();
         let records = kvdb::task::spawn_blocking(move || node.local_records()).await;
         let records = records.map_err(|it| it.to_string())?;
         for (key, value) in records.map_err(|it| it.to_string())? {

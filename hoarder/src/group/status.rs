@@ -91,7 +91,8 @@ impl Subscription {
         me: PeerId,
         last_seen: &BTreeMap<PeerId, u64>,
     ) -> Self {
-        let (roster, peers) = (view.group.map(Group::roster), view.peers);
+        let roster = view.group.map(Group::roster);
+        let peers = view.peers;
         let rights: BTreeMap<PeerId, Right> = match roster {
             Some(roster) => roster.rights(),
             None => peers
@@ -164,7 +165,9 @@ pub async fn confirmed_status(
     groups: &Groups,
     name: &DatabaseName,
 ) -> Result<Subscription, GroupError> {
-    let (driver, began, status) = (&groups.0, now(), groups.status(name).await?);
+    let driver = &groups.0;
+    let began = now();
+    let status = groups.status(name).await?;
     if !status.is_caught_up {
         return Ok(status);
     }
@@ -197,7 +200,8 @@ pub async fn wait_sent(
     name: &DatabaseName,
     timeout: Duration,
 ) -> Result<u64, GroupError> {
-    let (driver, began) = (&groups.0, now());
+    let driver = &groups.0;
+    let began = now();
     let check = |state, right| match (state, right) {
         (SubscriptionState::Left, _) => Err(GroupError::NotFound(name.clone())),
         (_, Right::Write) => Ok(()),
@@ -241,7 +245,8 @@ impl Subscribed {
         options: SubscribeOptions,
     ) -> Result<Self, GroupError> {
         let Joined { name, is_repeat } = groups.join(ticket_or_name, options).await?;
-        let (began, mut is_offline) = (now(), is_repeat);
+        let began = now();
+        let mut is_offline = is_repeat;
         while is_offline && began.elapsed() < CONNECT_TIME {
             tokio::time::sleep(POLL_INTERVAL).await;
             is_offline = groups

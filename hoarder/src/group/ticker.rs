@@ -92,10 +92,8 @@ impl Ticker {
 
     /// Returns whether the node has any group.
     async fn tick(&mut self, driver: &Arc<Driver>) -> bool {
-        let (connections, addresses) = (
-            Sharing(&driver.node).connections(),
-            driver.node.dialable_addresses(),
-        );
+        let connections = Sharing(&driver.node).connections();
+        let addresses = driver.node.dialable_addresses();
         let running = self.jobs.len();
         self.jobs.retain(|_, job| !job.is_finished());
         let may_call = driver.is_changed.swap(false, SeqCst)
@@ -110,7 +108,8 @@ impl Ticker {
             .copied()
             .collect();
         driver.note_seen(seen.into_iter()).await;
-        (self.connections, self.addresses) = (connections, addresses);
+        self.connections = connections;
+        self.addresses = addresses;
         let groups = driver.map_groups(GroupSummary::of).await;
         for GroupSummary {
             name,
@@ -147,7 +146,8 @@ impl Ticker {
         id: DatabaseId,
         may_call: bool,
     ) -> Result<(), GroupError> {
-        let (presence, now) = (driver.presence(name, id).await, self.started.elapsed());
+        let presence = driver.presence(name, id).await;
+        let now = self.started.elapsed();
         let observed = driver.update_group(name, |group, host| {
             group.observe(presence, host);
             if group.forward(now) {
@@ -185,7 +185,8 @@ impl Ticker {
 async fn roll_back(driver: Arc<Driver>, name: DatabaseName, plan: Rollback) {
     let replace = async {
         let copy = driver.copies.open(&name).await.map_err(failed)?;
-        let (node, owned) = (driver.node.clone(), name.clone());
+        let node = driver.node.clone();
+        let owned = name.clone();
         let file = kvdb::task::spawn_blocking(move || SalvageFile::create(node, &owned)).await;
         let mut file = file.map_err(failed)?.map_err(failed)?;
         file.elsewhere = plan.elsewhere;

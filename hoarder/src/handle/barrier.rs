@@ -58,7 +58,8 @@ impl Barrier {
         // This fails only if the node is closing or its disk has failed. A timeout returns fewer holders instead.
         let holders = holders_within(copy, dot, awaited, left).await;
         let holders = holders.map_err(|_| FleetError::Unknown { request })?;
-        let (confirmed, took) = (holders.len() >= needed, self.began.elapsed());
+        let confirmed = holders.len() >= needed;
+        let took = self.began.elapsed();
         let accepts_fewer = matches!(self.durability, Durability::Prefer(_));
         if !confirmed && (holders.is_empty() || !accepts_fewer) {
             return Err(FleetError::Unconfirmed(Box::new(Unconfirmed {
@@ -134,7 +135,8 @@ impl Handle<'_> {
         mut batch: Batch,
         options: WriteOptions,
     ) -> Result<Committed, CallError> {
-        let (copies, own) = (&self.all.copies, durability_of(&batch));
+        let copies = &self.all.copies;
+        let own = durability_of(&batch);
         let barrier = self.barrier(&options, own.is_some())?;
         let copy = copies.open(self.parts()?.of_batch(&batch)?).await?;
         let default = self.all.durability.filter(|_| own.is_none());
@@ -142,7 +144,8 @@ impl Handle<'_> {
             batch = batch.durability(kvdb::Durability::Sync);
         }
         if !self.needs_request_id(&options) {
-            let (written, fleet) = (copy.batch(batch).await?, None);
+            let written = copy.batch(batch).await?;
+            let fleet = None;
             return Ok(Committed { written, fleet });
         }
         // Boxed to keep this wait out of every write's future.
@@ -168,13 +171,15 @@ impl Handle<'_> {
         options: WriteOptions,
     ) -> Result<u64, CallError> {
         let barrier = self.barrier(&options, false)?;
-        let (copies, mut deleted) = (self.local(&prefix.clone().into()).await?, 0);
+        let copies = self.local(&prefix.clone().into()).await?;
+        let mut deleted = 0;
         for copy in &copies {
             deleted += copy.delete_prefix(prefix).await?;
         }
         if let Some(mut barrier) = barrier {
             barrier.began = driver::now();
-            let (me, request) = (self.all.copies.node.peer_id(), new_request());
+            let me = self.all.copies.node.peer_id();
+            let request = new_request();
             let waits = copies
                 .iter()
                 .map(|it| barrier.confirm(it, me, None, request));

@@ -30,7 +30,8 @@ impl Split {
 impl Handle<'_> {
     /// Adds each op to a copy of `empty`. Returns `None` if there are no ops, or the database is plain.
     pub async fn split(&self, batch: &Batch, empty: &Batch) -> Result<Option<Split>, CallError> {
-        let (parts, ops) = (self.synced_parts().await?, &write_of(batch).ops);
+        let parts = self.synced_parts().await?;
+        let ops = &write_of(batch).ops;
         let order: Vec<_> = ops.iter().map(|op| parts.of_key(&op.key).clone()).collect();
         let mut batches = BTreeMap::new();
         for (op, name) in ops.iter().zip(&order) {
@@ -49,7 +50,8 @@ impl Handle<'_> {
     ) -> Result<Committed, (CallError, bool)> {
         let (names, batches): (Vec<_>, Vec<_>) = batches.into_iter().unzip();
         let write = |(name, batch)| async move {
-            let (all, fleet) = (self.all, self.fleet.clone());
+            let all = self.all;
+            let fleet = self.fleet.clone();
             Handle { all, fleet, name }
                 .write(batch, options, ordering)
                 .await
@@ -58,7 +60,8 @@ impl Handle<'_> {
         let is_begun = results
             .iter()
             .any(|it| it.as_ref().err().is_none_or(CallError::may_be_written));
-        let (mut outcomes, mut confirmations) = (BTreeMap::new(), Vec::new());
+        let mut outcomes = BTreeMap::new();
+        let mut confirmations = Vec::new();
         for (name, result) in names.iter().zip(results) {
             let done = result.map_err(|error| (error, is_begun))?;
             outcomes.insert(name, done.written.ops.into_iter());

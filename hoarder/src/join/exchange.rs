@@ -57,7 +57,8 @@ pub(super) async fn serve<F: Future<Output = Option<SignedResponse>>>(
     incoming: BoxStream<'static, (PeerId, Stream)>,
     handle: impl Fn(PeerId, Request) -> F,
 ) {
-    let (mut slots, handle) = (Slots::default(), &handle);
+    let mut slots = Slots::default();
+    let handle = &handle;
     let exchanges = incoming.for_each_concurrent(MAX_EXCHANGES, |(peer, stream)| {
         let slot = slots.take(peer);
         async move {

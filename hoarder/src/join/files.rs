@@ -57,7 +57,8 @@ fn read<T>(path: &Path, decode: fn(Bytes) -> Result<T, WireError>) -> Result<Opt
 }
 
 async fn write(path: &Path, bytes: &[u8]) -> Result<(), JoinError> {
-    let (target, text) = (path.to_owned(), line(bytes));
+    let target = path.to_owned();
+    let text = line(bytes);
     let written = kvdb::task::spawn_blocking(move || replace_file(&target, &text)).await;
     written
         .unwrap_or_else(|panic| Err(panic.into()))

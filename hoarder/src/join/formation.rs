@@ -86,7 +86,8 @@ impl Driver<'_> {
     }
 
     async fn handle(&self, peer: PeerId, request: Request) -> Option<SignedResponse> {
-        let (me, secret) = (self.node.peer_id(), &self.config.secret);
+        let me = self.node.peer_id();
+        let secret = &self.config.secret;
         Some(match request {
             Request::Hello(proof, hello) if secret.verify(Side::Client, &peer, &me, &proof) => {
                 let response = self.step(|election, now| election.on_hello(peer, *hello, now));
@@ -143,7 +144,8 @@ impl Driver<'_> {
 
     /// Polls a seed address until it is no longer a seed, and then returns it.
     async fn poll(&self, seed: Multiaddr) -> Multiaddr {
-        let (mut peer, mut logged) = (None, None);
+        let mut peer = None;
+        let mut logged = None;
         while self.seeds.lock().contains(&seed) {
             let outcome = self.contact(&seed, &mut peer).await;
             if let Err(cause) = &outcome {
@@ -161,7 +163,8 @@ impl Driver<'_> {
 
     /// Sends one hello to a seed. `known` caches the peer id at this address for as long as that node responds.
     async fn contact(&self, seed: &Multiaddr, known: &mut Option<PeerId>) -> Result<(), String> {
-        let (me, secret) = (self.node.peer_id(), &self.config.secret);
+        let me = self.node.peer_id();
+        let secret = &self.config.secret;
         let peer = match known.take() {
             Some(peer) => peer,
             None => self

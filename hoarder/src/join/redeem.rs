@@ -82,7 +82,8 @@ pub(crate) async fn connect(
         .zip(addresses)
         .map(|(rank, it)| dial(rank, it.clone()))
         .collect();
-    let (mut causes, mut found) = (Vec::new(), None);
+    let mut causes = Vec::new();
+    let mut found = None;
     loop {
         if found.is_none() {
             found = latest_address(node, issuer)

@@ -83,7 +83,8 @@ impl Replacement {
         let (stats, members, names) = fleet.look(view).await?;
         let name = |peer| Some(names.get(peer)?.split('~').next()?.to_owned());
         let me = self.node.peer_id();
-        let (own_name, own_addresses) = (name(&me), self.node.dialable_addresses());
+        let own_name = name(&me);
+        let own_addresses = self.node.dialable_addresses();
         let dead = members
             .iter()
             .filter(|it| it.standing == MemberState::Dead)
@@ -149,7 +150,8 @@ mod tests {
 
     #[test]
     fn predecessor_that_still_seems_connected_is_recognized() {
-        let (peer, own) = (PeerId::random(), "/ip4/10.0.0.1/tcp/7");
+        let peer = PeerId::random();
+        let own = "/ip4/10.0.0.1/tcp/7";
         let dialled = format!("{own}/p2p/{peer}");
         let relayed = format!("/ip4/10.0.0.2/tcp/7/p2p/{peer}/p2p-circuit");
         let theirs = [&dialled, &relayed, own].map(|it| it.parse().unwrap());

@@ -78,7 +78,8 @@ impl Fleet {
             window: driver::WriteWindow::new(kvdb::internal::Disks(&node).reduced_step()),
             ..Counters::default()
         });
-        let (me, streams) = (node.peer_id(), node.streams());
+        let me = node.peer_id();
+        let streams = node.streams();
         let started = Box::pin(driver::start(
             node.clone(),
             directory,

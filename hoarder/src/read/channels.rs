@@ -136,7 +136,8 @@ impl SharedStreams {
         };
         let (requests, queued) = mpsc::channel(MAX_QUEUED_REQUESTS);
         let (probed, silence) = watch::channel(None);
-        let (streams, fleet) = (fleet.reads.streams.clone(), WeakFleet::new(fleet));
+        let streams = fleet.reads.streams.clone();
+        let fleet = WeakFleet::new(fleet);
         let task = async move {
             let probing = async {
                 loop {
@@ -279,7 +280,8 @@ pub(super) async fn serve(
     let (reader, writer) = stream.split();
     let (frames, mut queued) = mpsc::channel(MAX_QUEUED_RESPONSES);
     let receiving = async {
-        let (mut reader, mut channels) = (BufReader::new(reader), BTreeMap::new());
+        let mut reader = BufReader::new(reader);
+        let mut channels = BTreeMap::new();
         while let Some(frame) = receive(&mut reader).await {
             match ChannelFrame::decode(frame).map_err(io::Error::other)? {
                 ChannelFrame::Open(number, request) if channels.len() < MAX_PARTITIONS as usize => {
@@ -289,7 +291,8 @@ pub(super) async fn serve(
                         credit: Arc::clone(&credit),
                         frames: frames.clone(),
                     };
-                    let (fleet, only) = (fleet.clone(), only.clone());
+                    let fleet = fleet.clone();
+                    let only = only.clone();
                     let task = spawn_owned(async move {
                         serve_watch(fleet, peer, request, &only, &mut outlet).await;
                         drop(outlet.frames.send(ChannelFrame::Close(number)).await);

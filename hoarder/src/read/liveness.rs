@@ -68,7 +68,8 @@ impl Fleet {
         &self,
         database: &DatabaseName,
     ) -> impl Future<Output = ()> + Send + use<> {
-        let (fleet, database) = (WeakFleet::new(self), database.clone());
+        let fleet = WeakFleet::new(self);
+        let database = database.clone();
         async move {
             let mut failures = 0;
             while failures < WATCH_CHECK_FAILURES {
@@ -86,9 +87,11 @@ impl Fleet {
     pub(super) async fn watch_check(&self, database: &DatabaseName) -> QuorumCheck {
         // A member that has just started is about to learn the time.
         self.counters.clock.wait(crate::limits::RETRY_DELAY).await;
-        let (fleet, database) = (WeakFleet::new(self), database.clone());
+        let fleet = WeakFleet::new(self);
+        let database = database.clone();
         let start = move || {
-            let (fleet, database) = (fleet.upgrade(), database.clone());
+            let fleet = fleet.upgrade();
+            let database = database.clone();
             tokio::spawn(async move {
                 let Some(fleet) = fleet else { return false };
                 fleet.catches_up(&database, WATCH_FAILOVER_TIMEOUT).await

@@ -62,7 +62,8 @@ impl Reader {
     ) -> Result<T, ReadFailure> {
         match &self.source {
             Source::Standalone(..) => {
-                let (name, layout) = (self.database.clone(), None);
+                let name = self.database.clone();
+                let layout = None;
                 read(Parts { name, layout }).await
             }
             Source::AnyHolder(fleet) | Source::ThisMember(fleet) => {
@@ -193,7 +194,8 @@ impl Reader {
             (Query::List(options), _) => match parts.of_prefix(&options.prefix) {
                 [name] => name,
                 _ => {
-                    let (order, limit) = (options.order, options.limit);
+                    let order = options.order;
+                    let limit = options.limit;
                     let opened = self.open_all(parts, &query).await?;
                     return Ok(opened.map(|parts| list::merge(parts, order, limit)));
                 }
@@ -267,11 +269,9 @@ impl Reader {
             );
         }
         let size = |entry: &Option<Entry>| entry.as_ref().map_or(0, |it| it.value.len());
-        let (mut reads, mut parts, mut bytes) = (
-            stream::iter(reads).buffered(PARALLEL_GETS).boxed(),
-            Vec::new(),
-            0,
-        );
+        let mut reads = stream::iter(reads).buffered(PARALLEL_GETS).boxed();
+        let mut parts = Vec::new();
+        let mut bytes = 0;
         while bytes < MAX_GET_BYTES
             && let Some(part) = reads.try_next().await?
         {
@@ -293,7 +293,8 @@ impl Reader {
 
 /// The statistics of two partitions together, under the id of the first.
 pub fn add_stats(first: ReplicaStats, second: ReplicaStats) -> ReplicaStats {
-    let (mut a, b) = (first.stats, second.stats);
+    let mut a = first.stats;
+    let b = second.stats;
     for (sum, byte) in a.vv_hash.iter_mut().zip(b.vv_hash) {
         *sum = sum.wrapping_add(byte);
     }

@@ -394,7 +394,8 @@ impl Scheduler {
             Phase::Queued { has_changed: true } => {}
             _ if it.is_unlisted() => {}
             _ => {
-                (it.phase, it.backoff) = (Phase::Queued { has_changed: true }, TICK);
+                it.phase = Phase::Queued { has_changed: true };
+                it.backoff = TICK;
                 self.changed.queue.push_back(name.clone());
             }
         }
@@ -448,7 +449,8 @@ impl Scheduler {
             return;
         };
         let has_changed = it.phase == Phase::Visiting { has_changed: true };
-        (it.cursor, it.phase) = (visit.cursor, Phase::Idle(driver::now() + it.backoff));
+        it.cursor = visit.cursor;
+        it.phase = Phase::Idle(driver::now() + it.backoff);
         it.backoff = (2 * it.backoff).min(MAX_BACKOFF);
         it.failures = result.as_ref().map_or(it.failures.saturating_add(1), |_| 0);
         // Once a database counts as unavailable, `Ready` is sent without it. Starting from "now" after that could skip changes, so list it.

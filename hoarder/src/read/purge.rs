@@ -72,7 +72,8 @@ impl Fleet {
         prefix: &Prefix,
         options: impl Into<WriteOptions>,
     ) -> Result<u64, DeleteFailure> {
-        let (selection, options) = (&Selection::from(prefix.clone()), options.into());
+        let selection = &Selection::from(prefix.clone());
+        let options = options.into();
         let delete = |name| async move {
             Ok(self
                 .delete_selection(&name, selection.clone(), options)
@@ -98,7 +99,8 @@ impl Fleet {
         options: impl Into<WriteOptions>,
         wait: Duration,
     ) -> Result<PurgeReport, DeleteFailure> {
-        let (selection, options): (&Selection, _) = (&selection.into(), options.into());
+        let selection: &Selection = &selection.into();
+        let options = options.into();
         let purge = |name| async move {
             self.purge_plain(&name, selection.clone(), options, wait)
                 .await

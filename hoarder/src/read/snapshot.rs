@@ -47,7 +47,8 @@ pub(super) async fn open(
     selected: SelectedKeys,
     wait: Duration,
 ) -> Result<ReadStream<Record>, ReadFailure> {
-    let (source, keys) = (database.clone(), selected.clone());
+    let source = database.clone();
+    let keys = selected.clone();
     if let Some(items) = read_values(move || Ok(keys.read(&source, SMALL_BYTES)?)).await? {
         return Ok(stream::iter(items).map(Record::Item).map(Ok).boxed());
     }

@@ -77,7 +77,8 @@ fn counts(records: &CopyRecords, authors: Authors) -> BTreeMap<DatabaseName, u64
 
 /// Waits until the fleet has confirmed one write, and returns whether it has.
 pub async fn confirms(replica: &Replica, database: &Database, dot: Dot, timeout: Duration) -> bool {
-    let (_waiting, began) = (replica.signals.wait(), now());
+    let _waiting = replica.signals.wait();
+    let began = now();
     hurry(database).await;
     loop {
         let is_confirmed = replica
@@ -125,7 +126,8 @@ impl Replica {
         database: &Database,
         evidence: Evidence,
     ) -> Option<(VersionVector, VersionVector)> {
-        let (confirmed, database) = (self.confirmed(database, evidence).await, database.clone());
+        let confirmed = self.confirmed(database, evidence).await;
+        let database = database.clone();
         let site = self.status().records.get(&database.id())?.site.clone();
         let measure = EdgeCopy::new(&database).whole_view(move |view| {
             let unsent = unsent_blocks(&view.state()?, &confirmed, &site);
@@ -145,7 +147,8 @@ impl Replica {
         &self,
         evidence: Evidence,
     ) -> Option<Vec<(Database, VersionVector, VersionVector)>> {
-        let (status, mut samples) = (self.status(), Vec::new());
+        let status = self.status();
+        let mut samples = Vec::new();
         for opened in status.databases.into_values() {
             if !matches!(opened, Err(FleetError::NoDatabase)) {
                 let database = opened.ok()?;
@@ -190,7 +193,9 @@ impl Replica {
     /// # Errors
     /// See [`NotSent`].
     pub async fn sent(&self, timeout: Duration) -> Result<(), NotSent> {
-        let (_waiting, began, mut marks) = (self.signals.wait(), now(), BTreeMap::new());
+        let _waiting = self.signals.wait();
+        let began = now();
+        let mut marks = BTreeMap::new();
         while !self.status().removed {
             let ReplicaStatus {
                 settled, records, ..
@@ -293,10 +298,8 @@ impl Replica {
         skip: u64,
     ) -> io::Result<Vec<ExcludedWrite>> {
         let _unchanged = self.signals.records.lock().await;
-        let (copies, store) = (
-            self.records_of(database).await.map_err(io::Error::other)?,
-            self.store(),
-        );
+        let copies = self.records_of(database).await.map_err(io::Error::other)?;
+        let store = self.store();
         let page = store.with(move |records| Ok(excluded_page(records, &copies, authors, skip)));
         page.await.map_err(io::Error::other)?
     }
@@ -308,7 +311,8 @@ impl Replica {
         count: u64,
     ) -> Result<bool, RebaseError> {
         let _exclusive = self.signals.records.lock().await;
-        let (copies, store) = (self.records_of(database).await?, self.store());
+        let copies = self.records_of(database).await?;
+        let store = self.store();
         if copies.iter().map(|it| it.count(authors)).sum::<u64>() != count {
             return Ok(false);
         }

@@ -91,7 +91,8 @@ impl Driver {
     }
 
     pub(super) async fn run(mut self) {
-        let (signals, status) = (Arc::clone(&self.signals), self.status.clone());
+        let signals = Arc::clone(&self.signals);
+        let status = self.status.clone();
         loop {
             tokio::select! {
                 () = tokio::time::sleep(self.machine.pause()) => {}
@@ -120,7 +121,8 @@ impl Driver {
         let signals = Arc::clone(&self.signals);
         let _records = signals.records.lock().await;
         let seen = self.observe().await?;
-        let (mut errors, mut may_save) = (BTreeSet::new(), true);
+        let mut errors = BTreeSet::new();
+        let mut may_save = true;
         for action in self.machine.plan(&seen, self.started.elapsed()) {
             let blocks_save = matches!(
                 action,
@@ -150,7 +152,8 @@ impl Driver {
     }
 
     async fn observe(&mut self) -> Result<EdgeObservation, RebaseError> {
-        let (edge, me) = (Arc::new(self.machine.edge().clone()), self.node.peer_id());
+        let edge = Arc::new(self.machine.edge().clone());
+        let me = self.node.peer_id();
         let granted = edge
             .follower()
             .databases()
@@ -158,16 +161,15 @@ impl Driver {
         let granted: BTreeSet<_> = granted.collect();
         self.copies
             .retain(|id, it| granted.contains(id) && it.as_ref().is_ok_and(|it| !it.is_closed()));
-        let (records, mut samples) = (self.store.records().await?, BTreeMap::new());
+        let records = self.store.records().await?;
+        let mut samples = BTreeMap::new();
         for (id, database) in &self.copies {
             let (Ok(database), Some(record)) = (database, records.get(id).cloned()) else {
                 continue;
             };
-            let (copy, edge, sessions) = (
-                EdgeCopy::new(database),
-                Arc::clone(&edge),
-                self.store.sessions(*id).await,
-            );
+            let copy = EdgeCopy::new(database);
+            let edge = Arc::clone(&edge);
+            let sessions = self.store.sessions(*id).await;
             let is_built = sessions.is_downloading && copy.is_built().await;
             let limits = (copy.space(), copy.is_history_full());
             let sample = copy.view(move |view| {
@@ -250,7 +252,8 @@ impl Driver {
                 self.store.download(id, holder).await;
             }
             EdgeAction::Switch(record, plan) => {
-                let (id, is_new) = (record.id(), plan.is_some());
+                let id = record.id();
+                let is_new = plan.is_some();
                 self.held.remove(&id);
                 let switched = async { self.copy(&record).await?.switch(plan).await }.await;
                 let switched = switched
@@ -268,7 +271,8 @@ impl Driver {
                 tracing::info!(database = %record.name, "rebase complete");
             }
             EdgeAction::Survey(survey) => {
-                let (id, copy) = (survey.record.id(), self.copy(&survey.record).await?);
+                let id = survey.record.id();
+                let copy = self.copy(&survey.record).await?;
                 let evictor = copy.survey(*survey).await?;
                 self.machine.surveyed(id, evictor, self.started.elapsed());
             }
@@ -350,16 +354,15 @@ impl Driver {
     }
 
     fn publish(&self, records: CopyRecords) {
-        let (edge, is_online) = (self.machine.edge(), self.machine.is_online());
+        let edge = self.machine.edge();
+        let is_online = self.machine.is_online();
         let syncing: BTreeSet<_> = self
             .members()
             .filter(|it| it.syncing)
             .map(|it| it.peer)
             .collect();
-        let (assignment, mut health) = (
-            edge.follower().assignment(),
-            self.machine.health(&syncing, &records),
-        );
+        let assignment = edge.follower().assignment();
+        let mut health = self.machine.health(&syncing, &records);
         let mut databases = BTreeMap::new();
         for (name, granted) in assignment.iter().flat_map(|it| &it.databases) {
             let copy = self.copies.get(&DatabaseId::of(name, granted.generation));
@@ -406,6 +409,8 @@ pub(super) async fn delete_copy(
         Ok(()) | Err(DropError::NotFound(_)) => {}
         Err(error) => return Err(error.into()),
     }
-    (record.phase, record.is_rebasing, record.holds_deletes) = (CopyPhase::Gone, false, false);
+    record.phase = CopyPhase::Gone;
+    record.is_rebasing = false;
+    record.holds_deletes = false;
     store.store(record).await
 }

@@ -17,7 +17,8 @@ pub(super) struct Outage {
 
 impl Outage {
     pub(super) async fn load(node: &Node) -> Self {
-        let (now, node) = (node.time().0, node.clone());
+        let now = node.time().0;
+        let node = node.clone();
         let record = spawn_blocking(move || node.local_records().ok()?.remove(RECORD)).await;
         let since = record
             .ok()

@@ -170,7 +170,8 @@ async fn peers_with_one_key_sync_and_count_conflicts_across_restarts() {
         let database = kvdb.node().database(&name("d")).await.unwrap();
         database.count_conflicts().await.unwrap()
     };
-    let ((a, first), (b, second)) = (open("a", &[]).await, open("b", &[]).await);
+    let (a, first) = open("a", &[]).await;
+    let (b, second) = open("b", &[]).await;
     // Enough keys for the count to be saved.
     let puts = (0..10_000).map(|n| Op::put(key(&format!("/{n}")), "a"));
     a.batch(puts.fold(Batch::new(), Batch::op)).await.unwrap();

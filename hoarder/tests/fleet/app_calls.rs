@@ -304,7 +304,8 @@ async fn car_file_carries_a_long_history_to_a_standalone_node() {
     let refused = member.import_car(&path).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Invalid);
     // Spawning checks that the future is `Send`.
-    let (importer, file) = (b.clone(), path.clone());
+    let importer = b.clone();
+    let file = path.clone();
     let import = tokio::spawn(async move { importer.import_car(file).await });
     assert_eq!(import.await.unwrap().unwrap(), 2_101);
     assert_eq!(b.import_car(&path).await.unwrap(), 0);

@@ -94,8 +94,11 @@ impl Till {
 
     /// The first add of a new run. Returns whether it was a repeat, how many other subtotals it examined, and its write calls.
     async fn add_in_new_run(&self, request: u32) -> (bool, usize, usize) {
-        let (copy, key, name) = (&self.copy().await, TEA.parse().unwrap(), name("d"));
-        let (examined, calls) = (Cell::new(0), Cell::new(0));
+        let copy = &self.copy().await;
+        let key = TEA.parse().unwrap();
+        let name = name("d");
+        let examined = Cell::new(0);
+        let calls = Cell::new(0);
         let add = Add {
             key: &key,
             amount: 1,
@@ -118,10 +121,8 @@ impl Till {
                 Ok::<_, CounterError>(written.ok().map(|it| (it.dot, it)))
             }
         };
-        let (run, handle) = (
-            CounterWriter::default(),
-            databases_of(&self.kvdb).get(&name),
-        );
+        let run = CounterWriter::default();
+        let handle = databases_of(&self.kvdb).get(&name);
         let (written, _) = Box::pin(run.add(&handle, add, scoped, commit))
             .await
             .unwrap();
@@ -141,16 +142,20 @@ fn copy_dir(from: &Path, to: &Path) {
 
 /// Every node's counter is the sum of the adds that it has, and has one key for each of their writers.
 async fn run_model(seed: u64) {
-    let (mut random, root) = (StdRng::seed_from_u64(seed), tempfile::tempdir().unwrap());
-    let (mut tills, mut known) = (Vec::new(), vec![Known::new(); 3]);
+    let mut random = StdRng::seed_from_u64(seed);
+    let root = tempfile::tempdir().unwrap();
+    let mut tills = Vec::new();
+    let mut known = vec![Known::new(); 3];
     // The steps of the adds of each node's writer.
     let mut written = vec![Vec::new(); 3];
     for at in 0..3 {
         tills.push(Till::open(root.path().join(format!("till-{at}"))).await);
     }
-    let (mut backups, mut requests) = (Vec::<(PathBuf, Known)>::new(), Vec::new());
+    let mut backups = Vec::<(PathBuf, Known)>::new();
+    let mut requests = Vec::new();
     for step in 1..=150 {
-        let (at, action) = (random.random_range(0..3), random.random_range(0..100));
+        let at = random.random_range(0..3);
+        let action = random.random_range(0..100);
         let context = format!("seed {seed}, step {step}, action {action} at {at}");
         match action {
             0..60 => {
@@ -194,10 +199,8 @@ async fn run_model(seed: u64) {
             }
             _ => {
                 tills[at].kvdb.close().await.unwrap();
-                let (mut directory, new) = (
-                    tills[at].directory.clone(),
-                    root.path().join(step.to_string()),
-                );
+                let mut directory = tills[at].directory.clone();
+                let new = root.path().join(step.to_string());
                 if action < 94 || backups.is_empty() {
                     copy_dir(&directory, &new);
                     backups.push((new, known[at].clone()));
@@ -205,13 +208,15 @@ async fn run_model(seed: u64) {
                     // Another node's backup makes this one its clone.
                     let (backup, saved) = &backups[random.random_range(0..backups.len())];
                     copy_dir(backup, &new);
-                    (directory, known[at]) = (new, saved.clone());
+                    directory = new;
+                    known[at] = saved.clone();
                 }
                 tills[at] = Till::open(directory).await;
                 written[at].clear();
             }
         }
-        let (db, adds) = (&tills[at].db, known[at].values());
+        let db = &tills[at].db;
+        let adds = known[at].values();
         let sum: i64 = adds.clone().map(|it| it.amount).sum();
         let writers: BTreeSet<_> = adds.map(|it| it.writer).collect();
         let found = (db.counter(TEA).await.unwrap(), subtotals(db).await);

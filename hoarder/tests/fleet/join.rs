@@ -20,7 +20,8 @@ async fn private_node() -> (TempDir, Node) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn admitted_node_that_never_starts_costs_a_fleet_of_one_nothing() {
-    let ((_a, first), (_b, second)) = (private_node().await, private_node().await);
+    let (_a, first) = private_node().await;
+    let (_b, second) = private_node().await;
     let fleet = Fleet::up(first, Options::default()).await.unwrap();
     let token = fleet.invite(InviteOptions::default()).await.unwrap();
     let admitted = Enrollment::obtain(&second, Bootstrap::Join(token.clone()), None).await;

@@ -36,7 +36,8 @@ async fn check(kvdb: &Kvdb) {
         10
     );
     let resumed = db.watch_from("/u", Start::After(cursor.to_string().parse().unwrap()));
-    let (mut resumed, mut puts) = (resumed.await.unwrap(), 0);
+    let mut resumed = resumed.await.unwrap();
+    let mut puts = 0;
     while puts < 10 {
         if let Some(change) = resumed.next().await.unwrap().unwrap().change {
             assert!(matches!(change, Change::Put(_)));
@@ -111,14 +112,13 @@ async fn concurrent_creations_leave_one_database() {
 
 #[tokio::test]
 async fn a_drop_waits_for_a_running_backup() {
-    let (kvdb, target) = (
-        Kvdb::temporary().open().await.unwrap(),
-        tempfile::tempdir().unwrap(),
-    );
+    let kvdb = Kvdb::temporary().open().await.unwrap();
+    let target = tempfile::tempdir().unwrap();
     kvdb.partitioned_database("p", Partitioning::new(2, 1).unwrap())
         .await
         .unwrap();
-    let (node, runtime) = (kvdb.node().clone(), tokio::runtime::Handle::current());
+    let node = kvdb.node().clone();
+    let runtime = tokio::runtime::Handle::current();
     let during = move |_| {
         runtime.block_on(async {
             let dropped = tokio::time::timeout(
@@ -141,7 +141,8 @@ async fn a_drop_waits_for_a_running_backup() {
 async fn unreadable_catalogue_has_no_copies() {
     let kvdb = hoarder::Kvdb::temporary().open().await.unwrap();
     kvdb.database("d").await.unwrap();
-    let (node, name) = (kvdb.node(), "d".parse().unwrap());
+    let node = kvdb.node();
+    let name = "d".parse().unwrap();
     assert!(kvdb::internal::Partitions(node).has_copy(&name));
     kvdb.close().await.unwrap();
     assert!(node.has_database(&name).is_err());

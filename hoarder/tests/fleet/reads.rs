@@ -71,7 +71,8 @@ async fn non_holder_forwards_listings_and_watches() {
     let members = three().await;
     let name: DatabaseName = "a".parse().unwrap();
     let outside = filled(&members, &name).await;
-    let (reader, me) = (&members[outside].fleet, members[outside].node.peer_id());
+    let reader = &members[outside].fleet;
+    let me = members[outside].node.peer_id();
     let wanted: Vec<String> = (0..KEYS)
         .map(|number| format!("/k/{number:05}={number}"))
         .collect();
@@ -138,7 +139,8 @@ async fn check_siblings_and_waits(
     name: &DatabaseName,
     dot: Dot,
 ) {
-    let (reader, me) = (&members[outside].fleet, members[outside].node.peer_id());
+    let reader = &members[outside].fleet;
+    let me = members[outside].node.peer_id();
     let first = read(&members[1], name, &key("/k/00000"), ReadOptions::default())
         .await
         .unwrap()
@@ -259,7 +261,8 @@ async fn check_watch_resumption(
 
 /// Checks every query against a database whose only key is `/k`, with two siblings by `author`.
 async fn check_queries(reader: &Reader, dot: Dot, author: kvdb::PeerId) {
-    let (k, long) = (key("/k"), Duration::from_secs(30));
+    let k = key("/k");
+    let long = Duration::from_secs(30);
     let entry = reader.get(&k).await.unwrap().value.unwrap();
     assert_eq!((entry.dot, entry.siblings), (dot, 2));
     let at = reader.clone().at(dot, long);
@@ -323,7 +326,8 @@ async fn reader_gives_the_same_results_locally_and_through_any_member() {
         }
     }
 
-    let (first, peer) = (&members[0].fleet, members[1].node.peer_id());
+    let first = &members[0].fleet;
+    let peer = members[1].node.peer_id();
     let unknown = first.drain_member(kvdb::PeerId::random(), true).await;
     assert_eq!(unknown.unwrap_err().kind, FailureKind::NoMember);
     first.drain_member(peer, true).await.unwrap();
@@ -357,7 +361,8 @@ async fn new_watch_takes_the_slot_that_a_server_frees_on_demand() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_of_keys_reads_no_others_through_any_member() {
-    let (members, name) = (three().await, "a".parse().unwrap());
+    let members = three().await;
+    let name = "a".parse().unwrap();
     members[0].create(&name, 2).await;
     settled(&members, &name).await;
     let batch = Batch::new().put(key("/a"), "1").put(key("/b"), "2");

@@ -49,7 +49,8 @@ pub(crate) async fn write(
     batch: impl Into<Batch>,
     options: impl Into<WriteOptions>,
 ) -> Result<WriteDone, FleetError> {
-    let (batch, options): (Batch, WriteOptions) = (batch.into(), options.into());
+    let batch: Batch = batch.into();
+    let options: WriteOptions = options.into();
     let request = batch.request_id().unwrap_or_else(new_request);
     let batch = batch.request(request);
     outcome(async || member.fleet.batch(name, batch.clone(), options).await).await
@@ -93,7 +94,8 @@ pub(crate) async fn settled(members: &[Member], name: &DatabaseName) -> BTreeSet
         // A member is live once it responds to a probe, but takes part in placement only from its first heartbeat.
         eventually("every member's heartbeat", async || {
             let counts = member.fleet.look(|fleet, now| {
-                let (all, live) = (fleet.membership(), fleet.membership().live());
+                let all = fleet.membership();
+                let live = fleet.membership().live();
                 let heard = live.iter().filter_map(|peer| all.last_beat(peer, now));
                 (live.len(), heard.count() + 1)
             });

@@ -287,7 +287,9 @@ mod tests {
     #[test]
     fn a_joiner_whose_registry_refused_that_it_was_ready_compares_anew_and_does_not_wait_for_ever()
     {
-        let (me, other, store) = (PeerId::random(), PeerId::random(), StoreId([1; 16]));
+        let me = PeerId::random();
+        let other = PeerId::random();
+        let store = StoreId([1; 16]);
         let settings = Settings {
             holders: 2,
             least: 2,
@@ -308,11 +310,9 @@ mod tests {
             ever_ready: true,
         };
         let claims = BTreeMap::from([(me, own), (other, ready)]);
-        let (live, durable, options) = (
-            BTreeSet::from([me, other]),
-            VersionVector::default(),
-            ClaimOptions::default(),
-        );
+        let live = BTreeSet::from([me, other]);
+        let durable = VersionVector::default();
+        let options = ClaimOptions::default();
         for (claim_durable, wanted) in [(false, Vec::new()), (true, vec![Want::Compare(8)])] {
             let mut holding = Holding::new(DatabaseId([1; 32]), true);
             holding.phase = Phase::Joining(Joining::Announcing);

@@ -170,7 +170,9 @@ mod tests {
 
     #[test]
     fn unanswered_hand_off_is_abandoned_after_the_attempt_limit() {
-        let (me, other, store) = (PeerId::random(), PeerId::random(), StoreId([1; 16]));
+        let me = PeerId::random();
+        let other = PeerId::random();
+        let store = StoreId([1; 16]);
         let settings = Settings {
             holders: 1,
             least: 1,
@@ -194,11 +196,9 @@ mod tests {
                 },
             ),
         ]);
-        let (live, durable, options) = (
-            BTreeSet::from([me, other]),
-            VersionVector::default(),
-            ClaimOptions::default(),
-        );
+        let live = BTreeSet::from([me, other]);
+        let durable = VersionVector::default();
+        let options = ClaimOptions::default();
         let mut holding = Holding::new(DatabaseId([1; 32]), true);
         holding.phase = Phase::Leaving(Leaving::new(Moment::ZERO));
         // The other holder never answers.

@@ -198,8 +198,11 @@ mod tests {
 
     #[test]
     fn what_follows_from_one_attempt_is_written_once_even_if_that_fails() {
-        let (me, gone, live) = (PeerId::random(), PeerId::random(), BTreeSet::new());
-        let (database, claims) = (DatabaseId([1; 32]), BTreeMap::new());
+        let me = PeerId::random();
+        let gone = PeerId::random();
+        let live = BTreeSet::new();
+        let database = DatabaseId([1; 32]);
+        let claims = BTreeMap::new();
         let mut eviction = Eviction::new(
             me,
             BTreeSet::from([gone]),

@@ -68,7 +68,8 @@ impl Controller {
         if self.calls.paxos.is_move_due(self.view(), database) {
             return None;
         }
-        let (known, holders) = (self.calls.paxos.decider(database), self.serving(database));
+        let known = self.calls.paxos.decider(database);
+        let holders = self.serving(database);
         let decider = known.filter(|it| holders.contains(it));
         decider
             .or(holders.first().copied())
@@ -314,7 +315,8 @@ impl Controller {
         now: Moment,
     ) -> (bool, Vec<Output>) {
         let has_lease = self.leases.covers_registry(&self.cx, since);
-        let (cx, quorum) = (&self.cx, self.databases.write_quorum(database));
+        let cx = &self.cx;
+        let quorum = self.databases.write_quorum(database);
         // A write whose quorum is at least half of the members waits for a registry lease later anyway, provided that this node can get
         // one.
         if usize::from(quorum) >= half(cx.membership.known())

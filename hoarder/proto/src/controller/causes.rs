@@ -81,7 +81,8 @@ pub fn explain(
     name: Option<&DatabaseName>,
     now: Moment,
 ) -> Option<String> {
-    let (cx, diagnosis) = (&controller.cx, Diagnosis(controller.view()));
+    let cx = &controller.cx;
+    let diagnosis = Diagnosis(controller.view());
     if let Some(problem) = cx.member_problem(now) {
         return Some(problem.to_owned());
     }
@@ -126,7 +127,8 @@ pub fn explain(
 
 /// The holders that serve streams in place of this member's corrupt copy: those that are reachable and report no problem.
 pub fn sound_holders(controller: &Controller, database: &DatabaseId) -> Vec<PeerId> {
-    let (cx, mut holders) = (&controller.cx, controller.other_holders(database));
+    let cx = &controller.cx;
+    let mut holders = controller.other_holders(database);
     holders.retain(|it| cx.is_reachable(it) && cx.impairments.of(it, database).is_none());
     holders
 }

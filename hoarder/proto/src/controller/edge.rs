@@ -24,7 +24,8 @@ pub fn respond_to_poll(
     mut standing: Standing,
     wall_ms: Option<u64>,
 ) -> Response {
-    let (cx, mut terms) = (&controller.cx, None);
+    let cx = &controller.cx;
+    let mut terms = None;
     if let (Standing::Replica(assignment), Some(grant)) =
         (&mut standing, cx.registry.replicas.get(&peer))
     {
@@ -56,7 +57,8 @@ pub fn replica_vitals(controller: &Controller, peer: &PeerId) -> Option<LastVita
 
 /// The replicas that may have a copy of a database: it is in their grant, or they have not yet reported its deletion.
 pub fn replicas_with_copy(controller: &Controller, database: &DatabaseName) -> Vec<PeerId> {
-    let (cx, name) = (&controller.cx, base_name(database));
+    let cx = &controller.cx;
+    let name = base_name(database);
     let has_copy = |(peer, grant): &(&PeerId, &Grant)| {
         cx.is_replica(peer)
             && (grant.base.databases.contains(&name) || controller.polls.has_copy(cx, peer, &name))
@@ -71,7 +73,8 @@ pub fn replicas_with_copy(controller: &Controller, database: &DatabaseName) -> V
 
 /// Every replica with its grant and its last sync.
 pub fn replica_states(controller: &Controller) -> Vec<(PeerId, Grant, LastSync)> {
-    let (cx, polls) = (&controller.cx, &controller.polls);
+    let cx = &controller.cx;
+    let polls = &controller.polls;
     let all = cx
         .registry
         .replicas
@@ -114,7 +117,8 @@ pub fn markers_at_replicas(
     subtotal: &Key,
     marker: RequestId,
 ) -> BTreeSet<RequestId> {
-    let (name, mut ids) = (base_name(database), BTreeSet::new());
+    let name = base_name(database);
+    let mut ids = BTreeSet::new();
     for (peer, grant) in controller.cx.registry.replicas.iter() {
         let mut writable = grant.writable.iter();
         if grant.base.databases.contains(&name)

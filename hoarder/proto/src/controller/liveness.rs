@@ -113,7 +113,8 @@ impl Liveness {
         now: Moment,
     ) {
         self.ring.probed(cx, from, id, now);
-        let (member, boot) = (cx.me, cx.local.boot);
+        let member = cx.me;
+        let boot = cx.local.boot;
         cx.out.send(from, Frame::Alive { id, member, boot });
     }
 

@@ -110,8 +110,9 @@ impl Options {
         if !self.members.contains(&me) {
             return Err(OptionsError::NoMember { me, members });
         }
-        let (detector, claims, instant) =
-            (&self.membership, &self.claims, Duration::from_millis(1));
+        let detector = &self.membership;
+        let claims = &self.claims;
+        let instant = Duration::from_millis(1);
         // The timeouts must increase, and one late heartbeat must not cause suspicion.
         for (name, value, least) in [
             ("beat_interval", self.beat_interval, instant),

@@ -69,7 +69,8 @@ impl Ring {
         beat: &Heartbeat,
         now: Moment,
     ) -> Option<BTreeSet<PeerId>> {
-        let (draining, stuck) = (beat.draining, beat.stuck);
+        let draining = beat.draining;
+        let stuck = beat.stuck;
         let offset = i128::from(beat.clock_ms) - now.as_millis().cast_signed();
         let is_unchanged = self.state.is_some_and(|old| {
             old.draining == draining

@@ -312,7 +312,8 @@ impl Controller {
         }
         let names = self.member_names();
         for (count, (id, live)) in (1..).zip(self.cx.registry.all_after(after)) {
-            let (name, holders) = (live.name, self.databases.holders_of(&id));
+            let name = live.name;
+            let holders = self.databases.holders_of(&id);
             let ready = self.view().reachable_holders(&id);
             if ready < usize::from(self.view().required_holders(&id))
                 || !self.view().is_readable(&id)

@@ -45,7 +45,8 @@ impl StoreCheck {
 /// Gives a rolled-back store a new random id.
 pub(super) fn renew_id(cx: &mut Context) {
     tracing::warn!("this store was rolled back; every database must catch up before it serves");
-    let (high, low) = (cx.out.random(), cx.out.random());
+    let high = cx.out.random();
+    let low = cx.out.random();
     cx.local.store = StoreId((u128::from(high) << 64 | u128::from(low)).to_be_bytes());
     cx.local.opening = 1;
     cx.out.push(Output::SetStore(cx.local.store));

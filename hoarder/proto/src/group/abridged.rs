@@ -25,7 +25,8 @@ pub struct AbridgedRoster {
 
 impl AbridgedRoster {
     pub(super) fn of(roster: &Roster, omits: impl Fn(&PeerId, &PartId) -> bool) -> Self {
-        let (mut omitted, mut enclosed) = (BTreeSet::new(), Roster::default());
+        let mut omitted = BTreeSet::new();
+        let mut enclosed = Roster::default();
         for (peer, part) in parts(roster) {
             let id = id_of(&part);
             if omits(&peer, &id) {
@@ -69,7 +70,8 @@ fn id_of(part: &Roster) -> PartId {
 }
 
 fn parts(roster: &Roster) -> BTreeMap<PeerId, Roster> {
-    let (mut parts, extension) = (BTreeMap::<PeerId, Roster>::new(), &roster.extension);
+    let mut parts = BTreeMap::<PeerId, Roster>::new();
+    let extension = &roster.extension;
     for change in &roster.changes {
         let part = parts.entry(change.peer).or_default();
         part.changes.insert(change.clone());

@@ -53,7 +53,8 @@ pub(super) fn dialable(
     roster: &Roster,
     is_listed: impl Fn(&PeerId) -> bool,
 ) -> Vec<Multiaddr> {
-    let (rights, relays) = (roster.rights(), relays(roster));
+    let rights = roster.rights();
+    let relays = relays(roster);
     let mut has_relay = false;
     let shared = addresses.iter().filter_map(|address| {
         let is_own = RelayAddress::of(address).is_some();

@@ -168,7 +168,8 @@ impl CopyReview {
 
     /// Adds a cutoff for each writer id whose blocks in the copy the roster does not account for.
     pub(super) fn update_cutoffs(&mut self, roster: &Roster, me: &PeerId, copy: &LocalCopy) {
-        let (rules, unheard) = (block_rules(roster), self.unheard(roster));
+        let rules = block_rules(roster);
+        let unheard = self.unheard(roster);
         let is_writer = self.is_writer(roster, me);
         if !unheard.is_empty() {
             self.heard_at = Some(bounded(&copy.merged));

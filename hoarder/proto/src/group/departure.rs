@@ -86,7 +86,8 @@ impl Departure {
         merged: &VersionVector,
         now: Moment,
     ) -> DepartureStep {
-        let (peers, keepers) = (view.peers, view.keepers());
+        let peers = view.peers;
+        let keepers = view.keepers();
         let mut reachable = keepers.clone();
         reachable.retain(|it| {
             peers.connections.contains_key(it)
@@ -125,7 +126,8 @@ impl Departure {
             0 if is_unannounced && is_over => DepartureStep::Unannounced,
             0 if is_unannounced => DepartureStep::Wait,
             0 if is_sending => {
-                (self.since, self.phase) = (now, DeparturePhase::Withdrawn(peers.clone()));
+                self.since = now;
+                self.phase = DeparturePhase::Withdrawn(peers.clone());
                 DepartureStep::Wait
             }
             0 => DepartureStep::Remove,
@@ -155,7 +157,8 @@ impl Departure {
 /// Whether possibly no other writer has a restriction, or one of this node's revocations. Declarations show which restrictions a writer has
 /// heard of, but not which revocations, so any ticket that this node has revoked counts as unheard.
 fn may_have_unheard_change(group: &Group, peers: &PeerStates) -> bool {
-    let (roster, writers) = (group.roster(), group.other_writers().len());
+    let roster = group.roster();
+    let writers = group.other_writers().len();
     let is_unheard =
         roster.restrictions().next().is_some() && awaited_writers(group, peers).len() == writers;
     let mut revocations = roster.extension.revocations.all.iter();

@@ -41,7 +41,9 @@ impl Disputes {
             .restrictions()
             .filter(|it| !ours.changes.contains(it))
         {
-            let (peer, right, by) = (change.peer, change.right, change.by);
+            let peer = change.peer;
+            let right = change.right;
+            let by = change.by;
             if ours.changes_of(&by).any(|it| it.right == Right::Write)
                 && ours.right(&peer).is_some_and(|it| it < right)
                 && !self

@@ -127,7 +127,8 @@ impl RosterExchange {
 
     /// Makes a call due.
     pub(super) fn release(&mut self, now: Moment) {
-        (self.outcome, self.released_at) = (None, Some(now));
+        self.outcome = None;
+        self.released_at = Some(now);
     }
 
     pub(super) fn due(
@@ -136,10 +137,8 @@ impl RosterExchange {
         roster: Roster,
         Relation { me, syncs }: Relation,
     ) -> Option<RosterCall> {
-        let (digest, is_abridged) = (
-            roster.digest(),
-            self.protocol == GroupProtocol::V2 && roster.right(&me).is_some(),
-        );
+        let digest = roster.digest();
+        let is_abridged = self.protocol == GroupProtocol::V2 && roster.right(&me).is_some();
         let blocks_stream = syncs
             && self
                 .connection
@@ -181,8 +180,10 @@ impl RosterExchange {
     pub(super) fn requested(&mut self, roster: &Roster, ours: Digest, theirs: Digest) {
         match &self.outcome {
             _ if ours == theirs => {
-                (self.digest, self.outcome) = (ours, Some(Outcome::Equal));
-                (self.theirs, self.reported) = (Some(roster.clone().into()), None);
+                self.digest = ours;
+                self.outcome = Some(Outcome::Equal);
+                self.theirs = Some(roster.clone().into());
+                self.reported = None;
             }
             // The last outcome is out of date, unless the peer still has the roster that it had then.
             Some(Outcome::Differs(known)) if known.digest() == theirs => {}

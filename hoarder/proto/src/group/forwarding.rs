@@ -65,7 +65,8 @@ impl Forwarding {
         now: Moment,
     ) -> bool {
         if !exchanges.values().any(|it| it.is_waiting(digest)) {
-            (self.due, self.has_asked_source) = (None, false);
+            self.due = None;
+            self.has_asked_source = false;
             return false;
         }
         if std::mem::replace(&mut self.digest, digest) != digest {
@@ -88,7 +89,8 @@ impl Forwarding {
             {
                 exchange.release(now);
             }
-            (self.due, self.batches) = (Some(now + PAUSE), self.batches.saturating_add(1));
+            self.due = Some(now + PAUSE);
+            self.batches = self.batches.saturating_add(1);
         }
         true
     }

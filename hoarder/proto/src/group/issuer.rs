@@ -183,15 +183,13 @@ impl TicketIssuer<'_> {
 
     /// Voids all of this node's tickets, as after a restore: the backup may predate a restriction that has voided them.
     pub fn void_all(self, host: &Host<'_>) {
-        let (
-            me,
-            Record {
-                id,
-                roster,
-                tickets,
-                ..
-            },
-        ) = (self.0.me, &mut self.0.record);
+        let me = self.0.me;
+        let Record {
+            id,
+            roster,
+            tickets,
+            ..
+        } = &mut self.0.record;
         let end = host.now_ms.max(valid_from(roster, &me)) + 1;
         tickets.clear();
         roster
@@ -288,7 +286,8 @@ impl TicketIssuer<'_> {
     }
 
     fn grant(&mut self, peer: PeerId, right: Right, host: &Host<'_>) -> Result<(), TicketRefusal> {
-        let (subscribers, changes) = (self.0.roster().subscribers(), self.0.roster().changes.len());
+        let subscribers = self.0.roster().subscribers();
+        let changes = self.0.roster().changes.len();
         if changes >= MAX_CHANGES / 2
             || (subscribers.len() >= MAX_SUBSCRIBERS && !subscribers.contains_key(&peer))
         {

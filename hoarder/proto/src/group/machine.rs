@@ -151,7 +151,8 @@ impl Group {
         earlier: Option<&Self>,
         host: &mut Host<'_>,
     ) -> Result<Self, GroupError> {
-        let (granted, earlier) = (roster.right(&me), earlier.filter(|it| it.is_of(ticket)));
+        let granted = roster.right(&me);
+        let earlier = earlier.filter(|it| it.is_of(ticket));
         if let Some(earlier) = earlier.filter(|_| ticket.admission().is_some()) {
             // The roster in a ticket may be of any age, so it is merged into this node's roster instead of replacing it.
             let enclosed = std::mem::replace(&mut roster, earlier.roster().clone());
@@ -161,7 +162,8 @@ impl Group {
             it.roster().right(&me).is_some_and(|it| Some(it) <= granted)
                 && it.roster().right(&by) == Some(Right::Write)
         };
-        let (name, generation) = (ticket.database.clone(), ticket.generation);
+        let name = ticket.database.clone();
+        let generation = ticket.generation;
         let mut group = Self::new(me, ticket.group, name, generation, roster.clone());
         if let Some(earlier) = earlier {
             let mut kept = earlier.clone();
@@ -178,7 +180,8 @@ impl Group {
                 term: None,
                 ..earlier.record.review.clone()
             };
-            (group.exchanges, group.rollback) = (kept.exchanges.clone(), kept.rollback.clone());
+            group.exchanges = kept.exchanges.clone();
+            group.rollback = kept.rollback.clone();
             if was_writer && is_valid(&kept) {
                 group = kept;
             }
@@ -186,7 +189,8 @@ impl Group {
         if !is_valid(&group) {
             return Err(TicketRefusal::Unknown.into());
         }
-        (group.record.phase, group.record.target) = (Phase::Subscribed, target);
+        group.record.phase = Phase::Subscribed;
+        group.record.target = target;
         group.record.used_ticket = Some(ticket.id());
         group.refresh(host);
         Ok(group)
@@ -201,7 +205,8 @@ impl Group {
     /// Updates the exchanges and this node's declaration from the roster, the connections and the copy. Every change of the roster ends
     /// with this call, so that no peer gets the roster without this node's cutoffs.
     pub(super) fn refresh(&mut self, host: &Host<'_>) {
-        let (connections, syncing) = (&host.peers.connections, self.syncing_peers());
+        let connections = &host.peers.connections;
+        let syncing = self.syncing_peers();
         self.exchanges
             .retain(|peer, _| connections.contains_key(peer));
         for (peer, connection) in connections {
@@ -212,12 +217,10 @@ impl Group {
         if !self.is_subscribed() {
             return;
         }
-        let (
-            me,
-            Record {
-                id, roster, review, ..
-            },
-        ) = (self.me, &mut self.record);
+        let me = self.me;
+        let Record {
+            id, roster, review, ..
+        } = &mut self.record;
         review.recover_cutoffs(roster, &me);
         // Each step below reads the previous step's declaration from the roster, so the node declares after every step.
         roster.declare(id, me, review.declaration(host.copy.is_some()), host);
@@ -372,7 +375,8 @@ impl Group {
     /// A node with a network key may have a database with the same id, which it syncs with other peers. The group's data therefore goes
     /// only to nodes that have signed a presence, and a node that has left keeps that id private.
     pub fn add_rules(&self, rules: &mut GroupRules) {
-        let (database, right) = (self.database_id(), self.right());
+        let database = self.database_id();
+        let right = self.right();
         let subscribers = Subscribers {
             peers: self.joined_peers(),
             exchanged: self.streams().collect(),
@@ -527,7 +531,8 @@ impl Group {
 
     /// Records that the copy is gone. `kept` are the blocks that the group has, which this node must fetch if it subscribes again.
     pub fn leave(&mut self, kept: &VersionVector, host: &Host<'_>) {
-        (self.record.phase, self.record.target) = (Phase::Leaving, bounded(kept));
+        self.record.phase = Phase::Leaving;
+        self.record.target = bounded(kept);
         self.exchanges.clear();
         self.search = Search::default();
         self.tickets().void_all(host);
@@ -700,8 +705,10 @@ impl Group {
             .get_mut(&peer)
             .filter(|it| it.connection == call.connection)
         {
-            (exchange.digest, exchange.outcome) = (digest, Some(outcome));
-            (exchange.theirs, exchange.reported) = (known.map(Arc::new), None);
+            exchange.digest = digest;
+            exchange.outcome = Some(outcome);
+            exchange.theirs = known.map(Arc::new);
+            exchange.reported = None;
             if is_complete {
                 exchange.completed = call.connection.stream;
             }

@@ -129,11 +129,10 @@ impl ActiveSubscription<'_> {
 
     /// Detects that a reader has discarded blocks that another node needs. That node refuses a snapshot from a reader.
     fn refused_rows(&self) -> Option<Obstacle> {
-        let (view, me) = (self.view, self.group.me);
-        let (rules, mut available) = (
-            block_rules(self.group.roster()),
-            view.at_writers(self.group),
-        );
+        let view = self.view;
+        let me = self.group.me;
+        let rules = block_rules(self.group.roster());
+        let mut available = view.at_writers(self.group);
         available.merge(&self.copy.merged);
         let carriers = view
             .peers
@@ -171,7 +170,9 @@ impl ActiveSubscription<'_> {
         } else {
             ""
         };
-        let (name, reader, receiver) = (self.name, self.label(&reader), self.label(&receiver));
+        let name = self.name;
+        let reader = self.label(&reader);
+        let receiver = self.label(&receiver);
         let message = format!(
             "{receiver} lacks values of {name} that {reader} cannot forward, because it is read-only and no longer has their history; \
              {remedy}, so start a writer that has them. If none has, as after a restore, let {reader} subscribe with a write ticket{option}. \
@@ -183,7 +184,8 @@ impl ActiveSubscription<'_> {
     /// Detects that this reader has discarded blocks that an absent writer may need: the writer lacked them when it was last connected, or
     /// has never synced with this node.
     fn stranded_writer(&self) -> Option<Obstacle> {
-        let (name, peers) = (self.name, self.view.peers);
+        let name = self.name;
+        let peers = self.view.peers;
         let roster = (!self.group.is_writer()).then(|| self.group.roster())?;
         let discarded = self.copy.counted(&peers.floors, &block_rules(roster));
         let writer = self.group.other_writers().into_iter().find(|writer| {
@@ -210,7 +212,9 @@ impl ActiveSubscription<'_> {
 
     /// Detects that this node or a connected reader is waiting for a writer before it undoes refused blocks.
     fn refused_blocks(&self) -> Option<Obstacle> {
-        let (name, peers, writers) = (self.name, self.view.peers, self.group.other_writers());
+        let name = self.name;
+        let peers = self.view.peers;
+        let writers = self.group.other_writers();
         let awaited: Vec<_> = awaited_writers(self.group, peers)
             .iter()
             .map(|it| self.label(it))
@@ -265,14 +269,13 @@ impl ActiveSubscription<'_> {
 
     /// Detects that a restricted writer had itself restricted another node, and that this node has refused that change.
     fn refused_restriction(&self) -> Option<Obstacle> {
-        let (name, group) = (self.name, self.group);
+        let name = self.name;
+        let group = self.group;
         let mut open = group.record.disputes.open(group.roster());
         let dispute = open.find(|it| group.is_writer() && it.peer != group.me)?;
-        let (id, peer, by) = (
-            dispute.peer,
-            self.label(&dispute.peer),
-            self.label(&dispute.by),
-        );
+        let id = dispute.peer;
+        let peer = self.label(&dispute.peer);
+        let by = self.label(&dispute.by);
         let (change, flag) = match dispute.right {
             Right::Removed => ("removed from", "--remove"),
             _ => ("made read-only in", "--read-only"),

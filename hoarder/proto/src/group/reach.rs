@@ -60,7 +60,8 @@ impl TicketReach {
     pub fn of(ticket: &Ticket) -> Option<Self> {
         // The other writers' addresses may be out of date, and count only while those writers run.
         let all = || ticket.addresses.iter();
-        let (reach, mut listed) = (all().map(Reachability::of).min()?, BTreeSet::new());
+        let reach = all().map(Reachability::of).min()?;
+        let mut listed = BTreeSet::new();
         let hosts = all()
             .filter(|it| Reachability::of(it) == reach)
             .filter_map(|it| {
@@ -115,7 +116,8 @@ impl TicketReach {
 
     /// The likely cause and the remedy, for a bearer that has reached no writer.
     pub fn failure(&self) -> String {
-        let (writers, hosts) = (self.writers("the ticket's issuer"), &self.hosts);
+        let writers = self.writers("the ticket's issuer");
+        let hosts = &self.hosts;
         let advice = match self.reach {
             Reachability::Public => format!("Check that it runs, and that no firewall or NAT blocks its port. Otherwise, {ACROSS_NETWORKS}"),
             Reachability::Relayed => "Check that it runs and is online, that the relay there (`kvdb relay` or a subscriber) runs, and that no firewall or NAT blocks the relay's port".to_owned(),

@@ -183,7 +183,8 @@ impl Roster {
     fn in_force<'a>(&self, changes: impl Iterator<Item = &'a Change>) -> Vec<&'a Change> {
         let mut changes: Vec<_> = changes.collect();
         changes.sort_by_key(|it| it.rank());
-        let (mut in_force, mut lifted) = (Vec::new(), BTreeSet::<&ChangeId>::new());
+        let mut in_force = Vec::new();
+        let mut lifted = BTreeSet::<&ChangeId>::new();
         for change in changes.into_iter().rev() {
             if in_force.is_empty() || (change.is_restriction() && !lifted.contains(&change.id())) {
                 in_force.push(change);
@@ -316,7 +317,8 @@ impl Roster {
         right: Right,
         host: &Host<'_>,
     ) {
-        let (current, in_force) = (self.right(&peer), self.in_force(self.changes_of(&peer)));
+        let current = self.right(&peer);
+        let in_force = self.in_force(self.changes_of(&peer));
         // The step is at least the time in seconds. With a plain counter, a node that was restored from a backup could sign a restriction
         // that is identical to an already lifted one.
         let seconds = u32::try_from(host.now_ms / 1_000 % (1 << 31)).unwrap_or_default();
@@ -422,7 +424,8 @@ impl Roster {
         other: &Self,
         verifier: &mut dyn Verifier,
     ) -> Option<()> {
-        let (rights, declarations) = (self.rights(), &mut self.extension.declarations);
+        let rights = self.rights();
+        let declarations = &mut self.extension.declarations;
         for (peer, new) in &other.extension.declarations {
             let order = |it: &SignedDeclaration| (it.version, it.signature);
             let others = declarations
@@ -474,7 +477,8 @@ impl Roster {
             !self.changes.contains(it) || basis(it) > self.extension.bases.get(&it.id())
         };
         let mut new: Vec<&Change> = other.changes.iter().filter(is_new).collect();
-        let (mut authors, mut is_from_writer) = (BTreeSet::new(), false);
+        let mut authors = BTreeSet::new();
+        let mut is_from_writer = false;
         while !new.is_empty() {
             authors.extend(with_write_right(self.rights()));
             is_from_writer |= sender.is_some_and(|it| self.writers().contains(it));

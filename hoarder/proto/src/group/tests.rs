@@ -159,7 +159,8 @@ impl World {
         node: usize,
         call: impl FnOnce(&mut Option<Group>, &mut Host<'_>) -> T,
     ) -> T {
-        let (copy, peers) = (self.copy(node), &self.peers(node));
+        let copy = self.copy(node);
+        let peers = &self.peers(node);
         let Node { key, group, .. } = &mut self.nodes[node];
         let mut host = Host {
             signer: &Fake(*key),
@@ -188,10 +189,8 @@ impl World {
     }
 
     fn issue(&mut self, node: usize, right: Right) -> Option<Ticket> {
-        let (secret, address) = (
-            InvitationSecret(self.bytes()),
-            "/ip4/10.0.0.1/tcp/1".parse().unwrap(),
-        );
+        let secret = InvitationSecret(self.bytes());
+        let address = "/ip4/10.0.0.1/tcp/1".parse().unwrap();
         self.with(node, |group, host| {
             group
                 .as_mut()?
@@ -202,7 +201,8 @@ impl World {
     }
 
     fn ask(&mut self, from: usize, to: usize, request: &Request) -> Response {
-        let (peer, request) = (self.id(from), Request::decode(request.encode()).unwrap());
+        let peer = self.id(from);
+        let request = Request::decode(request.encode()).unwrap();
         let response = self.with(to, |group, host| match group {
             Some(group) => group.respond(peer, GroupProtocol::V2, &request, host),
             None => request.refusal(),
@@ -226,11 +226,9 @@ impl World {
         writer: usize,
         ticket: &Ticket,
     ) -> Option<Result<(), TicketRefusal>> {
-        let (me, by, ticket) = (
-            self.id(node),
-            self.id(writer),
-            &ticket.reveal().parse().unwrap(),
-        );
+        let me = self.id(node);
+        let by = self.id(writer);
+        let ticket = &ticket.reveal().parse().unwrap();
         let admission = if let Some(enclosed) =
             TicketAdmission::enclosed(ticket, &me, &mut Fake([0; 32])).ok()?
         {
@@ -253,7 +251,8 @@ impl World {
     }
 
     fn issue_to(&mut self, node: usize, other: usize, right: Right) -> Option<Ticket> {
-        let (secret, peer) = (InvitationSecret(self.bytes()), self.id(other));
+        let secret = InvitationSecret(self.bytes());
+        let peer = self.id(other);
         self.with(node, |group, host| {
             group
                 .as_mut()?
@@ -308,7 +307,8 @@ impl World {
     }
 
     fn write(&mut self, node: usize) -> ReplicaId {
-        let (block, node) = (ReplicaId(self.bytes()), &mut self.nodes[node]);
+        let block = ReplicaId(self.bytes());
+        let node = &mut self.nodes[node];
         let term = node
             .group
             .as_ref()
@@ -334,7 +334,8 @@ impl World {
         if !self.syncs(from, to) {
             return false;
         }
-        let (rules, offered) = (block_rules(self.group(to).roster()), self.copy(from));
+        let rules = block_rules(self.group(to).roster());
+        let offered = self.copy(from);
         let counted = if rules.writers.contains(&self.id(from)) {
             offered.merged
         } else {
@@ -366,7 +367,8 @@ impl World {
     fn sessions(&self, node: usize) -> PeerStates {
         let mut peers = self.peers(node);
         for other in ALL.into_iter().filter(|it| self.syncs(node, *it)) {
-            let (id, merged) = (self.id(other), self.nodes[other].merged.clone());
+            let id = self.id(other);
+            let merged = self.nodes[other].merged.clone();
             peers.remembered.insert(id, merged.clone());
             peers.sessions.insert(
                 id,
@@ -404,7 +406,8 @@ impl World {
     }
 
     fn leave(&mut self, node: usize) {
-        let (copy, peers) = (self.copy(node), &self.sessions(node));
+        let copy = self.copy(node);
+        let peers = &self.sessions(node);
         let Node { group, merged, .. } = &mut self.nodes[node];
         let view = SubscriptionView {
             group: group.as_ref(),
@@ -421,10 +424,8 @@ impl World {
     }
 
     fn step(&mut self, tickets: &mut Vec<Ticket>) {
-        let (a, right) = (
-            self.below(NODES),
-            [Right::Write, Right::Write, Right::Read][self.below(3)],
-        );
+        let a = self.below(NODES);
+        let right = [Right::Write, Right::Write, Right::Read][self.below(3)];
         let b = (a + 1 + self.below(NODES - 1)) % NODES;
         match self.below(35) {
             0..4 => tickets.extend(self.issue(a, right)),
@@ -556,9 +557,11 @@ const ALL: [usize; NODES] = [0, 1, 2, 3, 4, 5];
 #[test]
 fn subscribers_converge_whatever_they_heard_first() {
     let seeds = std::env::var("TIMES").map_or(1, |it| it.parse().unwrap()) * 40;
-    let (mut compared, mut refused) = (0, 0);
+    let mut compared = 0;
+    let mut refused = 0;
     for seed in 0..seeds {
-        let (mut world, mut tickets) = (World::new(seed), Vec::new());
+        let mut world = World::new(seed);
+        let mut tickets = Vec::new();
         (0..150).for_each(|_| world.step(&mut tickets));
         world.settle(&ALL);
         world.search_again();
@@ -588,7 +591,8 @@ fn subscribers_converge_whatever_they_heard_first() {
                         world.describe()
                     )
                 };
-                let (ours, theirs) = (world.group(writer).roster(), world.group(other).roster());
+                let ours = world.group(writer).roster();
+                let theirs = world.group(other).roster();
                 if theirs.right(&world.id(writer)) == Some(Right::Write) {
                     assert!(ours.rights() == theirs.rights(), "{}", context());
                     assert!(
@@ -663,10 +667,11 @@ fn node_is_admitted_by_a_subscriber_that_missed_its_issuer() {
 #[test]
 fn reader_discards_a_write_only_once_every_writer_has_refused_it() {
     let mut world = group_of_four();
-    let (kept, lost) = (world.write(2), {
+    let kept = world.write(2);
+    let lost = {
         world.sync(2, 1);
         world.write(2)
-    });
+    };
     while world.sync(2, 3) {}
     assert!(world.restrict(0, 2, Right::Read));
     // Node 1 is away, and might have both.
@@ -807,8 +812,9 @@ fn ticket_expires_and_a_restriction_anywhere_voids_it() {
 #[test]
 fn stranger_learns_nothing_and_cannot_forge_an_admission() {
     let mut world = World::new(0);
-    let (founder, stranger, mut roster) =
-        (world.id(0), world.id(5), world.group(0).roster().clone());
+    let founder = world.id(0);
+    let stranger = world.id(5);
+    let mut roster = world.group(0).roster().clone();
     let mut by_itself = roster.clone();
     world.with(5, |_, host| {
         roster.set_right(&[7; 16], founder, stranger, Right::Write, host);
@@ -849,7 +855,8 @@ fn ticket_and_record_keep_their_bytes() {
             && !format!("{ticket:?}").contains(&format!("{:?}", ticket.secret.0))
     );
     let request = Redeemer::all(&ticket, &world.id(1)).remove(0).request;
-    let (peer, current) = (world.id(1), world.ask(1, 0, &request).encode());
+    let peer = world.id(1);
+    let current = world.ask(1, 0, &request).encode();
     let released = world.with(0, |group, host| {
         group
             .as_mut()
@@ -882,7 +889,8 @@ fn assert_routine_blocks_change_nothing(group: &Group, host: &mut Host<'_>) {
         return;
     }
     copy.merged = routine;
-    let (mut later, verifier) = (group.clone(), &mut *host.verifier);
+    let mut later = group.clone();
+    let verifier = &mut *host.verifier;
     later.observe(
         ACTIVE,
         &Host {

@@ -23,7 +23,8 @@ fn token_survives_line_wrapping_but_no_truncation_or_typo() {
 fn invitation_proof_holds_only_for_its_secret_and_both_peers() {
     let [joiner, issuer, other] = [1, 2, 3].map(member);
     let secret = token().secret;
-    let (proof, stored) = (secret.prove(&joiner, &issuer), secret.stored_key());
+    let proof = secret.prove(&joiner, &issuer);
+    let stored = secret.stored_key();
     assert!(proof.verify(&stored, &joiner, &issuer));
     assert!(!proof.verify(&stored, &other, &issuer));
     assert!(!proof.verify(&stored, &joiner, &other));

@@ -347,7 +347,8 @@ impl<H: Clone> Callers<'_, H> {
     /// Turns a plain write that has found an earlier attempt of its request into a call for agreement, and returns whether it did. A third
     /// attempt may be stranded at another holder, or be in a backup, so the holders must settle the request before the caller sees success.
     fn needs_settlement(&self, caller: &mut Caller, answer: &Answer) -> bool {
-        let (controller, operation) = (&self.0.controller, &mut caller.call.operation);
+        let controller = &self.0.controller;
+        let operation = &mut caller.call.operation;
         let is_plain =
             |it: &Operation| matches!(it, Operation::Write { conditional, .. } if !conditional);
         let Waiting::Attempt(Some(database)) = caller.waiting else {

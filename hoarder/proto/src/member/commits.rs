@@ -78,12 +78,14 @@ impl Commits {
                 && let Some(first) = waiting.iter().find(may_begin)
             {
                 let is_required = first.check.is_required;
-                let (mut bytes, mut began) = (0, Moment::ZERO);
+                let mut bytes = 0;
+                let mut began = Moment::ZERO;
                 let fits = |QueuedCommit { commit, check }: &mut QueuedCommit| {
                     let (_, _, ops) = commit;
                     let fits = bytes < MAX_GROUP_BYTES && check.is_required == is_required;
                     if fits {
-                        (bytes, began) = (bytes + ops.len(), began.max(check.began));
+                        bytes = bytes + ops.len();
+                        began = began.max(check.began);
                     }
                     fits
                 };
@@ -163,7 +165,8 @@ mod tests {
 
     #[test]
     fn unchecked_write_does_not_raise_the_stamp_of_a_checked_one() {
-        let (mut commits, database) = (Commits::default(), DatabaseId([1; 32]));
+        let mut commits = Commits::default();
+        let database = DatabaseId([1; 32]);
         for (call, is_required) in [(1, true), (3, false), (2, true)] {
             let began = Moment::from_secs(call);
             commits.add(
@@ -182,7 +185,8 @@ mod tests {
 
     /// Queues writes, and returns the size of the group that begins, which commits at once.
     fn step(commits: &mut Commits, writes: &[bool], now: Moment, is_confirmed: bool) -> usize {
-        let (database, replica) = (DatabaseId([1; 32]), crdt::ReplicaId([1; 16]));
+        let database = DatabaseId([1; 32]);
+        let replica = crdt::ReplicaId([1; 16]);
         for &is_required in writes {
             let check = Check {
                 began: now,
@@ -197,7 +201,8 @@ mod tests {
 
     #[test]
     fn group_waits_for_the_quorum_of_two_earlier_writes_or_for_its_deadline() {
-        let (commits, now) = (&mut Commits::default(), Moment::ZERO);
+        let commits = &mut Commits::default();
+        let now = Moment::ZERO;
         assert_eq!(step(commits, &[true], now, false), 1);
         assert_eq!(step(commits, &[true], now, false), 1);
         assert_eq!(step(commits, &[true], now, false), 0);
@@ -211,7 +216,8 @@ mod tests {
 
     #[test]
     fn unchecked_writes_and_the_rest_of_a_full_group_do_not_wait() {
-        let (commits, now) = (&mut Commits::default(), Moment::ZERO);
+        let commits = &mut Commits::default();
+        let now = Moment::ZERO;
         let many = [true; MAX_GROUP_WRITES + 2];
         assert_eq!(step(commits, &many, now, false), MAX_GROUP_WRITES);
         assert_eq!(step(commits, &[], now, false), 2);

@@ -41,7 +41,8 @@ impl Reported {
     pub(super) fn repeats(&mut self, update: &WatchUpdate) -> bool {
         let (slot, event) = match &update.change {
             Some(WatchChange::Put(put)) => {
-                let (key, dot) = (hash(&put.key, &[]), put.dot);
+                let key = hash(&put.key, &[]);
+                let dot = put.dot;
                 let version = hash(&put.key, &[&dot.replica.0, &dot.seq.to_be_bytes()]);
                 (key.0, Last::Put(version.0))
             }

@@ -45,7 +45,9 @@ pub(crate) struct Step {
 impl Adoption {
     /// Advances every offer of this node. The changes of the previous step must be in the registry, or have failed.
     pub(crate) fn step(&mut self, fleet: &impl FleetView, change: u64) -> Step {
-        let (me, registry, mut step) = (fleet.me(), fleet.registry(), Step::default());
+        let me = fleet.me();
+        let registry = fleet.registry();
+        let mut step = Step::default();
         self.phases
             .retain(|name, _| registry.offers(name).contains_key(&me));
         for (name, offer) in registry.offers_by(me) {
@@ -90,7 +92,9 @@ impl Adoption {
         change: u64,
         open: &mut Vec<DatabaseId>,
     ) -> Option<Entries> {
-        let (me, registry, phase) = (fleet.me(), fleet.registry(), self.phases.get(name));
+        let me = fleet.me();
+        let registry = fleet.registry();
+        let phase = self.phases.get(name);
         let generation = match phase {
             Some(Phase::Converting | Phase::Migrating(_)) => return None,
             Some(Phase::Migrated(generation)) => *generation,
@@ -141,7 +145,8 @@ impl Adoption {
         {
             return None;
         }
-        let (copies, settings) = (coordinate(fleet, &offers)?, fleet.import_settings()?);
+        let copies = coordinate(fleet, &offers)?;
+        let settings = fleet.import_settings()?;
         let (holders, durability) = fit(
             settings.holders,
             settings.durability,
@@ -236,7 +241,8 @@ impl Adoption {
 }
 
 fn fits_layout(fleet: &impl FleetView, name: &DatabaseName) -> bool {
-    let (registry, own) = (fleet.registry(), partitioning_of(name));
+    let registry = fleet.registry();
+    let own = partitioning_of(name);
     let has_fleet_time = |peer| registry.protocol(&peer).is_none_or(|it| it >= EXPIRY_LEVEL);
     layouts(registry)
         .get(&base_name(name))

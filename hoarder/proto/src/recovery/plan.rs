@@ -168,7 +168,8 @@ impl Findings {
         absent: BTreeSet<PeerId>,
         majority_lost: bool,
     ) -> Plan {
-        let (mut databases, mut needed) = (Vec::new(), majority_lost);
+        let mut databases = Vec::new();
+        let mut needed = majority_lost;
         for (id, live) in registry.all() {
             let voters = registry.holders(&id);
             if let Some(copies) = self
@@ -281,7 +282,8 @@ impl Plan {
     /// Members are forgotten in the last block. Forgetting gives the remaining members a quorum, and their own claim writes would then race
     /// with the claims that the recovery writes.
     pub(crate) fn blocks(&self, registry: &Registry, me: PeerId, change: u64) -> VecDeque<Entries> {
-        let (mut blocks, mut block) = (VecDeque::new(), Entries::new());
+        let mut blocks = VecDeque::new();
+        let mut block = Entries::new();
         for database in self.recovered() {
             let DatabasePlan { name, risk, .. } = database;
             let holders = database.holders;

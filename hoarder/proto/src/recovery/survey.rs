@@ -126,7 +126,8 @@ impl RecoverySurvey {
         if self.findings.is_some() {
             return None;
         }
-        let (registry, membership) = (fleet.registry(), fleet.membership());
+        let registry = fleet.registry();
+        let membership = fleet.membership();
         for peer in membership
             .others()
             .filter(|peer| !self.registries.contains_key(peer))

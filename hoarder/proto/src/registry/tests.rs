@@ -93,7 +93,8 @@ fn configurations_have_golden_bytes_and_reject_truncation() {
         next: Some(Voters::new([member(2)], 3)),
         ..Configuration::of(Voters::new([member(1)], 2))
     };
-    let (bytes, peer) = (joint.encode(), |it| hex::encode(member(it).to_bytes()));
+    let bytes = joint.encode();
+    let peer = |it| hex::encode(member(it).to_bytes());
     assert_eq!(
         hex::encode(&bytes),
         format!("8a020700815826{}02000102815826{}03", peer(1), peer(2))
@@ -219,10 +220,8 @@ fn entries_come_and_go() {
 
 #[test]
 fn what_was_noted_of_one_change_of_the_settings_says_nothing_of_another() {
-    let (id, key) = (
-        DatabaseId::of(&name("a"), 0),
-        database_key(&name("a"), 0).unwrap(),
-    );
+    let id = DatabaseId::of(&name("a"), 0);
+    let key = database_key(&name("a"), 0).unwrap();
     let mut registry = Registry::default();
     let mut least = |key: &Key, value: Bytes| {
         registry.apply(key, Some(&value));
@@ -271,7 +270,8 @@ fn what_was_noted_of_one_change_of_the_settings_says_nothing_of_another() {
 #[test]
 fn situation_13_r28_a_name_made_again_has_another_id_and_the_greatest_drop_counts() {
     let mut registry = Registry::default();
-    let (old, new) = (DatabaseId::of(&name("a"), 0), DatabaseId::of(&name("a"), 2));
+    let old = DatabaseId::of(&name("a"), 0);
+    let new = DatabaseId::of(&name("a"), 2);
     registry.apply(
         &database_key(&name("a"), 0).unwrap(),
         Some(&settings().encode()),
@@ -335,7 +335,8 @@ fn situation_11_what_is_no_record_is_ignored_and_counted() {
 
 #[test]
 fn situation_11_a_record_that_garbage_took_the_place_of_is_gone_here_as_for_who_reads_it_later() {
-    let (id, mut registry) = (DatabaseId::of(&name("a"), 0), Registry::default());
+    let id = DatabaseId::of(&name("a"), 0);
+    let mut registry = Registry::default();
     let key = claim_key(&id, &member(2)).unwrap();
     registry.apply(&key, Some(&claim().encode()));
     assert_eq!(
@@ -383,7 +384,8 @@ fn records_have_a_limit() {
 
 #[test]
 fn what_is_there_is_counted_whatever_was_dropped_before() {
-    let (mut registry, value) = (Registry::default(), settings().encode());
+    let mut registry = Registry::default();
+    let value = settings().encode();
     let mut apply = |key: Option<Key>, value: Option<&Bytes>| {
         registry.apply(&key.unwrap(), value);
         assert_eq!(registry.count(), registry.all().count());

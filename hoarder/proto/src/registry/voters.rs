@@ -57,7 +57,8 @@ impl Configurations {
 
     /// The entries that write a record and delete the earlier ones.
     pub(super) fn replace(&self, id: DatabaseId, number: u64, mut new: Configuration) -> Entries {
-        (new.number, new.recovery) = (number, self.recovery(id));
+        new.number = number;
+        new.recovery = self.recovery(id);
         let old = self
             .all(id)
             .map(|it| (it.number, None))

@@ -193,7 +193,8 @@ impl Edge {
 
     /// The replica's access rules. The site's other replicas have no access to a copy that is evicted.
     pub fn rules(&self, me: &PeerId, records: &CopyRecords) -> AccessRules {
-        let (mut rules, mut databases) = (self.follower.rules(), BTreeSet::new());
+        let mut rules = self.follower.rules();
+        let mut databases = BTreeSet::new();
         let limits = edge_rules(&mut rules);
         limits
             .discarded
@@ -204,7 +205,8 @@ impl Edge {
                 .evicted
                 .extend(record.eviction.clone().map(|it| (*id, it)));
             if let Some(it) = &record.omissions {
-                let (values, horizon) = (it.values.clone(), it.horizon);
+                let values = it.values.clone();
+                let horizon = it.horizon;
                 limits.omitted.insert(*id, OmissionRule { values, horizon });
             }
         }

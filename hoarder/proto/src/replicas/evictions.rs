@@ -83,7 +83,9 @@ impl Evictions {
         self.refusing = None;
         let mut due = Vec::new();
         for (id, sample) in &seen.samples {
-            let (copy, own, space) = (self.copies.entry(*id).or_default(), own(id), sample.space);
+            let copy = self.copies.entry(*id).or_default();
+            let own = own(id);
+            let space = sample.space;
             // A holder closes the sessions of an idle database, so an online copy without unsent writes also counts as able to send.
             if sample.base.is_some() || is_online && sample.unsent.is_empty() {
                 copy.could_send_at = now;
@@ -144,7 +146,8 @@ impl Evictions {
     /// Resets a copy's backoff, once the holders have accepted its writes and deleted its evicted values.
     pub(super) fn recovered(&mut self, database: &DatabaseId) {
         if let Some(copy) = self.copies.get_mut(database) {
-            (copy.connected_evictions, copy.paused_until) = (0, Moment::ZERO);
+            copy.connected_evictions = 0;
+            copy.paused_until = Moment::ZERO;
         }
     }
 

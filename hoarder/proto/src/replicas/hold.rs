@@ -152,7 +152,8 @@ impl PollReply {
     /// The bytes are malformed or exceed a limit.
     pub fn decode(bytes: &Bytes) -> Result<Self, WireError> {
         let mut input = Reader::new(bytes.clone());
-        let (tag, offset) = (read_tag(&mut input)?, input.bytes_of("an offset")?);
+        let tag = read_tag(&mut input)?;
+        let offset = input.bytes_of("an offset")?;
         let response = input.bytes("a response", bytes.len())?;
         Ok(Self {
             response: (!response.is_empty())

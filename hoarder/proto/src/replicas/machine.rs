@@ -246,7 +246,8 @@ impl EdgeMachine {
         if self.pollers.values().any(Poller::is_current) {
             self.edge.confirm(now);
         }
-        let (mut actions, mut records) = (Vec::new(), seen.records.clone());
+        let mut actions = Vec::new();
+        let mut records = seen.records.clone();
         // The replica must not poll for its new grant until the stored records mark earlier confirmations as void.
         let is_prepared = self.void_confirmations(&records, &mut actions);
         let granted = self.adopt(seen, &mut records, &mut actions);
@@ -325,7 +326,8 @@ impl EdgeMachine {
             actions.push(EdgeAction::Drop(name.clone(), *generation));
             records.remove(&DatabaseId::of(name, *generation));
         }
-        let (site, mut granted) = (self.edge.site_keys(self.me), BTreeSet::new());
+        let site = self.edge.site_keys(self.me);
+        let mut granted = BTreeSet::new();
         for (name, generation) in self.edge.follower().databases() {
             let id = DatabaseId::of(name, generation);
             let sample = seen.samples.get(&id);
@@ -424,10 +426,8 @@ impl EdgeMachine {
                 Step::Abandon(id) => actions.push(EdgeAction::Download(id, None)),
                 Step::Switch(id) => {
                     let plan = |record: &mut CopyRecord| {
-                        let (scope, sample) = (
-                            self.edge.rebase_scope(&self.me, &record.name)?,
-                            seen.samples.get(&id)?,
-                        );
+                        let scope = self.edge.rebase_scope(&self.me, &record.name)?;
+                        let sample = seen.samples.get(&id)?;
                         let fleet = sample.base.map(|_| sample.fleet.clone())?;
                         record.is_rebasing = true;
                         Some(EdgeAction::Switch(
@@ -464,7 +464,8 @@ impl EdgeMachine {
         }
         let is_online = self.is_online();
         let (id, set_aside) = self.evictions.next(seen, is_online, &self.rebaser, now)?;
-        let (record, sample) = (records.get(&id)?.clone(), seen.samples.get(&id)?);
+        let record = records.get(&id)?.clone();
+        let sample = seen.samples.get(&id)?;
         Some(EdgeAction::Survey(Box::new(EvictionScan {
             scope: self.edge.rebase_scope(&self.me, &record.name)?,
             record,
@@ -512,7 +513,8 @@ impl EdgeMachine {
         now: Moment,
     ) {
         // Held deletes are released only while online, because the saved grant may be out of date.
-        let (is_online, site) = (self.is_online(), self.edge.site());
+        let is_online = self.is_online();
+        let site = self.edge.site();
         for (id, sample) in &seen.samples {
             let Some((record, copy)) = records
                 .get(id)
@@ -559,7 +561,9 @@ impl EdgeMachine {
     }
 
     fn poll(&mut self, member: PeerId, seen: &EdgeObservation, now: Moment) -> Option<LongPoll> {
-        let (mut poll, mut wakes, mut is_synced) = (Poll::default(), false, self.is_online());
+        let mut poll = Poll::default();
+        let mut wakes = false;
+        let mut is_synced = self.is_online();
         for (name, generation) in self.edge.follower().databases() {
             let id = DatabaseId::of(name, generation);
             let Some((record, sample)) = seen.records.get(&id).zip(seen.samples.get(&id)) else {
@@ -573,10 +577,8 @@ impl EdgeMachine {
                 && self.copies.get(&id).is_some_and(|it| it.is_sent);
             is_synced &= is_idle && self.pollers.keys().any(|it| self.edge.is_holder(name, it));
             // An acknowledgement needs a session, and a holder keeps an idle database open only if the poll's hash differs from its own.
-            let (is_needed, has_session) = (
-                seen.is_awaited || !is_idle,
-                sample.sessions.open.contains_key(&member),
-            );
+            let is_needed = seen.is_awaited || !is_idle;
+            let has_session = sample.sessions.open.contains_key(&member);
             if self.edge.is_holder(name, &member) && (is_needed || !has_session) {
                 poll.0.insert(
                     id,
@@ -619,10 +621,8 @@ impl EdgeMachine {
             it.tag.map_or(Outcome::Accepted, Outcome::Tagged)
         });
         if let Some(response) = reply.and_then(|it| it.response) {
-            let (has_turn, before) = (
-                response.terms.as_ref().is_some_and(|it| it.has_turn),
-                self.edge.encode_file(),
-            );
+            let has_turn = response.terms.as_ref().is_some_and(|it| it.has_turn);
+            let before = self.edge.encode_file();
             match self.edge.receive(member, response, now) {
                 Some(dropped) => {
                     for (name, generation) in dropped {

@@ -128,7 +128,8 @@ impl Poller {
     }
 
     pub(super) fn ended(&mut self, outcome: Outcome) {
-        (self.outcome, self.open) = (outcome, None);
+        self.outcome = outcome;
+        self.open = None;
         self.failures = if self.is_online() {
             0
         } else {

@@ -159,8 +159,8 @@ impl Rebaser {
                     if sample.obstacles.is_empty() {
                         let RefillSchedule { count, next } =
                             self.refills.entry(database).or_default();
-                        (*count, *next) =
-                            (count.saturating_add(1), now + REFILL_PAUSE.after(*count));
+                        *next = now + REFILL_PAUSE.after(*count);
+                        *count = count.saturating_add(1);
                     }
                     Some(Phase::Downloading)
                 }
@@ -169,7 +169,8 @@ impl Rebaser {
         }
         if self.turn.is_none() && now >= self.not_before {
             self.turn = blocked.into_iter().find_map(|database| {
-                let (holder, phase) = (samples.get(&database)?.base?, Phase::AwaitingTurn);
+                let holder = samples.get(&database)?.base?;
+                let phase = Phase::AwaitingTurn;
                 Some(Turn {
                     database,
                     holder,
@@ -187,7 +188,8 @@ impl Rebaser {
         samples: &BTreeMap<DatabaseId, CopySample>,
         now: Moment,
     ) -> Vec<Step> {
-        let (before, mut steps) = (std::mem::take(&mut self.downloads), Vec::new());
+        let before = std::mem::take(&mut self.downloads);
+        let mut steps = Vec::new();
         for (id, sample) in samples.iter().filter(|it| it.1.download != Download::None) {
             let DownloadTimes {
                 mut useful,

@@ -81,7 +81,8 @@ impl CopySample {
         is_built: bool,
         view: &impl View,
     ) -> Result<Self, RebaseError> {
-        let (state, quorum) = (view.state()?, edge.quorum(&record.name));
+        let state = view.state()?;
+        let quorum = edge.quorum(&record.name);
         let confirmed = quorum.confirmed(&sessions.acknowledged);
         let mut sample = Self {
             merged: state.merged(),

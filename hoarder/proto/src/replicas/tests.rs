@@ -161,7 +161,8 @@ fn released_state_file_takes_terms_of_the_latest_registry() {
 
 #[test]
 fn only_a_quorum_of_ready_holders_confirms() {
-    let (writer, terms) = (crdt::ReplicaId([1; 16]), response(0, 7).terms.unwrap());
+    let writer = crdt::ReplicaId([1; 16]);
+    let terms = response(0, 7).terms.unwrap();
     let confirmed = |acks: &[(u8, u64)]| {
         let acks = acks
             .iter()

@@ -307,7 +307,8 @@ fn the_number_of_calls_is_bounded() {
 #[test]
 fn calls_stick_to_the_holder_that_answered_last_and_move_on_when_it_fails() {
     let mut calls = Calls::default();
-    let (all, mut request) = (vec![member(1), member(2), member(3)], 0);
+    let all = vec![member(1), member(2), member(3)];
+    let mut request = 0;
     // Passes one call on, and tells to whom.
     let mut pass = |calls: &mut Calls, now| {
         request += 1;

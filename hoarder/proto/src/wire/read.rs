@@ -234,7 +234,8 @@ impl Request {
     /// If the bytes are malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let (mut body, width, kind) = open(bytes)?;
-        let (input, v2) = (&mut body, kind >= V2);
+        let input = &mut body;
+        let v2 = kind >= V2;
         let (database, stale, confirmed) = ("a database", "stale", "confirmed").read(input)?;
         let (at, timeout) = (Standard, Standard).read(input)?;
         let (version, wait) = if v2 {

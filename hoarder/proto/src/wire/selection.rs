@@ -38,7 +38,8 @@ mod tests {
     #[test]
     fn keys_round_trip_up_to_the_limits() {
         let [short, long] = [1, 1_000].map(|len| Key::parse(&format!("/{}", "k".repeat(len))));
-        let (short, long) = (short.unwrap(), long.unwrap());
+        let short = short.unwrap();
+        let long = long.unwrap();
         for keys in [vec![short.clone(); MAX_KEYS], vec![long.clone(); 4_000]] {
             let body = encode_keys(&keys).unwrap();
             assert!(decode_keys(body.slice(..body.len() - 1)).is_err());

@@ -19,7 +19,8 @@ fn frames() -> Vec<Frame> {
     let vv: VersionVector = [(ReplicaId([1; 16]), 1), (ReplicaId([2; 16]), 300)]
         .into_iter()
         .collect();
-    let (one, two) = (member(1), member(2));
+    let one = member(1);
+    let two = member(2);
     let mut live = vec![one, two];
     live.sort();
     let epoch = Epoch([0xee; 16]);
@@ -205,7 +206,8 @@ fn r29_every_cut_and_every_byte_more_is_refused_and_no_length_beyond_the_limit_i
 
 #[test]
 fn what_members_send_each_other_is_read_at_its_limit_and_refused_above() {
-    let (database, epoch) = (DatabaseId([0; 32]), Epoch([0; 16]));
+    let database = DatabaseId([0; 32]);
+    let epoch = Epoch([0; 16]);
     let of = |len: usize| Bytes::from(vec![0; len]);
     let frame = |which: &str, len: usize| match which {
         "a beat" => Frame::Beat(of(len)),
@@ -364,7 +366,8 @@ fn operations_and_answers_have_golden_bytes() {
 #[test]
 fn call_bodies_keep_their_bytes() {
     use crdt::{RequestId, WallTime, ballots::Ballot};
-    let (writer, decider) = (ReplicaId([1; 16]), member(1));
+    let writer = ReplicaId([1; 16]);
+    let decider = member(1);
     let ballot = Ballot { round: 2, writer };
     let vote = Vote {
         ballot,
@@ -409,7 +412,9 @@ fn call_bodies_keep_their_bytes() {
         TimeMessage::Response(1, report).encode(),
     ];
     assert_pinned(&all, "95d45a4851ba61e5");
-    let (shown, until, lag_ms) = (WallTime(2), WallTime(5), 6);
+    let shown = WallTime(2);
+    let until = WallTime(5);
+    let lag_ms = 6;
     let terms = Some(ReportedTerms {
         shown,
         until,
@@ -427,7 +432,8 @@ fn call_bodies_keep_their_bytes() {
         stale: false,
         payload: "v".into(),
     };
-    let (bound, bounded) = (Some(WallTime(4)), write.encode_bounded(Some(WallTime(4))));
+    let bound = Some(WallTime(4));
+    let bounded = write.encode_bounded(Some(WallTime(4)));
     assert_pinned(std::slice::from_ref(&bounded), "2890b24e74be37f7");
     assert_eq!(Body::decode(bounded), Ok(Body::Operation(write, bound)));
     assert!(

@@ -110,12 +110,13 @@ impl WideWatch {
         self.active.clear();
         self.listed =
             (self.cursors.is_empty() && self.options.from == WatchFrom::List).then(Vec::new);
-        let (mut cursors, mut opening) =
-            (std::mem::take(&mut self.cursors).into_iter(), Vec::new());
+        let mut cursors = std::mem::take(&mut self.cursors).into_iter();
+        let mut opening = Vec::new();
         let only = Only::Partition(Arc::default());
         for reader in self.reader.all(&self.parts).await? {
             let only = only.clone();
-            let (options, resume) = (self.options.clone(), cursors.next().flatten());
+            let options = self.options.clone();
+            let resume = cursors.next().flatten();
             opening.push(async move {
                 let mut updates = reader.watch_plain(options, resume.clone(), only).await?;
                 let position = updates.value.try_next().await?.ok_or_else(ended)?.value;
@@ -151,7 +152,8 @@ impl WideWatch {
         loop {
             let (next, part) = self.active.next().await.ok_or_else(ended)?;
             let PartUpdate { index, mut served } = next.ok_or_else(ended)??;
-            let (update, mut has_moved) = (&mut served.value, false);
+            let update = &mut served.value;
+            let mut has_moved = false;
             if let (Some(new), Some(old)) = (update.cursor.take(), self.cursors.get_mut(index)) {
                 has_moved = old.as_ref() != Some(&new);
                 *old = Some(new);

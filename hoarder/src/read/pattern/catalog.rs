@@ -49,7 +49,8 @@ pub(super) fn incarnation(parts: &[Part]) -> Option<u64> {
 impl Catalog {
     /// Returns whether the databases may have changed. Fails if this member is cut off, since its watch would otherwise just fall silent.
     pub(super) async fn refresh(&mut self, watch: &PatternWatch) -> Result<bool, ReadFailure> {
-        let (known, matches) = (self.version.clone(), Arc::clone(&watch.matches));
+        let known = self.version.clone();
+        let matches = Arc::clone(&watch.matches);
         let (version, parts): (_, Option<Vec<_>>) = if let Some(fleet) = &watch.fleet {
             let found = fleet.look(move |fleet, now| {
                 let version = fleet.database_health_inputs().map(Version::Fleet);
@@ -84,7 +85,9 @@ impl Catalog {
         let Some(parts) = parts else {
             return Ok(false);
         };
-        (self.databases, self.owners, self.version) = (BTreeMap::new(), BTreeMap::new(), version);
+        self.databases = BTreeMap::new();
+        self.owners = BTreeMap::new();
+        self.version = version;
         for (name, id, holders) in parts {
             self.owners.insert(id, base_name(&name));
             let parts = self.databases.entry(base_name(&name)).or_default();

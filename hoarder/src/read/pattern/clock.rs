@@ -29,7 +29,8 @@ impl ClockSteps {
     /// Whether the time has stepped since the last call.
     pub(super) fn has_stepped(&mut self, node: &Node) -> bool {
         let expected = self.time + self.read_at.elapsed();
-        (self.time, self.read_at) = (Duration::from_millis(node.time().0), driver::now());
+        self.time = Duration::from_millis(node.time().0);
+        self.read_at = driver::now();
         let has_stepped = self.time.abs_diff(expected) >= MIN_STEP;
         self.count += u64::from(has_stepped);
         has_stepped

@@ -64,14 +64,16 @@ impl Visit {
             let from = WatchFrom::Token(cursor.token());
             let mut updates = self.open(target, from, Some(cursor)).await?;
             let revision = |it: &WatchUpdate| it.cursor.as_ref().map(|it| it.token().revision());
-            let (began, start) = (driver::now(), revision(&next(&mut updates).await?));
+            let began = driver::now();
+            let start = revision(&next(&mut updates).await?);
             loop {
                 let mut update = next(&mut updates).await?;
                 if update.change == Some(WatchChange::Reset) {
                     return Err(too_old());
                 }
                 // The second update without an event ends the backlog.
-                let (is_last, has_advanced) = (update.change.is_none(), revision(&update) > start);
+                let is_last = update.change.is_none();
+                let has_advanced = revision(&update) > start;
                 let cursor = update.cursor.take().map(Position::At);
                 let has_moved = cursor.is_some_and(|it| self.set(index, it));
                 self.send(update, has_moved).await;

@@ -216,7 +216,8 @@ impl Job {
             (*peer == self.from && knows_registry) || leases.is_valid(peer, cx.last)
         };
         let reports = [(self.from, Some(report.clone()))].into();
-        let (holders, own) = (cx.registry.holders(&self.database), cx.own(&self.database));
+        let holders = cx.registry.holders(&self.database);
+        let own = cx.own(&self.database);
         // The sender takes the response as an acknowledgement of its report, so the reported blocks must be on this disk even if R is 1.
         let has_all = own.dominates(&report.vv) && holders.has_caught_up(&cx.me, &reports, &own);
         (has_all || Defect::DelegationUnchecked.is_active())

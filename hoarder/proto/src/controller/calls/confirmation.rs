@@ -44,8 +44,11 @@ impl Confirmer<'_> {
         let Some(call) = self.state.calls.get(group.first).filter(|it| it.is_write()) else {
             return;
         };
-        let (database, deadline, count) = (group.database, group.deadline, group.calls.len());
-        let (asked, is_format_1) = (call.durability(), format_1::applies(self.cx, call));
+        let database = group.database;
+        let deadline = group.deadline;
+        let count = group.calls.len();
+        let asked = call.durability();
+        let is_format_1 = format_1::applies(self.cx, call);
         let durability = self.view().durability(&database, asked);
         let token = self.state.confirm(Confirming {
             group,
@@ -109,8 +112,11 @@ impl Confirmer<'_> {
         let Some(call) = self.state.calls.get(number) else {
             return;
         };
-        let (database, deadline, now) = (call.database, call.deadline, self.cx.last);
-        let (group, asked) = (CallGroup::of(number, call), call.durability());
+        let database = call.database;
+        let deadline = call.deadline;
+        let now = self.cx.last;
+        let group = CallGroup::of(number, call);
+        let asked = call.durability();
         let durability = self.view().durability(&database, asked);
         if observed.is_none() {
             self.state.calls.set_outcomes(number, payload.clone());
@@ -189,7 +195,8 @@ impl Confirmer<'_> {
             return;
         }
         let mut barrier = std::mem::replace(&mut self.cx.barrier, Barrier::new(self.cx.me));
-        let (cx, lacks_lease) = (&*self.cx, Cell::new(false));
+        let cx = &*self.cx;
+        let lacks_lease = Cell::new(false);
         let holders = cx.registry.holders(&database);
         let counts = |peer: &_| {
             (holders.votes(peer) || active(Mutation::FleetUnreadyCounts))
@@ -243,7 +250,8 @@ impl Confirmer<'_> {
         for database in self.state.calls.databases().collect::<Vec<_>>() {
             self.settle(database);
         }
-        let (registry, this) = (&self.cx.registry, &self.cx.me);
+        let registry = &self.cx.registry;
+        let this = &self.cx.me;
         let ready = |database: &DatabaseId| {
             let holders = registry.holders(database);
             holders

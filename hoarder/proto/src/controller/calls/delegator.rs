@@ -99,7 +99,8 @@ impl Delegator {
         has_registry_lease: bool,
         rank: impl Fn(&PeerId, bool) -> CommitterRank,
     ) -> Option<PeerId> {
-        let (cx, now) = (view.cx, view.cx.last);
+        let cx = view.cx;
+        let now = view.cx.last;
         let batches = self
             .queued
             .values()
@@ -173,7 +174,9 @@ impl Delegator {
         let checked = (cx.registry.protocol(&batch.to) >= Some(EXPIRY_LEVEL)).then_some(time);
         let mut waiting = std::mem::take(&mut batch.calls).into_iter().peekable();
         while waiting.peek().is_some() {
-            let (mut numbers, mut writes, mut bytes) = (Vec::new(), Vec::new(), 0);
+            let mut numbers = Vec::new();
+            let mut writes = Vec::new();
+            let mut bytes = 0;
             while writes.len() < MAX_GROUP_WRITES
                 && bytes < MAX_GROUP_BYTES
                 && let Some(number) = waiting.next()
@@ -223,13 +226,11 @@ impl Delegator {
                     },
                 );
             }
-            let (batch, report) = (
-                Batch {
-                    calls: numbers,
-                    ..batch
-                },
-                report.vv.clone(),
-            );
+            let batch = Batch {
+                calls: numbers,
+                ..batch
+            };
+            let report = report.vv.clone();
             self.sent.insert(
                 id,
                 Sent {

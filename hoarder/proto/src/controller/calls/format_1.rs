@@ -111,7 +111,8 @@ impl Format1 {
         database: DatabaseId,
         dot: Dot,
     ) -> Agreement {
-        let (attempt, epoch) = (cx.out.random() >> 1, cx.epoch);
+        let attempt = cx.out.random() >> 1;
+        let epoch = cx.epoch;
         let cover = Cover {
             attempt,
             database,

@@ -127,7 +127,9 @@ impl Forwarder<'_> {
         let Some(call) = self.calls.get(number).filter(|call| call.is_write()) else {
             return;
         };
-        let (epoch, request, database) = (self.cx.epoch, call.request.0, call.database);
+        let epoch = self.cx.epoch;
+        let request = call.request.0;
+        let database = call.database;
         for peer in call.abandoned() {
             self.cx.out.send(
                 peer,

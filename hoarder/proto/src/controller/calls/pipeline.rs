@@ -60,7 +60,8 @@ impl Pipeline<'_> {
     }
 
     fn route(&mut self, group: &CallGroup, now: Moment) -> Option<Phase> {
-        let (call, database) = (self.state.calls.get(group.first)?, group.database);
+        let call = self.state.calls.get(group.first)?;
+        let database = group.database;
         debug_assert!(!call.is_in_flight(), "a forwarded call waits for its reply");
         // The members would reject the calls of a forgotten node, and its copies are stale.
         if !self.cx.is_member() || call.needs_authorization {
@@ -134,7 +135,9 @@ impl Pipeline<'_> {
         readiness: Readiness,
         now: Moment,
     ) -> Option<Route> {
-        let (number, database, me) = (group.first, group.database, self.cx.me);
+        let number = group.first;
+        let database = group.database;
+        let me = self.cx.me;
         let call = self.state.calls.get(number)?;
         let is_local = call.may_forward();
         let able =
@@ -246,7 +249,8 @@ impl Pipeline<'_> {
             is_required: true,
         };
         self.each(group, |it, call| it.state.calls.check_begins(call, check));
-        let (call, database) = (self.state.calls.get(group.first)?, group.database);
+        let call = self.state.calls.get(group.first)?;
+        let database = group.database;
         let mut has_all = self.cx.reads_alone(&database);
         if !has_all && need != Need::Unleased && self.rules().may_use_read_lease(call) {
             let is_plain_write = call.is_write() && !call.is_conditional();

@@ -120,7 +120,8 @@ impl Checks {
 
     /// Queues a group. Returns whether it starts a round.
     pub(super) fn wait(&mut self, group: &CallGroup, need: Need, now: Moment) -> bool {
-        let (database, left) = (group.database, group.deadline.saturating_sub(now));
+        let database = group.database;
+        let left = group.deadline.saturating_sub(now);
         let waiter = |&call: &u64| Waiter {
             call,
             lease: if need == Need::Unleased {

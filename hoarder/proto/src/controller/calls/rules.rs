@@ -86,7 +86,8 @@ impl Rules<'_> {
         if let Err(refused) = self.can_confirm(call, now) {
             return Admission::Refuse(refused);
         }
-        let (view, database) = (self.view, &call.database);
+        let view = self.view;
+        let database = &call.database;
         Admission::Serve(match call.operation {
             _ if is_stale_copy => None,
             Operation::Read {
@@ -102,10 +103,8 @@ impl Rules<'_> {
             } => {
                 let durability = view.durability(database, durability);
                 let is_strict = matches!(durability, Durability::Require(_)) && !attempt;
-                let (needed, reachable) = (
-                    usize::from(durability.needed()),
-                    view.reachable_holders(database),
-                );
+                let needed = usize::from(durability.needed());
+                let reachable = view.reachable_holders(database);
                 if is_strict && reachable < needed {
                     let may_move = call.may_forward()
                         && !call.is_unable()
@@ -144,11 +143,10 @@ impl Rules<'_> {
         else {
             return Ok(());
         };
-        let (view, database) = (self.view, &call.database);
-        let (durability, ready) = (
-            view.durability(database, durability),
-            view.able(database, now),
-        );
+        let view = self.view;
+        let database = &call.database;
+        let durability = view.durability(database, durability);
+        let ready = view.able(database, now);
         let joining = if attempt || ready >= usize::from(durability.needed()) {
             usize::from(attempt)
         } else {
@@ -185,7 +183,8 @@ impl Rules<'_> {
         else {
             return false;
         };
-        let (cx, database) = (self.view.cx, &call.database);
+        let cx = self.view.cx;
+        let database = &call.database;
         // This node confirms only once it has the block, which a full disk may refuse.
         let own = cx.impairments.of(&cx.me, database);
         cx.is_upgraded_to_format_2
@@ -204,7 +203,8 @@ impl Rules<'_> {
     /// Whether a call is decided by agreement. While too few holders are reachable, a conditional write that asks for less than the write
     /// quorum skips agreement, and its condition is evaluated on one holder's copy.
     pub(super) fn needs_agreement(&self, call: &Call) -> bool {
-        let (view, database) = (self.view, &call.database);
+        let view = self.view;
+        let database = &call.database;
         call.is_conditional()
             && view.cx.is_upgraded_to_format_2
             && (needs_quorum(view, database, &call.operation)
@@ -217,7 +217,8 @@ impl Rules<'_> {
     /// The lease must cover the start of the wait, not its end: over a link whose round trip exceeds the lease period, every lease has
     /// expired by the time it arrives.
     pub(super) fn may_miss_revocation(&self, call: &Call, now: Moment) -> bool {
-        let (cx, database) = (self.view.cx, &call.database);
+        let cx = self.view.cx;
+        let database = &call.database;
         if !call.is_write() || !call.may_forward() || cx.registry.access().is_empty() {
             return false;
         }

@@ -135,7 +135,8 @@ pub(crate) fn set_holders(
         }
         other => other,
     };
-    let (least, creator) = (live.least.min(holders), live.settings.creator);
+    let least = live.least.min(holders);
+    let creator = live.settings.creator;
     let mut settings = Settings {
         holders,
         least,

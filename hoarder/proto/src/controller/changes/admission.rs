@@ -249,7 +249,8 @@ fn issue(
 }
 
 fn invited_grant(cx: &Context, options: &InviteOptions) -> Result<Option<Grant>, GrantError> {
-    let (writable, site) = (options.writable.clone(), options.site.clone());
+    let writable = options.writable.clone();
+    let site = options.site.clone();
     let add_only = options.add_only.clone();
     match options.replica.clone() {
         Some(base) => Ok(Some(Grant {
@@ -268,10 +269,8 @@ fn invited_grant(cx: &Context, options: &InviteOptions) -> Result<Option<Grant>,
 
 /// Creates the grant's site. An invitation never changes the grant of a site that has replicas or active invitations.
 fn site_entries(cx: &Context, grant: &Grant, wall_ms: u64) -> Result<Entries, GrantError> {
-    let (replicas, site) = (
-        &cx.registry.replicas,
-        grant.site.as_ref().map(MemberName::as_str),
-    );
+    let replicas = &cx.registry.replicas;
+    let site = grant.site.as_ref().map(MemberName::as_str);
     let Some(site) = site.filter(|it| replicas.sites.get(*it) != Some(grant)) else {
         return Ok(Vec::new());
     };

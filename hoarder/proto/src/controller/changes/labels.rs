@@ -66,7 +66,8 @@ impl Labels {
 
     /// Writes the records that the registry lacks, if any. They share a block, so no member sees a new store without its zone.
     pub(crate) fn write_own_records(&mut self, cx: &mut Context) {
-        let (me, registry) = (&cx.me, &cx.registry);
+        let me = &cx.me;
+        let registry = &cx.registry;
         let mut entries = Vec::new();
         let record = StoreRecord {
             store: cx.local.store,

@@ -88,7 +88,8 @@ pub(crate) fn each(
 /// Merges the proposals into one write that reports the first one's result. The first error or redundant proposal is returned instead, if
 /// there is one.
 fn combine(proposals: impl Iterator<Item = Validated>) -> Validated {
-    let (mut first, mut all) = (None, Vec::new());
+    let mut first = None;
+    let mut all = Vec::new();
     for proposal in proposals {
         let Ok(Proposal::Write(done, entries)) = proposal else {
             return proposal;

@@ -176,7 +176,8 @@ impl Polls {
     /// The registry entries for the vitals that are due. A change of health is due at once. Changed metrics are due once the record is old,
     /// the replica has stopped polling, or its last sync is being written anyway (it is in `synced`).
     fn due_vitals(&mut self, cx: &Context, synced: &BTreeSet<PeerId>) -> Entries {
-        let (tolerance, mut entries) = (interval(cx) * RECORD_INTERVALS, Entries::new());
+        let tolerance = interval(cx) * RECORD_INTERVALS;
+        let mut entries = Entries::new();
         self.vitals.retain(|peer, new| {
             let old = cx.registry.replicas.vitals.get(peer);
             if !cx.is_replica(peer) || old.is_some_and(|it| it.seen_ms >= new.seen_ms) {
@@ -204,7 +205,8 @@ impl Polls {
         if is_idle || now < self.next_write || !self.write.may_start(now) {
             return;
         }
-        let (interval, mut entries) = (interval(cx), Entries::new());
+        let interval = interval(cx);
+        let mut entries = Entries::new();
         self.next_write = now + interval;
         let mut synced = BTreeSet::new();
         self.heard.retain(|peer, heard| {

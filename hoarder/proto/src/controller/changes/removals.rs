@@ -59,7 +59,8 @@ impl Removals {
         deadline: Moment,
         now: Moment,
     ) {
-        let (round, until) = (changes.sync.want_next(), now + RESPONSE_TIMEOUT);
+        let round = changes.sync.want_next();
+        let until = now + RESPONSE_TIMEOUT;
         let phase = Phase::Syncing { round, until };
         self.0.push(Removal {
             token,
@@ -132,7 +133,9 @@ impl Removal {
         round: u64,
         until: Moment,
     ) -> Result<Option<Proposal>, RegistryError> {
-        let (peer, view, sync) = (self.peer, View { cx, databases }, &changes.sync);
+        let peer = self.peer;
+        let view = View { cx, databases };
+        let sync = &changes.sync;
         let is_up = |it: &PeerId| {
             cx.membership.is_member(it) && (*it == cx.me || sync.has_responded(it, round))
         };
@@ -214,7 +217,8 @@ fn is_needed(
     retires: bool,
     is_up: impl Fn(&PeerId) -> bool,
 ) -> bool {
-    let (cx, holders) = (view.cx, view.cx.registry.holders(database));
+    let cx = view.cx;
+    let holders = view.cx.registry.holders(database);
     let has_copy = |it: &PeerId| cx.has_copy(database, it) || holders.is_starting(it);
     let accepts_writes = |it: &PeerId| is_up(it) && cx.accepts_writes(database, it);
     let can_hold = |it: &&PeerId| {

@@ -186,10 +186,12 @@ impl FleetClock {
         match resumed {
             Resumed::Unsaved(offset) => self.terms.offset = offset,
             Resumed::Measured(time, terms) => {
-                (self.state, self.terms) = (State::Measured(offset(time, now)), terms);
+                self.state = State::Measured(offset(time, now));
+                self.terms = terms;
             }
             Resumed::Estimated(time, terms) => {
-                (self.state, self.terms) = (State::Estimated(offset(time, now)), terms);
+                self.state = State::Estimated(offset(time, now));
+                self.terms = terms;
             }
         }
     }
@@ -217,7 +219,9 @@ impl FleetClock {
                 let suspended = measured.filter(|it| it - time > micros(SUSPEND_THRESHOLD));
                 self.state = State::Measured(suspended.unwrap_or(time));
             }
-            (self.doubted, self.first_sample, self.is_disputed) = (now, None, true);
+            self.doubted = now;
+            self.first_sample = None;
+            self.is_disputed = true;
             self.samples.clear();
         }
         Duration::from_micros(u64::try_from(jump).unwrap_or(u64::MAX))
@@ -374,14 +378,17 @@ impl FleetClock {
     /// Establishes the time by rules 3 and 4 when no member has it. Only the members with the best `Standing` decide, and the others follow
     /// them.
     fn found(&self, members: usize, now: Moment) -> Option<(i128, Option<Holdback>)> {
-        let (own, guess) = (self.report(now)?, self.guess()?);
+        let own = self.report(now)?;
+        let guess = self.guess()?;
         // A measured time is void if the member has missed a later estimate.
         let rank = |it: &TimeReport| (it.standing, it.holdback().map(|it| it.until));
         let lag = |it: &TimeReport| it.holdback().map_or(0, |it| i128::from(it.lag_ms) * MS);
         let mut guesses = vec![Bounds::exactly(guess)];
-        let (mut passed, mut is_confirmed) = (guess - lag(&own), false);
+        let mut passed = guess - lag(&own);
+        let mut is_confirmed = false;
         for sample in self.samples.values() {
-            let (report, bounds) = (sample.report, sample.bounds(sample.report.time, now));
+            let report = sample.report;
+            let bounds = sample.bounds(sample.report.time, now);
             if rank(&report) > rank(&own) {
                 return None;
             } else if rank(&report) == rank(&own) {
@@ -390,13 +397,15 @@ impl FleetClock {
                 guesses.push(bounds);
             } else if own.standing == Standing::Estimated {
                 let Bounds { low, high } = sample.bounds(report.system, now);
-                let (low, high) = (low - self.shift(), high - self.shift());
+                let low = low - self.shift();
+                let high = high - self.shift();
                 guesses.push(Bounds { low, high });
             }
         }
         // Wait for more responses, since a silent member may have the time. Requiring half of the sources costs no availability: a rebooted
         // member cannot serve without half of the members anyway.
-        let (heard, sources) = (self.samples.len() + 1, members.min(SOURCES));
+        let heard = self.samples.len() + 1;
+        let sources = members.min(SOURCES);
         let needed = match own.standing {
             Standing::Estimated => half(sources).max(2),
             Standing::Unsaved | Standing::Measured => 2,
@@ -420,7 +429,8 @@ impl FleetClock {
                     .choose(guess)
                     .max(passed);
                 let lag = (time - passed) * i128::from(!Defect::OutageTrusted.is_active());
-                let (until, lag_ms) = (wall(time + HOLDBACK, now), millis(lag).unsigned_abs());
+                let until = wall(time + HOLDBACK, now);
+                let lag_ms = millis(lag).unsigned_abs();
                 (time, Some(Holdback { until, lag_ms }))
             }
         })

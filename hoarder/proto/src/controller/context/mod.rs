@@ -211,7 +211,8 @@ impl Context {
     ) -> bool {
         let own = self.own(database);
         // While this member was cut off itself, the others may still have heard the dead one.
-        let (contact, silence) = (self.membership.contact(), age.map(|it| it + LEASE_EXPIRY));
+        let contact = self.membership.contact();
+        let silence = age.map(|it| it + LEASE_EXPIRY);
         let silence = silence.filter(|it| contact.is_some_and(|since| since + *it <= self.last));
         let is_known = |peer: &PeerId| {
             let report = self.barrier.acked(database, peer);
@@ -413,7 +414,10 @@ impl Context {
 
     /// Sends a message of protocol level 3 or 4, in a `Call` frame that expects no reply.
     pub(crate) fn send_body(&mut self, to: PeerId, database: DatabaseId, body: bytes::Bytes) {
-        let (call, epoch, deadline_ms, request) = (0, self.epoch, 0, [0; 16]);
+        let call = 0;
+        let epoch = self.epoch;
+        let deadline_ms = 0;
+        let request = [0; 16];
         self.out.send(
             to,
             Frame::Call {

@@ -80,7 +80,8 @@ impl Sizes {
     /// The N and W in force, given their previous values. `None` if the database does not exist.
     pub(super) fn of(cx: &Context, database: &DatabaseId, before: Option<Self>) -> Option<Self> {
         let settings = cx.registry.live(database)?.settings;
-        let (mut holders, mut quorum) = (settings.holders, settings.write_quorum());
+        let mut holders = settings.holders;
+        let mut quorum = settings.write_quorum();
         match cx.registry.agreed(database) {
             // A higher W applies at once, unless it must wait for more voters. A lower one applies once it is agreed.
             Some(it) if it.current.peers.len() < holders.into() => quorum = it.copies,

@@ -164,7 +164,8 @@ impl Diagnosis<'_> {
 
     /// The message for a write that is refused for lack of space. Front ends distinguish it from a full history by its first words.
     pub(crate) fn no_space(&self, database: &DatabaseId, impact: Impact) -> String {
-        let (cx, registry) = (self.0.cx, &self.0.cx.registry);
+        let cx = self.0.cx;
+        let registry = &self.0.cx.registry;
         let holders = registry.claims(database).keys().copied();
         let full = self.impairments(holders, database, Impact::Full);
         let parts: Vec<_> = full.chain(self.missing_holders(database)).collect();

@@ -89,7 +89,8 @@ impl View<'_> {
         database: &DatabaseId,
         is_up: impl Fn(&PeerId) -> bool,
     ) -> Option<usize> {
-        let (cx, holders) = (self.cx, self.cx.registry.holders(database));
+        let cx = self.cx;
+        let holders = self.cx.registry.holders(database);
         let counts = |peer: &PeerId| {
             is_up(peer)
                 && holders.votes(peer)
@@ -112,7 +113,8 @@ impl View<'_> {
 
     /// Whether quorums count on a copy that this node cannot serve yet, so that a rolling restart or replacement must wait.
     pub(crate) fn is_catching_up(self, database: &DatabaseId) -> bool {
-        let (me, holders) = (&self.cx.me, self.cx.registry.holders(database));
+        let me = &self.cx.me;
+        let holders = self.cx.registry.holders(database);
         let is_behind = match self.databases.readiness(database) {
             Readiness::Ready | Readiness::Leaving => return false,
             // A copy that has caught up is not behind: no quorum counts it until its claim records it.
@@ -173,10 +175,8 @@ impl View<'_> {
 
     /// The members that should hold a database.
     pub(crate) fn desired(self, database: &DatabaseId) -> Vec<PeerId> {
-        let (holders, quorum) = (
-            self.databases.holders_of(database),
-            self.databases.write_quorum(database),
-        );
+        let holders = self.databases.holders_of(database);
+        let quorum = self.databases.write_quorum(database);
         self.cx
             .topology
             .desired(&self.cx.registry, database, holders, quorum)

@@ -74,7 +74,8 @@ enum Phase {
 
 impl Job {
     fn new(cx: &mut Context, database: &DatabaseId, step: Step) -> Self {
-        let (id, fence) = (cx.out.id(), Fence::new(cx.registry_mark()));
+        let id = cx.out.id();
+        let fence = Fence::new(cx.registry_mark());
         let phase = match step {
             _ if active(Mutation::FleetLeastRaised) => Phase::Verified(step.clone()),
             Step::Begin(_) => Phase::Transferring(Box::new(Transfer::new(id, fence, true))),
@@ -272,7 +273,8 @@ impl Coordinator {
         for database in verified.into_iter().chain([cx.registry_id]) {
             self.review(view, database);
         }
-        let (mut entries, mut bytes) = (Entries::new(), 0);
+        let mut entries = Entries::new();
+        let mut bytes = 0;
         if self.is_woken && self.queue.front() == Some(&cx.registry_id) {
             return entries;
         }

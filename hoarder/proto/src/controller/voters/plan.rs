@@ -159,7 +159,8 @@ fn wanted_voters(
     database: &DatabaseId,
     is_up: impl Fn(&PeerId) -> bool,
 ) -> Vec<PeerId> {
-    let (cx, current) = (view.cx, &view.cx.configuration(database).current);
+    let cx = view.cx;
+    let current = &view.cx.configuration(database).current;
     // Leave out a new member that was named as a first voter, but went down before it had a copy.
     let is_void = |peer: &PeerId| {
         cx.registry.holders(database).is_starting(peer)
@@ -227,7 +228,8 @@ fn take_spreading(
 /// Chooses the write quorum for these voters. W follows the settings once all N holders vote, and until then rises no further than a
 /// majority. With default settings, a sole voter has W = 1, even while learners are catching up.
 fn with_quorum(view: View<'_>, database: &DatabaseId, peers: Vec<PeerId>) -> Option<Voters> {
-    let (cx, holders) = (view.cx, view.databases.holders_of(database));
+    let cx = view.cx;
+    let holders = view.databases.holders_of(database);
     let wanted = view.wanted_quorum(database);
     let write = if peers.len() == 1 && cx.registry.stage(database).is_some() {
         1
@@ -241,7 +243,8 @@ fn with_quorum(view: View<'_>, database: &DatabaseId, peers: Vec<PeerId>) -> Opt
 }
 
 fn fleet_step(view: View<'_>) -> Option<Step> {
-    let (cx, current) = (view.cx, &view.cx.fleet.current);
+    let cx = view.cx;
+    let current = &view.cx.fleet.current;
     let is_live = |peer: &PeerId| cx.membership.live().contains(peer);
     let has_started = |peer: &PeerId| cx.registry.store(peer).is_some();
     match cx.registry.agreed(&cx.registry_id) {

@@ -31,10 +31,8 @@ fn only_a_named_writer_redeems_a_ticket_and_only_as_it_was_signed() {
         world.redeem_at(5, 2, &ticket),
         Some(Err(TicketRefusal::Expired))
     );
-    let (new, restarted) = (
-        world.issue(0, Right::Read).unwrap(),
-        Group::decode(world.id(5), world.group(5).encode()).unwrap(),
-    );
+    let new = world.issue(0, Right::Read).unwrap();
+    let restarted = Group::decode(world.id(5), world.group(5).encode()).unwrap();
     assert!(restarted.has_used(&ticket) && !restarted.has_used(&new));
 }
 

@@ -69,7 +69,9 @@ impl Deciders {
         let DeciderBallot { ballot, decider } = seen;
         let known = self.known.entry(database).or_default();
         if Some(ballot) > known.ballot {
-            (known.ballot, known.peer, known.suspected) = (Some(ballot), Some(decider), false);
+            known.ballot = Some(ballot);
+            known.peer = Some(decider);
+            known.suspected = false;
             calls.forget_attempts(&database, &decider);
         }
     }
@@ -120,7 +122,8 @@ impl Deciders {
 
     /// The holder that should take over from a distant decider, if any.
     pub(crate) fn nearer(&self, view: View<'_>, database: &DatabaseId) -> Option<PeerId> {
-        let (cx, known) = (view.cx, self.known.get(database)?);
+        let cx = view.cx;
+        let known = self.known.get(database)?;
         let decider = known
             .peer
             .filter(|_| !known.suspected && cx.last >= known.kept_until)?;
@@ -182,7 +185,8 @@ impl Deciders {
         view: View<'_>,
         call: impl Fn(u64) -> Option<&'a Call>,
     ) -> Vec<(u64, DatabaseId, PeerId)> {
-        let (mut overdue, mut others) = (Vec::new(), Vec::new());
+        let mut overdue = Vec::new();
+        let mut others = Vec::new();
         for (&number, &DeciderAttempt { peer, since }) in &self.attempts {
             let Some(call) = call(number) else { continue };
             let is_large = matches!(&call.operation, Operation::Write { payload, .. } if payload.len() > MAX_REROUTED_BYTES);
@@ -207,7 +211,8 @@ impl Deciders {
         let timeout = self.timeout(view, &database, &peer);
         let known = self.known.entry(database).or_default();
         if !known.suspected && *known.peer.get_or_insert(peer) == peer {
-            (known.suspected, known.latency) = (true, timeout * 2 / 3);
+            known.suspected = true;
+            known.latency = timeout * 2 / 3;
             known.kept_until = view.cx.last + DECIDER_MOVE_BACKOFF;
         }
     }

@@ -357,10 +357,8 @@ impl Paxos<'_> {
             .insert(database, self.cx.last + SURVEY_DELAY);
         // Normally only the first holder finishes a proposal, once it is abandoned. A voter that may have lost the merge cannot serve reads
         // until then, so it acts at once if it is the first holder, and otherwise once the proposal is abandoned.
-        let (is_abandoned, is_first) = (
-            before == Some(seen),
-            self.view().finishes_proposals(&database),
-        );
+        let is_abandoned = before == Some(seen);
+        let is_first = self.view().finishes_proposals(&database);
         let is_due = if self.cx.may_have_lost_merge(&database) {
             is_abandoned || is_first
         } else {

@@ -98,7 +98,8 @@ impl Term {
                 (dot.seq, None)
             }
             Outcome::Proposed(mut proposed) => {
-                let (seq, blocks) = (proposed.dot.seq, std::mem::take(&mut proposed.blocks));
+                let seq = proposed.dot.seq;
+                let blocks = std::mem::take(&mut proposed.blocks);
                 self.phase = Phase::Voting(proposed);
                 (seq, Some(blocks))
             }

@@ -207,7 +207,8 @@ impl Polls {
             }
         }
         if vote.seq == 1 && vote.decider != cx.me {
-            let (id, report) = (vote.report, view.report(&database));
+            let id = vote.report;
+            let report = view.report(&database);
             cx.out.send(
                 vote.decider,
                 Frame::StateIs {

@@ -53,7 +53,9 @@ impl Member {
     }
 
     fn restart(&mut self, real: i64, is_same_boot: bool) {
-        (self.clock, self.time, self.origin) = (FleetClock::default(), NodeTime::default(), real);
+        self.clock = FleetClock::default();
+        self.time = NodeTime::default();
+        self.origin = real;
         if !is_same_boot {
             self.booted = real;
         }
@@ -72,7 +74,8 @@ struct Model {
 
 impl Model {
     fn new(errors: &[i64]) -> Self {
-        let (members, down) = (Vec::new(), None);
+        let members = Vec::new();
+        let down = None;
         let mut model = Self {
             members,
             down,
@@ -133,7 +136,8 @@ impl Model {
 
     /// Lets one member ask another, and returns its error after the response.
     fn ask(&mut self, from: usize, to: usize) -> Option<i64> {
-        let (id, asked) = (self.members[to].id, self.wake(from).1);
+        let id = self.members[to].id;
+        let asked = self.wake(from).1;
         self.real += ROUND_TRIP_MS / 2;
         let (clock, now) = self.wake(to);
         let report = clock.report(now)?;
@@ -148,7 +152,8 @@ impl Model {
     #[track_caller]
     fn run(&mut self, seconds: usize) -> Vec<i64> {
         let up = (0..self.members.len()).filter(|at| Some(*at) != self.down);
-        let (up, mut errors): (Vec<_>, _) = (up.collect(), Vec::new());
+        let up: Vec<_> = up.collect();
+        let mut errors = Vec::new();
         for _ in 0..seconds {
             for &from in &up {
                 self.wake(from);
@@ -259,7 +264,8 @@ fn outage_counts_only_after_a_minute_whatever_the_clocks_show() {
                 errors.iter().all(is_held),
                 "{members} {error} {outage}: {errors:?}"
             );
-            let (last, expected) = (*model.run(15).last().unwrap(), error.max(-outage));
+            let last = *model.run(15).last().unwrap();
+            let expected = error.max(-outage);
             assert!(
                 (last - expected).abs() <= 70 + SLACK_MS,
                 "{members} {error} {outage}: {last}"
