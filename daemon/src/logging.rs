@@ -64,7 +64,8 @@ pub(crate) fn init_queued(config: &DaemonConfig) -> std::io::Result<(LogHandle, 
 
 /// As [`init_queued`], for a command without a configuration.
 pub(crate) fn init_plain() -> std::io::Result<Queue> {
-    let (queue, filter) = (Queue::start()?, std::env::var("KVDB_LOG"));
+    let queue = Queue::start()?;
+    let filter = std::env::var("KVDB_LOG");
     install(
         filter.as_deref().unwrap_or("info"),
         LogFormat::Text,

@@ -155,7 +155,8 @@ impl Daemon {
             }
             started => started?,
         };
-        let (kvdb, databases) = (started.kvdb, &config.base.databases);
+        let kvdb = started.kvdb;
+        let databases = &config.base.databases;
         let is_standalone = kvdb.fleet().is_none() && kvdb.replica().is_none();
         if is_standalone && let Err(error) = open_databases(&kvdb, databases.clone()).await {
             drop(stop(&kvdb, FLEET_GOOD_BYE).await);
@@ -251,7 +252,8 @@ impl Daemon {
 
     /// Opens the data directories that are new in a configuration. Returns the failures.
     pub(crate) async fn add_directories(&self, config: &DaemonConfig) -> Vec<String> {
-        let (kvdb, directories) = (self.kvdb.clone(), config.base.node.directories.clone());
+        let kvdb = self.kvdb.clone();
+        let directories = config.base.node.directories.clone();
         let added = kvdb::task::spawn_blocking(move || {
             let results = directories.iter().map(|it| Role(&kvdb).add_directory(it));
             results.filter_map(Result::err).collect()
@@ -382,7 +384,8 @@ async fn open_databases(kvdb: &Kvdb, configured: Vec<DatabaseName>) -> Result<()
         return Err(StartError::Private);
     }
     let there = node.databases()?.into_iter().map(|info| info.name);
-    let (needed, mut closed) = (configured.len(), 0);
+    let needed = configured.len();
+    let mut closed = 0;
     for (at, name) in configured.into_iter().chain(there).enumerate() {
         match node.database(&name).await {
             // Its partitions follow under their own names.

@@ -118,7 +118,8 @@ impl Cluster {
         if size == 0 {
             return Err("a cluster needs at least one node".into());
         }
-        let (root, runtime) = (tempfile::tempdir()?, runtime()?);
+        let root = tempfile::tempdir()?;
+        let runtime = runtime()?;
         let member = |index| {
             let directory = root.path().join(format!("node-{index}"));
             Ok(Member {

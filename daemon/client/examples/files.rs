@@ -42,7 +42,8 @@ impl Files {
     /// Stores a file under an id that was never used before. After a failure, remove that id.
     pub(crate) fn upload(&self, id: &str, mut content: impl Read) -> Result<()> {
         let options = WriteOptions::default();
-        let (mut count, mut chunk) = (0, Vec::new());
+        let mut count = 0;
+        let mut chunk = Vec::new();
         while content.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk)? > 0 {
             let cid = address(&chunk)?;
             let pin = Op::Put(path("pins", &cid).segment(id).key()?, Vec::new());
@@ -96,7 +97,8 @@ impl Files {
 
     /// Deletes unpinned chunks. Uploads and other collectors may run concurrently.
     pub(crate) fn collect(&self) -> Result<()> {
-        let (chunks, read) = (KeyBuilder::new("chunks"), ReadOptions::default());
+        let chunks = KeyBuilder::new("chunks");
+        let read = ReadOptions::default();
         for key in self.0.keys(chunks.as_str(), &read)? {
             let key = key?;
             let [cid] = chunks
@@ -140,7 +142,8 @@ fn address(chunk: &[u8]) -> Result<String> {
 fn main() -> Result<()> {
     let client = Client::new(std::env::args().skip(1))?.with_retries(Duration::from_secs(30));
     let files = Files(client.database(&"default".parse()?));
-    let (id, mut copy) = (new_request(), Vec::new());
+    let id = new_request();
+    let mut copy = Vec::new();
     files.upload(&id, std::io::repeat(b'x').take(3 << 20))?;
     files.download(&id, &mut copy)?;
     let chunks = files.0.keys("/chunks", &ReadOptions::default())?.count();

@@ -26,7 +26,8 @@ impl Database {
     }
 
     pub fn import_car(&self, file: &mut dyn Read) -> Result<CarImported, ClientError> {
-        let (url, kind) = (self.url("/import-car"), "application/octet-stream");
+        let url = self.url("/import-car");
+        let kind = "application/octet-stream";
         read_json(self.client().upload(&url, kind, file)?, false)
     }
 }

@@ -154,7 +154,8 @@ impl ClientError {
         {
             self.message
                 .push_str("; this call needs a server of release 0.7.0 or later");
-            (self.retry, self.misconfigured) = (true, true);
+            self.retry = true;
+            self.misconfigured = true;
         }
         self
     }

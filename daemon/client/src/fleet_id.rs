@@ -62,7 +62,8 @@ impl Client {
         };
         let (sender, answers) = mpsc::channel();
         for server in self.servers.iter().cloned() {
-            let (agent, sender) = (agent(timeouts, &self.tls), sender.clone());
+            let agent = agent(timeouts, &self.tls);
+            let sender = sender.clone();
             std::thread::spawn(move || {
                 let response = agent
                     .get(format!("{server}/healthz"))
@@ -89,7 +90,8 @@ impl Client {
             .filter(|(_, servers)| Some(servers.len()) == most);
         match (largest.next(), largest.next()) {
             (Some((_, one)), Some((_, other))) => {
-                let (one, other) = (one.join(", "), other.join(", "));
+                let one = one.join(", ");
+                let other = other.join(", ");
                 return Err(ClientError::bad_input(format!(
                     "{one} and {other} are in different fleets; list the servers of only one"
                 )));

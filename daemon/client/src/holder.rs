@@ -44,7 +44,8 @@ impl HolderSearch {
 
     /// Whether to search now for a holder that `server` has named.
     fn begins(&self, server: usize, holder: &str) -> bool {
-        let (mut state, now) = (self.state(), Instant::now());
+        let mut state = self.state();
+        let now = Instant::now();
         let own = state.peer_ids.get(&server).and_then(Option::as_deref);
         let begins = own != Some(holder) && now >= state.next_search;
         if begins {

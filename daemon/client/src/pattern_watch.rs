@@ -42,7 +42,8 @@ impl Client {
         pattern: &str,
         options: DatabasesWatchOptions,
     ) -> Result<DatabasesWatch, ClientError> {
-        let (pattern, prefix) = (encode(pattern), encode(&options.prefix));
+        let pattern = encode(pattern);
+        let prefix = encode(&options.prefix);
         let keys_only = options.keys_only;
         let mut watch = DatabasesWatch {
             client: (self.clone()).with_timeouts(RESPONSE_TIMEOUT, WATCH_IDLE_TIMEOUT),

@@ -313,7 +313,8 @@ impl Problem {
             .and_then(|value| value.as_str().map(str::to_owned))
             .unwrap_or_default();
         let kind = format!("urn:kvdb:problem:{name}");
-        let (title, detail) = (title.into(), detail.into());
+        let title = title.into();
+        let detail = detail.into();
         Self {
             kind,
             title,

@@ -160,7 +160,8 @@ impl ListParser {
         }
         if let Some(end) = line.end {
             self.done = true;
-            let (sent, came) = (end.count, self.count);
+            let sent = end.count;
+            let came = self.count;
             return if sent == came {
                 Ok(Next::End(end))
             } else {

@@ -253,7 +253,8 @@ fn complete(
     mut call: impl FnMut() -> io::Result<usize>,
 ) -> Result<io::Result<usize>, Error> {
     let began = Instant::now();
-    let (mut probe_at, mut health) = (PROBE_AFTER, Ok(()));
+    let mut probe_at = PROBE_AFTER;
+    let mut health = Ok(());
     loop {
         match call() {
             Err(error) if is_timeout(&error) || error.kind() == ErrorKind::Interrupted => {}
@@ -357,7 +358,8 @@ mod tests {
     }
 
     fn accept(listener: &TcpListener, expected: &str) -> TcpStream {
-        let (mut socket, mut request) = (listener.accept().unwrap().0, [0; 4_096]);
+        let mut socket = listener.accept().unwrap().0;
+        let mut request = [0; 4_096];
         assert!(socket.read(&mut request).unwrap() > 0 && request.starts_with(expected.as_bytes()));
         socket
     }
@@ -393,7 +395,8 @@ mod tests {
 
     #[test]
     fn next_call_avoids_a_server_that_died_during_a_write() {
-        let ((dying, _), (next, _)) = (server(), server());
+        let (dying, _) = server();
+        let (next, _) = server();
         let urls = [&dying, &next].map(|it| format!("http://{}", it.local_addr().unwrap()));
         let client = Client::new(urls).unwrap().with_probe_timeout(None);
         let serving = std::thread::spawn(move || drop(accept(&dying, "DELETE /v1/x ")));

@@ -248,7 +248,8 @@ impl WatchState {
         let event = match line {
             Ok(Some(line)) => {
                 let events = self.events.get_or_insert_default();
-                let (event, token) = (events.push(line)?, events.id.clone());
+                let event = events.push(line)?;
+                let token = events.id.clone();
                 return Some(self.received(event, token, fail_over));
             }
             Ok(None) => self.broke_off("the watch was interrupted".to_owned()),

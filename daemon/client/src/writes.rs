@@ -25,7 +25,8 @@ impl Database {
         ops: &[BatchOp],
         options: &WriteOptions,
     ) -> Result<Vec<Result<Written, ClientError>>, ClientError> {
-        let (client, mut writes) = (self.client(), Writes::new(ops, options)?);
+        let client = self.client();
+        let mut writes = Writes::new(ops, options)?;
         while let Some(query) = writes.next_page() {
             let url = self.url("/write-many").query(&query);
             let attempt = |at, timing| {
@@ -118,7 +119,8 @@ impl Writes {
             .map(Deadline::for_next_request)
             .transpose()
             .ok()?;
-        let (start, mut bytes) = (self.page.end, 0);
+        let start = self.page.end;
+        let mut bytes = 0;
         let rest = self.all.iter().skip(start).take(MAX_MANY_ITEMS);
         let fitting = rest.take_while(|write| {
             bytes += write.json.len();

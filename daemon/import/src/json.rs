@@ -81,7 +81,8 @@ impl Reader<'_, '_> {
 
     fn etcd_response(&mut self, scanner: &mut Scanner<'_>) -> Result<(), Stop> {
         let before = self.records;
-        let (mut count, mut more) = (0_u64, false);
+        let mut count = 0_u64;
+        let mut more = false;
         scanner.each(*b"{}", |scanner| {
             let position = scanner.position();
             let name = scanner.name()?;

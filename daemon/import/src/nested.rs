@@ -50,7 +50,8 @@ fn json(
     depth: usize,
     out: &mut Collector<'_>,
 ) -> Result<(), Stop> {
-    let (next, position) = (scanner.peek()?, scanner.position());
+    let next = scanner.peek()?;
+    let position = scanner.position();
     check_depth(depth, &position)?;
     let brackets = match next {
         Some(b'{') => *b"{}",
@@ -205,7 +206,8 @@ impl<'a> Yaml<'a, '_, '_> {
 
     /// Applies `<<` merges, which yield to the mapping's own keys and to earlier merges.
     fn mapping(&mut self, depth: usize) -> Result<Node, ImportError> {
-        let (mut children, mut merged) = (Vec::new(), Vec::new());
+        let mut children = Vec::new();
+        let mut merged = Vec::new();
         while let is_merge = self.is_at_merge_key()
             && let Some((name, line)) = self.node(depth + 1)?
         {

@@ -215,7 +215,8 @@ fn properties(text: &str) -> impl Iterator<Item = SettingLine> {
 }
 
 fn unescape(text: &str) -> Option<String> {
-    let (mut chars, mut units) = (text.chars(), Vec::new());
+    let mut chars = text.chars();
+    let mut units = Vec::new();
     while let Some(mut c) = chars.next() {
         if c == '\\' {
             c = match chars.next()? {

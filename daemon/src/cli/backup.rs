@@ -107,7 +107,9 @@ fn verify(dir: &Path) -> Result<(), Failure> {
     let mut table =
         is_terminal().then(|| Table::new([">BACKUP", "TAKEN", "NODE", ">DIRECTORIES", "SIZE"]));
     for backup in &verified.backups {
-        let (number, taken, peer) = (backup.number, backup.taken_ms, &backup.peer_id);
+        let number = backup.number;
+        let taken = backup.taken_ms;
+        let peer = &backup.peer_id;
         let directories = backup.directories.len();
         let size = amount(backup.files, backup.bytes);
         match &mut table {

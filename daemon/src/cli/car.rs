@@ -80,10 +80,8 @@ fn export(database: &Database, since: Option<&Path>) -> Result<(), Failure> {
     if response.headers().contains_key("kvdb-compacted") {
         note("older blocks were compacted, so only a node that has those can import this file");
     }
-    let (mut body, mut chunk) = (
-        response.into_body().into_reader(),
-        vec![0; STREAM_CHUNK_BYTES],
-    );
+    let mut body = response.into_body().into_reader();
+    let mut chunk = vec![0; STREAM_CHUNK_BYTES];
     let mut progress = OutputProgress::new(|| Progress::bytes("exporting"));
     loop {
         let length = body.read(&mut chunk).map_err(|error| {

@@ -63,7 +63,8 @@ pub(super) struct AddArgs {
 pub(super) fn counter(command: CounterCommand) -> Result<(), Failure> {
     match command {
         CounterCommand::Get(args) => {
-            let (key, options) = (parse(&args.key)?, args.at.apply(&args.read));
+            let key = parse(&args.key)?;
+            let options = args.at.apply(&args.read);
             let database = args.client.database()?;
             let value = database.counter(&key, &options)?;
             note_plain_value(&database, &key, &options);
@@ -73,7 +74,8 @@ pub(super) fn counter(command: CounterCommand) -> Result<(), Failure> {
             print(value)
         }
         CounterCommand::Add(args) => {
-            let (key, id) = (parse(&args.key)?, args.request.begin());
+            let key = parse(&args.key)?;
+            let id = args.request.begin();
             let options = args.write.options(Some(id.clone()));
             let database = args.client.database()?;
             let written = database.add(&key, args.amount, &options);

@@ -22,7 +22,8 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
 
 /// Parses a duration that a server must wait within one request.
 pub(super) fn request_timeout(text: &str) -> Result<Duration, String> {
-    let (time, limit) = (duration(text)?, Duration::from_millis(MAX_WAIT_MS));
+    let time = duration(text)?;
+    let limit = Duration::from_millis(MAX_WAIT_MS);
     if time > limit {
         return Err(format!("expected at most {limit:?}"));
     }

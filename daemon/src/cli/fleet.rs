@@ -121,7 +121,8 @@ pub(super) fn members(args: &MembersArgs) -> Result<(), Failure> {
 }
 
 fn can_stop(peer: &str, wait: Duration, show: &ShowArgs) -> Result<(), Failure> {
-    let (client, start) = (show.server.client()?, Instant::now());
+    let client = show.server.client()?;
+    let start = Instant::now();
     let verdict = loop {
         let result = client.can_stop(peer);
         let is_final = result

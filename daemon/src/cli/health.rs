@@ -30,7 +30,8 @@ fn problem(condition: &HealthCondition) -> Option<&str> {
 
 /// With a limit, databases that have the same problem share a line.
 pub(super) fn conditions(health: &Health, per_reason: usize) -> Vec<String> {
-    let (mut lines, mut shown) = (Vec::new(), BTreeMap::new());
+    let mut lines = Vec::new();
+    let mut shown = BTreeMap::new();
     let mut groups = Vec::<Vec<&HealthCondition>>::new();
     for one in &health.conditions {
         let is_same = |it: &&HealthCondition| {
@@ -54,7 +55,8 @@ pub(super) fn conditions(health: &Health, per_reason: usize) -> Vec<String> {
                 .filter_map(|it| it.database.as_deref())
                 .collect();
             let others = (!names.is_empty()).then(|| format!(" (also {})", names.join(", ")));
-            let (severity, time) = (one.severity.to_uppercase(), age(one.seconds));
+            let severity = one.severity.to_uppercase();
+            let time = age(one.seconds);
             // `isolated` ends with the whole message of its cause.
             let is_repeated = per_reason < usize::MAX
                 && one.severity != "critical"

@@ -76,10 +76,8 @@ fn grouped(root: Command) -> Command {
     let mut lines = vec!["{about}\n\n{usage-heading} {usage}".to_owned()];
     lines.push(format!("\n{header}Common commands:{header:#}"));
     for command in COMMON.split(' ').filter_map(|it| root.find_subcommand(it)) {
-        let (name, summary) = (
-            command.get_name(),
-            super::output::or(command.get_about(), ""),
-        );
+        let name = command.get_name();
+        let summary = super::output::or(command.get_about(), "");
         lines.push(format!("  {literal}{name:width$}{literal:#}  {summary}"));
     }
     lines.push(format!("\n{header}More commands:{header:#}"));

@@ -36,7 +36,9 @@ pub(super) fn first_below(
     read: &ReadOptions,
 ) -> Result<Option<String>, ClientError> {
     let mut options = ListOptions::default();
-    (options.prefix, options.limit, options.keys_only) = (prefix.to_owned(), Some(1), true);
+    options.prefix = prefix.to_owned();
+    options.limit = Some(1);
+    options.keys_only = true;
     options.read = options_like(read);
     Ok(match database.scan(&options)?.next()? {
         Next::Record(record, _) => record.key,

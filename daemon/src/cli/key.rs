@@ -195,7 +195,8 @@ pub(super) fn get(args: &GetArgs) -> Result<(), Failure> {
 
 /// `kvdb touch`
 pub(super) fn touch(args: &TouchArgs) -> Result<(), Failure> {
-    let (key, id) = (parse(&args.key)?, args.request.begin());
+    let key = parse(&args.key)?;
+    let id = args.request.begin();
     let mut options = args.write.options(Some(id.clone()));
     options.condition = args.if_match.map(Condition::IfMatch);
     let database = args.client.database()?;

@@ -112,7 +112,8 @@ pub(super) fn lint(args: &LintArgs) -> Result<(), Failure> {
     let mut options = list::options(&args.prefix, None, &args.read)?;
     let mut linter = Linter::new(&args.skip, MAX_NAME_BYTES);
     let progress = Progress::items("checking", "keys");
-    let (database, mut has_siblings) = (args.client.database()?, false);
+    let database = args.client.database()?;
+    let mut has_siblings = false;
     for entry in database.list_with(&options.prefix, &options.read)? {
         let entry = entry?;
         has_siblings |= entry.siblings > 1;
@@ -121,7 +122,8 @@ pub(super) fn lint(args: &LintArgs) -> Result<(), Failure> {
     }
     // A listing does not show whether a key's siblings differ.
     if has_siblings && !args.skip.contains(&Rule::Conflict) {
-        (options.conflicts, options.keys_only) = (true, true);
+        options.conflicts = true;
+        options.keys_only = true;
         list::for_each(&database, &options, |record, _| {
             linter.record(Rule::Conflict, "", &[&record.key.unwrap_or_default()]);
             Ok(())

@@ -38,8 +38,10 @@ pub(super) fn move_database(args: &MoveArgs) -> Result<(), Failure> {
         ControlFlow::Continue(())
     };
     let moved = move_it(&config.node, &args.name, &args.to, &mut step).map_err(failure)?;
-    let (from, to) = (moved.from.display(), args.to.display());
-    let (name, bytes) = (&args.name, moved.bytes);
+    let from = moved.from.display();
+    let to = args.to.display();
+    let name = &args.name;
+    let bytes = moved.bytes;
     let line = format!("database {name} moved from {from} to {to} bytes={bytes}\n");
     print_bytes(line.as_bytes())
 }

@@ -13,11 +13,9 @@ pub(super) fn show(name: &DatabaseName, args: &ShowArgs) -> Result<(), Failure> 
     if args.json {
         return print_json(&all);
     }
-    let (count, depth, skew) = (
-        all.partitions.len(),
-        or(all.partition_depth, "-"),
-        or(all.skew, "-"),
-    );
+    let count = all.partitions.len();
+    let depth = or(all.partition_depth, "-");
+    let skew = or(all.skew, "-");
     print(format!(
         "database {name} partitions={count} depth={depth} skew={skew}"
     ))?;
@@ -28,21 +26,17 @@ pub(super) fn show(name: &DatabaseName, args: &ShowArgs) -> Result<(), Failure> 
     }
     if !is_terminal() {
         return print_lines(all.partitions.iter().map(|it| {
-            let (keys, bytes, at) = (
-                or(it.keys, "-"),
-                or(it.disk_bytes, "-"),
-                it.locations.join(","),
-            );
+            let keys = or(it.keys, "-");
+            let bytes = or(it.disk_bytes, "-");
+            let at = it.locations.join(",");
             format!(
                 "partition {} keys={keys} disk_bytes={bytes} at={at}",
                 it.name
             )
         }));
     }
-    let (mut table, names) = (
-        Table::new(["PARTITION", ">KEYS", ">BYTES", "LOCATION"]),
-        Names::fetch(&args.server),
-    );
+    let mut table = Table::new(["PARTITION", ">KEYS", ">BYTES", "LOCATION"]);
+    let names = Names::fetch(&args.server);
     for it in &all.partitions {
         let at = names.replace(&it.locations.join(", "));
         table.row([

@@ -30,11 +30,14 @@ pub(super) fn watch(args: &WatchArgs, prefix: &Prefix) -> Result<(), Failure> {
             "--key, --from, --siblings, --stale, --confirmed and --deadline need a single database; to resume a pattern, use --cursors FILE",
         ));
     }
-    let (file, prefix) = (args.cursors.as_deref(), prefix.as_str());
+    let file = args.cursors.as_deref();
+    let prefix = prefix.as_str();
     let mut saved = file.map(|it| load(it, prefix)).transpose()?.flatten();
     let mut options = DatabasesWatchOptions::default();
-    (options.prefix, options.resume) = (prefix.to_owned(), saved.clone());
-    (options.list, options.keys_only) = (args.list, !args.json && !is_terminal());
+    options.prefix = prefix.to_owned();
+    options.resume = saved.clone();
+    options.list = args.list;
+    options.keys_only = !args.json && !is_terminal();
     let mut watch = args.server.client()?.watch_databases(&args.db, options)?;
     let mut left = args.limit.unwrap_or(u64::MAX);
     while left > 0 {

@@ -157,7 +157,8 @@ pub(super) fn rm_recursive(args: &RmArgs) -> Result<(), Failure> {
         Ok((database.delete_prefix_with(&prefix, &options)?, is_repeated))
     })?;
     drop(progress);
-    let (prefix, read) = (prefix.as_str(), &ReadOptions::default());
+    let prefix = prefix.as_str();
+    let read = &ReadOptions::default();
     if done.deleted == 0 && !is_repeated {
         return Err(Failure::absent(hints::empty_prefix(
             Some(&database),

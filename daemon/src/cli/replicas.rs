@@ -135,10 +135,8 @@ fn describe(grant: &Granted) -> String {
 
 fn excluded(args: &ClientArgs, others: bool, discard: Option<u64>) -> Result<(), Failure> {
     args.server.one()?;
-    let (client, path) = (
-        args.server.client()?,
-        format!("/v1/replica/excluded/{}", args.db),
-    );
+    let client = args.server.client()?;
+    let path = format!("/v1/replica/excluded/{}", args.db);
     // Older servers do not know the parameter.
     let (kind, flag) = if others {
         ("lost", "others=true&")
@@ -186,7 +184,8 @@ fn list(args: &ShowArgs) -> Result<(), Failure> {
     }
     if !is_terminal() {
         return print_lines(all.replicas.iter().map(|it| {
-            let (name, databases) = (or(it.name.as_ref(), "-"), it.databases.join(","));
+            let name = or(it.name.as_ref(), "-");
+            let databases = it.databases.join(",");
             format!(
                 "replica {} {} name={name} databases={databases} connected={}",
                 it.peer_id,

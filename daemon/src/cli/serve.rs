@@ -306,7 +306,8 @@ async fn serve(config: DaemonConfig, reloader: Reloader, log: Arc<Queue>) -> Res
         })?,
         () = stops.next(), if may_wait => return Ok(()),
     };
-    let (url, peer) = (daemon.url(), daemon.node().peer_id());
+    let url = daemon.url();
+    let peer = daemon.node().peer_id();
     let redis = daemon.redis_address().map(tracing::field::display);
     tracing::info!(%url, redis, %peer, listen = ?daemon.node().listen_addresses(), "started");
     // For scripts that wait for it. The reader may be gone or stalled.

@@ -141,7 +141,8 @@ pub(super) fn resolve(args: &ResolveArgs) -> Result<(), Failure> {
         let end = |it: &Sibling| it.expires_ms.unwrap_or(u64::MAX);
         if siblings.iter().any(|it| end(it) > end(kept)) {
             // A touch changes the winner too, and then fails this write.
-            (op.keep_ttl, op.expires_ms) = (false, kept.expires_ms);
+            op.keep_ttl = false;
+            op.expires_ms = kept.expires_ms;
             op.if_expires_ms = siblings.first().map(|it| it.expires_ms.unwrap_or(0));
         }
     }

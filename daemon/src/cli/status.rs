@@ -95,7 +95,8 @@ fn for_terminal(response: &StatusResponse, server: &ServerArgs) -> Result<(), Fa
             .map(|line| format!("  {}", names.replace(line))),
     )?;
 
-    let (name, uptime) = (names.peer(&status.peer_id), age(status.uptime_seconds));
+    let name = names.peer(&status.peer_id);
+    let uptime = age(status.uptime_seconds);
     print("")?;
     print(format!(
         "node {name}, version {}, up {uptime}",

@@ -41,7 +41,8 @@ pub(super) enum Origin {
 
 impl Origin {
     pub(super) fn of(stores: &[RocksStore]) -> Result<Self, Failure> {
-        let (mut is_private, mut has_registry) = (false, false);
+        let mut is_private = false;
+        let mut has_registry = false;
         for store in stores {
             is_private |= has_local_flag(store, PRIVATE_FLAG).map_err(Failure::bad_input)?;
             has_registry |= store
@@ -75,7 +76,8 @@ pub(super) struct StoredDatabase {
 
 impl StoredDatabase {
     pub(super) fn open(dir: &Path, name: &DatabaseName) -> Result<Self, Failure> {
-        let (store, dir) = (open(dir)?, dir.display());
+        let store = open(dir)?;
+        let dir = dir.display();
         // Such a copy may be incomplete, and its values expire by the fleet's time.
         if Origin::of(std::slice::from_ref(&store))? != Origin::Standalone {
             return Err(Failure::bad_input(format!(
@@ -115,10 +117,12 @@ impl StoredDatabase {
         } else {
             Values::Auto
         };
-        let (mut step, now) = (first_step(options)?, WallTime(super::unix_ms()));
+        let mut step = first_step(options)?;
+        let now = WallTime(super::unix_ms());
         // The next item of each partition, by position. Several partitions can have the same common prefix.
         let mut heads = BTreeMap::new();
-        let (mut due, mut count) = (views.iter().collect::<Vec<_>>(), 0);
+        let mut due = views.iter().collect::<Vec<_>>();
+        let mut count = 0;
         loop {
             for view in due {
                 let mut take = |item: kvdb::ListItem| {
@@ -140,7 +144,9 @@ impl StoredDatabase {
                 let next = step.after.map(|it| it.to_string());
                 return Ok(End { count, next });
             }
-            (step.after, due, count) = (Some(item.position()), sources, count + 1);
+            step.after = Some(item.position());
+            due = sources;
+            count = count + 1;
             let line = serde_json::to_vec(&list_line(item, values, Offset(0)))
                 .map_err(Failure::bad_input)?;
             visit(
@@ -156,7 +162,8 @@ fn first_step(options: &ListOptions) -> Result<kvdb::ListOptions, Failure> {
         kvdb::ListOptions::new(Prefix::parse(&options.prefix).map_err(Failure::bad_input)?);
     let after = options.after.as_deref().map(str::parse::<kvdb::After>);
     step.after = after.transpose().map_err(Failure::bad_input)?;
-    (step.keys_only, step.delimiter) = (options.keys_only, options.delimiter);
+    step.keys_only = options.keys_only;
+    step.delimiter = options.delimiter;
     if options.reverse {
         step.order = Order::Descending;
     }

@@ -55,16 +55,15 @@ pub(super) fn lines(transfers: &[Transfer]) -> Vec<String> {
 pub(super) fn line(transfer: &Transfer) -> String {
     let peer = transfer.peer_name.as_ref().or(transfer.peer_id.as_ref());
     let from = peer.map(|it| format!(" from {it}")).unwrap_or_default();
-    let (keys, keys_left) = (Count(transfer.keys), Count(transfer.keys_left));
+    let keys = Count(transfer.keys);
+    let keys_left = Count(transfer.keys_left);
     let left = if transfer.keys == 0 {
         String::new()
     } else {
         format!("{keys_left} of {keys} keys left, ")
     };
-    let (received, rate) = (
-        Size(transfer.received_bytes),
-        Size(transfer.bytes_per_second),
-    );
+    let received = Size(transfer.received_bytes);
+    let rate = Size(transfer.bytes_per_second);
     let state = match (transfer.phase.as_str(), peer) {
         _ if transfer.lacks_space => {
             ": it does not fit on this node's disk; add disk space, or delete keys".to_owned()
@@ -115,7 +114,8 @@ mod tests {
             line(&waiting),
             "catching up shop: 12,400 of 20,000 keys left, waiting for node-2"
         );
-        (waiting.keys, waiting.peer_name) = (0, None);
+        waiting.keys = 0;
+        waiting.peer_name = None;
         assert_eq!(
             line(&waiting),
             "catching up shop: waiting for 12D3KooWaaaaaaaa"

@@ -39,9 +39,11 @@ pub(super) fn move_leading_flags(
 
 /// The innermost command that the arguments name, and the position of its first argument.
 fn named_command<'a>(root: &'a Command, args: &[OsString]) -> (&'a Command, usize) {
-    let (mut command, mut end) = (root, 1);
+    let mut command = root;
+    let mut end = 1;
     while let Some(inner) = args.get(end).and_then(|it| command.find_subcommand(it)) {
-        (command, end) = (inner, end + 1);
+        command = inner;
+        end = end + 1;
     }
     (command, end)
 }
@@ -102,7 +104,8 @@ fn one_line(error: &clap::Error, args: &[OsString]) -> String {
     let text = error.to_string();
     let lines = || text.lines().map(str::trim);
     let problem: Vec<_> = lines().take_while(|line| !line.is_empty()).collect();
-    let (problem, advice) = (problem.join(" "), advice(error, args));
+    let problem = problem.join(" ");
+    let advice = advice(error, args);
     let mut parts = vec![problem.trim_start_matches("error: ")];
     match &advice {
         Some(advice) => parts.push(advice),

@@ -217,7 +217,9 @@ fn offline(home: &Path, args: &VerifyArgs) -> Result<Vec<DatabaseReport>, Failur
     let others = others
         .chain(unindexed.iter().map(|it| (it.as_path(), open(it))))
         .inspect(|(dir, _)| note(format!("also verifying {}", dir.display())));
-    let (mut reports, mut unread, mut found) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let mut reports = Vec::new();
+    let mut unread = Vec::new();
+    let mut found = BTreeSet::new();
     for (dir, store) in std::iter::once((home, Ok(first))).chain(others) {
         let listed = store.and_then(|it| Ok((it.databases().map_err(Failure::bad_input)?, it)));
         let (mut records, store) = match listed {

@@ -73,7 +73,8 @@ pub(super) fn in_steps<T>(
     timeout: Duration,
     request: impl Fn(Duration) -> Result<T, ClientError>,
 ) -> Result<T, ClientError> {
-    let (began, mut left) = (Instant::now(), timeout);
+    let began = Instant::now();
+    let mut left = timeout;
     loop {
         match request(left.min(MAX_WAIT)) {
             Err(error) if error.retry && began.elapsed() + RETRY_DELAY < timeout => {

@@ -74,13 +74,15 @@ pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
         .from
         .as_deref()
         .unwrap_or(if args.list { "list" } else { "now" });
-    let (database, options) = (args.server.client()?.database(&name), args.read.options());
+    let database = args.server.client()?.database(&name);
+    let options = args.read.options();
     let keys_only = !args.json && !is_terminal();
     let mut watch = match &args.key {
         Some(key) => database.watch_key(&parse(key)?, from, keys_only, &options),
         None => {
             // On its own thread, so that the watch starts no later.
-            let (other, path) = (args.server.client()?.database(&name), prefix.to_string());
+            let other = args.server.client()?.database(&name);
+            let path = prefix.to_string();
             let read = args.read.options();
             let name = args.db.clone();
             std::thread::spawn(move || note_exact_key(&other, &name, &path, &read));

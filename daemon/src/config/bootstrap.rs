@@ -130,7 +130,8 @@ fn has_secret(fleet: &Fleet) -> bool {
 }
 
 fn formation(fleet: &Fleet, secret: Option<FleetSecret>, faults: &mut Faults) -> Option<Formation> {
-    let (unset, problem) = ("(not set)", "required to form a fleet from a shared secret");
+    let unset = "(not set)";
+    let problem = "required to form a fleet from a shared secret";
     if !has_secret(fleet) {
         faults.add(&fleet.secret, unset, problem);
     }

@@ -156,8 +156,10 @@ impl Config {
     /// # Errors
     /// As [`Settings::resolve`], or the durability is one that this type cannot hold.
     pub fn resolve(raw: Raw) -> Result<Self, ConfigError> {
-        let (settings, mut faults) = (Settings::from(raw), Faults::default());
-        let (config, durability) = (settings.resolve()?, &settings.node.durability);
+        let settings = Settings::from(raw);
+        let mut faults = Faults::default();
+        let config = settings.resolve()?;
+        let durability = &settings.node.durability;
         if config.durability.is_some() {
             let problem = "needs `Settings::resolve` and `Daemon::start_with`";
             faults.add(durability, format!("{:?}", durability.get()), problem);

@@ -105,7 +105,8 @@ mod tests {
     fn outcome(p2p: &str, is_replica: bool, environment: &[(&str, &str)]) -> String {
         let settings = Settings::parse(&format!("[p2p]\n{p2p}"), Path::new("")).unwrap();
         let variable = |name: &str| Some(environment.iter().find(|it| it.0 == name)?.1.to_owned());
-        let (mut faults, mut notes) = (Faults::default(), Vec::new());
+        let mut faults = Faults::default();
+        let mut notes = Vec::new();
         let proxy = resolve(&settings.p2p, is_replica, variable, &mut faults, &mut notes).proxy;
         notes.extend(faults.finish().err().map(|error| error.to_string()));
         let proxy = proxy.map(|it| format!("{it:?} {:?} {}", it.bypass, it.direct_fallback));

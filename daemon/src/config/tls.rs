@@ -99,7 +99,8 @@ impl TlsFiles {
     }
 
     pub(crate) fn load(&self) -> Loaded<TlsConfig> {
-        let (digest, clients) = (self.digest(), self.verifier()?);
+        let digest = self.digest();
+        let clients = self.verifier()?;
         let identity = read_identity(&self.certificate, &self.key)?;
         let own = identity.end_entity_cert()?.clone().into_owned();
         let others = identity.cert.iter().skip(1).flat_map(Certificate::parse);

@@ -43,7 +43,8 @@ impl App {
 
     /// As [`Self::new`], with all settings of the daemon.
     pub(crate) fn configured(kvdb: &Kvdb, config: &DaemonConfig) -> Self {
-        let (http, fleet) = (&config.base.http, config.base.fleet.as_ref());
+        let http = &config.base.http;
+        let fleet = config.base.fleet.as_ref();
         let service = Service::new(kvdb.clone(), &http.tokens, fleet, config.database_defaults);
         *service.metrics.database_labels.lock() = config.database_labels;
         service.quotas.configure(&config.quotas);
@@ -99,7 +100,8 @@ impl App {
         client: Option<SocketAddr>,
         request: Request<Body>,
     ) -> Response {
-        let (began, span) = (Instant::now(), super::trace::span(&request));
+        let began = Instant::now();
+        let span = super::trace::span(&request);
         let fleet = request.headers().get(FLEET).map(|expected| {
             self.service
                 .check_fleet(expected.to_str().ok().filter(|id| *id != "any"))

@@ -45,7 +45,8 @@ impl Drop for Audit<'_> {
                 .take(MAX_PATH_CHARS)
                 .collect();
             let client = self.client.map(tracing::field::display);
-            let (action, method) = (endpoint.label, self.method.as_str());
+            let action = endpoint.label;
+            let method = self.method.as_str();
             let status = self.status.as_ref().map_or("cancelled", StatusCode::as_str);
             tracing::info!(target: "kvdb::audit", token, action, method, path, status, client, "admin request");
         }

@@ -66,8 +66,8 @@ impl Upload {
         memory.set(BODY_COPIES * declared).await?;
         let window = queued.map_or(0, |it| it.amount());
         let receive = async {
-            let (mut chunks, mut bytes) =
-                (self.take().into_data_stream(), Vec::with_capacity(declared));
+            let mut chunks = self.take().into_data_stream();
+            let mut bytes = Vec::with_capacity(declared);
             while let Some(chunk) = chunks.next().await {
                 let chunk =
                     chunk.map_err(|_| Problem::bad_request("the request body is truncated"))?;

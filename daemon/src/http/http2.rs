@@ -150,7 +150,8 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Streams
             return;
         }
         self.active.send_modify(|active| *active += 1);
-        let (streams, stream) = (self.clone(), Box::pin(stream));
+        let streams = self.clone();
+        let stream = Box::pin(stream);
         kvdb::task::spawn(async move {
             streams
                 .closed

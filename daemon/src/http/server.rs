@@ -63,7 +63,8 @@ impl Server {
             crowded: watch::Sender::new(()),
         };
         let (tls, reloaded) = tls.map(watch::channel).unzip();
-        let (service, files) = (Arc::clone(&app.service), tls.clone());
+        let service = Arc::clone(&app.service);
+        let files = tls.clone();
         let accepting = kvdb::task::spawn(async move {
             let renew = OptionFuture::from(files.map(|files| tls::renew(files, &service)));
             tokio::select! {

@@ -66,7 +66,8 @@ pub(super) enum Pending {
 
 impl Pending {
     pub(super) fn of<B>(request: &hyper::Request<B>) -> Option<Self> {
-        let (method, mut segments) = (request.method(), request.uri().path().split('/'));
+        let method = request.method();
+        let mut segments = request.uri().path().split('/');
         let deletes = match [2, 0, 0, 0].map(|skipped| segments.nth(skipped)) {
             _ if method.is_safe() => return Some(Self::Read),
             [.., Some("get-many"), None] => return Some(Self::Read),
@@ -110,7 +111,8 @@ impl Stall {
     }
 
     pub(super) fn begin(&mut self, pending: Option<Pending>) {
-        (self.timeouts, self.pending) = (Timeouts::DEFAULT, pending);
+        self.timeouts = Timeouts::DEFAULT;
+        self.pending = pending;
         self.has_had_request = true;
     }
 
@@ -128,7 +130,8 @@ impl Stall {
     }
 
     pub(super) fn respond(&mut self, timeouts: Timeouts, response: &mut Response) {
-        (self.timeouts, self.caller) = (timeouts, response.extensions_mut().remove());
+        self.timeouts = timeouts;
+        self.caller = response.extensions_mut().remove();
         self.pending = None;
     }
 
@@ -403,11 +406,9 @@ mod tests {
                 HeaderValue::from_static(kind),
             )]))
         };
-        let (listing, watch, other) = (
-            of("application/x-ndjson"),
-            of("text/event-stream"),
-            of("application/json"),
-        );
+        let listing = of("application/x-ndjson");
+        let watch = of("text/event-stream");
+        let other = of("application/json");
         assert!(listing.usual > watch.usual && watch.usual > other.usual);
         assert!(
             listing.crowded > watch.crowded && listing.crowded > Duration::from_secs(300),

@@ -64,7 +64,8 @@ pub(super) async fn serve(
 
 /// Loads the files again whenever they have changed, and tells the service about the state of the certificates.
 pub(super) async fn renew(config: watch::Sender<TlsConfig>, service: &Service) -> Infallible {
-    let (mut seen, mut refusal) = (None, None);
+    let mut seen = None;
+    let mut refusal = None;
     loop {
         let current = config.borrow().clone();
         *service.certificates.lock() = Certificates {

@@ -71,7 +71,8 @@ impl Queue {
     /// Replaces the default panic hook, which would overtake the queued lines, and wait for a stalled reader without a limit.
     pub(super) fn report_panics(self) {
         std::panic::set_hook(Box::new(move |panic| {
-            let (thread, backtrace) = (std::thread::current(), Backtrace::capture());
+            let thread = std::thread::current();
+            let backtrace = Backtrace::capture();
             let name = thread.name().unwrap_or("<unnamed>");
             let frames = match backtrace.status() {
                 BacktraceStatus::Captured => backtrace.to_string(),
@@ -179,7 +180,8 @@ struct Losses {
 
 impl Losses {
     fn report(&mut self) {
-        let (audit_lines, lines) = (AUDIT.dropped.load(Relaxed), dropped_lines());
+        let audit_lines = AUDIT.dropped.load(Relaxed);
+        let lines = dropped_lines();
         if lines > self.lines && !self.is_failing {
             tracing::warn!(
                 target: LOSS_TARGET,
@@ -187,7 +189,9 @@ impl Losses {
                 audit_lines = audit_lines - self.audit_lines,
                 "dropped log lines; check the reader of standard error"
             );
-            (self.lines, self.audit_lines, self.at) = (lines, audit_lines, Some(Instant::now()));
+            self.lines = lines;
+            self.audit_lines = audit_lines;
+            self.at = Some(Instant::now());
         }
     }
 }

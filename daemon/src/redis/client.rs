@@ -139,8 +139,9 @@ impl Client {
                 ));
             }
         };
-        let (mut options, mut password, mut name) =
-            (arguments.get(1..).unwrap_or_default(), None, None);
+        let mut options = arguments.get(1..).unwrap_or_default();
+        let mut password = None;
+        let mut name = None;
         while let Some((option, rest)) = options.split_first() {
             options = match (option.to_ascii_uppercase().as_slice(), rest) {
                 (b"AUTH", [_, secret, rest @ ..]) => {

@@ -109,10 +109,8 @@ impl<'a> Keyspace<'a> {
             return Box::pin(self.read_only(&client.shared.router.lane, job)).await;
         }
         let deadline = client.shared.service.deadline;
-        let (voucher, end) = (
-            client.login.as_ref().and_then(|it| it.voucher.as_ref()),
-            Instant::now() + deadline,
-        );
+        let voucher = client.login.as_ref().and_then(|it| it.voucher.as_ref());
+        let end = Instant::now() + deadline;
         loop {
             let mut problem = match client
                 .shared

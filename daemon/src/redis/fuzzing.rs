@@ -18,7 +18,9 @@ use super::{glob, key, value};
 const LIMIT: usize = 2_000;
 
 fn decode(input: &[u8], step: usize) -> (Vec<Request>, Option<ProtocolError>) {
-    let (mut decoder, mut buffer, mut requests) = (Decoder::default(), BytesMut::new(), Vec::new());
+    let mut decoder = Decoder::default();
+    let mut buffer = BytesMut::new();
+    let mut requests = Vec::new();
     for chunk in input.chunks(step) {
         buffer.extend_from_slice(chunk);
         loop {
@@ -86,7 +88,8 @@ pub fn check_redis(data: &[u8]) {
             (vec![request.clone()], None)
         );
 
-        let (pattern, name) = (&request[0], &request[request.len() - 1]);
+        let pattern = &request[0];
+        let name = &request[request.len() - 1];
         compare_with_lua(pattern, name);
         let Ok(path) = key::encode(name) else {
             continue;

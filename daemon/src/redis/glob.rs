@@ -31,11 +31,14 @@ pub(super) fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
     let mut star = None;
     while let [byte, following @ ..] = text {
         if let [b'*', rest @ ..] = pattern {
-            (pattern, star) = (rest, Some((rest, following)));
+            pattern = rest;
+            star = Some((rest, following));
         } else if let Some(rest) = match_one(pattern, *byte) {
-            (pattern, text) = (rest, following);
+            pattern = rest;
+            text = following;
         } else if let Some((rest, resumed)) = star {
-            (pattern, text) = (rest, resumed);
+            pattern = rest;
+            text = resumed;
             star = resumed.get(1..).map(|later| (rest, later));
         } else {
             return false;

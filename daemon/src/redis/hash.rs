@@ -87,7 +87,8 @@ fn bulk(part: &[u8]) -> Reply {
 
 impl Decoded {
     fn new(stored: &Bytes) -> Option<Self> {
-        let (fields, mut hash) = (decode_hash(stored)?, Self::default());
+        let fields = decode_hash(stored)?;
+        let mut hash = Self::default();
         hash.fields.reserve(fields.len());
         for HashField { name, value } in fields {
             hash.insert(stored.slice_ref(name), stored.slice_ref(value));
@@ -120,7 +121,8 @@ impl Decoded {
     }
 
     fn insert(&mut self, name: Bytes, value: Bytes) {
-        let (size, length) = (field_size(&name, &value), value.len());
+        let size = field_size(&name, &value);
+        let length = value.len();
         match self.fields.entry(name) {
             Entry::Occupied(mut field) => {
                 let old = std::mem::replace(&mut field.get_mut().value, value);

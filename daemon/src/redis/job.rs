@@ -91,7 +91,8 @@ impl Job {
             });
         }
         let meter = std::cell::LazyCell::new(|| Rc::new(Meter::start(allowance)));
-        let (mut replies, mut size) = (Vec::with_capacity(self.statements.len()), 0);
+        let mut replies = Vec::with_capacity(self.statements.len());
+        let mut size = 0;
         let hashes = &mut Hashes::default();
         for command in self.commands() {
             if command.is_costly() {

@@ -26,7 +26,8 @@ pub(super) fn decode(text: &str) -> Option<Vec<u8>> {
 /// Where the keys that start with `start` are: a prefix that covers them, and the text with which their paths begin.
 pub(super) fn range(start: &[u8]) -> Result<(Prefix, String), KeyError> {
     let mut parts = start.rsplitn(2, |byte| *byte == b'/');
-    let (last, parent) = (parts.next().unwrap_or_default(), parts.next());
+    let last = parts.next().unwrap_or_default();
+    let parent = parts.next();
     let mut stem = parent.map(path).unwrap_or_default();
     let prefix = Prefix::parse(&stem)?;
     stem.push('/');

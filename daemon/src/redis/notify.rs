@@ -48,10 +48,8 @@ fn keyevent(number: usize, event: &str) -> Vec<u8> {
 
 /// Whether a change in this database can reach the subscription.
 fn concerns(kind: Kind, name: &[u8], number: usize) -> bool {
-    let (keys, mut events) = (
-        keyspace(number, b""),
-        EVENTS.iter().map(|event| keyevent(number, event)),
-    );
+    let keys = keyspace(number, b"");
+    let mut events = EVENTS.iter().map(|event| keyevent(number, event));
     match kind {
         Kind::Channel => name.starts_with(&keys) || events.any(|channel| channel == name),
         Kind::Pattern => {

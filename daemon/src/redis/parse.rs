@@ -306,7 +306,8 @@ impl<'a> Arguments<'a> {
     }
 
     fn expire(&mut self, unit: u64, absolute: bool) -> Result<Command, Error> {
-        let (key, time) = (self.key()?, self.word()?);
+        let key = self.key()?;
+        let time = self.word()?;
         let [mut nx, mut xx, mut gt, mut lt] = [false; 4];
         for word in &mut self.rest {
             match word.to_ascii_uppercase().as_slice() {

@@ -89,7 +89,8 @@ impl Decoder {
             // A slice of the input would keep the whole buffer alive.
             self.arguments.push(Bytes::copy_from_slice(argument));
             input.advance(start + length + 2);
-            (self.size, self.missing) = (size, self.missing - 1);
+            self.size = size;
+            self.missing = self.missing - 1;
         }
         Ok(Some(std::mem::take(self).arguments))
     }
@@ -158,7 +159,8 @@ fn inline(input: &mut BytesMut) -> Result<Option<Request>, ProtocolError> {
     if !line.iter().all(is_text) {
         return Err(ProtocolError::Inline);
     }
-    let (mut words, mut rest) = (Vec::new(), line.trim_ascii());
+    let mut words = Vec::new();
+    let mut rest = line.trim_ascii();
     while !rest.is_empty() {
         words.push(inline_word(&mut rest).ok_or(ProtocolError::Quotes)?.into());
         rest = rest.trim_ascii_start();
@@ -168,7 +170,8 @@ fn inline(input: &mut BytesMut) -> Result<Option<Request>, ProtocolError> {
 
 /// Takes a word with the quoting of `redis-cli`.
 fn inline_word(rest: &mut &[u8]) -> Option<Vec<u8>> {
-    let (mut word, mut quote) = (Vec::new(), None);
+    let mut word = Vec::new();
+    let mut quote = None;
     while let Some(&byte) = rest.split_off_first() {
         match (quote, byte, *rest) {
             (None, b'"' | b'\'', _) => quote = Some(byte),
@@ -206,8 +209,9 @@ mod tests {
     use super::*;
 
     fn decode(input: &[u8], step: usize) -> Result<Vec<Request>, ProtocolError> {
-        let (mut decoder, mut buffer, mut requests) =
-            (Decoder::default(), BytesMut::new(), Vec::new());
+        let mut decoder = Decoder::default();
+        let mut buffer = BytesMut::new();
+        let mut requests = Vec::new();
         for chunk in input.chunks(step) {
             buffer.extend_from_slice(chunk);
             while let Some(request) = decoder.decode(&mut buffer, 1_000)? {

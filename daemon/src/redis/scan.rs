@@ -76,7 +76,9 @@ pub(super) async fn scan(
 ) -> Result<Reply, Error> {
     let (cursor, options) = arguments.split_first().ok_or_else(syntax)?;
     let after = cursors.find(cursor)?;
-    let (mut pattern, mut count, mut kind) = (Bytes::from_static(b"*"), 0, None);
+    let mut pattern = Bytes::from_static(b"*");
+    let mut count = 0;
+    let mut kind = None;
     for option in options.chunks(2) {
         let [name, value] = option else {
             return Err(syntax());
@@ -137,7 +139,9 @@ pub(super) async fn keys(
     pattern: &Bytes,
     memory: &mut Charge,
 ) -> Result<Reply, Error> {
-    let (mut all, mut bytes, mut after) = (Vec::new(), 0, None);
+    let mut all = Vec::new();
+    let mut bytes = 0;
+    let mut after = None;
     loop {
         let (names, next) = page(space, pattern, after, SCAN_KEYS.1).await?;
         bytes += request::size(&names);
@@ -157,10 +161,13 @@ pub(super) async fn keys(
 
 /// Counts by listing, because a database's statistics include expired keys.
 pub(super) async fn count(space: Keyspace<'_>) -> Result<usize, Error> {
-    let (pattern, mut count, mut after) = (Bytes::from_static(b"*"), 0, None);
+    let pattern = Bytes::from_static(b"*");
+    let mut count = 0;
+    let mut after = None;
     loop {
         let (names, next) = page(space, &pattern, after, SCAN_KEYS.1).await?;
-        (count, after) = (count + names.len(), next);
+        count = count + names.len();
+        after = next;
         if after.is_none() {
             return Ok(count);
         }
@@ -191,7 +198,8 @@ async fn page(
     options.limit = Some(limit);
     let listing = space.read().list(options, Values::Omitted).await;
     let mut lines = listing.map_err(|failure| *failure.problem)?.value;
-    let (mut paths, mut next) = (Vec::new(), None);
+    let mut paths = Vec::new();
+    let mut next = None;
     while let Some(line) = lines.next().await {
         match line {
             ListLine::Key(record) if record.key.starts_with(&stem) => paths.push(record.key),

@@ -57,7 +57,8 @@ impl Listener {
         slots: Arc<Semaphore>,
         tls: Option<watch::Receiver<TlsConfig>>,
     ) -> Server {
-        let (address, stop) = (self.config.listen, CancellationToken::new());
+        let address = self.config.listen;
+        let stop = CancellationToken::new();
         let shared = Shared {
             service: Arc::clone(&router.service),
             config: self.config,
@@ -106,8 +107,10 @@ async fn accept(
         drop(stream.set_nodelay(true));
         drop(SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE)));
         let client = Client::new(Arc::clone(&shared), id, address);
-        let (admitted, lobby) = (client.admitted.clone(), Arc::clone(&lobby));
-        let (tls, stop) = (tls.clone(), stop.child_token());
+        let admitted = client.admitted.clone();
+        let lobby = Arc::clone(&lobby);
+        let tls = tls.clone();
+        let stop = stop.child_token();
         kvdb::task::spawn(async move {
             let displaced = async {
                 if admitted

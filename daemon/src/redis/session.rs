@@ -338,12 +338,10 @@ impl Session {
         if self.run.commands.is_empty() {
             return Ok(());
         }
-        let (
-            Queue {
-                commands, routes, ..
-            },
-            began,
-        ) = (std::mem::take(&mut self.run), Instant::now());
+        let Queue {
+            commands, routes, ..
+        } = std::mem::take(&mut self.run);
+        let began = Instant::now();
         let mut whole = Some(self.execute(&commands).await);
         // One command may be the cause, as with a put to a full database.
         whole.take_if(|whole| {
@@ -509,8 +507,11 @@ impl Session {
     }
 
     fn reset(&mut self) -> Reply {
-        (self.selected, self.transaction, self.watches) = (Some(0), None, Watches::None);
-        (self.subscriptions, self.wire.protocol) = (Subscriptions::default(), Protocol::Resp2);
+        self.selected = Some(0);
+        self.transaction = None;
+        self.watches = Watches::None;
+        self.subscriptions = Subscriptions::default();
+        self.wire.protocol = Protocol::Resp2;
         self.client.reset();
         Reply::simple("RESET")
     }
@@ -546,7 +547,8 @@ impl Session {
             return Ok(Reply::NilArray);
         };
         // Another member could not parse the commands whose replies are constant.
-        let (mut statements, mut constants) = (Vec::new(), Vec::new());
+        let mut statements = Vec::new();
+        let mut constants = Vec::new();
         for statement in queue.commands {
             if let Command::Constant(reply) = statement.command {
                 constants.push(Some(reply));
@@ -625,7 +627,8 @@ async fn flush(
     let allowed = caller
         .authorize_in(Scope::Admin, database, Target::Database)
         .map(drop);
-    let (token, client) = (caller.name(), tracing::field::display(client.address));
+    let token = caller.name();
+    let client = tracing::field::display(client.address);
     tracing::info!(target: "kvdb::audit", token, action = "redis_flushdb", %database, allowed = allowed.is_ok(), client, "admin request");
     allowed?;
     let caller = &caller.clone().for_change(Instant::now(), None, None);

@@ -100,7 +100,8 @@ impl SlowLane {
         job: &Job,
         writes_to: Option<&DatabaseName>,
     ) -> Result<(Turn, Option<Place>), Problem> {
-        let (began, token) = (Instant::now(), || job.token.clone());
+        let began = Instant::now();
+        let token = || job.token.clone();
         // Keeps the queue, and with it the last outcome, while this job waits elsewhere.
         let script = self.queue(Level::Script(token(), scripts(job)), self.threads);
         let writes = match writes_to {
@@ -147,7 +148,8 @@ impl Turn {
         is_stopped: fn(&T) -> bool,
     ) -> Result<T, Problem> {
         blocking(move || {
-            let (turn, result) = (self, work());
+            let turn = self;
+            let result = work();
             turn.script
                 .queue
                 .is_stopped

@@ -70,7 +70,8 @@ pub(super) fn decode_hash(stored: &[u8]) -> Option<Fields<'_>> {
         let length = u32::from_be_bytes(rest.split_off(..4)?.try_into().ok()?);
         rest.split_off(..length as usize)
     }
-    let (mut rest, mut fields) = (body(stored, HASH)?, Fields::new());
+    let mut rest = body(stored, HASH)?;
+    let mut fields = Fields::new();
     while !rest.is_empty() {
         fields.push(HashField {
             name: part(&mut rest)?,

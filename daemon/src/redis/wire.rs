@@ -76,7 +76,8 @@ impl Wire {
 
     /// Encodes a reply piece by piece, so that a large one is not copied.
     pub(super) async fn send(&mut self, reply: &Reply) -> io::Result<()> {
-        let (mut items, mut parents) = (std::slice::from_ref(reply).iter(), Vec::new());
+        let mut items = std::slice::from_ref(reply).iter();
+        let mut parents = Vec::new();
         loop {
             let Some(item) = items.next() else {
                 let Some(parent) = parents.pop() else {

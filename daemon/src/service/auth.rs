@@ -425,7 +425,8 @@ impl Caller {
         *last = Some(Instant::now());
         drop(last);
         let cause = self.check_valid().err().map(|problem| problem.0.detail);
-        let (token, client) = (self.name(), client.map(display));
+        let token = self.name();
+        let client = client.map(display);
         tracing::warn!(target: "kvdb::audit", client, token, cause, failures, "authentication failed");
     }
 

@@ -61,7 +61,8 @@ impl Service {
         config: Option<&FleetConfig>,
         defaults: DatabaseDefaults,
     ) -> Self {
-        let (node, fleet) = (kvdb.node().clone(), kvdb.fleet());
+        let node = kvdb.node().clone();
+        let fleet = kvdb.fleet();
         let tokens = TokenStore::open(node.clone(), fleet.cloned(), tokens);
         Self {
             metrics: Metrics::new(),
@@ -195,7 +196,8 @@ impl Service {
 
     /// This node's replicas of all [parts](Self::parts).
     pub(super) async fn replicas(&self, name: &DatabaseName) -> Result<Vec<Database>, Problem> {
-        let (parts, mut replicas) = (self.parts(name).await?, Vec::new());
+        let parts = self.parts(name).await?;
+        let mut replicas = Vec::new();
         for part in parts.all() {
             match self.replica(part).await {
                 // No member may have them all.

@@ -258,7 +258,8 @@ impl Caller {
 
     /// Queues at the token and then at the node, so that a token's backlog does not delay the others.
     async fn turn(&self, threads: fn(&Usage) -> &Arc<Semaphore>) -> Vec<OwnedSemaphorePermit> {
-        let (mut permits, node) = (Vec::new(), &self.unauthenticated().budget.usage);
+        let mut permits = Vec::new();
+        let node = &self.unauthenticated().budget.usage;
         for usage in self.usage().into_iter().chain([node]) {
             permits.extend(Arc::clone(threads(usage)).acquire_owned().await);
         }

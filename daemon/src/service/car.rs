@@ -62,7 +62,8 @@ pub(crate) async fn export(
     since: Option<String>,
 ) -> Result<Export, Problem> {
     let dag = readable(caller, name).await?;
-    let (charges, caller) = (admit_transfer(caller).await?, caller.clone());
+    let charges = admit_transfer(caller).await?;
+    let caller = caller.clone();
     let car = dag.export(since).await?;
     // The format has no place for an error, so the response breaks off.
     let chunks = car.chunks.map(move |chunk| {
@@ -94,7 +95,8 @@ pub(crate) async fn import(
         Ok((file, disk.f_bavail.saturating_mul(disk.f_frsize)))
     })
     .await?;
-    let (mut file, mut length) = (tokio::fs::File::from_std(file), 0);
+    let mut file = tokio::fs::File::from_std(file);
+    let mut length = 0;
     let mut upload = pin!(upload);
     while let Some(chunk) = upload.next().await.transpose()? {
         caller.check_valid()?;

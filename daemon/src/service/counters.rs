@@ -36,7 +36,8 @@ impl Write<'_> {
         amount: i64,
         fails_over: bool,
     ) -> Result<Receipt, WriteProblem> {
-        let (caller, prefix) = (self.caller, Prefix::parse(key.as_str())?);
+        let caller = self.caller;
+        let prefix = Prefix::parse(key.as_str())?;
         caller.after_first_sync(self.deadline).await?;
         let service = caller.authorize_in(Scope::Write, &self.database, Target::Prefix(&prefix))?;
         // This explains a database that is missing or not granted.
@@ -44,7 +45,8 @@ impl Write<'_> {
             .reader(&self.database, &ReadOptions::default())
             .await?;
         let database = service.database(&self.database);
-        let (in_fleet, options) = (service.member_id().is_some(), self.options(service)?);
+        let in_fleet = service.member_id().is_some();
+        let options = self.options(service)?;
         let needs_id = !in_fleet && database.needs_request_id(&options);
         let request = self.request.or_else(|| needs_id.then(hoarder::new_request));
         let add = Add {
@@ -91,7 +93,8 @@ impl Write<'_> {
         })?;
         if let Some(done) = confirmation {
             let durability = self.applied_durability(service, &done).await;
-            (receipt.durability, receipt.fleet) = (durability.map(client_durability), Some(done));
+            receipt.durability = durability.map(client_durability);
+            receipt.fleet = Some(done);
         }
         Ok(receipt)
     }

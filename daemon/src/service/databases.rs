@@ -39,7 +39,9 @@ pub(crate) async fn list(caller: &Caller, page: Page) -> Result<api::Databases, 
     for summary in &mut databases {
         summary.directory.take_if(|_| token.grant.is_limited());
         if token.grant.prefix.is_some() {
-            (summary.digest, summary.keys, summary.revision) = (None, None, None);
+            summary.digest = None;
+            summary.keys = None;
+            summary.revision = None;
         }
     }
     let next = next.map(|it| it.to_string());
@@ -48,7 +50,8 @@ pub(crate) async fn list(caller: &Caller, page: Page) -> Result<api::Databases, 
 
 /// The totals of a partitioned database are null unless this node can read every partition.
 fn describe(summary: &Summary) -> Option<api::DatabaseSummary> {
-    let (view, copies) = (summary.view.as_ref(), &summary.copies);
+    let view = summary.view.as_ref();
+    let copies = &summary.copies;
     let local = copies.first().filter(|_| view.is_none());
     let registered = view.map(|it| (it.database, it.generation));
     let (id, generation) = registered.or(local.map(|it| (it.id, it.generation)))?;
@@ -111,10 +114,8 @@ async fn create_with(
     settings: &api::DatabaseSettings,
     partitioning: Option<Partitioning>,
 ) -> Result<(api::DatabaseCreated, bool), Problem> {
-    let (database, wanted) = (
-        service.database(name),
-        complete_settings(service, settings).await?,
-    );
+    let database = service.database(name);
+    let wanted = complete_settings(service, settings).await?;
     let created = database.create(partitioning, wanted).await;
     let is_new = created.map_err(|it| service.problem(name, it))?;
     let (id, view) = database.identify().await.map_err(|error| {
@@ -186,7 +187,8 @@ pub(crate) async fn drop(
 ) -> Result<api::DatabaseDropped, Problem> {
     let service = caller.authorize_database_change(name).await?;
     service.check_manages_databases()?;
-    let (database, record) = (service.database(name), service.drops.record(name));
+    let database = service.database(name);
+    let record = service.drops.record(name);
     let dropped = database.drop_database(record).await;
     dropped.map_err(|it| service.problem(name, it))?;
     Ok(api::DatabaseDropped {
@@ -243,7 +245,8 @@ async fn complete_settings(
     {
         return Ok(None);
     }
-    let (fleet, durability) = (service.fleet()?, default_durability(settings)?);
+    let fleet = service.fleet()?;
+    let durability = default_durability(settings)?;
     let holders = settings.holders.unwrap_or(service.default_holders);
     check_holders(fleet, holders).await?;
     Ok(Some(DatabaseSettings {

@@ -35,11 +35,10 @@ pub(crate) async fn progress(caller: &Caller) -> Result<ReplicaProgress, Problem
 }
 
 pub(super) async fn describe(replica: &Replica) -> Result<ReplicaProgress, Problem> {
-    let (backlog, edge) = (
-        replica.backlog().await.map_err(unreadable)?,
-        edge_of(replica),
-    );
-    let (excluded, names) = (backlog.excluded.into_iter(), edge.names().into_iter());
+    let backlog = replica.backlog().await.map_err(unreadable)?;
+    let edge = edge_of(replica);
+    let excluded = backlog.excluded.into_iter();
+    let names = edge.names().into_iter();
     let assignment = edge.follower().assignment();
     Ok(ReplicaProgress {
         downloaded: strings(downloaded(replica)),
@@ -130,7 +129,8 @@ pub(crate) async fn discard(
     } else {
         replica.discard_excluded(name, count).await
     };
-    let (matched, progress) = (matched.map_err(unreadable)?, describe(replica).await?);
+    let matched = matched.map_err(unreadable)?;
+    let progress = describe(replica).await?;
     let (kind, counts) = if others {
         ("lost", &progress.lost_writes)
     } else {

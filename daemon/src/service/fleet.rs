@@ -219,7 +219,8 @@ pub(crate) async fn placement(
     for part in parts {
         whole.survives = whole.survives.min(part.survives);
         whole.voters.extend(part.voters);
-        let (all, part) = (&mut whole.placement, part.placement);
+        let all = &mut whole.placement;
+        let part = part.placement;
         let is_served = !all.ready.is_empty() && !part.ready.is_empty();
         for (union, more) in [
             (&mut all.desired, part.desired),

@@ -38,7 +38,8 @@ impl Service {
 
     /// Gives the fleet an id unless it has one. Only the first live member does so.
     pub(crate) async fn create_fleet_id(&self) -> Result<(), Problem> {
-        let (fleet, me) = (self.fleet()?, self.id);
+        let fleet = self.fleet()?;
+        let me = self.id;
         let is_due = move |fleet: &hoarder::Controller, _| {
             fleet.has_synced_registry() && fleet.membership().live().first() == Some(&me)
         };

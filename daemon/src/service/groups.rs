@@ -96,7 +96,8 @@ pub(crate) async fn share(
     let name = DatabaseName::parse(&request.database)?;
     let mut options = ShareOptions::default();
     options.ttl = request.ttl_ms.map_or(options.ttl, Duration::from_millis);
-    (options.read_only, options.leave_peers) = (request.read_only, request.leave_peers);
+    options.read_only = request.read_only;
+    options.leave_peers = request.leave_peers;
     let peer = request.peer_id.as_deref().map(str::parse).transpose();
     options.peer = peer.map_err(|_| {
         Problem::bad_request(
@@ -113,7 +114,8 @@ pub(crate) async fn share(
     // Without its text, the ticket admits nobody.
     caller.check_valid()?;
     let mut shared = api::Shared::default();
-    (shared.database, shared.ticket) = (request.database, ticket.reveal());
+    shared.database = request.database;
+    shared.ticket = ticket.reveal();
     shared.notes = TicketReach::of(&ticket)
         .iter()
         .flat_map(TicketReach::notes)

@@ -69,7 +69,8 @@ fn options(request: &api::internal::InviteRequest) -> Result<InviteOptions, Prob
 
 pub(crate) async fn list(caller: &Caller) -> Result<api::Invitations, Problem> {
     let fleet = caller.authorize_fleet_change().await?;
-    let (all, names) = (fleet.invitations().await?, fleet.member_names().await?);
+    let all = fleet.invitations().await?;
+    let names = fleet.member_names().await?;
     let invitations = all.iter().map(|one| describe(one, &names)).collect();
     Ok(api::Invitations { invitations })
 }

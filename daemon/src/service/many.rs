@@ -33,7 +33,8 @@ impl Read<'_> {
         let bytes = found.value.iter().flatten().map(|it| it.value.len()).sum();
         self.caller.charge(Resource::Bytes).try_set(bytes)?;
         Ok(found.map(|entries| {
-            let (mut entries, offset) = (entries.into_iter(), node::offset(self.caller));
+            let mut entries = entries.into_iter();
+            let offset = node::offset(self.caller);
             let results = keys.into_iter().map_while(|key| match key {
                 Ok(_) => entries.next().map(|it| get_result(it, offset)),
                 Err(problem) => Some(GetResult::Error(problem.0.into())),

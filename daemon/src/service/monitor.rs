@@ -75,7 +75,8 @@ fn overload(budget: &Budget) -> Option<Finding> {
     let is_full =
         |it: &&Resource| budget.usage.held.of(**it).load(Relaxed) * 10 >= budget.capacity(**it) * 9;
     let resource = Resource::VARIANTS.iter().find(is_full)?;
-    let (capacity, connections) = (budget.capacity(*resource), budget.connections);
+    let capacity = budget.capacity(*resource);
+    let connections = budget.connections;
     let message = format!(
         "the budget of {capacity} {resource} is nearly used up, and the file limit allows {connections} connections; spread clients over more nodes"
     );

@@ -22,7 +22,8 @@ pub(crate) async fn list(
         by,
         stale,
     } = read.list(options, values).await?;
-    let (mut page, mut bytes) = (ListPage::default(), 0);
+    let mut page = ListPage::default();
+    let mut bytes = 0;
     while let Some(line) = lines.next().await {
         match line {
             ListLine::End { end } => page.next = end.next,

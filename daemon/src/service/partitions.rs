@@ -16,7 +16,8 @@ pub(crate) async fn describe(
     name: &DatabaseName,
 ) -> Result<api::Partitions, Problem> {
     let service = caller.authorize_in(Scope::Read, name, Target::Database)?;
-    let (parts, mut document) = (service.parts(name).await?, api::Partitions::default());
+    let parts = service.parts(name).await?;
+    let mut document = api::Partitions::default();
     document.partition_depth = parts.partitioning().map(hoarder::Partitioning::depth);
     let _slots = caller.slots(Resource::Waits, parts.all().len()).await?;
     // Outside a fleet, this reports a missing database.

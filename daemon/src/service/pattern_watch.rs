@@ -100,7 +100,8 @@ pub(crate) async fn open(
 
 fn event(kind: &str, database: Option<&DatabaseName>) -> DatabaseEvent {
     let mut event = DatabaseEvent::default();
-    (event.event, event.database) = (kind.to_owned(), database.map(ToString::to_string));
+    event.event = kind.to_owned();
+    event.database = database.map(ToString::to_string);
     event
 }
 
@@ -131,10 +132,12 @@ fn describe(update: PatternUpdate, values: Values, offset: Offset) -> DatabaseEv
         None => ("position", None),
     };
     let mut event = event(kind, Some(&database));
-    (event.cursor, event.key) = (cursor, key.map(|it| it.as_str().to_owned()));
+    event.cursor = cursor;
+    event.key = key.map(|it| it.as_str().to_owned());
     if let Some(WatchChange::Put(put)) = &update.change {
         (event.encoding, event.value) = put.value.as_ref().and_then(|it| values.encode(it)).unzip();
-        (event.dot, event.expires_ms) = (Some(put.dot.to_string()), offset.shown(update.expiry));
+        event.dot = Some(put.dot.to_string());
+        event.expires_ms = offset.shown(update.expiry);
     }
     event
 }

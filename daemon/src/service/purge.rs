@@ -19,7 +19,8 @@ pub(crate) async fn delete_prefix(
     write: &Write<'_>,
     prefix: &Prefix,
 ) -> Result<api::PrefixDeleted, Problem> {
-    let (caller, name) = (write.caller, &write.database);
+    let caller = write.caller;
+    let name = &write.database;
     let service = caller.after_first_sync(None).await?.authorize_in(
         Scope::Write,
         name,

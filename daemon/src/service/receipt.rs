@@ -104,13 +104,11 @@ mod tests {
 
     #[test]
     fn receipt_has_the_bytes_of_the_clients_document() {
-        let (dot, peer) = (
-            Some(Dot {
-                replica: crdt::ReplicaId([1; 16]),
-                seq: 2,
-            }),
-            PeerId::random(),
-        );
+        let dot = Some(Dot {
+            replica: crdt::ReplicaId([1; 16]),
+            seq: 2,
+        });
+        let peer = PeerId::random();
         let done = WriteDone {
             dot,
             ops: Vec::new(),

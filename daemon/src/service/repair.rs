@@ -118,7 +118,8 @@ pub(crate) async fn repair(
              `kvdb drain --undo` to get a new copy",
         ));
     }
-    let (node, owned) = (service.node.clone(), name.clone());
+    let node = service.node.clone();
+    let owned = name.clone();
     let create = move || Ok(SalvageFile::create(node, &owned).map_err(RepairError::Save)?);
     let file = Box::new(super::blocking(create).await?);
     let path = file.path().to_owned();
@@ -205,10 +206,8 @@ mod tests {
             .await
             .unwrap();
         let mut file = SalvageFile::create(node, &"demo".parse().unwrap()).unwrap();
-        let (path, key) = (
-            file.path().to_owned(),
-            Key::parse(&"k".repeat(1_000)).unwrap(),
-        );
+        let path = file.path().to_owned();
+        let key = Key::parse(&"k".repeat(1_000)).unwrap();
         let error = std::iter::repeat_with(|| file.save(&key, &[])).find_map(Result::err);
         let written = fs::metadata(&path).unwrap().len();
         drop(file);

@@ -111,7 +111,8 @@ async fn all(service: &Service) -> Result<Vec<EdgeReplica>, Problem> {
             .collect();
         (fleet.replica_names(), states)
     });
-    let ((names, states), now) = (found.await?, service.node.time().0);
+    let (names, states) = found.await?;
+    let now = service.node.time().0;
     let connected: BTreeSet<_> = service.node.peers().iter().map(|it| it.peer).collect();
     let replica = |known| {
         let KnownReplica {

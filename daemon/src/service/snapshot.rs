@@ -49,7 +49,8 @@ impl Found {
 
     /// Adds an entry for each of the keys, from a listing in their order.
     async fn pick(&mut self, sorted: &[Key], items: ReadStream<ListItem>) -> Result<(), Problem> {
-        let (mut items, mut next) = (items.fuse(), None);
+        let mut items = items.fuse();
+        let mut next = None;
         for key in sorted {
             let seek = async {
                 while next.as_ref().is_none_or(|entry: &Entry| entry.key < *key) {

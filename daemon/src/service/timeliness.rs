@@ -159,7 +159,8 @@ mod tests {
     #[test]
     fn pause_stops_the_requests_in_progress_and_those_that_may_have_waited() {
         let start = Instant::now();
-        let (pauses, at) = (Pauses::since(start), |ms| start + Duration::from_millis(ms));
+        let pauses = Pauses::since(start);
+        let at = |ms| start + Duration::from_millis(ms);
         let may_act = |received, now| {
             Window::at(at(received))
                 .check(Some(&pauses), at(now))

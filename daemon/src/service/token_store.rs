@@ -81,7 +81,8 @@ impl TokenStore {
             tracing::error!(%error, "cannot read this node's stored tokens; use one from http.tokens");
         }
         if let Some(fleet) = &store.fleet {
-            let (mut changes, weak) = (fleet.access_records(), Arc::downgrade(&store));
+            let mut changes = fleet.access_records();
+            let weak = Arc::downgrade(&store);
             store.load_fleet();
             kvdb::task::spawn(async move {
                 while changes.changed().await.is_ok()
@@ -185,7 +186,8 @@ impl TokenStore {
     /// Loads the revocations that preceded the data in the stores. Without a quorum, it gives the registry time to arrive from the
     /// members that have sent that data.
     pub(super) async fn catch_up_with_data(&self) {
-        let (began, writes) = (Instant::now(), Disks(&self.node).write_count());
+        let began = Instant::now();
+        let writes = Disks(&self.node).write_count();
         let check = if self.sync_within(REVOCATION_GRACE).await.is_ok() {
             Check::Passed(began)
         } else {

@@ -148,7 +148,8 @@ pub(crate) async fn revoke(
     let synced = store.sync().await;
     let _changing = store.changing.lock().await;
     admin.check_valid()?;
-    let (hash, is_secret) = (digest(name), caller.is_secret(name));
+    let hash = digest(name);
+    let is_secret = caller.is_secret(name);
     let (revoked, kept): (Vec<_>, Vec<_>) =
         store
             .keyring

@@ -39,10 +39,12 @@ pub(super) async fn warnings(fleet: &Fleet) -> Result<Vec<String>, FleetError> {
     if fleet.look(|it, _| it.membership().known()).await? < usize::from(TOLERANT_HOLDERS) {
         return Ok(Vec::new());
     }
-    let (mut found, mut after) = (BTreeMap::new(), None::<DatabaseName>);
+    let mut found = BTreeMap::new();
+    let mut after = None::<DatabaseName>;
     loop {
         let page = fleet.look(move |it, _| {
-            let (registry, mut last) = (it.registry(), None);
+            let registry = it.registry();
+            let mut last = None;
             for (id, live) in registry.all_after(after.as_ref()).take(PAGE_DATABASES) {
                 last = Some(live.name);
                 if found.len() <= MAX_WARNINGS && registry.stage(&id).is_none() {

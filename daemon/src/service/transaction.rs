@@ -58,7 +58,8 @@ impl<'a> Transaction<'a> {
     /// every result is linearizable in a fleet.
     pub(crate) async fn commit(self, space: Workspace, request: RequestId) -> Result<(), Problem> {
         let service = self.caller.unauthenticated();
-        let (has_effect, batch) = (space.has_effect(), space.into_batch());
+        let has_effect = space.has_effect();
+        let batch = space.into_batch();
         if write_of(&batch).ops.is_empty() {
             return Ok(());
         }
@@ -138,10 +139,8 @@ mod tests {
             database: &"a".parse().unwrap(),
         };
         for order in 0..4 {
-            let (key, request) = (
-                Key::parse(&format!("/{order}")).unwrap(),
-                hoarder::new_request(),
-            );
+            let key = Key::parse(&format!("/{order}")).unwrap();
+            let request = hoarder::new_request();
             let mut space = Workspace::new([(&key, &None)], WallTime(0), kvdb::internal::Offset(0));
             space.put(&key, "1".into());
             let commit = async { it.commit(space, request).await.is_ok() };

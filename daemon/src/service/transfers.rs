@@ -26,7 +26,8 @@ pub(crate) async fn list(kvdb: &Kvdb) -> Vec<api::Transfer> {
         let name = databases.get(&it.database);
         let database = name.map_or_else(|| it.database.to_string(), ToString::to_string);
         let mut document = api::Transfer::default();
-        (document.database, document.phase) = (database, phase(it.phase).to_owned());
+        document.database = database;
+        document.phase = phase(it.phase).to_owned();
         document.peer_id = it.peer.map(|peer| peer.to_string());
         document.peer_name = it.peer.and_then(|peer| names.get(&peer).cloned());
         document.lacks_space = kvdb::internal::lacks_space(kvdb.node(), &it.database);

@@ -95,12 +95,15 @@ impl Workspace {
     pub(crate) fn put(&mut self, key: &Key, value: Bytes) {
         let slot = self.slots.entry(key.clone()).or_default();
         self.bytes_put += value.len();
-        (slot.value, slot.written, slot.existed) = (Some(value), true, true);
+        slot.value = Some(value);
+        slot.written = true;
+        slot.existed = true;
     }
 
     pub(crate) fn set_expiry(&mut self, key: &Key, expiry: Option<Expiry>) {
         let slot = self.slots.entry(key.clone()).or_default();
-        (slot.expiry, slot.expiry_set) = (expiry, true);
+        slot.expiry = expiry;
+        slot.expiry_set = true;
     }
 
     /// Returns the deleted value.

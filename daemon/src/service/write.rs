@@ -129,7 +129,8 @@ impl Write<'_> {
         batch: Batch,
         ordering: Ordering,
     ) -> Result<Receipt, WriteProblem> {
-        let (began, options) = (Instant::now(), self.options(service)?);
+        let began = Instant::now();
+        let options = self.options(service)?;
         let database = self.caller.guard(&self.database);
         let (request, batch) = self.identify(&database, &options, batch, self.request);
         let result = database.write(batch, options, ordering).await;
@@ -143,7 +144,8 @@ impl Write<'_> {
         service: &Service,
         writes: Vec<IndependentWrite>,
     ) -> Vec<Result<Receipt, WriteProblem>> {
-        let (began, database) = (Instant::now(), self.caller.guard(&self.database));
+        let began = Instant::now();
+        let database = self.caller.guard(&self.database);
         let options = match self.options(service) {
             Ok(options) => options,
             Err(problem) => return writes.iter().map(|_| Err(problem.clone().into())).collect(),
@@ -178,13 +180,12 @@ impl Write<'_> {
 
     /// As [`Self::batch`], but atomic only within each partition.
     pub(crate) async fn split(&self, batch: Batch, ordering: Ordering) -> Result<Receipt, Problem> {
-        let (caller, name) = (
-            self.caller.after_first_sync(self.deadline).await?,
-            &self.database,
-        );
+        let caller = self.caller.after_first_sync(self.deadline).await?;
+        let name = &self.database;
         let service =
             caller.authorize_in(Scope::Write, name, Target::Ops(&write_of(&batch).ops))?;
-        let (began, database) = (Instant::now(), caller.guard(name));
+        let began = Instant::now();
+        let database = caller.guard(name);
         let options = self.options(service)?;
         let (request, empty) = self.identify(&database, &options, Batch::new(), self.request);
         let split = database

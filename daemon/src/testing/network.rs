@@ -44,7 +44,8 @@ impl Topology {
 
 impl Network {
     pub(super) fn start(size: usize) -> Result<Self> {
-        let (runtime, topology) = (runtime()?, watch::Sender::new(Topology::default()));
+        let runtime = runtime()?;
+        let topology = watch::Sender::new(Topology::default());
         let start_proxy = |source| {
             let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))?;
             let mut proxy = Proxy::from_url(&listener.local_addr()?.to_string())?;

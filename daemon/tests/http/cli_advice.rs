@@ -190,10 +190,8 @@ fn directory_of_a_stopped_node_lists_like_its_server() {
         stdout(&node, "ls /b --values --limit 1 --db p"),
         "/b/\\t\t\\\\\\n\\xff\n"
     );
-    let (url, offline) = (
-        node.url(),
-        format!(" --data-dir {}", node.path("data").display()),
-    );
+    let url = node.url();
+    let offline = format!(" --data-dir {}", node.path("data").display());
     let run = |line: &str, more: &str| kvdb(&url, &words(&format!("{line}{more}")), b"");
     let lines = [
         "ls",

@@ -16,7 +16,8 @@ fn client_reads_writes_lists_and_watches(mode: Mode) {
     // The first server is down.
     let client = Client::new(["http://127.0.0.1:1".to_owned(), node.url()]).unwrap();
     let database = client.database(&"d".parse().unwrap());
-    let (read, write) = (ReadOptions::default(), WriteOptions::default());
+    let read = ReadOptions::default();
+    let write = WriteOptions::default();
     assert_eq!(database.get(&key("/a"), &read).unwrap(), None);
     let mut watch = database.watch("/a", "now", false);
     let bytes = [0, 0xff, b'x'];
@@ -119,7 +120,8 @@ fn unreachable_node_is_an_error_not_a_missing_key() {
 #[test]
 fn writes_move_to_the_holder() {
     let [holder, other] = holder_and_other();
-    let (name, options) = ("d".parse().unwrap(), WriteOptions::default());
+    let name = "d".parse().unwrap();
+    let options = WriteOptions::default();
     let op: BatchOp = serde_json::from_str(r#"{"put": "/a", "value": ""}"#).unwrap();
     for route in ["put", "write_many"] {
         let client = Client::new([other.url(), holder.url()]).unwrap();

@@ -346,7 +346,8 @@ fn conflicts_list_only_keys_with_live_siblings(mode: Mode) {
     assert_eq!(keys(&whole), wanted);
     assert!(whole[0]["siblings"] == 2 && whole[0]["value"] == "2");
     for limit in [1, 3, 10, 11] {
-        let (mut found, mut after) = (Vec::new(), String::new());
+        let mut found = Vec::new();
+        let mut after = String::new();
         loop {
             let records = lines(
                 &node

@@ -50,7 +50,8 @@ fn bad_adds_are_refused_with_their_cause(mode: Mode) {
         ("counters", one, 400, "no key"),
     ] {
         let response = node.db("POST", path, body.as_bytes());
-        let (text, outcome) = (response.text(), &response.json()["outcome"]);
+        let text = response.text();
+        let outcome = &response.json()["outcome"];
         assert_eq!((response.status, outcome), (status, &json!("not_written")));
         assert!(text.contains(cause), "{path} {body}: {text}");
     }
@@ -75,7 +76,8 @@ fn standalone_node_refuses_a_failed_over_add_unless_it_has_the_first_attempt() {
     let path = format!("/v1/databases/d/counters/n?request={REQUEST}");
     let add =
         |node: &TestNode, headers: &[_]| node.send("POST", &path, headers, br#"{"add": 1}"#).json();
-    let (several, retry) = (("kvdb-fleet", "any"), ("kvdb-retry-age-ms", "10"));
+    let several = ("kvdb-fleet", "any");
+    let retry = ("kvdb-retry-age-ms", "10");
     assert_eq!(add(&first, &[several])["op"], "put");
     assert_eq!(add(&other, &[several, retry])["code"], "not_ready");
     assert_eq!(add(&first, &[several, retry])["op"], "repeated");

@@ -163,10 +163,8 @@ fn oversized_batch_is_rejected_before_validation(mode: Mode) {
         "batch_too_large",
     );
     assert_eq!(problem["limit"], 16_384);
-    let (lines, kind) = (
-        "{}\n".repeat(16_385),
-        ("content-type", "application/x-ndjson"),
-    );
+    let lines = "{}\n".repeat(16_385);
+    let kind = ("content-type", "application/x-ndjson");
     check(
         &node.send("POST", "/v1/databases/d/batch", &[kind], lines.as_bytes()),
         413,
@@ -260,7 +258,8 @@ fn tokens_scopes_hosts_and_origins_are_enforced() {
     );
     assert_eq!(node.send("GET", "/healthz", &[], b"").status, 200);
     assert_eq!(node.send("GET", "/readyz", &[], b"").status, 200);
-    let (reader, writer) = ("reader-reader-reader", "writer-writer-writer");
+    let reader = "reader-reader-reader";
+    let writer = "writer-writer-writer";
     check(
         &ask("reader-reader-readeR", "GET", "/v1/status"),
         401,

@@ -133,7 +133,8 @@ fn wrong_network_key_is_named() {
 
 #[test]
 fn unshared_database_is_logged_once_and_cleared_once() {
-    let (seed, dir) = (TestNode::with_network(), tempfile::tempdir().unwrap());
+    let seed = TestNode::with_network();
+    let dir = tempfile::tempdir().unwrap();
     let address = seed.node().listen_addresses()[0].to_string();
     let args = [
         "--data-dir",

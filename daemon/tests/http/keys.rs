@@ -218,7 +218,8 @@ fn export_keeps_expiry_and_siblings(mode: Mode) {
 in_both_modes!(every_input_normalizes_keys_alike);
 fn every_input_normalizes_keys_alike(mode: Mode) {
     let node = mode.start();
-    let (odd, normal) = (" /a//b/ ", "/ /a/b/ ");
+    let odd = " /a//b/ ";
+    let normal = "/ /a/b/ ";
     let writes: [(&str, &dyn Fn() -> bool); 5] = [
         ("path", &|| {
             node.db("PUT", "keys/%20/a//b/%20", b"path").status == 200

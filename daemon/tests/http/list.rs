@@ -419,7 +419,8 @@ fn stalled_listings_block_no_writer_and_complete(mode: Mode) {
     } else {
         nodes[0].start();
     }
-    let (node, path) = (&nodes[0], "/v1/databases/default");
+    let node = &nodes[0];
+    let path = "/v1/databases/default";
     // 16 MB, or 2 GB in full.
     let parts = scale(32, 4_000);
     for part in 0..parts {

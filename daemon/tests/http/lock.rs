@@ -126,7 +126,8 @@ fn job_gets_one_sigterm_whichever_processes_are_signalled() {
         echo $PPID; while wait $!; [ $? -gt 128 ]; do :; done"#;
     for as_systemd in [true, false] {
         let mut owner = spawn(&node, "1h", script);
-        let (supervisor, id) = (owner.read_line().unwrap(), owner.id().to_string());
+        let supervisor = owner.read_line().unwrap();
+        let id = owner.id().to_string();
         let targets = if as_systemd {
             tree(&id)
         } else {
@@ -146,7 +147,8 @@ fn job_gets_one_sigterm_whichever_processes_are_signalled() {
 
 #[test]
 fn script_without_an_interpreter_line_runs_for_a_caller_that_ignores_sigchld() {
-    let (node, dir) = (TestNode::start(), tempfile::tempdir().unwrap());
+    let node = TestNode::start();
+    let dir = tempfile::tempdir().unwrap();
     let script = r#"echo 'echo "$1"; exit 7' >job; chmod +x job
         PATH=$PWD:$PATH env --ignore-signal=CHLD "$0" lock /l -- job 'a  $b'; echo $?"#;
     let mut shell = harness::command("sh");
@@ -202,10 +204,8 @@ fn job_inherits_ignored_signals_and_no_others() {
 fn paused_owner_keeps_its_lock() {
     let node = TestNode::start();
     let client = Client::new([node.url()]).unwrap();
-    let (database, key) = (
-        client.database(&"d".parse().unwrap()),
-        "/l".parse().unwrap(),
-    );
+    let database = client.database(&"d".parse().unwrap());
+    let key = "/l".parse().unwrap();
     let expiry = || {
         database
             .get_with_expiry(&key, &ReadOptions::default())
@@ -323,8 +323,10 @@ fn lost_lock_kills_a_command_that_ignores_sigterm() {
 #[test]
 fn dropped_lease_is_released() {
     let node = TestNode::start();
-    let (client, name) = (Client::new([node.url()]).unwrap(), "d".parse().unwrap());
-    let (key, ttl) = ("/l".parse().unwrap(), Duration::from_secs(3_600));
+    let client = Client::new([node.url()]).unwrap();
+    let name = "d".parse().unwrap();
+    let key = "/l".parse().unwrap();
+    let ttl = Duration::from_secs(3_600);
     drop(client.database(&name).lock(&key, ttl).unwrap());
     wait_for("the blocking release", || is_free(&node));
     let runtime = tokio::runtime::Runtime::new().unwrap();

@@ -64,7 +64,8 @@ fn responses_are_bounded_and_clients_fetch_the_rest(mode: Mode) {
     assert_eq!(page.as_array().unwrap().len(), 2);
 
     let keys: Vec<Key> = (0..300).map(|n| n.to_string().parse().unwrap()).collect();
-    let (name, options) = ("d".parse().unwrap(), ReadOptions::default());
+    let name = "d".parse().unwrap();
+    let options = ReadOptions::default();
     let client = Client::new([node.url()]).unwrap();
     let database = client.to_async().unwrap().database(&name);
     let runtime = tokio::runtime::Runtime::new().unwrap();

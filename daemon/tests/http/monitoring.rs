@@ -106,7 +106,8 @@ fn write_is_counted_in_request_fsync_and_barrier_time() {
 /// `make lint-alerts` runs those tests.
 #[test]
 fn every_alert_has_a_test_in_which_it_fires() {
-    let (rules, tests) = (read("alerts.yml"), read("alerts.test.yml"));
+    let rules = read("alerts.yml");
+    let tests = read("alerts.test.yml");
     let names = |pattern: &str, text: &str| -> std::collections::BTreeSet<String> {
         let pattern = Regex::new(pattern).unwrap();
         pattern
@@ -177,7 +178,8 @@ fn request_span_has_the_client_id_and_no_key_or_value() {
         ("KVDB_LOG", "info,daemon::http=debug"),
     ];
     let node = run(&["--data-dir", dir.path().to_str().unwrap()], &env);
-    let (path, id) = ("/v1/databases/default/keys/hush", r#"a"quoted\id"#);
+    let path = "/v1/databases/default/keys/hush";
+    let id = r#"a"quoted\id"#;
     send(&node.url, "PUT", path, &[("x-request-id", id)], b"hush");
     let log = node.stop();
     let mut events = log

@@ -84,7 +84,8 @@ fn follow(
     expected: &BTreeMap<String, Value>,
 ) -> String {
     let events = http::stream(url, &format!("/v1/databases/p/watch?from={from}"), "").unwrap();
-    let (mut kind, began) = (String::new(), std::time::Instant::now());
+    let mut kind = String::new();
+    let began = std::time::Instant::now();
     for line in BufReader::new(events).lines() {
         assert!(
             began.elapsed() < harness::TIMEOUT,
@@ -110,7 +111,8 @@ fn follow(
 #[test]
 fn wide_watch_of_local_partitions_takes_one_slot() {
     for node in [TestNode::start(), TestNode::fleet(1).remove(0)] {
-        let (url, layout) = (&node.url(), r#"{"partitions": 16, "partition_depth": 1}"#);
+        let url = &node.url();
+        let layout = r#"{"partitions": 16, "partition_depth": 1}"#;
         assert_eq!(call(url, "PUT", "/p", layout).status, 201);
         let open = |_| {
             let events = http::stream(url, "/v1/databases/p/watch?from=list", "").unwrap();
@@ -131,11 +133,14 @@ fn wide_watch_of_local_partitions_takes_one_slot() {
 in_both_modes!(random_workloads_give_the_results_of_a_plain_database);
 fn random_workloads_give_the_results_of_a_plain_database(mode: Mode) {
     let node = mode.start();
-    let (url, random) = (&node.url(), &mut Gen::new(0));
+    let url = &node.url();
+    let random = &mut Gen::new(0);
     assert_eq!(call(&node.holder().url(), "PUT", "/p", LAYOUT).status, 201);
-    let (mut cursor, mut watched) = ("list".to_owned(), BTreeMap::new());
+    let mut cursor = "list".to_owned();
+    let mut watched = BTreeMap::new();
     for step in 1..=400 {
-        let (key, entity) = (path(random, &[1, 2, 2, 3, 3, 4]), path(random, &[2]));
+        let key = path(random, &[1, 2, 2, 3, 3, 4]);
+        let entity = path(random, &[2]);
         let put = |key: String| json!({ "put": key, "value": step.to_string() });
         match random
             .choose(&[0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 9, 9])
@@ -403,7 +408,8 @@ fn pages_list_each_database_once_under_its_own_name(mode: Mode) {
         assert_eq!(call(url, "PUT", &format!("/{name}"), body).status, 201);
     }
     for limit in 1..=6 {
-        let (mut names, mut after) = (Vec::new(), json!("o"));
+        let mut names = Vec::new();
+        let mut after = json!("o");
         while let Some(last) = after.as_str() {
             let mut page = call(url, "GET", &format!("?limit={limit}&after={last}"), "").json();
             let listed = page["databases"].as_array().unwrap();
@@ -419,7 +425,8 @@ fn pages_list_each_database_once_under_its_own_name(mode: Mode) {
 fn partitions_share_one_quota() {
     let mut node = Node::new(KVDB);
     node.set("KVDB_STORE_QUOTAS_MIB", "p=1").start();
-    let (url, value) = (&node.url(), &"v".repeat(600_000));
+    let url = &node.url();
+    let value = &"v".repeat(600_000);
     call(url, "PUT", "/p", LAYOUT);
     assert_eq!(call(url, "PUT", "/p/keys/u/0", value).status, 200);
     let swap =
@@ -437,7 +444,8 @@ fn partitions_share_one_quota() {
 #[ignore = "injects faults, on Linux"]
 fn create_and_drop_are_atomic_across_a_power_failure() {
     let mut node = Node::new(KVDB);
-    let (disk, url) = (Disk::under(&mut node), node.url());
+    let disk = Disk::under(&mut node);
+    let url = node.url();
     node.start();
     for (method, body, keys) in [("PUT", LAYOUT, 0), ("DELETE", "", 20)] {
         for syncs in 1.. {
@@ -469,7 +477,8 @@ fn create_and_drop_are_atomic_across_a_power_failure() {
 #[test]
 fn a_new_disk_gets_its_share_and_a_lost_one_fails_wide_reads() {
     let mut node = Node::new(KVDB);
-    let (url, disk) = (&node.url(), node.path("second"));
+    let url = &node.url();
+    let disk = node.path("second");
     node.start();
     call(url, "PUT", "/p", LAYOUT);
     fill(url, "p");
@@ -510,7 +519,8 @@ fn a_new_disk_gets_its_share_and_a_lost_one_fails_wide_reads() {
 #[test]
 fn a_restored_node_brings_its_partitions_into_a_fleet_and_serves_redis() {
     let mut node = Node::new(KVDB);
-    let (url, backup) = (&node.url(), node.path("backup").display().to_string());
+    let url = &node.url();
+    let backup = node.path("backup").display().to_string();
     redis::enable(&mut node);
     node.start();
     call(url, "DELETE", "/default", "");
@@ -553,8 +563,10 @@ fn a_restored_node_brings_its_partitions_into_a_fleet_and_serves_redis() {
 
 #[test]
 fn an_edge_replica_follows_one_name_with_its_grant() {
-    let (fleet, mut edge) = (Fleet::invited(KVDB, 1), Node::new(KVDB));
-    let (member, url) = (&fleet[0].url(), &edge.url());
+    let fleet = Fleet::invited(KVDB, 1);
+    let mut edge = Node::new(KVDB);
+    let member = &fleet[0].url();
+    let url = &edge.url();
     fleet.create("p", LAYOUT);
     fill(member, "p");
     let token = stdout(&mut fleet[0].cli(&["invite", "--replica", "p", "--writable", "p:/shop"]));
@@ -587,7 +599,8 @@ fn an_edge_replica_follows_one_name_with_its_grant() {
 
 #[test]
 fn an_edge_replica_keeps_and_reports_a_database_with_other_partitioning() {
-    let (fleet, mut edge) = (Fleet::invited(KVDB, 1), Node::new(KVDB));
+    let fleet = Fleet::invited(KVDB, 1);
+    let mut edge = Node::new(KVDB);
     edge.start();
     for (name, local, shared) in [("a", "", LAYOUT), ("b", LAYOUT, "")] {
         call(&edge.url(), "PUT", &format!("/{name}"), local);

@@ -14,7 +14,8 @@ fn address(node: &TestNode) -> String {
 
 #[test]
 fn wait_for_a_peer_returns_once_it_has_the_data() {
-    let (old, new) = (TestNode::with_network(), TestNode::with_network());
+    let old = TestNode::with_network();
+    let new = TestNode::with_network();
     let keys = 20_000;
     for part in 0..20 {
         let put = |n| json!({"put": format!("/{part:02}/{n:03}"), "value": "x".repeat(500)});
@@ -56,8 +57,10 @@ fn wait_for_a_peer_returns_once_it_has_the_data() {
 
 #[test]
 fn wait_for_a_peer_times_out_and_rejects_other_parameters() {
-    let (node, other) = (TestNode::with_network(), TestNode::with_network());
-    let (me, peer) = (id(&node), id(&other));
+    let node = TestNode::with_network();
+    let other = TestNode::with_network();
+    let me = id(&node);
+    let peer = id(&other);
     let dot = node.db("PUT", "keys/a", b"1").json()["dot"]
         .as_str()
         .unwrap()

@@ -56,7 +56,8 @@ impl Watch {
 
     /// The next event that is not a comment, or `None` at the end.
     fn next(&mut self) -> Option<Event> {
-        let (mut kind, mut data) = (String::new(), String::new());
+        let mut kind = String::new();
+        let mut data = String::new();
         loop {
             let mut line = String::new();
             if self.lines.read_line(&mut line).unwrap() == 0 {
@@ -152,7 +153,8 @@ fn events_carry_key_value_and_resume_token(mode: Mode) {
 
 in_both_modes!(unusable_token_is_rejected_or_resets);
 fn unusable_token_is_rejected_or_resets(mode: Mode) {
-    let (node, other) = (mode.start(), mode.start());
+    let node = mode.start();
+    let other = mode.start();
     put(&node, "/a", "1");
     let mut watch = Watch::open(&node, "from=list", "");
     watch.next().unwrap();
@@ -273,7 +275,8 @@ impl Proxy {
         let url = format!("http://{}", listener.local_addr().unwrap());
         let target = Arc::new(Mutex::new(node.url()));
         let streams: Arc<Mutex<Vec<TcpStream>>> = Arc::default();
-        let (to, kept) = (Arc::clone(&target), Arc::clone(&streams));
+        let to = Arc::clone(&target);
+        let kept = Arc::clone(&streams);
         std::thread::spawn(move || {
             for near in listener.incoming().flatten() {
                 let address = to
@@ -362,7 +365,8 @@ impl Drop for Command {
 
 in_both_modes!(cli_watch_resumes_or_lists_again);
 fn cli_watch_resumes_or_lists_again(mode: Mode) {
-    let (mut node, other) = (mode.start(), TestNode::start());
+    let mut node = mode.start();
+    let other = TestNode::start();
     put(&node, "/w/a", "1");
     put(&other, "/w/z", "1");
     let proxy = Proxy::start(&node);

@@ -165,7 +165,8 @@ pub(super) fn parse<T: for<'de> Deserialize<'de>>(
             serde_json::error::Category::Eof => "is truncated",
             _ => &format!("is not {shape}{}", mismatch::<T>(json).unwrap_or_default()),
         };
-        let (line, column) = (error.line(), error.column());
+        let line = error.line();
+        let column = error.column();
         bad(format!(
             "{place}the body {what} (line {line}, column {column})"
         ))

@@ -55,7 +55,8 @@ impl AsyncDatabase {
         ttl: Duration,
         wait: Duration,
     ) -> Result<Option<AsyncLease>, ClientError> {
-        let (spec, mut waiter) = (Spec::new(Kind::Lock, key, value, ttl)?, Waiter::new(wait));
+        let spec = Spec::new(Kind::Lock, key, value, ttl)?;
+        let mut waiter = Waiter::new(wait);
         loop {
             let pause = match unless_taken(acquire(self, &spec, waiter.left()).await) {
                 Ok(Some(tenure)) => return Ok(Some(AsyncLease::start(self, tenure))),
@@ -146,7 +147,8 @@ impl AsyncLease {
         if let Some(number) = self.0.tenure.lock().numbers.get(&counter.key) {
             return Ok(*number);
         }
-        let (database, options) = (&self.0.database, WriteOptions::default());
+        let database = &self.0.database;
+        let options = WriteOptions::default();
         let updated = database.update(&counter.key, &options, Counter::increment);
         let number = counter.number(updated.await?.as_deref())?;
         let check = BatchRequest {
@@ -160,7 +162,8 @@ impl AsyncLease {
 
     /// Stops renewing, and deletes the key unless it has passed to another owner. If the call is cancelled, a task finishes it.
     pub async fn release(&self) -> Result<(), ClientError> {
-        let (database, delete) = (&self.0.database, self.0.change(Tenure::release));
+        let database = &self.0.database;
+        let delete = self.0.change(Tenure::release);
         let mut on_cancel = Cleanup(database, Some(&delete));
         let reply = send(database, delete.clone()).await;
         on_cancel.disarm();
@@ -255,7 +258,8 @@ impl Cleanup<'_> {
 impl Drop for Cleanup<'_> {
     fn drop(&mut self) {
         if let (Some(write), Ok(runtime)) = (self.1, tokio::runtime::Handle::try_current()) {
-            let (database, write) = (self.0.clone(), write.clone());
+            let database = self.0.clone();
+            let write = write.clone();
             runtime.spawn(async move {
                 keep_freeing(&database, &write, &free(&database, &write).await);
             });
@@ -282,7 +286,8 @@ async fn free(database: &AsyncDatabase, write: &Write) -> Result<(), ClientError
 /// Repeats [`free`] in the background, if its last attempt has failed.
 fn keep_freeing(database: &AsyncDatabase, write: &Write, attempt: &Result<(), ClientError>) {
     if let Some(mut orphan) = Orphan::after(attempt) {
-        let (database, write) = (database.clone(), write.clone());
+        let database = database.clone();
+        let write = write.clone();
         tokio::spawn(async move {
             while let Some(pause) = orphan.pause(free(&database, &write).await) {
                 sleep(pause).await;
@@ -297,7 +302,8 @@ async fn acquire(
     spec: &Spec,
     wait: Duration,
 ) -> Result<Tenure, ClientError> {
-    let (put, mut waiter) = (spec.put(new_request()), Waiter::new(wait));
+    let put = spec.put(new_request());
+    let mut waiter = Waiter::new(wait);
     let mut on_cancel = Cleanup(database, spec.is_lock().then_some(&put));
     let result = match obtain(database, spec, put.clone()).await {
         Err(cause) if spec.needs_undo(&cause) => loop {
@@ -325,8 +331,11 @@ async fn obtain(database: &AsyncDatabase, spec: &Spec, put: Write) -> Result<Ten
 
 /// Runs a [`Race`]. Its attempts do not wait for the client's other calls.
 async fn renew(database: &AsyncDatabase, touch: Write, race: Race) -> Reply {
-    let (router, call, began) = (&database.router, call(database, touch), Instant::now());
-    let (first, all) = (router.server().index, &router.servers.all);
+    let router = &database.router;
+    let call = call(database, touch);
+    let began = Instant::now();
+    let first = router.server().index;
+    let all = &router.servers.all;
     let servers: Vec<_> = all
         .iter()
         .skip(first)
@@ -339,7 +348,8 @@ async fn renew(database: &AsyncDatabase, touch: Write, race: Race) -> Reply {
         .into_iter()
         .zip(turns.iter().zip(turns.iter().skip(1)));
     let attempts = attempts.map(|(server, (turn, next))| {
-        let (mut call, is_first) = (call.clone(), server.index == first);
+        let mut call = call.clone();
+        let is_first = server.index == first;
         Box::pin(async move {
             if !is_first {
                 turn.notified().await;

@@ -23,7 +23,8 @@ impl AsyncDatabase {
         while !feed.is_ready() {
             advance(self, &mut watch, &mut feed).await?;
         }
-        let (database, prefix) = (self.clone(), prefix.to_owned());
+        let database = self.clone();
+        let prefix = prefix.to_owned();
         tokio::spawn(async move {
             while feed.has_readers() {
                 if let Err(error) = advance(&database, &mut watch, &mut feed).await {

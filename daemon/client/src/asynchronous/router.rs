@@ -166,8 +166,10 @@ impl Router {
             Ok(slot) => slot,
             Err(error) => return self.unsent(error),
         };
-        let (router, server) = (Arc::clone(self), self.server());
-        let (index, reads) = (server.index, call.reads);
+        let router = Arc::clone(self);
+        let server = self.server();
+        let index = server.index;
+        let reads = call.reads;
         let request = Box::pin(send(Arc::clone(server), call));
         let task = tokio::spawn(async move {
             let _slot = slot;

@@ -346,7 +346,8 @@ impl Server {
         loop {
             let addresses = self.addresses.resolve_async().await;
             let probe = timeout(limit, async {
-                let (asked, mut probed) = (Instant::now(), self.probed.lock().await);
+                let asked = Instant::now();
+                let mut probed = self.probed.lock().await;
                 if *probed >= Some(asked) {
                     return Ok(());
                 }

@@ -111,7 +111,8 @@ impl AsyncWatch {
         let event = loop {
             match &mut self.link {
                 Link::Closed => {
-                    let (router, url) = (Arc::clone(&self.router), self.state.url());
+                    let router = Arc::clone(&self.router);
+                    let url = self.state.url();
                     let pause = tokio::time::sleep(self.state.pause());
                     let connect = pause.then(|()| async move { router.stream(&url).await });
                     self.link = Link::Connecting(connect.boxed());

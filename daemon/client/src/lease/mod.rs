@@ -101,7 +101,8 @@ impl Database {
         ttl: Duration,
         wait: Duration,
     ) -> Result<Option<Lease>, ClientError> {
-        let (spec, mut waiter) = (Spec::new(Kind::Lock, key, value, ttl)?, Waiter::new(wait));
+        let spec = Spec::new(Kind::Lock, key, value, ttl)?;
+        let mut waiter = Waiter::new(wait);
         loop {
             let pause = match unless_taken(Lease::start(self, &spec, waiter.left())) {
                 Ok(Some(lease)) => return Ok(Some(lease)),
@@ -226,7 +227,8 @@ impl Lease {
         if let Some(number) = self.0.tenure().numbers.get(&counter.key) {
             return Ok(*number);
         }
-        let (database, options) = (&self.0.database, WriteOptions::default());
+        let database = &self.0.database;
+        let options = WriteOptions::default();
         let updated = database.update(&counter.key, &options, Counter::increment)?;
         let number = counter.number(updated.as_deref())?;
         let check = BatchRequest {
@@ -343,7 +345,8 @@ fn watch_lock(database: &Database, key: &Key, limit: Duration, waiter: &mut Wait
 
 /// A failed attempt tries to free its lock for all of `wait`, since the next would only wait for that to expire.
 fn acquire(database: &Database, spec: &Spec, wait: Duration) -> Result<Tenure, ClientError> {
-    let (put, mut waiter) = (spec.put(new_request()), Waiter::new(wait));
+    let put = spec.put(new_request());
+    let mut waiter = Waiter::new(wait);
     match obtain(database, spec, &put) {
         Err(cause) if spec.needs_undo(&cause) => loop {
             let undone = undo(database, &put);

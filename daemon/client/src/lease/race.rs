@@ -40,16 +40,24 @@ impl Race {
 
     /// Runs the race on one thread for each server.
     pub(super) fn run(self, database: &Database, touch: &Write) -> Reply {
-        let (client, began) = (database.client(), Instant::now());
-        let (first, count) = (client.current_server(), client.servers.len());
+        let client = database.client();
+        let began = Instant::now();
+        let first = client.current_server();
+        let count = client.servers.len();
         let (sender, replies) = mpsc::channel();
-        let (mut started, mut due, is_over) = (0, began, Arc::new(AtomicBool::new(false)));
+        let mut started = 0;
+        let mut due = began;
+        let is_over = Arc::new(AtomicBool::new(false));
         let reply = loop {
             if started < count && Instant::now() >= due {
-                let (database, touch) = (database.clone(), touch.clone());
-                let (sender, is_over, place) = (sender.clone(), Arc::clone(&is_over), started);
+                let database = database.clone();
+                let touch = touch.clone();
+                let sender = sender.clone();
+                let is_over = Arc::clone(&is_over);
+                let place = started;
                 let attempts = move || {
-                    let (mut backoff, mut since) = (RETRY, (place > 0).then_some(began));
+                    let mut backoff = RETRY;
+                    let mut since = (place > 0).then_some(began);
                     while !is_over.load(Relaxed) {
                         let reply = attempt(&database, (first + place) % count, since, &touch);
                         let is_result = Self::is_result(&reply, place == 0);
@@ -62,7 +70,8 @@ impl Race {
                 };
                 // Without a thread, this server is left out.
                 drop(std::thread::Builder::new().spawn(attempts));
-                (started, due) = (started + 1, Instant::now() + self.head_start);
+                started = started + 1;
+                due = Instant::now() + self.head_start;
             }
             let end = began + self.limit;
             let wake = if started < count { due.min(end) } else { end };

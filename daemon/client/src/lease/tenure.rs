@@ -186,7 +186,9 @@ impl Spec {
             ("may stay taken until it expires", cause.outcome)
         };
         let mut error = ClientError::retry(format!("{cause}; {} {state}", self.key));
-        (error.outcome, error.retry, error.problem) = (outcome, cause.retry, cause.problem);
+        error.outcome = outcome;
+        error.retry = cause.retry;
+        error.problem = cause.problem;
         error
     }
 
@@ -233,7 +235,8 @@ impl Spec {
 /// The error of an acquisition whose put succeeded.
 fn abandoned(cause: impl Display, retry: bool) -> ClientError {
     let mut error = ClientError::retry(cause);
-    (error.outcome, error.retry) = (Outcome::Written, retry);
+    error.outcome = Outcome::Written;
+    error.retry = retry;
     error
 }
 

@@ -60,7 +60,8 @@ impl Database {
         while !feed.is_ready() {
             advance(self, &mut watch, &mut feed)?;
         }
-        let (database, prefix) = (self.clone(), prefix.to_owned());
+        let database = self.clone();
+        let prefix = prefix.to_owned();
         std::thread::spawn(move || {
             while feed.has_readers() {
                 if let Err(error) = advance(&database, &mut watch, &mut feed) {

@@ -22,7 +22,8 @@ const SETTLING: Duration = Duration::from_secs(3);
 
 /// `kvdb wait` without a dot, on a node that is not an edge replica.
 pub(in crate::cli) fn wait(args: &WaitArgs, timeout: Duration) -> Result<(), Failure> {
-    let (client, name) = (super::client(&args.client.server)?, &args.client.db);
+    let client = super::client(&args.client.server)?;
+    let name = &args.client.db;
     let began = Instant::now();
     let status = match in_steps(timeout, |_| client.database(name).subscription()) {
         Err(error) if matches!(error.code(), Some(Code::NoNetwork | Code::RouteNotFound)) => {
@@ -51,8 +52,11 @@ pub(super) fn follow(
     mut status: Document<Subscription>,
     timeout: Option<Duration>,
 ) -> Result<Document<Subscription>, Failure> {
-    let (began, progress) = (Instant::now(), Progress::status("catching up"));
-    let (mut unblocked, mut noted, mut reported) = (began, None, began);
+    let began = Instant::now();
+    let progress = Progress::status("catching up");
+    let mut unblocked = began;
+    let mut noted = None;
+    let mut reported = began;
     let mut possible = began;
     loop {
         check_active(&status)?;

@@ -153,7 +153,8 @@ fn contact_group(
     timeout: Option<Duration>,
 ) -> Result<Document<Subscription>, Failure> {
     let _progress = super::progress::Progress::status("contacting the group");
-    let (client, reach) = (client.clone(), tickets::reach(&request.ticket_or_name));
+    let client = client.clone();
+    let reach = tickets::reach(&request.ticket_or_name);
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || drop(sender.send(client.subscribe(&request))));
     let Ok(response) =
@@ -289,7 +290,8 @@ fn list(status: &Subscription) -> Result<(), Failure> {
     let mut subscribers: Vec<_> = status.subscribers.iter().collect();
     subscribers.sort_by_key(|it| (it.right == "removed", &it.name));
     for it in subscribers {
-        let (name, lacks) = (or(it.name.as_ref(), "-"), or(it.lacks_blocks, "-"));
+        let name = or(it.name.as_ref(), "-");
+        let lacks = or(it.lacks_blocks, "-");
         let state: &str = if it.right == "removed" {
             "-"
         } else {

@@ -62,7 +62,8 @@ pub(in crate::cli) struct TicketsArgs {
 pub(in crate::cli) fn share(args: &ShareArgs) -> Result<(), Failure> {
     let name = args.database.name()?;
     let mut request = ShareRequest::new(&name);
-    (request.read_only, request.leave_peers) = (args.read_only, args.leave_peers);
+    request.read_only = args.read_only;
+    request.leave_peers = args.leave_peers;
     request.ttl_ms = args
         .ttl
         .map(|it| it.as_millis().try_into().unwrap_or(u64::MAX));

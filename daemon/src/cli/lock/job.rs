@@ -73,7 +73,8 @@ impl Job {
             PosixSpawnFlags::POSIX_SPAWN_SETSIGMASK | PosixSpawnFlags::POSIX_SPAWN_SETSIGDEF;
         // With a terminal, the job stays in the caller's process group, where prompts and keys work as for any command. Without one,
         // it gets its own group, so that it does not receive a signal for the caller's group twice.
-        let (in_terminal, group) = (has_terminal(), getpgrp());
+        let in_terminal = has_terminal();
+        let group = getpgrp();
         if !in_terminal {
             flags |= PosixSpawnFlags::POSIX_SPAWN_SETPGROUP;
             setsid()?;

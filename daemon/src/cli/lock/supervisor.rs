@@ -119,7 +119,8 @@ impl<'a> Supervisor<'a> {
 
     /// Waits as [`Database::try_lock`] does, which a signal could not interrupt.
     fn acquire(&self) -> Result<Attempt, Failure> {
-        let (started, wait) = (Instant::now(), self.args.wait.unwrap_or(Duration::MAX));
+        let started = Instant::now();
+        let wait = self.args.wait.unwrap_or(Duration::MAX);
         let left = || wait.saturating_sub(started.elapsed());
         let mut attempt = self.attempt(Duration::ZERO, self.args.wait.unwrap_or_default())?;
         // Without `--wait`, a wrong address fails at once instead of never.
@@ -129,7 +130,8 @@ impl<'a> Supervisor<'a> {
             return Ok(attempt);
         }
         self.watch();
-        let (mut recheck, mut noted) = (RECHECK, None);
+        let mut recheck = RECHECK;
+        let mut noted = None;
         while !left().is_zero() {
             let (pause, cause) = match &attempt {
                 Attempt::Taken => (recheck, String::new()),
@@ -155,7 +157,9 @@ impl<'a> Supervisor<'a> {
     }
 
     fn attempt(&self, retry_for: Duration, wait: Duration) -> Result<Attempt, Failure> {
-        let (key, ttl, numbered) = (self.key.clone(), self.args.ttl, self.args.fencing_number);
+        let key = self.key.clone();
+        let ttl = self.args.ttl;
+        let numbered = self.args.fencing_number;
         let counter = self.args.fencing_key.as_deref();
         let counter = counter.map(crate::cli::key::parse).transpose()?;
         let number = move |lease: &Lease| match &counter {
@@ -210,7 +214,8 @@ impl<'a> Supervisor<'a> {
     }
 
     fn watch(&self) {
-        let (sender, read) = (self.sender.clone(), ReadOptions::default());
+        let sender = self.sender.clone();
+        let read = ReadOptions::default();
         let mut watch = self.database.watch_key(&self.key, "list", true, &read);
         self.in_background(move || {
             loop {
@@ -262,7 +267,8 @@ impl<'a> Supervisor<'a> {
     fn supervise(&self, mut job: Job, lease: &Lease) -> Result<End, Failure> {
         let lost = |cause| Failure::new(Exit::Unknown, cause).and("; the command was stopped");
         let dot = lease.dot().to_string();
-        let (mut held_at, mut quiet_since) = (None, Some(Instant::now()));
+        let mut held_at = None;
+        let mut quiet_since = Some(Instant::now());
         loop {
             let now = ClockReading {
                 monotonic: Instant::now(),
@@ -312,7 +318,8 @@ impl<'a> Supervisor<'a> {
 
     /// Reads the key, since a watch can repeat old events.
     fn verify(&self, dot: String) {
-        let (database, key) = (self.database.clone(), self.key.clone());
+        let database = self.database.clone();
+        let key = self.key.clone();
         self.in_background(move || {
             let value = database.get(&key, &ReadOptions::default()).ok()?;
             value

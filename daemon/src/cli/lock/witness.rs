@@ -98,7 +98,9 @@ mod tests {
             ("wtt-", 1),
             ("tt-", 2),
         ] {
-            let (mut stops, mut now, mut sent) = (StopSignals::default(), Instant::now(), vec![]);
+            let mut stops = StopSignals::default();
+            let mut now = Instant::now();
+            let mut sent = vec![];
             for event in events.chars() {
                 match event {
                     't' => sent.extend(stops.received(Signal::SIGTERM, now)),

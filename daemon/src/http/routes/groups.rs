@@ -109,7 +109,8 @@ async fn pause(call: Call) -> Reply<api::Subscription> {
 #[utoipa::path(post, path = "/v1/databases/{db}/unsubscribe",
     responses((status = 200, body = api::Unsubscribed)))]
 async fn unsubscribe(call: Call) -> Reply<api::Unsubscribed> {
-    let (name, force) = (call.database()?, call.params.flag(FORCE));
+    let name = call.database()?;
+    let force = call.params.flag(FORCE);
     groups::unsubscribe(&call.caller, name, force)
         .await
         .map(Json)

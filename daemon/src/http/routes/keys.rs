@@ -236,7 +236,8 @@ async fn counter(call: Call) -> ReadResult<Json<internal::Counter>> {
 #[utoipa::path(post, path = "/v1/databases/{db}/counters/{key}", request_body = internal::CounterAdd,
     responses((status = 200, body = api::WriteResponse)))]
 async fn add(call: Call) -> Result<Response, WriteProblem> {
-    let (write, key) = (write(&call)?, key(&call)?);
+    let write = write(&call)?;
+    let key = key(&call)?;
     let shape = r#"{"add": N}, with a signed 64-bit integer"#;
     let internal::CounterAdd { add } = call.json(shape).await?;
     // Only a client with several servers names a fleet.

@@ -104,10 +104,8 @@ impl Guest {
 
     /// Queues a job, unless its own member is the better place for it.
     async fn admit(self: &Arc<Self>, router: &Router, number: u64, submit: Submit) -> Option<()> {
-        let (service, database) = (
-            &router.service,
-            &DatabaseName::parse(&submit.database).ok()?,
-        );
+        let service = &router.service;
+        let database = &DatabaseName::parse(&submit.database).ok()?;
         if submit.quota != service.quotas.limit(database)
             || router.decider(database).await.is_some()
         {
@@ -148,7 +146,8 @@ impl Owner for RemoteJob {
     }
 
     fn offer(&self, offer: Offer) -> BoxFuture<'static, bool> {
-        let ((sender, accepted), closed) = (oneshot::channel(), self.guest.closed.clone());
+        let (sender, accepted) = oneshot::channel();
+        let closed = self.guest.closed.clone();
         self.guest.offers.lock().insert(self.job, sender);
         self.guest
             .send(self.job, Body::Offer(Offered::new(&offer, self.protocol)));

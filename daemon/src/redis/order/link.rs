@@ -109,7 +109,8 @@ impl Link {
 
     /// Resolves once the link is idle, or a job waits for a decider that does not respond to probes.
     async fn supervise(&self, service: &Service, peer: PeerId) {
-        let (mut idle, mut waiting) = (0, None);
+        let mut idle = 0;
+        let mut waiting = None;
         while idle < IDLE_INTERVALS {
             let before = self.next.load(Relaxed);
             tokio::time::sleep(LINK_PROBE_INTERVAL).await;

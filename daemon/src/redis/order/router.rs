@@ -55,7 +55,8 @@ impl Router {
             .role()
             .member_streams()
             .and_then(|it| it.accept_queued(PROTOCOL));
-        let (stop, lane) = (CancellationToken::new(), Arc::new(SlowLane::new()));
+        let stop = CancellationToken::new();
+        let lane = Arc::new(SlowLane::new());
         let router = Arc::new(Self {
             service,
             sequencers: Sequencers::new(Arc::clone(&lane)),
@@ -101,7 +102,8 @@ impl Router {
     fn link(self: &Arc<Self>, peer: PeerId) -> Option<Arc<Link>> {
         let open = || {
             let (link, outgoing) = Link::new(self.stop.child_token());
-            let (router, running) = (Arc::clone(self), Arc::clone(&link));
+            let router = Arc::clone(self);
+            let running = Arc::clone(&link);
             kvdb::task::spawn(async move {
                 running.run(&router.service, peer, outgoing).await;
                 router

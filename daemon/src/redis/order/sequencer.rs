@@ -183,11 +183,9 @@ impl Sequencer {
 
     /// Evaluates a job in the slow lane, and submits it again with the result.
     fn set_aside(&self, mut entry: Entry) {
-        let (all, service, database) = (
-            self.all.clone(),
-            Arc::clone(&self.service),
-            self.database.clone(),
-        );
+        let all = self.all.clone();
+        let service = Arc::clone(&self.service);
+        let database = self.database.clone();
         kvdb::task::spawn(async move {
             let evaluated = async {
                 let (turn, place) = all.lane.turn(&entry.job, Some(&database)).await?;
@@ -270,7 +268,8 @@ impl Sequencer {
 
         let id = hoarder::new_request();
         let request = space.has_effect().then_some(id);
-        let (mut votes, mut postponed) = (Vec::new(), Vec::new());
+        let mut votes = Vec::new();
+        let mut postponed = Vec::new();
         for (entry, result) in std::mem::take(&mut round.jobs).into_iter().zip(results) {
             match result {
                 Evaluated::Done(output) => {
@@ -313,7 +312,8 @@ impl Draft {
             time.unwrap_or_else(|| node::time(transaction.caller)),
             node::offset(transaction.caller),
         );
-        let (is_costly, memory) = (jobs.iter().any(|it| it.is_costly()), found.memory);
+        let is_costly = jobs.iter().any(|it| it.is_costly());
+        let memory = found.memory;
         let work = move || Self {
             results: evaluate(&jobs, &mut space, allowance, time.is_some()),
             space,
@@ -347,7 +347,8 @@ fn evaluate(
     allowance: Allowance,
     has_time: bool,
 ) -> Vec<Evaluated> {
-    let (began, mut replies) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut replies = 0;
     let run = |job: &Arc<Job>| {
         if replies + space.bytes_put > MAX_REPLY_BYTES
             || (job.is_costly() && began.elapsed() > MAX_JOB_CPU)

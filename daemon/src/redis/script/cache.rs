@@ -20,7 +20,8 @@ pub(super) fn sha1(bytes: &[u8]) -> String {
 
 impl Scripts {
     pub(in crate::redis) fn add(&self, source: &Bytes) -> String {
-        let (name, mut scripts) = (sha1(source), self.0.lock());
+        let name = sha1(source);
+        let mut scripts = self.0.lock();
         let known = scripts.shift_remove(name.as_bytes());
         scripts.insert(name.clone().into(), known.unwrap_or_else(|| source.clone()));
         if scripts.len() > MAX_SCRIPTS {
@@ -30,7 +31,8 @@ impl Scripts {
     }
 
     pub(in crate::redis) fn get(&self, name: &[u8]) -> Option<Bytes> {
-        let (name, mut scripts) = (name.to_ascii_lowercase(), self.0.lock());
+        let name = name.to_ascii_lowercase();
+        let mut scripts = self.0.lock();
         let source = scripts.shift_remove(&name)?;
         Some(scripts.entry(name).or_insert(source).clone())
     }

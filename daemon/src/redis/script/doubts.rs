@@ -34,7 +34,8 @@ impl DoubtedKey {
 
 impl Doubts {
     pub(in crate::redis) fn add(&self, database: &DatabaseName, key: &Key) {
-        let (mut doubts, now) = (self.0.write(), Instant::now());
+        let mut doubts = self.0.write();
+        let now = Instant::now();
         doubts.retain(|_, end| now < *end);
         doubts.insert(DoubtedKey::new(database, key), now + DURATION);
     }

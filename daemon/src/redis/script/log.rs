@@ -34,7 +34,8 @@ impl StopLog {
         }
         let sources: BTreeSet<_> = job.commands().filter_map(Command::source).collect();
         let names: Vec<_> = sources.iter().take(MAX_NAMES).map(|it| sha1(it)).collect();
-        let (script, mut lines) = (names.join(","), self.0.lock());
+        let script = names.join(",");
+        let mut lines = self.0.lock();
         lines.retain(|it| it.at.elapsed() < INTERVAL);
         let earlier = || lines.iter().filter(|it| it.token == job.token);
         if earlier().count() < MAX_LINES && earlier().all(|it| it.script != script) {

@@ -256,7 +256,8 @@ pub(in crate::redis) fn run(
             main.call((body, strings(&script.names)?, strings(&script.arguments)?))?;
         let mut reply = to_reply(&result, 0, &mut 0, &|| supervisor.charge(1))?;
         if let (Reply::Error(error), true) = (&mut reply, is_raised) {
-            let (name, position) = (sha1(&script.source), supervisor.position());
+            let name = sha1(&script.source);
+            let position = supervisor.position();
             error.text = format!("{} script: {name}, on @{position}.", error.text);
         }
         Ok(reply)

@@ -52,15 +52,13 @@ pub(in crate::redis) fn rehearse(
     let anchored = pattern
         .strip_prefix(b"^")
         .filter(|_| !is_plain && mode != Mode::Unanchored);
-    let (mut search, mut matches) = (
-        Search {
-            text,
-            captures: Vec::new(),
-            steps: whole.len(),
-            charge,
-        },
-        0,
-    );
+    let mut search = Search {
+        text,
+        captures: Vec::new(),
+        steps: whole.len(),
+        charge,
+    };
+    let mut matches = 0;
     while at <= text.len() && matches < limit {
         search.captures.clear();
         let end = if is_plain {
@@ -187,7 +185,8 @@ impl Search<'_> {
         depth: usize,
     ) -> Result<Option<usize>, Stop> {
         self.spend(class.len())?;
-        let (mut at, captures) = (start, self.captures.clone());
+        let mut at = start;
+        let captures = self.captures.clone();
         while kind != b'-' && (kind != b'?' || at == start) && self.accepts(at, class)? {
             at += 1;
         }
@@ -206,7 +205,8 @@ impl Search<'_> {
     }
 
     fn balanced(&mut self, start: usize, open: u8, close: u8) -> Result<Option<usize>, Stop> {
-        let (mut level, mut at) = (usize::from(self.text.get(start) == Some(&open)), start + 1);
+        let mut level = usize::from(self.text.get(start) == Some(&open));
+        let mut at = start + 1;
         while let Some(byte) = self.text.get(at).filter(|_| level > 0) {
             self.spend(1)?;
             at += 1;

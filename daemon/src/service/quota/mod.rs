@@ -139,7 +139,8 @@ impl Quota {
     ) -> Result<Result<(), usize>, Problem> {
         let account = timeout(MEASURE_WAIT, self.account.lock()).await;
         let mut account = account.map_err(|_| busy(name))?;
-        let (limit, slack) = (self.limit, self.limit / SLACK_DIVISOR);
+        let limit = self.limit;
+        let slack = self.limit / SLACK_DIVISOR;
         if bytes > account.allowance {
             let fits = |used| used < limit && used + bytes <= limit + slack;
             let began = Instant::now();

@@ -14,7 +14,8 @@ const VALUE_OVERHEAD_BYTES: usize = 64;
 pub(super) async fn total(reader: &Reader) -> Result<usize, ReadFailure> {
     let mut keys = ListOptions::new(Prefix::root());
     keys.keys_only = true;
-    let (mut items, mut total) = (reader.list(keys).await?.value, 0);
+    let mut items = reader.list(keys).await?.value;
+    let mut total = 0;
     while let Some(ListItem::Entry(entry)) = items.try_next().await? {
         total += stored(reader, &entry, None).await?;
     }
@@ -39,7 +40,8 @@ pub(super) async fn growth(reader: &Reader, batch: &Batch) -> Result<usize, Read
         .filter(|op| !matches!(op.action, Action::Touch(_)));
     let ops: BTreeMap<_, _> = changes.map(|op| (&op.key, op)).collect();
     let keys: Vec<Key> = ops.keys().copied().cloned().collect();
-    let (mut growth, mut read) = (added(batch), 0);
+    let mut growth = added(batch);
+    let mut read = 0;
     while growth > 0
         && let Some(rest @ [_, ..]) = keys.get(read..)
     {

@@ -79,7 +79,8 @@ fn late_writes_neither_damage_nor_restore_files() -> Result {
     let files = Files(db.clone());
     cluster.kill(0)?;
     at_every_request(|requests| {
-        let (old, new) = (new_request(), new_request());
+        let old = new_request();
+        let new = new_request();
         let id = old.clone();
         let lifecycle = Paused::after(requests, &cluster, move |db| {
             let files = Files(db);

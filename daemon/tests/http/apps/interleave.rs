@@ -45,10 +45,8 @@ impl<T: Send + 'static> Paused<T> {
         operation: impl FnOnce(Database) -> Result<T> + Send + 'static,
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let (address, held) = (
-            listener.local_addr().unwrap(),
-            listener.try_clone().unwrap(),
-        );
+        let address = listener.local_addr().unwrap();
+        let held = listener.try_clone().unwrap();
         let thread = std::thread::spawn(move || {
             let _done = (Done(address), held);
             let client = Client::new([format!("http://{address}")])?
@@ -133,7 +131,8 @@ impl<T: Send + 'static> Paused<T> {
 
     fn accept(&mut self) {
         let mut client = BufReader::new(self.listener.accept().unwrap().0);
-        let (mut head, mut body) = (String::new(), Vec::new());
+        let mut head = String::new();
+        let mut body = Vec::new();
         for line in client
             .by_ref()
             .lines()
@@ -158,7 +157,8 @@ impl Request {
     fn send(&self) -> Vec<u8> {
         let address = self.server.strip_prefix("http://").unwrap();
         let head = format!("{}host: {address}\r\nconnection: close\r\n\r\n", self.head);
-        let (mut server, mut response) = (TcpStream::connect(address).unwrap(), Vec::new());
+        let mut server = TcpStream::connect(address).unwrap();
+        let mut response = Vec::new();
         server
             .write_all(&[head.as_bytes(), &self.body].concat())
             .unwrap();

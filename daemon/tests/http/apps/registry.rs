@@ -13,7 +13,8 @@ use example::Service;
 #[test]
 fn discovery_follows_registration_and_expiry_across_a_node_failure() -> Result {
     let (mut cluster, db) = start()?;
-    let (service, hour) = (Service::new(&db, "web"), Duration::from_secs(3_600));
+    let service = Service::new(&db, "web");
+    let hour = Duration::from_secs(3_600);
     service.register("rack/a", "one", hour)?;
     Service::new(&db, "web2").register("other", "none", hour)?;
     let mut discovery = Service::new(&db, "WEB").discover();

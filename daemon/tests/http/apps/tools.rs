@@ -12,12 +12,12 @@ use crate::support::{TestNode, failed};
 
 #[test]
 fn library_and_client_share_claims() -> Result {
-    let (node, runtime) = (TestNode::start(), tokio::runtime::Runtime::new()?);
-    let (local, remote) = (
-        node.database(),
-        Client::new([node.url()])?.database(&"d".parse()?),
-    );
-    let (name, options) = (Key::parse("/names/ada")?, WriteOptions::default());
+    let node = TestNode::start();
+    let runtime = tokio::runtime::Runtime::new()?;
+    let local = node.database();
+    let remote = Client::new([node.url()])?.database(&"d".parse()?);
+    let name = Key::parse("/names/ada")?;
+    let options = WriteOptions::default();
     assert_eq!(remote.claim(&name, "z/1", &options)?.winner(), Some("z/1"));
     assert_eq!(
         runtime.block_on(local.claim(&name, "a"))?.winner(),
@@ -75,7 +75,8 @@ fn lint_reports_samples_and_fixes() -> Result {
 #[test]
 fn restarted_member_keeps_its_url_and_rejoins_the_quorum() -> Result {
     let (mut cluster, db) = start()?;
-    let (key, read) = (Key::parse("/a")?, ReadOptions::default());
+    let key = Key::parse("/a")?;
+    let read = ReadOptions::default();
     let first = Client::new(&cluster.urls()[..1])?.database(&DATABASE.parse()?);
     cluster.kill(0)?;
     let impatient = first.clone().with_retries(Duration::from_millis(50));

@@ -51,8 +51,11 @@ in_both_modes!(update_resolve_and_key_watch_work_in_both_clients);
 fn update_resolve_and_key_watch_work_in_both_clients(mode: Mode) {
     let node = mode.start();
     let client = Client::new([node.url()]).unwrap();
-    let (database, blocking) = (open(&client), client.database(&"d".parse().unwrap()));
-    let (k, read, write) = (key("/a/k"), ReadOptions::default(), WriteOptions::default());
+    let database = open(&client);
+    let blocking = client.database(&"d".parse().unwrap());
+    let k = key("/a/k");
+    let read = ReadOptions::default();
+    let write = WriteOptions::default();
     let increment = |old: Option<&[u8]>| Some([old.map_or(0, |old| old[0]) + 1]);
     let concat = |all: &[Version]| all.iter().map(|it| it.value[0]).collect::<Vec<_>>();
     let add_sibling = || node.db("PUT", "keys/a/k?seen=", &[100]);
@@ -105,7 +108,8 @@ in_both_modes!(every_call_works);
 fn every_call_works(mode: Mode) {
     let node = mode.start();
     let database = open(&Client::new([node.url()]).unwrap());
-    let (read, write) = (ReadOptions::default(), WriteOptions::default());
+    let read = ReadOptions::default();
+    let write = WriteOptions::default();
     let only = |condition| WriteOptions {
         condition: Some(condition),
         ..WriteOptions::default()
@@ -218,7 +222,8 @@ fn writes_and_watch_survive_the_death_of_their_server() {
 fn client_outlives_a_runtime() {
     let node = TestNode::start();
     let database = open(&Client::new([node.url()]).unwrap());
-    let (keys, options) = ([key(1), key(2), key(3)], ReadOptions::default());
+    let keys = [key(1), key(2), key(3)];
+    let options = ReadOptions::default();
     run(async { assert!(database.get_many(&keys, &options).now_or_never().is_none()) });
     assert_eq!(run(database.get(&keys[0], &options)).unwrap(), None);
 }

@@ -76,7 +76,8 @@ impl Request {
 }
 
 fn put(database: &AsyncDatabase, name: &str) -> JoinHandle<Result<Written, ClientError>> {
-    let (database, key) = (database.clone(), key(name));
+    let database = database.clone();
+    let key = key(name);
     tokio::spawn(async move { database.put(&key, b"v", &WriteOptions::default()).await })
 }
 
@@ -139,7 +140,8 @@ fn missing_results_leave_writes_unknown() {
 #[test]
 fn write_leaves_a_frozen_server_with_its_id() {
     run(async {
-        let (mut frozen, mut healthy) = (Server::start().await, Server::start().await);
+        let mut frozen = Server::start().await;
+        let mut healthy = Server::start().await;
         let client = Client::new([&frozen.url, &healthy.url]).unwrap();
         let put = put(
             &open(&client.with_probe_timeout(Some(Duration::from_millis(200)))),
@@ -156,7 +158,8 @@ fn write_leaves_a_frozen_server_with_its_id() {
 #[test]
 fn callers_that_time_out_early_still_leave_a_frozen_server() {
     run(async {
-        let (frozen, mut healthy) = (Server::start().await, Server::start().await);
+        let frozen = Server::start().await;
+        let mut healthy = Server::start().await;
         let brief = Duration::from_millis(200);
         let client = Client::new([&frozen.url, &healthy.url]).unwrap();
         let database = open(&client.with_probe_timeout(Some(brief)));

@@ -171,7 +171,8 @@ impl Shell {
         let spawned: Vec<_> = addresses.iter().map(spawn).collect();
         for (mut node, url, log) in spawned {
             wait_for(line, || {
-                let (status, log) = (node.exit_status(), fs::read_to_string(&log).unwrap());
+                let status = node.exit_status();
+                let log = fs::read_to_string(&log).unwrap();
                 assert!(status.is_none(), "{line}: {log}");
                 log.contains(&format!("ready {url}"))
             });
@@ -206,7 +207,8 @@ fn every_example_in_the_help_succeeds() {
     ] {
         fleet.run(line);
     }
-    let (pages, mut done) = (super::reference::commands(), BTreeSet::new());
+    let pages = super::reference::commands();
+    let mut done = BTreeSet::new();
     for (page, help) in &pages {
         let examples = examples(help);
         for line in help.lines().filter(|it| it.starts_with("  kvdb ")) {

@@ -63,10 +63,8 @@ fn add_disk_under_load(node: &mut Node) {
         stream.fill_buf().unwrap();
         stream
     };
-    let (mut listing, watch) = (
-        open("/v1/databases/p/list?prefix=/large"),
-        open("/v1/databases/p/watch?prefix=/u&from=now"),
-    );
+    let mut listing = open("/v1/databases/p/list?prefix=/large");
+    let watch = open("/v1/databases/p/watch?prefix=/u&from=now");
     let mut events = watch
         .lines()
         .map(Result::unwrap)
@@ -180,7 +178,8 @@ fn a_crash_at_any_sync_of_a_move_loses_no_write() {
         let url = &node.url();
         call(url, "PUT", "/p", &LAYOUT.replace('4', "2"));
         fill(url, "p");
-        let (mut expected, before) = (contents(url, "p"), disk.get(Field::Syncs));
+        let mut expected = contents(url, "p");
+        let before = disk.get(Field::Syncs);
         disk.crash_at(
             Call::Sync,
             When::After,
@@ -196,14 +195,13 @@ fn a_crash_at_any_sync_of_a_move_loses_no_write() {
             node.exit_status().is_some() || moves(&node) == 1
         });
         node.kill();
-        let (count, was_interrupted) = (
-            disk.get(Field::Syncs) - before,
-            node.log().contains("moving a partition") && moves(&node) == 0,
-        );
+        let count = disk.get(Field::Syncs) - before;
+        let was_interrupted = node.log().contains("moving a partition") && moves(&node) == 0;
         disk.heal();
         if was_interrupted {
             // Whatever the node confirms without the new disk must survive the disk's return.
-            let (second, away) = (node.path("data/second"), node.path("away"));
+            let second = node.path("data/second");
+            let away = node.path("away");
             std::fs::rename(&second, &away).unwrap();
             // The second start reads the index that the first has rewritten.
             for _ in 0..2 {
@@ -282,7 +280,8 @@ fn a_partition_waits_for_space_while_smaller_ones_move() {
 #[ignore = "injects faults, on Linux"]
 fn writes_confirmed_during_moves_survive_kills() {
     let (mut node, disk) = start_with_faults_below("second");
-    let (url, mut written) = (&node.url(), 0);
+    let url = &node.url();
+    let mut written = 0;
     call(url, "PUT", "/p", &LAYOUT.replace('4', "16"));
     // Stretches each move over many writes.
     disk.set(Field::SyncNs, 30_000_000);

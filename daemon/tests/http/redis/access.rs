@@ -157,7 +157,8 @@ fn token_is_confined_to_its_scopes_database_and_prefix_until_it_is_revoked() {
 fn revocation_closes_a_connection_that_does_not_read() {
     let node = guarded();
     let keys: Vec<_> = (0..24).map(|n| n.to_string()).collect();
-    let (mut root, value) = (login(&node, ADMIN), "v".repeat(1 << 20));
+    let mut root = login(&node, ADMIN);
+    let value = "v".repeat(1 << 20);
     for key in &keys {
         assert_eq!(root.ask(&format!("SET {key} {value}")), "+OK");
     }

@@ -109,10 +109,8 @@ fn pipeline_larger_than_the_socket_buffers_is_answered_in_order() {
 fn reply_limit_applies_only_to_commands_that_return_the_values() {
     let node = alone(&[]);
     let mut client = Connection::to(&node);
-    let (keys, value) = (
-        (0..33).map(|n| format!("k{n}")).collect::<Vec<_>>(),
-        "v".repeat(1 << 20),
-    );
+    let keys = (0..33).map(|n| format!("k{n}")).collect::<Vec<_>>();
+    let value = "v".repeat(1 << 20);
     for key in &keys {
         assert_eq!(client.call(&format!("SET {key} {value}")).unwrap(), "+OK");
     }
@@ -170,7 +168,9 @@ fn scan_returns_every_key_once_across_connections() {
     let pairs: Vec<_> = keys.iter().map(|key| format!("{key} v")).collect();
     let others = format!("MSET user 1 user; 1 user:x/1 1 user9 1 {}", pairs.join(" "));
     assert_eq!(Connection::to(&node).call(&others).unwrap(), "+OK");
-    let (mut cursor, mut found, mut pages) = ("0".to_owned(), Vec::new(), 0);
+    let mut cursor = "0".to_owned();
+    let mut found = Vec::new();
+    let mut pages = 0;
     while pages == 0 || cursor != "0" {
         let reply = Connection::to(&node).ask(&format!("SCAN {cursor} MATCH user:[0-9]* COUNT 10"));
         let mut words = reply
@@ -285,7 +285,8 @@ fn failed_select_leaves_no_database_selected() {
 #[test]
 fn oversized_keys_lifetimes_deletes_and_hashes_have_the_closest_result() {
     let node = alone(&[]);
-    let (mut client, long) = (Connection::to(&node), "k".repeat(1_024));
+    let mut client = Connection::to(&node);
+    let long = "k".repeat(1_024);
     assert!(
         client
             .ask("MULTI; SET a 1; EXPIRE a 9999999999; PERSIST a; EXEC")

@@ -28,7 +28,8 @@ fn at_once<T: Send>(
     nodes: &[&Node],
     client: impl Fn(usize, &mut Connection, &Barrier) -> T + Sync,
 ) -> Vec<T> {
-    let (barrier, client) = (&Barrier::new(nodes.len()), &client);
+    let barrier = &Barrier::new(nodes.len());
+    let client = &client;
     scope(|scope| {
         let spawn =
             |(at, mut connection)| scope.spawn(move || client(at, &mut connection, barrier));
@@ -260,7 +261,8 @@ fn writes(fleet: &Fleet) -> Vec<u64> {
 fn busy_key_starves_nobody_and_its_commands_share_writes() {
     let fleet = fleet(4);
     let nodes: Vec<_> = fleet.nodes.iter().cycle().take(24).collect();
-    let (before, finished) = (writes(&fleet), AtomicUsize::new(0));
+    let before = writes(&fleet);
+    let finished = AtomicUsize::new(0);
     let replies = at_once(&nodes, |at, client, _| {
         let mut replies = Vec::new();
         while finished.load(SeqCst) < nodes.len() {

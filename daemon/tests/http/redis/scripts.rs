@@ -157,7 +157,8 @@ fn repeat<T>(
     commands: &[&str],
     beside: impl FnOnce(&dyn Fn() -> usize) -> T,
 ) -> (T, Vec<String>) {
-    let (is_done, replies) = (&AtomicBool::new(false), &Mutex::new(Vec::new()));
+    let is_done = &AtomicBool::new(false);
+    let replies = &Mutex::new(Vec::new());
     let result = std::thread::scope(|scope| {
         for command in commands {
             let mut client = Connection::to(node);

@@ -25,7 +25,8 @@ fn await_peers(url: &str, nodes: &[&TestNode]) {
 
 #[test]
 fn reload_admits_and_disconnects_peers_and_never_removes_the_list() {
-    let (kept, other) = (TestNode::with_network(), TestNode::with_network());
+    let kept = TestNode::with_network();
+    let other = TestNode::with_network();
     let seeds = [&kept, &other].map(|it| it.node().listen_addresses()[0].to_string());
     let verb = format!(
         "run {LISTEN} --p2p-discovery false --p2p-bootstrap {}",
@@ -60,7 +61,8 @@ fn reload_admits_and_disconnects_peers_and_never_removes_the_list() {
 
 #[test]
 fn member_keeps_its_list_and_says_so() {
-    let (peer, directory) = (TestNode::with_network(), tempfile::tempdir().unwrap());
+    let peer = TestNode::with_network();
+    let directory = tempfile::tempdir().unwrap();
     let node = Reloadable::start_as(&format!("up {LISTEN}"), directory.path(), "");
     node.reload("", "reloaded");
     assert!(!node.running.log().contains("previous p2p.allow"));

@@ -338,7 +338,8 @@ fn flood_under_the_cap(target: Target) {
     }
     std::thread::scope(|scope| {
         let watch = |node: &Node| {
-            let (pid, (running, stop)) = (node.pid(), mpsc::channel());
+            let pid = node.pid();
+            let (running, stop) = mpsc::channel();
             scope.spawn(move || enforce_cap(pid, &stop));
             running
         };
@@ -373,7 +374,8 @@ fn flood_every_route(node: &Node, target: Target) {
     }
     let root = User::root(&node.url());
     let other = root.create("other", &json!({ "scopes": ["read", "write"] }));
-    let (zeros, text) = ("\0".repeat(MIB), "x".repeat(MIB));
+    let zeros = "\0".repeat(MIB);
+    let text = "x".repeat(MIB);
     for n in 0..24 {
         assert_eq!(root.send("PUT", "keys/a/s?seen=", &zeros).status, 200);
         assert_eq!(root.send("PUT", &format!("keys/a/{n}"), &text).status, 200);
@@ -411,10 +413,8 @@ fn flood_every_route(node: &Node, target: Target) {
         } = flood;
         println!("{method} {}", flood.target);
         let fill = |target: String, (name, value): &(&str, String)| target.replace(name, value);
-        let (target, body) = (
-            placeholders.iter().fold(flood.target.clone(), fill),
-            flood.body(),
-        );
+        let target = placeholders.iter().fold(flood.target.clone(), fill);
+        let body = flood.body();
         let secret = root.create("flood", &flood.token(&document)).secret;
         let length = body.len() + usize::from(flood.body.ends_with("..."));
         let request = format!(

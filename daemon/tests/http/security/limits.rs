@@ -91,10 +91,8 @@ in_both_modes!(prefix_token_reaches_the_counters_whose_subtotals_it_covers);
 fn prefix_token_reaches_the_counters_whose_subtotals_it_covers(mode: Mode) {
     let mut node = mode.start();
     let root = User::root(&node.url());
-    let (tenant, writer) = (
-        root.create_tenant(),
-        root.create("writer", &json!({ "scopes": ["write"], "prefix": "/b" })),
-    );
+    let tenant = root.create_tenant();
+    let writer = root.create("writer", &json!({ "scopes": ["write"], "prefix": "/b" }));
     let path = format!("counters/a?request={:032x}", 1);
     let add = |user: &User, path: &str| user.send("POST", path, r#"{"add":3}"#).json();
     assert_eq!(add(&writer, "counters/b/n")["op"], "put");

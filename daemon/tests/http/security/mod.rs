@@ -110,7 +110,8 @@ fn open_stream(client: &Client, route: &str) -> impl Read + use<> {
 
 /// Reads through the first line that contains `wanted`, or to the end. Fails if a watch only sends keep-alives.
 fn read_until(stream: impl Read, wanted: &str) -> String {
-    let (mut text, mut keep_alives) = (String::new(), 0);
+    let mut text = String::new();
+    let mut keep_alives = 0;
     for line in BufReader::new(stream).lines().map_while(Result::ok) {
         text += &line;
         keep_alives += usize::from(line.starts_with(':'));

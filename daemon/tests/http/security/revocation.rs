@@ -141,7 +141,8 @@ fn revoke_unnoticed((fleet, links, root, holders): &(Fleet, Links, User, Vec<usi
 #[ignore = "slow"]
 fn isolated_member_refuses_stored_tokens_at_every_durability() {
     let all = start(3, Duration::ZERO);
-    let (tenant, (fleet, links, root, _)) = (revoke_unnoticed(&all), &all);
+    let tenant = revoke_unnoticed(&all);
+    let (fleet, links, root, _) = &all;
     for options in ["durability=local", "durability=prefer(2)", "attempt=true"] {
         let path = format!("keys/a/late?{options}&deadline_ms=3000");
         let refusal = tenant.check("PUT", &path, 503).text();

@@ -49,7 +49,8 @@ fn client(url: &str, files: &Path, ca: &str, identity: Option<&str>) -> Client {
 
 /// Writes and reads a value that exceeds the TLS buffers.
 fn round_trip(client: &Client) -> Result<(), ClientError> {
-    let (path, value) = ("/v1/databases/d/keys/large", vec![7; 1 << 20]);
+    let path = "/v1/databases/d/keys/large";
+    let value = vec![7; 1 << 20];
     read_body(client.send(Method::PUT, path, "", &value)?, false)?;
     assert!(read_body(client.send(Method::GET, path, "", &[])?, true)? == value);
     Ok(())
@@ -117,7 +118,8 @@ fn client_certificates_are_required_and_rechecked_on_reload() {
 
 #[tokio::test]
 async fn async_client_uses_certificates_and_tokens() {
-    let (files, secret) = (certificates(), "s".repeat(16));
+    let files = certificates();
+    let secret = "s".repeat(16);
     let token = format!("[[http.tokens]]\ntoken = '{secret}'\nscopes = ['write']");
     let node = Reloadable::start(
         files.path(),
@@ -232,7 +234,8 @@ async fn alpn_selects_http2() {
 async fn async_client_shares_the_tls_options() {
     let files = certificates();
     let node = Reloadable::start(files.path(), &format!("{SERVER}tls_client_ca = 'b.ca'"));
-    let (key, options) = ("/k".parse().unwrap(), kvdb_client::ReadOptions::default());
+    let key = "/k".parse().unwrap();
+    let options = kvdb_client::ReadOptions::default();
     for (ca, identity, accepted) in [
         ("a.ca", Some("b"), true),
         ("b.ca", Some("b"), false),
@@ -369,7 +372,8 @@ fn http2_reset_stores_no_partial_value_and_frees_no_memory_of_a_running_write() 
     // The reply to the ping shows that the reset has arrived.
     tls.write_all(&[reset(3, 8), frame(6, 0, 0, b"ping~~~~")].concat())
         .unwrap();
-    let (mut received, mut byte) = (Vec::new(), [0]);
+    let mut received = Vec::new();
+    let mut byte = [0];
     while !received.ends_with(b"ping~~~~") {
         tls.read_exact(&mut byte).unwrap();
         received.extend(byte);

@@ -18,7 +18,8 @@ fn malformed() -> ClientError {
 
 fn stamp(text: &str) -> Option<Stamp> {
     let (ms, count) = text.split_once('.')?;
-    let (ms, count) = (ms.parse::<u64>().ok()?, count.parse::<u16>().ok()?);
+    let ms = ms.parse::<u64>().ok()?;
+    let count = count.parse::<u16>().ok()?;
     Some(Stamp(ms << 16 | u64::from(count)))
 }
 
@@ -78,7 +79,8 @@ pub(super) async fn siblings(db: &AsyncDatabase, key: Key) -> Result<Vec<Entry>,
 }
 
 pub(super) async fn list(db: &AsyncDatabase, prefix: Prefix) -> Result<Vec<Entry>, ClientError> {
-    let (mut listing, mut entries) = (db.list(prefix.as_str()).await?, Vec::new());
+    let mut listing = db.list(prefix.as_str()).await?;
+    let mut entries = Vec::new();
     while let Next::Record(_, line) = listing.next_record().await? {
         entries.push(entry(parse_json(line, true)?).ok_or_else(malformed)?);
     }

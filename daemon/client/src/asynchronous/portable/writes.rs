@@ -97,7 +97,8 @@ fn touch(db: &AsyncDatabase, op: &WriteOp) -> Call {
         }),
         ..WriteOptions::default()
     });
-    let (fields, is_forever) = (document(op), !op.action.sets_expiry());
+    let fields = document(op);
+    let is_forever = !op.action.sets_expiry();
     let url = Url::new(key_path(&op.key))
         .query(&options.query())
         .optional("ttl_ms", fields.ttl_ms)
