@@ -87,8 +87,10 @@ impl World {
         let Some(conn) = self.net.conns.get(&id) else {
             return;
         };
-        let (from, to) = (conn.nodes.0, conn.nodes.1);
-        let (connection, waited) = (conn.id, conn.silent_since.0.is_some());
+        let from = conn.nodes.0;
+        let to = conn.nodes.1;
+        let connection = conn.id;
+        let waited = conn.silent_since.0.is_some();
         if !self.lives(from, conn.incarnations.0) {
             return self.give_up_dial(id);
         }
@@ -192,7 +194,8 @@ impl World {
         let passes = !self.net.is_cut(nodes.0, nodes.1) && !self.net.is_cut(nodes.1, nodes.0);
         let mut closing = Vec::new();
         for side in [Side::First, Side::Second] {
-            let (mine, theirs) = (*nodes.get(side), *nodes.get(side.other()));
+            let mine = *nodes.get(side);
+            let theirs = *nodes.get(side.other());
             let answers = passes && *conn.up.get(side.other()) && !frozen(theirs);
             closing.push((side, answers, *conn.up.get(side) && !frozen(mine)));
         }
@@ -224,7 +227,8 @@ impl World {
         let Some(conn) = self.net.conns.get(&id).filter(|conn| *conn.up.get(side)) else {
             return;
         };
-        let (me, other) = (*conn.nodes.get(side), *conn.nodes.get(side.other()));
+        let me = *conn.nodes.get(side);
+        let other = *conn.nodes.get(side.other());
         self.tell_down(id, side.other(), me, other);
         self.conn_down(id, side);
     }
@@ -245,11 +249,9 @@ impl World {
         if !std::mem::replace(conn.up.of(side), false) {
             return;
         }
-        let (me, other, incarnation) = (
-            *conn.nodes.get(side),
-            *conn.nodes.get(side.other()),
-            *conn.incarnations.get(side),
-        );
+        let me = *conn.nodes.get(side);
+        let other = *conn.nodes.get(side.other());
+        let incarnation = *conn.incarnations.get(side);
         self.end_streams(id, side);
         self.member_conn_down(id, me);
         let left = u32::try_from(self.net.conns_of(me, other).count()).unwrap_or(u32::MAX);

@@ -80,7 +80,8 @@ impl Counters {
 }
 
 fn tally(mut versions: Vec<Version>) -> Option<Tally> {
-    let (counter, mut tally) = (Key::parse(COUNTER).ok()?, Tally::default());
+    let counter = Key::parse(COUNTER).ok()?;
+    let mut tally = Tally::default();
     versions.dedup_by(|a, b| a.key == b.key);
     for it in versions {
         tally.include(&counter, &it.key, it.dot, &it.value)?;
@@ -126,7 +127,8 @@ impl World {
 
     /// The node's own unfinished add, a recent one of any node, or a new one.
     fn draw_add(&mut self, id: NodeId) -> Option<Add> {
-        let (adds, members) = (&mut self.fleet.counters.adds, &self.fleet.members);
+        let adds = &mut self.fleet.counters.adds;
+        let members = &self.fleet.members;
         let pending = adds.iter().find(|it| it.origin == id && !it.is_done);
         if pending.is_some() || self.healed {
             return pending.copied();
@@ -178,7 +180,8 @@ impl World {
             let is_read = matches!(code, Code::Done | Code::Absent);
             let found = is_read.then(|| tally(listing::decode(&answer.payload)?));
             let has_begun = found.flatten().and_then(|tally| {
-                let (sum, most) = (tally.sum(), world.fleet.counters.sum(|_| true));
+                let sum = tally.sum();
+                let most = world.fleet.counters.sum(|_| true);
                 if !(least..=most).contains(&sum) {
                     let what = format!("n{id} reads {sum}, expected {least} to {most}");
                     world.note_violation(CHECK, Err(what));
@@ -227,7 +230,8 @@ impl World {
     fn add_locally(&mut self, caller: CounterCaller) -> Option<()> {
         let id = caller.node;
         let (database, tally) = self.local_tally(id)?;
-        let (merged, add) = (self.stored(id, &database)?, self.draw_add(id)?);
+        let merged = self.stored(id, &database)?;
+        let add = self.draw_add(id)?;
         let writers = &mut self.fleet.counters.writers;
         let current = writers.get(&id).and_then(|it| it.id_in(&merged));
         let writer = current.unwrap_or_else(|| self.random.next());

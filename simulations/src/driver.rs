@@ -157,9 +157,12 @@ impl World {
             }
             Output::Deliver(mut load) => {
                 self.lose_gossip(id, &mut load);
-                let (count, needs_check) = (load.blocks.len(), needs_quorum_check(&load.blocks));
-                let (session, bytes, room, database) =
-                    (load.session, load.bytes, load.room, load.database);
+                let count = load.blocks.len();
+                let needs_check = needs_quorum_check(&load.blocks);
+                let session = load.session;
+                let bytes = load.bytes;
+                let room = load.room;
+                let database = load.database;
                 let work = Work::Blocks {
                     database,
                     blocks: load.blocks,

@@ -132,7 +132,8 @@ impl World {
         let Some(node) = self.nodes.get_mut(id) else {
             return;
         };
-        let (incarnation, factor) = (node.incarnation, node.sync_factor);
+        let incarnation = node.incarnation;
+        let factor = node.sync_factor;
         let Some(process) = node.process_mut() else {
             return;
         };
@@ -164,13 +165,16 @@ impl World {
 
     pub(crate) fn turn(&mut self, id: NodeId, mut tasks: Vec<Task>, senders: Vec<(usize, Sender)>) {
         let screened = self.screen(id, &mut tasks).unwrap_or_default();
-        let (now, incarnation) = (self.now, self.incarnation(id));
+        let now = self.now;
+        let incarnation = self.incarnation(id);
         let is_holder = self.fleet.is_enabled() && !self.is_edge(id);
         let Some(node) = self.nodes.get_mut(id) else {
             return;
         };
-        let (wall, signer) = (node.clock.read(now), node.author);
-        let (after, within) = (node.end_after_turn, node.end_in_commit);
+        let wall = node.clock.read(now);
+        let signer = node.author;
+        let after = node.end_after_turn;
+        let within = node.end_in_commit;
         node.disk_mut().faults.end_in_commit = within.is_some();
         let Some(process) = node.process_mut() else {
             return;
@@ -272,12 +276,15 @@ impl World {
         call: impl FnOnce(&mut Engine<SimDisk>, &mut TurnEnv<'_>) -> Option<TurnOutcome>,
     ) -> Option<()> {
         let node = self.nodes.get_mut(id)?;
-        let (now, signer) = (node.clock.read(self.now), node.author);
+        let now = node.clock.read(self.now);
+        let signer = node.author;
         let process = node.process_mut()?;
         kvdb_proto::internal::follow_edge_rules(&mut process.engine, process.machine.access());
         let disk = process.engine.store();
-        let (before, said) = (disk.history().len(), disk.said_synced());
-        let (signer, random) = (&signer, &mut || process.random.next());
+        let before = disk.history().len();
+        let said = disk.said_synced();
+        let signer = &signer;
+        let random = &mut || process.random.next();
         let outcome = call(
             &mut process.engine,
             &mut TurnEnv {
@@ -417,7 +424,8 @@ impl World {
             else {
                 break;
             };
-            let (late, cost) = (*deadline <= now, inbox_cost(*bytes));
+            let late = *deadline <= now;
+            let cost = inbox_cost(*bytes);
             if !late && process.inbox_used + cost > MAX_INBOX_BYTES {
                 break;
             }
@@ -460,7 +468,8 @@ impl World {
     }
 
     fn owe_sync(&mut self, id: NodeId) {
-        let (now, incarnation) = (self.now, self.incarnation(id));
+        let now = self.now;
+        let incarnation = self.incarnation(id);
         let Some(process) = self.process(id) else {
             return;
         };
@@ -540,7 +549,8 @@ impl World {
         let Some(disk) = self.nodes.get(id).map(crate::node::Node::disk) else {
             return;
         };
-        let (batches, lied) = (disk.said_synced(), disk.said_synced() > disk.synced());
+        let batches = disk.said_synced();
+        let lied = disk.said_synced() > disk.synced();
         if batches > before {
             self.observe(&Observation::Synced {
                 node: id,

@@ -233,10 +233,8 @@ impl World {
         node.sync_factor = 1;
         node.stalls = Stalls::default();
         node.reads_blocked_until = now;
-        let (thaw, rolled) = (
-            node.frozen.is_some(),
-            std::mem::replace(&mut node.wire_version, usual) != usual,
-        );
+        let thaw = node.frozen.is_some();
+        let rolled = std::mem::replace(&mut node.wire_version, usual) != usual;
         if thaw {
             node.frozen = Some(now);
         }
@@ -246,7 +244,8 @@ impl World {
         disk.faults.lying = false;
         disk.faults.failing_syncs = 0;
         disk.faults.failing_reads.set(0);
-        let (incarnation, up) = (node.incarnation, node.process().is_some());
+        let incarnation = node.incarnation;
+        let up = node.process().is_some();
         if thaw {
             self.at(now, Event::Thaw(id));
         }

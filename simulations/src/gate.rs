@@ -11,7 +11,8 @@ use crate::world::World;
 impl World {
     /// Puts a policy in force for connections and for replication.
     pub(crate) fn set_policy(&mut self, id: NodeId, policy: Policy) -> Option<()> {
-        let (now, policy) = (self.now, Arc::new(policy));
+        let now = self.now;
+        let policy = Arc::new(policy);
         let process = self
             .process_mut(id)
             .filter(|it| *it.gate.policy() != policy)?;
@@ -40,7 +41,9 @@ impl World {
     }
 
     pub(crate) fn gate_connected(&mut self, id: NodeId, other: NodeId) -> Option<()> {
-        let (peer, tier, now) = (self.peer_of(other)?, self.tier_at(id, other)?, self.now);
+        let peer = self.peer_of(other)?;
+        let tier = self.tier_at(id, other)?;
+        let now = self.now;
         let process = self.process_mut(id)?;
         process
             .gate
@@ -55,7 +58,8 @@ impl World {
         other: NodeId,
         has_dialled: bool,
     ) -> Option<()> {
-        let (peer, address) = (self.peer_of(other)?, self.nodes.get(other)?.address.clone());
+        let peer = self.peer_of(other)?;
+        let address = self.nodes.get(other)?.address.clone();
         if self.process_mut(id)?.gate.disconnected(&peer) && has_dialled {
             drop(self.dial(id, Some(peer), &address));
         }

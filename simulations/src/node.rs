@@ -306,7 +306,8 @@ impl Node {
             disk.settle();
         }
         self.incarnation += 1;
-        let (mut for_gossip, mut for_dials) = (random.split(), random.split());
+        let mut for_gossip = random.split();
+        let mut for_dials = random.split();
         let options = NetMachineOptions {
             me: self.peer,
             bootstrap: self.bootstrap.clone(),
@@ -378,7 +379,8 @@ impl Node {
 
 /// Where a node listens.
 fn address(id: NodeId, peer: &PeerId) -> Multiaddr {
-    let (high, low) = (id / 250, id % 250);
+    let high = id / 250;
+    let low = id % 250;
     format!("/ip4/10.0.{high}.{low}/tcp/4001/p2p/{peer}")
         .parse()
         .unwrap_or_else(|_| Multiaddr::empty())

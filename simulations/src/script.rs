@@ -144,7 +144,9 @@ impl Script {
                 self.burst(time(at)?, node.parse().ok()?, below, count.parse().ok()?)?;
             }
             [at, "scatters", node, below, count, times] => {
-                let (at, node, count) = (time(at)?, node.parse().ok()?, count.parse().ok()?);
+                let at = time(at)?;
+                let node = node.parse().ok()?;
+                let count = count.parse().ok()?;
                 let scatter = |number: u64| {
                     (
                         at + Time::ms(number * 5),
@@ -364,7 +366,8 @@ impl World {
             return;
         };
         if self.process(node).is_some() {
-            let (write, durability) = (Write::from_local(ops, None), Durability::Buffered);
+            let write = Write::from_local(ops, None);
+            let durability = Durability::Buffered;
             self.submit_write(
                 SCRIPT_CLIENT,
                 node,

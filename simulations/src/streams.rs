@@ -63,7 +63,8 @@ impl World {
         let Some(stream) = self.net.streams.get(&id) else {
             return now;
         };
-        let (from, to) = (*stream.nodes.get(side), *stream.nodes.get(side.other()));
+        let from = *stream.nodes.get(side);
+        let to = *stream.nodes.get(side.other());
         let Some(path) = self.net.path(from, to) else {
             return now;
         };
@@ -109,7 +110,9 @@ impl World {
         let Some(stream) = self.net.streams.get(&id) else {
             return;
         };
-        let (from, to, incarnation) = (stream.nodes.0, stream.nodes.1, stream.incarnations.1);
+        let from = stream.nodes.0;
+        let to = stream.nodes.1;
+        let incarnation = stream.incarnations.1;
         let up = self
             .net
             .conns
@@ -154,7 +157,9 @@ impl World {
             return;
         };
         stream.opening = false;
-        let (me, other, incarnation) = (stream.nodes.0, stream.nodes.1, stream.incarnations.0);
+        let me = stream.nodes.0;
+        let other = stream.nodes.1;
+        let incarnation = stream.incarnations.0;
         if !self.lives(me, incarnation) {
             return;
         }
@@ -313,7 +318,8 @@ impl World {
             return;
         };
         let flow = state.flows.of(side);
-        let (before, hint) = (flow.queued_bytes, frame.size_hint());
+        let before = flow.queued_bytes;
+        let hint = frame.size_hint();
         flow.queued_bytes += hint;
         if before > WRITE_QUEUE_BYTES {
             return self.input(id, Input::QueueFull(peer));
@@ -341,8 +347,10 @@ impl World {
             let Some(stream) = self.net.streams.get_mut(&id) else {
                 return;
             };
-            let (from, to) = (*stream.nodes.get(side), *stream.nodes.get(side.other()));
-            let (epoch, incarnation) = (*stream.epochs.get(side), *stream.incarnations.get(side));
+            let from = *stream.nodes.get(side);
+            let to = *stream.nodes.get(side.other());
+            let epoch = *stream.epochs.get(side);
+            let incarnation = *stream.incarnations.get(side);
             let flow = stream.flows.of(side);
             if flow.in_flight >= STREAM_WINDOW_BYTES {
                 flow.stuck_since.get_or_insert(now);
@@ -464,11 +472,9 @@ impl World {
         let reads = stream.epochs.get(side.other()).is_some() || stream.opening;
         if !conn_up {
             // The receiver does not know the connection, and responds with a reset.
-            let (conn, from, to) = (
-                stream.conn,
-                *stream.nodes.get(side),
-                *stream.nodes.get(side.other()),
-            );
+            let conn = stream.conn;
+            let from = *stream.nodes.get(side);
+            let to = *stream.nodes.get(side.other());
             let answers = self
                 .nodes
                 .get(to)
@@ -518,11 +524,9 @@ impl World {
             let Some(epoch) = *stream.epochs.get(side) else {
                 return;
             };
-            let (me, other, incarnation) = (
-                *stream.nodes.get(side),
-                *stream.nodes.get(side.other()),
-                *stream.incarnations.get(side),
-            );
+            let me = *stream.nodes.get(side);
+            let other = *stream.nodes.get(side.other());
+            let incarnation = *stream.incarnations.get(side);
             let deaf = self
                 .nodes
                 .get(me)
@@ -591,14 +595,10 @@ impl World {
             let Some(stream) = self.net.streams.get_mut(&id) else {
                 continue;
             };
-            let (epoch, incarnation) = (
-                stream.epochs.of(side).take(),
-                *stream.incarnations.get(side),
-            );
-            let (other, failed) = (
-                *stream.nodes.get(side.other()),
-                side == Side::First && std::mem::take(&mut stream.opening),
-            );
+            let epoch = stream.epochs.of(side).take();
+            let incarnation = *stream.incarnations.get(side);
+            let other = *stream.nodes.get(side.other());
+            let failed = side == Side::First && std::mem::take(&mut stream.opening);
             self.drop_end(id, side);
             if let Some(epoch) = epoch {
                 self.stream_ended(me, incarnation, other, epoch, "the connection is lost");
@@ -664,9 +664,10 @@ impl World {
                 let Some(stream) = self.net.streams.get_mut(&id) else {
                     break;
                 };
-                let (me, other) = (*stream.nodes.get(side), *stream.nodes.get(side.other()));
-                let (epoch, incarnation) =
-                    (*stream.epochs.get(side), *stream.incarnations.get(side));
+                let me = *stream.nodes.get(side);
+                let other = *stream.nodes.get(side.other());
+                let epoch = *stream.epochs.get(side);
+                let incarnation = *stream.incarnations.get(side);
                 if late(stream.flows.get(side), self.now)
                     && let Some(epoch) = epoch
                 {

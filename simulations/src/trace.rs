@@ -14,7 +14,8 @@ impl TraceHash {
     /// Takes in a number.
     pub fn number(&mut self, number: u64) {
         let product = u128::from(self.0 ^ number) * u128::from(0x9e37_79b9_7f4a_7c15_u64);
-        let (high, low) = (product >> 64, product & u128::from(u64::MAX));
+        let high = product >> 64;
+        let low = product & u128::from(u64::MAX);
         self.0 = u64::try_from(high ^ low)
             .unwrap_or(0)
             .wrapping_add(0xa076_1d64_78bd_642f);

@@ -293,7 +293,9 @@ impl World {
     }
 
     fn seen(&mut self, watcher: usize, follower: &Follower, what: Watched<'_>) {
-        let (node, database, prefix) = (follower.node, follower.database, &follower.prefix);
+        let node = follower.node;
+        let database = follower.database;
+        let prefix = &follower.prefix;
         if let Watched::Event(event) = &what {
             self.count(if event.change == WatchChange::Reset {
                 "watch_reset"
@@ -319,7 +321,8 @@ impl Follower {
             WatchChange::Deleted(key) => _ = self.map.remove(key),
             WatchChange::Listed => {}
             WatchChange::Reset => {
-                (self.token, self.watch) = (None, None);
+                self.token = None;
+                self.watch = None;
             }
         }
     }

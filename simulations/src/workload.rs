@@ -305,7 +305,9 @@ impl World {
             durability,
             ..
         } = &attempt;
-        let (database, request, durability) = (*database, *request, *durability);
+        let database = *database;
+        let request = *request;
+        let durability = *durability;
         self.observe(&Observation::Answered {
             client: id,
             node,
@@ -324,7 +326,8 @@ impl World {
             return self.count("answers_lost");
         }
         let workload = &self.scenario.workload;
-        let (think, burst) = (workload.think_ms, workload.burst_percent);
+        let think = workload.think_ms;
+        let burst = workload.burst_percent;
         let Some(client) = self.clients.get_mut(id) else {
             return;
         };

@@ -86,7 +86,8 @@ impl World {
             prepare_standalone(write);
             return Ok(());
         }
-        let (node, name) = (self.nodes.get(id), self.edge_database(id, database));
+        let node = self.nodes.get(id);
+        let name = self.edge_database(id, database);
         let (node, name) = node.zip(name).ok_or(WriteError::Closed)?;
         let policy = node.process().ok_or(WriteError::Closed)?.machine.access();
         if policy.is_read_only() {

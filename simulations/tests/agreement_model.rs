@@ -136,7 +136,8 @@ impl Model for Agreement {
                 (state.terms[me].is_none() && state.may_vote(me)).then_some(())?;
                 // The lowest bit stands for the writer id.
                 state.disks[me].ballot = (state.disks[me].ballot / 2 + 1) * 2 + u8::from(me == 1);
-                let (record, reports) = (state.disks[me].clone(), Disk::default());
+                let record = state.disks[me].clone();
+                let reports = Disk::default();
                 state.terms[me] = Some(Term {
                     seq: 0,
                     configuration: state.views[me],
@@ -146,7 +147,8 @@ impl Model for Agreement {
                 });
             }
             Action::Propose(me) => {
-                let (term, disk) = (state.terms[me].as_mut()?, &mut state.disks[me]);
+                let term = state.terms[me].as_mut()?;
+                let disk = &mut state.disks[me];
                 (term.is_chosen()
                     && term.seq < self.proposals
                     && term.configuration == state.views[me])
@@ -158,13 +160,15 @@ impl Model for Agreement {
                 if disk.applied.starts_with(&history) || self.flaw == Some(Flaw::LosesProposals) {
                     history = [&disk.applied[..], &[disk.ballot]].concat();
                 }
-                (term.seq, term.voters) = (term.seq + 1, 1 << me);
+                term.seq = term.seq + 1;
+                term.voters = 1 << me;
                 disk.proposal = (disk.ballot, term.seq, history);
                 term.record = disk.clone();
             }
             Action::Vote(holder, decider) => {
                 let may_vote = state.may_vote(holder);
-                let (term, disk) = (state.terms[decider].as_mut()?, &mut state.disks[holder]);
+                let term = state.terms[decider].as_mut()?;
+                let disk = &mut state.disks[holder];
                 disk.merge(&term.record);
                 if may_vote
                     && !term.is_chosen()

@@ -35,7 +35,8 @@ fn branch(database: DatabaseId, writer: u64, count: u64) -> Vec<Block> {
                 superseded: last.into_iter().collect(),
                 kept: Vec::new(),
             };
-            let (parents, stamp) = (heads.parents(Some(replica)), Stamp((writer << 32) + seq));
+            let parents = heads.parents(Some(replica));
+            let stamp = Stamp((writer << 32) + seq);
             let draft = Draft {
                 database,
                 author,

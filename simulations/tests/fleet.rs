@@ -16,7 +16,8 @@ fn fleet_invariants_hold_under_random_faults() {
 fn scripted_wipe_among_random_faults_waits_until_it_is_survivable() {
     let mut scenario = load("fleet-calm").unwrap();
     scenario.script = "40 wipe h0\n41 wipe h1".to_owned();
-    (scenario.faults.gap_ms, scenario.faults.seconds) = (10_000, 200);
+    scenario.faults.gap_ms = 10_000;
+    scenario.faults.seconds = 200;
     scenario.faults.kinds = vec!["clock-jump".to_owned()];
     let outcome = run(&scenario, 0, Extras::default());
     assert_eq!(outcome.violation, None);
@@ -32,10 +33,14 @@ fn checkers_follow_a_replica_through_its_rebase() {
         "20 cut 0 1\n20 cut 0 2\n20.1 write 0 1\n21 down 0",
         "60 join 0 1\n60 join 0 2\n60 up 0",
     ];
-    (scenario.script, scenario.nodes) = (script.join("\n"), 4);
-    (scenario.fleet.members, scenario.fleet.holders) = (3, 3);
-    (scenario.fleet.databases, scenario.fleet.clients) = (1, 0);
-    (scenario.fleet.start_ms, scenario.faults.seconds) = (4_000, 70);
+    scenario.script = script.join("\n");
+    scenario.nodes = 4;
+    scenario.fleet.members = 3;
+    scenario.fleet.holders = 3;
+    scenario.fleet.databases = 1;
+    scenario.fleet.clients = 0;
+    scenario.fleet.start_ms = 4_000;
+    scenario.faults.seconds = 70;
     let outcome = run(&scenario, 0, Extras::default());
     assert_eq!(outcome.violation, None);
     assert!(outcome.marks["rebases"] > 0);

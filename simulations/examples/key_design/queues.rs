@@ -24,7 +24,8 @@ async fn work(db: &impl Db, layout: Layout, done: &RefCell<Vec<Key>>) -> Result 
 
 pub(crate) fn simulate(layout: Layout, seeds: u64) -> Result<(), Failure> {
     Simulation::peers(3).seeds(seeds).try_run(async |cluster| {
-        let (queued, done) = (RefCell::new(Vec::new()), RefCell::new(Vec::new()));
+        let queued = RefCell::new(Vec::new());
+        let done = RefCell::new(Vec::new());
         let running = cluster.run_on_all(async |node| {
             for _ in 0..4 {
                 node.sleep_up_to(Duration::from_secs(6)).await;

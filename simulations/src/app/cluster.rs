@@ -224,7 +224,8 @@ impl Cluster {
 
     /// Waits until the nodes are connected, a fleet has placed its database and agreed on the time, and replicas have their grant.
     pub(super) async fn form(&self, grant: &Grant) -> Result {
-        let (database, size) = (self.0.database, self.size());
+        let database = self.0.database;
+        let size = self.size();
         let is_ready = |world: &mut World, id: NodeId| {
             if !world.fleet.is_enabled() {
                 return Some(world.process(id)?.machine.durable(&database).len() == size);
@@ -236,7 +237,8 @@ impl Cluster {
             }
             world.controller(0)?.registry().live(&database)?;
             world.grant_replica(id, grant)?;
-            let (node, policy) = (world.nodes.get(id)?, world.process(id)?.machine.access());
+            let node = world.nodes.get(id)?;
+            let policy = world.process(id)?.machine.access();
             Some(!policy.is_read_only() && node.clock.trusted(world.now).is_some())
         };
         self.converge(|world| (0..size).all(|id| is_ready(world, id) == Some(true)))
@@ -245,7 +247,8 @@ impl Cluster {
 
     /// The wait does not count against the test's time limit.
     async fn converge(&self, is_ready: impl Fn(&mut World) -> bool) -> Result {
-        let (executor, began) = (&self.0.executor, self.0.executor.now());
+        let executor = &self.0.executor;
+        let began = self.0.executor.now();
         let left = executor.time_limit.replace(Time(u64::MAX)).since(began);
         let is_done = |world: &mut World| {
             is_ready(world)

@@ -49,7 +49,8 @@ pub(super) async fn add(node: &Node, counter: &Key, amount: i64) -> Result<Writt
 
 /// A member's add needs the write quorum, and an edge replica's the right to overwrite its subtotal.
 fn check_add(node: &Node, counter: &Key) -> Result<(), DbError> {
-    let (database, below) = (&node.shared.database, Prefix::parse(counter.as_str())?);
+    let database = &node.shared.database;
+    let below = Prefix::parse(counter.as_str())?;
     if let Some(writable) = &node.shared.writable
         && node.world(|it| it.is_edge(node.id))
         && !encloses(writable, &below)

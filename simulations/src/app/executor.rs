@@ -131,7 +131,8 @@ impl Executor {
         process: ProcessId,
         future: impl Future<Output = T>,
     ) -> Option<T> {
-        let (id, mut future) = (process.node, pin!(future));
+        let id = process.node;
+        let mut future = pin!(future);
         poll_fn(|context| {
             if !self.world(|it| it.lives(id, process.incarnation)) {
                 return Poll::Ready(None);
@@ -159,7 +160,8 @@ impl Executor {
         let waker = Waker::from(Arc::clone(&signal));
         let context = &mut Context::from_waker(&waker);
         let failed = |error: Box<dyn std::error::Error>| Halt::Error(error.to_string());
-        let (mut main, mut tasks) = (pin!(main), Vec::new());
+        let mut main = pin!(main);
+        let mut tasks = Vec::new();
         let mut rounds = 0;
         loop {
             signal.is_woken.store(false, Ordering::Relaxed);

@@ -99,7 +99,8 @@ pub(super) struct Strike {
 
 impl fmt::Display for Strike {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (at, nodes) = (seconds(self.at), names(&self.nodes));
+        let at = seconds(self.at);
+        let nodes = names(&self.nodes);
         write!(f, "{at:>8}  {nodes:<9} ")?;
         match self.kind {
             Kind::Partition => write!(f, "cut off from the others"),
@@ -117,7 +118,8 @@ impl fmt::Display for Strike {
 
 /// The faults of a seed by time. All have ended after `window`.
 pub(super) fn draw(seed: u64, nodes: usize, classes: &[Fault], window: Time) -> Vec<Strike> {
-    let (mut streams, mut strikes) = (Random::new(!seed), Vec::new());
+    let mut streams = Random::new(!seed);
+    let mut strikes = Vec::new();
     for Series {
         class,
         gap,
@@ -151,7 +153,8 @@ pub(super) fn draw(seed: u64, nodes: usize, classes: &[Fault], window: Time) -> 
 }
 
 fn draw_kind(class: Fault, nodes: usize, random: &mut Random) -> (Kind, Vec<NodeId>) {
-    let (one, variant) = (vec![random.index(nodes)], random.below(8));
+    let one = vec![random.index(nodes)];
+    let variant = random.below(8);
     match class {
         Fault::Partition => {
             let side = random.between(1, (1 << nodes) - 2);
@@ -209,7 +212,8 @@ pub(super) fn cut_off(cluster: &Cluster, id: NodeId, cut: Cut) {
 
 /// Begins and ends each fault on time, until the cluster settles.
 pub(super) async fn inject(cluster: &Cluster, strikes: &[Strike]) {
-    let (executor, start) = (&cluster.0.executor, cluster.0.executor.now());
+    let executor = &cluster.0.executor;
+    let start = cluster.0.executor.now();
     let edges = strikes
         .iter()
         .filter(|it| !matches!(it.kind, Kind::Trap(_)))

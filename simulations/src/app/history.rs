@@ -36,7 +36,8 @@ pub(super) struct Line {
 
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (at, nodes) = (seconds(self.at), names(&self.nodes));
+        let at = seconds(self.at);
+        let nodes = names(&self.nodes);
         write!(f, "{at:>8}  {nodes:<9} {}", self.text)
     }
 }
@@ -184,12 +185,11 @@ impl History {
 
     fn merged(&mut self, now: Time, id: NodeId, RowWrite { key, row, .. }: &RowWrite) {
         let Some(start) = self.start else { return };
-        let (most, siblings) = (self.shown_items(), row.siblings().iter());
+        let most = self.shown_items();
+        let siblings = row.siblings().iter();
         let values = siblings.map(|it| self.value(it.value.as_deref().unwrap_or_default(), it.dot));
-        let (at, text) = (
-            now.since(start),
-            format!("merged {key} = {}", some(most, values)),
-        );
+        let at = now.since(start);
+        let text = format!("merged {key} = {}", some(most, values));
         let recent = self.lines.iter_mut().rev();
         let mut recent = recent.take_while(|it| it.is_merge && at.since(it.at) < MOMENT);
         match recent.find(|it| it.paths.iter().any(|path| path == key.as_str())) {

@@ -90,7 +90,8 @@ impl Node {
 
     /// Runs a task in the node's current process, until it ends, the node crashes or the test ends. Its error fails the test.
     pub fn spawn(&self, task: impl Future<Output = Result> + 'static) {
-        let (node, incarnation) = (self.clone(), self.world(|it| it.incarnation(self.id)));
+        let node = self.clone();
+        let incarnation = self.world(|it| it.incarnation(self.id));
         self.shared.executor.spawn(async move {
             let task = node
                 .shared
@@ -130,7 +131,8 @@ impl Node {
         call: impl Future<Output = Result<T, DbError>>,
         show: impl FnOnce(&mut History, &T) -> String,
     ) -> Result<T, DbError> {
-        let (executor, history) = (&self.shared.executor, &self.shared.history);
+        let executor = &self.shared.executor;
+        let history = &self.shared.history;
         let delay = self.world(|it| it.random.between(CALL_DELAY.0, CALL_DELAY.1));
         executor.sleep(Time(delay)).await;
         let line = (history.borrow_mut()).begin(executor.now(), self.id, paths, &text);

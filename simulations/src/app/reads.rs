@@ -35,7 +35,8 @@ impl Node {
         key: Key,
         count: usize,
     ) -> Result<Vec<Entry>, DbError> {
-        let (label, authors) = (label(verb, key.as_str()), false);
+        let label = label(verb, key.as_str());
+        let authors = false;
         let read = self.collect(Query::Siblings { key, authors }, count);
         self.call(label, read, |it, found| it.values(found)).await
     }
@@ -122,7 +123,8 @@ impl Watch {
 
     /// Waits for the next change, and records it.
     async fn deliver(&mut self) -> Result<Change, DbError> {
-        let (node, process) = (self.node.clone(), self.process);
+        let node = self.node.clone();
+        let process = self.process;
         let next = node.shared.executor.within(process, self.next()).await;
         let next =
             next.unwrap_or_else(|| Err(DbError::new(ErrorKind::Closed, "the node has crashed")));
@@ -135,7 +137,8 @@ impl Watch {
         };
         history.coverage.resets += u64::from(matches!(next, Ok(Change::Reset)));
         history.last_paths = vec![path.to_owned()];
-        let (now, text) = (node.shared.executor.now(), format!("watch event: {text}"));
+        let now = node.shared.executor.now();
+        let text = format!("watch event: {text}");
         history.add(now, &[node.id], vec![path.to_owned()], text);
         next
     }
@@ -184,7 +187,8 @@ impl Watch {
 
     /// Returns whether a trap has made the watch miss this change and the following ones.
     async fn falls_behind(&self, change: &WatchChange) -> bool {
-        let (shared, is_delete) = (&self.node.shared, matches!(change, WatchChange::Deleted(_)));
+        let shared = &self.node.shared;
+        let is_delete = matches!(change, WatchChange::Deleted(_));
         let Some(end) = shared
             .traps
             .borrow_mut()

@@ -69,7 +69,8 @@ fn install_panic_hook() {
 /// A cluster with a real node's defaults, and without the simulator's own clients and faults.
 fn scenario(simulation: &Simulation) -> Scenario {
     let ms = |duration: Duration| Time::from_duration(duration).0 / 1_000;
-    let (cleanup, claims) = (CleanupOptions::new(EXPIRY_GRACE), Options::default().claims);
+    let cleanup = CleanupOptions::new(EXPIRY_GRACE);
+    let claims = Options::default().claims;
     Scenario {
         nodes: simulation.size(),
         script: "defaults".to_owned(),
@@ -107,7 +108,8 @@ fn cluster(simulation: &Simulation, seed: u64) -> Cluster {
     };
     #[expect(clippy::expect_used, reason = "the names that a world uses")]
     let name = DatabaseName::parse(name).expect("a valid name");
-    let (database, history) = (DatabaseId::of(&name, 0), Rc::default());
+    let database = DatabaseId::of(&name, 0);
+    let history = Rc::default();
     let recorder = Box::new(Recorder(Rc::clone(&history), database));
     let mut world = World::new(&scenario(simulation), seed, vec![recorder]);
     let size = simulation.size();
@@ -147,7 +149,8 @@ impl Run {
         is_quiet: bool,
     ) -> Self {
         let cluster = cluster(simulation, seed);
-        let (executor, history) = (&cluster.0.executor, &cluster.0.history);
+        let executor = &cluster.0.executor;
+        let history = &cluster.0.history;
         if simulation.selected().is_some() {
             history.borrow_mut().whole_bytes = MAX_WHOLE_BYTES;
         }
@@ -185,11 +188,13 @@ impl Run {
 
     /// The first difference from a replay of the same run.
     pub(super) fn difference(&self, replay: &Self) -> Option<String> {
-        let (first, second) = (&self.history.lines, &replay.history.lines);
+        let first = &self.history.lines;
+        let second = &replay.history.lines;
         let differs = |at: &usize| first.get(*at) != second.get(*at);
         if let Some(at) = (0..first.len().max(second.len())).find(differs) {
             let show = |line: Option<&_>| line.map_or("  the end".to_owned(), ToString::to_string);
-            let (first, second) = (show(first.get(at)), show(second.get(at)));
+            let first = show(first.get(at));
+            let second = show(second.get(at));
             return Some(format!(
                 "one run has\n{first}\nwhere the other has\n{second}"
             ));

@@ -151,7 +151,8 @@ impl Simulation {
             Some(replay) => replay.seed..=replay.seed,
             None => 0..=seeds - 1,
         };
-        let (mut passed, mut coverage) = (Vec::new(), Coverage::default());
+        let mut passed = Vec::new();
+        let mut coverage = Coverage::default();
         let count = seeds.end() - seeds.start() + 1;
         for seed in seeds {
             let whole = Replay { seed, faults: None };
@@ -233,7 +234,8 @@ impl Simulation {
         test: &impl AsyncFn(Cluster) -> Result,
     ) -> Option<Failure> {
         let with = |faults: Option<Vec<usize>>| Replay { seed, faults };
-        let (drawn, mut tries) = (self.strikes(&with(None)).1, MAX_SHRINK_RUNS);
+        let drawn = self.strikes(&with(None)).1;
+        let mut tries = MAX_SHRINK_RUNS;
         let used = (0..drawn).filter(|it| !run.unused.contains(it)).collect();
         let mut fails = |kept: &[usize]| {
             let smaller = self.run_once(&with(Some(kept.to_vec())), test);

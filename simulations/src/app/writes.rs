@@ -146,8 +146,10 @@ impl Node {
 
     /// One attempt, under the traps that it triggers.
     async fn attempt(&self, write: &Write, is_retry: bool) -> Result<Written, DbError> {
-        let (traps, now) = (&self.shared.traps, self.shared.executor.now());
-        let (durability, is_member) = (self.durability, self.is_member());
+        let traps = &self.shared.traps;
+        let now = self.shared.executor.now();
+        let durability = self.durability;
+        let is_member = self.is_member();
         let waits = durability.map_or(is_member, |it| it.needed() > 1) && self.cluster().size() > 1;
         if waits && let Some(cut) = traps.borrow_mut().cut(now, self.id) {
             cut_off(&self.cluster(), self.id, cut);
@@ -178,7 +180,8 @@ impl Node {
         durability: Option<Durability>,
         is_retry: bool,
     ) -> Result<Written, DbError> {
-        let (name, began) = (&self.shared.name, self.shared.executor.now());
+        let name = &self.shared.name;
+        let began = self.shared.executor.now();
         if needs_time(write) && self.world(|it| self.trusted_time(it)).is_none() {
             let ask = |world: &mut World, token| {
                 world.await_time(self.id, token, name, durability, self.deadline / 2);
@@ -241,7 +244,8 @@ impl Node {
         write: Write,
         durability: Option<Durability>,
     ) -> Result<Written, DbError> {
-        let (executor, database) = (&self.shared.executor, self.shared.database);
+        let executor = &self.shared.executor;
+        let database = self.shared.database;
         let began = executor.now();
         if needs_time(&write) && self.world(|it| it.is_edge(self.id)) {
             let time = executor.until(|it| self.trusted_time(it));

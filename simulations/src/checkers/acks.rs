@@ -35,7 +35,8 @@ impl Check for Acks {
         if let Observation::Fleet(FleetObservation::Released { node, database }) = seen {
             let copy = model.copy(*node, *database);
             let synced = copy.order.iter().take(copy.said_synced).copied().collect();
-            let (id, at) = (CopyId::new(*node, *database), model.now);
+            let id = CopyId::new(*node, *database);
+            let at = model.now;
             self.deleted.insert(id, ReleasedCopy { at, synced });
         }
         let Observation::Acked {

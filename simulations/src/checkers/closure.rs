@@ -14,7 +14,9 @@ impl Check for Closure {
     }
 
     fn merging(&mut self, merging: &Merging<'_>, _: &Model) -> Verdict {
-        let (node, block, before) = (merging.node, merging.block, merging.before);
+        let node = merging.node;
+        let block = merging.block;
+        let before = merging.before;
         if block.database() != merging.database {
             return Err(format!(
                 "n{node} merges {} into the wrong database",

@@ -57,7 +57,9 @@ impl Check for Conditions {
         if !self.any {
             return Ok(());
         }
-        let (node, block, before) = (merging.node, merging.block, merging.before);
+        let node = merging.node;
+        let block = merging.block;
+        let before = merging.before;
         for op in block.ops() {
             *self
                 .touched

@@ -17,7 +17,9 @@ impl Check for Heads {
     }
 
     fn merging(&mut self, merging: &Merging<'_>, _: &Model) -> Verdict {
-        let (node, block, before) = (merging.node, merging.block, merging.before);
+        let node = merging.node;
+        let block = merging.block;
+        let before = merging.before;
         if !merging.local {
             return Ok(());
         }

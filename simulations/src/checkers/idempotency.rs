@@ -44,7 +44,9 @@ impl Check for Idempotency {
     }
 
     fn merging(&mut self, merging: &Merging<'_>, model: &Model) -> Verdict {
-        let (node, block, before) = (merging.node, merging.block, merging.before);
+        let node = merging.node;
+        let block = merging.block;
+        let before = merging.before;
         let requests = block.answers().iter().map(|answer| &answer.request);
         let requests = requests.filter(|it| !model.is_settlement_id(it));
         let mut applied = requests.filter(|it| merging.local && !before.unsure.contains(it));
@@ -121,7 +123,8 @@ impl Check for Idempotency {
                 // The record belongs to a snapshot that is being joined.
                 continue;
             }
-            let (first, unsure) = (copy.answers.get(&request), copy.unsure.contains(&request));
+            let first = copy.answers.get(&request);
+            let unsure = copy.unsure.contains(&request);
             known += usize::from(first.is_some() && !unsure);
             let matches = model.blocks.get(&(database, record.dot)).and_then(|block| {
                 let answer = block

@@ -57,7 +57,8 @@ impl Lifetimes {
         let Some([kept, found]) = self.allowed(asked, op, at) else {
             return Ok(());
         };
-        let (dot, key) = (at.block.dot(), &op.key);
+        let dot = at.block.dot();
+        let key = &op.key;
         if let (Action::Update(_), Change::Put { expiry, .. }) = (&asked.action, &op.change) {
             self.kept += u64::from(expiry.is_some());
             if !kept.contains(expiry) {
@@ -84,7 +85,8 @@ impl Check for Lifetimes {
     }
 
     fn merging(&mut self, merging: &Merging<'_>, model: &Model) -> Verdict {
-        let (block, database) = (merging.block, merging.database);
+        let block = merging.block;
+        let database = merging.database;
         let dot = block.dot();
         let first = model.blocks.get(&(database, Dot { seq: 1, ..dot }));
         let is_reissue = || first.and_then(Manifest::of).is_some();

@@ -345,10 +345,8 @@ impl Checkers {
         let databases = world.databases();
         for _ in 0..world.nodes() * databases.len() {
             self.audited = (self.audited + 1) % (world.nodes() * databases.len());
-            let (node, database) = (
-                self.audited % world.nodes(),
-                databases.get(self.audited / world.nodes()),
-            );
+            let node = self.audited % world.nodes();
+            let database = databases.get(self.audited / world.nodes());
             if let Some(database) =
                 database.filter(|database| world.is_up(node) && world.keeps(node, database))
             {

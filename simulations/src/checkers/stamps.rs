@@ -34,11 +34,14 @@ impl Check for Stamps {
     }
 
     fn merging(&mut self, merging: &Merging<'_>, model: &Model) -> Verdict {
-        let (node, block, wall) = (merging.node, merging.block, merging.wall);
+        let node = merging.node;
+        let block = merging.block;
+        let wall = merging.wall;
         if !merging.local {
             return Ok(());
         }
-        let (stamp, dot) = (block.stamp().0, block.dot());
+        let stamp = block.stamp().0;
+        let dot = block.dot();
         let ceiling = (wall.0 + MAX_CLOCK_DRIFT_MS) << 16;
         if stamp > ceiling + 1 {
             return Err(format!(

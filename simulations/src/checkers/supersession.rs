@@ -89,7 +89,9 @@ impl Check for Supersession {
     }
 
     fn merging(&mut self, merging: &Merging<'_>, model: &Model) -> Verdict {
-        let (node, block, before) = (merging.node, merging.block, merging.before);
+        let node = merging.node;
+        let block = merging.block;
+        let before = merging.before;
         if !merging.local {
             return Ok(());
         }

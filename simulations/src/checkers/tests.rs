@@ -80,7 +80,8 @@ fn responses_out_of_order_are_reported() {
     let mut check = order::ClientOrder::default();
     let replica = ReplicaId([9; 16]);
     let mut respond = |seq| {
-        let (dot, ops) = (Some(Dot { replica, seq }), vec![OpOutcome::Put]);
+        let dot = Some(Dot { replica, seq });
+        let ops = vec![OpOutcome::Put];
         let response = Observation::Answered {
             client: 3,
             node: 0,
@@ -154,11 +155,15 @@ fn snapshot_staging_that_changes_a_row_is_reported() {
 #[test]
 fn discarding_a_newer_outcome_first_is_reported_unless_it_is_replaced() {
     let old = block(1, 10, put("a"), &[]);
-    let (model, newer) = (model_of(&[&old]), RequestId([2; 16]));
-    let (mut check, mut set) = (retention::Retention::new(0), empty_set());
+    let model = model_of(&[&old]);
+    let newer = RequestId([2; 16]);
+    let mut check = retention::Retention::new(0);
+    let mut set = empty_set();
     set.forgotten.push((newer, Stamp(20)));
     assert_reports(check.trimming(0, &set, &model), "which is older");
-    let (dot, ops, stamp) = (old.dot(), vec![0], Stamp(30));
+    let dot = old.dot();
+    let ops = vec![0];
+    let stamp = Stamp(30);
     set.requests
         .push((newer, RequestRecord { dot, ops, stamp }));
     assert_eq!(check.trimming(0, &set, &model), Ok(()));
@@ -166,8 +171,10 @@ fn discarding_a_newer_outcome_first_is_reported_unless_it_is_replaced() {
 
 #[test]
 fn compaction_is_excused_only_for_acknowledged_blocks() {
-    let (model, mut check) = (Model::default(), history::History::new(1));
-    let (database, replica) = (DATABASE, ReplicaId([9; 16]));
+    let model = Model::default();
+    let mut check = history::History::new(1);
+    let database = DATABASE;
+    let replica = ReplicaId([9; 16]);
     let compacts = |check: &mut history::History, seq| {
         let mut set = empty_set();
         let dot = Dot { replica, seq };
@@ -180,7 +187,9 @@ fn compaction_is_excused_only_for_acknowledged_blocks() {
     };
     // Neither a hostile peer nor a lost disk counts as a copy by itself.
     let number = crate::faults::number_of("hostile-peer").unwrap();
-    let (node, how, lost) = (2, End::Disk, 1);
+    let node = 2;
+    let how = End::Disk;
+    let lost = 1;
     for fault in [
         Observation::Fault {
             number,
@@ -206,7 +215,8 @@ fn compaction_is_excused_only_for_acknowledged_blocks() {
 #[test]
 fn redial_without_backoff_is_reported() {
     let address = &"/ip4/172.17.0.2/tcp/4001".parse().unwrap();
-    let (mut model, mut check) = (Model::default(), dials::Dials::default());
+    let mut model = Model::default();
+    let mut check = dials::Dials::default();
     let mut dial = |at, stray| {
         model.now = Time::ms(at);
         check.seen(
@@ -241,8 +251,10 @@ fn replicas_that_have_not_converged_are_reported() {
 
 #[test]
 fn wrong_listings_tokens_and_missed_watch_events_are_reported() {
-    let (one, two) = (block(1, 10, put("a"), &[]), block(2, 20, put("b"), &[]));
-    let (mut model, mut check) = (model_of(&[&one, &two]), watch::Watching::default());
+    let one = block(1, 10, put("a"), &[]);
+    let two = block(2, 20, put("b"), &[]);
+    let mut model = model_of(&[&one, &two]);
+    let mut check = watch::Watching::default();
     let mut observe = |model: &Model, what: Watched<'_>| {
         let seen = Observation::Watch {
             watcher: 0,
@@ -256,7 +268,8 @@ fn wrong_listings_tokens_and_missed_watch_events_are_reported() {
     let [wrong, right] = &[&one, &two].map(|it| BTreeMap::from([(key("/k"), it.dot())]));
     let token = |block: &Block| format!("1-{}-0000000000000000", block.dot());
     let [valid, foreign] = [&one, &two].map(|it| token(it).parse().unwrap());
-    let (at, wall) = (2, WallTime(0));
+    let at = 2;
+    let wall = WallTime(0);
     let listed = |map| Watched::Listed { map, at, wall };
     for (what, allowed) in [
         (listed(right), true),

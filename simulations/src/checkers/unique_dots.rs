@@ -18,7 +18,8 @@ impl Check for UniqueDots {
     }
 
     fn merging(&mut self, merging: &Merging<'_>, _: &Model) -> Verdict {
-        let (dot, hash) = (merging.block.dot(), merging.block.hash());
+        let dot = merging.block.dot();
+        let hash = merging.block.hash();
         let known = *self
             .hashes
             .entry(BlockId::new(merging.block.database(), dot))

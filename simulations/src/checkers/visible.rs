@@ -34,7 +34,8 @@ impl Check for Visible {
         let Some(limit) = self.limit else {
             return Ok(());
         };
-        let (dot, at) = (merging.block.dot(), merging.at);
+        let dot = merging.block.dot();
+        let at = merging.at;
         let created = *self
             .created
             .entry(BlockId::new(merging.database, dot))

@@ -63,7 +63,9 @@ impl Check for Watching {
         let fail = |what: String| Err(format!("watcher {watcher} of n{node} {what}"));
         match what {
             Watched::Listed { map, at, wall } => {
-                (*position, *compared, *before) = (*at, None, losses);
+                *position = *at;
+                *compared = None;
+                *before = losses;
                 let expected = copy.alive.keys().filter(|key| prefix.covers(key));
                 let expected: BTreeMap<Key, Dot> = expected
                     .filter_map(|key| Some((key.clone(), copy.winner(key, *wall)?)))
@@ -79,8 +81,10 @@ impl Check for Watching {
                 }
             }
             Watched::Resumed(token) => {
-                let (revision, dot) = (token.revision(), token.dot());
-                (*position, *compared) = (revision, None);
+                let revision = token.revision();
+                let dot = token.dot();
+                *position = revision;
+                *compared = None;
                 if can_resume(copy, revision, dot) {
                     Ok(())
                 } else {
@@ -88,7 +92,8 @@ impl Check for Watching {
                 }
             }
             Watched::TooOld(token) => {
-                let (revision, dot) = (token.revision(), token.dot());
+                let revision = token.revision();
+                let dot = token.dot();
                 let valid =
                     !lost && can_resume(copy, revision, dot) && copy.switched_at() <= revision;
                 if valid {
@@ -180,7 +185,8 @@ fn caught_up<'a>(
         if puts.is_some_and(|puts| puts.values().any(|put| put.expiry.is_some())) {
             continue;
         }
-        let (has, expected) = (map.get(key).copied(), copy.winner(key, WallTime(0)));
+        let has = map.get(key).copied();
+        let expected = copy.winner(key, WallTime(0));
         if has != expected {
             return Err(format!(
                 "has {has:?} at {key} with no events pending, expected {expected:?}"

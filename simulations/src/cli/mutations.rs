@@ -75,7 +75,8 @@ mod switched {
         std::panic::set_hook(Box::new(|_| {}));
         println!("| mutation | what it breaks | found by | scenario | seed |");
         println!("| --- | --- | --- | --- | ---: |");
-        let (mut problems, mut baselines) = (Vec::new(), Baselines::new());
+        let mut problems = Vec::new();
+        let mut baselines = Baselines::new();
         for (name, about) in names.into_iter().zip(abouts) {
             if args.only.is_empty() || args.only.iter().any(|it| it == name) {
                 let found = hunt(name, args, &mut baselines)?.unwrap_or_else(|| {

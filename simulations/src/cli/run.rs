@@ -48,7 +48,8 @@ fn run_each(
             unfinished && (keep_going || report.violations.is_empty())
         })
     };
-    let (items, mut failed): (Vec<_>, Vec<_>) = (scenarios.iter().collect(), Vec::new());
+    let items: Vec<_> = scenarios.iter().collect();
+    let mut failed: Vec<_> = Vec::new();
     pool::run(
         &items,
         jobs.unwrap_or_else(pool::cores),
@@ -71,10 +72,12 @@ fn run_each(
 
 /// Prints the first seed that reaches a mark. A violation ends the search too, since it may be the bug that the mark stands for.
 pub(super) fn find(args: &FindArgs) -> Result<(), Failure> {
-    let (scenario, mark) = (scenario(&args.which)?, args.mark.as_str());
+    let scenario = scenario(&args.which)?;
+    let mark = args.mark.as_str();
     let seeds: Vec<_> = args.seeds.clone().collect();
     let job = |seed| run_seed(&scenario, seed, Extras::default());
-    let (jobs, mut found) = (args.jobs.unwrap_or_else(pool::cores), Vec::new());
+    let jobs = args.jobs.unwrap_or_else(pool::cores);
+    let mut found = Vec::new();
     pool::run(&seeds, jobs, job, |seed, ended| {
         match ended.ok().filter(|it| it.violation.is_none()) {
             Some(outcome) if outcome.marks.get(mark).is_none_or(|times| *times == 0) => {}
@@ -105,7 +108,8 @@ pub(super) fn report(args: &ReportArgs) -> Result<(), Failure> {
     let report = many(&scenario, args.seeds.clone(), args.jobs, true);
     print!("{}", report.text());
     std::fs::create_dir_all(&args.out).map_err(in_file(&args.out))?;
-    let (json, html) = (args.out.join("report.json"), args.out.join("report.html"));
+    let json = args.out.join("report.json");
+    let html = args.out.join("report.html");
     write_json(&json, &report)?;
     std::fs::write(&html, report.html(baseline.as_ref())).map_err(in_file(&html))?;
     println!("written: {}\nwritten: {}", json.display(), html.display());
@@ -196,7 +200,8 @@ fn many_while(
     mut progress: Progress,
     proceed: impl Fn(&Report) -> bool + Sync,
 ) -> Report {
-    let (mut report, mut all_samples) = (Report::default(), SampleSet::default());
+    let mut report = Report::default();
+    let mut all_samples = SampleSet::default();
     let job = |seed| measured_run(scenario, seed, Vec::new());
     pool::run(&seeds.collect::<Vec<_>>(), jobs, job, |seed, ended| {
         let (events, violation) = match ended {
@@ -234,7 +239,8 @@ mod tests {
     fn running_all_scenarios_reports_each_violation_and_unreached_mark() {
         let scenario = |name: &str, script: &str, mark: &str| {
             let mut scenario = scenarios::load("m01").unwrap();
-            (scenario.name, scenario.reached) = (name.into(), vec![mark.into()]);
+            scenario.name = name.into();
+            scenario.reached = vec![mark.into()];
             scenario.script.push_str(script);
             scenario
         };

@@ -169,7 +169,8 @@ fn fleet(base: &Scenario, members: usize, seed: u64) -> Result<Size, Failure> {
 
 fn measured(light: &Scenario, seed: u64) -> Result<Size, Failure> {
     let began = std::time::Instant::now();
-    let (nodes, members) = (light.nodes, light.fleet.members);
+    let nodes = light.nodes;
+    let members = light.fleet.members;
     let databases = if members > 0 {
         light.fleet.databases
     } else {
@@ -278,10 +279,8 @@ fn balance(
     let all: u64 = per_node.iter().sum();
     let mean = as_f64(all) / as_f64(nodes.max(1) as u64);
     let moved_percent = as_f64(moved) * 100.0 / as_f64(ids.len().max(1) as u64);
-    let (least, most) = (
-        per_node.iter().min().copied().unwrap_or(0),
-        per_node.iter().max().copied().unwrap_or(0),
-    );
+    let least = per_node.iter().min().copied().unwrap_or(0);
+    let most = per_node.iter().max().copied().unwrap_or(0);
     Balance {
         databases: count,
         least,

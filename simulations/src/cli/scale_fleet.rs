@@ -64,9 +64,13 @@ fn scenario(args: &ScaleFleetArgs) -> (Scenario, Time) {
     scenario.faults.gap_ms = 0;
     scenario.faults.seconds = lost_at + RESTORE_SECONDS;
     let fleet = &mut scenario.fleet;
-    (fleet.members, fleet.databases) = (count(args.members), count(args.databases));
-    (fleet.holders, fleet.lost_percent) = (3, 0);
-    (fleet.start_ms, fleet.think_ms, fleet.grace_ms) = (start * 1_000, args.members * 100, 10_000);
+    fleet.members = count(args.members);
+    fleet.databases = count(args.databases);
+    fleet.holders = 3;
+    fleet.lost_percent = 0;
+    fleet.start_ms = start * 1_000;
+    fleet.think_ms = args.members * 100;
+    fleet.grace_ms = 10_000;
     (scenario, Time::secs(lost_at))
 }
 

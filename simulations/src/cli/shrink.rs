@@ -81,7 +81,8 @@ pub(super) fn shrink(args: &ShrinkArgs) -> Result<(), Failure> {
 
 /// All writes, by client and number.
 fn every_write(scenario: &Scenario) -> Vec<(usize, u64)> {
-    let (fleet, workload) = (&scenario.fleet, &scenario.workload);
+    let fleet = &scenario.fleet;
+    let workload = &scenario.workload;
     let of_fleet = (fleet.clients, fleet.operations);
     let (clients, operations) = if fleet.members > 0 {
         of_fleet

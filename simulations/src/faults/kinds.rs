@@ -463,7 +463,8 @@ pub(super) fn mend(world: &mut World, kind: Kind, strike: &Strike) {
             if let Some(node) = world.nodes.get_mut(node) {
                 node.sync_factor = 1;
                 let faults = &mut node.disk_mut().faults;
-                (faults.full, faults.lying) = (false, false);
+                faults.full = false;
+                faults.lying = false;
             }
         }
         _ => {}
@@ -691,7 +692,8 @@ fn copy_disk(world: &mut World, node: NodeId, other: NodeId) -> bool {
     let Some(from) = world.nodes.get(node) else {
         return false;
     };
-    let (mut disk, signer) = (from.disk().clone(), from.author);
+    let mut disk = from.disk().clone();
+    let signer = from.author;
     disk.faults = crate::disk::DiskFaults::default();
     // A file copy includes unsynced writes.
     disk.settle();

@@ -86,7 +86,8 @@ fn waits_for_fsync(event: &Event, turn: &[Task]) -> bool {
 impl World {
     /// Injects the fault and returns whether it had an effect, or `None` if it is not a stall.
     pub(super) fn strike_stall(&mut self, strike: &Strike) -> Option<bool> {
-        let (now, id) = (self.now, strike.node);
+        let now = self.now;
+        let id = strike.node;
         // From a hiccup to well beyond the failure detector's timeout.
         let length = Time::ms(50 << (strike.size % 10));
         let stalls = &mut self.nodes.get_mut(id)?.stalls;

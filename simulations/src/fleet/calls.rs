@@ -61,7 +61,8 @@ impl World {
         mut asked: Asked,
         then: impl FnOnce(&mut Self, Code, Answer) + 'static,
     ) -> Option<()> {
-        let (number, since) = (asked.number, self.now);
+        let number = asked.number;
+        let since = self.now;
         asked.client = CALLBACK_CLIENT;
         self.fleet.asked.insert(number, asked.clone());
         let token = self.fleet.number();
@@ -143,7 +144,9 @@ impl Calls {
     ) -> Option<Submission> {
         if let Some(key) = &asked.read {
             let payload = if self.gets.contains(&asked.number) {
-                let (key, at, wait_ms) = (key.clone(), None, 0);
+                let key = key.clone();
+                let at = None;
+                let wait_ms = 0;
                 Get { key, at, wait_ms }.encode()
             } else {
                 Bytes::copy_from_slice(key.as_str().as_bytes())

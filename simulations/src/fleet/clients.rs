@@ -269,7 +269,8 @@ impl World {
                 tries: 0,
                 again: false,
             });
-            let (node, is_get) = (client.node, client.made.is_multiple_of(2));
+            let node = client.node;
+            let is_get = client.made.is_multiple_of(2);
             for op in asked
                 .ops
                 .iter_mut()
@@ -305,7 +306,8 @@ impl World {
         let percent = Some(self.fleet.directives.update_percent).filter(|it| *it > 0)?;
         let name = self.fleet.names.get(asked.name)?;
         let (database, _) = self.controller(node)?.registry().current(name)?;
-        let (now, mut random) = (self.view().wall(node, self.now), self.random.split());
+        let now = self.view().wall(node, self.now);
+        let mut random = self.random.split();
         let row = |key: &Key| (0..self.nodes.len()).find_map(|id| self.row(id, &database, key));
         let mut ops = ops::vary(&asked.ops, row, percent, now, &mut random);
         // The checkers of histories expect a write to replace all siblings, so these have their own keys and durability.
@@ -364,11 +366,13 @@ impl World {
             return;
         };
         client.attempts += 1;
-        let (number, node) = (client.attempts, client.node);
+        let number = client.attempts;
+        let node = client.node;
         let Some(attempt) = client.attempt.as_mut() else {
             return;
         };
-        (attempt.number, attempt.since) = (number, now);
+        attempt.number = number;
+        attempt.since = now;
         attempt.tries += 1;
         let asked = attempt.asked;
         self.at(now + timeout, Event::Fleet(FleetEvent::Timeout(id, number)));
@@ -522,7 +526,8 @@ impl World {
             client.follow_chain(&asked, code, answer);
         } else if asked.read.is_some() && code == Code::Done {
             let versions = listing::decode(&answer.payload).unwrap_or_default();
-            let (name, winner) = (asked.name, versions.into_iter().next());
+            let name = asked.name;
+            let winner = versions.into_iter().next();
             client.last_read = winner.map(|winner| LastRead { name, winner });
         }
         let mut wait = Time(client.random.exponential(think_ms * 1_000));
@@ -623,7 +628,8 @@ impl World {
             return;
         }
 
-        let (durability, patience) = (Durability::Require(quorum), CALL_TIMEOUT.duration());
+        let durability = Durability::Require(quorum);
+        let patience = CALL_TIMEOUT.duration();
         self.queue_input(
             node,
             Input::Create {
@@ -719,7 +725,8 @@ impl World {
 
     fn probed(&mut self, number: u64, code: Code) {
         let part = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
-        let (name, node) = (part(number >> 32), part(number & 0xffff_ffff));
+        let name = part(number >> 32);
+        let node = part(number & 0xffff_ffff);
         if code == Code::Done {
             self.fleet.probes.remove(&ProbeTarget { name, node });
         }
@@ -744,7 +751,8 @@ impl FleetClient {
             asked.ops = vec![put_if(key, asked.number.to_string().into(), condition)];
             asked.durability = None;
         } else if asked.read.is_some() {
-            (asked.read, asked.stale) = (Some(key), false);
+            asked.read = Some(key);
+            asked.stale = false;
         }
     }
 
@@ -775,7 +783,8 @@ impl FleetClient {
                 percent(spec.conditional_percent),
             ),
         };
-        let (batch, list) = (percent(spec.batch_percent), percent(20));
+        let batch = percent(spec.batch_percent);
+        let list = percent(20);
         let [stale, local, prefer, weak] = [10, spec.local_percent, spec.prefer_percent, 10]
             .map(|of| self.pinned.is_none() && percent(of));
         let name = self.random.index(spec.databases);

@@ -191,7 +191,8 @@ impl Directives {
             ["mix"] => self.mix = true,
             ["locks"] => self.locks = true,
             ["locks", seconds] => {
-                (self.locks, self.lock_seconds) = (true, Some(seconds.parse().ok()?));
+                self.locks = true;
+                self.lock_seconds = Some(seconds.parse().ok()?);
             }
             ["gossipsub"] => self.gossipsub = true,
             ["chain"] => self.chain = true,
@@ -243,7 +244,8 @@ impl Directives {
             }
             ["max-open", databases] => self.max_open = Some(databases.parse().ok()?),
             ["quiet", from, to, calls @ ("reads" | "nothing")] => {
-                (self.quiet, self.quiet_reads) = (time(from)?..time(to)?, *calls == "reads");
+                self.quiet = time(from)?..time(to)?;
+                self.quiet_reads = *calls == "reads";
             }
             ["purge", interval] => self.purge = Some(time(interval).filter(|it| it.0 > 0)?),
             ["readers"] => self.readers = true,

@@ -41,7 +41,8 @@ impl Drill {
     pub(crate) fn draw(self, earliest: Time, scenario: &mut Scenario, random: &mut Random) {
         let holders = usize::from(scenario.fleet.holders);
         let members = holders.max(if random.below(2) == 0 { 3 } else { 5 });
-        (scenario.nodes, scenario.fleet.members) = (members, members);
+        scenario.nodes = members;
+        scenario.fleet.members = members;
         // The first holder receives forwarded calls and decides conditions, so it is the most frequent victim.
         let victim = if random.below(3) == 0 {
             0

@@ -176,11 +176,9 @@ impl World {
                 Event::Fleet(FleetEvent::Start(id, incarnation)),
             );
         }
-        let (boot, fresh, seed) = (
-            self.random.next() >> 1,
-            StoreId(self.random.id()),
-            self.random.next(),
-        );
+        let boot = self.random.next() >> 1;
+        let fresh = StoreId(self.random.id());
+        let seed = self.random.next();
         let old_level = self.old_level_at_start(id);
         let Some(node) = self.nodes.get_mut(id) else {
             return;
@@ -191,7 +189,8 @@ impl World {
             .state()
             .map_or((fresh, 1), |(store, opening)| (store, opening + 1));
         node.disk_mut().set_state(store, opening);
-        let (me, key) = (node.peer, node.signer.0);
+        let me = node.peer;
+        let key = node.signer.0;
         let mut options = self.fleet_options();
         options.members.insert(me);
         let mut random = Random::new(seed);
@@ -344,7 +343,8 @@ impl World {
 
     /// The controller's next deadline in the world's time.
     fn member_deadline(&self, id: NodeId) -> Option<Time> {
-        let (process, member) = (self.nodes.get(id)?.process()?, &self.member(id)?.machine);
+        let process = self.nodes.get(id)?.process()?;
+        let member = &self.member(id)?.machine;
         let deadlines = [member.controller().deadline(), Callers::deadline(member)];
         Some(process.started + Time::from_duration(deadlines.into_iter().flatten().min()?))
     }
@@ -354,7 +354,8 @@ impl World {
         let Some(deadline) = self.member_deadline(id) else {
             return;
         };
-        let (at, incarnation) = (deadline.max(self.now), self.incarnation(id));
+        let at = deadline.max(self.now);
+        let incarnation = self.incarnation(id);
         if let Some(member) = self
             .member_mut(id)
             .filter(|member| member.wake_at.is_none_or(|armed| at < armed))
@@ -766,7 +767,8 @@ impl World {
             ..
         } = frame
         {
-            let (calls, request) = (&mut self.fleet.calls, RequestId(*request));
+            let calls = &mut self.fleet.calls;
+            let request = RequestId(*request);
             calls.forward(id, *call, request, body, &self.fleet.asked);
         }
         if let Frame::Reply { call, code, body } = frame

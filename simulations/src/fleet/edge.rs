@@ -77,14 +77,16 @@ impl World {
 
     /// Continues from the state file. A new replica knows only the first member.
     pub(crate) fn start_edge(&mut self, id: NodeId) -> Option<()> {
-        let (me, first) = (self.peer_of(id)?, self.peer_of(0)?);
+        let me = self.peer_of(id)?;
+        let first = self.peer_of(0)?;
         let state = self.fleet.edges.entry(id).or_default();
         let edge = Edge::decode_file(&state.file).unwrap_or_else(|_| {
             let mut edge = Edge::default();
             edge.admitted([(first, Vec::new())].into(), None);
             edge
         });
-        (state.machine, state.held) = (Some(EdgeMachine::new(me, edge)), BTreeMap::new());
+        state.machine = Some(EdgeMachine::new(me, edge));
+        state.held = BTreeMap::new();
         let clock = &mut self.nodes.get_mut(id)?.clock;
         // A real replica grants no lifetime by its bare system clock either.
         clock
@@ -112,15 +114,11 @@ impl World {
     }
 
     fn observe_edge(&self, id: NodeId) -> Option<EdgeObservation> {
-        let (process, state, me) = (
-            self.process(id)?,
-            self.fleet.edges.get(&id)?,
-            self.peer_of(id)?,
-        );
-        let (edge, records) = (
-            state.machine.as_ref()?.edge(),
-            CopyRecord::all(&*state.records).ok()?,
-        );
+        let process = self.process(id)?;
+        let state = self.fleet.edges.get(&id)?;
+        let me = self.peer_of(id)?;
+        let edge = state.machine.as_ref()?.edge();
+        let records = CopyRecord::all(&*state.records).ok()?;
         let sample = |(name, generation)| {
             let database = DatabaseId::of(name, generation);
             process.engine.replica(&database)?;
@@ -156,7 +154,8 @@ impl World {
     }
 
     fn plan_edge(&mut self, id: NodeId) -> Option<()> {
-        let (seen, now) = (self.observe_edge(id)?, self.since_start(id).duration());
+        let seen = self.observe_edge(id)?;
+        let now = self.since_start(id).duration();
         let mut may_save = true;
         for action in self.edge_machine(id)?.plan(&seen, now) {
             let blocks_save = matches!(
@@ -219,7 +218,8 @@ impl World {
                 }
             }
             EdgeAction::Poll(member, poll) => {
-                let (number, began) = (self.fleet.number(), self.now);
+                let number = self.fleet.number();
+                let began = self.now;
                 self.fleet.edges.get_mut(&id)?.polls.insert(member, number);
                 self.spawn(id, Time::ms(1), move |world| {
                     _ = world.serve_poll(id, member, number, poll, began, true);
@@ -267,7 +267,8 @@ impl World {
                 self.arm(id);
             }
             EdgeAction::Switch(record, plan) => {
-                let (database, is_new) = (record.id(), plan.is_some());
+                let database = record.id();
+                let is_new = plan.is_some();
                 let result = self
                     .switch_at_edge(id, database, plan)
                     .ok_or_else(String::new);
@@ -334,7 +335,8 @@ impl World {
     }
 
     fn delete_at_edge(&mut self, id: NodeId, record: CopyRecord) -> Option<()> {
-        let (database, records) = (record.id(), Rc::clone(&self.fleet.edges.get(&id)?.records));
+        let database = record.id();
+        let records = Rc::clone(&self.fleet.edges.get(&id)?.records);
         self.turn_at_once(id, |engine, env| {
             Some(engine.turn(vec![Work::Close(database)], env))
         })?;
@@ -369,7 +371,8 @@ impl World {
             prepared = Some(PreparedSwitch { plan, revision });
             self.edge_wrote(id)?;
         }
-        let (mut switch, mut has_failed) = (Switch::new(database, prepared), false);
+        let mut switch = Switch::new(database, prepared);
+        let mut has_failed = false;
         loop {
             let stepped = self.turn_at_once(id, |engine, env| {
                 switch
@@ -391,7 +394,8 @@ impl World {
     }
 
     fn survey_at_edge(&mut self, id: NodeId, survey: &EvictionScan) -> Option<()> {
-        let (database, now) = (survey.record.id(), self.since_start(id).duration());
+        let database = survey.record.id();
+        let now = self.since_start(id).duration();
         let view = self.process(id)?.engine.store().view(&database).ok()?;
         let evictor = survey
             .run(
@@ -420,7 +424,8 @@ impl World {
 
     fn release_at_edge(&mut self, id: NodeId, database: DatabaseId) -> Option<()> {
         let state = self.fleet.edges.get_mut(&id)?;
-        let (records, cached) = (Rc::clone(&state.records), state.held.remove(&database));
+        let records = Rc::clone(&state.records);
+        let cached = state.held.remove(&database);
         let mut held = cached.or_else(|| HeldDeletes::load(&*records, &database).ok())?;
         let scope =
             kvdb_proto::internal::own_scope(self.process(id)?.machine.access(), &database).cloned();
@@ -475,11 +480,9 @@ impl World {
             .polls
             .get(&peer)
             .filter(|it| **it == number)?;
-        let (member, me, waited) = (
-            self.node_of(&peer)?,
-            self.peer_of(id)?,
-            Time(self.now.0 - began.0),
-        );
+        let member = self.node_of(&peer)?;
+        let me = self.peer_of(id)?;
+        let waited = Time(self.now.0 - began.0);
         let wall_ms = is_new.then_some(self.nodes.get_mut(member)?.clock.read(self.now).0);
         let response = self.reach(id, member).and_then(|()| {
             self.run_member(member, |it, _| {

@@ -63,7 +63,8 @@ impl World {
             databases,
             read_only,
         };
-        let (peer, token) = (self.peer_of(id)?, self.fleet.number());
+        let peer = self.peer_of(id)?;
+        let token = self.fleet.number();
         self.run_controller(member, |it, now| {
             (
                 (),
@@ -84,7 +85,8 @@ impl World {
         {
             let number = self.fleet.number();
             let key = Key::parse(&format!("/edge/{}", number % 4)).ok()?;
-            let (value, expiry) = (number.to_string().into(), self.draw_expiry(id));
+            let value = number.to_string().into();
+            let expiry = self.draw_expiry(id);
             let ops = vec![LocalOp::new(key, Change::Put { value, expiry })];
             let write = Write::from_local(ops, Some(request(number)));
             self.write_locally(id, database, write, Durability::Sync, |world, result| {

@@ -183,7 +183,8 @@ impl World {
             return false;
         };
         let quorum = quorum.min(live.settings.holders);
-        let (token, durability) = (self.fleet.number(), Durability::Require(quorum));
+        let token = self.fleet.number();
+        let durability = Durability::Require(quorum);
         self.count("quorum_changes");
         for database in self.changed_with(id, database) {
             self.observe_fleet(&FleetObservation::Quorum { database, quorum });

@@ -31,7 +31,8 @@ impl World {
 
     /// Takes the next step to give an edge replica its grant. Returns `Some` once the first member has recorded that.
     pub(crate) fn grant_replica(&mut self, id: NodeId, grant: &Grant) -> Option<()> {
-        let (peer, token) = (self.peer_of(id)?, self.fleet.number());
+        let peer = self.peer_of(id)?;
+        let token = self.fleet.number();
         let mut known = replica_states(self.controller(0)?).into_iter();
         let current = known.find(|it| it.0 == peer).map(|it| it.1);
         if current.as_ref() == Some(grant) {
@@ -60,7 +61,8 @@ impl World {
 
     /// The token for a call whose reply `then` receives. End it with [`Self::end_call`].
     pub(crate) fn begin_call(&mut self, then: impl FnOnce(CallReply) + 'static) -> u64 {
-        let (token, then) = (self.fleet.number(), Callback::new(|_, reply| then(reply)));
+        let token = self.fleet.number();
+        let then = Callback::new(|_, reply| then(reply));
         self.fleet.calls.callbacks.insert(token, then);
         token
     }

@@ -52,7 +52,8 @@ impl World {
     pub(crate) fn pump(&mut self, from: NodeId, to: NodeId) {
         let now = self.now;
         let conn = self.net.conns_of(from, to).next().map(|(conn, _)| conn);
-        let (from_incarnation, to_incarnation) = (self.incarnation(from), self.incarnation(to));
+        let from_incarnation = self.incarnation(from);
+        let to_incarnation = self.incarnation(to);
         let fresh = self.fleet.number();
         let Some(member) = self.member_mut(from) else {
             return;

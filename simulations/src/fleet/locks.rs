@@ -68,7 +68,8 @@ impl Locks {
             over_at: began + Time::ms(ttl_ms + SLACK_MS),
         });
         grant.safe_until = began + Time::ms(ttl_ms - SLACK_MS);
-        let (from, to) = (grant.confirmed, grant.safe_until);
+        let from = grant.confirmed;
+        let to = grant.safe_until;
         let mut others = self.grants.iter().filter(|it| *it.0 != dot);
         match others.find(|(_, it)| it.confirmed.max(from) < it.safe_until.min(to)) {
             Some((other, _)) => Err(format!("{dot} and {other} own the lock together")),
@@ -103,7 +104,8 @@ impl World {
         }
         self.member(node).filter(|it| !it.is_time_disputed)?;
         let time = self.nodes.get(node)?.clock.trusted(self.now)?;
-        let (ttl_ms, locks) = (self.lock_ttl_ms(), &mut self.fleet.locks);
+        let ttl_ms = self.lock_ttl_ms();
+        let locks = &mut self.fleet.locks;
         // Owners sometimes vanish, so that the lock expires.
         let owned = locks
             .owners
@@ -125,8 +127,11 @@ impl World {
                 renews: owned,
             },
         );
-        (asked.ops, asked.conditional) = (vec![op.to_local(time)], true);
-        (asked.name, asked.read, asked.durability) = (0, None, None);
+        asked.ops = vec![op.to_local(time)];
+        asked.conditional = true;
+        asked.name = 0;
+        asked.read = None;
+        asked.durability = None;
         Some(())
     }
 
@@ -136,7 +141,9 @@ impl World {
         code: Code,
         answer: &Answer,
     ) -> Option<()> {
-        let (ttl_ms, locks, now) = (self.lock_ttl_ms(), &mut self.fleet.locks, self.now);
+        let ttl_ms = self.lock_ttl_ms();
+        let locks = &mut self.fleet.locks;
+        let now = self.now;
         let LockCall { began, renews } = *locks.calls.get(&asked.number)?;
         let (event, verdict) = match (code, Refusal::decode(answer.payload.clone())) {
             (Code::Done, _) => {
@@ -167,9 +174,11 @@ impl World {
 
     /// Renews the edge replica's session, or starts one.
     pub(super) fn renew_session(&mut self, id: NodeId, database: DatabaseId) -> Option<()> {
-        let (key, began) = (Key::parse("/edge/session").ok()?, self.now);
+        let key = Key::parse("/edge/session").ok()?;
+        let began = self.now;
         self.nodes.get(id)?.clock.trusted(began)?;
-        let (number, lifetime) = (self.fleet.number(), Lifetime::For(TTL_MS));
+        let number = self.fleet.number();
+        let lifetime = Lifetime::For(TTL_MS);
         let action = if self.versions(id, &database, &key)?.is_empty() {
             if began < self.fleet.locks.session_until {
                 self.note_violation(CHECK, Err(format!("n{id} lost its session early")));

@@ -26,7 +26,8 @@ pub(crate) fn draw(scenario: &mut Scenario, random: &mut Random) {
         quiet,
     ] = [(); 10].map(|()| random.below(2) == 0);
     let faulty = scenario.faults.gap_ms > 0;
-    let (start, end) = (scenario.fleet.start_ms / 1_000, scenario.faults.seconds);
+    let start = scenario.fleet.start_ms / 1_000;
+    let end = scenario.faults.seconds;
     let script = &mut scenario.script;
     let mut directive = |line: String| _ = write!(script, "\n{line}");
 
@@ -84,7 +85,8 @@ pub(crate) fn draw(scenario: &mut Scenario, random: &mut Random) {
         scenario.clock_skew_ms = random.pick(&limits).copied().unwrap_or(0);
     }
     if quiet {
-        let (from, seconds) = (random.between(start + 5, end / 2), random.between(15, 90));
+        let from = random.between(start + 5, end / 2);
+        let seconds = random.between(15, 90);
         let calls = if random.below(3) == 0 {
             "nothing"
         } else {

@@ -235,16 +235,19 @@ impl World {
                 self.drop_fleet(node, 0);
             }
             FleetAct::Create(node) => {
-                let (node, holders) = (self.meant(node), self.scenario.fleet.holders);
+                let node = self.meant(node);
+                let holders = self.scenario.fleet.holders;
                 self.create_fleet(node, 0, holders);
             }
             FleetAct::Add(node) => self.add_member(node),
             FleetAct::Forge(node) => {
-                let (node, boot) = (self.meant(node), self.random.next());
+                let node = self.meant(node);
+                let boot = self.random.next();
                 self.forge_heartbeats(node, boot);
             }
             FleetAct::Twin(node, seconds) => {
-                let (node, boot) = (self.meant(node), self.random.next());
+                let node = self.meant(node);
+                let boot = self.random.next();
                 self.twin(node, boot, Time::secs(seconds));
             }
             FleetAct::Powerless => {
@@ -297,9 +300,13 @@ impl World {
     }
 
     fn scripted_op(&mut self, node: NodeId, id: u64, op: LocalOp) {
-        let (node, number, token) = (self.meant(node), self.fleet.number(), self.fleet.number());
-        let (client, request, conditional, ops) =
-            (SCRIPTED, request(id), op.terms.is_some(), vec![op]);
+        let node = self.meant(node);
+        let number = self.fleet.number();
+        let token = self.fleet.number();
+        let client = SCRIPTED;
+        let request = request(id);
+        let conditional = op.terms.is_some();
+        let ops = vec![op];
         let asked = Asked {
             number,
             client,
@@ -316,7 +323,8 @@ impl World {
 
     /// Makes one scripted call, without retries.
     pub(crate) fn scripted(&mut self, node: NodeId, k: Option<u8>, read: bool) {
-        let (number, token) = (self.fleet.number(), self.fleet.number());
+        let number = self.fleet.number();
+        let token = self.fleet.number();
         let Ok(key) = Key::parse("/kept/script") else {
             return;
         };
@@ -368,7 +376,8 @@ impl World {
             return;
         };
         for durability in [Durability::Prefer(k), Durability::Require(k)] {
-            let (number, token) = (self.fleet.number(), self.fleet.number());
+            let number = self.fleet.number();
+            let token = self.fleet.number();
             let value = Bytes::from(format!("twice/{first}"));
             let ops = vec![LocalOp::new(
                 key.clone(),
@@ -377,7 +386,9 @@ impl World {
                     expiry: None,
                 },
             )];
-            let (client, request, durability) = (SCRIPTED, request(first), Some(durability));
+            let client = SCRIPTED;
+            let request = request(first);
+            let durability = Some(durability);
             let asked = Asked {
                 number,
                 client,

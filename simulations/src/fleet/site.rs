@@ -97,7 +97,8 @@ impl World {
 
     /// The first member admits the tills, and then any member changes the site's grant.
     fn manage_grant(&mut self, id: NodeId) -> Option<()> {
-        let (name, token) = (self.fleet.names.first()?.clone(), self.fleet.number());
+        let name = self.fleet.names.first()?.clone();
+        let token = self.fleet.number();
         let known = replica_states(self.controller(id)?);
         let tills = self.fleet.directives.site.iter();
         let outsider = tills.filter_map(|it| self.peer_of(*it)).find(|peer| {
@@ -148,7 +149,8 @@ impl World {
         let is_due = |it: &&&Sale| it.attempts == 1 && has(&it.key) == Some(true);
         let due = kept.iter().find(is_due).map(|it| it.key.clone());
         self.fleet.site.archived.extend(gone);
-        let (number, token) = (self.fleet.number(), self.fleet.number());
+        let number = self.fleet.number();
+        let token = self.fleet.number();
         let op = match due {
             Some(key) => {
                 self.fleet.site.voided.insert(key.clone());
@@ -179,7 +181,8 @@ impl World {
 
     fn draw_price(&mut self, id: NodeId, number: u64) -> Option<LocalOp> {
         let key = format!("/prices/{}", self.random.below(self.scenario.fleet.keys));
-        let (key, expiry) = (Key::parse(&key).ok()?, self.draw_expiry(id));
+        let key = Key::parse(&key).ok()?;
+        let expiry = self.draw_expiry(id);
         let value = format!("price/{number}").into();
         Some(match self.random.below(5) {
             0 => LocalOp::new(key, Change::Tombstone),
@@ -190,8 +193,10 @@ impl World {
 
     /// The site's database, if this till is ready to write to it.
     pub(crate) fn till_database(&self, id: NodeId) -> Option<DatabaseId> {
-        let (process, name) = (self.process(id)?, self.fleet.names.first()?);
-        let (database, policy) = (DatabaseId::of(name, 0), process.machine.access());
+        let process = self.process(id)?;
+        let name = self.fleet.names.first()?;
+        let database = DatabaseId::of(name, 0);
+        let policy = process.machine.access();
         process.engine.replica(&database)?;
         own_scope(policy, &database).filter(|it| !it.is_empty())?;
         Some(database)
@@ -246,7 +251,8 @@ impl World {
     ) -> Option<Sale> {
         let number = self.fleet.number();
         let put = |key: &str| {
-            let (value, expiry) = (format!("sale/{number}").into(), None);
+            let value = format!("sale/{number}").into();
+            let expiry = None;
             Some(LocalOp::new(
                 Key::parse(key).ok()?,
                 Change::Put { value, expiry },
@@ -272,7 +278,8 @@ impl World {
             (8, _) => (Kind::Trespass, vec![put("/trespass")?, receipt]),
             _ => (Kind::Receipt, vec![receipt]),
         };
-        let (now, mut random) = (self.view().wall(till, self.now), self.random.split());
+        let now = self.view().wall(till, self.now);
+        let mut random = self.random.split();
         let row = |key: &Key| self.row(till, &database, key);
         let percent = self.fleet.directives.update_percent;
         Some(Sale {
@@ -332,7 +339,8 @@ impl World {
                 _ => 0..=usize::MAX,
             };
             expected.contains(&values).then_some(()).ok_or_else(|| {
-                let (key, kind) = (&sale.key, sale.kind);
+                let key = &sale.key;
+                let kind = sale.kind;
                 format!("{key} has {values} values after a {kind:?}, expected {expected:?}")
             })
         });

@@ -77,7 +77,8 @@ impl World {
             ..Write::default()
         };
         prepare_standalone(&mut write);
-        let (client, database) = (self.new_caller(), registry_id());
+        let client = self.new_caller();
+        let database = registry_id();
         let question = self.ask(client, id, database, &write, Durability::Sync);
         let sender = Sender::Fleet(FleetWork::Registry { token, question });
         self.submit(
@@ -148,7 +149,8 @@ impl World {
 
     /// Performs a step of agreement.
     pub(super) fn member_agree(&mut self, id: NodeId, handle: Handle, task: Task) {
-        let (database, mut random) = (*handle, self.random.split());
+        let database = *handle;
+        let mut random = self.random.split();
         let mut plan = self.nodes.get(id).and_then(|node| {
             let engine = &node.process()?.engine;
             let replica = Some(engine.replica(&database)?).filter(|_| write_bytes(&task).is_some());
@@ -176,7 +178,8 @@ impl World {
                     plan.responses.push(response);
                 }
             }
-            let (blocks, source) = (plan.blocks.clone(), plan.source);
+            let blocks = plan.blocks.clone();
+            let source = plan.source;
             delivery = (!blocks.is_empty()).then_some(Work::Blocks {
                 database,
                 blocks,
@@ -258,7 +261,8 @@ impl World {
         let Some((value, response)) = found.map(Option::unzip) else {
             return self.fleet_input(id, said(Code::NotReady, Bytes::new()));
         };
-        let (value, since) = (value.as_ref(), self.caught_up(id, &database));
+        let value = value.as_ref();
+        let since = self.caught_up(id, &database);
         self.observe_fleet(&FleetObservation::Read {
             node: id,
             database,
@@ -476,14 +480,12 @@ pub(super) fn entries(world: &World, id: NodeId) -> Option<Registered> {
         .view(&registry_id())
         .ok()?;
     let state = view.state().ok()?;
-    let (revision, merged) = (
-        state.meta.revision,
-        state
-            .vv
-            .iter()
-            .map(|(replica, entry)| (*replica, entry.seq))
-            .collect(),
-    );
+    let revision = state.meta.revision;
+    let merged = state
+        .vv
+        .iter()
+        .map(|(replica, entry)| (*replica, entry.seq))
+        .collect();
     let rows = view.scan(
         KeyRange::of(&Prefix::root()),
         Order::Ascending,

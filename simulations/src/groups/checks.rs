@@ -105,16 +105,19 @@ impl World {
         let Some(group) = self.groups.group(id) else {
             return format!("n{id}: a stranger");
         };
-        let (roster, copy) = (group.roster(), self.shared_blocks(id));
+        let roster = group.roster();
+        let copy = self.shared_blocks(id);
         let entries = self.nodes.iter().filter_map(|it| {
             let is_waiting = roster.right(&it.peer) == Some(Right::Write)
                 && !roster.writers().contains(&it.peer);
             let waiting = if is_waiting { " (not yet)" } else { "" };
             let state = roster.state(&it.peer).map(|it| format!("{waiting}/{it:?}"));
-            let (right, state) = (roster.right(&it.peer)?, state.unwrap_or_default());
+            let right = roster.right(&it.peer)?;
+            let state = state.unwrap_or_default();
             Some(format!("n{} {right:?}{state}", it.id))
         });
-        let (entries, blocks) = (entries.collect::<Vec<_>>(), copy.iter().map(|it| it.1));
+        let entries = entries.collect::<Vec<_>>();
+        let blocks = copy.iter().map(|it| it.1);
         let left = if group.is_subscribed() { "" } else { "left, " };
         format!(
             "n{id}: {left}{} blocks, {}",
@@ -306,7 +309,8 @@ impl World {
 
     /// Runs before a node removes its copy. `reliance` is `None` if the user forces that.
     pub(super) fn audit_removal(&mut self, id: NodeId, reliance: Option<Reliance>) {
-        let (copy, is_writer) = (self.shared_blocks(id), self.groups.is_writer(id));
+        let copy = self.shared_blocks(id);
+        let is_writer = self.groups.is_writer(id);
         let audit = &mut self.groups.audit;
         audit.kept.remove(&id);
         audit.record_loss(id, copy.clone(), reliance.is_none().then_some(self.now));
@@ -337,7 +341,8 @@ impl World {
     /// Runs before a process ends.
     pub(crate) fn audit_disk_fault(&mut self, id: NodeId, how: End) {
         if self.groups.is_enabled() && matches!(how, End::Disk | End::Restored) {
-            let (copy, audit) = (self.shared_blocks(id), &mut self.groups.audit);
+            let copy = self.shared_blocks(id);
+            let audit = &mut self.groups.audit;
             audit.record_loss(id, copy, Some(self.now));
             audit.kept.remove(&id);
         }
@@ -363,7 +368,8 @@ impl World {
 
     /// The blocks of one node whose authors, by the roster of another, have always been writers.
     fn unrestricted_blocks(&self, id: NodeId, viewer: NodeId) -> Option<VersionVector> {
-        let (copy, roster) = (self.local_copy(id)?, self.groups.group(viewer)?.roster());
+        let copy = self.local_copy(id)?;
+        let roster = self.groups.group(viewer)?.roster();
         let writers = roster.writers();
         let counts = |id: &_| {
             copy.authors
@@ -376,7 +382,8 @@ impl World {
     /// A rollback undoes only the blocks of restricted nodes. Any other block must be on another node too.
     pub(super) fn audit_rollback(&mut self, id: NodeId, plan: &Rollback) -> Option<()> {
         self.groups.audit.rollbacks.insert(id);
-        let (counted, mut elsewhere) = (self.unrestricted_blocks(id, id)?, plan.accepted.clone());
+        let counted = self.unrestricted_blocks(id, id)?;
+        let mut elsewhere = plan.accepted.clone();
         let undone = self
             .shared_blocks(id)
             .beyond(&counted)
@@ -438,9 +445,11 @@ impl World {
         if self.healed {
             self.audit_status(id);
         }
-        let (database, process) = (self.shared()?, self.process(id)?);
+        let database = self.shared()?;
+        let process = self.process(id)?;
         let durable: VersionVector = process.engine.durable(&database).into_iter().collect();
-        let (holders, merged) = (process.machine.holders(&database), self.shared_blocks(id));
+        let holders = process.machine.holders(&database);
+        let merged = self.shared_blocks(id);
         let listed = self.groups.subscribed(id)?.roster().subscribers();
         if let Some(peer) = holders.keys().find(|it| !listed.contains_key(it))
             && !self.groups.node(id).is_rogue
@@ -466,7 +475,8 @@ impl World {
         let healed_at = self.groups.audit.healed_at?;
         let writers = (0..self.nodes.len()).filter(|it| self.groups.is_writer(*it));
         let parts: Result<Vec<_>, _> = writers.map(|it| self.part_of(it)).collect();
-        let (audit, limit) = (&mut self.groups.audit, self.scenario.equal_within_s);
+        let audit = &mut self.groups.audit;
+        let limit = self.scenario.equal_within_s;
         match parts {
             Err((checker, what)) => {
                 audit.diverged_at = self.now;
@@ -551,7 +561,8 @@ impl World {
         let rights = |id| roster(id).map(Roster::rights).unwrap_or_default();
         let digest = |id| self.shared_state(id).unwrap_or_default().meta.digest;
         let listed = roster(writer).map(Roster::subscribers).unwrap_or_default();
-        let (blocks, mut part) = (self.shared_blocks(writer), BTreeSet::new());
+        let blocks = self.shared_blocks(writer);
+        let mut part = BTreeSet::new();
         let mut is_whole = true;
         for peer in rights(writer).keys() {
             let other = self.node_of(peer).unwrap_or(writer);

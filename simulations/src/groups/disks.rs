@@ -27,7 +27,8 @@ impl World {
     /// node's first admission.
     pub(crate) fn apply_disk_fault_to_group(&mut self, id: NodeId, how: End) -> Option<()> {
         let database = self.shared().filter(|_| self.groups.is_enabled())?;
-        let (node, subscriber) = (self.nodes.get_mut(id)?, self.groups.node(id));
+        let node = self.nodes.get_mut(id)?;
+        let subscriber = self.groups.node(id);
         let batches = node.disk().history().len();
         match how {
             End::Disk => subscriber.lacks_disk |= node.databases.remove(&database),

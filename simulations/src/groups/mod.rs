@@ -115,12 +115,11 @@ impl World {
         let me = self.peer_of(id).filter(|_| self.groups.is_enabled())?;
         let node = self.groups.node(id);
         node.departure = None;
-        let (holders, is_restored) = (node.holders.clone(), std::mem::take(&mut node.is_restored));
+        let holders = node.holders.clone();
+        let is_restored = std::mem::take(&mut node.is_restored);
         self.process_mut(id)?.machine.recall(holders);
-        let (name, founds) = (
-            "database-0".parse().ok()?,
-            id == 0 && self.groups.has_tickets(),
-        );
+        let name = "database-0".parse().ok()?;
+        let founds = id == 0 && self.groups.has_tickets();
         self.update_group(id, |group, host| {
             *group = match group.take() {
                 Some(stored) => Group::decode(me, stored.encode()).ok(),
@@ -192,7 +191,8 @@ impl World {
         id: NodeId,
         change: impl FnOnce(&mut Option<Group>, &mut Host<'_>) -> T,
     ) -> Option<T> {
-        let (copy, node) = (self.local_copy(id), self.nodes.get(id)?);
+        let copy = self.local_copy(id);
+        let node = self.nodes.get(id)?;
         let mut host = Host {
             signer: &node.signer,
             verifier: &mut FakeVerifier,
@@ -219,12 +219,12 @@ impl World {
     }
 
     fn apply_rules(&mut self, id: NodeId) -> Option<()> {
-        let (database, is_writer) = (self.shared()?, self.groups.is_writer(id));
-        let (connections, has_tickets) = (
-            peer_connections(&self.process(id)?.machine),
-            self.groups.has_tickets(),
-        );
-        let (node, mut rules) = (self.groups.node(id), GroupRules::default());
+        let database = self.shared()?;
+        let is_writer = self.groups.is_writer(id);
+        let connections = peer_connections(&self.process(id)?.machine);
+        let has_tickets = self.groups.has_tickets();
+        let node = self.groups.node(id);
+        let mut rules = GroupRules::default();
         node.is_rogue &= !is_writer;
         if node.is_rogue {
             let peers: BTreeSet<PeerId> = self.by_peer.keys().copied().collect();
@@ -323,7 +323,8 @@ impl World {
         if self.nodes.get(other)?.frozen.is_some() || is_lost(self, id, other) {
             return None;
         }
-        let (me, request) = (self.peer_of(id)?, Request::decode(request.encode())?);
+        let me = self.peer_of(id)?;
+        let request = Request::decode(request.encode())?;
         let response = self.update_group(other, |group, host| match group {
             Some(group) => group.respond(me, GroupProtocol::V2, &request, host),
             None => request.refusal(),
@@ -338,7 +339,8 @@ impl World {
     }
 
     fn exchange_rosters(&mut self, id: NodeId, other: NodeId, rounds: u8) -> Option<()> {
-        let (me, peer) = (self.peer_of(id)?, self.peer_of(other)?);
+        let me = self.peer_of(id)?;
+        let peer = self.peer_of(other)?;
         let call = self.groups.group(id)?.request(&peer)?;
         // Real nodes are connected only if one of them dials the other.
         let dials = |from, to: &PeerId| {
@@ -375,7 +377,8 @@ impl World {
                     world.update_group(id, |group, _| group.as_mut().map(Group::end_rollback));
                     return;
                 };
-                let (now, purpose) = (process.uptime(now).duration(), Purpose::ReplaceAndLose);
+                let now = process.uptime(now).duration();
+                let purpose = Purpose::ReplaceAndLose;
                 for output in process.machine.repair(database, plan.from, purpose, now) {
                     world.output(id, output);
                 }
@@ -406,7 +409,9 @@ impl World {
             self.note(Some(id), "group", || {
                 format!("the rollback ends: {outcome:?}")
             });
-            let (database, write, frozen) = (*database, SnapshotWrite::Discard, false);
+            let database = *database;
+            let write = SnapshotWrite::Discard;
+            let frozen = false;
             if outcome.as_ref().is_err_and(|it| *it != RepairFailure::Busy) {
                 self.submit_then(id, Work::Stage { database, write }, |_, _| ());
             }

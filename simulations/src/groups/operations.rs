@@ -117,10 +117,8 @@ impl World {
     /// Gives a write ticket to a reader that says that it has values which no writer has.
     fn follow_advice(&mut self, id: NodeId) -> Option<()> {
         let group = self.groups.subscribed(id).filter(|it| !it.is_writer())?;
-        let (found, writers) = (
-            self.inspect_group(id, |it| obstacle(it, group.database().0))?,
-            group.roster().writers(),
-        );
+        let found = self.inspect_group(id, |it| obstacle(it, group.database().0))?;
+        let writers = group.roster().writers();
         let merge = found
             .as_ref()
             .is_some_and(|it| it.message.contains("--merge"));
@@ -322,7 +320,8 @@ impl World {
     }
 
     fn open_shared(&mut self, id: NodeId) -> Option<()> {
-        let (database, node) = (self.shared()?, self.nodes.get_mut(id)?);
+        let database = self.shared()?;
+        let node = self.nodes.get_mut(id)?;
         if node.databases.insert(database) {
             node.disk_mut().create(database);
             self.submit(id, Work::Open(database), Sender::Nobody);
@@ -332,10 +331,8 @@ impl World {
     }
 
     fn step_departure(&mut self, id: NodeId, began: Time) -> Option<()> {
-        let (merged, now) = (
-            self.shared_blocks(id),
-            self.process(id)?.uptime(self.now).duration(),
-        );
+        let merged = self.shared_blocks(id);
+        let now = self.process(id)?.uptime(self.now).duration();
         let mut departure = self.groups.node(id).departure.clone()?;
         match self.inspect_group(id, |view| departure.step(view, &merged, now))? {
             DepartureStep::Remove => return self.remove_shared(id, Some(began)),
@@ -355,7 +352,8 @@ impl World {
 
     /// `began` is `None` if the user forces it. A crash between the steps leaves the node subscribed, with an empty copy.
     fn remove_shared(&mut self, id: NodeId, began: Option<Time>) -> Option<()> {
-        let (database, sent) = (self.shared()?, began.map(|_| self.shared_blocks(id)));
+        let database = self.shared()?;
+        let sent = began.map(|_| self.shared_blocks(id));
         let reliance = began.and_then(|it| self.reliance(id, it));
         self.submit_then(id, Work::Close(database), move |world, _| {
             world.audit_removal(id, reliance);
@@ -376,7 +374,8 @@ impl World {
         self.nodes.get_mut(id)?.databases.remove(&database);
         self.process_mut(id)?.machine.forget_holder(&database, None);
         let node = self.groups.node(id);
-        (node.departure, node.is_paused) = (None, false);
+        node.departure = None;
+        node.is_paused = false;
         self.count("group_left");
         self.note(Some(id), "group", || "group_left".to_owned());
         self.update_group(id, |group, host| {

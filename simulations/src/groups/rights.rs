@@ -52,7 +52,8 @@ impl World {
 
     /// Notes blocks that a writer has.
     pub(super) fn audit_accepted(&mut self, id: NodeId, blocks: &VersionVector) {
-        let (me, audit) = (self.peer_of(id), &mut self.groups.rights);
+        let me = self.peer_of(id);
+        let audit = &mut self.groups.rights;
         for (replica, seq) in blocks.iter() {
             if audit.origins.get(&Dot { replica, seq }).map(|it| it.author) != me {
                 audit.accepted.raise(replica, seq);
@@ -67,7 +68,8 @@ impl World {
     }
 
     pub(super) fn audit_lifted(&mut self, id: NodeId) -> Option<()> {
-        let (roster, lifted) = (self.groups.group(id)?.roster(), &self.groups.rights.lifted);
+        let roster = self.groups.group(id)?.roster();
+        let lifted = &self.groups.rights.lifted;
         let mut rights = roster.rights().into_iter();
         let (peer, _) = rights.find(|(peer, right)| {
             *right == Right::Write && !roster.restrictions_of(peer).is_subset(lifted)
@@ -81,7 +83,8 @@ impl World {
 
     /// A node that begins a term as a writer has no block that it knows to be refused.
     pub(super) fn audit_roster(&mut self, id: NodeId, before: Option<&Group>) -> Option<()> {
-        let (me, blocks) = (self.peer_of(id)?, self.shared_blocks(id));
+        let me = self.peer_of(id)?;
+        let blocks = self.shared_blocks(id);
         let term = |it: &Group| it.is_writer().then(|| it.roster().term(&me));
         let group = self
             .groups
@@ -128,10 +131,8 @@ impl World {
             .roster()
             .writers()
             .get(&self.peer_of(id)?)?;
-        let (roster, incarnation) = (
-            self.groups.group(id)?.roster().clone(),
-            self.incarnation(other),
-        );
+        let roster = self.groups.group(id)?.roster().clone();
+        let incarnation = self.incarnation(other);
         self.groups.rights.streams.insert(
             [id, other],
             StreamStart {
@@ -144,14 +145,10 @@ impl World {
 
     /// The receiver of a writer's data has heard of the restrictions that the writer knew when they connected.
     pub(super) fn audit_rights_first(&mut self, id: NodeId, other: NodeId) -> Option<()> {
-        let (me, start) = (
-            self.peer_of(id)?,
-            self.groups.rights.streams.remove(&[id, other])?,
-        );
-        let (ours, theirs) = (
-            self.groups.group(id)?.roster(),
-            self.groups.group(other)?.roster(),
-        );
+        let me = self.peer_of(id)?;
+        let start = self.groups.rights.streams.remove(&[id, other])?;
+        let ours = self.groups.group(id)?.roster();
+        let theirs = self.groups.group(other)?.roster();
         let is_trusted =
             theirs.writers().contains(&me) && theirs.term(&me) <= start.roster.term(&me);
         (start.incarnation == self.incarnation(other) && is_trusted).then_some(())?;

@@ -40,7 +40,8 @@ impl World {
     pub(crate) fn screen(&mut self, id: NodeId, tasks: &mut Vec<Task>) -> Option<Screened> {
         let Gauge { space, oversized } = self.groups.nodes.get_mut(&id)?.gauge.as_mut()?;
         let process = self.nodes.get(id)?.process()?;
-        let (policy, now) = (process.machine.access(), self.now.duration());
+        let policy = process.machine.access();
+        let now = self.now.duration();
         Some(space.screen(tasks, &process.engine, policy, oversized, now))
     }
 

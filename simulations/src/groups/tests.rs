@@ -28,15 +28,14 @@ impl GroupWorld {
             script: script.to_owned(),
             ..Scenario::default()
         };
-        (
-            scenario.workload.clients,
-            scenario.faults.gap_ms,
-            scenario.clock_skew_ms,
-        ) = (0, 0, 0);
+        scenario.workload.clients = 0;
+        scenario.faults.gap_ms = 0;
+        scenario.clock_skew_ms = 0;
         // With smaller chunks, some nodes would run an earlier release.
         scenario.history.chunk_bytes = 256 << 10;
         // Longer than a relay waits for an acknowledgement in a small group.
-        (scenario.latency_min_us, scenario.latency_mean_us) = (20_000, 5_000);
+        scenario.latency_min_us = 20_000;
+        scenario.latency_mean_us = 5_000;
         let mut group = Self(World::new(&scenario, 1, crate::checkers::all(&scenario)));
         group.run(10_000);
         group
@@ -161,7 +160,8 @@ fn assert_cheap_join(nodes: usize) -> GroupWorld {
                 .all(|other| other.id == node || it.is_up_to_date(&other.peer))
         );
     }
-    let (calls, bytes) = (group.0.counters["roster_calls"], group.take_bytes());
+    let calls = group.0.counters["roster_calls"];
+    let bytes = group.take_bytes();
     println!("{calls} calls and {bytes} bytes for the join");
     assert!(calls <= 8 * nodes as u64);
     assert!(bytes <= 1_000_000 * nodes as u64 / MAX_SUBSCRIBERS as u64);
@@ -272,7 +272,8 @@ fn peers_report_at_once_when_a_caller_waits() {
 
 #[test]
 fn late_report_is_no_lag_but_a_missing_one_is() {
-    let (mut group, mut monitor) = (GroupWorld::new(8, ""), Monitor::default());
+    let mut group = GroupWorld::new(8, "");
+    let mut monitor = Monitor::default();
     let mut lagging = |group: &mut GroupWorld, later: u64| {
         let now = group.0.now + Time::secs(later);
         let process = group.0.process_mut(1).unwrap();

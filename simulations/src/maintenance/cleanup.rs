@@ -152,10 +152,8 @@ impl World {
 
     /// With `expect time`, fails unless the node's time is right.
     pub(crate) fn check_time(&mut self, id: NodeId) {
-        let (used, right) = (
-            self.view().wall(id, self.now),
-            NodeClock::new(0, 0).read(self.now),
-        );
+        let used = self.view().wall(id, self.now);
+        let right = NodeClock::new(0, 0).read(self.now);
         if self.fleet.directives.expect.time && self.process(id).is_some() {
             self.count("times_checked");
             if used.0.abs_diff(right.0) > CLOCK_TOLERANCE_MS {
@@ -199,10 +197,8 @@ impl World {
     /// Reads the connected peers' clocks, in place of the clock protocol.
     fn consult_peers(&self, id: NodeId, database: crdt::DatabaseId) -> Option<WallTime> {
         let process = self.process(id)?;
-        let (own, mut horizon) = (
-            process.engine.replica(&database)?.vv(),
-            self.view().wall(id, self.now),
-        );
+        let own = process.engine.replica(&database)?.vv();
+        let mut horizon = self.view().wall(id, self.now);
         for (peer, vv) in process.machine.durable(&database) {
             horizon = horizon.min(self.view().wall(self.node_of(&peer)?, self.now));
             own.dominates(&vv).then_some(())?;
@@ -212,16 +208,15 @@ impl World {
 
     /// An instantaneous wave of `/kvdb/copies/1`. Returns the absent peers.
     fn survey(&self, id: NodeId, database: crdt::DatabaseId) -> Option<Vec<PeerId>> {
-        let (me, mut sum) = (self.peer_of(id)?, internal::Survey::default());
+        let me = self.peer_of(id)?;
+        let mut sum = internal::Survey::default();
         let request = internal::Request {
             database,
             wave: [0; 8],
             asked: [].into(),
         };
-        let (mut queue, mut seen) = (
-            vec![(me, me, request)],
-            std::collections::BTreeSet::from([me]),
-        );
+        let mut queue = vec![(me, me, request)];
+        let mut seen = std::collections::BTreeSet::from([me]);
         while let Some((from, to, request)) = queue.pop() {
             let hop = internal::Hop::new(
                 &self.process(self.node_of(&to)?)?.machine,

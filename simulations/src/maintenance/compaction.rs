@@ -59,8 +59,10 @@ impl World {
 
     /// The last revision that may be dropped, if any may.
     fn droppable(&mut self, id: NodeId, database: DatabaseId, max_bytes: u64) -> Option<u64> {
-        let (now, history) = (self.now, &self.scenario.history);
-        let (min_age, holders) = (Time::ms(history.min_age_ms).duration(), history.holders);
+        let now = self.now;
+        let history = &self.scenario.history;
+        let min_age = Time::ms(history.min_age_ms).duration();
+        let holders = history.holders;
         let limit = self.history_limit(id);
         let process = self.nodes.get_mut(id)?.process_mut()?;
         let uptime = process.uptime(now).duration();

@@ -180,7 +180,8 @@ fn live(view: &impl View) -> Values {
 }
 
 fn staged(view: &impl View) -> Vec<PutId> {
-    let (goal, merged) = (Goal::Join, &VersionVector::default());
+    let goal = Goal::Join;
+    let merged = &VersionVector::default();
     let values = Mirror { view, goal, merged }.staged_values();
     let values = values.unwrap_or_default().into_iter();
     values.map(|(key, dot)| PutId { key, dot }).collect()
@@ -224,7 +225,8 @@ impl NetworkView for Inspector<'_> {
 
 impl PurgeStore for Inspector<'_> {
     fn inspect(&self, request: &Request, accepted: Option<&Request>) -> Result<Stored, ReadError> {
-        let (process, host) = (self.network.0, self.host);
+        let process = self.network.0;
+        let host = self.host;
         let Ok(view) = process.engine.store().contents().view(&request.database) else {
             let removals = host.files.values().map(|files| files.removals).sum();
             return Ok(Stored::Absent { removals });
@@ -378,7 +380,8 @@ impl World {
         let view = process.engine.store().contents().view(&database).ok()?;
         let state = view.state().ok()?;
         let request = Request::new(database, "simulated".parse().ok()?, &state.heads);
-        let (merged, live) = (state.merged(), live(&view));
+        let merged = state.merged();
+        let live = live(&view);
         self.submit_then(id, Work::Sync, move |world, reply| {
             if matches!(reply, Reply::Done(Ok(()))) {
                 world.count("purges_started");
@@ -512,10 +515,8 @@ impl World {
     }
 
     fn send_purge(&mut self, from: NodeId, to: NodeId, request: Request) -> Option<()> {
-        let (me, action) = (
-            self.peer_of(from)?,
-            Action::Send(self.peer_of(to)?, request.clone()),
-        );
+        let me = self.peer_of(from)?;
+        let action = Action::Send(self.peer_of(to)?, request.clone());
         let response = Rc::new(Cell::new(None));
         let slot = Rc::clone(&response);
         self.spawn(to, Time::ms(1), move |world| {

@@ -35,7 +35,8 @@ pub fn text(nodes: usize, entries: &[Entry]) -> String {
         }
         match entry.from {
             Some(from) if from != entry.node => {
-                let (start, end) = (centre(from), centre(entry.node));
+                let start = centre(from);
+                let end = centre(entry.node);
                 for at in start.min(end) + 1..start.max(end) {
                     put(&mut line, at, '-');
                 }

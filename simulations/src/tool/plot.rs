@@ -72,12 +72,12 @@ pub fn svg(title: &str, unit: &str, lines: &[Line<'_>]) -> String {
          <text x=\"{LEFT}\" y=\"14\" font-weight=\"bold\">{title}</text>"
     );
     for part in 0..=4_u32 {
-        let (x, y) = (max_x * f64::from(part) / 4.0, max_y * f64::from(part) / 4.0);
-        let (at_x, at_y) = (place(&(x, 0.0)), place(&(0.0, y)));
-        let (down, across) = (
-            at_y.split(',').next_back().unwrap_or("0"),
-            at_x.split(',').next().unwrap_or("0"),
-        );
+        let x = max_x * f64::from(part) / 4.0;
+        let y = max_y * f64::from(part) / 4.0;
+        let at_x = place(&(x, 0.0));
+        let at_y = place(&(0.0, y));
+        let down = at_y.split(',').next_back().unwrap_or("0");
+        let across = at_x.split(',').next().unwrap_or("0");
         let right = WIDTH - 10.0;
         let _ = write!(
             out,

@@ -276,10 +276,8 @@ mod tests {
 
     #[test]
     fn regression_against_the_baseline_is_reported() {
-        let (now, before) = (
-            report(vec![30.0, 31.0, 40.0]),
-            report(vec![10.0, 11.0, 39.0]),
-        );
+        let now = report(vec![30.0, 31.0, 40.0]);
+        let before = report(vec![10.0, 11.0, 39.0]);
         let worse = now.worse_than(&before);
         assert!(
             worse.len() == 1 && worse.concat().contains("p50"),

@@ -48,7 +48,8 @@ async fn check_keys(db: &impl Db) -> Result<(), DbError> {
 }
 
 async fn check_conditions(db: &impl Db) -> Result<(), DbError> {
-    let (key, other): (Key, Key) = ("/t/c".parse()?, "/t/d".parse()?);
+    let key: Key = "/t/c".parse()?;
+    let other: Key = "/t/d".parse()?;
     let put = |value: &'static str| Op::put(key.clone(), value);
     let first = db.batch([put("1").if_absent()]).await?.dot.unwrap();
     let refused = [Op::put(other, ""), put("2").if_absent()];

@@ -238,8 +238,10 @@ impl Application for Calls {
 fn a_workload_application_is_called_by_peers_and_refused_in_a_fleet() {
     for members in [0, 3] {
         let mut scenario = Scenario::default();
-        (scenario.nodes, scenario.fleet.members) = (3, members);
-        (scenario.workload.operations, scenario.faults.seconds) = (10, 5);
+        scenario.nodes = 3;
+        scenario.fleet.members = members;
+        scenario.workload.operations = 10;
+        scenario.faults.seconds = 5;
         let calls = Rc::default();
         let extras = Extras {
             application: Some(Box::new(Calls(Rc::clone(&calls)))),

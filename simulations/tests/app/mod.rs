@@ -26,10 +26,8 @@ fn scripted(simulation: Simulation) -> Simulation {
 
 #[test]
 fn the_guide_shows_the_first_test() {
-    let (guide, test) = (
-        include_str!("../../../docs/testing.md"),
-        include_str!("first.rs"),
-    );
+    let guide = include_str!("../../../docs/testing.md");
+    let test = include_str!("first.rs");
     assert!(guide.contains(&format!("```rust\n{test}```")));
     assert!(test.lines().count() <= 30);
 }
@@ -53,7 +51,8 @@ fn cut_peers_keep_siblings_and_a_clock_decides_the_winner() {
     scripted(Simulation::peers(2)).run(async |cluster| {
         cluster.cut(&[0], &[1]);
         cluster.step_clock(0, 60_000);
-        let (ahead, other) = (cluster.node(0), cluster.node(1));
+        let ahead = cluster.node(0);
+        let other = cluster.node(1);
         assert_eq!(ahead.now(), other.now() + 60 * SECOND);
         ahead.put("/k", "earlier").await?;
         let confirmed = other.with_durability(Durability::Require(2));
@@ -75,7 +74,8 @@ fn a_member_without_a_quorum_fails_while_the_others_continue() {
     scripted(Simulation::fleet(3)).run(async |cluster| {
         cluster.cut(&[0], &[1, 2]);
         cluster.sleep(30 * SECOND).await;
-        let (alone, other) = (cluster.node(0), cluster.node(1));
+        let alone = cluster.node(0);
+        let other = cluster.node(1);
         let failed = [
             alone.put("/k", "alone").await.err(),
             alone.get("/k").await.err(),
@@ -118,10 +118,12 @@ fn an_edge_replica_keeps_to_its_grant_while_offline() {
 #[test]
 fn a_crash_ends_tasks_and_restarts_the_application_and_a_pause_delays_them() {
     scripted(Simulation::peers(1)).run(async |cluster| {
-        let (ticks, starts) = (Rc::new(Cell::new(0)), Cell::new(0));
+        let ticks = Rc::new(Cell::new(0));
+        let starts = Cell::new(0);
         let app = cluster.run_on(0, async |node| {
             starts.set(starts.get() + 1);
-            let (ticks, clock) = (Rc::clone(&ticks), node.clone());
+            let ticks = Rc::clone(&ticks);
+            let clock = node.clone();
             node.spawn(async move {
                 loop {
                     clock.sleep(SECOND).await;
@@ -163,7 +165,8 @@ fn a_wiped_member_serves_reads_once_its_restart_returns() {
 #[test]
 fn a_deadline_ends_a_write_and_its_retry_by_the_true_clock() {
     scripted(Simulation::peers(2)).run(async |cluster| {
-        let (node, began) = (cluster.node(0), cluster.now());
+        let node = cluster.node(0);
+        let began = cluster.now();
         cluster.cut(&[0], &[1]);
         cluster.step_clock(0, 60_000);
         let db = node
@@ -194,7 +197,8 @@ async fn settled(db: &impl Db, mut result: Result<Written, DbError>) -> Result<W
 fn adds_count_once_under_random_faults() {
     for simulation in [Simulation::peers(3), Simulation::fleet(3).replicas(1)] {
         simulation.seeds(3).run(async |cluster| {
-            let (done, not_failed) = (Cell::new(0), Cell::new(0));
+            let done = Cell::new(0);
+            let not_failed = Cell::new(0);
             let adding = cluster.run_on_all(async |node| {
                 let db = node.with_deadline(3 * SECOND);
                 for _ in 0..5 {
@@ -234,7 +238,8 @@ async fn increment(node: &Node) -> api::Result {
 #[test]
 fn updates_in_a_fleet_count_once_under_random_faults() {
     Simulation::fleet(4).seeds(4).run(async |cluster| {
-        let (done, not_failed) = (Cell::new(0), Cell::new(0));
+        let done = Cell::new(0);
+        let not_failed = Cell::new(0);
         let adding = cluster.run_on_all(async |node| {
             for _ in 0..10 {
                 node.sleep_up_to(3 * SECOND).await;

@@ -98,7 +98,8 @@ impl Check for Chain {
     }
 
     fn merging(&mut self, merging: &Merging<'_>, _: &Model) -> Verdict {
-        let (node, block) = (merging.node, merging.block);
+        let node = merging.node;
+        let block = merging.block;
         for op in block.ops().iter().filter(|op| is_chain(&op.key)) {
             let dots = &mut self
                 .chains

@@ -28,7 +28,8 @@ pub(super) struct Composition {
 
 impl Composition {
     fn check(&mut self, block: &Block, op: &Op, merging: &Merging<'_>) -> Verdict {
-        let (dot, key) = (block.dot(), &op.key);
+        let dot = block.dot();
+        let key = &op.key;
         for replaced in &op.superseded {
             let value = ReplacedValue {
                 database: merging.database,

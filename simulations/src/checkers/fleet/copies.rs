@@ -99,7 +99,9 @@ pub(super) fn count(
         if except.is_some() && write.lost_at.is_some_and(is_recent) {
             write.losses = write.losses.max(1);
         }
-        let (dot, k, losses) = (write.dot, usize::from(write.k), write.losses);
+        let dot = write.dot;
+        let k = usize::from(write.k);
+        let losses = write.losses;
         let copies = disks
             .iter()
             .filter(|(_, dots)| write.is_among(dots))

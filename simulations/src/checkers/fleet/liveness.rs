@@ -122,7 +122,8 @@ impl Check for Liveness {
     }
 
     fn merging(&mut self, merging: &Merging<'_>, model: &Model) -> Verdict {
-        let (ops, answers) = (merging.block.ops(), merging.block.answers());
+        let ops = merging.block.ops();
+        let answers = merging.block.answers();
         let is_new = !(model.blocks).contains_key(&(merging.database, merging.block.dot()));
         for call in self.pending.values_mut().filter(|_| is_new) {
             if ops.is_empty() && answers.iter().any(|it| it.request == call.settlement) {
@@ -133,7 +134,8 @@ impl Check for Liveness {
                     .is_some_and(|it| it.answers().iter().all(|it| it.request != call.request));
                 call.awaits_write = self.has_fault && is_overwritten;
             } else if call.awaits_write && ops.iter().any(|op| Some(&op.key) == call.key.as_ref()) {
-                (call.started, call.awaits_write) = (model.now, false);
+                call.started = model.now;
+                call.awaits_write = false;
             }
         }
         Ok(())
@@ -188,7 +190,8 @@ impl Check for Liveness {
                 if self.failed.contains(node) =>
             {
                 for call in self.pending.values_mut().filter(|it| it.awaits_write) {
-                    (call.started, call.awaits_write) = (now, false);
+                    call.started = now;
+                    call.awaits_write = false;
                 }
             }
             Observation::Healed => {

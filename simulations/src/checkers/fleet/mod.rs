@@ -92,7 +92,8 @@ impl Check for Confirmations {
         model: &Model,
     ) -> Verdict {
         if image {
-            let (now, mut lost) = (model.copy(node, database), synced(before));
+            let now = model.copy(node, database);
+            let mut lost = synced(before);
             self.releases
                 .destroyed(node, database, lost.clone(), model.now);
             lost.retain(|dot| !now.covers(dot));

@@ -264,7 +264,8 @@ impl Check for Once {
             one != other && edges.contains(&one) && edges.contains(&other)
         };
         let is_lost_at_edge = |block: &Block| {
-            let (dot, mut requests) = (block.dot(), block.answers().iter());
+            let dot = block.dot();
+            let mut requests = block.answers().iter();
             edges.contains(&block.author().public_key)
                 && requests.all(|it| {
                     !self.committed.contains(&RequestOutcome {

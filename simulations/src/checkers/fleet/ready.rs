@@ -17,7 +17,8 @@ pub(super) fn check(ledger: &Ledger, seen: &FleetObservation<'_>, model: &Model)
             .due(database, *since)
             .find(|it| !copy.covers(&it.dot))
     {
-        let (dot, at) = (write.dot, write.at);
+        let dot = write.dot;
+        let at = write.at;
         return Err(format!(
             "n{node} is ready without {dot}, confirmed at {at}; it caught up from {since}"
         ));

@@ -179,7 +179,8 @@ impl Recency {
         for version in &versions {
             registers.entry(version.key.clone()).or_default();
         }
-        let (mut duplicates, mut conflicts) = (0, 0);
+        let mut duplicates = 0;
+        let mut conflicts = 0;
         for (key, register) in registers
             .iter()
             .filter(|(key, _)| listing::covers(path, key))

@@ -60,7 +60,8 @@ impl Releases {
         else {
             return Ok(());
         };
-        let (dots, at) = (synced(model.copy(node, database)), model.now);
+        let dots = synced(model.copy(node, database));
+        let at = model.now;
         self.0.retain(|it| at.since(it.at) <= RECENT);
         // A hand-off under the same N has passed its copy on, so it excuses nothing.
         let vanished = self

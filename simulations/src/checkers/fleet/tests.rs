@@ -87,7 +87,8 @@ fn second_winner_is_reported_unless_faults_split_the_view() {
     assert_eq!(wins(check, 1, "/once/1", 1), Ok(()), "a retry");
     assert_eq!(wins(check, 2, "/once/2", 1), Ok(()), "another key");
     assert_reports(wins(check, 3, "/once/1", 2), "has won");
-    let (number, node) = (0, None);
+    let number = 0;
+    let node = None;
     let fault = Observation::Fault { number, node };
     check.seen(&fault, &model).unwrap();
     assert_eq!(wins(check, 3, "/once/1", 2), Ok(()), "another view");
@@ -113,7 +114,8 @@ fn creation(name: &crdt::DatabaseName, quorum: u8) -> crdt::WriteSet {
 fn agreement_is_expected_from_the_write_quorum_up_and_after_an_upgrade() {
     use Durability::{Local, Prefer, Require};
     let name = crdt::DatabaseName::parse("a").unwrap();
-    let (node, database) = (NODE, DatabaseId::of(&name, 0));
+    let node = NODE;
+    let database = DatabaseId::of(&name, 0);
     let mut quorums = super::quorums::Quorums::default();
     quorums.committed(node, &creation(&name, 2));
     let expected = [Local, Prefer(3), Require(1), Require(2), Require(3)].map(|durability| {
@@ -125,7 +127,8 @@ fn agreement_is_expected_from_the_write_quorum_up_and_after_an_upgrade() {
 
     quorums.is_outdated = true;
     let expected = [1, 1, 2].map(|request| {
-        let (asked, began) = (&put(request, "/once/1"), crdt::WallTime(0));
+        let asked = &put(request, "/once/1");
+        let began = crdt::WallTime(0);
         quorums.seen(&Observation::Fleet(&FleetObservation::Asked {
             node,
             database,
@@ -153,14 +156,16 @@ fn second_outcome_is_allowed_only_below_the_write_quorum() {
         (3, Some(Require(3)), false),
         (3, None, false),
     ] {
-        let (model, mut check) = (Model::default(), once::Once::default());
+        let model = Model::default();
+        let mut check = once::Once::default();
         let set = creation(&name, quorum);
         check.committed(NODE, &set, &model).unwrap();
         let asked = &Asked {
             durability,
             ..put(1, "/keys/1")
         };
-        let (node, database) = (NODE, DatabaseId::of(&name, 0));
+        let node = NODE;
+        let database = DatabaseId::of(&name, 0);
         let call = FleetObservation::Asked {
             node,
             database,
@@ -179,14 +184,16 @@ fn second_outcome_is_allowed_only_below_the_write_quorum() {
 
 #[test]
 fn confirmation_without_a_recorded_outcome_is_reported() {
-    let (model, mut check) = (Model::default(), once::Once::default());
+    let model = Model::default();
+    let mut check = once::Once::default();
     let verdict = served(&mut check, &model, &put(1, "/keys/1"), dot(5), 1);
     assert_reports(verdict, "its first outcome was");
 }
 
 /// A model in which each of these nodes has synced one block, and checkers that know nodes 0 to 3.
 fn fleet_with_copies(nodes: &[usize]) -> (Model, Confirmations, Dot) {
-    let (mut model, mut check) = (Model::default(), Confirmations::default());
+    let mut model = Model::default();
+    let mut check = Confirmations::default();
     let block = block(1, 10, put(1, "/k").ops.remove(0).change, &[]);
     for node in nodes {
         model.take(*node, &block);
@@ -221,7 +228,8 @@ fn confirmed_key_must_be_found_by_a_holder_that_caught_up_later() {
 
 #[test]
 fn stale_read_is_reported_unless_the_client_allowed_it() {
-    let (mut check, mut asked) = (Confirmations::default(), put(1, "/kept/1"));
+    let mut check = Confirmations::default();
+    let mut asked = put(1, "/kept/1");
     asked.read = asked.ops.pop().map(|op| op.key);
     assert_eq!(answered(&mut check, &asked, None, false), Ok(()));
     assert_reports(answered(&mut check, &asked, None, true), "did not allow");
@@ -230,7 +238,8 @@ fn stale_read_is_reported_unless_the_client_allowed_it() {
 }
 
 fn release(check: &mut Confirmations, model: &Model, node: usize, holders: u8) -> Verdict {
-    let (database, dropped) = (DATABASE, false);
+    let database = DATABASE;
+    let dropped = false;
     let seen = FleetObservation::Releases {
         node,
         database,
@@ -258,7 +267,8 @@ fn lower_holder_count_excuses_only_concurrent_releases() {
 #[test]
 fn destroyed_disk_excuses_a_release_only_if_it_had_a_full_copy() {
     let (mut model, mut check, _) = fleet_with_copies(&[0, 1, 2]);
-    let (full, empty) = (model.copy(2, DATABASE).clone(), Copy::default());
+    let full = model.copy(2, DATABASE).clone();
+    let empty = Copy::default();
     model.forget(2, DATABASE);
     check.started(3, DATABASE, &empty, true, &model).unwrap();
     assert_reports(release(&mut check, &model, 0, 2), "only 1 of 2");

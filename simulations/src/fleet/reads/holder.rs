@@ -100,7 +100,8 @@ impl ServedRead {
                     name: request.database.clone(),
                     database,
                 };
-                let (request, at) = (request.clone(), world.now);
+                let request = request.clone();
+                let at = world.now;
                 return self.advance(
                     world,
                     Phase::Located {
@@ -200,7 +201,8 @@ struct Lookup(Arc<OnceLock<Source<Handle>>>);
 
 impl Lookup {
     fn start(world: &mut World, node: NodeId, name: &DatabaseName, freshness: Freshness) -> Self {
-        let (lookup, token) = (Self::default(), world.fleet.number());
+        let lookup = Self::default();
+        let token = world.fleet.number();
         if let Some(reads) = world.reads(node) {
             reads.locating.insert(token, Arc::downgrade(&lookup.0));
         }

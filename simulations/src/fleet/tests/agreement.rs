@@ -183,7 +183,8 @@ fn abandoned_proposal_is_settled_without_another_write() {
     );
     let other = (decider + 1) % 3;
     fleet.run(SECOND);
-    let (before, proposed) = (fleet.blocks(other, db), fleet.blocks(decider, db));
+    let before = fleet.blocks(other, db);
+    let proposed = fleet.blocks(decider, db);
     fleet.swap(decider, db, 2, first);
     fleet.until_exactly(1, |it| it.blocks(decider, db) > proposed);
     // The proposal replicates, but no vote does.

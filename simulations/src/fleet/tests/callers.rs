@@ -10,7 +10,8 @@ use super::harness::{Harness, SECOND, Submitted, key, name, put};
 use crate::fleet::clients::put_if;
 
 fn plain(id: u64) -> Submitted {
-    let (ops, conditional) = (vec![put(key(id), "v")], false);
+    let ops = vec![put(key(id), "v")];
+    let conditional = false;
     Submitted::Write { ops, conditional }
 }
 
@@ -27,7 +28,8 @@ fn call_is_retried_until_a_holder_is_ready() {
 fn forwarded_write_takes_no_effect_after_its_deadline() {
     for pause in [700, 3 * SECOND] {
         let (mut fleet, db) = Harness::with_database(1, 3, 1);
-        let ([holder], sender) = (fleet.holders(db), fleet.non_holder(db));
+        let [holder] = fleet.holders(db);
+        let sender = fleet.non_holder(db);
         fleet.run(3 * SECOND);
         fleet.pause(holder, pause);
         let write = fleet.submit_with(sender, db, (1, plain(1)), Duration::from_millis(300), None);

@@ -31,7 +31,8 @@ fn lengthen(fleet: &mut Harness, one: NodeId, others: &[NodeId]) {
 /// Makes concurrent conditional writes at these members for some time, which must all succeed. Returns the successive deciders.
 #[track_caller]
 fn deciders(fleet: &mut Harness, db: DatabaseId, callers: &[NodeId], seconds: u64) -> Vec<NodeId> {
-    let (mut deciders, end) = (Vec::new(), fleet.world.now.0 + seconds * 1_000_000);
+    let mut deciders = Vec::new();
+    let end = fleet.world.now.0 + seconds * 1_000_000;
     while fleet.world.now.0 < end {
         let create = |node: &NodeId| {
             let request = fleet.world.fleet.number();

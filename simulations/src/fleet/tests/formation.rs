@@ -84,7 +84,8 @@ impl Network {
     }
 
     fn deliver(&mut self, from: usize, to: usize, message: Message) {
-        let (now, cut) = (self.now, self.partition[from] != self.partition[to]);
+        let now = self.now;
+        let cut = self.partition[from] != self.partition[to];
         match message {
             Message::Hello(_) if from == to => self.nodes[from].on_own_address(&address(to), now),
             Message::Hello(_) if cut => self.nodes[from].on_failure(&address(to), now),

@@ -141,7 +141,8 @@ fn two_dead_learners_do_not_stop_the_founder() {
     (1..3).for_each(|node| fleet.crash(node));
     fleet.run(15 * SECOND);
     assert_eq!(copies_of_write(&mut fleet, 0), 1);
-    let (other, token) = (fleet.track("b", 0), fleet.world.fleet.number());
+    let other = fleet.track("b", 0);
+    let token = fleet.world.fleet.number();
     fleet.world.run_controller(0, |it, now| {
         (
             (),

@@ -169,7 +169,8 @@ fn conditional_writes_continue_through_a_drain_while_another_holder_stores_nothi
     let (db, _) = fleet.create_with_quorum(0, "a", 3, 2);
     fleet.until_placed(db, 5);
     let serving = fleet.controller(0).serving(&db);
-    let (decider, slow) = (fleet.node_of(serving[0]), fleet.node_of(serving[1]));
+    let decider = fleet.node_of(serving[0]);
+    let slow = fleet.node_of(serving[1]);
     let drained = fleet.node_of(serving[2]);
     fleet.faults().lagging.insert(slow);
     fleet.drain(drained);

@@ -507,7 +507,8 @@ impl Harness {
         match call {
             Submitted::Get(key) => asked.read = Some(key),
             Submitted::Write { ops, conditional } => {
-                (asked.ops, asked.conditional) = (ops, conditional);
+                asked.ops = ops;
+                asked.conditional = conditional;
             }
         }
         let (name, _) = self.controller(node).registry().name_of(&db).unwrap();

@@ -52,7 +52,8 @@ fn verdicts(fleet: &Harness, node: NodeId) -> ([bool; 3], String) {
         write(LocalOp::new(key(1), Change::Tombstone)),
         read,
     ];
-    let (controller, now) = (fleet.controller(node), fleet.uptime(node));
+    let controller = fleet.controller(node);
+    let now = fleet.uptime(node);
     (
         calls.map(|it| is_futile(controller, &name("a"), &it, now)),
         explain(controller, Some(&name("a")), now).unwrap_or_default(),
@@ -111,7 +112,8 @@ fn puts_are_refused_everywhere_while_no_quorum_has_space() {
 #[test]
 fn every_member_knows_which_calls_cannot_succeed_and_why() {
     let (mut fleet, db) = fleet();
-    let (holders @ [one, two, three], other) = (fleet.holders(db), fleet.non_holder(db));
+    let holders @ [one, two, three] = fleet.holders(db);
+    let other = fleet.non_holder(db);
     for (impact, futile) in [
         (Impact::Delayed, [false; 3]),
         (Impact::Full, [true, false, false]),

@@ -23,7 +23,8 @@ fn name_zone_and_store_record_are_retried_after_a_failed_write() {
     let attempts = fleet.faults().failing_registry.remove(&1).unwrap();
     assert!((2..=6).contains(&attempts), "{attempts} attempts");
     fleet.run(3 * SECOND);
-    let (observer, peer) = (fleet.controller(0), fleet.peer(1));
+    let observer = fleet.controller(0);
+    let peer = fleet.peer(1);
     assert_eq!(observer.member_names().resolve("second"), Ok(peer));
     assert_eq!(observer.member_zones()[&peer].as_str(), "east");
     assert!(observer.registry().store(&peer).is_some());

@@ -55,7 +55,8 @@ fn holder_that_missed_a_confirmed_swap_reads_it_although_the_voters_have_not_syn
     let first = fleet.swap(0, db, 1, None);
     let first = fleet.await_done(first, 10);
     let decider = fleet.node_of(first.served_by);
-    let (voter, reader) = ((decider + 1) % 3, (decider + 2) % 3);
+    let voter = (decider + 1) % 3;
+    let reader = (decider + 2) % 3;
     fleet.run(100);
     // The reader receives the proposal, and no vote from the decider.
     fleet.cut(decider, reader);
@@ -82,7 +83,8 @@ fn voter_reports_at_once_only_for_a_check_of_the_decider() {
     let responses = seeds(12).map(|seed| {
         let (mut fleet, database, decider, _) = just_confirmed(seed);
         [1, 2].map(|step| {
-            let (voter, other) = ((decider + step) % 3, (decider + 3 - step) % 3);
+            let voter = (decider + step) % 3;
+            let other = (decider + 3 - step) % 3;
             [(decider, CHECK), (decider, 1), (other, CHECK)].map(|(from, id)| {
                 let request = Input::Frame(fleet.peer(from), Frame::State { id, database });
                 let now = fleet.uptime(voter);

@@ -124,7 +124,8 @@ impl Operator {
             return;
         }
         self.next_call = self.fleet.world.now + Time::ms(interval);
-        let (writer, reader) = (self.pick(up.clone()), self.pick(up));
+        let writer = self.pick(up.clone());
+        let reader = self.pick(up);
         let database = self.pick(self.databases.clone());
         let write = Write {
             conditional: self.pick([false, false, true]),
@@ -140,7 +141,8 @@ impl Operator {
 
     /// Repeats an action until it has taken full effect, and calls `between` in every millisecond until that returns true.
     pub(super) fn perform(&mut self, action: Action, mut between: impl FnMut(&mut Self) -> bool) {
-        let (deadline, mut is_calm) = (self.fleet.world.now + Time::secs(120), false);
+        let deadline = self.fleet.world.now + Time::secs(120);
+        let mut is_calm = false;
         self.request = None;
         while !(self.attempt(action) && self.is_settled()) {
             assert!(self.fleet.world.now < deadline, "{action:?} did not finish");
@@ -226,7 +228,8 @@ impl Operator {
     }
 
     fn request(&mut self, node: NodeId, action: Action) -> Token {
-        let (fleet, partitioning) = (&mut self.fleet, self.partitioning);
+        let fleet = &mut self.fleet;
+        let partitioning = self.partitioning;
         let token = fleet.world.fleet.number();
         match action {
             Action::Add(it) => return fleet.add_member(node, fleet.peer(it)),

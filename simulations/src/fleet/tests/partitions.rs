@@ -8,10 +8,8 @@ use super::harness::{Harness, SECOND, TIMEOUT, Token, name, seeds};
 use crate::fleet::FleetObservation;
 
 fn create(fleet: &mut Harness, count: u8) -> (Vec<DatabaseId>, Token) {
-    let (partitioning, token) = (
-        Partitioning::new(count, 1).unwrap(),
-        fleet.world.fleet.number(),
-    );
+    let partitioning = Partitioning::new(count, 1).unwrap();
+    let token = fleet.world.fleet.number();
     let layout = Layout::new(&name("a"), partitioning).unwrap();
     let ids = layout
         .names()

@@ -284,7 +284,8 @@ fn recovery_refuses_unapproved_members_and_empty_disks_and_reports_a_failed_writ
     let mut fleet = with_write(1, (3, 3, 2));
     fleet.crash(1);
     fleet.crash(2);
-    let (one, peer) = (fleet.peer(1), fleet.peer(2));
+    let one = fleet.peer(1);
+    let peer = fleet.peer(2);
     assert_eq!(
         run_recovery(&mut fleet, 0, Some([one].into())),
         Err(RecoveryError::NotApproved { peer })
@@ -307,7 +308,8 @@ fn recovery_refuses_unapproved_members_and_empty_disks_and_reports_a_failed_writ
 fn recovery_does_not_forget_a_silent_member_that_is_still_connected() {
     let mut fleet = with_write(1, (2, 2, 2));
     fleet.pause(1, 60 * SECOND);
-    let (peer, now) = (fleet.peer(1), fleet.uptime(0));
+    let peer = fleet.peer(1);
+    let now = fleet.uptime(0);
     let controller = fleet.controller_mut(0);
     controller.begin_recovery(Some([peer].into()), now).unwrap();
     controller.recovery_connections([peer].into());

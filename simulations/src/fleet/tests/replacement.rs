@@ -83,7 +83,8 @@ fn forgetting_any_members_at_once_leaves_a_quorum() {
 #[test]
 fn sole_holder_is_drained_before_it_is_forgotten() {
     let (mut fleet, db) = placed(2, 3, 1, 1);
-    let ([holder], other) = (fleet.holders(db), fleet.non_holder(db));
+    let [holder] = fleet.holders(db);
+    let other = fleet.non_holder(db);
     fleet.crash(holder);
     assert!(is_needed(forget(&mut fleet, other, holder)));
     fleet.start(holder);
@@ -149,7 +150,8 @@ fn next_member_can_be_lost_once_a_replacement_with_a_new_identity_is_ready() {
 fn forgetting_holders_through_different_members_at_once_loses_nothing() {
     for seed in seeds(6) {
         let (mut fleet, db) = placed(seed, 5, 3, 2);
-        let (holders, other) = (fleet.holders::<3>(db), fleet.non_holder(db));
+        let holders = fleet.holders::<3>(db);
+        let other = fleet.non_holder(db);
         for at in 0..3 {
             fleet.forget(holders[at], fleet.peer(holders[(at + 1) % 3]));
         }
@@ -187,7 +189,8 @@ fn forgotten_member_of_a_pair_serves_no_default_read_when_it_returns() {
 fn member_can_stop_only_while_the_other_holders_are_up_and_have_caught_up() {
     let (mut fleet, db) = placed(7, 3, 3, 2);
     let can_stop = |fleet: &mut Harness, node| {
-        let (token, peer) = (fleet.world.fleet.number(), fleet.peer(node));
+        let token = fleet.world.fleet.number();
+        let peer = fleet.peer(node);
         fleet.world.run_controller(0, |it, now| {
             ((), internal::can_stop(it, token, peer, now + TIMEOUT))
         });

@@ -209,7 +209,8 @@ fn busy_callers_at_three_holders_share_large_blocks() {
     let nodes = (0..3).cycle().take(64);
     let mut callers: Vec<_> = nodes.map(|node| (node, write(&mut fleet, node))).collect();
     let mut run = || {
-        let (mut committers, before) = (Vec::new(), fleet.blocks(0, databases[0]));
+        let mut committers = Vec::new();
+        let before = fleet.blocks(0, databases[0]);
         while committers.len() < 1_000 {
             fleet.run(1);
             for (node, token) in &mut callers {

@@ -52,7 +52,8 @@ impl Harness {
             created.iter().all(|it| fleet.ready(*it).len() == MEMBERS)
         });
         for node in fleet.tills() {
-            let (peer, token) = (fleet.peer(node), fleet.world.fleet.number());
+            let peer = fleet.peer(node);
+            let token = fleet.world.fleet.number();
             fleet.world.run_controller(0, |it, now| {
                 (
                     (),
@@ -66,10 +67,8 @@ impl Harness {
             fleet.start(node);
             fleet.world.nodes[node].process_mut().unwrap().member = None;
             // The real connection gate keeps replicas out of gossip; here their own rules do.
-            let (mut rules, databases) = (
-                AccessRules::default(),
-                [sales(node), DatabaseId::of(&name("prices"), 0)].into(),
-            );
+            let mut rules = AccessRules::default();
+            let databases = [sales(node), DatabaseId::of(&name("prices"), 0)].into();
             let access = Access::Replica {
                 databases,
                 read_only: false,
@@ -88,7 +87,8 @@ impl Harness {
     }
 
     fn regrant(&mut self, node: NodeId, prefix: &str) {
-        let (peer, token) = (Some(self.peer(node)), self.world.fleet.number());
+        let peer = Some(self.peer(node));
+        let token = self.world.fleet.number();
         self.world.run_controller(0, |it, now| {
             (
                 (),
@@ -98,11 +98,10 @@ impl Harness {
     }
 
     fn sell(&mut self, node: NodeId, key: &str) {
-        let (id, ops) = (
-            request(self.world.fleet.number()),
-            vec![put(key.parse().unwrap(), "sold")],
-        );
-        let (grant, peer) = (grant(node, key), self.peer(node));
+        let id = request(self.world.fleet.number());
+        let ops = vec![put(key.parse().unwrap(), "sold")];
+        let grant = grant(node, key);
+        let peer = self.peer(node);
         let id = grant
             .scope(&peer, &name("prices"))
             .unwrap()
@@ -114,11 +113,9 @@ impl Harness {
 
     /// Polls a member, and returns the seconds until the next poll.
     fn report(&mut self, node: NodeId, member: NodeId) -> u64 {
-        let (peer, from, wall_ms) = (
-            self.peer(node),
-            self.peer(member),
-            (1 << 40) + self.world.now.0 / 1_000,
-        );
+        let peer = self.peer(node);
+        let from = self.peer(member);
+        let wall_ms = (1 << 40) + self.world.now.0 / 1_000;
         let report = Some(Report {
             is_synced: true,
             ..Report::default()
@@ -139,13 +136,16 @@ impl Harness {
 
     /// The mean time of the members' own writes, until a condition holds.
     fn write_time(&mut self, is_done: impl Fn(&Self) -> bool) -> Time {
-        let (mut total, mut count) = (0, 0);
+        let mut total = 0;
+        let mut count = 0;
         while count < 30 || !is_done(self) {
-            let (began, office) = (self.world.now, DatabaseId::of(&name("office"), 0));
+            let began = self.world.now;
+            let office = DatabaseId::of(&name("office"), 0);
             let write = self.write(0, office, Write::default());
             self.until_exactly(5, |fleet| fleet.code(write).is_some());
             self.await_done(write, 1);
-            (total, count) = (total + self.world.now.0 - began.0, count + 1);
+            total = total + self.world.now.0 - began.0;
+            count = count + 1;
             assert!(count < 2_000, "the condition never holds");
             self.run(200);
         }
@@ -161,7 +161,8 @@ impl Harness {
 
 #[test]
 fn members_with_different_versions_of_a_grant_converge() {
-    let (mut fleet, till) = (Harness::chain(1), MEMBERS);
+    let mut fleet = Harness::chain(1);
+    let till = MEMBERS;
     let blocks = |fleet: &Harness| [0, 1, 2].map(|member| fleet.blocks(member, sales(till)));
     fleet.isolate(2);
     fleet.regrant(till, "/shop/receipts");
@@ -213,7 +214,8 @@ fn new_health_is_recorded_at_once_and_new_numbers_wait() {
     };
     // A replica that is stuck, so no last sync is written.
     let report = |fleet: &mut Harness, reason: Option<Reason>, unsent| {
-        let (seen_ms, vitals) = (fleet.world.now.0 / 1_000, Vitals::of(reason, None, unsent));
+        let seen_ms = fleet.world.now.0 / 1_000;
+        let vitals = Vitals::of(reason, None, unsent);
         let member = fleet.controller_mut(0);
         let report = Some(Report::default());
         respond_to_poll(

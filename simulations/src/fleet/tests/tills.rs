@@ -74,7 +74,8 @@ impl Shop {
             receipts,
         };
         for till in TILLS {
-            let (peer, token) = (shop.fleet.peer(till), shop.fleet.world.fleet.number());
+            let peer = shop.fleet.peer(till);
+            let token = shop.fleet.world.fleet.number();
             let grant = grant("sales", &["/in", "/out"]);
             shop.fleet.world.run_controller(0, |it, now| {
                 (
@@ -120,7 +121,8 @@ impl Shop {
 
     fn regrant(&mut self, database: &str, prefixes: &[&str]) {
         for till in TILLS {
-            let (token, peer) = (self.fleet.world.fleet.number(), Some(self.fleet.peer(till)));
+            let token = self.fleet.world.fleet.number();
+            let peer = Some(self.fleet.peer(till));
             self.fleet.world.run_controller(0, |it, now| {
                 (
                     (),
@@ -149,7 +151,8 @@ impl Shop {
 
     /// A till whose copy is open must accept the write.
     fn write(&mut self, till: NodeId, op: LocalOp) {
-        let (world, key) = (&mut self.fleet.world, op.key.clone());
+        let world = &mut self.fleet.world;
+        let key = op.key.clone();
         let id = request(world.fleet.number());
         if world.view().replica(till, &self.sales).is_none() {
             return;
@@ -276,7 +279,8 @@ fn site_rebases_while_it_sells_with_a_power_failure_at_any_step() {
 #[test]
 fn members_refuse_a_second_value_below_an_add_only_prefix_with_a_power_failure_at_any_step() {
     for step in 0.. {
-        let (mut shop, key) = (Shop::open(), Key::parse("/in/taken").unwrap());
+        let mut shop = Shop::open();
+        let key = Key::parse("/in/taken").unwrap();
         shop.regrant("sales", &["+/in"]);
         shop.fleet.run(5 * SECOND);
         shop.set_all_online(false);
@@ -306,8 +310,10 @@ fn members_refuse_a_second_value_below_an_add_only_prefix_with_a_power_failure_a
 
 #[test]
 fn member_that_is_cut_off_takes_no_second_value_for_a_confirmed_add_only_key() {
-    let (mut shop, key) = (Shop::open(), Key::parse("/in/taken").unwrap());
-    let (sales, till) = (shop.sales, TILLS[0]);
+    let mut shop = Shop::open();
+    let key = Key::parse("/in/taken").unwrap();
+    let sales = shop.sales;
+    let till = TILLS[0];
     shop.regrant("sales", &["+/in"]);
     shop.fleet.run(5 * SECOND);
     shop.set_all_online(false);
@@ -361,13 +367,15 @@ fn till_that_cannot_rebase_stops_resending_and_continues_once_it_can() {
 fn full_till_evicts_and_returns_with_a_power_failure_at_any_step() {
     let grants: [&[&str]; 3] = [&[], &["/in", "/out"], &["+/in", "+/out"]];
     for step in 0.. {
-        let (mut shop, till) = (Shop::open(), TILLS[0]);
+        let mut shop = Shop::open();
+        let till = TILLS[0];
         let key = Key::parse("/out/reading").unwrap();
         shop.regrant("sales", grants[step as usize % grants.len()]);
         shop.fleet.run(5 * SECOND);
         shop.set_all_online(false);
         let now = shop.fleet.world.view().wall(till, shop.fleet.world.now);
-        let (value, expiry) = (vec![7; 100_000].into(), Expiry::at_unix_ms(now.0 + SECOND));
+        let value = vec![7; 100_000].into();
+        let expiry = Expiry::at_unix_ms(now.0 + SECOND);
         shop.write(
             till,
             LocalOp::new(key.clone(), Change::Put { value, expiry }),
@@ -396,14 +404,13 @@ fn full_till_evicts_and_returns_with_a_power_failure_at_any_step() {
 #[test]
 fn till_omits_an_expired_value_until_an_absent_till_renews_it() {
     for step in (0..).step_by(3) {
-        let (mut shop, [till, absent]) = (Shop::open(), TILLS);
+        let mut shop = Shop::open();
+        let [till, absent] = TILLS;
         let key = Key::parse("/out/session").unwrap();
         shop.fleet.run(5 * SECOND);
         let now = shop.fleet.world.view().wall(till, shop.fleet.world.now);
-        let (value, expiry) = (
-            vec![7; 100_000].into(),
-            Expiry::at_unix_ms(now.0 + 20 * SECOND),
-        );
+        let value = vec![7; 100_000].into();
+        let expiry = Expiry::at_unix_ms(now.0 + 20 * SECOND);
         shop.write(
             till,
             LocalOp::new(key.clone(), Change::Put { value, expiry }),
@@ -426,7 +433,8 @@ fn till_omits_an_expired_value_until_an_absent_till_renews_it() {
         edge.space = Space::default().measured(30 << 20, 64 << 20);
         shop.until(60, |it| it.record(till).unwrap().eviction.is_some());
         let edge = shop.fleet.world.fleet.edges.get_mut(&till).unwrap();
-        (edge.space, edge.writes_left) = (Space::default(), Some(step));
+        edge.space = Space::default();
+        edge.writes_left = Some(step);
         shop.set_online(till, true);
         shop.until(120, |it| it.record(till).unwrap().omissions.is_some());
         shop.fleet.until(120, |it| {
@@ -454,11 +462,13 @@ fn till_omits_an_expired_value_until_an_absent_till_renews_it() {
 
 #[test]
 fn till_that_joins_again_is_incomplete_until_it_has_caught_up() {
-    let (mut shop, till) = (Shop::open(), TILLS[0]);
+    let mut shop = Shop::open();
+    let till = TILLS[0];
     shop.fleet.world.end_process(till, End::Process);
     let token = shop.fleet.write(0, shop.sales, Write::default());
     shop.fleet.await_done(token, 10);
-    let (sales, confirmed) = (shop.sales, shop.fleet.vv(0, shop.sales));
+    let sales = shop.sales;
+    let confirmed = shop.fleet.vv(0, shop.sales);
     shop.fleet
         .world
         .fleet
@@ -508,7 +518,8 @@ fn rebase_finishes_after_a_cut_or_a_crash_at_any_step_of_its_download() {
 
 #[test]
 fn large_receipt_goes_in_pieces_after_repeated_cuts() {
-    let (mut shop, till) = (Shop::open(), TILLS[0]);
+    let mut shop = Shop::open();
+    let till = TILLS[0];
     shop.fleet.world.end_process(TILLS[1], End::Process);
     // A connection carries at most a third of the value.
     for member in 0..MEMBERS {
@@ -547,7 +558,8 @@ fn tills_sync_with_each_other_when_head_office_is_lost_during_a_download() {
 #[test]
 fn held_delete_is_repeated_when_the_other_till_brings_the_value() {
     for step in 0.. {
-        let (mut shop, [first, second]) = (Shop::open(), TILLS);
+        let mut shop = Shop::open();
+        let [first, second] = TILLS;
         let key: Key = "/out/voucher".parse().unwrap();
         shop.set_all_online(false);
         shop.put(first, key.as_str());
@@ -581,7 +593,8 @@ fn held_delete_is_repeated_when_the_other_till_brings_the_value() {
 #[test]
 fn copy_that_leaves_the_grant_lists_exactly_its_unsent_writes() {
     for (is_sent, step) in (0..3).flat_map(|it| [(true, it), (false, it)]) {
-        let (mut shop, till) = (Shop::open(), TILLS[0]);
+        let mut shop = Shop::open();
+        let till = TILLS[0];
         shop.fleet.world.end_process(TILLS[1], End::Process);
         shop.set_online(till, is_sent);
         shop.put(till, "/in/last");
@@ -604,8 +617,10 @@ fn copy_that_leaves_the_grant_lists_exactly_its_unsent_writes() {
 #[test]
 fn till_changes_a_source_that_is_frozen_or_cut_off_from_the_other_holders() {
     for (member, is_frozen) in (0..MEMBERS).flat_map(|it| [(it, true), (it, false)]) {
-        let (mut shop, till) = (Shop::open(), TILLS[0]);
-        let (sales, other) = (shop.sales, (member + 1) % MEMBERS);
+        let mut shop = Shop::open();
+        let till = TILLS[0];
+        let sales = shop.sales;
+        let other = (member + 1) % MEMBERS;
         shop.fleet.world.end_process(TILLS[1], End::Process);
         if is_frozen {
             shop.fleet.pause(member, 60 * SECOND);
@@ -633,7 +648,8 @@ fn idle_till_polls_each_member_every_two_minutes_and_learns_of_a_change_at_once(
         shop.count("edge_polls") - before
     );
     shop.regrant("sales", &["/in"]);
-    let (sales, key) = (shop.sales, "/out/a".parse().unwrap());
+    let sales = shop.sales;
+    let key = "/out/a".parse().unwrap();
     shop.fleet.until(3, |it| {
         !own_scope(it.world.process(TILLS[0]).unwrap().machine.access(), &sales)
             .unwrap()
@@ -644,16 +660,15 @@ fn idle_till_polls_each_member_every_two_minutes_and_learns_of_a_change_at_once(
 #[test]
 fn till_learns_a_grant_only_once_a_majority_stores_it() {
     let mut shop = Shop::open();
-    let (sales, key) = (shop.sales, "/new/a".parse().unwrap());
+    let sales = shop.sales;
+    let key = "/new/a".parse().unwrap();
     let may_write = |fleet: &Harness| {
         let policy = fleet.world.process(TILLS[0]).unwrap().machine.access();
         own_scope(policy, &sales).unwrap().covers(&key)
     };
     (1..MEMBERS).for_each(|it| shop.fleet.cut(0, it));
-    let (token, wider) = (
-        shop.fleet.world.fleet.number(),
-        grant("sales", &["/in", "/new"]),
-    );
+    let token = shop.fleet.world.fleet.number();
+    let wider = grant("sales", &["/in", "/new"]);
     shop.fleet.world.run_controller(0, |it, now| {
         ((), change_grant(it, token, None, &wider, now + TIMEOUT))
     });

@@ -108,10 +108,8 @@ fn run(
         operator.perform(*action, |_| true);
     }
     operator.run(SECOND, 0);
-    let (first, backup) = (
-        operator.steps(),
-        operator.fleet.image(case.map_or(0, |it| it.2)),
-    );
+    let first = operator.steps();
+    let backup = operator.fleet.image(case.map_or(0, |it| it.2));
     for action in procedure {
         operator.perform(*action, |operator| {
             if let Some((_, fault, victim)) = case.take_if(|it| operator.steps() > first + it.0) {
@@ -206,14 +204,10 @@ fn random_procedures(seed: u64, partitioning: Option<Partitioning>) {
             }
             _ => Add(fresh),
         };
-        let (fault, victim) = (
-            operator.pick(FAULTS),
-            operator.pick(operator.members.clone()),
-        );
-        let (step, backup) = (
-            operator.steps() + operator.pick(0..20),
-            operator.fleet.image(victim),
-        );
+        let fault = operator.pick(FAULTS);
+        let victim = operator.pick(operator.members.clone());
+        let step = operator.steps() + operator.pick(0..20);
+        let backup = operator.fleet.image(victim);
         println!("seed {seed}: {action:?}, {fault:?} of n{victim}");
         operator.perform(action, |it| {
             let is_due = it.steps() > step;

@@ -15,7 +15,8 @@ enum Version {
 
 /// Returns whether the job is known to have a result.
 async fn work(db: &impl Db, version: Version, job: usize) -> Result<bool, DbError> {
-    let (lease, results) = (format!("/jobs/{job}/lease"), format!("/jobs/{job}/results"));
+    let lease = format!("/jobs/{job}/lease");
+    let results = format!("/jobs/{job}/results");
     let take = Op::put_for(lease.parse()?, "", 5 * SECOND).if_absent();
     let held = settled(db, db.batch([take]).await).await?.dot.unwrap();
     let release = Op::delete(lease.parse()?).if_match(held);

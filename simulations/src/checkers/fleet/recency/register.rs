@@ -107,7 +107,8 @@ impl Register {
         };
         for write in self.0.values().filter(|write| write.dot() == winner) {
             if let Some(later) = self.successor(write, observer.start) {
-                let (write, by) = (write.number, later.number);
+                let write = write.number;
+                let by = later.number;
                 return Err(Anomaly::Obsolete { write, dot, by });
             }
         }

@@ -19,13 +19,11 @@ fn dot(seq: u64) -> Dot {
 }
 
 fn call(number: u64, change: Option<Change>) -> Asked {
-    let (request, ops) = (
-        crate::fleet::request(number),
-        change
-            .map(|change| LocalOp::new(key(), change))
-            .into_iter()
-            .collect(),
-    );
+    let request = crate::fleet::request(number);
+    let ops = change
+        .map(|change| LocalOp::new(key(), change))
+        .into_iter()
+        .collect();
     Asked {
         number,
         client: 0,
@@ -175,7 +173,8 @@ fn delete_removes_earlier_puts_only() {
 
 #[test]
 fn expiry_removes_earlier_puts_only() {
-    let (value, expiry) = ("2".into(), crdt::Expiry::at_unix_ms(1));
+    let value = "2".into();
+    let expiry = crdt::Expiry::at_unix_ms(1);
     let expiring = call(2, Some(Change::Put { value, expiry }));
     Recency::after(&[put(1), expiring.clone()]).assert_reads(&[&[], &[2]], &[&[1]]);
     Recency::after(&[expiring, put(3)]).assert_reads(&[&[3]], &[&[]]);
@@ -211,7 +210,8 @@ fn conditions_observe_the_latest_confirmed_write() {
 
 #[test]
 fn if_match_also_replaces_the_put_that_lost() {
-    let (mut history, update) = (Recency::default(), put_if(3, Condition::IfMatch(dot(2))));
+    let mut history = Recency::default();
+    let update = put_if(3, Condition::IfMatch(dot(2)));
     history.start(&put(1)).start(&put(2));
     for write in [put(1), put(2)] {
         history.confirm(&write).unwrap();
