@@ -33,7 +33,8 @@ pub(crate) fn put_each(db: &Arc<DB>, threads: usize, rows: usize, first: usize, 
     let start = Instant::now();
     let callers: Vec<_> = (0..threads)
         .map(|_| {
-            let (db, next) = (Arc::clone(db), Arc::clone(&next));
+            let db = Arc::clone(db);
+            let next = Arc::clone(&next);
             std::thread::spawn(move || {
                 let mut options = WriteOptions::default();
                 options.set_sync(sync);

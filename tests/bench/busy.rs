@@ -58,13 +58,17 @@ fn spawn_adversary(target: &Target, processors: &str) -> Process {
 /// processors; the nodes and clients always use the other half.
 pub(crate) fn attack(scale: &Scale, report: &mut Report) {
     let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let (half, last) = (processors / 2, processors - 1);
+    let half = processors / 2;
+    let last = processors - 1;
     if !keep_to(&format!("0-{}", half.saturating_sub(1))) {
         return;
     }
     let time = Duration::from_secs(scale.seconds);
-    let (mut calm, mut attacked, mut grown, mut busy, mut orphans) =
-        (Vec::new(), Vec::new(), 0.0_f64, 0.0_f64, usize::MAX);
+    let mut calm = Vec::new();
+    let mut attacked = Vec::new();
+    let mut grown = 0.0_f64;
+    let mut busy = 0.0_f64;
+    let mut orphans = usize::MAX;
     runtime().block_on(async {
         let ms = |seen: &Seen| seen.p99.as_secs_f64() * 1e3;
         for _ in 0..scale.rounds.min(3) {
@@ -75,7 +79,8 @@ pub(crate) fn attack(scale: &Scale, report: &mut Report) {
                 u64::MAX,
                 tokio::time::sleep(time),
             )));
-            let (start, before) = (Instant::now(), cpu_seconds(arena.victim.pid()));
+            let start = Instant::now();
+            let before = cpu_seconds(arena.victim.pid());
             let adversary = spawn_adversary(&arena.target, &format!("{half}-{last}"));
             let seen = arena.withstand("three attacks", u64::MAX, tokio::time::sleep(time));
             busy = busy
@@ -89,7 +94,8 @@ pub(crate) fn attack(scale: &Scale, report: &mut Report) {
         }
     });
     keep_to(&format!("0-{last}"));
-    let (calm, attacked) = (median(calm), median(attacked));
+    let calm = median(calm);
+    let attacked = median(attacked);
     report.add("attack-p99", attacked / calm, "ratio", Bound::AtMost(2.0));
     report.add("attack-p99.in-peace", calm, "ms", Bound::None);
     // Distinguishes a weak attack from a strong node.

@@ -96,7 +96,8 @@ impl Call {
 
     /// The longest time between two successes, in seconds. A pause that outlasts `end` is measured in full.
     fn longest_pause(self, database: &Database, end: Instant) -> f64 {
-        let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
+        let mut last = Instant::now();
+        let mut longest = Duration::ZERO;
         while last < end {
             std::thread::sleep(CALL_INTERVAL);
             wait_for(&format!("a {} call", self.name()), || self.send(database));
@@ -159,7 +160,8 @@ fn failover(row: &str, keys: usize, scale: &Scale, report: &mut Report) {
 }
 
 fn load(fleet: &Fleet, keys: usize) {
-    let (holder, next) = (fleet.wait_converged(DATABASE)[0], AtomicUsize::new(0));
+    let holder = fleet.wait_converged(DATABASE)[0];
+    let next = AtomicUsize::new(0);
     let client = || {
         let database = database_client(&fleet[holder], DATABASE);
         let batches = std::iter::repeat_with(|| next.fetch_add(LOAD_BATCH_KEYS, Ordering::Relaxed));

@@ -69,7 +69,9 @@ async fn put_each(
     let start = Instant::now();
     let tasks: Vec<_> = (0..callers)
         .map(|_| {
-            let (fleet, name, next) = (fleet.clone(), name.clone(), Arc::clone(&next));
+            let fleet = fleet.clone();
+            let name = name.clone();
+            let next = Arc::clone(&next);
             tokio::spawn(async move {
                 loop {
                     let row = next.fetch_add(1, Ordering::Relaxed);
@@ -89,21 +91,22 @@ async fn put_each(
 
 /// Two holders, and a standalone node.
 async fn beside(dir: &Path) -> (Vec<Member>, Ours, DatabaseName) {
-    let (members, alone, name) = (fleet(2).await, ours::open(dir, false).await, named("bench"));
+    let members = fleet(2).await;
+    let alone = ours::open(dir, false).await;
+    let name = named("bench");
     create(&members, &name, 2).await;
     (members, alone, name)
 }
 
 /// Puts of 64 callers that two holders have on disk, against synced puts of 64 callers at one node.
 pub(crate) fn confirmed64(scale: &Scale, report: &mut Report) {
-    let (runtime, dir) = (runtime(), temp());
+    let runtime = runtime();
+    let dir = temp();
     let (members, alone, name) = runtime.block_on(beside(dir.path()));
     let rows = scale.synced_puts;
     let confirmed = |round: usize| {
-        let (fleet, name) = (
-            members.first().expect("a member").fleet.clone(),
-            name.clone(),
-        );
+        let fleet = members.first().expect("a member").fleet.clone();
+        let name = name.clone();
         let task = async move { put_each(&fleet, &name, 64, rows, round * rows).await };
         runtime.block_on(async { tokio::spawn(task).await.expect("measured") })
     };
@@ -130,15 +133,19 @@ fn one_caller(
     confirmed: impl Fn(usize) -> Vec<f64>,
     local: impl Fn(usize) -> Vec<f64>,
 ) {
-    let (mut all_ours, mut all_theirs, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
+    let mut all_ours = Vec::new();
+    let mut all_theirs = Vec::new();
+    let mut ratios = Vec::new();
     for round in 0..scale.rounds {
-        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        let mut ours = Vec::new();
+        let mut theirs = Vec::new();
         // Alternates often, because disk latency drifts within a round.
         for first in (round * scale.latencies..(round + 1) * scale.latencies).step_by(IN_TURN) {
             ours.extend(confirmed(first));
             theirs.extend(local(first));
         }
-        let (ours, theirs) = (quantile(&mut ours, 0.5), quantile(&mut theirs, 0.5));
+        let ours = quantile(&mut ours, 0.5);
+        let theirs = quantile(&mut theirs, 0.5);
         all_ours.push(ours);
         all_theirs.push(theirs);
         ratios.push(ours / theirs);
@@ -160,7 +167,8 @@ fn one_caller(
 
 /// Through the library, with all nodes in this process.
 pub(crate) fn confirmed1(scale: &Scale, report: &mut Report) {
-    let (runtime, dir) = (runtime(), temp());
+    let runtime = runtime();
+    let dir = temp();
     let (members, alone, name) = runtime.block_on(beside(dir.path()));
     let confirmed = |first| {
         runtime.block_on(async {
@@ -184,16 +192,12 @@ pub(crate) fn confirmed1(scale: &Scale, report: &mut Report) {
 /// Through the blocking client, with each node in its own process.
 pub(crate) fn confirmed1_http(scale: &Scale, report: &mut Report) {
     let members = harness::Fleet::of(vec![harness::Node::demo(), harness::Node::demo()]);
-    let (mut members, mut alone) = (
-        members.with("KVDB_FLEET_HOLDERS", "2"),
-        harness::Node::demo(),
-    );
+    let mut members = members.with("KVDB_FLEET_HOLDERS", "2");
+    let mut alone = harness::Node::demo();
     members.start();
     alone.start();
-    let (fleet, one) = (
-        database_client(&members[0], "demo"),
-        database_client(&alone, "demo"),
-    );
+    let fleet = database_client(&members[0], "demo");
+    let one = database_client(&alone, "demo");
     let put = |database: &kvdb_client::Database, durability, first| -> Vec<f64> {
         let options = WriteTerms {
             durability: Some(durability),
@@ -260,9 +264,11 @@ pub(crate) fn confirmed_1ms(scale: &Scale, report: &mut Report) {
 
 /// A forwarded read against the same read at the holder.
 pub(crate) fn routed(scale: &Scale, report: &mut Report) {
-    let (rows, runtime) = (scale.latencies.min(1_000), runtime());
+    let rows = scale.latencies.min(1_000);
+    let runtime = runtime();
     let (mut here, mut there) = runtime.block_on(async {
-        let (members, name) = (fleet(2).await, named("bench"));
+        let members = fleet(2).await;
+        let name = named("bench");
         create(&members, &name, 1).await;
         let placement = members
             .first()
@@ -284,7 +290,8 @@ pub(crate) fn routed(scale: &Scale, report: &mut Report) {
                 .await
                 .expect("put");
         }
-        let (mut here, mut there) = (Vec::new(), Vec::new());
+        let mut here = Vec::new();
+        let mut there = Vec::new();
         for row in 0..rows {
             for (member, times) in [(holder, &mut here), (other, &mut there)] {
                 let start = Instant::now();
@@ -300,7 +307,8 @@ pub(crate) fn routed(scale: &Scale, report: &mut Report) {
         close(&members).await;
         (here, there)
     });
-    let (local, routed) = (quantile(&mut here, 0.5), quantile(&mut there, 0.5));
+    let local = quantile(&mut here, 0.5);
+    let routed = quantile(&mut there, 0.5);
     report.add("routed", routed - local, "ms more", Bound::AtMost(1.0));
     report.add("routed.ours", routed, "ms p50", Bound::None);
     report.add("routed.local", local, "ms p50", Bound::None);

@@ -30,7 +30,8 @@ struct Load {
 impl Load {
     /// Calls once per period for each lease, evenly spread.
     fn run(&self, clients: &[Database], periods: u32, call: fn(&Database, &Key)) {
-        let (start, next) = (Instant::now(), AtomicU32::new(0));
+        let start = Instant::now();
+        let next = AtomicU32::new(0);
         scope(|scope| {
             for client in clients {
                 let turns = std::iter::repeat_with(|| next.fetch_add(1, Relaxed));
@@ -102,7 +103,8 @@ pub(crate) fn renewals(scale: &Scale, report: &mut Report) {
 
     let touches = f64::from(load.leases * load.periods_per_window);
     let [first, .., tenth] = [(); WINDOWS].map(|()| {
-        let (start, before) = (Instant::now(), cpu_seconds(node.pid()));
+        let start = Instant::now();
+        let before = cpu_seconds(node.pid());
         load.run(&clients, load.periods_per_window, renew);
         let cpu = (cpu_seconds(node.pid()) - before) * 1e6 / touches;
         (cpu, touches / start.elapsed().as_secs_f64())

@@ -57,7 +57,8 @@ pub(crate) async fn put_each(
     let start = Instant::now();
     let tasks: Vec<_> = (0..callers)
         .map(|_| {
-            let (db, next) = (db.clone(), Arc::clone(&next));
+            let db = db.clone();
+            let next = Arc::clone(&next);
             tokio::spawn(async move {
                 loop {
                     let row = next.fetch_add(1, Ordering::Relaxed);
@@ -221,7 +222,8 @@ pub(crate) async fn put_all(db: &Database, rows: Range<usize>) {
 
 /// One buffered delete for each row; deletes per second.
 pub(crate) async fn delete_each(db: &Database, rows: Range<usize>) -> f64 {
-    let (start, count) = (Instant::now(), rows.len());
+    let start = Instant::now();
+    let count = rows.len();
     for row in rows {
         db.batch(
             Batch::new()

@@ -52,7 +52,8 @@ fn measure(
     let syncs = || fleet.nodes.iter().map(syncs).sum::<f64>();
     let run = |name| {
         let synced = syncs();
-        let (before, start) = (cpu().collect::<Vec<_>>(), Instant::now());
+        let before = cpu().collect::<Vec<_>>();
+        let start = Instant::now();
         let client = |first| {
             let members: Vec<_> = fleet
                 .nodes
@@ -102,10 +103,8 @@ fn fill(fleet: &Fleet, keys: usize) {
     for name in partitions.chain(["plain".to_owned()]) {
         wait_for("the final placement", || {
             fleet.placement(0, &name).is_some_and(|it| {
-                let (ready, desired) = (
-                    harness::strings(&it["ready"]),
-                    harness::strings(&it["desired"]),
-                );
+                let ready = harness::strings(&it["ready"]);
+                let desired = harness::strings(&it["desired"]);
                 it["claims"][3].is_null()
                     && desired.len() == 3
                     && desired.iter().all(|it| ready.contains(it))

@@ -101,10 +101,8 @@ impl Side {
 /// Each ratio is N = 3 divided by N = 2: the latency of one caller, and the throughput of 64.
 pub(crate) fn cost(scale: &Scale, report: &mut Report) {
     let fleet = default_fleet(&program(), 3);
-    let (three, two) = (
-        Side::create(&fleet, "three", 3),
-        Side::create(&fleet, "two", 2),
-    );
+    let three = Side::create(&fleet, "three", 3);
+    let two = Side::create(&fleet, "two", 2);
     let mut compare = |name: &str, unit, measure: fn(&Side) -> f64| {
         let (threes, twos): (Vec<f64>, Vec<f64>) = (0..scale.rounds)
             .map(|_| (measure(&three), measure(&two)))

@@ -280,9 +280,12 @@ pub(crate) fn compare(
     mut our: impl FnMut(usize) -> f64,
     mut bare: impl FnMut(usize) -> f64,
 ) {
-    let (mut ours, mut bares, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut bares = Vec::new();
+    let mut ratios = Vec::new();
     for round in 0..rounds {
-        let (a, b) = (our(round), bare(round));
+        let a = our(round);
+        let b = bare(round);
         eprintln!("  {name} round {round}: {a:.0}/s, bare {b:.0}/s");
         ours.push(a);
         bares.push(b);
@@ -302,12 +305,15 @@ fn compare_puts(
     (callers, durability): (usize, Durability),
     bare_put: impl Fn(&Arc<rocksdb::DB>, usize, usize) -> f64,
 ) {
-    let (runtime, dir, bare_dir) = (runtime(), temp(), temp());
+    let runtime = runtime();
+    let dir = temp();
+    let bare_dir = temp();
     let us = runtime.block_on(ours::open(dir.path(), false));
     let them = Arc::new(bare::open(bare_dir.path()));
     let our = |round: usize| {
         // Callers are runtime tasks, as in an application.
-        let (db, first) = (us.db.clone(), round * rows);
+        let db = us.db.clone();
+        let first = round * rows;
         runtime.block_on(async move {
             tokio::spawn(async move { ours::put_each(&db, callers, rows, first, durability).await })
                 .await
@@ -386,9 +392,11 @@ fn put1_buffered(scale: &Scale, report: &mut Report) {
 }
 
 fn put1_sync(scale: &Scale, report: &mut Report) {
-    let (runtime, dir) = (runtime(), temp());
+    let runtime = runtime();
+    let dir = temp();
     let us = runtime.block_on(ours::open(dir.path(), false));
-    let (mut probes, mut puts) = (Vec::new(), Vec::new());
+    let mut probes = Vec::new();
+    let mut puts = Vec::new();
     for round in 0..scale.rounds {
         probes.push(probe::fdatasync_ms(dir.path(), 100));
         let mut times = runtime.block_on(ours::put_times_ms(
@@ -415,7 +423,9 @@ fn loaded<T>(
     scale: &Scale,
     measure: impl FnOnce(&tokio::runtime::Runtime, &ours::Ours, &rocksdb::DB) -> T,
 ) -> T {
-    let (runtime, dir, bare_dir) = (runtime(), temp(), temp());
+    let runtime = runtime();
+    let dir = temp();
+    let bare_dir = temp();
     let us = runtime.block_on(ours::open(dir.path(), false));
     let them = bare::open(bare_dir.path());
     runtime.block_on(ours::load(&us.db, scale.keys, 64));
@@ -459,7 +469,8 @@ fn catch_up(
     by_snapshot: bool,
     least: f64,
 ) {
-    let (runtime, dir) = (runtime(), temp());
+    let runtime = runtime();
+    let dir = temp();
     let full = runtime.block_on(ours::open(dir.path(), true));
     let dot = runtime.block_on(ours::load(&full.db, scale.keys, per_block));
     if by_snapshot {
@@ -480,7 +491,8 @@ fn catch_up(
 /// Deletes of keys that were written often, against deletes of keys that were written once.
 fn delete_versions(scale: &Scale, report: &mut Report) {
     const VERSIONS: usize = 1_000;
-    let (runtime, dir) = (runtime(), temp());
+    let runtime = runtime();
+    let dir = temp();
     let us = runtime.block_on(ours::open(dir.path(), false));
     let keys = (scale.puts / 400).min(VERSIONS);
     let delete = |first: usize, versions: usize| {
@@ -504,12 +516,11 @@ fn delete_versions(scale: &Scale, report: &mut Report) {
 }
 
 fn visible(scale: &Scale, report: &mut Report) {
-    let (runtime, dirs) = (runtime(), (temp(), temp()));
+    let runtime = runtime();
+    let dirs = (temp(), temp());
     let mut times = runtime.block_on(async {
-        let (a, b) = (
-            ours::open(dirs.0.path(), true).await,
-            ours::open(dirs.1.path(), true).await,
-        );
+        let a = ours::open(dirs.0.path(), true).await;
+        let b = ours::open(dirs.1.path(), true).await;
         b.node
             .dial(a.node.listen_addresses().first().expect("listens").clone())
             .await
@@ -542,7 +553,8 @@ fn visible(scale: &Scale, report: &mut Report) {
 
 /// Small buffered puts of one caller, first alone, then while a long compaction drops and rewrites what was loaded.
 fn compaction(scale: &Scale, report: &mut Report) {
-    let (runtime, dir) = (runtime(), temp());
+    let runtime = runtime();
+    let dir = temp();
     let (mut alone, mut beside, seconds) = runtime.block_on(async {
         let us = ours::open(dir.path(), false).await;
         ours::load(&us.db, scale.keys, 1).await;
@@ -560,7 +572,8 @@ fn compaction(scale: &Scale, report: &mut Report) {
         us.node.close().await.expect("closes");
         (alone, beside, seconds)
     });
-    let (quiet, busy) = (quantile(&mut alone, 0.99), quantile(&mut beside, 0.99));
+    let quiet = quantile(&mut alone, 0.99);
+    let busy = quantile(&mut beside, 0.99);
     report.add("compaction.put-p99-alone", quiet, "ms", Bound::None);
     report.add("compaction.put-p99-beside", busy, "ms", Bound::None);
     report.add(
@@ -574,13 +587,12 @@ fn compaction(scale: &Scale, report: &mut Report) {
 
 /// A full listing after deleting five sixths of the keys, against a database that never had them.
 fn list_after_deletes(scale: &Scale, report: &mut Report) {
-    let (runtime, dirs) = (runtime(), (temp(), temp()));
+    let runtime = runtime();
+    let dirs = (temp(), temp());
     let keys = scale.keys / 5;
     runtime.block_on(async {
-        let (fresh, used) = (
-            ours::open(dirs.0.path(), false).await,
-            ours::open(dirs.1.path(), false).await,
-        );
+        let fresh = ours::open(dirs.0.path(), false).await;
+        let used = ours::open(dirs.1.path(), false).await;
         ours::load(&fresh.db, keys, 64).await;
         ours::load(&used.db, keys * 6, 64).await;
         ours::delete(&used.db, keys, keys * 6).await;
@@ -591,7 +603,8 @@ fn list_after_deletes(scale: &Scale, report: &mut Report) {
             .compact(&kvdb::CompactOptions::default(), |_| {})
             .await
             .expect("compacts");
-        let (mut without, mut with) = (Vec::new(), Vec::new());
+        let mut without = Vec::new();
+        let mut with = Vec::new();
         for _ in 0..scale.rounds {
             without.push(ours::scan(&fresh.db, keys).await);
             with.push(ours::scan(&used.db, keys).await);

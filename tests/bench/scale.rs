@@ -52,7 +52,8 @@ fn grow(nodes: &mut Vec<Node>, size: usize) -> f64 {
     let mut times = Vec::new();
     while nodes.len() < size {
         let token = stdout(&mut nodes[0].cli(&["invite"]));
-        let (mut node, start) = (Node::new(program()), Instant::now());
+        let mut node = Node::new(program());
+        let start = Instant::now();
         node.spawn_command(&mut node.server(&["up", "--join", &token]));
         node.wait_ready();
         times.push(start.elapsed().as_secs_f64());

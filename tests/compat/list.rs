@@ -99,7 +99,8 @@ impl<'a> List<'a> {
 
     /// The items whose ids are at a JSON pointer.
     fn items(&self, details: &'a Value, at: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
-        let (api, ids) = (self.api, details.pointer(at).and_then(Value::as_array));
+        let api = self.api;
+        let ids = details.pointer(at).and_then(Value::as_array);
         ids.into_iter().flatten().filter_map(|id| api.item(id))
     }
 }

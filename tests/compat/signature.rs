@@ -6,7 +6,8 @@ use serde_json::Value;
 pub(crate) fn of(kind: &str, details: &Value) -> String {
     match kind {
         "function" => {
-            let (signature, header) = (&details["sig"], &details["header"]);
+            let signature = &details["sig"];
+            let header = &details["header"];
             let inputs = signature["inputs"].as_array().into_iter().flatten();
             let is_async = header["is_async"] == true;
             format!(

@@ -40,7 +40,8 @@ fn restore_to(
 /// The length of each file in a backup's manifest, by its store, hash and name.
 fn files(backup: &Path, number: u64) -> BTreeMap<String, u64> {
     let manifest = std::fs::read_to_string(backup.join(format!("backups/{number:08}"))).unwrap();
-    let (mut files, mut store) = (BTreeMap::new(), "");
+    let mut files = BTreeMap::new();
+    let mut store = "";
     for line in manifest.lines() {
         match line.split(' ').collect::<Vec<_>>()[..] {
             ["shard", id, ..] => store = id,
@@ -145,7 +146,8 @@ async fn backup_leaves_the_reserve_of_a_data_disk_and_removes_what_it_copied() {
     for at in 0..40_u64 {
         put(&database, &format!("/{at}"), noise(at, 500_000)).await;
     }
-    let (beside, ballast) = (dir.path().join("backup"), dir.path().join("ballast"));
+    let beside = dir.path().join("backup");
+    let ballast = dir.path().join("ballast");
     let measured = node.clone();
     let leave = move |mib: u64| {
         drop(std::fs::remove_file(&ballast));
@@ -161,7 +163,8 @@ async fn backup_leaves_the_reserve_of_a_data_disk_and_removes_what_it_copied() {
         (elsewhere.path().join("second"), 90, Some(30)),
     ] {
         leave(before);
-        let (leave, mut halfway) = (leave.clone(), halfway);
+        let leave = leave.clone();
+        let mut halfway = halfway;
         let progress = move |at: kvdb::BackupProgress| {
             assert!(before > 50, "it began to copy");
             halfway.take_if(|_| at.bytes > at.of / 2).map(&leave);
@@ -218,7 +221,8 @@ async fn backups_are_incremental_and_restore_with_a_new_identity() {
     let two = back_up(&node, &to, 7).await;
     // When a listing releases its snapshot, RocksDB rewrites newly flushed tables in the background. So the number
     // of new tables varies, but exactly those are copied, and no blob file is among them.
-    let (old, mut new) = (files(&to, 1), files(&to, 2));
+    let old = files(&to, 1);
+    let mut new = files(&to, 2);
     new.retain(|file, _| !old.contains_key(file));
     assert_eq!((two.number, two.copied), (2, new.values().sum()));
     let is_blob = |file: &String| file.contains(".blob");
@@ -439,7 +443,8 @@ fn killed_backup_leaves_earlier_backups_intact() {
     let dir = backup.path().join("backups");
 
     stdout(&mut node.cli(&["backup", text(&dir)]));
-    let (mut timer, mut last) = (KillTimer::new(), 1);
+    let mut timer = KillTimer::new();
+    let mut last = 1;
     while timer.needs_more() {
         node.import(
             "/more",
@@ -491,10 +496,12 @@ async fn killed_restore_is_complete_or_refused_and_can_be_repeated() {
             put(&database, &format!("/{at}"), vec![at; 20_000]).await;
         }
     }
-    let (expected, backup) = (contents(&node).await, dir.path().join("backup"));
+    let expected = contents(&node).await;
+    let backup = dir.path().join("backup");
     back_up(&node, &backup, 7).await;
     node.close().await.unwrap();
-    let (disks, mut timer) = (directories(&dir.path().join("new"), 2), KillTimer::new());
+    let disks = directories(&dir.path().join("new"), 2);
+    let mut timer = KillTimer::new();
     let open = || Node::open(NodeOptions::new(&disks[0]).directories([disks[1].clone()]));
     while timer.needs_more() {
         timer.kill(
@@ -532,7 +539,8 @@ async fn interrupted_restore_removes_its_files_and_a_second_signal_ends_a_hung_o
     let dir = TempDir::new().unwrap();
     let node = Node::open(options(dir.path(), 1)).await.unwrap();
     put(&open_db(&node, "one").await, "/a", noise(1, 100_000)).await;
-    let (backup, to) = (dir.path().join("backup"), dir.path().join("new"));
+    let backup = dir.path().join("backup");
+    let to = dir.path().join("new");
     back_up(&node, &backup, 7).await;
     node.close().await.unwrap();
     // The restore waits in the middle of the largest file, which becomes a pipe.

@@ -48,7 +48,8 @@ fn contents(node: &Node, database: &str) -> Vec<u8> {
 
 #[test]
 fn files_sync_two_nodes_in_both_directions() {
-    let (mut a, mut b) = (lone(), lone());
+    let mut a = lone();
+    let mut b = lone();
     assert_eq!(carry(&a, &b, "default"), "blocks=0 merged=0\n");
     run(&a, "put /gone 1", b"");
     run(&a, "put /large", &vec![7; 1 << 20]);
@@ -74,7 +75,8 @@ fn files_sync_two_nodes_in_both_directions() {
 
 #[test]
 fn refused_file_changes_nothing() {
-    let (a, b) = (lone(), lone());
+    let a = lone();
+    let b = lone();
     let first = a.request("PUT", &format!("{DB}/keys/k"), "1").unwrap();
     let version = run(&a, "dag version", b"");
     // Several steps of an import come before each fault.
@@ -103,7 +105,9 @@ fn refused_file_changes_nothing() {
 
 #[test]
 fn export_reports_compacted_history() {
-    let (a, b, c) = (lone(), lone(), lone());
+    let a = lone();
+    let b = lone();
+    let c = lone();
     run(&a, "put /old 1", b"");
     carry(&a, &b, "default");
     let head = a.json(&format!("{DB}/heads")).unwrap()["heads"][0]["cid"].take();
@@ -124,7 +128,8 @@ fn export_reports_compacted_history() {
 
 #[test]
 fn one_file_carries_all_partitions() {
-    let (a, b) = (lone(), lone());
+    let a = lone();
+    let b = lone();
     for node in [&a, &b] {
         let layout = r#"{"partitions": 4, "partition_depth": 1}"#;
         node.request("PUT", "/v1/databases/p", layout).unwrap();
@@ -140,7 +145,8 @@ fn one_file_carries_all_partitions() {
 
 #[test]
 fn import_checks_authors_and_its_blocks_reach_connected_peers() {
-    let (a, [mut b, mut c]) = (lone(), [(); 2].map(|()| Node::new(program())));
+    let a = lone();
+    let [mut b, mut c] = [(); 2].map(|()| Node::new(program()));
     run(&a, "put /k v", b"");
     let file = run(&a, "dag export", b"");
     c.start();
@@ -196,7 +202,8 @@ fn routes_need_a_token_for_the_whole_database() {
     ] {
         let statuses = [&part, &whole].map(|token| {
             let bearer = format!("Bearer {}", token.trim());
-            let (path, headers) = (format!("{DB}/{route}"), [("authorization", &*bearer)]);
+            let path = format!("{DB}/{route}");
+            let headers = [("authorization", &*bearer)];
             let response = request(&node.url(), method, &path, &headers, b"");
             response.unwrap().status
         });

@@ -27,8 +27,10 @@ fn write_on(
     node: &Node,
     stop: &Arc<AtomicBool>,
 ) -> (JoinHandle<()>, Arc<AtomicUsize>) {
-    let (stop, confirmed) = (Arc::clone(stop), Arc::new(AtomicUsize::new(0)));
-    let (url, count) = (node.url(), Arc::clone(&confirmed));
+    let stop = Arc::clone(stop);
+    let confirmed = Arc::new(AtomicUsize::new(0));
+    let url = node.url();
+    let count = Arc::clone(&confirmed);
     let thread = std::thread::spawn(move || {
         while !stop.load(Ordering::Relaxed) {
             let n = count.load(Ordering::Relaxed);
@@ -132,7 +134,8 @@ fn catch_up_resumes_after_a_kill_without_a_new_write() {
 
 #[test]
 fn separate_nodes_converge_when_they_connect() {
-    let (mut a, mut b) = (Node::demo(), Node::demo());
+    let mut a = Node::demo();
+    let mut b = Node::demo();
     a.start();
     a.import("/a", 0, 50);
     b.start();

@@ -49,7 +49,8 @@ fn disk(dir: &Path) -> u64 {
 async fn compaction_frees_overwritten_values() {
     let dir = TempDir::new().unwrap();
     let (node, db) = open(dir.path(), manual_history(), None).await;
-    let (rounds, keys) = (scale(40_u32, 1_000), 1_000);
+    let rounds = scale(40_u32, 1_000);
+    let keys = 1_000;
     for round in 0..rounds {
         for first in (0..keys).step_by(100) {
             let add = |batch: Batch, n: u32| {

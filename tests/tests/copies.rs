@@ -53,10 +53,8 @@ async fn cloned_and_rolled_back_directories_converge_without_reusing_dots() {
     copy_dir(&original, &image);
 
     // Both run with one identity and one history. Peers accept one of them at a time.
-    let ((node, db), (other, db_other)) = (
-        open(&original, &bootstrap).await,
-        open(&clone, &bootstrap).await,
-    );
+    let (node, db) = open(&original, &bootstrap).await;
+    let (other, db_other) = open(&clone, &bootstrap).await;
     assert_eq!(node.peer_id(), other.peer_id());
     tokio::join!(write(&db, "original"), write(&db_other, "twin"));
     drop(db);

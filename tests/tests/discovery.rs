@@ -76,12 +76,11 @@ async fn nodes_without_listeners_meet_through_a_relay_but_miss_one_with_discover
         .unwrap();
     wait_for("a connection", || seed.0.peers().len() == 1);
     options.listen.clear();
-    let (a, b) = (start(options.clone()).await, start(options).await);
+    let a = start(options.clone()).await;
+    let b = start(options).await;
     let name = "demo".parse().unwrap();
-    let (at_a, at_b) = (
-        a.0.database(&name).await.unwrap(),
-        b.0.database(&name).await.unwrap(),
-    );
+    let at_a = a.0.database(&name).await.unwrap();
+    let at_b = b.0.database(&name).await.unwrap();
     let dot = at_a
         .put(&"/large".parse().unwrap(), vec![7; 900_000])
         .await
@@ -139,7 +138,8 @@ async fn connection_errors_name_their_cause() {
         (keyless.0.listen_addresses().remove(0), "network_key"),
     ];
     let mut options = seeded(&seeds.each_ref().map(|seed| seed.0.clone()));
-    (options.listen, options.network_key) = (vec![own], Some(NetworkKey::new([1; 32])));
+    options.listen = vec![own];
+    options.network_key = Some(NetworkKey::new([1; 32]));
     let node = start(options).await;
     let failures = || node.0.dial_failures();
     wait_for("every dial to fail", || failures().len() == seeds.len());

@@ -61,7 +61,8 @@ async fn listing_of_a_removed_copy_ends_with_an_error() {
     let mut stream = db.list_stream(ListOptions::new(Prefix::root())).unwrap();
     stream.next().await.unwrap().unwrap();
     node.remove_copy(&name("demo"), 0).await.unwrap();
-    let (mut items, mut last) = (1, None);
+    let mut items = 1;
+    let mut last = None;
     while let Some(item) = stream.next().await {
         items += 1;
         last = Some(item);
@@ -77,7 +78,8 @@ async fn listing_of_a_removed_copy_ends_with_an_error() {
 async fn drop_fails_open_handles_and_survives_a_restart() {
     let dir = TempDir::new().unwrap();
     let node = open(&dir, false).await;
-    let (db, other) = (open_db(&node, "demo").await, open_db(&node, "other").await);
+    let db = open_db(&node, "demo").await;
+    let other = open_db(&node, "other").await;
     fill(&db, 20_000).await;
     fill(&other, 3_000).await;
     let untouched = other.stats().unwrap();
@@ -142,8 +144,10 @@ async fn drop_fails_open_handles_and_survives_a_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn peer_does_not_resurrect_a_dropped_generation() {
     let dirs = temp_dirs::<2>();
-    let (a, b) = (open(&dirs[0], true).await, open(&dirs[1], true).await);
-    let (db_a, db_b) = (open_db(&a, "demo").await, open_db(&b, "demo").await);
+    let a = open(&dirs[0], true).await;
+    let b = open(&dirs[1], true).await;
+    let db_a = open_db(&a, "demo").await;
+    let db_b = open_db(&b, "demo").await;
     connect(&b, &a).await;
     fill(&db_a, 500).await;
     converge(&[&db_a, &db_b]).await;
@@ -201,8 +205,11 @@ async fn two_generations_are_reported_on_both_sides_until_one_gives_way() {
         })
         .await;
     };
-    let (a, b, demo) = (open(&dir_a, true).await, open_b().await, name("demo"));
-    let (db_a, db_b) = (open_db(&a, "demo").await, open_db(&b, "demo").await);
+    let a = open(&dir_a, true).await;
+    let b = open_b().await;
+    let demo = name("demo");
+    let db_a = open_db(&a, "demo").await;
+    let db_b = open_db(&b, "demo").await;
     connect(&b, &a).await;
     put(&db_a, "/old", "1").await;
     converge(&[&db_a, &db_b]).await;

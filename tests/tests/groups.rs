@@ -481,10 +481,8 @@ fn nothing_is_kept_for_a_removed_subscriber() {
 #[test]
 fn nothing_is_kept_for_a_peer_that_is_taken_off_the_allow_list() {
     let mut nodes = named(["a", "b", "c"]);
-    let (ids, ports) = (
-        nodes.each_ref().map(Node::init),
-        nodes.each_ref().map(|it| it.peer),
-    );
+    let ids = nodes.each_ref().map(Node::init);
+    let ports = nodes.each_ref().map(|it| it.peer);
     let allow = |node: &Node, ids: &[String]| {
         let text = format!("databases = ['notes']\nexpiry_grace_seconds = 1\np2p.allow = {ids:?}");
         fs::write(node.path("data/kvdb.toml"), text).unwrap();
@@ -789,7 +787,9 @@ fn each_mode_refuses_the_settings_and_directories_of_another() {
 #[tokio::test(flavor = "multi_thread")]
 async fn embedded_peers_share_pause_restrict_and_leave() {
     let open = async || Kvdb::temporary().sharing().open().await.unwrap();
-    let (a, b, name) = (open().await, open().await, "notes".parse().unwrap());
+    let a = open().await;
+    let b = open().await;
+    let name = "notes".parse().unwrap();
     let ours = a.database("notes").await.unwrap();
     ours.put("/1", "x").await.unwrap();
     let theirs = b.subscribe(&a.share("notes").await.unwrap()).await.unwrap();

@@ -49,7 +49,8 @@ struct Cost {
 }
 
 async fn cost(puts: u64) -> Cost {
-    let (mut node, mut other) = (small(1), small(1));
+    let mut node = small(1);
+    let mut other = small(1);
     let (library, db) = open_demo(buffered(node.path("data"))).await;
     for n in 0..puts {
         db.put(&numbered(n), vec![b'v'; 100]).await.unwrap();
@@ -65,7 +66,8 @@ async fn cost(puts: u64) -> Cost {
     let disk = Disk::under(&mut node);
     node.start();
     assert_eq!(node.read("/k/000000000").unwrap().status, 200);
-    let (reads, started) = (disk.calls()[2], peak_mib(&node));
+    let reads = disk.calls()[2];
+    let started = peak_mib(&node);
     read_all(&node);
     other.start_with(&[node.peer]);
     wait_equal(&[&node, &other], |keys| keys == puts - puts / 4);
@@ -81,7 +83,8 @@ async fn cost(puts: u64) -> Cost {
 #[ignore = "needs Linux for fault injection"]
 async fn startup_reads_and_memory_do_not_grow_with_the_key_count() {
     let few = scale(10_000, 100_000);
-    let (small, large) = (cost(few).await, cost(10 * few).await);
+    let small = cost(few).await;
+    let large = cost(10 * few).await;
     println!("{few} puts: {small:?}\n{} puts: {large:?}", 10 * few);
     // Opening the additional tables takes a few reads. Reading their data would take thousands.
     assert!(
@@ -106,7 +109,8 @@ const SLOW_PUTS: u64 = 500;
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Linux for fault injection"]
 async fn memory_stays_bounded_with_data_beyond_the_cache() {
-    let (mut node, mut other) = (small(1), small(1));
+    let mut node = small(1);
+    let mut other = small(1);
     let (library, db) = open_demo(buffered(node.path("data"))).await;
     let keys = scale(150_000, 1_500_000);
     for first in (0..keys).step_by(1_000) {

@@ -224,7 +224,8 @@ async fn node_reconnects_to_saved_peers_when_its_seed_is_gone() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn close_releases_the_listen_port() {
-    let (dir, other_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let other_dir = tempfile::tempdir().unwrap();
     let (other, in_other) = open(&other_dir, Some(seeded(&[]))).await;
     // Every round uses the same port.
     let listen: Vec<Multiaddr> = vec![loopback(free_port()).parse().unwrap()];

@@ -81,10 +81,8 @@ impl Host {
     }
 
     fn wait_three_holders(&self) {
-        let (client, name) = (
-            Client::new([self.0.url()]).unwrap(),
-            "default".parse().unwrap(),
-        );
+        let client = Client::new([self.0.url()]).unwrap();
+        let name = "default".parse().unwrap();
         wait_for("three holders", || {
             client
                 .placement(&name)

@@ -145,7 +145,8 @@ async fn killed_compaction_changes_no_row() {
                 .unwrap();
             }
         }
-        let (before, stats) = (rows(&db), db.stats().unwrap());
+        let before = rows(&db);
+        let stats = db.stats().unwrap();
         node.close().await.unwrap();
         kill_during(
             &timer,
@@ -191,11 +192,9 @@ async fn killed_compaction_changes_no_row() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_snapshot_install_leaves_the_old_or_the_new_state() {
-    let (home, mut late, mut timer) = (
-        TempDir::new().unwrap(),
-        harness::Node::demo(),
-        KillTimer::new(),
-    );
+    let home = TempDir::new().unwrap();
+    let mut late = harness::Node::demo();
+    let mut timer = KillTimer::new();
     let port = free_port();
     let listen = vec![loopback(port).parse().unwrap()];
     let (node, db) = open_demo(buffered(&home).network(NetworkOptions {
@@ -261,7 +260,8 @@ async fn killed_snapshot_install_leaves_the_old_or_the_new_state() {
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_drop_leaves_the_database_intact_or_gone() {
     let dir = TempDir::new().unwrap();
-    let (mut timer, mut generation) = (KillTimer::new(), 0);
+    let mut timer = KillTimer::new();
+    let mut generation = 0;
     while timer.needs_more() {
         let round = timer.kills();
         let (node, kept) = open_demo(buffered(&dir)).await;
@@ -279,7 +279,8 @@ async fn killed_drop_leaves_the_database_intact_or_gone() {
                 .await
                 .unwrap();
         }
-        let (id, digest) = (db.id(), db.stats().unwrap().digest);
+        let id = db.id();
+        let digest = db.stats().unwrap().digest;
         node.close().await.unwrap();
         kill_during(&timer, dir.path(), "DELETE", "/v1/databases/victim");
         let removing = has_leftovers(dir.path());

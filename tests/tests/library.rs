@@ -169,7 +169,8 @@ async fn invalid_batch_does_not_affect_a_concurrent_one() {
 #[tokio::test]
 async fn conditions_siblings_and_expiry_work_through_the_library() {
     let (_dir, node, database) = open().await;
-    let (k, j) = (key("/k"), key("/j"));
+    let k = key("/k");
+    let j = key("/j");
     let first = database
         .batch(Op::put(k.clone(), "1").if_absent())
         .await

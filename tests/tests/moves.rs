@@ -131,7 +131,8 @@ async fn move_interrupted_at_any_step_leaves_one_intact_copy() {
     let expected = fill(dir.path()).await;
     let mut ends = 0;
     loop {
-        let (to, mut steps) = (other(dir.path()), 0);
+        let to = other(dir.path());
+        let mut steps = 0;
         let mut last = None;
         let moved = move_database(&options(dir.path(), 2), &name("demo"), &to, &mut |step| {
             steps += 1;
@@ -212,7 +213,8 @@ async fn move_of_an_unknown_database_or_to_an_unknown_directory_is_rejected() {
 async fn killed_move_leaves_one_intact_copy() {
     let dir = TempDir::new().unwrap();
     let expected = fill(dir.path()).await;
-    let (disks, mut timer) = (directories(dir.path(), 2), KillTimer::new());
+    let disks = directories(dir.path(), 2);
+    let mut timer = KillTimer::new();
     while timer.needs_more() {
         let to = other(dir.path());
         let mut command = harness::command(program());

@@ -438,7 +438,9 @@ async fn newcomer(to: &Node) -> (Node, TempDir) {
 
 /// Lists, compacts and backs up in loops until the node closes.
 fn work(node: &Node, db: &Database) -> [JoinHandle<()>; 3] {
-    let (listed, compacted, saved) = (db.clone(), db.clone(), node.clone());
+    let listed = db.clone();
+    let compacted = db.clone();
+    let saved = node.clone();
     let list = async move {
         while let Ok(mut stream) = listed.list_stream(ListOptions::new(Prefix::root())) {
             while let Some(item) = stream.next().await {
@@ -450,7 +452,8 @@ fn work(node: &Node, db: &Database) -> [JoinHandle<()>; 3] {
     };
     let compact = async move { while compacted.compact(&ALL_HISTORY, |_| {}).await.is_ok() {} };
     let back_up = async move {
-        let (dir, options) = (tempfile::tempdir().unwrap(), BackupOptions { keep: 1 });
+        let dir = tempfile::tempdir().unwrap();
+        let options = BackupOptions { keep: 1 };
         while saved.backup(dir.path(), &options, |_| {}).await.is_ok() {}
     };
     [
@@ -471,7 +474,8 @@ async fn close_ends_all_operations_and_loses_no_acknowledged_write() {
         put(&db, "/first", "v").await;
         let (other, _other_dir) = newcomer(&node).await;
         let writers = [Durability::Sync, Durability::Buffered].map(|durability| {
-            let (db, place) = (db.clone(), format!("/{round}/{durability:?}"));
+            let db = db.clone();
+            let place = format!("/{round}/{durability:?}");
             tokio::spawn(async move {
                 let mut written = 0;
                 loop {

@@ -171,7 +171,8 @@ const CORRUPTIONS: &[Corruption] = &[
 ];
 
 async fn fill(node: &Node, peer: &Node, name: &str) -> (Database, Database) {
-    let (db, other) = (open_db(node, name).await, open_db(peer, name).await);
+    let db = open_db(node, name).await;
+    let other = open_db(peer, name).await;
     for n in 0..6 {
         put(&db, &format!("/k/{n}"), format!("value {n}")).await;
     }
@@ -184,7 +185,8 @@ async fn fill(node: &Node, peer: &Node, name: &str) -> (Database, Database) {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_kind_of_corruption_is_detected_and_repaired_from_a_peer() {
     let dirs = temp_dirs::<2>();
-    let (a, b) = (open(dirs[0].path()).await, open(dirs[1].path()).await);
+    let a = open(dirs[0].path()).await;
+    let b = open(dirs[1].path()).await;
     connect(&a, &b).await;
     let mut others = BTreeMap::new();
     for name in CORRUPTIONS.iter().map(|(name, ..)| *name).chain(["sound"]) {
@@ -219,7 +221,8 @@ async fn every_kind_of_corruption_is_detected_and_repaired_from_a_peer() {
     let sound = open_db(&a, "sound").await;
     let before = sound.stats().unwrap();
     for (name, says, _) in CORRUPTIONS {
-        let (db, other) = (open_db(&a, name).await, &others[name]);
+        let db = open_db(&a, name).await;
+        let other = &others[name];
         wait_session(&a, &db).await;
         let mut watch = db.watch(WatchOptions::new(Prefix::root())).unwrap();
         let found = db.verify().await.unwrap();
@@ -303,12 +306,11 @@ async fn every_kind_of_corruption_is_detected_and_repaired_from_a_peer() {
 #[ignore = "slow"]
 async fn unreadable_value_in_a_snapshot_join_blocks_no_write_and_is_repaired() {
     let dirs = temp_dirs::<2>();
-    let (a, b) = (open(dirs[0].path()).await, open(dirs[1].path()).await);
+    let a = open(dirs[0].path()).await;
+    let b = open(dirs[1].path()).await;
     let name = "demo".parse().unwrap();
-    let (db, other) = (
-        a.database(&name).await.unwrap(),
-        b.database(&name).await.unwrap(),
-    );
+    let db = a.database(&name).await.unwrap();
+    let other = b.database(&name).await.unwrap();
     put(&db, "/own", vec![7; 2_000]).await;
     for n in 0..100 {
         put(&other, &format!("/k/{n}"), "v").await;
@@ -325,10 +327,8 @@ async fn unreadable_value_in_a_snapshot_join_blocks_no_write_and_is_repaired() {
         remove(&store, Family::Blocks, &record.number.to_be_bytes());
     }
     let a = open(dirs[0].path()).await;
-    let (db, second) = (
-        a.database(&name).await.unwrap(),
-        open_db(&a, "second").await,
-    );
+    let db = a.database(&name).await.unwrap();
+    let second = open_db(&a, "second").await;
     connect(&a, &b).await;
     // The join changes only the rows that differ, so it never reads the value.
     let last = "/k/99".parse().unwrap();
@@ -401,7 +401,8 @@ const UNREADABLE: &[(&str, usize, Corrupt)] = &[
 
 #[test]
 fn unreadable_database_blocks_no_other_and_is_rebuilt_from_a_peer() {
-    let (mut a, mut b) = (harness::Node::demo(), harness::Node::demo());
+    let mut a = harness::Node::demo();
+    let mut b = harness::Node::demo();
     a.start();
     b.start_with(&[a.peer]);
 
@@ -425,7 +426,8 @@ fn unreadable_database_blocks_no_other_and_is_rebuilt_from_a_peer() {
     names().for_each(|name| wait_digests(&a, &b, name));
     a.import("/k", 0, 50);
     a.stop();
-    let (data, peer) = (a.path("data"), b.peer_id());
+    let data = a.path("data");
+    let peer = b.peer_id();
     {
         let store = open_store(&data);
         let records = store.databases().unwrap();
@@ -493,7 +495,8 @@ fn unreadable_database_blocks_no_other_and_is_rebuilt_from_a_peer() {
 
 #[test]
 fn cli_reports_corruption_and_repairs_it_from_a_peer() {
-    let (mut a, mut b) = (harness::Node::demo(), harness::Node::demo());
+    let mut a = harness::Node::demo();
+    let mut b = harness::Node::demo();
     a.start();
     b.start_with(&[a.peer]);
     a.import("/k", 0, 50);

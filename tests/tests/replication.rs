@@ -165,7 +165,8 @@ async fn meet(peers: &[Peer]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn write_without_peers_succeeds_and_replicates_later() {
-    let (a, b) = (start(quiet_network()).await, start(quiet_network()).await);
+    let a = start(quiet_network()).await;
+    let b = start(quiet_network()).await;
     b.connect(&a).await;
     let met = a.put("/met").await;
     b.receive(met).await;
@@ -188,7 +189,8 @@ async fn write_without_peers_succeeds_and_replicates_later() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn database_opened_after_connecting_replicates() {
-    let (a, b) = (start(quiet_network()).await, start(quiet_network()).await);
+    let a = start(quiet_network()).await;
+    let b = start(quiet_network()).await;
     b.connect(&a).await;
     let later = open_db(&a.node, "later").await;
     let dot = put(&later, "/k", "v").await;
@@ -310,7 +312,8 @@ async fn network_key_and_allow_list_admit_only_matching_peers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_at_another_node_returns_the_first_outcome() {
-    let (a, b) = (start(quiet_network()).await, start(quiet_network()).await);
+    let a = start(quiet_network()).await;
+    let b = start(quiet_network()).await;
     b.connect(&a).await;
     let write = || Batch::from(Op::put(key("/k"), "1").if_absent()).request(RequestId([7; 16]));
     let dot = a.db.batch(write()).await.unwrap().dot.unwrap();
@@ -333,7 +336,8 @@ async fn retry_at_another_node_returns_the_first_outcome() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn values_of_every_size_replicate() {
-    let (a, b) = (start(quiet_network()).await, start(quiet_network()).await);
+    let a = start(quiet_network()).await;
+    let b = start(quiet_network()).await;
     b.connect(&a).await;
     let sizes = [
         0,
@@ -447,7 +451,8 @@ async fn offline_touch_survives_the_cleanup_of_a_node_that_never_met_its_author(
         nodes.push(open(at, 100 * TIMEOUT, true).await);
         connect(&nodes[at].0, &nodes[at - 1].0).await;
     }
-    let (first, session) = (nodes[0].1.clone(), key("/session"));
+    let first = nodes[0].1.clone();
+    let session = key("/session");
     let ended = key("/ended");
     put(&first, "/ended", "x").await;
     let dot = put(&first, "/session", "x").await;

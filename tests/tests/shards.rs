@@ -54,7 +54,8 @@ async fn write_skewed(node: &Node, names: &[DatabaseName], seed: u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn contents_do_not_depend_on_the_number_of_directories() {
     let names: Vec<DatabaseName> = (0..20).map(|at| name(&format!("db-{at:02}"))).collect();
-    let (source_dir, mut seen) = (TempDir::new().unwrap(), Vec::new());
+    let source_dir = TempDir::new().unwrap();
+    let mut seen = Vec::new();
     let source = Node::open(options(source_dir.path(), 1).network(seeded(&[])))
         .await
         .unwrap();

@@ -140,7 +140,8 @@ async fn node_behind_the_history_converges_by_snapshot_under_load() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_snapshot_is_retried_until_the_nodes_converge() {
-    let (full, empty) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let full = tempfile::tempdir().unwrap();
+    let empty = tempfile::tempdir().unwrap();
     let (a, db_a) = open(full.path(), true).await;
     for n in 0..3_000 {
         put(

@@ -75,7 +75,8 @@ pub(crate) fn value_at(db: &Database, text: &str) -> Bytes {
 
 /// Every live entry, with its dot, stamp and value.
 pub(crate) fn rows(db: &Database) -> Vec<ListItem> {
-    let (mut rows, mut options) = (Vec::new(), ListOptions::new(Prefix::root()));
+    let mut rows = Vec::new();
+    let mut options = ListOptions::new(Prefix::root());
     loop {
         let page = db.list(&options).unwrap();
         rows.extend(page.items);

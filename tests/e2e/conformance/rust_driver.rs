@@ -172,7 +172,8 @@ fn on_group(
         "share" => {
             let mut share = ShareRequest::new(name);
             share.read_only = request.flag("read_only");
-            (share.ttl_ms, share.peer_id) = (request.get("ttl_ms"), request.get("peer"));
+            share.ttl_ms = request.get("ttl_ms");
+            share.peer_id = request.get("peer");
             json!(admin.share(&share)?.ticket)
         }
         "subscribe" => {
@@ -216,7 +217,8 @@ fn list_options(request: Request<'_>) -> ListOptions {
 }
 
 async fn scan(db: &Db, request: Request<'_>) -> Result {
-    let (mut options, mut found) = (list_options(request), Vec::new());
+    let mut options = list_options(request);
+    let mut found = Vec::new();
     let start = Key::parse(request.text("start")).ok();
     loop {
         let page = call!(db, list_page(start.as_ref(), &options))?;
@@ -231,7 +233,8 @@ async fn scan(db: &Db, request: Request<'_>) -> Result {
                 .into_iter()
                 .map(|it| (it + "/", 0, String::new())),
         );
-        (options.after, options.limit) = (page.next, options.limit.map(|it| it - count));
+        options.after = page.next;
+        options.limit = options.limit.map(|it| it - count);
         if options.after.is_none() || options.limit == Some(0) {
             break;
         }
@@ -253,7 +256,8 @@ async fn get_many(db: &Db, request: Request<'_>) -> Result {
 }
 
 async fn churn(db: &Db, request: Request<'_>) -> Result {
-    let (key, read) = (request.key()?, request.read());
+    let key = request.key()?;
+    let read = request.read();
     for round in 0..request.get("limit").unwrap() {
         drop(create!(db, watch(key.as_str(), "now", false).connect()));
         if let Async(db) = db {
@@ -266,7 +270,8 @@ async fn churn(db: &Db, request: Request<'_>) -> Result {
 }
 
 async fn list(db: &Db, options: ListOptions) -> Result<Vec<Record>> {
-    let (mut records, mut entries) = (create!(db, scan(&options)), Vec::new());
+    let mut records = create!(db, scan(&options));
+    let mut entries = Vec::new();
     while let Next::Record(record, _) = match &mut records {
         Blocking(records) => records.next()?,
         Async(records) => records.next_record().await?,
@@ -277,12 +282,10 @@ async fn list(db: &Db, options: ListOptions) -> Result<Vec<Record>> {
 }
 
 async fn on_key(db: &Db, request: Request<'_>) -> Result {
-    let (key, value, read, write) = (
-        request.key()?,
-        request.value(),
-        request.read(),
-        request.write(),
-    );
+    let key = request.key()?;
+    let value = request.value();
+    let read = request.read();
+    let write = request.write();
     let siblings = async || match db {
         Blocking(db) => db.versions(&key, &read),
         Async(db) => db.siblings(&key, &read).await,
@@ -340,7 +343,8 @@ async fn on_key(db: &Db, request: Request<'_>) -> Result {
 async fn put_all(db: &Db, keys: Vec<&str>) -> Result {
     let mut puts = tokio::task::JoinSet::new();
     for key in keys {
-        let (key, options) = (Key::parse(key).unwrap(), WriteOptions::default());
+        let key = Key::parse(key).unwrap();
+        let options = WriteOptions::default();
         match db.clone() {
             Blocking(db) => puts.spawn_blocking(move || db.put(&key, key.as_bytes(), &options)),
             Async(db) => puts.spawn(async move { db.put(&key, key.as_bytes(), &options).await }),
@@ -355,7 +359,8 @@ async fn put_all(db: &Db, keys: Vec<&str>) -> Result {
 
 async fn together(db: &Db, request: Request<'_>) -> Result {
     let start = |op: Value| {
-        let (db, is_blocking) = (db.clone(), matches!(db, Blocking(_)));
+        let is_blocking = matches!(db, Blocking(_));
+        let db = db.clone();
         let call = async move { on_key(&db, Request(&op)).await };
         if is_blocking {
             tokio::task::spawn_blocking(|| tokio::runtime::Handle::current().block_on(call))
@@ -378,7 +383,8 @@ async fn together(db: &Db, request: Request<'_>) -> Result {
 }
 
 async fn count_siblings(db: &Db, request: Request<'_>) -> Result {
-    let (key, read) = (request.key()?, request.read());
+    let key = request.key()?;
+    let read = request.read();
     let mut watch = create!(db, watch_key(&key, "list", true, &read).connect());
     let mut listed = list(db, ListOptions::default()).await?.into_iter();
     Ok(json!([
@@ -479,10 +485,8 @@ impl Driver {
 
     async fn on_database(&mut self, db: &Db, request: Request<'_>) -> Result {
         let path = request.text("key");
-        let (ttl, wait) = (
-            request.time("ttl_ms").unwrap_or_default(),
-            request.time("wait_ms"),
-        );
+        let ttl = request.time("ttl_ms").unwrap_or_default();
+        let wait = request.time("wait_ms");
         let object = match request.text("op") {
             "watch" => Object::Watch(watch(db, request).await?.into()),
             "local_map" => Object::Map(call!(db, local_map(path))?),
@@ -491,7 +495,8 @@ impl Driver {
                 register(&request.key()?, &request.value(), ttl)
             )),
             "lock" | "try_lock" if request.0["value"].is_string() => {
-                let (key, value) = (request.key()?, request.value());
+                let key = request.key()?;
+                let value = request.value();
                 let wait = wait.unwrap_or(match request.text("op") {
                     "lock" => Duration::MAX,
                     _ => Duration::ZERO,

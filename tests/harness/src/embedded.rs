@@ -69,7 +69,8 @@ impl Member {
         options: Options,
         open: impl AsyncFn(&TempDir) -> Node,
     ) -> Vec<Self> {
-        let (mut nodes, mut dirs) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut dirs = Vec::new();
         for _ in 0..size {
             let dir = TempDir::new().unwrap();
             let node = open(&dir).await;

@@ -63,7 +63,8 @@ pub fn stream(url: &str, path: &str, headers: &str) -> io::Result<TcpStream> {
 
 /// Reads a stream to its end and keeps only the last 200 bytes.
 pub fn tail(mut stream: impl Read) -> String {
-    let (mut last, mut buffer) = (Vec::new(), vec![0; 1 << 16]);
+    let mut last = Vec::new();
+    let mut buffer = vec![0; 1 << 16];
     while let length @ 1.. = stream.read(&mut buffer).unwrap() {
         last.extend_from_slice(&buffer[..length]);
         last.drain(..last.len().saturating_sub(200));
@@ -80,7 +81,8 @@ pub fn request(
     body: &[u8],
 ) -> Option<Response> {
     let address = url.strip_prefix("http://").expect("an http URL");
-    let (mut headers, length) = (headers.to_vec(), body.len().to_string());
+    let mut headers = headers.to_vec();
+    let length = body.len().to_string();
     if !headers.iter().any(|(name, _)| *name == "host") {
         headers.push(("host", address));
     }

@@ -109,7 +109,8 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
 pub fn output(command: &mut Command, input: impl AsRef<[u8]>) -> Output {
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
-    let (mut stdin, input) = (child.stdin.take().unwrap(), input.as_ref());
+    let mut stdin = child.stdin.take().unwrap();
+    let input = input.as_ref();
     std::thread::scope(|scope| {
         // A separate thread, so that two full pipes cannot deadlock.
         scope.spawn(move || drop(stdin.write_all(input)));

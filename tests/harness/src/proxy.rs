@@ -122,7 +122,8 @@ impl Links {
         let port = listener.local_addr().unwrap().port();
         let (alive, dropped) = mpsc::channel();
         self.proxies.push((port, alive));
-        let (directions, homes) = (self.directions.clone(), self.homes.clone());
+        let directions = self.directions.clone();
+        let homes = self.homes.clone();
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 if dropped.try_recv() == Err(mpsc::TryRecvError::Disconnected) {
@@ -192,7 +193,8 @@ impl Direction {
 
 /// Copies one direction of a connection. Its end is delayed like any byte.
 fn forward(from: &TcpStream, to: &TcpStream, direction: Arc<Direction>) {
-    let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+    let mut from = from.try_clone().unwrap();
+    let mut to = to.try_clone().unwrap();
     drop(to.set_nodelay(true));
     let (queue, queued) = mpsc::sync_channel(QUEUE);
     thread::spawn(move || {
@@ -230,7 +232,8 @@ mod tests {
             |links| links.delay(0, 1, Duration::from_secs(3_600)),
         ];
         for inject in faults {
-            let (mut links, listener) = (Links::new(2), TcpListener::bind("127.0.0.1:0").unwrap());
+            let mut links = Links::new(2);
+            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let port = links.proxy(0, 1, listener.local_addr().unwrap().port());
             inject(&links);
             let mut client = TcpStream::connect(("127.0.0.1", port)).unwrap();

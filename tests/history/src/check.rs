@@ -255,7 +255,8 @@ impl<'a> KeyHistory<'a> {
     }
 
     fn check_recency(&self, call: &Call) -> Result<(), Anomaly> {
-        let (register, observer) = (&self.register, self.observer(call));
+        let register = &self.register;
+        let observer = self.observer(call);
         match (&call.op, &call.outcome) {
             (Op::Event | Op::Reset, _) => {}
             (_, Outcome::Saw(versions)) => {

@@ -31,7 +31,8 @@ pub(crate) fn put_of<'k>(key: &'k KeyHistory<'_>, value: &str) -> Result<&'k Wri
 }
 
 fn check_call(key: &KeyHistory<'_>, call: &Call) -> Result<(), Anomaly> {
-    let (register, observer) = (&key.register, key.observer(call));
+    let register = &key.register;
+    let observer = key.observer(call);
     match (&call.op, &call.outcome) {
         (Op::Event | Op::Reset, _) => {}
         (_, Outcome::Saw(versions)) => {

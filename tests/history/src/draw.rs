@@ -38,10 +38,8 @@ pub(crate) fn svg(key: &KeyHistory<'_>, (culprit, anomaly): &Violation<'_>) -> S
         (call.start, call.end, color, call.to_string())
     };
     let mut rows: Vec<_> = calls.map(row).collect();
-    let (first, last) = (
-        rows.iter().map(|row| row.0).min().unwrap(),
-        rows.last().unwrap().1,
-    );
+    let first = rows.iter().map(|row| row.0).min().unwrap();
+    let last = rows.last().unwrap().1;
     let outages = key
         .history
         .outages
@@ -73,7 +71,9 @@ pub(crate) fn svg(key: &KeyHistory<'_>, (culprit, anomaly): &Violation<'_>) -> S
         escape(&format!("{culprit}: {anomaly}")),
     );
     for (row, (start, end, color, label)) in rows.iter().enumerate() {
-        let (y, left, right) = ((row + 4) * ROW_HEIGHT - 6, x(*start), x(*end) + 3);
+        let y = (row + 4) * ROW_HEIGHT - 6;
+        let left = x(*start);
+        let right = x(*end) + 3;
         let _ = write!(
             svg,
             r#"

@@ -37,8 +37,10 @@ pub(crate) fn narrow(
         ],
     );
     let [excluded, _] = [EXCLUDED, "/edge/"].map(|prefix| {
-        let (request, start) = (workload.request(), workload.now());
-        let (key, value) = (format!("{prefix}{request}"), format!("#{request}"));
+        let request = workload.request();
+        let start = workload.now();
+        let key = format!("{prefix}{request}");
+        let value = format!("#{request}");
         stdout(&mut edge.cli(&["put", &key, &value]));
         let call = (request, workload.plan.members, key.as_str());
         workload.record(call, Op::EdgePut(value), Outcome::Written(None), start);
@@ -71,10 +73,8 @@ pub(crate) fn violations<'a>(key: &KeyHistory<'a>) -> Option<Vec<Violation<'a>>>
         .calls
         .iter()
         .find(|it| matches!(it.op, Op::EdgePut(_)))?;
-    let (label, mut outages) = (
-        format!("{:?}", Fault::NarrowGrant),
-        key.history.outages.iter(),
-    );
+    let label = format!("{:?}", Fault::NarrowGrant);
+    let mut outages = key.history.outages.iter();
     outages.find(|it| it.label == label && it.start <= put.end && put.start <= it.end)?;
     let is_refused = put.key.starts_with(EXCLUDED) || matches!(put.outcome, Outcome::Failed(_));
     let judge = |call: &&'a Call| {

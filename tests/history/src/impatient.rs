@@ -111,7 +111,8 @@ impl Impatient<'_> {
 
     /// Repeats the writes that failed at any member, in another order. Now and then, it does not wait for a response first.
     fn send(&mut self, mut writes: Vec<Write>) {
-        let (workload, mut node) = (self.workload, self.node);
+        let workload = self.workload;
+        let mut node = self.node;
         let members = workload.urls.read().len().min(workload.plan.members);
         for _ in 0..MAX_ATTEMPTS {
             if writes.is_empty() || workload.quiet.load(SeqCst) {
@@ -132,7 +133,8 @@ impl Impatient<'_> {
                 attempt(workload, node, &writes, "")
             });
             reordered.retain(|write| failed.contains(&write.request));
-            (writes, node) = (reordered, other);
+            writes = reordered;
+            node = other;
         }
     }
 }
@@ -143,7 +145,8 @@ fn attempt(workload: &Workload, node: usize, writes: &[Write], query: &str) -> V
     let body = format!(r#"{{"writes":[{}]}}"#, items.join(","));
     let deadline_ms = DEADLINE / 1_000;
     let path = format!("/v1/databases/default/write-many?deadline_ms={deadline_ms}{query}");
-    let (url, start) = (workload.urls.read()[node].clone(), workload.now());
+    let url = workload.urls.read()[node].clone();
+    let start = workload.now();
     let response = http::request(&url, "POST", &path, &[], body.as_bytes());
     let response = response.map(|it| it.json()).unwrap_or_default();
     let mut failed = Vec::new();

@@ -33,7 +33,8 @@ fn promised_until(start: Time, ttl: Time) -> Time {
 /// Sends one attempt of an [`Op::Acquire`] or [`Op::Renew`]. An edge replica gets no condition, which it could not decide offline.
 fn send(workload: &Workload, node: usize, key: &str, op: Op) -> Outcome {
     let client = database([&workload.urls.read()[node]]);
-    let (request, start) = (workload.request(), workload.now());
+    let request = workload.request();
+    let start = workload.now();
     let is_member = node < workload.plan.members;
     let options = |condition, ttl| WriteOptions {
         condition: is_member.then_some(condition),
@@ -41,9 +42,8 @@ fn send(workload: &Workload, node: usize, key: &str, op: Op) -> Outcome {
         ttl,
         ..WriteOptions::default()
     };
-    let (at, lifetime) = (Key::parse(key).unwrap(), |ttl| {
-        Some(Duration::from_micros(ttl))
-    });
+    let at = Key::parse(key).unwrap();
+    let lifetime = |ttl| Some(Duration::from_micros(ttl));
     let written = match &op {
         Op::Acquire(value, ttl) => client.put(
             &at,
@@ -82,17 +82,16 @@ impl Contender {
     /// whole of its last grant.
     pub(crate) fn step(&mut self, workload: &Workload, node: usize, random: &mut StdRng) {
         let number = random.random_range(0..LOCKS);
-        let (key, held) = (format!("{KEYS}lock/{number}"), &mut self.0[number]);
+        let key = format!("{KEYS}lock/{number}");
+        let held = &mut self.0[number];
         match held.take() {
             None if random.random_bool(0.2) => drop(workload.read(node, &key, &Op::Get, DEADLINE)),
             None => *held = acquire(workload, node, &key),
             Some(_) if random.random_bool(0.3) => {}
             Some(version) => {
                 let members = workload.urls.read().len().min(workload.plan.members);
-                let (node, op) = (
-                    random.random_range(0..members),
-                    Op::Renew(version.clone(), TTL),
-                );
+                let node = random.random_range(0..members);
+                let op = Op::Renew(version.clone(), TTL);
                 let is_lost = matches!(send(workload, node, &key, op), Outcome::Rejected(_));
                 *held = (!is_lost).then_some(version);
             }

@@ -145,7 +145,8 @@ fn run_and_report(args: &Args) -> (History, bool) {
     failures.dedup_by_key(|(_, (call, _))| &call.key);
     failures.sort_by_key(|(_, (call, _))| call.end);
     for (number, (key, violation)) in failures.iter().take(MAX_DRAWINGS).enumerate() {
-        let (path, (call, anomaly)) = (dir.join(format!("violation-{number}.svg")), violation);
+        let path = dir.join(format!("violation-{number}.svg"));
+        let (call, anomaly) = violation;
         println!(
             "at {}, {call}: {anomaly}\n  {}",
             seconds(call.end),

@@ -38,7 +38,8 @@ pub(crate) fn step(workload: &Workload, node: usize, random: &mut StdRng) {
     let generation = workload.now() / GENERATION;
     let key = format!("/{generation}{KEYS}{}", random.random_range(0..2));
     let own = database([&workload.urls.read()[node]]);
-    let (choice, reads_siblings) = (random.random_range(0..100), random.random_bool(0.7));
+    let choice = random.random_range(0..100);
+    let reads_siblings = random.random_bool(0.7);
     // A value is the number of its request, which reports name.
     let value = || format!("#{}", workload.request());
     let mut call = |op: Op| {

@@ -239,7 +239,8 @@ impl Plan {
         let quiet = Some(QUIET.min(left / 2)).filter(|_| has(Quiet));
         left -= quiet.unwrap_or_default();
         // Rounds of a fault and the calm after it. Each kind of fault occurs once before any repeats.
-        let (mut rounds, mut kinds) = (Vec::new(), Vec::new());
+        let mut rounds = Vec::new();
+        let mut kinds = Vec::new();
         while !left.is_zero() {
             if kinds.is_empty() {
                 kinds = Feature::FAULTS
@@ -283,7 +284,8 @@ impl Plan {
                 (_, true) => Fault::PowerLoss(node),
                 (_, false) => Fault::Blackout,
             });
-            let (mut outage, calm) = (pause(&mut random), pause(&mut random));
+            let mut outage = pause(&mut random);
+            let calm = pause(&mut random);
             match fault {
                 // Healing delivers all bytes at once, and with them the withdrawals of the delayed calls.
                 Some(Fault::Lag(_, delay)) => outage = outage.max(2 * delay),

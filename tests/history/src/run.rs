@@ -191,7 +191,8 @@ impl Run<'_> {
 
     /// Gives clients to the nodes that have none yet.
     fn start_clients(&mut self) {
-        let (plan, first) = (&self.workload.plan, self.workload.urls.read().len());
+        let plan = &self.workload.plan;
+        let first = self.workload.urls.read().len();
         for node in first..self.started() {
             self.workload.urls.write().push(self.fleet[node].url());
             for _ in 0..if node < plan.members {
@@ -199,10 +200,8 @@ impl Run<'_> {
             } else {
                 1
             } {
-                let (workload, seed) = (
-                    Arc::clone(&self.workload),
-                    self.args.seed.rotate_left(8) ^ self.clients.len() as u64,
-                );
+                let workload = Arc::clone(&self.workload);
+                let seed = self.args.seed.rotate_left(8) ^ self.clients.len() as u64;
                 let redis = plan
                     .has(Feature::Redis)
                     .then(|| harness::redis::address(&self.fleet[node]));
@@ -231,7 +230,8 @@ impl Run<'_> {
     }
 
     fn inject(&mut self, fault: Fault, mut time: Duration) {
-        let (start, links) = (self.workload.now(), || self.links.as_ref().unwrap());
+        let start = self.workload.now();
+        let links = || self.links.as_ref().unwrap();
         match fault {
             Fault::Kill(node) => self.fleet[node].kill(),
             Fault::Freeze(node) => self.fleet[node].freeze(),
@@ -305,7 +305,8 @@ impl Run<'_> {
                 .members()
                 .for_each(|node| self.set_clock(node, 0));
         }
-        let (label, end) = (format!("{fault:?}"), self.workload.now() + RECOVERY_MARGIN);
+        let label = format!("{fault:?}");
+        let end = self.workload.now() + RECOVERY_MARGIN;
         self.workload
             .history
             .lock()
@@ -330,7 +331,8 @@ impl Run<'_> {
     }
 
     fn narrow_grant(&mut self, time: Duration) {
-        let (edge, links) = (self.workload.plan.members, self.links.as_ref().unwrap());
+        let edge = self.workload.plan.members;
+        let links = self.links.as_ref().unwrap();
         let excluded = grants::narrow(&self.workload, &self.fleet[0], &self.fleet[edge], || {
             links.isolate(edge);
         });
@@ -462,7 +464,8 @@ impl Run<'_> {
             let mut history = self.workload.history.lock().clone();
             let keys: BTreeSet<_> = history.calls.iter().map(|call| call.key.clone()).collect();
             for node in self.fleet.members() {
-                let (start, request) = (self.workload.now(), self.workload.request());
+                let start = self.workload.now();
+                let request = self.workload.request();
                 let listing: BTreeMap<_, _> = wait_for("a listing", || {
                     let entries = database([&self.fleet[node].url()]).list("/")?;
                     entries

@@ -26,7 +26,8 @@ fn parse(text: &str) -> History {
     for (number, line) in (100..).zip(text.split("; ")) {
         let words: Vec<_> = line.split([' ', '-']).collect();
         let time = |at: usize| words[at].parse::<u64>().unwrap() * 1_000;
-        let (start, end) = (time(0), time(1));
+        let start = time(0);
+        let end = time(1);
         let own = words.get(3).and_then(|name| version(name));
         let value = || own.clone().unwrap().1;
         let op = match words[2] {
@@ -112,7 +113,8 @@ fn assert_reports(cases: &str) {
 #[track_caller]
 fn assert_reports_at(key: Option<&str>, cases: &str) {
     for (calls, expected) in cases.lines().map(|case| case.split_once("=>").unwrap()) {
-        let (mut history, expected) = (parse(calls.trim()), expected.trim());
+        let mut history = parse(calls.trim());
+        let expected = expected.trim();
         for call in &mut history.calls {
             call.key = key.unwrap_or(&call.key).into();
         }
@@ -241,7 +243,8 @@ fn redis_is_linearizable(text: &str) -> bool {
             "!" => Outcome::Failed(String::new()),
             reply => Outcome::Replied(reply.parse().ok()),
         };
-        let (key, op) = ("/0/redis/0".into(), Op::Redis(command));
+        let key = "/0/redis/0".into();
+        let op = Op::Redis(command);
         Call {
             request: 0,
             node: 0,
@@ -331,7 +334,8 @@ fn reads_must_see_whole_transactions() {
     for (start, count, is_torn) in [(5, 1, false), (5, 0, true), (1, 0, false), (1, 2, true)] {
         let mut history = parse(&format!("1-2 get; {start}-6 get"));
         for (call, op) in history.calls.iter_mut().zip([Op::Move(true), Op::Count]) {
-            (call.key, call.op) = ("/transactions".into(), op);
+            call.key = "/transactions".into();
+            call.op = op;
             call.outcome = Outcome::Replied(Some(count));
         }
         let violations = check::by_key(&history)[0].violations();

@@ -14,11 +14,13 @@ pub(crate) fn send(address: &str, op: &Op) -> Outcome {
     let key = |name: &str| format!("{}/{name}", &KEYS[1..]);
     let commands = if let Op::Move(forward) = op {
         let [from, to] = if *forward { ["a", "z"] } else { ["z", "a"] }.map(key);
-        let (delete, set) = (format!("DEL {from}"), format!("SET {to} token"));
+        let delete = format!("DEL {from}");
+        let set = format!("SET {to} token");
         vec!["MULTI".into(), delete, set, "EXEC".into()]
     } else {
         let fillers: Vec<_> = (0..FILLERS).map(|n| key(&format!("m{n}"))).collect();
-        let (first, last) = (key("a"), key("z"));
+        let first = key("a");
+        let last = key("z");
         vec![format!("MGET {first} {last} {}", fillers.join(" "))]
     };
     let reply = Connection::open(address).and_then(|mut connection| {

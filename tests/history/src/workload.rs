@@ -96,7 +96,8 @@ impl Workload {
         start: Time,
     ) {
         let mut history = self.history.lock();
-        let (key, end) = (key.to_owned(), self.now());
+        let key = key.to_owned();
+        let end = self.now();
         history.calls.push(Call {
             request,
             node,
@@ -124,7 +125,8 @@ impl Workload {
             let _requesting = self.requesting.read();
             let writes = !self.quiet.load(SeqCst) && random.random();
             let generation = self.writes.fetch_add(writes.into(), SeqCst) / WRITES_PER_GENERATION;
-            let (kind, request) = (*choices.choose(&mut random).unwrap(), self.request());
+            let kind = *choices.choose(&mut random).unwrap();
+            let request = self.request();
             let key = format!("/{generation}/{kind}/{}", random.random_range(0..2));
             let value = format!("#{request}");
             let mut reads = vec![Op::Get, Op::Siblings];
@@ -148,7 +150,8 @@ impl Workload {
                 }
                 (Feature::Redis, _) => {
                     if let Some(address) = redis.filter(|_| writes) {
-                        let (command, start) = (redis::choose(request, &mut random), self.now());
+                        let command = redis::choose(request, &mut random);
+                        let start = self.now();
                         let outcome = redis::send(address, &key, command);
                         self.record((request, node, &key), Op::Redis(command), outcome, start);
                     }
@@ -189,7 +192,8 @@ impl Workload {
             random: StdRng::seed_from_u64(seed),
         };
         let mut contender = leases::Contender::default();
-        let (moves, mut forward) = (kind == Feature::Transactions && node == 0, false);
+        let moves = kind == Feature::Transactions && node == 0;
+        let mut forward = false;
         while !self.stopped.load(SeqCst) {
             let is_rapid = moves || kind == Feature::Mixed;
             let pause = client
@@ -206,7 +210,8 @@ impl Workload {
                 _ => {
                     forward = !forward;
                     let op = if moves { Op::Move(forward) } else { Op::Count };
-                    let (call, start) = ((self.request(), node, transactions::KEYS), self.now());
+                    let call = (self.request(), node, transactions::KEYS);
+                    let start = self.now();
                     let outcome = transactions::send(redis.unwrap(), &op);
                     self.record(call, op, outcome, start);
                 }
@@ -220,7 +225,8 @@ impl Workload {
             deadline: Some(Duration::from_micros(deadline)),
             ..ReadOptions::default()
         };
-        let (own, start) = (database([&self.urls.read()[node]]), self.now());
+        let own = database([&self.urls.read()[node]]);
+        let start = self.now();
         let outcome = fetch(&own, &Key::parse(key).unwrap(), op, &options);
         let outcome = outcome.unwrap_or_else(|error| failure(&error));
         self.record(

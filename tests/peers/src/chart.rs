@@ -57,7 +57,8 @@ fn bar(
         System::KvdbHttp => "#6aaee8",
         System::Etcd | System::Nats => "#999",
     };
-    let (name, top) = (system.name(), y - 12);
+    let name = system.name();
+    let top = y - 12;
     let length = rate.unwrap_or_default() / best * LONGEST_BAR;
     let label = rate.map_or("n/a".to_owned(), number);
     writeln!(

@@ -105,7 +105,8 @@ pub async fn measure(
         .map(harness::Node::pid)
         .chain(args.pids.clone())
         .collect();
-    let ((periods, period), mut errors) = (row.periods(args.duration), 0);
+    let (periods, period) = row.periods(args.duration);
+    let mut errors = 0;
     let run = || throughput(&callers, (mix, size), period, &pids, &args.dir);
     for number in 1..periods {
         let sample = run().await?;
@@ -155,10 +156,13 @@ async fn throughput(
     };
     let cpu = || anyhow::Ok((cpu_seconds(pids)?, cpu_seconds(&[std::process::id()])?));
     let warm_up = run(WARM_UP).await;
-    let (blocks, written) = (callers[0][0].blocks(), device_bytes(directory));
-    let (before, started) = (cpu()?, Instant::now());
+    let blocks = callers[0][0].blocks();
+    let written = device_bytes(directory);
+    let before = cpu()?;
+    let started = Instant::now();
     let mut tallies = run(duration).await;
-    let (elapsed, after) = (started.elapsed(), cpu()?);
+    let elapsed = started.elapsed();
+    let after = cpu()?;
     let written = written.zip(device_bytes(directory));
     let blocks = blocks.zip(callers[0][0].blocks());
     let blocks = blocks.filter(|_| !matches!(mix, Mix::Get(_) | Mix::Zipf));
@@ -236,7 +240,8 @@ async fn call(client: &dyn Client, mix: Mix, size: usize) -> Result<Option<u64>>
 
 async fn call_until(clients: Vec<Arc<dyn Client>>, mix: Mix, size: usize, end: Instant) -> Tally {
     let mut tally = Tally::default();
-    let (mut now, mut calls) = (Instant::now(), 0);
+    let mut now = Instant::now();
+    let mut calls = 0;
     // Whole turns give each node the same weight.
     while now < end || calls % clients.len() != 0 {
         let result = call(&*clients[calls % clients.len()], mix, size).await;

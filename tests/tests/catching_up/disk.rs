@@ -37,7 +37,8 @@ impl Shop {
         office.import(keys("/config", 0..VALUES), VALUE_BYTES);
         office.discard_history();
         let mut replica = lan.machine();
-        let (path, size) = (replica.node.path("disk"), format!("size={DISK}"));
+        let path = replica.node.path("disk");
+        let size = format!("size={DISK}");
         std::fs::create_dir(&path).unwrap();
         let disk = Mount::new(&["-t", "tmpfs", "-o", &size, "tmpfs"], &path);
         replica.node.set("KVDB_DATA_DIR", path.join("data"));
@@ -64,7 +65,8 @@ impl Shop {
         let ballast = vec![1; usize::try_from(self.free() - RESERVE - SPARE).unwrap()];
         std::fs::write(self.replica.node.path("disk/ballast"), ballast).unwrap();
         self.office.start("up");
-        let (start, mut least) = (Instant::now(), RESERVE + SPARE);
+        let start = Instant::now();
+        let mut least = RESERVE + SPARE;
         let is_equal = || {
             let digest = self.office.digest();
             digest.is_some() && digest == self.replica.digest()

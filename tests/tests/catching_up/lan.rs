@@ -70,10 +70,8 @@ impl Lan {
     pub(super) fn machine(&self) -> Machine {
         let number = self.ports.get() + 1;
         self.ports.set(number);
-        let (host, port) = (
-            Host::new(&format!("10.79.0.{number}")),
-            format!("port{number}"),
-        );
+        let host = Host::new(&format!("10.79.0.{number}"));
+        let port = format!("port{number}");
         self.switch.cable(&port, &host, &host.address);
         // Without segmentation offload, the counters include the headers of every packet.
         self.switch
@@ -197,9 +195,11 @@ impl Machine {
 
     /// Puts random text values one after another, each with a request id, as the clients do.
     pub(super) fn put_each(&self, keys: impl Iterator<Item = String>, value_bytes: usize) {
-        let (url, mut config) = (self.node.url(), String::new());
+        let url = self.node.url();
+        let mut config = String::new();
         for key in keys {
-            let (request, value) = (rand::random::<u128>(), digits(value_bytes));
+            let request = rand::random::<u128>();
+            let value = digits(value_bytes);
             let path = format!("/v1/databases/default/keys{key}?request={request:032x}");
             let options = "next\nfail\nnoproxy *\nrequest PUT";
             writeln!(config, "{options}\nurl {url}{path}\ndata-raw {value}").unwrap();

@@ -15,7 +15,8 @@ const IDLE_BYTES: u64 = 40;
 const PACED_BYTES: u64 = 110;
 
 fn bytes_per_reading(replica: &Machine, prefix: &str, (count, pause): (usize, Duration)) -> u64 {
-    let (before, mut due) = (replica.bytes(), Instant::now());
+    let before = replica.bytes();
+    let mut due = Instant::now();
     let step = if pause.is_zero() { count } else { 1 };
     for first in (0..count).step_by(step) {
         replica.put_each(keys(prefix, first..first + step), 100);
@@ -29,7 +30,8 @@ fn bytes_per_reading(replica: &Machine, prefix: &str, (count, pause): (usize, Du
 #[test]
 #[ignore = "needs root for network namespaces"]
 fn reading_costs_at_most_1000_bytes_and_300_with_a_send_interval() {
-    let (lan, mut limits) = (Lan::new(), Limits::default());
+    let lan = Lan::new();
+    let mut limits = Limits::default();
     let members: [Machine; 3] = lan.fleet();
     for (interval, limit, each_second, short) in [
         (

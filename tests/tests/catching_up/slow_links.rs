@@ -48,7 +48,8 @@ fn shows_progress(machine: &Machine) -> bool {
 
 fn check_first_copy_with_cuts(count: usize, value_bytes: usize) {
     let lan = Lan::new();
-    let (mut office, mut replica) = (lan.machine(), lan.machine());
+    let mut office = lan.machine();
+    let mut replica = lan.machine();
     // As behind a load balancer.
     office.node.set("KVDB_P2P_LISTEN", TCP);
     replica.node.set("KVDB_P2P_LISTEN", TCP);
@@ -59,8 +60,10 @@ fn check_first_copy_with_cuts(count: usize, value_bytes: usize) {
     lan.limit(&replica, RATE);
     replica.join(&office, "--replica default");
 
-    let (start, limit) = (Instant::now(), 2 * payload() as u64);
-    let (mut cuts, mut critical) = (0, BTreeSet::new());
+    let start = Instant::now();
+    let limit = 2 * payload() as u64;
+    let mut cuts = 0;
+    let mut critical = BTreeSet::new();
     // A node is isolated until its first connection.
     poll("the download starts", TIMEOUT, || replica.bytes() > 50_000);
     poll("the progress", TIMEOUT, || shows_progress(&replica));
@@ -117,10 +120,12 @@ fn slow_replicas_delay_neither_a_fast_replica_nor_a_member() {
         slow.iter().all(|replica| replica.bytes() > 80_000)
     });
     let _fast = [("replica", "--replica default"), ("member", "")].map(|(role, flags)| {
-        let (mut fast, start) = (lan.machine(), Instant::now());
+        let mut fast = lan.machine();
+        let start = Instant::now();
         fast.join(&office, flags);
         fast.wait_equal(&office);
-        let (seconds, bytes) = (start.elapsed().as_secs(), fast.bytes());
+        let seconds = start.elapsed().as_secs();
+        let bytes = fast.bytes();
         println!("first copy of a fast {role}: {seconds} s, {bytes} bytes");
         fast
     });
@@ -139,14 +144,13 @@ fn large_value_crosses_a_slow_link_once_among_three_members() {
     replica.join(&members[0], "--replica default");
     replica.wait_equal(&members[0]);
     lan.limit(&replica, RATE);
-    let (before, size) = (replica.bytes_when_idle(), scale(400 << 10, 1 << 20));
+    let before = replica.bytes_when_idle();
+    let size = scale(400 << 10, 1 << 20);
     members[0].import(keys("/k", 0..1), size);
     let digest = members[0].digest();
     poll("the value", SLOW_TIMEOUT, || replica.digest() == digest);
-    let (what, bytes) = (
-        format!("one value of {size} bytes"),
-        replica.bytes_when_idle() - before,
-    );
+    let what = format!("one value of {size} bytes");
+    let bytes = replica.bytes_when_idle() - before;
     assert_at_most(&what, bytes, size as u64 * 13 / 10);
 }
 
@@ -154,17 +158,21 @@ fn large_value_crosses_a_slow_link_once_among_three_members() {
 #[ignore = "needs root for network namespaces"]
 fn replica_with_a_prefix_uploads_a_value_that_no_connection_can_carry() {
     let lan = Lan::new();
-    let (mut office, mut till) = (lan.machine(), lan.machine());
+    let mut office = lan.machine();
+    let mut till = lan.machine();
     office.node.set("KVDB_P2P_LISTEN", TCP);
     till.node.set("KVDB_P2P_LISTEN", TCP);
     office.found();
     till.join(&office, "--replica default --writable default:/k");
     till.wait_equal(&office);
     lan.limit(&till, "800kbit");
-    let (size, per_connection, start) = (1_000_000, 200_000, till.bytes());
+    let size = 1_000_000;
+    let per_connection = 200_000;
+    let start = till.bytes();
     till.import(keys("/k", 0..1), size);
     till.run("put /k/sale 1");
-    let (digest, mut cut_at) = (till.digest(), start);
+    let digest = till.digest();
+    let mut cut_at = start;
     poll("the upload", SLOW_TIMEOUT, || {
         if till.bytes() > cut_at + per_connection {
             cut(&till);
@@ -180,7 +188,8 @@ fn replica_with_a_prefix_uploads_a_value_that_no_connection_can_carry() {
 #[ignore = "needs root for network namespaces"]
 fn transfer_ends_when_its_sender_loses_the_right_to_write() {
     let lan = Lan::new();
-    let ([mut office], mut replica) = (lan.fleet(), lan.machine());
+    let [mut office] = lan.fleet();
+    let mut replica = lan.machine();
     replica.node.set("KVDB_FLEET_NAME", "shop");
     replica.join(&office, "--replica default");
     replica.wait_equal(&office);

@@ -57,7 +57,8 @@ fn small_gap_among_many_more_keys_costs_at_most_twice_as_much() {
 #[test]
 #[ignore = "needs root for network namespaces"]
 fn after_single_puts_a_first_copy_costs_at_most_6_mb_and_a_small_gap_70_kb() {
-    let (lan, mut limits) = (Lan::new(), Limits::default());
+    let lan = Lan::new();
+    let mut limits = Limits::default();
     let mut peers = lan.peers();
     std::thread::scope(|scope| {
         for (first, peer) in peers.iter().enumerate() {

@@ -285,7 +285,8 @@ impl Run {
     /// Returns whether the injected crash happened.
     fn write_until_crash(&mut self, round: u64, keeps_buffered: bool) -> bool {
         let stop = AtomicBool::new(false);
-        let (url, stopped) = (&self.node.url(), &stop);
+        let url = &self.node.url();
+        let stopped = &stop;
         let mut crashed = false;
         let written = std::thread::scope(|scope| {
             let writer =

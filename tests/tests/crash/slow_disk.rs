@@ -42,8 +42,10 @@ pub(crate) struct Busy {
 
 /// Probes two nodes with 5 MB/s disks while one is listed and written to and the other catches up.
 pub(crate) fn busy(keys: usize) -> Busy {
-    let (mut node, mut late) = (Node::demo(), Node::demo());
-    let (disk, other) = (Disk::under(&mut node), Disk::under(&mut late));
+    let mut node = Node::demo();
+    let mut late = Node::demo();
+    let disk = Disk::under(&mut node);
+    let other = Disk::under(&mut late);
     node.start();
     node.import("/k", 0, keys);
     node.kill();

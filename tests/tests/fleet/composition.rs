@@ -29,7 +29,8 @@ fn race_refreshes(rounds: usize, race: impl Fn(&Node, usize) + Sync) {
     let mut fleet = DemoFleet::with_defaults(3);
     fleet.spawn_all();
     fleet.wait_settled(3);
-    let (is_done, refreshes) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let is_done = AtomicBool::new(false);
+    let refreshes = AtomicUsize::new(0);
     thread::scope(|scope| {
         scope.spawn(|| {
             while !is_done.load(Relaxed) {
@@ -38,7 +39,8 @@ fn race_refreshes(rounds: usize, race: impl Fn(&Node, usize) + Sync) {
         });
         let racer = scope.spawn(|| {
             for round in 0..rounds {
-                let (node, before) = (&fleet[1 + round % 2], refreshes.load(Relaxed));
+                let node = &fleet[1 + round % 2];
+                let before = refreshes.load(Relaxed);
                 node.confirm("/s", "old", "");
                 while refreshes.load(Relaxed) == before {
                     thread::yield_now();

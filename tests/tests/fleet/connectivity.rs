@@ -81,7 +81,9 @@ fn writes_that_race_with_database_creation_survive() {
 fn fleet_works_with_an_indirect_member_and_dead_seed_addresses() {
     // Two members can probe each other only through the third, after half of this timeout.
     let mut fleet = DemoFleet::start(3, 3, times(5_000, QUICK.quiet));
-    let (far, middle, near) = (0, 1, 2);
+    let far = 0;
+    let middle = 1;
+    let near = 2;
     for at in [far, near] {
         fleet[at].stop();
         fleet[at].set("KVDB_P2P_DISCOVERY", "false");
@@ -94,7 +96,8 @@ fn fleet_works_with_an_indirect_member_and_dead_seed_addresses() {
     // Besides one good seed: a silent listener, a wrong peer id, its own address, a closed port.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
 
-    let (own, known) = (fleet[near].peer, fleet[middle].peer);
+    let own = fleet[near].peer;
+    let known = fleet[middle].peer;
     let addresses = [
         loopback(known),
         loopback(silent.local_addr().unwrap().port()),

@@ -50,7 +50,8 @@ fn deletes_move_the_decider_to_the_near_quorum() {
 #[ignore = "slow"]
 fn redis_writes_move_the_decider_to_the_near_quorum() {
     let (fleet, _links, far) = with_distant_decider();
-    let (mut client, mut count) = (Connection::to(&fleet[(far + 1) % 3]), 0);
+    let mut client = Connection::to(&fleet[(far + 1) % 3]);
+    let mut count = 0;
     wait_for("a near decider", || {
         for _ in 0..5 {
             count += 1;

@@ -53,7 +53,8 @@ fn request_can_override_the_durability_of_its_database() {
         let response = wait_put(&fleet, &path, |response| {
             response.status == 200 && holders_of(response).len() >= least
         });
-        let (holders, written) = (holders_of(&response), response.json());
+        let holders = holders_of(&response);
+        let written = response.json();
         assert_eq!(written["confirmed"], confirmed, "{path}: {response:?}");
         let named = |id: &str| holders.iter().any(|holder| holder == id);
         assert!(

@@ -29,7 +29,8 @@ const PARALLEL_FLEETS: u64 = 4;
 #[test]
 fn confirmed_write_survives_the_loss_of_its_server_and_disk() {
     let kills = env_or("CYCLES", scale(4, 1_000));
-    let (next, begun) = (AtomicU64::new(0), Instant::now());
+    let next = AtomicU64::new(0);
+    let begun = Instant::now();
     let work = || loop {
         let first = next.fetch_add(KILLS_PER_FLEET, Ordering::Relaxed);
         if first >= kills {
@@ -113,7 +114,8 @@ fn crash_holder(which: usize, crashes: u64) {
     let disks: Vec<Disk> = fleet.nodes.iter_mut().map(Disk::under).collect();
     fleet.spawn_all();
     let holders = fleet.wait_settled(2);
-    let (victim, other) = (holders[which], holders[1 - which]);
+    let victim = holders[which];
+    let other = holders[1 - which];
     // The third member never takes over, so every confirmed write must be on both holders.
     let third = (0..3).find(|at| !holders.contains(at)).unwrap();
     assert_eq!(drain(&fleet, third, &json!({})).status, 200);
@@ -123,16 +125,19 @@ fn crash_holder(which: usize, crashes: u64) {
         fleet.wait_settled(2);
         writers.wait_more(10);
         let before = fleet.all(other);
-        let (count, step) = (end % 5 + 1, format!("{side:?} {call:?}"));
+        let count = end % 5 + 1;
+        let step = format!("{side:?} {call:?}");
         disks[victim].crash_at(call, side, count, Loss::All);
         let status = fleet[victim].wait_exit();
         // Only the injected crash sends SIGKILL.
         assert_eq!(status.signal(), Some(9), "{step}: {status}");
 
         let left = keys(&fleet[victim].path("data"));
-        let (confirmed, there) = (writers.confirmed(), fleet.all(other));
+        let confirmed = writers.confirmed();
+        let there = fleet.all(other);
         for key in &confirmed {
-            let (here, there) = (left.contains(key), there.contains_key(key));
+            let here = left.contains(key);
+            let there = there.contains_key(key);
             assert!(
                 here && there,
                 "{key} after a crash {step} {count}: on the victim {here}, on the other {there}"
@@ -197,7 +202,8 @@ fn frozen_holder_blocks_only_writes_that_need_it() {
     // No member is declared dead, so the healthy holder's acknowledgement must suffice.
     let fleet = DemoFleet::start(3, 3, times(300_000, 60_000));
     let holders = fleet.wait_holders(3);
-    let (server, hung) = (holders[0], holders[2]);
+    let server = holders[0];
+    let hung = holders[2];
     fleet[hung].freeze();
     let response = fleet[server]
         .put("/a", "1", "?durability=require(2)&deadline_ms=60000")
@@ -243,7 +249,8 @@ fn frozen_holder_blocks_only_writes_that_need_it() {
 fn write_is_unconfirmed_while_the_only_other_holder_is_frozen() {
     let fleet = DemoFleet::start(3, 2, STABLE);
     let holders = fleet.wait_settled(2);
-    let (server, hung) = (holders[0], holders[1]);
+    let server = holders[0];
+    let hung = holders[1];
     fleet[hung].freeze();
     let problem = unconfirmed(
         &fleet,
@@ -373,7 +380,8 @@ fn call_during_catch_up(fleet: &DemoFleet, fresh: usize, keys: &[String]) {
     let node = &fleet[fresh];
     let mut served_locally = 0;
     // The number of deleted keys, and whether the next delete was already attempted.
-    let (mut deleted, mut tried) = (0, false);
+    let mut deleted = 0;
+    let mut tried = false;
     wait_for("the member to catch up", || {
         for key in keys.iter().skip(deleted + 1).step_by(41) {
             let path = format!("/v1/databases/demo/keys{key}");
@@ -403,7 +411,8 @@ fn call_during_catch_up(fleet: &DemoFleet, fresh: usize, keys: &[String]) {
                 tried || ["deleted", "repeated"].contains(&gone.json()["op"].as_str().unwrap()),
                 "{gone:?}"
             );
-            (deleted, tried) = (deleted + 1, false);
+            deleted = deleted + 1;
+            tried = false;
         } else {
             assert_eq!(gone.status, 503, "{gone:?}");
             tried = true;

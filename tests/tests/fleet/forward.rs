@@ -208,7 +208,8 @@ fn forwarded_reads_beyond_the_limit_are_rejected() {
     );
     let wait = |n: usize| Watch::start(&others[n % 3].url(), &path, "");
     // A wait is not resent before its own timeout, so each is counted once.
-    let (before, began) = (counted(&fleet, holder, "member"), std::time::Instant::now());
+    let before = counted(&fleet, holder, "member");
+    let began = std::time::Instant::now();
     let mut waiting: Vec<Watch> = Vec::new();
     while waiting.len() < hoarder::limits::MAX_READERS {
         waiting.extend((0..64).map(wait));

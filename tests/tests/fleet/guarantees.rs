@@ -58,7 +58,8 @@ fn counter_is_exact_when_its_decider_is_frozen_cut_off_stuck_or_killed() {
         let first = decide(&fleet[0].url(), &read(&fleet[0]), round * 10);
         let decider = fleet.index_of(first.header("kvdb-served-by").unwrap());
         let other = (decider + 1) % 3;
-        let (contested, url) = (read(&fleet[other]), fleet[decider].url());
+        let contested = read(&fleet[other]);
+        let url = fleet[decider].url();
         match fault {
             "freeze" => fleet[decider].freeze(),
             "isolate" => links.isolate(decider),
@@ -120,10 +121,8 @@ fn late_copies_undo_no_confirmed_write() {
     // Without the quorum check, the isolated holder commits as it would just before a cut.
     thread::scope(|scope| {
         for (key, request) in [("/kept", 1), ("/deleted", 2), ("/replaced", 3)] {
-            let (url, path) = (
-                fleet[0].url(),
-                key_path(key) + &put(request) + "&attempt=true",
-            );
+            let url = fleet[0].url();
+            let path = key_path(key) + &put(request) + "&attempt=true";
             scope.spawn(move || {
                 let first = http::request(&url, "PUT", &path, &[], b"first").unwrap();
                 assert_eq!(first.code(), "unconfirmed", "{first:?}");
@@ -224,7 +223,8 @@ fn member_with_a_wrong_clock_uses_the_fleets_time() {
 #[ignore = "slow"]
 fn peer_with_a_wrong_clock_deletes_nothing_that_another_shows() {
     let mut nodes = [Node::demo(), Node::demo()];
-    let (clock, ports) = (Clock::of(&mut nodes[0]), [nodes[0].peer, nodes[1].peer]);
+    let clock = Clock::of(&mut nodes[0]);
+    let ports = [nodes[0].peer, nodes[1].peer];
     for node in &mut nodes {
         node.set("KVDB_EXPIRY_GRACE_SECONDS", "1")
             .start_with(&ports);
@@ -241,7 +241,8 @@ fn peer_with_a_wrong_clock_deletes_nothing_that_another_shows() {
 #[ignore = "slow"]
 fn suspended_holder_serves_no_stale_read() {
     let mut fleet = DemoFleet::with_defaults(3);
-    let (links, clock) = (Links::install(&mut fleet), Clock::of(&mut fleet[0]));
+    let links = Links::install(&mut fleet);
+    let clock = Clock::of(&mut fleet[0]);
     let fleet = started(fleet);
     fleet[1].confirm("/k", "old", "");
     // Frequent reads take a lease, once the writer has been idle for a second.
@@ -288,10 +289,8 @@ fn revoked_token_writes_nothing_through_a_member_that_was_cut_off() {
         )
     };
     let root = create("root", "");
-    let (url, leaked) = (
-        fleet[2].url(),
-        format!("Bearer {}", create("leaked", &root)),
-    );
+    let url = fleet[2].url();
+    let leaked = format!("Bearer {}", create("leaked", &root));
     let path = key_path("/late") + "?deadline_ms=30000";
     let put = || http::request(&url, "PUT", &path, &[("authorization", &leaked)], b"").unwrap();
     wait_for("the token to arrive", || {

@@ -117,10 +117,8 @@ impl Watch {
                 .stdout(pipe)
                 .stderr(Stdio::null()),
         );
-        let (lines, seen) = (
-            BufReader::new(output).lines(),
-            Arc::<Mutex<Seen>>::default(),
-        );
+        let lines = BufReader::new(output).lines();
+        let seen = Arc::<Mutex<Seen>>::default();
         let watch = Self {
             _process: process,
             seen: Arc::clone(&seen),

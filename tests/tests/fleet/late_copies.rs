@@ -93,8 +93,11 @@ fn key_keeps_a_confirmed_value_when_retries_are_regrouped() {
 fn retried_put_survives_the_deletes_that_were_confirmed_before_it() {
     let (fleet, links, _clocks) = three_members();
     fleet[0].confirm("/b", "base", "?durability=require(3)");
-    let (last_a, other_a) = (put("/a", "last", 1), put("/a", "other", 2));
-    let (last_b, before_b, after_b) = (put("/b", "last", 3), delete("/b", 4), delete("/b", 5));
+    let last_a = put("/a", "last", 1);
+    let other_a = put("/a", "other", 2);
+    let last_b = put("/b", "last", 3);
+    let before_b = delete("/b", 4);
+    let after_b = delete("/b", 5);
     links.isolate(0);
     commit_alone(&fleet[0], &[last_a.clone(), before_b.clone()]);
     commit_alone(&fleet[0], &[other_a.clone(), last_b.clone()]);
@@ -115,7 +118,8 @@ fn replaced_value_stays_replaced_when_the_decider_has_a_fast_clock() {
     let (fleet, links, clocks) = three_members();
     let lock = |at: usize, request: usize| {
         let path = format!("{}{request}?request={request:032}", key_path("/lock"));
-        let (url, condition) = (fleet[at].url(), [("if-none-match", "*")]);
+        let url = fleet[at].url();
+        let condition = [("if-none-match", "*")];
         let put = || http::request(&url, "PUT", &path, &condition, b"");
         let response = wait_ok("a conditional put", put);
         fleet.index_of(response.header("kvdb-served-by").unwrap())
@@ -124,7 +128,8 @@ fn replaced_value_stays_replaced_when_the_decider_has_a_fast_clock() {
     lock(0, 3);
     sleep(Duration::from_secs(2));
     let decider = lock(0, 4);
-    let (cut_off, other) = ((decider + 1) % 3, (decider + 2) % 3);
+    let cut_off = (decider + 1) % 3;
+    let other = (decider + 2) % 3;
     clocks[decider].set_ahead(4_500);
     lock(decider, 5);
     // A later block of the decider would hide the fault by advancing the stamps again.
@@ -152,7 +157,8 @@ fn watch(node: &Node, from: &str) -> BufReader<TcpStream> {
     let path = format!("/v1/databases/demo/watch?from={from}");
     wait_for("a watch", || {
         let socket = http::stream(&node.url(), &path, "").ok()?;
-        let (mut watch, mut status) = (BufReader::new(socket), String::new());
+        let mut watch = BufReader::new(socket);
+        let mut status = String::new();
         watch.read_line(&mut status).ok()?;
         status.contains(" 200 ").then_some(watch)
     })
@@ -160,7 +166,9 @@ fn watch(node: &Node, from: &str) -> BufReader<TcpStream> {
 
 /// The lines of a watch up to the put of `/end`. A watch ends if its holder seems cut off, and is then resumed at its cursor.
 fn read_to_end_key(node: &Node, first: BufReader<TcpStream>) -> String {
-    let (mut first, mut cursor, mut text) = (Some(first), "list".to_owned(), String::new());
+    let mut first = Some(first);
+    let mut cursor = "list".to_owned();
+    let mut text = String::new();
     wait_for("the watch to deliver /end", || {
         let stream = first.take().unwrap_or_else(|| watch(node, &cursor));
         let deadline = Instant::now() + harness::TIMEOUT;

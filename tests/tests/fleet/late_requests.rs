@@ -91,7 +91,8 @@ fn late_prefix_deletion_spares_the_keys_written_after_it_failed() {
 #[ignore = "slow"]
 fn late_changes_leave_a_database_alone_that_was_created_again() {
     let fleet = fleet();
-    let (mut redis, mut flusher) = (Connection::to(&fleet[0]), Connection::to(&fleet[0]));
+    let mut redis = Connection::to(&fleet[0]);
+    let mut flusher = Connection::to(&fleet[0]);
     // This drop is in progress at the freeze: it waits for a registry sync, since the database does not exist yet.
     (1..3).for_each(|at| fleet[at].freeze());
     let mut begun = send(&fleet[0], "DELETE", "/v1/databases/later");
@@ -135,7 +136,8 @@ fn forwarded_delete_that_expired_at_a_frozen_holder_spares_a_later_put() {
     let fleet = fleet();
     // One of the three is the holder that the others forward deletes to.
     for frozen in 0..3 {
-        let (node, key) = (&fleet[(frozen + 1) % 3], format!("/k{frozen}"));
+        let node = &fleet[(frozen + 1) % 3];
+        let key = format!("/k{frozen}");
         fleet.wait_settled(3);
         node.confirm(&key, "old", "");
         fleet[frozen].freeze();
@@ -171,7 +173,8 @@ fn deletion_stops_with_its_client_unless_that_may_only_half_close() {
         let holders = fleet.wait_converged("demo");
         assert_eq!(fleet[holders[0]].state().unwrap().0, 11);
     }
-    let (mut patient, mut response) = (send(&fleet[0], "POST", path), String::new());
+    let mut patient = send(&fleet[0], "POST", path);
+    let mut response = String::new();
     patient.shutdown(std::net::Shutdown::Write).unwrap();
     patient.read_to_string(&mut response).unwrap();
     assert!(response.contains(r#""deleted":10"#), "{response}");
@@ -225,7 +228,8 @@ fn change_is_refused_after_the_bound_that_its_client_has_set() {
             .unwrap()
             .status
     };
-    let (key, past) = (key_path("/k"), now.to_string());
+    let key = key_path("/k");
+    let past = now.to_string();
     assert_eq!(status("PUT", &key, "soon"), 400);
     assert_eq!(status("PUT", &key, &past), 503);
     assert_eq!(status("DELETE", "/v1/databases/demo", &past), 503);

@@ -32,7 +32,8 @@ fn assert_exact(fleet: &DemoFleet) {
     for at in fleet.running() {
         let before = now_ms();
         fleet[at].confirm("/k", "v", &format!("?ttl_ms={HOUR_MS}"));
-        let (after, start) = (now_ms(), expiry(&fleet[at], "/k").unwrap() - HOUR_MS);
+        let after = now_ms();
+        let start = expiry(&fleet[at], "/k").unwrap() - HOUR_MS;
         assert!(
             (before - 1_000..after + 1_000).contains(&start),
             "member {at} counts from {start} at {before}"
@@ -139,7 +140,8 @@ fn backup_keeps_the_expiries_after_a_correction_of_the_clocks() {
     set_clocks(ahead);
     wait_shown(&fleet[0], ahead);
     fleet[0].confirm("/k", "v", "?ttl_ms=600000");
-    let (backup, mut reader) = (fleet[0].path("backup"), Node::demo());
+    let backup = fleet[0].path("backup");
+    let mut reader = Node::demo();
     let run = |command: &mut std::process::Command| {
         let output = harness::output(command, "");
         assert!(output.status.success(), "{output:?}");
@@ -181,7 +183,8 @@ fn lock_survives_a_power_failure_after_which_all_clocks_are_ahead() {
 #[ignore = "slow"]
 fn member_that_started_alone_confirms_no_lifetime_by_its_own_clock() {
     let mut fleet = DemoFleet::with_defaults(3);
-    let (links, clock) = (Links::install(&mut fleet), Clock::of(&mut fleet[0]));
+    let links = Links::install(&mut fleet);
+    let clock = Clock::of(&mut fleet[0]);
     fleet.spawn_all();
     fleet.wait_settled(3);
     fleet[0].kill();
@@ -236,10 +239,8 @@ fn value_that_a_confirmed_read_saw_expired_is_not_renewed() {
     };
     let owner = wait_ok("the lock", || Some(take()));
     let decider = fleet.index_of(owner.header("kvdb-served-by").unwrap());
-    let (other, etag) = (
-        (decider + 1) % 3,
-        [("if-match", owner.header("etag").unwrap())],
-    );
+    let other = (decider + 1) % 3;
+    let etag = [("if-match", owner.header("etag").unwrap())];
     // With a read lease, the decider judges the renewal without hearing from the others.
     (0..20).for_each(|_| drop(take()));
     fleet.members().for_each(|to| links.cut(decider, to));
@@ -262,7 +263,8 @@ fn value_that_a_confirmed_read_saw_expired_is_not_renewed() {
 fn writes_keep_set_and_depend_on_an_expiry() {
     for mut node in [Node::demo(), super::single()] {
         node.start();
-        let (first, second) = (now_ms() + HOUR_MS, now_ms() + 2 * HOUR_MS);
+        let first = now_ms() + HOUR_MS;
+        let second = now_ms() + 2 * HOUR_MS;
         node.confirm("/k", "v", &format!("?expires_ms={first}"));
         for (method, query, status, expected) in [
             ("PUT", "keep_ttl=true".to_owned(), 200, Some(first)),

@@ -229,12 +229,12 @@ struct Writers {
 
 impl Writers {
     fn start(fleet: &DemoFleet) -> Self {
-        let (stop, confirmed) = (
-            Arc::new(AtomicBool::new(false)),
-            Arc::new(Mutex::new(Vec::new())),
-        );
+        let stop = Arc::new(AtomicBool::new(false));
+        let confirmed = Arc::new(Mutex::new(Vec::new()));
         let writer = |(number, node): (usize, &Node)| {
-            let (stop, confirmed, url) = (Arc::clone(&stop), Arc::clone(&confirmed), node.url());
+            let stop = Arc::clone(&stop);
+            let confirmed = Arc::clone(&confirmed);
+            let url = node.url();
             std::thread::spawn(move || {
                 for n in 0.. {
                     if stop.load(Ordering::Relaxed) {

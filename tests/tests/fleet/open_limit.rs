@@ -38,7 +38,8 @@ async fn start(size: u8, databases: usize) -> Vec<Member> {
 
 /// A write that waits for no other holder.
 async fn put_local(member: &Member, number: usize, at: &str, value: &'static str) {
-    let (name, key) = (numbered(number), key(at));
+    let name = numbered(number);
+    let key = key(at);
     eventually(at, async || {
         member
             .fleet
@@ -240,7 +241,8 @@ async fn write_to_a_closed_database_reaches_live_and_restarted_holders() {
     let mut members = start(3, DATABASES).await;
     let away = members.pop().unwrap();
     away.close().await;
-    let (first, second) = (&members[0], &members[1]);
+    let first = &members[0];
+    let second = &members[1];
     for member in [first, second] {
         evict(member, LAST, DATABASES).await;
     }

@@ -180,7 +180,8 @@ fn put_waits_for_the_requested_holders_and_reports_them() {
     // One holder is frozen but not declared dead, so the requested count decides the outcome.
     let fleet = DemoFleet::start(3, 3, times(300_000, 60_000));
     let ready = fleet.wait_holders(3);
-    let (server, hung) = (ready[0], ready[2]);
+    let server = ready[0];
+    let hung = ready[2];
     let put = |flags: &[&str]| -> Value {
         let command = [&["put", "/k", "1", "--db", "demo", "--json"], flags].concat();
         serde_json::from_str(&succeed(&fleet, server, &command)).unwrap()

@@ -11,7 +11,8 @@ use harness::{Node, key_path, wait_for};
 use super::DemoFleet;
 
 fn create(node: &Node, key: &str, query: &str) -> Response {
-    let (path, absent) = (key_path(key) + query, [("if-none-match", "*")]);
+    let path = key_path(key) + query;
+    let absent = [("if-none-match", "*")];
     let attempt = || http::request(&node.url(), "PUT", &path, &absent, b"v");
     wait_for("a 200 or a 412", || {
         attempt().filter(|it| [200, 412].contains(&it.status))

@@ -142,7 +142,8 @@ async fn member_before_0_5_0_exchanges_no_frames_and_is_told_to_upgrade() {
         .unwrap()
         .with_swarm_config(|it| it.with_idle_connection_timeout(Duration::from_secs(3_600)))
         .build();
-    let (old, mut node) = (*swarm.local_peer_id(), Node::demo());
+    let old = *swarm.local_peer_id();
+    let mut node = Node::demo();
     let peer: PeerId = node.init().parse().unwrap();
     node.set("KVDB_FLEET_MEMBERS", format!("{peer},{old}"));
     node.spawn();
@@ -217,7 +218,8 @@ fn first_token_works_at_a_member_that_has_not_received_it() {
     let root = r#"{"scopes": ["read", "write", "admin"], "require_tokens": true}"#;
     let root = fleet[0].request("POST", "/v1/tokens/root", root).unwrap();
     let bearer = format!("Bearer {}", root.json()["secret"].as_str().unwrap());
-    let (headers, body) = ([("authorization", &*bearer)], br#"{"scopes": ["read"]}"#);
+    let headers = [("authorization", &*bearer)];
+    let body = br#"{"scopes": ["read"]}"#;
     let second = harness::http::request(&fleet[2].url(), "POST", "/v1/tokens/two", &headers, body);
     assert_eq!(second.as_ref().unwrap().status, 200, "{second:?}");
 }

@@ -67,10 +67,8 @@ fn write_during_a_one_way_partition_is_confirmed_on_retry() {
     for (number, cut) in [[true, false], [false, true]].into_iter().enumerate() {
         net.wire.set(Faults::cut(cut));
         let writes = [0, 1].map(|side| {
-            let (key, request) = (
-                format!("/cut/{number}/{side}"),
-                request((number * 2 + side + 1) as u128),
-            );
+            let key = format!("/cut/{number}/{side}");
+            let request = request((number * 2 + side + 1) as u128);
             // An overloaded machine may miss the deadline before the local commit.
             let message = wait_for("the CLI to report the commit", || {
                 let (code, _, message) =

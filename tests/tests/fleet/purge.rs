@@ -133,7 +133,8 @@ fn purge_erases_a_late_attempt() {
 fn purge_erases_a_lost_proposal() {
     let secret = noise(4, 5_000);
     let create = |node: &Node, key: &str, query: &str, value: &[u8]| {
-        let (path, absent) = (key_path(key) + query, [("if-none-match", "*")]);
+        let path = key_path(key) + query;
+        let absent = [("if-none-match", "*")];
         http::request(&node.url(), "PUT", &path, &absent, value)
     };
     // A decider proposes without a quorum check only while it has its read lease.

@@ -45,10 +45,8 @@ struct Mirror {
 
 impl Mirror {
     fn start(database: &Database, options: &ReadOptions) -> Self {
-        let (mut watch, (sender, events)) = (
-            database.watch_with("", "list", true, options),
-            mpsc::channel(),
-        );
+        let mut watch = database.watch_with("", "list", true, options);
+        let (sender, events) = mpsc::channel();
         std::thread::spawn(
             move || while watch.next().is_ok_and(|event| sender.send(event).is_ok()) {},
         );
@@ -222,9 +220,11 @@ fn client_leaves_a_frozen_server_which_lists_the_writes_once_it_resumes() {
 fn forwarded_listing_survives_a_pause_of_the_only_holder_and_fails_after_a_freeze() {
     let fleet = DemoFleet::start(2, 1, STABLE);
     let at = fleet.wait_settled(1)[0];
-    let (holder, reader) = (&fleet[at], database(&fleet, &[1 - at]));
+    let holder = &fleet[at];
+    let reader = database(&fleet, &[1 - at]);
     // More than all buffers on the way take.
-    let (count, value) = (24, "v".repeat(1 << 20));
+    let count = 24;
+    let value = "v".repeat(1 << 20);
     for n in 0..count {
         fleet[at].confirm(&format!("/{n}"), &value, "");
     }

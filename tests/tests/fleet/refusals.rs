@@ -25,7 +25,8 @@ struct Locked {
 /// One attempt to take the lock. The value is the request's number.
 fn acquire(node: &Node, request: u64, query: &str) -> Response {
     let path = format!("{}?request={request:032}{query}", key_path("/lock"));
-    let (absent, value) = ([("if-none-match", "*")], request.to_string());
+    let absent = [("if-none-match", "*")];
+    let value = request.to_string();
     http::request(&node.url(), "PUT", &path, &absent, value.as_bytes()).unwrap()
 }
 

@@ -66,7 +66,8 @@ fn swap(node: &Node, value: &str) {
             Some(etag) => ("if-match", etag),
             None => ("if-none-match", "*"),
         };
-        let (url, path) = (node.url(), key_path("/k"));
+        let url = node.url();
+        let path = key_path("/k");
         http::request(&url, "PUT", &path, &[condition], value.as_bytes())
     });
 }
@@ -261,7 +262,8 @@ fn retry_waits_for_a_member_without_a_claim_to_report_that_it_has_no_copy() {
 fn put_that_its_first_attempt_confirms_late_undoes_no_later_update() {
     let (fleet, links) = wait_for("a late confirmation", || {
         let (fleet, links) = three_members();
-        let (query, mut second) = (format!("{REQUEST}&deadline_ms=25000"), None);
+        let query = format!("{REQUEST}&deadline_ms=25000");
+        let mut second = None;
         let first = strand_during(&fleet, &links, 1, &query, || {
             put_and_delete(&fleet[2]);
             second = strand(&fleet, &links, 0, REQUEST);

@@ -50,7 +50,8 @@ fn placements(node: &Node) -> Vec<Value> {
 fn wait_placed(fleet: &Fleet) {
     let size = fleet.running().count();
     let is_placed = |it: &Value| {
-        let (desired, ready) = (strings(&it["desired"]), strings(&it["ready"]));
+        let desired = strings(&it["desired"]);
+        let ready = strings(&it["ready"]);
         it["holders"] == desired.len()
             && (it["automatic"] == false || desired.len() == size.min(3))
             && desired.iter().all(|id| ready.contains(id))
@@ -363,7 +364,8 @@ fn voters_span_all_zones_while_two_members_join_at_different_speeds() {
     let wait_voting = |member: usize| {
         wait_for(&format!("member {member} to vote"), || {
             std::thread::sleep(Duration::from_millis(50));
-            let (id, mut is_voting) = (&fleet.ids[member], true);
+            let id = &fleet.ids[member];
+            let mut is_voting = true;
             for placement in placements(&fleet[0]) {
                 for set in placement["voters"].as_array().unwrap() {
                     let voters = strings(&set["peer_ids"]);

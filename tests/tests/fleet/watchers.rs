@@ -26,7 +26,8 @@ fn paused_member_reports_only_true_expiries() {
     // On an overloaded machine, the renewal may come too late or the watch may lose its holder.
     wait_for("a watch that outlasts the pause", || {
         let holders = fleet.wait_settled(3);
-        let (writer, paused) = (&fleet[holders[0]], &fleet[holders[2]]);
+        let writer = &fleet[holders[0]];
+        let paused = &fleet[holders[2]];
         let mut subscriber = redis::Connection::to(paused);
         subscriber.ask("SUBSCRIBE __keyevent@0__:expired");
         let began = std::time::Instant::now();
@@ -81,7 +82,9 @@ fn clients_that_start_together_all_get_their_watch() {
 /// Reads events up to that of the key `last`. Returns them as `put /key` or `delete /key`, with the holder that sent the last.
 fn events_until(lines: &mut impl Iterator<Item = String>, last: &str) -> (Vec<String>, String) {
     let mut events = Vec::new();
-    let (mut kind, mut id, mut key) = (String::new(), String::new(), None);
+    let mut kind = String::new();
+    let mut id = String::new();
+    let mut key = None;
     for line in lines {
         match line.split_once(": ") {
             Some(("event", name)) => name.clone_into(&mut kind),

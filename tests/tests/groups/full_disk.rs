@@ -67,7 +67,8 @@ fn wait_cleared(node: &Node, reason: &str) {
 #[test]
 #[ignore = "needs root to mount a file system"]
 fn writer_discards_the_history_of_its_absent_peer_and_loses_no_write() {
-    let ((mut a, _disk), [mut b]) = (small(), peers(["b"]));
+    let (mut a, _disk) = small();
+    let [mut b] = peers(["b"]);
     form(&[&a, &b]);
     ok(&a, "put /deleted x");
     wait_synced(&[&a, &b]);
@@ -91,7 +92,8 @@ fn writer_discards_the_history_of_its_absent_peer_and_loses_no_write() {
 #[test]
 #[ignore = "needs root to mount a file system"]
 fn reader_that_discards_history_says_that_two_writers_must_meet() {
-    let ((mut reader, _disk), [a, mut b]) = (small(), peers(["a", "b"]));
+    let (mut reader, _disk) = small();
+    let [a, mut b] = peers(["a", "b"]);
     form(&[&a, &b]);
     subscribe(&reader, &ok(&a, "share notes --read-only"));
     wait_synced(&[&a, &b, &reader]);
@@ -109,7 +111,8 @@ fn reader_that_discards_history_says_that_two_writers_must_meet() {
 #[test]
 #[ignore = "needs root to mount a file system"]
 fn reader_undoes_a_removed_writers_blocks_after_it_has_discarded_them() {
-    let ((mut reader, _disk), [mut a, mut x]) = (small(), peers(["a", "x"]));
+    let (mut reader, _disk) = small();
+    let [mut a, mut x] = peers(["a", "x"]);
     form(&[&a, &x]);
     ok(&a, "put /kept x");
     subscribe(&reader, &ok(&a, "share notes --read-only"));
@@ -131,7 +134,8 @@ fn reader_undoes_a_removed_writers_blocks_after_it_has_discarded_them() {
 #[test]
 #[ignore = "needs root to mount a file system"]
 fn refusal_names_the_peer_for_which_expired_values_stay_and_its_remedies_work() {
-    let ((mut a, _disk), [mut b]) = (small(), peers(["b"]));
+    let (mut a, _disk) = small();
+    let [mut b] = peers(["b"]);
     a.set("KVDB_EXPIRY_GRACE_SECONDS", "1");
     form(&[&a, &b]);
     let absent = b.peer_id();
@@ -164,9 +168,11 @@ fn refusal_names_the_peer_for_which_expired_values_stay_and_its_remedies_work() 
 #[test]
 #[ignore = "needs root to mount a file system"]
 fn refusal_names_the_returned_peer_whose_writes_do_not_fit_beside_expired_values() {
-    let ((mut a, _disk), [mut b]) = (small(), peers(["b"]));
+    let (mut a, _disk) = small();
+    let [mut b] = peers(["b"]);
     form(&[&a, &b]);
-    let (returned, mut count) = (b.peer_id(), 0);
+    let returned = b.peer_id();
+    let mut count = 0;
     let mut refusal_with = |node: &Node, text: &str| {
         wait_for(text, || {
             count += 1;
@@ -190,7 +196,8 @@ fn refusal_names_the_returned_peer_whose_writes_do_not_fit_beside_expired_values
 #[ignore = "needs root to mount a file system"]
 fn full_reader_catches_up_once_that_frees_space() {
     for is_history_gone in [false, true] {
-        let ((mut reader, _disk), [a]) = (small(), peers(["a"]));
+        let (mut reader, _disk) = small();
+        let [a] = peers(["a"]);
         subscribe(&reader, &ok(&a, "share notes --read-only"));
         (0..TOO_MANY).for_each(|n| put(&a, &format!("old/{n}")));
         reader.wait_log("failed to stage");

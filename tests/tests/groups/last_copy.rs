@@ -87,7 +87,8 @@ fn paused_writer_asks_again_before_it_leaves() {
 
 #[test]
 fn reader_and_removed_node_leave_while_the_writer_is_away() {
-    let ([mut a, b], [reader]) = (pair(true), peers(["reader"]));
+    let [mut a, b] = pair(true);
+    let [reader] = peers(["reader"]);
     subscribe(&reader, &ok(&a, "share notes --read-only"));
     wait_synced(&[&a, &b, &reader]);
     ok(&a, "subscribers notes --remove b");
@@ -100,7 +101,8 @@ fn reader_and_removed_node_leave_while_the_writer_is_away() {
 
 #[test]
 fn reader_and_removed_node_learn_that_the_writer_was_restored() {
-    let ([mut a, mut b], [mut reader]) = (pair(true), peers(["reader"]));
+    let [mut a, mut b] = pair(true);
+    let [mut reader] = peers(["reader"]);
     subscribe(&reader, &ok(&a, "share notes --read-only"));
     wait_synced(&[&a, &b, &reader]);
     back_up(&a);
@@ -125,7 +127,8 @@ fn reader_and_removed_node_learn_that_the_writer_was_restored() {
 
 #[test]
 fn issuer_without_its_disk_admits_nobody() {
-    let ([mut a, mut b], [c]) = (pair(true), peers(["c"]));
+    let [mut a, mut b] = pair(true);
+    let [c] = peers(["c"]);
     b.stop();
     let ticket = ok(&a, "share notes");
     lose_disk(&mut a);
@@ -156,7 +159,8 @@ fn restored_writer_and_its_reader_both_name_the_remedy() {
 
 #[test]
 fn ticket_does_not_discard_unsent_deletes() {
-    let ([mut a, b], [mut c]) = (pair(false), with_key(["c"]));
+    let [mut a, b] = pair(false);
+    let [mut c] = with_key(["c"]);
     a.stop();
     ok(&b, "rm /1");
     start(&mut c);
@@ -174,14 +178,13 @@ fn ticket_does_not_discard_unsent_deletes() {
 async fn issuer_says_that_an_admitted_node_has_not_joined() {
     use hoarder_proto::internal::group::{GroupProtocol, MAX_MESSAGE_BYTES, Redeemer, Ticket};
 
-    let ([a], b) = (
-        peers(["a"]),
-        Kvdb::temporary().sharing().open().await.unwrap(),
-    );
+    let [a] = peers(["a"]);
+    let b = Kvdb::temporary().sharing().open().await.unwrap();
     b.subscribe(&ok(&a, "share other")).await.unwrap();
     let text = ok(&a, "share notes");
     // The node redeems the ticket, and loses the response.
-    let (ticket, node): (Ticket, _) = (text.parse().unwrap(), b.node());
+    let ticket: Ticket = text.parse().unwrap();
+    let node = b.node();
     let exchange = kvdb::internal::Exchange {
         protocol: GroupProtocol::V2.name(),
         request_bytes: MAX_MESSAGE_BYTES,

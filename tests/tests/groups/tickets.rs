@@ -113,7 +113,8 @@ fn files_carry_writes_and_a_removal_between_nodes_that_never_connect() {
     let refused = export(&x);
     x.stop();
     ok(&a, "subscribers notes --remove x");
-    let (second, accepted) = (ok(&a, &admit), export(&a));
+    let second = ok(&a, &admit);
+    let accepted = export(&a);
     a.stop();
 
     start(&mut far);
@@ -163,7 +164,8 @@ fn purge_names_a_subscriber_that_this_node_has_never_met() {
     let [mut a, b, mut c] = peers(["a", "b", "c"]);
     form(&[&a, &b]);
     ok(&a, "put /1 x --require 2 --deadline 1m");
-    let (ticket, id) = (ok(&a, "share notes"), c.peer_id());
+    let ticket = ok(&a, "share notes");
+    let id = c.peer_id();
     a.stop();
     subscribe(&c, &ticket);
     c.stop();

@@ -195,7 +195,8 @@ impl Drop for StopAtEnd<'_> {
 
 /// Puts until stopped, and returns the sorted latencies.
 fn write(node: &Node, name: &str, stop: &AtomicBool) -> Vec<Duration> {
-    let (mut times, name) = (Vec::new(), name.replace(' ', "-"));
+    let mut times = Vec::new();
+    let name = name.replace(' ', "-");
     while !stop.load(Ordering::Relaxed) || times.is_empty() {
         let key = format!("/honest/{}/{name}/{}", node.http, times.len() % 100);
         let start = Instant::now();

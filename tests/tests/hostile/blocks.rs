@@ -65,7 +65,8 @@ async fn flood_of_orphans_is_bounded_by_the_pending_pool() {
                     // The victim is slow to return credit for blocks that it cannot merge.
                     let sending = peer.blocks(arena.target.database, &blocks);
                     drop(tokio::time::timeout(Duration::from_secs(2), sending).await);
-                    let (held, bytes) = (arena.stat("pending_blocks"), arena.stat("pending_bytes"));
+                    let held = arena.stat("pending_blocks");
+                    let bytes = arena.stat("pending_bytes");
                     assert!(
                         held <= MAX_PENDING_BLOCKS as u64 && bytes <= MAX_PENDING_BYTES as u64,
                         "{held} blocks, {bytes} bytes"
@@ -150,10 +151,8 @@ async fn forged_blocks_are_rejected_by_sync_and_gossip() {
     let block = author.next("/forged/second", b"the value");
     let other =
         BlockWriter::new(rand::random(), arena.target.database).next("/forged/other", b"other");
-    let (synced, rejected) = (
-        arena.victim.counter("sync_misbehaviour"),
-        arena.victim.counter("gossip_rejected"),
-    );
+    let synced = arena.victim.counter("sync_misbehaviour");
+    let rejected = arena.victim.counter("gossip_rejected");
     let cases = forgeries(&block, &other);
     let count = cases.len() as u64;
     arena.withstand("forgeries", 64, async {

@@ -285,7 +285,8 @@ async fn gossip_flood_meets_backpressure() {
         let mut peer = GossipPeer::new(&arena.target).await;
         let mut author = BlockWriter::new(peer.adversary.seed, arena.target.database);
         let sync = peer.adversary.open(SYNC);
-        let (began, mut taken) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut taken = 0;
         let mut flood = async |blocks: Vec<Block>| {
             for block in blocks {
                 let is_taken = peer.publish(&message(block.bytes())).await;
@@ -335,10 +336,8 @@ async fn messages_per_gossip_frame_are_bounded() {
             .flat_map(|_| peer.published(&message(author.next("/frame", b"1").bytes())))
             .collect()
     };
-    let (largest, too_large) = (
-        frame(MAX_GOSSIP_FRAME_MESSAGES),
-        frame(MAX_GOSSIP_FRAME_MESSAGES + 1),
-    );
+    let largest = frame(MAX_GOSSIP_FRAME_MESSAGES);
+    let too_large = frame(MAX_GOSSIP_FRAME_MESSAGES + 1);
     let before = arena.victim.counter("gossip_accepted");
     assert!(peer.rpc(&largest).await);
     eventually("all messages of the largest frame", async || {

@@ -151,7 +151,8 @@ impl Adversary {
         &self,
         protocol: StreamProtocol,
     ) -> impl Future<Output = Option<Stream>> + use<> {
-        let (mut control, victim) = (self.control.clone(), self.victim);
+        let mut control = self.control.clone();
+        let victim = self.victim;
         async move {
             let stream = tokio::time::timeout(TIMEOUT, control.open_stream(victim, protocol));
             stream.await.ok()?.ok()
@@ -480,7 +481,8 @@ impl BlockWriter {
             .duration_since(std::time::UNIX_EPOCH)
             .unwrap()
             .as_millis();
-        let (seq, parents) = (self.seq + 1, self.last.into_iter().collect());
+        let seq = self.seq + 1;
+        let parents = self.last.into_iter().collect();
         self.make(
             seq,
             u64::try_from(now).unwrap() << 16,
@@ -517,7 +519,8 @@ impl BlockWriter {
             superseded,
             kept: Vec::new(),
         };
-        let (database, author) = (self.database, self.author);
+        let database = self.database;
+        let author = self.author;
         let draft = Draft {
             database,
             author,

@@ -195,7 +195,10 @@ fn yamux(version: u8, kind: u8, flags: u16, stream: u32, length: u32) -> Vec<u8>
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_yamux_frames_do_not_stop_the_node() {
     let arena = Arena::new();
-    let (syn, ack, fin, rst) = (1, 2, 4, 8);
+    let syn = 1;
+    let ack = 2;
+    let fin = 4;
+    let rst = 8;
     let open = || yamux(0, 0, syn, 1, 4);
     let cases: Vec<Vec<u8>> = vec![
         yamux(1, 0, syn, 1, 0),

@@ -28,7 +28,8 @@ impl Host {
 
     /// Runs a standalone node that admits anyone and opens the registry.
     fn spawn_standalone(&mut self, seed: &Self) {
-        let (data, seed) = (self.data(), loopback(seed.0.peer));
+        let data = self.data();
+        let seed = loopback(seed.0.peer);
         let flags = [
             "run",
             "--databases",
@@ -50,7 +51,8 @@ fn uninvited_node_gets_nothing_and_a_listed_peer_gets_no_registry() {
     let mut other = Host::new();
     other.spawn_standalone(&member);
     other.put("/outside");
-    let (member_id, other_id) = (member.0.peer_id(), other.0.peer_id());
+    let member_id = member.0.peer_id();
+    let other_id = other.0.peer_id();
     other.run(&[
         "put",
         &format!("/forgotten/{member_id}"),

@@ -182,7 +182,8 @@ fn restored_fleet_finds_its_members() {
 #[test]
 fn restart_needs_no_secret_and_a_transient_cause_exits_3() {
     let mut host = Host::new();
-    let (secret, seed) = (host.0.path("secret"), loopback(host.0.peer));
+    let secret = host.0.path("secret");
+    let seed = loopback(host.0.peer);
     fs::write(&secret, SECRET).unwrap();
     let up = [
         "up",

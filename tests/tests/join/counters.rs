@@ -10,7 +10,8 @@ const WAIT: [&str; 3] = ["wait", "--wait", "1m"];
 impl Host {
     /// Adds to the stock under a fixed request id, and returns the outcome.
     fn add(&self, amount: i64, request: u8) -> String {
-        let (amount, request) = (amount.to_string(), format!("{request:032x}"));
+        let amount = amount.to_string();
+        let request = format!("{request:032x}");
         let add = [
             "counter",
             "add",

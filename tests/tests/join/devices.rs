@@ -37,7 +37,8 @@ fn put_large(host: &Host, key_and_query: &str) -> Response {
 
 impl Field {
     fn new(grant: &str) -> Self {
-        let (centre, mut device) = (Host::started(&["up"]), Host::new());
+        let centre = Host::started(&["up"]);
+        let mut device = Host::new();
         centre.put("/config");
         std::fs::create_dir(device.0.path(".local")).unwrap();
         let disk = Mount::new(

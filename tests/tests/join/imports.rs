@@ -43,7 +43,8 @@ impl Host {
 /// Moves a standalone node with these databases into a corrected fleet.
 fn assert_expiries_are_kept(invite: &[&str], databases: &[&str]) {
     for error_ms in [2 * HOUR_MS, -2 * HOUR_MS] {
-        let (member, mut node) = (corrected_fleet(error_ms), Host::new());
+        let member = corrected_fleet(error_ms);
+        let mut node = Host::new();
         node.start_standalone(&["--databases", &databases.join(",")]);
         let mut before = Vec::new();
         for database in databases {
@@ -90,7 +91,8 @@ fn standalone_node_keeps_its_expiries_as_an_edge_replica() {
 #[test]
 #[ignore = "slow"]
 fn standalone_peer_reports_the_fleets_other_time_and_converts_only_its_own_values() {
-    let (mut member, mut peer) = (corrected_fleet(2 * HOUR_MS), Host::new());
+    let mut member = corrected_fleet(2 * HOUR_MS);
+    let mut peer = Host::new();
     member.run(&["put", "/fleet", "v", "--ttl", "1h"]);
     peer.start_standalone(&[]);
     let id = peer.0.peer_id();

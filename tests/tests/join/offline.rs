@@ -14,7 +14,8 @@ fn now() -> i64 {
 }
 
 fn member_and_replica(grant: &[&str]) -> (Host, Host, Clock) {
-    let (member, mut replica) = (Host::started(&MEMBER), Host::new());
+    let member = Host::started(&MEMBER);
+    let mut replica = Host::new();
     let clock = Clock::of(&mut replica.0);
     member.put("/start");
     let invitation = member.run(&[&["invite", "--replica", "default"], grant].concat());

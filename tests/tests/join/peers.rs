@@ -126,8 +126,10 @@ fn peer_enters_no_fleet_without_confirmation() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn library_moves_no_peer_into_a_fleet_without_confirmation() {
-    let (host, member) = (sharer(), Host::started(&["up"]));
-    let (data, token) = (host.0.path("data"), member.run(&["invite"]));
+    let host = sharer();
+    let member = Host::started(&["up"]);
+    let data = host.0.path("data");
+    let token = member.run(&["invite"]);
     let builder = || Kvdb::builder(data.clone()).listen(([127, 0, 0, 1], 0).into());
     let mut errors = Vec::new();
     for builder in [builder().found(), builder().join(&token)] {

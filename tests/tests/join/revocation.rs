@@ -54,7 +54,8 @@ fn revoked_token_changes_nothing_through_a_restarting_member() {
     let started = Barrier::new(changes.len() + 1);
     std::thread::scope(|scope| {
         for (method, path) in changes {
-            let (started, send) = (&started, &send);
+            let started = &started;
+            let send = &send;
             scope.spawn(move || {
                 started.wait();
                 let response = send(method, path);

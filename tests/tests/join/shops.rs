@@ -175,7 +175,8 @@ fn site_sends_each_permitted_write_once_after_its_grant_was_narrowed() {
 #[test]
 #[ignore = "slow"]
 fn new_invitation_returns_a_replica_and_its_writes_to_a_restored_fleet() {
-    let (mut office, stranger) = (office(), office());
+    let stranger = office();
+    let mut office = office();
     office.sh("backup backup");
     let mut till = office.till("--replica default --writable default:/7");
     office.sh("put /lost v");

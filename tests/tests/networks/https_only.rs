@@ -198,7 +198,8 @@ impl Chain {
         let member = self.members.last().unwrap();
         run(till, "get /price");
         for (from, to, way) in [(member, till, "down"), (till, member, "up")] {
-            let (key, value) = (format!("/{round}/{way}"), "v".repeat(100_000));
+            let key = format!("/{round}/{way}");
+            let value = "v".repeat(100_000);
             for n in 0..10 {
                 run(from, &format!("put {key}/{n} {value}"));
             }

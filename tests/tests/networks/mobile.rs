@@ -55,7 +55,8 @@ impl Chain {
         let node = |side: usize| {
             let mut node = Node::new(program());
             node.launcher.clone_from(&net.hosts[side].node.launcher);
-            let (address, port) = (&net.hosts[side].address, node.peer);
+            let address = &net.hosts[side].address;
+            let port = node.peer;
             node.set(
                 "KVDB_P2P_LISTEN",
                 format!("/ip4/{address}/tcp/{port},/ip4/{address}/udp/{port}/quic-v1"),
@@ -139,10 +140,8 @@ fn idle_till_uses_under_300_kb_an_hour_and_still_hears_of_changes() {
     sh(&chain.till, "wait --wait 1m");
     // The first comparisons of the clock are more frequent.
     std::thread::sleep(Duration::from_secs(20));
-    let (began, bytes) = (
-        Instant::now(),
-        chain.count(|| std::thread::sleep(Duration::from_secs(240))),
-    );
+    let began = Instant::now();
+    let bytes = chain.count(|| std::thread::sleep(Duration::from_secs(240)));
     let hourly = bytes * 3_600 / began.elapsed().as_secs();
     println!("{hourly} bytes an hour");
     assert!(hourly < 300_000, "{hourly} bytes an hour");
@@ -158,7 +157,8 @@ fn idle_till_uses_under_300_kb_an_hour_and_still_hears_of_changes() {
 #[ignore = "needs root for network namespaces"]
 fn data_crosses_the_link_once_and_an_agreed_batch_at_most_twice() {
     let mut chain = Chain::new();
-    let (office, mut ratios) = (0, Vec::new());
+    let office = 0;
+    let mut ratios = Vec::new();
     let payload = load(&chain.members[office], "/first", 1_000);
     let before = chain.bytes();
     chain.join("--replica default");
@@ -263,7 +263,9 @@ fn till_sells_through_a_rebase_that_resumes_after_every_interruption() {
     );
     chain.net.wire.set(super::Faults::default());
     chain.limit("1mbit");
-    let (before, mut sales, mut kills) = (chain.bytes(), 0, 0);
+    let before = chain.bytes();
+    let mut sales = 0;
+    let mut kills = 0;
     chain.start_till();
     wait_for("the rebase", || {
         sales += 1;

@@ -11,7 +11,8 @@ fn known(node: &Node) -> String {
 /// Waits until a node knows an address of the hub that leads through a relay.
 #[track_caller]
 fn wait_circuit(node: &Node, hub: &Node, relay: &Node) {
-    let (hub, circuit) = (hub.peer_id(), format!("{}/p2p-circuit", relay.peer_id()));
+    let hub = hub.peer_id();
+    let circuit = format!("{}/p2p-circuit", relay.peer_id());
     wait_for("the hub's circuit address", || {
         let all = node.json("/v1/peers").unwrap();
         let mut peers = all["peers"].as_array().unwrap().iter();

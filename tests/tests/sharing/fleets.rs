@@ -24,7 +24,8 @@ fn peer_with_data_enters_a_fleet_only_with_confirmation() {
     founder.stop();
     up(&mut founder, &[]);
     founder.wait_ready();
-    let (mut peer, token) = (stopped_peer(), run(&founder, "invite"));
+    let mut peer = stopped_peer();
+    let token = run(&founder, "invite");
     for flags in [&["--join", &token][..], &[]] {
         up(&mut peer, flags);
         let status = wait_for("a refusal", || {

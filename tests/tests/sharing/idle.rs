@@ -75,7 +75,8 @@ fn idle_peer_notices_a_clock_step() {
 #[test]
 #[ignore = "needs root to mount a file system"]
 fn idle_peer_notices_a_filling_disk() {
-    let (mut node, disk) = (Node::new(program()), tempfile::tempdir().unwrap());
+    let mut node = Node::new(program());
+    let disk = tempfile::tempdir().unwrap();
     let _mounted = Mount::new(&["-t", "tmpfs", "-o", "size=160m", "tmpfs"], disk.path());
     node.set("KVDB_DATA_DIR", disk.path().join("data"));
     assert_notices(node, "disk_full", || {

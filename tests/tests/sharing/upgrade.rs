@@ -58,7 +58,8 @@ fn old_group() -> [Node; 4] {
 #[ignore = "needs the binary of a release"]
 fn writes_flow_and_an_old_ticket_admits_after_each_step() {
     let mut nodes = old_group();
-    let (ticket, kept) = (run(&nodes[0], "share notes"), run(&nodes[3], "ls"));
+    let ticket = run(&nodes[0], "share notes");
+    let kept = run(&nodes[3], "ls");
     let mut newcomers = Vec::new();
     // A new node joins through the old issuer, and then both kinds through the upgraded one.
     for (at, is_newcomer_old) in [(2, false), (0, true), (3, false), (1, true)] {

@@ -80,7 +80,8 @@ impl Peer {
     }
 
     pub fn start(&mut self) -> Result<()> {
-        let (http, port) = (self.node.http, self.node.peer);
+        let http = self.node.http;
+        let port = self.node.peer;
         let mut command;
         match self.system {
             System::Kvdb => {

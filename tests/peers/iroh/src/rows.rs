@@ -114,7 +114,8 @@ impl Run<'_> {
         let mut first_stall = None;
         poll("all values to arrive", POLL_INTERVAL, || {
             let arrived: u64 = self.peers.iter().map(Peer::keys).sum::<Result<_>>()?;
-            let (missing, now) = (total.saturating_sub(arrived), Reading::now(&self.peers)?);
+            let missing = total.saturating_sub(arrived);
+            let now = Reading::now(&self.peers)?;
             if missing == 0 {
                 return Ok(Some(first_stall.unwrap_or(now)));
             }
@@ -138,7 +139,8 @@ impl Run<'_> {
     fn meet(&mut self) -> Result<()> {
         for at in 0..PEERS {
             self.join()?;
-            let (key, value) = (key("/m"), value());
+            let key = key("/m");
+            let value = value();
             self.peers[at].put(&key, &value)?;
             self.expected.insert(key, value);
             self.converge()?;
@@ -166,7 +168,9 @@ impl Run<'_> {
     fn delay(&mut self) -> Result<()> {
         let mut times = Vec::new();
         for _ in 0..DELAY_SAMPLES {
-            let (key, value, start) = (key("/d"), value(), Instant::now());
+            let key = key("/d");
+            let value = value();
+            let start = Instant::now();
             self.peers[0].put(&key, &value)?;
             poll("a value to arrive", Duration::from_micros(200), || {
                 Ok(self.peers[1].has(&key, &value)?.then_some(()))
@@ -206,7 +210,8 @@ impl Run<'_> {
 
     fn puts(&mut self) -> Result<()> {
         let start = self.put_keys()?;
-        let (used, puts) = (self.converge()?.since(&start), f64::from(self.args.keys));
+        let used = self.converge()?.since(&start);
+        let puts = f64::from(self.args.keys);
         self.cost("Puts a second, until all agree", puts / used.seconds);
         self.cost(
             "CPU per put on all peers, µs",
@@ -234,7 +239,8 @@ impl Run<'_> {
 
     fn first_copy(&mut self) -> Result<()> {
         self.preload()?;
-        let (start, repaired) = (Reading::now(&self.peers)?, self.repaired);
+        let start = Reading::now(&self.peers)?;
+        let repaired = self.repaired;
         self.join()?;
         let mut end = self.converge()?;
         if self.repaired == repaired {

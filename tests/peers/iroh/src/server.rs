@@ -172,10 +172,12 @@ async fn read(State(server): Shared, Path(key): Path<String>) -> Result<Response
 async fn list(State(server): Shared, RawQuery(query): RawQuery) -> Result<String, Failure> {
     let query = query.unwrap_or_default();
     let query = Query::single_latest_per_key().key_prefix(query.trim_start_matches("prefix="));
-    let (mut entries, mut lines) = (pin!(server.doc.get_many(query).await?), String::new());
+    let mut entries = pin!(server.doc.get_many(query).await?);
+    let mut lines = String::new();
     while let Some(entry) = entries.try_next().await? {
         let value = server.blobs.get_bytes(entry.content_hash()).await?;
-        let (key, value) = (str::from_utf8(entry.key())?, str::from_utf8(&value)?);
+        let key = str::from_utf8(entry.key())?;
+        let value = str::from_utf8(&value)?;
         writeln!(lines, "{}", json!({ "key": key, "value": value }))?;
     }
     Ok(lines)

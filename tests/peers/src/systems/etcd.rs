@@ -18,7 +18,9 @@ pub async fn start(nodes: &mut [Node], ports: &[u16]) -> Result<Vec<Arc<dyn Clie
         .map(|port| format!("n{port}={}", peer_url(*port)));
     let members = members.collect::<Vec<_>>().join(",");
     for (node, &name) in nodes.iter_mut().zip(ports) {
-        let (url, peer, advertised) = (node.url(), peer_url(node.peer), peer_url(name));
+        let url = node.url();
+        let peer = peer_url(node.peer);
+        let advertised = peer_url(name);
         let flags = format!(
             "--name n{name} --log-level error --data-dir data --initial-cluster {members} \
          --listen-client-urls {url} --advertise-client-urls {url} \

@@ -144,7 +144,8 @@ impl System {
                 "the WAN rows cannot be used with --fleet"
             );
             let (proxies, fronts) = Links::before(&ports, WAN_DELAY);
-            (links, ports) = (Some(proxies), fronts);
+            links = Some(proxies);
+            ports = fronts;
         }
         let clients = match self {
             Self::Kvdb | Self::KvdbGo | Self::KvdbHttp => {

@@ -19,7 +19,8 @@ pub async fn start(nodes: &mut [Node], ports: &[u16]) -> Result<Vec<Arc<dyn Clie
         .map(|port| format!("nats://{}", address(*port)))
         .collect();
     for (number, node) in nodes.iter_mut().enumerate() {
-        let (listen, peer) = (address(node.http), address(node.peer));
+        let listen = address(node.http);
+        let peer = address(node.peer);
         let advertised = address(ports[number]);
         let config = format!(
             "server_name: n{number}\nlisten: {listen:?}\n\

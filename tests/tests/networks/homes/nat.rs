@@ -165,7 +165,8 @@ fn advertised_port_forward_makes_a_laptop_reachable() {
 #[ignore = "needs root for network namespaces"]
 fn upnp_makes_a_laptop_reachable_in_each_home_that_it_visits() {
     let net = Internet::new();
-    let (homes, other) = ([net.home(), net.home()], net.home());
+    let homes = [net.home(), net.home()];
+    let other = net.home();
     let _daemons = homes.each_ref().map(|home| home.start_upnp(true));
     let mut a = homes[0].laptop().running("peer --upnp");
     let share = |a: &Machine, home: &Home| {
@@ -187,7 +188,8 @@ fn upnp_makes_a_laptop_reachable_in_each_home_that_it_visits() {
 fn upnp_follows_a_new_lan_address_or_reports_why_not() {
     for is_secure in [false, true] {
         let net = Internet::new();
-        let (home, other) = (net.home(), net.home());
+        let home = net.home();
+        let other = net.home();
         let _daemon = home.start_upnp(is_secure);
         let mut a = home.laptop().running("peer --upnp");
         let b = other.laptop().running("peer --upnp");

@@ -85,7 +85,8 @@ fn relay_refuses_an_address_with_a_wrong_secret() {
 fn group_keeps_a_failing_relay_until_another_replaces_it() {
     let net = Internet::new();
     let homes = strict_homes::<2>(&net);
-    let (mut relay, mut successor) = (net.server(), net.server());
+    let mut relay = net.server();
+    let mut successor = net.server();
     let mut a = homes[0]
         .laptop()
         .running(&format!("peer --relay {}", relay.start_relay()));

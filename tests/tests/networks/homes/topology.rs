@@ -90,7 +90,8 @@ impl Home {
 
     /// Moves a machine's `eth0` to this LAN, with a new address.
     pub(super) fn attach(&self, machine: &mut Machine) {
-        let (port, router) = (&machine.host.space, &self.router.space);
+        let port = &machine.host.space;
+        let router = &self.router.space;
         machine.host.shell(&format!(
             "ip link del eth0 || true
             ip link add eth0 type veth peer name {port} netns {router}
@@ -108,7 +109,8 @@ impl Home {
 
     /// Brings a machine's link up with its current address, as a DHCP client does.
     pub(super) fn configure(&self, machine: &Machine) {
-        let (address, site) = (&machine.host.address, self.site);
+        let address = &machine.host.address;
+        let site = self.site;
         machine.host.shell(&format!(
             "ip link set eth0 up; ip addr add {address}/24 dev eth0 || true
             ip route replace default via 192.168.{site}.1"
