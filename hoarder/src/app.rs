@@ -140,7 +140,7 @@ impl Kvdb {
         }
         let database = Database::new(self.clone(), name);
         let handle = database.handle()?;
-        let fits = |parts: Parts| rule.is_none_or(|it| parts.partitioning() == Some(it));
+        let fits = |parts: Parts| rule.is_none_or(|rule| parts.partitioning() == Some(rule));
         match (self.fleet(), self.replica(), rule) {
             (_, Some(_), _) if fits(handle.parts()?) => {}
             (_, Some(_), _) => return Err(PartitionError::Differs.into()),

@@ -203,7 +203,10 @@ async fn attempted(
         });
     }
     let found = has_records(copy, requests).await?.into_iter().zip(writers);
-    Ok(found.filter(|it| it.0).map(|it| it.1).collect())
+    Ok(found
+        .filter(|(is_found, _)| *is_found)
+        .map(|(_, writer)| writer)
+        .collect())
 }
 
 /// Whether the add is already counted: a holder's copy has an edge replica's attempt, or an edge replica's copy has a member's
@@ -461,7 +464,10 @@ impl CounterWriter {
         let permitted = EdgeCopy::new(&copy).check_writable(&Prefix::parse(counter.as_str())?);
         permitted.map_err(CallError::from)?;
         let mut writers = self.local.lock();
-        if let Some(id) = writers.get(name).and_then(|it| it.id_in(&copy.merged())) {
+        if let Some(id) = writers
+            .get(name)
+            .and_then(|writer| writer.id_in(&copy.merged()))
+        {
             return Ok((id, copy));
         }
         let id = rand::random();

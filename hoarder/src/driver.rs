@@ -295,7 +295,7 @@ async fn load(
                 let opened = node.database_at(&info.name, info.generation).await;
                 slots -= usize::from(opened.is_ok());
                 let opened = opened.map_err(Failure::from);
-                opened.and_then(|it| inspect().map(|_| Found::Open(it)))
+                opened.and_then(|database| inspect().map(|_| Found::Open(database)))
             }
         };
         match found {
@@ -411,7 +411,7 @@ impl Driver {
         }
         let is_wanted = |token| {
             let caller = self.callers.get(&token);
-            caller.is_some_and(|it| !it.reply.is_closed() && it.guard.allows())
+            caller.is_some_and(|caller| !caller.reply.is_closed() && caller.guard.allows())
         };
         Callers(&mut self.member).resume(now, is_wanted);
         self.drive().await;
@@ -530,7 +530,9 @@ impl Driver {
     /// was paused.
     fn set_time(&self, time: hoarder_proto::controller::FleetTime, polled: Moment) {
         let late = u64::try_from(self.now().saturating_sub(polled).as_millis()).unwrap_or(0);
-        let current = time.reference.map(|it| crdt::WallTime(it.0 + late));
+        let current = time
+            .reference
+            .map(|crdt::WallTime(unix_ms)| crdt::WallTime(unix_ms + late));
         let terms = hoarder_proto::internal::time_terms(self.controller());
         if self.controller().is_time_agreed() {
             self.counters.clock.set(current, terms);

@@ -156,9 +156,13 @@ impl Fleet {
     /// Whether this member may delete a database's expired values: it knows the time, and has every confirmed touch. `None` if
     /// the database is not the fleet's.
     pub(crate) async fn may_expire(&self, database: crdt::DatabaseId) -> Option<bool> {
-        let known = self.look(move |it, _| {
-            let name = it.registry().name_of(&database)?.0.clone();
-            Some((name, it.is_time_agreed(), is_decider_absent(it, &database)))
+        let known = self.look(move |controller, _| {
+            let name = controller.registry().name_of(&database)?.0.clone();
+            Some((
+                name,
+                controller.is_time_agreed(),
+                is_decider_absent(controller, &database),
+            ))
         });
         let Ok((name, true, is_absent)) = known.await.transpose()? else {
             return Some(false);
@@ -180,7 +184,8 @@ impl Fleet {
 
     /// Whether this member has every confirmed write, after a quorum check. `None` if the database is not the fleet's.
     pub(crate) async fn catch_up(&self, database: crdt::DatabaseId) -> Option<bool> {
-        let name = self.look(move |it, _| Some(it.registry().name_of(&database)?.0.clone()));
+        let name = self
+            .look(move |controller, _| Some(controller.registry().name_of(&database)?.0.clone()));
         let Ok(name) = name.await else {
             return Some(false);
         };

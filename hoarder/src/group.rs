@@ -142,7 +142,7 @@ impl Groups {
             let group = driver.group(&name).await;
             let is_new = group
                 .as_ref()
-                .is_none_or(|it| !it.is_subscribed() && info.is_some());
+                .is_none_or(|group| !group.is_subscribed() && info.is_some());
             let mut generation = group.as_ref().map_or(0, |it| it.database().1);
             if is_new {
                 let count = node
@@ -390,7 +390,7 @@ impl Groups {
             }
             match status
                 .obstacle
-                .filter(|it| it.ends_wait && status.state != SubscriptionState::Paused)
+                .filter(|obstacle| obstacle.ends_wait && status.state != SubscriptionState::Paused)
             {
                 None => unblocked = now(),
                 Some(_) if unblocked.elapsed() < OBSTACLE_GRACE => {}
@@ -505,7 +505,7 @@ impl Groups {
             .0
             .group(name)
             .await
-            .is_some_and(|it| it.is_subscribed() && !it.is_of(ticket))
+            .is_some_and(|group| group.is_subscribed() && !group.is_of(ticket))
         {
             return Err(GroupError::OtherGroup(name.clone()));
         }

@@ -180,7 +180,7 @@ impl Handle<'_> {
     {
         self.fleet = self
             .fleet
-            .map(|it| Cow::Owned(it.guarded(allows()).continuing(began)));
+            .map(|fleet| Cow::Owned(fleet.guarded(allows()).continuing(began)));
         self
     }
 
@@ -216,7 +216,7 @@ impl Handle<'_> {
         let names = parts.as_ref().map_or(&[][..], |it| it.of(selection));
         let remote = names
             .iter()
-            .filter(|it| self.fleet.is_some() && !local.has_copy(it));
+            .filter(|name| self.fleet.is_some() && !local.has_copy(name));
         Width {
             parts: names.len().max(1),
             forwarded: remote.count(),
@@ -278,7 +278,7 @@ impl Handle<'_> {
         let Some(fleet) = &self.fleet else {
             return Ok((self.all.copies.open(parts.first()).await?.id(), None));
         };
-        let view = fleet.look(move |it, _| it.database_view(parts.first()));
+        let view = fleet.look(move |controller, _| controller.database_view(parts.first()));
         let view = view.await?.ok_or(FleetError::NoDatabase)?;
         Ok((view.database, Some(view)))
     }
@@ -426,7 +426,11 @@ impl Handle<'_> {
         }
         // A purge also erases all that was deleted earlier, in any partition.
         let copies = self.local(&Prefix::root().into()).await?;
-        let reports = try_join_all(copies.iter().map(|it| it.purge(selection.clone(), wait)));
+        let reports = try_join_all(
+            copies
+                .iter()
+                .map(|copy| copy.purge(selection.clone(), wait)),
+        );
         Ok(merge_reports(reports.await?))
     }
 

@@ -32,7 +32,7 @@ impl Parts {
 
     /// The only part, for an operation that a partitioned database refuses.
     pub fn only(&self) -> Result<&DatabaseName, PartitionError> {
-        let refuse = |it| Err(PartitionError::NeedsPartition(it));
+        let refuse = |partitioning| Err(PartitionError::NeedsPartition(partitioning));
         self.partitioning().map_or(Ok(&self.name), refuse)
     }
 

@@ -126,7 +126,7 @@ impl ReplicaStatus {
                 .get(&DatabaseId::of(name, *generation))
                 .is_none_or(|it| !it.is_complete())
         };
-        granted.find(lacks).map(|it| base_name(it.0))
+        granted.find(lacks).map(|(name, _)| base_name(name))
     }
 
     /// Everything but the time of the last contact.
@@ -135,7 +135,7 @@ impl ReplicaStatus {
         let databases = self
             .databases
             .iter()
-            .map(|(name, it)| (name.clone(), id(it)));
+            .map(|(name, database)| (name.clone(), id(database)));
         let databases: Vec<_> = databases.collect();
         (
             self.removed,
@@ -195,7 +195,7 @@ impl Replica {
     /// [`FleetError::Registry`] if it is partitioned.
     pub fn database(&self, name: &DatabaseName) -> Result<Database, FleetError> {
         let databases = &self.status.borrow().databases;
-        let exists = |it: &Result<_, _>| !it.as_ref().is_err_and(FleetError::is_missing);
+        let exists = |copy: &Result<_, _>| !copy.as_ref().is_err_and(FleetError::is_missing);
         databases
             .get(name)
             .cloned()
@@ -205,8 +205,8 @@ impl Replica {
                     .range(partition_range(name))
                     .find(|(_, it)| exists(it));
                 let partitioning = partition.and_then(|(name, _)| partitioning_of(name));
-                Err(partitioning.map_or(FleetError::NoDatabase, |it| {
-                    PartitionError::NeedsPartition(it).into()
+                Err(partitioning.map_or(FleetError::NoDatabase, |partitioning| {
+                    PartitionError::NeedsPartition(partitioning).into()
                 }))
             })
     }
@@ -253,10 +253,10 @@ impl Replica {
             let status = self.status();
             if (status.removed || status.last_contact.is_some())
                 && let copies = self.copies(name)?
-                && copies.iter().all(|it| {
+                && copies.iter().all(|copy| {
                     status
                         .records
-                        .get(&it.id())
+                        .get(&copy.id())
                         .is_some_and(kvdb::internal::CopyRecord::is_complete)
                 })
                 && are_synced(&self.node, &copies).await
@@ -285,8 +285,9 @@ pub(crate) async fn are_synced(node: &Node, copies: &[Database]) -> bool {
 /// Whether a copy has caught up with all connected peers that share it, and one of them has it all on disk.
 async fn is_synced(node: &Node, database: &Database) -> bool {
     let mut waits = Vec::new();
-    let is_holder =
-        |it: &kvdb::PeerStatus| !matches!(node.access(&it.peer), kvdb::Access::Replica { .. });
+    let is_holder = |status: &kvdb::PeerStatus| {
+        !matches!(node.access(&status.peer), kvdb::Access::Replica { .. })
+    };
     for peer in node.peers().into_iter().filter(is_holder) {
         match peer
             .databases

@@ -152,7 +152,9 @@ impl Task {
         match &self.kind {
             Kind::Promise(_) | Kind::Vote { .. } => Some(0),
             Kind::Propose(_, calls) => Some(calls.iter().map(|it| it.payload.len()).sum()),
-            Kind::Merge { blocks, .. } => Some(blocks.iter().map(|it| it.bytes().len()).sum()),
+            Kind::Merge { blocks, .. } => {
+                Some(blocks.iter().map(|block| block.bytes().len()).sum())
+            }
             Kind::Inspect | Kind::Survey | Kind::Lookup(_) => None,
         }
     }
@@ -225,9 +227,9 @@ impl Task {
                     && let Some(dot) = proposal.blocks.last().map(Block::dot)
                 {
                     for (Token(call), result) in proposal.results {
-                        let written = result.map(|it| Written {
-                            dot: it.dot,
-                            ops: it.ops,
+                        let written = result.map(|outcome| Written {
+                            dot: outcome.dot,
+                            ops: outcome.ops,
                         });
                         plan.results.push((call, written.map_err(WriteError::from)));
                     }
@@ -258,7 +260,9 @@ impl Task {
                 defers_sync,
             } => plan.merge(blocks.clone(), *defers_sync),
             Kind::Lookup(requests) => {
-                let record = requests.iter().find_map(|it| view.request(it).transpose());
+                let record = requests
+                    .iter()
+                    .find_map(|request| view.request(request).transpose());
                 plan.outcome = Outcome::Recorded(record.transpose()?.is_some());
             }
             Kind::Inspect | Kind::Survey => plan.outcome = inspect(&read()?, view)?,
@@ -268,7 +272,7 @@ impl Task {
 
     /// Ends the task, given the database's merged blocks after the delivery. If `plan` is `None`, the task has failed.
     pub fn finish(&self, plan: Option<Plan>, merged: &VersionVector) -> Done {
-        let is_written = |plan: &Plan| plan.blocks.iter().all(|it| merged.covers(&it.dot()));
+        let is_written = |plan: &Plan| plan.blocks.iter().all(|block| merged.covers(&block.dot()));
         let outcome = plan.map_or(Outcome::Failed, |mut plan| {
             match self.kind {
                 _ if is_written(&plan) => {}
@@ -315,6 +319,6 @@ fn inspect<V: View>(ballots: &Ballots, view: &V) -> Result<Outcome, V::Error> {
             .unfinished()
             .map(|(dot, blocks)| UnfinishedProposal { dot, blocks }),
         unsettled: ballots.unsettled(),
-        expiry: first_expiry.map(|it| it.0),
+        expiry: first_expiry.map(|(expiry, _)| expiry),
     }))
 }

@@ -569,7 +569,7 @@ impl Barrier {
                         || wait
                             .agreement
                             .as_ref()
-                            .is_none_or(|it| it.answers.get(peer) == Some(&true))
+                            .is_none_or(|agreement| agreement.answers.get(peer) == Some(&true))
                 };
                 let count = have.clone().filter(agrees).count();
                 let enough = match wait.durability {
@@ -583,8 +583,8 @@ impl Barrier {
                                 .get(peer)
                                 .is_some_and(|vv| wait.is_covered(place, vv))
                         };
-                        let confirms = |it: &Quorum<'_>| {
-                            it.confirms(wait.durability.needed(), &mut acknowledged, |peer| {
+                        let confirms = |quorum: &Quorum<'_>| {
+                            quorum.confirms(wait.durability.needed(), &mut acknowledged, |peer| {
                                 counts(peer) && has(peer)
                             })
                         };

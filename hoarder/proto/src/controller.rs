@@ -752,7 +752,9 @@ impl Controller {
         }
         changes::access::note_grants(&mut self.cx, entries);
         let replicas = &self.cx.registry.replicas;
-        self.cx.replicas_read_links = replicas.iter().all(|it| replicas.vitals.contains_key(it.0));
+        self.cx.replicas_read_links = replicas
+            .iter()
+            .all(|(peer, _)| replicas.vitals.contains_key(peer));
         if databases.remove(&self.cx.registry_id) || !members.is_empty() {
             for member in &members {
                 self.member_changed(member, now);

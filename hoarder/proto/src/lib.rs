@@ -205,7 +205,7 @@ pub mod internal {
         sets.map(|set| {
             set.peers
                 .iter()
-                .map(|it| registry.zones().get(it))
+                .map(|voter| registry.zones().get(voter))
                 .collect()
         })
         .collect()

@@ -156,7 +156,7 @@ impl Links {
         let recent = link.recent()?;
         let is_close = |time: &&Duration| time.saturating_sub(recent) <= recent / 4;
         let is_steady = link.round_trips.iter().filter(is_close).count() >= SAMPLES - 1;
-        let is_in_use = |it: &&Link| it.probed.map(|at| at + PROBE_INTERVAL) >= link.probed;
+        let is_in_use = |other: &&Link| other.probed.map(|at| at + PROBE_INTERVAL) >= link.probed;
         let mut others = self.0.values().filter(is_in_use).filter_map(Link::recent);
         let is_outlier = others.any(|other| recent >= other * OUTLIER + LENGTHENED_BY);
         (is_steady || is_outlier).then_some(recent)

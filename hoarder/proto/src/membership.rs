@@ -640,7 +640,7 @@ impl Membership {
             return self
                 .agreed
                 .iter()
-                .all(|it| it.count(&is_such) >= share(it.peers.len()));
+                .all(|voters| voters.count(&is_such) >= share(voters.peers.len()));
         }
         has_share(share, self.voters().map(&is_such))
             && (self.newcomers.is_empty() || self.is_share_of_old(share, is_such))

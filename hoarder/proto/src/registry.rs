@@ -636,13 +636,15 @@ impl Registry {
     pub fn is_dropped(&self, database: &DatabaseId) -> bool {
         self.ids
             .get(database)
-            .is_some_and(|it| it.generation < self.dropped_below(&it.name))
+            .is_some_and(|named| named.generation < self.dropped_below(&named.name))
     }
 
     /// Name and generation of a database, dropped or not.
     #[must_use]
     pub fn name_of(&self, database: &DatabaseId) -> Option<(&DatabaseName, u64)> {
-        self.ids.get(database).map(|it| (&it.name, it.generation))
+        self.ids
+            .get(database)
+            .map(|named| (&named.name, named.generation))
     }
 
     /// All database ids in the registry, including dropped ones.

@@ -322,7 +322,7 @@ impl Database {
             };
             match written {
                 Err(error) if error.kind() == ErrorKind::ConditionFailed => Ok(None),
-                written => written.map(|it| Some((it.dot, it))),
+                written => written.map(|written| Some((written.dot, written))),
             }
         };
         let added = Box::pin(self.kvdb.counters.add(handle, add, |id| id, commit)).await;

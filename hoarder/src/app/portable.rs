@@ -55,7 +55,7 @@ impl Db for Database {
         mut change: impl FnMut(Option<&Entry>) -> Result<Update, E>,
     ) -> Result<Option<Bytes>, E> {
         let update = self.try_update(key, |old| change(old).map_err(CallerError));
-        update.await.map_err(|it| it.0)
+        update.await.map_err(|CallerError(error)| error)
     }
 
     async fn try_resolve<E: From<DbError>>(
@@ -67,7 +67,7 @@ impl Db for Database {
             let entries: Vec<_> = old.iter().map(|it| it.entry.clone()).collect();
             merge(&entries).map_err(CallerError)
         });
-        resolve.await.map_err(|it| it.0)
+        resolve.await.map_err(|CallerError(error)| error)
     }
 
     async fn counter(&self, key: &str) -> Result<i64, DbError> {

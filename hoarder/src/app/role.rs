@@ -78,7 +78,7 @@ impl Role<'_> {
         decider
             .await
             .ok()?
-            .filter(|it| *it != self.0.node().peer_id())
+            .filter(|decider| *decider != self.0.node().peer_id())
     }
 
     /// The streams to other members.
@@ -95,8 +95,10 @@ impl Role<'_> {
 
     /// Whether a peer is a member of this node's fleet.
     pub async fn has_member(self, peer: PeerId) -> bool {
-        self.look(false, move |it| it.membership().is_member(&peer))
-            .await
+        self.look(false, move |controller| {
+            controller.membership().is_member(&peer)
+        })
+        .await
             == Ok(true)
     }
 

@@ -67,7 +67,7 @@ impl Driver {
                 .node
                 .peers()
                 .into_iter()
-                .map(|it| (it.peer, it.addresses));
+                .map(|status| (status.peer, status.addresses));
             let own = (me, self.node.dialable_addresses());
             self.access.addresses = peers.chain([own]).collect();
             self.access.addresses_expire = now + POLL_INTERVAL / 2;

@@ -117,7 +117,7 @@ impl<'a> Call<'a> {
         &self,
         writes: &[&Operation],
     ) -> Result<Option<SemaphorePermit<'a>>, FleetError> {
-        let bytes = writes.iter().map(|it| match it {
+        let bytes = writes.iter().map(|operation| match operation {
             // A proposal stores the values a second time.
             Operation::Write {
                 payload,

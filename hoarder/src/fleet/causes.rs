@@ -56,7 +56,9 @@ pub async fn cause_of(
             | RegistryError::Unconfirmed,
         ) => None,
         &FleetError::Registry(RegistryError::NeededHolder { database, .. }) => {
-            let name = fleet.look(move |it, _| Some(it.registry().name_of(&database)?.0.clone()));
+            let name = fleet.look(move |controller, _| {
+                Some(controller.registry().name_of(&database)?.0.clone())
+            });
             let name = name.await.ok()??;
             return Some(format!(
                 "{name} has too few other holders that are up and have space; see `kvdb placement {name}` and `kvdb status`"
@@ -65,12 +67,12 @@ pub async fn cause_of(
         _ => return None,
     };
     let cause = async {
-        let parts = name.as_ref().and_then(|it| fleet.parts(it).ok());
-        let known = fleet.look(move |it, now| match parts {
+        let parts = name.as_ref().and_then(|name| fleet.parts(name).ok());
+        let known = fleet.look(move |controller, now| match parts {
             Some(parts) => {
-                (parts.all().iter()).find_map(|name| internal::explain(it, Some(name), now))
+                (parts.all().iter()).find_map(|name| internal::explain(controller, Some(name), now))
             }
-            None => internal::explain(it, name.as_ref(), now),
+            None => internal::explain(controller, name.as_ref(), now),
         });
         if let Some(known) = known.await.ok()? {
             return Some(known);

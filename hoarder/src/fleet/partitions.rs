@@ -109,8 +109,12 @@ impl Fleet {
     /// As `parts`, but first refreshes the cached layouts, so the result includes every registry change that the driver has responded to.
     pub(crate) async fn latest_parts(&self, name: &DatabaseName) -> Result<Parts, PartitionError> {
         let shared = Arc::clone(&self.counters);
-        let publish =
-            self.look(move |it, _| shared.layouts.write().clone_from(layouts(it.registry())));
+        let publish = self.look(move |controller, _| {
+            shared
+                .layouts
+                .write()
+                .clone_from(layouts(controller.registry()));
+        });
         drop(tokio::time::timeout(ANSWER_GRACE, publish).boxed().await);
         self.parts(name)
     }

@@ -42,8 +42,9 @@ impl Fleet {
             Ok(_) => Ok(CanStop::Yes),
             Err(RegistryError::NoMajority) => Ok(CanStop::NoMajority),
             Err(RegistryError::NeededHolder { database, .. }) => {
-                let name =
-                    self.look(move |it, _| Some(it.registry().name_of(&database)?.0.clone()));
+                let name = self.look(move |controller, _| {
+                    Some(controller.registry().name_of(&database)?.0.clone())
+                });
                 Ok(CanStop::NeededBy(
                     name.await?.ok_or(RegistryError::NotReady)?,
                 ))
@@ -75,9 +76,12 @@ impl LeastTolerance {
     /// [`FleetError::Closed`].
     pub async fn get(&self, fleet: &Fleet) -> Result<Option<i64>, FleetError> {
         let mut cached = self.0.lock().await;
-        let state = fleet.look(|it, now| {
-            let is_large = it.registry().count() > HEALTH_PAGE_DATABASES;
-            (it.database_health_inputs().filter(|_| is_large), now)
+        let state = fleet.look(|controller, now| {
+            let is_large = controller.registry().count() > HEALTH_PAGE_DATABASES;
+            (
+                controller.database_health_inputs().filter(|_| is_large),
+                now,
+            )
         });
         let (inputs, now) = state.await?;
         if let Some(scan) = &*cached
@@ -102,20 +106,22 @@ async fn scan(fleet: &Fleet) -> Result<Option<i64>, FleetError> {
     let mut least = None;
     let mut after = None;
     loop {
-        let page = fleet.look(move |it, _| {
-            let page = it
+        let page = fleet.look(move |controller, _| {
+            let page = controller
                 .registry()
                 .all_after(after.as_ref())
                 .take(HEALTH_PAGE_DATABASES);
             let (survives, name) = page
-                .map(|(id, live)| (internal::survives(it, &id), live.name))
+                .map(|(id, live)| (internal::survives(controller, &id), live.name))
                 .reduce(|(least, _), (survives, name)| (least.min(survives), name))?;
             Some((survives, name.clone()))
         });
         let Some((survives, name)) = page.await? else {
             return Ok(least);
         };
-        let survives = survives.and_then(|it| it.try_into().ok()).unwrap_or(-1);
+        let survives = survives
+            .and_then(|count| count.try_into().ok())
+            .unwrap_or(-1);
         least = Some(least.unwrap_or(i64::MAX).min(survives));
         after = Some(name);
     }

@@ -227,7 +227,9 @@ impl Fleet {
         options: impl Into<WriteOptions>,
     ) -> Vec<Result<WriteDone, FleetError>> {
         let results = self.write_each(database, batches, options.into()).await;
-        let results = results.into_iter().map(|it| it.map_err(|it| it.error));
+        let results = results
+            .into_iter()
+            .map(|result| result.map_err(|it| it.error));
         results.collect()
     }
 
@@ -245,7 +247,8 @@ impl Fleet {
         let groups = batches.chunks(MAX_GROUP_WRITES);
         let groups = groups.map(|group| self.write_group(database, group, &options));
         let results: Vec<_> = join_all(groups).await.into_iter().flatten().collect();
-        let is_missing = |it: &Result<_, _>| it.as_ref().is_err_and(WriteFailure::is_missing);
+        let is_missing =
+            |result: &Result<_, _>| result.as_ref().is_err_and(WriteFailure::is_missing);
         if !results.iter().any(is_missing) || is_plain(self.latest_parts(database).await) {
             return results;
         }

@@ -88,8 +88,12 @@ impl Driver {
             return Err(format!("{name} is shared by tickets, but {error}"));
         }
         // Listen before applying the rules, which admit connections. A peer that found no listener would take this node for release 0.6.0.
-        let listeners = [GroupProtocol::V2, GroupProtocol::V1]
-            .map(|it| Some((it, driver.node.streams()?.accept_queued(it.name())?)));
+        let listeners = [GroupProtocol::V2, GroupProtocol::V1].map(|protocol| {
+            Some((
+                protocol,
+                driver.node.streams()?.accept_queued(protocol.name())?,
+            ))
+        });
         driver.apply(&mut *driver.applied.lock().await).await;
         driver
             .void_restored_tickets()
@@ -99,7 +103,7 @@ impl Driver {
             let server = kvdb::task::spawn(serve(Arc::downgrade(&driver), protocol, incoming));
             driver.tasks.lock().push(server.abort_handle());
         }
-        for (name, group) in groups.iter().filter(|it| it.1.is_subscribed()) {
+        for (name, group) in groups.iter().filter(|(_, group)| group.is_subscribed()) {
             match driver.node.database_at(name, group.database().1).await {
                 Ok(_) => {}
                 // The database was dropped through the `kvdb` crate, which knows nothing of groups, so leave its group now.
@@ -121,7 +125,7 @@ impl Driver {
 
     /// Invalidates this node's tickets at the first start after a restore from a backup.
     async fn void_restored_tickets(&self) -> Result<(), GroupError> {
-        let names = self.map_groups(|it| it.database().0.clone()).await;
+        let names = self.map_groups(|group| group.database().0.clone()).await;
         let directory = self.node.data_dir();
         // Without groups, keep the restore marker: a fleet member needs it, and never has groups.
         if names.is_empty() || restored_from(directory).map_err(failed)?.is_none() {

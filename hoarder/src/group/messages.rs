@@ -115,7 +115,7 @@ pub(super) async fn serve(
         async move {
             let is_guest = driver
                 .upgrade()
-                .is_some_and(|it| !it.node.access(&peer).replicates());
+                .is_some_and(|driver| !driver.node.access(&peer).replicates());
             if is_guest && !slots.lock().take(peer) {
                 return;
             }

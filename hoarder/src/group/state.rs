@@ -77,7 +77,7 @@ impl State {
         generation: Option<u64>,
     ) -> Result<(), GroupError> {
         if self.paused.get(name) != generation.as_ref() {
-            let text = generation.map(|it| it.to_string().into());
+            let text = generation.map(|generation| generation.to_string().into());
             store(node, format!("{PAUSED}{name}"), text).await?;
             self.paused.remove(name);
             self.paused.extend(generation.map(|it| (name.clone(), it)));
@@ -108,7 +108,9 @@ impl State {
 
     pub(super) fn shared_database(&self) -> Option<&DatabaseName> {
         let mut groups = self.groups.iter();
-        groups.find(|it| it.1.is_subscribed()).map(|it| it.0)
+        groups
+            .find(|(_, group)| group.is_subscribed())
+            .map(|(name, _)| name)
     }
 }
 

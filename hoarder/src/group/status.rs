@@ -114,7 +114,7 @@ impl Subscription {
             let acknowledged = view.last_acknowledged(&peer);
             Subscriber {
                 peer,
-                name: roster.and_then(|it| it.presence(&peer)?.name.clone()),
+                name: roster.and_then(|roster| roster.presence(&peer)?.name.clone()),
                 right,
                 state: if peer == me { view.state() } else { theirs },
                 link,
@@ -251,7 +251,9 @@ impl Subscribed {
             tokio::time::sleep(POLL_INTERVAL).await;
             is_offline = groups
                 .0
-                .inspect(&name, |it| it.is_ready_offline() && !it.is_caught_up())
+                .inspect(&name, |view| {
+                    view.is_ready_offline() && !view.is_caught_up()
+                })
                 .await?;
         }
         Ok(Self { name, is_offline })

@@ -154,9 +154,11 @@ impl Ticker {
                 driver.mark_changed();
             }
             let mut due = host.peers.connections.clone();
-            due.retain(|peer, it| {
+            due.retain(|peer, connection| {
                 may_call
-                    && !self.jobs.contains_key(&Job::Exchange(id, *peer, it.stream))
+                    && !self
+                        .jobs
+                        .contains_key(&Job::Exchange(id, *peer, connection.stream))
                     && group.request(peer).is_some()
             });
             let routine = host.copy.map(|it| group.routine_blocks(it));

@@ -55,8 +55,8 @@ impl Databases {
         let partitioned: Vec<_> = later.take(limit + 1).collect();
         let count = limit + 1 + layouts.partitions();
         let (mut names, copies): (BTreeSet<_>, _) = if let Some(fleet) = &self.fleet {
-            let names = fleet.look(move |it, _| {
-                let later = it.registry().all_after(after.as_ref()).take(count);
+            let names = fleet.look(move |controller, _| {
+                let later = controller.registry().all_after(after.as_ref()).take(count);
                 later.map(|(_, live)| live.name.clone()).collect()
             });
             (names.await?, self.stored(None, usize::MAX).await?)
@@ -70,7 +70,7 @@ impl Databases {
             }
             (names, copies)
         };
-        names.retain(|it| !matches!(layouts.get(&base_name(it)), Ok(Some(_))));
+        names.retain(|name| !matches!(layouts.get(&base_name(name)), Ok(Some(_))));
         names.extend(partitioned.into_iter().map(|(name, _)| name.clone()));
         let has_more = names.len() > limit;
         let names: Vec<_> = names.into_iter().take(limit).collect();
@@ -108,7 +108,7 @@ impl Databases {
         });
         let Some(fleet) = &self.fleet else {
             return Ok(all
-                .map(|it| it.1)
+                .map(|(_, summary)| summary)
                 .filter(|it| !it.copies.is_empty())
                 .collect());
         };
@@ -117,11 +117,11 @@ impl Databases {
             let complete = |(parts, mut summary): (Parts, Summary)| {
                 summary.view = Some(parts.all().iter().find_map(|it| fleet.database_view(it))?);
                 // A copy of a dropped generation may still be stored.
-                summary.copies.retain(|it| {
+                summary.copies.retain(|copy| {
                     fleet
                         .registry()
-                        .current(&it.name)
-                        .is_some_and(|(id, _)| id == it.id)
+                        .current(&copy.name)
+                        .is_some_and(|(id, _)| id == copy.id)
                 });
                 Some(summary)
             };
@@ -140,7 +140,7 @@ impl Databases {
         let placements = join_all(parts.all().iter().map(|it| fleet.placement(it))).await;
         let ready = placements
             .into_iter()
-            .map(|it| it.map(|it| it.ready).unwrap_or_default());
+            .map(|placement| placement.map(|it| it.ready).unwrap_or_default());
         Ok(ready.map(Location::Holders).collect())
     }
 
@@ -153,7 +153,7 @@ impl Databases {
             let stored = self.stored(None, usize::MAX).await?.into_values();
             return Ok(stored
                 .filter(|it| ids.contains(&it.id))
-                .map(|it| (it.id, it.name))
+                .map(|info| (info.id, info.name))
                 .collect());
         };
         let names = fleet.look(|fleet, _| {
@@ -192,7 +192,7 @@ impl Databases {
             .keys()
             .map(base_name)
             .collect();
-        names.retain(|it| self.fleet.is_none() || it.as_str() != REGISTRY_NAME);
+        names.retain(|name| self.fleet.is_none() || name.as_str() != REGISTRY_NAME);
         Ok(names.into_iter().take(limit).collect())
     }
 
@@ -204,6 +204,9 @@ impl Databases {
     ) -> Result<BTreeMap<DatabaseName, DatabaseInfo>, ReadFailure> {
         let node = self.copies.node.clone();
         let infos = blocking(move || Ok(node.databases_after(after.as_ref(), limit)?)).await?;
-        Ok(infos.into_iter().map(|it| (it.name.clone(), it)).collect())
+        Ok(infos
+            .into_iter()
+            .map(|info| (info.name.clone(), info))
+            .collect())
     }
 }

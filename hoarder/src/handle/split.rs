@@ -59,7 +59,7 @@ impl Handle<'_> {
         let results = join_all(names.iter().zip(batches).map(write)).await;
         let is_begun = results
             .iter()
-            .any(|it| it.as_ref().err().is_none_or(CallError::may_be_written));
+            .any(|result| result.as_ref().err().is_none_or(CallError::may_be_written));
         let mut outcomes = BTreeMap::new();
         let mut confirmations = Vec::new();
         for (name, result) in names.iter().zip(results) {
@@ -67,7 +67,9 @@ impl Handle<'_> {
             outcomes.insert(name, done.written.ops.into_iter());
             confirmations.extend(done.fleet);
         }
-        let ops = order.iter().filter_map(|it| outcomes.get_mut(it)?.next());
+        let ops = order
+            .iter()
+            .filter_map(|name| outcomes.get_mut(name)?.next());
         Ok(Committed {
             written: Written {
                 dot: None,

@@ -137,8 +137,9 @@ impl Enrollment {
             (None, Bootstrap::Join(token)) => redeem::redeem(node, token, name).await?,
         };
         // The registries of two fleets must never merge.
-        if registry.is_some_and(|it| is_new && !roster.keys().any(|peer| it.store(peer).is_some()))
-        {
+        if registry.is_some_and(|registry| {
+            is_new && !roster.keys().any(|peer| registry.store(peer).is_some())
+        }) {
             return Err(JoinError::UnknownIdentity);
         }
         if let Bootstrap::Join(token @ Token { replica: true, .. }) = &bootstrap {

@@ -80,7 +80,7 @@ pub(crate) async fn connect(
     };
     let mut dials: FuturesUnordered<_> = (0..)
         .zip(addresses)
-        .map(|(rank, it)| dial(rank, it.clone()))
+        .map(|(rank, address)| dial(rank, address.clone()))
         .collect();
     let mut causes = Vec::new();
     let mut found = None;

@@ -154,7 +154,7 @@ mod tests {
         let own = "/ip4/10.0.0.1/tcp/7";
         let dialled = format!("{own}/p2p/{peer}");
         let relayed = format!("/ip4/10.0.0.2/tcp/7/p2p/{peer}/p2p-circuit");
-        let theirs = [&dialled, &relayed, own].map(|it| it.parse().unwrap());
+        let theirs = [&dialled, &relayed, own].map(|address| address.parse().unwrap());
         assert!(is_within(&theirs, &[own.parse().unwrap()]));
         assert!(!is_within(
             &theirs,

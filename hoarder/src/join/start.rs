@@ -106,7 +106,7 @@ impl Fleet {
                 .upgrade()
                 .map(|it| async move { it.catch_up(database).await });
             OptionFuture::from(checked)
-                .map(|it| it == Some(Some(true)))
+                .map(|outcome| outcome == Some(Some(true)))
                 .boxed()
         };
         kvdb::internal::set_quorum_check(&node, check);

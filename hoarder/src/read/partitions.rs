@@ -210,22 +210,23 @@ impl Reader {
                 let parts = self
                     .open_all(parts, &query)
                     .await?
-                    .map(|it| stream::iter(it).flatten().boxed());
+                    .map(|streams| stream::iter(streams).flatten().boxed());
                 let parts = parts
-                    .collect(|it| {
-                        if let Record::Stats(stats) = it {
+                    .collect(|record| {
+                        if let Record::Stats(stats) = record {
                             Some(*stats)
                         } else {
                             None
                         }
                     })
                     .await?;
-                let sum = parts.map(|it| {
-                    it.into_iter()
+                let sum = parts.map(|stats| {
+                    stats
+                        .into_iter()
                         .reduce(add_stats)
-                        .map(|it| Ok(Record::Stats(it.into())))
+                        .map(|total| Ok(Record::Stats(total.into())))
                 });
-                return Ok(sum.map(|it| stream::iter(it).boxed()));
+                return Ok(sum.map(|record| stream::iter(record).boxed()));
             }
             _ => parts.only()?,
         };
@@ -241,7 +242,7 @@ impl Reader {
         let opened = try_join_all(
             readers
                 .iter()
-                .map(|it| it.open_plain(query.clone(), &Only::All)),
+                .map(|reader| reader.open_plain(query.clone(), &Only::All)),
         );
         Ok(self.combined(opened.await?))
     }
@@ -257,7 +258,7 @@ impl Reader {
         // Order the groups by their first keys, so that a read that stops at the size limit still covers the first keys.
         let mut groups: Vec<(&DatabaseName, Vec<Key>)> = Vec::new();
         for (key, name) in keys.iter().zip(&names) {
-            match groups.iter_mut().find(|it| it.0 == *name) {
+            match groups.iter_mut().find(|(partition, _)| partition == name) {
                 Some((_, group)) => group.push(key.clone()),
                 None => groups.push((name, vec![key.clone()])),
             }
@@ -281,7 +282,8 @@ impl Reader {
         Ok(self.combined(parts).map(|mut parts| {
             let mut bytes = 0;
             let next = |name: &&DatabaseName| {
-                let part = parts.get_mut(groups.iter().position(|it| it.0 == *name)?)?;
+                let part =
+                    parts.get_mut(groups.iter().position(|(partition, _)| partition == name)?)?;
                 part.next()
                     .filter(|_| bytes < MAX_GET_BYTES)
                     .inspect(|it| bytes += size(it))

@@ -101,7 +101,9 @@ impl PatternWatch {
         catalog.refresh(&self).await?;
         cursors.retain(|name, _| (self.matches)(name));
         let resumed = cursors.into_iter();
-        let mut databases: BTreeMap<_, _> = resumed.map(|it| (it.0, Followed::at(it.1))).collect();
+        let mut databases: BTreeMap<_, _> = resumed
+            .map(|(name, cursor)| (name, Followed::at(cursor)))
+            .collect();
         for (name, parts) in &catalog.databases {
             if let (WatchFrom::Now, Some(incarnation)) = (self.options.from, incarnation(parts)) {
                 databases.entry(name.clone()).or_insert_with(|| Followed {
@@ -268,7 +270,8 @@ impl Scheduler {
         loop {
             self.start_visits(|it| &mut it.changed);
             self.start_visits(|it| &mut it.background);
-            let is_pending = |it: &Followed| it.is_unlisted() && it.failures < MAX_FAILURES;
+            let is_pending =
+                |followed: &Followed| followed.is_unlisted() && followed.failures < MAX_FAILURES;
             if !self.is_ready && !self.databases.values().any(is_pending) {
                 self.is_ready = true;
                 self.send(PatternUpdate::Ready).await;
@@ -310,17 +313,18 @@ impl Scheduler {
     fn scan(&mut self) {
         let now = driver::now();
         self.is_settled = true;
-        for (name, it) in &mut self.databases {
-            let (Phase::Idle(due), Some(parts)) = (it.phase, self.catalog.databases.get(name))
+        for (name, followed) in &mut self.databases {
+            let (Phase::Idle(due), Some(parts)) =
+                (followed.phase, self.catalog.databases.get(name))
             else {
                 self.is_settled = false;
                 continue;
             };
-            let has_stepped = it.clock_steps != self.clock.count;
-            if has_stepped || behind(&self.reports, parts, &it.cursor).any(|it| it) {
+            let has_stepped = followed.clock_steps != self.clock.count;
+            if has_stepped || behind(&self.reports, parts, &followed.cursor).any(|it| it) {
                 self.is_settled = false;
-                if now >= due || (has_stepped || it.is_unlisted()) && it.failures == 0 {
-                    it.phase = Phase::Queued { has_changed: false };
+                if now >= due || (has_stepped || followed.is_unlisted()) && followed.failures == 0 {
+                    followed.phase = Phase::Queued { has_changed: false };
                     self.background.queue.push_back(name.clone());
                 }
             }
@@ -345,10 +349,10 @@ impl Scheduler {
 
     /// Reports the dropped databases, after their visits have ended, and adds the new ones.
     async fn reconcile(&mut self) {
-        let is_dropped = |&(name, it): &(&DatabaseName, &Followed)| {
-            let is_replaced = |new| new != it.cursor.incarnation;
+        let is_dropped = |&(name, followed): &(&DatabaseName, &Followed)| {
+            let is_replaced = |new| new != followed.cursor.incarnation;
             let parts = self.catalog.databases.get(name);
-            !matches!(it.phase, Phase::Visiting { .. })
+            !matches!(followed.phase, Phase::Visiting { .. })
                 && parts.is_none_or(|parts| incarnation(parts).is_some_and(is_replaced))
         };
         let dropped = self.databases.iter().filter(is_dropped);
@@ -386,16 +390,16 @@ impl Scheduler {
     }
 
     fn mark_changed(&mut self, name: &DatabaseName) {
-        let Some(it) = self.databases.get_mut(name) else {
+        let Some(followed) = self.databases.get_mut(name) else {
             return;
         };
-        match it.phase {
-            Phase::Visiting { .. } => it.phase = Phase::Visiting { has_changed: true },
+        match followed.phase {
+            Phase::Visiting { .. } => followed.phase = Phase::Visiting { has_changed: true },
             Phase::Queued { has_changed: true } => {}
-            _ if it.is_unlisted() => {}
+            _ if followed.is_unlisted() => {}
             _ => {
-                it.phase = Phase::Queued { has_changed: true };
-                it.backoff = TICK;
+                followed.phase = Phase::Queued { has_changed: true };
+                followed.backoff = TICK;
                 self.changed.queue.push_back(name.clone());
             }
         }
@@ -415,29 +419,32 @@ impl Scheduler {
     }
 
     fn plan_visit(&mut self, name: DatabaseName) -> Option<(Visit, Vec<Target>)> {
-        let it = self.databases.get_mut(&name);
-        let it = it.filter(|it| matches!(it.phase, Phase::Queued { .. }))?;
+        let followed = self.databases.get_mut(&name);
+        let followed =
+            followed.filter(|followed| matches!(followed.phase, Phase::Queued { .. }))?;
         let parts = self.catalog.databases.get(&name);
-        let parts = parts.filter(|parts| incarnation(parts) == Some(it.cursor.incarnation));
+        let parts = parts.filter(|parts| incarnation(parts) == Some(followed.cursor.incarnation));
         let parts = parts.map_or(&[][..], Vec::as_slice);
-        let targets = parts.iter().zip(behind(&self.reports, parts, &it.cursor));
+        let targets = parts
+            .iter()
+            .zip(behind(&self.reports, parts, &followed.cursor));
         let targets = targets.map(|(part, is_behind)| Target {
             name: part.name.clone(),
-            is_behind: is_behind || it.clock_steps != self.clock.count,
+            is_behind: is_behind || followed.clock_steps != self.clock.count,
             reported: reported(&self.reports, part).collect(),
         });
         let targets: Vec<_> = targets.collect();
         if !targets.iter().any(|it| it.is_behind) {
-            it.phase = Phase::Idle(driver::now() + it.backoff);
+            followed.phase = Phase::Idle(driver::now() + followed.backoff);
             return None;
         }
-        it.phase = Phase::Visiting { has_changed: false };
+        followed.phase = Phase::Visiting { has_changed: false };
         let visit = Visit {
             watch: Arc::clone(&self.watch),
             output: self.output.clone(),
             database: name,
-            cursor: it.cursor.clone(),
-            starts_now: it.starts_now,
+            cursor: followed.cursor.clone(),
+            starts_now: followed.starts_now,
             clock_steps: self.clock.count,
         };
         Some((visit, targets))
@@ -445,24 +452,26 @@ impl Scheduler {
 
     async fn visited(&mut self, Visited { visit, result }: Visited) {
         let name = visit.database;
-        let Some(it) = self.databases.get_mut(&name) else {
+        let Some(followed) = self.databases.get_mut(&name) else {
             return;
         };
-        let has_changed = it.phase == Phase::Visiting { has_changed: true };
-        it.cursor = visit.cursor;
-        it.phase = Phase::Idle(driver::now() + it.backoff);
-        it.backoff = (2 * it.backoff).min(MAX_BACKOFF);
-        it.failures = result.as_ref().map_or(it.failures.saturating_add(1), |_| 0);
+        let has_changed = followed.phase == Phase::Visiting { has_changed: true };
+        followed.cursor = visit.cursor;
+        followed.phase = Phase::Idle(driver::now() + followed.backoff);
+        followed.backoff = (2 * followed.backoff).min(MAX_BACKOFF);
+        followed.failures = result
+            .as_ref()
+            .map_or(followed.failures.saturating_add(1), |_| 0);
         // Once a database counts as unavailable, `Ready` is sent without it. Starting from "now" after that could skip changes, so list it.
-        it.starts_now &= (1..MAX_FAILURES).contains(&it.failures);
+        followed.starts_now &= (1..MAX_FAILURES).contains(&followed.failures);
         if matches!(result, Ok(Progress::CaughtUp)) {
-            it.clock_steps = visit.clock_steps;
+            followed.clock_steps = visit.clock_steps;
         }
         self.checkpoint = None;
         match result {
             Ok(Progress::CaughtUp) if !has_changed => {}
             Ok(_) => self.mark_changed(&name),
-            Err(failure) if it.failures == MAX_FAILURES => {
+            Err(failure) if followed.failures == MAX_FAILURES => {
                 self.send(PatternUpdate::Unavailable(name, failure)).await;
             }
             Err(failure) => {

@@ -46,13 +46,13 @@ impl Fleet {
         selection: &Selection,
         delete: &impl Fn(DatabaseName) -> F,
     ) -> Result<Vec<T>, DeleteFailure> {
-        let is_missing = |it: &DeleteFailure| matches!(it, DeleteFailure::NotStarted(it) if it.kind == FailureKind::NoDatabase);
+        let is_missing = |failure: &DeleteFailure| matches!(failure, DeleteFailure::NotStarted(cause) if cause.kind == FailureKind::NoDatabase);
         self.routed(database, is_missing, |parts| async move {
             let names = parts.of(selection).to_vec();
             let results = futures::future::join_all(names.into_iter().map(delete)).await;
             let has_started = results
                 .iter()
-                .any(|it| !matches!(it, Err(DeleteFailure::NotStarted(_))));
+                .any(|result| !matches!(result, Err(DeleteFailure::NotStarted(_))));
             match results.into_iter().collect() {
                 Err(DeleteFailure::NotStarted(failure)) if has_started => Err(failure.into()),
                 all => all,
@@ -161,15 +161,19 @@ impl Fleet {
             database,
             |it: &ReadFailure| it.kind == FailureKind::NoDatabase,
             |parts| async move {
-                let reports = try_join_all(parts.all().iter().map(|it| {
+                let reports = try_join_all(parts.all().iter().map(|part| {
                     self.purge_report(
-                        it,
+                        part,
                         ReadOptions::default(),
                         Query::Purge { start: false, wait },
                     )
                 }));
                 Ok(merge_reports(
-                    reports.await?.into_iter().map(|it| it.1).collect(),
+                    reports
+                        .await?
+                        .into_iter()
+                        .map(|(_, report)| report)
+                        .collect(),
                 ))
             },
         )

@@ -267,7 +267,7 @@ impl Fleet {
                 .wait(dot, None, deadline)
                 .await;
             return Ok(waited
-                .map_err(|it| FleetError::of_read(it, Some(dot)))?
+                .map_err(|failure| FleetError::of_read(failure, Some(dot)))?
                 .served_by);
         }
         // A get of any key waits for the write, also on holders that are not upgraded.

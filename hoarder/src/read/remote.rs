@@ -95,9 +95,9 @@ impl Fleet {
                     let opened =
                         time::timeout(timeout, self.open_here(&request, only).boxed()).await;
                     if matches!(&opened, Ok(Err(it)) if it.kind == FailureKind::ReadFailed) {
-                        let others = self.look(move |it, _| {
-                            let (id, _) = it.registry().current(&request.database)?;
-                            Some(it.other_holders(&id))
+                        let others = self.look(move |controller, _| {
+                            let (id, _) = controller.registry().current(&request.database)?;
+                            Some(controller.other_holders(&id))
                         });
                         search.failed(ReadFailure::not_holder(others.await?.unwrap_or_default()));
                     }
@@ -198,7 +198,10 @@ impl Fleet {
             };
             let (mut frames, silence) =
                 shared.open(self, holder, protocol, &request, limit).await?;
-            let first = frames.next().await.and_then(|it| Response::decode(it).ok());
+            let first = frames
+                .next()
+                .await
+                .and_then(|frame| Response::decode(frame).ok());
             if first.is_none()
                 && protocol == channels::SIBLINGS_PROTOCOL
                 && let Some(mut streams) = self.reads.streams.clone()

@@ -287,7 +287,7 @@ impl Replica {
     async fn records_of(&self, database: &DatabaseName) -> Result<Vec<CopyRecord>, RebaseError> {
         let all = self.store().records().await?.into_values();
         Ok(all
-            .filter(|it| it.name == *database || base_name(&it.name) == *database)
+            .filter(|record| record.name == *database || base_name(&record.name) == *database)
             .collect())
     }
 

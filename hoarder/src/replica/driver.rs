@@ -70,7 +70,7 @@ impl Driver {
         let unconverted = Conversions(&node).resume().await;
         let unconverted = unconverted.map_err(|it| it.to_string())?.into_iter();
         let mut driver = Self {
-            unconverted: unconverted.map(|it| (it.name.clone(), it)).collect(),
+            unconverted: unconverted.map(|info| (info.name.clone(), info)).collect(),
             machine: EdgeMachine::new(node.peer_id(), edge),
             store: EdgeStore(node.clone()),
             outage: Outage::load(&node).await,
@@ -159,8 +159,9 @@ impl Driver {
             .databases()
             .map(|(name, it)| DatabaseId::of(name, it));
         let granted: BTreeSet<_> = granted.collect();
-        self.copies
-            .retain(|id, it| granted.contains(id) && it.as_ref().is_ok_and(|it| !it.is_closed()));
+        self.copies.retain(|id, copy| {
+            granted.contains(id) && copy.as_ref().is_ok_and(|it| !it.is_closed())
+        });
         let records = self.store.records().await?;
         let mut samples = BTreeMap::new();
         for (id, database) in &self.copies {
@@ -181,8 +182,8 @@ impl Driver {
             samples.extend(sample.await.ok().map(|it| (*id, it)));
         }
         let peers = self.node.peers().into_iter();
-        let neighbours =
-            peers.filter(|it| it.syncing && self.node.access(&it.peer) != Access::Member);
+        let neighbours = peers
+            .filter(|status| status.syncing && self.node.access(&status.peer) != Access::Member);
         Ok(EdgeObservation {
             neighbours: neighbours.map(|it| it.peer).collect(),
             vitals: Vitals::of(
@@ -366,8 +367,8 @@ impl Driver {
         let mut databases = BTreeMap::new();
         for (name, granted) in assignment.iter().flat_map(|it| &it.databases) {
             let copy = self.copies.get(&DatabaseId::of(name, granted.generation));
-            let copy = copy.map_or(Err(FleetError::NoDatabase), |it| {
-                it.clone().map_err(|cause| {
+            let copy = copy.map_or(Err(FleetError::NoDatabase), |opened| {
+                opened.clone().map_err(|cause| {
                     let describe = || (Subject::database(name), cause.clone());
                     health.findings.add(Reason::DatabaseUnavailable, describe);
                     FleetError::Start { cause }

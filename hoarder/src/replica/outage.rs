@@ -23,8 +23,8 @@ impl Outage {
         let since = record
             .ok()
             .flatten()
-            .and_then(|it| it.first_chunk().copied());
-        let millis = since.map_or(0, |it| now.saturating_sub(u64::from_be_bytes(it)));
+            .and_then(|bytes| bytes.first_chunk().copied());
+        let millis = since.map_or(0, |bytes| now.saturating_sub(u64::from_be_bytes(bytes)));
         Self {
             is_recorded: since.is_some(),
             before_start: Duration::from_millis(millis),

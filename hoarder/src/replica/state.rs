@@ -41,7 +41,7 @@ pub(super) async fn migrate(
     copies.sort_by_key(|it| std::cmp::Reverse(it.generation));
     let records = copies
         .iter()
-        .filter_map(|it| edge.released_record(node.peer_id(), &it.name, it.generation));
+        .filter_map(|info| edge.released_record(node.peer_id(), &info.name, info.generation));
     EdgeStore(node.clone())
         .import_released(records.collect())
         .await?;
@@ -65,7 +65,8 @@ pub(crate) fn initial(directory: &Path) -> Result<Edge, String> {
 
 fn read(path: &Path) -> Result<Edge, String> {
     let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|it| it.take(MAX_STANDING_BYTES).read_to_end(&mut bytes));
+    let read =
+        File::open(path).and_then(|file| file.take(MAX_STANDING_BYTES).read_to_end(&mut bytes));
     let edge = read.and_then(|_| Edge::decode_file(&bytes).map_err(io::Error::other));
     edge.map_err(|error| {
         format!(

@@ -209,7 +209,7 @@ async fn new_database_counts_every_member_that_has_opened() {
         members.push(Kvdb::temporary().join(&token).open().await.unwrap());
         members[0].database(database).await.unwrap();
         let fleet = members[0].fleet().unwrap();
-        let view = fleet.look(move |it, _| it.database_view(&name(database)));
+        let view = fleet.look(move |controller, _| controller.database_view(&name(database)));
         let view = view.await.unwrap().unwrap();
         assert_eq!((view.holders, view.durability.needed()), (holders, 2));
     }

@@ -14,7 +14,9 @@ async fn next(events: &mut Stream<Event>) -> (Change, Option<Start>) {
     loop {
         let event = events.next().await.unwrap().unwrap();
         if let Some(change) = event.change {
-            let saved = event.cursor.map(|it| it.to_string().parse().unwrap());
+            let saved = event
+                .cursor
+                .map(|cursor| cursor.to_string().parse().unwrap());
             return (change, saved.map(Start::After));
         }
     }
@@ -149,7 +151,7 @@ async fn replica_counts_unsent_writes_and_a_merge_sees_the_authors() {
     let merged = db.try_resolve::<Error>("/k", |all| {
         let preferred = all
             .iter()
-            .find(|it| it.author == Some(office.node().peer_id()));
+            .find(|sibling| sibling.author == Some(office.node().peer_id()));
         Ok(Update::put(preferred.unwrap().entry.value.clone()))
     });
     assert_eq!(merged.await.unwrap().unwrap(), "office");
@@ -319,7 +321,11 @@ async fn car_file_carries_a_long_history_to_a_standalone_node() {
     let key: hoarder::Key = "/first".parse().unwrap();
     let report = copy.purge(key, Duration::from_secs(60)).await.unwrap();
     assert!(report.is_complete());
-    assert!(overtaken.any(|it| std::future::ready(it.is_err())).await);
+    assert!(
+        overtaken
+            .any(|chunk| std::future::ready(chunk.is_err()))
+            .await
+    );
     for kvdb in [first, second, third] {
         kvdb.close().await.unwrap();
     }

@@ -86,7 +86,7 @@ impl Till {
     async fn receive(&self, from: &Self) {
         let blocks = from.copy().await.with_snapshot(|view, _| {
             let block = |dot| Block::from_store(view.block(&dot).unwrap().unwrap().bytes).unwrap();
-            Ok(view.log(1).map(|it| block(it.unwrap().dot)).collect())
+            Ok(view.log(1).map(|entry| block(entry.unwrap().dot)).collect())
         });
         let copy = self.copy().await;
         copy.deliver(blocks.unwrap(), Source(1)).await.unwrap();
@@ -118,7 +118,7 @@ impl Till {
                 let written = copy
                     .batch(batch.durability(kvdb::Durability::Buffered))
                     .await;
-                Ok::<_, CounterError>(written.ok().map(|it| (it.dot, it)))
+                Ok::<_, CounterError>(written.ok().map(|written| (written.dot, written)))
             }
         };
         let run = CounterWriter::default();
@@ -230,7 +230,7 @@ async fn run_model(seed: u64) {
 /// `COUNTER_SEEDS` sets the number of histories.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn counter_is_the_sum_of_its_adds_through_retries_restarts_and_restores() {
-    let seeds = std::env::var("COUNTER_SEEDS").map_or(4, |it| it.parse().unwrap());
+    let seeds = std::env::var("COUNTER_SEEDS").map_or(4, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
         run_model(seed).await;
     }

@@ -257,7 +257,7 @@ fn announcing(context: &Inputs<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) 
     let own = own?;
     if !own.was_ready {
         // The registry write failed, and other holders may have confirmed more writes since.
-        let is_requested = wants.iter().any(|it| matches!(it, Want::Claim(_)));
+        let is_requested = wants.iter().any(|want| matches!(want, Want::Claim(_)));
         return (context.claim_durable && !is_requested)
             .then_some(Phase::Joining(Joining::Comparing(context.next_comparison)));
     }

@@ -61,7 +61,7 @@ impl Controller {
 
     pub(crate) fn is_decider_absent(&self, database: &DatabaseId) -> bool {
         let decider = self.calls.paxos.decider(database);
-        decider.is_some_and(|it| it != self.cx.me && !self.is_reachable(&it))
+        decider.is_some_and(|decider| decider != self.cx.me && !self.is_reachable(&decider))
     }
 
     fn likely_decider(&self, database: &DatabaseId) -> Option<PeerId> {
@@ -73,7 +73,7 @@ impl Controller {
         let decider = known.filter(|it| holders.contains(it));
         decider
             .or(holders.first().copied())
-            .filter(|it| *it == self.cx.me || self.is_reachable(it))
+            .filter(|holder| *holder == self.cx.me || self.is_reachable(holder))
     }
 
     /// As [`Self::likely_decider`], for writes that reach it outside a call. Measures the links to the holders, as a call would.
@@ -421,8 +421,9 @@ impl Controller {
     }
 
     pub(crate) fn survives(&self, database: &DatabaseId) -> Option<usize> {
-        let is_up = |it: &PeerId| {
-            self.is_reachable(it) && !(*it == self.cx.me && self.view().is_catching_up(database))
+        let is_up = |peer: &PeerId| {
+            self.is_reachable(peer)
+                && !(*peer == self.cx.me && self.view().is_catching_up(database))
         };
         self.view().survives(database, is_up)
     }

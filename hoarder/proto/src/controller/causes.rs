@@ -129,6 +129,7 @@ pub fn explain(
 pub fn sound_holders(controller: &Controller, database: &DatabaseId) -> Vec<PeerId> {
     let cx = &controller.cx;
     let mut holders = controller.other_holders(database);
-    holders.retain(|it| cx.is_reachable(it) && cx.impairments.of(it, database).is_none());
+    holders
+        .retain(|holder| cx.is_reachable(holder) && cx.impairments.of(holder, database).is_none());
     holders
 }

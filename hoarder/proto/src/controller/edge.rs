@@ -67,7 +67,7 @@ pub fn replicas_with_copy(controller: &Controller, database: &DatabaseName) -> V
         .replicas
         .iter()
         .filter(has_copy)
-        .map(|it| *it.0)
+        .map(|(peer, _)| *peer)
         .collect()
 }
 

@@ -169,7 +169,7 @@ impl Liveness {
         let topology = Topology {
             stores: live
                 .iter()
-                .map(|it| Some(cx.registry.store(it)?.store))
+                .map(|member| Some(cx.registry.store(member)?.store))
                 .collect(),
             retiring: cx.registry.retiring().clone(),
             has_agreed_voters: cx.fleet.is_agreed(),

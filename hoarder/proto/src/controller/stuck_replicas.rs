@@ -28,7 +28,7 @@ impl Controller {
             };
             findings.add(Reason::ReplicaStuck, || {
                 let absent = self.absent_writer(peer, grant).filter(|_| is_full);
-                let cause = absent.map(label).map(|it| format!("; if it has expired values, they stay until replica {it} has synced, so start that one or, if it is gone for good, run `kvdb replicas remove {it}`"));
+                let cause = absent.map(label).map(|writer| format!("; if it has expired values, they stay until replica {writer} has synced, so start that one or, if it is gone for good, run `kvdb replicas remove {writer}`"));
                 let name = label(peer);
                 let cause = cause.unwrap_or_default();
                 (Subject::peer(*peer), format!("replica {name} last reported that {problem}{cause}"))

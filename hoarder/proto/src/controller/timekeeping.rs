@@ -35,7 +35,8 @@ impl Timekeeping {
             RETRY
         };
         let live = cx.membership.live().iter();
-        let responds = |it: &&PeerId| cx.links.is_responsive(it) && !predates_fleet_time(cx, it);
+        let responds =
+            |member: &&PeerId| cx.links.is_responsive(member) && !predates_fleet_time(cx, member);
         let sources: Vec<PeerId> = live.filter(responds).take(SOURCES).copied().collect();
         self.asked.retain(|_, at| now < *at + interval);
         for peer in sources {

@@ -47,7 +47,7 @@ impl AbridgedRoster {
         let mut roster = self.enclosed.clone();
         for part in parts(ours)
             .into_values()
-            .filter(|it| self.omitted.contains(&id_of(it)))
+            .filter(|part| self.omitted.contains(&id_of(part)))
         {
             append(&mut roster, part);
         }
@@ -79,7 +79,7 @@ fn parts(roster: &Roster) -> BTreeMap<PeerId, Roster> {
             extension
                 .bases
                 .get(&change.id())
-                .map(|it| (change.id(), it.clone())),
+                .map(|basis| (change.id(), basis.clone())),
         );
     }
     for (peer, part) in &mut parts {

@@ -59,7 +59,10 @@ pub(super) fn dialable(
     let shared = addresses.iter().filter_map(|address| {
         let is_own = RelayAddress::of(address).is_some();
         has_relay |= is_own;
-        if is_own || relay_of(address).is_none_or(|it| rights.contains_key(&it) || is_listed(&it)) {
+        if is_own
+            || relay_of(address)
+                .is_none_or(|relay| rights.contains_key(&relay) || is_listed(&relay))
+        {
             return Some(address.clone());
         }
         relays

@@ -304,7 +304,7 @@ impl Request {
 
     /// `None` for invalid bytes.
     pub fn decode(bytes: Bytes) -> Option<Self> {
-        decode_extended(bytes, |it| match it {
+        decode_extended(bytes, |request| match request {
             Self::Merge(_, roster) => Some(roster),
             _ => None,
         })
@@ -325,7 +325,7 @@ impl Response {
 
     /// `None` for invalid bytes.
     pub fn decode(bytes: Bytes) -> Option<Self> {
-        decode_extended(bytes, |it| match it {
+        decode_extended(bytes, |response| match response {
             Self::Roster(roster) | Self::Admitted(roster, _) | Self::Removed(roster, _) => {
                 Some(roster)
             }
@@ -343,10 +343,12 @@ pub(crate) fn read_any(data: &[u8]) -> usize {
     let me = PeerId::from_bytes(&[0, 0]).ok();
     let record = |bytes| Record::decode(&me?, bytes).ok();
     let decoded = [
-        Request::decode(bytes()).map(|it| assert_eq!(Request::decode(it.encode()), Some(it))),
-        Response::decode(bytes()).map(|it| assert_eq!(Response::decode(it.encode()), Some(it))),
-        ticket.map(|it: Ticket| assert_eq!(it.reveal().parse(), Ok(it))),
-        record(bytes()).map(|it| assert_eq!(record(it.encode()), Some(it))),
+        Request::decode(bytes())
+            .map(|request| assert_eq!(Request::decode(request.encode()), Some(request))),
+        Response::decode(bytes())
+            .map(|response| assert_eq!(Response::decode(response.encode()), Some(response))),
+        ticket.map(|ticket: Ticket| assert_eq!(ticket.reveal().parse(), Ok(ticket))),
+        record(bytes()).map(|original| assert_eq!(record(original.encode()), Some(original))),
     ];
     decoded.into_iter().flatten().count()
 }

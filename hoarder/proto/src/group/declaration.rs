@@ -61,13 +61,17 @@ impl LocalCopy {
     /// so its last acknowledgement is used instead.
     pub(super) fn accepted(&self, roster: &Roster, peers: &PeerStates) -> VersionVector {
         let rules = block_rules(roster);
-        let acknowledged = rules
-            .writers
-            .iter()
-            .filter_map(|it| match peers.sessions.get(it) {
-                Some(session) => Some(&session.durable),
-                None => peers.remembered.get(it).filter(|_| roster.is_outdated(it)),
-            });
+        let acknowledged =
+            rules
+                .writers
+                .iter()
+                .filter_map(|writer| match peers.sessions.get(writer) {
+                    Some(session) => Some(&session.durable),
+                    None => peers
+                        .remembered
+                        .get(writer)
+                        .filter(|_| roster.is_outdated(writer)),
+                });
         let all = union(acknowledged.chain([&self.counted(&self.merged, &rules)]));
         self.merged
             .iter()
@@ -114,7 +118,7 @@ pub(super) fn block_rules(roster: &Roster) -> Subscribers {
         writers: roster.writers(),
         ..Subscribers::default()
     };
-    let is_readmitted = |it: &&PeerId| roster.term(it) > 0 && !roster.is_outdated(it);
+    let is_readmitted = |writer: &&PeerId| roster.term(writer) > 0 && !roster.is_outdated(writer);
     rules.readmitted = rules
         .writers
         .iter()
@@ -158,7 +162,7 @@ impl CopyReview {
     pub(super) fn unheard(&self, roster: &Roster) -> BTreeSet<PeerId> {
         let unheard = roster
             .restrictions()
-            .filter(|it| !self.heard.contains(&it.id()));
+            .filter(|restriction| !self.heard.contains(&restriction.id()));
         unheard.map(|it| it.peer).collect()
     }
 

@@ -89,21 +89,23 @@ impl Departure {
         let peers = view.peers;
         let keepers = view.keepers();
         let mut reachable = keepers.clone();
-        reachable.retain(|it| {
-            peers.connections.contains_key(it)
-                && view.state_of(it) == Some(SubscriptionState::Active)
+        reachable.retain(|keeper| {
+            peers.connections.contains_key(keeper)
+                && view.state_of(keeper) == Some(SubscriptionState::Active)
         });
         if view.right() == Right::Removed {
             reachable.clear();
         }
         let is_free = view
             .group
-            .is_some_and(|it| !it.is_writer() && !it.other_writers().is_empty())
+            .is_some_and(|group| !group.is_writer() && !group.other_writers().is_empty())
             || Defect::LeavesOnOldAcks.is_active();
         let mut copies = self.acknowledged(peers, &reachable);
         if is_free {
             let absent = keepers.difference(&reachable);
-            copies.extend(absent.filter_map(|it| Some((*it, view.last_acknowledged(it)?))));
+            copies.extend(
+                absent.filter_map(|keeper| Some((*keeper, view.last_acknowledged(keeper)?))),
+            );
         } else if let Some(group) = view.group {
             // The roster may have changes that only this node knows. Release 0.6.0 also learns from it that this node is leaving.
             let is_announced = view.state_of(&group.me) == Some(SubscriptionState::Paused);
@@ -148,8 +150,8 @@ impl Departure {
         };
         let staying = reachable.intersection(&now.offering);
         staying
-            .filter(|it| now.connections.get(it) == then.connections.get(it))
-            .filter_map(|it| Some((*it, &then.sessions.get(it)?.durable)))
+            .filter(|keeper| now.connections.get(keeper) == then.connections.get(keeper))
+            .filter_map(|keeper| Some((*keeper, &then.sessions.get(keeper)?.durable)))
             .collect()
     }
 }
@@ -164,5 +166,7 @@ fn may_have_unheard_change(group: &Group, peers: &PeerStates) -> bool {
     let mut revocations = roster.extension.revocations.all.iter();
     writers > 0
         && (is_unheard
-            || revocations.any(|it| it.by == group.me && matches!(it.revoked, Revoked::Ticket(_))))
+            || revocations.any(|revocation| {
+                revocation.by == group.me && matches!(revocation.revoked, Revoked::Ticket(_))
+            }))
 }

@@ -49,7 +49,7 @@ impl Disputes {
                 && !self
                     .all
                     .iter()
-                    .any(|it| (it.peer, it.right, it.by) == (peer, right, by))
+                    .any(|dispute| (dispute.peer, dispute.right, dispute.by) == (peer, right, by))
             {
                 change.verify(group, verifier)?;
                 if theirs.right(&peer) == Some(right) {
@@ -71,6 +71,6 @@ impl Disputes {
     pub(super) fn open(&self, roster: &Roster) -> impl Iterator<Item = &Dispute> {
         self.all
             .iter()
-            .filter(move |it| roster.changes_of(&it.peer).count() == it.changes)
+            .filter(move |dispute| roster.changes_of(&dispute.peer).count() == dispute.changes)
     }
 }

@@ -122,7 +122,7 @@ impl RosterExchange {
             && self
                 .theirs
                 .as_ref()
-                .is_some_and(|it| urgent_parts(me, roster, it).is_empty())
+                .is_some_and(|theirs| urgent_parts(me, roster, theirs).is_empty())
     }
 
     /// Makes a call due.

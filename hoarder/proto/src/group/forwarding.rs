@@ -28,7 +28,7 @@ pub(super) fn urgent_parts(me: PeerId, ours: &Roster, theirs: &Roster) -> BTreeS
     let changes = ours
         .changes
         .difference(&theirs.changes)
-        .filter(|it| it.by == me || it.is_restriction());
+        .filter(|change| change.by == me || change.is_restriction());
     let revocations = ours
         .extension
         .revocations
@@ -77,8 +77,8 @@ impl Forwarding {
             self.has_asked_source = source.is_some();
             let mut waiting: Vec<_> = exchanges
                 .iter_mut()
-                .filter(|(peer, it)| {
-                    it.is_waiting(digest) || (Some(**peer) == source && it.has(digest))
+                .filter(|(peer, exchange)| {
+                    exchange.is_waiting(digest) || (Some(**peer) == source && exchange.has(digest))
                 })
                 .collect();
             waiting.sort_by_key(|(peer, it)| (Some(**peer) != source, it.released_at));

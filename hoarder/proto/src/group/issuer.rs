@@ -151,7 +151,7 @@ impl TicketIssuer<'_> {
     /// This node's valid tickets, oldest first.
     pub fn list(&self, now_ms: u64) -> Vec<IssuedTicket> {
         let all = self.0.record.tickets.iter().map(StoredTicket::public);
-        all.filter(|it| now_ms < it.expires_ms && !is_revoked(self.0.roster(), it.id))
+        all.filter(|ticket| now_ms < ticket.expires_ms && !is_revoked(self.0.roster(), ticket.id))
             .collect()
     }
 
@@ -214,8 +214,9 @@ impl TicketIssuer<'_> {
                 GroupProtocol::V2 => TicketRefusal::Revoked,
             });
         }
-        let is_proven =
-            |it: &&StoredTicket| it.id == proof.id && proof.verify(&it.verifier, &peer, &self.0.me);
+        let is_proven = |ticket: &&StoredTicket| {
+            ticket.id == proof.id && proof.verify(&ticket.verifier, &peer, &self.0.me)
+        };
         let ticket = self
             .0
             .record

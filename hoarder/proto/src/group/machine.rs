@@ -158,9 +158,12 @@ impl Group {
             let enclosed = std::mem::replace(&mut roster, earlier.roster().clone());
             roster.merge(&ticket.group, Some(&by), &enclosed, host.verifier);
         }
-        let is_valid = |it: &Self| {
-            it.roster().right(&me).is_some_and(|it| Some(it) <= granted)
-                && it.roster().right(&by) == Some(Right::Write)
+        let is_valid = |group: &Self| {
+            group
+                .roster()
+                .right(&me)
+                .is_some_and(|it| Some(it) <= granted)
+                && group.roster().right(&by) == Some(Right::Write)
         };
         let name = ticket.database.clone();
         let generation = ticket.generation;
@@ -318,7 +321,7 @@ impl Group {
     pub fn is_up_to_date(&self, peer: &PeerId) -> bool {
         self.exchanges
             .get(peer)
-            .is_some_and(|it| it.has(self.roster().digest()))
+            .is_some_and(|exchange| exchange.has(self.roster().digest()))
             || self.agrees_with(peer)
     }
 
@@ -343,7 +346,7 @@ impl Group {
     pub(super) fn joined_peers(&self) -> BTreeSet<PeerId> {
         let others = self.others().into_keys();
         others
-            .filter(|it| self.roster().presence(it).is_some())
+            .filter(|peer| self.roster().presence(peer).is_some())
             .collect()
     }
 
@@ -421,7 +424,7 @@ impl Group {
         let addresses = |peer| self.roster().presence(&peer).map(|it| &it.addresses[..]);
         let peers = self.others().into_keys().chain(self.sought_peers());
         peers
-            .map(|it| (it, addresses(it).unwrap_or_default()))
+            .map(|peer| (peer, addresses(peer).unwrap_or_default()))
             .collect()
     }
 
@@ -604,7 +607,7 @@ impl Group {
         let exchange = self
             .exchanges
             .get(peer)
-            .filter(|it| !it.is_settled(self.roster()))?;
+            .filter(|exchange| !exchange.is_settled(self.roster()))?;
         // A node that is leaving counts as paused. It delays no calls, because it needs a confirmation from each peer itself.
         let may_wait = self.streams().count() > FEW_PEERS
             && self.roster().state(&self.me) == Some(SubscriptionState::Active);
@@ -694,9 +697,9 @@ impl Group {
             Outcome::Equal | Outcome::Differs(_) => {
                 digest == ours.digest() || sent.is_some_and(is_told)
             }
-            Outcome::Behind => known
-                .as_ref()
-                .is_some_and(|it| is_told(it) && it.extension.bases == ours.extension.bases),
+            Outcome::Behind => known.as_ref().is_some_and(|known| {
+                is_told(known) && known.extension.bases == ours.extension.bases
+            }),
             Outcome::Refuses => false,
         };
         let is_complete = is_informed && self.syncing_peers().contains(&peer);
@@ -819,12 +822,16 @@ impl Group {
             _ => None,
         };
         let mut refused = BTreeSet::new();
-        for (writer, theirs) in ours.iter().filter_map(|it| Some((it, differing(it)?))) {
+        for (writer, theirs) in ours
+            .iter()
+            .filter_map(|writer| Some((writer, differing(writer)?)))
+        {
             let both = &ours & &with_write_right(theirs.subscribers());
             let rosters: Option<Vec<_>> = both.iter().map(differing).collect();
             if let Some(rosters) = rosters.filter(|_| both.contains(writer)) {
                 let changes = self.roster().changes.iter();
-                let lacked = changes.filter(|it| !rosters.iter().any(|r| r.changes.contains(it)));
+                let lacked =
+                    changes.filter(|change| !rosters.iter().any(|r| r.changes.contains(change)));
                 refused.extend(lacked.cloned());
             }
         }

@@ -22,5 +22,7 @@ pub fn distinct_names<'a>(
     }
     names.0.extend(own.map(|it| (me, it.clone())));
     let peers = names.0.keys();
-    peers.filter_map(|it| Some((*it, names.get(it)?))).collect()
+    peers
+        .filter_map(|peer| Some((*peer, names.get(peer)?)))
+        .collect()
 }

@@ -48,7 +48,7 @@ pub fn obstacle(view: &SubscriptionView<'_>, name: &DatabaseName) -> Option<Obst
         ),
         _ if view
             .group
-            .is_some_and(|it| it.roster().right(&it.me).is_none()) =>
+            .is_some_and(|group| group.roster().right(&group.me).is_none()) =>
         {
             (
                 Reason::Removed,
@@ -145,10 +145,10 @@ impl ActiveSubscription<'_> {
         let (reader, receiver) = match view.stranded_peer() {
             Some(receiver) => (me, receiver),
             None => {
-                let (reader, _) = sessions.find(|(peer, it)| {
+                let (reader, _) = sessions.find(|(peer, session)| {
                     !available.dominates(&self.copy.counted_at(
                         peer,
-                        &it.merged,
+                        &session.merged,
                         self.group.roster(),
                     ))
                 })?;
@@ -221,7 +221,7 @@ impl ActiveSubscription<'_> {
             .collect();
         let refusing = writers.iter().find(|it| self.group.is_refused_by(it));
         let waits = |reader: &PeerId| {
-            if let Some(writer) = refusing.filter(|it| awaited.contains(&self.label(it))) {
+            if let Some(writer) = refusing.filter(|writer| awaited.contains(&self.label(writer))) {
                 return self.split_advice(reader, writer);
             }
             format!(
@@ -234,9 +234,9 @@ impl ActiveSubscription<'_> {
         };
         if self.view.refused() == 0 {
             let rules = block_rules(self.group.roster());
-            let (reader, _) = peers.sessions.iter().find(|(peer, it)| {
+            let (reader, _) = peers.sessions.iter().find(|(peer, session)| {
                 self.group.roster().right(peer) == Some(Right::Read)
-                    && self.copy.counted(&it.merged, &rules) != it.merged
+                    && self.copy.counted(&session.merged, &rules) != session.merged
             })?;
             return (!awaited.is_empty())
                 .then(|| Obstacle::warning(Reason::RefusedWrites, waits(reader)));
@@ -272,7 +272,7 @@ impl ActiveSubscription<'_> {
         let name = self.name;
         let group = self.group;
         let mut open = group.record.disputes.open(group.roster());
-        let dispute = open.find(|it| group.is_writer() && it.peer != group.me)?;
+        let dispute = open.find(|dispute| group.is_writer() && dispute.peer != group.me)?;
         let id = dispute.peer;
         let peer = self.label(&dispute.peer);
         let by = self.label(&dispute.by);
@@ -297,8 +297,9 @@ impl ActiveSubscription<'_> {
             )
         } else {
             let mut others = self.group.others().into_keys();
-            let peer = others
-                .find(|it| self.view.state_of(it).is_none() && self.group.is_refused_by(it))?;
+            let peer = others.find(|peer| {
+                self.view.state_of(peer).is_none() && self.group.is_refused_by(peer)
+            })?;
             format!(
                 "{peer} was admitted to {name}, but has not joined; repeat `kvdb subscribe` there, or run `kvdb subscribers {name} --remove {peer}`"
             )

@@ -64,12 +64,12 @@ impl TicketReach {
         let mut listed = BTreeSet::new();
         let hosts = all()
             .filter(|it| Reachability::of(it) == reach)
-            .filter_map(|it| {
-                ip(it)
+            .filter_map(|address| {
+                ip(address)
                     .map(|it| it.to_string())
-                    .or_else(|| Some(host_name(it)?.escape_default().collect()))
+                    .or_else(|| Some(host_name(address)?.escape_default().collect()))
             })
-            .filter(|it| listed.insert(it.clone()));
+            .filter(|host| listed.insert(host.clone()));
         let hosts = hosts.take(MAX_LISTED_HOSTS).collect::<Vec<_>>().join(", ");
         Some(Self {
             reach,

@@ -91,13 +91,13 @@ impl Revocations {
         let times = self
             .all
             .iter()
-            .filter_map(|it| Some((it.by, it.issued_before()?)));
+            .filter_map(|revocation| Some((revocation.by, revocation.issued_before()?)));
         let latest: BTreeMap<_, _> = times.collect();
-        self.all.retain(|it| {
-            rights.get(&it.by) == Some(&Right::Write)
-                && it
+        self.all.retain(|revocation| {
+            rights.get(&revocation.by) == Some(&Right::Write)
+                && revocation
                     .issued_before()
-                    .is_none_or(|time| latest.get(&it.by) == Some(&time))
+                    .is_none_or(|time| latest.get(&revocation.by) == Some(&time))
         });
     }
 }

@@ -73,7 +73,7 @@ impl RollbackState {
             Right::Removed => false,
         };
         let mut sources = group.other_writers();
-        sources.retain(|it| may_undo && peers.sessions.contains_key(it));
+        sources.retain(|writer| may_undo && peers.sessions.contains_key(writer));
         let accepted = sources
             .first()
             .map(|_| copy.accepted(group.roster(), peers));
@@ -100,8 +100,8 @@ impl RollbackState {
             .map(|(id, seq)| (id, seq.min(accepted.get(&id))))
             .collect();
         let mut sessions = peers.sessions.iter();
-        let (from, source) =
-            sessions.find(|(peer, it)| sources.contains(peer) && it.merged.dominates(&kept))?;
+        let (from, source) = sessions
+            .find(|(peer, session)| sources.contains(peer) && session.merged.dominates(&kept))?;
         *self = Self::Running;
         let mut elsewhere = union([&accepted, &source.merged].into_iter());
         // If another node's writer id has no block to undo, its later blocks are safe too: they can only come from a node that has them.

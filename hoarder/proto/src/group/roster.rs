@@ -218,7 +218,7 @@ impl Roster {
                     .max_by_key(|it| it.right)
             })
             .filter(|it| it.right != Right::Removed)
-            .map(|it| (it.peer, it.right))
+            .map(|change| (change.peer, change.right))
             .collect()
     }
 
@@ -340,7 +340,7 @@ impl Roster {
             .sign(&message(CHANGE, group, &Standard.encode(&change)));
         let lifted = in_force
             .iter()
-            .filter(|it| it.is_restriction() && !change.is_restriction());
+            .filter(|earlier| earlier.is_restriction() && !change.is_restriction());
         let mut basis = Basis {
             term: self.term(&by),
             lifts: lifted.map(|it| it.id()).collect(),
@@ -427,7 +427,8 @@ impl Roster {
         let rights = self.rights();
         let declarations = &mut self.extension.declarations;
         for (peer, new) in &other.extension.declarations {
-            let order = |it: &SignedDeclaration| (it.version, it.signature);
+            let order =
+                |declaration: &SignedDeclaration| (declaration.version, declaration.signature);
             let others = declarations
                 .iter()
                 .filter(|(id, _)| *id != peer)
@@ -447,7 +448,7 @@ impl Roster {
             }
         }
         for (peer, new) in &other.presences {
-            let order = |it: &SignedPresence| (it.version, it.signature);
+            let order = |presence: &SignedPresence| (presence.version, presence.signature);
             if rights.contains_key(peer) && self.presences.get(peer).map(order) < Some(order(new)) {
                 verify(
                     verifier,
@@ -472,16 +473,16 @@ impl Roster {
         other: &Self,
         verifier: &mut dyn Verifier,
     ) -> Option<()> {
-        let basis = |it: &Change| other.extension.bases.get(&it.id());
-        let is_new = |it: &&Change| {
-            !self.changes.contains(it) || basis(it) > self.extension.bases.get(&it.id())
+        let basis = |change: &Change| other.extension.bases.get(&change.id());
+        let is_new = |change: &&Change| {
+            !self.changes.contains(change) || basis(change) > self.extension.bases.get(&change.id())
         };
         let mut new: Vec<&Change> = other.changes.iter().filter(is_new).collect();
         let mut authors = BTreeSet::new();
         let mut is_from_writer = false;
         while !new.is_empty() {
             authors.extend(with_write_right(self.rights()));
-            is_from_writer |= sender.is_some_and(|it| self.writers().contains(it));
+            is_from_writer |= sender.is_some_and(|sender| self.writers().contains(sender));
             let is_mixed = self.is_mixed();
             let is_current = |change: &Change| match basis(change) {
                 Some(basis) => basis.term >= self.term(&change.by),
@@ -489,11 +490,14 @@ impl Roster {
                 // check by omitting the basis of its last readmission.
                 None => is_mixed || self.declaration(&change.by).is_none(),
             };
-            let counts =
-                |it: &Change| is_from_writer || (authors.contains(&it.by) && is_current(it));
+            let counts = |change: &Change| {
+                is_from_writer || (authors.contains(&change.by) && is_current(change))
+            };
             let is_grant = |it: &Change| it.right == Right::Write;
-            let has_grants = new.iter().any(|it| counts(it) && is_grant(it));
-            let next = new.extract_if(.., |it| counts(it) && is_grant(it) == has_grants);
+            let has_grants = new.iter().any(|change| counts(change) && is_grant(change));
+            let next = new.extract_if(.., |change| {
+                counts(change) && is_grant(change) == has_grants
+            });
             let next: Vec<&Change> = next.collect();
             if next.is_empty() {
                 break;

@@ -43,7 +43,8 @@ impl Signer for Fake {
 
 impl Verifier for Fake {
     fn verify(&mut self, batch: &[Signed]) -> Vec<bool> {
-        let is_valid = |it: &Signed| Self(it.public_key).sign(&it.message) == it.signature;
+        let is_valid =
+            |signed: &Signed| Self(signed.public_key).sign(&signed.message) == signed.signature;
         batch.iter().map(is_valid).collect()
     }
 }
@@ -117,7 +118,8 @@ impl World {
     /// The right that one node believes another to have, while both have a copy.
     fn right(&self, node: usize, of: usize) -> Option<Right> {
         let group = self.nodes[node].group.as_ref();
-        let group = group.filter(|it| it.is_subscribed() && it.right() != Right::Removed)?;
+        let group =
+            group.filter(|group| group.is_subscribed() && group.right() != Right::Removed)?;
         group.roster().subscribers().get(&self.id(of)).copied()
     }
 
@@ -266,7 +268,7 @@ impl World {
         self.with(node, |group, host| {
             group
                 .as_mut()
-                .is_some_and(|it| it.tickets().revoke(text, host).is_ok())
+                .is_some_and(|group| group.tickets().revoke(text, host).is_ok())
         })
     }
 
@@ -280,7 +282,7 @@ impl World {
         self.with(node, |group, host| {
             group
                 .as_mut()
-                .is_some_and(|it| it.restrict(peer, right, host).is_ok())
+                .is_some_and(|group| group.restrict(peer, right, host).is_ok())
         })
     }
 
@@ -312,7 +314,7 @@ impl World {
         let term = node
             .group
             .as_ref()
-            .map_or(0, |it| it.roster().term(&node.id));
+            .map_or(0, |group| group.roster().term(&node.id));
         self.blocks.insert(
             block,
             Written {
@@ -449,10 +451,14 @@ impl World {
                 self.with(a, |group, _| {
                     *group = group
                         .take()
-                        .map(|it| Group::decode(me, it.encode()).unwrap());
+                        .map(|group| Group::decode(me, group.encode()).unwrap());
                 });
             }
-            32 => _ = tickets.last().map(|it| self.revoke(a, &it.reveal())),
+            32 => {
+                _ = tickets
+                    .last()
+                    .map(|ticket| self.revoke(a, &ticket.reveal()));
+            }
             33 => {
                 if let Some(ticket) = self.issue_to(a, b, right) {
                     _ = self.redeem(b, &ticket);
@@ -489,14 +495,14 @@ impl World {
 
     fn describe(&self) -> String {
         let number = |peer: PeerId| self.number(&peer);
-        let change = |it: &super::roster::Change| {
+        let change = |change: &super::roster::Change| {
             format!(
                 "{}:{:?}.{}.{} by {}",
-                number(it.peer),
-                it.right,
-                it.admission,
-                it.step,
-                number(it.by)
+                number(change.peer),
+                change.right,
+                change.admission,
+                change.step,
+                number(change.by)
             )
         };
         let line = |node: &Node| {
@@ -531,7 +537,7 @@ impl World {
                     self.nodes[from]
                         .group
                         .as_ref()
-                        .is_some_and(|it| it.wanted_peers().contains_key(&self.id(to)))
+                        .is_some_and(|group| group.wanted_peers().contains_key(&self.id(to)))
                 };
                 if wants(a, b) || wants(b, a) {
                     is_busy |= self.exchange_all(a, b) | self.sync(a, b);
@@ -547,7 +553,7 @@ impl World {
     fn writers(&self) -> Vec<usize> {
         let nodes = 0..NODES;
         nodes
-            .filter(|it| self.right(*it, *it).is_some() && self.group(*it).is_writer())
+            .filter(|node| self.right(*node, *node).is_some() && self.group(*node).is_writer())
             .collect()
     }
 }
@@ -556,7 +562,7 @@ const ALL: [usize; NODES] = [0, 1, 2, 3, 4, 5];
 
 #[test]
 fn subscribers_converge_whatever_they_heard_first() {
-    let seeds = std::env::var("TIMES").map_or(1, |it| it.parse().unwrap()) * 40;
+    let seeds = std::env::var("TIMES").map_or(1, |times| times.parse().unwrap()) * 40;
     let mut compared = 0;
     let mut refused = 0;
     for seed in 0..seeds {
@@ -580,7 +586,7 @@ fn subscribers_converge_whatever_they_heard_first() {
         }
         let is_refused = |node: usize| {
             ALL.iter()
-                .any(|it| world.group(node).is_refused_by(&world.id(*it)))
+                .any(|peer| world.group(node).is_refused_by(&world.id(*peer)))
         };
         // A node that only a former writer has admitted is refused by the others.
         for &writer in writers.iter().filter(|it| !is_refused(**it)) {
@@ -608,8 +614,9 @@ fn subscribers_converge_whatever_they_heard_first() {
                     compared += u64::from(other != writer);
                 } else {
                     // Writers that restrict each other split the group, unless a third writer is left that both sides accept.
-                    let accepts = |node, it| world.right(node, it) == Some(Right::Write);
-                    let is_common = |it: &usize| accepts(writer, *it) && accepts(other, *it);
+                    let accepts = |node, peer| world.right(node, peer) == Some(Right::Write);
+                    let is_common =
+                        |third: &usize| accepts(writer, *third) && accepts(other, *third);
                     assert!(!writers.iter().any(is_common), "{}", context());
                 }
             }
@@ -618,9 +625,9 @@ fn subscribers_converge_whatever_they_heard_first() {
         let Some(&writer) = writers.first() else {
             continue;
         };
-        let others = ALL
-            .into_iter()
-            .filter(|it| world.group(writer).roster().right(&world.id(*it)) != Some(Right::Write));
+        let others = ALL.into_iter().filter(|node| {
+            world.group(writer).roster().right(&world.id(*node)) != Some(Right::Write)
+        });
         let others = others.collect::<Vec<_>>();
         let blocks = others.iter().map(|it| world.write(*it)).collect::<Vec<_>>();
         for (&from, &to) in others
@@ -730,7 +737,7 @@ fn readmission_does_not_bring_in_what_the_node_did_to_the_roster() {
     world.meet(0, 1);
     world.settle(&ALL);
     assert!(
-        (0..4).all(|it| world.right(it, 1) == Some(Right::Write)),
+        (0..4).all(|node| world.right(node, 1) == Some(Right::Write)),
         "{}",
         world.describe()
     );
@@ -769,8 +776,8 @@ fn refused_removal_is_reported_until_a_writer_decides() {
 #[test]
 fn ticket_names_no_relay_of_another_group() {
     let mut world = group_of_four();
-    let addresses = [1, 5].map(|it| {
-        format!("/ip4/10.0.0.1/tcp/1/p2p/{}/p2p-circuit", world.id(it))
+    let addresses = [1, 5].map(|relay| {
+        format!("/ip4/10.0.0.1/tcp/1/p2p/{}/p2p-circuit", world.id(relay))
             .parse()
             .unwrap()
     });

@@ -45,8 +45,8 @@ impl SubscriptionView<'_> {
 
     /// A node's state according to the roster; `None` until the node has published a presence.
     pub fn state_of(&self, peer: &PeerId) -> Option<SubscriptionState> {
-        self.group.map_or(Some(SubscriptionState::Active), |it| {
-            it.roster().state(peer)
+        self.group.map_or(Some(SubscriptionState::Active), |group| {
+            group.roster().state(peer)
         })
     }
 
@@ -55,14 +55,14 @@ impl SubscriptionView<'_> {
     pub fn is_caught_up(&self) -> bool {
         let sessions = &self.peers.sessions;
         let is_alone = self.group.is_some_and(|group| {
-            let never_joined = |it| group.is_refused_by(it) && self.state_of(it).is_none();
+            let never_joined = |peer| group.is_refused_by(peer) && self.state_of(peer).is_none();
             group.others().keys().all(never_joined)
         });
         self.state() == SubscriptionState::Active
             && self.right() != Right::Removed
             && self
                 .group
-                .is_none_or(|it| it.is_writer() || it.right() == Right::Read)
+                .is_none_or(|group| group.is_writer() || group.right() == Right::Read)
             && (is_alone || !sessions.is_empty())
             && self.has_compared()
             && self.missing() == 0
@@ -78,7 +78,7 @@ impl SubscriptionView<'_> {
             && self.right() != Right::Removed
             && self.missing() == 0
             && self.refused() == 0
-            && !connected.any(|it| self.state_of(it) == Some(SubscriptionState::Active))
+            && !connected.any(|peer| self.state_of(peer) == Some(SubscriptionState::Active))
     }
 
     /// Whether the peers have reported their blocks since the time `since`, at which a caller asked `waited` ago; `None` while they may
@@ -132,7 +132,7 @@ impl SubscriptionView<'_> {
     /// The blocks that the connected writers have.
     pub(super) fn at_writers(&self, group: &Group) -> VersionVector {
         let writers = group.other_writers().into_iter();
-        union(writers.filter_map(|it| Some(&self.peers.sessions.get(&it)?.merged)))
+        union(writers.filter_map(|writer| Some(&self.peers.sessions.get(&writer)?.merged)))
     }
 
     /// A connected peer that needs a snapshot from this reader, because no connected writer has those values. Only writers may send
@@ -144,8 +144,8 @@ impl SubscriptionView<'_> {
             .accepted(group.roster(), self.peers)
             .beyond(&self.at_writers(group));
         let mut sessions = self.peers.sessions.iter();
-        let (peer, _) =
-            sessions.find(|(_, it)| it.needs_rows && !it.merged.dominates(&only_here))?;
+        let (peer, _) = sessions
+            .find(|(_, session)| session.needs_rows && !session.merged.dominates(&only_here))?;
         Some(*peer)
     }
 

@@ -57,15 +57,15 @@ impl Voucher {
     ) -> Option<Self> {
         let others = roster.writers().into_iter().filter(|it| it != me);
         let mut writers: Vec<_> = others
-            .filter_map(|it| Some((it, roster.presence(&it)?)))
+            .filter_map(|writer| Some((writer, roster.presence(&writer)?)))
             .collect();
         writers.retain(|(_, it)| it.state != SubscriptionState::Left);
         if writers.is_empty() || roster.is_mixed() {
             return None;
         }
-        writers.sort_by_key(|(peer, it)| {
+        writers.sort_by_key(|(peer, presence)| {
             let is_offline = !host.peers.connections.contains_key(peer);
-            (is_offline, Reachability::widest(&it.addresses))
+            (is_offline, Reachability::widest(&presence.addresses))
         });
         let best = |all: &[Multiaddr]| all.iter().take(ADDRESSES_PER_WRITER).cloned().collect();
         let named = writers.into_iter().take(MAX_NAMED_WRITERS);
@@ -116,7 +116,7 @@ impl Voucher {
         let is_informed = valid_from(roster, me) <= self.issued_ms;
         let are_writers = [issuer, me]
             .iter()
-            .all(|it| roster.right(it) == Some(Right::Write));
+            .all(|peer| roster.right(peer) == Some(Right::Write));
         Ok((is_informed && are_writers).then_some(self.ticket))
     }
 }

@@ -173,10 +173,11 @@ pub(crate) fn read_any(data: &[u8]) -> usize {
     use super::Token;
     let bytes = || Bytes::copy_from_slice(data);
     let decoded = [
-        Request::decode(bytes()).map(|it| assert_eq!(Request::decode(it.encode()), Ok(it))),
+        Request::decode(bytes())
+            .map(|request| assert_eq!(Request::decode(request.encode()), Ok(request))),
         SignedResponse::decode(bytes())
-            .map(|it| assert_eq!(SignedResponse::decode(it.encode()), Ok(it))),
-        Token::decode(bytes()).map(|it| assert_eq!(it.reveal().parse(), Ok(it))),
+            .map(|response| assert_eq!(SignedResponse::decode(response.encode()), Ok(response))),
+        Token::decode(bytes()).map(|token| assert_eq!(token.reveal().parse(), Ok(token))),
     ];
     let text = String::from_utf8_lossy(data).parse::<Token>();
     decoded.into_iter().flatten().count() + usize::from(text.is_ok())

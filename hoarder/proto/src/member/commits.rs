@@ -69,11 +69,12 @@ impl Commits {
         lacks_quorum: impl Fn(&DatabaseId, &Dot) -> bool,
     ) -> SmallVec<[(DatabaseId, Vec<Commit>, Moment); 1]> {
         let mut groups = SmallVec::new();
-        self.unconfirmed
-            .retain(|database, it| now < it.until && lacks_quorum(database, &it.dot));
+        self.unconfirmed.retain(|database, unconfirmed| {
+            now < unconfirmed.until && lacks_quorum(database, &unconfirmed.dot)
+        });
         self.waiting.retain(|database, waiting| {
             let earlier = self.unconfirmed.get(database).map_or(0, |it| it.writes);
-            let may_begin = |it: &&QueuedCommit| !it.check.is_required || earlier < 2;
+            let may_begin = |commit: &&QueuedCommit| !commit.check.is_required || earlier < 2;
             if !self.running.contains_key(database)
                 && let Some(first) = waiting.iter().find(may_begin)
             {

@@ -462,7 +462,11 @@ impl<H: Clone> Copies<'_, H> {
             // Blocks may have arrived while the copy was closing.
             Some(vv) => self.stored(database, vv),
             // The final sync failed. A handoff must cover every block, so drop the freeze; the handoff then times out and starts over.
-            None => drop(local.ending.take_if(|it| matches!(it, Ending::Freeze(..)))),
+            None => drop(
+                local
+                    .ending
+                    .take_if(|ending| matches!(ending, Ending::Freeze(..))),
+            ),
         }
         self.queue.steps.push_back(Step::Resume(database));
     }
@@ -498,7 +502,7 @@ impl<H: Clone> Copies<'_, H> {
         // Work that has waited too long runs without a handle and fails, so that another holder is tried.
         let opens = ending.is_none() && self.state.handles.is_wanted(&database);
         let waiting = &mut self.state.local(database).waiting;
-        let due = waiting.extract_if(.., |it| !opens || self.now >= it.deadline);
+        let due = waiting.extract_if(.., |work| !opens || self.now >= work.deadline);
         for DeferredWork { work, .. } in due.collect::<Vec<_>>() {
             self.run(database, work);
         }
@@ -572,7 +576,8 @@ impl<H: Clone> Copies<'_, H> {
                 ROTATE_AFTER
             }
         } else {
-            return !local.is_some_and(|it| it.is_catching_up(&self.controller.me(), self.now));
+            return !local
+                .is_some_and(|local| local.is_catching_up(&self.controller.me(), self.now));
         };
         quiet >= wait
     }

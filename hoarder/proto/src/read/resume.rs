@@ -84,7 +84,7 @@ impl WatchResume {
         self.replay = match self.replay {
             Replay::Opening => Replay::Running,
             Replay::Running if update.change.is_some() => {
-                let revision = |it: &WatchCursor| it.token().revision();
+                let revision = |cursor: &WatchCursor| cursor.token().revision();
                 if update.cursor.as_ref().map(revision) == self.position.as_ref().map(revision) {
                     Replay::Running
                 } else {

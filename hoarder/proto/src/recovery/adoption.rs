@@ -303,7 +303,7 @@ fn all_holders_restored(
             .current
             .peers
             .iter()
-            .all(|it| holders.is_starting(it) || restored(it))
+            .all(|voter| holders.is_starting(voter) || restored(voter))
 }
 
 fn withdraw(me: PeerId, name: &DatabaseName, reason: &str) -> Option<Entries> {

@@ -141,15 +141,16 @@ impl Configuration {
 
     pub(crate) fn is_write_quorum(&self, counts: impl Fn(&PeerId) -> bool) -> bool {
         self.binding()
-            .all(|it| it.count(&counts) >= it.write.into())
+            .all(|voters| voters.count(&counts) >= voters.write.into())
     }
 
     /// How many of the members for which `counts` is true can fail before reads or default writes stop; `None` if they are no quorum.
     pub(crate) fn spare(&self, counts: impl Fn(&PeerId) -> bool) -> Option<usize> {
         let copies = self.current.count(&counts).checked_sub(self.copies.into());
-        let spare = |it: &Voters| {
-            it.count(&counts)
-                .checked_sub(it.read().max(it.write.into()))
+        let spare = |voters: &Voters| {
+            voters
+                .count(&counts)
+                .checked_sub(voters.read().max(voters.write.into()))
         };
         self.binding().map(spare).fold(copies, Option::min)
     }
@@ -205,7 +206,8 @@ impl<'a> Holders<'a> {
 
     /// Whether the members for which `is_up` is true together have every confirmed write.
     pub(crate) fn is_complete_with(self, is_up: impl Fn(&PeerId) -> bool) -> bool {
-        let counts = |it: &PeerId| self.has_not_started(it) || (is_up(it) && self.is_intact(it));
+        let counts =
+            |peer: &PeerId| self.has_not_started(peer) || (is_up(peer) && self.is_intact(peer));
         self.configuration.current.is_read_quorum(counts)
     }
 
@@ -254,7 +256,7 @@ impl<'a> Holders<'a> {
         durable: &VersionVector,
     ) -> bool {
         let report = reports.get(peer).and_then(Option::as_ref);
-        report.is_some_and(|it| self.is_valid(peer, it) && durable.dominates(&it.vv))
+        report.is_some_and(|report| self.is_valid(peer, report) && durable.dominates(&report.vv))
     }
 
     /// Whether the ready holder `me` has caught up with a read quorum.

@@ -27,7 +27,8 @@ impl Registry {
         &'a self,
         base: &'a DatabaseName,
     ) -> impl Iterator<Item = &'a DatabaseName> {
-        self.family(base).filter(|it| self.current(it).is_some())
+        self.family(base)
+            .filter(|partition| self.current(partition).is_some())
     }
 
     /// Recomputes the layout of a name. If no database of that name exists, a standalone node's offer determines the layout.
@@ -35,8 +36,9 @@ impl Registry {
         let base = base_name(name);
         let mut offers = self.offers.range(partition_range(&base));
         let offered = offers.find(|(_, by)| {
-            by.iter()
-                .any(|(peer, it)| it.origin == Origin::Standalone && !self.forgotten.contains(peer))
+            by.iter().any(|(peer, offer)| {
+                offer.origin == Origin::Standalone && !self.forgotten.contains(peer)
+            })
         });
         let mut names: Vec<_> = self.existing(&base).cloned().collect();
         if names.is_empty() {

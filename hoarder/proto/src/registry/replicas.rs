@@ -107,7 +107,7 @@ impl Grant {
     }
 
     pub(crate) fn scope_of(&self, replica: &PeerId, prefixes: BTreeSet<Prefix>) -> Scope {
-        let site = self.site.as_ref().map(|it| it.as_str().into());
+        let site = self.site.as_ref().map(|site| site.as_str().into());
         Scope::new(&site.unwrap_or_else(|| replica.to_bytes()), prefixes)
     }
 
@@ -137,7 +137,7 @@ impl Grant {
     fn may_change(&self, prefixes: &Prefixes) -> bool {
         let contains = |outer: &Prefixes, inner: &Prefixes| {
             let mut inner = inner.iter();
-            inner.any(|(name, it)| encloses(&prefixes_in(outer, name), it))
+            inner.any(|(name, prefix)| encloses(&prefixes_in(outer, name), prefix))
         };
         let is_whole =
             |(name, _): &(_, _)| self.base.databases.contains(name) && self.is_whole(name);
@@ -318,7 +318,7 @@ pub(crate) struct Replicas {
 
 impl Replicas {
     pub(super) fn set(&mut self, peer: PeerId, grant: Option<Grant>) {
-        let site = |it: &Grant| Some(it.site.as_ref()?.as_str().to_owned());
+        let site = |grant: &Grant| Some(grant.site.as_ref()?.as_str().to_owned());
         if let Some(old) = self.admitted.get(&peer).and_then(site) {
             let mut rest = self.by_site.remove(&old).unwrap_or_default();
             rest.remove(&peer);
@@ -335,7 +335,7 @@ impl Replicas {
     pub(crate) fn in_force<'a>(&'a self, own: &'a Grant) -> &'a Grant {
         own.site
             .as_ref()
-            .and_then(|it| self.sites.get(it.as_str()))
+            .and_then(|site| self.sites.get(site.as_str()))
             .unwrap_or(own)
     }
 
@@ -364,12 +364,18 @@ impl Replicas {
         replica: Option<PeerId>,
         grant: &Grant,
     ) -> Result<Entries, GrantError> {
-        let site = grant.site.iter().flat_map(|it| self.at_site(it.as_str()));
+        let site = grant
+            .site
+            .iter()
+            .flat_map(|site| self.at_site(site.as_str()));
         let peers: BTreeSet<_> = site.copied().chain(replica).collect();
         let mut all = grant.add_only.clone();
         for peer in &peers {
             let current = self.get(peer).map(|it| &it.add_only);
-            let former = self.former_add_only.get(peer).map(|it| &it.0);
+            let former = self
+                .former_add_only
+                .get(peer)
+                .map(|FormerAddOnly(prefixes)| prefixes);
             all.extend(current.into_iter().chain(former).flatten().cloned());
         }
         if grant.may_change(&all) {

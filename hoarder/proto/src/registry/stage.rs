@@ -58,7 +58,9 @@ impl Stage {
         settings: &Settings,
         agreed: Option<&Configuration>,
     ) -> StagedSettings {
-        let stage = agreed.map_or(self, |it| Self::fitting(it.holders.into()));
+        let stage = agreed.map_or(self, |configuration| {
+            Self::fitting(configuration.holders.into())
+        });
         let mut settings = stage.apply(settings);
         if let Some(configuration) = agreed {
             settings.durability = Durability::Require(configuration.copies);

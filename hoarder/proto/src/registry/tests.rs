@@ -94,7 +94,7 @@ fn configurations_have_golden_bytes_and_reject_truncation() {
         ..Configuration::of(Voters::new([member(1)], 2))
     };
     let bytes = joint.encode();
-    let peer = |it| hex::encode(member(it).to_bytes());
+    let peer = |number| hex::encode(member(number).to_bytes());
     assert_eq!(
         hex::encode(&bytes),
         format!("8a020700815826{}02000102815826{}03", peer(1), peer(2))

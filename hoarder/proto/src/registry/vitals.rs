@@ -37,14 +37,14 @@ impl Vitals {
         Self {
             severity: reasons.iter().map(|it| it.severity()).max(),
             reasons: reasons.into_iter().map(|it| it as u8).collect(),
-            free_mib: free_bytes.and_then(|it| usize::try_from(it >> 20).ok()),
+            free_mib: free_bytes.and_then(|bytes| usize::try_from(bytes >> 20).ok()),
             unsent,
         }
     }
 
     /// The reasons that this release knows, critical ones first.
     pub fn reasons(&self) -> BTreeSet<Reason> {
-        let known = |it: &u8| Reason::ALL.get(usize::from(*it)).copied();
+        let known = |code: &u8| Reason::ALL.get(usize::from(*code)).copied();
         self.reasons.iter().filter_map(known).collect()
     }
 

@@ -62,7 +62,7 @@ impl Configurations {
         let old = self
             .all(id)
             .map(|it| (it.number, None))
-            .filter(|it| it.0 < number);
+            .filter(|(old_number, _)| *old_number < number);
         old.chain([(number, Some(new.encode()))])
             .filter_map(|(number, value)| Some((voters_key(&id, number)?, value)))
             .collect()

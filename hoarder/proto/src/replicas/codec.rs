@@ -97,11 +97,14 @@ pub fn read_any(data: &[u8]) -> usize {
     use crate::registry::replicas::Grant;
     let bytes = Bytes::copy_from_slice(data);
     let checked = [
-        Grant::decode(&bytes).map(|it| assert_eq!(Grant::decode(&it.encode()), Ok(it))),
-        Request::decode(&bytes).map(|it| assert_eq!(Request::decode(&it.encode()), Ok(it))),
-        Response::decode(&bytes).map(|it| assert_eq!(Response::decode(&it.encode()), Ok(it))),
-        LongPoll::decode(&bytes).map(|it| assert_eq!(LongPoll::decode(&it.encode()), Ok(it))),
-        PollReply::decode(&bytes).map(|it| assert_eq!(PollReply::decode(&it.encode()), Ok(it))),
+        Grant::decode(&bytes).map(|grant| assert_eq!(Grant::decode(&grant.encode()), Ok(grant))),
+        Request::decode(&bytes)
+            .map(|request| assert_eq!(Request::decode(&request.encode()), Ok(request))),
+        Response::decode(&bytes)
+            .map(|response| assert_eq!(Response::decode(&response.encode()), Ok(response))),
+        LongPoll::decode(&bytes).map(|poll| assert_eq!(LongPoll::decode(&poll.encode()), Ok(poll))),
+        PollReply::decode(&bytes)
+            .map(|reply| assert_eq!(PollReply::decode(&reply.encode()), Ok(reply))),
     ];
     checked.into_iter().flatten().count()
 }

@@ -96,7 +96,7 @@ impl Edge {
     pub fn is_joining(&self) -> bool {
         self.follower
             .assignment()
-            .is_some_and(|it| self.past.is_joining || it.databases.is_empty())
+            .is_some_and(|assignment| self.past.is_joining || assignment.databases.is_empty())
     }
 
     /// The members and databases.
@@ -219,9 +219,9 @@ impl Edge {
                 signers: keys.into(),
             };
         }
-        let kept = records
-            .iter()
-            .filter(|(_, it)| it.phase != CopyPhase::Gone && self.follower.assignment().is_some());
+        let kept = records.iter().filter(|(_, record)| {
+            record.phase != CopyPhase::Gone && self.follower.assignment().is_some()
+        });
         limits
             .own
             .extend(kept.map(|(id, _)| (*id, Scope::default())));
@@ -231,9 +231,10 @@ impl Edge {
                 continue;
             }
             limits.own.remove(&id);
-            limits
-                .own
-                .extend(self.grant().and_then(|it| Some((id, it.scope(me, name)?))));
+            limits.own.extend(
+                self.grant()
+                    .and_then(|grant| Some((id, grant.scope(me, name)?))),
+            );
             databases.extend(
                 records
                     .get(&id)

@@ -88,7 +88,8 @@ impl Follower {
     /// The databases to keep open, with their generations.
     pub fn databases(&self) -> impl Iterator<Item = (&DatabaseName, u64)> {
         let granted = self.assignment().into_iter().flat_map(|it| &it.databases);
-        granted.filter_map(|(name, it)| it.exists.then_some((name, it.generation)))
+        granted
+            .filter_map(|(name, database)| database.exists.then_some((name, database.generation)))
     }
 
     /// The members to stay connected to and poll: the holders and the last responder, or all if those are silent.

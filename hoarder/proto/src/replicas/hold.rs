@@ -129,7 +129,7 @@ impl LongPoll {
             request: Request::decode(&input.bytes("a poll", bytes.len())?)?,
             copies: Copies::from_bytes(input.bytes("copies", bytes.len())?)?,
             vitals: (input.bytes("vitals", bytes.len()).ok())
-                .and_then(|it| Standard.decode(it).ok()),
+                .and_then(|encoded| Standard.decode(encoded).ok()),
         })
     }
 }

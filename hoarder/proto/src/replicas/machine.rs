@@ -163,8 +163,9 @@ impl EdgeMachine {
         let mut sample = self.edge.observe(connected, self.is_online(), records);
         for (id, cause) in &self.rebaser.causes {
             if let Some(name) = records.get(id).map(|it| base_name(&it.name)) {
-                let is_refill = records.get(id).is_some_and(|it| {
-                    it.eviction.is_none() && it.omissions.as_ref().is_some_and(|it| it.is_due)
+                let is_refill = records.get(id).is_some_and(|record| {
+                    record.eviction.is_none()
+                        && record.omissions.as_ref().is_some_and(|it| it.is_due)
                 });
                 let task = if is_refill {
                     "fetch all live values of"
@@ -258,8 +259,8 @@ impl EdgeMachine {
             // The rules must already treat the copy as evicted, so that it stops sending before its first eviction runs.
             Some(EdgeAction::Evict(id, evictor)) => {
                 let mut records = records.clone();
-                records.entry(*id).and_modify(|it| {
-                    it.eviction.get_or_insert_default().rebase_bytes = evictor.rebase_bytes();
+                records.entry(*id).and_modify(|record| {
+                    record.eviction.get_or_insert_default().rebase_bytes = evictor.rebase_bytes();
                 });
                 self.edge.rules(&self.me, &records)
             }
@@ -282,7 +283,7 @@ impl EdgeMachine {
         self.maintain(seen, &records, &mut actions, now);
         let members = targets
             .keys()
-            .filter(|it| is_prepared && seen.members.contains(it));
+            .filter(|member| is_prepared && seen.members.contains(member));
         for member in members.copied().collect::<Vec<_>>() {
             actions.extend(
                 self.poll(member, seen, now)
@@ -299,8 +300,9 @@ impl EdgeMachine {
     /// After a join, marks every copy as unconfirmed: a restored fleet may have lost writes that it had acknowledged, and a restored
     /// replica may have lost writes that it had received. Returns `true` if no record needed a change.
     fn void_confirmations(&self, records: &CopyRecords, actions: &mut Vec<EdgeAction>) -> bool {
-        let is_confirmed = |it: &&CopyRecord| {
-            self.edge.is_joining() && !matches!(it.phase, CopyPhase::Unconfirmed | CopyPhase::Gone)
+        let is_confirmed = |record: &&CopyRecord| {
+            self.edge.is_joining()
+                && !matches!(record.phase, CopyPhase::Unconfirmed | CopyPhase::Gone)
         };
         for mut record in records.values().filter(is_confirmed).cloned() {
             record.phase = CopyPhase::Unconfirmed;
@@ -338,7 +340,8 @@ impl EdgeMachine {
                 let record = records
                     .entry(id)
                     .or_insert_with(|| CopyRecord::new(name.clone(), generation));
-                if sample.is_some_and(|it| !it.holders.is_empty() && it.has_caught_up()) {
+                if sample.is_some_and(|sample| !sample.holders.is_empty() && sample.has_caught_up())
+                {
                     record.completeness = Completeness::Complete;
                 } else if record.phase == CopyPhase::Gone {
                     record.completeness = Completeness::Partial;
@@ -347,7 +350,8 @@ impl EdgeMachine {
                 record.site.extend(&site);
                 // An evicted copy rebases to send the blocks that no holder has. If there are none, the eviction is over.
                 if !record.is_rebasing
-                    && sample.is_some_and(|it| it.base.is_some() && it.obstacles.is_empty())
+                    && sample
+                        .is_some_and(|sample| sample.base.is_some() && sample.obstacles.is_empty())
                 {
                     record.eviction = None;
                 }
@@ -382,8 +386,8 @@ impl EdgeMachine {
                 copy.is_sent = false;
                 continue;
             };
-            let is_split = |it: &PeerId| {
-                seen.neighbours.contains(it) && !sample.sessions.open.contains_key(it)
+            let is_split = |peer: &PeerId| {
+                seen.neighbours.contains(peer) && !sample.sessions.open.contains_key(peer)
             };
             copy.split_from = self.edge.site().into_keys().find(is_split);
             // Stop waiting for blocks that the copy no longer has: a rebase gives their writes new dots.
@@ -409,13 +413,13 @@ impl EdgeMachine {
     ) -> Vec<EdgeAction> {
         let interrupted = records.values().filter(|it| it.is_rebasing);
         let mut switches: Vec<_> = interrupted
-            .map(|it| EdgeAction::Switch(it.clone(), None))
+            .map(|record| EdgeAction::Switch(record.clone(), None))
             .collect();
         if !switches.is_empty() {
             return switches;
         }
         self.turns
-            .retain(|it| self.pollers.get(it).is_some_and(Poller::is_online));
+            .retain(|member| self.pollers.get(member).is_some_and(Poller::is_online));
         self.turns
             .iter()
             .for_each(|it| self.rebaser.granted_turn(it));
@@ -490,7 +494,7 @@ impl EdgeMachine {
         }
         for (id, record) in records
             .iter()
-            .filter(|(id, it)| !granted.contains(id) && !it.is_rebasing)
+            .filter(|(id, record)| !granted.contains(id) && !record.is_rebasing)
         {
             let quorum = match (record.phase, self.copies.get(id)) {
                 (CopyPhase::Granted, Some(copy)) => copy.quorum.clone(),
@@ -596,7 +600,7 @@ impl EdgeMachine {
             excluded: seen
                 .records
                 .values()
-                .map(|it| it.own_writes() + it.lost)
+                .map(|record| record.own_writes() + record.lost)
                 .sum(),
             wants_turn: self.rebaser.wants_turn(&member),
         };

@@ -96,13 +96,19 @@ impl Rebaser {
         is_sent: impl Fn(&DatabaseId) -> bool,
         now: Moment,
     ) -> Vec<Step> {
-        let all = samples.iter().flat_map(|(&database, it)| {
-            it.obstacles
+        let all = samples.iter().flat_map(|(&database, sample)| {
+            sample
+                .obstacles
                 .iter()
                 .map(move |&dot| CopyObstacle { database, dot })
         });
         self.obstacles = all
-            .map(|it| (it, self.obstacles.get(&it).copied().unwrap_or(now)))
+            .map(|obstacle| {
+                (
+                    obstacle,
+                    self.obstacles.get(&obstacle).copied().unwrap_or(now),
+                )
+            })
             .collect();
         let lasting = self
             .obstacles
@@ -113,15 +119,15 @@ impl Rebaser {
             .retain(|id, _| samples.get(id).is_some_and(|it| it.refill.is_some()));
         let due = samples
             .iter()
-            .filter(|(id, it)| it.refill == Some(Refill::Due) && self.may_refill(id, now));
-        blocked.extend(due.map(|it| *it.0));
+            .filter(|(id, sample)| sample.refill == Some(Refill::Due) && self.may_refill(id, now));
+        blocked.extend(due.map(|(id, _)| *id));
         // A download that a restart has interrupted comes first.
         blocked.sort_by_key(|id| {
             samples
                 .get(id)
                 .is_none_or(|it| it.download == Download::None)
         });
-        let may_be_blocked = |it: &CopySample| it.base.is_none() || it.needs_rebase();
+        let may_be_blocked = |sample: &CopySample| sample.base.is_none() || sample.needs_rebase();
         self.causes
             .retain(|id, _| samples.get(id).is_some_and(may_be_blocked));
         self.stuck.retain(|id| self.causes.contains_key(id));
@@ -190,7 +196,10 @@ impl Rebaser {
     ) -> Vec<Step> {
         let before = std::mem::take(&mut self.downloads);
         let mut steps = Vec::new();
-        for (id, sample) in samples.iter().filter(|it| it.1.download != Download::None) {
+        for (id, sample) in samples
+            .iter()
+            .filter(|(_, sample)| sample.download != Download::None)
+        {
             let DownloadTimes {
                 mut useful,
                 mut offline,
@@ -260,7 +269,7 @@ impl Rebaser {
         let can_send = |id: &DatabaseId| {
             samples
                 .get(id)
-                .is_some_and(|it| it.refill.is_some() && it.obstacles.is_empty())
+                .is_some_and(|sample| sample.refill.is_some() && sample.obstacles.is_empty())
         };
         let turn = self
             .turn
@@ -279,7 +288,7 @@ impl Rebaser {
         if let Some(turn) = self
             .turn
             .as_mut()
-            .filter(|it| it.holder == *member && it.phase == Phase::AwaitingTurn)
+            .filter(|turn| turn.holder == *member && turn.phase == Phase::AwaitingTurn)
         {
             turn.phase = Phase::Starting;
         }

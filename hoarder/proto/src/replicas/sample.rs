@@ -98,7 +98,11 @@ impl CopySample {
             },
             ..Self::default()
         };
-        for (peer, session) in sessions.open.iter().filter(|it| quorum.includes(it.0)) {
+        for (peer, session) in sessions
+            .open
+            .iter()
+            .filter(|(peer, _)| quorum.includes(peer))
+        {
             sample.holders.push(HolderSession {
                 peer: *peer,
                 is_synced: session.is_synced,

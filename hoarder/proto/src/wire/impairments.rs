@@ -58,7 +58,8 @@ mod tests {
 
     #[test]
     fn impairments_round_trip_as_plain_text() {
-        let decode = |bytes| Impairments::from_bytes(bytes).map(|it| it.0);
+        let decode =
+            |bytes| Impairments::from_bytes(bytes).map(|Impairments(impairments)| impairments);
         let one = |impact, cause: &str| Impairment {
             impact,
             databases: (impact == Impact::Behind).then(|| [DatabaseId([7; 32])].into()),

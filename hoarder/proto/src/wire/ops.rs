@@ -85,7 +85,7 @@ fn write_op(op: &WriteOp, now: WallTime, out: &mut Writer) {
     let seen = op.seen.as_deref();
     out.uint(kind + seen.map_or(0, |_| SEEN));
     write_all(&Standard, seen.unwrap_or_default().iter(), out);
-    Tail(Standard).write(&op.if_expiry.map(|it| it.0), out);
+    Tail(Standard).write(&op.if_expiry.map(|IfExpiry(expiry)| expiry), out);
 }
 
 fn read_op(reader: &mut Reader) -> Decoded<WriteOp> {

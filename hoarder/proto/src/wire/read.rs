@@ -277,7 +277,7 @@ impl Response {
                 let update = WatchUpdate {
                     change: update.change.clone(),
                     expiry: None,
-                    cursor: update.cursor.as_ref().map(|it| it.token().into()),
+                    cursor: update.cursor.as_ref().map(|cursor| cursor.token().into()),
                 };
                 Self::Record(Record::Update(update)).to_bytes(0)
             }

@@ -46,7 +46,7 @@ impl ReportedTerms {
     pub(crate) fn of(time: WallTime, terms: Terms) -> Option<Self> {
         let (until, lag_ms) = terms
             .holdback
-            .map(|it| (it.until, it.lag_ms))
+            .map(|holdback| (holdback.until, holdback.lag_ms))
             .unwrap_or_default();
         let shown = WallTime(terms.offset.to_system(time.0));
         (terms != Terms::default()).then_some(Self {
@@ -59,10 +59,9 @@ impl ReportedTerms {
 
 impl TimeReport {
     pub(crate) fn offset(&self) -> Offset {
-        Offset(
-            self.terms
-                .map_or(0, |it| it.shown.0.wrapping_sub(self.time.0).cast_signed()),
-        )
+        Offset(self.terms.map_or(0, |terms| {
+            terms.shown.0.wrapping_sub(self.time.0).cast_signed()
+        }))
     }
 
     pub(crate) fn holdback(&self) -> Option<Holdback> {

@@ -41,7 +41,7 @@ pub(super) struct Catalog {
 /// Identifies one creation of a database; `None` while only some of its partitions exist.
 pub(super) fn incarnation(parts: &[Part]) -> Option<u64> {
     let first = parts.first()?;
-    let count = partitioning_of(&first.name).map_or(1, |it| it.count().into());
+    let count = partitioning_of(&first.name).map_or(1, |partitioning| partitioning.count().into());
     let start = first.id.0.first_chunk().filter(|_| parts.len() == count)?;
     Some(u64::from_be_bytes(*start))
 }
@@ -78,8 +78,8 @@ impl Catalog {
                 return Ok(false);
             }
             let all = blocking(move || Ok(node.databases()?)).await?.into_iter();
-            let parts = all.filter(|it| matches(&base_name(&it.name)));
-            let parts = parts.map(|it| (it.name, it.id, vec![me]));
+            let parts = all.filter(|info| matches(&base_name(&info.name)));
+            let parts = parts.map(|info| (info.name, info.id, vec![me]));
             (version, Some(parts.collect()))
         };
         let Some(parts) = parts else {

@@ -63,7 +63,12 @@ impl Visit {
             };
             let from = WatchFrom::Token(cursor.token());
             let mut updates = self.open(target, from, Some(cursor)).await?;
-            let revision = |it: &WatchUpdate| it.cursor.as_ref().map(|it| it.token().revision());
+            let revision = |update: &WatchUpdate| {
+                update
+                    .cursor
+                    .as_ref()
+                    .map(|cursor| cursor.token().revision())
+            };
             let began = driver::now();
             let start = revision(&next(&mut updates).await?);
             loop {

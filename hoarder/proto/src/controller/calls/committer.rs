@@ -108,7 +108,7 @@ impl Committer {
         let Some(job) = self
             .0
             .values_mut()
-            .find(|it| (it.id, it.from) == (id, from))
+            .find(|job| (job.id, job.from) == (id, from))
         else {
             return false;
         };
@@ -159,7 +159,8 @@ impl Committer {
                     registry,
                 } => {
                     // A sender with an older registry may have missed the revocation of its caller's token.
-                    let is_behind = |it: &Report| !it.vv.dominates(&cx.own(&cx.registry_id));
+                    let is_behind =
+                        |report: &Report| !report.vv.dominates(&cx.own(&cx.registry_id));
                     let may_commit = cx.is_member()
                         && cx.is_upgraded_to_format_2
                         && databases.readiness(&job.database) == Readiness::Ready
@@ -209,9 +210,9 @@ impl Job {
         else {
             return false;
         };
-        let knows_registry = registry
-            .as_ref()
-            .is_some_and(|it| it.was_ready && cx.own(&cx.registry_id).dominates(&it.vv));
+        let knows_registry = registry.as_ref().is_some_and(|registry| {
+            registry.was_ready && cx.own(&cx.registry_id).dominates(&registry.vv)
+        });
         let vouches = |peer: &PeerId| {
             (*peer == self.from && knows_registry) || leases.is_valid(peer, cx.last)
         };
@@ -227,7 +228,7 @@ impl Job {
     fn respond(&self, cx: &mut Context, verdicts: Vec<WriteVerdict>) {
         let report = self.report.as_ref().filter(|_| !verdicts.is_empty());
         let durable = report
-            .map(|it| cx.own(&self.database).beyond(&it.vv))
+            .map(|report| cx.own(&self.database).beyond(&report.vv))
             .unwrap_or_default();
         let response = Delegation::Response {
             id: self.id,

@@ -132,7 +132,7 @@ impl Delegator {
         };
         let near = view.serving(&database).into_iter().filter(is_near);
         let to = near
-            .min_by_key(|it| Reverse(rank(it, is_distant)))
+            .min_by_key(|holder| Reverse(rank(holder, is_distant)))
             .filter(|it| *it != cx.me)?;
         let new = || Batch {
             database,
@@ -246,7 +246,7 @@ impl Delegator {
     /// Ends the batch `id` on `from`'s response, and returns the batch with the version vector that was sent along with it.
     pub(super) fn responded(&mut self, from: PeerId, id: u64) -> Option<(Batch, VersionVector)> {
         self.sent.get(&id).filter(|it| it.batch.to == from)?;
-        self.sent.remove(&id).map(|it| (it.batch, it.report))
+        self.sent.remove(&id).map(|sent| (sent.batch, sent.report))
     }
 
     /// Stops delegating to a holder for a while, and returns the calls that were queued for it.
@@ -264,11 +264,11 @@ impl Delegator {
 
     /// Returns the calls of the batches that have timed out or were sent to the `disconnected` holder.
     pub(super) fn abandon(&mut self, disconnected: Option<&PeerId>, now: Moment) -> Vec<u64> {
-        let is_lost = |it: &Sent| now >= it.timeout || Some(&it.batch.to) == disconnected;
+        let is_lost = |sent: &Sent| now >= sent.timeout || Some(&sent.batch.to) == disconnected;
         let lost: Vec<u64> = self
             .sent
             .iter()
-            .filter_map(|(id, it)| is_lost(it).then_some(*id))
+            .filter_map(|(id, sent)| is_lost(sent).then_some(*id))
             .collect();
         let mut calls = Vec::new();
         for id in lost {

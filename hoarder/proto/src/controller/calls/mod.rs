@@ -128,7 +128,8 @@ impl CallPath<'_> {
     }
 
     pub(super) fn send_batch(&mut self, batch: Batch) {
-        let reports = [batch.database, self.cx.registry_id].map(|it| self.view().report(&it));
+        let reports =
+            [batch.database, self.cx.registry_id].map(|database| self.view().report(&database));
         for call in self
             .state
             .delegator
@@ -376,9 +377,9 @@ impl CallPath<'_> {
         };
         let in_use = self.state.calls.uses(database);
         self.state.format_1.review(view, database, in_use);
-        self.pipeline().paxos(|it| {
-            it.review(*database);
-            it.advance(*database);
+        self.pipeline().paxos(|paxos| {
+            paxos.review(*database);
+            paxos.advance(*database);
         });
     }
 

@@ -68,7 +68,8 @@ impl Pipeline<'_> {
             return self.end(group, Code::NotReady);
         }
         let obstacle = self.rules().obstacle(call);
-        if let Some(impact) = obstacle.filter(|it| *it > Impact::Behind || call.is_recorded) {
+        if let Some(impact) = obstacle.filter(|impact| *impact > Impact::Behind || call.is_recorded)
+        {
             return self.refuse_impaired(group, impact);
         }
         let readiness = if self.databases.holding_is(&database, Holding::is_going) {
@@ -192,12 +193,14 @@ impl Pipeline<'_> {
                 if !self.cx.registry.access().is_empty() {
                     self.leases.renew(self.cx, now, now);
                 }
-                self.each(group, |it, call| it.forwarder().forward(call, peer, now))
+                self.each(group, |pipeline, call| {
+                    pipeline.forwarder().forward(call, peer, now);
+                })
             }
             (Route::End(code), None, _) => match self.rules().can_confirm(call, now) {
-                Err(refused) if self.cx.is_deserted(now) => {
-                    self.each(group, |it, call| it.confirmer().refuse(call, refused))
-                }
+                Err(refused) if self.cx.is_deserted(now) => self.each(group, |pipeline, call| {
+                    pipeline.confirmer().refuse(call, refused);
+                }),
                 _ => self.end(group, code),
             },
             (Route::Here { .. }, Some(impact), Operation::Write { payload, .. }) => {
@@ -235,9 +238,9 @@ impl Pipeline<'_> {
             }
             Admission::Wait => self.hold(group, now),
             Admission::Detour => self.each(group, |it, call| it.state.route_elsewhere(call)),
-            Admission::Refuse(refused) => {
-                self.each(group, |it, call| it.confirmer().refuse(call, refused))
-            }
+            Admission::Refuse(refused) => self.each(group, |pipeline, call| {
+                pipeline.confirmer().refuse(call, refused);
+            }),
         }
     }
 
@@ -271,8 +274,11 @@ impl Pipeline<'_> {
         {
             self.leases.renew(self.cx, now, now);
             self.state.read_leases.wrote(database, Some(to), now);
-            return self.each(group, |it, call| {
-                it.state.calls.wait(call, Waiting::Delegation(to), now);
+            return self.each(group, |pipeline, call| {
+                pipeline
+                    .state
+                    .calls
+                    .wait(call, Waiting::Delegation(to), now);
             });
         }
         self.each(group, |it, call| {
@@ -513,12 +519,16 @@ impl Pipeline<'_> {
     }
 
     fn end(&mut self, group: &CallGroup, code: Code) -> Option<Phase> {
-        self.each(group, |it, call| it.confirmer().finish_empty(call, code))
+        self.each(group, |pipeline, call| {
+            pipeline.confirmer().finish_empty(call, code);
+        })
     }
 
     fn refuse_impaired(&mut self, group: &CallGroup, impact: Impact) -> Option<Phase> {
-        self.each(group, |it, call| {
-            it.confirmer().refuse_impaired(call, group.database, impact);
+        self.each(group, |pipeline, call| {
+            pipeline
+                .confirmer()
+                .refuse_impaired(call, group.database, impact);
         })
     }
 

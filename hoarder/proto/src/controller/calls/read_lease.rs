@@ -126,7 +126,7 @@ impl Held {
     fn ask(&mut self, cx: &mut Context, database: DatabaseId, doublings: u32, now: Moment) -> bool {
         if self
             .request
-            .is_some_and(|it| now < it.at + length(it.id) / 2)
+            .is_some_and(|request| now < request.at + length(request.id) / 2)
         {
             return false;
         }

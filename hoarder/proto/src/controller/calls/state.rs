@@ -146,8 +146,14 @@ impl CallState {
 
     /// Dequeues the next call, grouped with the calls directly behind it that its phase treats identically.
     pub(super) fn next_group(&mut self, cx: &Context) -> Option<(CallGroup, Phase)> {
-        let (number, first, phase) = std::iter::from_fn(|| self.queue.pop_front())
-            .find_map(|it| Some((it.call, self.calls.get(it.call)?, it.phase)))?;
+        let (number, first, phase) =
+            std::iter::from_fn(|| self.queue.pop_front()).find_map(|runnable| {
+                Some((
+                    runnable.call,
+                    self.calls.get(runnable.call)?,
+                    runnable.phase,
+                ))
+            })?;
         let is_alike = |call: &Call| match phase {
             Phase::Confirm(_) => {
                 call.durability() == first.durability()

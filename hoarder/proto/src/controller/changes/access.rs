@@ -99,7 +99,7 @@ pub(crate) fn replica_entries(
     let site = grant
         .site
         .iter()
-        .flat_map(|it| cx.registry.replicas.at_site(it.as_str()));
+        .flat_map(|site| cx.registry.replicas.at_site(site.as_str()));
     let is_full = !cx.is_replica(&peer)
         && cx.registry.replicas.iter().len() >= MAX_REPLICAS
         && cx.edge_replicas().count() >= MAX_REPLICAS;
@@ -141,7 +141,7 @@ pub(crate) fn change_grant(
     check_grant(cx, grant)?;
     let key = match replica {
         Some(peer) => replica_key(&peer).filter(|_| cx.is_replica(&peer)),
-        None => grant.site.as_ref().and_then(|it| site_key(it.as_str())),
+        None => grant.site.as_ref().and_then(|site| site_key(site.as_str())),
     };
     let mut entries = cx.registry.replicas.keep_add_only(replica, grant)?;
     entries.push((key.ok_or(RegistryError::NotThere)?, Some(grant.encode())));
@@ -176,7 +176,7 @@ pub(crate) fn standing_of(cx: &Context, peer: &PeerId) -> Standing {
         return Standing::Unknown;
     };
     // Withhold a grant until a majority stores it. Members that lack the grant would refuse the writes that the replica accepts under it.
-    let site = grant.site.as_ref().and_then(|it| site_key(it.as_str()));
+    let site = grant.site.as_ref().and_then(|site| site_key(site.as_str()));
     let mut records = replica_key(peer).into_iter().chain(site);
     if records.any(|key| {
         cx.unconfirmed_grants
@@ -194,7 +194,7 @@ pub(crate) fn standing_of(cx: &Context, peer: &PeerId) -> Standing {
         .flat_map(|it| cx.registry.family(it))
         .collect();
     // Sort the partitions of dropped layouts last, since only they can push the list over the limit.
-    copies.sort_by_cached_key(|it| is_partition(it) && cx.registry.current(it).is_none());
+    copies.sort_by_cached_key(|name| is_partition(name) && cx.registry.current(name).is_none());
     let blocks = cx.registry_merged.iter().map(|(_, seq)| seq);
     Standing::Replica(Assignment {
         version: blocks.fold(0, u64::saturating_add),

@@ -83,7 +83,7 @@ pub(crate) fn create(
         let time = cx
             .clock
             .current(cx.last)
-            .map(|it| Some(encode_number(it.0)));
+            .map(|crdt::WallTime(unix_ms)| Some(encode_number(unix_ms)));
         entries.extend(recreated_key(name).zip(time));
     }
     Ok(Proposal::Write(RecordDone::Created(id), entries))
@@ -196,7 +196,7 @@ fn change_durability(
             settings.least,
         );
         if !voters.peers.is_empty()
-            && !voters.is_read_quorum(|it| cx.is_reachable(it) && holders.is_intact(it))
+            && !voters.is_read_quorum(|voter| cx.is_reachable(voter) && holders.is_intact(voter))
         {
             return Err(RegistryError::Away);
         }

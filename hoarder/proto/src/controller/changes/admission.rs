@@ -261,7 +261,7 @@ fn invited_grant(cx: &Context, options: &InviteOptions) -> Result<Option<Grant>,
         })),
         None if !(writable.is_empty() && add_only.is_empty()) => Err(GrantError::Writable),
         None => {
-            let known = site.map(|it| cx.registry.replicas.sites.get(it.as_str()).cloned());
+            let known = site.map(|site| cx.registry.replicas.sites.get(site.as_str()).cloned());
             known.map(|it| it.ok_or(GrantError::NoSite)).transpose()
         }
     }
@@ -271,10 +271,12 @@ fn invited_grant(cx: &Context, options: &InviteOptions) -> Result<Option<Grant>,
 fn site_entries(cx: &Context, grant: &Grant, wall_ms: u64) -> Result<Entries, GrantError> {
     let replicas = &cx.registry.replicas;
     let site = grant.site.as_ref().map(MemberName::as_str);
-    let Some(site) = site.filter(|it| replicas.sites.get(*it) != Some(grant)) else {
+    let Some(site) = site.filter(|site| replicas.sites.get(*site) != Some(grant)) else {
         return Ok(Vec::new());
     };
-    let admits = |it: &Invitation| it.site == grant.site && it.state == InvitationState::Active;
+    let admits = |invitation: &Invitation| {
+        invitation.site == grant.site && invitation.state == InvitationState::Active
+    };
     if replicas.at_site(site).next().is_some() || invitations(cx, wall_ms).iter().any(admits) {
         return Err(GrantError::SiteDiffers);
     }

@@ -55,7 +55,7 @@ fn in_force(cx: &Context) -> Configuration {
         let peers = set
             .peers
             .iter()
-            .filter(|it| !cx.registry.forgotten().contains(it));
+            .filter(|voter| !cx.registry.forgotten().contains(voter));
         let set = Voters::majority(peers.copied());
         let is_usable =
             !set.peers.is_empty() && set.peers.iter().all(|it| cx.membership.is_member(it));

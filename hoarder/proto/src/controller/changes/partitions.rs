@@ -34,8 +34,9 @@ pub(crate) fn create(
         return Err(RegistryError::ReservedName);
     }
     // Create only the missing partitions. An imported database lacks any that its standalone node had lost.
-    let is_missing =
-        |it: &&DatabaseName| partitioning.is_some() && cx.registry.current(it).is_none();
+    let is_missing = |partition: &&DatabaseName| {
+        partitioning.is_some() && cx.registry.current(partition).is_none()
+    };
     let missing: Vec<_> = layout.names().iter().filter(is_missing).collect();
     if missing.is_empty() {
         return Ok(Proposal::Redundant(RegistryError::Exists));

@@ -112,7 +112,7 @@ impl Polls {
             .copies
             .get(peer)
             .or(cx.registry.replicas.copies.get(peer));
-        copies.is_some_and(|it| it.0.contains(name))
+        copies.is_some_and(|Copies(names)| names.contains(name))
     }
 
     /// Handles a replica's poll. For a replica that sends no report, contact counts as a sync, unless its writes may be stuck.
@@ -140,8 +140,8 @@ impl Polls {
         let site = grant
             .site
             .iter()
-            .flat_map(|it| cx.registry.replicas.at_site(it.as_str()));
-        let others = site.filter(|it| **it != peer && cx.is_replica(it));
+            .flat_map(|site| cx.registry.replicas.at_site(site.as_str()));
+        let others = site.filter(|replica| **replica != peer && cx.is_replica(replica));
         let site: Roster = others
             .take(MAX_SITE_REPLICAS)
             .map(|it| (*it, Vec::new()))
@@ -158,7 +158,7 @@ impl Polls {
         Some(Terms {
             grant: grant.clone(),
             names: named
-                .filter_map(|it| Some((it, cx.registry.names().get(&it)?.clone())))
+                .filter_map(|node| Some((node, cx.registry.names().get(&node)?.clone())))
                 .collect(),
             quorums: grant
                 .base

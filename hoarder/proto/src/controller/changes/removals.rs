@@ -72,14 +72,14 @@ impl Removals {
     }
 
     pub(crate) fn written(&mut self, cx: &mut Context, write: u64, succeeded: bool) {
-        self.0.retain_mut(|it| {
-            if it.phase != Phase::Writing(write) {
+        self.0.retain_mut(|removal| {
+            if removal.phase != Phase::Writing(write) {
                 return true;
             }
-            it.phase = Phase::Retiring;
+            removal.phase = Phase::Retiring;
             if !succeeded {
                 cx.out
-                    .push(Output::Record(it.token, Err(RegistryError::Unknown)));
+                    .push(Output::Record(removal.token, Err(RegistryError::Unknown)));
             }
             succeeded
         });
@@ -94,29 +94,33 @@ impl Removals {
         let mut is_writing = self
             .0
             .iter()
-            .any(|it| matches!(it.phase, Phase::Writing(_)));
-        self.0.retain_mut(|it| {
-            let is_forgotten = cx.registry.forgotten().contains(&it.peer);
-            let outcome = match it.phase {
+            .any(|removal| matches!(removal.phase, Phase::Writing(_)));
+        self.0.retain_mut(|removal| {
+            let is_forgotten = cx.registry.forgotten().contains(&removal.peer);
+            let outcome = match removal.phase {
                 Phase::Syncing { .. } if is_forgotten => {
                     Some(Ok(Proposal::Redundant(RegistryError::NotThere)))
                 }
                 Phase::Retiring if is_forgotten => {
                     Some(Ok(Proposal::Write(RecordDone::Changed, Vec::new())))
                 }
-                Phase::Syncing { .. } if cx.last >= it.deadline => {
+                Phase::Syncing { .. } if cx.last >= removal.deadline => {
                     Some(Err(RegistryError::NotReady))
                 }
-                Phase::Writing(_) if cx.last >= it.deadline => Some(Err(RegistryError::Unknown)),
-                Phase::Retiring if cx.last >= it.deadline => Some(Err(RegistryError::Retiring)),
-                Phase::Syncing { round, until } if !is_writing => {
-                    it.judge(cx, databases, changes, round, until).transpose()
+                Phase::Writing(_) if cx.last >= removal.deadline => {
+                    Some(Err(RegistryError::Unknown))
                 }
+                Phase::Retiring if cx.last >= removal.deadline => {
+                    Some(Err(RegistryError::Retiring))
+                }
+                Phase::Syncing { round, until } if !is_writing => removal
+                    .judge(cx, databases, changes, round, until)
+                    .transpose(),
                 _ => None,
             };
-            is_writing |= matches!(it.phase, Phase::Writing(_));
+            is_writing |= matches!(removal.phase, Phase::Writing(_));
             outcome
-                .map(|outcome| changes.submit(cx, it.token, it.deadline, outcome))
+                .map(|outcome| changes.submit(cx, removal.token, removal.deadline, outcome))
                 .is_none()
         });
     }
@@ -136,8 +140,9 @@ impl Removal {
         let peer = self.peer;
         let view = View { cx, databases };
         let sync = &changes.sync;
-        let is_up = |it: &PeerId| {
-            cx.membership.is_member(it) && (*it == cx.me || sync.has_responded(it, round))
+        let is_up = |member: &PeerId| {
+            cx.membership.is_member(member)
+                && (*member == cx.me || sync.has_responded(member, round))
         };
         if sync.done < round || (cx.last < until && !cx.membership.live().iter().all(is_up)) {
             return Ok(None);
@@ -153,19 +158,19 @@ impl Removal {
             .all()
             .map(|(id, _)| id)
             .filter(|id| cx.configuration(id).is_voter(&peer));
-        let remains = |it: &PeerId| *it != peer && is_up(it);
+        let remains = |member: &PeerId| *member != peer && is_up(member);
         if self.request == Request::CanStop {
-            let has_caught_up = |it: &PeerId, id: &DatabaseId| {
-                if *it == cx.me {
+            let has_caught_up = |member: &PeerId, id: &DatabaseId| {
+                if *member == cx.me {
                     !view.is_catching_up(id)
                 } else {
-                    sync.has_caught_up(it) || cx.predates_agreed_voters(it)
+                    sync.has_caught_up(member) || cx.predates_agreed_voters(member)
                 }
             };
             return match all.find(|id| {
-                let is_sound = |it: &PeerId| cx.impairments.of(it, id).is_none();
-                view.survives(id, |it| {
-                    remains(it) && has_caught_up(it, id) && is_sound(it)
+                let is_sound = |holder: &PeerId| cx.impairments.of(holder, id).is_none();
+                view.survives(id, |holder| {
+                    remains(holder) && has_caught_up(holder, id) && is_sound(holder)
                 })
                 .is_none()
             }) {
@@ -186,9 +191,10 @@ impl Removal {
         if !cx.agrees_on_voters() && is_up(&peer) && all.next().is_some() {
             return Err(RegistryError::Outdated);
         }
-        let stays = |it: &PeerId| *it != peer && cx.stays(it);
-        let keeps_majority =
-            |set: &Voters| set.count(|it| stays(it) && is_up(it)) >= majority(set.count(stays));
+        let stays = |member: &PeerId| *member != peer && cx.stays(member);
+        let keeps_majority = |set: &Voters| {
+            set.count(|voter| stays(voter) && is_up(voter)) >= majority(set.count(stays))
+        };
         let all_started = Voters::majority(cx.membership.voters().copied());
         if !(cx.fleet.sets().all(keeps_majority) || (retires && keeps_majority(&all_started))) {
             return Err(RegistryError::NoMajority);
@@ -219,19 +225,20 @@ fn is_needed(
 ) -> bool {
     let cx = view.cx;
     let holders = view.cx.registry.holders(database);
-    let has_copy = |it: &PeerId| cx.has_copy(database, it) || holders.is_starting(it);
-    let accepts_writes = |it: &PeerId| is_up(it) && cx.accepts_writes(database, it);
-    let can_hold = |it: &&PeerId| {
+    let has_copy = |member: &PeerId| cx.has_copy(database, member) || holders.is_starting(member);
+    let accepts_writes = |member: &PeerId| is_up(member) && cx.accepts_writes(database, member);
+    let can_hold = |member: &&PeerId| {
         let can_join = retires
-            && cx.topology.candidates.contains_key(it)
-            && !cx.registry.declined(database).contains(it);
-        *it != peer
-            && cx.stays(it)
-            && (can_join || (holders.configuration.is_voter(it) && has_copy(it)))
+            && cx.topology.candidates.contains_key(member)
+            && !cx.registry.declined(database).contains(member);
+        *member != peer
+            && cx.stays(member)
+            && (can_join || (holders.configuration.is_voter(member) && has_copy(member)))
     };
     let successors: Vec<_> = cx.membership.live().iter().filter(can_hold).collect();
     let writable = successors.iter().filter(|it| accepts_writes(it)).count();
-    !holders.is_complete_with(|it| is_up(it) && has_copy(it) && (retires || it != peer))
+    !holders
+        .is_complete_with(|holder| is_up(holder) && has_copy(holder) && (retires || holder != peer))
         || successors.is_empty()
         || (accepts_writes(peer) && writable < view.required_holders(database).into())
 }

@@ -215,7 +215,7 @@ impl FleetClock {
         // A step back may hide a suspend. A monotonic clock that leaps looks like a long pause.
         if jump > micros(SUSPEND_THRESHOLD) || micros(now.saturating_sub(before.at)) > FAR {
             if let State::Agreed(time) | State::Measured(time) = self.state {
-                let measured = by_boot_clock().map(|it| offset(it.time, it.at));
+                let measured = by_boot_clock().map(|reading| offset(reading.time, reading.at));
                 let suspended = measured.filter(|it| it - time > micros(SUSPEND_THRESHOLD));
                 self.state = State::Measured(suspended.unwrap_or(time));
             }
@@ -293,17 +293,22 @@ impl FleetClock {
         let holdbacks = agreed.clone().filter_map(|it| it.report.holdback());
         let is_measured = matches!(self.state, State::Measured(_) | State::Agreed(_));
         let own = self.terms.holdback.filter(|_| is_measured);
-        let latest = holdbacks.chain(own).max_by_key(|it| (it.until, it.lag_ms));
+        let latest = holdbacks
+            .chain(own)
+            .max_by_key(|holdback| (holdback.until, holdback.lag_ms));
         // Ignore members that missed the latest estimate: lifetimes since then count from the estimate, not from their time.
         let current = agreed.filter(|it| it.report.holdback() == latest);
         // A member that has no agreed time yet adopts the others' offset. Afterwards it adopts only an offset that is one second lower, so
         // that two roundings of the same offset converge.
         let own_offset = self.terms.offset.0;
         let offsets = current.clone().map(|it| it.report.offset().0);
-        let offsets = offsets
-            .filter(|it| !self.is_agreed() || own_offset.checked_sub(*it) == Some(millis(SECOND)));
+        let offsets = offsets.filter(|offset| {
+            !self.is_agreed() || own_offset.checked_sub(*offset) == Some(millis(SECOND))
+        });
         self.terms.offset = Offset(offsets.min().unwrap_or(own_offset));
-        let mut times: Vec<_> = current.map(|it| it.bounds(it.report.time, now)).collect();
+        let mut times: Vec<_> = current
+            .map(|sample| sample.bounds(sample.report.time, now))
+            .collect();
         times.extend((self.is_agreed() && own == latest).then_some(Bounds::exactly(guess)));
         let result = match Bounds::ranked(&times, times.len() / 2) {
             _ if Defect::ClockTrusted.is_active() => Some((system, None)),
@@ -322,8 +327,9 @@ impl FleetClock {
         let clocks = self
             .samples
             .values()
-            .map(|it| it.bounds(it.report.system, now));
-        let close = clocks.filter(|it| (it.low - SKEWED..=it.high + SKEWED).contains(&system));
+            .map(|sample| sample.bounds(sample.report.system, now));
+        let close =
+            clocks.filter(|bounds| (bounds.low - SKEWED..=bounds.high + SKEWED).contains(&system));
         let asked = census.members.min(SOURCES).max(self.samples.len() + 1);
         self.is_synchronized = close.count() + 1 >= majority(asked);
         // A member that stays alone has no better clock than its own.
@@ -362,7 +368,9 @@ impl FleetClock {
     /// A majority of the system clocks has reached `low`, and a majority has not passed `high`. Only samples since `since` count.
     fn majority(&self, members: usize, since: Moment, now: Moment) -> Option<Bounds> {
         let fresh = self.samples.values().filter(|it| it.asked >= since);
-        let mut clocks: Vec<_> = fresh.map(|it| it.bounds(it.report.system, now)).collect();
+        let mut clocks: Vec<_> = fresh
+            .map(|sample| sample.bounds(sample.report.system, now))
+            .collect();
         let low = self.system?.offset;
         clocks.push(Bounds {
             low,
@@ -381,8 +389,9 @@ impl FleetClock {
         let own = self.report(now)?;
         let guess = self.guess()?;
         // A measured time is void if the member has missed a later estimate.
-        let rank = |it: &TimeReport| (it.standing, it.holdback().map(|it| it.until));
-        let lag = |it: &TimeReport| it.holdback().map_or(0, |it| i128::from(it.lag_ms) * MS);
+        let rank = |report: &TimeReport| (report.standing, report.holdback().map(|it| it.until));
+        let lag =
+            |report: &TimeReport| report.holdback().map_or(0, |it| i128::from(it.lag_ms) * MS);
         let mut guesses = vec![Bounds::exactly(guess)];
         let mut passed = guess - lag(&own);
         let mut is_confirmed = false;
@@ -456,11 +465,11 @@ impl FleetClock {
             State::Unsaved => self.candidates(now).min(),
             _ => self.guess(),
         };
-        let is_tolerated = |it: &i128| {
+        let is_tolerated = |time: &i128| {
             Defect::SmallSkewKept.is_active()
                 && self
                     .system
-                    .is_some_and(|own| (own.offset - it).abs() <= FAR)
+                    .is_some_and(|own| (own.offset - time).abs() <= FAR)
         };
         FleetTime {
             reference: time.filter(|it| !is_tolerated(it)).map(|it| wall(it, now)),
@@ -471,7 +480,7 @@ impl FleetClock {
     fn candidates(&self, now: Moment) -> impl Iterator<Item = i128> {
         let others = self.samples.values();
         others
-            .map(move |it| it.bounds(it.report.time, now).low)
+            .map(move |sample| sample.bounds(sample.report.time, now).low)
             .chain(self.guess())
     }
 
@@ -481,7 +490,7 @@ impl FleetClock {
         is_known
             && self
                 .candidates(now)
-                .all(|it| wall(it, now).0 < expiry.unix_ms())
+                .all(|candidate| wall(candidate, now).0 < expiry.unix_ms())
     }
 
     /// The time from which a lifetime that starts at `moment` counts.

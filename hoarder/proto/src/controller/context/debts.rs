@@ -74,7 +74,7 @@ impl Debts {
     /// Whether a report would omit blocks that may be confirmed.
     pub(crate) fn owes_sync(&self, database: &DatabaseId) -> bool {
         let debt = self.0.get(database);
-        debt.is_some_and(|it| matches!(it.cause, Cause::Merged { .. }))
+        debt.is_some_and(|debt| matches!(debt.cause, Cause::Merged { .. }))
     }
 
     /// The last block of a proposal that was found unfinished at startup.

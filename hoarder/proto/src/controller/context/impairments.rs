@@ -54,8 +54,9 @@ impl Impairments {
 
     /// The worst problem that affects a member's copy of a database. The first one wins a tie.
     pub(crate) fn of(&self, peer: &PeerId, database: &DatabaseId) -> Option<&Impairment> {
-        let applies = |it: &&Impairment| {
-            it.databases
+        let applies = |impairment: &&Impairment| {
+            impairment
+                .databases
                 .as_ref()
                 .is_none_or(|all| all.contains(database))
         };
@@ -76,7 +77,12 @@ impl Impairments {
 
     /// Records this member's problems, and sends them if they have changed or are due.
     pub(crate) fn announce(cx: &mut Context, mut report: Vec<Impairment>, now: Moment) {
-        report.retain(|it| it.databases.as_ref().is_none_or(|all| !all.is_empty()));
+        report.retain(|impairment| {
+            impairment
+                .databases
+                .as_ref()
+                .is_none_or(|all| !all.is_empty())
+        });
         let is_due = match cx.impairments.0.get(&cx.me) {
             Some(sent) => sent.problems != report || now >= sent.at + REPEAT,
             None => !report.is_empty(),

@@ -106,8 +106,10 @@ impl Leases {
     /// Whether `peer`'s report counts towards a lease at `at`. A member on a new store may have lost registry entries, so its report does
     /// not.
     pub(crate) fn is_valid(&self, peer: &PeerId, at: Moment) -> bool {
-        self.merged(peer).is_some_and(|it| {
-            it.report.was_ready && it.asked >= self.revoked && at <= it.asked + REGISTRY_LEASE
+        self.merged(peer).is_some_and(|lease| {
+            lease.report.was_ready
+                && lease.asked >= self.revoked
+                && at <= lease.asked + REGISTRY_LEASE
         })
     }
 

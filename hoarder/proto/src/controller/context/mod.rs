@@ -213,10 +213,11 @@ impl Context {
         // While this member was cut off itself, the others may still have heard the dead one.
         let contact = self.membership.contact();
         let silence = age.map(|it| it + LEASE_EXPIRY);
-        let silence = silence.filter(|it| contact.is_some_and(|since| since + *it <= self.last));
+        let silence =
+            silence.filter(|silence| contact.is_some_and(|since| since + *silence <= self.last));
         let is_known = |peer: &PeerId| {
             let report = self.barrier.acked(database, peer);
-            report.is_some_and(|it| it.covers(&block) && own.dominates(it))
+            report.is_some_and(|acked| acked.covers(&block) && own.dominates(acked))
                 || silence.is_some_and(|it| self.is_dead_for(peer, it, self.last))
                 || self.lacks_copy(database, peer)
         };
@@ -289,7 +290,7 @@ impl Context {
     pub(crate) fn is_stuck(&self) -> bool {
         self.local
             .refuses
-            .is_some_and(|it| it.last >= it.first + self.options.membership.dead_after)
+            .is_some_and(|period| period.last >= period.first + self.options.membership.dead_after)
     }
 
     /// Whether this node is cut off, and the other members could move databases without it. This never holds in a fleet of two.
@@ -397,8 +398,9 @@ impl Context {
         self.interruption
             .take_if(|MembershipCheck { since, responded }| {
                 responded.extend(Some(from).filter(|_| asked >= *since));
-                self.membership
-                    .is_share(majority, |it| *it == self.me || responded.contains(it))
+                self.membership.is_share(majority, |member| {
+                    *member == self.me || responded.contains(member)
+                })
             });
     }
 
@@ -590,7 +592,9 @@ impl Context {
         if !self.supports(QUORUM_CHECK_LEVEL) {
             return DatabaseSettings::default().into();
         }
-        let counts = |it: &&PeerId| self.fleet.is_voter(it) || self.membership.live().contains(it);
+        let counts = |member: &&PeerId| {
+            self.fleet.is_voter(member) || self.membership.live().contains(member)
+        };
         let stage = Stage::fitting(self.membership.voters().filter(counts).count());
         let (holders, durability) = stage.sizes();
         NewSettings {

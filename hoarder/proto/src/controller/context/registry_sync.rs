@@ -139,9 +139,9 @@ impl RegistrySync {
         let Some(running) = self.running.as_mut().filter(|it| it.number == number) else {
             return false;
         };
-        let copy = report.map(|it| RegistryCopy {
-            vv: it.vv,
-            is_registered: it.was_ready,
+        let copy = report.map(|report| RegistryCopy {
+            vv: report.vv,
+            is_registered: report.was_ready,
         });
         running.answers.extend(copy.map(|it| (from, it)));
         true

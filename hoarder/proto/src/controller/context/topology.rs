@@ -106,7 +106,7 @@ impl Topology {
         if quorum == holders
             && cuts
                 .iter()
-                .any(|it| desired.contains(&it.low) && desired.contains(&it.high))
+                .any(|cut| desired.contains(&cut.low) && desired.contains(&cut.high))
         {
             return placement::spread(draw, &eligible, zones, holders + 1);
         }

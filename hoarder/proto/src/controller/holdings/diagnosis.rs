@@ -235,7 +235,7 @@ impl Diagnosis<'_> {
             Some(_) => ("joining", "placement selected this node"),
         };
         // These steps of a join pass within moments, and "holder is ready" follows them.
-        if claim.is_some_and(|it| it.state != ClaimState::Leaving && it.was_ready) {
+        if claim.is_some_and(|claim| claim.state != ClaimState::Leaving && claim.was_ready) {
             return tracing::debug!(database = cx.name(id), state, reason, "changing claim");
         }
         tracing::info!(database = cx.name(id), state, reason, "changing claim");

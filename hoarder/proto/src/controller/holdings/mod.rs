@@ -183,9 +183,11 @@ impl Holdings<'_> {
         // configuration includes this claim, or those reports show its ballot.
         let until = *opened.get_or_insert(now) + REGISTRY_LEASE;
         self.leases.renew(self.cx, until, now);
-        self.cx.membership.is_share(crate::registry::half, |it| {
-            *it == self.cx.me || self.leases.is_valid(it, until)
-        })
+        self.cx
+            .membership
+            .is_share(crate::registry::half, |member| {
+                *member == self.cx.me || self.leases.is_valid(member, until)
+            })
     }
 
     /// Performs an action of the claim state machine, other than a registry sync.
@@ -353,8 +355,8 @@ impl Holdings<'_> {
         }
         let waiting = &mut self.databases.entry(database).questions;
         // A repeated request replaces the earlier one.
-        waiting.retain(|it| {
-            (it.from, it.cover.purpose) != (from, cover.purpose)
+        waiting.retain(|earlier| {
+            (earlier.from, earlier.cover.purpose) != (from, cover.purpose)
                 || cover.purpose == Purpose::Confirm
         });
         if waiting.iter().filter(|it| it.from == from).count() < MAX_WAITING_QUESTIONS {

@@ -183,6 +183,6 @@ fn shortage(
     let able = impacts.clone().filter(|it| *it < Some(limit)).count();
     impacts
         .flatten()
-        .filter(|it| *it >= limit && able < needed)
+        .filter(|impact| *impact >= limit && able < needed)
         .min()
 }

@@ -26,7 +26,7 @@ impl Takeover {
         }
         Self(
             all()
-                .filter(|id| is_short(cx, id, |it| *it == cx.me || has_responded(it)))
+                .filter(|id| is_short(cx, id, |voter| *voter == cx.me || has_responded(voter)))
                 .collect(),
         )
     }
@@ -48,7 +48,7 @@ fn is_short(cx: &Context, database: &DatabaseId, counts: impl Fn(&PeerId) -> boo
     let voters = cx
         .configuration(database)
         .current
-        .count(|it| cx.membership.is_member(it) && counts(it));
+        .count(|voter| cx.membership.is_member(voter) && counts(voter));
     let holders = cx
         .registry
         .live(database)

@@ -80,7 +80,7 @@ impl View<'_> {
         let holders = self.cx.registry.holders(database);
         holders
             .configuration
-            .is_quorum(|it| among(it) && holders.votes(it) && self.cx.is_reachable(it))
+            .is_quorum(|voter| among(voter) && holders.votes(voter) && self.cx.is_reachable(voter))
     }
 
     /// How many more members can fail before default calls fail; `None` if those calls fail already.
@@ -100,7 +100,7 @@ impl View<'_> {
         if !matches!(self.durability(database, None), Durability::Require(_)) {
             let sets = holders.configuration.sets();
             return sets
-                .map(|it| it.count(counts).checked_sub(it.read()))
+                .map(|voters| voters.count(counts).checked_sub(voters.read()))
                 .min()?;
         }
         let copies = holders
@@ -243,11 +243,9 @@ impl View<'_> {
                 store: self.cx.local.store,
                 was_ready: self.cx.is_store_registered(),
                 ready: self.cx.local.store_checked
-                    && !self
-                        .databases
-                        .joining
-                        .iter()
-                        .any(|it| self.is_catching_up(it) && self.is_readable(it)),
+                    && !self.databases.joining.iter().any(|database| {
+                        self.is_catching_up(database) && self.is_readable(database)
+                    }),
                 holders: 0,
                 creator: None,
                 vv,

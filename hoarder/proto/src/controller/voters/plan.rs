@@ -130,7 +130,7 @@ fn awaits_zone(cx: &Context, current: &Voters, target: &Voters) -> bool {
         target
             .peers
             .iter()
-            .filter(|it| zone(it) == Some(wanted))
+            .filter(|voter| zone(voter) == Some(wanted))
             .count()
     };
     let is_left = |left: &Zone| {
@@ -140,7 +140,7 @@ fn awaits_zone(cx: &Context, current: &Voters, target: &Voters) -> bool {
                 .peers
                 .iter()
                 .filter(is_live)
-                .any(|it| zone(it) == Some(left))
+                .any(|voter| zone(voter) == Some(left))
     };
     let mut absent = cx.topology.absent.keys().filter_map(zone);
     absent.any(is_left)
@@ -178,7 +178,7 @@ fn wanted_voters(
         .peers
         .iter()
         .copied()
-        .filter(|it| !wanted.contains(it) && !is_void(it))
+        .filter(|voter| !wanted.contains(voter) && !is_void(voter))
         .collect();
     others.sort_by_key(|peer| {
         (
@@ -188,7 +188,8 @@ fn wanted_voters(
         )
     });
     // A member that is down may only be restarting, so it still counts as a possible successor.
-    let is_expected = |it: &PeerId| !current.contains(it) && cx.registry.store(it).is_some();
+    let is_expected =
+        |member: &PeerId| !current.contains(member) && cx.registry.store(member).is_some();
     let has_successor = !learners.is_empty() || cx.topology.absent.keys().any(is_expected);
     while let Some(peer) = &take_spreading(&mut others, &wanted, &cx.topology.zones) {
         let is_short =
@@ -213,7 +214,7 @@ fn take_spreading(
         let in_zone = |zone| {
             chosen
                 .iter()
-                .filter(|it| zones.get(it) == Some(zone))
+                .filter(|member| zones.get(member) == Some(zone))
                 .count()
         };
         zones.get(peer).map_or(0, in_zone)
@@ -264,7 +265,8 @@ fn fleet_step(view: View<'_>) -> Option<Step> {
         return Some(Step::Finish(next.clone()));
     }
     let mut retiring = cx.registry.retiring().iter();
-    let is_usable = |it: &&PeerId| is_live(it) && cx.accepts_writes(&cx.registry_id, it);
+    let is_usable =
+        |member: &&PeerId| is_live(member) && cx.accepts_writes(&cx.registry_id, member);
     if let Some(peer) = retiring
         .clone()
         .find(is_usable)

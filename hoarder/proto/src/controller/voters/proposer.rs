@@ -90,7 +90,7 @@ impl Proposer {
 
     /// Handles the end of a registry write. `mark` is a version that includes the write, or `None` if it failed.
     pub(super) fn written(&mut self, cx: &mut Context, token: u64, mark: Option<&VersionVector>) {
-        let is_own = |it: &&mut Attempt| matches!(it.stage, Stage::Writing(own) | Stage::Concluding(own) if own == token);
+        let is_own = |attempt: &&mut Attempt| matches!(attempt.stage, Stage::Writing(own) | Stage::Concluding(own) if own == token);
         let Some(attempt) = self.attempt.as_mut().filter(is_own) else {
             return;
         };

@@ -125,7 +125,8 @@ impl Transfer {
         *due = now + (now.saturating_sub(*since) / 4).max(FAILOVER_TICK / 2);
         leases.renew(cx, now, now);
         let current = cx.configuration(&database).current.peers.iter();
-        let sources = current.filter(|it| !next.contains(it) && !self.reports.contains_key(it));
+        let sources =
+            current.filter(|voter| !next.contains(voter) && !self.reports.contains_key(voter));
         for peer in sources.chain(&next.peers).copied().collect::<Vec<_>>() {
             let is_aware = self.is_trial || leases.is_aware(cx, &self.fence, &peer);
             if peer != cx.me && is_aware && cx.is_reachable(&peer) {
@@ -140,8 +141,8 @@ impl Transfer {
         let holders = cx.holders(database);
         let current = &holders.configuration.current;
         let reports = |peer: &PeerId| {
-            let is_valid = |it: &&TransferReports| {
-                *database == cx.registry_id || holders.is_valid(peer, &it.first)
+            let is_valid = |reports: &&TransferReports| {
+                *database == cx.registry_id || holders.is_valid(peer, &reports.first)
             };
             self.reports
                 .get(peer)
@@ -156,11 +157,11 @@ impl Transfer {
                 && next
                     .peers
                     .iter()
-                    .all(|it| current.contains(it) || has_it(it))
+                    .all(|voter| current.contains(voter) || has_it(voter))
         };
         next.is_read_quorum(|peer| reports(peer).is_some())
-            && current.is_read_quorum(|it| {
-                holders.has_not_started(it) || reports(it).is_some_and(is_copied)
+            && current.is_read_quorum(|voter| {
+                holders.has_not_started(voter) || reports(voter).is_some_and(is_copied)
             })
     }
 }
@@ -180,5 +181,5 @@ pub(super) fn is_possible(cx: &mut Context, database: &DatabaseId, next: &Voters
         && next
             .peers
             .iter()
-            .all(|it| current.contains(it) || is_up(it))
+            .all(|voter| current.contains(voter) || is_up(voter))
 }

@@ -79,7 +79,7 @@ fn reader_carries_a_revocation_to_the_issuer_and_the_named_writers() {
 #[test]
 fn restored_writer_voids_its_tickets_and_redeems_no_older_one() {
     let mut world = group_of_four();
-    let [own, other] = [0, 1].map(|it| world.issue(it, Right::Write).unwrap());
+    let [own, other] = [0, 1].map(|issuer| world.issue(issuer, Right::Write).unwrap());
     world.with(0, |group, host| {
         group.as_mut().unwrap().tickets().void_all(host);
     });

@@ -112,7 +112,8 @@ impl Deciders {
         }
         // Prefer another holder to this node. If only the link between this node and the old decider is cut, the old decider could not
         // forward calls here, and both would keep taking over.
-        let is_live = decider.is_some_and(|it| it != me && view.cx.membership.live().contains(&it));
+        let is_live = decider
+            .is_some_and(|decider| decider != me && view.cx.membership.live().contains(&decider));
         let holders = view
             .serving(&call.database)
             .into_iter()
@@ -141,13 +142,13 @@ impl Deciders {
             return None;
         }
         let mut holders = view.serving(database).into_iter();
-        holders.find(|it| *it != cx.me && is_near(it))
+        holders.find(|holder| *holder != cx.me && is_near(holder))
     }
 
     /// As [`Self::nearer`], for the one call that starts the move. The other calls follow the new ballot.
     pub(crate) fn start_move(&mut self, view: View<'_>, call: &Call) -> Option<PeerId> {
         let nearer = self.nearer(view, &call.database);
-        let peer = nearer.filter(|it| call.may_forward() && !call.has_tried(it))?;
+        let peer = nearer.filter(|holder| call.may_forward() && !call.has_tried(holder))?;
         self.known.get_mut(&call.database)?.kept_until = view.cx.last + DECIDER_MOVE_BACKOFF;
         Some(peer)
     }
@@ -201,8 +202,15 @@ impl Deciders {
                 others.push((number, call.database, peer));
             }
         }
-        let late: BTreeSet<_> = overdue.iter().map(|it| (it.1, it.2)).collect();
-        overdue.extend(others.into_iter().filter(|it| late.contains(&(it.1, it.2))));
+        let late: BTreeSet<_> = overdue
+            .iter()
+            .map(|&(_, database, peer)| (database, peer))
+            .collect();
+        overdue.extend(
+            others
+                .into_iter()
+                .filter(|&(_, database, peer)| late.contains(&(database, peer))),
+        );
         overdue
     }
 
@@ -220,7 +228,8 @@ impl Deciders {
     fn timeout(&self, view: View<'_>, database: &DatabaseId, peer: &PeerId) -> Duration {
         // If this node is the decider, it waits for its nearest other holder. Otherwise the link to the decider counts.
         let claims = view.cx.registry.claims(database).keys();
-        let others = claims.filter(|it| **it != view.cx.me && (*peer == view.cx.me || *it == peer));
+        let others = claims
+            .filter(|holder| **holder != view.cx.me && (*peer == view.cx.me || *holder == peer));
         let link = others
             .map(|it| view.cx.links.timeout(it))
             .min()

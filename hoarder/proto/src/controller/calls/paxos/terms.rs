@@ -152,7 +152,8 @@ impl Term {
             Phase::Preparing(_, dot, reports) => {
                 let own = cx.own(&database);
                 let voted = |peer: &PeerId| polls.has_voted(&database, *dot, peer);
-                let is_merged = |it: &Report| it.vv.covers(dot) && own.dominates(&it.vv);
+                let is_merged =
+                    |report: &Report| report.vv.covers(dot) && own.dominates(&report.vv);
                 let counts = |peer: &PeerId| {
                     voted(peer) && (*peer == cx.me || reports.get(peer).is_some_and(is_merged))
                 };
@@ -170,7 +171,8 @@ impl Term {
                 chosen = Some(proposed);
             }
         }
-        self.batch.retain(|it| calls.get(it.call).is_some());
+        self.batch
+            .retain(|batched| calls.get(batched.call).is_some());
         let mut bytes: usize = self.batch.iter().map(|it| it.payload.len()).sum();
         while self.batch.len() < MAX_GROUP_WRITES
             && bytes < MAX_GROUP_BYTES

@@ -197,7 +197,7 @@ impl Polls {
                 !poll.reports_merge(cx, &database)
             } else {
                 vote.decider == cx.me
-                    || !configuration.is_quorum(|it| it == to || *it == vote.decider)
+                    || !configuration.is_quorum(|voter| voter == to || *voter == vote.decider)
             }
         };
         let mut peers: SmallVec<[_; 3]> = peer.into_iter().collect();
@@ -251,7 +251,7 @@ impl Polls {
         // Whether the record is chosen once this node's own vote is counted.
         let is_chosen = cx
             .configuration(&database)
-            .is_quorum(|it| *it == cx.me || poll.voters.contains(it))
+            .is_quorum(|voter| *voter == cx.me || poll.voters.contains(voter))
             || Defect::ProposalMergedEarly.is_active();
         let configuration = cx.configuration(&database);
         let defers_sync = defers_sync(cx, &database);
@@ -371,13 +371,13 @@ impl Polls {
     pub(super) fn has_voted(&self, database: &DatabaseId, dot: Dot, peer: &PeerId) -> bool {
         self.0
             .get(database)
-            .is_some_and(|it| it.vote.dot() == dot && it.voters.contains(peer))
+            .is_some_and(|poll| poll.vote.dot() == dot && poll.voters.contains(peer))
     }
 
     /// Whether a quorum has voted for the record, and its blocks are merged here.
     pub(super) fn is_chosen(&self, database: &DatabaseId, dot: Dot) -> bool {
-        self.0.get(database).is_some_and(|it| {
-            it.vote.dot() == dot && matches!(it.phase, Phase::Merged(_) | Phase::Chosen)
+        self.0.get(database).is_some_and(|poll| {
+            poll.vote.dot() == dot && matches!(poll.phase, Phase::Merged(_) | Phase::Chosen)
         })
     }
 

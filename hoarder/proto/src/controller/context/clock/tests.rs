@@ -176,8 +176,8 @@ impl Model {
         let real = self.real;
         let mut each = |victims: Victims, change: &dyn Fn(&mut Member)| {
             let all = self.members.iter_mut().enumerate();
-            all.filter(|it| victims.is_none_or(|at| at == it.0))
-                .for_each(|it| change(it.1));
+            all.filter(|(index, _)| victims.is_none_or(|at| at == *index))
+                .for_each(|(_, member)| change(member));
         };
         match fault {
             Fault::SetClock(victims, error) => each(victims, &|it| it.error = error),
@@ -251,7 +251,10 @@ fn no_system_clock_moves_the_time_unless_all_machines_restart() {
 #[test]
 fn outage_counts_only_after_a_minute_whatever_the_clocks_show() {
     for (members, down) in [(1, None), (2, None), (3, None), (3, Some(2))] {
-        for (error, outage) in ERRORS.into_iter().flat_map(|it| [(it, 0), (it, HOUR_MS)]) {
+        for (error, outage) in ERRORS
+            .into_iter()
+            .flat_map(|error| [(error, 0), (error, HOUR_MS)])
+        {
             let mut model = Model::new(&vec![0; members]);
             model.assert_stays_at(2, 0);
             model.inject(Fault::SetClock(None, error));
@@ -341,8 +344,8 @@ fn minority_that_returns_first_does_not_lengthen_an_outage() {
     for returned in [2, 3] {
         for _ in 0..6 {
             model.real += 1_000;
-            for (from, to) in
-                (0..returned).flat_map(|it| (1..returned).map(move |by| (it, (it + by) % returned)))
+            for (from, to) in (0..returned)
+                .flat_map(|from| (1..returned).map(move |by| (from, (from + by) % returned)))
             {
                 model.ask(from, to);
             }
@@ -386,7 +389,7 @@ fn majority_of_clocks_slews_the_time_or_changes_the_offset() {
             model
                 .members
                 .iter()
-                .all(|it| it.clock.terms() == Terms::default())
+                .all(|member| member.clock.terms() == Terms::default())
         );
     }
 }
