@@ -99,7 +99,7 @@ impl World {
             }
             Action::Survey(database, ticket, goal, splits) => {
                 let view = process.engine.store().view(&database).ok();
-                let survey = view.and_then(|it| catch_up::survey(&it, goal, &splits).ok());
+                let survey = view.and_then(|view| catch_up::survey(&view, goal, &splits).ok());
                 Event::Surveyed(database, ticket, survey)
             }
             Action::Stage(database, step) => {

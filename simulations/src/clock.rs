@@ -71,8 +71,8 @@ impl NodeClock {
     }
 
     pub(crate) fn resumed(&self, now: Time) -> Resumed {
-        self.saved.map_or(Resumed::Unsaved(Offset(0)), |it| {
-            it.anchor.resume(it.is_same_boot, self.reading(now))
+        self.saved.map_or(Resumed::Unsaved(Offset(0)), |saved| {
+            saved.anchor.resume(saved.is_same_boot, self.reading(now))
         })
     }
 

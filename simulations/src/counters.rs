@@ -30,7 +30,7 @@ const RECENT: usize = 30;
 /// Whether a call lists the counter or adds to it.
 pub(crate) fn is_counter_call(asked: &Asked) -> bool {
     let key = asked.read.as_ref().or(asked.ops.first().map(|op| &op.key));
-    key.is_some_and(|it| it.as_str().starts_with(COUNTER))
+    key.is_some_and(|key| key.as_str().starts_with(COUNTER))
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -83,8 +83,8 @@ fn tally(mut versions: Vec<Version>) -> Option<Tally> {
     let counter = Key::parse(COUNTER).ok()?;
     let mut tally = Tally::default();
     versions.dedup_by(|a, b| a.key == b.key);
-    for it in versions {
-        tally.include(&counter, &it.key, it.dot, &it.value)?;
+    for version in versions {
+        tally.include(&counter, &version.key, version.dot, &version.value)?;
     }
     Some(tally)
 }
@@ -129,11 +129,11 @@ impl World {
     fn draw_add(&mut self, id: NodeId) -> Option<Add> {
         let adds = &mut self.fleet.counters.adds;
         let members = &self.fleet.members;
-        let pending = adds.iter().find(|it| it.origin == id && !it.is_done);
+        let pending = adds.iter().find(|add| add.origin == id && !add.is_done);
         if pending.is_some() || self.healed {
             return pending.copied();
         }
-        let is_alike = |it: &&Add| members.contains(&it.origin) == members.contains(&id);
+        let is_alike = |add: &&Add| members.contains(&add.origin) == members.contains(&id);
         let mut recent = adds.iter().rev().take(RECENT).filter(is_alike);
         let repeated = match self.random.below(6) {
             0 | 1 => recent.nth(self.random.index(RECENT / 2)),
@@ -172,7 +172,7 @@ impl World {
     fn add_at_member(&mut self, caller: CounterCaller) -> Option<()> {
         let id = caller.node;
         let add = self.draw_add(id)?;
-        let is_confirmed = |it: &Add| it.is_done && self.fleet.members.contains(&it.origin);
+        let is_confirmed = |add: &Add| add.is_done && self.fleet.members.contains(&add.origin);
         let least = self.fleet.counters.sum(is_confirmed);
         let mut listing = self.counter_call();
         listing.read = Key::parse(COUNTER).ok();

@@ -149,8 +149,11 @@ impl SimDisk {
         for database in &self.databases {
             let all = Bytes::new()..Bytes::from_static(&[u8::MAX]);
             let records = before.view(database).into_iter();
-            let records =
-                records.flat_map(|it| it.mirror_records(all.clone()).flatten().collect::<Vec<_>>());
+            let records = records.flat_map(|view| {
+                view.mirror_records(all.clone())
+                    .flatten()
+                    .collect::<Vec<_>>()
+            });
             let records: Vec<_> = records.map(|(key, record)| (key, Some(record))).collect();
             // The database was just created.
             let _ = self.live.write_mirror(database, &records);
@@ -160,7 +163,7 @@ impl SimDisk {
     /// The store's id and opening count.
     #[must_use]
     pub fn state(&self) -> Option<(StoreId, u64)> {
-        self.states.last().map(|it| (it.store, it.opening))
+        self.states.last().map(|state| (state.store, state.opening))
     }
 
     /// Writes them down, synced.

@@ -31,7 +31,7 @@ pub(crate) fn vary(
             op.action = Action::Update(value.clone());
         }
         if ops.len() == 1 && random.below(100) < percent {
-            op.if_expiry = row(&op.key).and_then(|it| Some(IfExpiry(it.winner(now)?.expiry)));
+            op.if_expiry = row(&op.key).and_then(|row| Some(IfExpiry(row.winner(now)?.expiry)));
         }
     }
     all

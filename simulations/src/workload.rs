@@ -147,7 +147,10 @@ impl World {
                     .map(|node| node.disk().contents());
                 attempt.depend(store, now, &mut client.random);
             }
-            let store = self.nodes.get(client.node).map(|it| it.disk().contents());
+            let store = self
+                .nodes
+                .get(client.node)
+                .map(|node| node.disk().contents());
             attempt.vary(store, now, &self.fleet.directives, &mut client.random);
             if attempt.ops.is_empty() || self.skipped.contains(&(id, client.made)) {
                 let wait = Time(client.random.exponential(workload.think_ms * 1_000));

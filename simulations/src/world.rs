@@ -306,7 +306,8 @@ impl World {
             purges: Purges::default(),
             groups: crate::groups::Groups::of(&scenario.script),
         };
-        world.by_peer = world.nodes.iter().map(|it| (it.peer, it.id)).collect();
+        let peers = world.nodes.iter().map(|node| (node.peer, node.id));
+        world.by_peer = peers.collect();
         world.topics = world
             .databases
             .iter()

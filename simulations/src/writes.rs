@@ -102,7 +102,7 @@ impl World {
             let entry = *view.state().ok()?.vv.get(&dot.replica)?;
             (dot.seq <= entry.seq).then_some(entry.author.public_key)
         };
-        prepare_at_edge(write, name, database, policy, |it| Ok(author(it)))?;
+        prepare_at_edge(write, name, database, policy, |request| Ok(author(request)))?;
         let refusal =
             may_miss(write, policy, database).then(|| self.refuse_missed(id, *database, write));
         refusal.flatten().map_or(Ok(()), Err)

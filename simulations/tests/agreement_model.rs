@@ -184,9 +184,9 @@ impl Model for Agreement {
                 }
             }
             Action::Apply(holder, decider) => {
-                let term = state.terms[decider]
-                    .as_ref()
-                    .filter(|it| it.seq > 0 && it.is_chosen() && it.voters & 1 << holder > 0)?;
+                let term = state.terms[decider].as_ref().filter(|term| {
+                    term.seq > 0 && term.is_chosen() && term.voters & 1 << holder > 0
+                })?;
                 let applied = term.record.proposal.2.clone();
                 state.disks[holder].merge(&Disk {
                     applied,
@@ -211,7 +211,7 @@ impl Model for Agreement {
                     .terms
                     .iter()
                     .flatten()
-                    .filter(|it| it.seq > 0 && it.is_chosen());
+                    .filter(|term| term.seq > 0 && term.is_chosen());
                 let all = state
                     .disks
                     .iter()
@@ -219,13 +219,13 @@ impl Model for Agreement {
                     .chain(chosen.map(|it| &it.record.proposal.2));
                 let longest = all.clone().max_by_key(|it| it.len());
                 all.into_iter()
-                    .all(|it| longest.is_some_and(|longest| longest.starts_with(it)))
+                    .all(|history| longest.is_some_and(|longest| longest.starts_with(history)))
             }),
             Property::sometimes("both deciders apply a write", |_, state: &State| {
                 state
                     .disks
                     .iter()
-                    .any(|it| it.applied.first() != it.applied.last())
+                    .any(|disk| disk.applied.first() != disk.applied.last())
             }),
         ]
     }

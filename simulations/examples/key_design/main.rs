@@ -39,8 +39,10 @@ const RULES: [(&str, Simulate, &str); 8] = [
 
 fn main() -> ExitCode {
     let wanted = std::env::args().nth(1);
-    if let Some(name) = (wanted.as_ref()).filter(|name| RULES.iter().all(|it| it.0 != *name)) {
-        let names = RULES.map(|it| it.0).join(", ");
+    if let Some(name) =
+        (wanted.as_ref()).filter(|name| RULES.iter().all(|&(rule, ..)| rule != *name))
+    {
+        let names = RULES.map(|(rule, ..)| rule).join(", ");
         eprintln!("there is no rule {name}; choose from {names}");
         return ExitCode::from(2);
     }

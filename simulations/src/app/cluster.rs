@@ -172,7 +172,8 @@ impl Cluster {
         let limit = self.0.executor.now() + MAX_REJOIN;
         let has_rejoined = |world: &mut World| {
             let member = world.controller(id);
-            let knows = member.is_none_or(|it| it.registry().live(&self.0.database).is_some());
+            let knows = member
+                .is_none_or(|controller| controller.registry().live(&self.0.database).is_some());
             (knows || world.now >= limit).then_some(())
         };
         self.0.executor.until(has_rejoined).await;

@@ -59,7 +59,7 @@ fn check_add(node: &Node, counter: &Key) -> Result<(), DbError> {
             "this replica may not change counter {counter}; grant it with `Simulation::writable`"
         )));
     }
-    let quorum = node.world(|it| Some(it.controller(node.id)?.write_quorum(database)));
+    let quorum = node.world(|world| Some(world.controller(node.id)?.write_quorum(database)));
     match node.durability.zip(quorum) {
         Some((Durability::Require(needed), quorum)) if needed >= quorum => Ok(()),
         Some((_, quorum)) => Err(invalid(format!(

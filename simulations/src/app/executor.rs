@@ -138,7 +138,12 @@ impl Executor {
                 return Poll::Ready(None);
             }
             self.wakers.borrow_mut().push(context.waker().clone());
-            if self.world(|it| it.nodes.get(id).is_some_and(|node| node.frozen.is_some())) {
+            if self.world(|world| {
+                world
+                    .nodes
+                    .get(id)
+                    .is_some_and(|node| node.frozen.is_some())
+            }) {
                 self.is_awaited.set(true);
                 return Poll::Pending;
             }

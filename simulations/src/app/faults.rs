@@ -181,11 +181,11 @@ fn draw_kind(class: Fault, nodes: usize, random: &mut Random) -> (Kind, Vec<Node
 
 /// The traps among the faults of a test that begins at `start`.
 pub(super) fn arm(strikes: &[Strike], start: Time, window: Time) -> Traps {
-    let armed = strikes.iter().enumerate().filter_map(|(number, it)| {
-        let Kind::Trap(trap) = it.kind else {
+    let armed = strikes.iter().enumerate().filter_map(|(number, strike)| {
+        let Kind::Trap(trap) = strike.kind else {
             return None;
         };
-        let during = start + it.at..start + it.at + it.lasts;
+        let during = start + strike.at..start + strike.at + strike.lasts;
         Some(Armed {
             number,
             during,
@@ -216,10 +216,15 @@ pub(super) async fn inject(cluster: &Cluster, strikes: &[Strike]) {
     let start = cluster.0.executor.now();
     let edges = strikes
         .iter()
-        .filter(|it| !matches!(it.kind, Kind::Trap(_)))
-        .flat_map(|it| [(it.at, true, it), (it.at + it.lasts, false, it)]);
+        .filter(|strike| !matches!(strike.kind, Kind::Trap(_)))
+        .flat_map(|strike| {
+            [
+                (strike.at, true, strike),
+                (strike.at + strike.lasts, false, strike),
+            ]
+        });
     let mut edges: Vec<_> = edges.collect();
-    edges.sort_by_key(|it| it.0);
+    edges.sort_by_key(|(at, ..)| *at);
     for (at, begins, strike) in edges {
         executor.sleep_until(start + at).await;
         if executor.world(|it| it.healed) {

@@ -140,13 +140,16 @@ impl History {
     pub(super) fn values(&mut self, entries: &[Entry]) -> String {
         some(
             self.shown_items(),
-            entries.iter().map(|it| self.value(&it.value, it.dot)),
+            entries
+                .iter()
+                .map(|entry| self.value(&entry.value, entry.dot)),
         )
     }
 
     pub(super) fn entries(&mut self, entries: &[Entry]) -> String {
         let most = self.shown_items();
-        let show = |it: &Entry| format!("{} = {}", it.key, self.value(&it.value, it.dot));
+        let show =
+            |entry: &Entry| format!("{} = {}", entry.key, self.value(&entry.value, entry.dot));
         some(most, entries.iter().map(show))
     }
 
@@ -187,12 +190,13 @@ impl History {
         let Some(start) = self.start else { return };
         let most = self.shown_items();
         let siblings = row.siblings().iter();
-        let values = siblings.map(|it| self.value(it.value.as_deref().unwrap_or_default(), it.dot));
+        let values = siblings
+            .map(|sibling| self.value(sibling.value.as_deref().unwrap_or_default(), sibling.dot));
         let at = now.since(start);
         let text = format!("merged {key} = {}", some(most, values));
         let recent = self.lines.iter_mut().rev();
-        let mut recent = recent.take_while(|it| it.is_merge && at.since(it.at) < MOMENT);
-        match recent.find(|it| it.paths.iter().any(|path| path == key.as_str())) {
+        let mut recent = recent.take_while(|line| line.is_merge && at.since(line.at) < MOMENT);
+        match recent.find(|line| line.paths.iter().any(|path| path == key.as_str())) {
             Some(line) if line.text == text && !line.nodes.contains(&id) => {
                 line.nodes.push(id);
                 line.nodes.sort_unstable();

@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use crdt::Prefix;
 use crdt::internal::Write;
+use crdt::{Prefix, WallTime};
 use futures::stream::LocalBoxStream;
 use hoarder_proto::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
 use kvdb_db::internal::{resolve, update, write_op_of};
@@ -72,14 +72,14 @@ impl Node {
 
     /// The node's wall clock, in place of [`SystemTime::now`].
     pub fn now(&self) -> SystemTime {
-        let time = self.world(|it| Some(it.nodes.get(self.id)?.clock.system(it.now)));
-        SystemTime::UNIX_EPOCH + Duration::from_millis(time.map_or(0, |it| it.0))
+        let time = self.world(|world| Some(world.nodes.get(self.id)?.clock.system(world.now)));
+        SystemTime::UNIX_EPOCH + Duration::from_millis(time.map_or(0, |WallTime(ms)| ms))
     }
 
     /// A number below `end` that depends only on the seed. A restart does not repeat the sequence.
     pub fn random(&self, end: u64) -> u64 {
         let random = self.shared.randoms.get(self.id);
-        random.map_or(0, |it| it.borrow_mut().below(end))
+        random.map_or(0, |random| random.borrow_mut().below(end))
     }
 
     /// Sleeps for a random time, which spreads an application's calls over the faults.
@@ -163,7 +163,7 @@ impl Node {
             Ok(_) => self.pause_past_lease(None).await,
             // The failure of a retry can change its kind.
             Err(_) if !is_read => {}
-            Err(error) => self.count(|it| it.failed(error.kind())),
+            Err(error) => self.count(|coverage| coverage.failed(error.kind())),
         }
         result
     }

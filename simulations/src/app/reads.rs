@@ -198,7 +198,7 @@ impl Watch {
         };
         shared
             .executor
-            .until(|it| (it.healed || it.now >= end).then_some(()))
+            .until(|world| (world.healed || world.now >= end).then_some(()))
             .await;
         true
     }

@@ -20,7 +20,7 @@ impl std::str::FromStr for Replay {
 
     fn from_str(text: &str) -> Result<Self, ParseIntError> {
         let (seed, faults) = text.split_once('/').unzip();
-        let faults = faults.map(|it| it.split_terminator(',').map(str::parse).collect());
+        let faults = faults.map(|numbers| numbers.split_terminator(',').map(str::parse).collect());
         Ok(Self {
             seed: seed.unwrap_or(text).parse()?,
             faults: faults.transpose()?,
@@ -146,12 +146,13 @@ fn command() -> String {
 
 fn covers(outer: &str, inner: &str) -> bool {
     let rest = inner.strip_prefix(outer.trim_end_matches('/'));
-    rest.is_some_and(|it| it.is_empty() || it.starts_with('/'))
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// The used keys and prefixes that the message names, or else those of the last call.
 fn involved<'a>(message: &'a str, history: &'a History) -> Vec<&'a str> {
-    let words = message.split(|it: char| it.is_whitespace() || "\"'`,;()[]{}".contains(it));
+    let words = message
+        .split(|character: char| character.is_whitespace() || "\"'`,;()[]{}".contains(character));
     let words = words.map(|it| it.trim_end_matches(['.', ':']));
     let used = || history.lines.iter().flat_map(|line| &line.paths);
     let is_path = |word: &&str| word.len() > 1 && used().any(|path| covers(word, path));
@@ -166,7 +167,11 @@ fn involved<'a>(message: &'a str, history: &'a History) -> Vec<&'a str> {
 
 /// The faults, and the lines about these paths, except those that only repeat a node's previous one.
 fn select<'a>(history: &'a History, paths: &[&str]) -> Vec<&'a Line> {
-    let is_involved = |path: &String| paths.iter().any(|it| covers(it, path) || covers(path, it));
+    let is_involved = |path: &String| {
+        paths
+            .iter()
+            .any(|involved| covers(involved, path) || covers(path, involved))
+    };
     let mut previous = BTreeMap::new();
     let lines = history.lines.iter();
     lines

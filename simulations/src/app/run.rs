@@ -58,7 +58,8 @@ fn install_panic_hook() {
     INSTALLED.call_once(|| {
         let previous = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
-            _ = PANICKED_AT.try_with(|it| it.set(info.location().map(ToString::to_string)));
+            _ = PANICKED_AT
+                .try_with(|location| location.set(info.location().map(ToString::to_string)));
             if !IS_QUIET.get() {
                 previous(info);
             }
@@ -218,7 +219,7 @@ fn wording(message: &str) -> BTreeSet<&str> {
         .flat_map(str::split_whitespace);
     let words = words.map(|it| it.trim_end_matches([',', '.', ':', ';']));
     words
-        .filter(|it| !it.is_empty() && it.chars().all(char::is_alphabetic))
+        .filter(|word| !word.is_empty() && word.chars().all(char::is_alphabetic))
         .collect()
 }
 

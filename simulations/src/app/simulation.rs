@@ -204,8 +204,8 @@ impl Simulation {
     fn strikes(&self, replay: &Replay) -> (Vec<Strike>, usize) {
         let all = faults::draw(replay.seed, self.size(), &self.faults, self.fault_time);
         let is_kept = |at: &usize| replay.faults.as_ref().is_none_or(|it| it.contains(at));
-        let kept = all.iter().enumerate().filter(|it| is_kept(&it.0));
-        (kept.map(|it| it.1.clone()).collect(), all.len())
+        let kept = all.iter().enumerate().filter(|(at, _)| is_kept(at));
+        (kept.map(|(_, strike)| strike.clone()).collect(), all.len())
     }
 
     fn run_once(&self, replay: &Replay, test: &impl AsyncFn(Cluster) -> Result) -> Run {

@@ -168,8 +168,9 @@ impl Traps {
     }
 
     fn trigger<T>(&mut self, now: Time, select: impl Fn(Trap) -> Option<T>) -> Option<T> {
-        let suits =
-            |it: &Armed| now < self.end && it.during.contains(&now) && select(it.trap).is_some();
+        let suits = |armed: &Armed| {
+            now < self.end && armed.during.contains(&now) && select(armed.trap).is_some()
+        };
         let at = self.armed.iter().position(suits)?;
         select(self.armed.remove(at).trap)
     }
@@ -211,7 +212,9 @@ impl Traps {
     /// Whether the node knows that it is still cut off at this time.
     pub(super) fn is_cut_noticed(&self, at: Time, node: NodeId) -> bool {
         let isolation = self.isolation.as_ref();
-        isolation.is_some_and(|it| it.node == node && it.is_noticed && at < it.until.min(self.end))
+        isolation.is_some_and(|isolation| {
+            isolation.node == node && isolation.is_noticed && at < isolation.until.min(self.end)
+        })
     }
 
     /// Tracks the leases that a successful write takes, renews or ends.
@@ -224,7 +227,7 @@ impl Traps {
             };
             let left = lifetime
                 .expiry(wall)
-                .map(|it| it.unix_ms().saturating_sub(wall.0));
+                .map(|expiry| expiry.unix_ms().saturating_sub(wall.0));
             match left.filter(|ms| *ms <= MAX_LEASE.0 / 1_000) {
                 Some(ms) => self.leases.insert(
                     op.key.clone(),
@@ -241,7 +244,8 @@ impl Traps {
     /// How long a node pauses before the write `next`, or with `None` after a successful call.
     pub(super) fn pause(&mut self, now: Time, node: NodeId, next: Option<&Write>) -> Option<Time> {
         self.leases.retain(|_, it| now < it.until.min(self.end));
-        let is_renewal = |it: &Write| it.ops.iter().all(|op| self.leases.contains_key(&op.key));
+        let is_renewal =
+            |write: &Write| write.ops.iter().all(|op| self.leases.contains_key(&op.key));
         if next.is_some_and(is_renewal) {
             return None;
         }

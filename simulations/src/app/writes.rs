@@ -140,7 +140,7 @@ impl Node {
         result.inspect_err(|error| {
             let is_unsettled = is_retry && error.kind() == ErrorKind::MaybeWritten;
             self.count(|it| it.unsettled_retries += u64::from(is_unsettled));
-            self.count(|it| it.failed(error.kind()));
+            self.count(|coverage| coverage.failed(error.kind()));
         })
     }
 
@@ -157,14 +157,15 @@ impl Node {
         let can_time_out = self.deadline != DEFAULT_DEADLINE
             || (waits && !matches!(durability, Some(Durability::Prefer(_))));
         let request = write.request.filter(|_| can_time_out);
-        let loss = request.and_then(|it| traps.borrow_mut().loss(now, it));
+        let loss = request.and_then(|request| traps.borrow_mut().loss(now, request));
         let result = match loss {
             Some(loss) if !loss.is_applied => Err(unknown()),
             _ if is_member => self.write_in_fleet(write, durability, is_retry).await,
             _ => self.write_locally(write.clone(), durability).await,
         };
         if result.is_ok() {
-            let (now, wall) = self.world(|it| (it.now, it.view().wall(self.id, it.now)));
+            let (now, wall) =
+                self.world(|world| (world.now, world.view().wall(self.id, world.now)));
             traps.borrow_mut().wrote(now, wall, self.id, write);
         }
         if loss.is_none() || matches!(&result, Err(error) if error.kind() == ErrorKind::Invalid) {
@@ -192,7 +193,7 @@ impl Node {
             }
         }
         let has_touch = (write.ops.iter()).any(|op| matches!(op.action, Action::Touch(_)));
-        let is_synced = |it: &mut World| Some(it.controller(self.id)?.has_synced_registry());
+        let is_synced = |world: &mut World| Some(world.controller(self.id)?.has_synced_registry());
         if has_touch && self.world(is_synced) != Some(true) {
             return Err(not_ready());
         }
@@ -203,9 +204,9 @@ impl Node {
             stale: true,
         };
         let request = write.request.unwrap_or_else(|| self.new_request());
-        let now = self.world(|it| it.view().wall(self.id, it.now));
+        let now = self.world(|world| world.view().wall(self.id, world.now));
         let call =
-            submit_write(name, request, write, mode, now).map_err(|it| refused(it.into()))?;
+            submit_write(name, request, write, mode, now).map_err(|error| refused(error.into()))?;
         let left = self.time_left(began);
         let reply = self.ask_member(|world, token| world.submit_call(self.id, token, call, left));
         let CallReply { code, answer } = reply.await.ok_or_else(unknown)?;

@@ -231,9 +231,9 @@ impl Conditions {
                 "n{node} refuses a write under {condition:?}, but reports the winner {current:?}"
             ));
         }
-        let untouched = |it: &&KeyAtArrival| {
-            let touched = self.touched.get(&NodeKey::new(node, it.key.clone()));
-            touched.copied().unwrap_or(0) == it.touched
+        let untouched = |arrival: &&KeyAtArrival| {
+            let touched = self.touched.get(&NodeKey::new(node, arrival.key.clone()));
+            touched.copied().unwrap_or(0) == arrival.touched
         };
         match asked.filter(untouched) {
             Some(KeyAtArrival { key, winner, .. }) if *winner != current => Err(format!(

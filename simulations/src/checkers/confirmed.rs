@@ -30,7 +30,7 @@ fn has_arrived(database: DatabaseId, dot: Dot, world: &WorldView<'_>, model: &Mo
     let blocks = model.blocks.values().filter(|it| it.database() == database);
     let dots = aliases(dot, blocks, |_| true);
     dots.iter()
-        .any(|it| lacking(database, it, world, model).is_none())
+        .any(|alias| lacking(database, alias, world, model).is_none())
 }
 
 /// Whether a discarded put has reached every node in some block, or a later write has replaced it.
@@ -38,11 +38,12 @@ fn is_delivered_or_replaced(block: &Block, put: &Op, world: &WorldView<'_>, mode
     let database = block.database();
     let blocks = || model.blocks.values().filter(|it| it.database() == database);
     let ops = || {
-        blocks().flat_map(|it| {
-            it.ops()
+        blocks().flat_map(|block| {
+            block
+                .ops()
                 .iter()
                 .filter(|op| op.key == put.key)
-                .map(|op| (it.dot(), op))
+                .map(|op| (block.dot(), op))
         })
     };
     let copies: Vec<_> = ops()
@@ -51,7 +52,7 @@ fn is_delivered_or_replaced(block: &Block, put: &Op, world: &WorldView<'_>, mode
         .collect();
     copies
         .iter()
-        .any(|it| lacking(database, it, world, model).is_none())
+        .any(|copy| lacking(database, copy, world, model).is_none())
         || ops().any(|(_, op)| {
             op.touch().is_none() && op.superseded.iter().any(|it| copies.contains(it))
         })

@@ -47,7 +47,10 @@ impl Check for Coverage {
     }
 
     fn committed(&mut self, _: NodeId, set: &WriteSet, _: &Model) -> Verdict {
-        let conflicts = set.rows.iter().filter(|it| it.row.siblings().len() > 1);
+        let conflicts = set
+            .rows
+            .iter()
+            .filter(|changed| changed.row.siblings().len() > 1);
         self.count("siblings", conflicts.count() as u64);
         Ok(())
     }

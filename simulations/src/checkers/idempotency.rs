@@ -20,22 +20,23 @@ fn precedes_its_put(record: Dot, request: RequestId, merging: &Merging<'_>, mode
     let Some(original) = manifest.carried_by(record.seq).and_then(block) else {
         return false;
     };
-    let writes = |it: &Block, key: &Key| it.ops().iter().any(|op| op.key == *key);
+    let writes = |block: &Block, key: &Key| block.ops().iter().any(|op| op.key == *key);
     let copies = aliases(record, model.blocks.values(), |_| true);
     let merged = || {
         model
             .blocks
             .values()
-            .filter(|it| merging.before.covers(&it.dot()))
+            .filter(|block| merging.before.covers(&block.dot()))
     };
     let is_left_out = |key: &Key| {
         !manifest.covers(key)
             && writes(original, key)
-            && !merged().any(|it| copies.contains(&it.dot()) && writes(it, key))
+            && !merged().any(|block| copies.contains(&block.dot()) && writes(block, key))
     };
-    let mut attempts = merged().filter(|it| it.answers().iter().any(|it| it.request == request));
+    let mut attempts =
+        merged().filter(|block| block.answers().iter().any(|it| it.request == request));
     merging.block.ops().iter().any(|op| is_left_out(&op.key))
-        && attempts.all(|it| it.ops().is_empty())
+        && attempts.all(|block| block.ops().is_empty())
 }
 
 impl Check for Idempotency {
@@ -49,7 +50,8 @@ impl Check for Idempotency {
         let before = merging.before;
         let requests = block.answers().iter().map(|answer| &answer.request);
         let requests = requests.filter(|it| !model.is_settlement_id(it));
-        let mut applied = requests.filter(|it| merging.local && !before.unsure.contains(it));
+        let mut applied =
+            requests.filter(|request| merging.local && !before.unsure.contains(request));
         let first = |request: &RequestId| {
             before
                 .answers

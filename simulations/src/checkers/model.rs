@@ -571,12 +571,15 @@ pub(super) fn aliases<'a>(
     blocks: impl Iterator<Item = &'a Block>,
     wanted: impl Fn(&Manifest) -> bool,
 ) -> Vec<Dot> {
-    let manifest = |it: &Block| Some((it.dot().replica, Manifest::of(it).filter(&wanted)?));
+    let manifest =
+        |block: &Block| Some((block.dot().replica, Manifest::of(block).filter(&wanted)?));
     let manifests: BTreeMap<_, _> = blocks.filter_map(manifest).collect();
     let own = manifests.get(&dot.replica);
     let original = own.and_then(|it| it.carried_by(dot.seq)).unwrap_or(dot);
-    let speakers = manifests.iter().filter_map(|(&replica, it)| {
-        let (_, seq) = it.originals().find(|it| it.0 == original)?;
+    let speakers = manifests.iter().filter_map(|(&replica, manifest)| {
+        let (_, seq) = manifest
+            .originals()
+            .find(|(carried, _)| *carried == original)?;
         Some(Dot { replica, seq })
     });
     speakers.chain([original]).collect()

@@ -67,7 +67,7 @@ impl Check for Stamps {
         for before in needs(block).filter_map(|dot| model.blocks.get(&(block.database(), dot))) {
             // An attempt need not exceed a block that is stamped after its quorum check began, unless that has a value at its keys.
             let is_sibling = |op: &Op| merging.before.row(&op.key).contains(&before.dot());
-            if began.is_some_and(|it| before.stamp().unix_ms() > it.0)
+            if began.is_some_and(|&WallTime(began_ms)| before.stamp().unix_ms() > began_ms)
                 && !block.ops().iter().any(is_sibling)
             {
                 continue;

@@ -19,13 +19,14 @@ fn is_cleanup(op: &Op, before: &Copy, model: &Model, database: DatabaseId) -> bo
     let is_ordered = |it: &Block| Role::of(it).0 != Role::Unordered;
     let row = before.row(&op.key);
     let mut survivors = row.iter().filter(|it| !op.superseded.contains(it));
-    let has_survivor = survivors.any(|it| block(it).is_some_and(is_ordered));
-    let rank = |it: &Block| (it.stamp(), it.dot());
+    let has_survivor = survivors.any(|dot| block(dot).is_some_and(is_ordered));
+    let rank = |block: &Block| (block.stamp(), block.dot());
     let is_removable = |own: &Block| {
         let mut others = before.order.iter().filter_map(block);
         others.any(|other| {
             let mut requests = other.answers().iter().map(|it| it.request);
-            let is_twin = requests.any(|it| own.answers().iter().any(|own| own.request == it));
+            let is_twin =
+                requests.any(|request| own.answers().iter().any(|own| own.request == request));
             let is_last_put = Role::of(other).0 == Role::Quorum
                 && rank(other) > rank(own)
                 && before.dead.contains(&(op.key.clone(), other.dot()));
@@ -36,12 +37,14 @@ fn is_cleanup(op: &Op, before: &Copy, model: &Model, database: DatabaseId) -> bo
     let has_other_dot = |own: &Block| {
         let merged = before.order.iter().filter_map(block);
         let dots = aliases(own.dot(), merged, |it| it.covers(&op.key));
-        dots.iter().any(|it| *it != own.dot() && before.covers(it))
+        dots.iter()
+            .any(|alias| *alias != own.dot() && before.covers(alias))
     };
     let mut values = op.superseded.iter().map(block);
     op.change == Change::Tombstone
         && !op.superseded.is_empty()
-        && values.all(|it| it.is_some_and(|it| is_removable(it) || has_other_dot(it)))
+        && values
+            .all(|value| value.is_some_and(|block| is_removable(block) || has_other_dot(block)))
 }
 
 /// Whether an op is the delete of a settlement, which must remove nothing. An agreed one also needs a key without a value.
@@ -69,7 +72,8 @@ fn with_equals(seen: &BTreeSet<Dot>, key: &Key, at: &Merging<'_>, model: &Model)
     let contents: Vec<_> = seen.iter().filter_map(content).collect();
     let is_equal = |dot: &Dot| content(dot).is_some_and(|it| contents.contains(&it));
     let row = at.before.row(key).into_iter();
-    row.filter(|it| seen.contains(it) || is_equal(it)).collect()
+    row.filter(|dot| seen.contains(dot) || is_equal(dot))
+        .collect()
 }
 
 #[derive(Debug, Default)]

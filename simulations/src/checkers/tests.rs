@@ -265,9 +265,9 @@ fn wrong_listings_tokens_and_missed_watch_events_are_reported() {
         };
         check.seen(&seen, model)
     };
-    let [wrong, right] = &[&one, &two].map(|it| BTreeMap::from([(key("/k"), it.dot())]));
+    let [wrong, right] = &[&one, &two].map(|block| BTreeMap::from([(key("/k"), block.dot())]));
     let token = |block: &Block| format!("1-{}-0000000000000000", block.dot());
-    let [valid, foreign] = [&one, &two].map(|it| token(it).parse().unwrap());
+    let [valid, foreign] = [&one, &two].map(|block| token(block).parse().unwrap());
     let at = 2;
     let wall = WallTime(0);
     let listed = |map| Watched::Listed { map, at, wall };

@@ -61,11 +61,19 @@ mod switched {
 
     /// Prints the table. Fails if a mutation is missed, or a seed also fails without one.
     pub(in crate::cli) fn mutations(args: &MutationArgs) -> Result<(), Failure> {
-        let mutations = Mutation::ALL.iter().map(|it| (it.name(), it.about()));
-        let defects = Defect::ALL.iter().map(|it| (it.name(), it.about()));
-        let flaws = Flaw::ALL.iter().map(|it| (it.name(), it.about()));
+        let mutations = Mutation::ALL
+            .iter()
+            .map(|mutation| (mutation.name(), mutation.about()));
+        let defects = Defect::ALL
+            .iter()
+            .map(|defect| (defect.name(), defect.about()));
+        let flaws = Flaw::ALL.iter().map(|flaw| (flaw.name(), flaw.about()));
         let (names, abouts): (Vec<_>, Vec<_>) = mutations.chain(defects).chain(flaws).unzip();
-        if let Some(name) = args.only.iter().find(|it| !names.contains(&it.as_str())) {
+        if let Some(name) = args
+            .only
+            .iter()
+            .find(|name| !names.contains(&name.as_str()))
+        {
             let names = names.join(", ");
             return Err(Failure::Input(format!(
                 "unknown mutation {name}; choose from {names}"

@@ -210,8 +210,12 @@ fn many_while(
                 for (mark, times) in outcome.marks {
                     *report.marks.entry(mark.to_owned()).or_default() += times;
                 }
-                let describe =
-                    |it: Violation| (it.checker, format!("{} (at {} s)", it.what, it.at));
+                let describe = |violation: Violation| {
+                    (
+                        violation.checker,
+                        format!("{} (at {} s)", violation.what, violation.at),
+                    )
+                };
                 (outcome.events, outcome.violation.map(describe))
             }
             Err(what) => (0, Some(("panic", what))),

@@ -53,14 +53,17 @@ pub(super) fn shrink(args: &ShrinkArgs) -> Result<(), Failure> {
         plan: Plan::of(strikes.to_vec()),
         skip: &writes.iter().copied().collect::<BTreeSet<_>>() - &kept.iter().copied().collect(),
     };
-    let fails = |it: Minimal| match pool::guarded(|| run(&scenario, seed, it.extras())) {
-        Err(_) => checker == "panic",
-        Ok(outcome) => outcome.violation.is_some_and(|it| it.checker == checker),
-    };
+    let fails =
+        |candidate: Minimal| match pool::guarded(|| run(&scenario, seed, candidate.extras())) {
+            Err(_) => checker == "panic",
+            Ok(outcome) => outcome.violation.is_some_and(|it| it.checker == checker),
+        };
     let mut tries = args.tries;
-    let strikes = search::shrink(plan.strikes, &mut tries, |it| fails(minimal(it, &writes)));
-    let kept = search::shrink(writes.clone(), &mut tries, |it| {
-        fails(minimal(&strikes, it))
+    let strikes = search::shrink(plan.strikes, &mut tries, |strikes| {
+        fails(minimal(strikes, &writes))
+    });
+    let kept = search::shrink(writes.clone(), &mut tries, |kept| {
+        fails(minimal(&strikes, kept))
     });
     println!("left: {} faults, {} writes", strikes.len(), kept.len());
     for strike in &strikes {

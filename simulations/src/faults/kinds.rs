@@ -552,7 +552,9 @@ fn border(world: &World, sides: u64) -> Vec<PathId> {
     let nodes = world.nodes.len();
     let side = |node: NodeId| sides >> (node % 64) & 1;
     let pairs = (0..nodes).flat_map(|from| (0..nodes).map(move |to| PathId { from, to }));
-    pairs.filter(|it| side(it.from) != side(it.to)).collect()
+    pairs
+        .filter(|path| side(path.from) != side(path.to))
+        .collect()
 }
 
 fn partition(world: &mut World, sides: u64, on: bool) -> bool {

@@ -118,7 +118,8 @@ impl World {
     /// Stops a running process for a time, and returns whether there was one.
     pub(crate) fn pause(&mut self, id: NodeId, length: Time) -> bool {
         let running = self.nodes.get_mut(id);
-        let Some(node) = running.filter(|it| it.process().is_some() && it.frozen.is_none()) else {
+        let Some(node) = running.filter(|node| node.process().is_some() && node.frozen.is_none())
+        else {
             return false;
         };
         node.frozen = Some(self.now + length);

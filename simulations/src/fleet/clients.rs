@@ -292,7 +292,7 @@ impl World {
             }
             self.vary_call(node, &mut asked);
             // A get shows only the winner, so half of the reads of a key ask for its siblings instead.
-            let is_key = |it: &Key| it.as_str().matches('/').count() > 1;
+            let is_key = |key: &Key| key.as_str().matches('/').count() > 1;
             if asked.read.as_ref().is_some_and(is_key) && is_get {
                 self.fleet.calls.gets.insert(fresh);
             }
@@ -760,7 +760,7 @@ impl FleetClient {
         let seen = match (code, Refusal::decode(answer.payload.clone())) {
             (Code::Refused, Ok(Refusal::Write(WriteRefusal::Condition { current, .. }))) => current,
             (Code::Done, _) if asked.read.is_some() => {
-                listing::decode(&answer.payload).and_then(|it| Some(it.first()?.dot))
+                listing::decode(&answer.payload).and_then(|versions| Some(versions.first()?.dot))
             }
             (Code::Done, _) => answer.dot,
             _ => None,
@@ -817,7 +817,7 @@ impl FleetClient {
         };
         // Keys below `/once` are never overwritten.
         self.last_read
-            .take_if(|it| it.name != name || it.winner.key.as_str().starts_with("/once/"));
+            .take_if(|read| read.name != name || read.winner.key.as_str().starts_with("/once/"));
         let count = if batch && !conditional {
             self.random.between(2, 5)
         } else {

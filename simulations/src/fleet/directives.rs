@@ -225,7 +225,7 @@ impl Directives {
             ["site", tills @ ..] => {
                 self.site = tills
                     .iter()
-                    .map(|it| it.parse().ok())
+                    .map(|till| till.parse().ok())
                     .collect::<Option<_>>()?;
             }
             ["send-interval", seconds] => self.send_interval = time(seconds)?,
@@ -233,7 +233,7 @@ impl Directives {
             ["zones", zones @ ..] => {
                 self.zones = zones
                     .iter()
-                    .map(|it| it.parse().ok())
+                    .map(|zone| zone.parse().ok())
                     .collect::<Option<_>>()?;
             }
             ["far", node, ms] => {
@@ -247,7 +247,9 @@ impl Directives {
                 self.quiet = time(from)?..time(to)?;
                 self.quiet_reads = *calls == "reads";
             }
-            ["purge", interval] => self.purge = Some(time(interval).filter(|it| it.0 > 0)?),
+            ["purge", interval] => {
+                self.purge = Some(time(interval).filter(|&Time(micros)| micros > 0)?);
+            }
             ["readers"] => self.readers = true,
             ["expect", "watch", limit] => {
                 self.expect.watch = Some(time(limit)?);

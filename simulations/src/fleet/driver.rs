@@ -322,10 +322,14 @@ impl World {
         });
         #[cfg(test)]
         let failed = failed.or_else(|| self.fleet.interceptor.as_ref()?.impaired.get(&id).cloned());
-        self.run_controller(id, |it, now| {
+        self.run_controller(id, |controller, now| {
             (
                 (),
-                hoarder_proto::internal::report_impairments(it, Vec::from_iter(failed), now),
+                hoarder_proto::internal::report_impairments(
+                    controller,
+                    Vec::from_iter(failed),
+                    now,
+                ),
             )
         });
         let wall_ms = self.wall_ms(id);
@@ -384,7 +388,8 @@ impl World {
                 .is_some_and(|deadline| deadline <= now)
         };
         let uptime = self.since_start(id).duration();
-        let is_tick_due = |it: &Controller| it.deadline().is_some_and(|at| uptime >= at);
+        let is_tick_due =
+            |controller: &Controller| controller.deadline().is_some_and(|at| uptime >= at);
         // A retry can make a tick due, and a retry that turns out to be futile is followed by one more at once.
         for _ in 0..3 {
             if self.controller(id).is_some_and(is_tick_due) {
@@ -410,7 +415,7 @@ impl World {
         let incarnation = self.incarnation(id);
         if self
             .member_mut(id)
-            .is_some_and(|it| it.dirty.insert(database) && it.dirty.len() == 1)
+            .is_some_and(|member| member.dirty.insert(database) && member.dirty.len() == 1)
         {
             let delay = Time(self.random.below(MAX_POLL_DELAY_US));
             self.after(delay, Event::Fleet(FleetEvent::Look(id, incarnation)));
@@ -479,12 +484,12 @@ impl World {
     fn submit_calls(&mut self, id: NodeId, calls: Vec<Input>) {
         let calls: Vec<_> = calls
             .into_iter()
-            .map(|it| match it {
-                Input::Call { token, .. } => (self.fleet.calls.submissions.remove(&token), it),
-                _ => (None, it),
+            .map(|call| match call {
+                Input::Call { token, .. } => (self.fleet.calls.submissions.remove(&token), call),
+                _ => (None, call),
             })
             .collect();
-        for (_, call) in calls.iter().filter(|it| it.0.is_some()) {
+        for (_, call) in calls.iter().filter(|(submission, _)| submission.is_some()) {
             if let (
                 &Input::Call {
                     token, database, ..
@@ -742,7 +747,7 @@ impl World {
     ) {
         let Some(name) = self
             .controller(id)
-            .and_then(|it| Some(it.registry().name_of(&database)?.0.clone()))
+            .and_then(|controller| Some(controller.registry().name_of(&database)?.0.clone()))
         else {
             return then(self, false);
         };

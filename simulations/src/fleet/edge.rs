@@ -138,11 +138,11 @@ impl World {
             Some((database, sample))
         };
         let connected =
-            (0..self.nodes.len()).filter(|it| self.net.conns_of(id, *it).next().is_some());
+            (0..self.nodes.len()).filter(|other| self.net.conns_of(id, *other).next().is_some());
         let peers = connected.filter_map(|it| self.peer_of(it));
         let samples: BTreeMap<_, _> = edge.follower().databases().filter_map(sample).collect();
         let (members, neighbours) =
-            peers.partition(|it| *process.machine.access().of(it) == Access::Member);
+            peers.partition(|peer| *process.machine.access().of(peer) == Access::Member);
         Some(EdgeObservation {
             vitals: Vitals::of([], None, samples.values().map(CopySample::backlog).sum()),
             members,
@@ -485,16 +485,20 @@ impl World {
         let waited = Time(self.now.0 - began.0);
         let wall_ms = is_new.then_some(self.nodes.get_mut(member)?.clock.read(self.now).0);
         let response = self.reach(id, member).and_then(|()| {
-            self.run_member(member, |it, _| {
+            self.run_member(member, |member, _| {
                 if is_new {
-                    hoarder_proto::internal::report_copies(it.controller_mut(), me, &poll.copies);
+                    hoarder_proto::internal::report_copies(
+                        member.controller_mut(),
+                        me,
+                        &poll.copies,
+                    );
                 }
                 if let Some((seen_ms, vitals)) = wall_ms.zip(poll.vitals.clone()) {
-                    report_vitals(it.controller_mut(), me, LastVitals { seen_ms, vitals });
+                    report_vitals(member.controller_mut(), me, LastVitals { seen_ms, vitals });
                 }
-                let standing = it.replica_polled(&me, &poll.request.poll);
+                let standing = member.replica_polled(&me, &poll.request.poll);
                 respond_to_poll(
-                    it.controller_mut(),
+                    member.controller_mut(),
                     me,
                     poll.request.report,
                     standing,
@@ -503,7 +507,7 @@ impl World {
             })
         });
         match response
-            .map(|it| poll.reply(it, Offset::default(), waited.duration()))
+            .map(|response| poll.reply(response, Offset::default(), waited.duration()))
             .transpose()
         {
             Ok(reply) => {

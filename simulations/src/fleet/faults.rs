@@ -80,7 +80,7 @@ impl World {
         let Some(peer) = self.peer_of(id) else { return };
         let has_heard = |other: &NodeId| {
             self.controller(*other)
-                .is_some_and(|it| it.registry().added().contains_key(&peer))
+                .is_some_and(|controller| controller.registry().added().contains_key(&peer))
         };
         if self.fleet.added.contains(&id) && self.fleet.members.iter().all(has_heard) {
             return self.count("members_added");

@@ -34,7 +34,9 @@ impl World {
         let peer = self.peer_of(id)?;
         let token = self.fleet.number();
         let mut known = replica_states(self.controller(0)?).into_iter();
-        let current = known.find(|it| it.0 == peer).map(|it| it.1);
+        let current = known
+            .find(|(replica, ..)| *replica == peer)
+            .map(|(_, grant, _)| grant);
         if current.as_ref() == Some(grant) {
             return Some(());
         }
@@ -43,11 +45,11 @@ impl World {
             read_only: *grant != Grant::from(grant.base.clone()),
             ..grant.base.clone()
         };
-        self.run_controller(0, |it, now| {
+        self.run_controller(0, |controller, now| {
             let deadline = now + DEFAULT_DEADLINE;
             let outputs = match current {
-                None => it.add_replica(token, peer, &first, None, deadline),
-                Some(_) => change_grant(it, token, Some(peer), grant, deadline),
+                None => controller.add_replica(token, peer, &first, None, deadline),
+                Some(_) => change_grant(controller, token, Some(peer), grant, deadline),
             };
             ((), outputs)
         });
@@ -79,7 +81,9 @@ impl World {
             let database = DatabaseId::of(&call.name, 0);
             member.generations.insert(token, database);
         }
-        self.run_member(id, |it, now| Callers(it).submit(token, call, timeout, now));
+        self.run_member(id, |member, now| {
+            Callers(member).submit(token, call, timeout, now);
+        });
     }
 
     /// Asks a member to reply once a time to live may count from its clock.
@@ -91,8 +95,8 @@ impl World {
         durability: Option<Durability>,
         timeout: Duration,
     ) {
-        self.run_member(id, |it, now| {
-            Callers(it).await_time(token, name, durability, false, now + timeout);
+        self.run_member(id, |member, now| {
+            Callers(member).await_time(token, name, durability, false, now + timeout);
         });
     }
 

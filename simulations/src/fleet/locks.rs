@@ -70,8 +70,8 @@ impl Locks {
         grant.safe_until = began + Time::ms(ttl_ms - SLACK_MS);
         let from = grant.confirmed;
         let to = grant.safe_until;
-        let mut others = self.grants.iter().filter(|it| *it.0 != dot);
-        match others.find(|(_, it)| it.confirmed.max(from) < it.safe_until.min(to)) {
+        let mut others = self.grants.iter().filter(|(other, _)| **other != dot);
+        match others.find(|(_, other)| other.confirmed.max(from) < other.safe_until.min(to)) {
             Some((other, _)) => Err(format!("{dot} and {other} own the lock together")),
             None => Ok(()),
         }

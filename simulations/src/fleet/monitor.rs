@@ -354,7 +354,7 @@ impl World {
             .members
             .iter()
             .filter_map(|id| Some(self.controller(*id)?.registry()));
-        let registry = registries.find(|it| it.live(database).is_some())?;
+        let registry = registries.find(|registry| registry.live(database).is_some())?;
         let desired = hoarder_proto::internal::desired(registry, database, &candidates, holders);
         settings.all(|other| other == holders).then(|| {
             desired

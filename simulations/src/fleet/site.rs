@@ -103,7 +103,7 @@ impl World {
         let tills = self.fleet.directives.site.iter();
         let outsider = tills.filter_map(|it| self.peer_of(*it)).find(|peer| {
             let mut all = known.iter();
-            !all.any(|it| it.0 == *peer && it.1.site.is_some())
+            !all.any(|(replica, grant, _)| replica == peer && grant.site.is_some())
         });
         let is_due = match outsider {
             Some(_) => id == 0,
@@ -113,14 +113,14 @@ impl World {
         if !is_due {
             return None;
         }
-        self.run_controller(id, |it, now| {
+        self.run_controller(id, |controller, now| {
             let deadline = now + OPERATOR_PAUSE.duration();
             let outputs = match outsider {
-                Some(peer) if known.iter().all(|it| it.0 != peer) => {
+                Some(peer) if known.iter().all(|(replica, ..)| *replica != peer) => {
                     grant.base.read_only = true;
-                    it.add_replica(token, peer, &grant.base, None, deadline)
+                    controller.add_replica(token, peer, &grant.base, None, deadline)
                 }
-                replica => change_grant(it, token, replica, &grant, deadline),
+                replica => change_grant(controller, token, replica, &grant, deadline),
             };
             ((), outputs)
         })
@@ -139,14 +139,15 @@ impl World {
         let process = ProcessId::new(id, self.incarnation(id));
         let entries = sales.iter().rev().filter(|it| it.kind == Kind::Entry);
         let (deleted, kept): (Vec<_>, Vec<_>) = entries.partition(|it| voided.contains(&it.key));
-        let is_gone =
-            |it: &&&Sale| deleting.get(&it.key) == Some(&process) && has(&it.key) == Some(false);
+        let is_gone = |sale: &&&Sale| {
+            deleting.get(&sale.key) == Some(&process) && has(&sale.key) == Some(false)
+        };
         let gone: Vec<_> = deleted
             .iter()
             .filter(is_gone)
             .map(|it| it.key.clone())
             .collect();
-        let is_due = |it: &&&Sale| it.attempts == 1 && has(&it.key) == Some(true);
+        let is_due = |sale: &&&Sale| sale.attempts == 1 && has(&sale.key) == Some(true);
         let due = kept.iter().find(is_due).map(|it| it.key.clone());
         self.fleet.site.archived.extend(gone);
         let number = self.fleet.number();
@@ -326,7 +327,7 @@ impl World {
         };
         let verdict = sales.iter().try_for_each(|sale| {
             let row = self.row(till, &database, &sale.key);
-            let values = row.map_or(0, |it| it.siblings().len());
+            let values = row.map_or(0, |row| row.siblings().len());
             let expected = match (sale.kind, sale.is_done) {
                 (Kind::Receipt, true) if !voided.contains(&sale.key) => 1..=1,
                 (Kind::Receipt, _) => 0..=1,

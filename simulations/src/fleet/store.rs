@@ -216,7 +216,13 @@ impl World {
     pub(crate) fn stored(&self, id: NodeId, database: &DatabaseId) -> Option<VersionVector> {
         let view = self.nodes.get(id)?.disk().contents().view(database).ok()?;
         let state = view.state().ok()?;
-        Some(state.vv.iter().map(|it| (*it.0, it.1.seq)).collect())
+        Some(
+            state
+                .vv
+                .iter()
+                .map(|(replica, entry)| (*replica, entry.seq))
+                .collect(),
+        )
     }
 
     /// The last block of the unfinished proposal on a node's disk.
@@ -250,12 +256,13 @@ impl World {
             self.check_time(id);
         }
         let found = match get {
-            Some(_) => self
-                .entries_at(id, &database, &key)
-                .map(|all| all.first().map(|it| (it.value.clone(), encode_entry(it)))),
+            Some(_) => self.entries_at(id, &database, &key).map(|all| {
+                all.first()
+                    .map(|entry| (entry.value.clone(), encode_entry(entry)))
+            }),
             None => self.versions(id, &database, &key).map(|all| {
                 all.first()
-                    .map(|it| (it.value.clone(), listing::encode(&all)))
+                    .map(|winner| (winner.value.clone(), listing::encode(&all)))
             }),
         };
         let Some((value, response)) = found.map(Option::unzip) else {

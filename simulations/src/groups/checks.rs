@@ -89,7 +89,7 @@ impl Groups {
         } else {
             self.nodes
                 .values()
-                .all(|it| !it.lacks_disk && !it.is_paused && it.departure.is_none())
+                .all(|node| !node.lacks_disk && !node.is_paused && node.departure.is_none())
         }
     }
 }
@@ -107,17 +107,19 @@ impl World {
         };
         let roster = group.roster();
         let copy = self.shared_blocks(id);
-        let entries = self.nodes.iter().filter_map(|it| {
-            let is_waiting = roster.right(&it.peer) == Some(Right::Write)
-                && !roster.writers().contains(&it.peer);
+        let entries = self.nodes.iter().filter_map(|node| {
+            let is_waiting = roster.right(&node.peer) == Some(Right::Write)
+                && !roster.writers().contains(&node.peer);
             let waiting = if is_waiting { " (not yet)" } else { "" };
-            let state = roster.state(&it.peer).map(|it| format!("{waiting}/{it:?}"));
-            let right = roster.right(&it.peer)?;
+            let state = roster
+                .state(&node.peer)
+                .map(|it| format!("{waiting}/{it:?}"));
+            let right = roster.right(&node.peer)?;
             let state = state.unwrap_or_default();
-            Some(format!("n{} {right:?}{state}", it.id))
+            Some(format!("n{} {right:?}{state}", node.id))
         });
         let entries = entries.collect::<Vec<_>>();
-        let blocks = copy.iter().map(|it| it.1);
+        let blocks = copy.iter().map(|(_, seq)| seq);
         let left = if group.is_subscribed() { "" } else { "left, " };
         format!(
             "n{id}: {left}{} blocks, {}",
@@ -146,7 +148,12 @@ impl World {
         let trusted: BTreeSet<_> = all().filter(|of| all().any(|it| trusts(it, *of))).collect();
         let Groups { nodes, audit, .. } = &mut self.groups;
         audit.bans.retain(|_, carriers| {
-            carriers.extend(nodes.iter().filter(|it| it.1.is_rogue).map(|it| *it.0));
+            carriers.extend(
+                nodes
+                    .iter()
+                    .filter(|(_, node)| node.is_rogue)
+                    .map(|(id, _)| *id),
+            );
             carriers.is_disjoint(&trusted)
         });
     }
@@ -165,7 +172,7 @@ impl World {
     }
 
     fn audit_commit(&mut self, id: NodeId, set: &WriteSet) {
-        let is_replace = |it: &SnapshotWrite| matches!(it, SnapshotWrite::Replace { .. });
+        let is_replace = |write: &SnapshotWrite| matches!(write, SnapshotWrite::Replace { .. });
         if set.snapshot.iter().any(is_replace) {
             self.count("group_rolled_back");
             if !self.groups.audit.rollbacks.remove(&id) {
@@ -194,12 +201,18 @@ impl World {
                 }
             }
         }
-        let merged: VersionVector = set.vv.iter().map(|it| (it.0, it.1.seq)).collect();
+        let merged: VersionVector = set
+            .vv
+            .iter()
+            .map(|(replica, entry)| (*replica, entry.seq))
+            .collect();
         if self.groups.is_writer(id) {
             self.audit_accepted(id, &merged);
         }
         let mut bans = self.groups.audit.bans.iter();
-        if let Some((dot, carriers)) = bans.find(|it| merged.covers(it.0) && !it.1.contains(&id)) {
+        if let Some((dot, carriers)) =
+            bans.find(|(dot, carriers)| merged.covers(dot) && !carriers.contains(&id))
+        {
             let what = format!("n{id} merges {dot}, which only the non-writers {carriers:?} had");
             self.fail_group(RESTRICTED, &what);
         }
@@ -220,7 +233,7 @@ impl World {
             .filter(|op| op.change != Change::Tombstone)
             .map(|op| &op.key)
             .collect();
-        for block in blocks().filter(|it| !audit.written.covers(&it.dot())) {
+        for block in blocks().filter(|block| !audit.written.covers(&block.dot())) {
             let mut ops = block.ops().iter();
             if block.answers().is_empty()
                 && ops.all(|op| op.change == Change::Tombstone && received.contains(&op.key))
@@ -246,13 +259,13 @@ impl World {
             .groups
             .nodes
             .get(&id)
-            .filter(|it| !it.is_rogue && self.groups.has_tickets())
+            .filter(|node| !node.is_rogue && self.groups.has_tickets())
         else {
             return;
         };
-        let group =
-            (node.group.as_ref()).filter(|it| !node.is_paused && it.right() != Right::Removed);
-        if !group.is_some_and(|it| it.roster().subscribers().contains_key(peer)) {
+        let group = (node.group.as_ref())
+            .filter(|group| !node.is_paused && group.right() != Right::Removed);
+        if !group.is_some_and(|group| group.roster().subscribers().contains_key(peer)) {
             let what = format!("n{id} sends data to {:?}", self.node_of(peer));
             self.fail_group(PRIVATE, &what);
         }
@@ -283,7 +296,7 @@ impl World {
         let others = (0..self.nodes.len()).filter(|it| *it != id);
         let mut keepers: BTreeSet<_> = others
             .clone()
-            .filter(|it| self.right_at(id, *it) == Some(Right::Write))
+            .filter(|other| self.right_at(id, *other) == Some(Right::Write))
             .collect();
         let may_trust = !self.groups.is_writer(id) && !keepers.is_empty();
         if keepers.is_empty() {
@@ -292,12 +305,12 @@ impl World {
         let absent = self.inspect_group(id, |view| {
             let can_ask = |peer| {
                 view.peers.connections.contains_key(&peer)
-                    && view.group.is_some_and(|it| {
-                        it.right() != Right::Removed
-                            && it.roster().state(&peer) == Some(SubscriptionState::Active)
+                    && view.group.is_some_and(|group| {
+                        group.right() != Right::Removed
+                            && group.roster().state(&peer) == Some(SubscriptionState::Active)
                     })
             };
-            let is_absent = |it: &NodeId| may_trust && !self.peer_of(*it).is_some_and(can_ask);
+            let is_absent = |node: &NodeId| may_trust && !self.peer_of(*node).is_some_and(can_ask);
             keepers.iter().copied().filter(is_absent).collect()
         })?;
         Some(Reliance {
@@ -315,16 +328,18 @@ impl World {
         audit.kept.remove(&id);
         audit.record_loss(id, copy.clone(), reliance.is_none().then_some(self.now));
         let Some(reliance) = reliance else { return };
-        let unknowable = audit.losses.iter().filter(|it| {
-            reliance.absent.contains(&it.node)
-                || (reliance.keepers.contains(&it.node) && it.forced_at >= Some(reliance.began))
+        let unknowable = audit.losses.iter().filter(|loss| {
+            reliance.absent.contains(&loss.node)
+                || (reliance.keepers.contains(&loss.node) && loss.forced_at >= Some(reliance.began))
         });
         let mut elsewhere = union(unknowable.map(|it| &it.blocks));
         // A returning writer could not fetch a reader's copy.
-        let counts = |it| {
-            !is_writer || !self.groups.has_tickets() || self.right_at(id, it) == Some(Right::Write)
+        let counts = |node| {
+            !is_writer
+                || !self.groups.has_tickets()
+                || self.right_at(id, node) == Some(Right::Write)
         };
-        for other in (0..self.nodes.len()).filter(|it| *it != id && counts(*it)) {
+        for other in (0..self.nodes.len()).filter(|other| *other != id && counts(*other)) {
             elsewhere.merge(&self.shared_blocks(other));
         }
         for dot in &self.groups.audit.duplicate_removals {
@@ -374,7 +389,7 @@ impl World {
         let counts = |id: &_| {
             copy.authors
                 .get(id)
-                .is_some_and(|it| writers.contains(it) && roster.term(it) == 0)
+                .is_some_and(|author| writers.contains(author) && roster.term(author) == 0)
         };
         Some(copy.merged.iter().filter(|(id, _)| counts(id)).collect())
     }
@@ -426,7 +441,7 @@ impl World {
             let peers = view.peers.sessions.keys().filter_map(|it| self.node_of(it));
             peers
                 .filter(|it| self.has_stream(*it, id))
-                .find_map(|it| self.unrestricted_blocks(it, id)?.first_beyond(&merged))
+                .find_map(|peer| self.unrestricted_blocks(peer, id)?.first_beyond(&merged))
                 .filter(|_| view.is_caught_up())
         })?;
         let ticks = self.groups.audit.false_claims.entry(id).or_default();
@@ -531,12 +546,13 @@ impl World {
 
     /// Writers that restrict each other split the group, unless a third writer is left that both sides accept.
     fn is_split(&self, writer: NodeId, other: NodeId) -> bool {
-        let accepts = |viewer, it| {
+        let accepts = |viewer, node| {
             self.groups.subscribed(viewer).is_some()
                 && self.right_at(viewer, viewer) != Some(Right::Removed)
-                && self.right_at(viewer, it) == Some(Right::Write)
+                && self.right_at(viewer, node) == Some(Right::Write)
         };
-        let is_common = |it| self.groups.is_writer(it) && accepts(writer, it) && accepts(other, it);
+        let is_common =
+            |node| self.groups.is_writer(node) && accepts(writer, node) && accepts(other, node);
         self.right_at(other, writer) != Some(Right::Write) && !(0..self.nodes.len()).any(is_common)
     }
 
@@ -595,7 +611,7 @@ impl World {
                 view.is_caught_up()
                     || view
                         .group
-                        .is_some_and(|it| obstacle(view, it.database().0).is_some())
+                        .is_some_and(|group| obstacle(view, group.database().0).is_some())
             });
             if is_explained != Some(true) {
                 return Err((

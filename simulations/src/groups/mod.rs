@@ -90,7 +90,7 @@ impl Groups {
     fn has_tickets(&self) -> bool {
         self.rates
             .iter()
-            .any(|it| matches!(it.operation, Operation::Share(_)))
+            .any(|rate| matches!(rate.operation, Operation::Share(_)))
     }
 
     fn node(&mut self, id: NodeId) -> &mut Subscriber {
@@ -137,9 +137,10 @@ impl World {
     /// Whether the node's front end passes a write to the engine.
     pub(crate) fn admits_writes(&self, id: NodeId) -> bool {
         let is_open = |database: DatabaseId| {
-            self.process(id).is_some_and(|it| {
-                let rules = group_rules(&it.machine.access().rules);
-                it.engine.replica(&database).is_some() && !rules.read_only.contains_key(&database)
+            self.process(id).is_some_and(|process| {
+                let rules = group_rules(&process.machine.access().rules);
+                process.engine.replica(&database).is_some()
+                    && !rules.read_only.contains_key(&database)
             })
         };
         !self.groups.is_enabled() || self.shared().is_some_and(is_open)
@@ -166,7 +167,7 @@ impl World {
         let authors = state
             .vv
             .iter()
-            .filter_map(|(id, it)| Some((*id, author(it.author.public_key)?.peer)));
+            .filter_map(|(id, entry)| Some((*id, author(entry.author.public_key)?.peer)));
         Some(LocalCopy {
             merged: state.merged(),
             authors: authors.collect(),
@@ -345,7 +346,7 @@ impl World {
         // Real nodes are connected only if one of them dials the other.
         let dials = |from, to: &PeerId| {
             let group = self.groups.group(from);
-            group.is_some_and(|it| it.wanted_peers().contains_key(to))
+            group.is_some_and(|group| group.wanted_peers().contains_key(to))
         };
         (rounds > 0 && (dials(id, &peer) || dials(other, &me))).then_some(())?;
         let response = self.ask_group(id, other, &call.request)?;

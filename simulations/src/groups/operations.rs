@@ -117,13 +117,13 @@ impl World {
     /// Gives a write ticket to a reader that says that it has values which no writer has.
     fn follow_advice(&mut self, id: NodeId) -> Option<()> {
         let group = self.groups.subscribed(id).filter(|it| !it.is_writer())?;
-        let found = self.inspect_group(id, |it| obstacle(it, group.database().0))?;
+        let found = self.inspect_group(id, |view| obstacle(view, group.database().0))?;
         let writers = group.roster().writers();
         let merge = found
             .as_ref()
             .is_some_and(|it| it.message.contains("--merge"));
-        let is_advised = found.is_some_and(|it| {
-            it.reason == Reason::WritersMustMeet && it.message.contains("let this node")
+        let is_advised = found.is_some_and(|obstacle| {
+            obstacle.reason == Reason::WritersMustMeet && obstacle.message.contains("let this node")
         });
         let ticks = &mut self.groups.node(id).blocked_ticks;
         *ticks = if is_advised { *ticks + 1 } else { 0 };
@@ -138,13 +138,15 @@ impl World {
     /// Removes the writer that a reader names as split off, on a writer that it refuses too.
     pub(super) fn follow_split_advice(&mut self, id: NodeId) -> Option<()> {
         let group = self.groups.subscribed(id).filter(|it| !it.is_writer())?;
-        let found = self.inspect_group(id, |it| obstacle(it, group.database().0))??;
+        let found = self.inspect_group(id, |view| obstacle(view, group.database().0))??;
         let (_, advice) = found.message.split_once("the group has split")?;
         let writers = group.roster().writers();
-        let named = *writers.iter().find(|it| advice.contains(&it.to_string()))?;
+        let named = *writers
+            .iter()
+            .find(|writer| advice.contains(&writer.to_string()))?;
         let is_on_this_side = |node: &NodeId| {
             let group = self.groups.subscribed(*node);
-            group.is_some_and(|it| it.is_writer() && it.is_refused_by(&named))
+            group.is_some_and(|group| group.is_writer() && group.is_refused_by(&named))
         };
         let mut nodes = writers.iter().filter_map(|it| self.node_of(it));
         let writer = nodes.find(is_on_this_side)?;

@@ -85,17 +85,17 @@ impl World {
     pub(super) fn audit_roster(&mut self, id: NodeId, before: Option<&Group>) -> Option<()> {
         let me = self.peer_of(id)?;
         let blocks = self.shared_blocks(id);
-        let term = |it: &Group| it.is_writer().then(|| it.roster().term(&me));
+        let term = |group: &Group| group.is_writer().then(|| group.roster().term(&me));
         let group = self
             .groups
             .subscribed(id)
-            .filter(|it| term(it) > before.and_then(term))?;
+            .filter(|group| term(group) > before.and_then(term))?;
         let audit = &self.groups.rights;
         let is_refused = |dot: &Dot| {
             audit
                 .origins
                 .get(dot)
-                .is_some_and(|it| group.roster().term(&it.author) > it.term)
+                .is_some_and(|origin| group.roster().term(&origin.author) > origin.term)
         };
         let new = blocks
             .beyond(&audit.accepted)

@@ -50,7 +50,9 @@ impl World {
         let (database, result) = outcome.snapshots.first()?;
         let gauge = self.groups.nodes.get_mut(&id)?.gauge.as_mut()?;
         let is_joined = *result == SnapshotOutcome::Joined;
-        gauge.oversized.retain(|it| !is_joined || it != database);
+        gauge
+            .oversized
+            .retain(|oversized| !is_joined || oversized != database);
         if gauge.space.level == Level::Exhausted {
             self.count(if is_joined {
                 "full_disk_joined"

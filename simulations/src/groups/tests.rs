@@ -84,7 +84,7 @@ impl GroupWorld {
     fn is_equal(&self, nodes: std::ops::Range<NodeId>) -> bool {
         nodes
             .clone()
-            .all(|it| self.0.shared_blocks(it) == self.0.shared_blocks(nodes.start))
+            .all(|node| self.0.shared_blocks(node) == self.0.shared_blocks(nodes.start))
     }
 
     /// The number of nodes that one node knows to have all its blocks.
@@ -97,7 +97,7 @@ impl GroupWorld {
             .durable(&self.0.databases[0]);
         known
             .iter()
-            .filter(|(_, it)| it.dominates(&self.0.shared_blocks(node)))
+            .filter(|(_, durable)| durable.dominates(&self.0.shared_blocks(node)))
             .count()
     }
 
@@ -145,7 +145,7 @@ fn assert_cheap_join(nodes: usize) -> GroupWorld {
     group.admit(0, nodes - 1, Right::Write);
     group.run(20_000);
     let all: Vec<_> = (0..nodes)
-        .map(|it| group.0.groups.group(it).unwrap())
+        .map(|node| group.0.groups.group(node).unwrap())
         .collect();
     for (node, it) in all.iter().enumerate() {
         assert_eq!(

@@ -37,7 +37,8 @@ impl World {
             return;
         };
         let open = || {
-            let revision = |it: &_| Some((*it, process.engine.replica(it)?.meta().revision));
+            let revision =
+                |database: &_| Some((*database, process.engine.replica(database)?.meta().revision));
             self.databases.iter().filter_map(revision).collect()
         };
         let now = self.view().wall(id, self.now);
@@ -176,9 +177,15 @@ impl World {
         self.count("times_checked");
         let right = NodeClock::new(0, 0).read(self.now);
         let is_live = |op: &&LocalOp| {
-            let row = self
-                .process(id)
-                .and_then(|it| it.engine.store().view(&database).ok()?.row(&op.key).ok());
+            let row = self.process(id).and_then(|process| {
+                process
+                    .engine
+                    .store()
+                    .view(&database)
+                    .ok()?
+                    .row(&op.key)
+                    .ok()
+            });
             let named = op
                 .terms
                 .as_ref()

@@ -56,9 +56,9 @@ pub(crate) struct Purges {
 
 impl Purges {
     fn covered_by<'a>(&'a self, request: &'a Request) -> impl Iterator<Item = &'a Started> {
-        self.started.iter().filter(|it| {
-            it.request.database == request.database
-                && request.horizon.dominates(&it.request.horizon)
+        self.started.iter().filter(|started| {
+            started.request.database == request.database
+                && request.horizon.dominates(&started.request.horizon)
         })
     }
 }
@@ -108,10 +108,13 @@ impl Host {
             // An attempt that stays in its row is a put like any other, which survives a purge that has not seen it.
             let stays = |key: &Key| {
                 let mut rows = set.rows.iter().filter(|it| it.key == *key);
-                rows.any(|it| it.row.dots().any(|dot| dot == block.dot()))
+                rows.any(|changed| changed.row.dots().any(|dot| dot == block.dot()))
             };
             let puts = all.flat_map(|it| requested_puts(&it));
-            let requests: BTreeSet<_> = puts.filter(|it| !stays(&it.1)).map(|it| it.0).collect();
+            let requests: BTreeSet<_> = puts
+                .filter(|(_, key)| !stays(key))
+                .map(|(request, _)| request)
+                .collect();
             if !requests.is_empty() {
                 files.carried.insert(block.dot(), requests);
             }
@@ -203,7 +206,7 @@ fn keeps(view: &impl View, dot: &Dot) -> bool {
     let row = view.row(&Key::ballots()).unwrap_or_default();
     let mut records = row.siblings().iter();
     matches!(view.block(dot), Ok(Some(_)))
-        || records.any(|it| it.dot == *dot && it.len as usize > RECORD_HEADER_BYTES)
+        || records.any(|record| record.dot == *dot && record.len as usize > RECORD_HEADER_BYTES)
 }
 
 /// A node as its scheduler sees it.
@@ -376,7 +379,7 @@ impl World {
         let database = *self.random.pick(&open)?;
         let process = self
             .process(id)
-            .filter(|it| !it.machine.access().is_read_only())?;
+            .filter(|process| !process.machine.access().is_read_only())?;
         let view = process.engine.store().contents().view(&database).ok()?;
         let state = view.state().ok()?;
         let request = Request::new(database, "simulated".parse().ok()?, &state.heads);
@@ -496,10 +499,10 @@ impl World {
             })
         };
         let (block, _) = files.carried.iter().find(|(block, requests)| {
-            let mut puts = (requests.iter()).filter_map(|it| {
+            let mut puts = (requests.iter()).filter_map(|id| {
                 self.purges
                     .attempts
-                    .get(&DatabaseRequest::new(request.database, *it))
+                    .get(&DatabaseRequest::new(request.database, *id))
             });
             // A power failure may have taken the block back.
             merged.covers(block) && puts.any(is_purged)
@@ -511,7 +514,9 @@ impl World {
     }
 
     fn purge_completed(&mut self, id: NodeId, action: &Action, state: PurgeState) {
-        self.update_purges(id, |it, _, now| it.completed(action, state, now.duration()));
+        self.update_purges(id, |scheduler, _, now| {
+            scheduler.completed(action, state, now.duration());
+        });
     }
 
     fn send_purge(&mut self, from: NodeId, to: NodeId, request: Request) -> Option<()> {
@@ -522,10 +527,10 @@ impl World {
         self.spawn(to, Time::ms(1), move |world| {
             let permitted = world
                 .process(to)
-                .is_some_and(|it| it.machine.access().may_write(&me, &request.database));
+                .is_some_and(|process| process.machine.access().may_write(&me, &request.database));
             if permitted && !world.net.is_cut(from, to) {
-                let state = world.update_purges(to, |it, node, now| {
-                    it.respond(&request, node, now.duration())
+                let state = world.update_purges(to, |scheduler, node, now| {
+                    scheduler.respond(&request, node, now.duration())
                 });
                 if state == Some(PurgeState::Done) {
                     world.check_erased(to, &request);
@@ -661,7 +666,7 @@ impl World {
                 files.values = view.as_ref().map(stored).unwrap_or_default();
                 (files.carried).retain(|dot, _| view.as_ref().is_some_and(|it| keeps(it, dot)));
                 let staged = view.and_then(|view| view.staged().ok().flatten());
-                files.chunks = staged.is_some_and(|it| Header::decode(&it.head).is_none());
+                files.chunks = staged.is_some_and(|staged| Header::decode(&staged.head).is_none());
             }
         }
         self.count("purges_erased");

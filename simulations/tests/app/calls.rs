@@ -10,7 +10,7 @@ fn kind<T: std::fmt::Debug>(result: Result<T, DbError>) -> ErrorKind {
 }
 
 fn texts(entries: &[Entry]) -> Vec<String> {
-    let text = |it: &Entry| format!("{}={}", it.key, it.value.escape_ascii());
+    let text = |entry: &Entry| format!("{}={}", entry.key, entry.value.escape_ascii());
     entries.iter().map(text).collect()
 }
 

@@ -80,7 +80,7 @@ fn a_member_without_a_quorum_fails_while_the_others_continue() {
             alone.put("/k", "alone").await.err(),
             alone.get("/k").await.err(),
         ];
-        let kinds = failed.map(|it| it.unwrap().kind());
+        let kinds = failed.map(|error| error.unwrap().kind());
         assert_eq!(kinds, [ErrorKind::Unavailable; 2]);
         other.put("/k", "quorum").await?;
         cluster.settle().await?;
@@ -304,7 +304,7 @@ fn watches_add_up_to_the_listing_under_random_faults() {
                 for id in 0..cluster.size() {
                     let mut listed = cluster.node(id).list("/k").await?;
                     let mut mirror = mirrors.borrow()[id].clone();
-                    listed.retain(|it| mirror.remove(&it.key) != Some(it.dot));
+                    listed.retain(|entry| mirror.remove(&entry.key) != Some(entry.dot));
                     assert!(listed.is_empty(), "n{id}: {listed:?}");
                     assert!(mirror.is_empty(), "n{id}: {mirror:?}");
                 }

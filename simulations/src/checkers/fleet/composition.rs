@@ -61,9 +61,9 @@ impl Check for Composition {
                 .filter_map(|at| block.ops().get(*at as usize));
             for op in ops.filter(|op| op.touch().is_none()) {
                 let mut asked = self.ordered.get(&answer.request).into_iter().flatten();
-                let is_it = |it: &LocalOp| {
-                    it.key == op.key
-                        && (it.change == Change::Tombstone) == (op.change == Change::Tombstone)
+                let is_it = |ordered: &LocalOp| {
+                    ordered.key == op.key
+                        && (ordered.change == Change::Tombstone) == (op.change == Change::Tombstone)
                 };
                 if asked.any(is_it) {
                     self.check(block, op, merging)?;

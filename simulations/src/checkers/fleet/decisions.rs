@@ -41,7 +41,7 @@ impl Check for Decisions {
                 .or_insert_with(|| records.clone());
             if records
                 .iter()
-                .any(|(database, it)| first.get(database) != Some(it))
+                .any(|(database, record)| first.get(database) != Some(record))
             {
                 return Err(format!("n{node} has a second version of decision {number}"));
             }

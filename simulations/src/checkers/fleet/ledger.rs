@@ -63,8 +63,8 @@ pub(super) fn synced(copy: &Copy) -> BTreeSet<Dot> {
 /// The record that contains a block of a term. It is the term's last block before it that only writes the reserved key.
 fn proposal_of(database: DatabaseId, dot: Dot, model: &Model) -> Option<Dot> {
     let block = |seq| model.blocks.get(&(database, Dot { seq, ..dot }));
-    let is_record = |it: &&Block| {
-        it.answers().is_empty() && matches!(it.ops(), [op] if op.key == Key::ballots())
+    let is_record = |block: &&Block| {
+        block.answers().is_empty() && matches!(block.ops(), [op] if op.key == Key::ballots())
     };
     block(1).filter(is_record)?;
     let mut earlier = (1..dot.seq).rev().map_while(block);

@@ -130,8 +130,9 @@ impl Check for Liveness {
                 let value = (call.key.as_ref())
                     .and_then(|key| merging.before.winner(key, merging.wall))
                     .and_then(|dot| model.blocks.get(&(merging.database, dot)));
-                let is_overwritten = value
-                    .is_some_and(|it| it.answers().iter().all(|it| it.request != call.request));
+                let is_overwritten = value.is_some_and(|block| {
+                    block.answers().iter().all(|it| it.request != call.request)
+                });
                 call.awaits_write = self.has_fault && is_overwritten;
             } else if call.awaits_write && ops.iter().any(|op| Some(&op.key) == call.key.as_ref()) {
                 call.started = model.now;

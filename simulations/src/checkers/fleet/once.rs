@@ -267,19 +267,20 @@ impl Check for Once {
             let dot = block.dot();
             let mut requests = block.answers().iter();
             edges.contains(&block.author().public_key)
-                && requests.all(|it| {
+                && requests.all(|answer| {
                     !self.committed.contains(&RequestOutcome {
-                        request: it.request,
+                        request: answer.request,
                         dot,
                     })
                 })
-                && (0..world.nodes()).all(|it| !model.copy(it, block.database()).covers(&dot))
+                && (0..world.nodes()).all(|node| !model.copy(node, block.database()).covers(&dot))
         };
         for block in model.blocks.values().filter(|it| !is_reissue(it)) {
             // The attempts of a counter's add have different ids, but one marker, which has no ops.
-            let is_lost_marker = |it: &Answer| it.ops.is_empty() && is_lost_at_edge(block);
-            let is_request =
-                |it: &&Answer| !is_lost_marker(it) && !model.is_settlement_id(&it.request);
+            let is_lost_marker = |answer: &Answer| answer.ops.is_empty() && is_lost_at_edge(block);
+            let is_request = |answer: &&Answer| {
+                !is_lost_marker(answer) && !model.is_settlement_id(&answer.request)
+            };
             for answer in block.answers().iter().filter(is_request) {
                 if let Some(other) = answers.insert(answer.request, block)
                     && !self.may_repeat(&answer.request)

@@ -26,7 +26,10 @@ pub(in crate::checkers) struct Quorums {
 impl Quorums {
     pub(in crate::checkers) fn committed(&mut self, node: NodeId, set: &WriteSet) {
         if set.database == registry_id() {
-            self.apply(node, set.rows.iter().map(|it| (&it.key, &it.row)));
+            self.apply(
+                node,
+                set.rows.iter().map(|changed| (&changed.key, &changed.row)),
+            );
         }
     }
 

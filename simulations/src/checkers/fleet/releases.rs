@@ -67,11 +67,11 @@ impl Releases {
         let vanished = self
             .0
             .iter()
-            .filter(|it| it.database == database && it.remaining < holders);
+            .filter(|copy| copy.database == database && copy.remaining < holders);
         let disks = ledger.disks(database, None, model);
         let copies = disks.iter().map(|(other, theirs)| (*other, theirs));
         let full: BTreeSet<NodeId> = copies
-            .chain(vanished.map(|it| (it.node, &it.dots)))
+            .chain(vanished.map(|copy| (copy.node, &copy.dots)))
             .filter(|(other, theirs)| *other != node && theirs.is_superset(&dots))
             .map(|(other, _)| other)
             .collect();

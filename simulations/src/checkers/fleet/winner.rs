@@ -67,13 +67,13 @@ impl Check for Winner {
                         .won
                         .entry(DatabaseKey::new(*database, op.key.clone()))
                         .or_default();
-                    let other = won.iter().find(|it| {
-                        it.dot != *dot
-                            && it.request != asked.request
-                            && (it.epoch == *epoch
+                    let other = won.iter().find(|winner| {
+                        winner.dot != *dot
+                            && winner.request != asked.request
+                            && (winner.epoch == *epoch
                                 || !self.faults
                                 || self.across_views
-                                || (is_agreed && it.is_agreed))
+                                || (is_agreed && winner.is_agreed))
                     });
                     if let Some(Won { dot: other, .. }) = other {
                         return Err(format!(

@@ -44,8 +44,9 @@ impl Check for Zones {
         {
             if let [old, new] = voter_zones(registry, database).as_slice() {
                 self.changes += 1;
-                let [before, after] = [old, new].map(|it| {
-                    it.iter()
+                let [before, after] = [old, new].map(|zones| {
+                    zones
+                        .iter()
                         .map(|zone| zone.map(Zone::as_str))
                         .collect::<BTreeSet<_>>()
                         .len()

@@ -343,7 +343,10 @@ impl WatchClient {
             .find(|id| world.caught_up(**id, &database).is_some())?;
         let mut winners = world.versions(*holder, &database, path)?;
         winners.dedup_by(|sibling, winner| sibling.key == winner.key);
-        let stored: BTreeMap<_, _> = winners.iter().map(|it| (&it.key, it.dot)).collect();
+        let stored: BTreeMap<_, _> = winners
+            .iter()
+            .map(|winner| (&winner.key, winner.dot))
+            .collect();
         stored.keys().copied().chain(self.mirror.keys()).find_map(|key| {
             let seen = self.mirror.get(key).map(|version| &version.dot);
             let actual = stored.get(key);

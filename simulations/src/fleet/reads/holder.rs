@@ -176,7 +176,9 @@ struct Replica {
 
 impl Replica {
     fn is_ready(&self, world: &mut World) -> bool {
-        let locate = |it: &mut Controller, _| (it.locate_read(&self.database, false), Vec::new());
+        let locate = |controller: &mut Controller, _| {
+            (controller.locate_read(&self.database, false), Vec::new())
+        };
         world.run_controller(self.node, locate) == Some(Location::Ready)
     }
 

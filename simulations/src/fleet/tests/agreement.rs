@@ -159,7 +159,10 @@ fn proposal_of_the_largest_value_leaves_no_second_copy() {
         vec![7; MAX_VALUE_BYTES].into(),
         Condition::IfAbsent,
     );
-    let dot = fleet.result(|it| it.send(1, db, 1, op.clone())).1.unwrap();
+    let dot = fleet
+        .result(|fleet| fleet.send(1, db, 1, op.clone()))
+        .1
+        .unwrap();
     fleet.run(SECOND);
     for node in 0..3 {
         assert_eq!(fleet.values(node, db, &counter()), [dot]);
@@ -193,8 +196,8 @@ fn abandoned_proposal_is_settled_without_another_write() {
     fleet.crash(decider);
     fleet.faults().loss = 0;
     assert_eq!(fleet.values(other, db, &counter()), [first.unwrap()]);
-    fleet.until(20, |it| {
-        it.values(other, db, &counter()) != [first.unwrap()]
+    fleet.until(20, |fleet| {
+        fleet.values(other, db, &counter()) != [first.unwrap()]
     });
 }
 
@@ -213,9 +216,9 @@ fn late_copy_of_a_put_never_shows_at_a_holder_with_the_confirmed_one() {
         fleet.faults().stop_at_commit = Some((0, is_frozen));
         fleet.send(0, db, 1, op.clone());
         fleet.run(500);
-        let confirmed = fleet.result(|it| it.send(1, db, 1, op.clone())).1;
+        let confirmed = fleet.result(|fleet| fleet.send(1, db, 1, op.clone())).1;
         if is_deleted {
-            fleet.result(|it| it.send(1, db, 2, LocalOp::new(key(1), Change::Tombstone)));
+            fleet.result(|fleet| fleet.send(1, db, 2, LocalOp::new(key(1), Change::Tombstone)));
         }
         let expected = Vec::from_iter(confirmed.filter(|_| !is_deleted));
         fleet.run(SECOND);
@@ -240,15 +243,15 @@ fn isolated_holder_does_not_expire_a_value_that_the_others_have_extended() {
     fleet.until_ready(db, 3, 60);
     let soon = Expiry::at_unix_ms(fleet.world.view().wall(0, fleet.world.now).0 + 5 * SECOND);
     let dot = fleet
-        .result(|it| it.send(0, db, 1, put(key(1), "session")))
+        .result(|fleet| fleet.send(0, db, 1, put(key(1), "session")))
         .1
         .unwrap();
-    fleet.result(|it| it.send(0, db, 2, LocalOp::touch(key(1), soon)));
+    fleet.result(|fleet| fleet.send(0, db, 2, LocalOp::touch(key(1), soon)));
     fleet.run(SECOND);
     fleet.isolate(2);
     assert!(
         fleet
-            .result(|it| it.send(0, db, 3, LocalOp::touch(key(1), None)))
+            .result(|fleet| fleet.send(0, db, 3, LocalOp::touch(key(1), None)))
             .1
             .is_some()
     );
@@ -298,7 +301,9 @@ fn surviving_holders_do_not_keep_preempting_each_other() {
             }
             fleet.run(1 + seed % 4);
         }
-        fleet.until(1, |it| tokens.iter().all(|token| it.code(*token).is_some()));
+        fleet.until(1, |fleet| {
+            tokens.iter().all(|token| fleet.code(*token).is_some())
+        });
     }
 }
 

@@ -19,7 +19,7 @@ fn plain(id: u64) -> Submitted {
 fn call_is_retried_until_a_holder_is_ready() {
     let (mut fleet, db) = Harness::with_quorum_of_two(1);
     fleet.restart(0);
-    fleet.until_exactly(10, |it| it.world.controller(0).is_some());
+    fleet.until_exactly(10, |fleet| fleet.world.controller(0).is_some());
     let write = fleet.submit_call(0, db, 1, plain(1));
     fleet.await_done(write, 10);
 }
@@ -50,7 +50,7 @@ fn retry_is_refused_if_its_database_was_dropped_after_the_first_attempt() {
     fleet.until_ready(db, 3, 60);
     fleet.run(2 * SECOND);
     fleet.restart(0);
-    fleet.until_exactly(10, |it| it.world.controller(0).is_some());
+    fleet.until_exactly(10, |fleet| fleet.world.controller(0).is_some());
     let codes = [90, 1].map(|age| {
         let [timeout, age] = [10, age].map(Duration::from_secs);
         let write = fleet.submit_with(0, db, (1, plain(1)), timeout, Some(age));

@@ -18,10 +18,10 @@ fn founder(seed: u64, settings: Option<DatabaseSettings>) -> Harness {
     fleet.run(10 * SECOND);
     fleet.track("a", 0);
     let token = fleet.world.fleet.number();
-    fleet.world.run_controller(0, |it, now| {
+    fleet.world.run_controller(0, |controller, now| {
         (
             (),
-            it.create_database(token, &name("a"), settings, now + TIMEOUT),
+            controller.create_database(token, &name("a"), settings, now + TIMEOUT),
         )
     });
     fleet.until_ready(db(), 1, 5);
@@ -77,10 +77,12 @@ fn database_survives_any_member_as_soon_as_three_of_three_holders_are_ready() {
             join(&mut fleet, 1);
             join(&mut fleet, 2);
             fleet.until_exactly(5, |fleet| {
-                let views = fleet.controllers().map(|it| it.database_view(&name("a")));
+                let views = fleet
+                    .controllers()
+                    .map(|controller| controller.database_view(&name("a")));
                 views
                     .flatten()
-                    .any(|it| it.holders == 3 && it.ready.len() == 3)
+                    .any(|view| view.holders == 3 && view.ready.len() == 3)
             });
             fleet.crash(victim);
             let survivor = (victim + 1) % 3;
@@ -143,10 +145,10 @@ fn two_dead_learners_do_not_stop_the_founder() {
     assert_eq!(copies_of_write(&mut fleet, 0), 1);
     let other = fleet.track("b", 0);
     let token = fleet.world.fleet.number();
-    fleet.world.run_controller(0, |it, now| {
+    fleet.world.run_controller(0, |controller, now| {
         (
             (),
-            it.create_database(token, &name("b"), None, now + TIMEOUT),
+            controller.create_database(token, &name("b"), None, now + TIMEOUT),
         )
     });
     fleet.until_ready(other, 1, 5);
@@ -188,7 +190,7 @@ fn removal_waits_for_a_dead_successor_and_ends_when_that_is_forgotten() {
     fleet.run(SECOND);
     fleet.crash(2);
     fleet.run(20 * SECOND);
-    let is_draining = |it: &Harness| it.controller(1).figures(it.uptime(1)).draining;
+    let is_draining = |fleet: &Harness| fleet.controller(1).figures(fleet.uptime(1)).draining;
     assert!(is_draining(&fleet));
     let forget = fleet.forget(0, fleet.peer(2));
     fleet.await_record(forget, 5).unwrap();

@@ -231,8 +231,11 @@ fn write_is_not_confirmed_by_voters_that_were_replaced_during_its_commit() {
     let write = fleet.write(frozen, db, Write::default());
     fleet.run(100);
     fleet.faults().copying.clear();
-    fleet.until(3, |it| {
-        !it.controller(kept).serving(&db).contains(&it.peer(frozen))
+    fleet.until(3, |fleet| {
+        !fleet
+            .controller(kept)
+            .serving(&db)
+            .contains(&fleet.peer(frozen))
     });
     fleet
         .faults()

@@ -55,7 +55,7 @@ fn verdicts(fleet: &Harness, node: NodeId) -> ([bool; 3], String) {
     let controller = fleet.controller(node);
     let now = fleet.uptime(node);
     (
-        calls.map(|it| is_futile(controller, &name("a"), &it, now)),
+        calls.map(|call| is_futile(controller, &name("a"), &call, now)),
         explain(controller, Some(&name("a")), now).unwrap_or_default(),
     )
 }
@@ -67,7 +67,7 @@ fn restarted_holder_knows_the_full_disks_before_it_serves() {
     impair(&mut fleet, &holders, Impact::Full, db);
     for node in holders {
         fleet.restart(node);
-        fleet.until_exactly(30, |it| it.is_up(node) && it.is_ready(node, db));
+        fleet.until_exactly(30, |fleet| fleet.is_up(node) && fleet.is_ready(node, db));
         assert_eq!(verdicts(&fleet, node).0, [true, false, false]);
         fleet.run(5 * SECOND);
     }

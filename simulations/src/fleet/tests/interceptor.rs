@@ -105,7 +105,7 @@ impl World {
         let full = faults.full.contains(&id);
         if let Some((_, is_frozen)) = faults
             .stop_at_commit
-            .take_if(|it| it.0 == id && matches!(action, Action::Commit(..)))
+            .take_if(|(node, _)| *node == id && matches!(action, Action::Commit(..)))
         {
             let number = crate::faults::number_of("pause").unwrap();
             self.observe(&crate::observe::Observation::Fault { number, node: None });

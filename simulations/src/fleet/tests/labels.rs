@@ -15,9 +15,9 @@ fn name_zone_and_store_record_are_retried_after_a_failed_write() {
     let mut fleet = Harness::stopped(1, 2);
     fleet.faults().failing_registry.insert(1, 0);
     fleet.members().for_each(|node| fleet.start(node));
-    fleet
-        .world
-        .run_controller(1, |it, _| ((), it.set_name("second".parse().unwrap())));
+    fleet.world.run_controller(1, |controller, _| {
+        ((), controller.set_name("second".parse().unwrap()))
+    });
     set_zone(&mut fleet, 1, Some("east"));
     fleet.run(10 * SECOND);
     let attempts = fleet.faults().failing_registry.remove(&1).unwrap();

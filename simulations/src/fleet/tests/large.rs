@@ -21,7 +21,9 @@ fn idle_frames_per_member_do_not_grow_with_the_fleet() {
         let before = fleet.recorded().frames;
         for _ in 0..100 {
             fleet.run(SECOND);
-            let sees_all = |it: &hoarder_proto::Controller| it.membership().live().len() == members;
+            let sees_all = |controller: &hoarder_proto::Controller| {
+                controller.membership().live().len() == members
+            };
             assert!(fleet.controllers().all(sees_all));
         }
         (fleet.recorded().frames - before) / members as u64
@@ -48,8 +50,8 @@ fn every_member_detects_a_partition_within_the_dead_timeout() {
             assert_eq!(is_dead, is_cut(one, other), "n{other} as n{one} sees it");
         }
         fleet.reconnect();
-        fleet.until(20, |it| {
-            pairs().all(|(one, other)| standing(it, one, other) == MemberState::Live)
+        fleet.until(20, |fleet| {
+            pairs().all(|(one, other)| standing(fleet, one, other) == MemberState::Live)
         });
     }
 }
@@ -105,7 +107,7 @@ fn restart_opens_only_the_databases_that_changed() {
     }
     let before = fleet.recorded().opened;
     fleet.start(0);
-    fleet.until(5, |it| databases.iter().all(|id| it.is_ready(0, *id)));
+    fleet.until(5, |fleet| databases.iter().all(|id| fleet.is_ready(0, *id)));
     assert!(fleet.has_writes(0, databases[10], &[missed]));
     let opened = fleet.recorded().opened - before;
     // Of 90 copies. One that loses its slot is opened twice.
@@ -115,7 +117,7 @@ fn restart_opens_only_the_databases_that_changed() {
 #[test]
 fn databases_without_gossip_replicate_and_catch_up() {
     let (mut fleet, databases) = majority_fleet(70, 100);
-    let topics = |it: &Harness| it.world.nodes[0].process().unwrap().topics.len();
+    let topics = |fleet: &Harness| fleet.world.nodes[0].process().unwrap().topics.len();
     assert!((2..databases.len()).contains(&topics(&fleet)));
     let last = *databases.last().unwrap();
     fleet.confirm(0, last, 3);
@@ -139,8 +141,10 @@ fn restarted_member_paces_its_catch_up_requests() {
         database
     };
     let databases: Vec<_> = (0..DATABASES).map(create).collect();
-    let all_ready = |it: &Harness, node| databases.iter().all(|id| it.is_ready(node, *id));
-    fleet.until(600, |it| it.members().all(|node| all_ready(it, node)));
+    let all_ready = |fleet: &Harness, node| databases.iter().all(|id| fleet.is_ready(node, *id));
+    fleet.until(600, |fleet| {
+        fleet.members().all(|node| all_ready(fleet, node))
+    });
     fleet.crash(0);
     fleet.faults().most_unanswered = 0;
     fleet.start(0);

@@ -42,8 +42,8 @@ fn unsynced_local_write_does_not_stall_a_quorum_check() {
     let (mut fleet, databases) = majority_fleet(1, 1);
     fleet.confirm(0, databases[0], 3);
     write_unsynced(&mut fleet, 0, databases[0]);
-    fleet.until_exactly(1, |it| {
-        it.blocks(1, databases[0]) + it.blocks(2, databases[0]) == 4
+    fleet.until_exactly(1, |fleet| {
+        fleet.blocks(1, databases[0]) + fleet.blocks(2, databases[0]) == 4
     });
     fleet.run(100);
     let token = fleet.read(0, databases[0], Read::Default);
@@ -114,10 +114,10 @@ fn calls_reopen_idle_databases_within_the_limit() {
             );
         }
         fleet.restart(round % 3);
-        fleet.until(60, |it| {
+        fleet.until(60, |fleet| {
             databases
                 .iter()
-                .all(|database| it.ready(*database).len() == 3)
+                .all(|database| fleet.ready(*database).len() == 3)
         });
     }
 }
@@ -132,8 +132,8 @@ fn closed_database_reopens_for_a_returning_holder() {
         .map(|database| fleet.confirm(0, *database, 2));
     let writes: Vec<_> = writes.collect();
     fleet.start(2);
-    fleet.until(60, |it| {
-        (0..2).all(|at| it.has_writes(2, databases[at], &writes[at..=at]))
+    fleet.until(60, |fleet| {
+        (0..2).all(|at| fleet.has_writes(2, databases[at], &writes[at..=at]))
     });
 }
 
@@ -156,9 +156,10 @@ fn members_that_wait_for_each_others_slots_catch_up() {
     let local = || Write::with(hoarder_proto::Durability::Local);
     let tokens = [0, 1].map(|node| fleet.write(node, databases[node], local()));
     let writes = tokens.map(|token| fleet.await_done(token, 5).dot.unwrap());
-    fleet.until(5, |it| {
-        let has_both = |node| (0..2).all(|at| it.has_writes(node, databases[at], &writes[at..=at]));
-        it.members().all(has_both)
+    fleet.until(5, |fleet| {
+        let has_both =
+            |node| (0..2).all(|at| fleet.has_writes(node, databases[at], &writes[at..=at]));
+        fleet.members().all(has_both)
     });
 }
 
@@ -170,7 +171,9 @@ fn unsynced_local_write_reaches_holders_that_closed_the_database() {
     fleet.await_reply(token, 2);
     assert!(!fleet.world.nodes[1].databases.contains(&databases[0]));
     write_unsynced(&mut fleet, 0, databases[0]);
-    fleet.until(5, |it| {
-        it.members().all(|node| it.blocks(node, databases[0]) == 1)
+    fleet.until(5, |fleet| {
+        fleet
+            .members()
+            .all(|node| fleet.blocks(node, databases[0]) == 1)
     });
 }

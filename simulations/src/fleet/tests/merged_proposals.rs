@@ -15,7 +15,7 @@ fn just_confirmed(seed: u64) -> (Harness, crdt::DatabaseId, usize, crdt::Dot) {
     let decider = fleet.node_of(first.served_by);
     fleet.run(100);
     let swap = fleet.swap(decider, db, 2, first.dot);
-    fleet.until_exactly(10, |it| it.code(swap).is_some());
+    fleet.until_exactly(10, |fleet| fleet.code(swap).is_some());
     let dot = fleet.await_done(swap, 1).dot.unwrap();
     (fleet, db, decider, dot)
 }
@@ -28,14 +28,14 @@ fn confirmed_swap_is_read_after_a_power_failure_of_all_holders() {
         fleet.members().for_each(|node| fleet.crash(node));
         lost += usize::from(fleet.members().all(|node| !fleet.vv(node, db).covers(&dot)));
         // One of them never returns.
-        let survivors = [1, 2].map(|it| (usize::try_from(seed).unwrap() + it) % 3);
+        let survivors = [1, 2].map(|offset| (usize::try_from(seed).unwrap() + offset) % 3);
         for node in survivors {
             fleet.start(node);
         }
-        fleet.until_exactly(60, |it| {
+        fleet.until_exactly(60, |fleet| {
             survivors
                 .iter()
-                .any(|node| it.world.controller(*node).is_some() && it.is_ready(*node, db))
+                .any(|node| fleet.world.controller(*node).is_some() && fleet.is_ready(*node, db))
         });
         let node = survivors
             .into_iter()
@@ -62,7 +62,7 @@ fn holder_that_missed_a_confirmed_swap_reads_it_although_the_voters_have_not_syn
     fleet.cut(decider, reader);
     fleet.cut_one_way(voter, reader);
     let swap = fleet.swap(decider, db, 2, first.dot);
-    fleet.until_exactly(10, |it| it.code(swap).is_some());
+    fleet.until_exactly(10, |fleet| fleet.code(swap).is_some());
     for node in [decider, voter] {
         fleet.world.hang_fsyncs(node, Time::secs(2));
     }
@@ -89,7 +89,8 @@ fn voter_reports_at_once_only_for_a_check_of_the_decider() {
                 let request = Input::Frame(fleet.peer(from), Frame::State { id, database });
                 let now = fleet.uptime(voter);
                 let outputs = fleet.controller_mut(voter).handle(request, now);
-                let is_report = |it: &Output| matches!(it, Output::Send(_, Frame::StateIs { .. }));
+                let is_report =
+                    |output: &Output| matches!(output, Output::Send(_, Frame::StateIs { .. }));
                 outputs.iter().any(is_report)
             })
         })

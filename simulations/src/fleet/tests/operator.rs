@@ -45,9 +45,13 @@ impl Operator {
     pub(super) fn new(seed: u64, machines: usize, partitioning: Option<Partitioning>) -> Self {
         let mut fleet = Harness::with_founders(seed, 1, machines);
         fleet.world.scenario.fleet.quiet_ms = 100;
-        let layout = partitioning.map(|it| Layout::new(&name("a"), it).unwrap());
-        let names = layout.map_or(vec![name("a")], |it| it.names().to_vec());
-        let databases = names.iter().map(|it| fleet.track(it.as_str(), 0)).collect();
+        let layout =
+            partitioning.map(|partitioning| Layout::new(&name("a"), partitioning).unwrap());
+        let names = layout.map_or(vec![name("a")], |layout| layout.names().to_vec());
+        let databases = names
+            .iter()
+            .map(|name| fleet.track(name.as_str(), 0))
+            .collect();
         fleet.start(0);
         Self {
             fleet,
@@ -79,7 +83,7 @@ impl Operator {
         let blocks = self
             .members
             .iter()
-            .map(|it| self.fleet.blocks(*it, registry_id()));
+            .map(|member| self.fleet.blocks(*member, registry_id()));
         blocks.max().unwrap()
     }
 
@@ -100,7 +104,7 @@ impl Operator {
         self.fleet.run(ms);
         for (token, database) in self
             .writes
-            .extract_if(.., |it| self.fleet.code(it.0).is_some())
+            .extract_if(.., |(token, _)| self.fleet.code(*token).is_some())
         {
             if let (Code::Done, answer) = &self.fleet.recorded().replies[&token] {
                 self.confirmed
@@ -111,7 +115,7 @@ impl Operator {
         }
         for token in self
             .reads
-            .extract_if(.., |it| self.fleet.code(*it).is_some())
+            .extract_if(.., |token| self.fleet.code(*token).is_some())
         {
             assert_ne!(self.fleet.code(token), Some(Code::Absent), "a stale read");
         }
@@ -163,8 +167,8 @@ impl Operator {
             let is_placed = |database: &DatabaseId| {
                 let mut desired = controller.desired(database);
                 desired.sort();
-                let serves = |it: &_| {
-                    let node = self.fleet.node_of(*it);
+                let serves = |peer: &_| {
+                    let node = self.fleet.node_of(*peer);
                     !self.members.contains(&node) || self.fleet.is_ready(node, *database)
                 };
                 let quorum = controller.write_quorum(database);
@@ -172,7 +176,7 @@ impl Operator {
                 wanted.is_none() || (wanted == Some(quorum) && desired.iter().all(serves) && voters(controller, database) == [Voters { peers: desired, write: quorum }])
             };
             let all_vote = matches!(&self.voters(*node, registry_id())[..], [(all, _)] if self.members.iter().all(|it| all.contains(it)));
-            let is_heard = |it: &NodeId| it == node || controller.membership().last_beat(&self.fleet.peer(*it), self.fleet.uptime(*node)).is_some();
+            let is_heard = |other: &NodeId| other == node || controller.membership().last_beat(&self.fleet.peer(*other), self.fleet.uptime(*node)).is_some();
             all_vote && self.members.iter().all(is_heard) && self.databases.iter().all(is_placed)
         })
     }
@@ -197,7 +201,7 @@ impl Operator {
             _ if is_known
                 || self
                     .request
-                    .is_some_and(|it| self.fleet.record(it).is_none()) => {}
+                    .is_some_and(|token| self.fleet.record(token).is_none()) => {}
             _ => {
                 let node = self.pick(others);
                 self.request = Some(self.request(node, action));
@@ -221,9 +225,9 @@ impl Operator {
                 .iter()
                 .all(|db| settings.is_some() && !self.fleet.has_claim(node, it, *db)),
             Action::Forget(it) => !controller.membership().is_member(&self.fleet.peer(it)),
-            Action::Resize(holders, quorum) => {
-                settings.is_some_and(|it| (it.holders, it.write_quorum()) == (holders, quorum))
-            }
+            Action::Resize(holders, quorum) => settings.is_some_and(|settings| {
+                (settings.holders, settings.write_quorum()) == (holders, quorum)
+            }),
         }
     }
 
@@ -247,19 +251,21 @@ impl Operator {
             Action::Drain(it) => fleet.input(it, Input::Drain(true)),
             Action::Stop(_) => {}
             Action::Create => {
-                fleet.world.run_controller(node, |it, now| {
+                fleet.world.run_controller(node, |controller, now| {
                     (
                         (),
                         match partitioning {
                             Some(partitioning) => create_partitioned(
-                                it,
+                                controller,
                                 token,
                                 &name("a"),
                                 partitioning,
                                 None,
                                 now + TIMEOUT,
                             ),
-                            None => it.create_database(token, &name("a"), None, now + TIMEOUT),
+                            None => {
+                                controller.create_database(token, &name("a"), None, now + TIMEOUT)
+                            }
                         },
                     )
                 });
@@ -274,10 +280,16 @@ impl Operator {
                         .observe_fleet(&FleetObservation::Quorum { database, quorum });
                 }
                 let durability = Some(Durability::Require(quorum));
-                fleet.world.run_controller(node, |it, now| {
+                fleet.world.run_controller(node, |controller, now| {
                     (
                         (),
-                        it.reconfigure(token, &name("a"), holders, durability, now + TIMEOUT),
+                        controller.reconfigure(
+                            token,
+                            &name("a"),
+                            holders,
+                            durability,
+                            now + TIMEOUT,
+                        ),
                     )
                 });
             }
@@ -314,7 +326,7 @@ impl Operator {
                 .get(&database)
                 .into_iter()
                 .flatten()
-                .map(|it| it.1)
+                .map(|(_, dot)| *dot)
                 .collect();
             for voter in self.voters(node, database).remove(0).0 {
                 self.fleet

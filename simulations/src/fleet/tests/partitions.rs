@@ -14,12 +14,19 @@ fn create(fleet: &mut Harness, count: u8) -> (Vec<DatabaseId>, Token) {
     let ids = layout
         .names()
         .iter()
-        .map(|it| fleet.track(it.as_str(), 0))
+        .map(|name| fleet.track(name.as_str(), 0))
         .collect();
-    fleet.world.run_controller(0, |it, now| {
+    fleet.world.run_controller(0, |controller, now| {
         (
             (),
-            create_partitioned(it, token, &name("a"), partitioning, None, now + TIMEOUT),
+            create_partitioned(
+                controller,
+                token,
+                &name("a"),
+                partitioning,
+                None,
+                now + TIMEOUT,
+            ),
         )
     });
     (ids, token)

@@ -15,7 +15,7 @@ fn least_quorum(fleet: &Harness, db: DatabaseId) -> u8 {
 fn all_want(fleet: &Harness, db: DatabaseId, holders: u8) -> bool {
     fleet
         .controllers()
-        .all(|it| it.registry().live(&db).unwrap().settings.holders == holders)
+        .all(|controller| controller.registry().live(&db).unwrap().settings.holders == holders)
 }
 
 fn place_many(fleet: &mut Harness, count: usize, seconds: u64) -> Vec<DatabaseId> {
@@ -181,7 +181,7 @@ fn indirectly_reachable_member_takes_part_in_placement() {
     // Members that see the cut may add a third holder.
     let desired: BTreeSet<_> = fleet
         .controllers()
-        .map(|it| it.desired(&db)[..2].to_vec())
+        .map(|controller| controller.desired(&db)[..2].to_vec())
         .collect();
     assert_eq!(desired.len(), 1, "{desired:?}");
     let members = fleet.controller(3).members_view(fleet.uptime(3));

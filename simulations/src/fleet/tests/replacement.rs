@@ -102,7 +102,11 @@ fn member_that_has_just_died_does_not_count_toward_the_remaining_majority() {
     assert_eq!(forget(&mut fleet, 0, 1), Err(RegistryError::NotReady));
     fleet.reconnect();
     fleet.run(30 * SECOND);
-    assert!(fleet.controllers().all(|it| it.membership().known() == 3));
+    assert!(
+        fleet
+            .controllers()
+            .all(|controller| controller.membership().known() == 3)
+    );
 }
 
 #[test]
@@ -155,7 +159,9 @@ fn forgetting_holders_through_different_members_at_once_loses_nothing() {
         for at in 0..3 {
             fleet.forget(holders[at], fleet.peer(holders[(at + 1) % 3]));
         }
-        fleet.until(30, |it| it.controller(other).membership().known() == 2);
+        fleet.until(30, |fleet| {
+            fleet.controller(other).membership().known() == 2
+        });
         fleet.assert_readable(other, db);
         fleet.confirm(other, db, 2);
     }
@@ -239,7 +245,7 @@ fn drain_waits_for_the_last_upgrade_and_then_moves_all_databases_at_once() {
     fleet.members().for_each(|node| fleet.start(node));
     fleet.run(15 * SECOND);
     let databases: Vec<_> = (0..12)
-        .map(|it| fleet.create(0, &format!("a{it}"), 2).0)
+        .map(|number| fleet.create(0, &format!("a{number}"), 2).0)
         .collect();
     fleet.run(5 * SECOND);
     fleet.confirm(0, databases[0], 2);
@@ -248,6 +254,8 @@ fn drain_waits_for_the_last_upgrade_and_then_moves_all_databases_at_once() {
     assert_eq!(forget(&mut fleet, 1, 0), Err(RegistryError::Outdated));
     fleet.restart(2);
     fleet.reconnect();
-    fleet.until(5, |it| databases.iter().all(|db| !it.has_copy(0, *db)));
+    fleet.until(5, |fleet| {
+        databases.iter().all(|db| !fleet.has_copy(0, *db))
+    });
     fleet.assert_readable(2, databases[0]);
 }

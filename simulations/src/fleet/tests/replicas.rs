@@ -33,8 +33,8 @@ impl Harness {
     /// Starts a replica of `a` that knows only one member.
     fn start_edge(&mut self, read_only: bool, inviter: NodeId) -> Follower {
         let peer = self.peer(EDGE);
-        self.administer(|it, token, until| {
-            it.add_replica(token, peer, &grant("a", read_only), None, until)
+        self.administer(|controller, token, until| {
+            controller.add_replica(token, peer, &grant("a", read_only), None, until)
         });
         self.world.nodes[EDGE].bootstrap.clear();
         self.start(EDGE);

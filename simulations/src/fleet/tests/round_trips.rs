@@ -31,7 +31,7 @@ impl Harness {
     fn hops(&mut self, call: impl FnOnce(&mut Self) -> Token) -> u64 {
         let start = self.world.now;
         let token = call(self);
-        self.until_exactly(5, |it| it.code(token).is_some());
+        self.until_exactly(5, |fleet| fleet.code(token).is_some());
         assert_eq!(self.code(token), Some(Code::Done));
         (self.world.now.0 - start.0) / (ROUND_TRIP_US / 2)
     }
@@ -70,7 +70,10 @@ fn delegated_write_is_stamped_when_it_is_sent() {
 
     let (mut fleet, db) = Harness::across_a_wan(1);
     let sent = fleet.world.nodes[0].clock.read(fleet.world.now).0;
-    assert_eq!(fleet.hops(|it| it.send(0, db, 1_000, put(key(0), "v"))), 2);
+    assert_eq!(
+        fleet.hops(|fleet| fleet.send(0, db, 1_000, put(key(0), "v"))),
+        2
+    );
     let view = fleet.world.nodes[0].disk().contents().view(&db).unwrap();
     let stamp = view.row(&key(0)).unwrap().siblings()[0].stamp;
     assert!(stamp.unix_ms().abs_diff(sent) < 5, "{stamp} at {sent}");
@@ -115,7 +118,9 @@ fn default_reads_stay_local_while_nobody_writes() {
     }
     fleet.run(15 * SECOND);
     assert!(
-        fleet.controllers().all(|it| it.deadline().is_none()),
+        fleet
+            .controllers()
+            .all(|controller| controller.deadline().is_none()),
         "unused leases are still renewed"
     );
 }

@@ -136,7 +136,9 @@ impl Model {
         let condition = old
             .as_ref()
             .map_or(Condition::IfAbsent, |it| Condition::IfMatch(it.dot));
-        let mut output = old.map_or(0, |it| str::from_utf8(&it.value).unwrap().parse().unwrap());
+        let mut output = old.map_or(0, |version| {
+            str::from_utf8(&version.value).unwrap().parse().unwrap()
+        });
         let id = self.request();
         for job in &round.jobs {
             output += 1;
@@ -214,8 +216,13 @@ impl Model {
     fn step(&mut self) {
         self.fleet.run(1);
         self.now += 1;
-        let stopped = self.stopped.filter(|it| self.now < it.1).map(|it| it.0);
-        let is_due = |it: &mut (NodeId, NodeId, _)| Some(it.0) != stopped && Some(it.1) != stopped;
+        let stopped = self
+            .stopped
+            .filter(|(_, until)| self.now < *until)
+            .map(|(node, _)| node);
+        let is_due = |(from, to, _): &mut (NodeId, NodeId, _)| {
+            Some(*from) != stopped && Some(*to) != stopped
+        };
         for (from, to, message) in self.messages.extract_if(.., is_due).collect::<Vec<_>>() {
             self.deliver(from, to, message);
         }

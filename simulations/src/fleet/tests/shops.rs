@@ -49,15 +49,23 @@ impl Harness {
             .map(|it| fleet.create_with_quorum(0, &it, 3, 2).0)
             .collect();
         fleet.until(900, |fleet| {
-            created.iter().all(|it| fleet.ready(*it).len() == MEMBERS)
+            created
+                .iter()
+                .all(|database| fleet.ready(*database).len() == MEMBERS)
         });
         for node in fleet.tills() {
             let peer = fleet.peer(node);
             let token = fleet.world.fleet.number();
-            fleet.world.run_controller(0, |it, now| {
+            fleet.world.run_controller(0, |controller, now| {
                 (
                     (),
-                    it.add_replica(token, peer, &grant(node, "/").base, None, now + TIMEOUT),
+                    controller.add_replica(
+                        token,
+                        peer,
+                        &grant(node, "/").base,
+                        None,
+                        now + TIMEOUT,
+                    ),
                 )
             });
         }
@@ -73,9 +81,11 @@ impl Harness {
                 databases,
                 read_only: false,
             };
-            rules
-                .peers
-                .extend(fleet.members().map(|it| (fleet.peer(it), access.clone())));
+            rules.peers.extend(
+                fleet
+                    .members()
+                    .map(|member| (fleet.peer(member), access.clone())),
+            );
             fleet.world.set_access(node, rules);
             fleet.world.open_database(node, sales(node));
             fleet
@@ -89,10 +99,10 @@ impl Harness {
     fn regrant(&mut self, node: NodeId, prefix: &str) {
         let peer = Some(self.peer(node));
         let token = self.world.fleet.number();
-        self.world.run_controller(0, |it, now| {
+        self.world.run_controller(0, |controller, now| {
             (
                 (),
-                change_grant(it, token, peer, &grant(node, prefix), now + TIMEOUT),
+                change_grant(controller, token, peer, &grant(node, prefix), now + TIMEOUT),
             )
         });
     }
@@ -205,8 +215,8 @@ fn new_health_is_recorded_at_once_and_new_numbers_wait() {
     let mut fleet = Harness::chain(1);
     let peer = fleet.peer(MEMBERS);
     let seen = |fleet: &Harness| {
-        [0, 1, 2].map(|it| {
-            replica_vitals(fleet.controller(it), &peer)
+        [0, 1, 2].map(|member| {
+            replica_vitals(fleet.controller(member), &peer)
                 .unwrap()
                 .vitals
                 .unsent
@@ -266,7 +276,7 @@ fn released_replica_with_prefixes_never_counts_as_synced() {
 /// `REPLICAS=2000` runs it at the limit.
 #[test]
 fn replicas_return_at_once_without_delaying_writes_and_then_cost_a_constant() {
-    let many = std::env::var("REPLICAS").map_or(100, |it| it.parse().unwrap());
+    let many = std::env::var("REPLICAS").map_or(100, |count| count.parse().unwrap());
     let [few, many] = [20, many].map(return_and_idle);
     assert!(many <= 2 * few + 10);
 }

@@ -26,7 +26,7 @@ struct Shop {
 
 /// A prefix that starts with `+` is add-only.
 fn grant(database: &str, prefixes: &[&str]) -> Grant {
-    let entry = |it| (name(database), Prefix::parse(it).unwrap());
+    let entry = |prefix| (name(database), Prefix::parse(prefix).unwrap());
     let all = prefixes.iter().copied();
     Grant {
         base: ReplicaGrant {
@@ -90,10 +90,10 @@ impl Shop {
             shop.fleet.world.fleet.edges.entry(till).or_default();
             shop.fleet.world.boot(till);
         }
-        shop.until(60, |it| {
+        shop.until(60, |shop| {
             TILLS
                 .iter()
-                .all(|till| it.record(*till).is_some_and(|it| it.is_complete()))
+                .all(|till| shop.record(*till).is_some_and(|it| it.is_complete()))
         });
         shop.settle();
         shop
@@ -111,7 +111,7 @@ impl Shop {
         let health = edge
             .machine
             .as_ref()
-            .map(|it| it.health(&[].into(), &records));
+            .map(|machine| machine.health(&[].into(), &records));
         format!("{health:?}").contains("SiteSplit")
     }
 
@@ -123,10 +123,16 @@ impl Shop {
         for till in TILLS {
             let token = self.fleet.world.fleet.number();
             let peer = Some(self.fleet.peer(till));
-            self.fleet.world.run_controller(0, |it, now| {
+            self.fleet.world.run_controller(0, |controller, now| {
                 (
                     (),
-                    change_grant(it, token, peer, &grant(database, prefixes), now + TIMEOUT),
+                    change_grant(
+                        controller,
+                        token,
+                        peer,
+                        &grant(database, prefixes),
+                        now + TIMEOUT,
+                    ),
                 )
             });
             self.fleet.await_record(token, 20).unwrap();
@@ -216,9 +222,9 @@ impl Shop {
     #[track_caller]
     fn settle(&mut self) {
         let sales = self.sales;
-        self.fleet.until(120, |it| {
+        self.fleet.until(120, |fleet| {
             (1..5).all(|node| {
-                it.world.process(node).is_some() && it.vv(node, sales) == it.vv(0, sales)
+                fleet.world.process(node).is_some() && fleet.vv(node, sales) == fleet.vv(0, sales)
             })
         });
         for key in self.receipts.borrow().iter() {
@@ -239,16 +245,17 @@ impl Shop {
 
     #[track_caller]
     fn finish_rebases(&mut self) {
-        self.until(180, |it| {
+        self.until(180, |shop| {
             TILLS
                 .iter()
-                .all(|till| it.record(*till).is_some_and(|it| it.excluded > 0))
+                .all(|till| shop.record(*till).is_some_and(|it| it.excluded > 0))
         });
         self.settle();
         assert_eq!(self.siblings(&"/out/price".parse().unwrap()), 0);
         for till in TILLS {
             assert_eq!(
-                self.record(till).map(|it| (it.excluded, it.lost)),
+                self.record(till)
+                    .map(|record| (record.excluded, record.lost)),
                 Some((1, 0))
             );
         }
@@ -384,13 +391,17 @@ fn full_till_evicts_and_returns_with_a_power_failure_at_any_step() {
         let edge = shop.fleet.world.fleet.edges.get_mut(&till).unwrap();
         edge.space = Space::default().measured(30 << 20, 64 << 20);
         edge.writes_left = Some(step);
-        shop.until(60, |it| it.record(till).unwrap().dropped > 0);
-        shop.until(60, |it| TILLS.iter().all(|till| it.reports_split(*till)));
+        shop.until(60, |shop| shop.record(till).unwrap().dropped > 0);
+        shop.until(60, |shop| {
+            TILLS.iter().all(|till| shop.reports_split(*till))
+        });
         shop.fleet.world.fleet.edges.get_mut(&till).unwrap().space = Space::default();
         shop.set_all_online(true);
-        shop.until(120, |it| it.record(till).unwrap().eviction.is_none());
+        shop.until(120, |shop| shop.record(till).unwrap().eviction.is_none());
         shop.settle();
-        shop.until(60, |it| !TILLS.iter().any(|till| it.reports_split(*till)));
+        shop.until(60, |shop| {
+            !TILLS.iter().any(|till| shop.reports_split(*till))
+        });
         assert_eq!(shop.siblings(&key), 1, "the other till has delivered it");
         let record = shop.record(till).unwrap();
         assert_eq!((record.dropped, record.excluded, record.lost), (1, 0, 0));
@@ -431,17 +442,18 @@ fn till_omits_an_expired_value_until_an_absent_till_renews_it() {
             });
         let edge = shop.fleet.world.fleet.edges.get_mut(&till).unwrap();
         edge.space = Space::default().measured(30 << 20, 64 << 20);
-        shop.until(60, |it| it.record(till).unwrap().eviction.is_some());
+        shop.until(60, |shop| shop.record(till).unwrap().eviction.is_some());
         let edge = shop.fleet.world.fleet.edges.get_mut(&till).unwrap();
         edge.space = Space::default();
         edge.writes_left = Some(step);
         shop.set_online(till, true);
-        shop.until(120, |it| it.record(till).unwrap().omissions.is_some());
-        shop.fleet.until(120, |it| {
-            it.world.process(till).is_some() && it.vv(till, shop.sales) == it.vv(0, shop.sales)
+        shop.until(120, |shop| shop.record(till).unwrap().omissions.is_some());
+        shop.fleet.until(120, |fleet| {
+            fleet.world.process(till).is_some()
+                && fleet.vv(till, shop.sales) == fleet.vv(0, shop.sales)
         });
         shop.set_online(absent, true);
-        shop.until(120, |it| it.record(till).unwrap().omissions.is_none());
+        shop.until(120, |shop| shop.record(till).unwrap().omissions.is_none());
         shop.settle();
         assert_eq!(shop.siblings(&key), 1);
         let digest = |node| {
@@ -490,13 +502,13 @@ fn till_that_joins_again_is_incomplete_until_it_has_caught_up() {
 
 #[test]
 fn rebase_finishes_after_a_cut_or_a_crash_at_any_step_of_its_download() {
-    for (millis, crashes) in (0..6).flat_map(|it| [(it, false), (it, true)]) {
+    for (millis, crashes) in (0..6).flat_map(|millis| [(millis, false), (millis, true)]) {
         let mut shop = Shop::with_obstacle();
         let sales = shop.sales;
         let has_staged = |fleet: &Harness, till| {
-            let view =
-                (fleet.world.process(till)).and_then(|it| it.engine.store().view(&sales).ok());
-            view.is_some_and(|it| it.staged().unwrap().is_some())
+            let view = (fleet.world.process(till))
+                .and_then(|process| process.engine.store().view(&sales).ok());
+            view.is_some_and(|view| view.staged().unwrap().is_some())
         };
         shop.fleet
             .until_exactly(60, |fleet| TILLS.iter().any(|it| has_staged(fleet, *it)));
@@ -549,8 +561,9 @@ fn tills_sync_with_each_other_when_head_office_is_lost_during_a_download() {
     });
     shop.set_all_online(false);
     shop.sell();
-    shop.fleet
-        .until(60, |it| it.vv(TILLS[0], sales) == it.vv(TILLS[1], sales));
+    shop.fleet.until(60, |fleet| {
+        fleet.vv(TILLS[0], sales) == fleet.vv(TILLS[1], sales)
+    });
     shop.set_all_online(true);
     shop.finish_rebases();
 }
@@ -575,8 +588,8 @@ fn held_delete_is_repeated_when_the_other_till_brings_the_value() {
             .unwrap()
             .writes_left = Some(step);
         shop.set_all_online(true);
-        shop.until(120, |it| {
-            it.record(first).is_some_and(|it| it.holds_deletes)
+        shop.until(120, |shop| {
+            shop.record(first).is_some_and(|it| it.holds_deletes)
         });
         shop.regrant("sales", &["/in", "/out"]);
         shop.fleet.run(30 * SECOND);
@@ -592,7 +605,7 @@ fn held_delete_is_repeated_when_the_other_till_brings_the_value() {
 
 #[test]
 fn copy_that_leaves_the_grant_lists_exactly_its_unsent_writes() {
-    for (is_sent, step) in (0..3).flat_map(|it| [(true, it), (false, it)]) {
+    for (is_sent, step) in (0..3).flat_map(|step| [(true, step), (false, step)]) {
         let mut shop = Shop::open();
         let till = TILLS[0];
         shop.fleet.world.end_process(TILLS[1], End::Process);
@@ -616,7 +629,7 @@ fn copy_that_leaves_the_grant_lists_exactly_its_unsent_writes() {
 
 #[test]
 fn till_changes_a_source_that_is_frozen_or_cut_off_from_the_other_holders() {
-    for (member, is_frozen) in (0..MEMBERS).flat_map(|it| [(it, true), (it, false)]) {
+    for (member, is_frozen) in (0..MEMBERS).flat_map(|member| [(member, true), (member, false)]) {
         let mut shop = Shop::open();
         let till = TILLS[0];
         let sales = shop.sales;
@@ -632,7 +645,7 @@ fn till_changes_a_source_that_is_frozen_or_cut_off_from_the_other_holders() {
         shop.put(till, "/in/last");
         let sold = shop.fleet.vv(till, sales);
         shop.fleet
-            .until(8, |it| it.vv(other, sales).dominates(&sold));
+            .until(8, |fleet| fleet.vv(other, sales).dominates(&sold));
     }
 }
 
@@ -650,10 +663,13 @@ fn idle_till_polls_each_member_every_two_minutes_and_learns_of_a_change_at_once(
     shop.regrant("sales", &["/in"]);
     let sales = shop.sales;
     let key = "/out/a".parse().unwrap();
-    shop.fleet.until(3, |it| {
-        !own_scope(it.world.process(TILLS[0]).unwrap().machine.access(), &sales)
-            .unwrap()
-            .covers(&key)
+    shop.fleet.until(3, |fleet| {
+        !own_scope(
+            fleet.world.process(TILLS[0]).unwrap().machine.access(),
+            &sales,
+        )
+        .unwrap()
+        .covers(&key)
     });
 }
 

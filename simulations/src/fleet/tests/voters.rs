@@ -67,7 +67,7 @@ fn inject(operator: &mut Operator, fault: Fault, victim: NodeId, backup: SimDisk
     let observer = up
         .iter()
         .copied()
-        .find(|it| operator.fleet.controller(*it).is_member());
+        .find(|node| operator.fleet.controller(*node).is_member());
     for (node, database) in observer.into_iter().cycle().zip(databases) {
         let sets = operator.voters(node, database);
         let can_agree = operator
@@ -109,10 +109,14 @@ fn run(
     }
     operator.run(SECOND, 0);
     let first = operator.steps();
-    let backup = operator.fleet.image(case.map_or(0, |it| it.2));
+    let backup = operator
+        .fleet
+        .image(case.map_or(0, |(_, _, victim)| victim));
     for action in procedure {
         operator.perform(*action, |operator| {
-            if let Some((_, fault, victim)) = case.take_if(|it| operator.steps() > first + it.0) {
+            if let Some((_, fault, victim)) =
+                case.take_if(|(step, ..)| operator.steps() > first + *step)
+            {
                 inject(operator, fault, victim, backup.clone());
             }
             case.is_none()
@@ -127,7 +131,7 @@ fn check(setup: &[Action], procedure: &[Action]) {
     let members = 1 + setup
         .iter()
         .chain(procedure)
-        .filter(|it| matches!(it, Add(_)))
+        .filter(|action| matches!(action, Add(_)))
         .count();
     let steps = run(setup, procedure, 0, None);
     let cases = (0..steps).flat_map(|step| {
@@ -209,10 +213,10 @@ fn random_procedures(seed: u64, partitioning: Option<Partitioning>) {
         let step = operator.steps() + operator.pick(0..20);
         let backup = operator.fleet.image(victim);
         println!("seed {seed}: {action:?}, {fault:?} of n{victim}");
-        operator.perform(action, |it| {
-            let is_due = it.steps() > step;
+        operator.perform(action, |operator| {
+            let is_due = operator.steps() > step;
             if is_due {
-                inject(it, fault, victim, backup.clone());
+                inject(operator, fault, victim, backup.clone());
             }
             is_due
         });

@@ -53,7 +53,7 @@ fn simulate(simulation: &Simulation, version: Version) -> Result<(), Failure> {
             cluster.settle().await?;
             cluster.sleep(15 * SECOND).await;
             let listed = cluster.node(0).list("/items").await?.into_iter();
-            let listed: BTreeMap<_, _> = listed.map(|it| (it.key, it.dot)).collect();
+            let listed: BTreeMap<_, _> = listed.map(|entry| (entry.key, entry.dot)).collect();
             assert_eq!(cache.take(), listed, "the cache is stale");
             Ok(())
         };

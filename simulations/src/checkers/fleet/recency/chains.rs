@@ -53,14 +53,16 @@ impl Chains {
             widen(&mut chains, *root.unwrap_or(write), *zone);
         }
         // At least one of the two has a call that began after another of its calls had ended.
-        let long = chains.iter().filter(|(_, it)| it.first_end < it.last_start);
+        let long = chains
+            .iter()
+            .filter(|(_, chain)| chain.first_end < chain.last_start);
         let pairs = long.flat_map(|x| chains.iter().map(move |y| (x, y)));
         pairs
             .filter(|((a, x), (b, y))| {
                 a != b && x.first_end < y.last_start && y.first_end < x.last_start
             })
             .map(|((a, x), (b, y))| (Interleaved(*a, *b), x.last_start.max(y.last_start)))
-            .min_by_key(|it| it.1)
+            .min_by_key(|(_, last_start)| *last_start)
     }
 }
 
