@@ -31,7 +31,7 @@ fn syncs(node: &harness::Node) -> f64 {
         .lines()
         .filter(|it| it.starts_with("kvdb_fsync_seconds_count"));
     series
-        .filter_map(|it| it.rsplit(' ').next()?.parse::<f64>().ok())
+        .filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok())
         .sum()
 }
 
@@ -48,7 +48,7 @@ fn measure(
     } else {
         (5, Duration::from_millis(1_500))
     };
-    let cpu = || fleet.nodes.iter().map(|it| cpu_seconds(it.pid()));
+    let cpu = || fleet.nodes.iter().map(|node| cpu_seconds(node.pid()));
     let syncs = || fleet.nodes.iter().map(syncs).sum::<f64>();
     let run = |name| {
         let synced = syncs();
@@ -72,11 +72,11 @@ fn measure(
         };
         let calls: f64 = std::thread::scope(|scope| {
             let threads: Vec<_> = (0..clients)
-                .map(|it| scope.spawn(move || client(it)))
+                .map(|number| scope.spawn(move || client(number)))
                 .collect();
             threads
                 .into_iter()
-                .map(|it| it.join().expect("a client ends"))
+                .map(|thread| thread.join().expect("a client ends"))
                 .sum()
         });
         let used: Vec<_> = cpu()
@@ -102,10 +102,10 @@ fn fill(fleet: &Fleet, keys: usize) {
     let partitions = (0..PARTITIONS).map(|it| format!("partitioned~{PARTITIONS}x2~{it:02}"));
     for name in partitions.chain(["plain".to_owned()]) {
         wait_for("the final placement", || {
-            fleet.placement(0, &name).is_some_and(|it| {
-                let ready = harness::strings(&it["ready"]);
-                let desired = harness::strings(&it["desired"]);
-                it["claims"][3].is_null()
+            fleet.placement(0, &name).is_some_and(|placement| {
+                let ready = harness::strings(&placement["ready"]);
+                let desired = harness::strings(&placement["desired"]);
+                placement["claims"][3].is_null()
                     && desired.len() == 3
                     && desired.iter().all(|it| ready.contains(it))
             })
@@ -113,7 +113,7 @@ fn fill(fleet: &Fleet, keys: usize) {
     }
     for first in (0..keys).step_by(BATCH) {
         let ops: Vec<_> = (first..first + BATCH)
-            .map(|it| json!({ "put": format!("/u/{it}/x"), "value": "v".repeat(100) }))
+            .map(|number| json!({ "put": format!("/u/{number}/x"), "value": "v".repeat(100) }))
             .collect();
         for name in SIDES {
             let path = format!("/v1/databases/{name}/batch?split=true&durability=require(3)");

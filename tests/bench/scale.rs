@@ -22,7 +22,12 @@ fn float(count: usize) -> f64 {
 
 /// The mean CPU seconds that a node uses during `work`.
 fn cpu_per_node(nodes: &[Node], work: impl FnOnce()) -> f64 {
-    let total = || -> f64 { nodes.iter().map(|it| harness::cpu_seconds(it.pid())).sum() };
+    let total = || -> f64 {
+        nodes
+            .iter()
+            .map(|node| harness::cpu_seconds(node.pid()))
+            .sum()
+    };
     let before = total();
     work();
     (total() - before) / float(nodes.len())

@@ -30,7 +30,9 @@ fn name(item: &Value) -> &str {
 
 /// The item's kind, and the details of that kind.
 fn kind(item: &Value) -> (&str, &Value) {
-    let inner = item["inner"].as_object().and_then(|it| it.iter().next());
+    let inner = item["inner"]
+        .as_object()
+        .and_then(|object| object.iter().next());
     inner.map_or(("", &Value::Null), |(kind, details)| (kind, details))
 }
 
@@ -49,13 +51,15 @@ impl<'a> List<'a> {
     /// The traits of a type. Blanket and unstable ones are left out, since they vary with dependencies and the toolchain.
     fn traits(&self, details: &'a Value) -> String {
         let impls = self.items(details, "/impls").map(|it| kind(it).1);
-        let own = impls.filter(|it| it["blanket_impl"].is_null() && it["is_negative"] == false);
-        let names = own.filter_map(|it| {
-            let name = signature::types(&it["trait"]);
+        let own = impls.filter(|implementation| {
+            implementation["blanket_impl"].is_null() && implementation["is_negative"] == false
+        });
+        let names = own.filter_map(|implementation| {
+            let name = signature::types(&implementation["trait"]);
             let is_listed = match name.as_str() {
                 "" | "StructuralPartialEq" | "TrivialClone" => false,
                 "Send" | "Sync" => true,
-                _ => it["is_synthetic"] == false,
+                _ => implementation["is_synthetic"] == false,
             };
             is_listed.then_some(name)
         });

@@ -107,7 +107,7 @@ fn layers_import_only_lower_layers() {
             assert!(!paths.is_empty(), "{dir} has no module {layer}");
             for (path, higher) in paths
                 .iter()
-                .flat_map(|it| layers[at + 1..].iter().map(move |higher| (it, higher)))
+                .flat_map(|path| layers[at + 1..].iter().map(move |higher| (path, higher)))
             {
                 for prefix in prefixes {
                     // The fuzzing entry point calls every decoder.
@@ -123,8 +123,8 @@ fn layers_import_only_lower_layers() {
 fn imports_in_crdt_name_their_layer() {
     let root = fs::read_to_string(Path::new(ROOT).join("crdt/src/lib.rs")).unwrap();
     let exports = root.split("\npub use ").skip(1);
-    let names = exports.flat_map(|it| it.split_once("::").unwrap().1.split(','));
-    let names = names.map(|it| it.trim_matches(|it: char| !it.is_alphanumeric()));
+    let names = exports.flat_map(|export| export.split_once("::").unwrap().1.split(','));
+    let names = names.map(|name| name.trim_matches(|it: char| !it.is_alphanumeric()));
     for name in names.filter(|it| !it.is_empty()).chain(["{", "internal"]) {
         forbid("crdt/src", &format!("crate::{name}"), &["lib.rs"]);
     }

@@ -130,8 +130,8 @@ async fn backup_to_a_full_disk_fails_and_keeps_earlier_backups() {
 
 fn bytes_below(directory: &Path) -> u64 {
     let entries = walkdir::WalkDir::new(directory).into_iter().flatten();
-    let files = entries.filter(|it| it.file_type().is_file());
-    files.map(|it| it.metadata().unwrap().len()).sum()
+    let files = entries.filter(|entry| entry.file_type().is_file());
+    files.map(|file| file.metadata().unwrap().len()).sum()
 }
 
 #[tokio::test(flavor = "multi_thread")]

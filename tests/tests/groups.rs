@@ -83,8 +83,8 @@ fn form(nodes: &[&Node]) {
 fn wait_synced(nodes: &[&Node]) {
     for node in nodes {
         for other in nodes.iter().filter(|it| it.peer != node.peer) {
-            wait_seen(node, other, |it| {
-                it["link"] == "connected" && it["lacks_blocks"] == 0
+            wait_seen(node, other, |subscriber| {
+                subscriber["link"] == "connected" && subscriber["lacks_blocks"] == 0
             });
         }
     }
@@ -99,7 +99,8 @@ fn subscription(node: &Node) -> Value {
 fn wait_seen(node: &Node, other: &Node, accept: impl Fn(&Value) -> bool) {
     wait_for("a subscriber's entry", || {
         let all = subscription(node)["subscribers"].take();
-        let is_it = |it: &Value| it["name"] == other.args[1].as_str() && accept(it);
+        let is_it =
+            |subscriber: &Value| subscriber["name"] == other.args[1].as_str() && accept(subscriber);
         let is_accepted = all.as_array().unwrap().iter().any(is_it);
         is_accepted.then_some(()).ok_or(all)
     });
@@ -110,7 +111,7 @@ fn keys(node: &Node) -> String {
     let page = node.json(&format!("{NOTES}/list-page")).unwrap_or_default();
     let records = page["keys"].as_array().into_iter().flatten();
     let keys: Vec<_> = records
-        .map(|it| &it["key"].as_str().unwrap()[1..])
+        .map(|record| &record["key"].as_str().unwrap()[1..])
         .collect();
     keys.join(" ")
 }
@@ -128,7 +129,7 @@ fn wait_keys(nodes: &[&Node], expected: &str) {
 fn salvaged(node: &Node) -> String {
     let files = fs::read_dir(node.path("data/salvage")).unwrap();
     files
-        .map(|it| fs::read_to_string(it.unwrap().path()).unwrap())
+        .map(|file| fs::read_to_string(file.unwrap().path()).unwrap())
         .collect()
 }
 
@@ -137,8 +138,9 @@ fn salvaged(node: &Node) -> String {
 fn wait_advice(node: &Node, reason: &str, text: &str) {
     wait_for(text, || {
         let all = node.json("/v1/health").unwrap()["conditions"].take();
-        let is_it =
-            |it: &Value| it["reason"] == reason && it["message"].as_str().unwrap().contains(text);
+        let is_it = |condition: &Value| {
+            condition["reason"] == reason && condition["message"].as_str().unwrap().contains(text)
+        };
         all.as_array()
             .unwrap()
             .iter()
@@ -191,8 +193,8 @@ fn five_peers_go_through_every_step_while_one_is_away() {
     ok(&b, "put /3 x");
     start(&mut d);
     ok(&d, "put /4 x");
-    wait_seen(&b, &d, |it| {
-        it["state"] == "paused" && it["link"] == "connected"
+    wait_seen(&b, &d, |subscriber| {
+        subscriber["state"] == "paused" && subscriber["link"] == "connected"
     });
     wait_keys(&[&b, &c, &e], "1 2 3");
     assert_eq!(keys(&d), "1 2 4");
@@ -677,8 +679,8 @@ fn peer_of_a_large_group_reports_its_blocks_when_it_stops() {
     wait_keys(&[&b, &c, &d, &fifth, &last], "k");
     last.stop();
     for node in [&b, &c, &d, &fifth] {
-        wait_seen(node, &last, |it| {
-            it["link"] != "connected" && it["lacks_blocks"] == 0
+        wait_seen(node, &last, |subscriber| {
+            subscriber["link"] != "connected" && subscriber["lacks_blocks"] == 0
         });
     }
 }

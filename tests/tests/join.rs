@@ -86,7 +86,7 @@ impl Host {
         wait_for("three holders", || {
             client
                 .placement(&name)
-                .is_ok_and(|it| it.holders == 3 && it.ready.len() == 3)
+                .is_ok_and(|placement| placement.holders == 3 && placement.ready.len() == 3)
         });
     }
 }

@@ -253,7 +253,7 @@ async fn move_that_would_take_the_reserve_stops_and_frees_its_copy() {
     let refused = moved.unwrap_err().to_string();
     assert!(refused.contains("36 MiB that the node needs"), "{refused}");
     let files = walkdir::WalkDir::new(&small).into_iter().flatten();
-    let left: u64 = files.map(|it| it.metadata().unwrap().len()).sum();
+    let left: u64 = files.map(|file| file.metadata().unwrap().len()).sum();
     assert!(left < 4 << 20, "{left}");
     let (_node, db) = open_demo(options(dir.path(), 2)).await;
     assert_eq!(rows(&db).len(), 50);

@@ -121,7 +121,7 @@ impl Host {
         let link: Value = serde_json::from_str(&stdout(Command::new("ip").args(show))).unwrap();
         let count = |direction, field| link[0]["stats64"][direction][field].as_u64().unwrap();
         // Without the Ethernet headers.
-        ["rx", "tx"].map(|it| count(it, "bytes") - 14 * count(it, "packets"))
+        ["rx", "tx"].map(|direction| count(direction, "bytes") - 14 * count(direction, "packets"))
     }
 
     /// The output of a CLI command, if it succeeds.

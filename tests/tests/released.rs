@@ -491,7 +491,7 @@ fn data_and_backup_of_a_fleet_with_corrected_clocks_keep_their_expiries() {
 #[test]
 fn till_that_was_killed_during_a_rebase_completes_it_without_its_fleet() {
     let [mut office, mut till] =
-        ["office", "till"].map(|it| V0_4.node(&format!("rebasing/{it}"), "data"));
+        ["office", "till"].map(|name| V0_4.node(&format!("rebasing/{name}"), "data"));
     relocate(&office, [office.peer; 3]);
     relocate(&till, [office.peer; 3]);
     let keys = "/price\n/till/a/kept\n/till/a/synced\n";

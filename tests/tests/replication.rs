@@ -464,7 +464,7 @@ async fn offline_touch_survives_the_cleanup_of_a_node_that_never_met_its_author(
                 .0
                 .peers()
                 .iter()
-                .all(|it| it.databases.iter().any(|it| it.synced))
+                .all(|peer| peer.databases.iter().any(|it| it.synced))
     })
     .await;
     last.close().await.unwrap();

@@ -110,7 +110,7 @@ impl<'a> Request<'a> {
             .chain([Durability::Local, Durability::Sync, Durability::Buffered]);
         let if_match = self.text("if_match").parse().ok().map(Condition::IfMatch);
         WriteOptions {
-            durability: levels.find(|it| it.to_string() == self.text("durability")),
+            durability: levels.find(|level| level.to_string() == self.text("durability")),
             deadline: self.time("deadline_ms"),
             condition: if_match.or(self.flag("if_absent").then_some(Condition::IfAbsent)),
             ttl: self.time("ttl_ms"),
@@ -226,7 +226,7 @@ async fn scan(db: &Db, request: Request<'_>) -> Result {
         found.extend(
             page.keys
                 .into_iter()
-                .map(|it| (it.key, it.length, it.value.unwrap_or_default())),
+                .map(|entry| (entry.key, entry.length, entry.value.unwrap_or_default())),
         );
         found.extend(
             page.prefixes
@@ -248,10 +248,12 @@ async fn scan(db: &Db, request: Request<'_>) -> Result {
 
 async fn get_many(db: &Db, request: Request<'_>) -> Result {
     let keys: Vec<&str> = request.get("keys").unwrap();
-    let keys: Vec<_> = keys.iter().map(|it| Key::parse(it).unwrap()).collect();
+    let keys: Vec<_> = keys.iter().map(|key| Key::parse(key).unwrap()).collect();
     let found = call!(db, get_many(&keys, &request.read()))?.into_iter();
     Ok(found
-        .map(|it| it.map(|it| json!({"value": BASE64.encode(it.bytes), "dot": it.dot})))
+        .map(|found| {
+            found.map(|value| json!({"value": BASE64.encode(value.bytes), "dot": value.dot}))
+        })
         .collect())
 }
 
@@ -291,20 +293,28 @@ async fn on_key(db: &Db, request: Request<'_>) -> Result {
         Async(db) => db.siblings(&key, &read).await,
     };
     let show = |value: &[u8], dot: String, expires_ms: Option<u64>, author: Option<String>| json!({"key": key.as_str(), "value": BASE64.encode(value), "dot": dot, "expires_ms": expires_ms, "author": author});
-    let swapped = |new: Option<Vec<u8>>| json!(new.map(|it| json!({"value": BASE64.encode(it)})));
+    let swapped =
+        |new: Option<Vec<u8>>| json!(new.map(|value| json!({"value": BASE64.encode(value)})));
     Ok(match (request.text("op"), db) {
         ("get", _) => {
             let found = call!(db, get(&key, &read))?;
             // A `Value` has no expiry.
             let expires_ms = siblings().await?.first().and_then(|it| it.expires_ms);
-            json!(found.map(|it| show(&it.bytes, it.dot, expires_ms, None)))
+            json!(found.map(|value| show(&value.bytes, value.dot, expires_ms, None)))
         }
         ("head", _) => {
             let found = call!(db, head(&key, &read))?;
-            json!(found.map(|it| (it.dot, it.size, it.expires_ms)))
+            json!(found.map(|head| (head.dot, head.size, head.expires_ms)))
         }
         ("siblings", _) => {
-            let show = |it: Version| show(&it.value, it.dot.to_string(), it.expires_ms, it.author);
+            let show = |version: Version| {
+                show(
+                    &version.value,
+                    version.dot.to_string(),
+                    version.expires_ms,
+                    version.author,
+                )
+            };
             siblings().await?.into_iter().map(show).collect()
         }
         ("author_names", _) => siblings()
@@ -528,7 +538,7 @@ impl Driver {
                 let found = list(db, list_options(request)).await?;
                 return Ok(found
                     .iter()
-                    .map(|it| json!([it.key, it.siblings]))
+                    .map(|entry| json!([entry.key, entry.siblings]))
                     .collect());
             }
             "count_siblings" => return count_siblings(db, request).await,
@@ -545,7 +555,7 @@ impl Driver {
                 let ops: Vec<_> = ops.map(|op| self.batch_op(Request(op))).collect();
                 let results = call!(db, write_many(&ops, &request.write()))?.into_iter();
                 return Ok(results
-                    .map(|it| it.map_or_else(|error| describe(&error), |it| json!(it)))
+                    .map(|result| result.map_or_else(|error| describe(&error), |it| json!(it)))
                     .collect());
             }
             "put_all" => return put_all(db, request.get("keys").unwrap()).await,
@@ -594,7 +604,7 @@ impl Driver {
             (Object::Watch(watch), "next_count") => json!(
                 call!(&mut **watch, next())?
                     .record()
-                    .map(|it| (it.key, it.siblings))
+                    .map(|record| (record.key, record.siblings))
             ),
             (Object::Map(map), "snapshot") => {
                 let show = |(key, value): (Key, Vec<u8>)| json!({"key": key.as_str(), "value": BASE64.encode(value)});
@@ -633,9 +643,9 @@ fn describe(error: &ClientError) -> Value {
         (Outcome::NotWritten, _) => "other",
         _ => "maybe_written",
     };
-    let condition = error.failed_condition().map(|it| {
-        let reason = it.current.as_ref().map_or("absent", |_| "changed");
-        (it.key, reason, it.current)
+    let condition = error.failed_condition().map(|failed| {
+        let reason = failed.current.as_ref().map_or("absent", |_| "changed");
+        (failed.key, reason, failed.current)
     });
     json!({
         "kind": kind, "code": error.code(), "outcome": error.outcome, "retry": error.retry,

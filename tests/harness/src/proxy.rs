@@ -45,7 +45,10 @@ impl Links {
     /// As [`Self::install`], for nodes that join by invitation and so learn of each other's proxies. A connection belongs to the
     /// process that opened it, whichever proxy it uses. Needs Linux.
     pub fn install_by_process(fleet: &mut Fleet) -> Self {
-        let homes = fleet.nodes.iter().map(|it| it.dir.path().canonicalize());
+        let homes = fleet
+            .nodes
+            .iter()
+            .map(|node| node.dir.path().canonicalize());
         let homes = homes.map(Result::unwrap).collect();
         Self::route(fleet, homes)
     }

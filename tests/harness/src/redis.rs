@@ -79,7 +79,7 @@ impl Connection {
     pub fn ask(&mut self, commands: &str) -> String {
         let commands: Vec<_> = commands
             .split("; ")
-            .map(|it| encode(it.split(' ')))
+            .map(|command| encode(command.split(' ')))
             .collect();
         self.send(&commands.concat()).unwrap();
         let replies: Vec<_> = commands.iter().map(|_| self.receive().unwrap()).collect();

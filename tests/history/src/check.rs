@@ -297,8 +297,9 @@ impl<'a> KeyHistory<'a> {
                 .values()
                 .any(|write| write.number == request && write.confirmed_before(call.start));
             if (!is_settled || matches!(call.op, Op::Event) || call.request == request)
-                && attempts
-                    .any(|it| !matches!(it.op, Op::Swap(..)) && self.may_have_failed_over(it))
+                && attempts.any(|attempt| {
+                    !matches!(attempt.op, Op::Swap(..)) && self.may_have_failed_over(attempt)
+                })
             {
                 continue;
             }

@@ -71,8 +71,8 @@ fn check_event(key: &KeyHistory<'_>, event: &Call, earlier: &[&Call]) -> Result<
     // A delete that overlapped with the put may have removed only one of its copies.
     let mut since = earlier
         .iter()
-        .skip_while(|it| shown(it).is_none_or(|shown| shown.number != put.number));
-    let was_deleted = since.any(|it| it.saw().is_empty())
+        .skip_while(|event| shown(event).is_none_or(|shown| shown.number != put.number));
+    let was_deleted = since.any(|event| event.saw().is_empty())
         && deletes().all(|delete| follows(delete) || delete.confirmed_before(put.started));
     if was_replaced || was_deleted {
         return Err(Anomaly::WatchWentBack(put.number));

@@ -72,16 +72,18 @@ pub(crate) fn violations<'a>(key: &KeyHistory<'a>) -> Option<Vec<Violation<'a>>>
     let put = key
         .calls
         .iter()
-        .find(|it| matches!(it.op, Op::EdgePut(_)))?;
+        .find(|call| matches!(call.op, Op::EdgePut(_)))?;
     let label = format!("{:?}", Fault::NarrowGrant);
     let mut outages = key.history.outages.iter();
-    outages.find(|it| it.label == label && it.start <= put.end && put.start <= it.end)?;
+    outages.find(|outage| {
+        outage.label == label && outage.start <= put.end && put.start <= outage.end
+    })?;
     let is_refused = put.key.starts_with(EXCLUDED) || matches!(put.outcome, Outcome::Failed(_));
     let judge = |call: &&'a Call| {
         let has_value = call
             .saw()
             .iter()
-            .any(|it| Some(it.1.as_str()) == put.op.value());
+            .any(|(_, value)| Some(value.as_str()) == put.op.value());
         match (is_refused, has_value) {
             (true, true) => Some((*call, Anomaly::Refused(put.request))),
             (false, false) if !put.failed() => Some((*call, Lost(put.request).into())),

@@ -143,7 +143,9 @@ pub(crate) fn violations<'a>(calls: &[&'a Call]) -> Vec<Violation<'a>> {
                 (Op::Acquire(_, ttl), Outcome::Written(new)) => (*new, Some(*ttl)),
                 (Op::Renew((own, _), ttl), Outcome::Written(Some(_))) => (Some(*own), Some(*ttl)),
                 (_, Outcome::Written(current) | Outcome::Rejected(current)) => (*current, None),
-                (Op::Get | Op::Listed, Outcome::Saw(all)) => (all.first().map(|it| it.0), None),
+                (Op::Get | Op::Listed, Outcome::Saw(all)) => {
+                    (all.first().map(|(dot, _)| *dot), None)
+                }
                 _ => continue,
             };
             if current == Some(dot) {

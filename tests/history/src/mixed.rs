@@ -45,7 +45,7 @@ pub(crate) fn step(workload: &Workload, node: usize, random: &mut StdRng) {
     let mut call = |op: Op| {
         let request = op
             .value()
-            .map_or_else(|| workload.request(), |it| it[1..].parse().unwrap());
+            .map_or_else(|| workload.request(), |value| value[1..].parse().unwrap());
         workload.call(&own, (request, node, &key), &op, random)
     };
     let Outcome::Saw(versions) = call(if reads_siblings {
@@ -129,7 +129,9 @@ pub(crate) fn violations<'a>(key: &KeyHistory<'a>) -> Vec<Violation<'a>> {
                 Some(_) => write.expires.unwrap_or(Time::MAX),
                 None => write.started,
             },
-            effective: confirmed.min(first_read(key, |it| op.value() == Some(&it.1))),
+            effective: confirmed.min(first_read(key, |(_, value)| {
+                op.value() == Some(value.as_str())
+            })),
         })
     };
     let writes = key.register.0.values().filter_map(write).collect();
@@ -153,7 +155,9 @@ fn first_read(key: &KeyHistory<'_>, matches: impl Fn(&Version) -> bool) -> Time 
 
 impl<'a> Checker<'_, 'a> {
     fn put_of(&self, value: &str) -> Option<&Write<'_>> {
-        self.writes.iter().find(|it| it.op.value() == Some(value))
+        self.writes
+            .iter()
+            .find(|write| write.op.value() == Some(value))
     }
 
     /// A retry can return the outcome of the first attempt.
@@ -202,7 +206,9 @@ impl<'a> Checker<'_, 'a> {
             (Op::Delete | Op::Touch(_), Outcome::Written(None)) => Vec::new(),
             (op, Outcome::Rejected(current)) => {
                 let expected = match op {
-                    Op::Swap(Some(it), _) | Op::Unlock(it) | Op::Renew(it, _) => Some(it.0),
+                    Op::Swap(Some((dot, _)), _) | Op::Unlock((dot, _)) | Op::Renew((dot, _), _) => {
+                        Some(*dot)
+                    }
                     _ => None,
                 };
                 // After a failover, a recorded refusal is repeated although the condition may hold by now.
@@ -242,7 +248,9 @@ impl<'a> Checker<'_, 'a> {
 
     fn is_plain_put(&self, request: u64) -> bool {
         let mut writes = self.writes.iter();
-        writes.any(|it| it.request == request && matches!(it.op, Op::Put(_) | Op::ExpiringPut(..)))
+        writes.any(|write| {
+            write.request == request && matches!(write.op, Op::Put(_) | Op::ExpiringPut(..))
+        })
     }
 
     /// Plain puts in one group share a dot, so their responses do not tell which value it has.
@@ -251,7 +259,7 @@ impl<'a> Checker<'_, 'a> {
             (Op::Swap(_, value), Outcome::Written(Some(it))) if *it == dot => {
                 Some((dot, value.clone()))
             }
-            _ => call.saw().iter().find(|it| it.0 == dot).cloned(),
+            _ => call.saw().iter().find(|(seen, _)| *seen == dot).cloned(),
         };
         self.key.calls.iter().find_map(version)
     }
@@ -267,7 +275,7 @@ impl<'a> Checker<'_, 'a> {
             return Ok(());
         };
         let confirmed = self.confirmed(version);
-        let origin = successors(Some(version), |it| self.put_of(&it.1)?.named()).last();
+        let origin = successors(Some(version), |(_, value)| self.put_of(value)?.named()).last();
         let origin = self.confirmed(origin.unwrap_or(version)).min(confirmed);
         let removes = |write: &&Write<'_>| match (write.op, write.named()) {
             (Op::Put(_) | Op::ExpiringPut(..), _) => confirmed < write.start,
@@ -288,10 +296,10 @@ impl<'a> Checker<'_, 'a> {
 
     /// The puts that must be among the siblings at `end` if they have taken effect, but are not among `seen`.
     fn unexplained(&self, seen: &[Version], end: Time) -> Vec<&Write<'_>> {
-        let is_seen = |value| seen.iter().any(|it| it.1 == value);
+        let is_seen = |value| seen.iter().any(|(_, shown)| *shown == value);
         let begun = self.writes.iter().filter(|it| it.start <= end);
         let (mut explained, mut missing): (Vec<_>, Vec<_>) =
-            begun.partition(|it| it.removes <= end || it.op.value().is_some_and(is_seen));
+            begun.partition(|write| write.removes <= end || write.op.value().is_some_and(is_seen));
         while let Some(write) = explained.pop() {
             explained.extend(missing.extract_if(.., |put| write.may_replace(put)));
         }
@@ -301,17 +309,19 @@ impl<'a> Checker<'_, 'a> {
     /// Stamps do not change, so a sibling that outranks `winner` before a call and still exists after it does so during the call.
     fn check_winner(&self, winner: &Version, start: Time, end: Time) -> Result<(), Anomaly> {
         let calls = || self.key.calls.iter().filter(|it| it.op != Op::Event);
-        let earlier = calls().filter(|it| it.end < start && it.saw().contains(winner));
-        let mut higher = earlier.flat_map(|it| it.saw().iter().take_while(|it| *it != winner));
-        if higher.any(|sibling| calls().any(|it| end < it.start && it.saw().contains(sibling))) {
+        let earlier = calls().filter(|call| call.end < start && call.saw().contains(winner));
+        let mut higher = earlier.flat_map(|call| call.saw().iter().take_while(|it| *it != winner));
+        if higher
+            .any(|sibling| calls().any(|call| end < call.start && call.saw().contains(sibling)))
+        {
             return Err(Anomaly::WrongWinner);
         }
         Ok(())
     }
 
     fn check_exclusive(&self, call: &Call) -> Result<(), Anomaly> {
-        let has_succeeded = |it: &&Write<'_>| {
-            matches!(it.op, Op::Swap(..) | Op::Unlock(_)) && it.effective < Time::MAX
+        let has_succeeded = |write: &&Write<'_>| {
+            matches!(write.op, Op::Swap(..) | Op::Unlock(_)) && write.effective < Time::MAX
         };
         let succeeded = || self.writes.iter().filter(has_succeeded);
         let Some(own) = succeeded().find(|it| it.request == call.request) else {
@@ -322,10 +332,10 @@ impl<'a> Checker<'_, 'a> {
             other.effective < put.start || present.iter().any(|it| it.request == put.request)
         };
         let mut rivals = succeeded().filter(|it| it.request != own.request);
-        let rival = rivals.find(|it| {
-            it.named() == own.named()
-                && (own.named().is_some() || outlasts(own, it) && outlasts(it, own))
+        let rival = rivals.find(|rival| {
+            rival.named() == own.named()
+                && (own.named().is_some() || outlasts(own, rival) && outlasts(rival, own))
         });
-        rival.map_or(Ok(()), |it| Err(Anomaly::BothSucceeded(it.request)))
+        rival.map_or(Ok(()), |rival| Err(Anomaly::BothSucceeded(rival.request)))
     }
 }

@@ -38,7 +38,7 @@ const CLEANUP_PASS: Duration = Duration::from_secs(7);
 /// The keys of a transaction share only their first segment.
 fn partitioning(plan: &Plan) -> Option<Partitioning> {
     let counts = [(Feature::ManyPartitions, 32), (Feature::Partitioned, 4)];
-    let (_, count) = counts.into_iter().find(|it| plan.has(it.0))?;
+    let (_, count) = counts.into_iter().find(|(feature, _)| plan.has(*feature))?;
     Some(Partitioning::new(count, 1).unwrap())
 }
 
@@ -326,7 +326,9 @@ impl Run<'_> {
         let member = node % self.workload.plan.members;
         wait_for("the database's settings", || {
             let placement = self.fleet.placement(member, &name);
-            placement.filter(|it| it["holders"] == 2 && it["durability"] == "prefer(2)")
+            placement.filter(|placement| {
+                placement["holders"] == 2 && placement["durability"] == "prefer(2)"
+            })
         });
     }
 
@@ -422,9 +424,13 @@ impl Run<'_> {
                         .count();
                     let mut placements = client.placements()?;
                     placements.retain(|it| it.name.starts_with("default"));
-                    let ready = placements
-                        .iter()
-                        .map(|it| it.desired.iter().filter(|id| it.ready.contains(id)).count());
+                    let ready = placements.iter().map(|placement| {
+                        placement
+                            .desired
+                            .iter()
+                            .filter(|id| placement.ready.contains(id))
+                            .count()
+                    });
                     let holders: Vec<_> = placements.iter().map(|it| it.ready.clone()).collect();
                     views.insert((live, ready.min().unwrap_or(0), holders));
                 }

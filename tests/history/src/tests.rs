@@ -262,7 +262,7 @@ fn redis_is_linearizable(text: &str) -> bool {
     let violations = check::by_key(&history)[0].violations();
     violations
         .iter()
-        .all(|it| it.1 != check::Anomaly::NotLinearizable)
+        .all(|(_, anomaly)| *anomaly != check::Anomaly::NotLinearizable)
 }
 
 #[test]
@@ -292,7 +292,10 @@ fn assert_contended(cases: &str) {
             call.key = "/0/bursts/0".into();
         }
         let violations = check::by_key(&history)[0].violations();
-        let kinds: Vec<_> = violations.iter().map(|it| it.1.kind()).collect();
+        let kinds: Vec<_> = violations
+            .iter()
+            .map(|(_, anomaly)| anomaly.kind())
+            .collect();
         assert_eq!(kinds.join(" "), expected.trim(), "{calls}");
     }
 }

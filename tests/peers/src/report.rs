@@ -133,7 +133,11 @@ impl Report {
     fn summary(&self, f: &mut Formatter<'_>) -> fmt::Result {
         // The manual omits the ratios.
         let has_ratios = !f.alternate();
-        let ours = || self.systems.iter().filter(|it| has_ratios && it.is_kvdb());
+        let ours = || {
+            self.systems
+                .iter()
+                .filter(|system| has_ratios && system.is_kvdb())
+        };
         let mut titles = vec!["Operations a second".to_owned()];
         titles.extend(self.systems.iter().map(|system| system.name().to_owned()));
         titles.extend(ours().map(|system| format!("{} against the better peer", system.name())));

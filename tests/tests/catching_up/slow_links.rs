@@ -24,7 +24,7 @@ fn critical_conditions(machine: &Machine) -> Vec<String> {
     let conditions = status["health"]["conditions"].as_array().unwrap().iter();
     let critical = conditions.filter(|it| it["severity"] == "critical");
     critical
-        .filter_map(|it| Some(it["reason"].as_str()?.to_owned()))
+        .filter_map(|condition| Some(condition["reason"].as_str()?.to_owned()))
         .collect()
 }
 

@@ -38,7 +38,7 @@ fn prefix_deletion_continues_when_its_server_is_killed() {
     let mut command = fleet[1].cli(&["rm", "-r", "/p", "--db", "demo", "--server", &servers]);
     let deletion = thread::spawn(move || command.output().unwrap());
     wait_for("the first deletes", || {
-        fleet[1].state().is_some_and(|it| it.0 < KEYS)
+        fleet[1].state().is_some_and(|(keys, _)| keys < KEYS)
     });
     fleet[0].kill();
     let output = deletion.join().unwrap();

@@ -28,9 +28,9 @@ fn start() -> DemoFleet {
     fleet[1].stop();
     let files = fs::read_dir(fleet[1].path("data/store")).unwrap();
     let blob = files
-        .map(|it| it.unwrap().path())
-        .filter(|it| it.extension().is_some_and(|it| it == "blob"))
-        .max_by_key(|it| it.metadata().unwrap().len())
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.extension().is_some_and(|it| it == "blob"))
+        .max_by_key(|path| path.metadata().unwrap().len())
         .unwrap();
     let mut bytes = fs::read(&blob).unwrap();
     let middle = bytes.len() / 2;

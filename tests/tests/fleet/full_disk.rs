@@ -58,7 +58,7 @@ fn members_whose_disks_shrink_keep_a_working_reserve() {
     let put = |n: usize| {
         wait_for("a put or its refusal", || {
             let response = fleet[0].put(&format!("/big/{n}"), noise(), "");
-            response.filter(|it| it.status == 200 || (n >= 100 && is_full(it)))
+            response.filter(|response| response.status == 200 || (n >= 100 && is_full(response)))
         })
     };
     assert!((0..384).any(|n| put(n).status != 200));
@@ -113,7 +113,7 @@ fn fill(nodes: &[Node]) -> usize {
     for (n, node) in (0..2 * FITTING).zip(nodes.iter().cycle()) {
         let response = wait_for("a put or its refusal", || {
             node.put(&key(n), noise(), "")
-                .filter(|it| it.status == 200 || (n >= FITTING && is_full(it)))
+                .filter(|response| response.status == 200 || (n >= FITTING && is_full(response)))
         });
         if response.status != 200 {
             return n;
@@ -279,7 +279,12 @@ fn oversized_snapshot_is_reported_and_waits_for_more_space() {
     let everywhere = "?durability=require(3)";
     wait_for("the cause", || {
         let response = fleet[1].put("/all", "v", everywhere).filter(is_full);
-        response.filter(|it| it.json().to_string().contains("too little for a snapshot"))
+        response.filter(|response| {
+            response
+                .json()
+                .to_string()
+                .contains("too little for a snapshot")
+        })
     });
     wait_for("the condition", || {
         fleet[0]

@@ -116,9 +116,9 @@ fn default_database_grows_from_one_member_and_survives_its_loss() {
         fleet.wait_holders(at + 1);
         let durability = format!("require({quorum})");
         let placement = wait_for("the holder count to grow", || {
-            fleet
-                .placement(0)
-                .filter(|it| it["holders"] == at + 1 && it["durability"] == durability)
+            fleet.placement(0).filter(|placement| {
+                placement["holders"] == at + 1 && placement["durability"] == durability
+            })
         });
         assert_eq!(placement["automatic"], true);
         let response = fleet[0].put(&format!("/{at}"), "kept", "").unwrap();

@@ -345,7 +345,7 @@ fn touch_changes_only_the_expiry_and_survives_a_kill() {
             (put.header("etag"), 2_000)
         );
         read.header("kvdb-expires-ms")
-            .map(|it| it.parse::<u64>().unwrap())
+            .map(|header| header.parse::<u64>().unwrap())
     };
     let first = expiry(&fleet[1]);
     assert_eq!(touch(1, &["/session", "--ttl", "1h"]), Some(0));

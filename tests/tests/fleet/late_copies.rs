@@ -44,7 +44,9 @@ fn write_many(node: &Node, writes: &[Value], query: &str, accept: fn(&Value) -> 
     wait_for("the results of the writes", || {
         let response = node.request("POST", &path, &body).unwrap();
         let results = response.json()["results"].take();
-        let accepted = results.as_array().is_some_and(|it| it.iter().all(accept));
+        let accepted = results
+            .as_array()
+            .is_some_and(|results| results.iter().all(accept));
         accepted.then_some(()).ok_or(response)
     });
 }
@@ -83,7 +85,10 @@ fn key_keeps_a_confirmed_value_when_retries_are_regrouped() {
     exchange_everything(&fleet);
     for at in fleet.members() {
         let all = fleet.all(at);
-        let is_kept = |key: &&String| all.get(*key).is_some_and(|it| it == "x" || it == "y");
+        let is_kept = |key: &&String| {
+            all.get(*key)
+                .is_some_and(|value| value == "x" || value == "y")
+        };
         assert_eq!(keys.iter().filter(is_kept).count(), keys.len(), "{all:?}");
     }
 }

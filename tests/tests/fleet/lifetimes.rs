@@ -18,7 +18,8 @@ fn now_ms() -> u64 {
 
 fn expiry(node: &Node, key: &str) -> Option<u64> {
     let read = wait_ok("a read", || node.read(key));
-    read.header("kvdb-expires-ms").map(|it| it.parse().unwrap())
+    read.header("kvdb-expires-ms")
+        .map(|header| header.parse().unwrap())
 }
 
 fn send(node: &Node, method: &str, target: &str, headers: &[(&str, &str)]) -> Response {
@@ -162,7 +163,7 @@ fn lock_survives_a_power_failure_after_which_all_clocks_are_ahead() {
         fleet
             .nodes
             .iter()
-            .all(|it| it.path("data/fleet-time").exists())
+            .all(|node| node.path("data/fleet-time").exists())
     });
     fleet.nodes.iter_mut().for_each(Node::kill);
     for node in &fleet.nodes {
@@ -302,7 +303,10 @@ fn writes_keep_set_and_depend_on_an_expiry() {
         let mut client = Node::demo();
         Clock::of(&mut client).set_ahead(3 * HOUR_MS.cast_signed());
         let run = |args: &[&str], input: String| {
-            let preload = client.env.iter().filter(|it| !it.0.starts_with("KVDB"));
+            let preload = client
+                .env
+                .iter()
+                .filter(|(name, _)| !name.starts_with("KVDB"));
             let output =
                 harness::output(node.cli(args).args(["--db", "demo"]).envs(preload), input);
             assert!(output.status.success(), "{output:?}");

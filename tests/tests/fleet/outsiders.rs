@@ -140,7 +140,7 @@ async fn member_before_0_5_0_exchanges_no_frames_and_is_told_to_upgrade() {
             }
         })
         .unwrap()
-        .with_swarm_config(|it| it.with_idle_connection_timeout(Duration::from_secs(3_600)))
+        .with_swarm_config(|config| config.with_idle_connection_timeout(Duration::from_secs(3_600)))
         .build();
     let old = *swarm.local_peer_id();
     let mut node = Node::demo();
@@ -159,7 +159,7 @@ async fn member_before_0_5_0_exchanges_no_frames_and_is_told_to_upgrade() {
     wait_for("the advice in the log", || node.log().contains(&advice));
     wait_for("the advice in the health report", || {
         node.get("/v1/health")
-            .is_some_and(|it| it.text().contains(&advice))
+            .is_some_and(|response| response.text().contains(&advice))
     });
     // A probe, and a get of release 0.1.0.
     let read = StreamProtocol::new("/kvdb/fleet-read/1");

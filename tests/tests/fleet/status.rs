@@ -68,7 +68,7 @@ fn other_members_name_a_holders_fault() {
     wait_for(&cause, || {
         fleet[other]
             .put("/k", "w", "?deadline_ms=1000")
-            .filter(|it| it.code() == "not_ready" && it.text().contains(&cause))
+            .filter(|response| response.code() == "not_ready" && response.text().contains(&cause))
     });
     fleet[holder].kill();
     let cause = format!("node-{holder} is unreachable");
@@ -76,7 +76,7 @@ fn other_members_name_a_holders_fault() {
         wait_for(&cause, || {
             fleet[other]
                 .get(&format!("/v1/databases/demo/{route}"))
-                .filter(|it| it.text().contains(&cause))
+                .filter(|response| response.text().contains(&cause))
         });
     }
 }

@@ -25,7 +25,7 @@ fn three_members() -> (DemoFleet, Links) {
 
 fn has_large_value(node: &Node, key: &str) -> bool {
     let read = node.get(&(key_path(key) + "?stale=true"));
-    read.is_some_and(|it| it.text().len() == LARGE)
+    read.is_some_and(|response| response.text().len() == LARGE)
 }
 
 /// Puts a large value at `/k` through a holder, and isolates it while the block is on its way. `None` if the block got through.
@@ -86,7 +86,7 @@ fn assert_ends_with(fleet: &DemoFleet, links: &Links, value: Option<&str>) {
     }
     for node in &fleet.nodes {
         let found = confirmed_read(node, "/k").ok().map(|it| it.text());
-        let shown = found.as_deref().map(|it| &it[..it.len().min(10)]);
+        let shown = found.as_deref().map(|text| &text[..text.len().min(10)]);
         assert_eq!(shown, value);
     }
 }

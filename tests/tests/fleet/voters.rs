@@ -49,13 +49,13 @@ fn placements(node: &Node) -> Vec<Value> {
 #[track_caller]
 fn wait_placed(fleet: &Fleet) {
     let size = fleet.running().count();
-    let is_placed = |it: &Value| {
-        let desired = strings(&it["desired"]);
-        let ready = strings(&it["ready"]);
-        it["holders"] == desired.len()
-            && (it["automatic"] == false || desired.len() == size.min(3))
+    let is_placed = |placement: &Value| {
+        let desired = strings(&placement["desired"]);
+        let ready = strings(&placement["ready"]);
+        placement["holders"] == desired.len()
+            && (placement["automatic"] == false || desired.len() == size.min(3))
             && desired.iter().all(|id| ready.contains(id))
-            && has_full_tolerance(it)
+            && has_full_tolerance(placement)
     };
     wait_for("the databases to be placed", || {
         std::thread::sleep(Duration::from_millis(100));
@@ -70,7 +70,7 @@ fn wait_claim(fleet: &DemoFleet, of: usize, state: &str) {
     wait_for(&format!("a {state} claim"), || {
         let placement = fleet.placement(0).unwrap_or_default();
         let mut claims = placement["claims"].as_array().into_iter().flatten();
-        claims.any(|it| it["peer_id"] == fleet.ids[of] && it["state"] == state)
+        claims.any(|claim| claim["peer_id"] == fleet.ids[of] && claim["state"] == state)
     });
 }
 
@@ -381,7 +381,10 @@ fn voters_span_all_zones_while_two_members_join_at_different_speeds() {
     };
     wait_for("both joiners to be placed", || {
         let all = placements(&fleet[0]);
-        let is_desired = |id| all.iter().any(|it| strings(&it["desired"]).contains(id));
+        let is_desired = |id| {
+            all.iter()
+                .any(|placement| strings(&placement["desired"]).contains(id))
+        };
         fleet.ids[3..].iter().all(is_desired)
     });
     wait_voting(4);

@@ -59,8 +59,8 @@ fn writer_does_not_rely_on_a_peer_without_its_disk() {
         assert_stays(&a);
         assert_eq!(keys(&a), "1");
         if has_tickets {
-            wait_seen(&a, &b, |it| {
-                it["state"] == "unavailable" && it["lacks_blocks"].is_null()
+            wait_seen(&a, &b, |subscriber| {
+                subscriber["state"] == "unavailable" && subscriber["lacks_blocks"].is_null()
             });
             fails(&b, "wait --wait 1h", 3, "cannot open");
         }

@@ -263,7 +263,8 @@ async fn only_consecutive_pieces_of_a_valid_block_are_merged() {
         for frame in pieces(&block) {
             peer.send_catch_up(frame).await;
         }
-        peer.wait_until(|it| it.durable.covers(&block.dot())).await;
+        peer.wait_until(|received| received.durable.covers(&block.dot()))
+            .await;
     });
     assert_eq!(arena.honest.read("/pieces").unwrap().text(), "whole");
 }
@@ -289,7 +290,8 @@ async fn peer_of_release_0_5_gets_a_snapshot_and_its_newer_frames_are_ignored() 
         let want = Frame::Snapshot(arena.target.database, SnapshotFrame::Want(None));
         peer.send(&want).await;
         let is_chunk = |frame: &SnapshotFrame| matches!(frame, SnapshotFrame::Chunk { .. });
-        peer.wait_until(|it| it.snapshot.iter().any(is_chunk)).await;
+        peer.wait_until(|received| received.snapshot.iter().any(is_chunk))
+            .await;
         assert_eq!(peer.received(|it| it.catch_up.clone()), []);
     });
 }

@@ -171,7 +171,10 @@ async fn protocol_violations_get_an_error() {
         for (words, frames) in cases {
             let mut peer = SyncPeer::silent(&arena.target).await;
             // One write, so that even a slow sender exceeds a rate limit.
-            let bytes: Vec<u8> = frames.iter().flat_map(|it| framed(&it.encode())).collect();
+            let bytes: Vec<u8> = frames
+                .iter()
+                .flat_map(|frame| framed(&frame.encode()))
+                .collect();
             peer.raw(&bytes).await;
             peer.expect_error(words).await;
         }

@@ -198,7 +198,7 @@ async fn reader_cannot_write_by_packed_blocks_pieces_or_rows() {
             let offer = CatchUpFrame::Offer(author.next("/offered", b"1").dot());
             let response = eventually("a response to the offer", async || {
                 peer.send_catch_up(offer.clone()).await;
-                peer.received(|it| it.catch_up.front().cloned())
+                peer.received(|received| received.catch_up.front().cloned())
             });
             let is_declined = response.await == CatchUpFrame::Decline;
             assert_eq!(is_declined, name == "reader");

@@ -12,7 +12,7 @@ use super::catch_up::{Violation, assert_banned, frame_start};
 use super::peer::{BlockWriter, SyncPeer, framed};
 
 fn packed(database: DatabaseId, blocks: &[Block]) -> AnyFrame {
-    let blocks = blocks.iter().map(|it| it.bytes().clone()).collect();
+    let blocks = blocks.iter().map(|block| block.bytes().clone()).collect();
     AnyFrame::Packed(Frame::Blocks { database, blocks })
 }
 

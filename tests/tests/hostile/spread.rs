@@ -24,8 +24,9 @@ async fn crowd(arena: &Arena) -> Vec<SyncPeer> {
         peers.push(SyncPeer::open(&arena.target).await);
     }
     for peer in &peers {
-        let feed =
-            peer.take(|it| matches!(it, CatchUpFrame::Spread(SpreadFrame::Feed(_))).then_some(()));
+        let feed = peer.take(|frame| {
+            matches!(frame, CatchUpFrame::Spread(SpreadFrame::Feed(_))).then_some(())
+        });
         feed.await.expect("a request for a feed");
     }
     peers
@@ -129,7 +130,7 @@ mod floods {
             all_but,
             frame_start(37, database, 0),
         ];
-        let requests = requests.map(|it| framed(it.as_slice())).concat();
+        let requests = requests.map(|request| framed(request.as_slice())).concat();
         let mut peers = crowd(&arena).await;
         // If the victim kept the 300,000 writers that each peer names, it would need over 100 MiB.
         arena.withstand("spread frames", 48, async {

@@ -71,9 +71,9 @@ impl Field {
     /// Puts lasting values until the device refuses one. Returns their number and the error.
     fn fill(&self) -> (usize, String) {
         let mut all = (0..OVERFLOW)
-            .map(|it| self.try_put(&format!("/7/live/{it}")))
+            .map(|number| self.try_put(&format!("/7/live/{number}")))
             .enumerate();
-        let (count, refusal) = all.find(|it| it.1.status >= 300).unwrap();
+        let (count, refusal) = all.find(|(_, response)| response.status >= 300).unwrap();
         assert_eq!(refusal.code(), "disk_full");
         (count, refusal.text())
     }
@@ -137,11 +137,11 @@ fn centre_reports_a_full_device_and_a_remedy() {
 fn check_expired_values_are_freed(grant: &str) {
     let mut field = Field::new(grant);
     // The device must evict these too, and they would not fit into its rebase.
-    (0..88).for_each(|it| field.put(&format!("/7/sent/{it}?ttl_ms=1")));
+    (0..88).for_each(|number| field.put(&format!("/7/sent/{number}?ttl_ms=1")));
     field.device.sh(WAIT);
     field.renew_unseen();
-    (0..16).for_each(|it| field.put(&format!("/7/early/{it}")));
-    (0..OVERFLOW).for_each(|it| field.put(&format!("/7/unsent/{it}?ttl_ms=1")));
+    (0..16).for_each(|number| field.put(&format!("/7/early/{number}")));
+    (0..OVERFLOW).for_each(|number| field.put(&format!("/7/unsent/{number}?ttl_ms=1")));
     let dropped = field.dropped();
     field.device.0.kill();
     field.device.start(&["up"]);
@@ -196,7 +196,7 @@ fn device_that_rebooted_without_a_clock_frees_only_the_values_that_had_their_lif
         false
     );
     field.put("/7/after?ttl_ms=3600000");
-    (0..OVERFLOW).for_each(|it| field.put(&format!("/7/brief/{it}?ttl_ms=1")));
+    (0..OVERFLOW).for_each(|number| field.put(&format!("/7/brief/{number}?ttl_ms=1")));
     field.device.0.stop();
     field.device.start(&["up"]);
     wait_for("the remaining evictions", || field.dropped() == OVERFLOW);
@@ -208,13 +208,13 @@ fn device_that_rebooted_without_a_clock_frees_only_the_values_that_had_their_lif
 fn offline_device_with_a_prefix_frees_its_deleted_values() {
     let mut field = Field::new(PREFIX);
     // The rebase would have no space to download these again.
-    (0..88).for_each(|it| field.put(&format!("/7/live/sent/{it}")));
+    (0..88).for_each(|number| field.put(&format!("/7/live/sent/{number}")));
     field.device.sh(WAIT);
     field.centre.0.stop();
     field.put("/7/kept");
     let (count, _) = field.fill();
     field.device.sh("rm -r /7/live");
-    (0..88).for_each(|it| field.put(&format!("/7/late/{it}")));
+    (0..88).for_each(|number| field.put(&format!("/7/late/{number}")));
     field.reconnect(90);
     assert_eq!(field.dropped(), count as u64);
 }
@@ -228,7 +228,7 @@ fn connected_device_frees_the_values_that_the_centre_keeps_for_an_absent_one() {
     )));
     field.put("/7/secret?ttl_ms=1");
     field.device.sh(WAIT);
-    (0..OVERFLOW).for_each(|it| field.put(&format!("/7/brief/{it}?ttl_ms=1")));
+    (0..OVERFLOW).for_each(|number| field.put(&format!("/7/brief/{number}?ttl_ms=1")));
     field.put("/7/late");
     field.device.sh(WAIT);
     assert_eq!(field.centre.keys(), ["/7/late", "/config"]);
@@ -261,7 +261,7 @@ fn read_only_device_that_is_full_of_expired_values_catches_up() {
 #[ignore = "needs root for mounts"]
 fn full_device_returns_its_readings_to_a_restored_centre() {
     let mut field = Field::new(ADD_ONLY);
-    (0..16).for_each(|it| field.put(&format!("/7/saved/{it}")));
+    (0..16).for_each(|number| field.put(&format!("/7/saved/{number}")));
     field.device.sh(WAIT);
     field.centre.sh("backup backup");
     field.put("/7/lost");
@@ -305,7 +305,7 @@ fn evicted_device_delivers_its_readings_although_the_centres_data_does_not_fit()
     let mut field = Field::new(PREFIX);
     field.centre.0.stop();
     field.put("/7/reading");
-    (0..OVERFLOW).for_each(|it| field.put(&format!("/7/brief/{it}?ttl_ms=1")));
+    (0..OVERFLOW).for_each(|number| field.put(&format!("/7/brief/{number}?ttl_ms=1")));
     field.device.0.stop();
     field.centre.start(&["up"]);
     for number in 0..2 * OVERFLOW {

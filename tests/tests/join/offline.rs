@@ -54,7 +54,7 @@ fn offline_touch_beats_expiry_but_not_a_delete_or_a_newer_value() {
                 .as_array()
                 .unwrap()
                 .iter()
-                .any(|it| it["name"] == "default" && it["keys"] == 3)
+                .any(|database| database["name"] == "default" && database["keys"] == 3)
         });
         assert_eq!(
             ["/kept", "/replaced"].map(|key| host.run(&["get", key])),

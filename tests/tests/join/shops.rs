@@ -35,7 +35,7 @@ impl Host {
             .database(&"default".parse().unwrap())
             .list("/")
             .unwrap();
-        entries.map(|it| it.unwrap().key.clone()).collect()
+        entries.map(|entry| entry.unwrap().key.clone()).collect()
     }
 }
 
@@ -448,7 +448,7 @@ fn purge_is_pending_until_a_copy_outside_the_grant_is_deleted() {
 fn other_shops_writes_leave_the_export_when_a_restored_fleet_regains_them() {
     let mut office = office();
     let [mut seven, mut eight] =
-        [7, 8].map(|it| office.till(&format!("--replica default --writable default:/{it}")));
+        [7, 8].map(|shop| office.till(&format!("--replica default --writable default:/{shop}")));
     eight.sh("put /8/gone v");
     eight.sh("put /8/pass v");
     eight.run(&WAIT);

@@ -200,7 +200,7 @@ fn offline_replicas_of_a_site_find_each_others_new_addresses() {
     for host in &net.hosts {
         wait_for("the other till", || {
             host.kvdb(&["peers"])
-                .is_some_and(|it| it.matches("synced=1/1").count() == 2)
+                .is_some_and(|output| output.matches("synced=1/1").count() == 2)
         });
     }
     office.kill();

@@ -16,7 +16,8 @@ fn wait_circuit(node: &Node, hub: &Node, relay: &Node) {
     wait_for("the hub's circuit address", || {
         let all = node.json("/v1/peers").unwrap();
         let mut peers = all["peers"].as_array().unwrap().iter();
-        let is_known = peers.any(|it| it["peer_id"] == hub && it.to_string().contains(&circuit));
+        let is_known =
+            peers.any(|peer| peer["peer_id"] == hub && peer.to_string().contains(&circuit));
         is_known.then_some(()).ok_or(all)
     });
 }

@@ -19,7 +19,9 @@ fn switches(node: &Node) -> BTreeMap<PathBuf, u64> {
         Some((path, rest.split_whitespace().next()?.parse().ok()?))
     };
     let threads = std::fs::read_dir(format!("/proc/{}/task", node.pid())).unwrap();
-    threads.filter_map(|it| read(it.ok()?.path())).collect()
+    threads
+        .filter_map(|thread| read(thread.ok()?.path()))
+        .collect()
 }
 
 /// Waits for a period of this length in which the node sleeps.

@@ -49,7 +49,7 @@ pub(crate) fn rights(subscription: &Value) -> BTreeMap<String, String> {
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     let all = subscription["subscribers"].as_array().unwrap().iter();
     all.filter(|it| it["right"] != "removed")
-        .map(|it| (text(&it["peer_id"]), text(&it["right"])))
+        .map(|subscriber| (text(&subscriber["peer_id"]), text(&subscriber["right"])))
         .collect()
 }
 
@@ -64,7 +64,7 @@ fn assert_refuses_writes(node: &Node) {
 pub(crate) fn assert_group(writers: &[&Node], readers: &[&Node]) {
     let mut expected = BTreeMap::new();
     for (nodes, right) in [(writers, "write"), (readers, "read")] {
-        expected.extend(nodes.iter().map(|it| (it.peer_id(), right.to_owned())));
+        expected.extend(nodes.iter().map(|node| (node.peer_id(), right.to_owned())));
     }
     let all = [writers, readers].concat();
     for node in &all {

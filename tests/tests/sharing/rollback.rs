@@ -36,7 +36,7 @@ fn rollback_under_delay_and_constant_writes_saves_only_the_refused_value() {
     assert_eq!(run(&x, "get /both"), "accepted");
     let files = fs::read_dir(x.path("data/salvage")).unwrap();
     let saved: String = files
-        .map(|it| fs::read_to_string(it.unwrap().path()).unwrap())
+        .map(|file| fs::read_to_string(file.unwrap().path()).unwrap())
         .collect();
     assert!(!saved.contains("accepted"), "{saved}");
     let line: Value = serde_json::from_str(&saved).unwrap();

@@ -192,7 +192,11 @@ impl Run<'_> {
             let shares = entries.chunks(entries.len().div_ceil(PEERS));
             let callers: Vec<_> = (self.peers.iter().zip(shares))
                 .map(|(peer, share)| {
-                    scope.spawn(|| share.iter().try_for_each(|it| peer.put(&it.0, &it.1)))
+                    scope.spawn(|| {
+                        share
+                            .iter()
+                            .try_for_each(|(key, value)| peer.put(key, value))
+                    })
                 })
                 .collect();
             let mut results = callers.into_iter().map(ScopedJoinHandle::join);

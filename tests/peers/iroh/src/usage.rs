@@ -31,7 +31,9 @@ impl Reading {
         let running = peers.iter().filter(|peer| peer.node.is_running());
         Ok(Self {
             time: Instant::now(),
-            cpu_seconds: running.map(|it| harness::cpu_seconds(it.node.pid())).sum(),
+            cpu_seconds: running
+                .map(|peer| harness::cpu_seconds(peer.node.pid()))
+                .sum(),
             bytes: ipv4_bytes()?,
         })
     }
@@ -75,7 +77,7 @@ pub fn resident_mib(peers: &[Peer]) -> f64 {
 pub fn disk_bytes(peers: &[Peer]) -> f64 {
     let files = peers
         .iter()
-        .flat_map(|it| WalkDir::new(it.node.path("data")));
+        .flat_map(|peer| WalkDir::new(peer.node.path("data")));
     // A running peer may delete a file meanwhile.
     let files = files.filter_map(|file| file.ok()?.metadata().ok());
     let bytes = files.map(|file| file.len().min(file.blocks() * 512));

@@ -79,7 +79,7 @@ async fn unread_pieces_of_a_block_use_bounded_memory() {
     // With this list, the first block that the peer lacks is the large one.
     let list = Frame::HaveList {
         database,
-        entries: peer.received(|it| it.durable.iter().map(entry).collect()),
+        entries: peer.received(|received| received.durable.iter().map(entry).collect()),
         last: true,
     };
     let put = arena.victim.put("/large", vec![7; MAX_VALUE_BYTES], "");
@@ -106,7 +106,7 @@ async fn unread_pieces_of_a_block_use_bounded_memory() {
             let end = CatchUpFrame::Held(Some(0));
             peer.send_catch_up(piece(1, 0, 0)).await;
             peer.wait_until(|it| it.catch_up.contains(&end)).await;
-            peer.received(|it| it.catch_up.iter().filter(is_piece).count() >= 200)
+            peer.received(|received| received.catch_up.iter().filter(is_piece).count() >= 200)
         })
         .await;
     });

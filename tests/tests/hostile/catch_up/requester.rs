@@ -73,10 +73,12 @@ fn lies() -> Vec<Lie> {
                 all[0].rest = Some(Bytes::new());
             }
         }),
-        Lie::in_response(MISMATCH, |it| replace_piece(it, Vec::new())),
-        Lie::in_response(MISMATCH, |it| replace_piece(it, vec![7; VALUE.len() + 1])),
-        Lie::in_response("checksum mismatch", |it| {
-            replace_piece(it, vec![7; VALUE.len()]);
+        Lie::in_response(MISMATCH, |response| replace_piece(response, Vec::new())),
+        Lie::in_response(MISMATCH, |response| {
+            replace_piece(response, vec![7; VALUE.len() + 1]);
+        }),
+        Lie::in_response("checksum mismatch", |response| {
+            replace_piece(response, vec![7; VALUE.len()]);
         }),
         Lie::in_rows("checksum mismatch", |rows| {
             rows.sibling().value = Some(vec![7; VALUE.len()].into());

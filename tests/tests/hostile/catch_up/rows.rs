@@ -55,7 +55,7 @@ impl Rows {
     fn respond(&self, request: &Request) -> Response {
         let list = |listing: &Listing| {
             let mut entries = self.entries.clone();
-            entries.retain(|it| listing.span.contains(&it.position()));
+            entries.retain(|entry| listing.span.contains(&entry.position()));
             Listed {
                 entries,
                 ..Listed::default()

@@ -46,7 +46,8 @@ fn wait_listed(machine: &Machine, field: &str, value: &str) {
         let text = machine.run("subscribers notes --json");
         let group: Value = serde_json::from_str(&text).unwrap();
         let mut list = group["subscribers"].as_array().unwrap().iter();
-        let found = list.any(|it| it["name"] == "laptop" && it[field] == value);
+        let found =
+            list.any(|subscriber| subscriber["name"] == "laptop" && subscriber[field] == value);
         found.then_some(()).ok_or(text)
     });
 }

@@ -105,7 +105,10 @@ fn peers_that_start_together_keep_one_connection_per_pair() {
     // A node logs each connection that it loses, and the number that are left.
     let mut peers = Vec::from(peers);
     while let Some(mut leaving) = peers.pop() {
-        let seen: Vec<_> = peers.iter().map(|it| it.host.node.log().len()).collect();
+        let seen: Vec<_> = peers
+            .iter()
+            .map(|peer| peer.host.node.log().len())
+            .collect();
         leaving.stop();
         for (peer, seen) in peers.iter().zip(seen) {
             let closed = format!("connection closed peer={}", leaving.id);
