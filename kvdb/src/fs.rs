@@ -74,7 +74,7 @@ pub(crate) fn check_space(path: &Path, bytes: u64, kept: u64) -> std::io::Result
 pub(crate) fn is_same_device(one: &Path, other: &Path) -> bool {
     use std::os::unix::fs::MetadataExt as _;
     let device = |path: &Path| path.metadata().map(|it| it.dev()).ok();
-    device(one).is_some_and(|it| Some(it) == device(other))
+    device(one).is_some_and(|first| Some(first) == device(other))
 }
 
 /// The number of free inodes available to this process; `None` if the file system has no limit or cannot be queried.

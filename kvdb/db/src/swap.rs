@@ -80,7 +80,9 @@ impl Swap {
 
 /// Whether a key's siblings differ in their bytes or expiry.
 pub fn is_conflict<'a>(siblings: impl IntoIterator<Item = &'a Entry>) -> bool {
-    let mut contents = siblings.into_iter().map(|it| (&it.value, it.expiry));
+    let mut contents = siblings
+        .into_iter()
+        .map(|sibling| (&sibling.value, sibling.expiry));
     let first = contents.next();
     contents.any(|it| Some(it) != first)
 }

@@ -19,7 +19,7 @@ pub fn last_dead_value(view: &impl View) -> Result<Option<u64>, ReadError> {
         for op in block
             .ops()
             .iter()
-            .filter(|it| matches!(it.change, Change::Put { .. }))
+            .filter(|op| matches!(op.change, Change::Put { .. }))
         {
             let row = view.row(&op.key).map_err(|it| read_error(&it))?;
             if row.siblings().iter().all(|it| it.dot != entry.dot) {

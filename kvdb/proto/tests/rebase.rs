@@ -47,7 +47,7 @@ fn site() -> BTreeSet<[u8; 32]> {
 /// A prefix that starts with `+` is add-only.
 fn scope(prefixes: &str) -> Scope {
     let all = prefixes.split(' ');
-    let parse = |it| Prefix::parse(it).unwrap();
+    let parse = |prefix| Prefix::parse(prefix).unwrap();
     let writable = all.clone().filter(|it| !it.starts_with('+'));
     let add_only = all.filter_map(|it| it.strip_prefix('+'));
     Scope::new(b"shop", writable.map(parse).collect()).adding(add_only.map(parse).collect())
@@ -142,7 +142,7 @@ impl Node {
     }
 
     fn handle(&mut self, input: Input) {
-        self.turn(|it, env, view, turn| it.handle(input, env, view, turn).unwrap());
+        self.turn(|replica, env, view, turn| replica.handle(input, env, view, turn).unwrap());
     }
 
     fn deliver(&mut self, blocks: Vec<Block>) {
@@ -170,8 +170,9 @@ impl Node {
                 ..Write::default()
             },
         }];
-        let ((), effects) =
-            self.turn(|it, env, view, turn| handle_writes(it, writes, env, view, turn).unwrap());
+        let ((), effects) = self.turn(|replica, env, view, turn| {
+            handle_writes(replica, writes, env, view, turn).unwrap()
+        });
         let outcome = |effect| match effect {
             Effect::Written { mut outcome, .. } => outcome.ops.pop(),
             _ => None,
@@ -190,8 +191,8 @@ impl Node {
     fn blocks(&self) -> Vec<Block> {
         let view = self.view();
         view.log(0)
-            .filter_map(|it| view.block(&it.unwrap().dot).unwrap())
-            .map(|it| Block::from_store(it.bytes).unwrap())
+            .filter_map(|entry| view.block(&entry.unwrap().dot).unwrap())
+            .map(|stored| Block::from_store(stored.bytes).unwrap())
             .collect()
     }
 
@@ -201,7 +202,7 @@ impl Node {
         let missing = from
             .blocks()
             .into_iter()
-            .filter(|it| is_possible && !self.replica.covers(&it.dot()));
+            .filter(|block| is_possible && !self.replica.covers(&block.dot()));
         self.deliver(missing.take(limit).collect());
         is_possible
     }
@@ -306,7 +307,8 @@ impl Node {
             blocks.truncate(self.random.random_range(1..=3 * blocks.len()));
             self.deliver(blocks);
         }
-        let report = &mut |it| decode_excluded(encode_excluded(&it)).map(|it| excluded.push(it));
+        let report =
+            &mut |write| decode_excluded(encode_excluded(&write)).map(|it| excluded.push(it));
         Rebase::new(&image, &DB, &self.view())
             .unwrap()
             .excluded(report)
@@ -337,29 +339,32 @@ impl Node {
         let rows = view.scan(KeyRange::stored(), Order::Ascending, Projection::Rows);
         for (key, row) in rows
             .map(Result::unwrap)
-            .filter(|it| it.0.as_str().starts_with(start))
+            .filter(|(key, _)| key.as_str().starts_with(start))
         {
-            for it in row.siblings() {
-                let value = it
+            for sibling in row.siblings() {
+                let value = sibling
                     .value
                     .clone()
-                    .or_else(|| view.value(&key, &it.dot).unwrap());
+                    .or_else(|| view.value(&key, &sibling.dot).unwrap());
                 let value = String::from_utf8(value.unwrap().into());
                 all.push((
                     value.unwrap(),
                     Touch {
-                        generation: row.generation(&it.dot),
-                        expiry: it.expiry,
+                        generation: row.generation(&sibling.dot),
+                        expiry: sibling.expiry,
                     },
                 ));
             }
         }
-        all.sort_by_key(|it| it.0.clone());
+        all.sort_by_key(|(value, _)| value.clone());
         all
     }
 
     fn values(&self) -> Vec<String> {
-        self.entries("/").into_iter().map(|it| it.0).collect()
+        self.entries("/")
+            .into_iter()
+            .map(|(value, _)| value)
+            .collect()
     }
 }
 
@@ -413,10 +418,14 @@ fn converge(nodes: &mut [Node]) {
         let (first, others) = nodes.split_first_mut().unwrap();
         if others
             .iter()
-            .all(|it| it.replica.vv() == first.replica.vv())
+            .all(|node| node.replica.vv() == first.replica.vv())
         {
-            return assert!(others.iter().all(|it| it.entries("/") == first.entries("/")
-                && it.replica.meta().digest == first.replica.meta().digest));
+            return assert!(
+                others
+                    .iter()
+                    .all(|node| node.entries("/") == first.entries("/")
+                        && node.replica.meta().digest == first.replica.meta().digest)
+            );
         }
         for other in others {
             other.pull(first);
@@ -475,7 +484,7 @@ fn check_history(seed: u64) {
             }
         }
         let mut values = node.values();
-        values.retain(|it| is_holder && !retried.contains(it));
+        values.retain(|value| is_holder && !retried.contains(value));
         assert!(
             values.is_sorted_by(|a, b| a < b),
             "seed {seed}: a duplicate in {values:?}"
@@ -511,7 +520,7 @@ fn check_history(seed: u64) {
     for (value, touch) in nodes[0]
         .entries("/in/all")
         .iter()
-        .filter(|it| !retried.contains(&it.0))
+        .filter(|(value, _)| !retried.contains(value))
     {
         assert!(
             model.alive.contains(value),
@@ -540,7 +549,7 @@ fn check_history(seed: u64) {
 
 #[test]
 fn each_value_counts_once_wherever_its_original_and_its_reissues_arrive() {
-    (0..std::env::var("SEEDS").map_or(500, |it| it.parse().unwrap())).for_each(check_history);
+    (0..std::env::var("SEEDS").map_or(500, |count| count.parse().unwrap())).for_each(check_history);
 }
 
 #[test]
@@ -633,7 +642,11 @@ fn reissued_update_inherits_a_touch_unless_a_put_came_between() {
     holder.write("/in/a", touch(9_000));
     holder.write("/in/b", touch(9_000));
     holder.pull(&till);
-    let expiries: Vec<_> = holder.entries("/").iter().map(|it| it.1.expiry).collect();
+    let expiries: Vec<_> = holder
+        .entries("/")
+        .iter()
+        .map(|(_, touch)| touch.expiry)
+        .collect();
     assert_eq!(expiries, [9_000, 5_000].map(Expiry::at_unix_ms));
 }
 
@@ -661,7 +674,7 @@ fn excluded_or_compacted_block_is_an_obstacle_once_the_rest_is_sent() {
     assert!(
         excluded
             .iter()
-            .map(|it| (it.key.as_str(), &it.value))
+            .map(|write| (write.key.as_str(), &write.value))
             .eq([("/out/price", &None)])
     );
     till.write("/in/2", put("b"));
@@ -712,7 +725,7 @@ fn manifest_affects_neither_other_keys_nor_later_writes() {
         .collect();
     let forged = manifest_of(&originals);
     assert_eq!(
-        ["/in", "/in/a", "/i"].map(|it| scope(it).permits(&forged)),
+        ["/in", "/in/a", "/i"].map(|prefix| scope(prefix).permits(&forged)),
         [true, false, false]
     );
     holder.deliver(vec![forged]);
@@ -850,7 +863,7 @@ fn quota_limits_only_the_manifests_of_one_replica() {
     till.rebase(&holder, "/in");
     let blocks = till.blocks();
     let mut quota = ManifestQuota::default();
-    let [greedy, other] = [1, 2].map(|it| PeerId::from_bytes(&[0, 1, it]).unwrap());
+    let [greedy, other] = [1, 2].map(|number| PeerId::from_bytes(&[0, 1, number]).unwrap());
     for (now, admitted) in [(Duration::ZERO, 256), (Duration::from_secs(3_600), 6)] {
         let taken = (0..300).filter(|_| quota.admit(greedy, &blocks[0], now));
         assert_eq!(taken.count(), admitted);
@@ -923,7 +936,7 @@ fn different_remains_of_one_batch_are_one_request() {
         for (till, deleted) in tills.iter_mut().zip(keys) {
             till.batch(
                 request(1),
-                keys.map(|it| WriteOp::new(it.parse().unwrap(), put(it)))
+                keys.map(|key| WriteOp::new(key.parse().unwrap(), put(key)))
                     .into(),
             );
             till.write(deleted, Action::Delete);
@@ -939,7 +952,7 @@ fn batch_counts_once_if_the_grant_excludes_part_of_it() {
         let keys = ["/in/a", "/in/b", "/out/a"];
         for mut values in outcomes(|tills| {
             for till in &mut *tills {
-                let ops = keys.map(|it| WriteOp::new(it.parse().unwrap(), put(it)));
+                let ops = keys.map(|key| WriteOp::new(key.parse().unwrap(), put(key)));
                 till.batch(request(1), ops.into());
             }
             for key in &keys[..deleted] {

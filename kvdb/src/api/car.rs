@@ -108,7 +108,7 @@ impl Dag {
             })
         });
         let chunks = stream::iter([Ok(header)]).chain(sections);
-        let chunks = chunks.try_filter(|it| std::future::ready(!it.is_empty()));
+        let chunks = chunks.try_filter(|chunk| std::future::ready(!chunk.is_empty()));
         Ok(Car {
             chunks: chunks.map_ok(Bytes::from).boxed(),
             is_compacted,
@@ -145,8 +145,12 @@ impl Dag {
     }
 
     async fn begin(&self, file: &Arc<File>, me: PeerId) -> Result<Pass, CarError> {
-        let known = self.0.iter().map(|it| (it.id(), it.merged())).collect();
-        let policy = self.0.first().map(|it| it.node().gate.policy());
+        let known = self
+            .0
+            .iter()
+            .map(|copy| (copy.id(), copy.merged()))
+            .collect();
+        let policy = self.0.first().map(|copy| copy.node().gate.policy());
         let policy = policy.unwrap_or_default();
         let mut file = Arc::clone(file);
         blocking(move || {
@@ -159,7 +163,7 @@ impl Dag {
     fn check_forks(&self, blocks: &[Block]) -> Result<(), CarError> {
         for copy in &self.0 {
             let fork = copy.with_view(|view| {
-                for block in blocks.iter().filter(|it| it.database() == copy.id()) {
+                for block in blocks.iter().filter(|block| block.database() == copy.id()) {
                     let kept = view.block_hash(&block.dot());
                     let kept = kept.map_err(|error| read_error(&error))?;
                     if kept.is_some_and(|it| it != block.hash()) {
@@ -188,7 +192,7 @@ async fn step(mut pass: Pass) -> Result<Option<(Vec<Block>, Pass)>, CarError> {
 
 /// Merges the blocks that belong to a copy, and returns how many were new.
 async fn merge(copy: &Database, blocks: &[Block]) -> Result<u64, CarError> {
-    let own = blocks.iter().filter(|it| it.database() == copy.id());
+    let own = blocks.iter().filter(|block| block.database() == copy.id());
     let own: Vec<_> = own.cloned().collect();
     if own.is_empty() {
         return Ok(0);

@@ -50,8 +50,11 @@ impl Checksums {
         let checksums = if is_complete {
             let node = node.clone();
             blocking(move || {
-                let stored = node.databases()?.into_iter().filter_map(|it| {
-                    Some((it.id, checksum(VvSum::of(&node.stored(&it.name).ok()??))))
+                let stored = node.databases()?.into_iter().filter_map(|database| {
+                    Some((
+                        database.id,
+                        checksum(VvSum::of(&node.stored(&database.name).ok()??)),
+                    ))
                 });
                 Ok(stored.collect())
             })

@@ -117,7 +117,7 @@ impl Conversions<'_> {
         let pending = blocking(move || {
             let records = node.local_records()?;
             let mut databases = node.databases()?;
-            databases.retain(|it| records.contains_key(&record(&it.name)));
+            databases.retain(|database| records.contains_key(&record(&database.name)));
             Ok(databases)
         });
         let pending = pending.await?;
@@ -224,7 +224,10 @@ fn next_page(
     let database = as_of(database.clone(), WallTime(0));
     let mut options = ListOptions::new(Prefix::root()).keys_only();
     options.limit = Some(PAGE_KEYS);
-    options.after = progress.touches.last().map(|it| After::Key(it.key.clone()));
+    options.after = progress
+        .touches
+        .last()
+        .map(|touch| After::Key(touch.key.clone()));
     let mut touches = Vec::new();
     loop {
         let page = database.list(&options)?;
@@ -235,7 +238,8 @@ fn next_page(
             if entry.expiry.is_none() && entry.siblings == 1 {
                 continue;
             }
-            let row = database.with_view(|it| it.row(&entry.key).map_err(|it| read_error(&it)))?;
+            let row =
+                database.with_view(|view| view.row(&entry.key).map_err(|it| read_error(&it)))?;
             for sibling in row.siblings() {
                 let shown = progress.offset.shown(sibling.expiry);
                 if let Some(shown) = shown.and_then(Expiry::at_unix_ms)
@@ -261,10 +265,12 @@ fn next_page(
 fn is_from_fleet(node: &Node, database: &Database, dot: Dot) -> Result<bool, ReadError> {
     let author = database.author(&dot.replica)?;
     let author = author.filter(|it| *it != node.peer_id());
-    Ok(
-        author
-            .is_some_and(|it| matches!(node.access(&it), Access::Member | Access::Replica { .. })),
-    )
+    Ok(author.is_some_and(|author| {
+        matches!(
+            node.access(&author),
+            Access::Member | Access::Replica { .. }
+        )
+    }))
 }
 
 /// Commits the touches. This bypasses an edge replica's grant, because the values were written before the grant applied.
@@ -314,7 +320,7 @@ mod tests {
                 let database = as_of(database.clone(), WallTime(0));
                 let siblings = (0..=PAGE_KEYS).flat_map(|n| database.siblings(&key(n)).unwrap());
                 siblings
-                    .map(|it| (it.dot, offset.shown(it.expiry)))
+                    .map(|sibling| (sibling.dot, offset.shown(sibling.expiry)))
                     .collect::<Vec<_>>()
             };
             let before = contents(Offset(0));

@@ -95,7 +95,7 @@ pub async fn open_relay(
     })?;
     let listen = listen
         .iter()
-        .map(|it| Multiaddr::from(it.ip()).with(Protocol::Tcp(it.port())))
+        .map(|address| Multiaddr::from(address.ip()).with(Protocol::Tcp(address.port())))
         .collect();
     Ok(RelayServer::bind(&identity::load_or_create(directory)?, listen, host).await?)
 }

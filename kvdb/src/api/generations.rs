@@ -26,7 +26,7 @@ pub async fn peer_generations(node: &Node, name: &DatabaseName) -> BTreeMap<u64,
     let candidates = blocking(move || {
         let here = shards.generation(&name).unwrap_or(0);
         let generations = (0..FIRST_GENERATIONS).chain(nearby_generations(here));
-        let ids = generations.map(|it| (DatabaseId::of(&name, it), it));
+        let ids = generations.map(|generation| (DatabaseId::of(&name, generation), generation));
         Ok::<_, ReadError>(ids.collect::<BTreeMap<_, _>>())
     });
     let candidates = candidates.await.unwrap_or_default();
@@ -45,6 +45,6 @@ pub async fn peer_generations(node: &Node, name: &DatabaseName) -> BTreeMap<u64,
 /// When a store cannot be written.
 pub async fn forget_drop(node: &Node, name: &DatabaseName) -> Result<(), ReadError> {
     let name = name.clone();
-    node.forget_drops_of(move |it| *it == name || base_name(it) == name)
+    node.forget_drops_of(move |dropped| *dropped == name || base_name(dropped) == name)
         .await
 }

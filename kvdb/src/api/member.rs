@@ -78,7 +78,7 @@ pub async fn commit_group(
     };
     written
         .into_iter()
-        .map(|it| it.map_err(|error| database.unwritten(error)))
+        .map(|result| result.map_err(|error| database.unwritten(error)))
 }
 
 /// Runs `plan` on the engine's thread just before a turn, and merges the returned blocks in that turn, without a sync. `plan` does not run

@@ -218,7 +218,9 @@ impl Node {
             .inspect_err(|_| shards.stop())
             .map_err(OpenError::Thread)?;
         let backend = EngineBackend::new(Arc::clone(&shards));
-        let listeners = network.as_ref().map_or(0, |it| it.listeners().count());
+        let listeners = network
+            .as_ref()
+            .map_or(0, |network| network.listeners().count());
         let start = |(net, first): (_, &Arc<Shard>)| {
             let events = first.engine.news();
             let dial = &config.dial;
@@ -789,7 +791,8 @@ pub(super) async fn unlink(
     let wanted = name.clone();
     let found = crate::task::spawn_blocking(move || shards.find(&wanted)).await;
     let found = found.map_err(drop_failed)??;
-    let found = found.filter(|it| generation.is_none_or(|wanted| wanted == it.record.generation));
+    let found =
+        found.filter(|found| generation.is_none_or(|wanted| wanted == found.record.generation));
     let FoundDatabase {
         shard: place,
         record,

@@ -79,27 +79,29 @@ impl Disks<'_> {
     /// A cheap counter that rises when a disk fills up or has space again.
     pub fn changes(self) -> u64 {
         let shards = self.0.inner().shards.all().iter();
-        shards.map(|it| it.engine.gauge().changes()).sum()
+        shards.map(|shard| shard.engine.gauge().changes()).sum()
     }
 
     /// The least free space of any disk that reports its size, as last measured. Never waits for a disk.
     pub fn least_free_bytes(self) -> Option<u64> {
         let shards = self.0.inner().shards.all().iter();
-        let disks = shards.map(|it| it.engine.gauge().space());
+        let disks = shards.map(|shard| shard.engine.gauge().space());
         disks.filter(|it| it.reserve > 0).map(|it| it.free).min()
     }
 
     /// The reserve of each disk, in the order of [`Node::disk_stats`].
     pub fn reserves(self) -> Vec<u64> {
         let shards = self.0.inner().shards.all().iter();
-        shards.map(|it| it.engine.gauge().space().reserve).collect()
+        shards
+            .map(|shard| shard.engine.gauge().space().reserve)
+            .collect()
     }
 
     /// The size of store files on the smallest disk, if that disk is too small for the default size.
     pub fn reduced_step(self) -> Option<u64> {
         let shards = self.0.inner().shards.all().iter();
         shards
-            .map(|it| it.engine.gauge().space().step())
+            .map(|shard| shard.engine.gauge().space().step())
             .min()
             .filter(|it| *it < MAX_STEP_BYTES)
     }
@@ -110,7 +112,10 @@ impl Disks<'_> {
     /// `StorageFull`, with the sizes.
     pub fn check_home(self, bytes: u64) -> std::io::Result<()> {
         let shards = &self.0.inner().shards;
-        let home = shards.all().first().map(|it| it.engine.gauge().space());
+        let home = shards
+            .all()
+            .first()
+            .map(|shard| shard.engine.gauge().space());
         crate::fs::check_space(
             shards.home(),
             bytes,

@@ -14,5 +14,5 @@ pub fn transfers(node: &Node) -> Vec<Transfer> {
 /// Whether a copy cannot catch up because the missing data does not fit on its disk.
 pub fn lacks_space(node: &Node, database: &crdt::DatabaseId) -> bool {
     let shard = node.inner().shards.of(database);
-    shard.is_some_and(|it| it.oversized().any(|id| id == *database))
+    shard.is_some_and(|shard| shard.oversized().any(|id| id == *database))
 }

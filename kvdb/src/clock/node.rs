@@ -81,7 +81,7 @@ impl Clock {
     /// [`Self::now`], or `None` while the node is unsure of the time.
     pub fn known(&self) -> Option<WallTime> {
         let time = self.0.time.read();
-        time.trusted(read()).map(|it| time.terms().passed(it))
+        time.trusted(read()).map(|now| time.terms().passed(now))
     }
 
     /// The time from which a new TTL counts, or `None` while the node is unsure of the time.
@@ -134,7 +134,7 @@ impl Clock {
     /// Loads the saved offset, so that a node which opens a fleet's data without joining the fleet shows the same expiries. Blocks on disk
     /// I/O.
     pub(crate) fn inherit_offset(&self, home: &Path) {
-        let saved = saved::load(home).map(|it| it.0.terms.offset);
+        let saved = saved::load(home).map(|(anchor, _)| anchor.terms.offset);
         let offset = saved.unwrap_or_else(|| saved::restored_offset(home));
         let holdback = None;
         self.set(None, Terms { offset, holdback });

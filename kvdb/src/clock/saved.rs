@@ -32,7 +32,7 @@ fn boot_id() -> Option<String> {
     // Linux 5.6 gives the clock's number instead of its name.
     let offset = offsets
         .lines()
-        .find_map(|it| it.strip_prefix("boottime").or(it.strip_prefix('7')));
+        .find_map(|line| line.strip_prefix("boottime").or(line.strip_prefix('7')));
     let mut parts: Vec<_> = offset.unwrap_or_default().split_whitespace().collect();
     if parts == ["0", "0"] {
         parts.clear();
@@ -44,8 +44,8 @@ fn boot_id() -> Option<String> {
 /// Whether the system clock agrees with a hardware clock. One without a battery restarts at a fixed date.
 pub(super) fn has_battery_clock() -> bool {
     let hardware = std::fs::read_to_string("/sys/class/rtc/rtc0/since_epoch").ok();
-    let seconds = hardware.and_then(|it| it.trim().parse::<u64>().ok());
-    let error = seconds.map(|it| it.saturating_mul(1_000).abs_diff(super::wall_time().0));
+    let seconds = hardware.and_then(|text| text.trim().parse::<u64>().ok());
+    let error = seconds.map(|seconds| seconds.saturating_mul(1_000).abs_diff(super::wall_time().0));
     cfg!(target_os = "macos") || error.is_some_and(|it| it <= CLOCK_TOLERANCE_MS)
 }
 
@@ -58,10 +58,12 @@ fn encode(anchor: &Anchor, boot: Option<&str>) -> String {
     } = anchor;
     let guesses = jumps
         .guesses
-        .map(|it| format!(" {} {}", it.resumed.0, it.total_ms));
+        .map(|guesses| format!(" {} {}", guesses.resumed.0, guesses.total_ms));
     let learnt = jumps.learnt.0;
     let guesses = guesses.unwrap_or_default();
-    let (until, lag) = terms.holdback.map_or((0, 0), |it| (it.until.0, it.lag_ms));
+    let (until, lag) = terms
+        .holdback
+        .map_or((0, 0), |holdback| (holdback.until.0, holdback.lag_ms));
     let time = time.0;
     let system = at.system.0;
     let offset = terms.offset.0;
@@ -77,7 +79,7 @@ fn decode(text: &str) -> Option<(Anchor, &str)> {
     let fields: Vec<_> = text.split_whitespace().collect();
     let field = |at: usize| fields.get(at).copied();
     let number = |at| field(at)?.parse::<u64>().ok();
-    let holdback = number(5).zip(number(6)).filter(|it| it.0 > 0);
+    let holdback = number(5).zip(number(6)).filter(|(until, _)| *until > 0);
     let anchor = Anchor {
         time: WallTime(number(0)?),
         at: Reading {
@@ -147,7 +149,7 @@ pub(crate) fn back_up_offset(store: &Path, offset: Offset) -> std::io::Result<()
 
 pub(super) fn restored_offset(home: &Path) -> Offset {
     let text = read(&crate::shards::store_path(home).join(OFFSET_FILE));
-    let offset = text.and_then(|it| str::from_utf8(&it).ok()?.parse().ok());
+    let offset = text.and_then(|bytes| str::from_utf8(&bytes).ok()?.parse().ok());
     Offset(offset.unwrap_or(0))
 }
 
@@ -179,7 +181,9 @@ pub(crate) async fn run(clock: Clock) {
             false => Duration::MAX,
         };
         let due = clock.to_save().filter(|(anchor, _)| {
-            last.is_none_or(|(at, it)| began.duration_since(at) >= interval || !it.predicts(anchor))
+            last.is_none_or(|(at, saved)| {
+                began.duration_since(at) >= interval || !saved.predicts(anchor)
+            })
         });
         if let Some((anchor, home)) = due {
             let write = move || save(&home, &anchor);
@@ -223,7 +227,7 @@ mod tests {
         assert!(
             ["", "7 9", "7 9 11 abc x"]
                 .iter()
-                .all(|it| decode(it).is_none())
+                .all(|text| decode(text).is_none())
         );
     }
 }

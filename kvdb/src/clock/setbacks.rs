@@ -26,7 +26,8 @@ impl SavedSetbacks {
     /// Loads the saved time from `home`. Blocks on disk I/O.
     pub(crate) fn load(&self, home: &Path) {
         let text = super::saved::read(self.path.get_or_init(|| home.join(FILE)));
-        if let Some(time) = text.and_then(|it| str::from_utf8(&it).ok()?.trim().parse().ok()) {
+        if let Some(time) = text.and_then(|bytes| str::from_utf8(&bytes).ok()?.trim().parse().ok())
+        {
             self.state.lock().hide_until(WallTime(time));
             *self.saved.lock() = WallTime(time);
         }

@@ -113,7 +113,7 @@ impl Gauge {
         let disk = self
             .directory
             .get()
-            .and_then(|it| crate::fs::capacity(it).ok());
+            .and_then(|directory| crate::fs::capacity(directory).ok());
         let mut state = self.state.lock();
         if let Some((free, total)) = disk {
             let before = state.space;
@@ -129,7 +129,12 @@ impl Gauge {
     /// Refuses the tasks for which the disk has no space. This runs before each turn, not when work is queued, because the queue can hold
     /// more than a small disk's reserve.
     pub(super) fn screen<S: Store>(&self, tasks: &mut Vec<Task>, engine: &Engine<S>) -> Screened {
-        let bytes = |tasks: &[Task]| tasks.iter().map(|it| inbox_cost(it.bytes()) as u64).sum();
+        let bytes = |tasks: &[Task]| {
+            tasks
+                .iter()
+                .map(|task| inbox_cost(task.bytes()) as u64)
+                .sum()
+        };
         let before: u64 = self.work_bytes.load(Relaxed);
         let mut added: u64 = bytes(tasks);
         let mut space = self.space();

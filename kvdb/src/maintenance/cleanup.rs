@@ -57,8 +57,8 @@ impl Cleanup {
         loop {
             match machine.next(|| self.revisions(), &network, self.clocks.own.now()) {
                 CleanupAction::Sleep(pause) => {
-                    first_expiries.retain(|id, it: &mut Option<Expiry>| {
-                        it.is_some() && self.shards.of(id).is_some()
+                    first_expiries.retain(|id, expiry: &mut Option<Expiry>| {
+                        expiry.is_some() && self.shards.of(id).is_some()
                     });
                     let first = first_expiries
                         .values()
@@ -101,7 +101,7 @@ impl Cleanup {
                     // Ask edge replicas for their time only if a value has expired. Discarding old request outcomes does not depend on it.
                     let first = first_expiries.get(&database).copied().flatten();
                     let has_expired =
-                        first.is_some_and(|it| it.unix_ms() <= self.clocks.own.now().0);
+                        first.is_some_and(|expiry| expiry.unix_ms() <= self.clocks.own.now().0);
                     let times = has_expired.then_some(&times);
                     let contacts = self.contacts(database).await;
                     let replicas = self.consult_replicas(database, times).await;

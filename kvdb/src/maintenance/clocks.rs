@@ -55,7 +55,7 @@ impl std::fmt::Debug for Clocks {
 
 /// Requests a peer's time. `Ok(None)` if the peer's release does not support the clock protocol.
 pub(super) async fn ask(net: &NetHandle, peer: PeerId) -> Result<Option<WallTime>, ()> {
-    Ok(ask_with_offset(net, peer).await?.map(|it| it.0))
+    Ok(ask_with_offset(net, peer).await?.map(|(time, _)| time))
 }
 
 /// The time that a replica has reported.
@@ -247,7 +247,7 @@ impl Clocks {
         // An edge replica adopts the latest time that a member reports, because network delay only makes a time look earlier. Members of
         // release 0.2.0 report no time, which leaves the system clock's.
         if self.own.is_edge() && !responses.is_empty() {
-            let least = responses.iter().flatten().min_by_key(|it| it.0);
+            let least = responses.iter().flatten().min_by_key(|(ahead, _)| *ahead);
             let (least, offset) = least.copied().unwrap_or_default();
             let time = system_time()
                 .0
@@ -273,9 +273,9 @@ pub(super) async fn earliest(
         return Some(WallTime(0));
     }
     let times = join_all(peers.iter().map(|(peer, _)| ask(net, *peer))).await;
-    times
-        .into_iter()
-        .try_fold(now, |least, it| Some(least.min(it.ok()?.unwrap_or(now))))
+    times.into_iter().try_fold(now, |least, time| {
+        Some(least.min(time.ok()?.unwrap_or(now)))
+    })
 }
 
 /// Waits until this node has merged a peer's blocks.

@@ -229,9 +229,9 @@ impl Compactor {
             let net = self.net.as_ref()?;
             let databases = shard.engine.open_databases().into_iter();
             let advised: BTreeMap<_, _> = net
-                .call(|it| {
+                .call(|machine| {
                     databases
-                        .filter_map(|id| Some((id, expired_values_advice(it, id)?)))
+                        .filter_map(|id| Some((id, expired_values_advice(machine, id)?)))
                         .collect()
                 })
                 .await?;
@@ -262,7 +262,7 @@ impl Compactor {
         reclaim: Reclaim,
         progress: &mut (impl FnMut(CompactProgress) + Send),
     ) -> Result<Compacted, CompactError> {
-        let keeps_unsent = (self.net.as_ref()).is_some_and(|it| keeps_unsent(&it.gate.policy()));
+        let keeps_unsent = (self.net.as_ref()).is_some_and(|net| keeps_unsent(&net.gate.policy()));
         let options = &CompactOptions {
             alone: options.alone && !keeps_unsent,
             ..*options

@@ -56,8 +56,8 @@ impl HealthOptions {
             exposed: network.and_then(exposed_address),
             // An empty allow list means that the node admits only subscribers. Their rosters name its peers, so mDNS does not imply that it
             // expects any.
-            mdns: network.is_some_and(|it| {
-                it.mdns && it.allow.as_ref().is_none_or(|allow| !allow.is_empty())
+            mdns: network.is_some_and(|network| {
+                network.mdns && network.allow.as_ref().is_none_or(|allow| !allow.is_empty())
             }),
         }
     }
@@ -174,7 +174,7 @@ impl HealthTask {
             // Rosters may still name a relay's earlier identity, so only the best relay at each location counts.
             let mut relays = net.relays();
             let mut seen = BTreeSet::new();
-            relays.retain(|it| seen.insert(it.address.location.clone()) || it.is_own);
+            relays.retain(|relay| seen.insert(relay.address.location.clone()) || relay.is_own);
             for relay in relays {
                 if let Some(message) = relay.problem() {
                     let subject = Subject::location(&relay.address.location);

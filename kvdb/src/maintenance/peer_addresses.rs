@@ -28,7 +28,7 @@ pub(crate) fn saved(shards: &Shards) -> PeerAddresses {
     let file = load(&shards.home().join(FILE));
     let stores = shards.all().iter().filter(|_| file.0.is_empty());
     let mut copies =
-        stores.filter_map(|it| it.read(RocksStore::local_records).ok()?.remove(RECORD));
+        stores.filter_map(|shard| shard.read(RocksStore::local_records).ok()?.remove(RECORD));
     let copy = copies.next();
     copy.map_or(file, |text| {
         PeerAddresses::decode(&String::from_utf8_lossy(&text))

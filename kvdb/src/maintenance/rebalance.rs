@@ -80,8 +80,11 @@ impl Rebalancer {
             tracing::info!(%database, %to, "moving a partition");
             if let Err(error) = self.perform(&step).await {
                 blocking(move || {
-                    step.to
-                        .read(|it| it.abandon_arrivals().and_then(|()| it.remove_dropped()))
+                    step.to.read(|store| {
+                        store
+                            .abandon_arrivals()
+                            .and_then(|()| store.remove_dropped())
+                    })
                 })
                 .await?;
                 return Err(error);

@@ -52,7 +52,12 @@ impl Backend for EngineBackend {
         source: Source,
     ) -> Result<Delivery, WriteError> {
         if crdt::internal::needs_quorum_check(&blocks) {
-            let check = self.0.quorum_check.lock().as_ref().map(|it| it.0(database));
+            let check = self
+                .0
+                .quorum_check
+                .lock()
+                .as_ref()
+                .map(|check| check.0(database));
             if OptionFuture::from(check).await != Some(true) {
                 let cause = "a replica's add-only keys wait for a read quorum".to_owned();
                 return Err(WriteError::Read { cause });

@@ -40,7 +40,7 @@ impl Signer for BlockSigner {
 
     fn sign(&self, message: &[u8]) -> [u8; 64] {
         let signature = self.fast.try_sign(message).ok();
-        (signature.and_then(|it| it.as_ref().try_into().ok()))
+        (signature.and_then(|signature| signature.as_ref().try_into().ok()))
             .unwrap_or_else(|| self.portable.sign(message))
     }
 }

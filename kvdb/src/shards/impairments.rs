@@ -39,7 +39,7 @@ impl Shard {
         waiting.filter_map(|(id, witness)| {
             let copy = self.engine.shared(&id)?;
             witness
-                .is_none_or(|it| !copy.vv().covers(&it))
+                .is_none_or(|dot| !copy.vv().covers(&dot))
                 .then_some(id)
         })
     }

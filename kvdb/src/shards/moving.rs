@@ -106,7 +106,7 @@ pub fn move_database(
     let target = stores
         .open
         .iter()
-        .find(|it| real(&it.directory) == real(to));
+        .find(|open| real(&open.directory) == real(to));
     let target = target
         .map(|it| &it.store)
         .ok_or_else(|| MoveError::NotADirectory(to.to_owned()))?;
@@ -194,7 +194,9 @@ fn copy(
                 });
         ControlFlow::Break(())
     });
-    let stopped = refusal.map_or(MoveError::GivenUp, |it| StoreError::RocksDb(it).into());
+    let stopped = refusal.map_or(MoveError::GivenUp, |cause| {
+        StoreError::RocksDb(cause).into()
+    });
     let copied = copied
         .map_err(MoveError::from)
         .and_then(|it| it.ok_or(stopped));
@@ -211,7 +213,7 @@ fn known_places(stores: &Stores) -> Result<Option<IndexFile>, MoveError> {
         stores
             .open
             .iter()
-            .map(|it| (it.directory.as_path(), &it.store)),
+            .map(|open| (open.directory.as_path(), &open.store)),
     )?;
     if stores.open.len() == 1 {
         return Ok(None);
@@ -246,7 +248,10 @@ pub(super) fn finish(open: &[OpenStore], index: &ShardIndex) -> Result<(), (Path
                 continue;
             }
             // If the source directory is missing, keep the marker: the directory may return with its copy, which must then be removed.
-            let Some(source) = open.iter().find(|it| it.store.id() == arrived.from()) else {
+            let Some(source) = open
+                .iter()
+                .find(|candidate| candidate.store.id() == arrived.from())
+            else {
                 continue;
             };
             source

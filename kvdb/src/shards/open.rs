@@ -111,7 +111,7 @@ impl Stores {
         let here: BTreeSet<StoreId> = self.open.iter().map(|it| it.store.id()).collect();
         let lost: BTreeSet<StoreId> = self.lost.iter().map(|lost| lost.id).collect();
         for indexed in IndexedDirectory::all(before)
-            .filter(|it| !here.contains(&it.store) && !lost.contains(&it.store))
+            .filter(|indexed| !here.contains(&indexed.store) && !lost.contains(&indexed.store))
         {
             let same = self.open.iter().find(|it| it.directory == indexed.path);
             if !same.is_some_and(|it| indexed.matches(&it.store)) {
@@ -197,11 +197,11 @@ impl Shards {
         }
         let existing = directory
             .ancestors()
-            .find_map(|it| it.canonicalize().ok())
+            .find_map(|ancestor| ancestor.canonicalize().ok())
             .unwrap_or_default();
         let mut stores = directories
             .iter()
-            .filter_map(|it| store_path(it).canonicalize().ok());
+            .filter_map(|directory| store_path(directory).canonicalize().ok());
         if let Some(store) = stores.find(|it| existing.starts_with(it)) {
             return Err(format!("it is inside the store {}", store.display()).into());
         }
@@ -324,9 +324,9 @@ fn shadowed(
             .map_err(|error| (directory.clone(), error))?
         {
             let mut places = lost.iter().filter_map(|it| it.places.get(&record.name));
-            if places
-                .any(|it| it.live && it.generation >= record.generation && it.store != store.id())
-            {
+            if places.any(|place| {
+                place.live && place.generation >= record.generation && place.store != store.id()
+            }) {
                 shadowed.insert(ShadowedCopy::new(at, record.name));
             } else if let Some(serving) = first.get(&record.name) {
                 let serving: &PathBuf = serving;

@@ -35,10 +35,10 @@ pub(crate) enum Plan {
 impl Move {
     /// Copies the partition while the source keeps serving it. `None` if the move must start over.
     pub(crate) fn copy(&self) -> Result<Option<Copied>, ReadError> {
-        let source = self.from.read(|it| Ok(it.clone()))?;
-        let target = self.to.read(|it| Ok(it.clone()))?;
+        let source = self.from.read(|store| Ok(store.clone()))?;
+        let target = self.to.read(|store| Ok(store.clone()))?;
         let gauge = self.to.engine.gauge();
-        self.to.read(|it| it.adapt_to(gauge.measure()))?;
+        self.to.read(|store| store.adapt_to(gauge.measure()))?;
         let mut proceed = |_| {
             // The size was an estimate. Stop well before clients' writes are refused.
             let space = gauge.measure();
@@ -149,7 +149,7 @@ impl Shards {
             .open
             .iter()
             .enumerate()
-            .map(|(at, it)| Ok((it.partitions_of(base)?, it, at)));
+            .map(|(at, shard)| Ok((shard.partitions_of(base)?, shard, at)));
         let mut held = held.collect::<Result<Vec<_>, ReadError>>()?;
         held.sort_by_key(|(records, ..)| records.len());
         let mut plan = Plan::Done;
@@ -157,11 +157,16 @@ impl Shards {
             if !new.iter().any(|it| Arc::ptr_eq(it, to)) {
                 continue;
             }
-            for &(ref many, from, source) in
-                held.iter().rev().filter(|it| it.0.len() > few.len() + 1)
+            for &(ref many, from, source) in held
+                .iter()
+                .rev()
+                .filter(|(records, ..)| records.len() > few.len() + 1)
             {
                 for record in many.iter().rev() {
-                    if to.fits(from.read(|it| Ok(it.bytes_of(&record.id)))?.unwrap_or(0)) {
+                    if to.fits(
+                        from.read(|store| Ok(store.bytes_of(&record.id)))?
+                            .unwrap_or(0),
+                    ) {
                         return Ok(Plan::Move(Arc::new(Move {
                             record: record.clone(),
                             from: Arc::clone(from),

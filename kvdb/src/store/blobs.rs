@@ -136,7 +136,7 @@ impl RocksStore {
             // Stop if the oldest file has survived its compaction, which means that the store is shutting down or has failed.
             let Some(oldest) = files
                 .first()
-                .filter(|it| it.number <= last && previous != Some(it.number))
+                .filter(|file| file.number <= last && previous != Some(file.number))
             else {
                 return Ok(());
             };

@@ -121,10 +121,13 @@ impl<'a> Assembly<'a> {
             let dot = block.dot();
             self.key.block_key(number, &dot);
             let is_stored = |key: &[u8]| {
-                let at = set.rows.binary_search_by(|it| it.key.as_bytes().cmp(key));
+                let at = set
+                    .rows
+                    .binary_search_by(|write| write.key.as_bytes().cmp(key));
                 let write = at.ok().and_then(|at| set.rows.get(at));
                 let mut siblings = write.into_iter().flat_map(|it| it.row.siblings());
-                self.shares_values && siblings.any(|it| it.dot == dot && it.value.is_some())
+                self.shares_values
+                    && siblings.any(|sibling| sibling.dot == dot && sibling.value.is_some())
             };
             write_block(self.record, *revision, block, is_stored);
             self.put(blocks);

@@ -35,10 +35,10 @@ pub(super) fn live(inner: &Inner) -> Result<BTreeMap<PathBuf, u64>, StoreError> 
         .live_files()?
         .into_iter()
         .map(|file| (file.name, file.size as u64));
-    let blobs = blobs(inner)?.into_iter().map(|it| {
+    let blobs = blobs(inner)?.into_iter().map(|blob| {
         (
-            format!("{:06}.blob", it.number),
-            it.bytes + BLOB_FRAME_BYTES,
+            format!("{:06}.blob", blob.number),
+            blob.bytes + BLOB_FRAME_BYTES,
         )
     });
     Ok(tables

@@ -88,7 +88,7 @@ impl RocksStore {
                 let end = run.iter().map(|it| &it.end_key).max()?;
                 let overlapping = tables
                     .iter()
-                    .filter(|it| it.start_key <= *end && *start <= it.end_key);
+                    .filter(|table| table.start_key <= *end && *start <= table.end_key);
                 let bytes: u64 = overlapping.map(|it| it.size as u64).sum();
                 (bytes <= limit).then_some(start.clone()?..end.clone()?)
             });

@@ -76,7 +76,7 @@ pub(super) fn scan<I: Iterator<Item = Result<(Key, Row), StoreError>>>(
 }
 
 fn between(mut range: KeyRange, low: Option<&Key>, high: Option<&Key>) -> KeyRange {
-    range.start_from(low.map_or(Bound::Unbounded, |it| Bound::Excluded(it.as_bytes())));
+    range.start_from(low.map_or(Bound::Unbounded, |key| Bound::Excluded(key.as_bytes())));
     if let Some(high) = high {
         range.end_before(high.as_bytes());
     }

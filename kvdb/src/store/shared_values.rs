@@ -66,7 +66,7 @@ impl<'a> Releases<'a> {
             let stays = |dot: Dot| write.row.dots().any(|it| it == dot);
             for dropped in write
                 .removed()
-                .filter(|it| layout::is_apart(it.len) && !stays(it.dot))
+                .filter(|sibling| layout::is_apart(sibling.len) && !stays(sibling.dot))
             {
                 let release = self.0.entry(database).or_default();
                 release.is_rewrite = set.blocks.is_empty() && set.snapshot.is_empty();
@@ -86,8 +86,8 @@ impl<'a> Releases<'a> {
     pub(super) fn write(self, assembly: &mut Assembly<'_>) -> Result<(), StoreError> {
         self.0
             .into_iter()
-            .try_for_each(|(ReleaseKey { number, rows }, it)| {
-                it.write(Numbers { number, rows }, assembly)
+            .try_for_each(|(ReleaseKey { number, rows }, release)| {
+                release.write(Numbers { number, rows }, assembly)
             })
     }
 }

@@ -54,7 +54,7 @@ struct Estimate {
 /// `value × part / whole`
 fn scale(value: u64, part: u64, whole: u64) -> u64 {
     let scaled = (u128::from(value) * u128::from(part)).checked_div(whole.into());
-    scaled.map_or(0, |it| it.try_into().unwrap_or(u64::MAX))
+    scaled.map_or(0, |scaled| scaled.try_into().unwrap_or(u64::MAX))
 }
 
 impl RocksStore {
@@ -68,7 +68,12 @@ impl RocksStore {
 
     /// One database's part of a recent measurement. Measuring reads every database, so callers share it.
     pub(crate) fn bytes_of(&self, database: &DatabaseId) -> Option<u64> {
-        let bytes = |usage: &Usage| usage.databases.get(database).map(|it| it.live + it.history);
+        let bytes = |usage: &Usage| {
+            usage
+                .databases
+                .get(database)
+                .map(|used| used.live + used.history)
+        };
         if let Some(MeasuredUsage { at, usage }) = &*self.0.usage.lock()
             && at.elapsed() < MAX_AGE
         {
@@ -103,7 +108,7 @@ impl RocksStore {
         let allocated = self.allocated_bytes()?;
         let sum: u64 = estimates
             .values()
-            .map(|it| it.rows + it.blobs + it.history)
+            .map(|estimate| estimate.rows + estimate.blobs + estimate.history)
             .sum();
         // A compressing file system stores less than RocksDB wrote.
         let fit = |bytes| scale(bytes, sum.min(allocated), sum);

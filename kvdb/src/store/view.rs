@@ -505,8 +505,9 @@ impl View for RocksView<'_> {
         &self,
         range: Range<Bytes>,
     ) -> impl Iterator<Item = Result<(Bytes, Bytes), StoreError>> {
-        let key =
-            |key: &[u8]| with_key_buffer(|it| mirror::key(it, self.numbers.number, key).to_vec());
+        let key = |key: &[u8]| {
+            with_key_buffer(|buffer| mirror::key(buffer, self.numbers.number, key).to_vec())
+        };
         self.records(
             Family::Staging,
             key(&range.start)..key(&range.end),
@@ -528,7 +529,10 @@ impl View for RocksView<'_> {
         range.start.extend_from_slice(&stamp.0.to_be_bytes());
         let groups = self.records(Family::Ages, range, Ascending, read_ages);
         groups.flat_map(|group| match group {
-            Ok(group) => group.iter().map(|it| Ok((it.stamp, it.request))).collect(),
+            Ok(group) => group
+                .iter()
+                .map(|age| Ok((age.stamp, age.request)))
+                .collect(),
             Err(error) => vec![Err(error)],
         })
     }

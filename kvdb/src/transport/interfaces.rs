@@ -32,13 +32,13 @@ pub(super) fn source_for(remote: IpAddr) -> Option<IpAddr> {
 
 pub(super) fn read() -> Option<HostNetwork> {
     let all = if_addrs::get_if_addrs().ok()?.into_iter();
-    let addresses = all.filter(|it| !it.is_loopback()).map(|it| {
+    let addresses = all.filter(|it| !it.is_loopback()).map(|interface| {
         (
-            it.ip(),
+            interface.ip(),
             Interface {
-                index: it.index.unwrap_or(0),
-                is_up: it.is_oper_up(),
-                name: it.name,
+                index: interface.index.unwrap_or(0),
+                is_up: interface.is_oper_up(),
+                name: interface.name,
             },
         )
     });

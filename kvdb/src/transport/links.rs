@@ -255,7 +255,10 @@ impl NetworkBehaviour for Links {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<ToSwarm<Infallible, Infallible>> {
         let mut state = self.0.lock();
         state.waker = Some(cx.waker().clone());
-        let dial = state.dials.pop().map(|it| DialOpts::peer_id(it).build());
+        let dial = state
+            .dials
+            .pop()
+            .map(|peer| DialOpts::peer_id(peer).build());
         dial.map_or(Poll::Pending, |opts| Poll::Ready(ToSwarm::Dial { opts }))
     }
 }

@@ -60,7 +60,7 @@ impl SpawnedMuxer {
                 let (report, ended) = oneshot::channel();
                 (
                     ended,
-                    event_loop.serve(peer, future.map(|it| drop(report.send(it)))),
+                    event_loop.serve(peer, future.map(|result| drop(report.send(result)))),
                 )
             }
             Task::Running(task, abort) => (task, abort),

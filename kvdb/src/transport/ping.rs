@@ -185,7 +185,7 @@ impl Pinger {
     pub(super) fn ping_all(&self) {
         self.intervals
             .values()
-            .for_each(|it| it.send_modify(|_| {}));
+            .for_each(|interval| interval.send_modify(|_| {}));
     }
 
     /// Makes all connections re-evaluate their idle schedule, since a connected peer may have become a member.

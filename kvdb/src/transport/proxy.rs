@@ -164,7 +164,7 @@ fn matches(rule: &str, target: &Endpoint) -> bool {
 }
 
 fn is_within(name: &str, domain: &str) -> bool {
-    let dotted = |it: &str| format!(".{}", it.trim_end_matches('.').to_ascii_lowercase());
+    let dotted = |host: &str| format!(".{}", host.trim_end_matches('.').to_ascii_lowercase());
     dotted(name).ends_with(&dotted(domain))
 }
 
@@ -228,7 +228,7 @@ mod tests {
             assert!(proxy.covers(&target(text)), "{text}");
         }
         proxy.bypass = vec!["*".into()];
-        assert!(!proxied.split(' ').any(|it| proxy.covers(&target(it))));
+        assert!(!proxied.split(' ').any(|text| proxy.covers(&target(text))));
     }
 
     #[tokio::test]

@@ -89,9 +89,11 @@ impl NetHandle {
 
     /// Waits briefly for this node's own relay and for UPnP.
     pub(crate) async fn settled(&self, upnp: bool) {
-        let is_pending = |it: &RelayStatus| it.is_own && it.state == RelayState::Connecting;
-        let is_mapped =
-            |it: &Multiaddr| is_public(it) && !matches!(it.iter().next(), Some(Protocol::Ip6(_)));
+        let is_pending =
+            |relay: &RelayStatus| relay.is_own && relay.state == RelayState::Connecting;
+        let is_mapped = |address: &Multiaddr| {
+            is_public(address) && !matches!(address.iter().next(), Some(Protocol::Ip6(_)))
+        };
         let settled = async {
             while self.relays().iter().any(is_pending)
                 || (upnp && !self.shared.lock().announced.iter().any(is_mapped))

@@ -99,7 +99,7 @@ impl RelayServer {
         options.check()?;
         let secret = identity
             .derive_secret(b"kvdb relay")
-            .and_then(|it| it.first_chunk().copied());
+            .and_then(|secret| secret.first_chunk().copied());
         let secret = secret.ok_or(NetworkError::Identity)?;
         let keeper = Keeper::default();
         change_users(&mut keeper.lock(), |_| {});
@@ -310,8 +310,8 @@ fn location(bound: &Multiaddr, listen: &[Multiaddr], host: Option<&str>) -> Opti
     let own = network
         .addresses
         .keys()
-        .filter(|it| wildcards.iter().any(|any| any.is_ipv4() == it.is_ipv4()));
-    let mut all: Vec<_> = own.filter_map(|it| at((*it).into())).collect();
+        .filter(|ip| wildcards.iter().any(|any| any.is_ipv4() == ip.is_ipv4()));
+    let mut all: Vec<_> = own.filter_map(|ip| at((*ip).into())).collect();
     network.sort(&mut all);
     ranked(&all).into_iter().min_by_key(|it| !is_public(it))
 }

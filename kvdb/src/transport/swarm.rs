@@ -458,7 +458,7 @@ impl Network {
             }
             SwarmEvent::ExternalAddrConfirmed { address } => self
                 .events
-                .extend(relay_of(address).map(|it| Event::Change(Change::Reserved(it)))),
+                .extend(relay_of(address).map(|relay| Event::Change(Change::Reserved(relay)))),
             SwarmEvent::ExternalAddrExpired { .. } => {}
             _ => return,
         }

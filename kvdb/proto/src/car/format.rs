@@ -127,7 +127,7 @@ impl<R: Read> CarReader<R> {
                 } else {
                     links::join(&bytes, &values)
                 };
-                let block = block.filter(|it| values.is_empty() || links::links_values(it));
+                let block = block.filter(|block| values.is_empty() || links::links_values(block));
                 return block.map(Some).ok_or(malformed(
                     "a block that does not link to the values before it",
                 ));
@@ -151,7 +151,7 @@ impl<R: Read> CarReader<R> {
             };
             length |= usize::from(byte & 0x7f) << (7 * index);
             if byte < 0x80 && length <= MAX_SECTION_BYTES {
-                return self.take(length).map(|it| Some(it.into()));
+                return self.take(length).map(|section| Some(section.into()));
             } else if byte < 0x80 {
                 break;
             }

@@ -22,9 +22,9 @@ fn chain_of(writes: &[(u8, u64)]) -> Vec<Block> {
         let len = if blocks.len() == 1 { 257 } else { 1 };
         let public_key = signer.public_key();
         let value = vec![b'v'; len].into();
-        let parent = blocks.last().map(|it| Parent {
-            dot: it.dot(),
-            hash: it.hash(),
+        let parent = blocks.last().map(|previous| Parent {
+            dot: previous.dot(),
+            hash: previous.hash(),
         });
         let op = Op {
             key: "/k".parse().unwrap(),

@@ -46,7 +46,7 @@ impl Offset {
 
     /// The expiry that a client sees.
     pub fn shown(self, expiry: Option<Expiry>) -> Option<u64> {
-        expiry.map(|it| self.to_system(it.unix_ms()).max(1))
+        expiry.map(|expiry| self.to_system(expiry.unix_ms()).max(1))
     }
 
     /// The expiry to store for one that a client has given.
@@ -253,7 +253,9 @@ impl NodeTime {
 
     /// The time that a lifetime would count from.
     pub fn current(&self, now: Reading) -> WallTime {
-        let time = self.anchor.map(|it| WallTime(it.by_boot_clock(now)));
+        let time = self
+            .anchor
+            .map(|anchor| WallTime(anchor.by_boot_clock(now)));
         time.unwrap_or(WallTime(self.terms.offset.to_fleet(now.system.0)))
             .max(self.floor)
     }

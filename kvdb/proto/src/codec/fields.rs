@@ -112,7 +112,7 @@ encodings! { |self, value, out, input|
 pub fn entries(limit: usize) -> impl Field<Vec<(ReplicaId, u64)>> {
     let list = List("entries", limit, ("a replica", "a seq"));
     Valid("an entry", list, |all: &Vec<(_, u64)>| {
-        all.is_sorted_by(|a, b| a.0 < b.0) && all.iter().all(|it| it.1 > 0)
+        all.is_sorted_by(|a, b| a.0 < b.0) && all.iter().all(|(_, seq)| *seq > 0)
     })
 }
 

@@ -150,7 +150,8 @@ impl Connections {
     pub(super) fn take_expired(&mut self, timer: &mut Timer) -> bool {
         let challenges = self.0.values_mut().map(|each| &mut each.challenge);
         let expired = challenges.filter_map(|challenge| {
-            challenge.take_if(|it| timer.is_due(it.deadline.max(it.postponed_to)))
+            challenge
+                .take_if(|challenge| timer.is_due(challenge.deadline.max(challenge.postponed_to)))
         });
         expired.count() > 0
     }

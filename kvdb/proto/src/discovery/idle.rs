@@ -106,7 +106,7 @@ mod tests {
     }
 
     fn longest_gap(times: &[Moment]) -> Duration {
-        let gaps = times.windows(2).map(|it| it[1].saturating_sub(it[0]));
+        let gaps = times.windows(2).map(|pair| pair[1].saturating_sub(pair[0]));
         gaps.max().unwrap()
     }
 

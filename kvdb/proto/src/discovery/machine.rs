@@ -149,7 +149,7 @@ pub fn relay_statuses(discovery: &Discovery) -> Vec<RelayStatus> {
             .map(without_peer);
         let working = addresses
             .iter()
-            .find(|it| !is_own && Some(&it.location) == dialled.as_ref());
+            .find(|address| !is_own && Some(&address.location) == dialled.as_ref());
         let address = working.or(addresses.first())?.clone();
         let is_retired = !is_own
             && peer.session.is_none()
@@ -162,7 +162,7 @@ pub fn relay_statuses(discovery: &Discovery) -> Vec<RelayStatus> {
         })
     });
     let mut statuses: Vec<_> = statuses.collect();
-    statuses.sort_by_key(|it| (it.state != RelayState::Ready, !it.is_own));
+    statuses.sort_by_key(|status| (status.state != RelayState::Ready, !status.is_own));
     statuses
 }
 
@@ -297,7 +297,7 @@ impl Discovery {
         match event {
             Event::Keep(id, mut hints) => {
                 // Ignore addresses of dedicated relays. The access rules determine which of those lead to a peer.
-                hints.retain(|it| RelayAddress::of(it).is_none());
+                hints.retain(|hint| RelayAddress::of(hint).is_none());
                 self.keep(id, &hints, now);
             }
             Event::Identified { peer, .. } if self.relays.used.contains_key(&peer) => {
@@ -532,7 +532,9 @@ impl Discovery {
             } else if peer.kept && peer.session.is_none() && node.is_standalone_link(id) {
                 let circuits = circuits_to(id, &relays, node);
                 let mut all = circuits.iter().chain(peer.dialer.known());
-                if let Some(circuit) = all.find(|it| relay_of(it) == Some(relay)).cloned()
+                if let Some(circuit) = all
+                    .find(|address| relay_of(address) == Some(relay))
+                    .cloned()
                     && !peer.dialer.is_about_to_try(&circuit)
                 {
                     peer.dialer.try_first(circuit, now);
@@ -586,8 +588,8 @@ impl Discovery {
             // returns. TCP dials continue, because the listener can finish the handshake first, so each end might cancel the connection
             // that the other has kept.
             let dials = self.dials.iter();
-            let redundant = dials.filter(|(_, it)| {
-                it.peer == id && is_quic(&it.address) && !is_relayed(&it.address)
+            let redundant = dials.filter(|(_, dial)| {
+                dial.peer == id && is_quic(&dial.address) && !is_relayed(&dial.address)
             });
             self.out
                 .extend(redundant.map(|(dial, _)| Action::Close(*dial)));
@@ -741,10 +743,10 @@ impl Discovery {
     }
 
     fn dial(&mut self, node: &dyn Replication, timer: &mut Timer) {
-        let missing = self.peers.iter().filter(|(id, it)| {
-            it.is_wanted()
-                && it.session.is_none()
-                && it.dialer.absence(timer.now) < STARTUP
+        let missing = self.peers.iter().filter(|(id, peer)| {
+            peer.is_wanted()
+                && peer.session.is_none()
+                && peer.dialer.absence(timer.now) < STARTUP
                 && node.is_standalone_link(id)
         });
         let mut pace = DialPace::of(missing.map(|(_, it)| &it.dialer));
@@ -813,8 +815,8 @@ impl Discovery {
                 if address.iter().any(|part| part == Protocol::P2p(self.me)) {
                     let cause = "the peer accepts connections only through this node";
                     dialer.failed(address, cause.to_owned(), timer.now);
-                } else if relays.iter().any(|it| {
-                    it.state != RelayState::Ready && relay_of(&address) == Some(it.address.id)
+                } else if relays.iter().any(|relay| {
+                    relay.state != RelayState::Ready && relay_of(&address) == Some(relay.address.id)
                 }) {
                     dialer.failed(
                         address,
@@ -867,7 +869,7 @@ impl Discovery {
         peers.sort_by_key(|(_, peer)| {
             peer.session
                 .as_ref()
-                .map(|it| (!it.relay.is_reserved(), it.since))
+                .map(|session| (!session.relay.is_reserved(), session.since))
         });
         let mut reserved = 0;
         let mut public = 0;
@@ -945,7 +947,7 @@ impl Discovery {
             // can wait.
             let sharers = self.sharers(node);
             self.searches
-                .retain(|it| sharers.get(it) < Some(&PEERS_PER_DATABASE));
+                .retain(|database| sharers.get(database) < Some(&PEERS_PER_DATABASE));
         }
         if !by_database {
             self.searches.clear();
@@ -1028,8 +1030,8 @@ fn circuits_to(peer: &PeerId, relays: &[RelayStatus], node: &dyn Replication) ->
         .collect();
     let ready = relays
         .iter()
-        .filter(|it| it.state == RelayState::Ready && node.is_standalone_link(peer));
-    let usable = ready.filter(|it| it.is_own || shared.contains(&it.address.id));
+        .filter(|relay| relay.state == RelayState::Ready && node.is_standalone_link(peer));
+    let usable = ready.filter(|relay| relay.is_own || shared.contains(&relay.address.id));
     usable.map(|it| it.address.circuit()).collect()
 }
 

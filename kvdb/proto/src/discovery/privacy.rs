@@ -24,7 +24,7 @@ pub fn may_route(policy: &Policy, address: &Multiaddr) -> bool {
 pub fn may_announce(policy: &Policy, address: &Multiaddr, peer: &PeerId) -> bool {
     relay_of(address).is_none_or(|relay| {
         let mut groups = policy.rules.groups.shared.values();
-        groups.any(|it| it.peers.contains(peer) && it.peers.contains(&relay))
+        groups.any(|group| group.peers.contains(peer) && group.peers.contains(&relay))
             || (*policy.of(peer) != Access::Subscriber
                 && policy.of(&relay).tier() == Some(Tier::Full))
     })

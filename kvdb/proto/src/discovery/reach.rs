@@ -94,8 +94,9 @@ impl HostNetwork {
     /// A listener reports a new address before the interfaces are read again. Such an unknown address ranks second, since it usually
     /// belongs to the network that the host has just joined.
     pub fn sort(&self, addresses: &mut [Multiaddr]) {
-        let is_useful =
-            |it: &Interface| it.is_up && !BRIDGES.iter().any(|name| it.name.starts_with(name));
+        let is_useful = |interface: &Interface| {
+            interface.is_up && !BRIDGES.iter().any(|name| interface.name.starts_with(name))
+        };
         addresses.sort_by_key(|address| {
             ip(address).map(|ip| {
                 let interface = self.addresses.get(&ip);

@@ -125,7 +125,9 @@ impl RelayStatus {
             return None;
         };
         // Drop the advice that follows a dial error's cause, which is meant for seeds.
-        let cause = cause.split_once("; ").map_or(cause.as_str(), |it| it.0);
+        let cause = cause
+            .split_once("; ")
+            .map_or(cause.as_str(), |(cause, _)| cause);
         let ticket = if self.is_own {
             ""
         } else {

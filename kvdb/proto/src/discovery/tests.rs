@@ -445,7 +445,7 @@ fn direct_connection_cancels_the_pending_quic_dial() {
     ] {
         rig.connect(1, route);
         let mut actions = rig.run(0);
-        actions.retain(|it| matches!(it, Action::Close(_)));
+        actions.retain(|action| matches!(action, Action::Close(_)));
         assert_eq!(actions, expected);
     }
 }
@@ -468,7 +468,7 @@ fn restart_of_a_saved_peer_causes_a_refresh_only_at_a_node_without_other_peers()
 }
 
 fn closed(actions: Vec<Action>) -> Vec<Action> {
-    let closes = |it: &Action| matches!(it, Action::Close(_) | Action::Disconnect(_));
+    let closes = |action: &Action| matches!(action, Action::Close(_) | Action::Disconnect(_));
     actions.into_iter().filter(closes).collect()
 }
 
@@ -564,7 +564,7 @@ fn lan_neighbours_do_not_displace_a_public_subscriber_as_relay() {
     assert!(
         rig.run(0)
             .iter()
-            .any(|it| matches!(it, Action::Reserve(..)))
+            .any(|action| matches!(action, Action::Reserve(..)))
     );
 }
 

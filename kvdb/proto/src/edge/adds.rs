@@ -36,11 +36,11 @@ impl<'a, V: View> Adds<'a, V> {
         let own = state
             .vv
             .iter()
-            .filter(|it| old.site.contains(&it.1.author.public_key));
+            .filter(|(_, entry)| old.site.contains(&entry.author.public_key));
         Ok(Self {
             view,
             merged: state.merged(),
-            trusted: own.map(|it| *it.0).collect(),
+            trusted: own.map(|(writer, _)| *writer).collect(),
             downloaded: state.floors,
             others: old.others.clone(),
             originals: BTreeMap::new(),

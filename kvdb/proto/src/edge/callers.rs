@@ -61,9 +61,12 @@ pub fn check_grant<'a>(
     else {
         return Ok(());
     };
-    let writable = scope.prefixes.iter().map(|it| format!("{:?}", it.as_str()));
+    let writable = scope
+        .prefixes
+        .iter()
+        .map(|prefix| format!("{:?}", prefix.as_str()));
     let add_only = scope.add_only.prefixes();
-    let add_only = add_only.map(|it| format!("{:?} (new keys only)", it.as_str()));
+    let add_only = add_only.map(|prefix| format!("{:?} (new keys only)", prefix.as_str()));
     let prefixes = writable.chain(add_only).collect::<Vec<_>>().join(", ");
     let cause = match key.map(Key::as_str) {
         _ if prefixes.is_empty() => format!("may not write to {name}"),

@@ -95,7 +95,7 @@ pub const SUBTOTAL: &str = "count-";
 pub fn is_subtotal(key: &Key) -> bool {
     let name = key.as_str().rsplit('/').next().unwrap_or_default();
     name.strip_prefix(SUBTOTAL)
-        .is_some_and(|it| it.len() == 16 && it.bytes().all(|it| it.is_ascii_hexdigit()))
+        .is_some_and(|suffix| suffix.len() == 16 && suffix.bytes().all(|it| it.is_ascii_hexdigit()))
 }
 
 /// Selects set-aside writes by author.
@@ -191,7 +191,7 @@ impl CopyRecord {
             unsent_writes(view, &mark, sent, &mut |mut write, dot| {
                 write
                     .foreign
-                    .extend(dot.filter(|it| is_subtotal(&write.key) && is_mates(it)));
+                    .extend(dot.filter(|dot| is_subtotal(&write.key) && is_mates(dot)));
                 if write.foreign.is_empty() {
                     update.list_unsent(&mut self, &write)
                 } else {

@@ -222,11 +222,11 @@ impl Update<'_> {
                     *next = rows.next().transpose()?;
                 }
             }
-            let Some(key) = next.iter().flatten().map(|it| it.0.clone()).min() else {
+            let Some(key) = next.iter().flatten().map(|(key, _)| key.clone()).min() else {
                 return Ok(());
             };
-            let [before, after] = next.each_mut().map(|it| {
-                it.take_if(|it| it.0 == key)
+            let [before, after] = next.each_mut().map(|slot| {
+                slot.take_if(|(pending, _)| *pending == key)
                     .unwrap_or((key.clone(), Row::default()))
                     .1
             });
@@ -258,7 +258,7 @@ impl Update<'_> {
         let (header, number) = Header::decode(&file.next().ok_or("the image is empty")??)?;
         let chunks = file
             .by_ref()
-            .take_while(|it| !it.as_ref().is_ok_and(|it| **it == [0]));
+            .take_while(|chunk| !chunk.as_ref().is_ok_and(|it| **it == [0]));
         self.save_differences(
             chunk_rows(header.database, chunks.fuse()),
             live_rows(view),
@@ -389,7 +389,7 @@ impl ImagePlan {
             let found = state
                 .vv
                 .iter()
-                .filter(|it| is_meant(&it.1.author.public_key));
+                .filter(|(_, entry)| is_meant(&entry.author.public_key));
             found.map(|(id, _)| *id).collect()
         };
         let header = Header {
@@ -398,7 +398,7 @@ impl ImagePlan {
             site: self.site.clone(),
             writers: self.writers(view, &state.merged())?,
             others: signed_by(&|it| !self.site.contains(it)),
-            mates: signed_by(&|it| self.site.contains(it) && *it != self.me),
+            mates: signed_by(&|author| self.site.contains(author) && *author != self.me),
             own_keys: self.own_keys(view, &state)?,
             merged: state.merged(),
             revision: None,
@@ -450,7 +450,9 @@ impl ImagePlan {
             for seq in self.fleet.get(&replica) + 1..=last {
                 let block = block(view, &Dot { replica, seq })?;
                 // A block without parents may be a reissue, which also implies that the keys it leaves out were deleted.
-                if block.is_none_or(|it| it.parents().is_empty() || it.ops().iter().any(matters)) {
+                if block.is_none_or(|block| {
+                    block.parents().is_empty() || block.ops().iter().any(matters)
+                }) {
                     writers.insert(replica);
                     break;
                 }
@@ -550,9 +552,11 @@ impl<'a> Image<'a> {
                 .unwrap_or_default()
                 .to_vec()
         };
-        let next = self
-            .0
-            .next_if(|it| it.as_ref().map_or(true, |(key, _)| is_wanted(&suffix(key))));
+        let next = self.0.next_if(|record| {
+            record
+                .as_ref()
+                .map_or(true, |(key, _)| is_wanted(&suffix(key)))
+        });
         Ok(next.transpose()?.map(|(key, value)| ImageEntry {
             suffix: suffix(&key),
             value,
@@ -564,11 +568,12 @@ impl<'a> Image<'a> {
         is_wanted: impl Fn(&Key) -> bool,
     ) -> Result<Option<(Key, ImageRow)>, RebaseError> {
         let key_of = |suffix: &[u8]| Some(Key::from_stored(suffix.strip_prefix(&[ROW])?));
-        let wanted =
-            |suffix: &[u8]| key_of(suffix).is_some_and(|it| it.map_or(true, |it| is_wanted(&it)));
+        let wanted = |suffix: &[u8]| {
+            key_of(suffix).is_some_and(|parsed| parsed.map_or(true, |it| is_wanted(&it)))
+        };
         let Some((key, bytes)) = self
             .next(wanted)?
-            .and_then(|it| Some((key_of(&it.suffix)?, it.value)))
+            .and_then(|entry| Some((key_of(&entry.suffix)?, entry.value)))
         else {
             return Ok(None);
         };
@@ -585,13 +590,13 @@ impl<'a> Image<'a> {
         let strays = header.in_place.map(|_| strays(view, None)).transpose()?;
         let mut strays = strays.into_iter().flatten().peekable();
         let mut next = move || {
-            let limit = strays.peek().and_then(|it| it.as_ref().ok());
+            let limit = strays.peek().and_then(|stray| stray.as_ref().ok());
             if let Some(saved) = self.next_row(|key| limit.is_none_or(|it| *key <= it.key))? {
-                strays.next_if(|it| it.as_ref().is_ok_and(|it| it.key == saved.0));
+                strays.next_if(|stray| stray.as_ref().is_ok_and(|it| it.key == saved.0));
                 return Ok(Some(saved));
             }
             let stray = strays.next().transpose()?;
-            Ok(stray.map(|it| (it.key, ImageRow::of(it.strays))))
+            Ok(stray.map(|stray| (stray.key, ImageRow::of(stray.strays))))
         };
         Ok(std::iter::from_fn(move || next().transpose()))
     }

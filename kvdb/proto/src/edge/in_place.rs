@@ -143,33 +143,33 @@ impl<'a, V: View> Planner<'a, V> {
         let fate = |dot, row, merged| all.fate(key, all.original(key, dot), row, merged);
         // The site has delivered these add-only values, so the new row has them under other dots.
         let mut delivered = Vec::new();
-        for it in written
+        for sibling in written
             .siblings()
             .iter()
             .filter(|it| !self.mirror.merged.covers(&it.dot))
         {
-            let source = self.mirror.local_source(key, it)?;
-            delivered.extend(source.filter(|own| are_twins(all, key, *own, it.dot)));
+            let source = self.mirror.local_source(key, sibling)?;
+            delivered.extend(source.filter(|own| are_twins(all, key, *own, sibling.dot)));
         }
         let mut siblings = old.siblings().to_vec();
         let mut strays = Vec::new();
-        for it in &mut siblings {
+        for sibling in &mut siblings {
             // A stray is matched to its reissue by stamp, so a value can stay in place only if its stamp is unique in the row.
-            let may_stay = fate(it.dot, old, self.mirror.merged) == Fate::Alive(it.dot)
+            let may_stay = fate(sibling.dot, old, self.mirror.merged) == Fate::Alive(sibling.dot)
                 && (old.siblings().iter())
-                    .all(|other| other.dot == it.dot || other.stamp != it.stamp);
+                    .all(|other| other.dot == sibling.dot || other.stamp != sibling.stamp);
             let is_copied = key.is_reserved()
-                || match fate(it.dot, new, &self.fleet) {
-                    Fate::Unknown if delivered.contains(&it.dot) => false,
+                || match fate(sibling.dot, new, &self.fleet) {
+                    Fate::Unknown if delivered.contains(&sibling.dot) => false,
                     Fate::Unknown => {
-                        strays.extend(may_stay.then_some(it.dot));
+                        strays.extend(may_stay.then_some(sibling.dot));
                         !may_stay
                     }
                     Fate::Alive(dot) => omitted.dots().any(|it| it == dot),
                     Fate::Gone => false,
                 };
-            it.value = is_copied
-                .then(|| crate::list::value(self.mirror.view, key, it))
+            sibling.value = is_copied
+                .then(|| crate::list::value(self.mirror.view, key, sibling))
                 .transpose()?;
         }
         let row = row_of(siblings, old);
@@ -203,7 +203,7 @@ pub(super) fn next_patch(
     view: &impl View,
 ) -> Result<Rows, RebaseError> {
     let start = after
-        .map(|it| [it.as_bytes(), &[0]].concat())
+        .map(|key| [key.as_bytes(), &[0]].concat())
         .unwrap_or_default();
     let prefix = List::Patch.key(&database, &[]);
     let mut all = records.scan_from(prefix.clone(), List::Patch.key(&database, &start));
@@ -215,13 +215,16 @@ pub(super) fn next_patch(
         let key = Key::from_stored(name.get(prefix.len()..).unwrap_or_default())?;
         let stored = view.row(&key)?;
         let new = ImageRow::decode(record)?.row;
-        let complete = |it: &Sibling| -> Result<_, RebaseError> {
-            let value = match stored.siblings().iter().find(|own| own.dot == it.dot) {
-                Some(own) if own.expiry == it.expiry => return Ok(own.clone()),
+        let complete = |sibling: &Sibling| -> Result<_, RebaseError> {
+            let value = match stored.siblings().iter().find(|own| own.dot == sibling.dot) {
+                Some(own) if own.expiry == sibling.expiry => return Ok(own.clone()),
                 Some(own) => crate::list::value(view, &key, own)?,
                 None => {
-                    let source = stored.siblings().iter().find(|own| own.stamp == it.stamp);
-                    match &it.value {
+                    let source = stored
+                        .siblings()
+                        .iter()
+                        .find(|own| own.stamp == sibling.stamp);
+                    match &sibling.value {
                         Some(value) => value.clone(),
                         None => {
                             crate::list::value(view, &key, source.ok_or("the image is corrupt")?)?
@@ -229,7 +232,13 @@ pub(super) fn next_patch(
                     }
                 }
             };
-            Ok(Sibling::of(&key, it.dot, it.stamp, value, it.expiry))
+            Ok(Sibling::of(
+                &key,
+                sibling.dot,
+                sibling.stamp,
+                value,
+                sibling.expiry,
+            ))
         };
         let row = row_of(
             new.siblings()
@@ -298,11 +307,11 @@ pub(super) fn without_strays(puts: Reissued, view: &impl View) -> Result<Rows, R
     for (key, puts) in puts {
         let is_reissued = |stamp| {
             puts.iter()
-                .any(|it| merged.covers(&it.dot) && it.stamp == stamp)
+                .any(|put| merged.covers(&put.dot) && put.stamp == stamp)
         };
         let stored = view.row(&key)?;
-        let row = retained(&stored, |it| {
-            merged.covers(&it.dot) || !is_reissued(it.stamp)
+        let row = retained(&stored, |sibling| {
+            merged.covers(&sibling.dot) || !is_reissued(sibling.stamp)
         });
         rows.extend((!is_same(&row, &stored)).then_some((key, row)));
     }
@@ -332,9 +341,11 @@ pub(super) fn next_sweep(
             .scan(name.clone())
             .next()
             .transpose()?
-            .filter(|it| it.0 == name);
+            .filter(|(found, _)| *found == name);
         let mut saved = ImageRow::decode(saved.unwrap_or_default().1)?;
-        let others = retained(&saved.row, |it| strays.dots().all(|dot| dot != it.dot));
+        let others = retained(&saved.row, |sibling| {
+            strays.dots().all(|dot| dot != sibling.dot)
+        });
         saved.row = union(&others, &with_values(&key, &strays, view)?);
         bytes += size(&key, &saved.row);
         update.put_last(List::Image, &row_suffix(&key), saved.encode());

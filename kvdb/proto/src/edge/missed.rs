@@ -74,7 +74,7 @@ pub fn refuse_missed(
                 return Ok(Some(WriteError::NotGranted { cause }));
             }
         }
-        for dot in seen.filter(|it| record.has_discarded(**it) && !merged.covers(it)) {
+        for dot in seen.filter(|dot| record.has_discarded(**dot) && !merged.covers(dot)) {
             if !all.concerns(*dot) && !view.row(key)?.is_empty() {
                 let cause = format!(
                     "has replaced {dot} in a rebase, so read {key} again for its current dots"

@@ -23,10 +23,14 @@ pub(crate) mod unsent;
 pub fn read_any(data: &[u8]) {
     use bytes::Bytes;
     let decoders: [fn(Bytes) -> Result<Bytes, rebase::RebaseError>; 4] = [
-        |it| Ok(records::CopyRecord::decode(it)?.encode()),
-        |it| Ok(held::Discarded::decode(it)?.encode()),
-        |it| Ok(image::Header::decode(&it)?.0.encode()),
-        |it| Ok(excluded::encode_excluded(&excluded::decode_excluded(it)?)),
+        |bytes| Ok(records::CopyRecord::decode(bytes)?.encode()),
+        |bytes| Ok(held::Discarded::decode(bytes)?.encode()),
+        |bytes| Ok(image::Header::decode(&bytes)?.0.encode()),
+        |bytes| {
+            Ok(excluded::encode_excluded(&excluded::decode_excluded(
+                bytes,
+            )?))
+        },
     ];
     for again in decoders {
         if let Ok(bytes) = again(Bytes::copy_from_slice(data)) {

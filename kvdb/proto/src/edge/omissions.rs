@@ -82,7 +82,7 @@ impl Omissions {
                 continue;
             };
             // Skip a holder's removal of surplus dots: the values stay alive under other dots.
-            if (block.ops().first()).is_some_and(|it| it.key.is_reserved() && it.touch().is_some())
+            if (block.ops().first()).is_some_and(|op| op.key.is_reserved() && op.touch().is_some())
             {
                 continue;
             }
@@ -110,9 +110,9 @@ impl Omissions {
         if has_changed {
             let kept = self.values.values().filter(|it| !removed.contains(&it.id));
             self.values = kept
-                .map(|it| OmittedValue {
-                    touch: *touches.get(&it.id).unwrap_or(&it.touch),
-                    ..it
+                .map(|value| OmittedValue {
+                    touch: *touches.get(&value.id).unwrap_or(&value.touch),
+                    ..value
                 })
                 .collect();
         }

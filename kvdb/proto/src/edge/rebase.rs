@@ -175,7 +175,7 @@ impl<'a, V: View> Rebase<'a, V> {
         manifests.read(&view.row(&Key::ballots())?, view)?;
         let reserved = image
             .next_row(Key::is_reserved)?
-            .map(|it| it.1.row)
+            .map(|(_, saved)| saved.row)
             .unwrap_or_default();
         manifests.read(&reserved, view)?;
         Ok(Self {
@@ -217,7 +217,7 @@ impl<'a, V: View> Rebase<'a, V> {
             // Deletes and touches leave no dot that names their author.
             let is_foreign = own_keys
                 .as_ref()
-                .is_some_and(|it| !it.contains(&key_hash(key)));
+                .is_some_and(|hashes| !hashes.contains(&key_hash(key)));
             found.alive.retain(|it| it.fate == Fate::Unknown);
             if found.alive.is_empty() && !found.removed.is_empty() {
                 report(None, is_foreign.then(|| found.removed.clone()), 0)?;
@@ -260,18 +260,18 @@ impl<'a, V: View> Rebase<'a, V> {
     /// # Errors
     /// The image or the view cannot be read.
     pub fn discarded(self) -> Result<Discarded, RebaseError> {
-        let is_lost = |it: &&Sibling| {
-            !self.current.covers(&it.dot) && self.manifests.get(&it.dot.replica).is_some()
+        let is_lost = |sibling: &&Sibling| {
+            !self.current.covers(&sibling.dot) && self.manifests.get(&sibling.dot.replica).is_some()
         };
         let lost = self.reserved.siblings().iter().filter(is_lost);
         let mut discarded = Discarded {
             lost: self.old.merged.beyond(&self.current),
             kept: self.current.clone(),
             manifests: lost
-                .filter_map(|it| {
+                .filter_map(|sibling| {
                     Some(LostManifest {
-                        writer: it.dot.replica,
-                        bytes: it.value.clone()?,
+                        writer: sibling.dot.replica,
+                        bytes: sibling.value.clone()?,
                     })
                 })
                 .collect(),
@@ -340,15 +340,16 @@ impl<'a, V: View> Rebase<'a, V> {
                 .manifests
                 .get(&dot.replica)
                 .and_then(|it| it.carried_by(dot.seq));
-            let bytes = OVERHEAD_BYTES + keys.iter().map(|it| it.as_bytes().len()).sum::<usize>();
+            let bytes = OVERHEAD_BYTES + keys.iter().map(|key| key.as_bytes().len()).sum::<usize>();
             let original = original.unwrap_or(dot);
             // If another rebase left this attempt out, a later attempt may have replaced it. Reissuing its record would make it look
             // deleted.
-            let omits = |(it, _): (Dot, _)| it.seq == 1 && self.old.merged.covers(&it);
+            let omits =
+                |(speaker, _): (Dot, _)| speaker.seq == 1 && self.old.merged.covers(&speaker);
             let is_omitted = self
                 .manifests
                 .speakers(original)
-                .filter(|it| keys.iter().all(|key| it.1.covers(key)))
+                .filter(|(_, manifest)| keys.iter().all(|key| manifest.covers(key)))
                 .any(omits);
             if !is_omitted && let Some(remains) = pass.grow(original, stamp, bytes) {
                 remains.records.insert(request, keys);
@@ -377,7 +378,7 @@ impl<'a, V: View> Rebase<'a, V> {
                 let touches = found
                     .touched
                     .iter()
-                    .map(|it| Op::touching(key.clone(), vec![it.dot], it.touch));
+                    .map(|touched| Op::touching(key.clone(), vec![touched.dot], touched.touch));
                 for (round, op) in deletes.chain(touches).enumerate() {
                     bytes += weight(&op);
                     rounds.entry(round).or_default().push(op);
@@ -400,7 +401,7 @@ impl<'a, V: View> Rebase<'a, V> {
         while let Some((key, ImageRow { row, omitted })) = image.next_row(|_| true)? {
             let dots = omitted.dots().filter(|_| !row.is_empty());
             values.extend(
-                dots.map(|it| OmittedValue::new(&key, self.manifests.original(&key, it), None)),
+                dots.map(|dot| OmittedValue::new(&key, self.manifests.original(&key, dot), None)),
             );
         }
         Ok(values.into_iter().collect())
@@ -429,7 +430,8 @@ impl<'a, V: View> Rebase<'a, V> {
                     .map(|it| it.touch);
                 let touch =
                     greatest(ours.chain(self.manifests.touch(key, original, found.current)));
-                let outlasts = |it: Touch| it.expiry.is_none_or(|it| it.unix_ms() > horizon.0);
+                let outlasts =
+                    |touch: Touch| touch.expiry.is_none_or(|it| it.unix_ms() > horizon.0);
                 is_due |= !value.is_expired(horizon) || touch.is_some_and(outlasts);
                 values.push(OmittedValue::new(key, original, touch));
             }
@@ -469,7 +471,9 @@ impl<'a, V: View> Rebase<'a, V> {
         carried.retain(|original| {
             let mut speakers = self.manifests.speakers(*original);
             !evicted.omitted_originals.contains(original)
-                || speakers.any(|(dot, it)| !it.prefixes.is_empty() && self.current.covers(&dot))
+                || speakers.any(|(dot, manifest)| {
+                    !manifest.prefixes.is_empty() && self.current.covers(&dot)
+                })
         });
         Ok(carried)
     }
@@ -487,7 +491,7 @@ impl<'a, V: View> Rebase<'a, V> {
             let manifest = self.manifests.get(&replica);
             let known = manifest.map_or(granted, |it| &it.prefixes);
             let mut prefixes = granted | known;
-            prefixes.retain(|it| encloses(granted, it) && encloses(known, it));
+            prefixes.retain(|prefix| encloses(granted, prefix) && encloses(known, prefix));
             if prefixes.is_empty() || !(originals.is_empty() || prefixes == chosen) {
                 continue;
             }
@@ -495,17 +499,18 @@ impl<'a, V: View> Rebase<'a, V> {
             let dots: &mut dyn Iterator<Item = Dot> = match manifest {
                 Some(it) => &mut it
                     .originals()
-                    .filter(|it| lost.contains(&it.1))
-                    .map(|it| it.0),
+                    .filter(|(_, seq)| lost.contains(seq))
+                    .map(|(original, _)| original),
                 None => &mut lost.map(|seq| Dot { replica, seq }),
             };
-            let suffices = |(dot, it): (Dot, &Manifest)| {
-                self.current.covers(&dot) && prefixes.iter().all(|one| encloses(&it.prefixes, one))
+            let suffices = |(dot, manifest): (Dot, &Manifest)| {
+                self.current.covers(&dot)
+                    && prefixes.iter().all(|one| encloses(&manifest.prefixes, one))
             };
-            let missing = dots.filter(|it| {
-                only.is_none_or(|only| only.contains(it))
-                    && !self.current.covers(it)
-                    && !self.manifests.speakers(*it).any(suffices)
+            let missing = dots.filter(|dot| {
+                only.is_none_or(|only| only.contains(dot))
+                    && !self.current.covers(dot)
+                    && !self.manifests.speakers(*dot).any(suffices)
             });
             let missing = missing.take(Manifest::MAX_ORIGINALS - originals.len());
             originals.extend(missing.map(|it| (it, Remains::default())));
@@ -528,8 +533,8 @@ impl<'a, V: View> Rebase<'a, V> {
             }
             let stored = self.view.row(&key)?;
             let mut old = row.siblings().to_vec();
-            for it in old.iter_mut().filter(|it| it.value.is_none()) {
-                it.value = find_value(&key, &stored, it.dot, &self.manifests, self.view)?;
+            for sibling in old.iter_mut().filter(|it| it.value.is_none()) {
+                sibling.value = find_value(&key, &stored, sibling.dot, &self.manifests, self.view)?;
             }
             let new = union(&split(&stored, &self.current)[0], &omitted);
             visit(
@@ -614,12 +619,13 @@ impl<'a, V: View> Rebase<'a, V> {
             originals.keys().next_back().map(|it| it.replica),
             env,
         );
-        let is_carried = |it: &Remains| !(it.puts.is_empty() && it.records.is_empty());
+        let is_carried =
+            |remains: &Remains| !(remains.puts.is_empty() && remains.records.is_empty());
         let listed: Vec<_> = originals
             .iter()
-            .map(|(dot, it)| ListedOriginal {
+            .map(|(dot, remains)| ListedOriginal {
                 dot: *dot,
-                is_carried: is_carried(it),
+                is_carried: is_carried(remains),
             })
             .collect();
         let ops = vec![Manifest::op(prefixes, &listed)];
@@ -668,7 +674,8 @@ impl<'a, V: View> Rebase<'a, V> {
             }
             found.retain(false);
             let touch = found.touched.first();
-            let touch = touch.map(|it| Op::touching(key.clone(), vec![it.dot], it.touch));
+            let touch =
+                touch.map(|touched| Op::touching(key.clone(), vec![touched.dot], touched.touch));
             let delete = (!found.removed.is_empty()).then(|| delete(key, &found.removed));
             if let Some(op) = delete.or(touch).filter(|_| bytes <= max_bytes) {
                 bytes += weight(&op);
@@ -714,9 +721,9 @@ fn seal_reissue(mut draft: Draft, records: &Requests, env: &Env<'_>) -> Result<B
     let remains = |key: &Key| index(&draft.ops, key).is_some();
     let batches = records
         .iter()
-        .filter(|it| it.0.is_some() && it.1.iter().any(remains));
+        .filter(|(request, keys)| request.is_some() && keys.iter().any(remains));
     let gone: BTreeSet<_> = batches
-        .flat_map(|it| it.1)
+        .flat_map(|(_, keys)| keys)
         .filter(|it| !remains(it))
         .collect();
     let mut whole = draft.clone();
@@ -742,7 +749,7 @@ fn new_writer(database: DatabaseId, above: Option<ReplicaId>, env: &mut Env<'_>)
     };
     let author = (1..MAX_DRAWS)
         .map(&mut draw)
-        .find(|it| Some(it.replica(&database)) > above);
+        .find(|author| Some(author.replica(&database)) > above);
     Draft {
         database,
         author: author.unwrap_or_else(|| draw(0)),

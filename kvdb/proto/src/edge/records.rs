@@ -30,7 +30,7 @@ pub trait Records {
     /// As `scan`, but from the key `start` on. Stores override this with a seek.
     fn scan_from(&self, prefix: Vec<u8>, start: Vec<u8>) -> RecordScan<'_> {
         let all = self.scan(prefix);
-        Box::new(all.skip_while(move |it| it.as_ref().is_ok_and(|it| it.0 < start)))
+        Box::new(all.skip_while(move |record| record.as_ref().is_ok_and(|(key, _)| *key < start)))
     }
 
     /// Returns once the batch is on disk.
@@ -54,8 +54,10 @@ impl Records for RefCell<BTreeMap<Vec<u8>, Bytes>> {
         let all = self.borrow();
         let found = all
             .range(prefix.clone()..)
-            .take_while(|it| it.0.starts_with(&prefix));
-        let found: Vec<_> = found.map(|(key, it)| (key.clone(), it.clone())).collect();
+            .take_while(|(key, _)| key.starts_with(&prefix));
+        let found: Vec<_> = found
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect();
         Box::new(found.into_iter().map(Ok))
     }
 
@@ -322,7 +324,7 @@ impl CopyRecord {
     /// Whether a rebase has discarded a block.
     pub fn has_discarded(&self, dot: Dot) -> bool {
         let mut all = self.discarded.iter();
-        all.any(|it| it.replica == dot.replica && it.seq <= dot.seq)
+        all.any(|first| first.replica == dot.replica && first.seq <= dot.seq)
     }
 
     pub(super) fn discard(&mut self, first: Dot) {
@@ -338,7 +340,7 @@ impl CopyRecord {
     /// A record is unreadable or malformed.
     pub fn all(records: &dyn Records) -> Result<BTreeMap<DatabaseId, Self>, RebaseError> {
         let all = records.scan(vec![List::Copies as u8]);
-        all.map(|it| Self::read(records, it?.1).map(|it| (it.id(), it)))
+        all.map(|entry| Self::read(records, entry?.1).map(|record| (record.id(), record)))
             .collect()
     }
 
@@ -489,7 +491,7 @@ fn write_blocks(out: &mut Writer, blocks: &VersionVector) {
 fn read_blocks(input: &mut Reader) -> Result<VersionVector, RebaseError> {
     let writers = 0..input.array("writers", input.left())?;
     writers
-        .map(|_| read_dot(input).map(|it| (it.replica, it.seq)))
+        .map(|_| read_dot(input).map(|dot| (dot.replica, dot.seq)))
         .collect()
 }
 

@@ -12,7 +12,7 @@ use super::records::read_dot;
 pub(super) fn row_of(siblings: Vec<Sibling>, source: &Row) -> Row {
     let generations: Vec<_> = siblings
         .iter()
-        .map(|it| (it.dot, source.generation(&it.dot)))
+        .map(|sibling| (sibling.dot, source.generation(&sibling.dot)))
         .collect();
     Row::new(siblings).with_generations(generations)
 }
@@ -27,7 +27,7 @@ pub(super) fn retained(row: &Row, is_kept: impl Fn(&Sibling) -> bool) -> Row {
 pub(super) fn union(a: &Row, b: &Row) -> Row {
     let generations = [a, b]
         .into_iter()
-        .flat_map(|row| row.dots().map(|it| (it, row.generation(&it))));
+        .flat_map(|row| row.dots().map(|dot| (dot, row.generation(&dot))));
     Row::new([a.siblings(), b.siblings()].concat()).with_generations(generations)
 }
 
@@ -36,7 +36,7 @@ pub(super) fn is_same(a: &Row, b: &Row) -> bool {
     let [a, b] = [a, b].map(|row| {
         row.siblings()
             .iter()
-            .map(|it| (it.dot, it.expiry, row.generation(&it.dot)))
+            .map(|sibling| (sibling.dot, sibling.expiry, row.generation(&sibling.dot)))
     });
     a.eq(b)
 }
@@ -44,8 +44,8 @@ pub(super) fn is_same(a: &Row, b: &Row) -> bool {
 /// A stored row with all its values.
 pub(super) fn with_values(key: &Key, row: &Row, view: &impl View) -> Result<Row, RebaseError> {
     let mut siblings = row.siblings().to_vec();
-    for it in &mut siblings {
-        it.value = Some(crate::list::value(view, key, it)?);
+    for sibling in &mut siblings {
+        sibling.value = Some(crate::list::value(view, key, sibling)?);
     }
     Ok(row_of(siblings, row))
 }
@@ -67,13 +67,13 @@ impl ImageRow {
     pub(super) fn encode(&self) -> Bytes {
         let mut out = Writer::default();
         for (row, is_omitted) in [(&self.row, false), (&self.omitted, true)] {
-            for it in row.siblings() {
-                out.bytes(&it.dot.replica.0)
-                    .uint(it.dot.seq)
-                    .uint(row.generation(&it.dot));
-                out.bytes(&it.stamp.0.to_be_bytes())
-                    .uint(it.expiry.map_or(0, Expiry::unix_ms));
-                match &it.value {
+            for sibling in row.siblings() {
+                out.bytes(&sibling.dot.replica.0)
+                    .uint(sibling.dot.seq)
+                    .uint(row.generation(&sibling.dot));
+                out.bytes(&sibling.stamp.0.to_be_bytes())
+                    .uint(sibling.expiry.map_or(0, Expiry::unix_ms));
+                match &sibling.value {
                     Some(value) => out.bytes(value),
                     None => out.null().uint(is_omitted.into()),
                 };
@@ -103,7 +103,8 @@ impl ImageRow {
                 value,
             });
         }
-        let [row, omitted] = [row, omitted].map(|it| Row::new(it.0).with_generations(it.1));
+        let [row, omitted] = [row, omitted]
+            .map(|(siblings, generations)| Row::new(siblings).with_generations(generations));
         Ok(Self { row, omitted })
     }
 }

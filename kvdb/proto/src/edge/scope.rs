@@ -86,8 +86,8 @@ impl Scope {
         is_within
             && !self.is_empty()
             && self.add_only.permits(block)
-            && block.answers().iter().all(|it| {
-                it.request.0.starts_with(&self.tag) || it.request == updates_id(block.dot())
+            && block.answers().iter().all(|answer| {
+                answer.request.0.starts_with(&self.tag) || answer.request == updates_id(block.dot())
             })
     }
 }

@@ -178,7 +178,7 @@ impl Switch {
             Step::Sweep(after) => {
                 rows = next_sweep(records, database, after.as_ref(), &view)?;
                 rows.last()
-                    .map_or(Step::Conclude, |it| Step::Sweep(Some(it.0.clone())))
+                    .map_or(Step::Conclude, |(key, _)| Step::Sweep(Some(key.clone())))
             }
             Step::Conclude => {
                 drop(view);

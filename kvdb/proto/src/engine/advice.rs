@@ -63,12 +63,12 @@ pub fn expired_values_advice<R>(net: &NetMachine<R>, database: DatabaseId) -> Op
         return None;
     };
     let own = net.sync_machine().locals().get(&database);
-    let differs = |it: &&PeerId| {
-        net.durable_of(it, &database)
+    let differs = |peer: &&PeerId| {
+        net.durable_of(peer, &database)
             .is_some_and(|vv| own.is_some_and(|it| it.vv() != vv))
     };
     let behind = absent.iter().find(differs).copied();
-    absent.retain(|it| net.durable_of(it, &database).is_none());
+    absent.retain(|peer| net.durable_of(peer, &database).is_none());
     let Some(first) = absent.pop_first() else {
         // The sync itself may need the space that the expired values take.
         let peer = behind.filter(|_| policy.is_standalone())?;

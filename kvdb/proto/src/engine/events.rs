@@ -201,9 +201,13 @@ fn merge_entries(
     combine: fn(u64, u64) -> u64,
 ) {
     new.retain(|(replica, seq)| {
-        let at = all.binary_search_by_key(replica, |it| it.0).ok();
+        let at = all
+            .binary_search_by_key(replica, |(writer, _)| *writer)
+            .ok();
         let known = at.and_then(|at| all.get_mut(at));
-        known.map(|it| it.1 = combine(it.1, *seq)).is_none()
+        known
+            .map(|(_, current)| *current = combine(*current, *seq))
+            .is_none()
     });
     if !new.is_empty() {
         new.append(all);

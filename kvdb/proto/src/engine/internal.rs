@@ -115,7 +115,9 @@ pub fn report_sync(events: &mut EventBuffer, covered: &Unsynced) {
         if let Some(first) = run.first() {
             events.durable(
                 first.database,
-                run.iter().map(|it| (it.dot.replica, it.dot.seq)).collect(),
+                run.iter()
+                    .map(|entry| (entry.dot.replica, entry.dot.seq))
+                    .collect(),
             );
         }
     }

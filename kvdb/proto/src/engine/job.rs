@@ -81,9 +81,9 @@ impl ReplySlots {
         let stages = job
             .stages
             .iter()
-            .map(|it| Indexed {
-                index: it.index,
-                item: Staging::of(&it.item),
+            .map(|stage| Indexed {
+                index: stage.index,
+                item: Staging::of(&stage.item),
             })
             .collect();
         let forgets = job.forgets.iter().map(|it| it.index).collect();

@@ -104,7 +104,7 @@ impl<S: Store> Engine<S> {
 
     fn stages_rebase(&self, database: &DatabaseId) -> bool {
         let staged = self.store.view(database).and_then(|it| it.staged());
-        staged.is_ok_and(|it| it.is_some_and(|it| is_rebase(&it.head)))
+        staged.is_ok_and(|staged| staged.is_some_and(|it| is_rebase(&it.head)))
     }
 
     fn continue_join(
@@ -178,7 +178,7 @@ impl<S: Store> Engine<S> {
             let finished = self
                 .passes
                 .get(&database)
-                .and_then(|it| Some((it.goal, it.finished?)));
+                .and_then(|pass| Some((pass.goal, pass.finished?)));
             let mut join = match (join, finished) {
                 (Some(join), _) => join,
                 (None, Some((goal, end))) => {
@@ -198,7 +198,7 @@ impl<S: Store> Engine<S> {
                         .staged()
                         .map_err(|_| JoinFailure::Store)?
                         // A mirror that was not preserved needs another pass.
-                        .filter(|it| Header::decode(&it.head).is_none())
+                        .filter(|staged| Header::decode(&staged.head).is_none())
                         .ok_or(JoinFailure::Store)?;
                     let join = SnapshotJoin::new(database, staged.head, revision);
                     join.map_err(|error| invalid(error.to_string()))?

@@ -313,7 +313,7 @@ impl<S: Store> Engine<S> {
         outcome.replies.extend(
             replies
                 .drain(..)
-                .map(|it| it.unwrap_or(Reply::Done(Err(WriteError::Closed)))),
+                .map(|reply| reply.unwrap_or(Reply::Done(Err(WriteError::Closed)))),
         );
         self.spare.replies = emptied(replies);
         outcome

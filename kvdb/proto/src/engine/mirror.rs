@@ -212,7 +212,8 @@ impl<S: Store> Engine<S> {
             };
             // Spans do not overlap, but a piece builds on what was written before it.
             let mut is_first = true;
-            while let Some(next) = all.next_if(|it| is_first || matches!(it, Received::Listed(..)))
+            while let Some(next) =
+                all.next_if(|received| is_first || matches!(received, Received::Listed(..)))
             {
                 is_first = false;
                 match next {
@@ -259,9 +260,9 @@ impl<S: Store> Engine<S> {
         database: DatabaseId,
         preserved: Result<Preserved, MirrorError<S::Error>>,
     ) {
-        let written = preserved.map_err(failure).and_then(|it| {
-            self.write_mirror(&database, &it.before)?;
-            Ok(it.after)
+        let written = preserved.map_err(failure).and_then(|preserved| {
+            self.write_mirror(&database, &preserved.before)?;
+            Ok(preserved.after)
         });
         match (written, self.passes.get_mut(&database)) {
             (Ok(after), Some(pass)) => pass.after_commit = after,

@@ -61,7 +61,7 @@ impl Oversized {
         free: u64,
         now: Duration,
     ) -> bool {
-        let is_alone = self.0.iter().all(|(other, it)| match it.phase {
+        let is_alone = self.0.iter().all(|(other, download)| match download.phase {
             Phase::Running { progressed_at, .. } => {
                 *other == database || now >= progressed_at + IDLE_TIMEOUT
             }

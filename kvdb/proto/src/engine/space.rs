@@ -232,7 +232,9 @@ impl Space {
 
     /// Whether the difference to a sender with this many keys can fit into a quarter of the reserve.
     fn can_stage(self, copy: Option<&Replica>, keys: u64) -> bool {
-        copy.is_some_and(|it| it.meta().keys.abs_diff(keys) <= self.reserve / 4 / STAGED_KEY_BYTES)
+        copy.is_some_and(|copy| {
+            copy.meta().keys.abs_diff(keys) <= self.reserve / 4 / STAGED_KEY_BYTES
+        })
     }
 
     fn ends_download(self, oversized: &Oversized, database: &DatabaseId) -> bool {
@@ -318,7 +320,7 @@ impl Space {
                 }
                 Some((database, Download::Part)) => oversized.progressed(&database, now),
                 Some((database, Download::Join { keys, witness })) => {
-                    oversized.retain(|it| engine.replica(it).is_some());
+                    oversized.retain(|database| engine.replica(database).is_some());
                     for joining in engine.joins.keys() {
                         oversized.progressed(joining, now);
                     }
@@ -357,7 +359,8 @@ impl Space {
 
 /// The space set aside for the rebases of evicted copies. Later writes need none, because their reissues replace their history.
 fn set_aside<S: Store>(engine: &Engine<S>) -> u64 {
-    let open = (engine.rebase_bytes.iter()).filter(|it| engine.replica(&it.database).is_some());
+    let open =
+        (engine.rebase_bytes.iter()).filter(|rebase| engine.replica(&rebase.database).is_some());
     open.map(|it| it.bytes).sum()
 }
 
@@ -424,7 +427,7 @@ impl Download {
 pub fn is_retry(store: &impl Store, database: &DatabaseId, write: &Write) -> bool {
     write.request.is_some_and(|request| {
         let view = store.view(database);
-        view.is_ok_and(|it| matches!(it.request(&request), Ok(Some(_))))
+        view.is_ok_and(|view| matches!(view.request(&request), Ok(Some(_))))
     })
 }
 
@@ -442,7 +445,8 @@ fn first_refused(
             seq: dot.seq - 1,
             ..dot
         });
-        let is_missing = |it| !replica.covers(&it) && !admitted.contains(&it);
+        let is_missing =
+            |dependency| !replica.covers(&dependency) && !admitted.contains(&dependency);
         let waits = is_edge && block.builds_on().chain(previous).any(is_missing);
         let is_refused = !replica.covers(&dot) && (has_values(block) || waits);
         admitted.extend((!is_refused).then_some(dot));

@@ -977,7 +977,7 @@ fn full_disk_takes_an_edge_replicas_delete_only_after_its_dependencies() {
         durability,
     };
     let [put, delete] =
-        [put("one", "/k", "v", durability), delete].map(|it| sealed(writer.turn(vec![it])));
+        [put("one", "/k", "v", durability), delete].map(|work| sealed(writer.turn(vec![work])));
     let received = |blocks| Work::Blocks {
         database,
         blocks,

@@ -106,7 +106,7 @@ impl Hop {
         let mut copies = net.durable(database);
         copies.iter().find(|(peer, _)| *peer == from)?;
         copies.retain(|(peer, _)| *peer != me && is_standalone(peer));
-        let asked: BTreeSet<_> = copies.iter().map(|it| it.0).chain([me]).collect();
+        let asked: BTreeSet<_> = copies.iter().map(|(peer, _)| *peer).chain([me]).collect();
         let mut survey = Survey::of(me, sync.locals().get(database)?.vv().clone());
         survey.common = Some(survey.merged.clone());
         survey.absent = sync

@@ -136,7 +136,9 @@ mod tests {
         gaps.insert(IndexBound::MIN..IndexBound::MAX);
         let entry = |ms| (Expiry::at_unix_ms(ms).unwrap(), Key::parse("/k").unwrap());
         let entries = (500..1_000).map(entry);
-        entries.clone().for_each(|it| gaps.occupy(it.0, it.1));
+        entries
+            .clone()
+            .for_each(|(expiry, key)| gaps.occupy(expiry, key));
         assert_eq!(gaps.known.len(), MAX_GAPS);
         let parts = gaps.occupied(IndexBound::MIN..IndexBound::MAX);
         for entry in entries.map(|(expiry, key)| IndexBound::around(expiry, key)) {

@@ -47,7 +47,7 @@ impl SteadyTime {
         let gap = self
             .last
             .replace(now)
-            .map(|it| Duration::from_millis(now.0.abs_diff(it.0)));
+            .map(|WallTime(last)| Duration::from_millis(now.0.abs_diff(last)));
         if gap.is_none_or(|it| it > interval.saturating_add(STEP)) {
             self.since = now;
         }
@@ -99,7 +99,11 @@ pub(super) fn due<V: View>(
     };
     let is_due = |stamp: Stamp, at: u64| stamp < scan.before || at < excess;
     let mut oldest = (view.oldest_requests().take(UPKEEP_REQUESTS).zip(0..))
-        .take_while(|(it, at)| it.as_ref().map_or(true, |it| is_due(it.0, *at)))
+        .take_while(|(request, at)| {
+            request
+                .as_ref()
+                .map_or(true, |(stamp, _)| is_due(*stamp, *at))
+        })
         .map(|(it, _)| it)
         .peekable();
     if oldest.peek().is_none() {
@@ -112,7 +116,9 @@ pub(super) fn due<V: View>(
         let (stamp, request) = found?;
         let dot = view.request(&request)?.map(|it| it.dot);
         let has_it = |peer: &VersionVector| dot.is_none_or(|it| peer.covers(&it));
-        let is_settled = peers.iter().all(|it| has_it(it) && merged.dominates(it));
+        let is_settled = peers
+            .iter()
+            .all(|peer| has_it(peer) && merged.dominates(peer));
         if !is_settled && !Defect::RecordsUnheld.is_active() {
             break;
         }

@@ -362,7 +362,9 @@ impl CleanupMachine {
             return Some(CleanupAction::Sleep(UPKEEP_PAUSE));
         }
         let expiry = scanned.first_expiry;
-        let request = scanned.oldest_request.map(|it| it.max(self.steady.start()));
+        let request = scanned
+            .oldest_request
+            .map(|oldest| oldest.max(self.steady.start()));
         let rest = Rest::new(visit.revision, (expiry, grace), (request, retention));
         self.idle.insert(visit.database, rest);
         None

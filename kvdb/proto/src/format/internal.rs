@@ -35,7 +35,7 @@ pub fn merge_blocks(data: &[u8]) -> usize {
     let mut node = Node::new(1);
     let blocks = parts(data).filter_map(|part| Block::from_store(part).ok());
     // The engine gives a replica only the blocks of its own database.
-    for block in blocks.filter(|it| it.database() == database()) {
+    for block in blocks.filter(|block| block.database() == database()) {
         node.deliver(vec![block], 1);
     }
     let merged = node.blocks().len();

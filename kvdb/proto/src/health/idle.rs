@@ -20,7 +20,8 @@ pub fn is_settled(monitor: &Monitor, health: &Health) -> bool {
     let mut connected = health.peers.iter().filter(|it| it.connected);
     !monitor.conditions.has_pending()
         && health.counts.keys().all(|it| LASTING.contains(it))
-        && connected.all(|it| it.ahead_blocks == 0 && it.behind_blocks == 0 && it.lag.is_zero())
+        && connected
+            .all(|peer| peer.ahead_blocks == 0 && peer.behind_blocks == 0 && peer.lag.is_zero())
 }
 
 /// Advances the durations in a report by `age`, a period without events.

@@ -43,7 +43,7 @@ impl Lag {
             blocks.merge(theirs);
             // Drop a checkpoint with blocks that a rebase or a restore has discarded, because neither side will ever get them.
             self.checkpoint
-                .take_if(|it| connected && !blocks.dominates(&it.blocks));
+                .take_if(|checkpoint| connected && !blocks.dominates(&checkpoint.blocks));
         }
         if let Some(checkpoint) = &mut self.checkpoint {
             let missing = missing_of(&checkpoint.blocks);

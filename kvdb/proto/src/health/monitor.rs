@@ -348,7 +348,12 @@ fn check_node(
             || !network.seeds.is_empty()
             || network.peers.values().any(is_expected)
     } else {
-        let expected = || sample.databases.iter().filter(|it| !exempt.contains(it.0));
+        let expected = || {
+            sample
+                .databases
+                .iter()
+                .filter(|&(id, _)| !exempt.contains(id))
+        };
         for (id, name) in expected() {
             if !connected().any(|peer| peer.databases.contains_key(id)) {
                 findings.add(Reason::DatabaseUnshared, || {

@@ -99,7 +99,9 @@ impl NetworkSample {
 /// Whether a standalone node's failed dial is intended: the node refuses that peer, and syncs with others. A removed peer can still be a
 /// seed, because seeds change only at a restart.
 pub fn is_shut_out(failure: &DialFailure, sample: &NetworkSample, policy: &Policy) -> bool {
-    failure.peer.is_some_and(|it| !policy.of(&it).replicates())
+    failure
+        .peer
+        .is_some_and(|peer| !policy.of(&peer).replicates())
         && sample.peers.values().any(|it| it.connected)
 }
 

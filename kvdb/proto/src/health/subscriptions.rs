@@ -18,18 +18,19 @@ pub fn apply_subscriptions(monitor: &mut Monitor, sample: &mut Sample, policy: &
     network.peers.retain(|id, peer| {
         peer.databases.retain(|it, _| !rules.paused.contains(it));
         // Refusals between subscribers go through the list of subscribers, so a connection without a sync stream is dead, not refused.
-        peer.fault
-            .take_if(|it| it.reason == Reason::Refused && *policy.of(id) == Access::Subscriber);
+        peer.fault.take_if(|fault| {
+            fault.reason == Reason::Refused && *policy.of(id) == Access::Subscriber
+        });
         peer.connected
             || *policy.of(id) != Access::Subscriber
             || rules.shared.keys().any(|it| policy.may_read(id, it))
     });
-    let connected = || network.peers.iter().filter(|it| it.1.connected);
+    let connected = || network.peers.iter().filter(|(_, peer)| peer.connected);
     let databases = sample.databases.keys().copied();
     monitor.exempt = databases
-        .filter(|it| !connected().any(|(peer, _)| policy.may_gossip(peer, it)))
+        .filter(|database| !connected().any(|(peer, _)| policy.may_gossip(peer, database)))
         .collect();
-    for (id, peer) in network.peers.iter().filter(|it| !it.1.connected) {
+    for (id, peer) in network.peers.iter().filter(|(_, peer)| !peer.connected) {
         let mut shared = rules.shared.keys().filter(|it| policy.may_read(id, it));
         if let Some(name) = shared.find_map(|it| sample.databases.get(it)) {
             let cause = peer.fault.as_ref().map(|it| format!(": {}", it.cause));

@@ -19,7 +19,7 @@ pub fn is_conflict<V: View>(
     let (Some(winner), Some(_)) = (row.winner(now), others().next()) else {
         return Ok(false);
     };
-    if others().any(|it| (it.len, it.expiry) != (winner.len, winner.expiry)) {
+    if others().any(|sibling| (sibling.len, sibling.expiry) != (winner.len, winner.expiry)) {
         return Ok(true);
     }
     let value = match &winner.value {
@@ -34,7 +34,9 @@ pub fn is_conflict<V: View>(
     };
     // A sibling's check covers its bytes, so only the winner's need to be read.
     Ok(value.is_none_or(|value| {
-        let differs = |it: &Sibling| it.check != check(key, &it.dot, it.stamp, it.expiry, &value);
+        let differs = |sibling: &Sibling| {
+            sibling.check != check(key, &sibling.dot, sibling.stamp, sibling.expiry, &value)
+        };
         others().any(differs)
     }))
 }

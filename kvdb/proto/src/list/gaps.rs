@@ -86,7 +86,8 @@ impl Gaps {
 
     /// Forgets the gaps with the fewest tombstones until the rest fit. The remaining counts decay, because compactions remove tombstones.
     fn trim(&mut self) {
-        let is_too_large = |it: &Self| it.0.iter().map(Gap::bytes).sum::<usize>() > MAX_GAP_BYTES;
+        let is_too_large =
+            |gaps: &Self| gaps.0.iter().map(Gap::bytes).sum::<usize>() > MAX_GAP_BYTES;
         while is_too_large(self) {
             if self.0.iter().all(Gap::is_worth_a_jump) {
                 self.0.iter_mut().for_each(|gap| gap.tombstones /= 2);
@@ -152,7 +153,9 @@ impl RowGaps {
             self.announced += 1;
         }
         if let Some(gaps) = self.databases.get_mut(&rows)
-            && keys.clone().any(|it| gaps.around(it.as_bytes()).is_some())
+            && keys
+                .clone()
+                .any(|key| gaps.around(key.as_bytes()).is_some())
         {
             let gaps = Arc::make_mut(gaps);
             keys.for_each(|key| gaps.split(key.as_bytes()));
@@ -210,7 +213,10 @@ pub struct PinnedGaps {
 impl PinnedGaps {
     /// Whether scans jump over the key.
     pub fn skips(&self, key: &Key) -> bool {
-        let gap = self.gaps.as_ref().and_then(|it| it.around(key.as_bytes()));
+        let gap = self
+            .gaps
+            .as_ref()
+            .and_then(|gaps| gaps.around(key.as_bytes()));
         gap.is_some_and(Gap::is_worth_a_jump)
     }
 
@@ -276,7 +282,7 @@ mod tests {
         gaps.before_write(1, [key(3)].iter());
         gaps.before_write(2, [key(4)].iter());
         gaps.found(&pinned, &everything(), MANY);
-        let skipped = [1, 2, 3, 4].map(|it| gaps.pin(1).skips(&key(it)));
+        let skipped = [1, 2, 3, 4].map(|number| gaps.pin(1).skips(&key(number)));
         assert_eq!(skipped, [true, false, false, true]);
     }
 

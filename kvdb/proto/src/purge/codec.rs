@@ -77,7 +77,7 @@ impl PurgeMachine {
                 Phase::Waiting | Phase::Staged { .. } | Phase::Due(_) => writer.array(0),
             };
             // Earlier releases listed peers here, and skip these strings.
-            let until = purge.search.until.map(|it| it.0.to_be_bytes());
+            let until = purge.search.until.map(|Stamp(until)| until.to_be_bytes());
             writer.array(usize::from(until.is_some()));
             if let Some(until) = until {
                 writer.bytes(&until);

@@ -110,11 +110,11 @@ fn repeats_put<V: View>(block: &Block, until: Stamp, view: &V) -> Result<bool, V
         let op = usize::try_from(*at).ok().and_then(|at| block.ops().get(at));
         op.is_some_and(|op| op.change != Change::Tombstone)
     };
-    let puts = || (block.answers().iter()).filter(|it| it.ops.iter().any(is_put));
+    let puts = || (block.answers().iter()).filter(|answer| answer.ops.iter().any(is_put));
     let displaced = puts().next().map(|_| displaced_id(block.dot()));
     for id in puts().map(|it| it.request).chain(displaced) {
         let record = view.request(&id)?;
-        if record.is_some_and(|it| it.dot != block.dot() && it.stamp <= until) {
+        if record.is_some_and(|record| record.dot != block.dot() && record.stamp <= until) {
             return Ok(true);
         }
     }

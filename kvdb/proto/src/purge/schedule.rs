@@ -219,7 +219,7 @@ fn links(peers: &[PeerStatus], access: &Policy, database: &DatabaseId) -> BTreeM
     let is_limited = access.is_read_only()
         || access.rules.edge.own.contains_key(database)
         || access.rules.groups.read_only.contains_key(database);
-    let permitted = |it: &&PeerStatus| access.may_read(&it.peer, database) && !is_limited;
+    let permitted = |status: &&PeerStatus| access.may_read(&status.peer, database) && !is_limited;
     let link = |status: &PeerStatus| {
         if status.databases.iter().any(|it| it.database == *database) {
             (status.peer, Link::Replicating)

@@ -267,7 +267,7 @@ pub fn sessions<R>(machine: &NetMachine<R>, database: &DatabaseId) -> Sessions {
 pub fn peer_connections<R>(machine: &NetMachine<R>) -> BTreeMap<PeerId, PeerConnection> {
     let peers = machine.book.connected_peers();
     peers
-        .filter_map(|(peer, it)| Some((*peer, machine.sync.connection(peer, it.since)?)))
+        .filter_map(|(peer, record)| Some((*peer, machine.sync.connection(peer, record.since)?)))
         .collect()
 }
 
@@ -327,6 +327,6 @@ pub fn confirming(
         .filter(|(_, durable)| durable.dominates(blocks));
     let holders = holders.map(|(peer, _)| *peer);
     holders
-        .filter(|it| !is_shared || policy.is_writer(it, database))
+        .filter(|holder| !is_shared || policy.is_writer(holder, database))
         .collect()
 }

@@ -497,7 +497,7 @@ impl<R> NetMachine<R> {
         self.out.extend(
             answers
                 .into_iter()
-                .map(|it| Output::DialDone(it.ticket, it.outcome)),
+                .map(|result| Output::DialDone(result.ticket, result.outcome)),
         );
         std::mem::take(&mut self.out)
     }

@@ -41,7 +41,7 @@ pub fn join_cursors(mut partitions: Vec<Option<WatchCursor>>) -> WatchCursor {
     for dots in partitions
         .iter_mut()
         .flatten()
-        .flat_map(|it| [&mut it.at, &mut it.seen])
+        .flat_map(|cursor| [&mut cursor.at, &mut cursor.seen])
     {
         dots.truncate(budget);
         budget -= dots.len();
@@ -267,7 +267,7 @@ impl FromStr for WatchCursor {
             _ => {
                 let parts = text
                     .split('~')
-                    .map(|it| (!it.is_empty()).then(|| it.parse()).transpose());
+                    .map(|part| (!part.is_empty()).then(|| part.parse()).transpose());
                 return parts.collect::<Result<_, _>>().map(join_cursors);
             }
         }

@@ -107,7 +107,9 @@ impl<W> Idle<W> {
         if self.by_path.is_empty() || revision <= before {
             return Vec::new();
         }
-        let Some(changes) = changes.filter(|it| (it.from, it.to) == (before, revision)) else {
+        let Some(changes) =
+            changes.filter(|changes| (changes.from, changes.to) == (before, revision))
+        else {
             return self.wake_all(recent);
         };
         let mut affected = BTreeSet::new();

@@ -227,7 +227,7 @@ impl Watcher {
             || self
                 .expirations
                 .as_ref()
-                .is_some_and(|it| it.rescan().is_some())
+                .is_some_and(|expirations| expirations.rescan().is_some())
     }
 
     /// Whether values are left out.
@@ -519,7 +519,7 @@ pub fn is_set_back(watcher: &Watcher, now: WallTime) -> bool {
     watcher
         .expirations
         .as_ref()
-        .is_some_and(|it| it.due().is_some() && now < it.judged)
+        .is_some_and(|expirations| expirations.due().is_some() && now < expirations.judged)
 }
 
 /// Makes a resumed watcher report the values that had expired by `latest`, and that a corrected clock shows again.

@@ -37,8 +37,9 @@ impl Node {
             token: Token(0),
             write,
         }];
-        let ((), effects) =
-            self.turn(|it, env, view, turn| handle_writes(it, writes, env, view, turn).unwrap());
+        let ((), effects) = self.turn(|replica, env, view, turn| {
+            handle_writes(replica, writes, env, view, turn).unwrap()
+        });
         let outcome = |effect| match effect {
             Effect::Written { mut outcome, .. } => outcome.ops.pop().map(Ok),
             Effect::Refused { refusal, .. } => Some(Err(refusal)),
@@ -157,7 +158,7 @@ fn theft(seed: u64, grant: &str) -> usize {
             .nth(random.random_range(0..2))
             .unwrap();
         // Two blocks with one dot are a fault of their own, which the quarantine reports.
-        let is_fork = |it: &Block| till.replica.covers(&it.dot());
+        let is_fork = |block: &Block| till.replica.covers(&block.dot());
         if let Some(block) = forge(holder, &till, &receipts, &mut random).filter(|it| !is_fork(it))
         {
             holder.judge(block, grant);
@@ -275,7 +276,7 @@ fn grant_that_becomes_add_only_keeps_new_receipts_and_sets_changes_aside() {
 
 #[test]
 fn late_mate_does_not_return_a_receipt_that_was_deleted_or_corrected() {
-    for (seed, is_collision_deleted) in (0..20).flat_map(|it| [(it, false), (it, true)]) {
+    for (seed, is_collision_deleted) in (0..20).flat_map(|seed| [(seed, false), (seed, true)]) {
         let [mut holder, _, mut till, mut mate, _] = nodes(seed);
         holder.write("/receipts/0", put("equal"));
         for (id, value) in (0..).zip(["equal", "archived", "corrected", "kept"]) {
@@ -343,7 +344,7 @@ fn manifest_of_another_site_cannot_make_a_till_drop_a_receipt() {
 
 #[test]
 fn mates_that_both_rebase_deliver_a_receipt_once_and_both_keep_the_one_that_collided() {
-    for (seed, has_rebased) in (0..20).flat_map(|it| [(it, false), (it, true)]) {
+    for (seed, has_rebased) in (0..20).flat_map(|seed| [(seed, false), (seed, true)]) {
         let [mut holder, _, mut till, mut mate, _] = nodes(seed);
         holder.write("/receipts/0", put("office"));
         let sale = [("/receipts/0", put("sale")), ("/receipts/1", put("new"))];

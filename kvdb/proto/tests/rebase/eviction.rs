@@ -167,7 +167,7 @@ fn check_history(seed: u64) {
     let [holder, other, tills @ ..] = &mut nodes;
     for till in tills
         .iter_mut()
-        .filter(|it| it.is_evicted() || it.record().omissions.is_some())
+        .filter(|till| till.is_evicted() || till.record().omissions.is_some())
     {
         if till.would_split_batch(holder) {
             holder.pull(other);
@@ -197,7 +197,7 @@ fn check_history(seed: u64) {
 
 #[test]
 fn eviction_loses_no_live_value_and_no_delete() {
-    (0..std::env::var("SEEDS").map_or(300, |it| it.parse().unwrap())).for_each(check_history);
+    (0..std::env::var("SEEDS").map_or(300, |count| count.parse().unwrap())).for_each(check_history);
 }
 
 #[test]
@@ -276,7 +276,7 @@ fn rebase_of_an_evicted_copy_stores_no_unsent_deleted_or_expired_value() {
     till.evict(holder.replica.vv(), "/in +/log");
     assert!(till.reconnect(&holder, "/in +/log") < large.len());
     assert!(holder.fetch(&till, usize::MAX));
-    assert_eq!([&till, &holder].map(|it| it.values().len()), [3, 5]);
+    assert_eq!([&till, &holder].map(|node| node.values().len()), [3, 5]);
     for key in ["/in/expired", "/out/expired"] {
         assert!(!till.omissions("/in").unwrap().is_due);
         holder.write(key, Action::Delete);
@@ -400,7 +400,7 @@ fn site_pins_a_batch_that_arrives_after_the_first_eviction() {
     let ops = [("/in/a", put("expired")), ("/in/b", lasting("live"))];
     holder.batch(
         None,
-        ops.map(|(key, it)| WriteOp::new(key.parse().unwrap(), it))
+        ops.map(|(key, action)| WriteOp::new(key.parse().unwrap(), action))
             .into(),
     );
     till.pull(&holder);
@@ -435,7 +435,7 @@ fn renewal_survives_when_an_evicting_replica_returns_its_batch_to_a_restored_fle
         let ops = [("/in/a", put("renewed")), ("/in/b", lasting("live"))];
         lost.batch(
             None,
-            ops.map(|(key, it)| WriteOp::new(key.parse().unwrap(), it))
+            ops.map(|(key, action)| WriteOp::new(key.parse().unwrap(), action))
                 .into(),
         );
         renewer.pull(&lost);

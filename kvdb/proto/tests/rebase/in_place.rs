@@ -128,7 +128,11 @@ impl Node {
             self.store = engine.store().clone();
             self.replica = Self::open(self.number, &self.store);
         }
-        assert!(self.blocks().iter().all(|it| scope(grant).permits(it)));
+        assert!(
+            self.blocks()
+                .iter()
+                .all(|block| scope(grant).permits(block))
+        );
         self.held = HeldDeletes::load(&self.records, &DB).unwrap();
         self.omissions(grant);
         let page = |authors| excluded_page(&self.records, &[self.record()], authors, 0).unwrap();

@@ -62,7 +62,7 @@ impl Database {
                 let Some(record) = store
                     .view(&id)?
                     .request(request)?
-                    .filter(|it| self.merged().covers(&it.dot))
+                    .filter(|record| self.merged().covers(&record.dot))
                 else {
                     return Ok(None);
                 };

@@ -157,7 +157,10 @@ impl EdgeCopy {
     }
 
     fn stored_bytes(&self) -> Result<u64, RebaseError> {
-        let stored = self.0.shard().read(|it| Ok(it.bytes_of(&self.0.id())))?;
+        let stored = self
+            .0
+            .shard()
+            .read(|store| Ok(store.bytes_of(&self.0.id())))?;
         Ok(stored.unwrap_or(0))
     }
 
@@ -203,7 +206,8 @@ impl EdgeCopy {
         let shard = self.0.shard();
         let space = self.space();
         if space.free + space.step() < compacted_at.get().min(space.reserve - space.reserve / 4) {
-            if let Err(error) = shard.read(|it| it.reclaim(&self.0.id(), Reclaim::Everything)) {
+            if let Err(error) = shard.read(|store| store.reclaim(&self.0.id(), Reclaim::Everything))
+            {
                 tracing::debug!(%error, "cannot free the space of replaced rows");
             }
             compacted_at.set(shard.engine.gauge().measure().free);

@@ -68,7 +68,7 @@ impl Part {
 impl EdgeStore {
     /// Stores the records of an earlier release's copies together with the contents of their files, and then deletes the files.
     pub async fn import_released(&self, copies: Vec<CopyRecord>) -> Result<(), RebaseError> {
-        let directories = ["excluded", "rebase"].map(|it| self.0.data_dir().join(it));
+        let directories = ["excluded", "rebase"].map(|name| self.0.data_dir().join(name));
         let [excluded, _] = &directories;
         let mut parts = BTreeMap::<_, Vec<_>>::new();
         if excluded.try_exists()? {
@@ -82,7 +82,7 @@ impl EdgeStore {
         parts.retain(|name, _| imported.values().all(|it| it.name != *name));
         for record in copies
             .into_iter()
-            .filter(|it| !imported.contains_key(&it.id()))
+            .filter(|record| !imported.contains_key(&record.id()))
         {
             self.import(parts.remove(&record.name).unwrap_or_default(), record)
                 .await?;

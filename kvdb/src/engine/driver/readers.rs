@@ -23,8 +23,8 @@ impl OpenDatabases {
     pub(super) fn watched(&self) -> BTreeSet<DatabaseId> {
         let all = self.0.read();
         all.iter()
-            .filter(|it| it.1.is_watched())
-            .map(|it| *it.0)
+            .filter(|(_, shared)| shared.is_watched())
+            .map(|(database, _)| *database)
             .collect()
     }
 

@@ -10,7 +10,7 @@ impl<S: Store + Clone + Send + 'static> EngineHandle<S> {
     /// See [`is_built`]. Blocks until the current turn ends.
     pub(crate) fn is_built(&self, database: &DatabaseId) -> bool {
         let engine = self.0.engine.lock();
-        engine.is_ok_and(|it| it.as_ref().is_some_and(|it| is_built(it, database)))
+        engine.is_ok_and(|guard| guard.as_ref().is_some_and(|it| is_built(it, database)))
     }
 
     /// Runs all steps of a rebase's switch to the new copy, with no turn in between. `records` is called under the engine's lock, to keep

@@ -45,7 +45,7 @@ impl Syncer {
         loop {
             let mut state = self.state.lock();
             self.changed
-                .wait_while(&mut state, |it| !it.owed && !it.closed);
+                .wait_while(&mut state, |state| !state.owed && !state.closed);
             let pause = schedule.wait(started.elapsed());
             self.changed
                 .wait_while_for(&mut state, |it| !it.closed, pause);

@@ -249,7 +249,7 @@ fn copy_files(
                 len: *len,
             };
             let known = before.0.get(&id);
-            let known = known.filter(|it| it.tail == tail && target.has(it.hash, *len));
+            let known = known.filter(|file| file.tail == tail && target.has(file.hash, *len));
             Ok(PlannedFile {
                 name: name.clone(),
                 len: *len,

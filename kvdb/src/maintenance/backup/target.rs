@@ -179,7 +179,7 @@ impl Target {
         let manifests = self.manifests()?;
         // The backups of a corrupt copy go first, and then the oldest.
         let mut all: Vec<_> = manifests.iter().collect();
-        all.sort_by_key(|(_, it)| !it.as_ref().is_some_and(super::has_corrupt_copy));
+        all.sort_by_key(|(_, manifest)| !manifest.as_ref().is_some_and(super::has_corrupt_copy));
         let (old, all) = all.split_at(all.len().saturating_sub(keep));
         for (number, _) in old {
             let path = self.path.join(BACKUPS).join(format!("{number:08}"));
@@ -205,7 +205,7 @@ impl Target {
         let objects = self.path.join(OBJECTS);
         let list = || {
             fs::read_dir(&objects)?
-                .map(|it| Ok(it?.file_name()))
+                .map(|entry| Ok(entry?.file_name()))
                 .collect::<io::Result<_>>()
         };
         list().map_err(failed(&objects))

@@ -11,7 +11,7 @@ use super::*;
 use crate::store::RocksView;
 
 fn write(fixture: &mut Fixture, keys: impl IntoIterator<Item = String>, change: &Change) {
-    let op = |it: String| LocalOp::new(key(&it), change.clone());
+    let op = |name: String| LocalOp::new(key(&name), change.clone());
     let input = Input::Write(vec![LocalWrite {
         token: Token(0),
         request: None,
@@ -28,7 +28,7 @@ fn finish(fixture: &mut Fixture, jobs: impl Iterator<Item = String> + Clone) {
 fn keys(view: &RocksView<'_>, prefix: &str, order: Order, limit: usize) -> Vec<String> {
     let range = KeyRange::of(&Prefix::parse(prefix).unwrap());
     let rows = view.scan(range, order, Projection::Keys).take(limit);
-    rows.map(|it| it.unwrap().0.to_string()).collect()
+    rows.map(|row| row.unwrap().0.to_string()).collect()
 }
 
 /// The tombstones that RocksDB steps through, plus its seeks.
@@ -149,7 +149,7 @@ fn listings_equal_plain_scans_of_their_snapshot_during_writes() {
                 listed.sort();
                 assert!(listed.is_sorted_by(|a, b| a < b));
                 let rows = (0..1_000).map(name_of).filter(|it| it.starts_with(prefix));
-                let live = rows.filter(|it| !view.row(&key(it)).unwrap().is_empty());
+                let live = rows.filter(|name| !view.row(&key(name)).unwrap().is_empty());
                 assert_eq!(listed, live.collect::<Vec<_>>());
             }
         }

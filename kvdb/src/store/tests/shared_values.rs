@@ -60,7 +60,7 @@ impl Fixture {
 
 #[test]
 fn catching_up_leaves_a_sound_store_without_stray_values() {
-    let seeds = std::env::var("SEEDS").map_or(16, |it| it.parse().unwrap());
+    let seeds = std::env::var("SEEDS").map_or(16, |count| count.parse().unwrap());
     for seed in 0..seeds {
         let Fixture {
             dir: _dir,
@@ -78,7 +78,7 @@ fn catching_up_leaves_a_sound_store_without_stray_values() {
             crdt::Order::Ascending,
             crdt::Projection::Keys,
         );
-        let siblings = rows.flat_map(|it| it.unwrap().1.into_siblings());
+        let siblings = rows.flat_map(|row| row.unwrap().1.into_siblings());
         let live: u64 = siblings
             .map(|it| u64::from(it.len))
             .filter(|it| *it > 512)
@@ -87,7 +87,7 @@ fn catching_up_leaves_a_sound_store_without_stray_values() {
         let records = store.raw_records(Family::Values).unwrap();
         let values = records
             .iter()
-            .map(|it| it.1.len() as u64 - 1)
+            .map(|(_, value)| value.len() as u64 - 1)
             .filter(|it| *it > 512);
         assert_eq!(values.sum::<u64>(), live + retained, "seed {seed}");
     }

@@ -25,7 +25,7 @@ pub(super) fn note_report(report: &Report) {
 }
 
 pub(super) fn note_peers(old: &[PeerStatus], new: &[PeerStatus]) {
-    let [old, new] = [old, new].map(|all| all.iter().map(|it| (it.syncing, &it.databases)));
+    let [old, new] = [old, new].map(|all| all.iter().map(|peer| (peer.syncing, &peer.databases)));
     if old.ne(new) {
         note_activity();
     }

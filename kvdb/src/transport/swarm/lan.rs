@@ -43,7 +43,7 @@ pub(super) struct Lan {
 impl Lan {
     pub(super) fn new(me: PeerId, options: &NetworkOptions, discovery: &DiscoveryOptions) -> Self {
         let (changes, mut host) = watch::channel(HostNetwork::default());
-        let is_loopback = |it| ip(it).is_some_and(|ip| ip.is_loopback());
+        let is_loopback = |address| ip(address).is_some_and(|ip| ip.is_loopback());
         if options.listen.is_empty() || !options.listen.iter().all(is_loopback) {
             changes.send_replace(interfaces::read().unwrap_or_default());
             host.mark_unchanged();
@@ -76,7 +76,7 @@ impl Lan {
             let is_up = host.addresses.get(local).is_some_and(|it| it.is_up);
             let own = listeners
                 .iter()
-                .filter(|it| is_up && ip(it) == Some(*local) && is_dialable(it));
+                .filter(|address| is_up && ip(address) == Some(*local) && is_dialable(address));
             own.cloned().collect()
         };
         if let Some(tasks) = &mut self.mdns {
@@ -102,7 +102,7 @@ impl Lan {
         let behind_nat = host
             .defaults
             .iter()
-            .filter(|it| matches!(it, IpAddr::V4(ip) if ip.is_private()));
+            .filter(|address| matches!(address, IpAddr::V4(ip) if ip.is_private()));
         let mut local: Vec<_> = behind_nat
             .flat_map(at)
             .filter(|it| !is_websocket(it))

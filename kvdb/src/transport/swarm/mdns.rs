@@ -143,14 +143,14 @@ fn neighbour(message: &Message, sender: IpAddr) -> Option<Neighbour> {
         });
     let addresses: Vec<Multiaddr> = texts
         .flatten()
-        .filter_map(|it| {
-            str::from_utf8(it)
+        .filter_map(|text| {
+            str::from_utf8(text)
                 .ok()?
                 .strip_prefix("dnsaddr=")?
                 .parse()
                 .ok()
         })
-        .filter(|it| ip(it) == Some(sender) && !is_relayed(it))
+        .filter(|address| ip(address) == Some(sender) && !is_relayed(address))
         .collect();
     Some(Neighbour {
         peer: peer_in(addresses.first()?)?,
@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn response_counts_only_for_its_senders_addresses() {
         let addresses =
-            ["/ip4/10.0.0.1/tcp/1", "/ip4/10.0.0.2/tcp/1"].map(|it| it.parse().unwrap());
+            ["/ip4/10.0.0.1/tcp/1", "/ip4/10.0.0.2/tcp/1"].map(|address| address.parse().unwrap());
         let me = Neighbour {
             peer: PeerId::random(),
             addresses: addresses.into(),

@@ -57,8 +57,8 @@ impl Paths {
 
     /// The connections whose local address the host has lost.
     pub(super) fn stranded(&self, host: &HostNetwork) -> Vec<ConnectionId> {
-        let is_lost = |it: &&Path| {
-            it.source
+        let is_lost = |path: &&Path| {
+            path.source
                 .is_some_and(|ip| !host.addresses.contains_key(&ip))
         };
         self.0.iter().filter(is_lost).map(|it| it.id).collect()
@@ -69,7 +69,7 @@ impl Paths {
         self.0
             .iter()
             .rev()
-            .map(|it| (it.peer, it.address.clone()))
+            .map(|path| (path.peer, path.address.clone()))
             .collect()
     }
 }

@@ -87,7 +87,8 @@ impl Presence {
         swarm.behaviour_mut().identify.inner.push(peers);
         // Omit the circuits of dedicated relays, which discovery reports separately.
         let policy = swarm.behaviour().control().policy();
-        circuits.retain(|it| relay_of(it).is_none_or(|id| !relays_of(&policy).contains(&id)));
+        circuits
+            .retain(|circuit| relay_of(circuit).is_none_or(|id| !relays_of(&policy).contains(&id)));
         let mut all = ranked(direct.iter().chain(&circuits));
         // Include every public circuit, even those that ranking dropped, because different groups may need different relays.
         circuits.sort();
@@ -124,8 +125,8 @@ pub(super) fn offer_quic(swarm: &mut Swarm<Gate<Behaviour>>, observed: &Multiadd
     let listeners = direct_listeners(swarm);
     let quic = listeners
         .iter()
-        .find(|it| is_quic(it) && is_v4(*it) == is_v4(observed));
-    if let Some(addr) = &quic.and_then(|it| it.replace(0, |_| observed.iter().next())) {
+        .find(|listener| is_quic(listener) && is_v4(*listener) == is_v4(observed));
+    if let Some(addr) = &quic.and_then(|listener| listener.replace(0, |_| observed.iter().next())) {
         let candidate = FromSwarm::NewExternalAddrCandidate(NewExternalAddrCandidate { addr });
         swarm
             .behaviour_mut()

@@ -70,7 +70,7 @@ async fn renew(local: &[Multiaddr], lease: &mut Option<Lease>, mapped: &watch::S
         let mut result = Mapped::default();
         let outcome = timeout(TIMEOUT, map(local, &mut result.public)).await;
         // The mapping to this host's previous address may hold the port.
-        if let Some(stale) = lease.take_if(|it| outcome.is_err() && it.local != local) {
+        if let Some(stale) = lease.take_if(|lease| outcome.is_err() && lease.local != local) {
             stale.release().await;
             continue;
         }

@@ -142,9 +142,13 @@ impl<'a> EvictedList<'a> {
             Some((Dot { replica, seq }, *hash))
         };
         let all = self.records.scan(List::Evicted.key(&self.database, &[]));
-        let omitted = (self.omitted.values())
-            .map(|it| Ok((it.id.original, value_hash(it.id.key, it.id.original))));
-        all.map(move |it| Ok(decode(&it?.0).ok_or("a malformed key")?))
+        let omitted = (self.omitted.values()).map(|value| {
+            Ok((
+                value.id.original,
+                value_hash(value.id.key, value.id.original),
+            ))
+        });
+        all.map(move |record| Ok(decode(&record?.0).ok_or("a malformed key")?))
             .chain(omitted)
     }
 }

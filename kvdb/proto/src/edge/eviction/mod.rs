@@ -104,7 +104,7 @@ impl CopyRecord {
                 && let Some(block) = block(view, &entry.dot)?
             {
                 let deletes = (block.ops().iter())
-                    .filter(|it| it.change == Change::Tombstone && it.touch().is_none());
+                    .filter(|op| op.change == Change::Tombstone && op.touch().is_none());
                 let values = deletes.flat_map(|it| &it.superseded);
                 self.dropped += values.filter(|it| is_unsent(it)).count() as u64;
                 eviction.removed += scan::removed_by(&block, confirmed);
@@ -172,7 +172,7 @@ impl Evictor {
                 let earlier = record
                     .eviction
                     .take()
-                    .map(|it| (it.exposed, it.counted, it.removed));
+                    .map(|eviction| (eviction.exposed, eviction.counted, eviction.removed));
                 let (exposed, counted, removed) = earlier.unwrap_or_else(|| (state.merged(), 0, 0));
                 record.eviction = Some(EvictionState {
                     exposed,

@@ -77,7 +77,7 @@ fn each_value(
 
 /// The number of confirmed values that a block removes.
 pub(super) fn removed_by(block: &Block, confirmed: &VersionVector) -> u64 {
-    let ops = block.ops().iter().filter(|it| it.touch().is_none());
+    let ops = block.ops().iter().filter(|op| op.touch().is_none());
     ops.flat_map(|it| &it.superseded)
         .filter(|it| confirmed.covers(it))
         .count() as u64
@@ -185,12 +185,12 @@ fn refused_adds(
         for found in mirror.view.scan(range, Order::Ascending, Projection::Keys) {
             let (key, row) = found?;
             while taken
-                .next_if(|it| it.as_ref().map_or(true, |it| it.0 < key))
+                .next_if(|entry| entry.as_ref().map_or(true, |(mirrored, _)| *mirrored < key))
                 .transpose()?
                 .is_some()
             {}
             let theirs = match taken.peek() {
-                Some(Ok(it)) if it.0 == key => it.1.siblings(),
+                Some(Ok((mirrored, row))) if *mirrored == key => row.siblings(),
                 _ => &[],
             };
             for value in row.siblings().iter().filter(|it| !fleet.covers(&it.dot)) {
@@ -295,8 +295,9 @@ impl EvictionScan {
         let (mut selection, has_renewals) = self.select(view, me, now)?;
         let mut sizes = Sizes::of(view, &selection, &self.scope, stored)?;
         let (history, removed) = self.unsent_history(view)?;
-        let free = |it: &Sizes| space.free + stored.saturating_sub(it.confirmed + it.unsent);
-        let rebase = |it: &Sizes| it.reissues + it.lists(removed);
+        let free =
+            |sizes: &Sizes| space.free + stored.saturating_sub(sizes.confirmed + sizes.unsent);
+        let rebase = |sizes: &Sizes| sizes.reissues + sizes.lists(removed);
         // Evict confirmed values only as a last resort, because each stays in the evicted list until the holders delete it.
         if free(&sizes) < space.evicts_below(self.set_aside + rebase(&sizes)) {
             selection.includes_confirmed = true;
@@ -377,7 +378,7 @@ impl EvictionScan {
             .record
             .eviction
             .as_ref()
-            .map(|it| (it.counted, it.removed));
+            .map(|eviction| (eviction.counted, eviction.removed));
         let (counted, mut removed) = earlier.unwrap_or_default();
         let mut bytes = 0;
         for entry in view.log(counted + 1) {
@@ -393,7 +394,7 @@ impl EvictionScan {
             .record
             .omissions
             .as_ref()
-            .map_or(0, |it| it.values.values().len());
+            .map_or(0, |omissions| omissions.values.values().len());
         Ok((bytes, removed + omitted as u64))
     }
 }

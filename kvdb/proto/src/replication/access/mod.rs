@@ -154,7 +154,7 @@ impl Policy {
     ) -> bool {
         let groups = &self.rules.groups;
         let group = groups.shared.get(database);
-        let knows_rights = group.is_none_or(|it| it.exchanged.get(peer) == Some(&stream));
+        let knows_rights = group.is_none_or(|group| group.exchanged.get(peer) == Some(&stream));
         (knows_rights || Defect::DataBeforeRights.is_active())
             && (self.may_read(peer, database)
                 || (groups.only_acknowledges(database) && self.admits(peer, database)))

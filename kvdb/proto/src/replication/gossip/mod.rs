@@ -624,7 +624,7 @@ impl Topic {
             .get(&announce.publisher)
             .into_iter()
             .flatten();
-        boots.any(|it| it.boot == announce.boot && it.counter >= announce.counter)
+        boots.any(|latest| latest.boot == announce.boot && latest.counter >= announce.counter)
     }
 
     /// Records the counter, evicting a publisher at the limit. Replaying an evicted publisher costs

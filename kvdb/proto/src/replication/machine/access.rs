@@ -67,7 +67,7 @@ impl<R> NetMachine<R> {
     pub(super) fn review_subscriptions(&mut self, peer: PeerId) {
         let topics = self.subscriptions.get(&peer).into_iter().flatten();
         let databases: Vec<_> = topics
-            .filter_map(|it| self.topics.get(it).copied())
+            .filter_map(|topic| self.topics.get(topic).copied())
             .collect();
         for database in databases {
             match (

@@ -69,9 +69,9 @@ impl SyncMachine {
         let policy = Arc::clone(&self.access);
         for (database, current) in &policy.rules.groups.shared {
             let earlier = before.rules.groups.shared.get(database);
-            if earlier
-                .is_some_and(|it| current.writers != it.writers || current.cutoffs != it.cutoffs)
-            {
+            if earlier.is_some_and(|earlier| {
+                current.writers != earlier.writers || current.cutoffs != earlier.cutoffs
+            }) {
                 for reader in current.peers.difference(&current.writers) {
                     if let Some(id) = self.session_id(reader, database)
                         && let Some(session) = self.sessions.get_mut(&id)

@@ -186,7 +186,8 @@ mod tests {
     #[test]
     fn requested_reports_of_unknown_writers_are_bounded() {
         let mut ack = PendingAck::default();
-        let writers = (0..2 * MAX_STRANGE_ENTRIES as u128).map(|it| ReplicaId(it.to_be_bytes()));
+        let writers =
+            (0..2 * MAX_STRANGE_ENTRIES as u128).map(|number| ReplicaId(number.to_be_bytes()));
         ack.requested(writers.map(|it| (it, 1)), &Local::default());
         assert_eq!(ack.requested.len(), MAX_STRANGE_ENTRIES);
     }

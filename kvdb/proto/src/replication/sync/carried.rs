@@ -32,7 +32,7 @@ impl CarriedBlocks {
         blocks.reverse();
         blocks.retain(|block| {
             let counts = policy.counts(block) || self.needed.covers(&block.dot());
-            for dot in block.builds_on().filter(|it| counts && !local.covers(it)) {
+            for dot in block.builds_on().filter(|dot| counts && !local.covers(dot)) {
                 needs_more |= !self.needed.covers(&dot)
                     && raise_bounded(&mut self.needed, dot.replica, dot.seq, local);
             }

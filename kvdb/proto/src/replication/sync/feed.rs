@@ -59,7 +59,11 @@ impl SyncMachine {
 
     /// Sends one frame or starts one read. Returns whether a frame was sent.
     fn step(&mut self, id: SessionId) -> bool {
-        let Some((peer, database)) = self.sessions.get(&id).map(|it| (it.peer, it.database)) else {
+        let Some((peer, database)) = self
+            .sessions
+            .get(&id)
+            .map(|session| (session.peer, session.database))
+        else {
             return false;
         };
         // After a failed rebase, members get no blocks, because they would refuse them again. If the copy omits values, the site's other
@@ -136,7 +140,7 @@ impl SyncMachine {
             .map_or(0, Local::revision);
         let me = self.me;
         let is_relayed = |(_, _, bytes): &(_, _, bytes::Bytes)| {
-            Block::from_store(bytes.clone()).is_ok_and(|it| author(&it) != Some(me))
+            Block::from_store(bytes.clone()).is_ok_and(|block| author(&block) != Some(me))
         };
         if session.sender.relay.is_wide && chunk.blocks.iter().any(is_relayed) {
             session.sender.relay.relayed(self.now);
@@ -383,7 +387,9 @@ impl SyncMachine {
         // Rate-limit only the acknowledgements of a replica's own blocks, and those of a member on standby. A rebase starts only once its
         // holder has acknowledged all that the replica has received, so acknowledgements of received blocks are not rate-limited.
         let is_paced = if session.pulls {
-            durable.iter().all(|it| self.holds.is_own(database, it.0))
+            durable
+                .iter()
+                .all(|(writer, _)| self.holds.is_own(database, *writer))
         } else {
             session.duty == Duty::Standby
         };

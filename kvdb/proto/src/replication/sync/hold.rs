@@ -90,7 +90,7 @@ impl SyncMachine {
         let Some(local) = self.locals.get(&database).filter(|_| self.wants_standby) else {
             return false;
         };
-        let source = self.source(&database).map(|it| it.0);
+        let source = self.source(&database).map(|(id, _)| id);
         let hold = self.holds.copies.entry(database).or_default();
         hold.writer = (progress.sealed.last().map(|it| it.dot().replica)).or(hold.writer);
         let has_touch = |block: &Block| block.ops().iter().any(|op| op.touch().is_some());
@@ -139,7 +139,9 @@ impl SyncMachine {
         let Some(local) = self.locals.get(&database) else {
             return;
         };
-        let entries = writers.iter().map(|it| (*it, local.durable().get(it)));
+        let entries = writers
+            .iter()
+            .map(|writer| (*writer, local.durable().get(writer)));
         let entries: Vec<_> = entries.collect();
         for id in self.ranked_sessions(&database) {
             if self.sessions.get(&id).is_some_and(|it| it.pulls) {
@@ -187,7 +189,9 @@ impl SyncMachine {
     /// The blocks that the members should have acknowledged by now; `None` if this node delays nothing.
     pub(crate) fn due_blocks(&self, database: &DatabaseId) -> Option<VersionVector> {
         let mut paced = self.pulls(database);
-        paced.retain(|(_, it)| it.duty == Duty::Standby && it.ack.is_throttled(self.now));
+        paced.retain(|(_, session)| {
+            session.duty == Duty::Standby && session.ack.is_throttled(self.now)
+        });
         if paced.is_empty() && self.holds.copies.get(database)?.limits.is_empty() {
             return None;
         }

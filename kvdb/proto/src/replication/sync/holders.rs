@@ -142,18 +142,18 @@ impl SyncMachine {
             .flat_map(BTreeMap::values);
         ids.filter_map(|id| self.sessions.get(id))
             .filter(|it| self.access.counts_as_copy(&it.peer))
-            .map(|it| (it.peer, it.durable.entries.clone()))
+            .map(|session| (session.peer, session.durable.entries.clone()))
     }
 
     /// For each peer with a session, its durable version vector, and whether this node has caught up with it.
     pub(crate) fn progress(&self, database: &DatabaseId) -> BTreeMap<PeerId, SessionProgress> {
         let ids = self.ranked_sessions(database).into_iter();
         ids.filter_map(|id| self.sessions.get(&id))
-            .filter(|it| it.has_acknowledged || it.knows_progress())
-            .map(|it| {
-                let durable = it.durable.entries.clone();
-                let is_synced = it.is_synced();
-                (it.peer, SessionProgress { durable, is_synced })
+            .filter(|session| session.has_acknowledged || session.knows_progress())
+            .map(|session| {
+                let durable = session.durable.entries.clone();
+                let is_synced = session.is_synced();
+                (session.peer, SessionProgress { durable, is_synced })
             })
             .collect()
     }

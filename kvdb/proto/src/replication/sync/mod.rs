@@ -593,8 +593,9 @@ impl SyncMachine {
             seq: local.durable().get(replica) + 1,
         };
         let firsts: smallvec::SmallVec<[_; 4]> = durable.iter().map(first_new).collect();
-        let is_asked =
-            |it: &Session| it.responds() && firsts.iter().any(|dot| it.durable.entries.covers(dot));
+        let is_asked = |session: &Session| {
+            session.responds() && firsts.iter().any(|dot| session.durable.entries.covers(dot))
+        };
         let next = local.revision() + 1;
         self.spreads
             .advance(&database, local.vv(), progress, self.now);

@@ -27,7 +27,7 @@ impl SyncMachine {
                 || self.access.rules.edge.stuck.contains(id)
                 || self.access.is_evicted(id)
         };
-        for (database, local) in self.locals.iter().filter(|it| !is_paused(it.0)) {
+        for (database, local) in self.locals.iter().filter(|&(id, _)| !is_paused(id)) {
             for (id, mut theirs) in self.holders(database) {
                 let peer = peers.entry(id).or_default();
                 let mut pair = ReplicaPair {

@@ -51,7 +51,10 @@ impl SyncMachine {
         let mut offers = BTreeMap::<DatabaseId, Vec<PeerId>>::new();
         for (id, peer) in &self.peers {
             let interrupted = peer.interrupted.0.iter().filter(|(_, until)| now < **until);
-            let all = peer.remote_open.iter().chain(interrupted.map(|it| it.0));
+            let all = peer
+                .remote_open
+                .iter()
+                .chain(interrupted.map(|(database, _)| database));
             for database in all.filter(|it| wanted(it)) {
                 offers.entry(*database).or_default().push(*id);
             }

@@ -105,7 +105,7 @@ impl SyncMachine {
         let ids = self.ranked_sessions(database).into_iter();
         let sessions = ids
             .filter_map(|id| self.sessions.get(&id))
-            .filter(|it| it.has_acknowledged || it.knows_progress())
+            .filter(|session| session.has_acknowledged || session.knows_progress())
             .map(|session| {
                 let mut merged = session.reported.clone();
                 merged.merge(&session.durable.entries);
@@ -125,7 +125,11 @@ impl SyncMachine {
             offering: offering.map(|(peer, _)| *peer).collect(),
             sessions: sessions.collect(),
             remembered: self.holders(database),
-            floors: (self.locals.get(database).map(|it| it.floors().clone())).unwrap_or_default(),
+            floors: (self
+                .locals
+                .get(database)
+                .map(|local| local.floors().clone()))
+            .unwrap_or_default(),
         }
     }
 }

@@ -133,12 +133,20 @@ impl Sender {
             _ => return None,
         }
         let missing = || self.queue.iter().filter(|it| !self.assumed.covers(&it.dot));
-        let is_newcomer = || local.vv().iter().all(|it| self.assumed.get(&it.0) == 0);
+        let is_newcomer = || {
+            local
+                .vv()
+                .iter()
+                .all(|(writer, _)| self.assumed.get(&writer) == 0)
+        };
         let bytes: usize = missing().map(|it| it.bytes.len()).sum();
         // A read that stops at a large block can be short, although the history is long.
-        let is_long = newcomer_bytes.is_some_and(|it| bytes > it || self.left_over.is_some())
+        let is_long = newcomer_bytes
+            .is_some_and(|threshold| bytes > threshold || self.left_over.is_some())
             && is_newcomer();
-        let dot = missing().find(|it| is_long || Some(it.dot) == cut)?.dot;
+        let dot = missing()
+            .find(|block| is_long || Some(block.dot) == cut)?
+            .dot;
         self.queue.clear();
         self.offer = Offer::Made(dot);
         self.cursor = LogCursor::FirstMissing;

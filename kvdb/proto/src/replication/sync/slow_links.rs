@@ -57,8 +57,9 @@ impl SyncMachine {
     /// Whether the rest of a frame can still be expected from the peer.
     pub(super) fn is_within_frame(&self, id: &PeerId) -> bool {
         self.peers.get(id).is_some_and(|peer| {
-            peer.movement.partial.is_some_and(|it| {
-                it.frames_before == peer.arrivals.frames && self.now < it.at + FRAME_TIMEOUT
+            peer.movement.partial.is_some_and(|partial| {
+                partial.frames_before == peer.arrivals.frames
+                    && self.now < partial.at + FRAME_TIMEOUT
             })
         })
     }

@@ -656,7 +656,9 @@ impl SyncMachine {
         let mut head = staged.head.clone();
         if crdt::internal::is_rebase(&head) {
             self.snapshots.rebases.insert(database, None);
-            head = Purpose::unwrap(head).map(|it| it.1).unwrap_or_default();
+            head = Purpose::unwrap(head)
+                .map(|(_, head)| head)
+                .unwrap_or_default();
         }
         if let Some(header) = Header::decode(&staged.head) {
             self.catch_up.found(database, &header);

@@ -66,7 +66,7 @@ impl SyncMachine {
     pub(super) fn pulls(&self, database: &DatabaseId) -> Vec<(SessionId, &Session)> {
         let all = self.ranked_sessions(database).into_iter();
         all.filter_map(|id| Some((id, self.sessions.get(&id)?)))
-            .filter(|(_, it)| it.pulls && it.has_acknowledged)
+            .filter(|(_, session)| session.pulls && session.has_acknowledged)
             .collect()
     }
 
@@ -82,7 +82,7 @@ impl SyncMachine {
         let at = all.iter().position(|(id, _)| Some(*id) == previous);
         all.rotate_left(at.unwrap_or(0));
         all.retain(|(_, it)| it.duty == Duty::Standby);
-        let is_ahead = |it: &Session| !local.vv().dominates(&it.durable.entries);
+        let is_ahead = |session: &Session| !local.vv().dominates(&session.durable.entries);
         let ahead = all.iter().find(|(_, it)| is_ahead(it));
         ahead.or(all.first()).map(|(id, _)| *id)
     }
@@ -175,13 +175,14 @@ impl SyncMachine {
         else {
             return;
         };
-        let lags =
-            |it: &Pending| !(local.vv().dominates(&it.offered) && now.offered.dominates(&it.taken));
+        let lags = |earlier: &Pending| {
+            !(local.vv().dominates(&earlier.offered) && now.offered.dominates(&earlier.taken))
+        };
         let before = watch.pending.take().filter(|it| it.source == now.source);
-        let has_stalled = before.is_some_and(|it| {
-            let is_silent = it.owes_response && it.arrivals.frames == now.arrivals.frames;
-            (is_silent || lags(&it))
-                && it.arrivals.bulk == now.arrivals.bulk
+        let has_stalled = before.is_some_and(|earlier| {
+            let is_silent = earlier.owes_response && earlier.arrivals.frames == now.arrivals.frames;
+            (is_silent || lags(&earlier))
+                && earlier.arrivals.bulk == now.arrivals.bulk
                 && !now.is_within_frame
                 && !self.takes_snapshot(&database)
         });
@@ -216,7 +217,7 @@ impl SyncMachine {
     }
 
     pub(super) fn source_tick(&mut self) {
-        let is_due = |it: &SourceWatch| it.due.is_some_and(|at| at <= self.now);
+        let is_due = |watch: &SourceWatch| watch.due.is_some_and(|at| at <= self.now);
         let due = self.sources.iter().filter(|(_, it)| is_due(it));
         for database in due.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.check_source(database);

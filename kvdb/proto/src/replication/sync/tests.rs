@@ -32,7 +32,7 @@ use world::{Job, Node, Release, Releases, World, peer};
 
 /// The seeds of a test with random faults. The variable `SEEDS` overrides their number.
 fn fault_seeds(default: u64) -> std::ops::Range<u64> {
-    0..std::env::var("SEEDS").map_or(default, |it| it.parse().unwrap())
+    0..std::env::var("SEEDS").map_or(default, |count| count.parse().unwrap())
 }
 
 #[test]

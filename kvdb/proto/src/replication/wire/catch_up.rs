@@ -329,11 +329,11 @@ fn write_request(request: &Request, out: &mut Writer) {
         }
         Request::Values(all) => {
             out.uint(2);
-            for it in all {
-                out.text(it.key.as_str()).bytes(&it.dot.replica.0);
-                out.uint(it.dot.seq)
-                    .uint(it.offset.into())
-                    .uint(it.len.into());
+            for wanted in all {
+                out.text(wanted.key.as_str()).bytes(&wanted.dot.replica.0);
+                out.uint(wanted.dot.seq)
+                    .uint(wanted.offset.into())
+                    .uint(wanted.len.into());
             }
         }
     }

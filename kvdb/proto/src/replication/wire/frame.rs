@@ -299,7 +299,7 @@ encodings! { |self, value, out, input|
 const BLOCKS: List<Blob> = List("blocks", MAX_FRAME_BLOCKS, Blob("a block", MAX_BLOCK_BYTES));
 const HAVE_LIST: List<Standard> = List("entries", MAX_FRAME_ENTRIES, Standard);
 const HAVES: Valid<List<Standard>, Vec<HaveEntry>> = Valid("an entry", HAVE_LIST, |all| {
-    let is_valid = |it: &HaveEntry| it.seq > 0 && it.floor <= it.seq;
+    let is_valid = |entry: &HaveEntry| entry.seq > 0 && entry.floor <= entry.seq;
     all.is_sorted_by(|a, b| a.replica < b.replica) && all.iter().all(is_valid)
 });
 

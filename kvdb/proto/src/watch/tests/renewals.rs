@@ -48,7 +48,7 @@ fn renewals_cause_no_wake_up_no_read_and_no_buffering() {
 fn commit_wakes_only_the_watchers_of_its_keys() {
     let mut node = Node::new(1);
     let prefixes = ["/", "/a", "/a/b", "/ab"].map(|it| node.watcher(it));
-    let keys = ["/a", "/a/b"].map(|it| node.watcher("/").only(key(it)));
+    let keys = ["/a", "/a/b"].map(|path| node.watcher("/").only(key(path)));
     for (number, mut watcher) in prefixes.into_iter().chain(keys).enumerate() {
         node.park(&mut watcher, number);
     }

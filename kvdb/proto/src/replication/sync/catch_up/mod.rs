@@ -270,7 +270,9 @@ impl SyncMachine {
             Event::Frame(peer, database, frame) => self.catch_up_frame(peer, database, frame),
             Event::Responded(ticket, frames) => {
                 let failed = self.serve(|it, effects| it.responded(ticket, frames, effects));
-                if let Some(id) = failed.and_then(|it| self.session_id(&it.peer, &it.database)) {
+                if let Some(id) =
+                    failed.and_then(|client| self.session_id(&client.peer, &client.database))
+                {
                     self.rows_declined(id);
                 }
             }
@@ -417,7 +419,7 @@ impl SyncMachine {
             let ahead = session.reported.iter().filter(|_| *goal == Goal::Join);
             let ahead = ahead.map(|(replica, seq)| Dot { replica, seq });
             *witness = (ahead.filter(|it| !local.covers(it)))
-                .max_by_key(|it| it.seq - local.vv().get(&it.replica));
+                .max_by_key(|dot| dot.seq - local.vv().get(&dot.replica));
             mirror.witness = *witness;
             mirror.sender = Some(peer);
             *is_fresh = mirror.failures >= MAX_STORE_FAILURES;
@@ -444,8 +446,9 @@ impl SyncMachine {
         };
         if taken.is_none() {
             // The rest of the response would fail too.
-            (steps.waiting)
-                .retain(|it| it.attempt != attempt || !matches!(it.step, MirrorStep::Take(_)));
+            (steps.waiting).retain(|waiting| {
+                waiting.attempt != attempt || !matches!(waiting.step, MirrorStep::Take(_))
+            });
         }
         self.catch_up.run_next_step(database);
         let fetch = self.catch_up.fetches.get_mut(&database);
@@ -491,9 +494,9 @@ impl SyncMachine {
             .iter()
             .filter(|(_, it)| it.peer == peer);
         let (mut queued, running): (Vec<_>, Vec<_>) = (all
-            .map(|(database, it)| (it.id, *database, it.link)))
-        .partition(|it| it.2 == Link::Queued);
-        queued.sort_unstable_by_key(|it| it.0);
+            .map(|(database, fetch)| (fetch.id, *database, fetch.link)))
+        .partition(|(_, _, link)| *link == Link::Queued);
+        queued.sort_unstable_by_key(|(id, _, _)| *id);
         queued.truncate(MAX_FETCHES_PER_PEER.saturating_sub(running.len()));
         for (_, database, _) in queued {
             if let Some(fetch) = self.catch_up.fetches.get_mut(&database) {
@@ -637,7 +640,7 @@ impl SyncMachine {
     }
 
     pub(super) fn catch_up_closed(&mut self, database: DatabaseId) {
-        self.serve(|it, effects| it.end_views(Some(database), effects));
+        self.serve(|server, effects| server.end_views(Some(database), effects));
         self.stop_fetch(database);
         self.catch_up.discarded(&database);
         self.catch_up.declining.remove(&database);
@@ -714,7 +717,7 @@ impl SyncMachine {
                 keys: keys.total,
                 keys_left: keys.left,
                 received_bytes: meter.map_or(0, |it| it.bytes),
-                bytes_per_second: rate.map_or(0, |it| it.bytes_per_second(now.max(self.now))),
+                bytes_per_second: rate.map_or(0, |rate| rate.bytes_per_second(now.max(self.now))),
             })
         };
         databases.into_iter().filter_map(transfer).collect()

@@ -100,7 +100,9 @@ impl SyncMachine {
         others.any(|other| {
             let session = self.session_id(other, database);
             let session = session.and_then(|id| self.sessions.get(&id));
-            known.get(other).is_none_or(|it| !it.dominates(local.vv()))
+            known
+                .get(other)
+                .is_none_or(|progress| !progress.dominates(local.vv()))
                 && session.is_none_or(|it| !it.sender.relay.has_recent_ack(self.now))
         })
     }

@@ -161,14 +161,18 @@ impl Pass {
     pub fn next_request(&mut self, budget: usize) -> Option<Request> {
         let limit = |each: usize| (budget / each).clamp(1, MAX_ASKED_ITEMS);
         let bytes = budget.min(MAX_ASKED_BYTES) as u64;
-        let len = |it: &Span| (it.start.len() + it.end.len()) as u64;
+        let len = |span: &Span| (span.start.len() + span.end.len()) as u64;
         let (queue, request) = if !self.wanted.is_empty() {
             let all = within(
                 self.wanted.iter(),
-                |it| it.key.as_bytes().len() as u64,
+                |wanted| wanted.key.as_bytes().len() as u64,
                 bytes,
             );
-            let all = within(all, |it| u64::from(it.len - it.offset), budget as u64);
+            let all = within(
+                all,
+                |wanted| u64::from(wanted.len - wanted.offset),
+                budget as u64,
+            );
             let all = all.take(limit(BUDGET_PER_ITEM)).cloned();
             (Queue::Values, Request::Values(all.collect()))
         } else if !self.listed.is_empty() {
@@ -244,8 +248,8 @@ impl Pass {
         } = self.listed.front_mut().ok_or(Unexpected)?;
         let equal = (0..u8::BITS)
             .zip(&*mirrored)
-            .filter(|it| equal >> it.0 & 1 == 1);
-        let equal: Vec<_> = equal.map(|it| *it.1).collect();
+            .filter(|&(bit, _)| equal >> bit & 1 == 1);
+        let equal: Vec<_> = equal.map(|(_, hash)| *hash).collect();
         let mut span = left.clone();
         match rest {
             Some(rest) if span.start < rest && rest < span.end => {
@@ -258,8 +262,8 @@ impl Pass {
                 *self.left(Queue::List)? -= 1;
             }
         }
-        let of_users =
-            (entries.iter()).filter(|it| matches!(it, Sibling(key, ..) if !key.is_reserved()));
+        let of_users = (entries.iter())
+            .filter(|entry| matches!(entry, Sibling(key, ..) if !key.is_reserved()));
         self.siblings += (of_users.count() + equal.len()) as u64;
         Ok(Received::Listed(span, equal, entries))
     }
@@ -280,9 +284,9 @@ fn within<'a, T: 'a>(
     limit: u64,
 ) -> impl Iterator<Item = &'a T> {
     let mut sum = 0;
-    items.take_while(move |it| {
+    items.take_while(move |element| {
         let has_room = sum < limit;
-        sum += weight(it);
+        sum += weight(element);
         has_room
     })
 }

@@ -101,10 +101,9 @@ impl SyncMachine {
             return (self.catch_up.actions).push(Action::Send(peer, database, held));
         }
         let all = &mut self.catch_up.partial_blocks.0;
-        let Some(PartialBlock { bytes: held, .. }) = all
-            .get_mut(&from)
-            .filter(|it| it.dot == dot && it.bytes.len() == offset && offset + piece.len() <= len)
-        else {
+        let Some(PartialBlock { bytes: held, .. }) = all.get_mut(&from).filter(|partial| {
+            partial.dot == dot && partial.bytes.len() == offset && offset + piece.len() <= len
+        }) else {
             return self.misbehaved(peer, Misbehaviour::Unasked);
         };
         held.extend_from_slice(piece);
@@ -126,8 +125,8 @@ impl SyncMachine {
     fn keep_partial(&mut self, from: PeerReplica, dot: Dot) -> Option<usize> {
         let all = &self.catch_up.partial_blocks.0;
         if all.len() >= MAX_PARTIAL_BLOCKS && !all.contains_key(&from) {
-            let ended =
-                *(all.keys()).find(|it| self.session_id(&it.peer, &it.database).is_none())?;
+            let ended = *(all.keys())
+                .find(|sender| self.session_id(&sender.peer, &sender.database).is_none())?;
             self.catch_up.partial_blocks.0.remove(&ended);
         }
         let partial = self.catch_up.partial_blocks.0.entry(from);

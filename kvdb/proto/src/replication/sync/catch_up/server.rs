@@ -136,7 +136,7 @@ impl Server {
     }
 
     pub(super) fn wake(&self) -> Option<Moment> {
-        let times = |it: &Served| it.closes_at().into_iter().chain([it.expires_at()]);
+        let times = |served: &Served| served.closes_at().into_iter().chain([served.expires_at()]);
         self.views.values().flat_map(times).min()
     }
 
@@ -165,7 +165,7 @@ impl Server {
             && let Some((&oldest, _)) = self
                 .leases
                 .iter()
-                .min_by_key(|(_, it)| (it.is_copy, it.used_at))
+                .min_by_key(|(_, lease)| (lease.is_copy, lease.used_at))
         {
             self.release(oldest, effects);
         }
@@ -216,7 +216,8 @@ impl Server {
             }
         }
         if is_full {
-            let serves_copy = |id| (self.leases.values()).any(|it| it.is_copy && it.view == id);
+            let serves_copy =
+                |id| (self.leases.values()).any(|lease| lease.is_copy && lease.view == id);
             let others = open().filter(|(id, _)| is_copy && !serves_copy(**id));
             let (&oldest, _) = others.min_by_key(|(_, it)| it.used_at)?;
             self.end(oldest, Refusal::Expired, effects);
@@ -245,7 +246,7 @@ impl Server {
             served.opened = opened;
         }
         // Refuse if the head exceeds the protocol's limits, because the receiver would treat it as a protocol violation.
-        let Some(head) = head.filter(|it| SnapshotHead::decode(it.encode()).is_ok()) else {
+        let Some(head) = head.filter(|head| SnapshotHead::decode(head.encode()).is_ok()) else {
             return self.end(id, Refusal::Unable, effects);
         };
         for (client, lease) in self.leases.iter_mut().filter(|(_, it)| it.view == id) {
@@ -263,7 +264,7 @@ impl Server {
         effects: &mut Effects<'_>,
     ) {
         let lease = self.leases.get_mut(&client).filter(|it| it.view == view);
-        let served = (self.views.get_mut(&view)).filter(|it| it.closes_at().is_some());
+        let served = (self.views.get_mut(&view)).filter(|served| served.closes_at().is_some());
         let Some((lease, served)) = lease.zip(served) else {
             return effects.send(client, CatchUpFrame::Refused(ask.number, Refusal::Expired));
         };
@@ -279,7 +280,8 @@ impl Server {
     /// Starts queued reads. Edge replicas never get the last slot, so they cannot keep a receiver that counts as a copy waiting.
     fn read(&mut self, effects: &mut Effects<'_>) {
         while self.reads.len() < MAX_CATCH_UP_READS {
-            let is_copy = |it: &PeerReplica| self.leases.get(it).is_some_and(|it| it.is_copy);
+            let is_copy =
+                |client: &PeerReplica| self.leases.get(client).is_some_and(|it| it.is_copy);
             let any = (self.reads.len() + 1 < MAX_CATCH_UP_READS).then_some(0);
             let next = self.queue.iter().position(is_copy).or(any);
             let Some(client) = next.and_then(|at| self.queue.remove(at)) else {
@@ -380,7 +382,7 @@ impl Server {
 
     /// Ends a view and its leases. A view that is still opening is closed later, when the store reports that it is open.
     fn end(&mut self, id: SnapshotId, reason: Refusal, effects: &mut Effects<'_>) {
-        if (self.views.remove(&id)).is_some_and(|it| it.closes_at().is_some()) {
+        if (self.views.remove(&id)).is_some_and(|served| served.closes_at().is_some()) {
             effects.outputs.push(Output::CloseView(id));
         }
         let leases = self.leases.iter().filter(|(_, it)| it.view == id);
@@ -391,7 +393,10 @@ impl Server {
 
     /// Ends the views of one database, or of all.
     pub(super) fn end_views(&mut self, database: Option<DatabaseId>, effects: &mut Effects<'_>) {
-        self.end_where(|it| database.is_none_or(|id| id == it.database), effects);
+        self.end_where(
+            |served| database.is_none_or(|id| id == served.database),
+            effects,
+        );
     }
 
     fn end_where(&mut self, is_over: impl Fn(&Served) -> bool, effects: &mut Effects<'_>) {

@@ -25,7 +25,7 @@ use model::{Link, Node, check};
 
 #[test]
 fn any_sequence_of_passes_gives_the_state_of_the_blocks() {
-    let seeds = std::env::var("SEEDS").map_or(60, |it| it.parse().unwrap());
+    let seeds = std::env::var("SEEDS").map_or(60, |count| count.parse().unwrap());
     for seed in 0..seeds {
         let mut store = MemoryStore::with_values_apart_above(512);
         store.create(database());
@@ -48,7 +48,7 @@ fn complete(link: &mut Link, node: &mut Node<MemoryStore>) {
 
 #[test]
 fn pass_costs_only_what_differs() {
-    let [mut sender, mut receiver] = [1, 2].map(|it| Node::in_memory(database(), it));
+    let [mut sender, mut receiver] = [1, 2].map(|number| Node::in_memory(database(), number));
     for batch in 0..100_u8 {
         let first = 50 * usize::from(batch);
         let ops = (first..first + 50).map(|at| put(at, 100));
@@ -71,13 +71,13 @@ fn pass_costs_only_what_differs() {
         SnapshotOutcome::Joined
     );
     let [theirs, ours] =
-        [sender, receiver].map(|it| it.engine.replica(&database()).unwrap().meta().digest);
+        [sender, receiver].map(|node| node.engine.replica(&database()).unwrap().meta().digest);
     assert_eq!(ours, theirs);
 }
 
 #[test]
 fn join_stages_no_value_of_a_block_that_it_has_merged() {
-    let [mut sender, mut receiver] = [1, 2].map(|it| Node::in_memory(database(), it));
+    let [mut sender, mut receiver] = [1, 2].map(|number| Node::in_memory(database(), number));
     sender.write(vec![put(1, 100)], None);
     receiver.pull(&sender, usize::MAX);
     receiver.write(vec![(put(1, 0).0, Op::Delete)], None);
@@ -94,7 +94,7 @@ fn join_stages_no_value_of_a_block_that_it_has_merged() {
         .staged_values()
         .unwrap();
     assert_eq!(
-        staged.iter().map(|it| &it.0).collect::<Vec<_>>(),
+        staged.iter().map(|(key, _)| key).collect::<Vec<_>>(),
         [&put(2, 0).0]
     );
     let head = view.staged().unwrap().unwrap().head;
@@ -200,7 +200,7 @@ impl Sender {
         let [a, b] = database.to_be_bytes();
         let client = PeerReplica {
             peer: PeerId::random(),
-            database: DatabaseId(std::array::from_fn(|it| if it == 0 { a } else { b })),
+            database: DatabaseId(std::array::from_fn(|index| if index == 0 { a } else { b })),
         };
         let revision = self.views;
         let id = SnapshotId {
@@ -218,8 +218,8 @@ impl Sender {
         if self.server.has_view(&id) {
             let head = snapshot_head(id, &ReplicaState::default());
             let vv = [(ReplicaId([1; 16]), revision)].into_iter().collect();
-            self.call(|it, effects| {
-                it.opened(id, Some(OpenedView { head, vv, revision }), effects);
+            self.call(|server, effects| {
+                server.opened(id, Some(OpenedView { head, vv, revision }), effects);
             });
         }
         match self.actions.pop() {
@@ -246,7 +246,7 @@ impl Sender {
     fn open_views(&self) -> usize {
         let count = |is_open| {
             let all = self.outputs.iter();
-            all.filter(|it| matches!(it, Output::OpenView { .. }) == is_open)
+            all.filter(|output| matches!(output, Output::OpenView { .. }) == is_open)
                 .count()
         };
         count(true) - count(false)
@@ -258,7 +258,9 @@ fn any_number_of_replicas_share_a_few_views_and_never_delay_a_copy() {
     let mut sender = Sender::default();
     let replicas: Vec<_> = (0..50).map(|_| sender.open(0, false).unwrap()).collect();
     assert_eq!(sender.open_views(), 4);
-    let started = replicas.iter().filter(|it| sender.ask(**it) == Ok(true));
+    let started = replicas
+        .iter()
+        .filter(|replica| sender.ask(**replica) == Ok(true));
     assert_eq!(started.count(), 2);
     let copy = sender.open(0, true).unwrap();
     assert_eq!(sender.ask(copy), Ok(true));
@@ -278,7 +280,8 @@ fn replica_that_is_ahead_of_four_views_waits_until_one_ends() {
 #[test]
 fn copy_evicts_the_view_of_a_replica() {
     let mut sender = Sender::default();
-    let all = (0..MAX_VIEWS).map(|it| sender.open(it.try_into().unwrap(), false).unwrap());
+    let all =
+        (0..MAX_VIEWS).map(|database| sender.open(database.try_into().unwrap(), false).unwrap());
     let replicas: Vec<_> = all.collect();
     assert_eq!(sender.open(9_000, false), Err(Refusal::Busy));
     assert!(sender.open(9_000, true).is_ok());

@@ -402,7 +402,7 @@ impl SnapshotSender {
 
     /// Ends the transfers that are kept only for resumption.
     pub(super) fn stop_interrupted(&mut self, out: &mut Vec<Output>) {
-        for id in self.served(|it| it.disconnected && !it.is_done()) {
+        for id in self.served(|serving| serving.disconnected && !serving.is_done()) {
             self.stop_serving(id, out);
         }
     }

@@ -77,8 +77,8 @@ impl Spreads {
     /// Schedules a pull of the blocks that a session's first round has shown to be missing.
     pub(super) fn met(&mut self, session: &Session, local: &VersionVector, now: Moment) {
         if session.is_selective() && !local.dominates(&session.reported) {
-            self.change_pulls(&session.database, |it| {
-                it.met(&session.reported.beyond(local), now);
+            self.change_pulls(&session.database, |pulls| {
+                pulls.met(&session.reported.beyond(local), now);
             });
         }
     }
@@ -157,7 +157,8 @@ impl SyncMachine {
                 continue;
             };
             // Each pair reports at its own offset, so a node in a large group receives a report from some peer every few seconds.
-            let [ours, theirs] = [&self.me, &session.peer].map(|it| u32::from_be_bytes(tag(it)));
+            let [ours, theirs] =
+                [&self.me, &session.peer].map(|peer| u32::from_be_bytes(tag(peer)));
             let offset = REPORT_INTERVAL * (ours ^ theirs) / u32::MAX;
             let was_selective = session.is_selective();
             session.ack.report_offset = is_selective.then_some(offset);
@@ -286,7 +287,7 @@ impl SyncMachine {
     /// Sends this node's delayed acknowledgements now, and requests those of its peers.
     pub(crate) fn exchange_reports(&mut self) -> Vec<Output> {
         for database in self.spreads.databases.keys().copied().collect::<Vec<_>>() {
-            let blocks = self.locals.get(&database).map(|it| it.vv().clone());
+            let blocks = self.locals.get(&database).map(|local| local.vv().clone());
             self.request_reports(&database, blocks.as_ref());
             for id in self.ranked_sessions(&database) {
                 if self.sessions.get(&id).is_some_and(Session::is_selective) {
@@ -316,7 +317,7 @@ impl SyncMachine {
             .spreads
             .databases
             .iter()
-            .filter(|(_, it)| it.pulls.due.is_some_and(|at| at <= self.now));
+            .filter(|(_, spread)| spread.pulls.due.is_some_and(|at| at <= self.now));
         for database in due.map(|(id, _)| *id).collect::<Vec<_>>() {
             if let Some(id) = self.choose_supplier(database) {
                 self.send_spread(id, SpreadFrame::Pull);
@@ -338,7 +339,7 @@ impl SyncMachine {
             let session = self
                 .sessions
                 .get(&id)
-                .filter(|it| it.is_selective() && !it.only_acknowledges)?;
+                .filter(|session| session.is_selective() && !session.only_acknowledges)?;
             let mut missing = session.reported.beyond(local);
             missing.merge(&session.durable.entries.beyond(local));
             (!missing.is_empty() && !active(Mutation::AnnouncementIgnored)).then(|| Supplier {

@@ -104,23 +104,23 @@ impl Pulls {
             replica,
             seq: local.get(&replica) + 1,
         };
-        let retry_at = |it: &Supplier| {
+        let retry_at = |supplier: &Supplier| {
             self.failures
-                .get(&it.session)
+                .get(&supplier.session)
                 .map_or(Moment::ZERO, |it| it.retry_at)
         };
         let is_overdue = |dot: Dot| self.awaited.covers(&dot) && !is_arriving(&dot);
         let chosen = suppliers
             .iter()
-            .filter(|it| {
+            .filter(|supplier| {
                 self.running.is_none()
-                    && retry_at(it) <= now
-                    && it.missing.iter().map(next).any(is_overdue)
+                    && retry_at(supplier) <= now
+                    && supplier.missing.iter().map(next).any(is_overdue)
             })
-            .min_by_key(|it| (retry_at(it), it.is_reader));
+            .min_by_key(|supplier| (retry_at(supplier), supplier.is_reader));
         self.due = suppliers
             .iter()
-            .map(|it| retry_at(it).max(now + GRACE))
+            .map(|supplier| retry_at(supplier).max(now + GRACE))
             .min();
         self.awaited = VersionVector::default();
         for dot in suppliers.iter().flat_map(|it| it.missing.iter()).map(next) {

@@ -86,17 +86,19 @@ impl Device {
     /// The members that have acknowledged all of the replica's blocks.
     fn confirmations(&self) -> usize {
         let copies = self.world.nodes[0].machine.copies(&self.db);
-        copies.filter(|it| it.1.dominates(&self.vv(0))).count()
+        copies
+            .filter(|(_, durable)| durable.dominates(&self.vv(0)))
+            .count()
     }
 
     /// The frames on the replica's link so far.
     fn frames(&self) -> u64 {
         let replica = &self.world.nodes[0];
         let members = self.world.nodes[1..].iter();
-        let ends = members.flat_map(|it| {
+        let ends = members.flat_map(|member| {
             [
-                &it.machine.peers[&replica.id],
-                &replica.machine.peers[&it.id],
+                &member.machine.peers[&replica.id],
+                &replica.machine.peers[&member.id],
             ]
         });
         ends.map(|it| it.arrivals.frames).sum()

@@ -128,7 +128,7 @@ fn peers_of_release_0_5_do_not_count_and_members_are_never_selective() {
         world.settle();
         world.assert_equal(&db);
         assert_eq!(
-            world.log.iter().any(|it| spread_frame(it).is_some()),
+            world.log.iter().any(|sent| spread_frame(sent).is_some()),
             is_selective
         );
     }
@@ -149,7 +149,7 @@ fn write_costs_one_frame_to_each_peer_and_one_back() {
             world
                 .log
                 .iter()
-                .all(|it| [it.from, it.to].contains(&author))
+                .all(|sent| [sent.from, sent.to].contains(&author))
         );
         world.log.clear();
         world.pass(REPORT_INTERVAL);
@@ -174,7 +174,7 @@ fn forwarders_report_within_three_seconds_and_the_others_once_a_minute() {
         for sent in world
             .log
             .drain(..)
-            .filter(|it| it.to == 6 && (2..6).contains(&it.from))
+            .filter(|sent| sent.to == 6 && (2..6).contains(&sent.from))
         {
             assert!(matches!(sent.frame, AnyFrame::Sync(Frame::Ack { .. })));
             assert!(times.insert([sent.from as u64, second]));
@@ -330,7 +330,7 @@ fn peer_that_reports_blocks_and_never_sends_them_is_rarely_asked_and_hides_no_bl
 }
 
 fn every_spread_frame() -> [SpreadFrame; 5] {
-    let writers = (0..MAX_FRAME_ENTRIES as u128).map(|it| ReplicaId(it.to_be_bytes()));
+    let writers = (0..MAX_FRAME_ENTRIES as u128).map(|number| ReplicaId(number.to_be_bytes()));
     let authors = (0..).map(u32::to_be_bytes).take(MAX_FRAME_ENTRIES);
     [
         SpreadFrame::Feed(Feed::All),

@@ -317,7 +317,7 @@ fn peer_that_cannot_read_linked_values_gets_a_snapshot_instead() {
         for frame in world
             .nodes
             .iter_mut()
-            .flat_map(|it| it.links.values_mut().flatten())
+            .flat_map(|node| node.links.values_mut().flatten())
         {
             if let AnyFrame::Sync(Frame::Hello(hello)) = frame {
                 hello.features = features;

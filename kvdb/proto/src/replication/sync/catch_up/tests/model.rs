@@ -117,7 +117,7 @@ impl<S: Store> Node<S> {
         let replica = self.engine.replica(&self.database).unwrap();
         let new = from.blocks.iter().take(count);
         let blocks: Vec<_> = new
-            .filter(|it| !replica.covers(&it.dot()))
+            .filter(|block| !replica.covers(&block.dot()))
             .cloned()
             .collect();
         self.blocks.extend(blocks.clone());
@@ -157,8 +157,8 @@ impl<S: Store> Node<S> {
         for found in view.scan(KeyRange::stored(), Order::Ascending, Projection::Rows) {
             let (key, row) = found.unwrap();
             let mut siblings = row.into_siblings();
-            for it in siblings.iter_mut().filter(|it| it.value.is_none()) {
-                it.value = view.value(&key, &it.dot).unwrap();
+            for sibling in siblings.iter_mut().filter(|it| it.value.is_none()) {
+                sibling.value = view.value(&key, &sibling.dot).unwrap();
             }
             rows.insert(key, siblings);
         }
@@ -337,8 +337,8 @@ pub(super) fn check<S: Store>(store: S, database: DatabaseId, seed: u64) -> S {
                 let view = link.view.view(&database).unwrap();
                 let row = view.row(&key).unwrap();
                 let whole = row.siblings().iter().find(|it| it.dot == dot).unwrap().len as usize;
-                let is_in = |it: &Node<MemoryStore>| {
-                    let row = it
+                let is_in = |node: &Node<MemoryStore>| {
+                    let row = node
                         .engine
                         .store()
                         .view(&database)

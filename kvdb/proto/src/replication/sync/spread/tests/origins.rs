@@ -69,7 +69,7 @@ fn block_that_was_imported_or_written_here_has_no_remote_author() {
 #[test]
 fn block_whose_key_is_no_identity_is_not_recorded() {
     let mut keys = (0..=u8::MAX).map(|byte| [byte; 32]);
-    let block = block(keys.find(|it| peer_of(it).is_none()).unwrap(), 0, 1);
+    let block = block(keys.find(|key| peer_of(key).is_none()).unwrap(), 0, 1);
     let mut origins = Origins::default();
     assert_eq!(origins.receive(&block), None);
     assert_eq!(origins.author(&block.dot().replica), None);
@@ -86,7 +86,9 @@ fn writers_are_remembered_up_to_a_limit() {
         assert!(origins.author(&block.dot().replica).is_some());
         writers.push(block.dot().replica);
     }
-    let known = writers.iter().filter(|it| origins.author(it).is_some());
+    let known = writers
+        .iter()
+        .filter(|writer| origins.author(writer).is_some());
     assert!(known.count() <= MAX_STRANGE_ENTRIES);
 }
 

@@ -56,7 +56,7 @@ impl Puller {
         let chosen = self
             .pulls
             .check(&self.local, &suppliers, |_| self.is_arriving, self.now);
-        chosen.map(|it| it.0)
+        chosen.map(|session| session.0)
     }
 
     /// Runs the checks that are due within this time, and returns the pulls that they begin.

@@ -18,13 +18,13 @@ fn author(number: usize) -> PeerId {
 }
 
 fn all_but(authors: &[usize]) -> Feed {
-    Feed::AllBut(authors.iter().map(|it| tag(&author(*it))).collect())
+    Feed::AllBut(authors.iter().map(|number| tag(&author(*number))).collect())
 }
 
 /// The feeds of the sessions with these ids, at a node that is connected to the `direct` authors.
 fn feeds(sources: &mut Sources, sessions: &[u64], direct: &[usize]) -> Vec<Feed> {
     let candidates = sessions.iter().copied().map(SessionId).collect();
-    let direct = direct.iter().map(|it| tag(&author(*it))).collect();
+    let direct = direct.iter().map(|number| tag(&author(*number))).collect();
     sources.feeds(&candidates, &direct).into_values().collect()
 }
 
@@ -93,9 +93,11 @@ fn authors_of_an_ended_session_return_to_the_oldest_peers() {
 fn any_number_of_authors_fits_into_memory_and_into_a_frame() {
     let mut sources = Sources::default();
     let authors = (0..MAX_FRAME_ENTRIES + 100).map(author);
-    let recorded = authors.filter(|it| sources.delivered(it, SessionId(1)));
+    let recorded = authors.filter(|author| sources.delivered(author, SessionId(1)));
     assert_eq!(recorded.count(), MAX_FRAME_ENTRIES);
-    let direct: BTreeSet<_> = (10_000..10_100).map(|it| tag(&author(it))).collect();
+    let direct: BTreeSet<_> = (10_000..10_100)
+        .map(|number| tag(&author(number)))
+        .collect();
     let feeds: BTreeMap<_, _> = sources.feeds(&[SessionId(1), SessionId(2)].into(), &direct);
     let Feed::AllBut(excluded) = &feeds[&SessionId(2)] else {
         panic!("the second oldest peer does not forward")
