@@ -110,8 +110,8 @@ fn read_records<V: View>(view: &V) -> Result<(Records, usize), V::Error> {
 /// The highest proposal and its blocks.
 fn last_proposal(database: DatabaseId, records: &[Record]) -> Option<(Dot, Vec<Block>)> {
     let last = records.iter().rfind(|it| it.kind == Kind::Proposal)?;
-    let parts = records.iter().filter(|it| {
-        it.kind == Kind::Part && it.ballot == last.ballot && it.dot.seq < last.dot.seq
+    let parts = records.iter().filter(|record| {
+        record.kind == Kind::Part && record.ballot == last.ballot && record.dot.seq < last.dot.seq
     });
     let parts: SmallVec<[&[u8]; 1]> = parts.chain([last]).map(|it| &it.payload[..]).collect();
     let mut payload = match parts.len() {
@@ -245,7 +245,7 @@ impl Ballots {
         let writes = writes.iter().cloned().map(QueuedWrite::from_local);
         Ok(self
             .propose_writes(term, false, &writes, env, view)?
-            .map(|it| it.0))
+            .map(|(proposal, _)| proposal))
     }
 
     /// As `propose`, but also returns the proposed blocks. Those never have block version 3,
@@ -350,8 +350,9 @@ impl Ballots {
             }
         }
         results.retain(|(token, _)| *token != SETTLES);
-        let only_settles =
-            |it: &Block| it.answers().is_empty() && it.ops().iter().all(|op| op.key.is_reserved());
+        let only_settles = |block: &Block| {
+            block.answers().is_empty() && block.ops().iter().all(|op| op.key.is_reserved())
+        };
         if blocks.iter().all(only_settles) {
             blocks.clear();
         }
@@ -447,12 +448,13 @@ pub(crate) fn vote<V: View>(
         return Ok(None);
     }
     let replica = ballot.writer;
-    let proposal = last_proposal(database, &records).filter(|it| it.0 == Dot { replica, seq });
-    Ok(Some(proposal.map(|it| it.1).unwrap_or_default()))
+    let proposal =
+        last_proposal(database, &records).filter(|(dot, _)| *dot == Dot { replica, seq });
+    Ok(Some(proposal.map(|(_, blocks)| blocks).unwrap_or_default()))
 }
 
 fn encoded_len(blocks: &[Block]) -> usize {
-    blocks.iter().map(|it| 4 + it.bytes().len()).sum()
+    blocks.iter().map(|block| 4 + block.bytes().len()).sum()
 }
 
 /// Concatenates the blocks, each prefixed with its length in four bytes.

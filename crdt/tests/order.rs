@@ -43,7 +43,11 @@ struct Call {
 fn is_linearizable(calls: &[Call], state: State) -> bool {
     let first_end = calls.iter().map(|it| it.end).min().unwrap_or(u64::MAX);
     let goes_first = |(at, call): (usize, &Call)| {
-        let visible = |time| state.filter(|it| it.1 > time).map(|it| it.0);
+        let visible = |time| {
+            state
+                .filter(|(_, expiry)| *expiry > time)
+                .map(|(value, _)| value)
+        };
         call.start <= first_end
             && call.found.is_none_or(|(it, time)| it == visible(time))
             && is_linearizable(
@@ -182,7 +186,7 @@ impl Fleet {
             return;
         };
         let mut blocks = source.blocks();
-        blocks.retain(|it| !node.replica.covers(&it.dot()));
+        blocks.retain(|block| !node.replica.covers(&block.dot()));
         for run in blocks.chunks(1 + 8 * self.random.below(2)) {
             node.deliver(run.to_vec(), 1);
         }
@@ -285,7 +289,7 @@ impl Fleet {
             }
             Next::Read(at, time) => {
                 let found = self.winner(at, time);
-                self.history[client.call].found = Some((found.map(|it| it.0), time));
+                self.history[client.call].found = Some((found.map(|(value, _)| value), time));
                 Next::WriteBack(at)
             }
             Next::Replicate(at) | Next::WriteBack(at) => {
@@ -296,7 +300,7 @@ impl Fleet {
                     return self.end(client);
                 }
                 self.history[client.call].end = self.now;
-                Next::Judge(self.winner(at, self.now).map(|it| it.1))
+                Next::Judge(self.winner(at, self.now).map(|(_, dot)| dot))
             }
             Next::Judge(_) if self.is_deciding => client.next.clone(),
             Next::Judge(version) => self.judge(client, version),
@@ -326,11 +330,11 @@ impl Fleet {
             }
             _ => (if_match(put(value, expiry), version), Some((value, expiry))),
         };
-        let found = self.winner(at, self.now).map(|it| it.0);
+        let found = self.winner(at, self.now).map(|(value, _)| value);
         // A plain delete tells its client only whether it found a value.
         let is_observed = op.condition.is_some() || found.is_none();
         let effects = self.propose(at, client.request, op);
-        let is_refused = |it: &Effect| matches!(it, Effect::Refused { .. });
+        let is_refused = |effect: &Effect| matches!(effect, Effect::Refused { .. });
         let call = &mut self.history[client.call];
         call.found = is_observed.then_some((found, self.now));
         call.leaves = (!effects.iter().any(is_refused)).then_some(leaves);
@@ -413,7 +417,7 @@ impl Fleet {
             self.history.push(Call {
                 start: self.now,
                 end: self.now,
-                found: Some((self.winner(0, self.now).map(|it| it.0), self.now)),
+                found: Some((self.winner(0, self.now).map(|(value, _)| value), self.now)),
                 leaves: None,
             });
         }
@@ -534,7 +538,7 @@ fn a_put_over_an_imported_value_from_the_future_keeps_its_place() {
     fleet.commit(0, write(1, put(1, u64::MAX), checked));
     for request in [2, 3] {
         fleet.advance(10);
-        let version = fleet.winner(1, START).map(|it| it.1);
+        let version = fleet.winner(1, START).map(|(_, dot)| dot);
         let update = if_match(put(request, u64::MAX), version);
         let blocks = sealed(&fleet.propose(1, request, update));
         fleet.nodes[1].deliver(blocks, 1);
@@ -620,7 +624,7 @@ fn an_update_leaves_an_offline_sibling_unless_it_would_return() {
         let checked = Origin::Checked(WallTime(fleet.now));
         fleet.commit(1, write(2, put(2, u64::MAX), checked));
         fleet.settle();
-        let version = fleet.winner(1, START).map(|it| it.1);
+        let version = fleet.winner(1, START).map(|(_, dot)| dot);
         let update = WriteOp {
             seen: Some(Vec::from_iter(version)),
             ..if_match(put(3, expiry), version)
@@ -640,7 +644,7 @@ fn deleting_one_chosen_sibling_leaves_the_other() {
         fleet.commit(at, write(value, put(value, u64::MAX), checked));
     }
     fleet.settle();
-    let seen = Some(Vec::from_iter(fleet.winner(1, START).map(|it| it.1)));
+    let seen = Some(Vec::from_iter(fleet.winner(1, START).map(|(_, dot)| dot)));
     let blocks = sealed(&fleet.propose(1, 3, WriteOp { seen, ..delete() }));
     fleet.nodes[1].deliver(blocks, 1);
     fleet.settle();
@@ -655,7 +659,7 @@ fn with_deleted_winner() -> Fleet {
         let checked = Origin::Checked(WallTime(fleet.now));
         fleet.commit(at, write(value, put(value, u64::MAX), checked));
     }
-    let version = fleet.winner(1, START).map(|it| it.1);
+    let version = fleet.winner(1, START).map(|(_, dot)| dot);
     let blocks = sealed(&fleet.propose(1, 3, if_match(delete(), version)));
     fleet.nodes[1].deliver(blocks, 1);
     fleet
@@ -714,7 +718,7 @@ fn after_settlement(puts: &[(usize, u8)], expiry: u64) -> (Fleet, bool) {
     fleet.pull(1, 0);
     let effects = fleet.propose(1, 1, put(1, expiry));
     fleet.nodes[1].deliver(sealed(&effects), 1);
-    let is_confirmed = (effects.iter()).any(|it| matches!(it, Effect::Written { .. }));
+    let is_confirmed = (effects.iter()).any(|effect| matches!(effect, Effect::Written { .. }));
     (fleet, is_confirmed)
 }
 
@@ -781,7 +785,7 @@ fn the_author_of_the_earlier_attempt_reports_a_lost_update() {
         0,
         write(4, put(4, u64::MAX), Origin::Checked(WallTime(START + 15))),
     );
-    let version = fleet.winner(0, START).map(|it| it.1);
+    let version = fleet.winner(0, START).map(|(_, dot)| dot);
     let blocks = sealed(&fleet.propose(0, 3, if_match(put(3, u64::MAX), version)));
     fleet.nodes[0].deliver(blocks, 1);
     fleet.pull(0, 2);
@@ -829,7 +833,7 @@ fn a_late_attempt_is_not_removed_for_a_value_that_an_older_holder_would_remove()
         fleet.pull(1, 0);
         fleet.nodes[1].reopen();
         fleet.nodes[1].replica.remove_all_duplicates(true);
-        let version = fleet.winner(0, START).map(|it| it.1);
+        let version = fleet.winner(0, START).map(|(_, dot)| dot);
         let blocks = sealed(&fleet.propose(0, 2, if_match(put(2, u64::MAX), version)));
         fleet.nodes[1].deliver(blocks, 1);
         assert_eq!(fleet.nodes[1].get(KEY).unwrap(), [left][..], "{order:?}");
@@ -846,7 +850,7 @@ fn holders_with_and_without_the_log_judge_an_update_of_an_attempts_successor_ali
             fleet.commit(at, write(request, put(request, u64::MAX), checked));
             fleet.advance(10);
         }
-        let version = fleet.winner(0, START).map(|it| it.1);
+        let version = fleet.winner(0, START).map(|(_, dot)| dot);
         let blocks = sealed(&fleet.propose(0, 3, if_match(put(3, u64::MAX), version)));
         fleet.nodes[0].deliver(blocks, 1);
         let late = fleet.nodes[2].blocks();
@@ -854,7 +858,11 @@ fn holders_with_and_without_the_log_judge_an_update_of_an_attempts_successor_ali
         sync_as_engine(node, source, 1);
         source.deliver(late, 1);
         fleet.settle();
-        assert_eq!(fleet.winner(1, START).map(|it| it.0), value, "{order:?}");
+        assert_eq!(
+            fleet.winner(1, START).map(|(value, _)| value),
+            value,
+            "{order:?}"
+        );
     }
 }
 
@@ -863,7 +871,7 @@ fn an_update_of_one_attempt_also_replaces_a_later_one() {
     let mut fleet = Fleet::new(1);
     let checked = Origin::Checked(WallTime(fleet.now));
     fleet.commit(0, write(1, put(1, u64::MAX), checked));
-    let version = fleet.winner(0, START).map(|it| it.1);
+    let version = fleet.winner(0, START).map(|(_, dot)| dot);
     let blocks = sealed(&fleet.propose(0, 2, if_match(put(2, u64::MAX), version)));
     fleet.nodes[0].deliver(blocks, 1);
     fleet.advance(10);
@@ -930,7 +938,7 @@ fn only_a_batch_without_agreement_waits_for_its_other_attempts() {
         fleet.commit(0, batch(1, puts(2, 1, u64::MAX), origin));
         fleet.commit(0, batch(2, puts(1, 2, u64::MAX), Origin::Checked(now)));
         let effects = fleet.propose_all(0, 1, puts(2, 1, u64::MAX));
-        let is_refused = |it: &Effect| matches!(it, Effect::Refused { .. });
+        let is_refused = |effect: &Effect| matches!(effect, Effect::Refused { .. });
         assert_eq!(effects.iter().any(is_refused), waits);
     }
 }

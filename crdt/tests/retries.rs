@@ -61,8 +61,8 @@ impl History<'_> {
                 .filter_map(<[u8]>::split_last)
             {
                 if answers.iter().any(|it| it.request == id(*last)) {
-                    answers.extend(others.iter().map(|it| Answer {
-                        request: id(*it),
+                    answers.extend(others.iter().map(|other| Answer {
+                        request: id(*other),
                         ops: vec![0],
                     }));
                 }
@@ -102,7 +102,7 @@ fn plans(requests: u8) -> Vec<Plan> {
     let mut next = 0;
     while let Some(plan) = all.get(next).cloned() {
         next += 1;
-        for request in (0..requests).filter(|it| !plan.concat().contains(it)) {
+        for request in (0..requests).filter(|request| !plan.concat().contains(request)) {
             all.push([plan.clone(), vec![vec![request]]].concat());
             let mut grouped = plan.clone();
             if let Some(last) = grouped.last_mut() {
@@ -123,7 +123,7 @@ fn interleavings(counts: &[usize]) -> Vec<Vec<usize>> {
         all.extend(
             interleavings(&rest)
                 .into_iter()
-                .map(|it| [vec![at], it].concat()),
+                .map(|tail| [vec![at], tail].concat()),
         );
     }
     if all.is_empty() {
@@ -181,7 +181,7 @@ impl<'a> Check<'a> {
             let later = later.filter(|(later, _)| check.may_be_confirmed_before(request, *later));
             let dots = later.flat_map(|(later, _)| check.copies(later));
             let dots = dots
-                .filter(|it| !it.ops().is_empty())
+                .filter(|block| !block.ops().is_empty())
                 .map(Block::dot)
                 .collect();
             check.obsolete.push((vec![request].into(), dots));
@@ -191,7 +191,7 @@ impl<'a> Check<'a> {
 
     fn copies(&self, request: u8) -> impl Iterator<Item = &Block> {
         let blocks = self.chains.iter().flatten();
-        blocks.filter(move |it| it.answers().iter().any(|it| it.request == id(request)))
+        blocks.filter(move |block| block.answers().iter().any(|it| it.request == id(request)))
     }
 
     /// A later write passes a quorum check that shows the request, and begins after all of its attempts that commit.
@@ -230,7 +230,7 @@ impl<'a> Check<'a> {
             let returns = row
                 .siblings()
                 .iter()
-                .any(|it| it.value.as_ref() == Some(value));
+                .any(|sibling| sibling.value.as_ref() == Some(value));
             let is_replaced = later.iter().any(|it| node.replica.covers(it));
             assert!(
                 !(returns && is_replaced),
@@ -273,7 +273,9 @@ impl<'a> Check<'a> {
         let row = node.row(KEY);
         let view = node.store.view(&database()).unwrap();
         for (request, _) in (0..).zip(self.history.kinds) {
-            let top = self.copies(request).max_by_key(|it| (it.stamp(), it.dot()));
+            let top = self
+                .copies(request)
+                .max_by_key(|block| (block.stamp(), block.dot()));
             let record = view.request(&id(request)).unwrap();
             assert_eq!(
                 record.map(|it| it.dot),
@@ -284,7 +286,7 @@ impl<'a> Check<'a> {
             let copies = row
                 .siblings()
                 .iter()
-                .filter(|it| it.value.as_deref() == Some(&[request]));
+                .filter(|sibling| sibling.value.as_deref() == Some(&[request]));
             assert!(copies.count() <= 1, "{request} twice in {:?}", self.history);
         }
     }
@@ -292,7 +294,8 @@ impl<'a> Check<'a> {
     /// A holder has part of one chain, and catches up with a holder that has less of it and part of another.
     fn every_relay(&mut self, mine: &[Block], theirs: &[Block]) {
         for own in 1..=mine.len() {
-            for (shared, other) in (0..own).flat_map(|it| (1..=theirs.len()).map(move |n| (it, n)))
+            for (shared, other) in
+                (0..own).flat_map(|shared| (1..=theirs.len()).map(move |n| (shared, n)))
             {
                 let mut sender = self.observer(13);
                 sender.deliver([&theirs[..other], &mine[..shared]].concat(), 1);
@@ -325,22 +328,22 @@ impl<'a> Check<'a> {
     }
 
     fn removes_only_for_a_later_write(&self) {
-        let rank = |it: &Block| (it.stamp(), it.dot());
+        let rank = |block: &Block| (block.stamp(), block.dot());
         let requests = |kind| {
             (0..)
                 .zip(self.history.kinds)
-                .filter(move |it| *it.1 == kind)
+                .filter(move |(_, other)| **other == kind)
         };
         for (request, _) in requests(Put) {
             let top = self.copies(request).max_by_key(|it| rank(it));
-            let Some(top) = top.filter(|it| self.removed.contains(&it.dot())) else {
+            let Some(top) = top.filter(|top| self.removed.contains(&top.dot())) else {
                 continue;
             };
             let writes = requests(Put).chain(requests(Delete));
             let is_outranked = writes
                 .flat_map(|(write, _)| self.copies(write))
-                .any(|it| rank(it) > rank(top));
-            let is_seen = |it: &Block| it.dot().replica == top.dot().replica;
+                .any(|block| rank(block) > rank(top));
+            let is_seen = |block: &Block| block.dot().replica == top.dot().replica;
             let is_deleted = requests(Delete).any(|(delete, _)| {
                 self.copies(delete).next().is_some() && !self.copies(delete).any(is_seen)
             });
@@ -371,7 +374,10 @@ impl<'a> Check<'a> {
 /// Checks every history with these plans, and returns their number.
 fn check(kinds: &[Kind], plans: &[&Plan]) -> usize {
     let schedules = interleavings(&plans.iter().map(|it| it.len()).collect::<Vec<_>>());
-    for (schedule, has_value) in schedules.iter().flat_map(|it| [(it, false), (it, true)]) {
+    for (schedule, has_value) in schedules
+        .iter()
+        .flat_map(|schedule| [(schedule, false), (schedule, true)])
+    {
         let history = History {
             kinds,
             plans,
@@ -450,7 +456,8 @@ fn a_put_survives_the_deletes_that_it_has_seen() {
         (&[Put, Delete, Delete], &[1, 0, 2], &[2, 1, 0]),
     ];
     for (kinds, first, second) in cases {
-        let plans = [first, second].map(|it| it.iter().map(|it| vec![*it]).collect::<Plan>());
+        let plans =
+            [first, second].map(|requests| requests.iter().map(|it| vec![*it]).collect::<Plan>());
         let history = History {
             kinds,
             plans: &plans.each_ref(),
@@ -482,7 +489,7 @@ fn remaining(
 ) -> BTreeSet<Bytes> {
     let plans: Vec<Plan> = holders
         .iter()
-        .map(|it| it.chunks(1).map(Vec::from).collect())
+        .map(|requests| requests.chunks(1).map(Vec::from).collect())
         .collect();
     let history = History {
         kinds,
@@ -553,6 +560,6 @@ fn a_holder_discards_excess_records_from_behind_the_pinned_ones() {
     }]);
     let view = node.store.view(&database()).unwrap();
     let kept = [0, pinned - 1, pinned, pinned + 1, pinned + 2];
-    let kept = kept.map(|it| view.request(&id(it)).unwrap().is_some());
+    let kept = kept.map(|request| view.request(&id(request)).unwrap().is_some());
     assert_eq!(kept, [true, true, false, false, true]);
 }

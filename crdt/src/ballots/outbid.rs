@@ -47,8 +47,8 @@ pub fn has_outbid_proposal<V: View>(
     view: &V,
 ) -> Result<bool, V::Error> {
     let mut proposals = view.row(&Key::ballots())?.into_siblings();
-    proposals.retain(|it: &Sibling| {
-        it.len > HEADER_BYTES && it.stamp <= until && !Manifest::is_stored_in(it)
+    proposals.retain(|sibling: &Sibling| {
+        sibling.len > HEADER_BYTES && sibling.stamp <= until && !Manifest::is_stored_in(sibling)
     });
     if proposals.is_empty() {
         return Ok(false);

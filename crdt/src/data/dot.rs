@@ -206,7 +206,7 @@ impl VersionVector {
 
     /// The entries in ascending order of replica; no seq is 0.
     pub fn iter(&self) -> impl Iterator<Item = (ReplicaId, u64)> + '_ {
-        self.0.iter().map(|it| (it.replica, it.seq))
+        self.0.iter().map(|dot| (dot.replica, dot.seq))
     }
 
     /// The number of entries.

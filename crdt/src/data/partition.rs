@@ -268,7 +268,7 @@ impl Layouts {
     pub fn all(&self) -> impl Iterator<Item = (&DatabaseName, &Layout)> {
         self.0
             .iter()
-            .filter_map(|(name, it)| Some((name, it.as_ref().ok()?)))
+            .filter_map(|(name, layout)| Some((name, layout.as_ref().ok()?)))
     }
 
     /// The number of partitions in [`Self::all`].

@@ -166,7 +166,7 @@ impl Row {
     pub fn values_mut(&mut self) -> impl Iterator<Item = (Dot, u32, &mut Option<Bytes>)> {
         self.siblings
             .iter_mut()
-            .map(|it| (it.dot, it.len, &mut it.value))
+            .map(|sibling| (sibling.dot, sibling.len, &mut sibling.value))
     }
 
     /// Applies a touch to the sibling `dot`, unless it already has a greater one, and returns its
@@ -284,11 +284,11 @@ impl Row {
 
     fn remove(&mut self, goes: impl Fn(&Dot) -> bool) -> Siblings {
         let mut removed = Siblings::new();
-        self.siblings.retain(|it| {
-            let goes = goes(&it.dot);
+        self.siblings.retain(|sibling| {
+            let goes = goes(&sibling.dot);
             removed.extend(goes.then(|| Sibling {
-                value: it.value.take(),
-                ..*it
+                value: sibling.value.take(),
+                ..*sibling
             }));
             !goes
         });

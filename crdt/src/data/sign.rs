@@ -65,7 +65,7 @@ impl<R: CryptoRng> Verifier for Zip215<R> {
     fn verify(&mut self, batch: &[Signed]) -> Vec<bool> {
         let items: Vec<batch::Item> = batch
             .iter()
-            .map(|it| item(it.public_key, &it.signature, &it.message))
+            .map(|signed| item(signed.public_key, &signed.signature, &signed.message))
             .collect();
         if items.len() > 1 {
             let mut whole = batch::Verifier::new();

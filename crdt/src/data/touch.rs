@@ -28,8 +28,9 @@ impl Touch {
     /// than a count of touches. So a node that renews a value every second for a minute does not
     /// override a concurrent touch that keeps the value for a day.
     pub(crate) fn after(seen: impl IntoIterator<Item = Self>, expiry: Option<Expiry>) -> Self {
-        let above = |it: Self| it.generation + u64::from(it.beats(Self { expiry, ..it }));
-        let least = expiry.map_or(FOREVER, |it| it.unix_ms().min(FOREVER));
+        let above =
+            |touch: Self| touch.generation + u64::from(touch.beats(Self { expiry, ..touch }));
+        let least = expiry.map_or(FOREVER, |expiry| expiry.unix_ms().min(FOREVER));
         let generation = seen
             .into_iter()
             .map(above)
@@ -40,7 +41,12 @@ impl Touch {
 
     /// Whether this touch wins against `other`.
     pub fn beats(self, other: Self) -> bool {
-        let rank = |it: Self| (it.generation, it.expiry.map_or(u64::MAX, Expiry::unix_ms));
+        let rank = |touch: Self| {
+            (
+                touch.generation,
+                touch.expiry.map_or(u64::MAX, Expiry::unix_ms),
+            )
+        };
         rank(self) > rank(other)
     }
 }

@@ -71,5 +71,7 @@ pub fn only_adding(block: &mut Block, prefixes: &AddOnly) {
 
 /// Whether a member must catch up with a read quorum before it merges these blocks. A key that it lacks may have a confirmed value.
 pub fn needs_quorum_check(blocks: &[Block]) -> bool {
-    blocks.iter().any(|it| it.add_only().is_used_by(it))
+    blocks
+        .iter()
+        .any(|block| block.add_only().is_used_by(block))
 }

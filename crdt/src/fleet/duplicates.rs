@@ -69,10 +69,10 @@ pub(crate) fn drop_reused_ids<V: View>(
         .collect::<BTreeSet<_>>()
     {
         if let Some(other) = turn.block(view, &dot)? {
-            twins.retain(|it| {
-                it.record.dot != dot || {
-                    let ours = ops_at(block, it.ops);
-                    let theirs = ops_at(&other, &it.record.ops);
+            twins.retain(|twin| {
+                twin.record.dot != dot || {
+                    let ours = ops_at(block, twin.ops);
+                    let theirs = ops_at(&other, &twin.record.ops);
                     !(puts_more(&ours, &theirs) && puts_more(&theirs, &ours))
                 }
             });
@@ -274,7 +274,8 @@ impl Duplicates {
                 .collect();
             // The lower attempt may also be gone because it ranked below the key's last put (see
             // `precedence`). That is no reason to remove an attempt that ranks above the last put.
-            let has_lost = last_put(key, view, turn)?.is_some_and(|it| *lower < it && it < copy);
+            let has_lost =
+                last_put(key, view, turn)?.is_some_and(|last| *lower < last && last < copy);
             if between.is_empty() && !has_lost {
                 self.doubtful.push(DoubtfulCopy {
                     key: key.clone(),
@@ -310,7 +311,8 @@ impl Duplicates {
         let mut is_complete = true;
         for dot in std::mem::take(&mut self.unresolved) {
             let revision = view.block(&dot)?.map(|it| it.revision);
-            is_complete &= revision.is_some() || turn.blocks.iter().any(|it| it.1.dot() == dot);
+            is_complete &=
+                revision.is_some() || turn.blocks.iter().any(|(_, block)| block.dot() == dot);
             first = first.into_iter().chain(revision).min();
         }
         let mut blocks = Vec::new();
@@ -327,8 +329,13 @@ impl Duplicates {
             blocks.extend(turn.block(view, &entry.dot)?);
         }
         blocks.extend(turn.blocks.iter().map(|(_, block)| block.clone()));
-        blocks.retain(|it| it.ops().iter().any(|op| self.traces.contains_key(&op.key)));
-        for block in blocks.iter().filter(|it| !is_reissue(it.dot())) {
+        blocks.retain(|block| {
+            block
+                .ops()
+                .iter()
+                .any(|op| self.traces.contains_key(&op.key))
+        });
+        for block in blocks.iter().filter(|block| !is_reissue(block.dot())) {
             let mut twins = Vec::new();
             for answer in block.answers() {
                 let record = turn.request(view, &answer.request)?;
@@ -358,9 +365,9 @@ impl Duplicates {
                     .superseded
                     .iter()
                     .filter(|it| trace.surplus.contains_key(it));
-                self.touches.extend(copies.map(|it| SurplusTouch {
+                self.touches.extend(copies.map(|copy| SurplusTouch {
                     key: op.key.clone(),
-                    surplus: *it,
+                    surplus: *copy,
                     touch,
                 }));
             }
@@ -379,7 +386,7 @@ impl Duplicates {
             // holder that has the write also has the attempt that it replaced, and so commits no
             // further attempt.
             let replaces_copy = |copy: &Rank| {
-                let is_meant = |it: &Dot| trace.surplus.get(it) == Some(&copy.dot);
+                let is_meant = |superseded: &Dot| trace.surplus.get(superseded) == Some(&copy.dot);
                 op.superseded.iter().any(is_meant) && Role::of(block).0.is_agreed()
             };
             // A holder without the log cannot follow a copy's successors, and would remove the agreed value instead of the copy.
@@ -387,7 +394,7 @@ impl Duplicates {
             let removes = |copy: &Rank| {
                 replaces_copy(copy) || ((rank > *copy || is_unseen(copy)) && follows_successors())
             };
-            let meant = meant.map(|it| (*it, removes(it)));
+            let meant = meant.map(|copy| (*copy, removes(copy)));
             for (copy, removes) in meant.collect::<BTreeMap<_, _>>() {
                 if removes {
                     remove(&op.key, copy.dot, turn);
@@ -506,9 +513,14 @@ fn remove_unless_repeated<V: View>(
     let Change::Put { value, .. } = &op.change else {
         return Ok(());
     };
-    let is_equal = |it: &Sibling| it.check == check(&op.key, &it.dot, it.stamp, it.expiry, value);
+    let is_equal = |sibling: &Sibling| {
+        sibling.check == check(&op.key, &sibling.dot, sibling.stamp, sibling.expiry, value)
+    };
     let siblings = turn.row(view, &op.key)?.row.siblings();
-    if !siblings.iter().any(|it| it.dot != dot && is_equal(it)) {
+    if !siblings
+        .iter()
+        .any(|sibling| sibling.dot != dot && is_equal(sibling))
+    {
         remove(&op.key, dot, turn);
     }
     Ok(())
@@ -538,5 +550,5 @@ fn is_delete(op: &Op) -> bool {
 
 fn is_requested(block: &Block, op: u32) -> bool {
     let mut answers = block.answers().iter();
-    answers.any(|it| it.ops.binary_search(&op).is_ok())
+    answers.any(|answer| answer.ops.binary_search(&op).is_ok())
 }

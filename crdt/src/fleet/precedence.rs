@@ -80,7 +80,7 @@ fn overwritten(siblings: &[SiblingWithRole<'_>], last_put: Option<Rank>) -> Vec<
     let put = puts
         .find(|it| !had_expired(it.sibling))
         .map(|it| it.sibling);
-    let put = put.filter(|it| Some(Rank::of(it)) >= last_put);
+    let put = put.filter(|put| Some(Rank::of(put)) >= last_put);
     // No retry can still confirm a put that is so much older than the agreed write, so the put need
     // not overwrite it.
     let is_abandoned = |put: &Sibling, agreed: &Sibling| {
@@ -91,9 +91,10 @@ fn overwritten(siblings: &[SiblingWithRole<'_>], last_put: Option<Rank>) -> Vec<
         (Some(put), Some(agreed)) if is_abandoned(put, agreed) => Some(agreed),
         (put, agreed) => put.or(agreed),
     };
-    let would_win = |it: &Sibling| {
-        current
-            .is_none_or(|current| Rank::of(it) > Rank::of(current) || outlives(it, current.expiry))
+    let would_win = |sibling: &Sibling| {
+        current.is_none_or(|current| {
+            Rank::of(sibling) > Rank::of(current) || outlives(sibling, current.expiry)
+        })
     };
     let ordered = siblings.iter().filter(|it| it.role != Role::Unordered);
     ordered
@@ -126,7 +127,9 @@ fn to_remove<V: View>(
         let mut others = siblings.clone();
         others.retain(|it| !replaced.contains(&it.sibling.dot));
         let losers = overwritten(&others, last);
-        if (others.iter()).any(|it| !it.role.is_agreed() && !losers.contains(&it.sibling.dot)) {
+        if (others.iter())
+            .any(|other| !other.role.is_agreed() && !losers.contains(&other.sibling.dot))
+        {
             removed.extend(replaced);
             siblings = others;
         }
@@ -282,14 +285,14 @@ impl Precedence {
         while let Some(key) = self.contested.pop_first() {
             let row = turn.row(view, &key)?.row.clone();
             let mut siblings = Vec::with_capacity(row.siblings().len());
-            for it in row.siblings() {
+            for sibling in row.siblings() {
                 let role = Role::recorded(
                     &key,
-                    it.dot,
+                    sibling.dot,
                     |id| turn.request(view, id),
-                    || turn.block(view, &it.dot),
+                    || turn.block(view, &sibling.dot),
                 )?;
-                siblings.push(SiblingWithRole { sibling: it, role });
+                siblings.push(SiblingWithRole { sibling, role });
             }
             let dots = to_remove(&key, siblings, view, turn)?;
             if !dots.is_empty() {
@@ -333,7 +336,7 @@ impl Findings {
                 .is_some_and(|last| last.rank() > Rank::of(it)),
             _ => row
                 .dots()
-                .any(|it| !mine.covers(&it) || !theirs.covers(&it)),
+                .any(|dot| !mine.covers(&dot) || !theirs.covers(&dot)),
         };
         if is_contested {
             self.contested.insert(key.clone());

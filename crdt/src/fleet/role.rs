@@ -59,7 +59,9 @@ impl Role {
         if self == Self::Unordered {
             return None;
         }
-        let (_, request) = Self::ids(block).into_iter().find(|it| it.0 == self)?;
+        let (_, request) = Self::ids(block)
+            .into_iter()
+            .find(|(role, _)| *role == self)?;
         let ops = unordered;
         Some(Answer { request, ops })
     }

@@ -186,10 +186,14 @@ impl Retry<'_> {
             Standing::Final | Standing::Ended if Flaw::ExpiryUnsettled.is_active() => None,
             Standing::Final | Standing::Ended => {
                 let current = turn.row(view, self.key)?.row.touch_of(&self.attempt);
-                let untouched = current.filter(|it| it.expiry.is_some() && it.generation == 0);
-                untouched.map(|it| {
+                let untouched =
+                    current.filter(|touch| touch.expiry.is_some() && touch.generation == 0);
+                untouched.map(|current| {
                     let generation = SETTLED_GENERATION;
-                    let touch = Touch { generation, ..it };
+                    let touch = Touch {
+                        generation,
+                        ..current
+                    };
                     Op::touching(self.key.clone(), vec![self.attempt], touch)
                 })
             }
@@ -267,9 +271,14 @@ fn follows<V: View>(block: Dot, earlier: Dot, view: &V, turn: &Turn) -> Result<b
                 .get(&dot.replica)
                 .is_some_and(|it| dot.seq >= *it)
         };
-        let is_follower = turn.block(view, &entry.dot)?.is_some_and(|it| {
-            let superseded = it.ops().iter().flat_map(|op| &op.superseded);
-            (it.parents().iter().map(|it| &it.dot).chain(superseded)).any(is_later)
+        let is_follower = turn.block(view, &entry.dot)?.is_some_and(|candidate| {
+            let superseded = candidate.ops().iter().flat_map(|op| &op.superseded);
+            (candidate
+                .parents()
+                .iter()
+                .map(|it| &it.dot)
+                .chain(superseded))
+            .any(is_later)
         });
         if is_follower && entry.dot.replica == block.replica {
             return Ok(entry.dot.seq <= block.seq);
@@ -290,7 +299,7 @@ pub(crate) fn close<V: View>(
         return Ok(false);
     };
     let closed = records.turn.request(records.view, &closed_id(key))?;
-    if closed.is_some_and(|it| it.rank() >= retried.rank()) {
+    if closed.is_some_and(|closed| closed.rank() >= retried.rank()) {
         return Ok(false);
     }
     records.derive(closed_id(key), write)?;
@@ -330,7 +339,8 @@ pub(crate) fn verdict<V: View>(
     let mut verdict = Verdict::Open;
     for answer in block.answers().iter().filter(|it| it.ops.contains(&at)) {
         let settled = turn.request(view, &settled_id(answer.request))?;
-        if (settled.zip(closed.as_ref())).is_some_and(|(settled, it)| settled.rank() <= it.rank())
+        if (settled.zip(closed.as_ref()))
+            .is_some_and(|(settled, closed)| settled.rank() <= closed.rank())
             && !Flaw::SettledAttemptWins.is_active()
         {
             return Ok(Verdict::Late);

@@ -69,7 +69,9 @@ impl<'a> Twin<'a> {
         block: &'a Block,
         records: &BTreeMap<RequestId, RequestRecord>,
     ) -> Vec<Self> {
-        let twin = |it: &'a Answer| Self::of(block, &it.ops, records.get(&it.request)?.clone());
+        let twin = |answer: &'a Answer| {
+            Self::of(block, &answer.ops, records.get(&answer.request)?.clone())
+        };
         block.answers().iter().filter_map(twin).collect()
     }
 }
@@ -197,11 +199,13 @@ impl<V: View> Records<'_, V> {
         // Ignore a record whose block is not merged. An abandoned snapshot join leaves such
         // records.
         let previous = previous.filter(|it| self.merged.covers(&it.dot)).cloned();
-        let counts = previous.as_ref().is_none_or(|it| it.rank() < record.rank());
+        let counts = previous
+            .as_ref()
+            .is_none_or(|previous| previous.rank() < record.rank());
         if (counts || active(Mutation::RequestReplaced)) && !active(Mutation::RequestForgotten) {
             let is_new = self.turn.requests.insert(request, record).is_none();
-            let replaces =
-                stored.is_some_and(|it| self.turn.forgotten.insert(request, it.stamp).is_none());
+            let replaces = stored
+                .is_some_and(|stored| self.turn.forgotten.insert(request, stored.stamp).is_none());
             *self.count += u64::from(is_new && !replaces);
         }
         Ok(previous)

@@ -128,7 +128,7 @@ impl Turn {
             return Ok(Some(block.clone()));
         }
         let stored = view.block(dot)?;
-        Ok(stored.and_then(|it| Block::from_store(it.bytes).ok()))
+        Ok(stored.and_then(|stored| Block::from_store(stored.bytes).ok()))
     }
 
     /// The rows that this turn has changed so far.

@@ -198,7 +198,11 @@ pub trait View {
         &self,
         stamp: Stamp,
     ) -> impl Iterator<Item = Result<(Stamp, RequestId), Self::Error>> {
-        (self.oldest_requests()).skip_while(move |it| it.as_ref().is_ok_and(|it| it.0 < stamp))
+        (self.oldest_requests()).skip_while(move |request| {
+            request
+                .as_ref()
+                .is_ok_and(|(recorded, _)| *recorded < stamp)
+        })
     }
 
     /// The records of [`Store::write_mirror`] in a range, ascending. Ends after the first error.

@@ -205,10 +205,12 @@ impl WriteOp {
         row: &'a Row,
         now: WallTime,
     ) -> impl Iterator<Item = &'a Sibling> {
-        row.siblings().iter().filter(move |it| match &self.seen {
-            Some(dots) => dots.contains(&it.dot),
-            None => !it.is_expired(now),
-        })
+        row.siblings()
+            .iter()
+            .filter(move |sibling| match &self.seen {
+                Some(dots) => dots.contains(&sibling.dot),
+                None => !sibling.is_expired(now),
+            })
     }
 
     /// Whether the preconditions hold.

@@ -182,7 +182,7 @@ impl Plan {
         let touched = write
             .ops
             .iter()
-            .filter(|it| matches!(it.action, Action::Touch(_)));
+            .filter(|op| matches!(op.action, Action::Touch(_)));
         let touched: BTreeSet<&Key> = touched.map(|it| &it.key).collect();
         for PlannedOp { index, op, .. } in self.ops.iter().filter(|_| write.began().is_none()) {
             if let Some(Action::Update(_)) = write.ops.get(*index).map(|it| &it.action)

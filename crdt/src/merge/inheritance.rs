@@ -87,7 +87,7 @@ impl Inheritance {
             let row = &turn.row(view, &key)?.row;
             let loses = |dot: &Dot| {
                 row.touch_of(dot)
-                    .is_some_and(|it| touch.beats(Touch::after([it], it.expiry)))
+                    .is_some_and(|current| touch.beats(Touch::after([current], current.expiry)))
             };
             let mut heirs = Vec::new();
             for dot in row.dots().filter(loses).filter(&guards).collect::<Vec<_>>() {

@@ -63,17 +63,17 @@ impl Replacement {
                 let block = || {
                     Ok(view
                         .block(&dot)?
-                        .and_then(|it| Block::from_store(it.bytes).ok()))
+                        .and_then(|stored| Block::from_store(stored.bytes).ok()))
                 };
                 Role::recorded(&op.key, dot, |id| view.request(id), block)
             };
-            for it in row.siblings() {
-                if !gone.contains(&it.dot)
-                    && (it.is_expired(now)
-                        || outlives(it, limit)
-                        || role_of(it.dot)? != Role::Unordered)
+            for sibling in row.siblings() {
+                if !gone.contains(&sibling.dot)
+                    && (sibling.is_expired(now)
+                        || outlives(sibling, limit)
+                        || role_of(sibling.dot)? != Role::Unordered)
                 {
-                    gone.insert(it.dot);
+                    gone.insert(sibling.dot);
                 }
             }
         }
@@ -117,25 +117,28 @@ fn add_equals<V: View>(
 ) -> Result<(), V::Error> {
     let (read, mut others): (Vec<_>, Vec<_>) =
         row.visible(now).partition(|it| named.contains(&it.dot));
-    let shapes: BTreeSet<_> = read.iter().map(|it| (it.len, it.expiry)).collect();
-    others.retain(|it| shapes.contains(&(it.len, it.expiry)));
+    let shapes: BTreeSet<_> = read
+        .iter()
+        .map(|sibling| (sibling.len, sibling.expiry))
+        .collect();
+    others.retain(|sibling| shapes.contains(&(sibling.len, sibling.expiry)));
     if others.is_empty() {
         return Ok(());
     }
-    let content = |it: &Sibling| {
-        let value = match &it.value {
+    let content = |sibling: &Sibling| {
+        let value = match &sibling.value {
             Some(value) => Some(value.clone()),
-            None => view.value(key, &it.dot)?,
+            None => view.value(key, &sibling.dot)?,
         };
-        Ok(value.map(|value| (it.expiry, Sha256::digest(value))))
+        Ok(value.map(|value| (sibling.expiry, Sha256::digest(value))))
     };
     let mut contents = BTreeSet::new();
-    for it in read {
-        contents.extend(content(it)?);
+    for sibling in read {
+        contents.extend(content(sibling)?);
     }
-    for it in others {
-        if content(it)?.is_some_and(|it| contents.contains(&it)) {
-            named.insert(it.dot);
+    for sibling in others {
+        if content(sibling)?.is_some_and(|it| contents.contains(&it)) {
+            named.insert(sibling.dot);
         }
     }
     Ok(())

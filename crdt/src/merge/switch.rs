@@ -38,9 +38,10 @@ pub fn switch_steps<V: View>(
     };
     for write in &writes {
         if let SnapshotWrite::Patch(rows) = write {
-            after
-                .patched
-                .extend(rows.iter().map(|it| (it.key.clone(), it.row.clone())));
+            after.patched.extend(
+                rows.iter()
+                    .map(|patch| (patch.key.clone(), patch.row.clone())),
+            );
         }
     }
     // Request records outlast a replacement, and may name blocks that it discards.

@@ -419,7 +419,7 @@ impl View for MemoryView<'_> {
         Ok(usize::try_from(index)
             .ok()
             .and_then(|index| chunks.get(index))
-            .map(|it| (it.next.clone(), it.bytes.clone())))
+            .map(|chunk| (chunk.next.clone(), chunk.bytes.clone())))
     }
 
     fn mirror_records(
@@ -437,7 +437,7 @@ impl View for MemoryView<'_> {
     fn built_value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, MemoryStoreError> {
         let built = self.0.built.as_ref();
         Ok(built
-            .and_then(|it| it.values.get(&(key.clone(), *dot)))
+            .and_then(|built| built.values.get(&(key.clone(), *dot)))
             .cloned())
     }
 

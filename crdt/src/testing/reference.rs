@@ -94,7 +94,9 @@ impl Reference {
                 if superseded.contains(&(&op.key, *dot)) {
                     continue;
                 }
-                let touch = touches.get(&(&op.key, *dot)).and_then(|it| it.iter().max());
+                let touch = touches
+                    .get(&(&op.key, *dot))
+                    .and_then(|touches| touches.iter().max());
                 let expiry = touch.map_or(*expiry, |(_, until)| {
                     crate::data::Expiry::at_unix_ms(*until)
                 });

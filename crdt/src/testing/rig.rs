@@ -326,7 +326,7 @@ impl<S: Store> Rig<S> {
         let requests: Vec<(Stamp, RequestId)> =
             view.oldest_requests().map(Result::unwrap).collect();
         assert!(
-            requests.is_sorted_by_key(|it| it.0),
+            requests.is_sorted_by_key(|(stamp, _)| *stamp),
             "the oldest requests first"
         );
         assert_eq!(

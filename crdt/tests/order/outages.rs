@@ -75,9 +75,9 @@ impl Outages {
         self.fleet.order = self.order;
         let effects = self.fleet.propose_all(at, request, ops);
         self.fleet.nodes[at].deliver(sealed(&effects), 1);
-        !effects.iter().any(|it| {
+        !effects.iter().any(|effect| {
             matches!(
-                it,
+                effect,
                 Effect::Refused {
                     refusal: WriteRefusal::Unsettled { .. },
                     ..
@@ -125,9 +125,9 @@ impl Outages {
         let request = u8::try_from(request).unwrap();
         let winner = self.fleet.winner(at, start);
         let expiry = random_expiry(&mut self.fleet);
-        let version = winner.map(|it| it.1);
+        let version = winner.map(|(_, dot)| dot);
         let value = Some((request, expiry));
-        let found = Some((winner.map(|it| it.0), start));
+        let found = Some((winner.map(|(value, _)| value), start));
         let (found, leaves) = match kind {
             0 => {
                 let checked = Origin::Checked(WallTime(start));

@@ -192,7 +192,7 @@ impl Eq for Trie {}
 impl std::fmt::Debug for Trie {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_map()
-            .entries(self.iter().map(|it| (it.replica, it.seq)))
+            .entries(self.iter().map(|dot| (dot.replica, dot.seq)))
             .finish()
     }
 }

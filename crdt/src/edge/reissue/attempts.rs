@@ -33,9 +33,9 @@ pub(super) fn find<'a, V: View>(
             restrict(possible_keys(block, recorded.map(|it| it.ops), all));
         }
         for key in equal {
-            let [a, b] = [Rank::of_block(block), rank].map(|it| Rank {
-                dot: all.original(key, it.dot),
-                ..it
+            let [a, b] = [Rank::of_block(block), rank].map(|rank| Rank {
+                dot: all.original(key, rank.dot),
+                ..rank
             });
             found.extend((a.dot != b.dot).then_some((key, a.min(b).dot, a.max(b).dot)));
         }
@@ -55,12 +55,12 @@ fn equal_siblings<'a, V: View>(
         let Change::Put { value, .. } = &op.change else {
             continue;
         };
-        for it in turn.row(view, key)?.row.siblings() {
-            let stored = || view.value(key, &it.dot).transpose();
-            if it.len as usize == value.len()
-                && it.stamp.unix_ms().abs_diff(block.stamp().unix_ms()) <= REPEATED_WITHIN_MS
-                && !op.superseded.contains(&it.dot)
-                && it
+        for sibling in turn.row(view, key)?.row.siblings() {
+            let stored = || view.value(key, &sibling.dot).transpose();
+            if sibling.len as usize == value.len()
+                && sibling.stamp.unix_ms().abs_diff(block.stamp().unix_ms()) <= REPEATED_WITHIN_MS
+                && !op.superseded.contains(&sibling.dot)
+                && sibling
                     .value
                     .clone()
                     .map(Ok)
@@ -69,7 +69,7 @@ fn equal_siblings<'a, V: View>(
                     .as_ref()
                     == Some(value)
             {
-                found.entry(Rank::of(it)).or_default().push(key);
+                found.entry(Rank::of(sibling)).or_default().push(key);
             }
         }
     }

@@ -52,7 +52,7 @@ pub struct Manifest {
 pub fn encloses(outer: &BTreeSet<Prefix>, inner: &Prefix) -> bool {
     outer
         .iter()
-        .any(|it| inner.start().starts_with(&it.start()))
+        .any(|prefix| inner.start().starts_with(&prefix.start()))
 }
 
 impl Run {
@@ -86,7 +86,7 @@ impl Manifest {
         let runs = originals.chunk_by(|a, b| {
             (a.dot.replica, a.dot.seq + 1, a.is_carried) == (b.dot.replica, b.dot.seq, b.is_carried)
         });
-        for (first, len) in runs.filter_map(|it| Some((*it.first()?, it.len()))) {
+        for (first, len) in runs.filter_map(|run| Some((*run.first()?, run.len()))) {
             writer
                 .bytes(&first.dot.replica.0)
                 .uint(first.dot.seq)
@@ -123,7 +123,7 @@ impl Manifest {
             let len = reader.uint("a count").ok()?;
             let is_carried = reader.uint("a flag").ok()? > 0;
             left = left.checked_sub(len)?;
-            if len == 0 || this.runs.last().is_some_and(|it| first < it.dot(it.len)) {
+            if len == 0 || this.runs.last().is_some_and(|run| first < run.dot(run.len)) {
                 return None;
             }
             this.runs.push(Run {
@@ -232,11 +232,11 @@ impl Manifests {
     /// # Errors
     /// The view cannot be read.
     pub fn read<V: View>(&mut self, reserved: &Row, view: &V) -> Result<(), V::Error> {
-        for it in reserved.siblings() {
-            if Manifest::is_stored_in(it) && self.get(&it.dot.replica).is_none() {
-                let stored = || view.value(&Key::ballots(), &it.dot).transpose();
-                let value = it.value.clone().map(Ok).or_else(stored).transpose()?;
-                self.add(it.dot.replica, value.unwrap_or_default());
+        for sibling in reserved.siblings() {
+            if Manifest::is_stored_in(sibling) && self.get(&sibling.dot.replica).is_none() {
+                let stored = || view.value(&Key::ballots(), &sibling.dot).transpose();
+                let value = sibling.value.clone().map(Ok).or_else(stored).transpose()?;
+                self.add(sibling.dot.replica, value.unwrap_or_default());
             }
         }
         Ok(())
@@ -255,7 +255,7 @@ impl Manifests {
             .flat_map(|it| &it.runs);
         let lasts = runs
             .filter(|it| it.first.replica == *writer)
-            .map(|it| it.dot(it.len - 1).seq);
+            .map(|run| run.dot(run.len - 1).seq);
         lasts
             .chain(self.get(writer).map(|_| u64::MAX))
             .max()
@@ -334,8 +334,8 @@ impl Manifests {
     pub fn added_again(&self, original: Dot, merged: &VersionVector) -> impl Iterator<Item = Dot> {
         let speakers = self
             .speakers(original)
-            .filter(|it| it.1.prefixes.is_empty());
-        speakers.map(|it| it.0).filter(|it| merged.covers(it))
+            .filter(|(_, manifest)| manifest.prefixes.is_empty());
+        speakers.map(|(dot, _)| dot).filter(|it| merged.covers(it))
     }
 
     /// Whether a block's add-only keys were merged, under any of their dots.
@@ -347,11 +347,13 @@ impl Manifests {
     /// The merged block that decides whether a value is live: a manifest that leaves it out, or
     /// else the highest of its dots.
     pub(super) fn decider(&self, key: &Key, original: Dot, merged: &VersionVector) -> Option<Dot> {
-        let speakers = self.speakers(original).filter(|it| it.1.covers(key));
+        let speakers = self
+            .speakers(original)
+            .filter(|(_, manifest)| manifest.covers(key));
         let ranks = speakers
             .map(|(dot, _)| (dot.seq == 1, dot))
             .chain([(false, original)]);
-        Some(ranks.filter(|it| merged.covers(&it.1)).max()?.1)
+        Some(ranks.filter(|(_, dot)| merged.covers(dot)).max()?.1)
     }
 
     /// A value's fate in the copy that has this row and these blocks.

@@ -133,7 +133,7 @@ impl Reissues {
                         self.manifests
                             .first_added(self.manifests.original(&op.key, dot))
                     };
-                    let reissues = row.dots().filter(|it| first(*it) == first(*seen));
+                    let reissues = row.dots().filter(|dot| first(*dot) == first(*seen));
                     *seen = reissues.max().unwrap_or(*seen);
                 }
             }
@@ -156,7 +156,7 @@ impl Reissues {
         }
         let all = &self.manifests;
         let first = block.ops().first();
-        if all.is_empty() || first.is_some_and(|it| it.key.is_reserved() && it.touch().is_some()) {
+        if all.is_empty() || first.is_some_and(|op| op.key.is_reserved() && op.touch().is_some()) {
             return Ok(());
         }
         let is_concerned = all.concerns(block.dot());
@@ -164,7 +164,7 @@ impl Reissues {
             for dot in op
                 .superseded
                 .iter()
-                .filter(|it| is_holder && all.concerns(**it))
+                .filter(|dot| is_holder && all.concerns(**dot))
             {
                 self.findings.add(
                     key,
@@ -218,11 +218,14 @@ impl Reissues {
         let omitted = manifest
             .originals()
             .take_while(|_| seq == 1)
-            .filter(|it| it.1 == 1);
-        for original in omitted.map(|it| it.0).chain(manifest.carried_by(seq)) {
+            .filter(|(_, speaker_seq)| *speaker_seq == 1);
+        for original in omitted
+            .map(|(original, _)| original)
+            .chain(manifest.carried_by(seq))
+        {
             let reissues = all
                 .speakers(original)
-                .map(|it| it.0)
+                .map(|(dot, _)| dot)
                 .filter(|it| it.seq > 1);
             for dot in reissues.chain([original]).filter(|it| merged.covers(it)) {
                 let Some(other) = turn.block(view, &dot)? else {
@@ -258,9 +261,9 @@ impl Reissues {
     ) -> Result<(), V::Error> {
         let all = &self.manifests;
         let dot = block.dot();
-        for Twin { ops, record } in
-            twins.extract_if(.., |it| all.concerns(dot) || all.concerns(it.record.dot))
-        {
+        for Twin { ops, record } in twins.extract_if(.., |twin| {
+            all.concerns(dot) || all.concerns(twin.record.dot)
+        }) {
             let attempts = match block.stamp().cmp(&record.stamp) {
                 std::cmp::Ordering::Less => [dot, record.dot],
                 std::cmp::Ordering::Greater => [record.dot, dot],
@@ -278,10 +281,10 @@ impl Reissues {
                 // The earlier attempt may be gone because a client replaced it, or because it was
                 // surplus. The latter is possible only if one of these other dots is merged.
                 let others = all.speakers(earlier).chain(all.speakers(later));
-                let mut others = others.map(|it| it.0).chain([later]);
+                let mut others = others.map(|(speaker, _)| speaker).chain([later]);
                 let was_replaced = attempts[1] == dot
                     && !self.omitted.has_key(key)
-                    && others.all(|it| attempts.contains(&it) || !merged.covers(&it))
+                    && others.all(|other| attempts.contains(&other) || !merged.covers(&other))
                     && row.siblings().iter().all(|it| it.stamp >= block.stamp());
                 self.findings
                     .add(key, later, was_replaced, all.touch(key, earlier, row));
@@ -366,7 +369,7 @@ impl Reissues {
                 if let Some(touch) = touch.filter(|it| it.beats(current)) {
                     blocks.push(vec![Op::touching(key.clone(), vec![decider], touch)]);
                 }
-                for dot in dots.filter(|it| is_holder && *it != decider) {
+                for dot in dots.filter(|dot| is_holder && *dot != decider) {
                     surplus.entry(key.clone()).or_default().push(dot);
                     counting.insert(decider);
                 }

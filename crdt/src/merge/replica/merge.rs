@@ -206,19 +206,19 @@ impl<V: View> Merger<'_, V> {
         let dot = block.dot();
         let stamp = block.stamp();
         let mut twins = self.replica.records(self.view, self.turn).merge(block)?;
-        twins.retain(|it| {
+        twins.retain(|twin| {
             let other = self
                 .replica
                 .vv
-                .get(&it.record.dot.replica)
+                .get(&twin.record.dot.replica)
                 .map(|it| it.author);
-            let is_ours = |it: Author| {
-                it.public_key == self.replica.public_key
+            let is_ours = |author: Author| {
+                author.public_key == self.replica.public_key
                     || self
                         .replica
                         .site
                         .as_ref()
-                        .is_some_and(|site| site.contains(&it.public_key))
+                        .is_some_and(|site| site.contains(&author.public_key))
             };
             self.replica.removes_all_duplicates
                 || is_ours(block.author())

@@ -358,7 +358,7 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
         }
         crowded
             .into_iter()
-            .try_for_each(|it| self.fold(&it.key, &it.change))
+            .try_for_each(|crowded| self.fold(&crowded.key, &crowded.change))
     }
 
     /// The highest stamp among the siblings and last puts at the keys of `ops`. The last puts are

@@ -196,9 +196,11 @@ pub(super) fn short_id(position: &[u8]) -> u32 {
 }
 
 pub(super) fn siblings(key: &Key, row: &Row) -> Vec<(Position, Entry)> {
-    let entry = |it: &Sibling| Entry::Sibling(key.clone(), it.clone(), row.generation(&it.dot));
+    let entry = |sibling: &Sibling| {
+        Entry::Sibling(key.clone(), sibling.clone(), row.generation(&sibling.dot))
+    };
     let all = row.siblings().iter().map(entry);
-    let mut all: Vec<_> = all.map(|it| (it.position(), it)).collect();
+    let mut all: Vec<_> = all.map(|entry| (entry.position(), entry)).collect();
     all.sort_unstable_by(|a, b| a.0.cmp(&b.0));
     all
 }
@@ -216,7 +218,7 @@ pub(super) fn of_state<'a>(
     let heads = (heads.into_iter().flatten()).skip_while(move |(dot, _)| dot.replica < first);
     (writers.map(|(id, entry)| Entry::Writer(*id, *entry)))
         .chain(heads.map(|(dot, head)| Entry::Head(*dot, *head)))
-        .map(|it| (it.position(), it))
+        .map(|entry| (entry.position(), entry))
         .skip_while(|(position, _)| *position < span.start)
         .take_while(|(position, _)| *position < span.end)
 }
@@ -251,8 +253,10 @@ pub(super) fn of_store<'a, V: View>(
         };
         all.into_iter().map(Ok).chain(error)
     });
-    let is_within = move |it: &Result<(Position, Entry), _>| {
-        it.as_ref().map_or(true, |it| span.contains(&it.0))
+    let is_within = move |found: &Result<(Position, Entry), _>| {
+        found
+            .as_ref()
+            .map_or(true, |(position, _)| span.contains(position))
     };
     requests.into_iter().flatten().chain(rows.filter(is_within))
 }
@@ -276,7 +280,9 @@ fn requests<'a, V: View>(
                 return Ok(None);
             };
             group.push_back((stamp, id));
-            while let Some(age) = ages.next_if(|it| it.as_ref().is_ok_and(|it| it.0 == stamp)) {
+            while let Some(age) =
+                ages.next_if(|age| age.as_ref().is_ok_and(|(next, _)| *next == stamp))
+            {
                 group.push_back(age?);
             }
             group.make_contiguous().sort_unstable();

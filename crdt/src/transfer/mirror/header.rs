@@ -114,7 +114,7 @@ impl Header {
                 purpose => Goal::Repair(purpose),
             },
             witness: dots().ok()?.pop(),
-            merged: (dots().ok()?.iter().map(|it| (it.replica, it.seq))).collect(),
+            merged: (dots().ok()?.iter().map(|dot| (dot.replica, dot.seq))).collect(),
             sender: input.bytes("a sender", input.left()).ok()?,
         };
         if input.uint("a flag").ok()? > 0 {
@@ -132,5 +132,6 @@ impl Header {
 
 /// Whether the data staged under this header may include a value from one of these blocks.
 pub fn may_hold_values_of(staged: &Bytes, blocks: &VersionVector) -> bool {
-    Header::decode(staged).is_none_or(|it| it.goal != Goal::Join || !it.merged.dominates(blocks))
+    Header::decode(staged)
+        .is_none_or(|header| header.goal != Goal::Join || !header.merged.dominates(blocks))
 }

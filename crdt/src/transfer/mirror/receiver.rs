@@ -183,7 +183,10 @@ impl<V: View> Mirror<'_, V> {
                 return Ok(());
             }
         }
-        slots.retain(|_, slot| slot.mirrored().is_none_or(|it| !equal.contains(&it.hash())));
+        slots.retain(|_, slot| {
+            slot.mirrored()
+                .is_none_or(|entry| !equal.contains(&entry.hash()))
+        });
         for (position, slot) in slots {
             if slot.own.is_none() || slot.mirrored().is_some() {
                 self.drop_pieces(&position, &slot, changes)?;
@@ -202,7 +205,7 @@ impl<V: View> Mirror<'_, V> {
         changes: &mut Changes,
     ) -> Read<(), V> {
         let hash = entry.hash();
-        let is_equal = |it: Option<&Entry>| it.is_some_and(|it| it.hash() == hash);
+        let is_equal = |other: Option<&Entry>| other.is_some_and(|it| it.hash() == hash);
         if is_equal(slot.own.as_ref()) {
             self.drop_pieces(&position, slot, changes)?;
             (changes.writes).extend(slot.staged.as_ref().map(|_| (position, None)));
@@ -333,7 +336,10 @@ pub fn preserve<V: View>(view: &V, goal: Goal, turn: &Turn) -> Read<Preserved, V
         let mut new: BTreeMap<_, _> = entry::siblings(key, row).into_iter().collect();
         for (position, mut old) in entry::siblings(key, &view.row(key)?) {
             let successor = new.remove(&position);
-            if successor.as_ref().is_some_and(|it| it.hash() == old.hash()) {
+            if successor
+                .as_ref()
+                .is_some_and(|successor| successor.hash() == old.hash())
+            {
                 continue;
             }
             match mirror.record(&position)? {

@@ -82,9 +82,9 @@ pub enum Response {
 
 impl Response {
     pub fn size_hint(&self) -> usize {
-        let listed = |it: &Listed| {
-            let entries: usize = it.entries.iter().map(Entry::size_hint).sum();
-            ITEM_BYTES + it.rest.as_ref().map_or(0, Bytes::len) + entries
+        let listed = |listed: &Listed| {
+            let entries: usize = listed.entries.iter().map(Entry::size_hint).sum();
+            ITEM_BYTES + listed.rest.as_ref().map_or(0, Bytes::len) + entries
         };
         match self {
             Self::Verdicts(all) => all.len(),
@@ -221,7 +221,10 @@ impl<V: View> Sender<'_, V> {
                     }
                 }
                 let hash = mirrored.first().map(|_| entry.hash());
-                if let Some((bit, _)) = (0..u8::BITS).zip(mirrored).find(|it| Some(*it.1) == hash) {
+                if let Some((bit, _)) = (0..u8::BITS)
+                    .zip(mirrored)
+                    .find(|(_, theirs)| Some(**theirs) == hash)
+                {
                     listed.equal |= 1 << bit;
                     continue;
                 }

@@ -278,7 +278,8 @@ impl<'a, V: View> Mirror<'a, V> {
             };
             let mut generations = vec![(sibling.dot, generation)];
             let mut siblings = vec![sibling];
-            while let Some(more) = entries.next_if(|it| it.as_ref().map_or(true, |it| it.0 == key))
+            while let Some(more) =
+                entries.next_if(|entry| entry.as_ref().map_or(true, |(next, ..)| *next == key))
             {
                 let (_, sibling, generation) = more?;
                 generations.push((sibling.dot, generation));
@@ -303,7 +304,7 @@ impl<'a, V: View> Mirror<'a, V> {
 
     pub fn row(&self, key: &Key) -> Read<Row, V> {
         let found = self.rows_in(&Span::of_key(key)).next().transpose()?;
-        Ok(found.map(|it| it.1).unwrap_or_default())
+        Ok(found.map(|(_, row)| row).unwrap_or_default())
     }
 
     pub fn filled(&self, key: &Key, row: &Row) -> Read<Row, V> {

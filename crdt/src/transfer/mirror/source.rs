@@ -62,10 +62,10 @@ impl Source {
                     self.rows = Some(Span { start, ..span });
                     break;
                 }
-                let entry = |it: &Sibling| UnfilledSibling {
+                let entry = |sibling: &Sibling| UnfilledSibling {
                     key: key.clone(),
-                    sibling: it.clone(),
-                    generation: row.generation(&it.dot),
+                    sibling: sibling.clone(),
+                    generation: row.generation(&sibling.dot),
                 };
                 self.siblings.extend(row.siblings().iter().map(entry));
             }
@@ -115,8 +115,8 @@ impl Source {
                 Record::Present(Entry::Sibling(..), _) | Record::Hidden => {}
             }
         }
-        requests.sort_by_key(|it| it.0);
-        requests.dedup_by_key(|it| it.0);
+        requests.sort_by_key(|(id, _)| *id);
+        requests.dedup_by_key(|(id, _)| *id);
         Ok(match () {
             () if !writers.is_empty() => Items::Replicas(writers),
             () if !heads.is_empty() => Items::Heads(heads),
@@ -132,7 +132,8 @@ fn key_at(position: &[u8]) -> Option<Key> {
 impl<V: View> Mirror<'_, V> {
     /// Whether a join removes at least as many bytes of keys and values as it adds.
     pub fn frees_space(&self) -> Read<bool, V> {
-        let size = |position: &[u8], it: &Sibling| position.len() as u64 + u64::from(it.len);
+        let size =
+            |position: &[u8], sibling: &Sibling| position.len() as u64 + u64::from(sibling.len);
         let theirs = self.blocks()?;
         let mut growth = 0;
         for found in self.records(&Span::ROWS) {
