@@ -255,7 +255,9 @@ impl Daemon {
         let kvdb = self.kvdb.clone();
         let directories = config.base.node.directories.clone();
         let added = kvdb::task::spawn_blocking(move || {
-            let results = directories.iter().map(|it| Role(&kvdb).add_directory(it));
+            let results = directories
+                .iter()
+                .map(|directory| Role(&kvdb).add_directory(directory));
             results.filter_map(Result::err).collect()
         });
         added.await.unwrap_or_else(|error| vec![error.to_string()])

@@ -264,7 +264,7 @@ impl Cluster {
                 return Ok(());
             };
             let open = a.databases()?.into_iter().filter(|it| it.open);
-            let digests: BTreeMap<_, _> = open.map(|it| (it.id, it.digest)).collect();
+            let digests: BTreeMap<_, _> = open.map(|copy| (copy.id, copy.digest)).collect();
             for copy in b.databases()? {
                 if copy.open && digests.get(&copy.id).is_some_and(|it| *it != copy.digest) {
                     return Err(format!("their copies of {} still differ", copy.name).into());

@@ -537,7 +537,7 @@ fn unreached(server: &str, error: &Error, reads: bool, deadline: Option<Deadline
         error.kind(),
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::ConnectionAborted | ErrorKind::BrokenPipe
     ));
-    let passed = deadline.filter(|it| !is_closed && it.left().is_zero());
+    let passed = deadline.filter(|deadline| !is_closed && deadline.left().is_zero());
     let cause = passed.map_or_else(|| error.to_string(), Deadline::passed);
     let mut failure = ClientError::unreached(server, cause, reads, unsent.is_none());
     failure.is_silence = !is_closed;

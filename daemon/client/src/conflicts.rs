@@ -53,7 +53,7 @@ impl Version {
 
 pub(crate) fn count_siblings(headers: &HeaderMap) -> usize {
     header(headers, "kvdb-siblings")
-        .and_then(|it| it.parse().ok())
+        .and_then(|count| count.parse().ok())
         .unwrap_or(1)
 }
 

@@ -391,7 +391,8 @@ impl Database {
             response => response?,
         };
         let metadata = Value::new(response.headers(), Vec::new());
-        let expiry = header(response.headers(), "kvdb-expires-ms").and_then(|it| it.parse().ok());
+        let expiry =
+            header(response.headers(), "kvdb-expires-ms").and_then(|text| text.parse().ok());
         let bytes = read_body(response, true)?;
         Ok(Some((Value { bytes, ..metadata }, expiry)))
     }

@@ -74,8 +74,8 @@ impl Deadline {
     /// The URL of an attempt, with the time that is left.
     pub(crate) fn apply(deadline: Option<Self>, url: &str) -> Cow<'_, str> {
         let text = |time: Duration| format!("deadline_ms={}", time.as_millis());
-        deadline.map_or(url.into(), |it| {
-            url.replacen(&text(it.limit), &text(it.for_server()), 1)
+        deadline.map_or(url.into(), |deadline| {
+            url.replacen(&text(deadline.limit), &text(deadline.for_server()), 1)
                 .into()
         })
     }

@@ -17,7 +17,7 @@ pub(crate) fn retry_age(began: Instant) -> (HeaderName, HeaderValue) {
 /// The value of [`NOT_AFTER`], given the headers of a response to `/healthz` that has just arrived.
 pub(crate) fn not_after(health: &HeaderMap, delay: Duration) -> Result<HeaderValue, ClientError> {
     let time = health.get("kvdb-time-ms");
-    let Some(time) = time.and_then(|it| it.to_str().ok()?.parse::<u64>().ok()) else {
+    let Some(time) = time.and_then(|value| value.to_str().ok()?.parse::<u64>().ok()) else {
         return Err(ClientError::bad_input(
             "cannot limit the request's delay, since /healthz has no kvdb-time-ms header; upgrade the server, or check the proxy",
         ));

@@ -71,7 +71,7 @@ impl Client {
                     .call();
                 let id = response
                     .ok()
-                    .and_then(|it| it.headers().get(HEADER).cloned());
+                    .and_then(|response| response.headers().get(HEADER).cloned());
                 id.map(|id| sender.send((id, server)))
             });
         }

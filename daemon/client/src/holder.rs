@@ -72,7 +72,7 @@ impl Client {
             let others = (0..client.servers.len()).filter(|it| *it != from);
             let found = std::iter::once(from)
                 .chain(others.filter(|it| !client.search.is_avoided(*it)))
-                .find(|it| client.identify(*it).as_ref() == Some(&holder));
+                .find(|server| client.identify(*server).as_ref() == Some(&holder));
             if let Some(to) = found {
                 client.at.switch(from, to);
             }
@@ -84,7 +84,7 @@ impl Client {
     /// The peer id of a server that is a ready member of this fleet.
     fn identify(&self, server: usize) -> Option<String> {
         let response = self.get_once(server, Timing::default(), "/readyz").ok();
-        let id = response.and_then(|it| header(it.headers(), SERVED_BY));
+        let id = response.and_then(|response| header(response.headers(), SERVED_BY));
         self.search.state().peer_ids.insert(server, id.clone());
         id
     }

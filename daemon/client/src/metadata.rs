@@ -30,13 +30,13 @@ impl Metadata {
             Err(error) if error.code() == Some(Code::KeyNotFound) => return Ok(None),
             response => response?,
         };
-        let size = header(&headers, "content-length").and_then(|it| it.parse().ok());
+        let size = header(&headers, "content-length").and_then(|text| text.parse().ok());
         Ok(Some(Self {
             dot: header(&headers, "kvdb-dot")
                 .ok_or_else(|| ClientError::invalid(true, "no dot"))?,
             size: size.unwrap_or_default(),
             siblings: count_siblings(&headers),
-            expires_ms: header(&headers, "kvdb-expires-ms").and_then(|it| it.parse().ok()),
+            expires_ms: header(&headers, "kvdb-expires-ms").and_then(|text| text.parse().ok()),
         }))
     }
 }

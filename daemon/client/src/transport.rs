@@ -397,7 +397,8 @@ mod tests {
     fn next_call_avoids_a_server_that_died_during_a_write() {
         let (dying, _) = server();
         let (next, _) = server();
-        let urls = [&dying, &next].map(|it| format!("http://{}", it.local_addr().unwrap()));
+        let urls =
+            [&dying, &next].map(|listener| format!("http://{}", listener.local_addr().unwrap()));
         let client = Client::new(urls).unwrap().with_probe_timeout(None);
         let serving = std::thread::spawn(move || drop(accept(&dying, "DELETE /v1/x ")));
         let error = client.send(Method::DELETE, "/v1/x", "", b"").unwrap_err();

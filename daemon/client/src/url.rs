@@ -8,7 +8,7 @@ use crate::encode;
 /// The encoded value of a query parameter.
 pub(crate) fn parameter<'a>(url: &'a str, name: &str) -> Option<&'a str> {
     let mut all = url.split_once('?')?.1.split('&');
-    all.find_map(|it| it.strip_prefix(name)?.strip_prefix('='))
+    all.find_map(|parameter| parameter.strip_prefix(name)?.strip_prefix('='))
 }
 
 /// The first segment below a database, such as `keys`.

@@ -235,7 +235,7 @@ impl<'a> Yaml<'a, '_, '_> {
         children.extend(
             merged
                 .into_iter()
-                .filter(|it| names.insert(Rc::clone(&it.name))),
+                .filter(|child| names.insert(Rc::clone(&child.name))),
         );
         Ok(Node::Mapping(children.into()))
     }
@@ -265,7 +265,7 @@ impl<'a> Yaml<'a, '_, '_> {
                 self.grow(1, 0, line)?;
                 children
                     .iter()
-                    .try_for_each(|it| self.measure(&it.node, it.line, depth + 1))
+                    .try_for_each(|child| self.measure(&child.node, child.line, depth + 1))
             }
         }
     }
@@ -281,9 +281,9 @@ impl<'a> Yaml<'a, '_, '_> {
                 if children.is_empty() {
                     self.out.report.note(&position, EMPTY);
                 }
-                children
-                    .iter()
-                    .try_for_each(|it| self.flatten(&it.node, &child(path, &it.name), it.line))
+                children.iter().try_for_each(|entry| {
+                    self.flatten(&entry.node, &child(path, &entry.name), entry.line)
+                })
             }
         }
     }

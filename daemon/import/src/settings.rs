@@ -58,7 +58,8 @@ pub(crate) fn read(
                 out.report.note(&position, doubt);
             }
         }
-        let record = setting.map(|it| it.map(|it| Record::new(it.name, it.value.into())));
+        let record = setting
+            .map(|parsed| parsed.map(|setting| Record::new(setting.name, setting.value.into())));
         out.push(&position, record.map_err(str::to_owned))?;
     }
     Ok(())

@@ -76,7 +76,8 @@ pub(super) fn dag(command: DagCommand) -> Result<(), Failure> {
 fn export(database: &Database, since: Option<&Path>) -> Result<(), Failure> {
     let read = |path: &Path| read_bounded(path, MAX_BATCH_BODY_BYTES, path.display());
     let since = since.map(read).transpose()?;
-    let response = database.export_car(since.map(|it| String::from_utf8_lossy(&it).into()))?;
+    let response =
+        database.export_car(since.map(|bytes| String::from_utf8_lossy(&bytes).into()))?;
     if response.headers().contains_key("kvdb-compacted") {
         note("older blocks were compacted, so only a node that has those can import this file");
     }

@@ -18,7 +18,7 @@ const SECRET_FLAGS: [(&str, &str); 6] = [
 
 pub(super) fn secrets_in_flags() -> impl Iterator<Item = String> {
     // A proxy's URL is secret only with credentials.
-    let has_credentials = std::env::args_os().any(|it| it.as_encoded_bytes().contains(&b'@'));
+    let has_credentials = std::env::args_os().any(|arg| arg.as_encoded_bytes().contains(&b'@'));
     std::env::args_os().filter_map(move |argument| {
         let argument = argument.to_string_lossy();
         let name = argument.split('=').next();

@@ -159,7 +159,7 @@ fn forget(server: &ServerArgs, member: &str) -> Result<(), Failure> {
                 Ok(None)
             }
             Err(error) => retiring_peer(&error)
-                .map(|it| Some(it.to_owned()))
+                .map(|peer| Some(peer.to_owned()))
                 .ok_or(error),
         })
     };
@@ -171,7 +171,7 @@ fn forget(server: &ServerArgs, member: &str) -> Result<(), Failure> {
     ));
     loop {
         // Another request would undo the cancellation.
-        let stays = |it: &Member| it.peer_id == peer && !it.draining;
+        let stays = |member: &Member| member.peer_id == peer && !member.draining;
         if client
             .members()
             .is_ok_and(|all| all.members.iter().any(stays))
@@ -308,7 +308,11 @@ fn placement_table(
         let db = &full.placement;
         let survives = or(full.survives.map(|it| or(it, "no quorum")), "-");
         let voters: BTreeSet<_> = full.voters.iter().flat_map(|it| &it.peer_ids).collect();
-        let ready = db.ready.iter().filter(|it| absence(it).is_none()).count();
+        let ready = db
+            .ready
+            .iter()
+            .filter(|peer| absence(peer).is_none())
+            .count();
         let ready = format!("{ready}/{}", db.holders);
         let mut members: BTreeSet<_> = db.desired.iter().chain(&db.declined).collect();
         members.extend(db.claims.iter().map(|claim| &claim.peer_id));
@@ -441,7 +445,7 @@ fn lack_of_members(client: &Client, node: Option<&str>) -> Option<String> {
     let others = members
         .members
         .iter()
-        .filter(|it| it.peer_id != *drained && !it.draining);
+        .filter(|member| member.peer_id != *drained && !member.draining);
     let others = others.count();
     let stuck = client.placements().ok()?.into_iter().find(|db| {
         usize::from(db.holders) > others
@@ -450,7 +454,7 @@ fn lack_of_members(client: &Client, node: Option<&str>) -> Option<String> {
     let lower = (others > 0).then(|| {
         format!(
             ", or run `kvdb db holders {} {others}`",
-            split(&stuck.name).map_or(&*stuck.name, |it| it.0)
+            split(&stuck.name).map_or(&*stuck.name, |(base, ..)| base)
         )
     });
     Some(format!(

@@ -34,12 +34,12 @@ pub(super) fn conditions(health: &Health, per_reason: usize) -> Vec<String> {
     let mut shown = BTreeMap::new();
     let mut groups = Vec::<Vec<&HealthCondition>>::new();
     for one in &health.conditions {
-        let is_same = |it: &&HealthCondition| {
-            it.reason == one.reason && problem(it).is_some() && problem(it) == problem(one)
+        let is_same = |other: &&HealthCondition| {
+            other.reason == one.reason && problem(other).is_some() && problem(other) == problem(one)
         };
         match groups
             .iter_mut()
-            .find(|it| per_reason < usize::MAX && it.first().is_some_and(is_same))
+            .find(|group| per_reason < usize::MAX && group.first().is_some_and(is_same))
         {
             Some(group) => group.push(one),
             None => groups.push(vec![one]),
@@ -60,8 +60,9 @@ pub(super) fn conditions(health: &Health, per_reason: usize) -> Vec<String> {
             // `isolated` ends with the whole message of its cause.
             let is_repeated = per_reason < usize::MAX
                 && one.severity != "critical"
-                && (health.conditions.iter())
-                    .any(|it| it.reason == "isolated" && it.message.ends_with(&one.message));
+                && (health.conditions.iter()).any(|other| {
+                    other.reason == "isolated" && other.message.ends_with(&one.message)
+                });
             let message = if is_repeated {
                 "see above"
             } else {
@@ -75,7 +76,9 @@ pub(super) fn conditions(health: &Health, per_reason: usize) -> Vec<String> {
         }
     }
     for (reason, count) in &health.counts {
-        if let more @ 1.. = count.saturating_sub(shown.get(reason).map_or(0, |it| it.1)) {
+        if let more @ 1.. =
+            count.saturating_sub(shown.get(reason).map_or(0, |(_, covered)| *covered))
+        {
             lines.push(format!("and {more} more with reason {reason}"));
         }
     }

@@ -114,7 +114,7 @@ pub(super) fn not_found(
         if Key::parse(&first).is_ok_and(|it| is_subtotal(&it))
             && first
                 .rsplit_once('/')
-                .is_some_and(|it| it.0 == key.as_str())
+                .is_some_and(|(parent, _)| parent == key.as_str())
         {
             "; it is a counter, see `kvdb counter get`"
         } else {

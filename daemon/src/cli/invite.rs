@@ -133,25 +133,36 @@ fn list(args: &ShowArgs) -> Result<(), Failure> {
     if args.json {
         return print_json(&all);
     }
-    let used = |it: &Invitation| format!("{}/{}", it.used_by.len(), it.uses);
+    let used =
+        |invitation: &Invitation| format!("{}/{}", invitation.used_by.len(), invitation.uses);
     if !is_terminal() {
-        return print_lines(all.invitations.iter().map(|it| {
+        return print_lines(all.invitations.iter().map(|invitation| {
             format!(
                 "invitation {} {} used={} expires_ms={} issuer={} admits={}",
-                it.id,
-                it.state,
-                used(it),
-                it.expires_ms,
-                it.issuer,
-                role(it)
+                invitation.id,
+                invitation.state,
+                used(invitation),
+                invitation.expires_ms,
+                invitation.issuer,
+                role(invitation)
             )
         }));
     }
     let mut table = Table::new(["ID", "STATE", ">USED", "EXPIRES", "ISSUER", "ADMITS"]);
-    for it in &all.invitations {
-        let issuer = it.issuer_name.as_ref().unwrap_or(&it.issuer);
-        let expires = date(Some(it.expires_ms));
-        table.row([&it.id, &it.state, &used(it), &expires, issuer, &role(it)])?;
+    for invitation in &all.invitations {
+        let issuer = invitation
+            .issuer_name
+            .as_ref()
+            .unwrap_or(&invitation.issuer);
+        let expires = date(Some(invitation.expires_ms));
+        table.row([
+            &invitation.id,
+            &invitation.state,
+            &used(invitation),
+            &expires,
+            issuer,
+            &role(invitation),
+        ])?;
     }
     table.flush()
 }

@@ -18,8 +18,11 @@ impl Names {
         {
             let replicas = client.replicas().ok();
             let replicas = replicas.iter().flat_map(|all| &all.replicas);
-            let members = fleet.members.iter().map(|it| (&it.peer_id, &it.name));
-            let all = members.chain(replicas.map(|it| (&it.peer_id, &it.name)));
+            let members = fleet
+                .members
+                .iter()
+                .map(|member| (&member.peer_id, &member.name));
+            let all = members.chain(replicas.map(|replica| (&replica.peer_id, &replica.name)));
             names.extend(all.filter_map(|(id, name)| Some((id.clone(), name.clone()?))));
         } else if is_terminal()
             && let Some(progress) = super::replicas::progress(server)
@@ -43,9 +46,9 @@ impl Names {
             && let Ok(status) = database.subscription()
         {
             let subscribers = status.subscribers.iter();
-            names
-                .0
-                .extend(subscribers.filter_map(|it| Some((it.peer_id.clone(), it.name.clone()?))));
+            names.0.extend(subscribers.filter_map(|subscriber| {
+                Some((subscriber.peer_id.clone(), subscriber.name.clone()?))
+            }));
         }
         names
     }

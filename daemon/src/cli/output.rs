@@ -46,8 +46,9 @@ pub(super) fn escape(text: &str) -> String {
 pub(super) fn escape_field(bytes: &[u8]) -> String {
     let chunks = bytes.utf8_chunks();
     chunks
-        .map(|it| {
-            escape(&it.valid().replace('\\', r"\\")) + &it.invalid().escape_ascii().to_string()
+        .map(|chunk| {
+            escape(&chunk.valid().replace('\\', r"\\"))
+                + &chunk.invalid().escape_ascii().to_string()
         })
         .collect()
 }

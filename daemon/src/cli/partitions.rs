@@ -25,24 +25,24 @@ pub(super) fn show(name: &DatabaseName, args: &ShowArgs) -> Result<(), Failure> 
         }
     }
     if !is_terminal() {
-        return print_lines(all.partitions.iter().map(|it| {
-            let keys = or(it.keys, "-");
-            let bytes = or(it.disk_bytes, "-");
-            let at = it.locations.join(",");
+        return print_lines(all.partitions.iter().map(|partition| {
+            let keys = or(partition.keys, "-");
+            let bytes = or(partition.disk_bytes, "-");
+            let at = partition.locations.join(",");
             format!(
                 "partition {} keys={keys} disk_bytes={bytes} at={at}",
-                it.name
+                partition.name
             )
         }));
     }
     let mut table = Table::new(["PARTITION", ">KEYS", ">BYTES", "LOCATION"]);
     let names = Names::fetch(&args.server);
-    for it in &all.partitions {
-        let at = names.replace(&it.locations.join(", "));
+    for partition in &all.partitions {
+        let at = names.replace(&partition.locations.join(", "));
         table.row([
-            &it.name,
-            &or(it.keys.map(Count), "-"),
-            &or(it.disk_bytes.map(Count), "-"),
+            &partition.name,
+            &or(partition.keys.map(Count), "-"),
+            &or(partition.disk_bytes.map(Count), "-"),
             &at,
         ])?;
     }

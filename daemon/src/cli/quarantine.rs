@@ -131,11 +131,11 @@ fn peer_id(client: &Client, name: &str) -> Option<String> {
         return status
             .names
             .iter()
-            .find(|it| it.1 == name)
-            .map(|it| it.0.clone());
+            .find(|(_, peer_name)| *peer_name == name)
+            .map(|(peer_id, _)| peer_id.clone());
     };
     let mut members = fleet.members.iter();
-    let member = members.find(|it| it.name.as_deref() == Some(name))?;
+    let member = members.find(|member| member.name.as_deref() == Some(name))?;
     Some(member.peer_id.clone())
 }
 

@@ -35,7 +35,7 @@ fn host(text: &str) -> Result<String, &'static str> {
     let is_name = text.contains(|it: char| it.is_ascii_alphabetic())
         && text
             .chars()
-            .all(|it| it.is_ascii_alphanumeric() || "-._".contains(it));
+            .all(|character| character.is_ascii_alphanumeric() || "-._".contains(character));
     let is_valid = is_name
         || text
             .parse()

@@ -183,14 +183,14 @@ fn list(args: &ShowArgs) -> Result<(), Failure> {
         return print_json(&all);
     }
     if !is_terminal() {
-        return print_lines(all.replicas.iter().map(|it| {
-            let name = or(it.name.as_ref(), "-");
-            let databases = it.databases.join(",");
+        return print_lines(all.replicas.iter().map(|replica| {
+            let name = or(replica.name.as_ref(), "-");
+            let databases = replica.databases.join(",");
             format!(
                 "replica {} {} name={name} databases={databases} connected={}",
-                it.peer_id,
-                access(it.read_only),
-                it.connected
+                replica.peer_id,
+                access(replica.read_only),
+                replica.connected
             )
         }));
     }
@@ -208,25 +208,30 @@ fn list(args: &ShowArgs) -> Result<(), Failure> {
         "WRITABLE",
     ]);
     let mut replicas: Vec<_> = all.replicas.iter().collect();
-    replicas.sort_by_key(|it| (&it.site, &it.name));
-    for it in replicas {
-        let writable = write_rights(&it.writable, &it.add_only);
-        let report = it.report.as_ref();
+    replicas.sort_by_key(|replica| (&replica.site, &replica.name));
+    for replica in replicas {
+        let writable = write_rights(&replica.writable, &replica.add_only);
+        let report = replica.report.as_ref();
         table.row([
-            it.name.as_ref().unwrap_or(&it.peer_id),
-            &or(it.site.as_ref(), "-"),
+            replica.name.as_ref().unwrap_or(&replica.peer_id),
+            &or(replica.site.as_ref(), "-"),
             &or(
-                it.last_sync_seconds.map(|it| format!("{} ago", age(it))),
+                replica
+                    .last_sync_seconds
+                    .map(|seconds| format!("{} ago", age(seconds))),
                 "-",
             ),
-            &if it.connected { "yes" } else { "no" },
-            &or(report.map(|it| format!("{} ago", age(it.age_seconds))), "-"),
+            &if replica.connected { "yes" } else { "no" },
+            &or(
+                report.map(|report| format!("{} ago", age(report.age_seconds))),
+                "-",
+            ),
             &or(report.map(health), "-"),
             &or(report.and_then(|it| it.free_bytes).map(Size), "-"),
             &or(report.map(|it| it.unsent_writes), "-"),
-            &it.excluded_writes,
-            &it.databases.join(","),
-            &or(writable, access(it.read_only)),
+            &replica.excluded_writes,
+            &replica.databases.join(","),
+            &or(writable, access(replica.read_only)),
         ])?;
     }
     table.flush()

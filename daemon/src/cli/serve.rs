@@ -195,7 +195,8 @@ fn run_node(mut config: DaemonConfig, reloader: Reloader, log: &Arc<Queue>) -> R
     // Only a node that admits anyone needs the protection. Its price is that other programs can delay replication.
     let standalone = config.base.fleet.is_none() && config.bootstrap.is_none();
     let network = config.base.node.network.as_ref();
-    let is_open = network.is_some_and(|it| it.allow.is_none() && it.network_key.is_none());
+    let is_open =
+        network.is_some_and(|network| network.allow.is_none() && network.network_key.is_none());
     let for_peers = (standalone && is_open)
         .then(runtime_for_peers)
         .transpose()?;

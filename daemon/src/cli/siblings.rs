@@ -139,7 +139,7 @@ pub(super) fn resolve(args: &ResolveArgs) -> Result<(), Failure> {
         op.encoding = Some(kept.encoding);
         op.value = Some(kept.value.clone());
         let end = |it: &Sibling| it.expires_ms.unwrap_or(u64::MAX);
-        if siblings.iter().any(|it| end(it) > end(kept)) {
+        if siblings.iter().any(|sibling| end(sibling) > end(kept)) {
             // A touch changes the winner too, and then fails this write.
             op.keep_ttl = false;
             op.expires_ms = kept.expires_ms;

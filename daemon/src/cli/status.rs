@@ -137,7 +137,7 @@ fn for_terminal(response: &StatusResponse, server: &ServerArgs) -> Result<(), Fa
         [disk.live_bytes, disk.history_bytes, disk.engine_bytes].map(Size);
     print(format!(
         "disk {live} live, {history} history, {engine} overhead{}",
-        or(free.map(|it| format!(", {} free", Size(it))), "")
+        or(free.map(|bytes| format!(", {} free", Size(bytes))), "")
     ))?;
     database_table(response, names)?;
     quota_table(&response.quotas)?;
@@ -175,7 +175,7 @@ fn readiness(status: &Status, with_databases: bool) -> Vec<String> {
         .map(|cause| format!("NOT READY: {cause}"));
     let waiting = fleet.waiting.iter().flatten().filter(|_| with_databases);
     not_ready
-        .chain(waiting.map(|it| format!("waiting {} for {}", it.name, it.cause)))
+        .chain(waiting.map(|database| format!("waiting {} for {}", database.name, database.cause)))
         .collect()
 }
 
@@ -260,7 +260,7 @@ fn database_table(response: &StatusResponse, names: &Names) -> Result<(), Failur
                         db.disk_bytes.saturating_sub(db.history_bytes),
                         db.history_bytes,
                     ),
-                    |it| (it.live_bytes, it.history_bytes),
+                    |usage| (usage.live_bytes, usage.history_bytes),
                 );
                 other = (
                     other.0.saturating_sub(live),

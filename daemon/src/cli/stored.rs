@@ -61,9 +61,9 @@ impl Origin {
 pub(super) fn missing_partitions(found: &BTreeSet<DatabaseName>) -> BTreeSet<DatabaseName> {
     let layouts = found
         .iter()
-        .filter_map(|it| Layout::new(&base_name(it), partitioning_of(it)?).ok());
+        .filter_map(|name| Layout::new(&base_name(name), partitioning_of(name)?).ok());
     layouts
-        .flat_map(|it| it.names().to_vec())
+        .flat_map(|layout| layout.names().to_vec())
         .filter(|it| !found.contains(it))
         .collect()
 }

@@ -19,10 +19,10 @@ pub(super) fn move_leading_flags(
 ) -> (Command, Vec<OsString>) {
     let shared = ClientArgs::augment_args(Command::new("shared"));
     let mut leading = Vec::new();
-    while let Some(word) = args.get(1).map(|it| it.to_string_lossy().into_owned()) {
+    while let Some(word) = args.get(1).map(|arg| arg.to_string_lossy().into_owned()) {
         let (flag, length) = word
             .split_once('=')
-            .map_or((word.as_str(), 2), |it| (it.0, 1));
+            .map_or((word.as_str(), 2), |(flag, _)| (flag, 1));
         if !flags(&shared).any(|it| it == flag) || args.len() <= length {
             break;
         }
@@ -33,7 +33,7 @@ pub(super) fn move_leading_flags(
     }
     let (command, end) = named_command(&root, &args);
     leading.retain(|(flag, _)| flags(command).any(|it| it == *flag));
-    args.splice(end..end, leading.into_iter().flat_map(|it| it.1));
+    args.splice(end..end, leading.into_iter().flat_map(|(_, words)| words));
     (root.args_override_self(true), args)
 }
 
@@ -59,10 +59,10 @@ fn flags(command: &Command) -> impl Iterator<Item = String> {
 pub(super) fn explain(error: &clap::Error, args: &[OsString]) -> String {
     let has_invitation = args
         .iter()
-        .any(|it| it.to_string_lossy().contains(INVITATION_PREFIX));
+        .any(|arg| arg.to_string_lossy().contains(INVITATION_PREFIX));
     let is_secret = has_invitation
         || args.get(1).is_some_and(|it| it == "subscribe")
-        || args.iter().any(|it| has_ticket(&it.to_string_lossy()));
+        || args.iter().any(|arg| has_ticket(&arg.to_string_lossy()));
     let problem = match (error.kind(), error.get(ContextKind::InvalidArg)) {
         _ if !is_secret => return one_line(error, args),
         (ErrorKind::MissingRequiredArgument | ErrorKind::ArgumentConflict, _) => {
@@ -71,7 +71,7 @@ pub(super) fn explain(error: &clap::Error, args: &[OsString]) -> String {
         (ErrorKind::InvalidSubcommand, _)
             if args
                 .get(1)
-                .and_then(|it| foreign_command(it.to_str()?))
+                .and_then(|arg| foreign_command(arg.to_str()?))
                 .is_some() =>
         {
             return one_line(error, args);
@@ -122,7 +122,9 @@ fn advice(error: &clap::Error, args: &[OsString]) -> Option<String> {
         ErrorKind::InvalidSubcommand => {
             let word = error.get(ContextKind::InvalidSubcommand)?.to_string();
             let ours = foreign_command(&word).filter(|_| end == 1);
-            let names = command.get_subcommands().map(|it| it.get_name().to_owned());
+            let names = command
+                .get_subcommands()
+                .map(|subcommand| subcommand.get_name().to_owned());
             (word, ours, names.collect())
         }
         ErrorKind::UnknownArgument => {

@@ -155,9 +155,12 @@ fn repair(args: &VerifyArgs) -> Result<(), Failure> {
 fn further_directories(home: &Path, first: &RocksStore) -> Result<Vec<IndexedDirectory>, Failure> {
     let mut all = indexed_directories(home).map_err(Failure::bad_input)?;
     let real = home.canonicalize().map_err(Failure::bad_input)?;
-    let is_home = |it: &IndexedDirectory| it.path.canonicalize().ok().map(|path| path == real);
-    if all.iter().any(|it| {
-        it.store == first.id() && is_home(it) == Some(false) && it.path.join("store").exists()
+    let is_home =
+        |directory: &IndexedDirectory| directory.path.canonicalize().ok().map(|path| path == real);
+    if all.iter().any(|directory| {
+        directory.store == first.id()
+            && is_home(directory) == Some(false)
+            && directory.path.join("store").exists()
     }) {
         note(format!(
             "{} is a copy, so only this directory is verified",
@@ -165,7 +168,10 @@ fn further_directories(home: &Path, first: &RocksStore) -> Result<Vec<IndexedDir
         ));
         return Ok(Vec::new());
     }
-    all.retain(|it| it.store != first.id() && !(is_home(it) == Some(true) && it.matches(first)));
+    all.retain(|directory| {
+        directory.store != first.id()
+            && !(is_home(directory) == Some(true) && directory.matches(first))
+    });
     Ok(all)
 }
 
@@ -196,7 +202,7 @@ fn unindexed_directories(home: &Path) -> Vec<PathBuf> {
         .inspect_err(|error| note(format!("only {} is verified: {error}", home.display())));
     let mut directories = settings.map(|it| it.directories()).unwrap_or_default();
     // The node creates a store at its next start.
-    for empty in directories.extract_if(.., |it| !it.join("store").exists()) {
+    for empty in directories.extract_if(.., |directory| !directory.join("store").exists()) {
         note(format!(
             "{} was not verified: it has no store; mount its disk, unless it is new",
             empty.display()
@@ -212,16 +218,17 @@ fn offline(home: &Path, args: &VerifyArgs) -> Result<Vec<DatabaseReport>, Failur
     let others = others
         .iter()
         .rev()
-        .map(|it| (it.path.as_path(), open_further(it)));
+        .map(|directory| (directory.path.as_path(), open_further(directory)));
     let unindexed = unindexed_directories(home);
     let others = others
-        .chain(unindexed.iter().map(|it| (it.as_path(), open(it))))
+        .chain(unindexed.iter().map(|path| (path.as_path(), open(path))))
         .inspect(|(dir, _)| note(format!("also verifying {}", dir.display())));
     let mut reports = Vec::new();
     let mut unread = Vec::new();
     let mut found = BTreeSet::new();
     for (dir, store) in std::iter::once((home, Ok(first))).chain(others) {
-        let listed = store.and_then(|it| Ok((it.databases().map_err(Failure::bad_input)?, it)));
+        let listed =
+            store.and_then(|store| Ok((store.databases().map_err(Failure::bad_input)?, store)));
         let (mut records, store) = match listed {
             Ok(listed) => listed,
             Err(failure) => {
@@ -303,7 +310,7 @@ fn verify_at_server(
     if !progress.is_visible() {
         return database.verify(peer);
     }
-    let from = or(peer.map(|it| format!("&from={}", encode(it))), "");
+    let from = or(peer.map(|peer| format!("&from={}", encode(peer))), "");
     let response = match database.send(Method::GET, &format!("verify?progress=true{from}"), "", &[])
     {
         // Older servers do not know the parameter.
@@ -348,9 +355,10 @@ fn online(args: &VerifyArgs) -> Result<Vec<DatabaseReport>, Failure> {
         let database = client.database(&name.parse().map_err(Failure::bad_input)?);
         let mut results = vec![(name.clone(), verify(&database, name))];
         // A partitioned name is refused, because each partition has its own report.
-        if results.iter().any(|(_, it)| {
-            it.as_ref()
-                .is_err_and(|it| it.code() == Some(Code::BadRequest))
+        if results.iter().any(|(_, result)| {
+            result
+                .as_ref()
+                .is_err_and(|error| error.code() == Some(Code::BadRequest))
         }) && let Ok(all) = database.partitions()
             && all.partition_depth.is_some()
         {

@@ -59,7 +59,12 @@ impl Certificate {
 impl Chain {
     pub(super) fn new(own: Certificate, mut others: Vec<Certificate>) -> Self {
         // Of several certificates for one CA, clients use a valid one.
-        others.sort_by_key(|it| (it.date_defect().is_some(), -it.validity.end));
+        others.sort_by_key(|certificate| {
+            (
+                certificate.date_defect().is_some(),
+                -certificate.validity.end,
+            )
+        });
         let mut issuers = Vec::new();
         while let last = issuers.last().unwrap_or(&own)
             && !last.is_self_issued()
@@ -116,9 +121,12 @@ impl Chain {
         let own = self.own.date_defect();
         own.map(|defect| format!("the certificate {defect}"))
             .or_else(|| {
-                self.intermediates().find_map(|it| {
-                    let defect = it.date_defect()?;
-                    Some(format!("the intermediate {:?} {defect}", it.subject))
+                self.intermediates().find_map(|certificate| {
+                    let defect = certificate.date_defect()?;
+                    Some(format!(
+                        "the intermediate {:?} {defect}",
+                        certificate.subject
+                    ))
                 })
             })
     }

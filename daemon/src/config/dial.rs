@@ -104,12 +104,21 @@ mod tests {
     /// The proxy with its options, followed by warnings and errors.
     fn outcome(p2p: &str, is_replica: bool, environment: &[(&str, &str)]) -> String {
         let settings = Settings::parse(&format!("[p2p]\n{p2p}"), Path::new("")).unwrap();
-        let variable = |name: &str| Some(environment.iter().find(|it| it.0 == name)?.1.to_owned());
+        let variable = |name: &str| {
+            Some(
+                environment
+                    .iter()
+                    .find(|(key, _)| *key == name)?
+                    .1
+                    .to_owned(),
+            )
+        };
         let mut faults = Faults::default();
         let mut notes = Vec::new();
         let proxy = resolve(&settings.p2p, is_replica, variable, &mut faults, &mut notes).proxy;
         notes.extend(faults.finish().err().map(|error| error.to_string()));
-        let proxy = proxy.map(|it| format!("{it:?} {:?} {}", it.bypass, it.direct_fallback));
+        let proxy =
+            proxy.map(|proxy| format!("{proxy:?} {:?} {}", proxy.bypass, proxy.direct_fallback));
         proxy.into_iter().chain(notes).collect()
     }
 

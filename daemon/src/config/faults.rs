@@ -80,8 +80,8 @@ impl Faults {
 
     /// As [`Self::number`], with further bounds that depend on other settings.
     pub(super) fn within(&mut self, setting: &Setting<u64>, low: u64, high: u64) -> u64 {
-        let (low, high) = setting.spec.range.as_ref().map_or((low, high), |it| {
-            (low.max(*it.start()), high.min(*it.end()))
+        let (low, high) = setting.spec.range.as_ref().map_or((low, high), |range| {
+            (low.max(*range.start()), high.min(*range.end()))
         });
         let number = setting.get();
         if !(low..=high).contains(&number) {

@@ -290,7 +290,7 @@ fn network(
         let ipv6: Vec<_> = network
             .listen
             .iter()
-            .filter_map(|it| it.replace(0, |_| Some(any.into())))
+            .filter_map(|address| address.replace(0, |_| Some(any.into())))
             .collect();
         network.listen.extend(ipv6);
     }

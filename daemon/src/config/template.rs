@@ -26,7 +26,7 @@ pub fn template(data_dir: &Path) -> String {
         lines.extend(
             spec.range
                 .as_ref()
-                .map(|it| format!("# Range: {} to {}.", it.start(), it.end())),
+                .map(|range| format!("# Range: {} to {}.", range.start(), range.end())),
         );
         let value = match spec.key {
             "data_dir" => Some(toml::Value::from(&*data_dir.to_string_lossy()).to_string()),

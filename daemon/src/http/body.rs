@@ -52,7 +52,12 @@ impl Upload {
         limit: usize,
         code: Code,
     ) -> Result<Bytes, Problem> {
-        let queued = self.queued.lock().take().map(|it| it.0).transpose()?;
+        let queued = self
+            .queued
+            .lock()
+            .take()
+            .map(|Queued(charge)| charge)
+            .transpose()?;
         let too_long = || {
             let detail = format!("the body exceeds the limit of {limit} bytes");
             Problem::new(code, detail).with_limit(limit)
@@ -103,7 +108,11 @@ impl Upload {
 
     /// The body, with a timeout for each chunk. Until the first is asked for, [`Self::discard`] can still drain it.
     pub(super) fn chunks(&self) -> Result<BoxStream<'_, Result<Bytes, Problem>>, Problem> {
-        self.queued.lock().clone().map(|it| it.0).transpose()?;
+        self.queued
+            .lock()
+            .clone()
+            .map(|Queued(charge)| charge)
+            .transpose()?;
         let chunks = stream::try_unfold(None, move |chunks| async move {
             let mut chunks = Option::unwrap_or_else(chunks, || self.take().into_data_stream());
             let chunk = timeout(BODY_TIMEOUT, chunks.next()).await.map_err(|_| {

@@ -115,10 +115,10 @@ impl Exchange {
     /// Fails if an administrative change in progress must take no further step. Writes check that before each attempt.
     pub(super) fn check_window(&self) -> Result<(), Problem> {
         let checked = self.changer.get().map_or(Ok(()), Caller::check_window);
-        checked.map_err(|it| {
+        checked.map_err(|problem| {
             let detail = format!(
                 "the change was stopped, and may have been made: {}",
-                it.detail
+                problem.detail
             );
             Problem::new(Code::NoAnswer, detail)
         })
@@ -173,7 +173,7 @@ impl Exchange {
 /// Parses a header whose value is in milliseconds. `meaning` describes it in the error.
 fn millis(headers: &HeaderMap, name: &HeaderName, meaning: &str) -> Result<Option<u64>, Problem> {
     let parse = |value: &HeaderValue| {
-        let number = value.to_str().ok().and_then(|it| it.parse().ok());
+        let number = value.to_str().ok().and_then(|text| text.parse().ok());
         number.ok_or_else(|| Problem::bad_request(format!("{name} must be {meaning}")))
     };
     headers.get(name).map(parse).transpose()

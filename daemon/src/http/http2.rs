@@ -456,7 +456,7 @@ mod tests {
             let responses = futures::future::try_join_all(
                 (0..24)
                     .map(put)
-                    .map(|sent| async { sent.await.map(|it| it.status().as_u16()) }),
+                    .map(|sent| async { sent.await.map(|response| response.status().as_u16()) }),
             );
             let statuses = responses.await.unwrap();
             assert_eq!(statuses[..4], [200; 4]);

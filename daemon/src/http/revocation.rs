@@ -25,7 +25,7 @@ pub(super) async fn of_read(exchange: &Exchange) -> Option<Problem> {
 pub(super) async fn enforce(exchange: &Exchange, caller: &Caller, response: Response) -> Response {
     let holder = response.headers().get(SERVED_BY);
     let holder = holder.filter(|_| caller.needs_revocations());
-    let holder = holder.and_then(|it| it.to_str().ok()?.parse().ok());
+    let holder = holder.and_then(|value| value.to_str().ok()?.parse().ok());
     let checked = match exchange.endpoint.get() {
         Some(it) if it.scope != Some(Scope::Read) => Ok(()),
         Some(it) if it.names_database() && !exchange.has_quorum_check.load(Relaxed) => {

@@ -8,7 +8,8 @@ use tracing_subscriber::fmt::MakeWriter;
 
 /// A child whose output is redirected still inherits the variable, so the device and the inode must match.
 static IS_CONNECTED: LazyLock<bool> = LazyLock::new(|| {
-    let own = rustix::fs::fstat(io::stderr()).map(|it| format!("{}:{}", it.st_dev, it.st_ino));
+    let own =
+        rustix::fs::fstat(io::stderr()).map(|stat| format!("{}:{}", stat.st_dev, stat.st_ino));
     std::env::var("JOURNAL_STREAM").is_ok_and(|journal| own == Ok(journal))
 });
 

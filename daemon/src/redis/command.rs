@@ -188,10 +188,10 @@ impl Command {
 
 /// Whether the commands need the stored values. Without them, they are not subject to the limit on a reply.
 pub(super) fn values<'a>(commands: impl IntoIterator<Item = &'a Command>) -> Values {
-    let needs_none = |it: &Command| {
-        it.is_blind()
+    let needs_none = |command: &Command| {
+        command.is_blind()
             || matches!(
-                it,
+                command,
                 Command::Delete(_) | Command::Exists(_) | Command::Expire(..)
             )
     };

@@ -61,7 +61,7 @@ impl<'a> Keyspace<'a> {
             !command.is_blind() && !matches!(command, Command::Delete(keys) if keys.len() == 1);
         for (scope, _) in [(Scope::Write, command.writes()), (Scope::Read, reads)]
             .into_iter()
-            .filter(|it| it.1)
+            .filter(|(_, is_needed)| *is_needed)
         {
             for key in command.keys() {
                 self.caller
@@ -208,10 +208,13 @@ impl<'a> Keyspace<'a> {
             (Command::Delete(keys), Code::BatchTooLarge) => {
                 let mut count = 0;
                 for part in keys.chunks(DELETE_PART_KEYS) {
-                    count += self
-                        .delete(part)
-                        .await
-                        .map_err(|it| if count > 0 { it.maybe_written() } else { it })?;
+                    count += self.delete(part).await.map_err(|error| {
+                        if count > 0 {
+                            error.maybe_written()
+                        } else {
+                            error
+                        }
+                    })?;
                 }
                 count
             }

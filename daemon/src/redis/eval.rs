@@ -40,7 +40,7 @@ pub(super) fn eval(
         Command::Time => {
             let now = space.offset.to_system(space.now());
             let parts = [now / 1_000, now % 1_000 * 1_000];
-            Reply::Array(parts.map(|it| Reply::text(it.to_string())).into())
+            Reply::Array(parts.map(|part| Reply::text(part.to_string())).into())
         }
         Command::Exists(keys) => {
             Reply::number(keys.iter().filter_map(|key| space.get(key)).count())
@@ -91,7 +91,7 @@ pub(super) fn eval(
 
 pub(super) fn string(stored: Option<Bytes>) -> Result<Option<Bytes>, Error> {
     stored
-        .map(|it| value::decode_string(it).ok_or_else(wrong_type))
+        .map(|bytes| value::decode_string(bytes).ok_or_else(wrong_type))
         .transpose()
 }
 

@@ -110,7 +110,7 @@ impl Decoded {
     fn ordered(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let fields = self.fields.iter();
         let mut fields: Vec<_> = fields
-            .map(|(name, it)| (it.rank, &name[..], &it.value[..]))
+            .map(|(name, field)| (field.rank, &name[..], &field.value[..]))
             .collect();
         fields.sort_unstable_by_key(|(rank, ..)| *rank);
         fields.into_iter().map(|(_, name, value)| (name, value))

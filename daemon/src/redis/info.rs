@@ -85,8 +85,9 @@ pub(super) fn config(config: &RedisConfig, arguments: &[Bytes]) -> Result<Reply,
         ["save", ""],
     ];
     let is_wanted = |[name, _]: &[&str; 2]| {
-        patterns.iter().any(|it| {
-            it.len() <= MAX_NAME_BYTES && glob::matches(&it.to_ascii_lowercase(), name.as_bytes())
+        patterns.iter().any(|pattern| {
+            pattern.len() <= MAX_NAME_BYTES
+                && glob::matches(&pattern.to_ascii_lowercase(), name.as_bytes())
         })
     };
     Ok(Reply::Map(
@@ -94,7 +95,7 @@ pub(super) fn config(config: &RedisConfig, arguments: &[Bytes]) -> Result<Reply,
             .into_iter()
             .filter(is_wanted)
             .flatten()
-            .map(|it| Reply::text(it.to_owned()))
+            .map(|word| Reply::text(word.to_owned()))
             .collect(),
     ))
 }
@@ -108,12 +109,12 @@ pub(super) fn command(arguments: &[Bytes]) -> Result<Reply, Error> {
             let find = |name: &Bytes| {
                 COMMANDS
                     .iter()
-                    .find(|it| name.eq_ignore_ascii_case(it.name.as_bytes()))
+                    .find(|spec| name.eq_ignore_ascii_case(spec.name.as_bytes()))
             };
             Ok(Reply::Array(
                 names
                     .iter()
-                    .map(|it| find(it).map_or(Reply::Nil, describe))
+                    .map(|name| find(name).map_or(Reply::Nil, describe))
                     .collect(),
             ))
         }

@@ -26,7 +26,9 @@ struct Arguments<'a> {
 /// `EVALSHA` must have its script in place of the hash.
 pub(super) fn parse(name: &'static str, data: Data, arguments: &[Bytes]) -> Result<Command, Error> {
     command(name, data, arguments).or_else(|error| {
-        let is_too_long = arguments.first().is_some_and(|it| key::encode(it).is_err());
+        let is_too_long = arguments
+            .first()
+            .is_some_and(|name| key::encode(name).is_err());
         if_absent(data, arguments.len())
             .filter(|_| is_too_long)
             .map(Command::Constant)

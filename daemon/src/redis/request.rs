@@ -116,7 +116,9 @@ fn header(input: &[u8], invalid: ProtocolError) -> Result<Option<(usize, usize)>
     let digits = input
         .get(1..end)
         .and_then(|line| line.strip_suffix(b"\r\n"));
-    let number = digits.and_then(integer).and_then(|it| it.try_into().ok());
+    let number = digits
+        .and_then(integer)
+        .and_then(|number| number.try_into().ok());
     Ok(Some((number.ok_or(invalid)?, end)))
 }
 

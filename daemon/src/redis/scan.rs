@@ -124,9 +124,9 @@ async fn of_type(space: Keyspace<'_>, names: &[Bytes], kind: &[u8]) -> Result<Ve
             .iter()
             .zip(space.read().each(&keys?, Values::Auto).await?.entries)
         {
-            if entry
-                .is_some_and(|it| kind.eq_ignore_ascii_case(value::type_name(&it.value).as_bytes()))
-            {
+            if entry.is_some_and(|entry| {
+                kind.eq_ignore_ascii_case(value::type_name(&entry.value).as_bytes())
+            }) {
                 matching.push(name.clone());
             }
         }

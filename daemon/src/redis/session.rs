@@ -520,7 +520,10 @@ impl Session {
         let mut watches = std::mem::replace(&mut self.watches, Watches::Refused);
         self.allow_conditions("watch").map_err(refused)?;
         // A key that is too long can never change.
-        let keys = names.iter().filter_map(|it| key::encode(it).ok()).collect();
+        let keys = names
+            .iter()
+            .filter_map(|name| key::encode(name).ok())
+            .collect();
         watches
             .add(keyspace(&self.client, self.selected)?, keys)
             .await?;
@@ -564,7 +567,9 @@ impl Session {
             token: space.caller.name().map(Into::into),
             protocol: self.wire.protocol,
         };
-        let only_deletes = job.commands().all(|it| matches!(it, Command::Delete(_)));
+        let only_deletes = job
+            .commands()
+            .all(|command| matches!(command, Command::Delete(_)));
         let result = space.atomically(&self.client, job).await;
         let done = result.map_err(|mut problem| {
             // Splitting it would break the atomicity that `MULTI` asks for.
@@ -584,7 +589,7 @@ impl Session {
         Ok(Reply::Array(
             constants
                 .into_iter()
-                .filter_map(|it| it.or_else(|| replies.next()))
+                .filter_map(|constant| constant.or_else(|| replies.next()))
                 .collect(),
         ))
     }

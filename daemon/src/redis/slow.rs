@@ -204,7 +204,7 @@ mod tests {
             .collect();
         assert!(waiting.next().now_or_never().is_none());
         drop(first);
-        let order: Vec<_> = waiting.map(|it| it.0).collect().await;
+        let order: Vec<_> = waiting.map(|(name, _)| name).collect().await;
         assert_eq!(order, ["b1", "a2", "a3", "a1", "a1"]);
     }
 }

@@ -52,7 +52,7 @@ pub(super) fn decode_string(stored: Bytes) -> Option<Bytes> {
 /// Names and values alternate, each after its length in four big-endian bytes.
 pub(super) fn encode_hash(fields: &Fields<'_>) -> Bytes {
     let mut stored = [TAG, &[HASH]].concat();
-    for part in fields.iter().flat_map(|it| [it.name, it.value]) {
+    for part in fields.iter().flat_map(|field| [field.name, field.value]) {
         stored.extend_from_slice(&u32::try_from(part.len()).unwrap_or(u32::MAX).to_be_bytes());
         stored.extend_from_slice(part);
     }

@@ -91,7 +91,7 @@ impl Watches {
             return;
         };
         let was_absent = |name: &[u8]| {
-            key::encode(name).is_ok_and(|it| versions.get(&it) == Some(&Version::Absent))
+            key::encode(name).is_ok_and(|encoded| versions.get(&encoded) == Some(&Version::Absent))
         };
         let names = if let [_cursor, Reply::Array(names)] = items.as_slice() {
             names
@@ -101,7 +101,7 @@ impl Watches {
         if database == selected
             && names
                 .iter()
-                .any(|it| matches!(it, Reply::Bulk(name) if was_absent(name)))
+                .any(|reply| matches!(reply, Reply::Bulk(name) if was_absent(name)))
         {
             *self = Self::Stale;
         }

@@ -49,7 +49,7 @@ impl Wire {
         self.backlog = caller.map(|caller| caller.charge(Resource::Bytes));
         self.cutoff = self
             .cutoff
-            .filter(|_| caller.is_some_and(|it| it.check_valid().is_err()));
+            .filter(|_| caller.is_some_and(|caller| caller.check_valid().is_err()));
         self.caller = caller.cloned();
     }
 

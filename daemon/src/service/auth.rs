@@ -90,9 +90,9 @@ impl Caller {
             let left = end.0.saturating_sub(super::node::shown_time(&self));
             now.checked_add(Duration::from_millis(left))
         });
-        let began = age.map(|it| {
+        let began = age.map(|age| {
             received
-                .checked_sub(it.min(RETRY_WINDOW))
+                .checked_sub(age.min(RETRY_WINDOW))
                 .unwrap_or(self.service.started)
         });
         self.window = Some(Window {
@@ -112,7 +112,7 @@ impl Caller {
     pub(crate) fn check_window(&self) -> Result<(), Problem> {
         let pauses = self.service.pauses();
         self.window
-            .map_or(Ok(()), |it| it.check(pauses, Instant::now()))
+            .map_or(Ok(()), |window| window.check(pauses, Instant::now()))
     }
 
     /// Fails if a change that arrived at `received` may have waited during a pause.

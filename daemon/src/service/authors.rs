@@ -21,7 +21,7 @@ pub(super) async fn names(
             names.extend(
                 authors
                     .iter()
-                    .filter_map(|it| Some((*it, members.get(it)?))),
+                    .filter_map(|author| Some((*author, members.get(author)?))),
             );
         }
         if names.len() < authors.len()
@@ -30,7 +30,7 @@ pub(super) async fn names(
             names.extend(
                 authors
                     .iter()
-                    .filter_map(|it| Some((*it, replicas.get(it)?))),
+                    .filter_map(|author| Some((*author, replicas.get(author)?))),
             );
         }
     } else if let Some(replica) = kvdb.replica() {
@@ -39,7 +39,9 @@ pub(super) async fn names(
         && let Ok(status) = groups.status(database).await
     {
         let subscribers = status.subscribers.into_iter();
-        names.extend(subscribers.filter_map(|it| Some((it.peer, it.name?.as_str().to_owned()))));
+        names.extend(subscribers.filter_map(|subscriber| {
+            Some((subscriber.peer, subscriber.name?.as_str().to_owned()))
+        }));
     }
     names.retain(|peer, _| authors.contains(peer));
     names

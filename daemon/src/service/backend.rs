@@ -204,7 +204,7 @@ impl Service {
                 Err(problem) if problem.code == Code::NotHeldHere => {
                     return parts
                         .only()
-                        .map_or_else(|it| Err(it.into()), |_| Err(problem));
+                        .map_or_else(|error| Err(error.into()), |_| Err(problem));
                 }
                 replica => replicas.push(replica?),
             }
@@ -244,6 +244,6 @@ impl Service {
 pub(super) fn file_limit() -> usize {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     limit
-        .and_then(|it| it.try_into().ok())
+        .and_then(|limit| limit.try_into().ok())
         .unwrap_or(usize::MAX)
 }

@@ -69,7 +69,7 @@ pub(crate) async fn export(
     let chunks = car.chunks.map(move |chunk| {
         let _held_by_the_stream = &charges;
         let valid = caller.check_valid();
-        valid.map_err(|it| io::Error::other(it.0.detail))?;
+        valid.map_err(|Problem(problem)| io::Error::other(problem.detail))?;
         chunk.map_err(io::Error::other)
     });
     Ok(Export {
@@ -91,7 +91,7 @@ pub(crate) async fn import(
     let node = service.node.clone();
     let (file, free) = blocking(move || {
         let file = tempfile::tempfile_in(node.data_dir()).map_err(|it| unstored(&it))?;
-        let disk = rustix::fs::fstatvfs(&file).map_err(|it| unstored(&it.into()))?;
+        let disk = rustix::fs::fstatvfs(&file).map_err(|errno| unstored(&errno.into()))?;
         Ok((file, disk.f_bavail.saturating_mul(disk.f_frsize)))
     })
     .await?;

@@ -53,8 +53,8 @@ fn describe(summary: &Summary) -> Option<api::DatabaseSummary> {
     let view = summary.view.as_ref();
     let copies = &summary.copies;
     let local = copies.first().filter(|_| view.is_none());
-    let registered = view.map(|it| (it.database, it.generation));
-    let (id, generation) = registered.or(local.map(|it| (it.id, it.generation)))?;
+    let registered = view.map(|view| (view.database, view.generation));
+    let (id, generation) = registered.or(local.map(|copy| (copy.id, copy.generation)))?;
     let is_complete = copies.len() == summary.parts;
     let failure = copies.iter().find_map(|it| it.unavailable.clone());
     let has_totals = is_complete && (summary.parts == 1 || failure.is_none());
@@ -63,8 +63,8 @@ fn describe(summary: &Summary) -> Option<api::DatabaseSummary> {
     let directory = local.filter(|first| copies.iter().all(|it| it.directory == first.directory));
     let missing = (!is_complete).then(|| "a partition is missing".to_owned());
     Some(api::DatabaseSummary {
-        digest: digest.map(|it| crdt::Digest(it).to_string()),
-        directory: directory.map(|it| it.directory.display().to_string()),
+        digest: digest.map(|sum| crdt::Digest(sum).to_string()),
+        directory: directory.map(|copy| copy.directory.display().to_string()),
         generation,
         holders: view.map(|it| it.holders),
         durability: view.map(|it| durability_name(it.durability)),

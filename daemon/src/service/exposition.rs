@@ -70,7 +70,8 @@ impl Descriptor<'_> {
 
     /// One sample for each set of labels.
     pub(super) fn samples(self, samples: impl Iterator<Item = LabelledSample<impl TryInto<u64>>>) {
-        let samples = samples.map(|it| it.map(|value| value.try_into().unwrap_or(u64::MAX)));
+        let samples =
+            samples.map(|sample| sample.map(|value| value.try_into().unwrap_or(u64::MAX)));
         if self.name.ends_with("_total") {
             let counters = samples.map(|it| it.map(ConstCounter::new));
             self.encode(Labelled {
@@ -160,7 +161,7 @@ impl<M: EncodeMetric> EncodeMetric for Labelled<M> {
     fn encode(&self, mut encoder: MetricEncoder) -> fmt::Result {
         self.samples
             .iter()
-            .try_for_each(|it| it.value.encode(encoder.encode_family(&it.labels)?))
+            .try_for_each(|sample| sample.value.encode(encoder.encode_family(&sample.labels)?))
     }
 
     fn metric_type(&self) -> MetricType {

@@ -62,7 +62,11 @@ impl Service {
 
     pub(super) async fn is_unconfirmed_founder(&self) -> bool {
         let records = self.with_node(|node| node.local_records()).await;
-        records.is_ok_and(|it| it.get(FOUNDING).is_some_and(|state| state == UNCONFIRMED))
+        records.is_ok_and(|records| {
+            records
+                .get(FOUNDING)
+                .is_some_and(|state| state == UNCONFIRMED)
+        })
     }
 
     /// Reports a stranger that dials a new fleet of one. A stranger proves nothing, so this ends for good with the first

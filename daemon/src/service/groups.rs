@@ -84,7 +84,7 @@ async fn change<T: Send + 'static, F: Future<Output = Result<T, Problem>> + Send
         change.await
     });
     let failed = |error: tokio::task::JoinError| Problem::new(Code::Internal, error.to_string());
-    task.await.map_err(|it| failed(it).maybe_written())?
+    task.await.map_err(|error| failed(error).maybe_written())?
 }
 
 /// Needs a token without limits, because a subscriber outlasts the token.
@@ -182,9 +182,9 @@ pub(crate) async fn status(
     };
     document.transfers = super::transfers::list(&service.kvdb).await;
     // The token may be limited to this database.
-    document
-        .transfers
-        .retain(|it| DatabaseName::parse(&it.database).is_ok_and(|part| base_name(&part) == *name));
+    document.transfers.retain(|transfer| {
+        DatabaseName::parse(&transfer.database).is_ok_and(|part| base_name(&part) == *name)
+    });
     Ok(document)
 }
 
@@ -251,9 +251,9 @@ pub(crate) async fn restrict(
     let service = caller.authorize_in(Scope::Admin, &name, Target::Database)?;
     let restrict = |groups: Groups| async move {
         let subscribers = groups.status(&name).await?.subscribers;
-        let known = subscribers.iter().map(|it| NamedPeer {
-            peer: it.peer,
-            name: it.name.as_ref().map(hoarder::MemberName::as_str),
+        let known = subscribers.iter().map(|subscriber| NamedPeer {
+            peer: subscriber.peer,
+            name: subscriber.name.as_ref().map(hoarder::MemberName::as_str),
         });
         let peer = find(&peer, known)?;
         groups.restrict(&name, peer, right).await?;
@@ -330,7 +330,10 @@ fn subscriber(subscriber: &Subscriber) -> api::Subscriber {
         Link::Refuses => "refuses",
         _ => "offline",
     });
-    document.name = subscriber.name.as_ref().map(|it| it.as_str().to_owned());
+    document.name = subscriber
+        .name
+        .as_ref()
+        .map(|name| name.as_str().to_owned());
     document.outdated = subscriber.is_outdated;
     document.peer_id = subscriber.peer.to_string();
     document.right = right(subscriber.right).into();
@@ -363,21 +366,22 @@ async fn subscriptions(service: &Service) -> Vec<Subscription> {
             all.extend(groups.status(&name).await);
         }
     }
-    all.retain(|it| {
-        it.state == SubscriptionState::Paused
-            || (it.has_tickets && it.state != SubscriptionState::Left)
+    all.retain(|subscription| {
+        subscription.state == SubscriptionState::Paused
+            || (subscription.has_tickets && subscription.state != SubscriptionState::Left)
     });
     all
 }
 
 pub(super) async fn not_caught_up(service: &Service) -> BTreeMap<String, Vec<String>> {
-    let peers = |it: &Subscription| strings(it.subscribers.iter().map(|it| it.peer));
+    let peers =
+        |subscription: &Subscription| strings(subscription.subscribers.iter().map(|it| it.peer));
     let behind = subscriptions(service)
         .await
         .into_iter()
         .filter(|it| !it.is_caught_up);
     behind
-        .map(|it| (it.database.to_string(), peers(&it)))
+        .map(|subscription| (subscription.database.to_string(), peers(&subscription)))
         .collect()
 }
 

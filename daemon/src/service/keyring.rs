@@ -87,7 +87,9 @@ impl Keyring {
     pub(super) fn digest_of(&self, token: &Credential) -> Option<Digest> {
         let tokens = self.tokens.read();
         let mut table = tokens.get(&token.source)?.iter();
-        table.find_map(|(digest, it)| Arc::ptr_eq(&it.revoked, &token.revoked).then_some(*digest))
+        table.find_map(|(digest, credential)| {
+            Arc::ptr_eq(&credential.revoked, &token.revoked).then_some(*digest)
+        })
     }
 
     pub(super) fn get(&self, digest: &Digest) -> Option<Arc<Credential>> {

@@ -63,7 +63,7 @@ impl Metrics {
     pub(super) fn routes(&self) -> impl Iterator<Item = (&'static str, &RouteMetrics)> {
         let frequent = [("get", &self.get), ("put", &self.put)].into_iter();
         frequent
-            .filter(|(_, it)| it.statuses.0.get().is_some())
+            .filter(|(_, metrics)| metrics.statuses.0.get().is_some())
             .chain(self.routes.iter())
     }
 

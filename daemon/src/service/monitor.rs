@@ -72,8 +72,9 @@ fn descriptors(open: usize) -> Option<Finding> {
 }
 
 fn overload(budget: &Budget) -> Option<Finding> {
-    let is_full =
-        |it: &&Resource| budget.usage.held.of(**it).load(Relaxed) * 10 >= budget.capacity(**it) * 9;
+    let is_full = |resource: &&Resource| {
+        budget.usage.held.of(**resource).load(Relaxed) * 10 >= budget.capacity(**resource) * 9
+    };
     let resource = Resource::VARIANTS.iter().find(is_full)?;
     let capacity = budget.capacity(*resource);
     let connections = budget.connections;
@@ -84,8 +85,10 @@ fn overload(budget: &Budget) -> Option<Finding> {
 }
 
 fn quotas(quotas: &[api::Quota]) -> Option<Finding> {
-    let percent = |it: &api::Quota| (it.used_bytes? * 100).checked_div(it.limit_bytes);
-    let low = quotas.iter().filter_map(|it| Some((percent(it)?, it)));
+    let percent = |quota: &api::Quota| (quota.used_bytes? * 100).checked_div(quota.limit_bytes);
+    let low = quotas
+        .iter()
+        .filter_map(|quota| Some((percent(quota)?, quota)));
     let low = low.filter(|(percent, _)| *percent >= 90);
     let (percent, fullest) = low.clone().max_by_key(|(percent, _)| *percent)?;
     let others = match low.count() {

@@ -151,10 +151,10 @@ pub(super) struct Storage {
 
 /// An unreadable copy does not hide the others. A database's local partitions count as one copy.
 pub(super) async fn storage_stats(service: &Service) -> Result<Storage, Problem> {
-    let describe = |it: kvdb::DiskUse| api::DiskUse {
-        engine_bytes: it.engine,
-        history_bytes: it.history,
-        live_bytes: it.live,
+    let describe = |usage: kvdb::DiskUse| api::DiskUse {
+        engine_bytes: usage.engine,
+        history_bytes: usage.history,
+        live_bytes: usage.live,
     };
     let usage = service
         .with_node(|node| kvdb::internal::Disks(&node).usage())
@@ -173,9 +173,9 @@ pub(super) async fn storage_stats(service: &Service) -> Result<Storage, Problem>
         disk.history += used.history;
         disk.engine += used.engine;
         let reader = Reader::standalone(service.id, database, service.demand.clone());
-        let mut stats = reader.stats().await.map(|mut it| {
-            it.value.stats.disk_bytes = used.live + used.history;
-            it.value
+        let mut stats = reader.stats().await.map(|mut response| {
+            response.value.stats.disk_bytes = used.live + used.history;
+            response.value
         });
         if let Some(earlier) = sums.remove(&name) {
             stats = earlier.and_then(|earlier| Ok(add_stats(earlier, stats?)));

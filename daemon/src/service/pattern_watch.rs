@@ -133,7 +133,7 @@ fn describe(update: PatternUpdate, values: Values, offset: Offset) -> DatabaseEv
     };
     let mut event = event(kind, Some(&database));
     event.cursor = cursor;
-    event.key = key.map(|it| it.as_str().to_owned());
+    event.key = key.map(|key| key.as_str().to_owned());
     if let Some(WatchChange::Put(put)) = &update.change {
         (event.encoding, event.value) = put.value.as_ref().and_then(|it| values.encode(it)).unzip();
         event.dot = Some(put.dot.to_string());

@@ -146,7 +146,7 @@ impl Read<'_> {
             let _held_by_the_stream = &memory;
             sibling(
                 &one,
-                one.author.and_then(|it| names.get(&it).cloned()),
+                one.author.and_then(|author| names.get(&author).cloned()),
                 offset,
             )
         };

@@ -57,7 +57,7 @@ pub(super) fn parse_prefixes(
 fn writable(grant: &Grant) -> Writable {
     let whole = grant.base.databases.iter().filter(|it| grant.is_whole(it));
     whole
-        .map(|it| (it.clone(), Prefix::root()))
+        .map(|database| (database.clone(), Prefix::root()))
         .chain(grant.writable.clone())
         .collect()
 }
@@ -70,7 +70,7 @@ pub(super) fn describe(grant: &Grant) -> Granted {
     Granted {
         add_only: grant.add_only.iter().cloned().map(entry).collect(),
         databases: strings(&grant.base.databases),
-        site: grant.site.as_ref().map(|it| it.as_str().to_owned()),
+        site: grant.site.as_ref().map(|site| site.as_str().to_owned()),
         writable: writable(grant).into_iter().map(entry).collect(),
     }
 }
@@ -169,24 +169,27 @@ pub(super) async fn replica_metrics(replica: &Replica, out: &mut Scrape) -> Resu
 
 pub(super) async fn member_metrics(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
     let replicas = all(service).await?;
-    let labels = |it: &EdgeReplica| {
+    let labels = |replica: &EdgeReplica| {
         vec![
-            ("replica", it.name.as_ref().unwrap_or(&it.peer_id).clone()),
-            ("site", it.site.clone().unwrap_or_default()),
+            (
+                "replica",
+                replica.name.as_ref().unwrap_or(&replica.peer_id).clone(),
+            ),
+            ("site", replica.site.clone().unwrap_or_default()),
         ]
     };
     let each = |value: fn(&EdgeReplica) -> u64| {
-        replicas.iter().map(move |it| LabelledSample {
-            labels: labels(it),
-            value: value(it),
+        replicas.iter().map(move |replica| LabelledSample {
+            labels: labels(replica),
+            value: value(replica),
         })
     };
     let reported = |value: fn(&ReplicaReport) -> Option<u64>| {
         let all = replicas.iter();
-        all.filter_map(move |it| {
+        all.filter_map(move |replica| {
             Some(LabelledSample {
-                labels: labels(it),
-                value: value(it.report.as_ref()?)?,
+                labels: labels(replica),
+                value: value(replica.report.as_ref()?)?,
             })
         })
     };
@@ -204,7 +207,7 @@ pub(super) async fn member_metrics(service: &Service, out: &mut Scrape) -> Resul
         "edge_reported_health",
         "A replica's health: 0 ok, 1 warning, 2 critical",
     )
-    .samples(reported(|it| match it.health.as_str() {
+    .samples(reported(|report| match report.health.as_str() {
         "ok" => Some(0),
         "warning" => Some(1),
         _ => Some(2),
@@ -256,7 +259,7 @@ async fn current(fleet: &Fleet, text: &str) -> Result<(Option<PeerId>, Grant), P
     let peer = resolve(fleet, text).await?;
     let (_, grant, _) = states
         .into_iter()
-        .find(|it| it.0 == peer)
+        .find(|(replica, ..)| *replica == peer)
         .ok_or_else(|| unknown(text))?;
     if let Some(site) = &grant.site {
         let detail = format!(

@@ -153,14 +153,17 @@ fn budgets(budget: &Budget, out: &mut Scrape) {
     out.metric("budget_used", "What requests hold of a node-wide budget")
         .by(
             "resource",
-            all().map(|it| (it, budget.usage.held.of(it).load(Relaxed))),
+            all().map(|resource| (resource, budget.usage.held.of(resource).load(Relaxed))),
         );
     out.metric("budget_capacity", "Size of a node-wide budget")
-        .by("resource", all().map(|it| (it, budget.capacity(it))));
+        .by(
+            "resource",
+            all().map(|resource| (resource, budget.capacity(resource))),
+        );
     out.metric("budget_refusals_total", "Requests beyond a budget or share")
         .by(
             "resource",
-            all().map(|it| (it, budget.refused.of(it).get())),
+            all().map(|resource| (resource, budget.refused.of(resource).get())),
         );
 }
 
@@ -168,7 +171,7 @@ fn quotas(quotas: &[Quota], out: &mut Scrape) {
     let each = |value: fn(&Quota) -> Option<u64>| {
         quotas
             .iter()
-            .filter_map(move |it| Some((&it.database, value(it)?)))
+            .filter_map(move |quota| Some((&quota.database, value(quota)?)))
     };
     out.metric("quota_limit_bytes", "Size limit of a database")
         .by("database", each(|quota| Some(quota.limit_bytes)));

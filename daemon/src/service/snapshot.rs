@@ -123,7 +123,7 @@ impl Read<'_> {
         let listing = Box::pin(list_keys(&reader, sorted.into(), values == Values::Omitted)).await;
         if listing
             .as_ref()
-            .is_err_and(|it| matches!(it.kind, hoarder::read::FailureKind::Legacy(_)))
+            .is_err_and(|failure| matches!(failure.kind, hoarder::read::FailureKind::Legacy(_)))
         {
             return Ok(None);
         }

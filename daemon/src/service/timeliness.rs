@@ -44,7 +44,11 @@ impl Pauses {
         let pauses = Arc::new(Self::since(Instant::now()));
         let weak = Arc::downgrade(&pauses);
         kvdb::task::spawn(async move {
-            while weak.upgrade().map(|it| it.latest(Instant::now())).is_some() {
+            while weak
+                .upgrade()
+                .map(|pauses| pauses.latest(Instant::now()))
+                .is_some()
+            {
                 tokio::time::sleep(TICK).await;
             }
         });
@@ -114,7 +118,7 @@ impl Drops {
     pub(super) fn load(home: &Path) -> Self {
         let path = home.join("drops");
         let stored = std::fs::read(&path).ok();
-        let times = stored.and_then(|it| serde_json::from_slice(&it).ok());
+        let times = stored.and_then(|bytes| serde_json::from_slice(&bytes).ok());
         let times = Mutex::new(times.unwrap_or_default());
         Self { path, times }
     }
@@ -136,7 +140,7 @@ impl Drops {
 
     pub(super) fn any_since(&self, name: &DatabaseName, began: Instant) -> bool {
         let at = self.times.lock().get(name.as_str()).copied();
-        at.is_some_and(|it| it <= unix_ms() && age(it) < began.elapsed())
+        at.is_some_and(|at| at <= unix_ms() && age(at) < began.elapsed())
     }
 }
 

@@ -36,14 +36,18 @@ pub(crate) fn warning(name: &DatabaseName, holders: u8, durability: Durability) 
 
 /// The warnings for the first databases with such explicit settings, if the fleet is large enough for better ones.
 pub(super) async fn warnings(fleet: &Fleet) -> Result<Vec<String>, FleetError> {
-    if fleet.look(|it, _| it.membership().known()).await? < usize::from(TOLERANT_HOLDERS) {
+    if fleet
+        .look(|controller, _| controller.membership().known())
+        .await?
+        < usize::from(TOLERANT_HOLDERS)
+    {
         return Ok(Vec::new());
     }
     let mut found = BTreeMap::new();
     let mut after = None::<DatabaseName>;
     loop {
-        let page = fleet.look(move |it, _| {
-            let registry = it.registry();
+        let page = fleet.look(move |controller, _| {
+            let registry = controller.registry();
             let mut last = None;
             for (id, live) in registry.all_after(after.as_ref()).take(PAGE_DATABASES) {
                 last = Some(live.name);

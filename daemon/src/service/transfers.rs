@@ -20,25 +20,28 @@ pub(crate) async fn list(kvdb: &Kvdb) -> Vec<api::Transfer> {
     let node = kvdb.node().clone();
     let stored = blocking(move || Ok(node.databases()?)).await;
     let stored = stored.unwrap_or_default().into_iter();
-    let databases: BTreeMap<_, _> = stored.map(|it| (it.id, it.name)).collect();
+    let databases: BTreeMap<_, _> = stored
+        .map(|database| (database.id, database.name))
+        .collect();
     let names = sender_names(kvdb, &transfers).await;
-    let describe = |it: &Transfer| {
-        let name = databases.get(&it.database);
-        let database = name.map_or_else(|| it.database.to_string(), ToString::to_string);
+    let describe = |transfer: &Transfer| {
+        let name = databases.get(&transfer.database);
+        let database = name.map_or_else(|| transfer.database.to_string(), ToString::to_string);
         let mut document = api::Transfer::default();
         document.database = database;
-        document.phase = phase(it.phase).to_owned();
-        document.peer_id = it.peer.map(|peer| peer.to_string());
-        document.peer_name = it.peer.and_then(|peer| names.get(&peer).cloned());
-        document.lacks_space = kvdb::internal::lacks_space(kvdb.node(), &it.database);
-        document.keys = it.keys;
-        document.keys_left = it.keys_left;
-        document.received_bytes = it.received_bytes;
-        document.bytes_per_second = it.bytes_per_second;
+        document.phase = phase(transfer.phase).to_owned();
+        document.peer_id = transfer.peer.map(|peer| peer.to_string());
+        document.peer_name = transfer.peer.and_then(|peer| names.get(&peer).cloned());
+        document.lacks_space = kvdb::internal::lacks_space(kvdb.node(), &transfer.database);
+        document.keys = transfer.keys;
+        document.keys_left = transfer.keys_left;
+        document.received_bytes = transfer.received_bytes;
+        document.bytes_per_second = transfer.bytes_per_second;
         document
     };
     let mut documents: Vec<_> = transfers.iter().map(describe).collect();
-    documents.sort_by_cached_key(|it| (it.phase == "waiting", it.database.clone()));
+    documents
+        .sort_by_cached_key(|document| (document.phase == "waiting", document.database.clone()));
     documents
 }
 
@@ -47,9 +50,11 @@ async fn sender_names(kvdb: &Kvdb, transfers: &[Transfer]) -> BTreeMap<PeerId, S
         && let Ok(names) = fleet.member_names().await
     {
         let peers = transfers.iter().filter_map(|it| it.peer);
-        return peers.filter_map(|it| Some((it, names.get(&it)?))).collect();
+        return peers
+            .filter_map(|peer| Some((peer, names.get(&peer)?)))
+            .collect();
     }
-    let names = kvdb.replica().map(|it| edge_of(it).names());
+    let names = kvdb.replica().map(|replica| edge_of(replica).names());
     names.unwrap_or_else(|| BTreeMap::clone(&Sharing(kvdb.node()).names()))
 }
 

@@ -45,7 +45,7 @@ pub(crate) enum Version {
 
 impl Version {
     pub(crate) fn of(entry: Option<&Entry>) -> Self {
-        entry.map_or(Self::Absent, |it| Self::Present(it.dot, it.expiry))
+        entry.map_or(Self::Absent, |entry| Self::Present(entry.dot, entry.expiry))
     }
 }
 
@@ -118,8 +118,8 @@ impl Workspace {
     pub(crate) fn has_version(&mut self, key: &Key, version: Version) -> bool {
         self.expiry(key);
         let slot = self.slots.get(key);
-        slot.is_some_and(|it| {
-            it.read == Some(version) && !(it.existed && (it.written || it.expiry_set))
+        slot.is_some_and(|slot| {
+            slot.read == Some(version) && !(slot.existed && (slot.written || slot.expiry_set))
         })
     }
 
@@ -141,8 +141,11 @@ impl Workspace {
 
     /// Whether the batch changes a key, and so gets a dot, if its conditions hold.
     pub(crate) fn has_effect(&self) -> bool {
-        let mut changed = self.slots.values().filter(|it| it.written || it.expiry_set);
-        changed.any(|it| it.value.is_some() || matches!(it.read, Some(Version::Present(..))))
+        let mut changed = self
+            .slots
+            .values()
+            .filter(|slot| slot.written || slot.expiry_set);
+        changed.any(|slot| slot.value.is_some() || matches!(slot.read, Some(Version::Present(..))))
     }
 
     /// The changes, on the condition that nothing that was read has changed.

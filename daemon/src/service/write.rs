@@ -153,7 +153,7 @@ impl Write<'_> {
         let locks: Vec<_> = writes
             .iter()
             .enumerate()
-            .filter_map(|(index, it)| takes_lock(service, &it.batch).then_some(index))
+            .filter_map(|(index, write)| takes_lock(service, &write.batch).then_some(index))
             .collect();
         let identify = |IndependentWrite { batch, request }| {
             self.identify(&database, &options, self.in_fleet_time(batch), request)
@@ -209,7 +209,7 @@ impl Write<'_> {
         let receipt = self.respond(
             service,
             WriteAttempt { request, began },
-            result.map_err(|it| it.0),
+            result.map_err(|(error, _)| error),
         );
         receipt.await.map_err(|WriteProblem { mut problem, .. }| {
             if !is_begun {
@@ -240,8 +240,9 @@ impl Write<'_> {
             return Err(dropped(&self.database));
         }
         // Outside a fleet, the batch says that it is buffered.
-        let is_synced =
-            |it: &Durability| *it != Durability::Buffered || service.member_id().is_some();
+        let is_synced = |durability: &Durability| {
+            *durability != Durability::Buffered || service.member_id().is_some()
+        };
         Ok(hoarder::WriteOptions {
             durability: self.durability.filter(is_synced).map(fleet_durability),
             attempt: self.attempt,
@@ -280,8 +281,8 @@ impl Write<'_> {
         WriteAttempt { request, began }: WriteAttempt,
         result: Result<Committed, CallError>,
     ) -> Result<Receipt, WriteProblem> {
-        let Committed { written, mut fleet } =
-            result.map_err(|it| self.failure(service, WriteAttempt { request, began }, it))?;
+        let Committed { written, mut fleet } = result
+            .map_err(|error| self.failure(service, WriteAttempt { request, began }, error))?;
         let mut durability = None;
         if let Some(done) = &mut fleet {
             service.metrics.fleet_write(None, done.took);

@@ -110,14 +110,14 @@ async fn tunnel(
         head.push(socket.read_u8().await?);
     }
     let head = String::from_utf8_lossy(&head);
-    let target = head.split(' ').nth(1).and_then(|it| it.parse().ok());
-    let Some(target) = target.filter(|it: &SocketAddr| it.ip().is_loopback()) else {
+    let target = head.split(' ').nth(1).and_then(|word| word.parse().ok());
+    let Some(target) = target.filter(|address: &SocketAddr| address.ip().is_loopback()) else {
         return socket.write_all(b"HTTP/1.1 403 Forbidden\r\n\r\n").await;
     };
     let cut = async {
         drop(
             topology
-                .wait_for(|it| it.blocks(source, target.port()))
+                .wait_for(|topology| topology.blocks(source, target.port()))
                 .await,
         );
     };

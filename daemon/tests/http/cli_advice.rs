@@ -59,7 +59,9 @@ fn status_advises_forgetting_a_member_only_while_that_can_succeed() {
         fleet[stopped].stop();
         until(
             || notes(&fleet[0], "status"),
-            |it| it.contains("member_down") && it.contains("members forget") == can_forget,
+            |output| {
+                output.contains("member_down") && output.contains("members forget") == can_forget
+            },
         );
     }
 }
@@ -246,7 +248,7 @@ fn verification_streams_its_progress_before_the_report() {
     let node = TestNode::start();
     node.db("PUT", "keys/a", b"1");
     let text = node.db("GET", "verify?progress=true", b"").text();
-    let lines: Vec<Value> = text.lines().map(|it| it.parse().unwrap()).collect();
+    let lines: Vec<Value> = text.lines().map(|line| line.parse().unwrap()).collect();
     let report = node.db("GET", "verify", b"").json();
     assert_eq!(
         lines,

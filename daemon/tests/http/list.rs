@@ -78,7 +78,7 @@ fn pages_are_bounded_and_cover_the_listing(mode: Mode) {
     let page = |query: &str| {
         let page = node.db("GET", &format!("list-page?{query}"), b"").json();
         let keys = page["keys"].as_array().unwrap().iter();
-        let keys: String = keys.map(|it| it["key"].as_str().unwrap()).collect();
+        let keys: String = keys.map(|entry| entry["key"].as_str().unwrap()).collect();
         format!("{keys} {} {}", page["prefixes"], page["next"])
     };
     assert_eq!(page(""), r#"/a/b [] "/b""#);

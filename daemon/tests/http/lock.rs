@@ -70,7 +70,7 @@ fn job_ends_with_a_signalled_owner() {
     let cases = [(Signal::TERM, Some(143)), (Signal::KILL, None)];
     for (script, (signal, code)) in [BUSY, DETACHED]
         .into_iter()
-        .flat_map(|it| cases.map(|case| (it, case)))
+        .flat_map(|script| cases.map(|case| (script, case)))
     {
         let mut owner = Process::piped(lock(&node, "1h", script).process_group(0));
         owner.read_line().unwrap();
@@ -167,7 +167,7 @@ fn other_signals_reach_only_the_command() {
     // A runner under `nohup` would pass on its ignored signals, but a handled one is reset.
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _entered = runtime.enter();
-    let _handlers = [SignalKind::hangup(), SignalKind::quit()].map(|it| signal(it).unwrap());
+    let _handlers = [SignalKind::hangup(), SignalKind::quit()].map(|kind| signal(kind).unwrap());
     let mut owner = spawn(&node, "1h", script);
     owner.read_line().unwrap();
     for (signal, name) in [

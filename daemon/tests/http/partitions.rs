@@ -72,7 +72,7 @@ fn contents(url: &str, name: &str) -> BTreeMap<String, Value> {
         .as_array()
         .unwrap_or_else(|| panic!("{page}"))
         .iter();
-    keys.map(|it| (it["key"].to_string(), it["value"].clone()))
+    keys.map(|entry| (entry["key"].to_string(), entry["value"].clone()))
         .collect()
 }
 
@@ -460,7 +460,7 @@ fn create_and_drop_are_atomic_across_a_power_failure() {
             disk.heal();
             node.start();
             let statuses = ["", "~4x2~00", "~4x2~01", "~4x2~02", "~4x2~03"]
-                .map(|it| call(&url, "GET", &format!("/{name}{it}"), "").status);
+                .map(|suffix| call(&url, "GET", &format!("/{name}{suffix}"), "").status);
             assert!(
                 statuses == [404; 5]
                     || (statuses == [200; 5] && contents(&url, &name).len() == keys),
@@ -543,8 +543,8 @@ fn a_restored_node_brings_its_partitions_into_a_fleet_and_serves_redis() {
     std::fs::remove_dir_all(node.path("data")).unwrap();
     stdout(&mut node.cli(&["restore", &backup, "data"]));
     node.spawn_command(&mut node.server(&["up"]));
-    node.wait_until("the import", |it| {
-        it.json("/v1/databases/default")
+    node.wait_until("the import", |node| {
+        node.json("/v1/databases/default")
             .is_some_and(|it| it["keys"] == 20)
     });
     let mut client = redis::Connection::to(&node);
@@ -571,8 +571,8 @@ fn an_edge_replica_follows_one_name_with_its_grant() {
     fill(member, "p");
     let token = stdout(&mut fleet[0].cli(&["invite", "--replica", "p", "--writable", "p:/shop"]));
     edge.spawn_command(&mut edge.server(&["up", "--join", &token]));
-    edge.wait_until("the data", |it| {
-        it.json("/v1/databases/p")
+    edge.wait_until("the data", |edge| {
+        edge.json("/v1/databases/p")
             .is_some_and(|it| it["keys"] == 20)
     });
     for n in 0..6 {
@@ -592,8 +592,9 @@ fn an_edge_replica_follows_one_name_with_its_grant() {
     assert_eq!(edge.status()["replica"]["databases"], json!(["p"]));
     call(member, "DELETE", "/p", "");
     fleet.create("p", "");
-    edge.wait_until("the plain database", |it| {
-        it.json("/v1/databases/p").is_some_and(|it| it["keys"] == 0)
+    edge.wait_until("the plain database", |edge| {
+        edge.json("/v1/databases/p")
+            .is_some_and(|it| it["keys"] == 0)
     });
 }
 
@@ -610,8 +611,11 @@ fn an_edge_replica_keeps_and_reports_a_database_with_other_partitioning() {
     edge.stop();
     let token = stdout(&mut fleet[0].cli(&["invite", "--replica", "a,b"]));
     edge.spawn_command(&mut edge.server(&["up", "--join", &token]));
-    edge.wait_until("both conditions", |it| {
-        let health = it.get("/v1/health").map(|it| it.text()).unwrap_or_default();
+    edge.wait_until("both conditions", |edge| {
+        let health = edge
+            .get("/v1/health")
+            .map(|it| it.text())
+            .unwrap_or_default();
         health.contains("cannot sync a~") && health.contains("cannot sync b:")
     });
     assert_eq!(

@@ -28,8 +28,9 @@ pub(crate) struct Race {
 impl Race {
     /// Whether a reply ends the race. Only the first server can refuse the renewal, since another may just not know the token.
     pub(crate) fn is_result(reply: &Reply, is_first: bool) -> bool {
-        let is_final =
-            |it: &ClientError| it.code() == Some(Code::ConditionFailed) || (is_first && !it.retry);
+        let is_final = |error: &ClientError| {
+            error.code() == Some(Code::ConditionFailed) || (is_first && !error.retry)
+        };
         reply.as_ref().err().is_none_or(is_final)
     }
 

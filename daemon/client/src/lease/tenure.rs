@@ -70,7 +70,7 @@ impl Write {
         let dot = reply.and_then(|it| it.dot()).or_else(|error| {
             let write = error.problem.as_ref().and_then(|it| it.write.as_ref());
             write
-                .and_then(|it| it.dot.as_ref()?.parse().ok())
+                .and_then(|write| write.dot.as_ref()?.parse().ok())
                 .ok_or(error)
         });
         Ok(Self::delete(&self.key, dot?))

@@ -149,7 +149,9 @@ fn obstacle(status: &Subscription) -> Option<String> {
             "no connected subscriber can open its copy; run `kvdb status` on {}",
             labels(connected())
         )
-    } else if connected().all(|it| it.state == "paused" || it.link == "refuses") {
+    } else if connected()
+        .all(|subscriber| subscriber.state == "paused" || subscriber.link == "refuses")
+    {
         let paused = labels(connected().filter(|it| it.state == "paused"));
         format!("no connected subscriber replicates the database; resume it on one of {paused}")
     } else {
@@ -160,14 +162,16 @@ fn obstacle(status: &Subscription) -> Option<String> {
 /// The progress of a copy that is catching up by rows.
 fn transfer(status: &Subscription) -> Option<String> {
     let mut transfer = status.transfers.first()?.clone();
-    let sender = others(status).find(|it| transfer.peer_id.as_ref() == Some(&it.peer_id));
-    transfer.peer_name = sender.map(|it| labels(std::iter::once(it)));
+    let sender =
+        others(status).find(|subscriber| transfer.peer_id.as_ref() == Some(&subscriber.peer_id));
+    transfer.peer_name = sender.map(|sender| labels(std::iter::once(sender)));
     Some(transfers::line(&transfer))
 }
 
 fn download(status: &Subscription) -> String {
     let sources = others(status).filter(|it| it.state == "active");
-    let sources = labels(sources.filter(|it| !matches!(it.link.as_str(), "offline" | "refuses")));
+    let sources =
+        labels(sources.filter(|source| !matches!(source.link.as_str(), "offline" | "refuses")));
     let absent = labels(others(status).filter(|it| it.link == "offline"));
     match status.missing_blocks {
         _ if status.refused_blocks > 0 => format!(

@@ -191,7 +191,9 @@ pub(super) fn subscribe(args: &SubscribeArgs) -> Result<(), Failure> {
         );
     } else if !args.no_wait {
         let name = DatabaseName::parse(&status.database).map_err(Failure::bad_input)?;
-        let left = args.timeout.map(|it| it.saturating_sub(began.elapsed()));
+        let left = args
+            .timeout
+            .map(|timeout| timeout.saturating_sub(began.elapsed()));
         status = catch_up::follow(&client, &name, status, left)?;
     }
     if args.show.json {
@@ -268,13 +270,13 @@ pub(super) fn subscribers(args: &SubscribersArgs) -> Result<(), Failure> {
 
 fn list(status: &Subscription) -> Result<(), Failure> {
     if !is_terminal() {
-        return print_lines(status.subscribers.iter().map(|it| {
+        return print_lines(status.subscribers.iter().map(|subscriber| {
             format!(
                 "subscriber {} {} lacks_blocks={} name={}",
-                it.peer_id,
-                fields!(it => right, state, link),
-                or(it.lacks_blocks, "null"),
-                or(it.name.as_ref(), "-")
+                subscriber.peer_id,
+                fields!(subscriber => right, state, link),
+                or(subscriber.lacks_blocks, "null"),
+                or(subscriber.name.as_ref(), "-")
             )
         }));
     }
@@ -288,23 +290,23 @@ fn list(status: &Subscription) -> Result<(), Failure> {
         "PEER",
     ]);
     let mut subscribers: Vec<_> = status.subscribers.iter().collect();
-    subscribers.sort_by_key(|it| (it.right == "removed", &it.name));
-    for it in subscribers {
-        let name = or(it.name.as_ref(), "-");
-        let lacks = or(it.lacks_blocks, "-");
-        let state: &str = if it.right == "removed" {
+    subscribers.sort_by_key(|subscriber| (subscriber.right == "removed", &subscriber.name));
+    for subscriber in subscribers {
+        let name = or(subscriber.name.as_ref(), "-");
+        let lacks = or(subscriber.lacks_blocks, "-");
+        let state: &str = if subscriber.right == "removed" {
             "-"
         } else {
-            &it.state
+            &subscriber.state
         };
         table.row([
             &name,
-            &it.right,
+            &subscriber.right,
             &state,
-            &it.link,
+            &subscriber.link,
             &lacks,
-            &date(it.last_seen_ms),
-            &it.peer_id,
+            &date(subscriber.last_seen_ms),
+            &subscriber.peer_id,
         ])?;
     }
     table.flush()
@@ -312,17 +314,18 @@ fn list(status: &Subscription) -> Result<(), Failure> {
 
 /// The other nodes that have a copy for the group.
 fn others(status: &Subscription) -> impl Iterator<Item = &Subscriber> {
-    let has_copy = |it: &&Subscriber| it.right != "removed" && it.state != "left";
+    let has_copy =
+        |subscriber: &&Subscriber| subscriber.right != "removed" && subscriber.state != "left";
     let subscribers = status.subscribers.iter();
     subscribers.filter(|it| it.link != "local").filter(has_copy)
 }
 
 /// Any node can take any name, so each comes with the end of its peer id.
 fn labels<'a>(subscribers: impl Iterator<Item = &'a Subscriber>) -> String {
-    let label = |it: &Subscriber| {
-        let id = &it.peer_id;
+    let label = |subscriber: &Subscriber| {
+        let id = &subscriber.peer_id;
         let end = id.get(id.len().saturating_sub(8)..).unwrap_or(id);
-        match &it.name {
+        match &subscriber.name {
             Some(name) => format!("{name} (…{end})"),
             None => format!("…{end}"),
         }

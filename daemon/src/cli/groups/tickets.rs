@@ -66,7 +66,7 @@ pub(in crate::cli) fn share(args: &ShareArgs) -> Result<(), Failure> {
     request.leave_peers = args.leave_peers;
     request.ttl_ms = args
         .ttl
-        .map(|it| it.as_millis().try_into().unwrap_or(u64::MAX));
+        .map(|ttl| ttl.as_millis().try_into().unwrap_or(u64::MAX));
     request.peer_id.clone_from(&args.peer);
     let client = client(&args.show.server)?;
     let creation = creation_note(&client, &name);
@@ -138,10 +138,9 @@ pub(in crate::cli) fn tickets(args: &TicketsArgs) -> Result<(), Failure> {
     let database = database(&args.show.server, &name)?;
     if let Some(text) = &args.revoke {
         let status = database.revoke_ticket(&read_ticket(text)?)?;
-        let unaware = labels(
-            others(&status)
-                .filter(|it| it.right == "write" && (it.link != "connected" || it.outdated)),
-        );
+        let unaware = labels(others(&status).filter(|subscriber| {
+            subscriber.right == "write" && (subscriber.link != "connected" || subscriber.outdated)
+        }));
         if !unaware.is_empty() {
             note(format!(
                 "not heard yet by {unaware}; a writer that the ticket names still redeems it until it hears, which one on kvdb 0.6.0 does only after its upgrade"
@@ -158,11 +157,13 @@ pub(in crate::cli) fn tickets(args: &TicketsArgs) -> Result<(), Failure> {
         return print_json(&list);
     }
     if !is_terminal() {
-        return print_lines(
-            list.tickets
-                .iter()
-                .map(|it| format!("ticket {} {}", it.id, fields!(it => right, expires_ms))),
-        );
+        return print_lines(list.tickets.iter().map(|ticket| {
+            format!(
+                "ticket {} {}",
+                ticket.id,
+                fields!(ticket => right, expires_ms)
+            )
+        }));
     }
     if list.tickets.is_empty() {
         return print(format!(
@@ -170,8 +171,8 @@ pub(in crate::cli) fn tickets(args: &TicketsArgs) -> Result<(), Failure> {
         ));
     }
     let mut table = Table::new(["ID", "RIGHT", "EXPIRES"]);
-    for it in &list.tickets {
-        table.row([&it.id, &it.right, &date(Some(it.expires_ms))])?;
+    for ticket in &list.tickets {
+        table.row([&ticket.id, &ticket.right, &date(Some(ticket.expires_ms))])?;
     }
     table.flush()
 }

@@ -192,8 +192,10 @@ impl Drop for Job {
         // A process that keeps forking and exiting can outrun a scan, but not a signal to its group.
         let groups = descendants()
             .into_iter()
-            .filter_map(|it| getpgid(Some(it)).ok());
-        for group in groups.filter(|it| it.as_raw() > 1 && ![self.group, getpgrp()].contains(it)) {
+            .filter_map(|pid| getpgid(Some(pid)).ok());
+        for group in
+            groups.filter(|group| group.as_raw() > 1 && ![self.group, getpgrp()].contains(group))
+        {
             let _ = killpg(group, Signal::SIGKILL);
         }
         kill_descendants();

@@ -192,7 +192,7 @@ impl<'a> Supervisor<'a> {
                 }
                 event => {
                     // Only the latest state of the key matters.
-                    deferred.retain(|it| !matches!(it, Event::Watched(_)));
+                    deferred.retain(|event| !matches!(event, Event::Watched(_)));
                     deferred.push(event);
                 }
             }

@@ -58,7 +58,8 @@ pub(super) struct StopSignals {
 impl StopSignals {
     /// Returns an earlier signal that must now be forwarded.
     pub(super) fn received(&mut self, signal: Signal, now: Instant) -> Option<Signal> {
-        let is_same = |it: &mut TimedSignal| it.signal == signal && now < it.at + SPREAD;
+        let is_same =
+            |earlier: &mut TimedSignal| earlier.signal == signal && now < earlier.at + SPREAD;
         if self.witnessed.take_if(is_same).is_some() {
             return None;
         }

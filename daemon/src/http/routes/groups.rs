@@ -46,8 +46,8 @@ async fn secret_json<T: DeserializeOwned + Send + 'static>(
 ) -> Result<T, Problem> {
     let body = call.body(MAX_TICKET_BODY_BYTES, Code::BodyTooLong).await?;
     let malformed = move |_| Problem::bad_request(format!("the body must be {shape}"));
-    call.parse(body, move |it| {
-        serde_json::from_slice(it).map_err(malformed)
+    call.parse(body, move |bytes| {
+        serde_json::from_slice(bytes).map_err(malformed)
     })
     .await
 }

@@ -169,7 +169,7 @@ async fn watch_databases(call: Call) -> Result<Response, Problem> {
         keys_only: values == Values::Omitted,
     };
     let events = pattern_watch::open(&call.caller, pattern, options, values, cursors).await?;
-    let events = events.map(|it| sse::Event::default().event(&it.event).json_data(&it));
+    let events = events.map(|event| sse::Event::default().event(&event.event).json_data(&event));
     Ok((UNBUFFERED, Sse::new(events)).into_response())
 }
 

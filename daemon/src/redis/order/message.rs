@@ -133,7 +133,7 @@ impl Submit {
             commands: job
                 .statements
                 .iter()
-                .map(|it| Words(it.words.clone()))
+                .map(|statement| Words(statement.words.clone()))
                 .collect(),
             watched: watched.collect(),
             is_guarded: job.is_guarded,
@@ -152,14 +152,15 @@ impl Submit {
             let command = parse(spec.name, data, words.get(1..)?).ok()?;
             Some(Statement { command, words })
         });
-        let watched = self.watched.into_iter().map(|it| {
-            let version = match it.dot {
+        let watched = self.watched.into_iter().map(|watched| {
+            let version = match watched.dot {
                 None => Version::Absent,
-                Some(dot) => {
-                    Version::Present(dot.parse().ok()?, it.expiry.and_then(Expiry::at_unix_ms))
-                }
+                Some(dot) => Version::Present(
+                    dot.parse().ok()?,
+                    watched.expiry.and_then(Expiry::at_unix_ms),
+                ),
             };
-            Some((Key::from_normal(it.key.as_bytes()).ok()?, version))
+            Some((Key::from_normal(watched.key.as_bytes()).ok()?, version))
         });
         Some(Job {
             statements: statements.collect::<Option<_>>()?,
@@ -183,7 +184,7 @@ impl Offered {
             Encoded(bytes.freeze(), reply.status().into())
         };
         Self {
-            request: offer.request.map(|it| it.0.into()),
+            request: offer.request.map(|RequestId(bytes)| bytes.into()),
             replies: offer.output.replies.iter().map(encode).collect(),
             is_stale: offer.output.is_stale,
         }
@@ -194,7 +195,7 @@ impl Offered {
         Some(Offer {
             request: self
                 .request
-                .map(|it| it.try_into().map(RequestId))
+                .map(|bytes| bytes.try_into().map(RequestId))
                 .transpose()
                 .ok()?,
             output: Output {
@@ -220,7 +221,7 @@ pub(super) fn exchange(
     let (sink, incoming) = framed.split::<Bytes>();
     // Decoding from a slice copies, so that a small value does not keep the read buffer alive.
     let incoming = incoming.scan((), |(), bytes| {
-        std::future::ready(bytes.ok().and_then(|it| Frame::decode(&it[..]).ok()))
+        std::future::ready(bytes.ok().and_then(|bytes| Frame::decode(&bytes[..]).ok()))
     });
     let outgoing = futures::stream::poll_fn(move |context| outgoing.poll_recv(context));
     let sending = outgoing

@@ -126,8 +126,8 @@ fn in_turns<T, K: Ord>(jobs: Vec<T>, token: impl Fn(&T) -> K) -> Vec<T> {
         (*count, job)
     };
     let mut numbered: Vec<_> = jobs.into_iter().map(number).collect();
-    numbered.sort_by_key(|it| it.0);
-    numbered.into_iter().map(|it| it.1).collect()
+    numbered.sort_by_key(|(turn, _)| *turn);
+    numbered.into_iter().map(|(_, job)| job).collect()
 }
 
 type Round = hoarder::internal::Round<Entry>;
@@ -159,7 +159,7 @@ impl Sequencer {
             let (slow, mut new): (Vec<_>, _) =
                 entries.into_iter().partition(|it| it.slow.is_some());
             self.slow
-                .extend(slow.into_iter().map(|it| Round::new(vec![it])));
+                .extend(slow.into_iter().map(|entry| Round::new(vec![entry])));
             if new.iter().any(|it| it.job.is_costly()) {
                 new = in_turns(new, |it| it.job.token.clone());
             }
@@ -218,7 +218,7 @@ impl Sequencer {
             let valid = entry
                 .caller
                 .check_valid()
-                .map_err(|it| entry.owner.finish(Verdict::Failed(it)));
+                .map_err(|problem| entry.owner.finish(Verdict::Failed(problem)));
             valid.is_ok() && entry.owner.is_waiting()
         });
         if round.jobs.is_empty() {
@@ -332,7 +332,7 @@ impl Draft {
 
     /// The values that were read and put, and the replies.
     fn size(&self) -> usize {
-        let replies = self.results.iter().map(|it| match it {
+        let replies = self.results.iter().map(|result| match result {
             Evaluated::Done(output) => output.size(),
             _ => 0,
         });
@@ -376,7 +376,7 @@ mod tests {
     #[test]
     fn tokens_take_turns_and_keep_their_own_order() {
         let jobs = vec!["a1", "a2", "a3", "b1", "a4", "c1", "b2"];
-        let ordered = super::in_turns(jobs, |it| it.chars().next());
+        let ordered = super::in_turns(jobs, |job| job.chars().next());
         assert_eq!(ordered, ["a1", "b1", "c1", "a2", "b2", "a3", "a4"]);
     }
 }

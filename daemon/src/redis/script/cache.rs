@@ -51,7 +51,7 @@ impl Scripts {
             }
             (b"exists", [_, ..]) => Ok(Reply::Array(
                 rest.iter()
-                    .map(|it| Reply::number(self.get(it).is_some()))
+                    .map(|hash| Reply::number(self.get(hash).is_some()))
                     .collect(),
             )),
             (known @ (b"load" | b"exists"), _) => {

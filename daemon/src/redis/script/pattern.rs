@@ -131,7 +131,7 @@ impl Search<'_> {
                     let last = self
                         .captures
                         .iter_mut()
-                        .rfind(|it| matches!(it, Capture::Open(_)))
+                        .rfind(|capture| matches!(capture, Capture::Open(_)))
                         .ok_or(Stop::Malformed)?;
                     if let Capture::Open(start) = *last {
                         *last = Capture::Closed(start, at);

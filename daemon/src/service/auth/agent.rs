@@ -30,10 +30,12 @@ pub(crate) enum Voucher {
 impl Caller {
     /// May read and write any key, for as long as the tokens of all `clients` are valid.
     pub(crate) fn agent(service: &Arc<Service>, clients: impl IntoIterator<Item = Self>) -> Self {
-        let tokens = clients.into_iter().filter_map(|it| match it.identity {
-            Identity::Client(token) => Some(token),
-            _ => None,
-        });
+        let tokens = clients
+            .into_iter()
+            .filter_map(|client| match client.identity {
+                Identity::Client(token) => Some(token),
+                _ => None,
+            });
         let mut tokens: Vec<_> = tokens.collect();
         tokens.sort_by_key(Arc::as_ptr);
         tokens.dedup_by_key(|it| Arc::as_ptr(it));

@@ -84,7 +84,9 @@ async fn refresh(service: &Service) -> Result<(), Problem> {
     let names = quotas.keys().cloned().collect();
     let missing = service.databases().missing(names).await?;
     let open = service.open_replicas().await?.into_iter();
-    let mut open: BTreeMap<_, _> = open.map(|it| (it.name().clone(), it)).collect();
+    let mut open: BTreeMap<_, _> = open
+        .map(|replica| (replica.name().clone(), replica))
+        .collect();
     for (name, quota) in &quotas {
         let options = ReadOptions {
             stale: true,

@@ -103,7 +103,7 @@ impl Shell {
             .env("PATH", path)
             .env(
                 "KVDB_SERVER",
-                self.nodes.last().map_or(&self.fleet, |it| &it.1),
+                self.nodes.last().map_or(&self.fleet, |(_, url)| url),
             )
             .envs(self.token.iter().map(|it| ("KVDB_TOKEN", it)));
         command
@@ -189,7 +189,7 @@ impl Shell {
 fn examples(help: &str) -> Vec<&str> {
     let sections = help.split("\n\n").filter(|it| it.starts_with("Example"));
     sections
-        .flat_map(|it| it.lines().skip(1))
+        .flat_map(|section| section.lines().skip(1))
         .map(str::trim)
         .collect()
 }

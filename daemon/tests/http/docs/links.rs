@@ -30,7 +30,7 @@ fn pages_with_rust_examples_are_doctests() {
         "daemon/src/lib.rs",
         "simulations/tests/app/mod.rs",
     ]
-    .map(|it| std::fs::read_to_string(root().join(it)).unwrap())
+    .map(|path| std::fs::read_to_string(root().join(path)).unwrap())
     .concat();
     for page in Page::all().iter().filter(|page| {
         page.blocks

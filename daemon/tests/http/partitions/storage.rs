@@ -65,10 +65,12 @@ fn add_disk_under_load(node: &mut Node) {
     };
     let mut listing = open("/v1/databases/p/list?prefix=/large");
     let watch = open("/v1/databases/p/watch?prefix=/u&from=now");
-    let mut events = watch
-        .lines()
-        .map(Result::unwrap)
-        .inspect(|it| assert!(!it.starts_with("event:") || it == "event: put", "{it}"));
+    let mut events = watch.lines().map(Result::unwrap).inspect(|line| {
+        assert!(
+            !line.starts_with("event:") || line == "event: put",
+            "{line}"
+        );
+    });
     configure(node, &["second"]);
     let mut written = 0;
     wait_for("the moves", || {
@@ -78,7 +80,7 @@ fn add_disk_under_load(node: &mut Node) {
             let response = call(url, "PUT", &path, "v");
             assert_eq!(response.status, 200, "{response:?}");
             assert_eq!(call(url, "GET", &path, "").text(), "v");
-            assert!(events.any(|it| it.contains(&format!("/{n}\""))));
+            assert!(events.any(|line| line.contains(&format!("/{n}\""))));
         }
         written += 20;
         is_done
@@ -103,7 +105,7 @@ fn a_running_node_takes_a_new_disk_and_verify_covers_it() {
     call(&node.url(), "PUT", "/p", LAYOUT);
     configure(&mut node, &["log", "data/store/below"]);
     for cause in ["Not a directory", "inside the store"] {
-        node.wait_until(cause, |it| it.log().contains(cause));
+        node.wait_until(cause, |node| node.log().contains(cause));
     }
     add_disk_under_load(&mut node);
     node.kill();
@@ -158,8 +160,8 @@ fn a_running_member_takes_a_new_disk_and_notices_its_loss() {
     configure(node, &[]);
     std::fs::remove_file(node.path("data/shards")).unwrap();
     node.spawn();
-    node.wait_until("the warning", |it| {
-        it.log().contains("this member lost data")
+    node.wait_until("the warning", |node| {
+        node.log().contains("this member lost data")
     });
 }
 
@@ -265,7 +267,9 @@ fn a_partition_waits_for_space_while_smaller_ones_move() {
         });
     }
     configure(&mut node, &["second"]);
-    node.wait_until("the warning", |it| it.log().contains("waiting for space"));
+    node.wait_until("the warning", |node| {
+        node.log().contains("waiting for space")
+    });
     assert_eq!(node.log().matches("moving a partition").count(), 1);
     assert!(
         call(url, "GET", "/small/partitions", "")
@@ -324,8 +328,8 @@ fn neither_copy_serves_between_a_failed_switch_and_the_restart() {
     // The source's next write gives up its copy.
     disk.set(Field::Full, 1);
     configure(&mut node, &["second"]);
-    node.wait_until("the failure", |it| {
-        it.log().contains("cannot move partitions")
+    node.wait_until("the failure", |node| {
+        node.log().contains("cannot move partitions")
     });
     disk.heal();
     let response = call(url, "GET", "/p/list-page", "");
@@ -348,11 +352,11 @@ fn a_fleet_is_restored_from_backups_with_different_partitions() {
         wait_for("the final placement", || {
             fleet
                 .placement(0, &format!("p~4x2~0{n}"))
-                .is_some_and(|it| {
-                    let ready = harness::strings(&it["ready"]);
+                .is_some_and(|placement| {
+                    let ready = harness::strings(&placement["ready"]);
                     ready.len() == 2
-                        && it["claims"][2].is_null()
-                        && harness::strings(&it["desired"])
+                        && placement["claims"][2].is_null()
+                        && harness::strings(&placement["desired"])
                             .iter()
                             .all(|it| ready.contains(it))
                 })

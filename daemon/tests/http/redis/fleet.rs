@@ -303,7 +303,9 @@ fn failover_neither_repeats_nor_loses_a_command() {
                 node.request("PUT", "/v1/databases/default/keys/probe?keep_ttl=true", "1")
             })
         };
-        fleet.members().for_each(|it| drop(touch(&fleet[it])));
+        fleet
+            .members()
+            .for_each(|member| drop(touch(&fleet[member])));
         let touched = touch(&fleet[0]);
         let decider = fleet.index_of(touched.json()["served_by"].as_str().unwrap());
         let others = fleet

@@ -234,7 +234,7 @@ fn stopped_scripts_are_logged_at_a_limited_rate_without_their_text() {
     client.ask("AUTH other-token-for-tests");
     eval(&mut client, "return private_other");
     let log = wait_for("the log", || {
-        Some(node.log()).filter(|it| it.matches("stopped a Redis").count() >= 17)
+        Some(node.log()).filter(|log| log.matches("stopped a Redis").count() >= 17)
     });
     let lines: Vec<_> = log
         .lines()

@@ -27,7 +27,7 @@ fn await_peers(url: &str, nodes: &[&TestNode]) {
 fn reload_admits_and_disconnects_peers_and_never_removes_the_list() {
     let kept = TestNode::with_network();
     let other = TestNode::with_network();
-    let seeds = [&kept, &other].map(|it| it.node().listen_addresses()[0].to_string());
+    let seeds = [&kept, &other].map(|node| node.node().listen_addresses()[0].to_string());
     let verb = format!(
         "run {LISTEN} --p2p-discovery false --p2p-bootstrap {}",
         seeds.join(",")

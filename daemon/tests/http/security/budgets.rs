@@ -175,8 +175,8 @@ fn quota_usage_and_a_misspelt_database_are_reported() {
     );
 
     user.check("DELETE", "keys/k", 200);
-    until(status, |it| {
-        it["quotas"][0]["used_bytes"] == 0 && !is_warned(it)
+    until(status, |status| {
+        status["quotas"][0]["used_bytes"] == 0 && !is_warned(status)
     });
     assert_eq!(node.running.log().matches("does not exist").count(), 1);
 }

@@ -250,7 +250,7 @@ fn send_many(url: &str, count: usize, request: &[u8]) -> Vec<TcpStream> {
     let mut progress = 1;
     while std::mem::take(&mut progress) > 0 {
         std::thread::sleep(Duration::from_millis(10));
-        for (socket, sent) in clients.iter_mut().filter(|it| it.1 < request.len()) {
+        for (socket, sent) in clients.iter_mut().filter(|(_, sent)| *sent < request.len()) {
             let written = socket.write(&request[*sent..]).unwrap_or(0);
             *sent += written;
             progress += written;

@@ -41,7 +41,10 @@ fn authority(name: &str, issuer: Option<&Issued>, change: fn(&mut CertificatePar
 fn server(issuer: &Issued, chain: &[&Issued], change: fn(&mut CertificateParams)) -> String {
     let params = CertificateParams::new(["127.0.0.1".into()]).unwrap();
     let own = issue(params, Some(issuer), change);
-    let chain: String = chain.iter().map(|it| it.0.pem()).collect();
+    let chain: String = chain
+        .iter()
+        .map(|Issued(certificate, _)| certificate.pem())
+        .collect();
     own.1.serialize_pem() + &own.0.pem() + &chain
 }
 
@@ -100,8 +103,8 @@ fn chain_that_clients_reject_is_reported_and_does_not_replace_a_valid_one() {
     assert!(!node.running.log().contains("loaded the changed"));
 
     // This one becomes valid while it is installed. Clients ignore the expired certificate, which is not on its path.
-    let soon = |it: &mut CertificateParams| {
-        it.not_before = (SystemTime::now() + Duration::from_secs(4)).into();
+    let soon = |params: &mut CertificateParams| {
+        params.not_before = (SystemTime::now() + Duration::from_secs(4)).into();
     };
     install(directory, &server(&other, &[&expired, &other, &root], soon));
     until(health, |report| !report.contains("certificate_"));
@@ -117,8 +120,8 @@ fn intermediate_is_monitored() {
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path();
     let root = authority("root", None, |_| {});
-    let ending = authority("ca", Some(&root), |it| {
-        it.not_after = (SystemTime::now() + Duration::from_secs(7_200)).into();
+    let ending = authority("ca", Some(&root), |params| {
+        params.not_after = (SystemTime::now() + Duration::from_secs(7_200)).into();
     });
     let expired = authority("old", Some(&root), expire);
     std::fs::write(directory.join("root.pem"), root.0.pem()).unwrap();

@@ -118,7 +118,7 @@ impl Watch {
         };
         let key = data
             .get("key")
-            .and_then(|it| it.as_str()?.parse().ok())
+            .and_then(|key| key.as_str()?.parse().ok())
             .ok_or_else(malformed);
         Ok(match kind.as_str() {
             "listed" => Some(Change::Listed),

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Instant;
 
-use crdt::internal::{Action, Lifetime, WriteOp};
+use crdt::internal::{Action, IfExpiry, Lifetime, WriteOp};
 use crdt::{Condition, Expiry, Key, OpOutcome};
 use hyper::Method;
 use kvdb_db::{DbError, ErrorKind, Written};
@@ -37,7 +37,9 @@ impl fmt::Debug for Unsettled {
 /// An op takes any lifetime, so one outside the server's range becomes the nearest within it.
 fn document(op: &WriteOp) -> BatchOp {
     let mut document = BatchOp {
-        if_expires_ms: op.if_expiry.map(|it| it.0.map_or(0, Expiry::unix_ms)),
+        if_expires_ms: op
+            .if_expiry
+            .map(|IfExpiry(expiry)| expiry.map_or(0, Expiry::unix_ms)),
         seen: op
             .seen
             .as_ref()
@@ -91,7 +93,7 @@ pub(super) fn batch(db: &AsyncDatabase, ops: &[WriteOp]) -> Result<Call, ClientE
 
 fn touch(db: &AsyncDatabase, op: &WriteOp) -> Call {
     let options = db.defaults.write(&WriteOptions {
-        condition: op.condition.map(|it| match it {
+        condition: op.condition.map(|condition| match condition {
             Condition::IfAbsent => crate::Condition::IfAbsent,
             Condition::IfMatch(dot) => crate::Condition::IfMatch(dot),
         }),
@@ -126,7 +128,7 @@ pub(super) async fn send(db: &AsyncDatabase, mut call: Call) -> Result<Written, 
         .send(&call)
         .await
         .map(crate::Written::without_foreign_dot)
-        .and_then(|it| written(it).ok_or_else(malformed));
+        .and_then(|response| written(response).ok_or_else(malformed));
     result.map_err(|mut cause| {
         if call.timing.began.is_some() || cause.code() == Some(Code::RequestArriving) {
             cause = cause.after_unknown();
@@ -141,7 +143,8 @@ pub(super) async fn send(db: &AsyncDatabase, mut call: Call) -> Result<Written, 
 
 pub(super) async fn retry(db: &AsyncDatabase, error: &DbError) -> Result<Written, DbError> {
     let unsettled = error.downcast_ref::<Unsettled>();
-    let Some(write) = unsettled.filter(|it| it.call.path.starts_with(&db.router.path(""))) else {
+    let Some(write) = unsettled.filter(|write| write.call.path.starts_with(&db.router.path("")))
+    else {
         let cause = format!(
             "no write to database {} can be retried after: {error}",
             db.router.name
