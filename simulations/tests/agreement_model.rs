@@ -160,7 +160,7 @@ impl Model for Agreement {
                 if disk.applied.starts_with(&history) || self.flaw == Some(Flaw::LosesProposals) {
                     history = [&disk.applied[..], &[disk.ballot]].concat();
                 }
-                term.seq = term.seq + 1;
+                term.seq += 1;
                 term.voters = 1 << me;
                 disk.proposal = (disk.ballot, term.seq, history);
                 term.record = disk.clone();

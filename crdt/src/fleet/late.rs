@@ -88,7 +88,7 @@ impl LateAttempts {
     pub(crate) fn finish_turn(&mut self, now: WallTime) {
         self.keys = std::mem::take(&mut self.found);
         if !self.keys.is_empty() {
-            self.turns = self.turns + 1;
+            self.turns += 1;
             self.last = Some(now);
         }
     }

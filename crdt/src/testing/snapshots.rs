@@ -203,7 +203,7 @@ fn stage_all<S: Store>(to: &mut Rig<S>, from: &Rig<S>, database: DatabaseId) {
             }],
         );
         at = piece.next;
-        index = index + 1;
+        index += 1;
     }
 }
 

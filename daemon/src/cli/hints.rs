@@ -36,7 +36,7 @@ pub(super) fn first_below(
     read: &ReadOptions,
 ) -> Result<Option<String>, ClientError> {
     let mut options = ListOptions::default();
-    options.prefix = prefix.to_owned();
+    prefix.clone_into(&mut options.prefix);
     options.limit = Some(1);
     options.keys_only = true;
     options.read = options_like(read);

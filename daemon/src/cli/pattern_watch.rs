@@ -34,8 +34,8 @@ pub(super) fn watch(args: &WatchArgs, prefix: &Prefix) -> Result<(), Failure> {
     let prefix = prefix.as_str();
     let mut saved = file.map(|it| load(it, prefix)).transpose()?.flatten();
     let mut options = DatabasesWatchOptions::default();
-    options.prefix = prefix.to_owned();
-    options.resume = saved.clone();
+    prefix.clone_into(&mut options.prefix);
+    options.resume.clone_from(&saved);
     options.list = args.list;
     options.keys_only = !args.json && !is_terminal();
     let mut watch = args.server.client()?.watch_databases(&args.db, options)?;

@@ -146,7 +146,7 @@ impl StoredDatabase {
             }
             step.after = Some(item.position());
             due = sources;
-            count = count + 1;
+            count += 1;
             let line = serde_json::to_vec(&list_line(item, values, Offset(0)))
                 .map_err(Failure::bad_input)?;
             visit(

@@ -43,7 +43,7 @@ fn named_command<'a>(root: &'a Command, args: &[OsString]) -> (&'a Command, usiz
     let mut end = 1;
     while let Some(inner) = args.get(end).and_then(|it| command.find_subcommand(it)) {
         command = inner;
-        end = end + 1;
+        end += 1;
     }
     (command, end)
 }

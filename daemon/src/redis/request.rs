@@ -90,7 +90,7 @@ impl Decoder {
             self.arguments.push(Bytes::copy_from_slice(argument));
             input.advance(start + length + 2);
             self.size = size;
-            self.missing = self.missing - 1;
+            self.missing -= 1;
         }
         Ok(Some(std::mem::take(self).arguments))
     }

@@ -166,7 +166,7 @@ pub(super) async fn count(space: Keyspace<'_>) -> Result<usize, Error> {
     let mut after = None;
     loop {
         let (names, next) = page(space, &pattern, after, SCAN_KEYS.1).await?;
-        count = count + names.len();
+        count += names.len();
         after = next;
         if after.is_none() {
             return Ok(count);

@@ -100,7 +100,7 @@ pub(crate) async fn open(
 
 fn event(kind: &str, database: Option<&DatabaseName>) -> DatabaseEvent {
     let mut event = DatabaseEvent::default();
-    event.event = kind.to_owned();
+    kind.clone_into(&mut event.event);
     event.database = database.map(ToString::to_string);
     event
 }

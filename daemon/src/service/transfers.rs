@@ -29,7 +29,7 @@ pub(crate) async fn list(kvdb: &Kvdb) -> Vec<api::Transfer> {
         let database = name.map_or_else(|| transfer.database.to_string(), ToString::to_string);
         let mut document = api::Transfer::default();
         document.database = database;
-        document.phase = phase(transfer.phase).to_owned();
+        phase(transfer.phase).clone_into(&mut document.phase);
         document.peer_id = transfer.peer.map(|peer| peer.to_string());
         document.peer_name = transfer.peer.and_then(|peer| names.get(&peer).cloned());
         document.lacks_space = kvdb::internal::lacks_space(kvdb.node(), &transfer.database);

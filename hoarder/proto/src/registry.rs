@@ -297,29 +297,8 @@ impl Registry {
                 );
                 Some(Touched::Nothing)
             }
-            ("store", None) => {
-                let peer = first.parse().ok()?;
-                let store = self.read(value, records::decode);
-                set(&mut self.stores, peer, store);
-                Some(Touched::Store(peer))
-            }
-            ("protocol", None) => {
-                let peer = first.parse().ok()?;
-                let level = self.read(value, decode_number);
-                set(&mut self.protocols, peer, level);
-                Some(Touched::Store(peer))
-            }
-            ("name", None) => {
-                let peer = first.parse().ok()?;
-                let name = self.read(value, MemberName::decode);
-                set(&mut self.names, peer, name);
-                Some(Touched::Nothing)
-            }
-            ("zone", None) => {
-                let peer = first.parse().ok()?;
-                let zone = self.read(value, MemberName::decode);
-                set(&mut self.zones, peer, zone.map(Zone));
-                Some(Touched::Nothing)
+            ("store" | "protocol" | "name" | "zone", None) => {
+                self.take_label(kind, first.parse().ok()?, value)
             }
             ("replica" | "site" | "synced" | "vitals" | "copies" | "add-only", None) => {
                 self.take_replica(kind, first, value)
@@ -345,6 +324,33 @@ impl Registry {
                 })
             }
             _ => self.take_agreement(kind, first, second, value),
+        }
+    }
+
+    /// Applies a record that a member publishes about itself.
+    fn take_label(&mut self, kind: &str, peer: PeerId, value: Option<&Bytes>) -> Option<Touched> {
+        match kind {
+            "store" => {
+                let store = self.read(value, records::decode);
+                set(&mut self.stores, peer, store);
+                Some(Touched::Store(peer))
+            }
+            "protocol" => {
+                let level = self.read(value, decode_number);
+                set(&mut self.protocols, peer, level);
+                Some(Touched::Store(peer))
+            }
+            "name" => {
+                let name = self.read(value, MemberName::decode);
+                set(&mut self.names, peer, name);
+                Some(Touched::Nothing)
+            }
+            "zone" => {
+                let zone = self.read(value, MemberName::decode);
+                set(&mut self.zones, peer, zone.map(Zone));
+                Some(Touched::Nothing)
+            }
+            _ => None,
         }
     }
 

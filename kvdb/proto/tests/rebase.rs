@@ -171,7 +171,7 @@ impl Node {
             },
         }];
         let ((), effects) = self.turn(|replica, env, view, turn| {
-            handle_writes(replica, writes, env, view, turn).unwrap()
+            handle_writes(replica, writes, env, view, turn).unwrap();
         });
         let outcome = |effect| match effect {
             Effect::Written { mut outcome, .. } => outcome.ops.pop(),
@@ -434,6 +434,17 @@ fn converge(nodes: &mut [Node]) {
     }
 }
 
+/// As under a prefix grant: a replica that cannot send blocks rebases.
+fn deliver_or_rebase(nodes: &mut [Node; 5]) {
+    let [a, b, tills @ ..] = nodes;
+    a.pull(b);
+    for till in tills {
+        if !a.fetch(till, usize::MAX) {
+            till.rebase(a, "/in /out");
+        }
+    }
+}
+
 fn check_history(seed: u64) {
     let random = &mut StdRng::seed_from_u64(!seed);
     let mut nodes = nodes(seed);
@@ -497,14 +508,7 @@ fn check_history(seed: u64) {
         }
     }
     if keeps_history {
-        // As under a prefix grant: a replica that cannot send blocks rebases.
-        let [a, b, tills @ ..] = &mut nodes;
-        a.pull(b);
-        for till in tills {
-            if !a.fetch(till, usize::MAX) {
-                till.rebase(a, "/in /out");
-            }
-        }
+        deliver_or_rebase(&mut nodes);
     }
     converge(&mut nodes);
     for node in &mut nodes {

@@ -53,7 +53,6 @@ pub(crate) async fn run(
                 continue;
             }
             let one = Arc::clone(shard);
-            let options = options;
             let readers = if *held < HEAL_POLITE_LOOKS {
                 Readers::WaitedFor
             } else {

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::{DatabaseId, Dot, Key, WallTime};
+use crdt::{DatabaseId, Dot, Key, Prefix, WallTime};
 use kvdb_proto::watch::{WatchChange, WatchEvent};
 
 use super::{Check, Copy, Model, Verdict};
@@ -66,19 +66,7 @@ impl Check for Watching {
                 *position = *at;
                 *compared = None;
                 *before = losses;
-                let expected = copy.alive.keys().filter(|key| prefix.covers(key));
-                let expected: BTreeMap<Key, Dot> = expected
-                    .filter_map(|key| Some((key.clone(), copy.winner(key, *wall)?)))
-                    .collect();
-                if **map == expected {
-                    Ok(())
-                } else {
-                    fail(format!(
-                        "receives a listing of {} keys, expected {}",
-                        map.len(),
-                        expected.len()
-                    ))
-                }
+                listed(map, prefix, copy, *wall).or_else(fail)
             }
             Watched::Resumed(token) => {
                 let revision = token.revision();
@@ -139,6 +127,23 @@ impl Check for Watching {
                 .or_else(fail)
             }
         }
+    }
+}
+
+/// A listing has the winner of each live key.
+fn listed(map: &BTreeMap<Key, Dot>, prefix: &Prefix, copy: &Copy, wall: WallTime) -> Verdict {
+    let expected = copy.alive.keys().filter(|key| prefix.covers(key));
+    let expected: BTreeMap<Key, Dot> = expected
+        .filter_map(|key| Some((key.clone(), copy.winner(key, wall)?)))
+        .collect();
+    if *map == expected {
+        Ok(())
+    } else {
+        Err(format!(
+            "receives a listing of {} keys, expected {}",
+            map.len(),
+            expected.len()
+        ))
     }
 }
 

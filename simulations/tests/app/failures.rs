@@ -237,8 +237,10 @@ impl Application for Calls {
 #[test]
 fn a_workload_application_is_called_by_peers_and_refused_in_a_fleet() {
     for members in [0, 3] {
-        let mut scenario = Scenario::default();
-        scenario.nodes = 3;
+        let mut scenario = Scenario {
+            nodes: 3,
+            ..Scenario::default()
+        };
         scenario.fleet.members = members;
         scenario.workload.operations = 10;
         scenario.faults.seconds = 5;

@@ -411,7 +411,7 @@ fn call_during_catch_up(fleet: &DemoFleet, fresh: usize, keys: &[String]) {
                 tried || ["deleted", "repeated"].contains(&gone.json()["op"].as_str().unwrap()),
                 "{gone:?}"
             );
-            deleted = deleted + 1;
+            deleted += 1;
             tried = false;
         } else {
             assert_eq!(gone.status, 503, "{gone:?}");

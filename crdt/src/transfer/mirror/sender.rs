@@ -187,7 +187,7 @@ impl<V: View> Sender<'_, V> {
         let mut count = 0;
         let mut sum = 0_u128;
         for found in self.entries(&theirs.span, Projection::Keys) {
-            count = count + 1;
+            count += 1;
             sum = sum.wrapping_add(found?.1.hash());
             if count > theirs.count.max(LEAF_ENTRIES) {
                 return Ok(Verdict::Differs);

@@ -504,7 +504,7 @@ impl SnapshotJoin {
             items.map_err(mirror_error)?
         } else {
             let (next, bytes) = view.staged_chunk(self.chunk)?.ok_or(JoinError::Stale)?;
-            self.chunk = self.chunk + 1;
+            self.chunk += 1;
             self.ended = next.is_empty();
             decode(&self.database, bytes).map_err(JoinError::Invalid)?
         };

@@ -71,7 +71,7 @@ impl Race {
                 };
                 // Without a thread, this server is left out.
                 drop(std::thread::Builder::new().spawn(attempts));
-                started = started + 1;
+                started += 1;
                 due = Instant::now() + self.head_start;
             }
             let end = began + self.limit;

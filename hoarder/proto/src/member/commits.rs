@@ -85,7 +85,7 @@ impl Commits {
                     let (_, _, ops) = commit;
                     let fits = bytes < MAX_GROUP_BYTES && check.is_required == is_required;
                     if fits {
-                        bytes = bytes + ops.len();
+                        bytes += ops.len();
                         began = began.max(check.began);
                     }
                     fits

@@ -96,7 +96,7 @@ impl<'a, V: View> Adds<'a, V> {
                 let remains = self.originals.entry(original).or_default();
                 let bytes = op.as_ref().map_or(0, weight);
                 remains.stamp = value.stamp;
-                remains.bytes = remains.bytes + bytes;
+                remains.bytes += bytes;
                 remains.puts.extend(op);
                 self.bytes += bytes;
             }
@@ -109,7 +109,7 @@ impl<'a, V: View> Adds<'a, V> {
                 && let Some((last, remains)) = self.originals.pop_last()
             {
                 self.postponed = Some(last);
-                self.bytes = self.bytes - remains.bytes;
+                self.bytes -= remains.bytes;
             }
         }
         Ok(())

@@ -133,7 +133,7 @@ impl Pass {
     fn grow(&mut self, original: Dot, stamp: Stamp, bytes: usize) -> Option<&mut Remains> {
         let remains = self.originals.get_mut(&original)?;
         remains.stamp = stamp;
-        remains.bytes = remains.bytes + bytes;
+        remains.bytes += bytes;
         self.bytes += bytes;
         while self.bytes > self.max_bytes && self.originals.len() > 1 {
             self.bytes -= self.originals.pop_last()?.1.bytes;

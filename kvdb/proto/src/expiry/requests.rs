@@ -122,7 +122,7 @@ pub(super) fn due<V: View>(
         if !is_settled && !Defect::RecordsUnheld.is_active() {
             break;
         }
-        settled = settled + 1;
+        settled += 1;
         before = Stamp(stamp.0.saturating_add(1));
     }
     if settled > 0 {

@@ -95,14 +95,12 @@ fn divide<V: View>(view: &V, span: &Span) -> Result<RangeFound, V::Error> {
     let mut parts: Vec<Part> = Vec::with_capacity(MAX_RANGE_PARTS);
     // `size` is the number of keys per part. Whenever there would be too many parts, it doubles and the parts are joined in pairs.
     let mut size = 1;
-    let mut read = 0;
-    for found in scan(view, span) {
+    for (read, found) in (0..).zip(scan(view, span)) {
         let (key, digest) = found?;
         if read == MAX_RANGE_KEYS {
             let through = parts.last().map(|part| part.through.clone());
             return Ok(RangeFound::Parts(parts, through));
         }
-        read += 1;
         match parts.last_mut().filter(|last| last.keys < size) {
             Some(last) => extend(last, key, 1, digest),
             None => {

@@ -163,7 +163,7 @@ fn locate<V: View>(
             _ if revision > latest.revision => return Ok(None),
             _ => {}
         }
-        revision = revision - 1;
+        revision -= 1;
         sum = sum.without(&dot);
     }
     Ok((candidate == wanted).then(Position::default))

@@ -38,7 +38,7 @@ impl Node {
             write,
         }];
         let ((), effects) = self.turn(|replica, env, view, turn| {
-            handle_writes(replica, writes, env, view, turn).unwrap()
+            handle_writes(replica, writes, env, view, turn).unwrap();
         });
         let outcome = |effect| match effect {
             Effect::Written { mut outcome, .. } => outcome.ops.pop().map(Ok),

@@ -155,7 +155,7 @@ impl Harness {
             self.until_exactly(5, |fleet| fleet.code(write).is_some());
             self.await_done(write, 1);
             total = total + self.world.now.0 - began.0;
-            count = count + 1;
+            count += 1;
             assert!(count < 2_000, "the condition never holds");
             self.run(200);
         }

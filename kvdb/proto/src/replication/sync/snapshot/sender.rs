@@ -316,7 +316,7 @@ impl SnapshotSender {
             next: chunk.next.as_ref().map_or(Bytes::new(), Cursor::encode),
         };
         serving.next = chunk.next;
-        serving.sent = serving.sent + 1;
+        serving.sent += 1;
         let ReadChunk { hash, bytes, .. } = chunk;
         Some(OutgoingChunk {
             peer,

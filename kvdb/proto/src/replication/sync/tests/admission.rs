@@ -335,8 +335,8 @@ fn credit_for_unmergeable_blocks_is_delayed() {
             "{sent} bytes came for nothing, and nothing is late"
         );
         fixture.blocks(std::slice::from_ref(&orphan));
-        sent = sent + orphan.bytes().len() as u64;
-        seq = seq + 1;
+        sent += orphan.bytes().len() as u64;
+        seq += 1;
     }
     assert!(sent > UNREADY_BYTES_PER_PEER, "{sent}");
     let before = fixture.session().receiver.acked;
