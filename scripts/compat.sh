@@ -56,7 +56,7 @@ extract_release() {
 # Writes CRATE.json for each crate of a source tree to a new directory. Left to itself, cargo-semver-checks would build RocksDB
 # for each version.
 describe_api() {
-  local doc=$CARGO_TARGET_DIR/doc crate parts
+  local doc=$CARGO_TARGET_DIR/doc crate parts source sources
   rm -f "$doc"/*.json
   RUSTDOC="$ROOT/scripts/rustdoc-unstable" \
     RUSTDOCFLAGS='-Z unstable-options --output-format json --document-private-items --document-hidden-items --cap-lints allow' \
@@ -64,9 +64,17 @@ describe_api() {
   mkdir -p "$2.partial"
   for crate in "${CRATES[@]}"; do
     [ -f "$doc/$crate.json" ] || continue
+    # The crates whose items it re-exports, dependents first.
+    case $crate in
+      hoarder) sources=(hoarder_proto kvdb kvdb_sharing kvdb_proto kvdb_db) ;;
+      kvdb | hoarder_proto) sources=(kvdb_proto kvdb_db) ;;
+      kvdb_proto) sources=(kvdb_db) ;;
+      *) sources=() ;;
+    esac
     parts=("$doc/$crate.json")
-    [ ! -f "$doc/${crate}_proto.json" ] || parts+=("$doc/${crate}_proto.json")
-    case $crate in kvdb | hoarder | *_proto) [ ! -f "$doc/kvdb_db.json" ] || parts+=("$doc/kvdb_db.json") ;; esac
+    for source in "${sources[@]}"; do
+      [ ! -f "$doc/$source.json" ] || parts+=("$doc/$source.json")
+    done
     "$CARGO_TARGET_DIR/debug/inline-api" "${parts[@]}" >"$2.partial/$crate.json"
   done
   mv "$2.partial" "$2"
@@ -74,23 +82,26 @@ describe_api() {
 
 # Describes this checkout in $WORK/api, and lists its public items in $WORK/api.txt.
 describe_checkout() {
-  local crate
   cargo_in "$ROOT" build --workspace --locked --bin inline-api
   describe_api "$ROOT" "$WORK/api"
-  for crate in "${CRATES[@]}"; do
-    "$CARGO_TARGET_DIR/debug/inline-api" --list "$CARGO_TARGET_DIR/doc/$crate.json"
-  done >"$WORK/api.txt"
+  "$CARGO_TARGET_DIR/debug/inline-api" --list "$CARGO_TARGET_DIR/doc" "${CRATES[@]}" >"$WORK/api.txt"
 }
 
 # Only `simulations::app`, the API for applications' tests, may grow in these crates. The mutations belong to the simulator.
+# A released item may become a re-export, and a released re-export may gain the lines that describe it.
 check_frozen() {
   local new=$1 old=${2:-$WORK/released-api.txt} added
   if [ $# -lt 2 ]; then
     require_commit "$LATEST"
     git -C "$ROOT" show "$LATEST:tests/compat/api.txt" >"$old"
   fi
-  added=$(awk 'FILENAME == ARGV[1] { released[$0]; next }
-    /^(kvdb_proto|hoarder_proto|simulations|crdt::mutation)::/ && !/^simulations::app(::| )/ && !($0 in released)' "$old" "$new")
+  added=$(awk 'function is_reexported(path) {
+      while (!(path " (use)" in released)) if (!sub(/::[^:]*$/, "", path)) return 0
+      return 1
+    }
+    FILENAME == ARGV[1] { released[$0]; paths[$1]; next }
+    $0 in released || ($2 == "(use)" && $1 in paths) || is_reexported($1) { next }
+    /^(kvdb_proto|hoarder_proto|simulations|crdt::mutation)::/ && !/^simulations::app(::| )/' "$old" "$new")
   [ -z "$added" ] || die "the proto crates and the simulator's internals must not add to the public API, but the last release lacks:
 $added
 Make a new item private, or export it only from the crate's hidden \"internal\" module. Leave a released item as it was."

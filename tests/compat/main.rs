@@ -2,7 +2,9 @@
 //!
 //! That tool regards hidden items and re-exports from other crates as removed, although programs
 //! can use both. This program unhides the former and inlines the latter, so that they are checked. It removes
-//! the `internal` modules, which are no part of the API. `inline-api --list CRATE.json` prints the public items instead.
+//! the `internal` modules, and the items marked `#[doc(hidden, alias = "internal")]`, which are no part of the API.
+//!
+//! `inline-api --list DIRECTORY CRATE…` prints the public items instead. The directory has the JSON of every crate of the workspace.
 
 mod list;
 mod signature;
@@ -10,6 +12,7 @@ mod signature;
 use std::collections::HashMap;
 use std::error::Error;
 use std::io::Write as _;
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -41,8 +44,9 @@ struct Summary {
 }
 
 impl Crate {
-    fn read(path: &str) -> Result<Self, Box<dyn Error>> {
-        let bytes = std::fs::read(path).map_err(|error| format!("cannot read {path}: {error}"))?;
+    fn read(path: &Path) -> Result<Self, Box<dyn Error>> {
+        let bytes = std::fs::read(path)
+            .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
         Ok(serde_json::from_slice(&bytes)?)
     }
 
@@ -83,8 +87,11 @@ impl Crate {
     fn remove_internals(&mut self) {
         for item in self.index.values_mut() {
             let name = item["name"].as_str().unwrap_or_default();
+            let attributes = item["attrs"].to_string();
+            let is_marked = attributes.contains(r#"alias = \"internal\""#);
             // An exported macro is always at the crate's root.
-            if name.starts_with("__internal_")
+            if is_marked
+                || name.starts_with("__internal_")
                 || name == "internal" && item["inner"].get("module").is_some()
             {
                 item["visibility"] = "crate".into();
@@ -118,24 +125,47 @@ fn renumber(value: &mut Value, is_id: bool, new_id: &impl Fn(u64) -> u64) {
     }
 }
 
-fn main() -> Result<(), Box<dyn Error>> {
-    let mut files = std::env::args().skip(1).peekable();
-    let lists = files.next_if_eq("--list").is_some();
-    let first = files
-        .next()
-        .ok_or("usage: inline-api [--list] CRATE.json [DEPENDENCY.json...]")?;
-    let mut api = Crate::read(&first)?;
-    for file in files {
-        api.inline(Crate::read(&file)?);
+fn print_list(directory: &Path, names: &[String]) -> Result<(), Box<dyn Error>> {
+    let mut workspace = HashMap::new();
+    for file in std::fs::read_dir(directory)? {
+        let path = file?.path();
+        let name = path.file_name().and_then(|it| it.to_str());
+        if let Some(name) = name.and_then(|it| it.strip_suffix(".json")) {
+            let mut api = Crate::read(&path)?;
+            api.remove_internals();
+            workspace.insert(name.to_owned(), api);
+        }
     }
-    api.remove_internals();
-    if lists {
-        let mut out = std::io::stdout().lock();
-        for line in list::public_items(&api) {
+    let mut list = list::List::new(&workspace);
+    let mut out = std::io::stdout().lock();
+    for name in names {
+        let api = workspace
+            .get(name)
+            .ok_or(format!("{name}.json is missing"))?;
+        for line in list.public_items(api) {
             writeln!(out, "{line}")?;
         }
-        return Ok(());
     }
+    Ok(())
+}
+
+fn print_inlined(first: &Path, dependencies: &[String]) -> Result<(), Box<dyn Error>> {
+    let mut api = Crate::read(first)?;
+    for file in dependencies {
+        api.inline(Crate::read(file.as_ref())?);
+    }
+    api.remove_internals();
     api.unhide();
     Ok(std::io::stdout().write_all(&serde_json::to_vec(&api)?)?)
+}
+
+fn main() -> Result<(), Box<dyn Error>> {
+    let arguments: Vec<_> = std::env::args().skip(1).collect();
+    match arguments.as_slice() {
+        [flag, directory, names @ ..] if flag == "--list" => print_list(directory.as_ref(), names),
+        [first, dependencies @ ..] => print_inlined(first.as_ref(), dependencies),
+        [] => Err(
+            "usage: inline-api CRATE.json [DEPENDENCY.json...] | --list DIRECTORY CRATE...".into(),
+        ),
+    }
 }

@@ -7,6 +7,7 @@ use std::process::Output;
 const RELEASED: &str = "\
 hoarder_proto::wire (module)
 kvdb_proto::Limit (struct) Clone
+kvdb_proto::Op (use)
 simulations::app (module)
 simulations::world (module)
 ";
@@ -30,6 +31,8 @@ fn new_or_changed_internal_item_is_refused_with_advice() {
         "hoarder_proto::wire::Frame (enum)",
         "kvdb_proto::Limit (struct) Clone + Debug",
         "kvdb_proto::Limit::new (function) fn() -> Self",
+        "kvdb_proto::Other (use)",
+        "kvdb_proto::Options (struct)",
         "simulations::world::World (struct)",
         "simulations::applied (module)",
         "crdt::mutation::Defect::New (variant)",
@@ -40,6 +43,15 @@ fn new_or_changed_internal_item_is_refused_with_advice() {
         let items: Vec<_> = message.lines().filter(|text| text.contains("::")).collect();
         assert_eq!(items, [line]);
         assert!(message.contains("\"internal\" module"), "{message}");
+    }
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "the script needs GNU tools")]
+fn released_item_may_move_to_another_crate() {
+    for line in ["kvdb_proto::Limit (use)", "kvdb_proto::Op::Put (variant)"] {
+        let output = check_with(line);
+        assert!(output.status.success(), "{output:?}");
     }
 }
 
