@@ -35,6 +35,8 @@ pub(super) struct RightsAudit {
     pub(super) accepted: VersionVector,
     /// The restrictions that an issuer knew when it admitted their node.
     lifted: BTreeSet<[u8; 16]>,
+    /// The terms that each node has begun.
+    terms: BTreeSet<(NodeId, usize)>,
     /// By sender and receiver.
     streams: BTreeMap<[NodeId; 2], StreamStart>,
 }
@@ -90,7 +92,11 @@ impl World {
             .groups
             .subscribed(id)
             .filter(|group| term(group) > before.and_then(term))?;
+        let begun = (id, group.roster().term(&me));
         let audit = &self.groups.rights;
+        // A rogue takes blocks from any node. If a disputed admission counts again, the rogue is a writer that has accepted them.
+        let is_rogue = self.groups.nodes.get(&id).is_some_and(|it| it.is_rogue);
+        let is_excused = is_rogue && audit.terms.contains(&begun);
         let is_refused = |dot: &Dot| {
             audit
                 .origins
@@ -104,9 +110,11 @@ impl World {
             .iter()
             .map(|(replica, seq)| Dot { replica, seq })
             .find(is_refused)
+            && !is_excused
         {
             self.fail_group(SET_ASIDE, &format!("n{id} becomes a writer with {dot}"));
         }
+        self.groups.rights.terms.insert(begun);
         self.audit_accepted(id, &blocks);
         Some(())
     }
