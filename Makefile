@@ -185,7 +185,7 @@ check-release: ## run every check, against every release (needs Linux and root)
 	scripts/setup.sh --ci
 	$(MAKE) -k check test-fleet test-dist $(SUITES) bench-quick test-git
 
-check-quick: lint-format lint-clippy lint-api lint-deny lint-suites lint-shell lint-alerts lint-lua lint-web lint-python lint-clients ## check formatting, lints, dependencies and the list of public items; installs the linters, and runs no tests
+check-quick: lint-format lint-statements lint-clippy lint-api lint-deny lint-suites lint-shell lint-alerts lint-lua lint-web lint-python lint-clients ## check formatting, lints, dependencies and the list of public items; installs the linters, and runs no tests
 
 lint-tools:
 	@scripts/setup.sh --lint
@@ -194,6 +194,9 @@ lint-format: setup
 	cargo fmt --all --check
 	cargo fmt $(PEERS) --check
 	cargo fmt $(IROH) --check
+
+lint-statements: lint-tools
+	git ls-files -z '*.rs' | xargs -0 tests/e2e/.venv/bin/ast-grep scan --rule .ast-grep.yml
 
 lint-clippy: setup
 	cargo clippy --all-targets --locked --keep-going -- -D warnings

@@ -40,7 +40,10 @@ pub(crate) async fn describe(
             Ok::<_, Problem>(reader.stats().await?.value.stats)
         };
         match stats.await {
-            Ok(stats) => (part.keys, part.disk_bytes) = (Some(stats.keys), Some(stats.disk_bytes)),
+            Ok(stats) => {
+                part.keys = Some(stats.keys);
+                part.disk_bytes = Some(stats.disk_bytes);
+            }
             Err(problem) => part.unavailable = Some(problem.0.detail),
         }
         part

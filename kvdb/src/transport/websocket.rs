@@ -72,7 +72,10 @@ impl WebSocket {
                 Protocol::Tls => tls = true,
                 Protocol::Sni(it) => name = Some(it.into_owned()),
                 Protocol::Ws(it) => path = Some(it),
-                Protocol::Wss(it) => (tls, path) = (true, Some(it)),
+                Protocol::Wss(target) => {
+                    tls = true;
+                    path = Some(target);
+                }
                 Protocol::HttpPath(it) => http_path = Some(it),
                 _ => {}
             }

@@ -382,7 +382,10 @@ impl Tenure {
                 self.pause = Some(self.backoff.next_delay());
             }
             // The owner left during the put, and knew only the old dot.
-            (_, Ok(new)) => (self.dot, self.phase) = (new.dot, Phase::Dropped),
+            (_, Ok(new)) => {
+                self.dot = new.dot;
+                self.phase = Phase::Dropped;
+            }
             (_, Err(_)) => {}
         }
     }

@@ -95,7 +95,10 @@ fn forge(
     let mut answers = Vec::new();
     match random.random_range(0..7) {
         0 => op.superseded.push(dot),
-        1 => (op.change, op.superseded) = (Change::Tombstone, vec![dot]),
+        1 => {
+            op.change = Change::Tombstone;
+            op.superseded = vec![dot];
+        }
         2 => {
             op = Op::touching(
                 key,
