@@ -60,7 +60,7 @@ tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 
 END
 sed -n '/^\[profile.release\]/,/^librocksdb-sys/p' "$repo/Cargo.toml" >>Cargo.toml
-printf '%s.opt-level = 0\n' crdt kvdb-db kvdb-proto kvdb hoarder-proto hoarder kvdb-client kvdb-import daemon >>Cargo.toml
+printf '%s.opt-level = 0\n' crdt kvdb-db kvdb-proto kvdb-sharing kvdb hoarder-proto hoarder kvdb-client kvdb-import daemon >>Cargo.toml
 # The manual's example writes a key and reads it back.
 first_block rust docs/clients/rust.md >src/main.rs
 grep -q 'fn main' src/main.rs
@@ -75,7 +75,7 @@ cargo tree --depth 1
 config=(--config "$repo/.cargo/config.toml")
 # Cargo assumes that git sources never change, and would reuse this workspace's crates from another commit.
 cargo clean --manifest-path "$repo/Cargo.toml" --release \
-  -p crdt -p kvdb-db -p kvdb-proto -p kvdb -p hoarder-proto -p hoarder -p kvdb-client -p kvdb-import -p daemon
+  -p crdt -p kvdb-db -p kvdb-proto -p kvdb-sharing -p kvdb -p hoarder-proto -p hoarder -p kvdb-client -p kvdb-import -p daemon
 cargo install "${config[@]}" --locked --git "$url" --rev "$rev" --root installed daemon
 "$repo/scripts/test-fleet.sh" installed/bin/kvdb
 cargo run "${config[@]}" --release

@@ -1,4 +1,4 @@
-//! Decodes the messages between members: frames, heartbeats, calls and reads.
+//! Decodes the messages between members: frames, heartbeats, calls and reads; and those between subscribers.
 #![no_main]
 
 use crdt::Zip215;
@@ -7,6 +7,7 @@ use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|data: &[u8]| {
     read_any(data);
+    kvdb_sharing::read_any(data);
     hoarder_proto::replicas::read_any(data);
     hoarder_proto::internal::decode_checksums(data);
     // As a stream of messages separated by 0xff.

@@ -22,7 +22,6 @@ use kvdb::{CloseError, DatabaseName, Node};
 use tempfile::TempDir;
 
 use crate::counter::CounterWriter;
-use crate::group::status::Subscribed;
 use crate::group::{GroupError, Groups, ShareOptions, SubscribeOptions};
 use crate::handle::Databases;
 use crate::join::InviteOptions;
@@ -36,6 +35,7 @@ use error::Because as _;
 pub use error::Error;
 #[cfg(feature = "json")]
 pub use json::Json;
+use kvdb::internal::sharing::Subscribed;
 #[doc(inline)]
 pub use kvdb_db::{Change, Db, DbError, ErrorKind, Update};
 pub use role::Role;

@@ -37,7 +37,6 @@ pub use hoarder_proto::join::{
     JoinRefusal, ShortSecret, Token, TokenError,
 };
 pub(crate) use peers::{check_leaves_no_peers, mark_peer};
-pub(crate) use redeem::connect;
 pub use replacement::Replacement;
 pub use seed::{InvalidSeed, Seed};
 

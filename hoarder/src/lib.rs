@@ -52,7 +52,6 @@ pub mod internal {
     pub use crate::fleet::replicas::change_grant;
     pub use crate::fleet::tolerance::LeastTolerance;
     pub use crate::fleet::writes::WriteFailure;
-    pub use crate::group::status::{Subscribed, confirmed_status, obstacles, wait_sent};
     pub use crate::handle::{
         CallError, Committed, Databases, Handle, Location, Split, Summary, Width,
     };
@@ -63,7 +62,6 @@ pub mod internal {
     pub use crate::read::snapshot::list_keys;
     pub use crate::replica::{backlog::confirms, downloaded, edge_of, has_discarded, knows_time};
     pub use crate::salvage::SalvageFile;
-    pub use hoarder_proto::internal::group::{OBSTACLE_GRACE, TicketReach};
     pub use hoarder_proto::internal::{
         Fault, JobTicket, Offer, Resolution, Round, Sequel, Verdict,
     };
@@ -72,6 +70,8 @@ pub mod internal {
     };
     pub use hoarder_proto::internal::{Voters, survives, voters};
     pub use hoarder_proto::registry::registry_name;
+    pub use kvdb::internal::sharing::{Subscribed, confirmed_status, obstacles, wait_sent};
+    pub use kvdb_sharing::{OBSTACLE_GRACE, TicketReach};
 }
 
 #[cfg(feature = "json")]

@@ -10,6 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use crdt::VersionVector;
 use kvdb::internal::Disks;
+use kvdb::internal::sharing::{NewSalvage, SalvageFiles};
 use kvdb::{DatabaseName, Expiry, Key, Node, Salvage, SavedSibling};
 use serde::Serialize;
 
@@ -21,7 +22,7 @@ const CHECK_BYTES: u64 = 1 << 20;
 pub struct SalvageFile {
     node: Node,
     /// Blocks whose values other nodes have, and that need no saving.
-    pub(crate) elsewhere: VersionVector,
+    elsewhere: VersionVector,
     path: PathBuf,
     file: BufWriter<File>,
     unchecked_bytes: u64,
@@ -83,6 +84,25 @@ impl SalvageFile {
         if fs::metadata(path).is_ok_and(|file| file.len() == 0) {
             drop(fs::remove_file(path));
         }
+    }
+}
+
+/// A node's directory `salvage`.
+#[derive(Debug)]
+pub(crate) struct SalvageDirectory(pub(crate) Node);
+
+impl SalvageFiles for SalvageDirectory {
+    fn create(&self, database: &DatabaseName, elsewhere: VersionVector) -> io::Result<NewSalvage> {
+        let mut file = SalvageFile::create(self.0.clone(), database)?;
+        file.elsewhere = elsewhere;
+        Ok(NewSalvage {
+            path: file.path.clone(),
+            writer: Box::new(file),
+        })
+    }
+
+    fn remove_if_empty(&self, path: &Path) {
+        SalvageFile::remove_if_empty(path);
     }
 }
 

@@ -29,6 +29,11 @@ pub(crate) fn system_time() -> WallTime {
     ))
 }
 
+/// The system clock in Unix ms, within the range of stored numbers.
+pub(crate) fn wall_ms() -> u64 {
+    system_time().0 & (u64::MAX >> 1)
+}
+
 /// The system clock's time, unless [`set_reference`] corrects it. Nodes in a fleet use [`Node::time`](crate::Node::time) instead.
 pub fn wall_time() -> WallTime {
     kvdb_proto::clock::correct(system_time(), reference())

@@ -37,6 +37,7 @@ mod maintenance;
 #[doc(hidden)]
 pub mod options;
 mod shards;
+mod sharing;
 #[doc(hidden)]
 pub mod store;
 #[doc(hidden)]
@@ -54,10 +55,16 @@ pub mod health {
 /// Items for the other crates of this workspace. They are not part of the public API, and any release may change them.
 #[doc(hidden)]
 pub mod internal {
+    /// Databases that standalone peers share by tickets.
+    pub mod sharing {
+        pub use crate::sharing::*;
+    }
+
     pub use crate::api::allow_list::AllowList;
     pub use crate::api::car::{Car, Dag, Imported};
     pub use crate::api::checksums::{ChecksumReport, Checksums};
     pub use crate::api::conversion::Conversions;
+    pub use crate::api::copies::OpenCopies;
     pub use crate::api::discovery::{
         addresses_settled, latest_address, open_relay, path_to, reach,
     };

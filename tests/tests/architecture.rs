@@ -11,7 +11,10 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
     ("kvdb/db", RUNTIME),
     ("kvdb/db", &["libp2p-identity", "libp2p-swarm", "multiaddr"]),
     ("kvdb/proto", RUNTIME),
+    ("kvdb/sharing", RUNTIME),
+    ("kvdb/sharing", &["hoarder-proto"]),
     ("hoarder/proto", RUNTIME),
+    ("hoarder/proto", &["kvdb-sharing"]),
     ("simulations", RUNTIME),
     ("daemon/client", RUNTIME),
     ("daemon/import", RUNTIME),
@@ -36,7 +39,7 @@ const LAYERS: [(&str, &[&str], &str); 6] = [
     (
         "kvdb/src",
         &["crate"],
-        "store engine transport shards maintenance api",
+        "store engine transport shards maintenance api sharing",
     ),
     (
         "hoarder/src",
@@ -47,7 +50,7 @@ const LAYERS: [(&str, &[&str], &str); 6] = [
         "hoarder/proto/src",
         &["crate"],
         "names sequencing barrier read wire placement registry membership links reconcile claims routing \
-         replicas join group recovery interface replay controller member",
+         replicas join recovery interface replay controller member",
     ),
     (
         "hoarder/proto/src/controller",

@@ -14,10 +14,11 @@ pub(crate) enum LogFormat {
 /// Prefixes of the modules that an operator may want to see on their own.
 const MODULES: [&str; 4] = ["kvdb", "hoarder", "daemon", "libp2p"];
 
-/// Log targets of release 0.1.0, and where their messages come from now.
+/// Log targets of earlier releases, and where their messages come from now.
 const MOVED: &[(&str, &str)] = &[
     ("daemon::http", "daemon::service"),
     ("hoarder::fleet", "hoarder::read"),
+    ("hoarder::group", "kvdb::sharing"),
     ("kvdb::compact", "kvdb::maintenance::compaction"),
     ("kvdb::engine", "kvdb_proto::engine"),
     ("kvdb::heal", "kvdb::maintenance::reopen"),

@@ -3,10 +3,10 @@
 mod formation;
 
 mod message;
-mod proof;
+mod secret;
 #[cfg(test)]
 mod tests;
-pub(crate) mod token;
+mod token;
 
 use thiserror::Error;
 
@@ -16,10 +16,12 @@ pub use crate::registry::invitations::{
 };
 pub use formation::{Election, Progress, Vote};
 
+#[doc(inline)]
+pub use kvdb_proto::internal::admission::{InvitationProof, InvitationSecret, Proof, Side};
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use message::read_any;
 pub use message::{Hello, Request, Response, Roster, SignedResponse, decode_roster, encode_roster};
-pub use proof::{FleetSecret, InvitationProof, InvitationSecret, Proof, ShortSecret, Side};
+pub use secret::{FleetSecret, ShortSecret};
 pub use token::{Token, TokenError};
 
 /// Shortest fleet secret.

@@ -10,7 +10,6 @@ pub mod claims;
 pub mod controller;
 mod counter;
 pub mod db;
-mod group;
 mod ids;
 mod interface;
 pub mod join;
@@ -34,11 +33,6 @@ mod writes;
 /// Items for the other crates of this workspace. They are not part of the API: any release may change them.
 #[doc(hidden)]
 pub mod internal {
-    /// Databases that standalone peers share by tickets.
-    pub mod group {
-        pub use crate::group::*;
-    }
-
     /// The protocol levels that a simulated member can announce.
     pub const LEVELS: std::ops::RangeInclusive<u64> =
         crate::registry::QUORUM_CHECK_LEVEL..=crate::registry::CURRENT_LEVEL;

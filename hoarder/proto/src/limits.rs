@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use kvdb_proto::internal::admission;
+
 /// Maximum number of members.
 pub const MAX_MEMBERS: usize = 256;
 /// Databases that a health sample checks in one step of the controller.
 pub const HEALTH_PAGE_DATABASES: usize = 128;
 /// Maximum length of a member's name: a DNS label.
-pub const MAX_MEMBER_NAME_BYTES: usize = 63;
+pub const MAX_MEMBER_NAME_BYTES: usize = admission::MAX_MEMBER_NAME_BYTES;
 /// Maximum holder count of a database.
 pub const MAX_HOLDERS: u8 = 5;
 /// Holders of a database created without settings, in a fleet of at least this many members.
@@ -21,7 +23,7 @@ pub const MAX_FRAME_BYTES: usize = (4 << 20) + (64 << 10);
 /// Maximum size of a heartbeat.
 pub const MAX_BEAT_BYTES: usize = 512;
 /// Maximum number of version vector entries in a frame.
-pub const MAX_FRAME_ENTRIES: usize = 65_536;
+pub const MAX_FRAME_ENTRIES: usize = kvdb_proto::internal::codec::MAX_FLAT_ENTRIES;
 /// Maximum size of a forwarded operation or its response.
 pub const MAX_CALL_BYTES: usize = crdt::limits::MAX_BLOCK_BYTES;
 /// Maximum number of keys in a multi-key get.
@@ -255,12 +257,12 @@ pub const MAX_REPLICA_DATABASES: usize = 16;
 /// Maximum number of databases and partitions that members report to a replica, including dropped ones.
 pub(crate) const MAX_REPLICA_COPIES: usize = 4_096;
 /// Maximum number of invitations in the registry. Inactive ones are evicted first.
-pub const MAX_INVITATIONS: usize = 1_024;
+pub const MAX_INVITATIONS: usize = admission::MAX_INVITATIONS;
 /// Maximum number of nodes that one invitation admits.
-pub const MAX_USES: u32 = 1_000;
+pub const MAX_USES: u32 = admission::MAX_USES;
 /// Longest lifetime of an invitation.
-pub const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3_600);
+pub const MAX_TTL: Duration = admission::MAX_TTL;
 /// Maximum number of addresses of one member in a token or roster.
-pub const MAX_ADDRESSES: usize = 8;
+pub const MAX_ADDRESSES: usize = admission::MAX_ADDRESSES;
 /// Longest address in a token or roster.
-pub const MAX_ADDRESS_BYTES: usize = 384;
+pub const MAX_ADDRESS_BYTES: usize = admission::MAX_ADDRESS_BYTES;

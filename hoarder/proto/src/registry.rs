@@ -76,6 +76,7 @@ pub(crate) use keys::{name_key, recovered_key, retiring_key, zone_key};
 use keys::{parse_id, parse_number};
 pub use offer::{Offer, Origin, offer_key};
 use records::decode_number;
+pub(crate) use records::encode_name;
 pub use records::{Claim, ClaimState, Settings, StoreRecord, encode_number};
 pub use replicas::GrantError;
 use replicas::{Grant, LastSync, Replicas};
@@ -341,12 +342,12 @@ impl Registry {
                 Some(Touched::Store(peer))
             }
             "name" => {
-                let name = self.read(value, MemberName::decode);
+                let name = self.read(value, records::decode_name);
                 set(&mut self.names, peer, name);
                 Some(Touched::Nothing)
             }
             "zone" => {
-                let zone = self.read(value, MemberName::decode);
+                let zone = self.read(value, records::decode_name);
                 set(&mut self.zones, peer, zone.map(Zone));
                 Some(Touched::Nothing)
             }

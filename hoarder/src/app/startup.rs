@@ -7,15 +7,17 @@ use kvdb::{NetworkError, Node, NodeConfig, OpenError, StoreOpenError};
 
 use super::{Kvdb, assemble};
 use crate::driver::{Imports, ZoneSetting};
-use crate::group::{Groups, restrict_offline};
+use crate::group::Groups;
 use crate::handle::Barrier;
 use crate::join::{
     Bootstrap, Enrollment, JoinError, Replacement, check_leaves_no_peers, mark_peer,
 };
 use crate::limits::{DEFAULT_DEADLINE, RETRY_DELAY};
+use crate::salvage::SalvageDirectory;
 use crate::{
     DatabaseSettings, Durability, Fleet, FleetError, MemberName, Options, Replica, driver,
 };
+use kvdb::internal::sharing::restrict_offline;
 
 /// How to start a node. The directory of an edge replica always starts as one.
 #[derive(Debug)]
@@ -168,7 +170,8 @@ impl Startup {
         } else if let Some(network) = &self.node.base.network {
             let name = self.name.or_else(self.default_name);
             let has_key = network.network_key.is_some();
-            let started = Groups::start(node.clone(), name, has_key).await;
+            let salvage = std::sync::Arc::new(SalvageDirectory(node.clone()));
+            let started = Groups::start(node.clone(), name, has_key, salvage).await;
             groups = Some(started.map_err(|cause| FleetError::Start { cause })?);
             kvdb::internal::addresses_settled(&node, self.node.discovery.upnp).await;
         } else {

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::path::Path;
 
-use hoarder_proto::internal::group::Group;
 use hoarder_proto::registry::registry_name;
 use kvdb::internal::{EdgeStore, all_known_peers, may_leave_peers};
 use kvdb::{DatabaseName, Node, PeerId};
+use kvdb_sharing::Group;
 
 use super::Enrollment;
 use crate::replica::state;

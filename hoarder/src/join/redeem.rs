@@ -2,12 +2,8 @@
 
 use std::time::Duration;
 
-use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
 use hoarder_proto::join::{JoinRefusal, Request, Response, Roster, Token};
-use kvdb::internal::{latest_address, reach};
-use kvdb::{Multiaddr, Node, PeerId};
-use kvdb_proto::internal::first_hop;
+use kvdb::Node;
 use tokio::time::{sleep, timeout};
 
 use super::JoinError;
@@ -16,8 +12,6 @@ use crate::MemberName;
 
 /// How long a joiner retries an unavailable issuer.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// The head start of each address over the next.
-const DIAL_STAGGER: Duration = Duration::from_millis(250);
 
 pub(super) async fn redeem(
     node: &Node,
@@ -56,7 +50,7 @@ pub(super) async fn redeem(
 
 /// Fails if the attempt should be repeated.
 async fn attempt(node: &Node, token: &Token, request: &Request) -> Result<Response, String> {
-    connect(node, token.issuer, &token.addresses).await?;
+    node.connect_any(token.issuer, &token.addresses).await?;
     match exchange::request(node, token.issuer, request)
         .await?
         .response
@@ -64,44 +58,4 @@ async fn attempt(node: &Node, token: &Token, request: &Request) -> Result<Respon
         Response::Refused(refusal @ JoinRefusal::Unavailable) => Err(refusal.to_string()),
         response => Ok(response),
     }
-}
-
-/// Connects to a node at the first of its addresses that works, unless it is connected. Concurrent calls share their dials.
-/// It also tries the address that mDNS gives for the node.
-pub(crate) async fn connect(
-    node: &Node,
-    issuer: PeerId,
-    addresses: &[Multiaddr],
-) -> Result<(), String> {
-    let dial = |rank: u32, address: Multiaddr| async move {
-        sleep(DIAL_STAGGER * rank).await;
-        let outcome = reach(node, issuer, &address).await;
-        (address, outcome)
-    };
-    let mut dials: FuturesUnordered<_> = (0..)
-        .zip(addresses)
-        .map(|(rank, address)| dial(rank, address.clone()))
-        .collect();
-    let mut causes = Vec::new();
-    let mut found = None;
-    loop {
-        if found.is_none() {
-            found = latest_address(node, issuer)
-                .await
-                .filter(|it| !addresses.contains(it));
-            dials.extend(found.clone().map(|it| dial(0, it)));
-        }
-        let Ok(next) = timeout(DIAL_STAGGER, dials.next()).await else {
-            continue;
-        };
-        let Some((address, outcome)) = next else {
-            break;
-        };
-        match outcome {
-            Ok(peer) if peer == issuer => return Ok(()),
-            Ok(_) => causes.push(format!("{} leads to another node", first_hop(&address))),
-            Err(error) => causes.push(error.to_string()),
-        }
-    }
-    Err(causes.join("; "))
 }

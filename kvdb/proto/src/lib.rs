@@ -5,6 +5,7 @@
 
 #![deny(missing_docs)]
 
+mod admission;
 mod car;
 pub mod clock;
 mod codec;
@@ -53,6 +54,11 @@ pub use watch::{
 /// Internals that kvdb's other crates use. They are not part of the public API, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    /// Names, secrets and proofs, for invitations and tickets.
+    pub mod admission {
+        pub use crate::admission::*;
+    }
+
     /// CAR files.
     pub mod car {
         pub use crate::car::*;

@@ -4,13 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::snapshot::Purpose;
 use crdt::{Change, Dot, RequestId, SnapshotWrite, Store as _, VersionVector, View as _, WriteSet};
-use hoarder_proto::internal::group::{
-    Group, Right, Rollback, Roster, SubscriptionState, obstacle, union,
-};
 use kvdb_proto::replication::internal::catch_up::CatchUpFrame;
 use kvdb_proto::replication::internal::peer_connections;
 use kvdb_proto::replication::machine::Output;
 use kvdb_proto::replication::wire::{Frame, SnapshotFrame};
+use kvdb_sharing::{Group, Right, Rollback, Roster, SubscriptionState, obstacle, union};
 
 use super::Groups;
 use crate::node::Reservation;

@@ -1,6 +1,6 @@
 //! What a lost or restored disk does to a subscription.
 
-use hoarder_proto::internal::group::Group;
+use kvdb_sharing::Group;
 
 use crate::observe::{End, NodeId};
 use crate::world::World;

@@ -17,10 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::snapshot::Purpose;
 use crdt::testing::FakeVerifier;
 use crdt::{DatabaseId, ReplicaState, SnapshotWrite, Store as _, VersionVector, View as _};
-use hoarder_proto::internal::group::{
-    Departure, Group, GroupProtocol, Host, LocalCopy, Presence, Request, Response,
-    SubscriptionState, SubscriptionView,
-};
 use kvdb_proto::PeerId;
 use kvdb_proto::engine::machine::{Reply, Work};
 use kvdb_proto::internal::{GroupRules, Subscribers, group_rules, set_group_rules};
@@ -28,6 +24,10 @@ use kvdb_proto::replication::access::Policy;
 use kvdb_proto::replication::internal::{peer_connections, peer_states};
 use kvdb_proto::replication::machine::Output;
 use kvdb_proto::replication::sync::{Holders, RepairFailure};
+use kvdb_sharing::{
+    Departure, Group, GroupProtocol, Host, LocalCopy, Presence, Request, Response,
+    SubscriptionState, SubscriptionView,
+};
 
 use crate::node::Reservation;
 use crate::observe::NodeId;

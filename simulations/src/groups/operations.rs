@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use crdt::internal::Write;
 use crdt::{Change, Durability, Expiry, Key, LocalOp, VersionVector};
-use hoarder_proto::internal::group::{
-    Departure, DepartureStep, Group, Redeemer, Response, Right, Ticket, TicketAdmission, obstacle,
-};
 use hoarder_proto::join::InvitationSecret;
 use kvdb_proto::engine::machine::Work;
 use kvdb_proto::health::Reason;
+use kvdb_sharing::{
+    Departure, DepartureStep, Group, Redeemer, Response, Right, Ticket, TicketAdmission, obstacle,
+};
 
 use super::TICK;
 use crate::fleet::FleetObservation;

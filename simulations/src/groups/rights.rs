@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{Dot, VersionVector};
-use hoarder_proto::internal::group::{Group, Right, Roster};
 use kvdb_proto::PeerId;
+use kvdb_sharing::{Group, Right, Roster};
 
 use crate::observe::NodeId;
 use crate::world::World;

@@ -5,8 +5,8 @@ mod cases;
 use bytes::Bytes;
 use crdt::internal::Write;
 use crdt::{Change, Durability, Key, LocalOp};
-use hoarder_proto::internal::group::{MAX_SUBSCRIBERS, Right};
 use kvdb_proto::health::{Monitor, Sample};
+use kvdb_sharing::{MAX_SUBSCRIBERS, Right};
 
 use crate::observe::NodeId;
 use crate::scenario::Scenario;

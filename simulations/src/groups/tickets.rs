@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use hoarder_proto::internal::group::{Roster, Ticket};
+use kvdb_sharing::{Roster, Ticket};
 
 use crate::observe::NodeId;
 use crate::world::World;

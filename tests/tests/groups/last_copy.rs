@@ -176,7 +176,7 @@ fn ticket_does_not_discard_unsent_deletes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn issuer_says_that_an_admitted_node_has_not_joined() {
-    use hoarder_proto::internal::group::{GroupProtocol, MAX_MESSAGE_BYTES, Redeemer, Ticket};
+    use kvdb_sharing::{GroupProtocol, MAX_MESSAGE_BYTES, Redeemer, Ticket};
 
     let [a] = peers(["a"]);
     let b = Kvdb::temporary().sharing().open().await.unwrap();

@@ -8,10 +8,8 @@ use crdt::codec::cbor::Writer;
 use crdt::limits::MAX_UINT;
 use harness::embedded::eventually;
 use harness::wait_for;
-use hoarder_proto::internal::group::{
-    MAX_MESSAGE_BYTES, Redeemer, Request, Response, Right, TicketRefusal,
-};
 use kvdb_proto::replication::internal::catch_up::CatchUpFrame;
+use kvdb_sharing::{MAX_MESSAGE_BYTES, Redeemer, Request, Response, Right, TicketRefusal};
 
 use super::arena::{Arena, fix_priority};
 use super::catch_up::{pieces, round_trip};

@@ -111,7 +111,7 @@ fn newcomers_meet_at_a_dedicated_relay_that_other_groups_do_not_learn() {
     subscribe(&a, &run(&outsider, "share work"));
     run(&a, "put /k x --db work --require 2 --deadline 1m");
     let ticket = run(&a, "share work");
-    let ticket: hoarder_proto::internal::group::Ticket = ticket.parse().unwrap();
+    let ticket: kvdb_sharing::Ticket = ticket.parse().unwrap();
     let seen = format!(
         "{:?}{}{}",
         ticket.addresses,

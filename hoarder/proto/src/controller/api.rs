@@ -712,7 +712,7 @@ impl Controller {
     pub fn replica_names(&self) -> MemberNames {
         let mut names = self.cx.registry.names().clone();
         names.retain(|peer, _| self.cx.is_replica(peer));
-        MemberNames(names)
+        MemberNames::new(names)
     }
 
     /// The registry entries that admit a replica or replace its grant.

@@ -15,9 +15,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kvdb_proto::{Multiaddr, PeerId};
 
-use super::{
-    InvitationId, InvitationProof, JoinRefusal, MAX_ADDRESS_BYTES, MAX_ADDRESSES, Proof, Vote,
-};
+use super::{InvitationProof, JoinRefusal, MAX_ADDRESS_BYTES, MAX_ADDRESSES, Proof, Vote};
 use crate::limits::{MAX_MEMBER_NAME_BYTES, MAX_MEMBERS};
 use crate::names::MemberName;
 use crate::wire::WireError;
@@ -87,7 +85,7 @@ pub(super) const ADDRESSES: Addresses = Addresses(MAX_ADDRESSES, MAX_ADDRESS_BYT
 const ROSTER: Map<Standard, Addresses> = Map("members", MAX_MEMBERS, Standard, ADDRESSES);
 
 messages! { Request:
-    0 (Self::Redeem(InvitationProof { id: InvitationId(id), masked_key }, name))
+    0 (Self::Redeem(InvitationProof { id, masked_key }, name))
         [id: "an invitation id", masked_key: "a proof", name: Name]
     1 (Self::Hello(proof, hello)) [proof: "a proof", hello: Boxed(Standard)]
 }

@@ -1,18 +1,14 @@
 //! The text form of an invitation.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use kvdb_proto::internal::admission::{INVITATION_PREFIX as PREFIX, TextError, from_text, to_text};
 use kvdb_proto::{Multiaddr, PeerId};
-use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
 use super::message::ADDRESSES;
 use super::{InvitationId, InvitationSecret, InviteError, MAX_ADDRESS_BYTES, MAX_ADDRESSES};
 use crate::wire::WireError;
 use crate::wire::codec::{Field as _, Standard, encodings, records};
-
-pub(crate) const PREFIX: &str = "kvdb1_";
 
 /// Everything a node needs to join. Parse it with [`str::parse`]; `Debug` hides the secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,30 +41,8 @@ pub enum TokenError {
 records! { Token [] "a token" [secret, issuer, replica: "a role", addresses: ADDRESSES]; }
 
 encodings! { |self, value, out, input|
-    Standard => InvitationSecret, 1, out.bytes(&value.0), InvitationSecret(input.bytes_of("a secret")?);
-    Standard => InvitationId, 1, out.bytes(&value.0), InvitationId(input.bytes_of("an id")?);
-}
-
-fn checksum(body: &[u8]) -> [u8; 4] {
-    let hash = Sha256::digest(body);
-    hash.first_chunk().copied().unwrap_or_default()
-}
-
-/// Encodes binary data as text without spaces, with a checksum against copying errors.
-pub(crate) fn to_text(prefix: &str, body: &[u8]) -> String {
-    let encoded = URL_SAFE_NO_PAD.encode([body, &checksum(body)].concat());
-    format!("{prefix}{encoded}")
-}
-
-/// Reverses [`to_text`]. Reads only visible ASCII, because terminals, mail and chat programs add line breaks and invisible characters.
-pub(crate) fn from_text(prefix: &str, text: &str) -> Result<Bytes, TokenError> {
-    let text: String = text.chars().filter(char::is_ascii_graphic).collect();
-    let encoded = text.strip_prefix(prefix).ok_or(TokenError::Prefix)?;
-    let bytes = URL_SAFE_NO_PAD.decode(encoded).unwrap_or_default();
-    let parts = bytes.split_last_chunk();
-    let checked = parts.filter(|(body, sum)| checksum(body) == **sum);
-    let (body, _) = checked.ok_or(TokenError::Corrupt)?;
-    Ok(Bytes::copy_from_slice(body))
+    Standard => InvitationId, 1, "an id".write(value, out), "an id".read(input)?;
+    Standard => InvitationSecret, 1, "a secret".write(value, out), "a secret".read(input)?;
 }
 
 impl Token {
@@ -114,6 +88,10 @@ impl std::str::FromStr for Token {
 
     /// Ignores whitespace, because terminals and mail wrap long lines.
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        Self::decode(from_text(PREFIX, text)?).map_err(|_| TokenError::Corrupt)
+        let body = from_text(PREFIX, text).map_err(|error| match error {
+            TextError::Prefix => TokenError::Prefix,
+            TextError::Corrupt => TokenError::Corrupt,
+        })?;
+        Self::decode(body).map_err(|_| TokenError::Corrupt)
     }
 }

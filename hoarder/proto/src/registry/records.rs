@@ -130,14 +130,12 @@ impl Claim {
     }
 }
 
-impl MemberName {
-    pub(crate) fn encode(&self) -> Bytes {
-        Name(self.clone()).to_bytes(0)
-    }
+pub(crate) fn encode_name(name: &MemberName) -> Bytes {
+    Name(name.clone()).to_bytes(0)
+}
 
-    pub(super) fn decode(bytes: &Bytes) -> Result<Self, WireError> {
-        decode(bytes).map(|Name(name)| name)
-    }
+pub(super) fn decode_name(bytes: &Bytes) -> Result<MemberName, WireError> {
+    decode(bytes).map(|Name(name)| name)
 }
 
 impl StoreRecord {

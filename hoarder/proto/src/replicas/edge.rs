@@ -121,17 +121,13 @@ impl Edge {
 
     /// The names of the members and of the site's replicas.
     pub fn names(&self) -> BTreeMap<PeerId, String> {
-        let names = MemberNames(
+        let names = MemberNames::new(
             self.terms
                 .as_ref()
                 .map(|it| it.names.clone())
                 .unwrap_or_default(),
         );
-        names
-            .0
-            .keys()
-            .filter_map(|peer| Some((*peer, names.get(peer)?)))
-            .collect()
+        names.distinct()
     }
 
     /// The other replicas of the site.

@@ -1,13 +1,13 @@
 //! The encodings of the values that several messages contain.
 
-use crdt::limits::{MAX_KEY_BYTES, MAX_UINT, MAX_VALUE_BYTES};
+use crdt::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crdt::{DatabaseId, Dot, Expiry, Key, Prefix, ReplicaId, RequestId, Stamp, VersionVector};
+use kvdb_proto::PeerId;
 pub(crate) use kvdb_proto::internal::codec::*;
-use kvdb_proto::{Multiaddr, PeerId};
 
 use crate::barrier::Durability;
 use crate::barrier::{durability_numbers, durability_of};
-use crate::limits::{MAX_CALL_BYTES, MAX_FRAME_ENTRIES, MAX_MEMBER_NAME_BYTES, MAX_MEMBERS};
+use crate::limits::{MAX_CALL_BYTES, MAX_MEMBERS};
 use crate::names::MemberName;
 use crate::{Epoch, StoreId};
 
@@ -21,41 +21,19 @@ pub(super) const MEMBERS: List<Standard> = List("members", MAX_MEMBERS, Standard
 
 /// The usual encoding of a type in this crate.
 pub(crate) struct Standard;
-/// Encodes a number, saturating at the largest that can be decoded. The field is its name in errors.
-pub(crate) struct Capped(pub &'static str);
 /// Encodes text, given its name in errors and its maximum length. The empty text stands for `None`.
 pub(crate) struct Text(pub &'static str, pub usize);
-/// Encodes addresses, given their maximum number and the maximum bytes of each. Addresses beyond these limits are omitted.
-pub(crate) struct Addresses(pub usize, pub usize);
 
 encodings! { |self, value, out, input|
-    Capped => u64, 1, out.uint(MAX_UINT.min(*value)), input.uint(self.0)?;
-    Capped => usize, 1, self.write(&(*value as u64), out), number(input, self.0)?;
-    Capped => Stamp, 1, self.write(&value.0, out), Stamp(input.uint(self.0)?);
-    // One more than the number, and 0 for none.
-    Capped => Option<usize>, 1,
-        self.write(&value.map_or(0, |it| (it as u64).saturating_add(1)), out),
-        number::<usize>(input, self.0)?.checked_sub(1);
-
     Text => String, 1, out.text(value), text(input, self.0, self.1)?;
-    Standard => MemberName, 1, out.text(value.as_str()), required(self, "a name", input)?;
-    Standard => Option<MemberName>, 1, out.text(value.as_ref().map_or("", MemberName::as_str)),
-        optional(&input.text("a name", MAX_MEMBER_NAME_BYTES)?, "a name", |it| String::from_utf8_lossy(it).parse())?;
+    Standard => MemberName, 1, "a name".write(value, out), "a name".read(input)?;
+    Standard => Option<MemberName>, 1, "a name".write(value, out), "a name".read(input)?;
     {T: std::str::FromStr + ToString} Text => Option<T>, 1,
         out.text(&value.as_ref().map(T::to_string).unwrap_or_default()),
         match text(input, self.0, self.1)?.as_str() {
             "" => None,
             text => Some(text.parse().map_err(|_| invalid(self.0))?),
         };
-
-    Addresses => Multiaddr, 1, out.bytes(value.as_ref()),
-        input.bytes("an address", self.1)?.to_vec().try_into().map_err(|_| invalid("an address"))?;
-    Addresses => Vec<Multiaddr>, 1,
-        {
-            let kept: Vec<_> = value.iter().filter(|it| it.len() <= self.1).take(self.0).collect();
-            write_all(self, kept.into_iter(), out);
-        },
-        List("addresses", self.0, Self(self.0, self.1)).read(input)?;
 
     Standard => DatabaseId, 1, out.bytes(&value.0), DatabaseId(input.bytes_of("a database id")?);
     Standard => StoreId, 1, out.bytes(&value.0), StoreId(input.bytes_of("a store id")?);
@@ -70,9 +48,7 @@ encodings! { |self, value, out, input|
             0 => None,
             at => Some(Expiry::at_unix_ms(at).ok_or(invalid("an expiry"))?),
         };
-    Standard => VersionVector, 1,
-        value.iter().fold(out.array(2 * value.len()), |out, (id, seq)| out.bytes(&id.0).uint(seq)),
-        entries(MAX_FRAME_ENTRIES).read(input)?.into_iter().collect();
+    Standard => VersionVector, 1, FlatVector.write(value, out), FlatVector.read(input)?;
     Standard => Dot, 2, self.write(&Some(*value), out), required(self, "a dot", input)?;
     Standard => Option<Dot>, 2, DOT.write(&value.map_or((None, 0), |it| (Some(it.replica), it.seq)), out),
         match DOT.read(input)? {

@@ -53,10 +53,7 @@ pub fn read_any(data: &[u8]) -> usize {
         assert!(Body::decode(super::impairments::encode(&report)).is_ok());
         accepted += 1;
     }
-    accepted
-        + lenient.into_iter().flatten().count()
-        + crate::join::read_any(data)
-        + crate::group::read_any(data)
+    accepted + lenient.into_iter().flatten().count() + crate::join::read_any(data)
 }
 
 fn check_response(response: Response) {

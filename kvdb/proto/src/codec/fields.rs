@@ -6,12 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 
 use bytes::Bytes;
-use crdt::limits::{MAX_DATABASE_NAME_BYTES, MAX_KEY_BYTES};
-use crdt::{DatabaseId, DatabaseName, Digest, Key, ReplicaId, VersionVector, WallTime};
+use crdt::limits::{MAX_DATABASE_NAME_BYTES, MAX_KEY_BYTES, MAX_UINT};
+use crdt::{DatabaseId, DatabaseName, Digest, Key, ReplicaId, Stamp, VersionVector, WallTime};
 
 use super::{Decoded, Field, Reader, Writer, encodings, invalid};
-use crate::PeerId;
+use crate::{Multiaddr, PeerId};
 
+/// Most entries of a [`FlatVector`].
+pub const MAX_FLAT_ENTRIES: usize = 65_536;
 const MAX_PEER_BYTES: usize = 64;
 /// Bounds the memory that a list's header can make the decoder allocate.
 const MAX_RESERVED_ITEMS: usize = 4_096;
@@ -20,6 +22,12 @@ const MAX_RESERVED_ITEMS: usize = 4_096;
 pub(crate) struct Standard;
 /// No item; the value is decoded as its default.
 pub struct Omitted;
+/// Encodes a number, saturating at the largest that can be decoded. The field is its name in errors.
+pub struct Capped(pub &'static str);
+/// Encodes addresses, given their maximum number and the maximum bytes of each. Addresses beyond these limits are omitted.
+pub struct Addresses(pub usize, pub usize);
+/// Encodes a version vector as one array of its [`entries`].
+pub struct FlatVector;
 /// A named byte string, and its limit.
 pub struct Blob(pub &'static str, pub usize);
 /// Encodes a value as its index in this list.
@@ -66,6 +74,27 @@ encodings! { |self, value, out, input|
     Standard => DatabaseId, 1, out.bytes(&value.0), DatabaseId(input.bytes_of("a database id")?);
     Standard => VersionVector, 1,
         DOTS.write(&value.iter().collect(), out), DOTS.read(input)?.into_iter().collect();
+
+    Capped => u64, 1, out.uint(MAX_UINT.min(*value)), input.uint(self.0)?;
+    Capped => usize, 1, self.write(&(*value as u64), out), number(input, self.0)?;
+    Capped => Stamp, 1, self.write(&value.0, out), Stamp(input.uint(self.0)?);
+    // One more than the number, and 0 for none.
+    Capped => Option<usize>, 1,
+        self.write(&value.map_or(0, |it| (it as u64).saturating_add(1)), out),
+        number::<usize>(input, self.0)?.checked_sub(1);
+
+    Addresses => Multiaddr, 1, out.bytes(value.as_ref()),
+        input.bytes("an address", self.1)?.to_vec().try_into().map_err(|_| invalid("an address"))?;
+    Addresses => Vec<Multiaddr>, 1,
+        {
+            let kept: Vec<_> = value.iter().filter(|it| it.len() <= self.1).take(self.0).collect();
+            write_all(self, kept.into_iter(), out);
+        },
+        List("addresses", self.0, Self(self.0, self.1)).read(input)?;
+
+    FlatVector => VersionVector, 1,
+        value.iter().fold(out.array(2 * value.len()), |out, (id, seq)| out.bytes(&id.0).uint(seq)),
+        entries(MAX_FLAT_ENTRIES).read(input)?.into_iter().collect();
 
     {T: Default} Omitted => T, 0, (), T::default();
     Blob => Bytes, 1, out.bytes(value), input.bytes(self.0, self.1)?;

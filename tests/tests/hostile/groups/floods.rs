@@ -4,7 +4,7 @@ use futures::future::join_all;
 use futures::{AsyncReadExt as _, AsyncWriteExt as _, FutureExt as _};
 use harness::embedded::eventually;
 use harness::wait_equal;
-use hoarder_proto::internal::group::{MAX_CHANGES, Response, Right};
+use kvdb_sharing::{MAX_CHANGES, Response, Right};
 
 use super::peer::{GROUP, SharedArena, rights, start};
 use super::roster::{Change, Identity, RawRoster};

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use futures::{AsyncReadExt as _, AsyncWriteExt as _, StreamExt as _};
 use harness::embedded::{eventually, in_time};
 use harness::{Node, program, wait_for};
-use hoarder_proto::internal::group::{GroupId, Redeemer, Request, Response, Ticket};
+use kvdb_sharing::{GroupId, Redeemer, Request, Response, Ticket};
 use libp2p::StreamProtocol;
 
 use super::roster::{Identity, RawRoster};

@@ -2,8 +2,8 @@
 
 use crdt::codec::cbor::Writer;
 use crdt::{Ed25519Signer, Signer as _};
-use hoarder_proto::internal::group::{GroupId, Right};
 use kvdb::PeerId;
+use kvdb_sharing::{GroupId, Right};
 
 use super::keypair;
 

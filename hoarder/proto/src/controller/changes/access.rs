@@ -19,6 +19,7 @@ use crate::limits::MAX_REPLICA_COPIES;
 use crate::limits::MAX_SITE_REPLICAS;
 use crate::membership::public_key;
 use crate::names::MemberName;
+use crate::registry::encode_name;
 use crate::registry::replicas::{
     Grant, GrantError, add_only_key, copies_key, site_key, synced_key, vitals_key,
 };
@@ -107,7 +108,7 @@ pub(crate) fn replica_entries(
         return Err(RegistryError::TooManyReplicas);
     }
     let record = replica_key(&peer).map(|key| (key, grant.encode()));
-    let name = name_key(&peer).zip(name.map(|name| name.encode()));
+    let name = name_key(&peer).zip(name.map(|name| encode_name(&name)));
     let replicas = &cx.registry.replicas;
     let mut entries = replicas.keep_add_only(Some(peer), replicas.in_force(grant))?;
     entries.extend(

@@ -25,6 +25,7 @@ use crate::join::{
 };
 use crate::limits::DEFAULT_DEADLINE;
 use crate::names::MemberName;
+use crate::registry::invitations::{invitation_key, redemption_key};
 use crate::registry::replicas::{Grant, GrantError, site_key};
 use crate::registry::{Entries, encode_number};
 use crate::registry::{QUORUM_CHECK_LEVEL, invitations::Record};
@@ -124,7 +125,7 @@ impl Admissions {
                 let record = cx.registry.invitations.records.get(&id);
                 let mut record = record.ok_or(InviteError::NotFound)?.clone();
                 record.revoked = true;
-                Ok(Vec::from_iter(put(id.key(), record.encode())))
+                Ok(Vec::from_iter(put(invitation_key(id), record.encode())))
             }
             Admission::Redeem(peer, proof, name) => self.redeem(cx, peer, proof.id, name, wall_ms),
             Admission::Trusted(peer) => member_entries(cx, peer),
@@ -164,7 +165,7 @@ impl Admissions {
             Some(grant) => replica_entries(cx, peer, grant, name)?,
             None => member_entries(cx, peer)?,
         };
-        entries.extend(put(id.redemption_key(&peer), encode_number(wall_ms)));
+        entries.extend(put(redemption_key(id, &peer), encode_number(wall_ms)));
         let reserved = &mut self.reserved;
         reserved.retain(|id, _| invitations.records.contains_key(id));
         reserved.entry(id).or_default().insert(peer);
@@ -244,7 +245,7 @@ fn issue(
         revoked: false,
         replica,
     };
-    entries.extend(put(secret.id().key(), record.encode()));
+    entries.extend(put(invitation_key(secret.id()), record.encode()));
     Ok(entries)
 }
 
@@ -289,8 +290,8 @@ fn prune_invitation(cx: &Context, wall_ms: u64) -> Result<Entries, InviteError> 
     let full = all.len() >= MAX_INVITATIONS;
     match all.iter().find(|it| it.state != InvitationState::Active) {
         Some(old) if full || wall_ms.saturating_sub(old.expires_ms) > RETENTION_MS => {
-            let redemptions = old.used_by.iter().map(|peer| old.id.redemption_key(peer));
-            let keys = redemptions.chain([old.id.key()]).flatten();
+            let redemptions = old.used_by.iter().map(|peer| redemption_key(old.id, peer));
+            let keys = redemptions.chain([invitation_key(old.id)]).flatten();
             Ok(keys.map(|key| (key, None)).collect())
         }
         None if full => Err(InviteError::TooMany),

@@ -6,6 +6,7 @@ use kvdb_proto::PeerId;
 
 use crate::controller::context::{BackgroundWrite, Context};
 use crate::names::{MemberName, MemberNames, Zone};
+use crate::registry::encode_name;
 use crate::registry::{StoreRecord, encode_number, name_key, protocol_key, store_key, zone_key};
 
 /// The name and zone set since this process started. A label that is `None` keeps its value from the last run.
@@ -25,7 +26,7 @@ impl Labels {
         let mut names = cx.registry.names().clone();
         names.extend(self.name.clone().map(|name| (cx.me, name)));
         names.retain(|peer, _| cx.membership.is_member(peer));
-        MemberNames(names)
+        MemberNames::new(names)
     }
 
     /// The zones of the members that have one.
@@ -83,12 +84,12 @@ impl Labels {
         if let Some(name) = &self.name
             && registry.names().get(me) != Some(name)
         {
-            entries.push((name_key(me), Some(name.encode())));
+            entries.push((name_key(me), Some(encode_name(name))));
         }
         if let Some(zone) = &self.zone
             && registry.zones().get(me) != zone.as_ref()
         {
-            entries.push((zone_key(me), zone.as_ref().map(|zone| zone.0.encode())));
+            entries.push((zone_key(me), zone.as_ref().map(|zone| encode_name(&zone.0))));
         }
         if !entries.is_empty() {
             let entries = entries

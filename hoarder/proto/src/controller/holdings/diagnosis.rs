@@ -183,7 +183,7 @@ impl Diagnosis<'_> {
             Impact::Behind => "drop a database or add disk space",
             _ => "free or add disk space",
         };
-        let parts = MemberNames(registry.names().clone()).substitute(parts.join("; "));
+        let parts = MemberNames::new(registry.names().clone()).substitute(parts.join("; "));
         format!("no space on too many holders ({parts}); {start}{advice}")
     }
 

@@ -1,0 +1,174 @@
+//! The errors of operations on subscriptions and tickets.
+
+use crdt::DatabaseName;
+use kvdb_proto::PeerId;
+use thiserror::Error;
+
+use super::revocation::MAX_REVOCATIONS;
+use super::{MAX_CHANGES, MAX_SUBSCRIBERS};
+use kvdb_proto::internal::admission::MAX_INVITATIONS;
+
+/// Why a writer did not admit a ticket's bearer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum TicketRefusal {
+    /// The issuer has no such ticket.
+    #[error(
+        "the ticket is no longer valid: it has expired, its issuer has unsubscribed or was restored, or a subscriber was removed or made read-only since; get a new one with `kvdb share`"
+    )]
+    Unknown,
+    /// The ticket has expired.
+    #[error("the ticket has expired; get a new one with `kvdb share`")]
+    Expired,
+    /// The group cannot take another node.
+    #[error(
+        "the group has reached its limit of {MAX_SUBSCRIBERS} subscribers, or of {} admissions in all", MAX_CHANGES / 2
+    )]
+    Full,
+    /// A writer has revoked the ticket.
+    #[error("the ticket was revoked; get a new one with `kvdb share`")]
+    Revoked,
+}
+
+/// A failed operation on a subscription. Nothing has changed, except possibly after [`Self::Failed`] or [`Self::Unreachable`].
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum GroupError {
+    /// The node is in a fleet, or has no network.
+    #[error(
+        "only a standalone peer with a network has subscriptions; start one with `kvdb peer`, or in a fleet use `kvdb invite`"
+    )]
+    NotPeer,
+    /// The node admits any peer, so tickets would protect nothing.
+    #[error(
+        "this node admits any peer to its databases; start it with `kvdb peer`, or set `p2p.allow` or a network key"
+    )]
+    Open,
+    /// The text is not a ticket.
+    #[error(
+        "this is neither a database name nor a whole ticket; copy the whole line that `kvdb share` printed"
+    )]
+    Ticket,
+    /// The ticket is this node's own.
+    #[error("this node issued the ticket; use it on another node")]
+    OwnTicket,
+    /// The issuer refused the ticket.
+    #[error(transparent)]
+    Refused(#[from] TicketRefusal),
+    /// No peer responded. Repeating the call is safe.
+    #[error("{cause}")]
+    Unreachable {
+        /// Which node was unreachable, and why.
+        cause: String,
+    },
+    /// The node has no such database.
+    #[error("there is no database {0}")]
+    NotFound(DatabaseName),
+    /// The database has no roster.
+    #[error(
+        "{0} is not shared by tickets; to shut a peer out, take it off `p2p.allow` on every other node and send SIGHUP"
+    )]
+    NotShared(DatabaseName),
+    /// Only a writer changes the group.
+    #[error(
+        "this node may not write {0}, so it cannot change its group; ask a subscriber that may"
+    )]
+    NotWriter(DatabaseName),
+    /// The node has unsubscribed.
+    #[error("this node has unsubscribed from {0}; return with `kvdb subscribe {0}`")]
+    Left(DatabaseName),
+    /// The group has removed this node.
+    #[error(
+        "this node was removed from the group of {0}; subscribe again with a new ticket, or see `kvdb status` if no writer is left"
+    )]
+    Removed(DatabaseName),
+    /// The peer is not in the group.
+    #[error("{0} is not a subscriber; see `kvdb subscribers`")]
+    NoSubscriber(PeerId),
+    /// The request is no valid restriction: it targets this node itself, or would grant the right to write.
+    #[error(
+        "a subscriber can only remove another one or make it read-only; to leave, run `kvdb unsubscribe`, and to let a node write, give it a new ticket"
+    )]
+    NoRestriction,
+    /// The database has partitions.
+    #[error("{0} is partitioned; only a plain database can be shared, paused or unsubscribed")]
+    Partitioned(DatabaseName),
+    /// The database syncs with peers that have no ticket.
+    #[error(
+        "{name} syncs with {count} peer(s) through a network key or `p2p.allow`, and would stop until they subscribe with `--merge`; confirm that with `--leave-peers`"
+    )]
+    HasPeers {
+        /// The database.
+        name: DatabaseName,
+        /// The number of its known peers.
+        count: usize,
+    },
+    /// The node has other data under the name.
+    #[error(
+        "this node has its own database {0}, which may be the last copy of its writes; add them to the group with `--merge`, or save it with `kvdb export --db {0} > FILE` and remove it with `kvdb unsubscribe {0} --force`"
+    )]
+    HasData(DatabaseName),
+    /// The node has its own data under the name, which the group would refuse.
+    #[error(
+        "this node has its own database {0}, and may only read the group's; its own may be the last copy, so save it with `kvdb export --db {0} > FILE`, and then remove it with `kvdb unsubscribe {0} --force`"
+    )]
+    ReaderHasData(DatabaseName),
+    /// The node has data under the name that cannot merge with the group's.
+    #[error(
+        "this node has a database {0} of another group or generation; a name belongs to one group on a node, so ask the issuer to share under another name: `kvdb share NEW`, and `kvdb export --db {0} | kvdb import --db NEW -`. To give up this node's instead, save it with `kvdb export --db {0} > FILE`, and run `kvdb unsubscribe {0}`"
+    )]
+    OtherGroup(DatabaseName),
+    /// Removing the copy would lose writes.
+    #[error(
+        "{blocks} write(s) to {name} are on no connected subscriber that may write and stays, so this is the last copy that is known to exist; save it with `kvdb export --db {name} > FILE`, and then connect such a subscriber and repeat, or delete the copy with `--force`"
+    )]
+    Unsent {
+        /// The database.
+        name: DatabaseName,
+        /// The number of blocks.
+        blocks: u64,
+    },
+    /// The ticket cannot be created as requested.
+    #[error(
+        "a ticket must be valid for a second to a year, and at most {MAX_INVITATIONS} at a time"
+    )]
+    TicketLimit,
+    /// The node cannot be dialled.
+    #[error("this node has no address for a ticket; set `p2p.listen` or `p2p.advertise`")]
+    NoAddress,
+    /// The store has failed, or the node is closed.
+    #[error("{cause}")]
+    Failed {
+        /// The failure.
+        cause: String,
+    },
+    /// The ticket is for one other node.
+    #[error("the ticket is only for the node {0}; `kvdb status` shows this node's peer id")]
+    OtherBearer(PeerId),
+    /// The peer id is this node's, or no Ed25519 identity.
+    #[error(
+        "this is not the peer id of another kvdb node; give the one that `kvdb status` shows on the other node"
+    )]
+    InvalidBearer,
+    /// The peer was removed, and a ticket for one peer id cannot lift a removal.
+    #[error(
+        "{0} was removed, and `--peer` does not undo that; give it an ordinary ticket, or start it with a new directory and admit its new peer id"
+    )]
+    RemovedBearer(PeerId),
+    /// The text names no ticket of the group.
+    #[error(
+        "this is neither a ticket for {0} nor an id from `kvdb tickets {0}`; to revoke another node's ticket, give its whole text"
+    )]
+    NoTicket(DatabaseName),
+    /// A ticket for one node cannot be revoked.
+    #[error("this ticket has already admitted its node; run `kvdb subscribers NAME --remove {0}`")]
+    AlreadyAdmitted(PeerId),
+    /// The roster cannot take another revocation.
+    #[error("the group has reached its limit of {} revocations; removing any subscriber voids all tickets", MAX_REVOCATIONS / 2)]
+    RevocationLimit,
+    /// Leaving could lose a restriction or a revocation.
+    #[error(
+        "no other writer of {0} is known to have heard of the last removal, restriction or revocation; connect one and repeat, or leave with `--force`"
+    )]
+    Unannounced(DatabaseName),
+}

@@ -1,0 +1,123 @@
+//! The contents and the text form of a ticket.
+
+use crdt::DatabaseName;
+use kvdb_proto::{Multiaddr, PeerId};
+
+use super::voucher::{OfflineAdmission, Voucher};
+use super::{GroupError, GroupId, Request, Right};
+use crate::codec::Standard;
+use kvdb_proto::internal::admission::{INVITATION_PREFIX, from_text, to_text};
+use kvdb_proto::internal::admission::{InvitationId, InvitationSecret};
+use kvdb_proto::internal::codec::Field as _;
+
+const PREFIX: &str = "kvdbticket1_";
+
+/// Everything that a node needs to subscribe to one database. Parse it with [`str::parse`]; `Debug` hides the secret.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Ticket {
+    /// The database.
+    pub database: DatabaseName,
+    /// The database's generation.
+    pub generation: u64,
+    /// Whether the ticket's bearers may only read. This is informational: the group trusts only the issuer's record or signature.
+    pub read_only: bool,
+    /// The subscriber that issued the ticket. Its identity authenticates the group.
+    pub issuer: PeerId,
+    /// The issuer's addresses.
+    pub addresses: Vec<Multiaddr>,
+    pub(crate) group: GroupId,
+    pub(crate) secret: InvitationSecret,
+    /// `None` if only the issuer redeems the ticket, as in release 0.6.0.
+    pub(crate) extension: Option<TicketExtension>,
+}
+
+/// Lets a ticket work without its issuer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum TicketExtension {
+    Voucher(Voucher),
+    Admission(OfflineAdmission),
+}
+
+impl Ticket {
+    /// The text to give to the new subscriber. It contains the secret.
+    pub fn reveal(&self) -> String {
+        to_text(PREFIX, &Standard.encode(self))
+    }
+
+    /// The ticket's id in lists and revocations. The id is not secret.
+    pub fn id(&self) -> InvitationId {
+        self.secret.id()
+    }
+
+    /// Whether a text looks like all or part of a ticket or an invitation, instead of a database name. Such a text may contain a secret, so
+    /// it must not appear in messages.
+    pub fn resembles(text: &str) -> bool {
+        text.contains(PREFIX)
+            || text.contains(INVITATION_PREFIX)
+            || DatabaseName::parse(text.trim()).is_err()
+    }
+
+    pub(crate) fn right(&self) -> Right {
+        if self.read_only {
+            Right::Read
+        } else {
+            Right::Write
+        }
+    }
+
+    pub(crate) fn voucher(&self) -> Option<&Voucher> {
+        match &self.extension {
+            Some(TicketExtension::Voucher(voucher)) => Some(voucher),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn admission(&self) -> Option<&OfflineAdmission> {
+        match &self.extension {
+            Some(TicketExtension::Admission(admission)) => Some(admission),
+            _ => None,
+        }
+    }
+}
+
+/// A writer that may admit a ticket's bearer.
+#[derive(Debug, Clone)]
+pub struct Redeemer {
+    /// The writer.
+    pub peer: PeerId,
+    /// Where to dial it.
+    pub addresses: Vec<Multiaddr>,
+    /// The request to send to the writer.
+    pub request: Request,
+}
+
+impl Redeemer {
+    /// The writers that a ticket names. The issuer comes first, since it is the most likely to know of a revocation.
+    pub fn all(ticket: &Ticket, me: &PeerId) -> Vec<Self> {
+        let mut all = vec![Self {
+            peer: ticket.issuer,
+            addresses: ticket.addresses.clone(),
+            request: Request::Redeem(ticket.group, ticket.secret.prove(me, &ticket.issuer)),
+        }];
+        if let Some(voucher) = ticket.voucher() {
+            all.extend(voucher.writers.iter().map(|(peer, addresses)| Self {
+                peer: *peer,
+                addresses: addresses.clone(),
+                request: Request::Present(ticket.group, ticket.issuer, voucher.clone()),
+            }));
+        }
+        all.retain(|it| it.peer != *me);
+        all
+    }
+}
+
+impl std::str::FromStr for Ticket {
+    type Err = GroupError;
+
+    /// Ignores whitespace and invisible characters, because terminals and mail wrap long lines.
+    fn from_str(text: &str) -> Result<Self, GroupError> {
+        let body = from_text(PREFIX, text).map_err(|_| GroupError::Ticket)?;
+        Standard.decode(body).map_err(|_| GroupError::Ticket)
+    }
+}

@@ -1,0 +1,211 @@
+//! Evaluates a subscription: whether the node has caught up, and which blocks exist only in its copy.
+
+use std::collections::BTreeSet;
+
+use crdt::VersionVector;
+use crdt::mutation::Defect;
+use kvdb_proto::PeerId;
+use kvdb_proto::replication::internal::PeerStates;
+
+use super::declaration::block_rules;
+use super::{Group, LocalCopy, Right, SubscriptionState, missing, union};
+use kvdb_proto::replication::Moment;
+
+/// How long a connected peer has to report its blocks.
+const CONFIRM_TIMEOUT: Moment = Moment::from_secs(5);
+
+/// All that a node knows of one database's replication.
+#[derive(Debug, Clone, Copy)]
+pub struct SubscriptionView<'a> {
+    /// The ticket group; `None` if the database syncs through a network key or `p2p.allow` instead.
+    pub group: Option<&'a Group>,
+    /// `None` if the copy cannot be opened.
+    pub copy: Option<&'a LocalCopy>,
+    /// The database's peers.
+    pub peers: &'a PeerStates,
+    /// The user has paused the database.
+    pub is_paused: bool,
+}
+
+impl SubscriptionView<'_> {
+    /// This node's right.
+    pub fn right(&self) -> Right {
+        self.group.map_or(Right::Write, Group::right)
+    }
+
+    /// This node's state.
+    pub fn state(&self) -> SubscriptionState {
+        match self.group {
+            Some(group) if !group.is_subscribed() => SubscriptionState::Left,
+            _ if self.copy.is_none() => SubscriptionState::Unavailable,
+            _ if self.is_paused => SubscriptionState::Paused,
+            _ => SubscriptionState::Active,
+        }
+    }
+
+    /// A node's state according to the roster; `None` until the node has published a presence.
+    pub fn state_of(&self, peer: &PeerId) -> Option<SubscriptionState> {
+        self.group.map_or(Some(SubscriptionState::Active), |group| {
+            group.roster().state(peer)
+        })
+    }
+
+    /// Whether the node syncs with all its connected subscribers, has every block of theirs that counts, and has none that it must undo
+    /// or cannot send. At least one subscriber must be connected, unless there is none.
+    pub fn is_caught_up(&self) -> bool {
+        let sessions = &self.peers.sessions;
+        let is_alone = self.group.is_some_and(|group| {
+            let never_joined = |peer| group.is_refused_by(peer) && self.state_of(peer).is_none();
+            group.others().keys().all(never_joined)
+        });
+        self.state() == SubscriptionState::Active
+            && self.right() != Right::Removed
+            && self
+                .group
+                .is_none_or(|group| group.is_writer() || group.right() == Right::Read)
+            && (is_alone || !sessions.is_empty())
+            && self.has_compared()
+            && self.missing() == 0
+            && self.refused() == 0
+            && (self.lacked_from().is_empty() || Defect::ReadersUnawaited.is_active())
+            && self.stranded_peer().is_none()
+    }
+
+    /// Whether the node has completed its first download, and no subscriber that could send more is connected.
+    pub fn is_ready_offline(&self) -> bool {
+        let mut connected = self.peers.connections.keys();
+        self.state() == SubscriptionState::Active
+            && self.right() != Right::Removed
+            && self.missing() == 0
+            && self.refused() == 0
+            && !connected.any(|peer| self.state_of(peer) == Some(SubscriptionState::Active))
+    }
+
+    /// Whether the peers have reported their blocks since the time `since`, at which a caller asked `waited` ago; `None` while they may
+    /// still do so. After the timeout, one report is enough: a silent peer counts as absent, because a dead link looks connected for a
+    /// while.
+    pub fn is_confirmed(&self, since: Moment, waited: Moment) -> Option<bool> {
+        let mut fresh = self
+            .peers
+            .sessions
+            .values()
+            .map(|it| it.known_at >= Some(since));
+        if fresh.clone().all(|it| it) {
+            return Some(true);
+        }
+        (waited >= CONFIRM_TIMEOUT).then(|| fresh.any(|it| it))
+    }
+
+    /// Whether an anti-entropy round has ended with each connected peer that replicates the database.
+    pub(crate) fn has_compared(&self) -> bool {
+        let is_expected = |peer: &&PeerId| match self.group {
+            Some(group) => {
+                self.state_of(peer) == Some(SubscriptionState::Active) && !group.is_refused_by(peer)
+            }
+            None => self.peers.offering.contains(peer) && self.peers.remembered.contains_key(peer),
+        };
+        let mut expected = self.peers.connections.keys().filter(is_expected);
+        expected.all(|it| self.peers.sessions.contains_key(it))
+            && self.peers.sessions.values().all(|it| it.is_synced)
+    }
+
+    /// The connected peers with blocks that count and that this node lacks.
+    pub(crate) fn lacked_from(&self) -> Vec<PeerId> {
+        let Some(copy) = self.copy else {
+            return Vec::new();
+        };
+        let has_more = |peer, theirs: &VersionVector| match self.group.map(Group::roster) {
+            _ if copy.merged.dominates(theirs) => false,
+            Some(roster) if !roster.writers().contains(peer) => !copy
+                .merged
+                .dominates(&copy.counted_at(peer, theirs, roster)),
+            _ => true,
+        };
+        let ahead = self
+            .peers
+            .sessions
+            .iter()
+            .filter(|(peer, it)| has_more(*peer, &it.merged));
+        ahead.map(|(peer, _)| *peer).collect()
+    }
+
+    /// The blocks that the connected writers have.
+    pub(crate) fn at_writers(&self, group: &Group) -> VersionVector {
+        let writers = group.other_writers().into_iter();
+        union(writers.filter_map(|writer| Some(&self.peers.sessions.get(&writer)?.merged)))
+    }
+
+    /// A connected peer that needs a snapshot from this reader, because no connected writer has those values. Only writers may send
+    /// snapshots, so the peer cannot catch up.
+    pub(crate) fn stranded_peer(&self) -> Option<PeerId> {
+        let group = self.group.filter(|it| !it.is_writer())?;
+        let only_here = self
+            .copy?
+            .accepted(group.roster(), self.peers)
+            .beyond(&self.at_writers(group));
+        let mut sessions = self.peers.sessions.iter();
+        let (peer, _) = sessions
+            .find(|(_, session)| session.needs_rows && !session.merged.dominates(&only_here))?;
+        Some(*peer)
+    }
+
+    /// The number of blocks that the node has yet to fetch, of those that the group had when it subscribed.
+    pub fn missing(&self) -> u64 {
+        let Some((group, copy)) = self.group.zip(self.copy) else {
+            return 0;
+        };
+        let is_synced = |peer| self.peers.sessions.get(peer).is_some_and(|it| it.is_synced);
+        // Blocks that no subscriber has any more will never arrive.
+        if group.joined_peers().iter().all(is_synced) && self.lacked_from().is_empty() {
+            return 0;
+        }
+        missing(
+            &copy.counted(group.target(), &block_rules(group.roster())),
+            &copy.merged,
+        )
+    }
+
+    /// The number of blocks that the node has yet to undo, unless an absent writer has accepted them.
+    pub fn refused(&self) -> u64 {
+        match self.group.zip(self.copy) {
+            Some((group, copy)) if !group.is_writer() && group.right() != Right::Removed => {
+                missing(&copy.merged, &copy.accepted(group.roster(), self.peers))
+            }
+            _ => 0,
+        }
+    }
+
+    /// The peers whose copies can stand in for this node's copy. A reader may discard blocks, and no node accepts a snapshot from it, so a
+    /// reader's copy counts only for another reader, in a group that has no writer left.
+    pub(crate) fn keepers(&self) -> BTreeSet<PeerId> {
+        let Some(group) = self.group else {
+            return self.peers.remembered.keys().copied().collect();
+        };
+        let mut keepers = group.other_writers();
+        if keepers.is_empty() && group.right() != Right::Write {
+            keepers = group.joined_peers();
+        }
+        keepers
+    }
+
+    /// The blocks that a peer last acknowledged as durable, unless it has since reported that it cannot open its copy.
+    pub fn last_acknowledged(&self, peer: &PeerId) -> Option<&VersionVector> {
+        let at_removal = self.group.and_then(|it| it.held_at_removal(peer));
+        let remembered = at_removal.or(self.peers.remembered.get(peer));
+        remembered.filter(|_| self.state_of(peer) != Some(SubscriptionState::Unavailable))
+    }
+
+    /// The number of blocks that the group would lose with this copy, by the peers' last acknowledgements.
+    pub fn unsent(&self) -> u64 {
+        self.copy.map_or(0, |it| self.unsent_of(&it.merged))
+    }
+
+    /// As [`Self::unsent`], among the blocks that the copy had at an earlier time.
+    pub fn unsent_of(&self, merged: &VersionVector) -> u64 {
+        let copies = self
+            .keepers()
+            .into_iter()
+            .filter_map(|it| self.last_acknowledged(&it));
+        missing(merged, &union(copies))
+    }
+}

@@ -1,0 +1,599 @@
+//! Sharing: drives the state machines of `kvdb_sharing` on a node. Applications reach it as `hoarder::group`.
+
+mod authors;
+mod departure;
+mod driver;
+mod last_seen;
+mod messages;
+mod redeem;
+mod salvage;
+mod state;
+mod status;
+mod ticker;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::api::generations::{forget_drop, peer_generations};
+use crate::api::groups::Sharing;
+use crate::{DatabaseId, DatabaseInfo, DatabaseName, Node, PeerId};
+use kvdb_proto::internal::admission::{InvitationId, InvitationSecret};
+use kvdb_sharing::{ClashResolution, Group, NameClash, OBSTACLE_GRACE};
+use kvdb_sharing::{
+    GroupError, IssuedTicket, Obstacle, PEER_TIMEOUT, Right, SubscriptionState, Ticket,
+};
+use tokio::time::{sleep, timeout};
+
+use crate::clock::{now, wall_ms};
+use driver::Driver;
+use kvdb_proto::internal::admission::MemberName;
+pub use salvage::{NewSalvage, SalvageFiles};
+use state::failed;
+pub use state::restrict_offline;
+pub use status::{
+    Link, Subscribed, Subscriber, Subscription, confirmed_status, obstacles, wait_sent,
+};
+
+/// The delay before a wait checks its condition again.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long a change waits until the connected subscribers have received it.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The options of [`Groups::share`].
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct ShareOptions {
+    /// The ticket's bearers may only read.
+    pub read_only: bool,
+    /// How long the ticket admits nodes, a day by default. Admitted nodes stay subscribed after it expires.
+    pub ttl: Duration,
+    /// Shares the database even if it syncs with peers that have no ticket. Those peers then stop syncing it.
+    pub leave_peers: bool,
+    /// Admits this peer at once; an existing subscriber keeps its right. The ticket is then valid only for that peer, never
+    /// expires, and contains the list of subscribers, so the peer can use it offline.
+    pub peer: Option<PeerId>,
+}
+
+impl Default for ShareOptions {
+    fn default() -> Self {
+        Self {
+            read_only: false,
+            ttl: Duration::from_secs(24 * 3_600),
+            leave_peers: false,
+            peer: None,
+        }
+    }
+}
+
+/// The options of [`Groups::subscribe`].
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct SubscribeOptions {
+    /// Merges this node's own database of that name into the group's. Without this option, or with a read-only ticket, such a
+    /// database makes the call fail. If the node regains the right to write, this also merges the writes that the group had
+    /// refused, instead of moving them to a file in `salvage/`.
+    pub merge: bool,
+}
+
+struct Joined {
+    name: DatabaseName,
+    /// The node already had the ticket's right.
+    is_repeat: bool,
+}
+
+fn right_of(ticket: &Ticket) -> Right {
+    if ticket.read_only {
+        Right::Read
+    } else {
+        Right::Write
+    }
+}
+
+/// A standalone peer's subscriptions. Clones share them.
+///
+/// Pausing, unsubscribing and subscribing by name also work for the databases that sync through a network key or an allow list.
+/// Every change is on disk when its call returns, and completes even if the future is dropped.
+#[derive(Debug, Clone)]
+pub struct Groups(Arc<Driver>);
+
+#[expect(clippy::missing_errors_doc, reason = "`GroupError` gives the causes")]
+impl Groups {
+    #[doc(hidden, alias = "internal")]
+    pub async fn start(
+        node: Node,
+        name: Option<MemberName>,
+        has_key: bool,
+        salvage: Arc<dyn SalvageFiles>,
+    ) -> Result<Self, String> {
+        Driver::start(node, name, has_key, salvage).await.map(Self)
+    }
+
+    #[doc(hidden, alias = "internal")]
+    pub fn close(&self) {
+        self.0.close();
+    }
+
+    /// Runs changes one at a time. Each runs in its own task, so it completes even if the caller drops the future.
+    async fn change<
+        T: Send + 'static,
+        F: Future<Output = Result<T, GroupError>> + Send + 'static,
+    >(
+        &self,
+        change: impl FnOnce(Self) -> F,
+    ) -> Result<T, GroupError> {
+        let driver = Arc::clone(&self.0);
+        let change = change(self.clone());
+        let task = tokio::spawn(async move {
+            let _one = driver.changing.lock().await;
+            change.await
+        });
+        task.await.map_err(failed)?
+    }
+
+    /// Issues a ticket for any number of nodes, and creates the database if necessary. From then on, only subscribers get the
+    /// database. To redeem the ticket, a node must reach this node or one of up to three other writers that the ticket names.
+    pub async fn share(
+        &self,
+        name: &DatabaseName,
+        options: ShareOptions,
+    ) -> Result<Ticket, GroupError> {
+        let name = name.clone();
+        self.change(|this| async move {
+            let driver = &this.0;
+            let node = &this.0.node;
+            driver.check_private()?;
+            let info = this.info(&name).await?;
+            let group = driver.group(&name).await;
+            let is_new = group
+                .as_ref()
+                .is_none_or(|group| !group.is_subscribed() && info.is_some());
+            let mut generation = group.as_ref().map_or(0, |it| it.database().1);
+            if is_new {
+                let count = node
+                    .database(&name)
+                    .await
+                    .map_err(failed)?
+                    .known_peers()
+                    .await
+                    .len();
+                if count > 0 && !options.leave_peers && group.is_none() {
+                    return Err(GroupError::HasPeers { name, count });
+                }
+                generation = this.existing(&name).await?.generation;
+                this.discard_dead_values(&name).await?;
+            }
+            let right = if options.read_only {
+                Right::Read
+            } else {
+                Right::Write
+            };
+            let secret = InvitationSecret(rand::random());
+            let addresses = node.dialable_addresses();
+            let presence = driver
+                .presence(&name, DatabaseId::of(&name, generation))
+                .await;
+            let issued = driver.update(&name, |group, host| {
+                group.take_if(|_| is_new);
+                let found = || {
+                    Group::found(
+                        node.peer_id(),
+                        rand::random(),
+                        name.clone(),
+                        generation,
+                        host,
+                    )
+                };
+                let group = group.get_or_insert_with(found);
+                // A new group's roster must name its founder before it goes into a ticket.
+                group.observe(presence, host);
+                match options.peer {
+                    Some(peer) => group.tickets().issue_to(peer, secret, right, host),
+                    None => group
+                        .tickets()
+                        .issue(secret, right, options.ttl, &addresses, host),
+                }
+            });
+            issued.await
+        })
+        .await
+    }
+
+    /// The valid tickets that this node has issued for a database, oldest first.
+    pub async fn tickets(&self, name: &DatabaseName) -> Result<Vec<IssuedTicket>, GroupError> {
+        match self.0.group(name).await {
+            Some(mut group) => Ok(group.tickets().list(wall_ms())),
+            None => self.existing(name).await.map(|_| Vec::new()),
+        }
+    }
+
+    /// Revokes any writer's ticket by its text, or one of this node's by its id, and returns the id. Nodes that the ticket has
+    /// admitted stay subscribed. The revocation reaches the other writers in the same way as a [restriction](Self::restrict).
+    pub async fn revoke(
+        &self,
+        name: &DatabaseName,
+        ticket_or_id: &str,
+    ) -> Result<InvitationId, GroupError> {
+        let name = name.clone();
+        let text = ticket_or_id.to_owned();
+        self.change(|this| async move {
+            if this.0.group(&name).await.is_none() {
+                this.existing(&name).await?;
+                return Err(GroupError::NoTicket(name));
+            }
+            let id = this
+                .0
+                .update_group(&name, |group, host| group.tickets().revoke(&text, host))
+                .await?;
+            this.0.announced(&name, ANNOUNCE_TIMEOUT).await;
+            Ok(id)
+        })
+        .await
+    }
+
+    /// Subscribes to the database of a ticket, or by name to one that this node has paused or left. Returns its name as soon as the
+    /// download can begin; see [`Self::caught_up`]. A ticket whose right this node already has works offline and after its expiry too.
+    pub async fn subscribe(
+        &self,
+        ticket_or_name: &str,
+        options: SubscribeOptions,
+    ) -> Result<DatabaseName, GroupError> {
+        Ok(self.join(ticket_or_name, options).await?.name)
+    }
+
+    async fn join(
+        &self,
+        ticket_or_name: &str,
+        options: SubscribeOptions,
+    ) -> Result<Joined, GroupError> {
+        let first = |name| Joined {
+            name,
+            is_repeat: false,
+        };
+        let name = DatabaseName::parse(ticket_or_name.trim()).ok();
+        if let Some(name) = name.filter(|_| !Ticket::resembles(ticket_or_name)) {
+            return self.resume(name, options).await.map(first);
+        }
+        let ticket: Ticket = ticket_or_name.parse()?;
+        let name = ticket.database.clone();
+        if !self
+            .0
+            .group(&name)
+            .await
+            .is_some_and(|it| it.has_used(&ticket))
+        {
+            let error = match self.redeem(ticket.clone(), options.clone()).await {
+                Err(error) if self.0.group(&name).await.is_some() => error,
+                outcome => return outcome.map(first),
+            };
+            let ignored = self.change(|this| async move {
+                this.0
+                    .update_group(&ticket.database, |group, _| {
+                        group.redemption_failed(&ticket, error)
+                    })
+                    .await
+            });
+            ignored.await?;
+        }
+        Ok(Joined {
+            name: self.resume(name, options).await?,
+            is_repeat: true,
+        })
+    }
+
+    async fn resume(
+        &self,
+        name: DatabaseName,
+        options: SubscribeOptions,
+    ) -> Result<DatabaseName, GroupError> {
+        let is_paused = self.0.inspect(&name, |it| it.is_paused).await == Ok(true);
+        if !is_paused && self.0.group(&name).await.is_none() {
+            // Wait for an offer before taking the lock, so that changes to other databases do not wait for the network.
+            self.offered_generation(&name).await?;
+        }
+        self.change(|this| async move {
+            match this.0.group(&name).await {
+                Some(mut group) => {
+                    group.resume()?;
+                    let generation = group.database().1;
+                    this.prepare_copy(&name, generation, group.right(), options.merge)
+                        .await?;
+                    let resumed = this.0.update_group(&name, |group, host| {
+                        group.resume()?;
+                        if options.merge {
+                            group.merge_copy(host);
+                        }
+                        Ok(())
+                    });
+                    resumed.await?;
+                    this.open(&name, generation).await?;
+                }
+                None if this.0.inspect(&name, |it| it.is_paused).await == Ok(true) => {
+                    this.0.set_paused(&name, None).await?;
+                }
+                None => this.follow_peers(&name).await?,
+            }
+            Ok(name)
+        })
+        .await
+    }
+
+    async fn redeem(
+        &self,
+        ticket: Ticket,
+        options: SubscribeOptions,
+    ) -> Result<DatabaseName, GroupError> {
+        self.0.check_private()?;
+        self.check_name(&ticket, &options).await?;
+        if ticket.issuer == self.0.node.peer_id() {
+            return Err(GroupError::OwnTicket);
+        }
+        let admission = redeem::redeem(&self.0.node, &ticket).await?;
+        self.change(|this| async move {
+            let name = ticket.database.clone();
+            let me = this.0.node.peer_id();
+            this.check_name(&ticket, &options).await?;
+            this.prepare_copy(&name, ticket.generation, right_of(&ticket), options.merge)
+                .await?;
+            let joined = this.0.update(&name, |group, host| {
+                let group =
+                    group.insert(Group::join(me, &ticket, admission, group.as_ref(), host)?);
+                if options.merge {
+                    group.merge_copy(host);
+                }
+                Ok(())
+            });
+            joined.await?;
+            this.open(&name, ticket.generation).await?;
+            Ok(name)
+        })
+        .await
+    }
+
+    /// Subscribes without a ticket, to the generation that most connected peers have.
+    async fn follow_peers(&self, name: &DatabaseName) -> Result<(), GroupError> {
+        let generation = self.offered_generation(name).await?;
+        self.clear_name(name, generation, Right::Write, true)
+            .await?;
+        self.open(name, generation).await
+    }
+
+    /// Waits until a connected peer offers the database.
+    async fn offered_generation(&self, name: &DatabaseName) -> Result<u64, GroupError> {
+        let own = self
+            .info(name)
+            .await?
+            .filter(|it| it.keys > 0)
+            .map(|it| it.generation);
+        let offered = timeout(PEER_TIMEOUT, async {
+            loop {
+                let offers = peer_generations(&self.0.node, name).await.into_iter();
+                match offers
+                    .max_by_key(|(generation, peers)| (own == Some(*generation), peers.len()))
+                {
+                    Some((generation, _)) => return generation,
+                    None => sleep(RETRY_DELAY).await,
+                }
+            }
+        });
+        offered.await.map_err(|_| GroupError::Unreachable {
+            cause: format!("no connected peer offers {name}; start one, or subscribe with a ticket from `kvdb share`"),
+        })
+    }
+
+    /// Waits until this node has the writes that the group had when it subscribed, and those of its connected subscribers. There is
+    /// no timeout, but the call fails with [`GroupError::Unreachable`] if an [`Obstacle`] other than a pause prevents catching up.
+    pub async fn caught_up(&self, name: &DatabaseName) -> Result<(), GroupError> {
+        let mut unblocked = now();
+        loop {
+            let status = confirmed_status(self, name).await?;
+            match (status.right, status.state) {
+                (Right::Removed, _) => return Err(GroupError::Removed(name.clone())),
+                (_, SubscriptionState::Left) => return Err(GroupError::Left(name.clone())),
+                _ if status.is_caught_up => return Ok(()),
+                _ => {}
+            }
+            match status
+                .obstacle
+                .filter(|obstacle| obstacle.ends_wait && status.state != SubscriptionState::Paused)
+            {
+                None => unblocked = now(),
+                Some(_) if unblocked.elapsed() < OBSTACLE_GRACE => {}
+                Some(Obstacle { message: cause, .. }) => {
+                    return Err(GroupError::Unreachable { cause });
+                }
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Stops replicating a database until [`Self::subscribe`] is called with its name, also across restarts. The copy stays
+    /// readable and writable.
+    pub async fn pause(&self, name: &DatabaseName) -> Result<(), GroupError> {
+        let name = name.clone();
+        self.change(|this| async move {
+            let generation = this.existing(&name).await?.generation;
+            this.0.set_paused(&name, Some(generation)).await
+        })
+        .await
+    }
+
+    /// Removes this node's copy; the other subscribers keep theirs. Unless forced, it waits a few seconds for a connected writer to
+    /// acknowledge every write, and otherwise fails with [`GroupError::Unsent`].
+    pub async fn unsubscribe(&self, name: &DatabaseName, force: bool) -> Result<(), GroupError> {
+        let name = name.clone();
+        self.change(|this| async move {
+            let copy = this.listed(&name).await?;
+            let group = this.0.group(&name).await.filter(Group::is_subscribed);
+            let generation = group.map(|it| it.database().1);
+            let generation = copy.as_ref().map(|it| it.generation).or(generation);
+            let generation = generation.ok_or_else(|| GroupError::NotFound(name.clone()))?;
+            departure::leave(&this.0, &name, generation, force).await?;
+            this.0.announced(&name, ANNOUNCE_TIMEOUT).await;
+            Ok(())
+        })
+        .await
+    }
+
+    /// Removes another subscriber or makes it read-only, for the whole group, and invalidates the earlier tickets. Waits a few
+    /// seconds until the connected subscribers have the change. The others receive it when they connect to any subscriber that has
+    /// it.
+    pub async fn restrict(
+        &self,
+        name: &DatabaseName,
+        peer: PeerId,
+        right: Right,
+    ) -> Result<(), GroupError> {
+        let name = name.clone();
+        self.change(|this| async move {
+            if this.0.group(&name).await.is_none() {
+                this.existing(&name).await?;
+            }
+            this.0
+                .update_group(&name, |group, host| group.restrict(peer, right, host))
+                .await?;
+            this.0.announced(&name, ANNOUNCE_TIMEOUT).await;
+            Ok(())
+        })
+        .await
+    }
+
+    /// This node's subscription to a database, with the subscribers. Without tickets, those are the peers that it has synced with.
+    pub async fn status(&self, name: &DatabaseName) -> Result<Subscription, GroupError> {
+        self.0.check_plain(name)?;
+        let me = self.0.node.peer_id();
+        let last_seen = self.0.last_seen().await;
+        self.0
+            .inspect(name, |view| Subscription::of(view, name, me, &last_seen))
+            .await
+    }
+
+    /// The databases that this node shares by tickets, has left, or has paused.
+    pub async fn names(&self) -> Vec<DatabaseName> {
+        self.0.names().await
+    }
+
+    /// The catalogue entry of the local copy, if there is one. Fails for a partitioned database.
+    async fn listed(&self, name: &DatabaseName) -> Result<Option<DatabaseInfo>, GroupError> {
+        self.0.check_plain(name)?;
+        let node = self.0.node.clone();
+        let all = crate::task::spawn_blocking(move || node.databases()).await;
+        let mut all = all.map_err(failed)?.map_err(failed)?.into_iter();
+        Ok(all.find(|it| it.name == *name))
+    }
+
+    /// As [`Self::listed`], but fails if the copy is unreadable.
+    async fn info(&self, name: &DatabaseName) -> Result<Option<DatabaseInfo>, GroupError> {
+        match self.listed(name).await? {
+            Some(DatabaseInfo {
+                unavailable: Some(cause),
+                ..
+            }) => Err(GroupError::Failed { cause }),
+            found => Ok(found),
+        }
+    }
+
+    async fn existing(&self, name: &DatabaseName) -> Result<DatabaseInfo, GroupError> {
+        self.info(name)
+            .await?
+            .ok_or_else(|| GroupError::NotFound(name.clone()))
+    }
+
+    /// Fails if this node's own database of that name conflicts with the ticket's. Call it before redeeming the ticket.
+    async fn check_name(
+        &self,
+        ticket: &Ticket,
+        options: &SubscribeOptions,
+    ) -> Result<(), GroupError> {
+        let name = &ticket.database;
+        if self
+            .0
+            .group(name)
+            .await
+            .is_some_and(|group| group.is_subscribed() && !group.is_of(ticket))
+        {
+            return Err(GroupError::OtherGroup(name.clone()));
+        }
+        self.resolve_clash(name, ticket.generation, right_of(ticket), options.merge)
+            .await
+            .map(drop)
+    }
+
+    /// Decides whether the node's own database of that name is merged or removed; `None` if there is no clash.
+    async fn resolve_clash(
+        &self,
+        name: &DatabaseName,
+        generation: u64,
+        right: Right,
+        merge: bool,
+    ) -> Result<Option<ClashResolution>, GroupError> {
+        let Some(info) = self.info(name).await? else {
+            return Ok(None);
+        };
+        let keys = info.keys;
+        let has_same_id = info.id == DatabaseId::of(name, generation);
+        let resolved = self.0.inspect(name, |&view| {
+            let clash = (view.group.is_none() || !has_same_id).then_some(NameClash {
+                view,
+                keys,
+                has_same_id,
+            });
+            clash.map(|it| it.resolve(name, right, merge)).transpose()
+        });
+        resolved.await?
+    }
+
+    /// Resolves a name clash before the node subscribes. A copy that is merged into the group first loses its deleted values.
+    async fn prepare_copy(
+        &self,
+        name: &DatabaseName,
+        generation: u64,
+        right: Right,
+        merge: bool,
+    ) -> Result<(), GroupError> {
+        if self.clear_name(name, generation, right, merge).await? == Some(ClashResolution::Merge) {
+            self.discard_dead_values(name).await?;
+        }
+        Ok(())
+    }
+
+    /// Discards deleted values from a copy's history. A group receives the history of a database that enters it, and must not see
+    /// values that were deleted earlier.
+    async fn discard_dead_values(&self, name: &DatabaseName) -> Result<(), GroupError> {
+        let copy = self.0.copies.open(name).await.map_err(failed)?;
+        let is_done = Sharing::discard_dead_values(&copy).await.map_err(failed)?;
+        is_done.then_some(()).ok_or_else(|| GroupError::Unreachable {
+            cause: format!("cannot discard the deleted values of {name} while a peer downloads it; try again later"),
+        })
+    }
+
+    /// Frees the name for this generation: removes a clashing database that has no needed data, and forgets an earlier drop of the name.
+    async fn clear_name(
+        &self,
+        name: &DatabaseName,
+        generation: u64,
+        right: Right,
+        merge: bool,
+    ) -> Result<Option<ClashResolution>, GroupError> {
+        let node = &self.0.node;
+        let resolution = self.resolve_clash(name, generation, right, merge).await?;
+        if resolution == Some(ClashResolution::Remove) {
+            let empty = self.existing(name).await?;
+            node.remove_copy(name, empty.generation)
+                .await
+                .map_err(failed)?;
+        }
+        if self.info(name).await?.is_none() {
+            forget_drop(node, name).await.map_err(failed)?;
+        }
+        Ok(resolution)
+    }
+
+    async fn open(&self, name: &DatabaseName, generation: u64) -> Result<(), GroupError> {
+        self.0
+            .node
+            .database_at(name, generation)
+            .await
+            .map_err(failed)?;
+        self.0.set_paused(name, None).await
+    }
+}
