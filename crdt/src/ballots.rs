@@ -24,7 +24,6 @@ use crate::interface::write::{QueuedWrite, Write};
 use crate::interface::{
     Effect, LocalOp, LocalWrite, ReplicaState, Token, View, WriteOutcome, WriteRefusal,
 };
-use crate::merge::replica::handle_writes;
 use crate::merge::{Env, PendingLimits, Replica};
 use crate::util::mutation::Defect;
 
@@ -167,7 +166,17 @@ impl Ballots {
         Self::with_state(database, view.state()?, view)
     }
 
-    pub(crate) fn with_state<V: View>(
+    /// As [`Self::read`], but takes the state from the replica, which saves a scan. Call it only
+    /// between turns.
+    ///
+    /// # Errors
+    /// The view cannot be read.
+    #[doc(hidden, alias = "internal")]
+    pub fn of_replica<V: View>(replica: &Replica, view: &V) -> Result<Self, V::Error> {
+        Self::with_state(replica.database(), replica.state(), view)
+    }
+
+    fn with_state<V: View>(
         database: DatabaseId,
         state: ReplicaState,
         view: &V,
@@ -248,9 +257,13 @@ impl Ballots {
             .map(|(proposal, _)| proposal))
     }
 
-    /// As `propose`, but also returns the proposed blocks. Those never have block version 3,
-    /// because a later decider that runs an older release would ignore them.
-    pub(crate) fn propose_writes<V: View>(
+    /// As [`Self::propose`], but also returns the proposed blocks. Those never have block version 3, because a later decider that runs an
+    /// older release would ignore them. With `may_link`, the records may.
+    ///
+    /// # Errors
+    /// The view cannot be read.
+    #[doc(hidden, alias = "internal")]
+    pub fn propose_writes<V: View>(
         &self,
         term: &Term,
         may_link: bool,
@@ -338,7 +351,7 @@ impl Ballots {
         };
         let writes = writes.chain([settle]).collect();
         let mut turn = replica.begin();
-        handle_writes(&mut replica, writes, env, view, &mut turn)?;
+        replica.handle_writes(writes, env, view, &mut turn)?;
         let mut blocks = Vec::new();
         let mut results = Vec::new();
         for effect in turn.effects {
@@ -409,6 +422,28 @@ impl Ballots {
         };
         Block::seal_linked(draft, may_link, env.signer)
     }
+
+    /// The blocks to merge if the proposal with this ballot and `seq` is chosen; empty if the view
+    /// lacks that proposal. `None` if the view has a higher ballot.
+    ///
+    /// # Errors
+    /// The view cannot be read.
+    #[doc(hidden, alias = "internal")]
+    pub fn vote<V: View>(
+        database: DatabaseId,
+        ballot: Ballot,
+        seq: u64,
+        view: &V,
+    ) -> Result<Option<Vec<Block>>, V::Error> {
+        let (records, _) = read_records(view)?;
+        if records.last().is_some_and(|it| it.ballot > ballot) {
+            return Ok(None);
+        }
+        let replica = ballot.writer;
+        let proposal =
+            last_proposal(database, &records).filter(|(dot, _)| *dot == Dot { replica, seq });
+        Ok(Some(proposal.map(|(_, blocks)| blocks).unwrap_or_default()))
+    }
 }
 
 impl Term {
@@ -435,22 +470,6 @@ impl Term {
             kept: kept.into_iter().collect(),
         }
     }
-}
-
-pub(crate) fn vote<V: View>(
-    database: DatabaseId,
-    ballot: Ballot,
-    seq: u64,
-    view: &V,
-) -> Result<Option<Vec<Block>>, V::Error> {
-    let (records, _) = read_records(view)?;
-    if records.last().is_some_and(|it| it.ballot > ballot) {
-        return Ok(None);
-    }
-    let replica = ballot.writer;
-    let proposal =
-        last_proposal(database, &records).filter(|(dot, _)| *dot == Dot { replica, seq });
-    Ok(Some(proposal.map(|(_, blocks)| blocks).unwrap_or_default()))
 }
 
 fn encoded_len(blocks: &[Block]) -> usize {

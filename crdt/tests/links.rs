@@ -1,7 +1,7 @@
 //! Blocks of version 3, whose address and signature cover large values through their hashes.
 
 use bytes::Bytes;
-use crdt::internal::links::{join, seal, split};
+use crdt::internal::links::{join, split};
 use crdt::testing::Reference;
 use crdt::{
     Author, Block, BlockHash, Change, DatabaseId, Draft, Ed25519Signer, Env, Input, Op,
@@ -38,7 +38,7 @@ fn block(lengths: &[usize]) -> Block {
         ops: (0..).zip(lengths).map(op).collect(),
         answers: Vec::new(),
     };
-    seal(draft, &signer()).unwrap()
+    Block::seal_linked(draft, true, &signer()).unwrap()
 }
 
 fn verify(bytes: impl Into<Bytes>) -> Option<Block> {

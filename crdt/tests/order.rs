@@ -9,10 +9,7 @@ mod outages;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use crdt::internal::{
-    Action, Lifetime, OrderVersion, Origin, QueuedWrite, Write, WriteOp, handle_writes,
-    late_attempts,
-};
+use crdt::internal::{Action, Lifetime, OrderVersion, Origin, QueuedWrite, Write, WriteOp};
 use crdt::testing::FakeSigner;
 use crdt::{
     Block, Condition, Dot, Durability, Effect, Env, Expiry, PendingLimits, Replica, RequestId,
@@ -76,7 +73,9 @@ fn run(replica: &mut Replica, node: &Node, write: Write, nonce: u64) -> Step {
         token: Token(0),
         write,
     }];
-    handle_writes(replica, writes, &mut env, &view, &mut turn).unwrap();
+    replica
+        .handle_writes(writes, &mut env, &view, &mut turn)
+        .unwrap();
     replica.finish(turn)
 }
 
@@ -750,7 +749,7 @@ fn a_late_attempt_is_reported_only_if_it_changes_the_value() {
         fleet.commit(2, write(1, put(1, expiry), checked));
         fleet.advance(10);
         fleet.pull(0, 2);
-        late_attempts(&fleet.nodes[0].replica).last.is_some()
+        fleet.nodes[0].replica.late_attempts().last.is_some()
     };
     let overwritten = [(0, 1), (0, 2), (2, 2)];
     assert!(is_reported(&overwritten, 1, u64::MAX));
@@ -790,7 +789,7 @@ fn the_author_of_the_earlier_attempt_reports_a_lost_update() {
     fleet.nodes[0].deliver(blocks, 1);
     fleet.pull(0, 2);
     let is_lost = fleet.nodes[0].get(KEY).unwrap() != [3][..];
-    let is_reported = late_attempts(&fleet.nodes[0].replica).last.is_some();
+    let is_reported = fleet.nodes[0].replica.late_attempts().last.is_some();
     assert!(is_lost && is_reported, "{is_lost} {is_reported}");
 }
 
@@ -800,7 +799,7 @@ fn a_holder_that_merges_both_attempts_at_once_reports_neither() {
     let mut restored = holder(4);
     restored.deliver([0, 2].map(|at| fleet.nodes[at].blocks()).concat(), 1);
     assert_eq!(restored.get(KEY).unwrap(), [1][..]);
-    assert_eq!(late_attempts(&restored.replica).last, None);
+    assert_eq!(restored.replica.late_attempts().last, None);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Touches, and attempts of a request that change nothing.
 
-use crdt::internal::{Action, QueuedWrite, Write, WriteOp, handle_writes};
+use crdt::internal::{Action, QueuedWrite, Write, WriteOp};
 use crdt::limits::MAX_ROW_VALUE_BYTES;
 use crdt::{
     Block, Durability, Env, Expiry, LocalOp, OpOutcome, RequestId, Step, Store as _, Token,
@@ -217,7 +217,9 @@ fn update(node: &mut Node, number: u8) {
     };
     let mut turn = node.replica.begin();
     let view = node.store.view(&database()).unwrap();
-    handle_writes(&mut node.replica, writes, &mut env, &view, &mut turn).unwrap();
+    node.replica
+        .handle_writes(writes, &mut env, &view, &mut turn)
+        .unwrap();
     let step = node.replica.finish(turn);
     Step::commit_all(vec![step], &mut node.store, Durability::Buffered).unwrap();
 }

@@ -39,7 +39,7 @@ fuzz_target!(|data: &[u8]| {
         answers: block.answers().to_vec(),
     };
     let seal = match block.version() {
-        3 => crdt::internal::links::seal,
+        3 => |draft, signer| Block::seal_linked(draft, true, signer),
         _ => Block::seal,
     };
     let again = seal(draft, &Same(block.author().public_key, signature))

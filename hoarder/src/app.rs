@@ -17,7 +17,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crdt::internal::partition::is_partition;
 use kvdb::{CloseError, DatabaseName, Node};
 use tempfile::TempDir;
 
@@ -135,7 +134,7 @@ impl Kvdb {
 
     async fn open(&self, name: &str, rule: Option<Partitioning>) -> Result<Database, Error> {
         let name = DatabaseName::parse(name)?;
-        if is_partition(&name) {
+        if name.is_partition() {
             return Err(PartitionError::NeedsDatabase.into());
         }
         let database = Database::new(self.clone(), name);

@@ -25,13 +25,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crdt::internal::Write;
-use crdt::internal::partition::partitioning_of;
 use futures::TryStreamExt as _;
 use hoarder_proto::internal::{
     LAST_SMALL_WRITER, LocalWriter, Tally, add_marker, local_request, lookup, markers_at_replicas,
     small_writer, subtotal_key,
 };
-use kvdb::internal::{EdgeCopy, RequestLookup, batch_of, clock_of};
+use kvdb::internal::{EdgeCopy, RequestLookup};
 use kvdb::{
     After, Batch, Database, DatabaseName, Dot, Entry, Key, KeyError, ListItem, ListOptions, Prefix,
     RequestId,
@@ -233,7 +232,7 @@ async fn is_counted(
             return Ok(false);
         };
         (copy, ids)
-    } else if clock_of(&copies.node).is_edge() {
+    } else if copies.node.clock().is_edge() {
         (
             copies.open(part).await.map_err(CallError::from)?,
             [scoped(request)].into(),
@@ -397,7 +396,7 @@ impl CounterWriter {
                     marker,
                     ..Write::default()
                 };
-                commit(batch_of(write), id_of(writer), options)
+                commit(Batch::from_write(write), id_of(writer), options)
             };
             let is_counted = match add.request {
                 Some(id) => is_counted(database, &part, add.key, id, &scoped).await?,
@@ -480,7 +479,7 @@ impl CounterWriter {
 fn part_of(database: &Handle<'_>, counter: &Key) -> Result<DatabaseName, CounterError> {
     let parts = database.parts().map_err(CallError::from)?;
     let name = parts.of_key(counter);
-    let depth = partitioning_of(name).map_or(0, crdt::Partitioning::depth);
+    let depth = name.partitioning().map_or(0, crdt::Partitioning::depth);
     if counter.as_str().matches('/').count() < depth.into() {
         let counter = counter.clone();
         return Err(CounterError::ShortKey { counter, depth });

@@ -38,7 +38,7 @@ use hoarder_proto::internal::{
 use hoarder_proto::member::{self, Action, Found, Load, Member, Source};
 use hoarder_proto::registry::{Registry, registry_id};
 use hoarder_proto::wire::Frame;
-use kvdb::internal::{Conversions, Disks, Replication, stored_ballots};
+use kvdb::internal::{Conversions, Disks, Replication};
 use kvdb::{Database, Node, PeerId};
 use kvdb_proto::health::internal::Impact;
 use tokio::sync::{broadcast, mpsc, oneshot};
@@ -280,7 +280,7 @@ async fn load(
     }
     for info in stored {
         let mut inspect = || {
-            let ballots = stored_ballots(node, &info.name)?;
+            let ballots = node.stored_ballots(&info.name)?;
             let unfinished = ballots.as_ref().and_then(Ballots::unfinished);
             if let Some(last) = unfinished.and_then(|(_, mut blocks)| blocks.pop()) {
                 found_unfinished(controller, info.id, last.dot());

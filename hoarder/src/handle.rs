@@ -12,7 +12,7 @@ use crdt::internal::partition::Layouts;
 use crdt::{DatabaseId, DatabaseName, PartitionError, Partitioning, Prefix, WallTime};
 use futures::future::{join_all, try_join_all};
 use hoarder_proto::internal::{Ordering, Outcome};
-use kvdb::internal::{Partitions, clock_of};
+use kvdb::internal::Partitions;
 use kvdb::{
     Batch, Database, DeleteError, DropError, HoldersError, OpenDatabaseError, PurgeReport,
     ReadError, Selection, WatchOptions, WriteError, WriteRefusal, Written,
@@ -394,7 +394,7 @@ impl Handle<'_> {
 
     /// The time from which a write's time to live counts; `None` if the node does not learn it within `wait`.
     pub async fn write_time(&self, wait: Duration) -> Option<WallTime> {
-        let clock = clock_of(&self.all.copies.node);
+        let clock = self.all.copies.node.clock();
         match (clock.trusted(), &self.fleet) {
             (Some(time), _) => Some(time),
             (None, Some(fleet)) => Box::pin(fleet.write_time(self.name, 2 * wait)).await,

@@ -70,7 +70,7 @@ pub mod internal {
     };
     pub use hoarder_proto::internal::{Voters, survives, voters};
     pub use hoarder_proto::registry::registry_name;
-    pub use kvdb::internal::sharing::{Subscribed, confirmed_status, obstacles, wait_sent};
+    pub use kvdb::internal::sharing::Subscribed;
     pub use kvdb_sharing::{OBSTACLE_GRACE, TicketReach};
 }
 

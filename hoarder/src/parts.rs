@@ -2,7 +2,6 @@
 
 use crdt::internal::partition::{Layout, route};
 use crdt::{DatabaseName, Key, PartitionError, Partitioning, Prefix};
-use kvdb::internal::write_of;
 use kvdb::{Batch, Selection};
 
 /// The partitions of a database. A plain database has one part, with its own name.
@@ -50,7 +49,7 @@ impl Parts {
     }
 
     pub(crate) fn of_batch(&self, batch: &Batch) -> Result<&DatabaseName, PartitionError> {
-        self.of_keys(write_of(batch).ops.iter().map(|op| &op.key))
+        self.of_keys(batch.as_write().ops.iter().map(|op| &op.key))
     }
 
     /// The parts that can have the selected keys.

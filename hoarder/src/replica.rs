@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crdt::internal::partition::{Layout, base_name, partition_range, partitioning_of};
+use crdt::internal::partition::Layout;
 use futures::future::{join_all, select_ok};
 use futures::stream::{self, Stream};
 use hoarder_proto::internal::{CopyRecords, Edge};
@@ -105,8 +105,8 @@ pub fn downloaded(replica: &Replica) -> BTreeSet<DatabaseName> {
     let mut partial = BTreeSet::new();
     for (name, generation) in status.edge.follower().databases() {
         match status.records.get(&DatabaseId::of(name, generation)) {
-            Some(record) if record.is_downloaded() => whole.insert(base_name(name)),
-            _ => partial.insert(base_name(name)),
+            Some(record) if record.is_downloaded() => whole.insert(name.base_name()),
+            _ => partial.insert(name.base_name()),
         };
     }
     &whole - &partial
@@ -114,7 +114,7 @@ pub fn downloaded(replica: &Replica) -> BTreeSet<DatabaseName> {
 
 /// Whether a replica knows the fleet's time, from which a time to live counts.
 pub fn knows_time(replica: &Replica) -> bool {
-    kvdb::internal::clock_of(&replica.node).known().is_some()
+    replica.node.clock().known().is_some()
 }
 
 impl ReplicaStatus {
@@ -126,7 +126,7 @@ impl ReplicaStatus {
                 .get(&DatabaseId::of(name, *generation))
                 .is_none_or(|it| !it.is_complete())
         };
-        granted.find(lacks).map(|(name, _)| base_name(name))
+        granted.find(lacks).map(|(name, _)| name.base_name())
     }
 
     /// Everything but the time of the last contact.
@@ -202,9 +202,9 @@ impl Replica {
             .filter(exists)
             .unwrap_or_else(|| {
                 let partition = databases
-                    .range(partition_range(name))
+                    .range(name.partition_range())
                     .find(|(_, it)| exists(it));
-                let partitioning = partition.and_then(|(name, _)| partitioning_of(name));
+                let partitioning = partition.and_then(|(name, _)| name.partitioning());
                 Err(partitioning.map_or(FleetError::NoDatabase, |partitioning| {
                     PartitionError::NeedsPartition(partitioning).into()
                 }))

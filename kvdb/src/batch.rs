@@ -93,38 +93,38 @@ impl Batch {
     pub fn is_empty(&self) -> bool {
         self.write.ops.is_empty()
     }
+
+    /// A batch's contents.
+    #[doc(hidden, alias = "internal")]
+    pub fn as_write(&self) -> &Write {
+        &self.write
+    }
+
+    /// The durability set with [`Self::durability`], if any.
+    #[doc(hidden, alias = "internal")]
+    pub fn requested_durability(&self) -> Option<Durability> {
+        self.durability
+    }
+
+    /// Mutable access to a batch's ops.
+    #[doc(hidden, alias = "internal")]
+    pub fn ops_mut(&mut self) -> &mut [WriteOp] {
+        self.local_ops.take();
+        &mut self.write.ops
+    }
+
+    /// A batch with these contents.
+    #[doc(hidden, alias = "internal")]
+    pub fn from_write(write: Write) -> Self {
+        Self {
+            write,
+            ..Self::new()
+        }
+    }
 }
 
 impl From<Op> for Batch {
     fn from(op: Op) -> Self {
         Self::new().op(op)
-    }
-}
-
-pub(crate) mod internal {
-    use super::{Batch, Durability, Write, WriteOp};
-
-    /// A batch's contents.
-    pub fn write_of(batch: &Batch) -> &Write {
-        &batch.write
-    }
-
-    /// The durability set with [`Batch::durability`], if any.
-    pub fn durability_of(batch: &Batch) -> Option<Durability> {
-        batch.durability
-    }
-
-    /// Mutable access to a batch's ops.
-    pub fn ops_mut(batch: &mut Batch) -> &mut [WriteOp] {
-        batch.local_ops.take();
-        &mut batch.write.ops
-    }
-
-    /// A batch with these contents.
-    pub fn batch_of(write: Write) -> Batch {
-        Batch {
-            write,
-            ..Batch::new()
-        }
     }
 }

@@ -65,38 +65,23 @@ pub mod internal {
     pub use crate::api::checksums::{ChecksumReport, Checksums};
     pub use crate::api::conversion::Conversions;
     pub use crate::api::copies::OpenCopies;
-    pub use crate::api::discovery::{
-        addresses_settled, latest_address, open_relay, path_to, reach,
-    };
+    pub use crate::api::discovery::open_relay;
     pub use crate::api::edge::guard::RequestLookup;
-    pub use crate::api::edge::{EdgeCopy, EdgeStore, is_connected};
-    pub use crate::api::fleet::set_quorum_check;
-    pub use crate::api::generations::{forget_drop, peer_generations};
+    pub use crate::api::edge::{EdgeCopy, EdgeStore};
     pub use crate::api::groups::Sharing;
-    pub use crate::api::holders::{all_known_peers, holders_within, hurry, may_leave_peers};
-    pub use crate::api::local_records::has_local_flag;
-    pub use crate::api::maintenance::{is_corrupt, verify_database, verify_stored};
-    pub use crate::api::member::{Replication, commit_group, plan_and_deliver, stored_ballots};
+    pub use crate::api::member::Replication;
     pub use crate::api::node::PARTITION_STREAMS_FACTOR;
     pub use crate::api::partitions::Partitions;
     pub use crate::api::selection::SelectedKeys;
     pub use crate::api::space::Disks;
-    pub use crate::api::time::{as_of, clock_of, hides_expired, is_clock_set_back};
-    pub use crate::api::transfers::{lacks_space, transfers};
-    pub use crate::api::unreplicated::unreplicated_bytes;
     pub use crate::api::watch::{QuorumCheck, ServedWatch};
-    pub use crate::batch::internal::{batch_of, durability_of, ops_mut, write_of};
     pub use crate::clock::node::Clock;
     pub use crate::engine::driver::PlannedDelivery;
     pub use crate::idle::{note_activity, pause as idle_pause};
     pub use crate::maintenance::backup::restore::restore_while;
     pub use crate::shards::{IndexedDirectory, indexed_directories};
-    pub use crate::transport::{
-        EventLoop, LOGIN_REJECTED, lacks_protocol, proxy_local_addresses, trust_bundle,
-    };
-    pub use crate::transport::{
-        Exchange, OpenError as StreamError, predates_0_5, runs_0_5_or_later,
-    };
+    pub use crate::transport::{EventLoop, LOGIN_REJECTED};
+    pub use crate::transport::{Exchange, OpenError as StreamError};
     pub use crate::transport::{RelayServer, has_ipv6};
     pub use kvdb_proto::clock::internal::Offset;
     pub use kvdb_proto::internal::RelayAddress;

@@ -54,14 +54,14 @@ impl World {
             return;
         };
         let now = process.uptime(now).duration();
-        for output in catch_up::handle(&mut process.machine, event, epoch, now) {
+        for output in process.machine.handle_catch_up(event, epoch, now) {
             self.output(id, output);
         }
         self.arm(id);
     }
 
     pub(crate) fn perform_catch_up(&mut self, id: NodeId) -> Option<()> {
-        for action in catch_up::take_actions(&mut self.process_mut(id)?.machine) {
+        for action in self.process_mut(id)?.machine.take_catch_up_actions() {
             self.perform_action(id, action);
         }
         Some(())

@@ -12,7 +12,6 @@ use hoarder_proto::internal::{
 };
 use hoarder_proto::wire::{Code, decode_outcomes};
 use kvdb_proto::engine::types::WriteError;
-use kvdb_proto::internal::has_record;
 
 use crate::fleet::listing::{self, Version};
 use crate::fleet::{Asked, request};
@@ -245,7 +244,9 @@ impl World {
         let view = process.engine.store().view(&database).ok()?;
         let policy = process.machine.access();
         // All subtotals are small here.
-        let is_retry = has_record(policy, &database, marker_of(add)?, None, &view).ok()?;
+        let is_retry = policy
+            .has_record(&database, marker_of(add)?, None, &view)
+            .ok()?;
         let others = tally.others(writer).into_iter().filter(|_| is_retry);
         let searched = others.chain(put.is_none().then_some(writer));
         let mut steps = Vec::from_iter(put.map(|op| AddStep {

@@ -3,7 +3,6 @@
 use crdt::internal::needs_quorum_check;
 use crdt::{Store as _, View as _};
 use kvdb_proto::replication::backend::{PlainView, SnapshotView as _, read_view};
-use kvdb_proto::replication::internal::outgoing;
 use kvdb_proto::replication::machine::{Input, Output, Ticket};
 use kvdb_proto::replication::ranges::read_range;
 
@@ -113,7 +112,7 @@ impl World {
             Output::Unlink(peer) => self.unlink(id, peer),
             Output::Send(peer, frame) => {
                 if let Some(process) = self.process(id) {
-                    let frame = outgoing(&process.machine, &peer, frame);
+                    let frame = process.machine.outgoing(&peer, frame);
                     self.send(id, peer, frame);
                 }
             }

@@ -1,6 +1,6 @@
 //! Drives a node's engine: its inbox, the duration of turns and syncs, and its replies.
 
-use kvdb_proto::engine::internal::{self, Task};
+use kvdb_proto::engine::internal::Task;
 use kvdb_proto::engine::machine::{Engine, Entries, Reply, TurnEnv, TurnOutcome, Work};
 use kvdb_proto::engine::queue::inbox_cost;
 use kvdb_proto::engine::types::{SnapshotOutcome, WriteError};
@@ -123,7 +123,7 @@ impl World {
             return;
         }
         process.inbox_used += cost;
-        internal::push(&mut process.queue, work, bytes, (cost, sender));
+        process.queue.push_task(work, bytes, (cost, sender));
         self.begin_turn(id);
     }
 
@@ -141,7 +141,7 @@ impl World {
             return;
         }
         process.busy = true;
-        let (tasks, senders) = internal::take(&mut process.queue, &mut process.engine);
+        let (tasks, senders) = process.queue.take_for(&mut process.engine);
         let mut takes = COMMIT.0 + self.random.exponential(COMMIT.1);
         if tasks.iter().any(syncs) {
             takes += self.random.exponential(SYNC) * factor;
@@ -189,7 +189,7 @@ impl World {
             random: &mut draw,
         };
         if !is_holder {
-            kvdb_proto::internal::follow_edge_rules(&mut process.engine, process.machine.access());
+            process.engine.follow_edge_rules(process.machine.access());
         }
         let outcome = screened.turn(&mut process.engine, tasks, &mut env);
         process.random = random;
@@ -279,7 +279,7 @@ impl World {
         let now = node.clock.read(self.now);
         let signer = node.author;
         let process = node.process_mut()?;
-        kvdb_proto::internal::follow_edge_rules(&mut process.engine, process.machine.access());
+        process.engine.follow_edge_rules(process.machine.access());
         let disk = process.engine.store();
         let before = disk.history().len();
         let said = disk.said_synced();
@@ -451,7 +451,7 @@ impl World {
                 self.replied(id, sender, reply);
             } else {
                 process.inbox_used += cost;
-                internal::push(&mut process.queue, work, bytes, (cost, sender));
+                process.queue.push_task(work, bytes, (cost, sender));
             }
         }
         self.begin_turn(id);

@@ -8,7 +8,7 @@ use crdt::testing::{FakeSigner, FakeVerifier, MemoryStore};
 use crdt::{DatabaseId, Ed25519Signer, Signer as _, SnapshotId, SnapshotWrite};
 use kvdb_proto::engine::events::EventBuffer;
 use kvdb_proto::engine::history::Ages;
-use kvdb_proto::engine::internal::{Task, limit_in_place};
+use kvdb_proto::engine::internal::Task;
 use kvdb_proto::engine::machine::{Engine, Reply};
 use kvdb_proto::engine::queue::WorkQueue;
 use kvdb_proto::engine::sync_schedule::SyncSchedule;
@@ -16,7 +16,6 @@ use kvdb_proto::identity::peer_of;
 use kvdb_proto::replication::access::Gatekeeper;
 use kvdb_proto::replication::backend::PlainView;
 use kvdb_proto::replication::gossip::GossipOptions;
-use kvdb_proto::replication::internal::current_machine;
 use kvdb_proto::replication::machine::{NetMachine, NetMachineOptions};
 use kvdb_proto::replication::sync::SessionId;
 use kvdb_proto::watch::Recent;
@@ -321,13 +320,13 @@ impl Node {
             random: Box::new(move || for_dials.next()),
         };
         let machine = match configuration.catch_up {
-            Some(catch_up) => current_machine(options, catch_up),
+            Some(catch_up) => NetMachine::current(options, catch_up),
             None => NetMachine::new(options),
         };
         let mut engine = Engine::new(disk);
         engine.set_join_rows(configuration.join_rows);
         if configuration.always_builds_rows {
-            limit_in_place(&mut engine, 0);
+            engine.limit_in_place(0);
         }
         self.life = Life::Up(Box::new(Process {
             engine,

@@ -9,7 +9,6 @@ use crdt::testing::FakeVerifier;
 use crdt::{Block, BlockError};
 use kvdb_proto::PeerId;
 use kvdb_proto::replication::internal::catch_up::{self, AnyFrame};
-use kvdb_proto::replication::internal::gossiping_peer;
 use kvdb_proto::replication::lanes::Load;
 use kvdb_proto::replication::limits::{
     FAREWELL, PEER_UNMERGED_BYTES, WRITE_QUEUE_BYTES, WRITE_TIMEOUT,
@@ -332,7 +331,7 @@ impl World {
 
     /// A stream loses nothing, so the receiver discards the blocks that a silent path has pushed.
     pub(crate) fn lose_gossip(&mut self, id: NodeId, load: &mut Load<Reservation>) -> Option<()> {
-        let from = self.node_of(&gossiping_peer(&self.process(id)?.machine, load.session)?)?;
+        let from = self.node_of(&self.process(id)?.machine.gossiping_peer(load.session)?)?;
         if self.net.path(from, id)?.silent {
             load.blocks.clear();
             self.count("gossip_lost");

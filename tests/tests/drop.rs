@@ -3,7 +3,6 @@
 use futures::StreamExt as _;
 use harness::embedded::{connect, eventually, key, name, network};
 use kvdb::health::Reason;
-use kvdb::internal::{forget_drop, peer_generations};
 use kvdb::{
     Batch, Database, DropError, ListOptions, Node, OpenDatabaseError, Prefix, ReadError, WriteError,
 };
@@ -215,7 +214,7 @@ async fn two_generations_are_reported_on_both_sides_until_one_gives_way() {
     converge(&[&db_a, &db_b]).await;
     let at_a = [(0, vec![a.peer_id()])].into();
     b.drop_database(&demo).await.unwrap();
-    assert_eq!(peer_generations(&b, &demo).await, at_a);
+    assert_eq!(b.peer_generations(&demo).await, at_a);
     // Both directories then have a drop of the name.
     for text in ["other", "demo"] {
         open_db(&b, text).await;
@@ -229,12 +228,12 @@ async fn two_generations_are_reported_on_both_sides_until_one_gives_way() {
     connect(&b, &a).await;
     conflicts([&a, &b], 1).await;
     let at_b = [(2, vec![b.peer_id()])].into();
-    assert_eq!(peer_generations(&a, &demo).await, at_b);
+    assert_eq!(a.peer_generations(&demo).await, at_b);
 
     b.remove_copy(&demo, 2).await.unwrap();
-    assert_eq!(peer_generations(&b, &demo).await, at_a);
+    assert_eq!(b.peer_generations(&demo).await, at_a);
     assert!(b.database_at(&demo, 0).await.is_err());
-    forget_drop(&b, &demo).await.unwrap();
+    b.forget_drop(&demo).await.unwrap();
     assert!(b.database_at(&name("other"), 0).await.is_err());
     let db_b = b.database_at(&demo, 0).await.unwrap();
     assert_eq!(converge(&[&db_a, &db_b]).await, 1);

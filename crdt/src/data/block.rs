@@ -380,11 +380,6 @@ impl<'a> Covered<'a> {
 }
 
 impl Block {
-    /// See [`crate::edge::add_only::only_adding`].
-    pub(crate) fn set_add_only(&mut self, prefixes: AddOnly) {
-        Arc::make_mut(&mut self.0).add_only = prefixes;
-    }
-
     pub(crate) fn add_only(&self) -> &AddOnly {
         &self.0.add_only
     }
@@ -397,7 +392,12 @@ impl Block {
         Self::seal_linked(draft, false, signer)
     }
 
-    pub(crate) fn seal_linked(
+    /// As [`Self::seal`]. With `may_link`, the block has version 3 if there is a value to link.
+    ///
+    /// # Errors
+    /// The draft breaks a rule or a limit.
+    #[doc(hidden, alias = "internal")]
+    pub fn seal_linked(
         mut draft: Draft,
         may_link: bool,
         signer: &dyn Signer,
@@ -470,7 +470,12 @@ impl Block {
             .collect()
     }
 
-    pub(crate) fn verify_single(
+    /// As [`Self::verify`], but skips the signature of a block that the caller has verified before.
+    ///
+    /// # Errors
+    /// The bytes are not a valid block.
+    #[doc(hidden, alias = "internal")]
+    pub fn verify_single(
         bytes: Bytes,
         is_verified: impl FnOnce(&BlockHash) -> bool,
     ) -> Result<Self, BlockError> {
@@ -599,6 +604,15 @@ impl Block {
     #[must_use]
     pub fn answers(&self) -> &[Answer] {
         &self.0.fields.answers
+    }
+
+    /// Marks a received block, so that the copy merges it only if it adds new keys below the prefixes. The mark stays in memory, and
+    /// travels with the block because the sender's grant may change while the block is queued.
+    #[doc(hidden, alias = "internal")]
+    pub fn only_adding(&mut self, prefixes: &AddOnly) {
+        if !prefixes.is_empty() {
+            Arc::make_mut(&mut self.0).add_only = prefixes.clone();
+        }
     }
 }
 

@@ -143,25 +143,37 @@ pub fn split(name: &str) -> Option<(&str, Partitioning, u8)> {
     (is_canonical && base.len() <= MAX_BASE_BYTES).then_some((base, partitioning, index))
 }
 
-/// Whether the name is that of one partition.
-pub fn is_partition(name: &DatabaseName) -> bool {
-    name.as_str().contains('~')
-}
+impl DatabaseName {
+    /// Whether the name is that of one partition.
+    #[doc(hidden, alias = "internal")]
+    pub fn is_partition(&self) -> bool {
+        self.as_str().contains('~')
+    }
 
-/// The name that clients use: without any partition suffix.
-pub fn base_name(name: &DatabaseName) -> DatabaseName {
-    split(name.as_str()).map_or_else(|| name.clone(), |(base, ..)| DatabaseName(base.into()))
-}
+    /// The name that clients use: without any partition suffix.
+    #[doc(hidden, alias = "internal")]
+    pub fn base_name(&self) -> DatabaseName {
+        split(self.as_str()).map_or_else(|| self.clone(), |(base, ..)| DatabaseName(base.into()))
+    }
 
-/// Bounds for all partitions of a base name, in any layout.
-pub fn partition_range(base: &DatabaseName) -> Range<DatabaseName> {
-    DatabaseName(format!("{base}~").into())..DatabaseName(format!("{base}~~").into())
-}
+    /// Bounds for all partitions of a base name, in any layout.
+    #[doc(hidden, alias = "internal")]
+    pub fn partition_range(&self) -> Range<DatabaseName> {
+        DatabaseName(format!("{self}~").into())..DatabaseName(format!("{self}~~").into())
+    }
 
-/// The even partition that precedes an odd one.
-pub fn twin(name: &DatabaseName) -> Option<DatabaseName> {
-    let (base, partitioning, index) = split(name.as_str())?;
-    (index % 2 == 1).then(|| partitioning.name(base, index - 1))
+    /// The partitioning in a partition's name.
+    #[doc(hidden, alias = "internal")]
+    pub fn partitioning(&self) -> Option<Partitioning> {
+        split(self.as_str()).map(|(_, partitioning, _)| partitioning)
+    }
+
+    /// The even partition that precedes an odd one.
+    #[doc(hidden, alias = "internal")]
+    pub fn twin(&self) -> Option<DatabaseName> {
+        let (base, partitioning, index) = split(self.as_str())?;
+        (index % 2 == 1).then(|| partitioning.name(base, index - 1))
+    }
 }
 
 /// The partitions of one database. Cloning is cheap.
@@ -178,7 +190,7 @@ impl Layout {
     /// # Errors
     /// The name is too long, or that of a partition.
     pub fn new(base: &DatabaseName, partitioning: Partitioning) -> Result<Self, PartitionError> {
-        if is_partition(base) {
+        if base.is_partition() {
             return Err(PartitionError::NeedsDatabase);
         }
         if base.as_str().len() > MAX_BASE_BYTES {
@@ -282,18 +294,16 @@ impl Layouts {
         base: &DatabaseName,
         existing: impl IntoIterator<Item = &'a DatabaseName>,
     ) {
-        let mut rules: BTreeSet<_> = existing.into_iter().map(partitioning_of).collect();
+        let mut rules: BTreeSet<_> = existing
+            .into_iter()
+            .map(DatabaseName::partitioning)
+            .collect();
         match rules.pop_last().flatten() {
             None => self.0.remove(base),
             Some(rule) if rules.is_empty() => self.0.insert(base.clone(), Layout::new(base, rule)),
             Some(_) => self.0.insert(base.clone(), Err(PartitionError::Conflict)),
         };
     }
-}
-
-/// The partitioning in a partition's name.
-pub fn partitioning_of(name: &DatabaseName) -> Option<Partitioning> {
-    split(name.as_str()).map(|(_, partitioning, _)| partitioning)
 }
 
 #[cfg(test)]

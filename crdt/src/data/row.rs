@@ -117,19 +117,11 @@ pub struct Row {
 /// Stores one sibling inline, since most rows have only one.
 pub(crate) type Siblings = smallvec::SmallVec<[Sibling; 1]>;
 
-pub(crate) fn new_row(mut siblings: Siblings) -> Row {
-    siblings.sort_unstable_by_key(|sibling| std::cmp::Reverse(sibling.rank()));
-    Row {
-        siblings,
-        generations: BTreeMap::new(),
-    }
-}
-
 impl Row {
     /// A row of these siblings, in any order.
     #[must_use]
     pub fn new(siblings: Vec<Sibling>) -> Self {
-        new_row(siblings.into())
+        Self::from_siblings(siblings.into())
     }
 
     /// The generation of the touch that a sibling has; 0 if it was never touched.
@@ -346,6 +338,16 @@ impl Row {
                 sibling.check = *check;
                 self.generations.insert(sibling.dot, touch.generation);
             }
+        }
+    }
+
+    /// As [`Self::new`], without allocating for one sibling.
+    #[doc(hidden, alias = "internal")]
+    pub fn from_siblings(mut siblings: Siblings) -> Self {
+        siblings.sort_unstable_by_key(|sibling| std::cmp::Reverse(sibling.rank()));
+        Self {
+            siblings,
+            generations: BTreeMap::new(),
         }
     }
 }

@@ -61,14 +61,6 @@ impl AddOnly {
     }
 }
 
-/// Marks a received block, so that the copy merges it only if it adds new keys below the prefixes. The mark stays in memory, and
-/// travels with the block because the sender's grant may change while the block is queued.
-pub fn only_adding(block: &mut Block, prefixes: &AddOnly) {
-    if !prefixes.is_empty() {
-        block.set_add_only(prefixes.clone());
-    }
-}
-
 /// Whether a member must catch up with a read quorum before it merges these blocks. A key that it lacks may have a confirmed value.
 pub fn needs_quorum_check(blocks: &[Block]) -> bool {
     blocks

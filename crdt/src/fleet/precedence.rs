@@ -30,7 +30,7 @@ use crate::data::{Dot, Expiry, Key, Op, RequestId, Row, Sibling, Stamp, VersionV
 use crate::fleet::ended::{self, AttemptPair};
 use crate::fleet::role::Role;
 use crate::fleet::settlement::{self, Verdict};
-use crate::interface::records::{Rank, Records, derived_id, is_derived};
+use crate::interface::records::{Rank, Records, derived_id};
 use crate::interface::{RequestRecord, Turn, View};
 use crate::util::mutation::Defect;
 
@@ -51,7 +51,7 @@ pub(crate) fn last_put<V: View>(
     turn: &Turn,
 ) -> Result<Option<Rank>, V::Error> {
     let record = turn.request(view, &last_put_id(key))?;
-    Ok(record.filter(is_derived).map(|it| it.rank()))
+    Ok(record.filter(RequestRecord::is_derived).map(|it| it.rank()))
 }
 
 pub(crate) fn outlives(sibling: &Sibling, expiry: Option<Expiry>) -> bool {

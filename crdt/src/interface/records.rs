@@ -83,12 +83,13 @@ impl RequestRecord {
             dot: self.dot,
         }
     }
-}
 
-/// Whether a record was derived by a holder, like that of a key's last put, rather than listed in a
-/// block.
-pub fn is_derived(record: &RequestRecord) -> bool {
-    record.ops == [NO_OP]
+    /// Whether a record was derived by a holder, like that of a key's last put, rather than listed in a
+    /// block.
+    #[doc(hidden, alias = "internal")]
+    pub fn is_derived(&self) -> bool {
+        self.ops == [NO_OP]
+    }
 }
 
 /// The id under which the refusal of a request is recorded; `None` without a condition.

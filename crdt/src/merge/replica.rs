@@ -75,7 +75,7 @@ pub struct Replica {
     /// committed itself. It is set on a fleet's holders, and also enables the other rules that only
     /// holders apply.
     removes_all_duplicates: bool,
-    /// See [`set_site`].
+    /// See [`Self::set_site`].
     site: Option<Site>,
     duplicates: Duplicates,
     inheritance: Inheritance,
@@ -168,7 +168,7 @@ impl Replica {
         match input {
             Input::Write(writes) => {
                 let writes = writes.into_iter().map(QueuedWrite::from_local).collect();
-                handle_writes(self, writes, env, view, turn)
+                self.handle_writes(writes, env, view, turn)
             }
             Input::Blocks { blocks, source } => {
                 let mut sealer = Sealer::new(self, env, view, turn);
@@ -364,71 +364,76 @@ impl Replica {
         let is_own = |it: &VvEntry| it.author.public_key == self.public_key;
         self.removes_all_duplicates || self.vv.get(&copy.replica).is_some_and(is_own)
     }
+
+    /// Lets a replica remove the surplus attempts of all requests from its site. Otherwise a rebase
+    /// would reissue those attempts without their request ids.
+    #[doc(hidden, alias = "internal")]
+    pub fn set_site(&mut self, site: Option<Site>) {
+        self.site = site;
+    }
+
+    /// The late attempts of retried puts that have changed a value at this holder.
+    #[must_use]
+    #[doc(hidden, alias = "internal")]
+    pub fn late_attempts(&self) -> &LateAttempts {
+        &self.late
+    }
+
+    /// Makes the next local write draw a new writer id, if the current one is among these.
+    #[doc(hidden, alias = "internal")]
+    pub fn end_writers(&mut self, ended: &BTreeSet<ReplicaId>) {
+        self.writer
+            .current
+            .take_if(|it| ended.contains(&it.replica));
+    }
+
+    /// Sets the values that an edge replica's copy omits.
+    #[doc(hidden, alias = "internal")]
+    pub fn set_omitted(&mut self, omitted: Option<&Omitted>) {
+        self.reissues.omitted = omitted.cloned().unwrap_or_default();
+    }
+
+    /// Replaces rows without a block, for a rebase in place. No retained block may have put a value that this removes.
+    ///
+    /// # Errors
+    /// The view cannot be read; the replica must then be dropped.
+    #[doc(hidden, alias = "internal")]
+    pub fn rewrite_rows<V: View>(
+        &mut self,
+        rows: Vec<(crate::data::Key, crate::data::Row)>,
+        view: &V,
+    ) -> Result<Step, V::Error> {
+        let mut turn = self.begin();
+        for (key, new) in rows {
+            let row = turn.row(view, &key)?.change();
+            let digest = &mut self.meta.digest;
+            row.siblings().iter().for_each(|it| digest.remove(it.check));
+            new.siblings().iter().for_each(|it| digest.add(it.check));
+            *row = new;
+        }
+        Ok(self.finish(turn))
+    }
+
+    /// As [`Self::handle`] for [`Input::Write`].
+    ///
+    /// # Errors
+    /// The view cannot be read; the replica and the turn must then be dropped.
+    #[doc(hidden, alias = "internal")]
+    pub fn handle_writes<V: View>(
+        &mut self,
+        writes: Vec<QueuedWrite>,
+        env: &mut Env<'_>,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<(), V::Error> {
+        let mut sealer = Sealer::new(self, env, view, turn);
+        sealer.write(writes)?;
+        sealer.take_back()
+    }
 }
 
 /// The public keys of the edge replicas that share a grant.
 pub type Site = std::sync::Arc<BTreeSet<[u8; 32]>>;
-
-/// Lets a replica remove the surplus attempts of all requests from its site. Otherwise a rebase
-/// would reissue those attempts without their request ids.
-pub fn set_site(replica: &mut Replica, site: Option<Site>) {
-    replica.site = site;
-}
-
-/// The late attempts of retried puts that have changed a value at this holder.
-#[must_use]
-pub fn late_attempts(replica: &Replica) -> &LateAttempts {
-    &replica.late
-}
-
-/// Makes the next local write draw a new writer id, if the current one is among these.
-pub fn end_writers(replica: &mut Replica, ended: &BTreeSet<ReplicaId>) {
-    replica
-        .writer
-        .current
-        .take_if(|it| ended.contains(&it.replica));
-}
-
-/// Sets the values that an edge replica's copy omits.
-pub fn set_omitted(replica: &mut Replica, omitted: Option<&Omitted>) {
-    replica.reissues.omitted = omitted.cloned().unwrap_or_default();
-}
-
-/// Replaces rows without a block, for a rebase in place. No retained block may have put a value that this removes.
-///
-/// # Errors
-/// The view cannot be read; the replica must then be dropped.
-pub fn rewrite_rows<V: View>(
-    replica: &mut Replica,
-    rows: Vec<(crate::data::Key, crate::data::Row)>,
-    view: &V,
-) -> Result<Step, V::Error> {
-    let mut turn = replica.begin();
-    for (key, new) in rows {
-        let row = turn.row(view, &key)?.change();
-        let digest = &mut replica.meta.digest;
-        row.siblings().iter().for_each(|it| digest.remove(it.check));
-        new.siblings().iter().for_each(|it| digest.add(it.check));
-        *row = new;
-    }
-    Ok(replica.finish(turn))
-}
-
-/// As [`Replica::handle`] for [`Input::Write`].
-///
-/// # Errors
-/// The view cannot be read; the replica and the turn must then be dropped.
-pub fn handle_writes<V: View>(
-    replica: &mut Replica,
-    writes: Vec<QueuedWrite>,
-    env: &mut Env<'_>,
-    view: &V,
-    turn: &mut Turn,
-) -> Result<(), V::Error> {
-    let mut sealer = Sealer::new(replica, env, view, turn);
-    sealer.write(writes)?;
-    sealer.take_back()
-}
 
 impl Buffers {
     /// As [`Replica::begin`].

@@ -16,85 +16,79 @@ use crate::merge::{Env, Replica};
 use crate::transfer::mirror::{Mirror, MirrorError};
 use crate::transfer::snapshot::{Joined, SnapshotHead, SnapshotJoin};
 
-/// The steps for the last piece of a join. Commit them together. The second also merges the blocks that waited for the snapshot.
-///
-/// # Errors
-/// The view cannot be read; the replica must then be dropped.
-pub fn switch_steps<V: View>(
-    replica: &mut Replica,
-    mut join: SnapshotJoin,
-    joined: Joined,
-    writes: Vec<SnapshotWrite>,
-    is_watched: bool,
-    env: &mut Env<'_>,
-    view: &V,
-) -> Result<[Step; 2], V::Error> {
-    let mut after = Switched {
-        before: view,
-        patched: BTreeMap::new(),
-        entry: LogEntry::switch(replica.meta().revision + 1),
-        keeps_history: !joined.replaces,
-        is_in_place: is_in_place(&join),
-    };
-    for write in &writes {
-        if let SnapshotWrite::Patch(rows) = write {
-            after.patched.extend(
-                rows.iter()
-                    .map(|patch| (patch.key.clone(), patch.row.clone())),
-            );
+impl Replica {
+    /// The steps for the last piece of a join. Commit them together. The second also merges the blocks that waited for the snapshot.
+    ///
+    /// # Errors
+    /// The view cannot be read; the replica must then be dropped.
+    #[doc(hidden, alias = "internal")]
+    pub fn switch_steps<V: View>(
+        &mut self,
+        mut join: SnapshotJoin,
+        joined: Joined,
+        writes: Vec<SnapshotWrite>,
+        is_watched: bool,
+        env: &mut Env<'_>,
+        view: &V,
+    ) -> Result<[Step; 2], V::Error> {
+        let mut after = Switched {
+            before: view,
+            patched: BTreeMap::new(),
+            entry: LogEntry::switch(self.meta().revision + 1),
+            keeps_history: !joined.replaces,
+            is_in_place: join.is_in_place(),
+        };
+        for write in &writes {
+            if let SnapshotWrite::Patch(rows) = write {
+                after.patched.extend(
+                    rows.iter()
+                        .map(|patch| (patch.key.clone(), patch.row.clone())),
+                );
+            }
         }
+        // Request records outlast a replacement, and may name blocks that it discards.
+        let kept = if joined.replaces {
+            VersionVector::default()
+        } else {
+            self.vv()
+        };
+        let mut switch = self.switch(joined, writes);
+        if after.is_in_place {
+            switch.patch_live_rows();
+        }
+        self.reissues.findings = std::mem::take(&mut join.reissues.findings);
+        let mut turn = self.begin();
+        if is_watched {
+            turn = turn.watched(env.now);
+        }
+        self.order_joined(std::mem::take(&mut join.order), &after, &mut turn)?;
+        if after.keeps_history {
+            self.release(&after, &mut turn)?;
+        }
+        self.remove_duplicates(&join.into_duplicates(&kept), env, &after, &mut turn)?;
+        Ok([switch, self.finish(turn)])
     }
-    // Request records outlast a replacement, and may name blocks that it discards.
-    let kept = if joined.replaces {
-        VersionVector::default()
-    } else {
-        replica.vv()
-    };
-    let mut switch = replica.switch(joined, writes);
-    if after.is_in_place {
-        switch.patch_live_rows();
-    }
-    replica.reissues.findings = std::mem::take(&mut join.reissues.findings);
-    let mut turn = replica.begin();
-    if is_watched {
-        turn = turn.watched(env.now);
-    }
-    replica.order_joined(std::mem::take(&mut join.order), &after, &mut turn)?;
-    if after.keeps_history {
-        replica.release(&after, &mut turn)?;
-    }
-    replica.remove_duplicates(&join.into_duplicates(&kept), env, &after, &mut turn)?;
-    Ok([switch, replica.finish(turn)])
-}
 
-/// Starts to join a complete mirror, in place if its differences take at most `max_bytes`.
-///
-/// # Errors
-/// The view cannot be read.
-pub fn join_mirror<V: View>(
-    replica: &Replica,
-    mirror: &Mirror<'_, V>,
-    head: SnapshotHead,
-    max_bytes: u64,
-) -> Result<SnapshotJoin, MirrorError<V::Error>> {
-    let is_in_place = mirror.fits_in_place(&head, replica.meta(), max_bytes)?;
-    Ok(SnapshotJoin::of_mirror(
-        replica.database(),
-        replica.meta().revision,
-        head,
-        mirror.goal,
-        is_in_place,
-    ))
-}
-
-/// Whether a join builds no rows.
-pub fn is_in_place(join: &SnapshotJoin) -> bool {
-    join.in_place.is_some()
-}
-
-/// The version vector of a rebase's snapshot, once its rows are built.
-pub fn built_vv(join: &SnapshotJoin) -> Option<&VersionVector> {
-    join.built_vv()
+    /// Starts to join a complete mirror, in place if its differences take at most `max_bytes`.
+    ///
+    /// # Errors
+    /// The view cannot be read.
+    #[doc(hidden, alias = "internal")]
+    pub fn join_mirror<V: View>(
+        &self,
+        mirror: &Mirror<'_, V>,
+        head: SnapshotHead,
+        max_bytes: u64,
+    ) -> Result<SnapshotJoin, MirrorError<V::Error>> {
+        let is_in_place = mirror.fits_in_place(&head, self.meta(), max_bytes)?;
+        Ok(SnapshotJoin::of_mirror(
+            self.database(),
+            self.meta().revision,
+            head,
+            mirror.goal,
+            is_in_place,
+        ))
+    }
 }
 
 /// A view of the rows, blocks and log as they will be after the uncommitted switch. Scans, the

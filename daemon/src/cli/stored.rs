@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use crdt::WallTime;
-use crdt::internal::partition::{Layout, base_name, partitioning_of};
+use crdt::internal::partition::Layout;
 use hoarder::internal::{PRIVATE_FLAG, registry_name};
-use kvdb::internal::{Offset, has_local_flag, walk};
+use kvdb::internal::{Offset, walk};
 use kvdb::store::{RocksStore, StoreOpenError};
 use kvdb::{DatabaseId, DatabaseName, Order, Patterns, Prefix, StoreOptions};
 use kvdb_client::{End, ListOptions, Record};
@@ -44,7 +44,9 @@ impl Origin {
         let mut is_private = false;
         let mut has_registry = false;
         for store in stores {
-            is_private |= has_local_flag(store, PRIVATE_FLAG).map_err(Failure::bad_input)?;
+            is_private |= store
+                .has_local_flag(PRIVATE_FLAG)
+                .map_err(Failure::bad_input)?;
             has_registry |= store
                 .has_database(&registry_name())
                 .map_err(Failure::bad_input)?;
@@ -61,7 +63,7 @@ impl Origin {
 pub(super) fn missing_partitions(found: &BTreeSet<DatabaseName>) -> BTreeSet<DatabaseName> {
     let layouts = found
         .iter()
-        .filter_map(|name| Layout::new(&base_name(name), partitioning_of(name)?).ok());
+        .filter_map(|name| Layout::new(&name.base_name(), name.partitioning()?).ok());
     layouts
         .flat_map(|layout| layout.names().to_vec())
         .filter(|it| !found.contains(it))
@@ -85,7 +87,7 @@ impl StoredDatabase {
             )));
         }
         let mut parts = store.databases().map_err(Failure::bad_input)?;
-        parts.retain(|it| base_name(&it.name) == *name);
+        parts.retain(|it| it.name.base_name() == *name);
         if parts.is_empty() {
             return Err(Failure::bad_input(format!(
                 "{dir} has no database {name}; list its databases with `kvdb verify --data-dir`, and choose one with --db"

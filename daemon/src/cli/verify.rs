@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use crdt::internal::partition::base_name;
 use kvdb::DatabaseName;
-use kvdb::internal::{IndexedDirectory, indexed_directories, verify_stored};
+use kvdb::internal::{IndexedDirectory, indexed_directories};
 use kvdb::store::RocksStore;
 use kvdb_client::api::{Comparison, Verified};
 use kvdb_client::{ClientError, Database, Lines, Method, encode};
@@ -242,12 +241,13 @@ fn offline(home: &Path, args: &VerifyArgs) -> Result<Vec<DatabaseReport>, Failur
         records.retain(|record| {
             args.db
                 .as_ref()
-                .is_none_or(|name| *name == record.name || *name == base_name(&record.name))
+                .is_none_or(|name| *name == record.name || *name == record.name.base_name())
         });
         for (at, record) in records.iter().enumerate() {
             let bar = progress(record.name.as_str(), at, records.len());
-            let verified =
-                verify_stored(&store, &record.id, &mut bar.callback()).map_err(Failure::bad_input);
+            let verified = store
+                .verify_reporting(&record.id, &mut bar.callback())
+                .map_err(Failure::bad_input);
             reports.push(DatabaseReport {
                 name: record.name.to_string(),
                 result: verified.map(|found| report(&found)),

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use kvdb::internal::trust_bundle;
 use kvdb::{DialOptions, Proxy};
 
 use super::faults::Faults;
@@ -70,7 +69,7 @@ fn trust_inherited(
     environment: impl Fn(&str) -> Option<String>,
     warnings: &mut Vec<String>,
 ) {
-    let mut trust = |file: &Path| std::fs::read(file).map(|pem| trust_bundle(options, &pem));
+    let mut trust = |file: &Path| std::fs::read(file).map(|pem| options.trust_bundle(&pem));
     if let Some(file) = environment("SSL_CERT_FILE").filter(|it| !it.is_empty()) {
         let problem = match trust(file.as_ref()) {
             Ok(0) => Some("it has no PEM certificate".to_owned()),

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use crdt::internal::partition::is_partition;
 use hoarder::internal::{confirms, downloaded, edge_of, has_discarded, knows_time};
 use hoarder::{ExcludedWrite, FleetError, NotSent, Replica};
 use kvdb::{DatabaseName, Dot, Key};
@@ -228,7 +227,7 @@ impl Service {
             ))
         });
         Some(api::ReplicaStatus {
-            databases: strings(status.databases.keys().filter(|it| !is_partition(it))),
+            databases: strings(status.databases.keys().filter(|it| !it.is_partition())),
             last_contact_seconds: status.last_contact.map(|at| at.elapsed().as_secs()),
             not_ready,
             read_only: status.read_only,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crdt::internal::WriteOp;
-use crdt::internal::partition::{base_name, split};
+use crdt::internal::partition::split;
 use kvdb::{DatabaseName, Key, Prefix};
 
 use crate::config::Scope;
@@ -87,7 +87,7 @@ impl Grant {
     pub(super) fn covers(&self, database: &DatabaseName, target: Target<'_>) -> bool {
         self.database
             .as_ref()
-            .is_none_or(|own| own == database || *own == base_name(database))
+            .is_none_or(|own| own == database || *own == database.base_name())
             && self.covers_keys(target)
     }
 

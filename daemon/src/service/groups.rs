@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crdt::internal::partition::base_name;
 pub(crate) use hoarder::group::Right;
 use hoarder::group::{
     GroupError, Groups, Link, ShareOptions, SubscribeOptions, Subscriber, Subscription,
     SubscriptionState,
 };
-use hoarder::internal::{Subscribed, TicketReach, confirmed_status, obstacles};
+use hoarder::internal::{Subscribed, TicketReach};
 use kvdb::{DatabaseName, PeerId};
 use kvdb_client::api;
 
@@ -176,14 +175,14 @@ pub(crate) async fn status(
     let groups = service.kvdb.groups()?;
     let mut document = if confirmed {
         let _slot = caller.slot(Resource::Waits).await?;
-        document(confirmed_status(groups, name).await?)
+        document(groups.confirmed_status(name).await?)
     } else {
         describe(groups, name).await?
     };
     document.transfers = super::transfers::list(&service.kvdb).await;
     // The token may be limited to this database.
     document.transfers.retain(|transfer| {
-        DatabaseName::parse(&transfer.database).is_ok_and(|part| base_name(&part) == *name)
+        DatabaseName::parse(&transfer.database).is_ok_and(|part| part.base_name() == *name)
     });
     Ok(document)
 }
@@ -197,7 +196,7 @@ pub(crate) async fn wait_sent(
     let service = caller.authorize_in(Scope::Read, name, Target::NoKeys)?;
     let groups = service.kvdb.groups()?;
     let _slot = caller.slot(Resource::Waits).await?;
-    let sent = hoarder::internal::wait_sent(groups, name, timeout);
+    let sent = groups.wait_sent(name, timeout);
     match service.unless_stopping(sent).await? {
         Err(GroupError::NotWriter(_)) => Err(not_writer(format!(
             "this node may only read {name}, so it moves any unsent writes to salvage/{name}-*.ndjson in its data directory; repeat them on a node that may write"
@@ -389,7 +388,7 @@ pub(super) async fn not_caught_up(service: &Service) -> BTreeMap<String, Vec<Str
 pub(super) async fn findings(service: &Service) -> Vec<Finding> {
     let mut findings = BTreeMap::new();
     if let Ok(groups) = service.kvdb.groups() {
-        for obstacle in obstacles(groups).await {
+        for obstacle in groups.obstacles().await {
             findings.entry(obstacle.reason).or_insert(obstacle.message);
         }
     }

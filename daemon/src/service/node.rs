@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crdt::internal::partition::base_name;
 use hoarder::internal::add_stats;
 use hoarder::read::{ReadFailure, Reader, ReplicaStats};
 use kvdb::health::Reason;
@@ -135,7 +134,7 @@ pub(super) async fn conflicts(service: &Service) -> Result<BTreeMap<String, u64>
     for database in databases {
         if let Ok(Ok(count)) = tokio::time::timeout_at(deadline, database.count_conflicts()).await {
             *counts
-                .entry(base_name(database.name()).to_string())
+                .entry(database.name().base_name().to_string())
                 .or_default() += count;
         }
     }
@@ -162,7 +161,7 @@ pub(super) async fn storage_stats(service: &Service) -> Result<Storage, Problem>
     let mut sums = BTreeMap::<_, Result<ReplicaStats, ReadFailure>>::new();
     let mut disks = BTreeMap::<_, kvdb::DiskUse>::new();
     for database in service.open_replicas().await? {
-        let name = base_name(database.name());
+        let name = database.name().base_name();
         let used = usage
             .databases
             .get(&database.id())
@@ -227,7 +226,7 @@ pub(crate) async fn peers(caller: &Caller) -> Result<api::PeersResponse, Problem
         .collect();
     let names = service.databases().names_of(ids).await?;
     let peers = peers.into_iter().map(|one| {
-        let path = kvdb::internal::path_to(&service.node, &one.peer).map(|it| it.to_string());
+        let path = service.node.path_to(&one.peer).map(|it| it.to_string());
         api::ConnectedPeer::new(peer(&names, one), path.as_deref())
     });
     Ok(peers.collect())
@@ -269,12 +268,12 @@ pub(crate) async fn dial(caller: &Caller, address: Multiaddr) -> Result<api::Dia
 
 /// The time from which lifetimes count.
 pub(crate) fn time(caller: &Caller) -> crdt::WallTime {
-    kvdb::internal::clock_of(&caller.unauthenticated().node).current()
+    caller.unauthenticated().node.clock().current()
 }
 
 /// Converts between that time and the absolute times that clients give and see.
 pub(crate) fn offset(caller: &Caller) -> kvdb::internal::Offset {
-    kvdb::internal::clock_of(&caller.unauthenticated().node).offset()
+    caller.unauthenticated().node.clock().offset()
 }
 
 /// The time that clients see, in Unix milliseconds.

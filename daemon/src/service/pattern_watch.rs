@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures::stream::{self, BoxStream, StreamExt as _};
 use hoarder::internal::{DatabaseCursor, PatternUpdate, databases_of};
-use kvdb::internal::{Offset, clock_of};
+use kvdb::internal::Offset;
 use kvdb::{DatabaseName, WatchChange, WatchOptions};
 use kvdb_client::api::{DatabaseCursors, DatabaseEvent};
 
@@ -84,7 +84,7 @@ pub(crate) async fn open(
         pattern.matches(name.as_str()) && grant.covers(name, Target::NoKeys)
     };
     let watch = databases_of(&service.kvdb).watch(matches, options, service.deadline);
-    let clock = clock_of(&service.node).clone();
+    let clock = service.node.clock().clone();
     let events = watch.open(cursors).await?.map(move |update| {
         let _held_by_the_stream = (&slot, &memory);
         match update {

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use crdt::internal::partition::is_partition;
 use hoarder::{DeleteFailure, PartitionError, WriteOptions};
 use kvdb::{DatabaseName, DeleteError, Prefix, PurgeReport, Selection};
 use kvdb_client::api;
@@ -67,7 +66,7 @@ pub(crate) async fn status(
 }
 
 fn require_whole(name: &DatabaseName) -> Result<(), PartitionError> {
-    (!is_partition(name))
+    (!name.is_partition())
         .then_some(())
         .ok_or(PartitionError::NeedsDatabase)
 }

@@ -2,7 +2,6 @@
 
 use futures::stream::BoxStream;
 use hoarder::internal::SalvageFile;
-use kvdb::internal::verify_database;
 use kvdb::{
     CompareState, Comparison, Damage, Database, DatabaseName, PeerId, RepairError, RepairLoss,
     Side, Verified,
@@ -59,7 +58,7 @@ pub(crate) async fn verify(
     let service = caller.authorize_in(Scope::Admin, name, Target::Database)?;
     match replica(service, name).await? {
         Replica::Open(database) => {
-            let verified = caller.scan(verify_database(database.clone(), progress));
+            let verified = caller.scan(database.clone().verify_reporting(progress));
             let mut report = report(&verified.await??);
             if let Some(peer) = peer {
                 let _slot = caller.slot(Resource::Listings).await?;

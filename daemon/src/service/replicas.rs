@@ -133,11 +133,7 @@ async fn all(service: &Service) -> Result<Vec<EdgeReplica>, Problem> {
             connected: connected.contains(&peer),
             databases,
             excluded_writes: last.excluded,
-            last_sync_ms: last_sync_ms.map(|at| {
-                kvdb::internal::clock_of(&service.node)
-                    .offset()
-                    .to_system(at)
-            }),
+            last_sync_ms: last_sync_ms.map(|at| service.node.clock().offset().to_system(at)),
             last_sync_seconds: last_sync_ms.map(|at| now.saturating_sub(at) / 1_000),
             name: names.get(&peer),
             peer_id: peer.to_string(),

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crdt::internal::partition::base_name;
 use hoarder::{Durability, Fleet, FleetError};
 use kvdb::DatabaseName;
 
@@ -52,7 +51,7 @@ pub(super) async fn warnings(fleet: &Fleet) -> Result<Vec<String>, FleetError> {
             for (id, live) in registry.all_after(after.as_ref()).take(PAGE_DATABASES) {
                 last = Some(live.name);
                 if found.len() <= MAX_WARNINGS && registry.stage(&id).is_none() {
-                    let name = base_name(live.name);
+                    let name = live.name.base_name();
                     let text = warning(&name, live.settings.holders, live.settings.durability);
                     found.extend(text.map(|text| (name, text)));
                 }

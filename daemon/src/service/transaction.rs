@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use crdt::WallTime;
-use kvdb::internal::write_of;
 use kvdb::{Batch, DatabaseName, Key, RequestId};
 use kvdb_client::ReadOptions;
 
@@ -60,7 +59,7 @@ impl<'a> Transaction<'a> {
         let service = self.caller.unauthenticated();
         let has_effect = space.has_effect();
         let batch = space.into_batch();
-        if write_of(&batch).ops.is_empty() {
+        if batch.as_write().ops.is_empty() {
             return Ok(());
         }
         let request = service.member_id().map(|_| request);

@@ -12,7 +12,7 @@ use super::errors::blocking;
 
 /// Running transfers first, then by database. The caller has authorized access to them.
 pub(crate) async fn list(kvdb: &Kvdb) -> Vec<api::Transfer> {
-    let transfers = kvdb::internal::transfers(kvdb.node());
+    let transfers = kvdb.node().transfers();
     if transfers.is_empty() {
         return Vec::new();
     }
@@ -32,7 +32,7 @@ pub(crate) async fn list(kvdb: &Kvdb) -> Vec<api::Transfer> {
         phase(transfer.phase).clone_into(&mut document.phase);
         document.peer_id = transfer.peer.map(|peer| peer.to_string());
         document.peer_name = transfer.peer.and_then(|peer| names.get(&peer).cloned());
-        document.lacks_space = kvdb::internal::lacks_space(kvdb.node(), &transfer.database);
+        document.lacks_space = kvdb.node().lacks_space(&transfer.database);
         document.keys = transfer.keys;
         document.keys_left = transfer.keys_left;
         document.received_bytes = transfer.received_bytes;

@@ -11,7 +11,7 @@ use super::grant::Target;
 use super::peer_text;
 use super::read::{Read, ReadResult, Values};
 use crate::problem::Problem;
-use kvdb::internal::{Clock, clock_of};
+use kvdb::internal::Clock;
 
 pub(crate) struct Watch {
     pub(crate) selection: Selection,
@@ -102,7 +102,7 @@ pub(crate) async fn open(read: &Read<'_>, watch: Watch) -> ReadResult<BoxStream<
             updates,
             stopping: service.stopping.subscribe(),
             values: watch.values,
-            clock: clock_of(&service.node).clone(),
+            clock: service.node.clock().clone(),
             in_fleet,
             reset,
             listed: 0,

@@ -6,7 +6,6 @@ use crdt::internal::{Action, IfExpiry, Lifetime, WriteOp};
 use hoarder::internal::{CallError, Committed, Handle, Outcome};
 use hoarder::limits::MAX_HOLDERS;
 use hoarder::{FleetError, WriteDone};
-use kvdb::internal::{all_known_peers, ops_mut, write_of};
 use kvdb::{Batch, DatabaseName, RequestId};
 
 use kvdb_client::Durability;
@@ -94,7 +93,7 @@ impl Write<'_> {
     fn in_fleet_time(&self, mut batch: Batch) -> Batch {
         let offset = super::node::offset(self.caller);
         if offset.0 != 0 {
-            for op in ops_mut(&mut batch) {
+            for op in batch.ops_mut() {
                 if let Action::Put(_, Lifetime::Until(it)) | Action::Touch(Lifetime::Until(it)) =
                     &mut op.action
                 {
@@ -183,7 +182,7 @@ impl Write<'_> {
         let caller = self.caller.after_first_sync(self.deadline).await?;
         let name = &self.database;
         let service =
-            caller.authorize_in(Scope::Write, name, Target::Ops(&write_of(&batch).ops))?;
+            caller.authorize_in(Scope::Write, name, Target::Ops(&batch.as_write().ops))?;
         let began = Instant::now();
         let database = caller.guard(name);
         let options = self.options(service)?;
@@ -194,7 +193,7 @@ impl Write<'_> {
         let Some(split) = split.map_err(|it| service.problem(name, it))? else {
             return self.batch(batch, ordering).await.map_err(|it| *it.problem);
         };
-        if write_of(&batch).ops.iter().any(WriteOp::is_conditional) {
+        if batch.as_write().ops.iter().any(WriteOp::is_conditional) {
             let detail = "a split batch cannot have conditions; send one batch for each entity";
             return Err(Problem::bad_request(detail));
         }
@@ -225,7 +224,7 @@ impl Write<'_> {
 
     /// Checks the caller's limits and the database's quota.
     pub(super) async fn admit(&self, batch: &Batch) -> Result<&Service, Problem> {
-        let target = Target::Ops(&write_of(batch).ops);
+        let target = Target::Ops(&batch.as_write().ops);
         let service = self
             .caller
             .authorize_in(Scope::Write, &self.database, target)?;
@@ -354,7 +353,7 @@ impl Write<'_> {
 
 /// Whether a standalone peer is asked to put an absent key with a TTL, which is how clients take a lock.
 fn takes_lock(service: &Service, batch: &Batch) -> bool {
-    write_of(batch).ops.iter().any(|op| {
+    batch.as_write().ops.iter().any(|op| {
         matches!(op.condition, Some(crdt::Condition::IfAbsent))
             && matches!(op.action, Action::Put(_, Lifetime::For(_)))
             && service.kvdb.groups().is_ok()
@@ -368,7 +367,7 @@ async fn is_shared(service: &Service, name: &DatabaseName) -> bool {
     match groups.status(name).await {
         Ok(status) => status.has_tickets || status.subscribers.len() > 1,
         // A partitioned database has no list of subscribers.
-        Err(_) => !all_known_peers(service.kvdb.node()).await.is_empty(),
+        Err(_) => !service.kvdb.node().all_known_peers().await.is_empty(),
     }
 }
 

@@ -8,7 +8,6 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use kvdb::Proxy;
-use kvdb::internal::proxy_local_addresses;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
@@ -49,7 +48,7 @@ impl Network {
         let start_proxy = |source| {
             let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))?;
             let mut proxy = Proxy::from_url(&listener.local_addr()?.to_string())?;
-            proxy_local_addresses(&mut proxy);
+            proxy.cover_local_addresses();
             runtime.spawn(serve(listener, source, topology.subscribe()));
             Ok(proxy)
         };

@@ -3,7 +3,8 @@
 
 use bytes::Bytes;
 use crdt::ballots::{Ballot, Ballots, Term};
-use crdt::internal::{OrderVersion, Origin, Write, WriteOp, ballots_of, propose, vote};
+use crdt::internal::QueuedWrite;
+use crdt::internal::{OrderVersion, Origin, Write, WriteOp};
 use crdt::{
     Block, DatabaseId, Dot, Env, LocalOp, Replica, Source, Token, VersionVector, View, WallTime,
 };
@@ -189,7 +190,7 @@ impl Task {
             outcome: Outcome::Failed,
         };
         let read = || match replica {
-            Some(replica) => ballots_of(replica, view),
+            Some(replica) => Ballots::of_replica(replica, view),
             None => Ballots::read(self.database, view),
         };
         match &self.kind {
@@ -222,8 +223,10 @@ impl Task {
                     }
                 }
                 let ballots = read()?;
+                let writes = writes.iter().cloned();
+                let writes = writes.map(|(token, write)| QueuedWrite { token, write });
                 if let Some((proposal, blocks)) =
-                    propose(&ballots, term, self.may_link, &writes, env, view)?
+                    ballots.propose_writes(term, self.may_link, &writes, env, view)?
                     && let Some(dot) = proposal.blocks.last().map(Block::dot)
                 {
                     for (Token(call), result) in proposal.results {
@@ -250,7 +253,7 @@ impl Task {
                 seq,
                 merges,
                 defers_sync,
-            } => match vote(self.database, *ballot, *seq, view)? {
+            } => match Ballots::vote(self.database, *ballot, *seq, view)? {
                 Some(blocks) if *merges => plan.merge(blocks, *defers_sync),
                 Some(blocks) => plan.outcome = Outcome::Voted(blocks),
                 None => plan.outcome = inspect(&read()?, view)?,

@@ -51,8 +51,6 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use crdt::internal::partition::Layouts;
-use crdt::internal::partition::base_name;
-use crdt::internal::partition::twin;
 use crdt::{DatabaseId, DatabaseName, Key};
 use kvdb_proto::PeerId;
 use kvdb_proto::health::internal::NamedGeneration;
@@ -584,8 +582,8 @@ impl Registry {
 
     /// Whether a name was ever dropped, as a plain or as a partitioned database.
     pub(crate) fn was_dropped(&self, name: &DatabaseName) -> bool {
-        let base = base_name(name);
-        self.dropped.keys().any(|it| base_name(it) == base)
+        let base = name.base_name();
+        self.dropped.keys().any(|it| it.base_name() == base)
     }
 
     /// When a name that had been dropped was last created, by the fleet's time.
@@ -716,7 +714,7 @@ impl Registry {
     pub(crate) fn draw(&self, database: &DatabaseId) -> Draw {
         let twin = self
             .name_of(database)
-            .and_then(|(name, generation)| Some(DatabaseId::of(&twin(name)?, generation)));
+            .and_then(|(name, generation)| Some(DatabaseId::of(&name.twin()?, generation)));
         twin.map_or(Draw::Own(*database), Draw::Opposite)
     }
 

@@ -173,7 +173,7 @@ impl Startup {
             let salvage = std::sync::Arc::new(SalvageDirectory(node.clone()));
             let started = Groups::start(node.clone(), name, has_key, salvage).await;
             groups = Some(started.map_err(|cause| FleetError::Start { cause })?);
-            kvdb::internal::addresses_settled(&node, self.node.discovery.upnp).await;
+            node.addresses_settled(self.node.discovery.upnp).await;
         } else {
             restrict_offline(&node)
                 .await

@@ -152,18 +152,14 @@ async fn hold(
         .send(Event::Copies(peer, poll.copies.clone()))
         .await
         .ok()?;
-    while is_new || kvdb::internal::is_connected(node, &peer) {
+    while is_new || node.is_connected(&peer) {
         let response = ask(events, peer, poll.request.clone(), is_new).await?;
         if let Some(vitals) = poll.vitals.take() {
             let seen_ms = node.time().0;
             let report = Event::Vitals(peer, LastVitals { seen_ms, vitals });
             events.send(report).await.ok()?;
         }
-        match poll.reply(
-            response,
-            kvdb::internal::clock_of(node).offset(),
-            began.elapsed(),
-        ) {
+        match poll.reply(response, node.clock().offset(), began.elapsed()) {
             Ok(reply) => return Some(reply.encode()),
             Err(pause) => tokio::time::sleep(pause).await,
         }

@@ -16,7 +16,7 @@ use hoarder_proto::controller::Input;
 use hoarder_proto::internal::HOLD_PROTOCOL;
 use hoarder_proto::wire::{DeltaCodec, Frame, frame_len, header};
 use kvdb::PeerId;
-use kvdb::internal::{EventLoop, runs_0_5_or_later};
+use kvdb::internal::EventLoop;
 use kvdb::net::{Stream, Streams};
 use parking_lot::RwLock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -217,7 +217,7 @@ pub(crate) async fn send(stream: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -
 }
 
 async fn read(peer: PeerId, streams: Streams, stream: Stream, events: mpsc::Sender<Event>) {
-    if !runs_0_5_or_later(&streams, peer, HOLD_PROTOCOL).await {
+    if !streams.runs_0_5_or_later(peer, HOLD_PROTOCOL).await {
         return;
     }
     let mut stream = BufReader::new(stream);
@@ -256,7 +256,7 @@ impl Outbound {
     async fn open(streams: &Streams, peer: PeerId) -> Self {
         let mut backoff = REOPEN;
         loop {
-            if runs_0_5_or_later(streams, peer, HOLD_PROTOCOL).await
+            if streams.runs_0_5_or_later(peer, HOLD_PROTOCOL).await
                 && let Some(stream) = streams.open_concurrently(peer, FLEET).await
             {
                 let stream = BufWriter::new(stream);

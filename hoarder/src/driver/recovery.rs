@@ -7,7 +7,7 @@ use hoarder_proto::Controller;
 use hoarder_proto::internal::{await_conversion, begin_recovery};
 use hoarder_proto::member::Event;
 
-use kvdb::internal::{Conversions, clock_of};
+use kvdb::internal::Conversions;
 use kvdb::{DatabaseInfo, Node};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -103,7 +103,7 @@ async fn convert(node: Node, copies: Vec<DatabaseInfo>) -> Vec<Rewritten> {
     let mut converted = Vec::new();
     for copy in copies {
         let vv = loop {
-            while clock_of(&node).wait(RETRY).await.is_none() {}
+            while node.clock().wait(RETRY).await.is_none() {}
             let finished = Conversions(&node).finish(&copy).await;
             match finished.and_then(|()| Ok(node.stored(&copy.name)?)) {
                 Ok(vv) => break vv.unwrap_or_default(),

@@ -15,7 +15,7 @@ use hoarder_proto::internal::{
 use hoarder_proto::member::{self, Commit};
 
 use hoarder_proto::wire::{Code, Get, Refusal, encode_entry};
-use kvdb::internal::{PlannedDelivery, batch_of, commit_group, plan_and_deliver};
+use kvdb::internal::PlannedDelivery;
 use kvdb::{
     Batch, Database, DropError, ListItem, ListOptions, Node, OpenDatabaseError, Prefix, ReadError,
     WaitError, WriteError, Written,
@@ -206,12 +206,12 @@ pub(super) async fn commit(
         match decode_commit(commit, mode) {
             Ok(write) => {
                 calls.push(call);
-                batches.push(batch_of(write).durability(COMMIT_DURABILITY));
+                batches.push(Batch::from_write(write).durability(COMMIT_DURABILITY));
             }
             Err(error) => answers.push(refuse_malformed(call, error)),
         }
     }
-    let written = commit_group(&database, batches).await;
+    let written = database.commit_group(batches).await;
     database.sync_soon();
     answers.extend(
         calls
@@ -228,7 +228,7 @@ pub(super) async fn agree(database: Database, task: Task) -> member::Event<Datab
     let step = Arc::clone(&shared);
     let (task, planned) = &*shared;
     let mut plan = if let Some(bytes) = write_bytes(task) {
-        let delivered = plan_and_deliver(&database, bytes, move |replica, view, env| {
+        let delivered = database.plan_and_deliver(bytes, move |replica, view, env| {
             let plan = run_task(&step.0, Some(replica), view, env).ok()?;
             let delivery = PlannedDelivery {
                 blocks: plan.blocks.clone(),

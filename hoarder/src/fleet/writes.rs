@@ -5,12 +5,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use crdt::internal::Action;
-use crdt::internal::partition::is_partition;
 use crdt::{DatabaseName, Key, RequestId, WallTime};
 use futures::future::{FutureExt as _, MaybeDone, OptionFuture, join_all, maybe_done};
 use hoarder_proto::internal::{Ordering, Outcome, Submission, WriteMode, submit_write};
 use hoarder_proto::wire::{Code, decode_outcomes};
-use kvdb::internal::write_of;
 use kvdb::{Batch, Op};
 use tokio::sync::oneshot;
 
@@ -147,7 +145,7 @@ impl Fleet {
         ordering: Ordering,
         call: &Call<'_>,
     ) -> Result<Submission, FleetError> {
-        let ops = &write_of(batch).ops;
+        let ops = &batch.as_write().ops;
         let mut now = WallTime(0);
         if ops.iter().any(|op| op.action.sets_expiry()) {
             now = match self.counters.clock.trusted() {
@@ -241,7 +239,7 @@ impl Fleet {
     ) -> Vec<Result<WriteDone, WriteFailure>> {
         let alone = |batch: &Batch| self.write(database, batch.clone(), options, Ordering::Default);
         let is_plain = |parts: Result<Parts, _>| parts.is_ok_and(|it| it.layout.is_none());
-        if !is_plain(self.parts(database)) || is_partition(database) {
+        if !is_plain(self.parts(database)) || database.is_partition() {
             return join_all(batches.iter().map(alone)).await;
         }
         let groups = batches.chunks(MAX_GROUP_WRITES);
@@ -355,7 +353,7 @@ fn encode(
         stale: options.stale,
     };
     let request = batch.request_id().unwrap_or_else(new_request);
-    let submission = submit_write(database, request, write_of(batch), mode, now)
+    let submission = submit_write(database, request, batch.as_write(), mode, now)
         .map_err(|refusal| FleetError::Refused(refusal.into()))?;
     if let Some(needed) = options.durability.map(Durability::needed)
         && !(1..=MAX_HOLDERS).contains(&needed)

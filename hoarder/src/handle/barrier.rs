@@ -8,7 +8,6 @@
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
-use kvdb::internal::{Sharing, durability_of, holders_within};
 use kvdb::{Batch, Database, Dot, HoldersError, Prefix, RequestId};
 use kvdb_proto::replication::internal::Isolation;
 
@@ -54,9 +53,9 @@ impl Barrier {
     ) -> Result<WriteDone, FleetError> {
         let needed = self.durability.needed().into();
         let left = self.deadline.saturating_sub(self.began.elapsed());
-        let awaited = Sharing::isolation(copy).map_or(needed, |_| 1);
+        let awaited = copy.isolation().map_or(needed, |_| 1);
         // This fails only if the node is closing or its disk has failed. A timeout returns fewer holders instead.
-        let holders = holders_within(copy, dot, awaited, left).await;
+        let holders = copy.holders_within(dot, awaited, left).await;
         let holders = holders.map_err(|_| FleetError::Unknown { request })?;
         let confirmed = holders.len() >= needed;
         let took = self.began.elapsed();
@@ -66,7 +65,7 @@ impl Barrier {
                 dot,
                 holders,
                 served_by,
-                reason: match Sharing::isolation(copy).filter(|_| needed > 1) {
+                reason: match copy.isolation().filter(|_| needed > 1) {
                     Some(Isolation::Paused) => UnconfirmedReason::Paused,
                     Some(Isolation::Private) => UnconfirmedReason::Private,
                     Some(Isolation::OnlyWriter) => UnconfirmedReason::OnlyWriter,
@@ -136,7 +135,7 @@ impl Handle<'_> {
         options: WriteOptions,
     ) -> Result<Committed, CallError> {
         let copies = &self.all.copies;
-        let own = durability_of(&batch);
+        let own = batch.requested_durability();
         let barrier = self.barrier(&options, own.is_some())?;
         let copy = copies.open(self.parts()?.of_batch(&batch)?).await?;
         let default = self.all.durability.filter(|_| own.is_none());

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use crdt::internal::partition::{base_name, partition_range};
 use crdt::{DatabaseId, DatabaseName};
 use futures::future::join_all;
 use hoarder_proto::registry::REGISTRY_NAME;
@@ -65,12 +64,12 @@ impl Databases {
             let names = copies.keys().cloned().collect();
             // Partitions sort after every name that begins with their database's, so they may lie beyond the page.
             for (name, layout) in &partitioned {
-                let start = partition_range(name).start;
+                let start = name.partition_range().start;
                 copies.extend(self.stored(Some(start), layout.names().len()).await?);
             }
             (names, copies)
         };
-        names.retain(|name| !matches!(layouts.get(&base_name(name)), Ok(Some(_))));
+        names.retain(|name| !matches!(layouts.get(&name.base_name()), Ok(Some(_))));
         names.extend(partitioned.into_iter().map(|(name, _)| name.clone()));
         let has_more = names.len() > limit;
         let names: Vec<_> = names.into_iter().take(limit).collect();
@@ -190,7 +189,7 @@ impl Databases {
             .stored(None, count)
             .await?
             .keys()
-            .map(base_name)
+            .map(DatabaseName::base_name)
             .collect();
         names.retain(|name| self.fleet.is_none() || name.as_str() != REGISTRY_NAME);
         Ok(names.into_iter().take(limit).collect())

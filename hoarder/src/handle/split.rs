@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crdt::DatabaseName;
 use futures::future::join_all;
 use hoarder_proto::internal::Ordering;
-use kvdb::internal::{op_of, write_of};
+use kvdb::internal::op_of;
 use kvdb::{Batch, Written};
 
 use super::{CallError, Committed, Handle};
@@ -31,7 +31,7 @@ impl Handle<'_> {
     /// Adds each op to a copy of `empty`. Returns `None` if there are no ops, or the database is plain.
     pub async fn split(&self, batch: &Batch, empty: &Batch) -> Result<Option<Split>, CallError> {
         let parts = self.synced_parts().await?;
-        let ops = &write_of(batch).ops;
+        let ops = &batch.as_write().ops;
         let order: Vec<_> = ops.iter().map(|op| parts.of_key(&op.key).clone()).collect();
         let mut batches = BTreeMap::new();
         for (op, name) in ops.iter().zip(&order) {

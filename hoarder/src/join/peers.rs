@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::path::Path;
 
 use hoarder_proto::registry::registry_name;
-use kvdb::internal::{EdgeStore, all_known_peers, may_leave_peers};
+use kvdb::internal::EdgeStore;
 use kvdb::{DatabaseName, Node, PeerId};
 use kvdb_sharing::Group;
 
@@ -39,7 +39,7 @@ pub(crate) async fn check_leaves_no_peers(
     directory: &Path,
     members: &BTreeSet<PeerId>,
 ) -> Result<(), FleetError> {
-    if may_leave_peers(node)
+    if node.may_leave_peers()
         || Enrollment::exists(directory)
         || directory.join("fleet.state").exists()
     {
@@ -75,7 +75,7 @@ async fn refusal(
     members: &BTreeSet<PeerId>,
 ) -> Result<Option<FleetError>, FleetError> {
     let has_keys = || node.databases().map(|all| all.iter().any(|it| it.keys > 0));
-    let peers = &all_known_peers(node).await - members;
+    let peers = &node.all_known_peers().await - members;
     let (state, command) = match (shared_database(node)?, peers.first()) {
         (Some(name), _) => (format!("shares {name} by tickets"), "peer"),
         (None, Some(peer)) => (

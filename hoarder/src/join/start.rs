@@ -74,7 +74,7 @@ impl Fleet {
         // Until the member runs, no expired value may be deleted.
         node.act_as_holder(Box::new(|_| std::future::ready(Some(false)).boxed()));
         let counters = Arc::new(Counters {
-            clock: kvdb::internal::clock_of(&node).clone(),
+            clock: node.clock().clone(),
             window: driver::WriteWindow::new(kvdb::internal::Disks(&node).reduced_step()),
             ..Counters::default()
         });
@@ -109,7 +109,7 @@ impl Fleet {
                 .map(|outcome| outcome == Some(Some(true)))
                 .boxed()
         };
-        kvdb::internal::set_quorum_check(&node, check);
+        node.set_quorum_check(check);
         let member = Arc::new(WeakFleet::new(&fleet));
         node.act_as_holder(Box::new(move |database| {
             let fleet = member.upgrade();

@@ -7,7 +7,6 @@ use futures::FutureExt as _;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use hoarder_proto::internal::sound_holders;
 use hoarder_proto::read::{Query, Record, Request, needs_recheck};
-use kvdb::internal::{as_of, hides_expired, is_corrupt};
 use kvdb::{Batch, Database, Entry, ListItem, WatchCursors};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -86,7 +85,7 @@ impl Fleet {
             query,
             Query::List(_) | Query::Watch(..) | Query::History(..) | Query::Deletes(_)
         );
-        if !is_stream || !is_corrupt(copy) {
+        if !is_stream || !copy.is_corrupt() {
             return Ok(is_stream.then(|| copy.clone()));
         }
         let id = copy.id();
@@ -177,7 +176,7 @@ impl Fleet {
             _ => return Ok((database, stale)),
         };
         let time = before.unwrap_or_else(|| self.counters.clock.now());
-        let database = as_of(database, time);
+        let database = database.as_of(time);
         if request.confirmed {
             self.settle_expiries(request, database.clone(), keys)
                 .boxed()
@@ -193,7 +192,7 @@ impl Fleet {
         keys: Option<&[Key]>,
     ) -> Result<(), ReadFailure> {
         let keys = keys.map(<[Key]>::to_vec);
-        let hides = replica::read_values(move || Ok(hides_expired(&database, keys.as_deref())?));
+        let hides = replica::read_values(move || Ok(database.hides_expired(keys.as_deref())?));
         if hides.await.map_err(redirect_if_closed)? {
             let options = WriteOptions {
                 deadline: request.timeout,
@@ -254,7 +253,7 @@ fn redirect_if_closed(failure: ReadFailure) -> ReadFailure {
 }
 
 fn retry_if_corrupt(failure: ReadFailure, copy: &Database) -> ReadFailure {
-    if failure.kind == FailureKind::ReadFailed && is_corrupt(copy) {
+    if failure.kind == FailureKind::ReadFailed && copy.is_corrupt() {
         return FailureKind::Interrupted.because(format!("{failure}; retry to use another holder"));
     }
     failure

@@ -11,7 +11,6 @@ use hoarder_proto::internal::encode_keys;
 use hoarder_proto::read::{HolderSearch, Query, Record, Request, Response, Step};
 use hoarder_proto::registry::registry_name;
 use hoarder_proto::wire::Operation;
-use kvdb::internal::{lacks_protocol, predates_0_5};
 use kvdb::net::Stream;
 use kvdb::{DatabaseName, PeerId};
 use tokio::sync::{OwnedSemaphorePermit, watch};
@@ -160,7 +159,7 @@ impl Fleet {
     /// Whether the member runs a release before 0.5.0.
     pub(crate) fn predates_0_5(&self, member: PeerId) -> bool {
         let streams = self.reads.streams.as_ref();
-        streams.is_some_and(|it| predates_0_5(it, member))
+        streams.is_some_and(|it| it.predates_0_5(member))
     }
 
     pub(super) fn forwarding_slot(
@@ -205,7 +204,7 @@ impl Fleet {
             if first.is_none()
                 && protocol == channels::SIBLINGS_PROTOCOL
                 && let Some(mut streams) = self.reads.streams.clone()
-                && lacks_protocol(&mut streams, holder, protocol).await
+                && streams.lacks_protocol(holder, protocol).await
             {
                 return Ok(Some(Err(ReadFailure::legacy(holder))));
             }
@@ -275,7 +274,7 @@ impl Fleet {
         let mut streams = self.reads.streams.clone()?;
         for _ in 0..MAX_SENDS {
             let Ok(stream) = streams.open_passive(holder, protocol).await else {
-                if protocol != PROTOCOL && lacks_protocol(&mut streams, holder, protocol).await {
+                if protocol != PROTOCOL && streams.lacks_protocol(holder, protocol).await {
                     if keys.is_some() {
                         return Some(Err(ReadFailure::legacy(holder)));
                     }

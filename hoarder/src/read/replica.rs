@@ -91,7 +91,7 @@ pub(super) async fn open(
             return Ok(items.map(|item| Ok(Record::History(item?))).boxed());
         }
         Query::Stats => {
-            let unreplicated = kvdb::internal::unreplicated_bytes(&database).await;
+            let unreplicated = database.unreplicated_bytes().await;
             vec![blocking(move || stats(&database, unreplicated)).await?]
         }
         Query::Wait {

@@ -4,12 +4,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use crdt::internal::partition::base_name;
 use crdt::{VersionVector, View as _};
 use hoarder_proto::internal::CopyRecords;
 use kvdb::internal::{
-    Authors, CopyPhase, CopyRecord, EdgeCopy, EdgeStore, RebaseError, excluded_page, hurry,
-    unsent_blocks,
+    Authors, CopyPhase, CopyRecord, EdgeCopy, EdgeStore, RebaseError, excluded_page, unsent_blocks,
 };
 use kvdb::{Database, DatabaseName, Dot, ExcludedWrite};
 use thiserror::Error;
@@ -70,7 +68,7 @@ pub(super) enum Evidence {
 fn counts(records: &CopyRecords, authors: Authors) -> BTreeMap<DatabaseName, u64> {
     let mut counts = BTreeMap::new();
     for record in records.values().filter(|it| it.count(authors) > 0) {
-        *counts.entry(base_name(&record.name)).or_default() += record.count(authors);
+        *counts.entry(record.name.base_name()).or_default() += record.count(authors);
     }
     counts
 }
@@ -79,7 +77,7 @@ fn counts(records: &CopyRecords, authors: Authors) -> BTreeMap<DatabaseName, u64
 pub async fn confirms(replica: &Replica, database: &Database, dot: Dot, timeout: Duration) -> bool {
     let _waiting = replica.signals.wait();
     let began = now();
-    hurry(database).await;
+    database.hurry().await;
     loop {
         let is_confirmed = replica
             .confirmed(database, Evidence::Live)
@@ -221,7 +219,7 @@ impl Replica {
                 }
                 if !confirmed.dominates(mark) {
                     is_sent = false;
-                    hurry(&database).await;
+                    database.hurry().await;
                 }
             }
             // A rebase may have ended since the last status.
@@ -287,7 +285,7 @@ impl Replica {
     async fn records_of(&self, database: &DatabaseName) -> Result<Vec<CopyRecord>, RebaseError> {
         let all = self.store().records().await?.into_values();
         Ok(all
-            .filter(|record| record.name == *database || base_name(&record.name) == *database)
+            .filter(|record| record.name == *database || record.name.base_name() == *database)
             .collect())
     }
 

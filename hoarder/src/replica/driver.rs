@@ -11,7 +11,6 @@ use hoarder_proto::internal::{
 use kvdb::health::{Reason, Subject};
 use kvdb::internal::{
     Conversions, CopyPhase, CopyRecord, Disks, EdgeCopy, EdgeStore, HeldDeletes, RebaseError,
-    clock_of,
 };
 use kvdb::task::spawn_blocking;
 use kvdb::{
@@ -101,7 +100,7 @@ impl Driver {
                     let Ok((task, EndedPoll { member, reply })) = ended else { continue };
                     if self.open_polls.get(&member).is_some_and(|it| it.id() == task) {
                         if let Some(offset) = reply.as_ref().and_then(|it| it.offset) {
-                            clock_of(&self.node).set_offset(offset);
+                            self.node.clock().set_offset(offset);
                         }
                         self.machine.responded(member, reply, self.started.elapsed());
                     }
@@ -322,7 +321,7 @@ impl Driver {
             ));
         }
         if let Some(copy) = self.unconverted.get(name) {
-            clock_of(&self.node).wait(TIME_TIMEOUT).await;
+            self.node.clock().wait(TIME_TIMEOUT).await;
             let converted = Conversions(&self.node).finish(copy).await;
             converted.map_err(|error| format!("cannot convert the expiries of {name}: {error}"))?;
             self.unconverted.remove(name);

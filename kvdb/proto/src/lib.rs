@@ -70,8 +70,8 @@ pub mod internal {
     }
 
     pub use crate::dead_values::last_dead_value;
-    pub use crate::discovery::machine::{Change, apply_change, latest_address, relay_statuses};
-    pub use crate::discovery::privacy::{may_announce, may_route, relay_of};
+    pub use crate::discovery::machine::Change;
+    pub use crate::discovery::privacy::relay_of;
     pub use crate::discovery::reach::{HostNetwork, Interface, first_hop, interleave, is_public};
     pub use crate::discovery::relays::{RelayAddress, RelaySecret, RelayState, RelayStatus};
     pub use crate::edge::callers::{check_grant, needs_time, prepare_at_edge, prepare_standalone};
@@ -93,28 +93,19 @@ pub mod internal {
     pub use crate::edge::records::{
         Completeness, CopyPhase, CopyRecord, RecordBatch, RecordScan, Records, Update,
     };
-    pub use crate::edge::scope::{
-        EdgeRules, OmissionRule, Scope, SiteRule, edge_rules, follow_edge_rules, has_record,
-        keeps_unsent, may_replace, own_scope,
-    };
-    pub use crate::edge::switch::{PreparedSwitch, Switch, SwitchPlan, is_built};
+    pub use crate::edge::scope::{EdgeRules, OmissionRule, Scope, SiteRule};
+    pub use crate::edge::switch::{PreparedSwitch, Switch, SwitchPlan};
     pub use crate::edge::unsent::{obstacles, unsent_blocks};
     pub use crate::format::ages::{RequestAge, read_ages};
     pub use crate::format::shared_values::{
         omits_values, read_retained_bytes, read_retained_key, restore_block, retained_bytes_key,
         retained_prefix, write_block,
     };
-    pub use crate::health::subscriptions::apply_subscriptions;
     pub use crate::list::conflict::is_conflict;
     pub use crate::list::gaps::{DeletedRow, MIN_GAP_TOMBSTONES, PinnedGaps, RowGaps};
     pub use crate::purge::late::{Late, LateSearch};
-    pub use crate::replication::access::groups::{
-        GroupRules, StreamNumber, Subscribers, group_rules, set_group_rules,
-    };
-    pub use crate::replication::access::relaying::{
-        Permit, RELAY_LOGIN, may_open_circuit, relays_of, set_relays,
-    };
-    pub use crate::replication::access::withheld::{is_withheld, replace_rules, withhold};
+    pub use crate::replication::access::groups::{GroupRules, StreamNumber, Subscribers};
+    pub use crate::replication::access::relaying::{Permit, RELAY_LOGIN};
     pub use crate::verify::internal::verify_reporting;
     pub use kvdb_db::internal::{op_of, write_op_of};
 }

@@ -17,10 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::ballots::Ballots;
-use crdt::internal::{
-    Action, ListedOriginal, Manifest, Origin, QueuedWrite, Write, WriteOp, handle_writes, set_site,
-    switch_steps,
-};
+use crdt::internal::{Action, ListedOriginal, Manifest, Origin, QueuedWrite, Write, WriteOp};
 use crdt::snapshot::{Purpose, SnapshotJoin, read_piece, snapshot_head};
 use crdt::testing::{FakeSigner, MemoryStore};
 use crdt::{
@@ -101,7 +98,7 @@ impl Node {
         let state = store.view(&DB).unwrap().state().unwrap();
         let mut replica = Replica::resume(*DB, state, PendingLimits::default());
         replica.remove_all_duplicates(number < HOLDERS);
-        set_site(&mut replica, Some(site().into()));
+        replica.set_site(Some(site().into()));
         replica
     }
 
@@ -171,7 +168,7 @@ impl Node {
             },
         }];
         let ((), effects) = self.turn(|replica, env, view, turn| {
-            handle_writes(replica, writes, env, view, turn).unwrap();
+            replica.handle_writes(writes, env, view, turn).unwrap();
         });
         let outcome = |effect| match effect {
             Effect::Written { mut outcome, .. } => outcome.ops.pop(),
@@ -248,16 +245,10 @@ impl Node {
                 random: &mut || self.random.random(),
             };
             let view = self.store.view(&DB).unwrap();
-            let steps = switch_steps(
-                &mut self.replica,
-                join,
-                joined,
-                piece.writes,
-                false,
-                env,
-                &view,
-            )
-            .unwrap();
+            let steps = self
+                .replica
+                .switch_steps(join, joined, piece.writes, false, env, &view)
+                .unwrap();
             Step::commit_all(steps.into(), &mut self.store, Durability::Sync).unwrap();
             // A crash may follow at once.
             if purpose.replaces() || self.random.random() {

@@ -15,7 +15,6 @@ use kvdb_proto::internal::GroupRules;
 use kvdb_proto::replication::internal::PeerStates;
 
 use super::revocation::Revoked;
-use super::rollback::awaited_writers;
 use super::{Group, Right, SubscriptionState, SubscriptionView, missing, union};
 use crate::PEER_TIMEOUT;
 use kvdb_proto::replication::Moment;
@@ -162,7 +161,7 @@ fn may_have_unheard_change(group: &Group, peers: &PeerStates) -> bool {
     let roster = group.roster();
     let writers = group.other_writers().len();
     let is_unheard =
-        roster.restrictions().next().is_some() && awaited_writers(group, peers).len() == writers;
+        roster.restrictions().next().is_some() && group.awaited_writers(peers).len() == writers;
     let mut revocations = roster.extension.revocations.all.iter();
     writers > 0
         && (is_unheard

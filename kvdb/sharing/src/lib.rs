@@ -52,7 +52,7 @@ pub use exchange::RosterCall;
 pub use issuer::{IssuedTicket, TicketIssuer};
 pub use machine::{Group, Host};
 pub use names::distinct_names;
-pub use obstacle::{Obstacle, obstacle};
+pub use obstacle::Obstacle;
 pub use reach::TicketReach;
 pub use rollback::Rollback;
 pub use roster::{GroupId, Presence, Right, Roster, SubscriptionState};

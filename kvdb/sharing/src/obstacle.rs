@@ -5,7 +5,6 @@ use kvdb_proto::PeerId;
 use kvdb_proto::health::Reason;
 
 use super::declaration::block_rules;
-use super::rollback::awaited_writers;
 use super::{Group, LocalCopy, Right, SubscriptionState, SubscriptionView};
 
 /// A problem of a subscription that lasts until a user acts.
@@ -38,58 +37,60 @@ impl Obstacle {
     }
 }
 
-/// The most serious obstacle of a subscription.
-pub fn obstacle(view: &SubscriptionView<'_>, name: &DatabaseName) -> Option<Obstacle> {
-    let (reason, message) = match view.state() {
-        SubscriptionState::Left => return None,
-        SubscriptionState::Unavailable => (
-            Reason::DatabaseUnavailable,
-            format!("this node cannot open its copy of {name}; `kvdb status` gives the cause"),
-        ),
-        _ if view
-            .group
-            .is_some_and(|group| group.roster().right(&group.me).is_none()) =>
-        {
-            (
+impl SubscriptionView<'_> {
+    /// The most serious obstacle of a subscription.
+    pub fn obstacle(&self, name: &DatabaseName) -> Option<Obstacle> {
+        let (reason, message) = match self.state() {
+            SubscriptionState::Left => return None,
+            SubscriptionState::Unavailable => (
+                Reason::DatabaseUnavailable,
+                format!("this node cannot open its copy of {name}; `kvdb status` gives the cause"),
+            ),
+            _ if self
+                .group
+                .is_some_and(|group| group.roster().right(&group.me).is_none()) =>
+            {
+                (
+                    Reason::Removed,
+                    format!(
+                        "this node was removed from the group of {name}, or restored with a new identity; {}. If it replaces the group's only writer, \
+                 restore the backup again with `--keep-identity`",
+                        ways_out(name, self.unsent() == 0)
+                    ),
+                )
+            }
+            _ if self.right() == Right::Removed => (
                 Reason::Removed,
                 format!(
-                    "this node was removed from the group of {name}, or restored with a new identity; {}. If it replaces the group's only writer, \
-                 restore the backup again with `--keep-identity`",
-                    ways_out(name, view.unsent() == 0)
+                    "this node was removed from the group of {name}; {}",
+                    ways_out(name, self.unsent() == 0)
                 ),
-            )
-        }
-        _ if view.right() == Right::Removed => (
-            Reason::Removed,
-            format!(
-                "this node was removed from the group of {name}; {}",
-                ways_out(name, view.unsent() == 0)
             ),
-        ),
-        SubscriptionState::Paused => (
-            Reason::Paused,
-            format!("{name} is paused; resume it with `kvdb subscribe {name}`"),
-        ),
-        SubscriptionState::Active => {
-            let active = ActiveSubscription {
-                view,
-                name,
-                group: view.group?,
-                copy: view.copy?,
-            };
-            let compared = view
-                .has_compared()
-                .then(|| active.refused_rows().or_else(|| active.refused_blocks()));
-            let all = [
-                active.refused_restriction(),
-                compared.flatten(),
-                active.refused_node(),
-                active.stranded_writer(),
-            ];
-            return all.into_iter().flatten().min_by_key(|it| !it.ends_wait);
-        }
-    };
-    Some(Obstacle::blocking(reason, message))
+            SubscriptionState::Paused => (
+                Reason::Paused,
+                format!("{name} is paused; resume it with `kvdb subscribe {name}`"),
+            ),
+            SubscriptionState::Active => {
+                let active = ActiveSubscription {
+                    view: self,
+                    name,
+                    group: self.group?,
+                    copy: self.copy?,
+                };
+                let compared = self
+                    .has_compared()
+                    .then(|| active.refused_rows().or_else(|| active.refused_blocks()));
+                let all = [
+                    active.refused_restriction(),
+                    compared.flatten(),
+                    active.refused_node(),
+                    active.stranded_writer(),
+                ];
+                return all.into_iter().flatten().min_by_key(|it| !it.ends_wait);
+            }
+        };
+        Some(Obstacle::blocking(reason, message))
+    }
 }
 
 /// The advice for a node that its group has removed or does not accept.
@@ -215,7 +216,9 @@ impl ActiveSubscription<'_> {
         let name = self.name;
         let peers = self.view.peers;
         let writers = self.group.other_writers();
-        let awaited: Vec<_> = awaited_writers(self.group, peers)
+        let awaited: Vec<_> = self
+            .group
+            .awaited_writers(peers)
             .iter()
             .map(|it| self.label(it))
             .collect();

@@ -40,18 +40,19 @@ pub(crate) enum RollbackState {
     Running,
 }
 
-/// The other writers that have not declared their cutoffs for the known restrictions, and so may have accepted further blocks.
-pub(crate) fn awaited_writers(group: &Group, peers: &PeerStates) -> Vec<PeerId> {
-    let heard = |peer| group.roster().declaration(&peer).map(|it| it.heard);
-    let has_declared = |peer: &PeerId| match heard(*peer) {
-        None => peers.sessions.contains_key(peer) && group.agrees_with(peer),
-        theirs => theirs == heard(group.me),
-    };
-    group
-        .other_writers()
-        .into_iter()
-        .filter(|it| !has_declared(it))
-        .collect()
+impl Group {
+    /// The other writers that have not declared their cutoffs for the known restrictions, and so may have accepted further blocks.
+    pub(crate) fn awaited_writers(&self, peers: &PeerStates) -> Vec<PeerId> {
+        let heard = |peer| self.roster().declaration(&peer).map(|it| it.heard);
+        let has_declared = |peer: &PeerId| match heard(*peer) {
+            None => peers.sessions.contains_key(peer) && self.agrees_with(peer),
+            theirs => theirs == heard(self.me),
+        };
+        self.other_writers()
+            .into_iter()
+            .filter(|it| !has_declared(it))
+            .collect()
+    }
 }
 
 impl RollbackState {
@@ -68,7 +69,7 @@ impl RollbackState {
         let may_undo = match group.right() {
             Right::Write => !group.is_writer(),
             Right::Read => {
-                awaited_writers(group, peers).is_empty() && !Defect::ReaderKeepsRefused.is_active()
+                group.awaited_writers(peers).is_empty() && !Defect::ReaderKeepsRefused.is_active()
             }
             Right::Removed => false,
         };

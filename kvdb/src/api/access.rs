@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use crdt::DatabaseId;
-use kvdb_proto::internal::replace_rules;
 use kvdb_proto::replication::access::{Access, AccessRules};
 use libp2p::{Multiaddr, PeerId};
 
@@ -26,7 +25,7 @@ impl Node {
             clocks.role_changed.notify_one();
         }
         if let Some(net) = self.inner().net() {
-            net.change_access(|policy| replace_rules(&mut policy.rules, rules))
+            net.change_access(|policy| policy.rules.replace(rules))
                 .await;
             net.gate.set_paused(false);
         }

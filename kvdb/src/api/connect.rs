@@ -8,7 +8,6 @@ use kvdb_proto::internal::first_hop;
 use libp2p::{Multiaddr, PeerId};
 use tokio::time::{sleep, timeout};
 
-use super::discovery::{latest_address, reach};
 use super::node::Node;
 
 /// The head start of each address over the next.
@@ -24,7 +23,7 @@ impl Node {
     pub async fn connect_any(&self, peer: PeerId, addresses: &[Multiaddr]) -> Result<(), String> {
         let dial = |rank: u32, address: Multiaddr| async move {
             sleep(DIAL_STAGGER * rank).await;
-            let outcome = reach(self, peer, &address).await;
+            let outcome = self.reach(peer, &address).await;
             (address, outcome)
         };
         let mut dials: FuturesUnordered<_> = (0..)
@@ -35,7 +34,8 @@ impl Node {
         let mut found = None;
         loop {
             if found.is_none() {
-                found = latest_address(self, peer)
+                found = self
+                    .latest_address(peer)
                     .await
                     .filter(|it| !addresses.contains(it));
                 dials.extend(found.clone().map(|it| dial(0, it)));

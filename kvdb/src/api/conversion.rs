@@ -12,13 +12,11 @@ use crdt::{
 };
 use kvdb_proto::clock::internal::Offset;
 use kvdb_proto::error::{ReadError, read_error};
-use kvdb_proto::internal::withhold;
 use kvdb_proto::list::{After, ListItem, ListOptions};
 use kvdb_proto::replication::access::Access;
 
 use super::database::Database;
 use super::node::Node;
-use super::time::{as_of, clock_of};
 use crate::batch::Batch;
 use crate::internal::op_of;
 use crate::maintenance::blocking;
@@ -93,7 +91,7 @@ impl Conversions<'_> {
     /// A store cannot be read or written.
     pub async fn begin(self, names: Vec<DatabaseName>) -> Result<(), ReadError> {
         let node = self.0.clone();
-        let offset = clock_of(self.0).offset();
+        let offset = self.0.clock().offset();
         blocking(move || {
             let records = node.local_records()?;
             let touches = Vec::new();
@@ -134,7 +132,7 @@ impl Conversions<'_> {
     pub async fn finish(self, info: &DatabaseInfo) -> Result<(), Failure> {
         let node = self.0.clone();
         let name = record(&info.name);
-        let clock = clock_of(self.0);
+        let clock = self.0.clock();
         if !clock.has_fleet() || clock.known().is_none() {
             return Err("the fleet's time is not known yet".into());
         }
@@ -190,7 +188,7 @@ impl Conversions<'_> {
         if let Some(net) = self.0.inner().net() {
             net.change_access(move |policy| {
                 for database in databases {
-                    withhold(&mut policy.rules, database, is_withheld);
+                    policy.rules.withhold(database, is_withheld);
                 }
             })
             .await;
@@ -221,7 +219,7 @@ fn next_page(
     progress: &Progress,
     to: Offset,
 ) -> Result<Vec<ExpiryChange>, ReadError> {
-    let database = as_of(database.clone(), WallTime(0));
+    let database = database.clone().as_of(WallTime(0));
     let mut options = ListOptions::new(Prefix::root()).keys_only();
     options.limit = Some(PAGE_KEYS);
     options.after = progress
@@ -317,7 +315,7 @@ mod tests {
                 database.batch(op.seen([])).await.unwrap();
             }
             let contents = |offset: Offset| {
-                let database = as_of(database.clone(), WallTime(0));
+                let database = database.clone().as_of(WallTime(0));
                 let siblings = (0..=PAGE_KEYS).flat_map(|n| database.siblings(&key(n)).unwrap());
                 siblings
                     .map(|sibling| (sibling.dot, offset.shown(sibling.expiry)))
@@ -331,11 +329,11 @@ mod tests {
                 panic!("one database awaits conversion");
             };
             node.act_as_holder(Box::new(|_| Box::pin(std::future::ready(Some(false)))));
-            clock_of(&node).join_fleet(directory.path());
+            node.clock().join_fleet(directory.path());
             conversions.finish(info).await.unwrap_err();
             let offset = Offset(-2 * HOUR_MS.cast_signed());
             let holdback = None;
-            clock_of(&node).set(None, Terms { offset, holdback });
+            node.clock().set(None, Terms { offset, holdback });
 
             let mut progress = Progress::decode(b"0").unwrap();
             for step in 0..steps {

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crdt::DatabaseName;
-use crdt::internal::partition::base_name;
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 
@@ -51,7 +50,7 @@ impl OpenCopies {
     }
 
     fn is_expected_partition(&self, name: &DatabaseName) -> Result<bool, OpenDatabaseError> {
-        let base = base_name(name);
+        let base = name.base_name();
         let layout = Partitions(&self.node).layout(&base)?;
         Ok(base != *name && layout.is_some_and(|layout| layout.names().contains(name)))
     }

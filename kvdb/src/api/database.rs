@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::internal::partition::is_partition;
 use crdt::{
     BlockHash, DatabaseId, DatabaseName, Dot, Durability, Key, Quarantined, ReplicaId, Row,
     Sibling, Store as _, View as _, WallTime,
@@ -65,7 +64,7 @@ impl Database {
         shared.name.get_or_init(|| name.clone());
         Self(
             Arc::new(Inner {
-                is_partition: is_partition(&name),
+                is_partition: name.is_partition(),
                 name,
                 id,
                 shared,

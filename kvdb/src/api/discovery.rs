@@ -48,36 +48,42 @@ impl Node {
         let net = self.inner().net();
         net.map(NetHandle::dial_failures).unwrap_or_default()
     }
-}
 
-/// Connects to a peer at an address, unless it is already connected. Returns the id of the node that responded, which may differ from
-/// `peer`.
-///
-/// # Errors
-/// The node has no network, or the peer or its relay is unreachable.
-pub async fn reach(node: &Node, peer: PeerId, address: &Multiaddr) -> Result<PeerId, DialError> {
-    node.inner()
-        .net()
-        .ok_or(DialError::Closed)?
-        .reach(peer, address)
-        .await
-}
-
-/// The address last announced for a peer, by mDNS or otherwise, even if the peer is not admitted.
-pub async fn latest_address(node: &Node, peer: PeerId) -> Option<Multiaddr> {
-    node.inner().net()?.latest_address(peer).await
-}
-
-/// Waits briefly for the node's own relay and for UPnP, so that the node's first ticket contains working addresses.
-pub async fn addresses_settled(node: &Node, upnp: bool) {
-    if let Some(net) = node.inner().net() {
-        net.settled(upnp).await;
+    /// Connects to a peer at an address, unless it is already connected. Returns the id of the node that responded, which may differ from
+    /// `peer`.
+    ///
+    /// # Errors
+    /// The node has no network, or the peer or its relay is unreachable.
+    pub(crate) async fn reach(
+        &self,
+        peer: PeerId,
+        address: &Multiaddr,
+    ) -> Result<PeerId, DialError> {
+        self.inner()
+            .net()
+            .ok_or(DialError::Closed)?
+            .reach(peer, address)
+            .await
     }
-}
 
-/// The remote address or the circuit of a peer's connection.
-pub fn path_to(node: &Node, peer: &PeerId) -> Option<Multiaddr> {
-    node.inner().net()?.path_to(peer)
+    /// The address last announced for a peer, by mDNS or otherwise, even if the peer is not admitted.
+    pub(crate) async fn latest_address(&self, peer: PeerId) -> Option<Multiaddr> {
+        self.inner().net()?.latest_address(peer).await
+    }
+
+    /// Waits briefly for the node's own relay and for UPnP, so that the node's first ticket contains working addresses.
+    #[doc(hidden, alias = "internal")]
+    pub async fn addresses_settled(&self, upnp: bool) {
+        if let Some(net) = self.inner().net() {
+            net.settled(upnp).await;
+        }
+    }
+
+    /// The remote address or the circuit of a peer's connection.
+    #[doc(hidden, alias = "internal")]
+    pub fn path_to(&self, peer: &PeerId) -> Option<Multiaddr> {
+        self.inner().net()?.path_to(peer)
+    }
 }
 
 /// Opens a dedicated relay. Its identity is stored in `directory`, and its secret is derived from that identity.

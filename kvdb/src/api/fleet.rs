@@ -24,6 +24,16 @@ impl Node {
     pub fn clock_skew_ms(&self) -> i64 {
         self.inner().clocks.ahead_ms()
     }
+
+    /// Installs the quorum check that a member runs before it accepts blocks that [need one](crdt::internal::needs_quorum_check).
+    #[doc(hidden, alias = "internal")]
+    pub fn set_quorum_check(
+        &self,
+        check: impl Fn(crdt::DatabaseId) -> futures::future::BoxFuture<'static, bool> + Send + 'static,
+    ) {
+        *self.inner().shards.quorum_check.lock() =
+            Some(crate::shards::ReadQuorumCheck(Box::new(check)));
+    }
 }
 
 impl Database {
@@ -53,13 +63,4 @@ impl Database {
             .await
             .map(drop)
     }
-}
-
-/// Installs the quorum check that a member runs before it accepts blocks that [need one](crdt::internal::needs_quorum_check).
-pub fn set_quorum_check(
-    node: &Node,
-    check: impl Fn(crdt::DatabaseId) -> futures::future::BoxFuture<'static, bool> + Send + 'static,
-) {
-    *node.inner().shards.quorum_check.lock() =
-        Some(crate::shards::ReadQuorumCheck(Box::new(check)));
 }

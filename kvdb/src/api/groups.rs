@@ -7,11 +7,10 @@ use std::time::{Duration, Instant};
 use crdt::{DatabaseId, Durability};
 use kvdb_proto::error::{ReadError, read_error};
 use kvdb_proto::expiry::due;
-use kvdb_proto::internal::{GroupRules, group_rules, last_dead_value, set_group_rules};
+use kvdb_proto::internal::{GroupRules, last_dead_value};
 use kvdb_proto::replication::access::Policy;
-use kvdb_proto::replication::internal::{
-    Isolation, PeerConnection, PeerStates, isolation, peer_connections, peer_states,
-};
+use kvdb_proto::replication::internal::{Isolation, PeerConnection, PeerStates};
+use kvdb_proto::replication::machine::NetMachine;
 use libp2p::PeerId;
 use tokio::sync::Notify;
 
@@ -31,17 +30,17 @@ impl Sharing<'_> {
         let node = self.0.inner();
         let Some(net) = node.net() else {
             let mut policy = Policy::default();
-            set_group_rules(&mut policy.rules, rules);
+            policy.rules.groups = rules;
             return node.gate.set_policy(policy.into());
         };
-        net.change_access(|policy| set_group_rules(&mut policy.rules, rules))
+        net.change_access(|policy| policy.rules.groups = rules)
             .await;
         net.gate.set_paused(false);
     }
 
     /// See [`GroupRules::names`].
     pub fn names(self) -> Arc<BTreeMap<PeerId, String>> {
-        Arc::clone(&group_rules(&self.0.inner().gate.policy().rules).names)
+        Arc::clone(&self.0.inner().gate.policy().rules.groups.names)
     }
 
     /// The peers of a database.
@@ -49,7 +48,7 @@ impl Sharing<'_> {
         let Some(net) = self.0.inner().net() else {
             return PeerStates::default();
         };
-        let peers = net.call(move |machine| peer_states(machine, &database));
+        let peers = net.call(move |machine| machine.peer_states(&database));
         peers.await.unwrap_or_default()
     }
 
@@ -62,7 +61,7 @@ impl Sharing<'_> {
     /// The connected peers that are not guests.
     pub fn connections(self) -> BTreeMap<PeerId, PeerConnection> {
         let net = self.0.inner().net();
-        net.and_then(|it| it.read(peer_connections))
+        net.and_then(|it| it.read(NetMachine::peer_connections))
             .unwrap_or_default()
     }
 
@@ -70,36 +69,6 @@ impl Sharing<'_> {
     pub fn stream_signal(self) -> Arc<Notify> {
         let net = self.0.inner().net();
         net.map(NetHandle::stream_signal).unwrap_or_default()
-    }
-
-    /// The reason that no peer can confirm a write to this copy, if any.
-    pub fn isolation(copy: &Database) -> Option<Isolation> {
-        isolation(&copy.node().gate.policy(), &copy.id())
-    }
-
-    /// Discards a copy's history if it may contain a deleted, overwritten or expired value. Returns whether the history is now free of such
-    /// values.
-    ///
-    /// # Errors
-    /// The store has failed.
-    pub async fn discard_dead_values(copy: &Database) -> Result<bool, CompactError> {
-        // Delete expired values early only if there are no peers, because a peer may have renewed a value that has expired here.
-        if copy.known_peers().await.is_empty() {
-            delete_expired(copy).await?;
-        }
-        let scanned = copy.clone();
-        let last = blocking(move || scanned.with_view(|view| last_dead_value(view))).await?;
-        let Some(revision) = last else {
-            return Ok(true);
-        };
-        let everything = CompactOptions {
-            min_age: Some(Duration::ZERO),
-            max_bytes: Some(0),
-            alone: true,
-        };
-        copy.compact(&everything, |_| ()).await?;
-        copy.sync().await?;
-        Ok(copy.shared().stats().meta.log_floor >= revision)
     }
 
     /// Replaces a copy with the copy of a peer that refuses some of its blocks. Every key is first passed to `salvage`.
@@ -143,5 +112,38 @@ async fn delete_expired(copy: &Database) -> Result<(), CompactError> {
         }
         let engine = copy.shard().engine.clone();
         engine.write(copy.id(), ops, None, Durability::Sync).await?;
+    }
+}
+
+impl Database {
+    /// The reason that no peer can confirm a write to this copy, if any.
+    #[doc(hidden, alias = "internal")]
+    pub fn isolation(&self) -> Option<Isolation> {
+        self.node().gate.policy().isolation(&self.id())
+    }
+
+    /// Discards a copy's history if it may contain a deleted, overwritten or expired value. Returns whether the history is now free of such
+    /// values.
+    ///
+    /// # Errors
+    /// The store has failed.
+    pub(crate) async fn discard_dead_values(&self) -> Result<bool, CompactError> {
+        // Delete expired values early only if there are no peers, because a peer may have renewed a value that has expired here.
+        if self.known_peers().await.is_empty() {
+            delete_expired(self).await?;
+        }
+        let scanned = self.clone();
+        let last = blocking(move || scanned.with_view(|view| last_dead_value(view))).await?;
+        let Some(revision) = last else {
+            return Ok(true);
+        };
+        let everything = CompactOptions {
+            min_age: Some(Duration::ZERO),
+            max_bytes: Some(0),
+            alone: true,
+        };
+        self.compact(&everything, |_| ()).await?;
+        self.sync().await?;
+        Ok(self.shared().stats().meta.log_floor >= revision)
     }
 }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use crdt::{Dot, VersionVector};
 use kvdb_proto::engine::types::WriteError;
-use kvdb_proto::replication::internal::confirming;
 use libp2p::PeerId;
 use thiserror::Error;
 
@@ -160,7 +159,7 @@ impl Database {
         net.hurry(self.id(), &blocks).await;
         let mut enough = |copies: Vec<(PeerId, VersionVector)>| {
             holders.truncate(1);
-            let others = confirming(&net.gate.policy(), &self.id(), &copies, &blocks);
+            let others = net.gate.policy().confirming(&self.id(), &copies, &blocks);
             holders.extend(others.into_iter().filter(|it| *it != net.peer_id()));
             holders.len() >= count
         };
@@ -198,44 +197,50 @@ impl Database {
             }),
         }
     }
-}
 
-/// As [`Database::wait_for_holders`], but returns fewer nodes at the timeout. Without a dot, it waits for every block merged so far.
-///
-/// # Errors
-/// Any [`HoldersError`] but a timeout.
-pub async fn holders_within(
-    database: &Database,
-    dot: Option<Dot>,
-    count: usize,
-    timeout: Duration,
-) -> Result<Vec<PeerId>, HoldersError> {
-    let mut holders = Vec::new();
-    let held = database.until_held(dot, count, &mut holders);
-    tokio::time::timeout(timeout, held)
-        .await
-        .unwrap_or(Ok(()))?;
-    Ok(holders)
-}
+    /// As [`Self::wait_for_holders`], but returns fewer nodes at the timeout. Without a dot, it waits for every block merged so far.
+    ///
+    /// # Errors
+    /// Any [`HoldersError`] but a timeout.
+    #[doc(hidden, alias = "internal")]
+    pub async fn holders_within(
+        &self,
+        dot: Option<Dot>,
+        count: usize,
+        timeout: Duration,
+    ) -> Result<Vec<PeerId>, HoldersError> {
+        let mut holders = Vec::new();
+        let held = self.until_held(dot, count, &mut holders);
+        tokio::time::timeout(timeout, held)
+            .await
+            .unwrap_or(Ok(()))?;
+        Ok(holders)
+    }
 
-/// Sends the blocks that an edge replica is buffering, and asks the peers to send their delayed acknowledgements now.
-pub async fn hurry(database: &Database) {
-    if let Some(net) = database.node().net() {
-        net.hurry(database.id(), &database.merged()).await;
-        database.sync_soon();
+    /// Sends the blocks that an edge replica is buffering, and asks the peers to send their delayed acknowledgements now.
+    #[doc(hidden, alias = "internal")]
+    pub async fn hurry(&self) {
+        if let Some(net) = self.node().net() {
+            net.hurry(self.id(), &self.merged()).await;
+            self.sync_soon();
+        }
     }
 }
 
-/// See [`crate::NodeConfig::leave_peers`].
-pub fn may_leave_peers(node: &Node) -> bool {
-    node.inner().leave_peers
-}
+impl Node {
+    /// See [`crate::NodeConfig::leave_peers`].
+    #[doc(hidden, alias = "internal")]
+    pub fn may_leave_peers(&self) -> bool {
+        self.inner().leave_peers
+    }
 
-/// The [known peers](Database::known_peers) of all databases, open or closed.
-pub async fn all_known_peers(node: &Node) -> BTreeSet<PeerId> {
-    let Some(net) = node.inner().net() else {
-        return BTreeSet::new();
-    };
-    let known = net.all_holders().await.unwrap_or_default().into_values();
-    known.flat_map(BTreeMap::into_keys).collect()
+    /// The [known peers](Database::known_peers) of all databases, open or closed.
+    #[doc(hidden, alias = "internal")]
+    pub async fn all_known_peers(&self) -> BTreeSet<PeerId> {
+        let Some(net) = self.inner().net() else {
+            return BTreeSet::new();
+        };
+        let known = net.all_holders().await.unwrap_or_default().into_values();
+        known.flat_map(BTreeMap::into_keys).collect()
+    }
 }

@@ -60,10 +60,13 @@ impl Node {
     }
 }
 
-/// Whether the store of a stopped node has a flag that was set with [`Node::set_local_flag`].
-///
-/// # Errors
-/// The store is unreadable.
-pub fn has_local_flag(store: &RocksStore, name: &str) -> Result<bool, StoreError> {
-    Ok(store.local_records()?.contains_key(name))
+impl RocksStore {
+    /// Whether the store of a stopped node has a flag that was set with [`Node::set_local_flag`].
+    ///
+    /// # Errors
+    /// The store is unreadable.
+    #[doc(hidden, alias = "internal")]
+    pub fn has_local_flag(&self, name: &str) -> Result<bool, StoreError> {
+        Ok(self.local_records()?.contains_key(name))
+    }
 }

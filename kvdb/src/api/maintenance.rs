@@ -12,7 +12,7 @@ use super::node::Node;
 use crate::maintenance::backup::{BackupError, BackupInfo, BackupOptions, BackupProgress, back_up};
 use crate::maintenance::blocking;
 use crate::maintenance::compaction::{CompactError, CompactOptions, CompactProgress, Compacted};
-use crate::store::{Reclaim, RocksStore, StoreError};
+use crate::store::Reclaim;
 
 impl Database {
     /// Discards unneeded history and reclaims its space. Rows are unchanged, and reads and writes continue. Waits for any
@@ -53,42 +53,32 @@ impl Database {
     /// # Cancel safety
     /// Dropping the future discards the result but does not stop the scan.
     pub async fn verify(&self) -> Result<Verified, ReadError> {
-        verify_database(self.clone(), |_, _| {}).await
+        self.clone().verify_reporting(|_, _| {}).await
     }
-}
 
-/// As [`Database::verify`]. `progress` receives the number of records that were checked, and their total.
-///
-/// # Errors
-/// The database is closed.
-pub async fn verify_database(
-    database: Database,
-    mut progress: impl FnMut(u64, u64) + Send + 'static,
-) -> Result<Verified, ReadError> {
-    blocking(move || {
-        let store = database.read(|store| Ok(store.clone()))?;
-        store
-            .verify_reporting(&database.id(), &mut progress)
-            .map_err(|error| read_error(&error))
-    })
-    .await
-}
+    /// Whether a read or a verification has found corruption in this copy. Never waits for a disk.
+    #[doc(hidden, alias = "internal")]
+    pub fn is_corrupt(&self) -> bool {
+        self.shard().corrupt().contains_key(&self.id())
+    }
 
-/// As [`verify_database`], for the store of a stopped node.
-///
-/// # Errors
-/// The database is not in this store.
-pub fn verify_stored(
-    store: &RocksStore,
-    database: &crdt::DatabaseId,
-    progress: &mut dyn FnMut(u64, u64),
-) -> Result<Verified, StoreError> {
-    store.verify_reporting(database, progress)
-}
-
-/// Whether a read or a verification has found corruption in this copy. Never waits for a disk.
-pub fn is_corrupt(database: &Database) -> bool {
-    database.shard().corrupt().contains_key(&database.id())
+    /// As [`Self::verify`]. `progress` receives the number of records that were checked, and their total.
+    ///
+    /// # Errors
+    /// The database is closed.
+    #[doc(hidden, alias = "internal")]
+    pub async fn verify_reporting(
+        self,
+        mut progress: impl FnMut(u64, u64) + Send + 'static,
+    ) -> Result<Verified, ReadError> {
+        blocking(move || {
+            let store = self.read(|store| Ok(store.clone()))?;
+            store
+                .verify_reporting(&self.id(), &mut progress)
+                .map_err(|error| read_error(&error))
+        })
+        .await
+    }
 }
 
 /// Clears a flag that the backup thread polls.

@@ -1,7 +1,6 @@
 //! Internal node calls that the fleet driver needs for each write.
 
-use crdt::ballots::Ballots;
-use crdt::{DatabaseId, DatabaseName, Env, Replica, VersionVector};
+use crdt::{DatabaseId, Env, Replica, VersionVector};
 use kvdb_proto::replication::internal::MergedProposal;
 use libp2p::PeerId;
 use tokio::sync::broadcast;
@@ -9,7 +8,7 @@ use tokio::sync::broadcast;
 use crate::engine::driver::PlannedDelivery;
 use crate::store::RocksView;
 use crate::transport::{EventLoop, NetHandle};
-use crate::{Batch, Database, Node, ReadError, WriteError, Written};
+use crate::{Batch, Database, Node, WriteError, Written};
 
 /// Direct access to a node's replication state, for code that runs on the same event loop.
 #[derive(Debug)]
@@ -46,62 +45,58 @@ impl Replication {
     }
 }
 
-/// The merged blocks and the state of agreement of a database, open or closed; `None` if it is not stored here.
-///
-/// # Errors
-/// The store cannot be read.
-pub fn stored_ballots(node: &Node, name: &DatabaseName) -> Result<Option<Ballots>, ReadError> {
-    node.stored_ballots(name)
-}
+impl Database {
+    /// As [`Self::batches`] on a member, but never commits on the calling thread.
+    #[doc(hidden, alias = "internal")]
+    pub async fn commit_group(
+        &self,
+        batches: Vec<Batch>,
+    ) -> impl Iterator<Item = Result<Written, WriteError>> {
+        let _pinned = self.pin().await;
+        let written = match self.check_writable() {
+            // With a full history, admission reads the store to recognize retries. Use a separate task, so that these reads do not block the
+            // caller, which is the event loop.
+            Ok(()) if self.node().compactor.is_history_full(self.shared()) => {
+                let engine = self.engine().clone();
+                let id = self.id();
+                let count = batches.len();
+                let task = tokio::spawn(async move { engine.write_all(id, batches).await });
+                task.await.unwrap_or_else(|error| {
+                    let cause = error.to_string();
+                    std::iter::repeat_n(Err(WriteError::Unknown { cause }), count).collect()
+                })
+            }
+            Ok(()) => self.engine().write_all(self.id(), batches).await,
+            Err(error) => batches.iter().map(|_| Err(error.clone())).collect(),
+        };
+        written
+            .into_iter()
+            .map(|result| result.map_err(|error| self.unwritten(error)))
+    }
 
-/// As [`Database::batches`] on a member, but never commits on the calling thread.
-pub async fn commit_group(
-    database: &Database,
-    batches: Vec<Batch>,
-) -> impl Iterator<Item = Result<Written, WriteError>> {
-    let _pinned = database.pin().await;
-    let written = match database.check_writable() {
-        // With a full history, admission reads the store to recognize retries. Use a separate task, so that these reads do not block the
-        // caller, which is the event loop.
-        Ok(()) if database.node().compactor.is_history_full(database.shared()) => {
-            let engine = database.engine().clone();
-            let id = database.id();
-            let count = batches.len();
-            let task = tokio::spawn(async move { engine.write_all(id, batches).await });
-            task.await.unwrap_or_else(|error| {
-                let cause = error.to_string();
-                std::iter::repeat_n(Err(WriteError::Unknown { cause }), count).collect()
-            })
-        }
-        Ok(()) => database.engine().write_all(database.id(), batches).await,
-        Err(error) => batches.iter().map(|_| Err(error.clone())).collect(),
-    };
-    written
-        .into_iter()
-        .map(|result| result.map_err(|error| database.unwritten(error)))
-}
-
-/// Runs `plan` on the engine's thread just before a turn, and merges the returned blocks in that turn, without a sync. `plan` does not run
-/// if the database is closed or its store has failed.
-///
-/// # Errors
-/// As [`Database::deliver`].
-pub async fn plan_and_deliver(
-    database: &Database,
-    bytes: usize,
-    plan: impl FnOnce(&Replica, &RocksView<'_>, &mut Env<'_>) -> Option<PlannedDelivery>
-    + Send
-    + 'static,
-) -> Result<(), WriteError> {
-    let _pinned = database.pin().await;
-    let id = database.id();
-    let planned = database.engine().deliver_planned(
-        id,
-        bytes,
-        Box::new(move |engine, env| {
-            let replica = engine.replica(&id).filter(|_| engine.poison().is_none())?;
-            plan(replica, &crdt::Store::view(engine.store(), &id).ok()?, env)
-        }),
-    );
-    planned.await
+    /// Runs `plan` on the engine's thread just before a turn, and merges the returned blocks in that turn, without a sync. `plan` does not run
+    /// if the database is closed or its store has failed.
+    ///
+    /// # Errors
+    /// As [`Self::deliver`].
+    #[doc(hidden, alias = "internal")]
+    pub async fn plan_and_deliver(
+        &self,
+        bytes: usize,
+        plan: impl FnOnce(&Replica, &RocksView<'_>, &mut Env<'_>) -> Option<PlannedDelivery>
+        + Send
+        + 'static,
+    ) -> Result<(), WriteError> {
+        let _pinned = self.pin().await;
+        let id = self.id();
+        let planned = self.engine().deliver_planned(
+            id,
+            bytes,
+            Box::new(move |engine, env| {
+                let replica = engine.replica(&id).filter(|_| engine.poison().is_none())?;
+                plan(replica, &crdt::Store::view(engine.store(), &id).ok()?, env)
+            }),
+        );
+        planned.await
+    }
 }

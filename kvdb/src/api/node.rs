@@ -5,12 +5,10 @@ use std::sync::Arc;
 
 use crdt::PartitionError;
 use crdt::ballots::Ballots;
-use crdt::internal::partition::is_partition;
 use crdt::{DatabaseId, DatabaseName, Durability, Store as _};
 use futures::future::BoxFuture;
 use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::error::{ReadError, read_error};
-use kvdb_proto::internal::group_rules;
 use kvdb_proto::limits::{
     MAX_LIST_STREAMS, MAX_OPEN_DATABASES, MAX_STORE_OPEN_FILES, MAX_WATCHERS,
 };
@@ -446,7 +444,7 @@ impl Node {
                 if let Some(layout) = layout? {
                     return Err(PartitionError::NeedsPartition(layout.partitioning()).into());
                 }
-                if which == Wanted::Any && is_partition(&wanted) {
+                if which == Wanted::Any && wanted.is_partition() {
                     return Err(PartitionError::NeedsDatabase.into());
                 }
             }
@@ -621,7 +619,12 @@ impl Node {
         Ok(self.stored_ballots(name)?.map(|it| it.merged()))
     }
 
-    pub(crate) fn stored_ballots(&self, name: &DatabaseName) -> Result<Option<Ballots>, ReadError> {
+    /// The merged blocks and the state of agreement of a database, open or closed; `None` if it is not stored here.
+    ///
+    /// # Errors
+    /// The store cannot be read.
+    #[doc(hidden, alias = "internal")]
+    pub fn stored_ballots(&self, name: &DatabaseName) -> Result<Option<Ballots>, ReadError> {
         let found = match self.0.shards.find(name) {
             Ok(found) => found,
             Err(PlaceError::Unavailable { .. }) => None,
@@ -772,7 +775,7 @@ async fn drop_database(
         if let Some(layout) = partitions.layout(&name)? {
             return partitions.drop_all(&name, &layout).await;
         }
-        if is_partition(&name) {
+        if name.is_partition() {
             return Err(PartitionError::NeedsDatabase.into());
         }
     }
@@ -797,7 +800,7 @@ pub(super) async fn unlink(
         shard: place,
         record,
     } = found.ok_or_else(|| DropError::NotFound(name.clone()))?;
-    if dropped_for_all && group_rules(&node.gate.policy().rules).is_subscribed(&record.id) {
+    if dropped_for_all && node.gate.policy().rules.groups.is_subscribed(&record.id) {
         return Err(DropError::Subscribed(name));
     }
     let shared = place.engine.shared(&record.id);

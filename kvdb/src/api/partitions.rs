@@ -6,9 +6,7 @@
 use std::collections::BTreeSet;
 
 use crdt::DatabaseName;
-use crdt::internal::partition::{
-    Layout, Layouts, base_name, is_partition, partition_range, partitioning_of,
-};
+use crdt::internal::partition::{Layout, Layouts};
 use crdt::{PartitionError, Partitioning};
 use kvdb_proto::error::ReadError;
 use kvdb_proto::limits::MAX_OPEN_DATABASES;
@@ -42,14 +40,14 @@ impl Index {
     /// Records that a database was created or removed.
     pub(super) fn set(&mut self, name: &DatabaseName, exists: bool) {
         self.version += 1;
-        let is_relevant = is_partition(name) || self.layouts.get(name) != Ok(None);
+        let is_relevant = name.is_partition() || self.layouts.get(name) != Ok(None);
         let has_changed = if exists {
             is_relevant && self.names.insert(name.clone())
         } else {
             self.names.remove(name)
         };
         if has_changed {
-            self.update(&base_name(name));
+            self.update(&name.base_name());
         }
     }
 
@@ -65,7 +63,7 @@ impl Index {
         let is_visible = self.intent.as_ref().is_none_or(|it| it.name != *base);
         let existing = self
             .names
-            .range(partition_range(base))
+            .range(base.partition_range())
             .chain(self.names.get(base));
         self.layouts.update(base, existing.filter(|_| is_visible));
     }
@@ -85,7 +83,7 @@ impl Partitions<'_> {
     /// Whether this node stores the plain database or partition. False if the catalogue is unreadable, since the node cannot serve the copy
     /// then.
     pub fn has_copy(self, name: &DatabaseName) -> bool {
-        if is_partition(name) {
+        if name.is_partition() {
             return self.0.inner().partitions.read().names.contains(name);
         }
         self.0.has_database(name).unwrap_or(false)
@@ -93,8 +91,8 @@ impl Partitions<'_> {
 
     /// Whether this node already has a database with the same base name but a different partitioning.
     pub async fn conflicts_with(self, name: &DatabaseName) -> bool {
-        let base = base_name(name);
-        let own = partitioning_of(name);
+        let base = name.base_name();
+        let own = name.partitioning();
         match self.layout(&base) {
             Ok(Some(layout)) => Some(layout.partitioning()) != own,
             Ok(None) => own.is_some() && self.is_stored(&base).await.unwrap_or(true),
@@ -255,7 +253,7 @@ impl Partitions<'_> {
             .map_err(drop_failed)?;
         let stored = self.with_node(|node| Ok(node.inner().shards.partitions()));
         let stored = stored.await.map_err(drop_failed)?;
-        for partition in stored.range(partition_range(&name)) {
+        for partition in stored.range(name.partition_range()) {
             unlink(node, partition.clone(), None, leaves).await?;
         }
         self.record(&name, None).await.map_err(drop_failed)

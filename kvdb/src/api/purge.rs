@@ -6,7 +6,6 @@ use std::time::Duration;
 use crdt::internal::Write;
 use crdt::{OpOutcome, Prefix, View as _};
 use kvdb_proto::error::read_error;
-use kvdb_proto::internal::group_rules;
 use kvdb_proto::purge::{Deletion, PurgeReport, Request, Selection};
 use kvdb_proto::{ReadError, WriteError};
 use libp2p::PeerId;
@@ -14,7 +13,6 @@ use thiserror::Error;
 
 use super::database::Database;
 use crate::batch::Batch;
-use crate::batch::internal::batch_of;
 use crate::clock;
 use crate::maintenance::blocking;
 
@@ -115,7 +113,7 @@ impl Database {
             nodes.extend(known.into_keys());
             let policy = net.gate.policy();
             nodes.extend(policy.replicas_of(self.id()));
-            nodes.extend(group_rules(&policy.rules).subscribers(&self.id()));
+            nodes.extend(policy.rules.groups.subscribers(&self.id()));
         }
         loop {
             let nodes = nodes.iter().copied().collect();
@@ -139,7 +137,7 @@ impl Database {
         })
         .await?;
         *deletion = cursor;
-        Ok((!ops.is_empty()).then(|| batch_of(Write::from_local(ops, None))))
+        Ok((!ops.is_empty()).then(|| Batch::from_write(Write::from_local(ops, None))))
     }
 
     async fn delete_selection(&self, selection: &Selection) -> Result<u64, DeleteError> {

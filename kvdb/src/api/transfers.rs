@@ -5,14 +5,18 @@ use kvdb_proto::replication::internal::Transfer;
 use super::node::Node;
 use crate::transport::NetHandle;
 
-/// The row transfers that this node is receiving or waiting for. Copies that catch up by fetching blocks are not listed.
-pub fn transfers(node: &Node) -> Vec<Transfer> {
-    let net = node.inner().net();
-    net.map(NetHandle::transfers).unwrap_or_default()
-}
+impl Node {
+    /// The row transfers that this node is receiving or waiting for. Copies that catch up by fetching blocks are not listed.
+    #[doc(hidden, alias = "internal")]
+    pub fn transfers(&self) -> Vec<Transfer> {
+        let net = self.inner().net();
+        net.map(NetHandle::transfers).unwrap_or_default()
+    }
 
-/// Whether a copy cannot catch up because the missing data does not fit on its disk.
-pub fn lacks_space(node: &Node, database: &crdt::DatabaseId) -> bool {
-    let shard = node.inner().shards.of(database);
-    shard.is_some_and(|shard| shard.oversized().any(|id| id == *database))
+    /// Whether a copy cannot catch up because the missing data does not fit on its disk.
+    #[doc(hidden, alias = "internal")]
+    pub fn lacks_space(&self, database: &crdt::DatabaseId) -> bool {
+        let shard = self.inner().shards.of(database);
+        shard.is_some_and(|shard| shard.oversized().any(|id| id == *database))
+    }
 }

@@ -8,8 +8,7 @@ use crdt::{DatabaseId, Expiry};
 use futures::future::{OptionFuture, join_all};
 use kvdb_proto::expiry::internal::ConsultedReplica;
 use kvdb_proto::expiry::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned, internal};
-use kvdb_proto::internal::is_withheld;
-use kvdb_proto::replication::internal::{Contact, contacts};
+use kvdb_proto::replication::internal::Contact;
 use kvdb_proto::{ReadError, WriteError};
 use libp2p::PeerId;
 
@@ -44,7 +43,7 @@ impl Cleanup {
         // Tests simulate the passing of hours by restarting with a later clock. Treated as a clock jump, that would restart the retention
         // period.
         if cfg!(debug_assertions) && std::env::var_os("KVDB_TEST_STEADY_TIME").is_some() {
-            internal::assume_steady_time(&mut machine, self.clocks.own.now());
+            machine.assume_steady_time(self.clocks.own.now());
         }
         let mut waiting = BTreeSet::new();
         let mut first_expiries = BTreeMap::new();
@@ -85,7 +84,7 @@ impl Cleanup {
                 }
                 CleanupAction::Scan(scan) => {
                     let scanned = self.scan(scan).await;
-                    let first = scanned.as_ref().ok().and_then(internal::first_expiry);
+                    let first = scanned.as_ref().ok().and_then(Scanned::first_expiry);
                     first_expiries.insert(scan.database, first);
                     if first.is_some() {
                         expiring.insert(scan.database);
@@ -116,8 +115,7 @@ impl Cleanup {
                     let absent = absent
                         .into_iter()
                         .map(|peer| ConsultedReplica { peer, time: None });
-                    internal::replicas_consulted(
-                        &mut machine,
+                    machine.replicas_consulted(
                         replicas.into_iter().flatten().chain(absent).collect(),
                         contacts.unwrap_or_default(),
                     );
@@ -161,7 +159,7 @@ impl Cleanup {
         let now = self.clocks.own.known()?;
         // A withheld database's expiries have not been converted to the fleet's time yet.
         if let Some(net) = &self.net
-            && is_withheld(&net.gate.policy().rules, &database)
+            && net.gate.policy().rules.is_withheld(&database)
         {
             return None;
         }
@@ -194,7 +192,7 @@ impl Cleanup {
     async fn contacts(&self, database: DatabaseId) -> Option<BTreeMap<PeerId, Contact>> {
         let net = self.net.as_ref()?;
         let now = self.clocks.own.known()?;
-        net.call(move |it| contacts(it, database, now)).await
+        net.call(move |it| it.contacts(database, now)).await
     }
 
     async fn consult_replicas(
@@ -242,7 +240,7 @@ impl Cleanup {
         let read = move || {
             shard.read(|store| {
                 let view = store.snapshot(&scan.database)?;
-                internal::scan(&scan, &view, view.requests()?, &peers)
+                scan.run_awaiting(&view, view.requests()?, &peers)
             })
         };
         super::blocking(read).await.map_err(|error| match error {

@@ -13,10 +13,9 @@ use std::time::{Duration, Instant};
 use crdt::{DatabaseId, Dot, Store as _, VersionVector, View as _, WallTime};
 use kvdb_proto::engine::growth::{Pressure, Retention};
 use kvdb_proto::engine::history::{HistoryOptions, Plan, RetentionInputs, plan_with_replicas};
-use kvdb_proto::engine::internal::{HistoryLimit, compaction_advice, expired_values_advice};
+use kvdb_proto::engine::internal::HistoryLimit;
 use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::error::ReadError;
-use kvdb_proto::internal::keeps_unsent;
 use kvdb_proto::limits::{COMPACT_PIECE_BLOCKS, RECLAIM_BYTES};
 use thiserror::Error;
 use tokio::sync::Notify;
@@ -231,7 +230,7 @@ impl Compactor {
             let advised: BTreeMap<_, _> = net
                 .call(|machine| {
                     databases
-                        .filter_map(|id| Some((id, expired_values_advice(machine, id)?)))
+                        .filter_map(|id| Some((id, machine.expired_values_advice(id)?)))
                         .collect()
                 })
                 .await?;
@@ -247,7 +246,7 @@ impl Compactor {
             blocking(find).await.ok()?
         };
         let manual = (self.history.interval.is_none())
-            .then(|| compaction_advice(&gauge.policy().unwrap_or_default()));
+            .then(|| gauge.policy().unwrap_or_default().compaction_advice());
         let clauses = [Some(String::new()), expired.await, manual];
         *gauge.retained.lock() = clauses.into_iter().flatten().collect::<Vec<_>>().join("; ");
     }
@@ -262,7 +261,7 @@ impl Compactor {
         reclaim: Reclaim,
         progress: &mut (impl FnMut(CompactProgress) + Send),
     ) -> Result<Compacted, CompactError> {
-        let keeps_unsent = (self.net.as_ref()).is_some_and(|net| keeps_unsent(&net.gate.policy()));
+        let keeps_unsent = (self.net.as_ref()).is_some_and(|net| net.gate.policy().keeps_unsent());
         let options = &CompactOptions {
             alone: options.alone && !keeps_unsent,
             ..*options

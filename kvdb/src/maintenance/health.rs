@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use kvdb_proto::engine::history::HistoryOptions;
-use kvdb_proto::health::internal::{GenerationCheck, aged, is_settled};
+use kvdb_proto::health::internal::GenerationCheck;
 use kvdb_proto::health::{FleetSample, Health, Monitor, Reason, Sample, Subject, sample_interval};
 use kvdb_proto::limits::HEALTH_TIMEOUT;
 use libp2p::Multiaddr;
@@ -34,10 +34,9 @@ pub(crate) struct Report {
 
 impl Report {
     pub(crate) fn current(&self) -> Health {
-        aged(
-            self.health.clone(),
-            self.taken_at.map(|it| it.elapsed()).unwrap_or_default(),
-        )
+        self.health
+            .clone()
+            .aged(self.taken_at.map(|it| it.elapsed()).unwrap_or_default())
     }
 }
 
@@ -134,8 +133,7 @@ impl HealthTask {
                 .map(|peer| peer.databases)
                 .sum();
             let interval = sample_interval(sessions);
-            if self.clocks.own.has_fleet()
-                || !is_settled(&self.monitor, &self.latest.borrow().health)
+            if self.clocks.own.has_fleet() || !self.monitor.is_settled(&self.latest.borrow().health)
             {
                 crate::idle::stay_active(interval);
             }
@@ -198,7 +196,7 @@ impl HealthTask {
             if sample.network.is_some()
                 && let Ok(peers) = timeout(HEALTH_TIMEOUT, net.moving_links()).await
             {
-                kvdb_proto::health::internal::set_moving_links(&mut self.monitor, peers);
+                self.monitor.set_moving_links(peers);
             }
             if is_standalone
                 && sample.network.is_some()
@@ -224,11 +222,8 @@ impl HealthTask {
                 );
                 sample.findings.add_node(Reason::OpenAccess, message);
             }
-            kvdb_proto::internal::apply_subscriptions(
-                &mut self.monitor,
-                &mut sample,
-                &net.gate.policy(),
-            );
+            self.monitor
+                .apply_subscriptions(&mut sample, &net.gate.policy());
         }
         let health = self.monitor.update(sample, self.started.elapsed());
         self.latest.send_replace(Report {

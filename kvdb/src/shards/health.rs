@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use crdt::DatabaseId;
 use kvdb_proto::engine::growth::Pressure;
 use kvdb_proto::engine::history::HistoryOptions;
-use kvdb_proto::engine::internal::{Level, advice};
+use kvdb_proto::engine::internal::Level;
 use kvdb_proto::health::internal::NamedGeneration;
 use kvdb_proto::health::{Findings, Reason, Sample, Subject};
 use kvdb_proto::histogram::Histogram;
@@ -66,7 +66,7 @@ impl Shards {
                 continue;
             }
             let policy = shard.engine.gauge().policy().unwrap_or_default();
-            let advice = advice(&policy, None, space.level).to_owned()
+            let advice = policy.space_advice(None, space.level).to_owned()
                 + &shard.engine.gauge().retained.lock();
             let needed = space.needed().div_ceil(1 << 20);
             let least = self.warn_below.load(Relaxed);

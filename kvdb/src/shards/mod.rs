@@ -24,7 +24,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use crdt::internal::partition::is_partition;
 use crdt::{DatabaseId, DatabaseName};
 use futures::future::BoxFuture;
 use kvdb_proto::engine::internal::Space;
@@ -158,7 +157,7 @@ impl Shards {
                         record,
                     }));
                 }
-                Ok(Some(_)) if is_partition(name) => unserved = Some(shard),
+                Ok(Some(_)) if name.is_partition() => unserved = Some(shard),
                 Ok(_) => {}
                 Err(error) => failed = Some(error),
             }

@@ -8,7 +8,6 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use crdt::DatabaseName;
-use crdt::internal::partition::{partition_range, partitioning_of};
 use kvdb_proto::format::shard_index::{Place, ShardIndex};
 use thiserror::Error;
 
@@ -116,12 +115,12 @@ pub fn move_database(
             found = Some((directory, store, record));
             break;
         }
-        let range = partition_range(name);
+        let range = name.partition_range();
         let next = store
             .databases_after(Some(&range.start), 1)?
             .pop()
             .filter(|it| range.contains(&it.name));
-        if let Some(it) = next.and_then(|it| partitioning_of(&it.name)) {
+        if let Some(it) = next.and_then(|it| it.name.partitioning()) {
             return Err(MoveError::Partition(crdt::PartitionError::NeedsPartition(
                 it,
             )));

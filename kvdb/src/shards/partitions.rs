@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use crdt::DatabaseName;
-use crdt::internal::partition::{MAX_PARTITIONS, base_name, is_partition, partition_range};
+use crdt::internal::partition::MAX_PARTITIONS;
 use kvdb_proto::engine::internal::Level;
 use kvdb_proto::error::{ReadError, read_error};
 
@@ -60,7 +60,7 @@ impl Shard {
         &self,
         name: &DatabaseName,
     ) -> Result<Vec<DatabaseRecord>, ReadError> {
-        let range = partition_range(&base_name(name));
+        let range = name.base_name().partition_range();
         let mut records =
             self.read(|store| store.databases_after(Some(&range.start), MAX_PARTITIONS.into()))?;
         records.retain(|it| range.contains(&it.name));
@@ -103,12 +103,19 @@ impl Shards {
                 );
             }
         }
-        names.into_iter().filter(is_partition).collect()
+        names
+            .into_iter()
+            .filter(DatabaseName::is_partition)
+            .collect()
     }
 
     /// The next move. Once none is left, marks the new directories, so that a later `db move` is not undone.
     pub(crate) fn plan(&self) -> Result<Plan, ReadError> {
-        let bases: BTreeSet<_> = self.partitions().iter().map(base_name).collect();
+        let bases: BTreeSet<_> = self
+            .partitions()
+            .iter()
+            .map(DatabaseName::base_name)
+            .collect();
         let mut new = Vec::new();
         let mut plan = Plan::Done;
         for shard in self.all() {

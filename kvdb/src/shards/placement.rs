@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use crdt::DatabaseName;
-use crdt::internal::partition::is_partition;
 use kvdb_proto::engine::internal::Level;
 use kvdb_proto::error::ReadError;
 use kvdb_proto::limits::SHARD_LOAD_BYTES;
@@ -38,7 +37,7 @@ pub(super) fn least_loaded(
     for (position, shard) in shards.iter().enumerate() {
         let (bytes, databases) = shard.read(|store| Ok((store.data_bytes()?, store.count())))?;
         let is_full = shard.engine.gauge().space().level >= Level::Full;
-        let partitions = if is_partition(name) {
+        let partitions = if name.is_partition() {
             shard.partitions_of(name)?.len()
         } else {
             0

@@ -8,7 +8,6 @@ use std::time::Duration;
 use crate::api::groups::Sharing;
 use crate::backup::{clear_restored, restored_from};
 use crate::{DatabaseId, DatabaseName, Multiaddr, Node, OpenDatabaseError, PeerId};
-use crdt::internal::partition::is_partition;
 use crdt::{VersionVector, Zip215};
 use kvdb_proto::internal::GroupRules;
 use kvdb_proto::replication::internal::PeerStates;
@@ -174,7 +173,7 @@ impl Driver {
 
     pub(super) fn check_plain(&self, name: &DatabaseName) -> Result<(), GroupError> {
         let layout = || Partitions(&self.node).layout(name);
-        let is_plain = !is_partition(name) && matches!(layout(), Ok(None));
+        let is_plain = !name.is_partition() && matches!(layout(), Ok(None));
         is_plain
             .then_some(())
             .ok_or_else(|| GroupError::Partitioned(name.clone()))

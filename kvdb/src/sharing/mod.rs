@@ -14,8 +14,6 @@ mod ticker;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::generations::{forget_drop, peer_generations};
-use crate::api::groups::Sharing;
 use crate::{DatabaseId, DatabaseInfo, DatabaseName, Node, PeerId};
 use kvdb_proto::internal::admission::{InvitationId, InvitationSecret};
 use kvdb_sharing::{ClashResolution, Group, NameClash, OBSTACLE_GRACE};
@@ -30,9 +28,7 @@ use kvdb_proto::internal::admission::MemberName;
 pub use salvage::{NewSalvage, SalvageFiles};
 use state::failed;
 pub use state::restrict_offline;
-pub use status::{
-    Link, Subscribed, Subscriber, Subscription, confirmed_status, obstacles, wait_sent,
-};
+pub use status::{Link, Subscribed, Subscriber, Subscription};
 
 /// The delay before a wait checks its condition again.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -366,7 +362,7 @@ impl Groups {
             .map(|it| it.generation);
         let offered = timeout(PEER_TIMEOUT, async {
             loop {
-                let offers = peer_generations(&self.0.node, name).await.into_iter();
+                let offers = self.0.node.peer_generations(name).await.into_iter();
                 match offers
                     .max_by_key(|(generation, peers)| (own == Some(*generation), peers.len()))
                 {
@@ -385,7 +381,7 @@ impl Groups {
     pub async fn caught_up(&self, name: &DatabaseName) -> Result<(), GroupError> {
         let mut unblocked = now();
         loop {
-            let status = confirmed_status(self, name).await?;
+            let status = self.confirmed_status(name).await?;
             match (status.right, status.state) {
                 (Right::Removed, _) => return Err(GroupError::Removed(name.clone())),
                 (_, SubscriptionState::Left) => return Err(GroupError::Left(name.clone())),
@@ -560,7 +556,7 @@ impl Groups {
     /// values that were deleted earlier.
     async fn discard_dead_values(&self, name: &DatabaseName) -> Result<(), GroupError> {
         let copy = self.0.copies.open(name).await.map_err(failed)?;
-        let is_done = Sharing::discard_dead_values(&copy).await.map_err(failed)?;
+        let is_done = copy.discard_dead_values().await.map_err(failed)?;
         is_done.then_some(()).ok_or_else(|| GroupError::Unreachable {
             cause: format!("cannot discard the deleted values of {name} while a peer downloads it; try again later"),
         })
@@ -583,7 +579,7 @@ impl Groups {
                 .map_err(failed)?;
         }
         if self.info(name).await?.is_none() {
-            forget_drop(node, name).await.map_err(failed)?;
+            node.forget_drop(name).await.map_err(failed)?;
         }
         Ok(resolution)
     }

@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use crate::api::groups::Sharing;
 use crate::{DatabaseName, PeerId};
-use kvdb_sharing::{
-    Group, Obstacle, Right, SubscriptionState, SubscriptionView, missing, obstacle,
-};
+use kvdb_sharing::{Group, Obstacle, Right, SubscriptionState, SubscriptionView, missing};
 
 use super::state::failed;
 use super::{GroupError, Groups, Joined, SubscribeOptions};
@@ -140,88 +138,90 @@ impl Subscription {
             missing: view.missing(),
             unsent: view.unsent(),
             refused: view.refused(),
-            obstacle: obstacle(view, name),
+            obstacle: view.obstacle(name),
             subscribers: rights.into_iter().map(subscriber).collect(),
         }
     }
 }
 
-/// The obstacles of all subscriptions. Unlike [`Groups::status`], it does not compare the roster for each subscriber.
-pub async fn obstacles(groups: &Groups) -> Vec<Obstacle> {
-    let mut all = Vec::new();
-    for name in groups.names().await {
-        let found = groups.0.inspect(&name, |view| obstacle(view, &name)).await;
-        all.extend(found.ok().flatten());
+impl Groups {
+    /// The obstacles of all subscriptions. Unlike [`Self::status`], it does not compare the roster for each subscriber.
+    #[doc(hidden, alias = "internal")]
+    pub async fn obstacles(&self) -> Vec<Obstacle> {
+        let mut all = Vec::new();
+        for name in self.names().await {
+            let found = self.0.inspect(&name, |view| view.obstacle(&name)).await;
+            all.extend(found.ok().flatten());
+        }
+        all
     }
-    all
-}
 
-/// As [`Groups::status`], but queries the peers before it reports that the node has caught up. The result then covers the writes
-/// that they made before this call.
-///
-/// # Errors
-/// As `Groups::status`.
-pub async fn confirmed_status(
-    groups: &Groups,
-    name: &DatabaseName,
-) -> Result<Subscription, GroupError> {
-    let driver = &groups.0;
-    let began = now();
-    let status = groups.status(name).await?;
-    if !status.is_caught_up {
-        return Ok(status);
-    }
-    let id = driver.copies.open(name).await.map_err(failed)?.id();
-    let last_seen = driver.last_seen().await;
-    loop {
-        let since = Sharing(&driver.node)
-            .ask_peers(id, began)
-            .await
-            .ok_or_else(|| failed("the node is closed"))?;
-        let confirmed = driver.inspect(name, |view| {
-            let is_confirmed = view.is_confirmed(since, began.elapsed())?;
-            let mut status = Subscription::of(view, name, driver.node.peer_id(), &last_seen);
-            status.is_caught_up &= is_confirmed;
-            Some(status)
-        });
-        if let Some(status) = confirmed.await? {
+    /// As [`Self::status`], but queries the peers before it reports that the node has caught up. The result then covers the writes
+    /// that they made before this call.
+    ///
+    /// # Errors
+    /// As `Groups::status`.
+    #[doc(hidden, alias = "internal")]
+    pub async fn confirmed_status(&self, name: &DatabaseName) -> Result<Subscription, GroupError> {
+        let driver = &self.0;
+        let began = now();
+        let status = self.status(name).await?;
+        if !status.is_caught_up {
             return Ok(status);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Waits until other writers have the blocks that this node has now. Returns how many they still lack after the timeout.
-///
-/// # Errors
-/// As [`Groups::status`]. A node that may not write gets [`GroupError::NotWriter`], because it discards its unsent writes.
-pub async fn wait_sent(
-    groups: &Groups,
-    name: &DatabaseName,
-    timeout: Duration,
-) -> Result<u64, GroupError> {
-    let driver = &groups.0;
-    let began = now();
-    let check = |state, right| match (state, right) {
-        (SubscriptionState::Left, _) => Err(GroupError::NotFound(name.clone())),
-        (_, Right::Write) => Ok(()),
-        (_, Right::Removed) => Err(GroupError::Removed(name.clone())),
-        _ => Err(GroupError::NotWriter(name.clone())),
-    };
-    let status = groups.status(name).await?;
-    check(status.state, status.right)?;
-    let copy = driver.copies.open(name).await.map_err(failed)?;
-    let merged = copy.merged();
-    crate::api::holders::hurry(&copy).await;
-    loop {
-        let unsent = driver.inspect(name, |view| {
-            check(view.state(), view.right()).map(|()| view.unsent_of(&merged))
-        });
-        let unsent = unsent.await??;
-        if unsent == 0 || began.elapsed() >= timeout {
-            return Ok(unsent);
+        let id = driver.copies.open(name).await.map_err(failed)?.id();
+        let last_seen = driver.last_seen().await;
+        loop {
+            let since = Sharing(&driver.node)
+                .ask_peers(id, began)
+                .await
+                .ok_or_else(|| failed("the node is closed"))?;
+            let confirmed = driver.inspect(name, |view| {
+                let is_confirmed = view.is_confirmed(since, began.elapsed())?;
+                let mut status = Subscription::of(view, name, driver.node.peer_id(), &last_seen);
+                status.is_caught_up &= is_confirmed;
+                Some(status)
+            });
+            if let Some(status) = confirmed.await? {
+                return Ok(status);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        tokio::time::sleep(began.elapsed().clamp(POLL_INTERVAL, 10 * POLL_INTERVAL)).await;
+    }
+
+    /// Waits until other writers have the blocks that this node has now. Returns how many they still lack after the timeout.
+    ///
+    /// # Errors
+    /// As [`Self::status`]. A node that may not write gets [`GroupError::NotWriter`], because it discards its unsent writes.
+    #[doc(hidden, alias = "internal")]
+    pub async fn wait_sent(
+        &self,
+        name: &DatabaseName,
+        timeout: Duration,
+    ) -> Result<u64, GroupError> {
+        let driver = &self.0;
+        let began = now();
+        let check = |state, right| match (state, right) {
+            (SubscriptionState::Left, _) => Err(GroupError::NotFound(name.clone())),
+            (_, Right::Write) => Ok(()),
+            (_, Right::Removed) => Err(GroupError::Removed(name.clone())),
+            _ => Err(GroupError::NotWriter(name.clone())),
+        };
+        let status = self.status(name).await?;
+        check(status.state, status.right)?;
+        let copy = driver.copies.open(name).await.map_err(failed)?;
+        let merged = copy.merged();
+        copy.hurry().await;
+        loop {
+            let unsent = driver.inspect(name, |view| {
+                check(view.state(), view.right()).map(|()| view.unsent_of(&merged))
+            });
+            let unsent = unsent.await??;
+            if unsent == 0 || began.elapsed() >= timeout {
+                return Ok(unsent);
+            }
+            tokio::time::sleep(began.elapsed().clamp(POLL_INTERVAL, 10 * POLL_INTERVAL)).await;
+        }
     }
 }
 

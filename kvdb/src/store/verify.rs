@@ -15,7 +15,12 @@ impl RocksStore {
         self.verify_reporting(database, &mut |_, _| {})
     }
 
-    pub(crate) fn verify_reporting(
+    /// As [`Self::verify`]. `progress` receives the number of records that were checked, and their total.
+    ///
+    /// # Errors
+    /// The database is not in this store.
+    #[doc(hidden, alias = "internal")]
+    pub fn verify_reporting(
         &self,
         database: &DatabaseId,
         progress: &mut dyn FnMut(u64, u64),

@@ -8,7 +8,6 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use kvdb_proto::engine::internal::watermark_bytes;
 use kvdb_proto::format::wal::Flushed;
 use kvdb_proto::format::watermark::Watermark;
 use parking_lot::Mutex;
@@ -133,7 +132,7 @@ impl WatermarkFile {
             let before = *watermark;
             change(watermark);
             if *watermark != before {
-                file.write_all_at(&watermark_bytes(watermark), 0)?;
+                file.write_all_at(&watermark.bytes(), 0)?;
             }
         }
         Ok(())

@@ -106,32 +106,34 @@ impl Streams {
         let link = self.2.newest(peer).ok_or(OpenError::Unreachable)?;
         link.open_within(protocol, timeout).await
     }
-}
 
-/// Whether a peer responds that it does not speak the protocol. False if it is unreachable.
-pub async fn lacks_protocol(streams: &mut Streams, peer: PeerId, protocol: &'static str) -> bool {
-    matches!(
-        streams.negotiate(peer, protocol).await,
-        Err(OpenError::Unsupported(_))
-    )
-}
-
-/// Whether a connected peer has identified itself as a release before 0.5.0.
-pub fn predates_0_5(streams: &Streams, peer: PeerId) -> bool {
-    streams
-        .2
-        .newest(peer)
-        .is_some_and(|link| link.predates_0_5.get() == Some(&true))
-}
-
-/// Whether a peer is connected and runs release 0.5.0 or later. `protocol` must be new in that release: if the peer has not identified
-/// itself, which can fail, its support for `protocol` decides.
-pub async fn runs_0_5_or_later(streams: &Streams, peer: PeerId, protocol: &'static str) -> bool {
-    let Some(link) = streams.2.newest(peer) else {
-        return false;
-    };
-    if link.predates_0_5.get().is_none() && link.open(protocol).await.is_ok() {
-        link.predates_0_5.get_or_init(|| false);
+    /// Whether a peer responds that it does not speak the protocol. False if it is unreachable.
+    #[doc(hidden, alias = "internal")]
+    pub async fn lacks_protocol(&mut self, peer: PeerId, protocol: &'static str) -> bool {
+        matches!(
+            self.negotiate(peer, protocol).await,
+            Err(OpenError::Unsupported(_))
+        )
     }
-    link.predates_0_5.get() == Some(&false)
+
+    /// Whether a connected peer has identified itself as a release before 0.5.0.
+    #[doc(hidden, alias = "internal")]
+    pub fn predates_0_5(&self, peer: PeerId) -> bool {
+        self.2
+            .newest(peer)
+            .is_some_and(|link| link.predates_0_5.get() == Some(&true))
+    }
+
+    /// Whether a peer is connected and runs release 0.5.0 or later. `protocol` must be new in that release: if the peer has not identified
+    /// itself, which can fail, its support for `protocol` decides.
+    #[doc(hidden, alias = "internal")]
+    pub async fn runs_0_5_or_later(&self, peer: PeerId, protocol: &'static str) -> bool {
+        let Some(link) = self.2.newest(peer) else {
+            return false;
+        };
+        if link.predates_0_5.get().is_none() && link.open(protocol).await.is_ok() {
+            link.predates_0_5.get_or_init(|| false);
+        }
+        link.predates_0_5.get() == Some(&false)
+    }
 }

@@ -26,12 +26,7 @@ use kvdb_proto::replication::access::{Access, Policy};
 use kvdb_proto::replication::backend::Backend;
 use kvdb_proto::replication::gossip::GossipOptions;
 use kvdb_proto::replication::internal::catch_up::{
-    AnyFrame, CatchUpOptions, Event as CatchUpEvent, take_actions,
-};
-use kvdb_proto::replication::internal::{
-    abort_interrupted_snapshots, ask_peers, current_machine, dial_added_peers, download,
-    exchange_reports, frames_arriving, hurry, moving_links, outgoing, postpone_challenges,
-    send_interval_to,
+    AnyFrame, CatchUpOptions, Event as CatchUpEvent,
 };
 use kvdb_proto::replication::limits::{EVENT_QUEUE, MAX_DURABLE_CHANGES};
 use kvdb_proto::replication::machine::{Input, NetMachine, NetMachineOptions, Output};
@@ -128,7 +123,7 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
         random: Box::new(rand::random),
     };
     let machine = if B::KEEPS_MIRRORS {
-        current_machine(machine_options, CatchUpOptions::default())
+        NetMachine::current(machine_options, CatchUpOptions::default())
     } else {
         NetMachine::new(machine_options)
     };
@@ -348,7 +343,7 @@ impl<B: Backend> Driver<B> {
         let slow = self.links.iter().filter(|(_, link)| link.progress.take());
         let slow: Vec<PeerId> = slow.map(|(peer, _)| *peer).collect();
         if !slow.is_empty() {
-            let outputs = frames_arriving(&mut self.machine.lock(), &slow, self.now());
+            let outputs = self.machine.lock().frames_arriving(&slow, self.now());
             self.execute(outputs);
         }
     }
@@ -356,9 +351,9 @@ impl<B: Backend> Driver<B> {
     /// Postpones the ping and write timeouts of links that are transferring data. On a slow link, pings and writes can wait behind that
     /// data for minutes.
     fn postpone_timeouts(&mut self) {
-        let moving = moving_links(&self.machine.lock());
+        let moving = self.machine.lock().moving_links();
         for (peer, at) in moving {
-            postpone_challenges(&mut self.discovery, &peer, at);
+            self.discovery.link_moved(&peer, at);
             let at = tokio::time::Instant::from_std(self.started + at);
             self.network.pinger.link_moved(peer, at);
             if let Some(link) = self.links.get(&peer) {
@@ -409,7 +404,7 @@ impl<B: Backend> Driver<B> {
         };
         if let Some(peer) = from
             && durable.is_some()
-            && let Some(interval) = send_interval_to(&machine, &peer)
+            && let Some(interval) = machine.send_interval_to(&peer)
         {
             self.network.pinger.heard(peer, interval);
         }
@@ -458,8 +453,8 @@ impl<B: Backend> Driver<B> {
             self.output(output, None);
         }
         let mut machine = self.machine.lock();
-        kvdb_proto::replication::internal::recycle_outputs(&mut machine, outputs);
-        let actions = take_actions(&mut machine);
+        machine.recycle_outputs(outputs);
+        let actions = machine.take_catch_up_actions();
         drop(machine);
         for action in actions {
             self.perform(action);
@@ -504,7 +499,7 @@ impl<B: Backend> Driver<B> {
             Output::Unlink(peer) => drop(self.links.remove(&peer)),
             Output::Send(peer, frame) => {
                 self.network.pinger.sending(peer, &frame);
-                let frame = outgoing(&self.machine.lock(), &peer, frame);
+                let frame = self.machine.lock().outgoing(&peer, frame);
                 self.send(peer, frame);
             }
             Output::OpenView { .. }
@@ -738,7 +733,9 @@ impl<B: Backend> Driver<B> {
         self.apply(Change::Policy);
         if let Some(before) = &listed {
             let now = self.now();
-            dial_added_peers(&mut self.machine.lock(), &mut self.discovery, before, now);
+            self.machine
+                .lock()
+                .dial_added_peers(&mut self.discovery, before, now);
         }
         self.touch_status();
     }
@@ -779,25 +776,25 @@ impl<B: Backend> Driver<B> {
                 self.execute(outputs);
             }
             Command::AbortInterruptedSnapshots => {
-                let outputs = abort_interrupted_snapshots(&mut self.machine.lock());
+                let outputs = self.machine.lock().abort_interrupted_snapshots();
                 self.execute(outputs);
             }
             Command::Download(database, holder) => {
-                let outputs = download(&mut self.machine.lock(), database, holder, self.now());
+                let outputs = self.machine.lock().download(database, holder, self.now());
                 self.execute(outputs);
             }
             Command::Hurry(database, blocks) => {
-                let outputs = hurry(&mut self.machine.lock(), database, &blocks, self.now());
+                let outputs = self.machine.lock().hurry(database, &blocks, self.now());
                 self.execute(outputs);
             }
             Command::ExchangeReports(reply) => {
-                let outputs = exchange_reports(&mut self.machine.lock(), self.now());
+                let outputs = self.machine.lock().exchange_reports(self.now());
                 let _ = reply.send(!outputs.is_empty());
                 self.execute(outputs);
             }
             Command::AskPeers(database, since, reply) => {
                 let since = since.saturating_duration_since(self.started);
-                let outputs = ask_peers(&mut self.machine.lock(), &database, since, self.now());
+                let outputs = self.machine.lock().ask_peers(&database, since, self.now());
                 self.execute(outputs);
                 let _ = reply.send(since);
             }

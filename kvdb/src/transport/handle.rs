@@ -366,20 +366,19 @@ impl NetHandle {
         database: &DatabaseId,
         spare: Vec<(PeerId, VersionVector)>,
     ) -> Vec<(PeerId, VersionVector)> {
-        self.read(|it| kvdb_proto::replication::internal::durable_into(it, database, spare))
+        self.read(|it| it.durable_into(database, spare))
             .unwrap_or_default()
     }
 
     pub(crate) fn assume_merged(&self, merged: MergedProposal) {
         if let Some(machine) = self.machine.upgrade() {
-            kvdb_proto::replication::internal::assume_merged(&mut machine.lock(), merged);
+            machine.lock().assume_merged(merged);
         }
     }
 
     /// The row-based catch-ups in progress.
     pub(crate) fn transfers(&self) -> Vec<kvdb_proto::replication::internal::Transfer> {
-        self.read(kvdb_proto::replication::internal::transfers)
-            .unwrap_or_default()
+        self.read(NetMachine::transfers).unwrap_or_default()
     }
 
     /// Queries the state machine directly, under its lock; `None` if the network has stopped.
@@ -405,7 +404,7 @@ impl NetHandle {
         &self,
         database: DatabaseId,
     ) -> Option<Vec<(PeerId, Option<VersionVector>)>> {
-        self.call(move |machine| kvdb_proto::expiry::internal::writable_replicas(machine, database))
+        self.call(move |machine| machine.writable_replicas(database))
             .await
     }
 
@@ -453,17 +452,16 @@ impl NetHandle {
         drop(self.commands.send(Command::DiscardStaged(database)).await);
     }
 
-    /// See [`kvdb_proto::replication::internal::abort_interrupted_snapshots`].
+    /// See [`NetMachine::abort_interrupted_snapshots`].
     pub(crate) async fn abort_interrupted_snapshots(&self) {
         drop(self.commands.send(Command::AbortInterruptedSnapshots).await);
     }
 
     pub(crate) async fn set_send_interval(&self, interval: Duration) {
-        self.call(move |it| kvdb_proto::replication::internal::set_send_interval(it, interval))
-            .await;
+        self.call(move |it| it.set_send_interval(interval)).await;
     }
 
-    /// See [`kvdb_proto::replication::internal::hurry`].
+    /// See [`NetMachine::hurry`].
     pub(crate) async fn hurry(&self, database: DatabaseId, blocks: &VersionVector) {
         let rules = &self.gate.policy().rules;
         // Fleet members skip this, because their peers never delay an acknowledgement that a member waits for.
@@ -473,13 +471,13 @@ impl NetHandle {
         }
     }
 
-    /// See [`kvdb_proto::replication::internal::ask_peers`]. Returns `since` on the machine's clock.
+    /// See [`NetMachine::ask_peers`]. Returns `since` on the machine's clock.
     pub(crate) async fn ask_peers(&self, database: DatabaseId, since: Instant) -> Option<Duration> {
         self.request(|reply| Command::AskPeers(database, since, reply))
             .await
     }
 
-    /// See [`kvdb_proto::replication::internal::download`].
+    /// See [`NetMachine::download`].
     pub(crate) async fn download(&self, database: DatabaseId, holder: Option<PeerId>) {
         // Fails only if the network has stopped.
         drop(

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::DatabaseId;
 use kvdb_proto::health::NetworkSample;
 use kvdb_proto::health::internal::is_shut_out;
-use kvdb_proto::replication::internal::{moving_links, offers};
 use libp2p::PeerId;
 
 use super::NetHandle;
@@ -32,7 +31,7 @@ impl NetHandle {
 
     /// The peers whose links were transferring data at the last sample.
     pub(crate) async fn moving_links(&self) -> BTreeSet<PeerId> {
-        let found = self.call(|machine| moving_links(machine));
+        let found = self.call(|machine| machine.moving_links());
         found.await.unwrap_or_default().into_keys().collect()
     }
 
@@ -40,7 +39,7 @@ impl NetHandle {
     pub(crate) async fn unmatched_offers(&self) -> BTreeMap<DatabaseId, Vec<PeerId>> {
         let found = self.call(|machine| {
             let open = machine.sync_machine().locals();
-            offers(machine, |id| !open.contains_key(id))
+            machine.offers(|id| !open.contains_key(id))
         });
         found.await.unwrap_or_default()
     }

@@ -39,7 +39,7 @@ mod twins;
 mod verifier;
 mod websocket;
 
-pub use app_streams::{Streams, lacks_protocol, predates_0_5, runs_0_5_or_later};
+pub use app_streams::Streams;
 pub use driver::spawn;
 pub(crate) use driver::spawn_with;
 pub use event_loop::EventLoop;
@@ -50,7 +50,7 @@ pub(crate) use gate::GateControl;
 pub use handle::{DialError, DurableChange, DurableChanges, NetHandle};
 pub use interfaces::has_ipv6;
 pub use links::OpenError;
-pub use options::{DialOptions, NetworkError, NetworkKey, NetworkOptions, trust_bundle};
+pub use options::{DialOptions, NetworkError, NetworkKey, NetworkOptions};
 pub(crate) use options::{check_advertised, check_relay};
-pub use proxy::{LOGIN_REJECTED, Proxy, proxy_local_addresses};
+pub use proxy::{LOGIN_REJECTED, Proxy};
 pub use relay::RelayServer;

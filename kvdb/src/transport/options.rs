@@ -152,13 +152,14 @@ impl DialOptions {
         is_websocket(address)
             || Endpoint::of(address).is_some_and(|target| self.proxy_for(&target).is_some())
     }
-}
 
-/// As [`DialOptions::trust`], for a bundle that other programs share: skips invalid certificates, and returns the number of valid ones.
-pub fn trust_bundle(options: &mut DialOptions, pem: &[u8]) -> usize {
-    let pem = normalized(pem);
-    let certificates = CertificateDer::pem_slice_iter(&pem).flatten();
-    options.roots.add_parsable_certificates(certificates).0
+    /// As [`Self::trust`], for a bundle that other programs share: skips invalid certificates, and returns the number of valid ones.
+    #[doc(hidden, alias = "internal")]
+    pub fn trust_bundle(&mut self, pem: &[u8]) -> usize {
+        let pem = normalized(pem);
+        let certificates = CertificateDer::pem_slice_iter(&pem).flatten();
+        self.roots.add_parsable_certificates(certificates).0
+    }
 }
 
 /// Removes byte order marks and indentation, either of which would make the PEM parser skip a section.

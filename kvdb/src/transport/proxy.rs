@@ -39,11 +39,6 @@ pub struct Proxy {
     covers_local: bool,
 }
 
-/// Makes a node dial even local addresses through the proxy, so that a test cluster controls all its links.
-pub fn proxy_local_addresses(proxy: &mut Proxy) {
-    proxy.covers_local = true;
-}
-
 impl Proxy {
     /// Reads `[http://][USER:PASSWORD@]HOST[:PORT]`, with percent-encoded credentials. The default port is 80.
     ///
@@ -122,6 +117,12 @@ impl Proxy {
             _ => "check that the peer runs and that the proxy can resolve and reach it",
         };
         Err(io::Error::other(explain(advice)))
+    }
+
+    /// Makes a node dial even local addresses through the proxy, so that a test cluster controls all its links.
+    #[doc(hidden, alias = "internal")]
+    pub fn cover_local_addresses(&mut self) {
+        self.covers_local = true;
     }
 }
 

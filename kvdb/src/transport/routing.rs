@@ -8,7 +8,6 @@ use std::time::Duration;
 use crdt::DatabaseId;
 use kvdb_proto::discovery::limits::{MAX_PROVIDER_KEYS, PROVIDER_TTL};
 use kvdb_proto::discovery::{Event, address};
-use kvdb_proto::internal::may_route;
 use kvdb_proto::replication::access::{Access, Policy};
 use libp2p::core::Endpoint;
 use libp2p::core::transport::PortUse;
@@ -89,7 +88,7 @@ impl Routing {
         self.kad.remove_peer(&peer);
         for address in addresses {
             // Keep subscribers out of the table explicitly: a subscriber offers Kademlia if this node is on its allow list.
-            if *self.policy.of(&peer) != Access::Subscriber && may_route(&self.policy, &address) {
+            if *self.policy.of(&peer) != Access::Subscriber && self.policy.may_route(&address) {
                 self.kad.add_address(&peer, address);
             }
         }
@@ -245,7 +244,7 @@ impl NetworkBehaviour for Routing {
         // external ones.
         match event {
             FromSwarm::DialFailure(_) | FromSwarm::NewListenAddr(_) => {}
-            FromSwarm::ExternalAddrConfirmed(new) if !may_route(&self.policy, new.addr) => {}
+            FromSwarm::ExternalAddrConfirmed(new) if !self.policy.may_route(new.addr) => {}
             _ => self.kad.on_swarm_event(event),
         }
     }

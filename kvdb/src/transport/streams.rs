@@ -314,7 +314,7 @@ impl Writer {
                     left = left.get(written..).unwrap_or_default();
                 }
             }
-            crdt::internal::reset_writer(&mut body, KEPT_BUFFER_BYTES);
+            body.reset(KEPT_BUFFER_BYTES);
             drop(counted);
             if frames.is_empty() {
                 self.patiently(stream.flush()).await?;

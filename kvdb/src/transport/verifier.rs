@@ -66,7 +66,7 @@ struct SignatureCache(Mutex<VecDeque<BlockHash>>);
 
 impl SignatureCache {
     fn verify(&self, bytes: Bytes) -> Result<Block, String> {
-        let block = crdt::internal::verify_block(bytes, |hash| self.0.lock().contains(hash))
+        let block = crdt::Block::verify_single(bytes, |hash| self.0.lock().contains(hash))
             .map_err(|error| error.to_string())?;
         let mut valid = self.0.lock();
         valid.push_front(block.hash());

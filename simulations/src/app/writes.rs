@@ -12,7 +12,6 @@ use hoarder_proto::internal::{
 use hoarder_proto::limits::{ANSWER_GRACE, DEFAULT_DEADLINE, MAX_HOLDERS};
 use hoarder_proto::wire::{Code, Refusal, decode_outcomes};
 use kvdb_proto::internal::needs_time;
-use kvdb_proto::replication::internal::confirming;
 
 use super::faults::cut_off;
 use super::node::Label;
@@ -271,12 +270,10 @@ impl Node {
         self.world(|it| it.hurry(self.id, database, &blocks));
         let held = executor.until(|world| {
             let machine = &world.process(self.id)?.machine;
-            let holders = confirming(
-                machine.access(),
-                &database,
-                &machine.durable(&database),
-                &blocks,
-            );
+            let holders =
+                machine
+                    .access()
+                    .confirming(&database, &machine.durable(&database), &blocks);
             (holders.len() >= durability.needed().into()).then_some(())
         });
         let mut left = self.time_left(began);

@@ -1,6 +1,6 @@
 //! A request is applied once on one node, and every retry gets the highest copy that the node knows.
 
-use crdt::internal::{Manifest, is_derived};
+use crdt::internal::Manifest;
 use crdt::{Block, DatabaseId, Dot, Key, RequestId, Store as _, View as _};
 
 use super::model::aliases;
@@ -118,7 +118,7 @@ impl Check for Idempotency {
         let mut known = 0;
         for found in view.requests(None) {
             let (request, record) = found.map_err(|error| error.to_string())?;
-            if is_derived(&record) {
+            if record.is_derived() {
                 continue;
             }
             if !copy.covers(&record.dot) {

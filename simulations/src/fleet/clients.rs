@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use crdt::internal::WriteOp;
-use crdt::internal::partition::{base_name, partitioning_of};
 use crdt::{Change, Condition, Dot, Expiry, Key, LocalOp, RequestId, Terms, WriteRefusal};
 use hoarder_proto::controller::{RecordDone, RegistryError};
 use hoarder_proto::internal::create_partitioned;
@@ -611,11 +610,11 @@ impl World {
             if self.nodes.get(node).is_some_and(|it| it.frozen.is_none()) {
                 self.run_controller(node, |controller, now| {
                     let deadline = now + CALL_TIMEOUT.duration();
-                    let outputs = match partitioning_of(&text) {
+                    let outputs = match text.partitioning() {
                         Some(it) => create_partitioned(
                             controller,
                             token,
-                            &base_name(&text),
+                            &text.base_name(),
                             it,
                             settings,
                             deadline,

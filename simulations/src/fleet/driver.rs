@@ -574,7 +574,7 @@ impl World {
             {
                 let controller = member.machine.controller_mut();
                 while let Some(merged) = hoarder_proto::internal::next_merged(controller) {
-                    kvdb_proto::replication::internal::assume_merged(&mut process.machine, merged);
+                    process.machine.assume_merged(merged);
                 }
             }
             self.observe_member(id);

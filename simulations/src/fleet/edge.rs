@@ -17,10 +17,9 @@ use kvdb_proto::engine::internal::Space;
 use kvdb_proto::engine::machine::Work;
 use kvdb_proto::internal::{
     Authors, CopyPhase, CopyRecord, EvictionScan, Evictor, HeldDeletes, Omissions, PreparedSwitch,
-    Records, Switch, SwitchPlan, Update, excluded_page, is_built, prepare_image, refuse_missed,
+    Records, Switch, SwitchPlan, Update, excluded_page, prepare_image, refuse_missed,
 };
 use kvdb_proto::replication::access::Access;
-use kvdb_proto::replication::internal::{download, hurry, sessions, set_send_interval};
 
 use crate::ids::NodeKey;
 use crate::node::Sender;
@@ -93,7 +92,7 @@ impl World {
             .time
             .doubt(None, Terms::default(), clock.reading(self.now));
         let interval = self.fleet.directives.send_interval.duration();
-        set_send_interval(&mut self.process_mut(id)?.machine, interval);
+        self.process_mut(id)?.machine.set_send_interval(interval);
         self.plan_edge(id);
         self.run_edge_application(id)
     }
@@ -106,7 +105,7 @@ impl World {
         blocks: &VersionVector,
     ) -> Option<()> {
         let now = (!self.fleet.members.contains(&id)).then(|| self.since_start(id).duration())?;
-        for output in hurry(&mut self.process_mut(id)?.machine, database, blocks, now) {
+        for output in self.process_mut(id)?.machine.hurry(database, blocks, now) {
             self.output(id, output);
         }
         self.arm(id);
@@ -122,8 +121,8 @@ impl World {
         let sample = |(name, generation)| {
             let database = DatabaseId::of(name, generation);
             process.engine.replica(&database)?;
-            let sessions = sessions(&process.machine, &database);
-            let is_built = is_built(&process.engine, &database);
+            let sessions = process.machine.sessions(&database);
+            let is_built = process.engine.is_built(&database);
             let view = process.engine.store().view(&database).ok()?;
             let mut sample = CopySample::of(
                 edge,
@@ -245,7 +244,7 @@ impl World {
                     Some(engine.turn(vec![Work::Sync], env))
                 })?;
                 let process = self.process(id)?;
-                let sent = quorum.confirmed(&sessions(&process.machine, &database).acknowledged);
+                let sent = quorum.confirmed(&process.machine.sessions(&database).acknowledged);
                 let view = process.engine.store().view(&database).ok()?;
                 let space = self.fleet.edges.get(&id)?.space;
                 record.revoke(&*records, &view, &me, &sent, space).ok()?;
@@ -261,7 +260,11 @@ impl World {
                     .switched(database, Err("no space".into()), now);
             }
             EdgeAction::Download(database, holder) => {
-                for output in download(&mut self.process_mut(id)?.machine, database, holder, now) {
+                for output in self
+                    .process_mut(id)?
+                    .machine
+                    .download(database, holder, now)
+                {
                     self.output(id, output);
                 }
                 self.arm(id);
@@ -427,8 +430,12 @@ impl World {
         let records = Rc::clone(&state.records);
         let cached = state.held.remove(&database);
         let mut held = cached.or_else(|| HeldDeletes::load(&*records, &database).ok())?;
-        let scope =
-            kvdb_proto::internal::own_scope(self.process(id)?.machine.access(), &database).cloned();
+        let scope = self
+            .process(id)?
+            .machine
+            .access()
+            .own_scope(&database)
+            .cloned();
         let mut has_released = false;
         self.turn_at_once(id, |engine, env| {
             let sealing = &mut Env {

@@ -1,7 +1,6 @@
 //! The operator and the application of the replica that the `edge` directive names. It writes below `/edge`.
 
 use crdt::internal::Write;
-use crdt::internal::partition::base_name;
 use crdt::{Change, DatabaseId, Durability, Key, LocalOp};
 use hoarder_proto::replicas::{POLL_INTERVAL, ReplicaGrant, Standing};
 use kvdb_proto::clock::internal::Terms;
@@ -58,7 +57,12 @@ impl World {
             node: id,
             read_only,
         } = self.fleet.directives.edge?;
-        let databases = self.fleet.names.iter().map(base_name).collect();
+        let databases = self
+            .fleet
+            .names
+            .iter()
+            .map(crdt::DatabaseName::base_name)
+            .collect();
         let grant = ReplicaGrant {
             databases,
             read_only,

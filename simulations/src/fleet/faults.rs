@@ -1,6 +1,5 @@
 //! Faults and operator actions specific to fleets.
 
-use crdt::internal::partition::base_name;
 use hoarder_proto::{Durability, Input};
 
 use super::{FleetEvent, FleetObservation, TwinProcess};
@@ -163,7 +162,7 @@ impl World {
             id,
             Input::SetHolders {
                 token,
-                name: base_name(&name),
+                name: name.base_name(),
                 holders,
                 patience: Time::secs(10).duration(),
             },
@@ -193,7 +192,7 @@ impl World {
             id,
             Input::SetDurability {
                 token,
-                name: base_name(&name),
+                name: name.base_name(),
                 durability,
                 patience: Time::secs(10).duration(),
             },
@@ -219,7 +218,7 @@ impl World {
             id,
             Input::Drop {
                 token,
-                name: base_name(&text),
+                name: text.base_name(),
                 patience: Time::secs(10).duration(),
             },
         );

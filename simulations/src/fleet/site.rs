@@ -10,7 +10,6 @@ use crdt::{Change, DatabaseId, DatabaseName, Durability, Key, LocalOp, OpOutcome
 use hoarder_proto::internal::{Grant, change_grant, replica_states};
 use hoarder_proto::replicas::ReplicaGrant;
 use kvdb_proto::engine::types::{WriteError, Written};
-use kvdb_proto::internal::own_scope;
 
 use super::clients::SCRIPTED;
 use super::{Asked, request};
@@ -199,7 +198,7 @@ impl World {
         let database = DatabaseId::of(name, 0);
         let policy = process.machine.access();
         process.engine.replica(&database)?;
-        own_scope(policy, &database).filter(|it| !it.is_empty())?;
+        policy.own_scope(&database).filter(|it| !it.is_empty())?;
         Some(database)
     }
 

@@ -5,10 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::snapshot::Purpose;
 use crdt::{Change, Dot, RequestId, SnapshotWrite, Store as _, VersionVector, View as _, WriteSet};
 use kvdb_proto::replication::internal::catch_up::CatchUpFrame;
-use kvdb_proto::replication::internal::peer_connections;
 use kvdb_proto::replication::machine::Output;
 use kvdb_proto::replication::wire::{Frame, SnapshotFrame};
-use kvdb_sharing::{Group, Right, Rollback, Roster, SubscriptionState, obstacle, union};
+use kvdb_sharing::{Group, Right, Rollback, Roster, SubscriptionState, union};
 
 use super::Groups;
 use crate::node::Reservation;
@@ -428,7 +427,7 @@ impl World {
         let Some((process, peer)) = self.process(id).zip(self.peer_of(other)) else {
             return false;
         };
-        let connections = peer_connections(&process.machine);
+        let connections = process.machine.peer_connections();
         connections.get(&peer).is_some_and(|it| it.stream.is_some())
     }
 
@@ -609,7 +608,7 @@ impl World {
                 view.is_caught_up()
                     || view
                         .group
-                        .is_some_and(|group| obstacle(view, group.database().0).is_some())
+                        .is_some_and(|group| view.obstacle(group.database().0).is_some())
             });
             if is_explained != Some(true) {
                 return Err((

@@ -19,9 +19,8 @@ use crdt::testing::FakeVerifier;
 use crdt::{DatabaseId, ReplicaState, SnapshotWrite, Store as _, VersionVector, View as _};
 use kvdb_proto::PeerId;
 use kvdb_proto::engine::machine::{Reply, Work};
-use kvdb_proto::internal::{GroupRules, Subscribers, group_rules, set_group_rules};
+use kvdb_proto::internal::{GroupRules, Subscribers};
 use kvdb_proto::replication::access::Policy;
-use kvdb_proto::replication::internal::{peer_connections, peer_states};
 use kvdb_proto::replication::machine::Output;
 use kvdb_proto::replication::sync::{Holders, RepairFailure};
 use kvdb_sharing::{
@@ -138,7 +137,7 @@ impl World {
     pub(crate) fn admits_writes(&self, id: NodeId) -> bool {
         let is_open = |database: DatabaseId| {
             self.process(id).is_some_and(|process| {
-                let rules = group_rules(&process.machine.access().rules);
+                let rules = &process.machine.access().rules.groups;
                 process.engine.replica(&database).is_some()
                     && !rules.read_only.contains_key(&database)
             })
@@ -182,7 +181,7 @@ impl World {
         Some(judge(&SubscriptionView {
             group: self.groups.group(id),
             copy: self.local_copy(id).as_ref(),
-            peers: &peer_states(&self.process(id)?.machine, &self.shared()?),
+            peers: &self.process(id)?.machine.peer_states(&self.shared()?),
             is_paused: self.groups.nodes.get(&id)?.is_paused,
         }))
     }
@@ -199,7 +198,7 @@ impl World {
             verifier: &mut FakeVerifier,
             now_ms: node.clock.read(self.now).0,
             copy: copy.as_ref(),
-            peers: &peer_states(&node.process()?.machine, &self.shared()?),
+            peers: &node.process()?.machine.peer_states(&self.shared()?),
         };
         let group = &mut self.groups.node(id).group;
         let before = group.clone();
@@ -222,7 +221,7 @@ impl World {
     fn apply_rules(&mut self, id: NodeId) -> Option<()> {
         let database = self.shared()?;
         let is_writer = self.groups.is_writer(id);
-        let connections = peer_connections(&self.process(id)?.machine);
+        let connections = self.process(id)?.machine.peer_connections();
         let has_tickets = self.groups.has_tickets();
         let node = self.groups.node(id);
         let mut rules = GroupRules::default();
@@ -255,7 +254,7 @@ impl World {
             guests: true,
             ..Policy::default()
         };
-        set_group_rules(&mut policy.rules, rules);
+        policy.rules.groups = rules;
         self.review_bans();
         self.set_policy(id, policy)
     }

@@ -7,7 +7,7 @@ use hoarder_proto::join::InvitationSecret;
 use kvdb_proto::engine::machine::Work;
 use kvdb_proto::health::Reason;
 use kvdb_sharing::{
-    Departure, DepartureStep, Group, Redeemer, Response, Right, Ticket, TicketAdmission, obstacle,
+    Departure, DepartureStep, Group, Redeemer, Response, Right, Ticket, TicketAdmission,
 };
 
 use super::TICK;
@@ -117,7 +117,7 @@ impl World {
     /// Gives a write ticket to a reader that says that it has values which no writer has.
     fn follow_advice(&mut self, id: NodeId) -> Option<()> {
         let group = self.groups.subscribed(id).filter(|it| !it.is_writer())?;
-        let found = self.inspect_group(id, |view| obstacle(view, group.database().0))?;
+        let found = self.inspect_group(id, |view| view.obstacle(group.database().0))?;
         let writers = group.roster().writers();
         let merge = found
             .as_ref()
@@ -138,7 +138,7 @@ impl World {
     /// Removes the writer that a reader names as split off, on a writer that it refuses too.
     pub(super) fn follow_split_advice(&mut self, id: NodeId) -> Option<()> {
         let group = self.groups.subscribed(id).filter(|it| !it.is_writer())?;
-        let found = self.inspect_group(id, |view| obstacle(view, group.database().0))??;
+        let found = self.inspect_group(id, |view| view.obstacle(group.database().0))??;
         let (_, advice) = found.message.split_once("the group has split")?;
         let writers = group.roster().writers();
         let named = *writers

@@ -9,7 +9,6 @@ use kvdb_proto::expiry::internal::ConsultedReplica;
 use kvdb_proto::expiry::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned, internal};
 use kvdb_proto::internal::start_lifetimes;
 use kvdb_proto::limits::CLOCK_TOLERANCE_MS;
-use kvdb_proto::replication::internal::contacts;
 use kvdb_proto::{PeerId, WriteError};
 
 use super::Network;
@@ -64,12 +63,12 @@ impl World {
                     };
                     let known = world.process_mut(id).zip(horizon);
                     let contacts = known
-                        .map(|(it, now)| contacts(&mut it.machine, database, now))
+                        .map(|(it, now)| it.machine.contacts(database, now))
                         .unwrap_or_default();
                     machine.consulted(horizon.filter(|_| absent.is_some()));
                     let absent = absent.into_iter().flatten();
                     replicas.extend(absent.map(|peer| ConsultedReplica { peer, time: None }));
-                    internal::replicas_consulted(&mut machine, replicas, contacts);
+                    machine.replicas_consulted(replicas, contacts);
                     world.clean_up(id, machine);
                 };
                 if self.fleet.is_enabled() {
@@ -249,7 +248,7 @@ impl World {
             self.ask_time(id, self.node_of(&peer)?)
                 .filter(|_| vv.is_some_and(|it| own.dominates(&it)))
         };
-        let replicas = internal::writable_replicas(&process.machine, database);
+        let replicas = process.machine.writable_replicas(database);
         replicas
             .into_iter()
             .map(|(peer, vv)| ConsultedReplica {
@@ -266,7 +265,9 @@ impl World {
         let known = process.machine.holders(&scan.database);
 
         let peers = internal::awaited(&scan.database, known, &Network(process, self.now));
-        let scanned = internal::scan(scan, &view, view.state().ok()?.meta.requests, &peers).ok()?;
+        let scanned = scan
+            .run_awaiting(&view, view.state().ok()?.meta.requests, &peers)
+            .ok()?;
 
         self.observe(&Observation::Tidies {
             node: id,

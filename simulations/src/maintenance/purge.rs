@@ -25,7 +25,6 @@ use kvdb_proto::purge::{
     Stored, StoredReplica,
 };
 use kvdb_proto::replication::access::Policy;
-use kvdb_proto::replication::internal::abort_interrupted_snapshots;
 use kvdb_proto::replication::status::{NetworkView, PeerStatus};
 
 use super::Network;
@@ -614,7 +613,7 @@ impl World {
             }
             Step::Sync(_) => self.submit_then(id, Work::Sync, replied),
             Step::EraseFiles(database) => {
-                for output in abort_interrupted_snapshots(&mut self.process_mut(id)?.machine) {
+                for output in self.process_mut(id)?.machine.abort_interrupted_snapshots() {
                     self.output(id, output);
                 }
                 let result = self.erase_files(id, database)?;

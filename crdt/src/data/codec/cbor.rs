@@ -357,4 +357,11 @@ impl Writer {
             .map_err(|never| match never {});
         self
     }
+
+    /// Empties a writer for its next use, and frees its capacity beyond `keep` bytes.
+    #[doc(hidden, alias = "internal")]
+    pub fn reset(&mut self, keep: usize) {
+        self.0.clear();
+        self.0.shrink_to(keep);
+    }
 }

@@ -25,7 +25,6 @@ use crate::data::limits::{MAX_CATCH_UP_BYTES, MAX_JOIN_BYTES, MAX_JOIN_ROWS, MAX
 use crate::data::row::{Digest, Row, Sibling};
 use crate::edge::reissue::{JoinSide, Reissues};
 use crate::fleet::precedence::Findings;
-use crate::interface::records::is_derived;
 use crate::interface::store::{
     Dropped, Order, Projection, RequestRecord, RowWrite, SnapshotWrite, View, VvEntry, seqs,
 };
@@ -268,7 +267,9 @@ impl SnapshotJoin {
         self.duplicates
     }
 
-    pub(crate) fn built_vv(&self) -> Option<&VersionVector> {
+    /// The version vector of a rebase's snapshot, once its rows are built.
+    #[doc(hidden, alias = "internal")]
+    pub fn built_vv(&self) -> Option<&VersionVector> {
         (self.is_rebase && matches!(self.phase, Phase::CatchUp(_))).then_some(&self.their_vv)
     }
 
@@ -549,7 +550,7 @@ impl SnapshotJoin {
                         None if !active(Mutation::SnapshotRequestsLost) => {
                             piece.requests.push((request, record));
                         }
-                        Some(mine) if is_derived(&record) => {
+                        Some(mine) if record.is_derived() => {
                             self.order.last_put(request, &mine, record);
                         }
                         Some(mine)
@@ -636,6 +637,12 @@ impl SnapshotJoin {
             piece.writes.push(SnapshotWrite::Patch(rows));
         }
         Ok(at)
+    }
+
+    /// Whether the join builds no rows.
+    #[doc(hidden, alias = "internal")]
+    pub fn is_in_place(&self) -> bool {
+        self.in_place.is_some()
     }
 }
 

@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crdt::internal::partition::base_name;
 use kvdb::{Batch, DatabaseName};
 use kvdb_client::ReadOptions;
 use parking_lot::RwLock;
@@ -56,7 +55,7 @@ impl Quotas {
     pub(crate) fn limit(&self, name: &DatabaseName) -> Option<u64> {
         self.0
             .read()
-            .get(&base_name(name))
+            .get(&name.base_name())
             .map(|quota| quota.limit as u64)
     }
 
@@ -85,7 +84,7 @@ impl Service {
         name: &DatabaseName,
         batch: &Batch,
     ) -> Result<(), Problem> {
-        let name = &base_name(name);
+        let name = &name.base_name();
         let Some(quota) = self.quotas.0.read().get(name).cloned() else {
             return Ok(());
         };

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use crdt::internal::Action;
 use futures::TryStreamExt as _;
 use hoarder::read::{ReadFailure, Reader};
-use kvdb::internal::write_of;
 use kvdb::{Batch, Dot, Entry, Key, ListItem, ListOptions, Prefix};
 
 /// What a value costs besides its key and its bytes, so that empty values count too.
@@ -24,7 +23,7 @@ pub(super) async fn total(reader: &Reader) -> Result<usize, ReadFailure> {
 
 /// The size of a batch's puts.
 pub(super) fn added(batch: &Batch) -> usize {
-    let ops = write_of(batch).ops.iter();
+    let ops = batch.as_write().ops.iter();
     let sizes = ops.filter_map(|op| {
         Some(op.key.as_str().len() + op.action.value()?.len() + VALUE_OVERHEAD_BYTES)
     });
@@ -34,7 +33,8 @@ pub(super) fn added(batch: &Batch) -> usize {
 /// How much a batch adds beyond what it replaces or deletes.
 pub(super) async fn growth(reader: &Reader, batch: &Batch) -> Result<usize, ReadFailure> {
     // The last op on a key overrides the others.
-    let changes = write_of(batch)
+    let changes = batch
+        .as_write()
         .ops
         .iter()
         .filter(|op| !matches!(op.action, Action::Touch(_)));

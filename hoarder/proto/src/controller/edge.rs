@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use crdt::internal::partition::{base_name, is_partition};
 use crdt::{DatabaseName, Key, RequestId};
 use kvdb_proto::PeerId;
 
@@ -35,7 +34,7 @@ pub fn respond_to_poll(
         // Release 0.3.0 sends no report, and cannot decode the name of a partition.
         assignment
             .databases
-            .retain(|name, _| report.is_some() || !is_partition(name));
+            .retain(|name, _| report.is_some() || !name.is_partition());
     }
     Response { standing, terms }
 }
@@ -58,7 +57,7 @@ pub fn replica_vitals(controller: &Controller, peer: &PeerId) -> Option<LastVita
 /// The replicas that may have a copy of a database: it is in their grant, or they have not yet reported its deletion.
 pub fn replicas_with_copy(controller: &Controller, database: &DatabaseName) -> Vec<PeerId> {
     let cx = &controller.cx;
-    let name = base_name(database);
+    let name = database.base_name();
     let has_copy = |(peer, grant): &(&PeerId, &Grant)| {
         cx.is_replica(peer)
             && (grant.base.databases.contains(&name) || controller.polls.has_copy(cx, peer, &name))
@@ -117,7 +116,7 @@ pub fn markers_at_replicas(
     subtotal: &Key,
     marker: RequestId,
 ) -> BTreeSet<RequestId> {
-    let name = base_name(database);
+    let name = database.base_name();
     let mut ids = BTreeSet::new();
     for (peer, grant) in controller.cx.registry.replicas.iter() {
         let mut writable = grant.writable.iter();

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crdt::internal::partition::{base_name, partitioning_of};
 use crdt::{DatabaseId, DatabaseName, VersionVector};
 use kvdb_proto::PeerId;
 
@@ -242,10 +241,10 @@ impl Adoption {
 
 fn fits_layout(fleet: &impl FleetView, name: &DatabaseName) -> bool {
     let registry = fleet.registry();
-    let own = partitioning_of(name);
+    let own = name.partitioning();
     let has_fleet_time = |peer| registry.protocol(&peer).is_none_or(|it| it >= EXPIRY_LEVEL);
     layouts(registry)
-        .get(&base_name(name))
+        .get(&name.base_name())
         .is_ok_and(|layout| layout.map(|it| it.partitioning()) == own)
         && (own.is_none() || fleet.membership().others().all(has_fleet_time))
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use crdt::DatabaseName;
-use crdt::internal::partition::is_partition;
 
 use super::registry_name;
 use crate::limits::MAX_REPLICA_DATABASES;
@@ -22,6 +21,6 @@ impl ReplicaGrant {
     pub fn is_valid(&self) -> bool {
         (1..=MAX_REPLICA_DATABASES).contains(&self.databases.len())
             && !self.databases.contains(&registry_name())
-            && !self.databases.iter().any(is_partition)
+            && !self.databases.iter().any(DatabaseName::is_partition)
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crdt::DatabaseName;
-use crdt::internal::partition::{Layouts, base_name, is_partition, partition_range};
+use crdt::internal::partition::Layouts;
 
 use super::{Origin, Registry};
 
@@ -18,7 +18,7 @@ impl Registry {
         &'a self,
         base: &'a DatabaseName,
     ) -> impl Iterator<Item = &'a DatabaseName> {
-        let partitions = self.databases.range(partition_range(base));
+        let partitions = self.databases.range(base.partition_range());
         [base].into_iter().chain(partitions.map(|(name, _)| name))
     }
 
@@ -33,8 +33,8 @@ impl Registry {
 
     /// Recomputes the layout of a name. If no database of that name exists, a standalone node's offer determines the layout.
     pub(super) fn update_layout(&mut self, name: &DatabaseName) {
-        let base = base_name(name);
-        let mut offers = self.offers.range(partition_range(&base));
+        let base = name.base_name();
+        let mut offers = self.offers.range(base.partition_range());
         let offered = offers.find(|(_, by)| {
             by.iter().any(|(peer, offer)| {
                 offer.origin == Origin::Standalone && !self.forgotten.contains(peer)
@@ -44,7 +44,7 @@ impl Registry {
         if names.is_empty() {
             names.extend(offered.map(|(name, _)| name.clone()));
         }
-        if names.iter().any(is_partition) || self.layouts.get(&base) != Ok(None) {
+        if names.iter().any(DatabaseName::is_partition) || self.layouts.get(&base) != Ok(None) {
             Arc::make_mut(&mut self.layouts).update(&base, &names);
         }
     }
@@ -53,7 +53,7 @@ impl Registry {
         let offered: Vec<_> = self
             .offers
             .keys()
-            .filter(|it| is_partition(it))
+            .filter(|it| it.is_partition())
             .cloned()
             .collect();
         for name in offered {

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use crdt::internal::encloses;
-use crdt::internal::partition::base_name;
 use crdt::{DatabaseName, Key, Prefix};
 use kvdb_proto::PeerId;
 use kvdb_proto::internal::Scope;
@@ -94,12 +93,12 @@ impl Grant {
             && (self.writable.is_empty() && self.add_only.is_empty()
                 || self
                     .writable
-                    .contains(&(base_name(database), Prefix::root())))
+                    .contains(&(database.base_name(), Prefix::root())))
     }
 
     /// The limit on a replica's writes to a database; `None` if there is none.
     pub fn scope(&self, replica: &PeerId, database: &DatabaseName) -> Option<Scope> {
-        let database = &base_name(database);
+        let database = &database.base_name();
         (!self.is_whole(database)).then(|| {
             self.scope_of(replica, prefixes_in(&self.writable, database))
                 .adding(prefixes_in(&self.add_only, database))
@@ -261,7 +260,7 @@ impl Copies {
 
     /// From the names of databases or partitions.
     pub(crate) fn of<'a>(names: impl Iterator<Item = &'a DatabaseName>) -> Self {
-        let all: BTreeSet<_> = names.map(base_name).collect();
+        let all: BTreeSet<_> = names.map(DatabaseName::base_name).collect();
         Self(all.into_iter().take(Self::LIMIT).collect())
     }
 }

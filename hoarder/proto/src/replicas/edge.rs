@@ -3,13 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crdt::internal::partition::base_name;
 use crdt::{DatabaseId, DatabaseName, Dot, Prefix};
 use kvdb_proto::PeerId;
 use kvdb_proto::health::{Findings, FleetSample, Reason, Subject};
-use kvdb_proto::internal::{
-    Completeness, CopyPhase, CopyRecord, OmissionRule, Scope, SiteRule, edge_rules,
-};
+use kvdb_proto::internal::{Completeness, CopyPhase, CopyRecord, OmissionRule, Scope, SiteRule};
 use kvdb_proto::replication::access::{Access, AccessRules};
 
 use super::Roster;
@@ -191,7 +188,7 @@ impl Edge {
     pub fn rules(&self, me: &PeerId, records: &CopyRecords) -> AccessRules {
         let mut rules = self.follower.rules();
         let mut databases = BTreeSet::new();
-        let limits = edge_rules(&mut rules);
+        let limits = &mut rules.edge;
         limits
             .discarded
             .extend(records.values().flat_map(|it| &it.discarded));
@@ -291,7 +288,7 @@ impl Edge {
             sample.findings.add_node(Reason::Offline, message);
         }
         for record in records.values() {
-            let name = base_name(&record.name);
+            let name = record.name.base_name();
             let message = match (record.own_writes(), record.lost) {
                 (0, 0) => continue,
                 (0, count) => format!(

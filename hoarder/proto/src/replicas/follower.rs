@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use crdt::DatabaseName;
-use crdt::internal::partition::base_name;
 use kvdb_proto::replication::access::{Access, AccessRules, LocalRole};
 use kvdb_proto::replication::limits::MAX_PEER_ADDRESSES;
 use kvdb_proto::{Multiaddr, PeerId};
@@ -169,7 +168,7 @@ fn merge(known: &Assignment, new: &mut Assignment) -> Vec<(DatabaseName, u64)> {
     for (name, before) in &known.databases {
         let Some(after) = new.databases.get_mut(name) else {
             // A grant covers all partitions, also those that the responder does not know yet.
-            if before.exists && new.databases.contains_key(&base_name(name)) {
+            if before.exists && new.databases.contains_key(&name.base_name()) {
                 new.databases.insert(name.clone(), before.clone());
             }
             continue;

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use crdt::internal::partition::{is_partition, partition_range};
 use kvdb_proto::PeerId;
 use kvdb_proto::health::{FleetSample, Reason, Subject};
 
@@ -19,10 +18,10 @@ impl Follower {
         };
         for (name, granted) in &assignment.databases {
             let problem = if !granted.exists {
-                if is_partition(name)
+                if name.is_partition()
                     || assignment
                         .databases
-                        .range(partition_range(name))
+                        .range(name.partition_range())
                         .any(|(_, it)| it.exists)
                 {
                     continue;

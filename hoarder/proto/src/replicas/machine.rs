@@ -6,13 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::internal::AddOnly;
-use crdt::internal::partition::base_name;
 use crdt::{Backoff, DatabaseId, DatabaseName, VersionVector};
 use kvdb_proto::PeerId;
 use kvdb_proto::health::internal::NamedGeneration;
 use kvdb_proto::health::{FleetSample, Reason, Subject};
 use kvdb_proto::internal::{
-    Completeness, CopyPhase, CopyRecord, EvictionScan, Evictor, SwitchPlan, edge_rules,
+    Completeness, CopyPhase, CopyRecord, EvictionScan, Evictor, SwitchPlan,
 };
 use kvdb_proto::replication::access::AccessRules;
 
@@ -162,7 +161,7 @@ impl EdgeMachine {
     pub fn health(&self, connected: &BTreeSet<PeerId>, records: &CopyRecords) -> FleetSample {
         let mut sample = self.edge.observe(connected, self.is_online(), records);
         for (id, cause) in &self.rebaser.causes {
-            if let Some(name) = records.get(id).map(|it| base_name(&it.name)) {
+            if let Some(name) = records.get(id).map(|it| it.name.base_name()) {
                 let is_refill = records.get(id).is_some_and(|record| {
                     record.eviction.is_none()
                         && record.omissions.as_ref().is_some_and(|it| it.is_due)
@@ -181,7 +180,7 @@ impl EdgeMachine {
             }
         }
         if let Some(RefusingCopy { database, needed }) = self.evictions.refusing
-            && let Some(name) = records.get(&database).map(|it| base_name(&it.name))
+            && let Some(name) = records.get(&database).map(|it| it.name.base_name())
         {
             let message = format!(
                 "this replica refuses puts until {} MiB are free, which it needs to send its writes to {name}; connect it to a member, or add disk space; if it is connected, `kvdb status` on a member names any absent replica for which its expired values stay",
@@ -204,7 +203,7 @@ impl EdgeMachine {
     /// The message that explains why a copy does not sync with the site. Both replicas report the split, because possibly only one of them
     /// can reach the fleet.
     fn site_split(&self, record: &CopyRecord) -> Option<String> {
-        let name = base_name(&record.name);
+        let name = record.name.base_name();
         if record.phase != CopyPhase::Granted
             || self.edge.site().is_empty()
             || self.edge.grant()?.base.read_only
@@ -266,10 +265,8 @@ impl EdgeMachine {
             }
             _ => self.edge.rules(&self.me, &records),
         };
-        edge_rules(&mut rules)
-            .stuck
-            .extend(self.rebaser.muted(&seen.samples));
-        edge_rules(&mut rules).sends_first = self.rebaser.sends_first(&seen.samples);
+        rules.edge.stuck.extend(self.rebaser.muted(&seen.samples));
+        rules.edge.sends_first = self.rebaser.sends_first(&seen.samples);
         if self.rules.replace(rules.clone()).as_ref() != Some(&rules) {
             actions.insert(0, EdgeAction::SetAccess(Box::new(rules)));
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::future::try_join_all;
 use futures::stream::{self, FuturesUnordered, StreamExt as _, StreamFuture, TryStreamExt as _};
 use kvdb::{WatchChange, WatchCursor, WatchFrom, WatchOptions};
-use kvdb_proto::watch::internal::{join_cursors, split_cursor};
+use kvdb_proto::watch::internal::join_cursors;
 
 use crate::parts::Parts;
 use crate::read::{FailureKind, Only, ReadFailure, ReadStream, Reader, Served, WatchUpdate};
@@ -37,7 +37,10 @@ impl Reader {
         resume: Option<WatchCursor>,
         only: Only,
     ) -> Result<Updates, ReadFailure> {
-        let cursors = resume.as_ref().map_or(&[][..], split_cursor).to_vec();
+        let cursors = resume
+            .as_ref()
+            .map_or(&[][..], WatchCursor::partitions)
+            .to_vec();
         if !cursors.is_empty() && (parts.layout.is_none() || parts.all().len() != cursors.len()) {
             return Err(too_old());
         }

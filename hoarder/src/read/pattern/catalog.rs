@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crdt::internal::partition::{base_name, partitioning_of};
 use crdt::{DatabaseId, DatabaseName, VersionVector};
 use kvdb::PeerId;
 use kvdb::internal::Partitions;
@@ -41,7 +40,10 @@ pub(super) struct Catalog {
 /// Identifies one creation of a database; `None` while only some of its partitions exist.
 pub(super) fn incarnation(parts: &[Part]) -> Option<u64> {
     let first = parts.first()?;
-    let count = partitioning_of(&first.name).map_or(1, |partitioning| partitioning.count().into());
+    let count = first
+        .name
+        .partitioning()
+        .map_or(1, |partitioning| partitioning.count().into());
     let start = first.id.0.first_chunk().filter(|_| parts.len() == count)?;
     Some(u64::from_be_bytes(*start))
 }
@@ -56,7 +58,7 @@ impl Catalog {
                 let version = fleet.database_health_inputs().map(Version::Fleet);
                 let parts = (version.is_none() || version != known).then(|| {
                     let all = fleet.registry().all();
-                    all.filter(|(_, live)| matches(&base_name(live.name)))
+                    all.filter(|(_, live)| matches(&live.name.base_name()))
                         .map(|(id, live)| (live.name.clone(), id, fleet.serving(&id)))
                         .collect()
                 });
@@ -78,7 +80,7 @@ impl Catalog {
                 return Ok(false);
             }
             let all = blocking(move || Ok(node.databases()?)).await?.into_iter();
-            let parts = all.filter(|info| matches(&base_name(&info.name)));
+            let parts = all.filter(|info| matches(&info.name.base_name()));
             let parts = parts.map(|info| (info.name, info.id, vec![me]));
             (version, Some(parts.collect()))
         };
@@ -89,8 +91,8 @@ impl Catalog {
         self.owners = BTreeMap::new();
         self.version = version;
         for (name, id, holders) in parts {
-            self.owners.insert(id, base_name(&name));
-            let parts = self.databases.entry(base_name(&name)).or_default();
+            self.owners.insert(id, name.base_name());
+            let parts = self.databases.entry(name.base_name()).or_default();
             parts.push(Part { name, id, holders });
         }
         Ok(true)

@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use kvdb::Node;
-use kvdb::internal::is_clock_set_back;
 
 use crate::driver;
 
@@ -22,7 +21,7 @@ impl ClockSteps {
         Self {
             time: Duration::from_millis(node.time().0),
             read_at: driver::now(),
-            count: is_clock_set_back(node).into(),
+            count: node.is_clock_set_back().into(),
         }
     }
 

@@ -5,7 +5,6 @@ use std::str::FromStr;
 
 use crdt::internal::partition::MAX_PARTITIONS;
 use kvdb::{WatchCursor, WatchTokenError};
-use kvdb_proto::watch::internal::token_checksum;
 
 /// A pattern watch's position in one database. Its text form is the incarnation, a colon, and the positions joined by `~`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,7 +29,7 @@ impl Position {
     pub(super) fn matches(&self, checksum: u64) -> bool {
         match self {
             Self::Unlisted => false,
-            Self::At(cursor) => token_checksum(&cursor.token()) == Some(checksum),
+            Self::At(cursor) => cursor.token().reflected_checksum() == Some(checksum),
             Self::Listed(own) => *own == checksum,
         }
     }

@@ -47,7 +47,7 @@ fn chain_of(writes: &[(u8, u64)]) -> Vec<Block> {
             ops: vec![op],
             answers: Vec::new(),
         };
-        blocks.push(crdt::internal::links::seal(draft, &signer).unwrap());
+        blocks.push(crdt::Block::seal_linked(draft, true, &signer).unwrap());
     }
     blocks
 }

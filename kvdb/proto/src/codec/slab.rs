@@ -3,7 +3,6 @@
 use std::cell::Cell;
 
 use bytes::{Bytes, BytesMut};
-use crdt::internal::reset_writer;
 
 use super::Writer;
 
@@ -31,7 +30,7 @@ pub(super) fn encode(capacity: usize, write: impl FnOnce(&mut Writer)) -> Bytes 
             slab = BytesMut::with_capacity(SLAB_BYTES);
         }
         slab.extend_from_slice(out.as_slice());
-        reset_writer(&mut out, 2 * MAX_SHORT_BYTES);
+        out.reset(2 * MAX_SHORT_BYTES);
         slab.split().freeze()
     };
     // This fails only while the thread ends.

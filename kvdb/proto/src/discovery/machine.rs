@@ -101,71 +101,6 @@ pub enum Change {
     Reserved(PeerId),
 }
 
-/// Processes a change, as [`Discovery::handle`] processes an event.
-pub fn apply_change(
-    discovery: &mut Discovery,
-    change: Change,
-    node: &dyn Replication,
-    now: Moment,
-) {
-    match change {
-        Change::Policy => {}
-        Change::Network => {
-            discovery.seeds.hurry(now);
-            // Cancel the dials from before the change: they may hang, or else would duplicate the new ones.
-            let dials = std::mem::take(&mut discovery.dials);
-            discovery.out.extend(dials.into_keys().map(Action::Close));
-            discovery
-                .peers
-                .values_mut()
-                .for_each(|it| it.dialer.restart(now));
-        }
-        Change::Nearby(id, addresses) => discovery.nearby(id, &addresses, now),
-        Change::Visit(relay) => discovery.relays.visit(relay, now),
-        Change::Reserved(relay) => discovery.reserved(relay, node, now),
-    }
-    discovery.wake = Some(now);
-}
-
-/// The best direct address that was most recently reported for a node, even if that node is not admitted.
-pub fn latest_address(discovery: &Discovery, peer: &PeerId) -> Option<Multiaddr> {
-    discovery.peers.get(peer)?.dialer.latest().cloned()
-}
-
-/// The dedicated relays as of the last poll. Those that are ready come first, and among equals the node's own.
-pub fn relay_statuses(discovery: &Discovery) -> Vec<RelayStatus> {
-    let own = discovery.options.own_relay();
-    let statuses = discovery.relays.used.iter().filter_map(|(id, addresses)| {
-        let peer = discovery.peers.get(id)?;
-        let state = match &peer.dialer.failure {
-            _ if peer.holds_reservation() => RelayState::Ready,
-            Some(failure) => RelayState::Failed(failure.cause.clone()),
-            None => RelayState::Connecting,
-        };
-        let is_own = addresses.first() == own.as_ref();
-        let dialled = discovery
-            .session(id)
-            .and_then(|it| it.connections.dialled())
-            .map(without_peer);
-        let working = addresses
-            .iter()
-            .find(|address| !is_own && Some(&address.location) == dialled.as_ref());
-        let address = working.or(addresses.first())?.clone();
-        let is_retired = !is_own
-            && peer.session.is_none()
-            && peer.dialer.absence(discovery.polled_at) >= RETIRE_RELAY;
-        Some(RelayStatus {
-            address,
-            is_own,
-            is_retired,
-            state,
-        })
-    });
-    let mut statuses: Vec<_> = statuses.collect();
-    statuses.sort_by_key(|status| (status.state != RelayState::Ready, !status.is_own));
-    statuses
-}
-
 /// The state of a connected peer.
 #[derive(Debug, Default)]
 struct Session {
@@ -440,8 +375,10 @@ impl Discovery {
         self.wake = Some(now);
     }
 
-    /// See [`Connections::link_moved`].
-    pub(crate) fn link_moved(&mut self, id: &PeerId, at: Moment) {
+    /// Extends the ping deadlines for a peer whose slow transfer made progress at `at`. A ping can queue behind the transfer, and the
+    /// connection would otherwise be closed as dead.
+    #[doc(hidden, alias = "internal")]
+    pub fn link_moved(&mut self, id: &PeerId, at: Moment) {
         if let Some(session) = self.session_mut(id) {
             session.connections.link_moved(at);
         }
@@ -525,7 +462,7 @@ impl Discovery {
         {
             *is_confirmed = true;
         }
-        let relays = relay_statuses(self);
+        let relays = self.relay_statuses();
         for (id, peer) in &mut self.peers {
             if *id == relay {
                 peer.dialer.failure = None;
@@ -751,7 +688,7 @@ impl Discovery {
         });
         let mut pace = DialPace::of(missing.map(|(_, it)| &it.dialer));
         let routers = self.routers();
-        let relays = relay_statuses(self);
+        let relays = self.relay_statuses();
         let mut pending: usize = self.peers.values().map(|peer| peer.dialer.pending()).sum();
         let peers = self.peers.iter_mut();
         let mut peers: Vec<_> = peers.filter(|(_, peer)| !peer.is_direct()).collect();
@@ -1018,6 +955,68 @@ impl Discovery {
                 self.peers.remove(id);
             }
         }
+    }
+
+    /// Processes a change, as [`Self::handle`] processes an event.
+    #[doc(hidden, alias = "internal")]
+    pub fn apply_change(&mut self, change: Change, node: &dyn Replication, now: Moment) {
+        match change {
+            Change::Policy => {}
+            Change::Network => {
+                self.seeds.hurry(now);
+                // Cancel the dials from before the change: they may hang, or else would duplicate the new ones.
+                let dials = std::mem::take(&mut self.dials);
+                self.out.extend(dials.into_keys().map(Action::Close));
+                self.peers
+                    .values_mut()
+                    .for_each(|it| it.dialer.restart(now));
+            }
+            Change::Nearby(id, addresses) => self.nearby(id, &addresses, now),
+            Change::Visit(relay) => self.relays.visit(relay, now),
+            Change::Reserved(relay) => self.reserved(relay, node, now),
+        }
+        self.wake = Some(now);
+    }
+
+    /// The best direct address that was most recently reported for a node, even if that node is not admitted.
+    #[doc(hidden, alias = "internal")]
+    pub fn latest_address(&self, peer: &PeerId) -> Option<Multiaddr> {
+        self.peers.get(peer)?.dialer.latest().cloned()
+    }
+
+    /// The dedicated relays as of the last poll. Those that are ready come first, and among equals the node's own.
+    #[doc(hidden, alias = "internal")]
+    pub fn relay_statuses(&self) -> Vec<RelayStatus> {
+        let own = self.options.own_relay();
+        let statuses = self.relays.used.iter().filter_map(|(id, addresses)| {
+            let peer = self.peers.get(id)?;
+            let state = match &peer.dialer.failure {
+                _ if peer.holds_reservation() => RelayState::Ready,
+                Some(failure) => RelayState::Failed(failure.cause.clone()),
+                None => RelayState::Connecting,
+            };
+            let is_own = addresses.first() == own.as_ref();
+            let dialled = self
+                .session(id)
+                .and_then(|it| it.connections.dialled())
+                .map(without_peer);
+            let working = addresses
+                .iter()
+                .find(|address| !is_own && Some(&address.location) == dialled.as_ref());
+            let address = working.or(addresses.first())?.clone();
+            let is_retired = !is_own
+                && peer.session.is_none()
+                && peer.dialer.absence(self.polled_at) >= RETIRE_RELAY;
+            Some(RelayStatus {
+                address,
+                is_own,
+                is_retired,
+                state,
+            })
+        });
+        let mut statuses: Vec<_> = statuses.collect();
+        statuses.sort_by_key(|status| (status.state != RelayState::Ready, !status.is_own));
+        statuses
     }
 }
 

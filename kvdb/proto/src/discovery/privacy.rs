@@ -14,18 +14,22 @@ pub fn relay_of(address: &Multiaddr) -> Option<PeerId> {
     })
 }
 
-/// Whether an address may enter Kademlia, which serves it to all peers with full access.
-pub fn may_route(policy: &Policy, address: &Multiaddr) -> bool {
-    relay_of(address)
-        .is_none_or(|relay| !matches!(policy.of(&relay), Access::Subscriber | Access::Relay))
-}
+impl Policy {
+    /// Whether an address may enter Kademlia, which serves it to all peers with full access.
+    #[doc(hidden, alias = "internal")]
+    pub fn may_route(&self, address: &Multiaddr) -> bool {
+        relay_of(address)
+            .is_none_or(|relay| !matches!(self.of(&relay), Access::Subscriber | Access::Relay))
+    }
 
-/// Whether a peer may learn one of this node's addresses.
-pub fn may_announce(policy: &Policy, address: &Multiaddr, peer: &PeerId) -> bool {
-    relay_of(address).is_none_or(|relay| {
-        let mut groups = policy.rules.groups.shared.values();
-        groups.any(|group| group.peers.contains(peer) && group.peers.contains(&relay))
-            || (*policy.of(peer) != Access::Subscriber
-                && policy.of(&relay).tier() == Some(Tier::Full))
-    })
+    /// Whether a peer may learn one of this node's addresses.
+    #[doc(hidden, alias = "internal")]
+    pub fn may_announce(&self, address: &Multiaddr, peer: &PeerId) -> bool {
+        relay_of(address).is_none_or(|relay| {
+            let mut groups = self.rules.groups.shared.values();
+            groups.any(|group| group.peers.contains(peer) && group.peers.contains(&relay))
+                || (*self.of(peer) != Access::Subscriber
+                    && self.of(&relay).tier() == Some(Tier::Full))
+        })
+    }
 }

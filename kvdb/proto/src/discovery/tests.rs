@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use super::limits::*;
-use super::machine::{Change, apply_change, relay_statuses};
+use super::machine::Change;
 use super::reach::{HostNetwork, Interface, interleave};
 use super::*;
 
@@ -81,7 +81,7 @@ impl Rig {
     }
 
     fn change(&mut self, change: Change) {
-        apply_change(&mut self.machine, change, &self.node, self.now);
+        self.machine.apply_change(change, &self.node, self.now);
     }
 
     fn connection(&mut self) -> ConnectionId {
@@ -546,11 +546,11 @@ fn tickets_relay_is_announced_without_its_secret_and_released() {
     rig.change(Change::Visit(relay()));
     rig.run(0);
     assert_eq!(
-        relay_statuses(&rig.machine)[0].dialable(),
+        rig.machine.relay_statuses()[0].dialable(),
         Some(relay().circuit())
     );
     rig.run(120_000);
-    assert_eq!(relay_statuses(&rig.machine), []);
+    assert_eq!(rig.machine.relay_statuses(), []);
 }
 
 #[test]
@@ -640,7 +640,7 @@ fn failing_relay_is_redialled_announced_and_reported_for_a_week() {
     for minute in 1..=7 * 24 * 60 + 1 {
         rig.change(Change::Visit(relay()));
         let dials = rig.dials(60_000).len();
-        let status = &relay_statuses(&rig.machine)[0];
+        let status = &rig.machine.relay_statuses()[0];
         assert!(if minute == 1 {
             dials >= 30
         } else {

@@ -3,7 +3,7 @@
 use crdt::internal::{Origin, Write};
 use crdt::{DatabaseId, DatabaseName, Key, RequestId};
 
-use super::scope::{Scope, own_scope, recorded_request};
+use super::scope::Scope;
 use crate::WriteError;
 use crate::replication::access::Policy;
 
@@ -31,14 +31,14 @@ pub fn prepare_at_edge(
     policy: &Policy,
     author: impl Fn(&RequestId) -> Result<Option<[u8; 32]>, WriteError>,
 ) -> Result<(), WriteError> {
-    let scope = own_scope(policy, database);
+    let scope = policy.own_scope(database);
     write.origin = Origin::Edge;
     write.add_only = scope.map(|it| it.add_only.clone()).unwrap_or_default();
     if let Some(id) = &mut write.request {
-        *id = recorded_request(policy, database, *id, &write.ops, author)?;
+        *id = policy.recorded_request(database, *id, &write.ops, author)?;
     }
     if let Some(id) = &mut write.marker {
-        *id = recorded_request::<WriteError>(policy, database, *id, &[], |_| Ok(None))?;
+        *id = policy.recorded_request::<WriteError>(database, *id, &[], |_| Ok(None))?;
     }
     check_grant(scope, name, write.ops.iter().map(|op| Some(&op.key)))
 }

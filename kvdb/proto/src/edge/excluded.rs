@@ -294,7 +294,7 @@ pub fn excluded_page(
         if let CopyPhase::Unlisted(count) = copy.phase {
             let message = format!(
                 "cannot list {count} unsent writes to {}, because their history was purged or compacted, or the disk was full; grant the database again, read-only if need be",
-                crdt::internal::partition::base_name(&copy.name)
+                copy.name.base_name()
             );
             return Err(std::io::Error::new(
                 std::io::ErrorKind::Unsupported,

@@ -9,7 +9,7 @@ use sha2::{Digest as _, Sha256};
 use super::eviction::EvictionState;
 use crate::PeerId;
 use crate::engine::machine::{Engine, RebaseSpace};
-use crate::replication::access::{Access, AccessRules, LocalRole, Policy};
+use crate::replication::access::{Access, LocalRole, Policy};
 use crate::replication::internal::PeerReplica;
 
 /// What a replica may write in one database. The default permits nothing.
@@ -132,52 +132,106 @@ pub struct EdgeRules {
     pub switching: BTreeSet<DatabaseId>,
     /// This replica's site.
     pub site: SiteRule,
-    /// Whether this replica was invited to a site.
+    /// Whether this replica was invited to a site. Other replicas may then have attempts of its requests, and a rebase needs the unsent
+    /// blocks to match them.
     pub is_in_site: bool,
 }
 
-/// Mutable access to the edge part of the access rules.
-pub fn edge_rules(rules: &mut AccessRules) -> &mut EdgeRules {
-    &mut rules.edge
+impl<S: crdt::Store> Engine<S> {
+    /// Applies [`crdt::Replica::set_site`] and the ended writer ids to every database, and sets space aside for the rebases of evicted copies.
+    #[doc(hidden, alias = "internal")]
+    pub fn follow_edge_rules(&mut self, policy: &Policy) {
+        self.site = Some(policy.rules.edge.site.signers.clone());
+        self.ended_writers = policy.rules.groups.ended_writers.clone();
+        let evicted = policy.rules.edge.evicted.iter();
+        let omitted = policy.rules.edge.omitted.iter();
+        self.omitted = omitted.map(|(id, it)| (*id, it.values.clone())).collect();
+        self.rebase_bytes.clear();
+        self.rebase_bytes
+            .extend(evicted.map(|(id, it)| RebaseSpace {
+                database: *id,
+                bytes: it.rebase_bytes,
+            }));
+    }
 }
 
-/// Applies [`crdt::internal::set_site`] and the ended writer ids to every database, and sets space aside for the rebases of evicted copies.
-pub fn follow_edge_rules<S: crdt::Store>(engine: &mut Engine<S>, policy: &Policy) {
-    engine.site = Some(policy.rules.edge.site.signers.clone());
-    engine.ended_writers = policy.rules.groups.ended_writers.clone();
-    let evicted = policy.rules.edge.evicted.iter();
-    let omitted = policy.rules.edge.omitted.iter();
-    engine.omitted = omitted.map(|(id, it)| (*id, it.values.clone())).collect();
-    engine.rebase_bytes.clear();
-    engine
-        .rebase_bytes
-        .extend(evicted.map(|(id, it)| RebaseSpace {
-            database: *id,
-            bytes: it.rebase_bytes,
-        }));
-}
+impl Policy {
+    /// Whether the node keeps a block until another node has it, even if an operator requests compaction. Another replica of the site or
+    /// another member may have an attempt of the same request, and only the block reveals the duplicate.
+    #[doc(hidden, alias = "internal")]
+    pub fn keeps_unsent(&self) -> bool {
+        let mut peers = self.rules.peers.values();
+        self.rules.edge.is_in_site
+            || (self.rules.role == LocalRole::Full && peers.any(|it| *it == Access::Member))
+    }
 
-/// Whether other replicas may have attempts of this node's requests. A rebase needs the unsent blocks to match them.
-fn is_in_site(policy: &Policy) -> bool {
-    policy.rules.edge.is_in_site
-}
+    /// The limit on this node's own writes, if there is one.
+    #[doc(hidden, alias = "internal")]
+    pub fn own_scope(&self, database: &DatabaseId) -> Option<&Scope> {
+        self.rules.edge.own.get(database)
+    }
 
-/// Whether the node keeps a block until another node has it, even if an operator requests compaction. Another replica of the site or
-/// another member may have an attempt of the same request, and only the block reveals the duplicate.
-pub fn keeps_unsent(policy: &Policy) -> bool {
-    let mut peers = policy.rules.peers.values();
-    is_in_site(policy)
-        || (policy.rules.role == LocalRole::Full && peers.any(|it| *it == Access::Member))
-}
+    /// Whether this node accepts a database's snapshots and purges from the peer.
+    #[doc(hidden, alias = "internal")]
+    pub fn may_replace(&self, peer: &PeerId, database: &DatabaseId) -> bool {
+        self.may_write(peer, database) && self.scope(peer, database).is_none()
+    }
 
-/// The limit on this node's own writes, if there is one.
-pub fn own_scope<'a>(policy: &'a Policy, database: &DatabaseId) -> Option<&'a Scope> {
-    policy.rules.edge.own.get(database)
-}
+    /// The id under which this replica records a request. In a site the id is always tagged, because the replicas may know different grants.
+    /// Otherwise it is tagged only if the grant limits writes. A retry keeps the id of its first attempt. `author` returns the public key that
+    /// signed a request's block.
+    ///
+    /// # Errors
+    /// `author` fails.
+    pub(crate) fn recorded_request<E>(
+        &self,
+        database: &DatabaseId,
+        id: RequestId,
+        ops: &[WriteOp],
+        author: impl Fn(&RequestId) -> Result<Option<[u8; 32]>, E>,
+    ) -> Result<RequestId, E> {
+        let SiteRule {
+            scope: site,
+            signers,
+        } = &self.rules.edge.site;
+        let scope = self.own_scope(database);
+        let tagged = scope.unwrap_or(site).request(id, &identifying_keys(ops));
+        let (current, other) = if scope.is_some() || self.rules.edge.is_in_site {
+            (tagged, id)
+        } else {
+            (id, tagged)
+        };
+        // Also try the id without keys, which a rebase assigns if it finds none of the request's puts.
+        for earlier in [other, site.request(id, &[])] {
+            if author(&earlier)?.is_some_and(|it| signers.contains(&it)) {
+                return Ok(earlier);
+            }
+        }
+        Ok(current)
+    }
 
-/// Whether this node accepts a database's snapshots and purges from the peer.
-pub fn may_replace(policy: &Policy, peer: &PeerId, database: &DatabaseId) -> bool {
-    policy.may_write(peer, database) && policy.scope(peer, database).is_none()
+    /// Whether a copy has a record of a request, under any id that this node or its site may have given it. `key` is the key that the request
+    /// puts, if any.
+    ///
+    /// # Errors
+    /// The view cannot be read.
+    #[doc(hidden, alias = "internal")]
+    pub fn has_record<V: crdt::View>(
+        &self,
+        database: &DatabaseId,
+        id: RequestId,
+        key: Option<&Key>,
+        view: &V,
+    ) -> Result<bool, V::Error> {
+        let site = &self.rules.edge.site.scope;
+        let scope = self.own_scope(database).unwrap_or(site);
+        for id in [id, scope.request(id, key.as_slice()), site.request(id, &[])] {
+            if view.request(&id)?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
 }
 
 /// The keys that identify a write: those that it puts, which appear in the block of every attempt, or all its keys if it puts none.
@@ -193,59 +247,4 @@ fn identifying_keys(ops: &[WriteOp]) -> Vec<&Key> {
         last.retain(|_, is_put| *is_put);
     }
     last.into_keys().collect()
-}
-
-/// The id under which this replica records a request. In a site the id is always tagged, because the replicas may know different grants.
-/// Otherwise it is tagged only if the grant limits writes. A retry keeps the id of its first attempt. `author` returns the public key that
-/// signed a request's block.
-///
-/// # Errors
-/// `author` fails.
-pub(super) fn recorded_request<E>(
-    policy: &Policy,
-    database: &DatabaseId,
-    id: RequestId,
-    ops: &[WriteOp],
-    author: impl Fn(&RequestId) -> Result<Option<[u8; 32]>, E>,
-) -> Result<RequestId, E> {
-    let SiteRule {
-        scope: site,
-        signers,
-    } = &policy.rules.edge.site;
-    let scope = own_scope(policy, database);
-    let tagged = scope.unwrap_or(site).request(id, &identifying_keys(ops));
-    let (current, other) = if scope.is_some() || is_in_site(policy) {
-        (tagged, id)
-    } else {
-        (id, tagged)
-    };
-    // Also try the id without keys, which a rebase assigns if it finds none of the request's puts.
-    for earlier in [other, site.request(id, &[])] {
-        if author(&earlier)?.is_some_and(|it| signers.contains(&it)) {
-            return Ok(earlier);
-        }
-    }
-    Ok(current)
-}
-
-/// Whether a copy has a record of a request, under any id that this node or its site may have given it. `key` is the key that the request
-/// puts, if any.
-///
-/// # Errors
-/// The view cannot be read.
-pub fn has_record<V: crdt::View>(
-    policy: &Policy,
-    database: &DatabaseId,
-    id: RequestId,
-    key: Option<&Key>,
-    view: &V,
-) -> Result<bool, V::Error> {
-    let site = &policy.rules.edge.site.scope;
-    let scope = own_scope(policy, database).unwrap_or(site);
-    for id in [id, scope.request(id, key.as_slice()), site.request(id, &[])] {
-        if view.request(&id)?.is_some() {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use crdt::internal::{Omitted, built_vv};
+use crdt::internal::Omitted;
 use crdt::{Block, Change, DatabaseId, Env, Key, Source, Store, VersionVector, View};
 
 use super::held::HeldDeletes;
@@ -72,9 +72,12 @@ pub struct Switch {
     failure: Option<RebaseError>,
 }
 
-/// Whether the download of a rebase is complete and built.
-pub fn is_built<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> bool {
-    engine.built.contains_key(database)
+impl<S: Store> Engine<S> {
+    /// Whether the download of a rebase is complete and built.
+    #[doc(hidden, alias = "internal")]
+    pub fn is_built(&self, database: &DatabaseId) -> bool {
+        self.built.contains_key(database)
+    }
 }
 
 impl Switch {
@@ -224,7 +227,7 @@ impl Switch {
         let new = engine
             .built
             .get(&database)
-            .and_then(built_vv)
+            .and_then(crdt::snapshot::SnapshotJoin::built_vv)
             .ok_or("the download was discarded")?;
         // The download must contain every local block that the fleet has, or that block would be mistaken for unsent.
         let lost = view.state()?.merged().beyond(new);

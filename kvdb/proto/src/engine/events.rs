@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crdt::{DatabaseId, Meta, ReplicaId, Store, View as _};
 
+use super::internal::Unsynced;
 use super::machine::{Engine, Entries, TurnOutcome, whole_vv};
 use super::types::{EngineEvent, Progress, SnapshotOutcome};
 use crate::limits::MAX_SEALED_NEWS_BYTES;
@@ -124,6 +125,21 @@ impl EventBuffer {
                 let mut coalesced = Coalesced::default();
                 coalesced.merge(progress);
                 self.events.push(Item::Advanced(database, coalesced));
+            }
+        }
+    }
+
+    /// As [`Self::synced`].
+    #[doc(hidden, alias = "internal")]
+    pub fn report_sync(&mut self, covered: &Unsynced) {
+        for run in covered.chunk_by(|a, b| a.database == b.database) {
+            if let Some(first) = run.first() {
+                self.durable(
+                    first.database,
+                    run.iter()
+                        .map(|entry| (entry.dot.replica, entry.dot.seq))
+                        .collect(),
+                );
             }
         }
     }

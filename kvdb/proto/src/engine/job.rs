@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crdt::internal::{QueuedWrite, handle_writes};
+use crdt::internal::QueuedWrite;
 use crdt::{Block, Effect, Env, Input, Replica, SnapshotWrite, Source, Token, Turn, View};
 
 use super::join::Staging;
@@ -118,7 +118,7 @@ impl ReplySlots {
             random: &mut *env.random,
         };
         if !job.writes.is_empty() {
-            handle_writes(replica, job.writes, &mut env, view, turn)?;
+            replica.handle_writes(job.writes, &mut env, view, turn)?;
         }
         for (incoming, slot) in job.deliveries.into_iter().zip(&mut self.deliveries) {
             let Incoming { blocks, source, .. } = incoming;

@@ -1,7 +1,7 @@
 //! Applies staged snapshots incrementally between turns, so that writes are not blocked.
 
+use crdt::internal::is_rebase;
 use crdt::internal::mirror::{Header, Mirror};
-use crdt::internal::{built_vv, is_rebase, join_mirror, rewrite_rows, set_site, switch_steps};
 use crdt::snapshot::{JoinError, SnapshotJoin};
 use crdt::{Committed, DatabaseId, Durability, Effect, Env, SnapshotWrite, Store, View};
 
@@ -68,12 +68,9 @@ impl<S: Store> Engine<S> {
         }
     }
 
-    /// Replaces a copy with the one that its rebase has built.
-    pub(crate) fn switch_to_built(
-        &mut self,
-        database: DatabaseId,
-        env: &mut TurnEnv<'_>,
-    ) -> TurnOutcome {
+    /// Replaces a copy with the one that its rebase has built, without the rest of a [`Switch`](crate::internal::Switch).
+    #[doc(hidden, alias = "internal")]
+    pub fn switch_to_built(&mut self, database: DatabaseId, env: &mut TurnEnv<'_>) -> TurnOutcome {
         let mut outcome = TurnOutcome::default();
         if let Some(join) = self.built.remove(&database) {
             self.continue_join(database, Some(join), env, &mut outcome);
@@ -81,14 +78,14 @@ impl<S: Store> Engine<S> {
         outcome
     }
 
-    /// Commits [`rewrite_rows`] durably.
+    /// Commits [`crdt::Replica::rewrite_rows`] durably.
     pub(crate) fn rewrite(
         &mut self,
         database: DatabaseId,
         rows: Vec<(crdt::Key, crdt::Row)>,
     ) -> Result<TurnOutcome, WriteError> {
         let replica = self.open.get_mut(&database).ok_or(WriteError::Closed)?;
-        let step = (self.store.view(&database)).and_then(|it| rewrite_rows(replica, rows, &it));
+        let step = (self.store.view(&database)).and_then(|it| replica.rewrite_rows(rows, &it));
         let step = step.map_err(|error| {
             self.read_anew(database);
             let cause = error.to_string();
@@ -120,7 +117,7 @@ impl<S: Store> Engine<S> {
             return;
         }
         match self.piece(database, join, env, outcome) {
-            Ok(Some(join)) if built_vv(&join).is_some() => {
+            Ok(Some(join)) if join.built_vv().is_some() => {
                 self.built.insert(database, join);
             }
             Ok(Some(join)) => drop(self.joins.insert(database, Some(join))),
@@ -168,8 +165,8 @@ impl<S: Store> Engine<S> {
         let replica = self.open.get_mut(&database).ok_or(JoinFailure::Store)?;
         // These settings are normally applied by a turn, but the copy may have had none since it was opened.
         replica.remove_all_duplicates(self.removes_all_duplicates);
-        set_site(replica, self.site.clone());
-        crdt::internal::set_omitted(replica, self.omitted.get(&database));
+        replica.set_site(self.site.clone());
+        replica.set_omitted(self.omitted.get(&database));
         let vv = replica.vv();
         let revision = replica.meta().revision;
         let rows = self.join_rows;
@@ -184,14 +181,10 @@ impl<S: Store> Engine<S> {
                 (None, Some((goal, end))) => {
                     let view = &view;
                     let merged = &vv;
-                    join_mirror(
-                        replica,
-                        &Mirror { view, goal, merged },
-                        end.head,
-                        end.in_place_bytes,
-                    )
-                    .map_err(|_| JoinFailure::Store)?
-                    .in_pieces_of(rows)
+                    replica
+                        .join_mirror(&Mirror { view, goal, merged }, end.head, end.in_place_bytes)
+                        .map_err(|_| JoinFailure::Store)?
+                        .in_pieces_of(rows)
                 }
                 (None, None) => {
                     let staged = view
@@ -231,7 +224,7 @@ impl<S: Store> Engine<S> {
             random: &mut *env.random,
         };
         let steps = self.store.view(&database).and_then(|view| {
-            switch_steps(replica, join, joined, piece.writes, is_watched, env, &view)
+            replica.switch_steps(join, joined, piece.writes, is_watched, env, &view)
         });
         let Ok(steps) = steps else {
             self.read_anew(database);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crdt::internal::mirror::preserve;
-use crdt::internal::{Buffers, QueuedWrite, Site, Write, drain, emptied, is_in_place, set_site};
+use crdt::internal::{Buffers, QueuedWrite, Site, Write, drain, emptied};
 use crdt::limits::MAX_JOIN_ROWS;
 use crdt::mutation::{Mutation, active};
 use crdt::snapshot::{Purpose, SnapshotJoin};
@@ -196,7 +196,9 @@ impl<S: Store> Engine<S> {
         by_database(self.end_sync(dots.collect()))
     }
 
-    pub(super) fn end_sync(&mut self, covered: Unsynced) -> Unsynced {
+    /// As [`Self::synced`].
+    #[doc(hidden, alias = "internal")]
+    pub fn end_sync(&mut self, covered: Unsynced) -> Unsynced {
         self.ledger.end_sync(covered, &self.open)
     }
 
@@ -291,7 +293,7 @@ impl<S: Store> Engine<S> {
         {
             let built = self.built.remove(&database);
             let join = self.joins.remove(&database).flatten().or(built);
-            if join.is_some_and(|it| !is_in_place(&it)) {
+            if join.is_some_and(|it| !it.is_in_place()) {
                 self.forget_built(database);
             }
             self.passes.remove(&database);
@@ -513,9 +515,9 @@ impl<S: Store> Engine<S> {
             slots.refuse(&mut job, replies);
         }
         replica.remove_all_duplicates(self.removes_all_duplicates);
-        set_site(replica, self.site.clone());
-        crdt::internal::set_omitted(replica, self.omitted.get(&database));
-        crdt::internal::end_writers(replica, &self.ended_writers);
+        replica.set_site(self.site.clone());
+        replica.set_omitted(self.omitted.get(&database));
+        replica.end_writers(&self.ended_writers);
         let mut turn = self.spare.replica.begin(replica);
         if self.watched.contains(&database) {
             turn = turn.watched(env.now);
@@ -599,6 +601,24 @@ impl<S: Store> Engine<S> {
         if !step.vv.is_empty() || !step.floors.is_empty() {
             outcome.advanced.push(Advance::of(step, completed.sealed));
         }
+    }
+
+    /// Lowers the size up to which a mirror is applied in place, so that tests with small stores also exercise building new rows.
+    #[doc(hidden, alias = "internal")]
+    pub fn limit_in_place(&mut self, bytes: u64) {
+        self.max_in_place_bytes = bytes;
+    }
+
+    /// Recycles an outcome's allocations for the next turn.
+    #[doc(hidden, alias = "internal")]
+    pub fn reuse(&mut self, outcome: TurnOutcome) {
+        self.spare.reuse(outcome);
+    }
+
+    /// As [`Self::unsynced`].
+    #[doc(hidden, alias = "internal")]
+    pub fn begin_sync(&mut self) -> Unsynced {
+        self.ledger.begin_sync()
     }
 }
 

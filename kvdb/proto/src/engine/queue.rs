@@ -6,6 +6,7 @@ use bytes::Bytes;
 use crdt::{Change, Dot, Key, LocalOp, SnapshotWrite};
 
 use super::internal::Task;
+use super::machine::Engine;
 use super::turn::{Few, Work};
 use crate::limits::{
     MAX_INBOX_BYTES, MAX_RECEIVED_INBOX_BYTES, MAX_TURN_BYTES, MAX_TURN_RECEIVED_BYTES,
@@ -42,7 +43,9 @@ impl<T> WorkQueue<T> {
         self.push_task(work.into(), bytes, sender);
     }
 
-    pub(super) fn push_task(&mut self, work: Task, bytes: usize, sender: T) {
+    /// As [`Self::push`]. Such a queue must be emptied with [`Self::take_for`].
+    #[doc(hidden, alias = "internal")]
+    pub fn push_task(&mut self, work: Task, bytes: usize, sender: T) {
         let queue = if work.is_received() {
             &mut self.received
         } else {
@@ -102,6 +105,12 @@ impl<T> WorkQueue<T> {
             }
         }
         (works, senders)
+    }
+
+    /// As [`Self::take`].
+    #[doc(hidden, alias = "internal")]
+    pub fn take_for<S>(&mut self, engine: &mut Engine<S>) -> (Vec<Task>, Few<T>) {
+        self.take_tasks(std::mem::take(&mut engine.spare.tasks))
     }
 }
 

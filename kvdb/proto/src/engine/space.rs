@@ -17,7 +17,6 @@ use crdt::{
     Block, Change, DatabaseId, Dot, Replica, SnapshotWrite, Source, Store, VersionVector, View as _,
 };
 
-use super::advice::advice;
 use super::internal::{MirrorTask, Task};
 use super::job::Indexed;
 use super::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
@@ -225,7 +224,7 @@ impl Space {
         WriteError::DiskFull {
             free: self.free,
             needed: self.needed_with(set_aside(engine)),
-            advice: advice(policy, Some(id), self.level),
+            advice: policy.space_advice(Some(id), self.level),
             retained: String::new(),
         }
     }

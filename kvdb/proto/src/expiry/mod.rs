@@ -34,9 +34,8 @@ pub mod internal {
         Hop, MAX_REQUEST_BYTES, MAX_SURVEY_BYTES, NextPeer, PROTOCOL, Request, Survey, Waves,
     };
     pub use super::gaps::{Gaps, IndexBound};
-    pub use super::replicas::{ConsultedReplica, writable_replicas};
+    pub use super::replicas::ConsultedReplica;
     pub use super::requests::awaited;
-    pub use super::schedule::{assume_steady_time, first_expiry, replicas_consulted, scan};
 }
 
 /// Whether this node is responsible for deleting a database's expired values. One of the connected nodes that have it open

@@ -20,16 +20,16 @@ pub struct ConsultedReplica {
     pub time: Option<WallTime>,
 }
 
-/// The replicas that may touch a database's values, with the version vectors of those that are syncing it.
-pub fn writable_replicas<R>(
-    net: &NetMachine<R>,
-    database: DatabaseId,
-) -> Vec<(PeerId, Option<VersionVector>)> {
-    let replicas = net.access().replicas_of(database);
-    let writable = replicas.filter(|peer| net.access().may_write(peer, &database));
-    writable
-        .map(|peer| (peer, net.durable_of(&peer, &database).cloned()))
-        .collect()
+impl<R> NetMachine<R> {
+    /// The replicas that may touch a database's values, with the version vectors of those that are syncing it.
+    #[doc(hidden, alias = "internal")]
+    pub fn writable_replicas(&self, database: DatabaseId) -> Vec<(PeerId, Option<VersionVector>)> {
+        let replicas = self.access().replicas_of(database);
+        let writable = replicas.filter(|peer| self.access().may_write(peer, &database));
+        writable
+            .map(|peer| (peer, self.durable_of(&peer, &database).cloned()))
+            .collect()
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default)]

@@ -99,58 +99,38 @@ impl Scan {
     /// # Errors
     /// The view cannot be read.
     pub fn run<V: View>(&self, view: &V, requests: u64) -> Result<Scanned, V::Error> {
-        scan(self, view, requests, &[])
+        self.run_awaiting(view, requests, &[])
+    }
+
+    /// As [`Self::run`], given the progress of the [`awaited`](super::internal::awaited) peers.
+    ///
+    /// # Errors
+    /// The view cannot be read.
+    #[doc(hidden, alias = "internal")]
+    pub fn run_awaiting<V: View>(
+        &self,
+        view: &V,
+        requests: u64,
+        peers: &[VersionVector],
+    ) -> Result<Scanned, V::Error> {
+        let oldest = view.oldest_requests().next().transpose()?;
+        let first = view.expired(WallTime(u64::MAX)).next().transpose()?;
+
+        Ok(Scanned {
+            due: due(view, self.until)?,
+            forget: requests::due(self, view, requests, peers)?,
+            first_expiry: first.map(|(expiry, _)| expiry),
+            oldest_request: oldest.map(|(stamp, _)| stamp),
+        })
     }
 }
 
-/// As [`Scan::run`], given the progress of the [`awaited`](super::internal::awaited) peers.
-///
-/// # Errors
-/// The view cannot be read.
-pub fn scan<V: View>(
-    scan: &Scan,
-    view: &V,
-    requests: u64,
-    peers: &[VersionVector],
-) -> Result<Scanned, V::Error> {
-    let oldest = view.oldest_requests().next().transpose()?;
-    let first = view.expired(WallTime(u64::MAX)).next().transpose()?;
-
-    Ok(Scanned {
-        due: due(view, scan.until)?,
-        forget: requests::due(scan, view, requests, peers)?,
-        first_expiry: first.map(|(expiry, _)| expiry),
-        oldest_request: oldest.map(|(stamp, _)| stamp),
-    })
-}
-
-/// Completes [`CleanupAction::Consult`] for the [writable replicas](super::internal::writable_replicas). An
-/// [absent](super::internal::Survey) standalone peer is passed without a time.
-pub fn replicas_consulted(
-    machine: &mut CleanupMachine,
-    replicas: Vec<ConsultedReplica>,
-    contacts: BTreeMap<PeerId, Contact>,
-) {
-    if let Some(visit) = machine.pass.as_mut().and_then(VecDeque::front_mut) {
-        let now = visit.horizon.unwrap_or_default();
-        let grace = u64::try_from(machine.options.grace.as_millis()).unwrap_or(u64::MAX);
-        for (peer, Contact { synced, released }) in contacts {
-            // `released` is an expiry, not a reading of the replica's clock, so add the grace period that `cutoff` subtracts again.
-            let time = synced.max(WallTime(released.0.saturating_add(grace)));
-            machine.replicas.raise(visit.database, peer, time.min(now));
-        }
-        visit.released = machine.replicas.update(visit.database, replicas, now);
+impl Scanned {
+    /// The earliest expiry that a scan has found.
+    #[doc(hidden, alias = "internal")]
+    pub fn first_expiry(&self) -> Option<Expiry> {
+        self.first_expiry
     }
-}
-
-/// The earliest expiry that a scan has found.
-pub fn first_expiry(scanned: &Scanned) -> Option<Expiry> {
-    scanned.first_expiry
-}
-
-/// For tests: lets request records age as if the node had been running until `now`.
-pub fn assume_steady_time(machine: &mut CleanupMachine, now: WallTime) {
-    machine.steady = requests::SteadyTime::until(now);
 }
 
 /// A database in the current pass.
@@ -368,5 +348,31 @@ impl CleanupMachine {
         let rest = Rest::new(visit.revision, (expiry, grace), (request, retention));
         self.idle.insert(visit.database, rest);
         None
+    }
+
+    /// Completes [`CleanupAction::Consult`] for the [writable replicas](crate::replication::machine::NetMachine::writable_replicas). An
+    /// [absent](super::internal::Survey) standalone peer is passed without a time.
+    #[doc(hidden, alias = "internal")]
+    pub fn replicas_consulted(
+        &mut self,
+        replicas: Vec<ConsultedReplica>,
+        contacts: BTreeMap<PeerId, Contact>,
+    ) {
+        if let Some(visit) = self.pass.as_mut().and_then(VecDeque::front_mut) {
+            let now = visit.horizon.unwrap_or_default();
+            let grace = u64::try_from(self.options.grace.as_millis()).unwrap_or(u64::MAX);
+            for (peer, Contact { synced, released }) in contacts {
+                // `released` is an expiry, not a reading of the replica's clock, so add the grace period that `cutoff` subtracts again.
+                let time = synced.max(WallTime(released.0.saturating_add(grace)));
+                self.replicas.raise(visit.database, peer, time.min(now));
+            }
+            visit.released = self.replicas.update(visit.database, replicas, now);
+        }
+    }
+
+    /// For tests: lets request records age as if the node had been running until `now`.
+    #[doc(hidden, alias = "internal")]
+    pub fn assume_steady_time(&mut self, now: WallTime) {
+        self.steady = requests::SteadyTime::until(now);
     }
 }

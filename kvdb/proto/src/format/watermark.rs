@@ -20,7 +20,9 @@ impl Watermark {
         self.bytes().to_vec()
     }
 
-    pub(crate) fn bytes(&self) -> smallvec::SmallVec<[u8; 32]> {
+    /// As [`Self::encode`], without an allocation.
+    #[doc(hidden, alias = "internal")]
+    pub fn bytes(&self) -> smallvec::SmallVec<[u8; 32]> {
         let mut bytes = smallvec::SmallVec::new();
         bytes.extend([VERSION, u8::from(self.closed)]);
         for number in [self.sequence, self.manifest, self.manifest_bytes] {

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::internal::partition::base_name;
 use crdt::{DatabaseId, DatabaseName};
 use libp2p_identity::PeerId;
 
@@ -64,7 +63,7 @@ impl GenerationCheck {
         for generation in nearby_generations(ours).filter(|it| *it != ours) {
             let id = DatabaseId::of(name, generation);
             if offers.contains_key(&id) {
-                let conflict = self.conflicts.entry(base_name(name)).or_default();
+                let conflict = self.conflicts.entry(name.base_name()).or_default();
                 conflict.ours = ours;
                 conflict.theirs.insert(id, generation);
             }

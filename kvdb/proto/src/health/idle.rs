@@ -15,25 +15,31 @@ const LASTING: &[Reason] = &[
     Reason::SeedUnreachable,
 ];
 
-/// Whether only an event can change the monitor's last report, apart from its durations.
-pub fn is_settled(monitor: &Monitor, health: &Health) -> bool {
-    let mut connected = health.peers.iter().filter(|it| it.connected);
-    !monitor.conditions.has_pending()
-        && health.counts.keys().all(|it| LASTING.contains(it))
-        && connected
-            .all(|peer| peer.ahead_blocks == 0 && peer.behind_blocks == 0 && peer.lag.is_zero())
+impl Monitor {
+    /// Whether only an event can change the monitor's last report, apart from its durations.
+    #[doc(hidden, alias = "internal")]
+    pub fn is_settled(&self, health: &Health) -> bool {
+        let mut connected = health.peers.iter().filter(|it| it.connected);
+        !self.conditions.has_pending()
+            && health.counts.keys().all(|it| LASTING.contains(it))
+            && connected
+                .all(|peer| peer.ahead_blocks == 0 && peer.behind_blocks == 0 && peer.lag.is_zero())
+    }
 }
 
-/// Advances the durations in a report by `age`, a period without events.
-pub fn aged(mut health: Health, age: Duration) -> Health {
-    for condition in &mut health.conditions {
-        condition.duration += age;
-    }
-    for peer in health.peers.iter_mut().filter(|it| !it.connected) {
-        peer.last_sync = peer.last_sync.map(|it| it + age);
-        if !peer.lag.is_zero() {
-            peer.lag += age;
+impl Health {
+    /// Advances the durations in a report by `age`, a period without events.
+    #[doc(hidden, alias = "internal")]
+    pub fn aged(mut self, age: Duration) -> Health {
+        for condition in &mut self.conditions {
+            condition.duration += age;
         }
+        for peer in self.peers.iter_mut().filter(|it| !it.connected) {
+            peer.last_sync = peer.last_sync.map(|it| it + age);
+            if !peer.lag.is_zero() {
+                peer.lag += age;
+            }
+        }
+        self
     }
-    health
 }

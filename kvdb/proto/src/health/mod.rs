@@ -32,9 +32,7 @@ pub use sample::{
 #[doc(hidden)]
 pub mod internal {
     pub use super::generations::{GenerationCheck, NamedGeneration};
-    pub use super::idle::{aged, is_settled};
     pub use super::impairment::{Impact, Impairment};
-    pub use super::monitor::set_moving_links;
     pub use super::sample::is_shut_out;
 }
 

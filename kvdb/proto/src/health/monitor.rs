@@ -47,13 +47,8 @@ pub struct Monitor {
     pub(super) absences: BTreeMap<PeerId, String>,
     /// The names of subscribers.
     pub(super) names: Arc<BTreeMap<PeerId, String>>,
-    /// See [`set_moving_links`].
+    /// See [`Self::set_moving_links`].
     moving: BTreeSet<PeerId>,
-}
-
-/// Names the peers whose links are moving data, which counts as progress at the next [`Monitor::update`].
-pub fn set_moving_links(monitor: &mut Monitor, peers: BTreeSet<PeerId>) {
-    monitor.moving = peers;
 }
 
 #[derive(Debug, Default)]
@@ -141,6 +136,12 @@ impl Monitor {
             }
         }
         probes
+    }
+
+    /// Names the peers whose links are moving data, which counts as progress at the next [`Self::update`].
+    #[doc(hidden, alias = "internal")]
+    pub fn set_moving_links(&mut self, peers: BTreeSet<PeerId>) {
+        self.moving = peers;
     }
 }
 

@@ -110,7 +110,7 @@ fn moving_link_is_no_stall_until_it_stops() {
             };
             let mut stalls = 0;
             for _ in 0..60 {
-                internal::set_moving_links(&mut rig.monitor, [moving].into());
+                rig.monitor.set_moving_links([moving].into());
                 stalls += rig.run(1).count(Reason::SyncStalled);
             }
             assert_eq!(stalls == 0, is_own_link || is_edge);
@@ -310,9 +310,9 @@ fn failed_handshake_is_a_fault_only_with_an_expected_peer() {
 fn samples_may_stop_only_while_aging_the_report_gives_the_same_result() {
     let is_settled = |rig: &mut Rig, seconds| {
         let health = rig.run(seconds);
-        let is_settled = idle::is_settled(&rig.monitor, &health);
+        let is_settled = rig.monitor.is_settled(&health);
         if is_settled {
-            assert_eq!(idle::aged(health, Duration::from_secs(60)), rig.run(60));
+            assert_eq!(health.aged(Duration::from_secs(60)), rig.run(60));
         }
         is_settled
     };

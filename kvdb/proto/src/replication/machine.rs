@@ -6,13 +6,14 @@ mod connections;
 mod discovery;
 mod observe;
 mod protocols;
+pub(super) mod sessions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use crdt::snapshot::{Chunk, Purpose};
 use crdt::{
-    Block, Cursor, DatabaseId, Dot, ReplicaId, Signer, SnapshotId, SnapshotWrite, Source, Verifier,
+    Block, Cursor, DatabaseId, Dot, Signer, SnapshotId, SnapshotWrite, Source, Verifier,
     VersionVector,
 };
 use libp2p_identity::PeerId;
@@ -20,13 +21,16 @@ use multiaddr::Multiaddr;
 use sha2::{Digest as _, Sha256};
 
 use super::gossip::{self, GossipMachine, GossipOptions, Verdict};
+use super::internal::recycle;
 use super::lanes::{Lanes, Load};
 use super::peers::{DialReason, PeerBook, peer_in};
 use super::ranges::{RangeRead, RangeTask};
 use super::status::PeerStatus;
+use super::sync::catch_up::CatchUpOptions;
 use super::sync::{
     self, Holders, OpenedView, RangeReader, ReadChunk, ReadFrom, SessionId, SyncMachine,
 };
+use super::wire::catch_up::AnyFrame;
 use super::wire::{ChunkName, Frame};
 use super::{Moment, PeerReplica, Wakeup};
 use crate::ConnectionId;
@@ -308,18 +312,18 @@ impl std::fmt::Debug for NetMachineOptions {
 
 /// An established sync stream.
 #[derive(Debug)]
-struct Linked {
+pub(super) struct Linked {
     epoch: Epoch,
     since: Moment,
 }
 
 /// The replication state machine of one node.
 pub struct NetMachine<R> {
-    me: PeerId,
+    pub(super) me: PeerId,
     pub(super) sync: SyncMachine,
     gossip: GossipMachine,
-    pub(super) book: PeerBook,
-    links: BTreeMap<PeerId, Linked>,
+    book: PeerBook,
+    pub(super) links: BTreeMap<PeerId, Linked>,
     lanes: Lanes<R>,
     gossip_deliveries: usize,
     faults: observe::Faults,
@@ -339,7 +343,7 @@ pub struct NetMachine<R> {
     room: Option<R>,
     random: Box<dyn FnMut() -> u64 + Send>,
     pub(super) now: Moment,
-    pub(super) out: Vec<Output<R>>,
+    out: Vec<Output<R>>,
 }
 
 impl<R> std::fmt::Debug for NetMachine<R> {
@@ -358,7 +362,14 @@ impl<R> NetMachine<R> {
         Self::around(sync, options)
     }
 
-    pub(super) fn around(mut sync: SyncMachine, options: NetMachineOptions) -> Self {
+    /// A machine of the current release, without databases and connections.
+    #[doc(hidden, alias = "internal")]
+    pub fn current(options: NetMachineOptions, catch_up: CatchUpOptions) -> Self {
+        let sync = SyncMachine::current(options.me, options.gossip.boot, catch_up);
+        Self::around(sync, options)
+    }
+
+    fn around(mut sync: SyncMachine, options: NetMachineOptions) -> Self {
         let NetMachineOptions {
             me,
             bootstrap,
@@ -532,7 +543,9 @@ impl<R> NetMachine<R> {
         std::mem::take(&mut self.out)
     }
 
-    pub(super) fn abort_interrupted_snapshots(&mut self) -> Vec<Output<R>> {
+    /// Closes the views of all catch-up passes, and of the snapshots whose receivers have disconnected, so that they do not block a purge.
+    #[doc(hidden, alias = "internal")]
+    pub fn abort_interrupted_snapshots(&mut self) -> Vec<Output<R>> {
         for output in self.sync.abort_interrupted_snapshots() {
             self.sync_output(output);
         }
@@ -627,40 +640,6 @@ impl<R> NetMachine<R> {
         self.links.keys().copied()
     }
 
-    /// The durable version vector that each peer has acknowledged for this database, excluding edge replicas.
-    #[must_use]
-    pub fn durable(&self, database: &DatabaseId) -> Vec<(PeerId, VersionVector)> {
-        self.durable_into(database, Vec::new())
-    }
-
-    pub(super) fn durable_into(
-        &self,
-        database: &DatabaseId,
-        mut states: Vec<(PeerId, VersionVector)>,
-    ) -> Vec<(PeerId, VersionVector)> {
-        states.extend(
-            self.sync
-                .copies(database)
-                .filter(|(peer, _)| self.links.contains_key(peer)),
-        );
-        states.sort_unstable_by_key(|(peer, _)| *peer);
-        let own = self
-            .sync
-            .locals()
-            .get(database)
-            .map(|local| (self.me, local.durable().clone()));
-        states.extend(own);
-        states
-    }
-
-    pub(crate) fn durable_of(
-        &self,
-        peer: &PeerId,
-        database: &DatabaseId,
-    ) -> Option<&VersionVector> {
-        self.sync.durable(peer, database)
-    }
-
     /// The known peers' durable version vectors; see [`SyncMachine::holders`].
     #[must_use]
     pub fn holders(&self, database: &DatabaseId) -> BTreeMap<PeerId, VersionVector> {
@@ -683,37 +662,10 @@ impl<R> NetMachine<R> {
         self.sync.forget_holder(database, peer)
     }
 
-    /// The peers that have a block on disk, by their acks, excluding edge replicas.
-    #[must_use]
-    pub fn held_by(&self, database: &DatabaseId, dot: &Dot) -> Vec<PeerId> {
-        let holds = |peer: &&PeerId| {
-            self.sync
-                .durable(peer, database)
-                .is_some_and(|vv| vv.covers(dot) && self.access().counts_as_copy(peer))
-        };
-        self.links.keys().filter(holds).copied().collect()
-    }
-
-    /// Whether a peer has all of these blocks on disk, by its acks.
-    #[must_use]
-    pub fn covers(&self, peer: &PeerId, database: &DatabaseId, vv: &VersionVector) -> bool {
-        self.sync
-            .durable(peer, database)
-            .is_some_and(|durable| durable.dominates(vv))
-    }
-
     /// See [`SyncMachine::pinned`].
     #[must_use]
     pub fn pinned(&self, database: &DatabaseId) -> Option<u64> {
         self.sync.pinned(database)
-    }
-
-    /// One entry of a peer's durable version vector, or 0 if it is unknown. Avoids cloning the vector.
-    #[must_use]
-    pub fn durable_at(&self, peer: &PeerId, database: &DatabaseId, replica: &ReplicaId) -> u64 {
-        self.sync
-            .durable(peer, database)
-            .map_or(0, |vv| vv.get(replica))
     }
 
     fn count(&mut self, what: &'static str) {
@@ -742,6 +694,18 @@ impl<R> NetMachine<R> {
         while let Some(due) = super::pop_due(&mut self.pending_disconnects, now) {
             self.out.push(Output::Disconnect(due.id));
         }
+    }
+
+    /// As [`recycle`], for the result of [`Self::handle`].
+    #[doc(hidden, alias = "internal")]
+    pub fn recycle_outputs(&mut self, drained: Vec<Output<R>>) {
+        recycle(&mut self.out, drained);
+    }
+
+    /// Chooses the encoding of [`Output::Send`].
+    #[doc(hidden, alias = "internal")]
+    pub fn outgoing(&self, peer: &PeerId, frame: Frame) -> AnyFrame {
+        self.sync.outgoing(peer, frame)
     }
 }
 

@@ -2,6 +2,7 @@
 
 pub mod access;
 pub mod backend;
+mod barrier;
 mod budget;
 mod catch_up;
 pub mod gossip;

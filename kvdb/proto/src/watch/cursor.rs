@@ -57,11 +57,6 @@ pub fn join_cursors(mut partitions: Vec<Option<WatchCursor>>) -> WatchCursor {
     }
 }
 
-/// Reverses [`join_cursors`]; empty for the cursor of one log.
-pub fn split_cursor(cursor: &WatchCursor) -> &[Option<WatchCursor>] {
-    &cursor.partitions
-}
-
 /// A bare token is usually portable only to a replica that merged concurrent writes in a similar order.
 impl From<WatchToken> for WatchCursor {
     fn from(token: WatchToken) -> Self {
@@ -111,6 +106,12 @@ impl WatchCursor {
             at,
             seen: (latest.revision > at.revision).then_some((latest.revision, latest.sum)),
         }))
+    }
+
+    /// Reverses [`join_cursors`]; empty for the cursor of one log.
+    #[doc(hidden, alias = "internal")]
+    pub fn partitions(&self) -> &[Option<WatchCursor>] {
+        &self.partitions
     }
 }
 

@@ -311,10 +311,17 @@ impl Watcher {
         view: &V,
         now: WallTime,
     ) -> Result<EventsWithExpiry, ReadError> {
-        Ok(self.next_events(view, now, now)?.events)
+        Ok(self.read_checked(view, now, now)?.events)
     }
 
-    fn next_events<V: View>(
+    /// As [`Self::read_with_expiry`], for a replica that may lack the touches confirmed after `checked`. Stops at a value that expired after
+    /// that time. The driver then runs a quorum check and reads again, passing the check's start as both `now` and `checked`, which guarantees
+    /// progress.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    #[doc(hidden, alias = "internal")]
+    pub fn read_checked<V: View>(
         &mut self,
         view: &V,
         now: WallTime,
@@ -490,49 +497,52 @@ impl Watcher {
             key,
         }))
     }
-}
 
-/// Makes a watcher also report a key's winner again when a losing sibling arrives, expires or is removed. Call it after
-/// [`Watcher::expiring_after`].
-pub fn report_losers(watcher: &mut Watcher) {
-    watcher.losers = Losers::InLog;
-    if let Some(expirations) = &mut watcher.expirations {
-        expirations.with_losers = true;
+    /// Makes a watcher also report a key's winner again when a losing sibling arrives, expires or is removed. Call it after
+    /// [`Self::expiring_after`].
+    #[doc(hidden, alias = "internal")]
+    pub fn report_losers(&mut self) {
+        self.losers = Losers::InLog;
+        if let Some(expirations) = &mut self.expirations {
+            expirations.with_losers = true;
+        }
     }
-}
 
-/// As [`Watcher::look`]. `is_ahead` says that the watcher judges expiry by a later time than the engine does.
-pub fn look_ahead(watcher: &mut Watcher, recent: &Recent, is_ahead: bool) -> bool {
-    let needs_log = is_ahead && watcher.deadline().is_some();
-    if needs_log {
-        watcher.source = Source::Log;
+    /// As [`Self::look`]. `is_ahead` says that the watcher judges expiry by a later time than the engine does.
+    #[doc(hidden, alias = "internal")]
+    pub fn look_ahead(&mut self, recent: &Recent, is_ahead: bool) -> bool {
+        let needs_log = is_ahead && self.deadline().is_some();
+        if needs_log {
+            self.source = Source::Log;
+        }
+        let has_changes = self.look(recent);
+        if !needs_log && !has_changes {
+            self.source = Source::Recent;
+        }
+        has_changes
     }
-    let has_changes = watcher.look(recent);
-    if !needs_log && !has_changes {
-        watcher.source = Source::Recent;
+
+    /// Whether the clock was set back and the watcher has yet to scan for values that are visible again. Its token must not advance until then.
+    #[doc(hidden, alias = "internal")]
+    pub fn is_set_back(&self, now: WallTime) -> bool {
+        self.expirations
+            .as_ref()
+            .is_some_and(|expirations| expirations.due().is_some() && now < expirations.judged)
     }
-    has_changes
-}
 
-/// Whether the clock was set back and the watcher has yet to scan for values that are visible again. Its token must not advance until then.
-pub fn is_set_back(watcher: &Watcher, now: WallTime) -> bool {
-    watcher
-        .expirations
-        .as_ref()
-        .is_some_and(|expirations| expirations.due().is_some() && now < expirations.judged)
-}
-
-/// Makes a resumed watcher report the values that had expired by `latest`, and that a corrected clock shows again.
-pub fn report_revived(watcher: &mut Watcher, latest: WallTime) {
-    if let Some(expirations) = &mut watcher.expirations {
-        expirations.judged = latest;
+    /// Makes a resumed watcher report the values that had expired by `latest`, and that a corrected clock shows again.
+    #[doc(hidden, alias = "internal")]
+    pub fn report_revived(&mut self, latest: WallTime) {
+        if let Some(expirations) = &mut self.expirations {
+            expirations.judged = latest;
+        }
     }
 }
 
 /// The result of [`Watcher::read_with_expiry`].
 type EventsWithExpiry = Vec<(WatchEvent, Option<Expiry>)>;
 
-/// The result of [`read_checked`].
+/// The result of [`Watcher::read_checked`].
 #[derive(Debug)]
 pub struct Events {
     /// As from [`Watcher::read_with_expiry`].
@@ -541,21 +551,6 @@ pub struct Events {
     pub needs_check: bool,
     /// A reported key has an expired value.
     pub has_expired: bool,
-}
-
-/// As [`Watcher::read_with_expiry`], for a replica that may lack the touches confirmed after `checked`. Stops at a value that expired after
-/// that time. The driver then runs a quorum check and reads again, passing the check's start as both `now` and `checked`, which guarantees
-/// progress.
-///
-/// # Errors
-/// As [`Watcher::read`].
-pub fn read_checked<V: View>(
-    watcher: &mut Watcher,
-    view: &V,
-    now: WallTime,
-    checked: WallTime,
-) -> Result<Events, ReadError> {
-    watcher.next_events(view, now, checked)
 }
 
 /// The end of the log in a view that was opened after `latest` was read. If a snapshot has replaced the rows meanwhile, the checksum is

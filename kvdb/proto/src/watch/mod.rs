@@ -28,13 +28,11 @@ pub use token::{Position, VvSum, WatchToken, WatchTokenError};
 /// Internals that kvdb's other crates use. They are not part of the public API, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use super::cursor::{join_cursors, split_cursor};
+    pub use super::cursor::join_cursors;
     pub use super::idle::{Idle, ParkingId};
-    pub use super::machine::{
-        Events, is_set_back, look_ahead, read_checked, report_losers, report_revived,
-    };
+    pub use super::machine::Events;
     pub use super::setbacks::{Setbacks, latest_expired};
-    pub use super::token::{checksum, token_checksum};
+    pub use super::token::checksum;
 }
 
 use crate::error::ReadError;

@@ -786,7 +786,7 @@ fn losing_sibling_is_an_event_only_on_request() {
     node.put("/k", "winner");
     let mut plain = node.watcher("/");
     let mut asking = node.watcher("/");
-    super::machine::report_losers(&mut asking);
+    asking.report_losers();
     assert!(node.told(&mut asking).is_empty());
     for value in [Some("first"), Some("second"), None] {
         node.receive(loser.write(&[("/k", value)]));

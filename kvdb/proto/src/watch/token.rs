@@ -58,11 +58,6 @@ pub fn checksum(sum: VvSum) -> u64 {
     sum.0
 }
 
-/// The checksum of the version vector that the token's events reflect; `None` if they also exposed part of a later state.
-pub fn token_checksum(token: &WatchToken) -> Option<u64> {
-    token.seen.is_none().then_some(token.at.sum.0)
-}
-
 /// Hashes one version vector entry. Replica ids are already hashes, so this only mixes in `seq`, as splitmix64 does. A `seq` of 0 yields 0,
 /// like a missing entry.
 fn mark(replica: &ReplicaId, seq: u64) -> u64 {
@@ -116,6 +111,12 @@ impl WatchToken {
     #[must_use]
     pub fn dot(&self) -> Option<Dot> {
         self.at.dot
+    }
+
+    /// The checksum of the version vector that the token's events reflect; `None` if they also exposed part of a later state.
+    #[doc(hidden, alias = "internal")]
+    pub fn reflected_checksum(&self) -> Option<u64> {
+        self.seen.is_none().then_some(self.at.sum.0)
     }
 }
 

@@ -1,7 +1,6 @@
 //! The model of add-only grants. A thief has a till's key and writers, and sends any blocks. No receipt may be lost, and none may be
 //! hidden by a holder that has it.
 
-use crdt::internal::only_adding;
 use crdt::{Answer, Key, Op, Stamp, WriteRefusal};
 
 use super::*;
@@ -12,7 +11,7 @@ impl Node {
     /// Takes a replica's block as a member does.
     fn judge(&mut self, mut block: Block, grant: &str) {
         if scope(grant).permits(&block) {
-            only_adding(&mut block, &scope(grant).add_only);
+            block.only_adding(&scope(grant).add_only);
             self.deliver(vec![block]);
         }
     }
@@ -38,7 +37,7 @@ impl Node {
             write,
         }];
         let ((), effects) = self.turn(|replica, env, view, turn| {
-            handle_writes(replica, writes, env, view, turn).unwrap();
+            replica.handle_writes(writes, env, view, turn).unwrap();
         });
         let outcome = |effect| match effect {
             Effect::Written { mut outcome, .. } => outcome.ops.pop().map(Ok),

@@ -1,13 +1,10 @@
 //! Runs the models' rebases in place, on an engine that may crash after any step.
 
 use crdt::internal::mirror::{Goal, Listing, Omit, Request, Response, Span, respond};
-use crdt::internal::set_omitted;
 use kvdb_proto::engine::internal::{MirrorStep, MirrorTask, Received, Screened, Task};
 use kvdb_proto::engine::machine::{Engine, TurnEnv, Work};
 use kvdb_proto::internal::PreparedSwitch;
-use kvdb_proto::internal::{
-    Authors, CopyRecord, Omissions, Switch, SwitchPlan, excluded_page, is_built,
-};
+use kvdb_proto::internal::{Authors, CopyRecord, Omissions, Switch, SwitchPlan, excluded_page};
 
 use super::*;
 
@@ -57,7 +54,7 @@ fn download(engine: &mut Engine<MemoryStore>, from: &impl View, omit: Omit, env:
     while engine.joining() {
         engine.turn(Vec::new(), env);
     }
-    assert!(is_built(engine, &DB));
+    assert!(engine.is_built(&DB));
 }
 
 impl Node {
@@ -74,7 +71,8 @@ impl Node {
             Omissions::follow(&self.records, *DB, &scope(grant).add_only, &self.view()).unwrap();
         }
         let omissions = self.record().omissions;
-        set_omitted(&mut self.replica, omissions.as_ref().map(|it| &it.values));
+        self.replica
+            .set_omitted(omissions.as_ref().map(|it| &it.values));
         omissions
     }
 

@@ -27,7 +27,7 @@ fn reader_names_a_writer_that_refuses_it_and_waits_until_that_is_removed() {
         peers: &synced_with(&world, 3, 2),
         is_paused: false,
     };
-    let advice = obstacle(&view, &"notes".parse().unwrap()).unwrap().message;
+    let advice = view.obstacle(&"notes".parse().unwrap()).unwrap().message;
     assert!(
         advice.contains(&format!("--remove {}", world.id(1))),
         "{advice}"

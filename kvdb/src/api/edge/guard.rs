@@ -4,8 +4,7 @@ use crdt::internal::{Write, encloses};
 use crdt::{Key, RequestId, Store as _, View as _};
 use kvdb_proto::error::read_error;
 use kvdb_proto::internal::{
-    Scope, check_grant, has_record, may_lack_selected, may_miss, own_scope, prepare_at_edge,
-    refuse_missed,
+    Scope, check_grant, may_lack_selected, may_miss, prepare_at_edge, refuse_missed,
 };
 use kvdb_proto::purge::Selection;
 use kvdb_proto::replication::access::LocalRole;
@@ -27,7 +26,7 @@ pub struct RequestLookup {
 }
 
 impl EdgeCopy {
-    /// Evaluates [`has_record`] for each request in one snapshot. Also works on a standalone node's copy.
+    /// Evaluates `Policy::has_record` for each request in one snapshot. Also works on a standalone node's copy.
     pub async fn has_records(&self, requests: Vec<RequestLookup>) -> Result<Vec<bool>, ReadError> {
         let copy = self.0.clone();
         let policy = copy.node().net().map(|it| it.gate.policy());
@@ -36,7 +35,8 @@ impl EdgeCopy {
         let found = crate::task::spawn_blocking(move || {
             copy.with_view(|view| {
                 let find = |RequestLookup { id, key }: &RequestLookup| {
-                    has_record(&policy, &database, *id, key.as_ref(), view)
+                    policy
+                        .has_record(&database, *id, key.as_ref(), view)
                         .map_err(|error| read_error(&error))
                 };
                 requests.iter().map(find).collect()
@@ -49,7 +49,12 @@ impl EdgeCopy {
 impl Database {
     /// The part of the database that this node's grant lets it write; `None` if its writes are unrestricted.
     pub(crate) fn scope(&self) -> Option<Scope> {
-        own_scope(&self.node().net()?.gate.policy(), &self.id()).cloned()
+        self.node()
+            .net()?
+            .gate
+            .policy()
+            .own_scope(&self.id())
+            .cloned()
     }
 
     /// See [`prepare_at_edge`]. A node without a network has no grant to enforce.

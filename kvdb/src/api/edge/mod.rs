@@ -20,7 +20,7 @@ use kvdb_proto::internal::{
     Records, Switch, SwitchPlan, Update, prepare_image, space_for_switch,
 };
 use kvdb_proto::purge::PurgeState;
-use kvdb_proto::replication::internal::{Sessions, sessions};
+use kvdb_proto::replication::internal::Sessions;
 use libp2p::PeerId;
 
 use super::database::Database;
@@ -78,7 +78,7 @@ impl EdgeStore {
     pub async fn sessions(&self, database: DatabaseId) -> Sessions {
         match self.0.inner().net() {
             Some(net) => net
-                .call(move |it| sessions(it, &database))
+                .call(move |it| it.sessions(&database))
                 .await
                 .unwrap_or_default(),
             None => Sessions::default(),
@@ -356,7 +356,10 @@ impl EdgeCopy {
     }
 }
 
-/// Whether a peer is connected. Unlike [`Node::peers`], this copies nothing.
-pub fn is_connected(node: &Node, peer: &PeerId) -> bool {
-    node.inner().net().is_some_and(|it| it.is_connected(peer))
+impl Node {
+    /// Whether a peer is connected. Unlike [`Self::peers`], this copies nothing.
+    #[doc(hidden, alias = "internal")]
+    pub fn is_connected(&self, peer: &PeerId) -> bool {
+        self.inner().net().is_some_and(|it| it.is_connected(peer))
+    }
 }

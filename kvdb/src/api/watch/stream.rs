@@ -12,9 +12,7 @@ use futures::Stream;
 use kvdb_proto::error::{ReadError, read_error};
 use kvdb_proto::limits::{MAX_WATCH_SLEEP, MAX_WATCH_VALUE_BYTES, MAX_WATCHERS};
 use kvdb_proto::list::{Entry, ListItem, ListOptions, visible};
-use kvdb_proto::watch::internal::{
-    Events, is_set_back, look_ahead, read_checked, report_losers, report_revived,
-};
+use kvdb_proto::watch::internal::Events;
 use kvdb_proto::watch::{
     Position, WatchChange, WatchError, WatchEvent, WatchFrom, WatchOptions, WatchPut, WatchToken,
     Watcher,
@@ -222,10 +220,10 @@ impl Database {
         }
         watcher = watcher.expiring_after(since);
         if siblings {
-            report_losers(&mut watcher);
+            watcher.report_losers();
         }
         if let (WatchFrom::Token(_), Some(until)) = (from, self.revived_since(watcher.position())) {
-            report_revived(&mut watcher, until);
+            watcher.report_revived(until);
         }
         self.with_view(|view| self.node().clocks.setbacks.record(view, now))?;
         let mut stream = WatchStream {
@@ -291,7 +289,7 @@ impl Database {
     pub(super) fn look(&self, watcher: &mut Watcher) -> bool {
         let is_ahead = self.node().clocks.own.ahead().is_some();
         self.shared()
-            .recent(|recent| look_ahead(watcher, recent, is_ahead))
+            .recent(|recent| watcher.look_ahead(recent, is_ahead))
     }
 
     /// [`EngineHandle::watch_time`], or the time against which reads check expiry if that runs ahead of the node's clock.
@@ -305,7 +303,7 @@ impl Database {
         if self.is_closed() {
             return Err(self.gone().into());
         }
-        let (places, limit) = if crdt::internal::partition::is_partition(self.name()) {
+        let (places, limit) = if self.name().is_partition() {
             (
                 &self.node().partition_watchers,
                 crate::api::node::MAX_PARTITION_WATCHERS,
@@ -346,7 +344,7 @@ impl WatchStream {
     pub fn token(&self) -> Option<WatchToken> {
         let watcher = self.watcher.as_ref().filter(|_| self.ready.is_empty());
         let here = watcher.and_then(|watcher| match &self.phase {
-            _ if is_set_back(watcher, self.database.watch_time()) => None,
+            _ if watcher.is_set_back(self.database.watch_time()) => None,
             Phase::Look => watcher.token(),
             Phase::Waiting(parked, _) => parked.token(watcher),
             _ => None,
@@ -449,7 +447,7 @@ impl WatchStream {
         let database = self.database.clone();
         self.phase = Phase::Reading(crate::task::spawn_blocking(move || {
             let events = database.with_view(|view| {
-                let events = read_checked(&mut watcher, view, now, checked)?;
+                let events = watcher.read_checked(view, now, checked)?;
                 if events.has_expired {
                     database.node().clocks.setbacks.record(view, now)?;
                 }

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crdt::internal::late_attempts;
 use crdt::{DatabaseId, Store};
 use kvdb_proto::engine::machine::{Engine, TurnOutcome, whole_vv};
 use kvdb_proto::engine::types::SnapshotOutcome;
@@ -94,7 +93,7 @@ impl OpenDatabases {
 /// Logs the keys that late attempts have changed since `shared` was last updated. The health condition names no keys, because it needs no
 /// right to read them.
 fn log_late_attempts<S: Store>(engine: &Engine<S>, database: &DatabaseId, shared: &Shared) {
-    let Some(late) = engine.replica(database).map(late_attempts) else {
+    let Some(late) = engine.replica(database).map(crdt::Replica::late_attempts) else {
         return;
     };
     if late.turns == shared.stats().late_attempt_turns {
@@ -118,7 +117,7 @@ pub(super) fn stats<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> Repl
             conflicts: replica.conflicts(),
             ahead_blocks: replica.ahead().0,
             ahead_writer: replica.ahead().1,
-            late_attempt_turns: late_attempts(replica).turns,
-            last_late_attempt: late_attempts(replica).last,
+            late_attempt_turns: replica.late_attempts().turns,
+            last_late_attempt: replica.late_attempts().last,
         })
 }

@@ -122,7 +122,7 @@ impl<S: Store + Clone> Runner<S> {
                 Err(TryLockError::WouldBlock) => {}
             }
         }
-        internal::push(&mut queue.works, work, bytes, caller);
+        queue.works.push_task(work, bytes, caller);
         drop(queue);
         self.inbox.notify();
         Ok(())
@@ -145,7 +145,7 @@ impl<S: Store + Clone> Runner<S> {
             caller,
         } in writes
         {
-            internal::push(&mut queue.works, work, bytes, caller);
+            queue.works.push_task(work, bytes, caller);
         }
         drop(queue);
         self.inbox.notify();
@@ -167,7 +167,7 @@ impl<S: Store + Clone> Runner<S> {
             let Some(open) = engine.as_mut() else {
                 return;
             };
-            let (mut works, mut callers) = internal::take(&mut self.inbox.lock().works, open);
+            let (mut works, mut callers) = self.inbox.lock().works.take_for(open);
             self.plan(open, &mut works, &mut callers);
             let had_work = !works.is_empty();
             let mut turn = self.turn(engine, works, callers);
@@ -229,7 +229,7 @@ impl<S: Store + Clone> Runner<S> {
         let is_holder = self.removes_all_duplicates.load(Ordering::Relaxed);
         engine.remove_all_duplicates(is_holder);
         if !is_holder && let Some(policy) = self.gauge.policy() {
-            kvdb_proto::internal::follow_edge_rules(engine, &policy);
+            engine.follow_edge_rules(&policy);
         }
         // Load before swapping, so that most turns avoid the atomic write.
         if self.watchers_changed.load(Ordering::Relaxed)
@@ -268,7 +268,7 @@ impl<S: Store + Clone> Runner<S> {
         let joining = engine.joining();
         let owes_sync = outcome.owes_sync;
         let replies: SmallVec<[_; 1]> = outcome.replies.drain(..).collect();
-        internal::reuse(engine, outcome);
+        engine.reuse(outcome);
         // A woken thread may preempt this one. So unlock first, and wake the most urgent thread first.
         drop(lock);
         if owes_sync {
@@ -296,7 +296,7 @@ impl<S: Store + Clone> Runner<S> {
         let (unsynced, commits) = {
             let mut engine = self.engine.lock().ok()?;
             let engine = engine.as_mut()?;
-            (internal::begin_sync(engine), engine.commits())
+            (engine.begin_sync(), engine.commits())
         };
         if unsynced.is_empty() {
             return None;
@@ -312,10 +312,9 @@ impl<S: Store + Clone> Runner<S> {
                 // sync's event.
                 let mut engine = self.engine.lock().ok()?;
                 if let Some(engine) = engine.as_mut() {
-                    let synced = internal::end_sync(engine, unsynced);
+                    let synced = engine.end_sync(unsynced);
                     beside = engine.has_only_background_commits(commits);
-                    self.news
-                        .put(|buffer| internal::report_sync(buffer, &synced));
+                    self.news.put(|buffer| buffer.report_sync(&synced));
                 }
                 drop(engine);
                 self.news.notify();

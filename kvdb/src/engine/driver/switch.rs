@@ -2,15 +2,15 @@
 
 use crdt::{DatabaseId, Store};
 use kvdb_proto::engine::machine::{Engine, TurnEnv, TurnOutcome};
-use kvdb_proto::internal::{Evictor, RebaseError, Records, Switch, is_built};
+use kvdb_proto::internal::{Evictor, RebaseError, Records, Switch};
 
 use super::{EngineHandle, panicked};
 
 impl<S: Store + Clone + Send + 'static> EngineHandle<S> {
-    /// See [`is_built`]. Blocks until the current turn ends.
+    /// See `Engine::is_built`. Blocks until the current turn ends.
     pub(crate) fn is_built(&self, database: &DatabaseId) -> bool {
         let engine = self.0.engine.lock();
-        engine.is_ok_and(|guard| guard.as_ref().is_some_and(|it| is_built(it, database)))
+        engine.is_ok_and(|guard| guard.as_ref().is_some_and(|it| it.is_built(database)))
     }
 
     /// Runs all steps of a rebase's switch to the new copy, with no turn in between. `records` is called under the engine's lock, to keep

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use crdt::DatabaseId;
 use kvdb_proto::ReadError;
-use kvdb_proto::internal::may_replace;
 use kvdb_proto::purge::{Action, PurgeMachine, PurgeScheduler, PurgeState, Request};
 use libp2p::PeerId;
 use parking_lot::Mutex;
@@ -97,7 +96,7 @@ impl Purger {
             let purger = Arc::clone(&self);
             let gate = Arc::clone(&net.gate);
             transport::serve(&net.streams(), move |peer, request: Request| {
-                let permitted = may_replace(&gate.policy(), &peer, &request.database);
+                let permitted = gate.policy().may_replace(&peer, &request.database);
                 permitted.then(|| Arc::clone(&purger).respond(request))
             })
         });

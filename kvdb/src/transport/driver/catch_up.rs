@@ -2,14 +2,17 @@
 
 use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::replication::backend::{Backend, SnapshotView as _};
-use kvdb_proto::replication::internal::catch_up::{self, Action, AnyFrame, Event};
+use kvdb_proto::replication::internal::catch_up::{Action, AnyFrame, Event};
 use kvdb_proto::replication::machine::Epoch;
 
 use super::{Done, Driver};
 
 impl<B: Backend> Driver<B> {
     pub(super) fn catch_up_event(&mut self, event: Event, epoch: Option<Epoch>) {
-        let outputs = catch_up::handle(&mut self.machine.lock(), event, epoch, self.now());
+        let outputs = self
+            .machine
+            .lock()
+            .handle_catch_up(event, epoch, self.now());
         self.execute(outputs);
     }
 

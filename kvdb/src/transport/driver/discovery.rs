@@ -4,11 +4,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, ToSocketAddrs as _};
 
 use kvdb_proto::discovery::{Action, Event, Route, address};
-use kvdb_proto::internal::{
-    Change, apply_change, latest_address, relay_statuses, relays_of, set_relays,
-};
+use kvdb_proto::internal::Change;
 use kvdb_proto::replication::backend::Backend;
-use kvdb_proto::replication::internal::{dials_neighbour, redial_seeds};
 use kvdb_proto::replication::machine::Input;
 use libp2p::swarm::dial_opts::PeerCondition;
 use libp2p::{Multiaddr, PeerId};
@@ -35,13 +32,17 @@ impl<B: Backend> Driver<B> {
         let now = self.now();
         let machine = &mut *self.machine.lock();
         if matches!(change, Change::Network) {
-            redial_seeds(machine, now);
+            machine.redial_seeds(now);
         }
-        apply_change(&mut self.discovery, change, machine, now);
+        self.discovery.apply_change(change, machine, now);
     }
 
     pub(super) fn nearby(&mut self, neighbour: Neighbour) {
-        if dials_neighbour(&self.machine.lock(), &neighbour.peer, self.is_standalone) {
+        if self
+            .machine
+            .lock()
+            .dials_neighbour(&neighbour.peer, self.is_standalone)
+        {
             let found = self.network.track(neighbour);
             self.input(Input::Found(found));
         } else {
@@ -50,16 +51,16 @@ impl<B: Backend> Driver<B> {
     }
 
     pub(super) fn latest_address(&self, peer: &PeerId) -> Option<Multiaddr> {
-        latest_address(&self.discovery, peer)
+        self.discovery.latest_address(peer)
     }
 
     /// Publishes the relays to the status and the access policy. Must run before a relay is dialled, or the gate may refuse it.
     fn publish_relays(&mut self) {
-        let relays = relay_statuses(&self.discovery);
+        let relays = self.discovery.relay_statuses();
         let ids = relays.iter().map(|it| it.address.id).collect();
         super::activity::set_status(&mut self.shared.lock().relays, relays);
-        if *relays_of(&self.network.gate().policy()) != ids {
-            self.change_access(|policy| set_relays(policy, ids));
+        if self.network.gate().policy().rules.relays != ids {
+            self.change_access(|policy| policy.rules.relays = ids);
         }
     }
 

@@ -493,7 +493,7 @@ fn machine(key: &Keypair) -> NetMachine<()> {
         gossip_random: Box::new(|| 300),
         random: Box::new(|| 0),
     };
-    current_machine(options, CatchUpOptions::default())
+    NetMachine::current(options, CatchUpOptions::default())
 }
 
 fn counts(outputs: &[Output<()>], what: &str) -> usize {

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use crdt::DatabaseId;
 use futures::task::AtomicWaker;
 use kvdb_proto::WriteError;
-use kvdb_proto::internal::{group_rules, may_open_circuit};
 use kvdb_proto::replication::access::{Gatekeeper, Policy};
 use kvdb_proto::replication::limits::HANDSHAKE_TIMEOUT;
 use libp2p::core::transport::Boxed;
@@ -73,11 +72,11 @@ impl GateControl {
     }
 
     pub(crate) fn may_open_circuit(&self, peer: &PeerId) -> bool {
-        may_open_circuit(&mut self.keeper.lock(), peer)
+        self.keeper.lock().may_open_circuit(peer)
     }
 
     pub(crate) fn set_policy(&self, policy: Arc<Policy>) {
-        let read_only = policy.is_read_only() || !group_rules(&policy.rules).read_only.is_empty();
+        let read_only = policy.is_read_only() || !policy.rules.groups.read_only.is_empty();
         self.read_only.store(read_only, Ordering::Relaxed);
         self.update(|keeper| keeper.set_policy(policy));
     }
@@ -87,7 +86,7 @@ impl GateControl {
             return Ok(());
         }
         let policy = self.policy();
-        match group_rules(&policy.rules).read_only.get(database) {
+        match policy.rules.groups.read_only.get(database) {
             Some(&cause) => Err(WriteError::NotWriter { cause }),
             None if policy.is_read_only() => Err(WriteError::ReadOnly),
             None => Ok(()),

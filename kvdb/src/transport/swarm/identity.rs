@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use kvdb_proto::internal::may_announce;
 use kvdb_proto::replication::access::Policy;
 use libp2p::core::Endpoint;
 use libp2p::core::transport::PortUse;
@@ -47,7 +46,7 @@ impl Identity {
 
     fn visible(&self, policy: &Policy, peer: &PeerId) -> HashSet<Multiaddr> {
         let all = self.addresses.iter();
-        all.filter(|it| may_announce(policy, it, peer))
+        all.filter(|it| policy.may_announce(it, peer))
             .cloned()
             .collect()
     }

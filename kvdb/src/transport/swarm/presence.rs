@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kvdb_proto::discovery::address::{ip, is_quic, is_relayed, ranked, without_peer};
 use kvdb_proto::discovery::limits::{MAX_CIRCUITS, MAX_CIRCUITS_PER_PEER};
-use kvdb_proto::internal::{is_public, relay_of, relays_of};
+use kvdb_proto::internal::{is_public, relay_of};
 use kvdb_proto::replication::limits::MAX_CONNECTIONS;
 use libp2p::core::transport::ListenerId;
 use libp2p::swarm::{
@@ -87,8 +87,9 @@ impl Presence {
         swarm.behaviour_mut().identify.inner.push(peers);
         // Omit the circuits of dedicated relays, which discovery reports separately.
         let policy = swarm.behaviour().control().policy();
-        circuits
-            .retain(|circuit| relay_of(circuit).is_none_or(|id| !relays_of(&policy).contains(&id)));
+        circuits.retain(|circuit| {
+            relay_of(circuit).is_none_or(|id| !policy.rules.relays.contains(&id))
+        });
         let mut all = ranked(direct.iter().chain(&circuits));
         // Include every public circuit, even those that ranking dropped, because different groups may need different relays.
         circuits.sort();

@@ -310,7 +310,7 @@ fn linked_value_is_reported_only_at_a_member_of_level_5() {
         answers: Vec::new(),
     };
     let signer = crdt::testing::FakeSigner([1; 32]);
-    let linked = crdt::internal::links::seal(draft, &signer).unwrap();
+    let linked = crdt::Block::seal_linked(draft, true, &signer).unwrap();
     assert_eq!(merge_at_level(&plain, Some(5)), Ok(()));
     assert_reports(merge_at_level(&linked, Some(5)), "version 3");
     assert_eq!(merge_at_level(&linked, Some(6)), Ok(()));

@@ -8,7 +8,7 @@ use crdt::{Change, DatabaseId, Durability, Expiry, Key, LocalOp, Prefix, Store a
 use hoarder_proto::internal::{Grant, change_grant};
 use hoarder_proto::replicas::ReplicaGrant;
 use kvdb_proto::engine::internal::Space;
-use kvdb_proto::internal::{CopyRecord, own_scope};
+use kvdb_proto::internal::CopyRecord;
 
 use super::harness::{Harness, SECOND, TIMEOUT, Write, name, put};
 use crate::fleet::request;
@@ -664,12 +664,15 @@ fn idle_till_polls_each_member_every_two_minutes_and_learns_of_a_change_at_once(
     let sales = shop.sales;
     let key = "/out/a".parse().unwrap();
     shop.fleet.until(3, |fleet| {
-        !own_scope(
-            fleet.world.process(TILLS[0]).unwrap().machine.access(),
-            &sales,
-        )
-        .unwrap()
-        .covers(&key)
+        !fleet
+            .world
+            .process(TILLS[0])
+            .unwrap()
+            .machine
+            .access()
+            .own_scope(&sales)
+            .unwrap()
+            .covers(&key)
     });
 }
 
@@ -680,7 +683,7 @@ fn till_learns_a_grant_only_once_a_majority_stores_it() {
     let key = "/new/a".parse().unwrap();
     let may_write = |fleet: &Harness| {
         let policy = fleet.world.process(TILLS[0]).unwrap().machine.access();
-        own_scope(policy, &sales).unwrap().covers(&key)
+        policy.own_scope(&sales).unwrap().covers(&key)
     };
     (1..MEMBERS).for_each(|it| shop.fleet.cut(0, it));
     let token = shop.fleet.world.fleet.number();

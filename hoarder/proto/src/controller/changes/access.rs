@@ -5,10 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use crdt::internal::partition::is_partition;
 use crdt::{DatabaseName, Key};
 use kvdb_proto::PeerId;
-use kvdb_proto::internal::edge_rules;
 use kvdb_proto::replication::access::{Access, AccessRules};
 use kvdb_proto::replication::internal::PeerReplica;
 
@@ -56,7 +54,7 @@ pub(crate) fn rules(cx: &Context, registry: &Registry) -> AccessRules {
                 database,
             });
             let limit = replica.zip(grant.scope(peer, name));
-            edge_rules(&mut rules).peers.extend(limit);
+            rules.edge.peers.extend(limit);
             databases.extend(*id);
         }
         let access = Access::Replica {
@@ -195,7 +193,7 @@ pub(crate) fn standing_of(cx: &Context, peer: &PeerId) -> Standing {
         .flat_map(|it| cx.registry.family(it))
         .collect();
     // Sort the partitions of dropped layouts last, since only they can push the list over the limit.
-    copies.sort_by_cached_key(|name| is_partition(name) && cx.registry.current(name).is_none());
+    copies.sort_by_cached_key(|name| name.is_partition() && cx.registry.current(name).is_none());
     let blocks = cx.registry_merged.iter().map(|(_, seq)| seq);
     Standing::Replica(Assignment {
         version: blocks.fold(0, u64::saturating_add),

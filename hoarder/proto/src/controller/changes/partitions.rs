@@ -1,6 +1,6 @@
 //! Applies an operator's request to all partitions of a name in one registry block, which makes it atomic.
 
-use crdt::internal::partition::{Layout, base_name, is_partition, partitioning_of};
+use crdt::internal::partition::Layout;
 use crdt::{DatabaseName, PartitionError, Partitioning};
 
 use super::{Proposal, admin};
@@ -20,7 +20,7 @@ pub(crate) fn create(
     partitioning: Option<Partitioning>,
     wanted: NewSettings,
 ) -> Validated {
-    if is_partition(name) {
+    if name.is_partition() {
         return Err(PartitionError::NeedsDatabase.into());
     }
     let existing = layouts(&cx.registry).get(name)?;
@@ -63,16 +63,16 @@ pub(crate) fn each(
     name: &DatabaseName,
     change: impl Fn(&mut Context, &DatabaseName) -> Validated,
 ) -> Validated {
-    let base = base_name(name);
+    let base = name.base_name();
     let selected = match layouts(&cx.registry).get(&base) {
-        Ok(Some(_)) if is_partition(name) => return Err(PartitionError::NeedsDatabase.into()),
+        Ok(Some(_)) if name.is_partition() => return Err(PartitionError::NeedsDatabase.into()),
         Ok(Some(layout)) => Some(layout.partitioning()),
         Err(conflict) if cx.registry.current(name).is_none() => return Err(conflict.into()),
-        Err(_) => partitioning_of(name),
+        Err(_) => name.partitioning(),
         // The request may be the retry of an unconfirmed drop.
         Ok(None)
             if cx.registry.current(name).is_none()
-                && cx.registry.family(&base).any(is_partition) =>
+                && cx.registry.family(&base).any(DatabaseName::is_partition) =>
         {
             return Ok(Proposal::Redundant(RegistryError::NotThere));
         }
@@ -81,7 +81,7 @@ pub(crate) fn each(
     let names = cx
         .registry
         .existing(&base)
-        .filter(|it| partitioning_of(it) == selected);
+        .filter(|it| it.partitioning() == selected);
     let names: Vec<_> = names.cloned().collect();
     combine(names.iter().map(|it| change(cx, it)))
 }

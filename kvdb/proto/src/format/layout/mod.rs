@@ -7,7 +7,6 @@ use std::fmt;
 use std::ops::Range;
 
 use bytes::Bytes;
-use crdt::internal::new_row;
 use crdt::{
     Author, Block, BlockHash, Check, Digest, Dot, Expiry, Head, Key, LogEntry, Meta, Projection,
     ReplicaId, RequestId, RequestRecord, Row, Sibling, Stamp, StoredBlock, VvEntry,
@@ -299,7 +298,7 @@ pub fn read_row(bytes: &[u8], projection: Projection) -> Result<Row, Malformed> 
     if siblings.is_empty() {
         Err(Malformed("the row is empty"))
     } else {
-        Ok(new_row(siblings).with_generations(generations))
+        Ok(Row::from_siblings(siblings).with_generations(generations))
     }
 }
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use crdt::{DatabaseId, ReplicaId};
 use libp2p_identity::PeerId;
 
-use super::AccessRules;
 use crate::discovery::relays::RelayAddress;
 
 /// Tells apart a node's successive sync streams.
@@ -112,14 +111,4 @@ impl GroupRules {
     pub fn is_shared(&self, database: &DatabaseId) -> bool {
         self.shared.contains_key(database)
     }
-}
-
-/// The per-database rules within `rules`.
-pub fn group_rules(rules: &AccessRules) -> &GroupRules {
-    &rules.groups
-}
-
-/// Replaces the per-database rules.
-pub fn set_group_rules(rules: &mut AccessRules, groups: GroupRules) {
-    rules.groups = groups;
 }

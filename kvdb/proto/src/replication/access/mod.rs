@@ -18,7 +18,6 @@ use crate::edge::scope::{EdgeRules, Scope};
 use crate::replication::PeerReplica;
 pub use gatekeeper::{Gatekeeper, Tier};
 use groups::{GroupRules, StreamNumber};
-use withheld::is_withheld;
 
 /// A peer's rights on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -87,9 +86,15 @@ pub struct AccessRules {
     pub reserved: BTreeSet<DatabaseId>,
     /// This node's own role.
     pub role: LocalRole,
-    pub(crate) edge: EdgeRules,
-    pub(crate) groups: GroupRules,
-    pub(crate) relays: BTreeSet<PeerId>,
+    /// The limits on the writes of edge replicas.
+    #[doc(hidden, alias = "internal")]
+    pub edge: EdgeRules,
+    /// The rules of shared databases.
+    #[doc(hidden, alias = "internal")]
+    pub groups: GroupRules,
+    /// The dedicated relays that may be connected.
+    #[doc(hidden, alias = "internal")]
+    pub relays: BTreeSet<PeerId>,
     pub(crate) withheld: BTreeSet<DatabaseId>,
 }
 
@@ -140,7 +145,7 @@ impl Policy {
     /// Whether the peer may receive a database, or learn that it exists.
     #[must_use]
     pub fn may_read(&self, peer: &PeerId, database: &DatabaseId) -> bool {
-        !is_withheld(&self.rules, database)
+        !self.rules.is_withheld(database)
             && !self.rules.edge.switching.contains(database)
             && self.admits(peer, database)
     }
@@ -242,7 +247,7 @@ impl Policy {
     pub(crate) fn is_gossiped(&self, database: &DatabaseId) -> bool {
         !self.rules.groups.is_shared(database)
             && !self.rules.groups.leaving.contains(database)
-            && !is_withheld(&self.rules, database)
+            && !self.rules.is_withheld(database)
     }
 
     /// Whether this node keeps history and expired values for a former peer. A standalone node does so only if the peer may return.

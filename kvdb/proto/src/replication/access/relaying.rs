@@ -1,10 +1,8 @@
 //! The rights of dedicated relays, and of guests that need a circuit.
 
-use std::collections::BTreeSet;
-
 use libp2p_identity::PeerId;
 
-use super::{Access, Gatekeeper, Policy, Tier};
+use super::{Access, Gatekeeper, Tier};
 
 /// The protocol on which a node presents a dedicated relay's secret.
 pub const RELAY_LOGIN: &str = "/kvdb/relay/1";
@@ -23,7 +21,7 @@ const GUEST_CIRCUITS: usize = 16;
 /// The protocols of one connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Permit {
-    /// The protocols of a tier. A guest may also ask for a circuit; see [`may_open_circuit`].
+    /// The protocols of a tier. A guest may also ask for a circuit; see [`Gatekeeper::may_open_circuit`].
     Peer(Tier),
     /// The protocols of a dedicated relay, none of which concerns a database or a group.
     Relay,
@@ -39,22 +37,15 @@ impl Permit {
     }
 }
 
-/// Decides on a peer's request for a circuit through this node. A subscriber lets a guest reach the issuer of its ticket.
-pub fn may_open_circuit(keeper: &mut Gatekeeper, peer: &PeerId) -> bool {
-    match keeper.policy().of(peer) {
-        Access::Guest if !keeper.policy().rules.groups.shared.is_empty() => keeper
-            .count_circuit(peer)
-            .is_some_and(|it| it <= GUEST_CIRCUITS),
-        access => access.replicates(),
+impl Gatekeeper {
+    /// Decides on a peer's request for a circuit through this node. A subscriber lets a guest reach the issuer of its ticket.
+    #[doc(hidden, alias = "internal")]
+    pub fn may_open_circuit(&mut self, peer: &PeerId) -> bool {
+        match self.policy().of(peer) {
+            Access::Guest if !self.policy().rules.groups.shared.is_empty() => self
+                .count_circuit(peer)
+                .is_some_and(|it| it <= GUEST_CIRCUITS),
+            access => access.replicates(),
+        }
     }
-}
-
-/// The dedicated relays that may be connected.
-pub fn relays_of(policy: &Policy) -> &BTreeSet<PeerId> {
-    &policy.rules.relays
-}
-
-/// Replaces the dedicated relays that may be connected.
-pub fn set_relays(policy: &mut Policy, relays: BTreeSet<PeerId>) {
-    policy.rules.relays = relays;
 }

@@ -138,7 +138,7 @@ fn dedicated_relay_stays_connected_without_any_right() {
     let mut keeper = connected_as(Access::Relay);
     assert_eq!(keeper.wake(), None);
     assert!(!keeper.policy().may_read(&peer(0), &DatabaseId([1; 32])));
-    assert!(!relaying::may_open_circuit(&mut keeper, &peer(0)));
+    assert!(!keeper.may_open_circuit(&peer(0)));
     for protocol in ["/kvdb/sync/1", "/kvdb/group/1", "/kvdb/kad/1"] {
         assert!(!relaying::Permit::Relay.permits(protocol));
     }
@@ -147,13 +147,13 @@ fn dedicated_relay_stays_connected_without_any_right() {
 #[test]
 fn guest_gets_a_few_circuits_and_only_from_a_subscriber() {
     let mut keeper = connected_as(Access::Guest);
-    assert!(!relaying::may_open_circuit(&mut keeper, &peer(0)));
+    assert!(!keeper.may_open_circuit(&peer(0)));
     let mut policy = Policy::clone(keeper.policy());
     policy
         .rules
         .groups
         .share(DatabaseId([1; 32]), groups::Subscribers::default());
     keeper.set_policy(policy.into());
-    let granted = (0..100).filter(|_| relaying::may_open_circuit(&mut keeper, &peer(0)));
+    let granted = (0..100).filter(|_| keeper.may_open_circuit(&peer(0)));
     assert_eq!(granted.count(), 16);
 }

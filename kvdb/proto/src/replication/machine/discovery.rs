@@ -1,12 +1,14 @@
 //! The interface between replication and discovery.
 
+use std::collections::BTreeSet;
+
 use crdt::DatabaseId;
 use libp2p_identity::PeerId;
 use multiaddr::Multiaddr;
 
 use super::{Moment, NetMachine, Output};
-use crate::discovery::{DialFailure, Replication};
-use crate::replication::access::Access;
+use crate::discovery::{DialFailure, Discovery, Replication};
+use crate::replication::access::{Access, Tier};
 
 impl<R> NetMachine<R> {
     /// Dials a disconnected peer at its last known addresses.
@@ -19,7 +21,7 @@ impl<R> NetMachine<R> {
     }
 
     /// Dials a peer's seeds and mDNS addresses without waiting for their backoff.
-    pub(crate) fn retry(&mut self, peer: PeerId, now: Moment) {
+    fn retry(&mut self, peer: PeerId, now: Moment) {
         self.book.retry(peer, now);
     }
 
@@ -31,6 +33,35 @@ impl<R> NetMachine<R> {
     /// The last error of each address that is being redialled.
     pub fn dial_failures(&self) -> impl Iterator<Item = DialFailure> {
         self.book.failures()
+    }
+
+    /// Dials all seeds without waiting for their backoff, because the host's network has changed.
+    #[doc(hidden, alias = "internal")]
+    pub fn redial_seeds(&mut self, now: Moment) {
+        self.book.retry_all(now);
+    }
+
+    /// Whether replication should dial a node that mDNS has found. A standalone node dials only peers with full access: discovery dials its
+    /// subscribers, and other nodes on the LAN are not dialled at all.
+    #[doc(hidden, alias = "internal")]
+    pub fn dials_neighbour(&self, peer: &PeerId, is_standalone: bool) -> bool {
+        !is_standalone || self.access().of(peer).tier() == Some(Tier::Full)
+    }
+
+    /// Dials the peers that are on the allow list now, but not on the earlier list `before`.
+    #[doc(hidden, alias = "internal")]
+    pub fn dial_added_peers(
+        &mut self,
+        discovery: &mut Discovery,
+        before: &BTreeSet<PeerId>,
+        now: Moment,
+    ) {
+        let listed = self.access().allow.iter().flatten().copied();
+        let added: Vec<PeerId> = listed.filter(|it| !before.contains(it)).collect();
+        for peer in added {
+            self.retry(peer, now);
+            discovery.retry(peer, now);
+        }
     }
 }
 

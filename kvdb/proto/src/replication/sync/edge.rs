@@ -1,11 +1,9 @@
 //! Checks received blocks against the sender's grant, and rate-limits the start of sync with reconnecting edge replicas.
 
 use crdt::VersionVector;
-use crdt::internal::only_adding;
 
 use super::round::raise_bounded;
 use super::{Block, Dot, Moment, PeerId, SessionId, SyncMachine};
-use crate::edge::scope::may_replace;
 use crate::replication::access::Policy;
 use crate::replication::limits::{REPLICA_START_BURST, REPLICA_START_GAP};
 
@@ -19,7 +17,7 @@ pub(super) fn wants_all(
     theirs: &VersionVector,
 ) -> bool {
     let returns = |dot| theirs.covers(dot) && !ours.covers(dot);
-    may_replace(policy, peer, database)
+    policy.may_replace(peer, database)
         && (policy.counts_as_copy(peer) || !policy.rules.edge.discarded.iter().any(returns))
 }
 
@@ -78,7 +76,7 @@ impl SyncMachine {
         });
         if let Some(scope) = scope {
             for block in blocks {
-                only_adding(block, &scope.add_only);
+                block.only_adding(&scope.add_only);
             }
         }
         if is_early {

@@ -12,7 +12,6 @@ use crdt::snapshot::{Chunk, Purpose, SnapshotHead};
 use crdt::{Cursor, SnapshotId, SnapshotWrite, Staged};
 
 use super::*;
-use crate::edge::scope::may_replace;
 use crate::engine::types::SnapshotOutcome;
 use crate::replication::limits::{SNAPSHOT_PATIENCE, VIEW_RETRY};
 use crate::replication::wire::{ChunkName, EndReason, Resume, SnapshotFrame};
@@ -270,7 +269,7 @@ impl SyncMachine {
             None => self
                 .out
                 .push(Output::Repaired(database, Err(RepairFailure::NotConnected))),
-            Some(_) if !may_replace(&self.access, &peer, &database) => self
+            Some(_) if !self.access.may_replace(&peer, &database) => self
                 .out
                 .push(Output::Repaired(database, Err(RepairFailure::ReadOnlyPeer))),
             Some(session) => {
@@ -733,7 +732,7 @@ impl SyncMachine {
             let last = self.snapshots.joining_from.get(&database).map(|it| it.peer);
             if self.snapshots.repairs.contains_key(&database) && !self.is_receiving(&database) {
                 // The sender's view has expired, so continue the repair with a new view from the same peer.
-                let peer = last.filter(|it| may_replace(&self.access, it, &database));
+                let peer = last.filter(|it| self.access.may_replace(it, &database));
                 match peer.and_then(|it| self.session_id(&it, &database)) {
                     Some(session) => self.want_snapshot(session),
                     None => _ = self.repaired(database, Err(RepairFailure::NotConnected)),

@@ -132,7 +132,7 @@ fn events_reproduce_the_listing_while_values_expire_and_the_clock_steps_back() {
             _ => {
                 let resumed = node.resume(watcher.token().unwrap()).unwrap();
                 watcher = resumed.expiring_after(WallTime(0));
-                crate::watch::internal::report_revived(&mut watcher, node.now);
+                watcher.report_revived(node.now);
                 node.now.0 -= ms / 4;
                 apply(&mut map, &node.events(&mut watcher));
             }

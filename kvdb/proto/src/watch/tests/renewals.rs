@@ -1,7 +1,7 @@
 //! What touches cost watchers, and the events of touches that arrive late.
 
 use super::*;
-use crate::watch::internal::{ParkingId, read_checked};
+use crate::watch::internal::ParkingId;
 
 impl Node {
     fn touch(&mut self, at: &str, ms: u64) -> Vec<Block> {
@@ -97,7 +97,9 @@ fn expiry_waits_for_a_check_that_began_after_it() {
         node.now.0 += 2_000;
         let mut read = |node: &Node, checked| {
             let view = node.engine.store().view(&id()).unwrap();
-            read_checked(&mut watcher, &view, node.now, WallTime(NOW.0 + checked)).unwrap()
+            watcher
+                .read_checked(&view, node.now, WallTime(NOW.0 + checked))
+                .unwrap()
         };
         let early = read(&node, 999);
         assert!(early.needs_check && early.events.is_empty());

@@ -20,7 +20,6 @@ use crdt::{DatabaseId, Dot, SnapshotId};
 use super::session::Session;
 use super::snapshot::Ending;
 use super::{Moment, OpenedView, PeerId, PeerReplica, SessionId, SyncMachine};
-use crate::edge::scope::may_replace;
 use crate::engine::mirror::{MAX_IN_PLACE_BYTES, MirrorStep, Received, Taken};
 use crate::engine::types::SnapshotOutcome;
 use crate::replication::limits::{MAX_FETCHES_PER_PEER, NEWCOMER_BYTES, STAGED_BYTES};
@@ -71,7 +70,7 @@ impl Default for CatchUpOptions {
     fn default() -> Self {
         Self {
             newcomer_bytes: NEWCOMER_BYTES,
-            verify: |bytes| crdt::internal::verify_block(bytes, |_| false),
+            verify: |bytes| crdt::Block::verify_single(bytes, |_| false),
         }
     }
 }
@@ -589,7 +588,7 @@ impl SyncMachine {
         let session = self.session_id(&sender, database);
         let session = session.and_then(|id| self.sessions.get(&id));
         (self.locals.get(database)).is_some_and(|it| !it.covers(&witness))
-            && may_replace(&self.access, &sender, database)
+            && self.access.may_replace(&sender, database)
             && !session.is_some_and(Session::is_synced)
     }
 
@@ -608,7 +607,7 @@ impl SyncMachine {
     pub(super) fn catch_up_session_began(&mut self, peer: PeerId, database: DatabaseId) {
         if let Some(fetch) = self.catch_up.fetches.get_mut(&database)
             && fetch.peer == peer
-            && may_replace(&self.access, &peer, &database)
+            && self.access.may_replace(&peer, &database)
             && (self.peers.get(&peer)).is_some_and(super::Peer::fetches_rows)
         {
             fetch.link = Link::Queued;

@@ -13,7 +13,6 @@ use crdt::{DatabaseId, Dot};
 
 use super::super::session::Session;
 use super::{Action, CatchUpFrame, SessionId, SyncMachine};
-use crate::edge::scope::{may_replace, own_scope};
 use crate::replication::access::LocalRole;
 use crate::replication::limits::{BLOCKS_FRAME_BYTES, MAX_REMEMBERED_PEERS, SNAPSHOT_PATIENCE};
 use crate::replication::sync::edge::wants_all;
@@ -118,7 +117,7 @@ impl SyncMachine {
             ..
         }: &Session,
     ) -> bool {
-        let is_writer = |peer| may_replace(&self.access, peer, database);
+        let is_writer = |peer| self.access.may_replace(peer, database);
         let ids = self.ranked_sessions(database).into_iter();
         let writers: Vec<_> = ids
             .filter_map(|id| self.sessions.get(&id))
@@ -157,7 +156,7 @@ impl SyncMachine {
         session.below_floor = true;
         // Another replica may have unsent writes, which a replica that is limited to prefixes can relay only as blocks.
         let is_relay =
-            own_scope(&self.access, &database).is_some() && !self.access.counts_as_copy(&peer);
+            self.access.own_scope(&database).is_some() && !self.access.counts_as_copy(&peer);
         if !is_relay
             && wants_all(
                 &self.access,
@@ -181,7 +180,7 @@ impl SyncMachine {
             && *session.receiver.refused_at.get_or_insert(self.now) + SNAPSHOT_PATIENCE <= self.now
             && session.fetches_rows
             && self.access.is_standalone()
-            && may_replace(&self.access, &session.peer, &session.database)
+            && self.access.may_replace(&session.peer, &session.database)
         {
             self.below_floor(id);
         }

@@ -342,7 +342,7 @@ fn peer_that_cannot_read_linked_values_gets_a_snapshot_instead() {
             ops: plain.ops().to_vec(),
             answers: Vec::new(),
         };
-        let linked = crdt::internal::links::seal(draft, &signer).unwrap();
+        let linked = crdt::Block::seal_linked(draft, true, &signer).unwrap();
         world.import(0, db, vec![linked.clone()]);
         world.put(0, db, "/later", 1);
         world.settle();

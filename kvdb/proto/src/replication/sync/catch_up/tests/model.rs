@@ -19,12 +19,9 @@ use crdt::{
     SnapshotId, Source, Store, View as _, WallTime,
 };
 
-use super::proto::engine::internal::{
-    MirrorStep, MirrorTask, Received, Screened, Taken, Task, switch_to_built,
-};
+use super::proto::engine::internal::{MirrorStep, MirrorTask, Received, Screened, Taken, Task};
 use super::proto::engine::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
 use super::proto::engine::types::SnapshotOutcome;
-use super::proto::internal::is_built;
 use super::proto::replication::internal::catch_up::{AnyFrame, CatchUpFrame, Pass, survey};
 
 pub(super) struct Node<S> {
@@ -281,8 +278,8 @@ impl Link {
         node.step(MirrorStep::Finish(head, in_place_bytes));
         loop {
             meanwhile(node);
-            let mut outcome = if is_built(&node.engine, &database) {
-                node.with_env(|engine, env| switch_to_built(engine, database, env))
+            let mut outcome = if node.engine.is_built(&database) {
+                node.with_env(|engine, env| engine.switch_to_built(database, env))
             } else {
                 node.turn(Vec::new())
             };
