@@ -38,11 +38,7 @@ fuzz_target!(|data: &[u8]| {
         ops: block.ops().to_vec(),
         answers: block.answers().to_vec(),
     };
-    let seal = match block.version() {
-        3 => |draft, signer| Block::seal_linked(draft, true, signer),
-        _ => Block::seal,
-    };
-    let again = seal(draft, &Same(block.author().public_key, signature))
+    let again = Block::seal_linked(draft, block.version() == 3, &Same(block.author().public_key, signature))
         .expect("what is read can be sealed");
     assert_eq!(again.bytes(), data, "two encodings of one block");
     assert_eq!(again.hash(), block.hash());
