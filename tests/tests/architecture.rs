@@ -25,7 +25,7 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
 const RUNTIME: &[&str] = &["kvdb", "hoarder", "daemon", "rocksdb", "libp2p", "tokio"];
 
 /// A source directory, the prefixes with which its modules are imported, and those modules, lowest first.
-const LAYERS: [(&str, &[&str], &str); 6] = [
+const LAYERS: [(&str, &[&str], &str); 7] = [
     (
         "crdt/src",
         &["crate"],
@@ -36,6 +36,7 @@ const LAYERS: [(&str, &[&str], &str); 6] = [
         &["super", "crate::fleet"],
         "role ended settlement precedence duplicates",
     ),
+    ("kvdb/proto/src", &["crate"], PROTO_LAYERS),
     (
         "kvdb/src",
         &["crate"],
@@ -59,28 +60,40 @@ const LAYERS: [(&str, &[&str], &str); 6] = [
     ),
 ];
 
+const PROTO_LAYERS: &str = "connection_id corpus moment ids identity limits histogram error stats pattern codec admission clock \
+     dag dead_values verify discovery access peer_status format list health engine wire replication purge watch edge expiry car";
+
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// Fails if production code below `dir` contains `text`, except in paths that start as `allowed`.
 fn forbid(dir: &str, text: &str, allowed: &[&str]) {
+    for (name, code) in production_code(dir) {
+        if allowed.iter().any(|allowed| name.starts_with(allowed)) {
+            continue;
+        }
+        for line in code.lines() {
+            // A re-export keeps a public path, and is no dependency.
+            let is_import = line.contains(text) && !line.starts_with("pub use crate::");
+            assert!(!is_import, "{dir}/{name}: {line}");
+        }
+    }
+}
+
+/// The name and the code of each source file below `dir`, without comments and tests.
+fn production_code(dir: &str) -> Vec<(String, String)> {
     let dir = Path::new(ROOT).join(dir);
+    let mut files = Vec::new();
     for entry in WalkDir::new(&dir) {
         let path = entry.unwrap().into_path();
         let name = path.strip_prefix(&dir).unwrap().to_str().unwrap();
-        if path.extension().is_none_or(|extension| extension != "rs")
-            || name.contains("tests")
-            || allowed.iter().any(|allowed| name.starts_with(allowed))
-        {
-            continue;
-        }
-        let source = fs::read_to_string(&path).unwrap();
-        for line in source.lines().take_while(|line| *line != "mod tests {") {
-            let code = line.split("//").next().unwrap();
-            // A re-export keeps a public path, and is no dependency.
-            let is_import = code.contains(text) && !code.starts_with("pub use crate::");
-            assert!(!is_import, "{}: {line}", path.display());
+        if path.extension().is_some_and(|extension| extension == "rs") && !name.contains("tests") {
+            let source = fs::read_to_string(&path).unwrap();
+            let lines = source.lines().take_while(|line| *line != "mod tests {");
+            let code: Vec<_> = lines.map(|line| line.split("//").next().unwrap()).collect();
+            files.push((name.to_owned(), code.join("\n")));
         }
     }
+    files
 }
 
 #[test]
@@ -130,6 +143,40 @@ fn imports_in_crdt_name_their_layer() {
     let names = names.map(|name| name.trim_matches(|it: char| !it.is_alphanumeric()));
     for name in names.filter(|it| !it.is_empty()).chain(["{", "internal"]) {
         forbid("crdt/src", &format!("crate::{name}"), &["lib.rs"]);
+    }
+}
+
+/// The test of the layers sees only `crate::LAYER::`, and skips re-exports. This one leaves no other way to reach a higher layer.
+#[test]
+fn imports_in_kvdb_proto_name_a_lower_layer() {
+    let layers: Vec<_> = PROTO_LAYERS.split_whitespace().collect();
+    let foreign_types = ["PeerId", "Multiaddr", "ConnectionId"];
+    for (name, code) in production_code("kvdb/proto/src") {
+        if name == "lib.rs" {
+            continue;
+        }
+        let module = name.trim_end_matches(".rs").trim_end_matches("/mod");
+        let top = module.split('/').next().unwrap();
+        let layer = layers.iter().position(|layer| *layer == top);
+        let layer = layer.unwrap_or_else(|| panic!("{top} is in no layer"));
+        // A macro's `$crate` is resolved where the macro is used.
+        for path in code.replace("$crate", "").split("crate::").skip(1) {
+            let mut words = path.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
+            let first = words.next().unwrap();
+            assert!(
+                layers[..=layer].contains(&first) || foreign_types.contains(&first),
+                "{name} imports crate::{}",
+                path.lines().next().unwrap()
+            );
+        }
+        let to_root = "super::".repeat(module.split('/').count());
+        // An indented line may be in an inline module, which is one level deeper.
+        let has_inline_module = code.contains("mod internal {");
+        for line in code.replace('{', "").lines() {
+            let is_deeper = has_inline_module && line.starts_with(' ');
+            let to_root = "super::".repeat(is_deeper.into()) + &to_root;
+            assert!(!line.contains(&to_root), "{name}: {line}");
+        }
     }
 }
 

@@ -29,6 +29,7 @@ const MOVED: &[(&str, &str)] = &[
     ("kvdb::remembered", "kvdb::maintenance::peer_addresses"),
     ("kvdb::repair", "kvdb::api::repair"),
     ("kvdb::upkeep", "kvdb::maintenance::cleanup"),
+    ("kvdb_proto::edge", "kvdb_proto::replication::sync::edge"),
 ];
 
 /// Returns the filter to use, and a warning if the given one would have hidden the node's whole log.

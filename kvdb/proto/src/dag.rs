@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use crdt::{Block, BlockHash, Change, Dot, Key, Stamp, View};
 
+use crate::PeerId;
+use crate::error::ReadError;
 use crate::error::read_error;
 use crate::identity::peer_of;
-use crate::{PeerId, ReadError};
 
 /// Log entries that one step of a history scan reads. Blocks are decoded one at a time.
 const STEP_ENTRIES: u16 = 256;

@@ -5,6 +5,7 @@
 
 #![deny(missing_docs)]
 
+mod access;
 mod admission;
 mod car;
 pub mod clock;
@@ -24,14 +25,18 @@ pub mod format;
 pub mod health;
 pub mod histogram;
 pub mod identity;
+mod ids;
 pub mod limits;
 pub mod list;
+mod moment;
 pub mod pattern;
+mod peer_status;
 pub mod purge;
 pub mod replication;
 mod stats;
 pub mod verify;
 pub mod watch;
+mod wire;
 
 #[cfg(not(feature = "swarm"))]
 pub use connection_id::ConnectionId;
@@ -69,15 +74,19 @@ pub mod internal {
         pub use crate::codec::*;
     }
 
+    pub use crate::access::edge::{EdgeRules, EvictionState, OmissionRule, Scope, SiteRule};
+    pub use crate::access::groups::{GroupRules, StreamNumber, Subscribers};
+    pub use crate::access::relaying::{Permit, RELAY_LOGIN};
     pub use crate::dead_values::last_dead_value;
     pub use crate::discovery::machine::Change;
-    pub use crate::discovery::privacy::relay_of;
     pub use crate::discovery::reach::{HostNetwork, Interface, first_hop, interleave, is_public};
-    pub use crate::discovery::relays::{RelayAddress, RelaySecret, RelayState, RelayStatus};
+    pub use crate::discovery::relays::{
+        RelayAddress, RelaySecret, RelayState, RelayStatus, relay_of,
+    };
     pub use crate::edge::callers::{check_grant, needs_time, prepare_at_edge, prepare_standalone};
+    pub use crate::edge::eviction::Evictor;
     pub use crate::edge::eviction::list::may_lack_selected;
     pub use crate::edge::eviction::scan::{EvictionScan, SwitchSpace, space_for_switch};
-    pub use crate::edge::eviction::{EvictionState, Evictor};
     pub use crate::edge::excluded::{
         Authors, SUBTOTAL, decode_excluded, encode_excluded, excluded_page, is_subtotal,
     };
@@ -86,14 +95,12 @@ pub mod internal {
     pub use crate::edge::missed::{may_miss, refuse_missed};
     pub use crate::edge::omissions::Omissions;
     pub use crate::edge::pending::{postpone_lifetimes, start_lifetimes};
-    pub use crate::edge::quota::ManifestQuota;
     #[cfg(feature = "fuzzing")]
     pub use crate::edge::read_any as read_any_edge_record;
     pub use crate::edge::rebase::{Rebase, RebaseError};
     pub use crate::edge::records::{
         Completeness, CopyPhase, CopyRecord, RecordBatch, RecordScan, Records, Update,
     };
-    pub use crate::edge::scope::{EdgeRules, OmissionRule, Scope, SiteRule};
     pub use crate::edge::switch::{PreparedSwitch, Switch, SwitchPlan};
     pub use crate::edge::unsent::{obstacles, unsent_blocks};
     pub use crate::format::ages::{RequestAge, read_ages};
@@ -104,8 +111,7 @@ pub mod internal {
     pub use crate::list::conflict::is_conflict;
     pub use crate::list::gaps::{DeletedRow, MIN_GAP_TOMBSTONES, PinnedGaps, RowGaps};
     pub use crate::purge::late::{Late, LateSearch};
-    pub use crate::replication::access::groups::{GroupRules, StreamNumber, Subscribers};
-    pub use crate::replication::access::relaying::{Permit, RELAY_LOGIN};
+    pub use crate::replication::sync::edge::quota::ManifestQuota;
     pub use crate::verify::internal::verify_reporting;
     pub use kvdb_db::internal::{op_of, write_op_of};
 }

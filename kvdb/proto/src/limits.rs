@@ -1,5 +1,7 @@
 //! Local resource limits. They bound this node's callers and memory, and never affect whether a block is valid.
 
+pub(crate) mod replication;
+
 use std::time::Duration;
 
 /// Engine queue capacity for local work, in bytes.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crdt::{DatabaseId, DatabaseName};
 use kvdb_proto::error::ReadError;
-use kvdb_proto::replication::internal::nearby_generations;
+use kvdb_proto::health::internal::nearby_generations;
 use libp2p::PeerId;
 
 use super::node::Node;

@@ -353,7 +353,7 @@ impl Compactor {
         let remaining = match self.net.as_ref().zip(limit) {
             // Skip this while the gate is paused: a member or an edge replica looks like a standalone node until its access rules are set.
             Some((net, limit)) if !net.gate.is_paused() => net
-                .call(move |it| limit.remaining_peers(it, &id))
+                .call(move |it| it.remaining_peers(limit, &id))
                 .await
                 .flatten(),
             _ => None,

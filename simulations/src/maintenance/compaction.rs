@@ -76,7 +76,7 @@ impl World {
             holders,
             ..HistoryOptions::default()
         };
-        let remaining = limit.and_then(|it| it.remaining_peers(&process.machine, &database));
+        let remaining = limit.and_then(|limit| process.machine.remaining_peers(limit, &database));
         let usual = Retention::new(&options, peers.len(), 0).holders;
         let known = RetentionInputs {
             peers: remaining.as_ref().unwrap_or(&peers),

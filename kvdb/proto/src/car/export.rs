@@ -6,7 +6,7 @@ use bytes::Bytes;
 use crdt::{BlockHash, Dot, StoredBlock, VersionVector, View};
 
 use super::{CarError, STEP_BYTES, push_section};
-use crate::ReadError;
+use crate::error::ReadError;
 use crate::error::read_error;
 
 /// Log entries that one step reads.

@@ -8,8 +8,8 @@ use crdt::{Block, BlockHash, DatabaseId, Dot, Verifier, VersionVector};
 
 use super::{CarError, CarReader, MAX_NEW_WRITERS, STEP_BYTES};
 use crate::PeerId;
+use crate::access::Policy;
 use crate::identity::peer_of;
-use crate::replication::access::Policy;
 
 /// Blocks whose signatures are verified together.
 const STEP_BLOCKS: usize = 256;

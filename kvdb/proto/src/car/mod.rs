@@ -14,7 +14,9 @@ use std::io;
 use crdt::{BlockError, DatabaseId, Dot, VersionVector};
 use thiserror::Error;
 
-use crate::{PeerId, ReadError, WriteError};
+use crate::PeerId;
+use crate::engine::types::WriteError;
+use crate::error::ReadError;
 pub use export::{CarExport, find_block};
 pub use format::{CarReader, car_header, push_section};
 pub use import::CarImport;

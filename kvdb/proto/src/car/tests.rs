@@ -4,7 +4,7 @@ use std::sync::Arc;
 use crdt::{Author, Block, Change, Draft, Ed25519Signer, Op, Parent, Signer as _, Stamp, Zip215};
 
 use super::*;
-use crate::replication::access::Policy;
+use crate::access::Policy;
 
 const DATABASE: DatabaseId = DatabaseId([7; 32]);
 

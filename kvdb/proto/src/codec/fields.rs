@@ -10,7 +10,8 @@ use crdt::limits::{MAX_DATABASE_NAME_BYTES, MAX_KEY_BYTES, MAX_UINT};
 use crdt::{DatabaseId, DatabaseName, Digest, Key, ReplicaId, Stamp, VersionVector, WallTime};
 
 use super::{Decoded, Field, Reader, Writer, encodings, invalid};
-use crate::{Multiaddr, PeerId};
+use crate::Multiaddr;
+use crate::PeerId;
 
 /// Most entries of a [`FlatVector`].
 pub const MAX_FLAT_ENTRIES: usize = 65_536;

@@ -10,6 +10,7 @@
     reason = "no part of the API"
 )]
 
+mod error;
 mod fields;
 mod slab;
 
@@ -17,7 +18,7 @@ use bytes::Bytes;
 pub use crdt::codec::cbor::{Reader, Writer};
 use sha2::{Digest as _, Sha256};
 
-pub use crate::replication::wire::WireError;
+pub use error::WireError;
 pub use fields::*;
 
 pub type Decoded<T> = Result<T, WireError>;

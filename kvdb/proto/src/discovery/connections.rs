@@ -7,8 +7,8 @@ use multiaddr::Multiaddr;
 use super::limits::CHALLENGE_TIMEOUT;
 use super::{Route, Timer, address};
 use crate::ConnectionId;
-use crate::replication::Moment;
-use crate::replication::limits::STABLE_CONNECTION;
+use crate::limits::replication::STABLE_CONNECTION;
+use crate::moment::Moment;
 
 /// A direct connection replaces a relayed one at this age. Hole punching also opens connections that close at once.
 const UPGRADE_AFTER: Moment = Moment::from_secs(2);

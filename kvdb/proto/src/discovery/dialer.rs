@@ -10,7 +10,7 @@ use multiaddr::Multiaddr;
 
 use super::Timer;
 use super::address::{is_relayed, ranked};
-use crate::replication::Moment;
+use crate::moment::Moment;
 
 /// Head start of an attempt over the next, unless it fails sooner.
 const STAGGER: Moment = Moment::from_millis(500);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use multiaddr::Multiaddr;
 
 use super::address::{ip, is_quic, is_relayed};
-use crate::replication::Moment;
+use crate::moment::Moment;
 
 /// The shortest interval. NAT routers keep a UDP mapping for 30 s.
 const MIN_INTERVAL: Duration = Duration::from_secs(25);

@@ -14,15 +14,14 @@ use super::limits::{
     PEERS_PER_DATABASE, PRUNE_AFTER, SMALL_NETWORK,
 };
 use super::pace::DialPace;
-use super::privacy::relay_of;
 use super::reach::{Reach, is_public};
-use super::relays::{REFUSED, RelayAddress, RelayState, RelayStatus, Relays};
+use super::relays::{REFUSED, RelayAddress, RelayState, RelayStatus, Relays, relay_of};
 use super::seeds::Seeds;
 use super::{Action, DialFailure, DiscoveryOptions, Event, REJECTED, Replication, Route, Timer};
 use crate::ConnectionId;
 use crate::limits::REMEMBERED_REDIAL;
-use crate::replication::Moment;
-use crate::replication::limits::{MAX_REDIAL, SHORT_CONNECTION};
+use crate::limits::replication::{MAX_REDIAL, SHORT_CONNECTION};
+use crate::moment::Moment;
 
 const MIN_KEPT_REDIAL: Moment = Moment::from_millis(100);
 const MAX_KEPT_REDIAL: Moment = Moment::from_secs(5);

@@ -13,7 +13,6 @@ pub(crate) mod idle;
 pub mod limits;
 pub(crate) mod machine;
 mod pace;
-pub(crate) mod privacy;
 pub(crate) mod reach;
 pub(crate) mod relays;
 mod seeds;
@@ -32,7 +31,7 @@ use multiaddr::Multiaddr;
 use relays::RelayAddress;
 
 use crate::ConnectionId;
-use crate::replication::Moment;
+use crate::moment::Moment;
 
 /// How a node finds its peers and is found by them.
 #[derive(Debug, Clone, PartialEq, Eq)]

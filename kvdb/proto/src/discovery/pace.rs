@@ -5,7 +5,7 @@
 //! subscriber's peers time to learn of its admission.
 
 use super::dialer::Dialer;
-use crate::replication::Moment;
+use crate::moment::Moment;
 
 const FEW_PEERS: usize = 4;
 const DELAY: Moment = Moment::from_secs(1);

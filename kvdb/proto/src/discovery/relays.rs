@@ -9,9 +9,9 @@ use multiaddr::{Multiaddr, Protocol};
 use multihash::Multihash;
 
 use super::Timer;
-use super::address::{circuit, is_dialable};
+use super::address::{circuit, is_dialable, is_relayed};
 use super::reach::first_hop;
-use crate::replication::Moment;
+use crate::moment::Moment;
 
 /// Maximum dedicated relays that a node stays connected to.
 const MAX_DEDICATED_RELAYS: usize = 16;
@@ -82,6 +82,14 @@ impl fmt::Debug for RelayAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.circuit().fmt(f)
     }
+}
+
+/// The relay of a circuit address.
+pub fn relay_of(address: &Multiaddr) -> Option<PeerId> {
+    address.iter().find_map(|part| match part {
+        Protocol::P2p(relay) if is_relayed(address) => Some(relay),
+        _ => None,
+    })
 }
 
 /// Whether a relay can be used.

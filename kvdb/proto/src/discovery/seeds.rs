@@ -8,8 +8,9 @@ use multiaddr::Multiaddr;
 
 use super::limits::MAX_SEED_RECORDS;
 use super::{Action, DialFailure, Timer, address};
-use crate::replication::limits::{MAX_REDIAL, MIN_REDIAL};
-use crate::replication::{Moment, peer_in};
+use crate::ids::peer_in;
+use crate::limits::replication::{MAX_REDIAL, MIN_REDIAL};
+use crate::moment::Moment;
 
 #[derive(Debug)]
 struct Seed {

@@ -3,9 +3,9 @@
 use crdt::internal::{Origin, Write};
 use crdt::{DatabaseId, DatabaseName, Key, RequestId};
 
-use super::scope::Scope;
-use crate::WriteError;
-use crate::replication::access::Policy;
+use crate::access::Policy;
+use crate::access::edge::Scope;
+use crate::engine::types::WriteError;
 
 /// Prepares a write on a standalone node. A write that is already marked as an attempt keeps that origin.
 pub fn prepare_standalone(write: &mut Write) {

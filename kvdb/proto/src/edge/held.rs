@@ -20,7 +20,7 @@ use super::eviction::list::value_hash;
 use super::excluded::ExcludedWrite;
 use super::rebase::{RebaseError, delete, seal_ops, weight};
 use super::records::{CopyRecord, List, Records, Update};
-use super::scope::Scope;
+use crate::access::edge::Scope;
 
 /// The number of rebases whose deletes are held. Beyond it, the oldest rebase is forgotten.
 const MAX_REBASES: usize = 16;

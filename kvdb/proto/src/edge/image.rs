@@ -18,8 +18,8 @@ use super::in_place::{Planner, strays};
 use super::rebase::RebaseError;
 use super::records::{List, Records, Update, read_dot};
 use super::rows::{ImageRow, is_same, with_values};
-use super::scope::Scope;
 use super::unsent::{block, unsent_blocks};
+use crate::access::edge::Scope;
 
 /// The first byte of the keys in an image.
 const HEADER: u8 = 0;

@@ -9,8 +9,8 @@ use crdt::{DatabaseId, Dot, Key, View};
 use super::eviction::list::EvictedList;
 use super::rebase::RebaseError;
 use super::records::{CopyRecord, Records};
-use crate::WriteError;
-use crate::replication::access::Policy;
+use crate::access::Policy;
+use crate::engine::types::WriteError;
 
 /// Whether a write needs [`refuse_missed`]. This reads nothing from the store.
 pub fn may_miss(write: &Write, policy: &Policy, database: &DatabaseId) -> bool {

@@ -10,11 +10,10 @@ mod in_place;
 pub(crate) mod missed;
 pub(crate) mod omissions;
 pub(crate) mod pending;
-pub(crate) mod quota;
 pub(crate) mod rebase;
 pub(crate) mod records;
 mod rows;
-pub(crate) mod scope;
+mod rules;
 pub(crate) mod switch;
 pub(crate) mod unsent;
 

@@ -10,8 +10,8 @@
 use crdt::internal::{Action, IfExpiry, Lifetime, Write, WriteOp};
 use crdt::{Expiry, Sibling, View, WallTime};
 
-use crate::WriteError;
 use crate::clock::internal::Elapsed;
+use crate::engine::types::WriteError;
 use crate::limits::UPKEEP_KEYS;
 
 /// A moment in the year 8659, which clients can still show as a date.

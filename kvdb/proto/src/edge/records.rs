@@ -10,9 +10,9 @@ use crdt::codec::cbor::{Reader, Writer};
 use crdt::limits::MAX_KEY_BYTES;
 use crdt::{DatabaseId, DatabaseName, Dot, ReplicaId, VersionVector, WallTime};
 
-use super::eviction::EvictionState;
 use super::omissions::Omissions;
 use super::rebase::RebaseError;
+use crate::access::edge::EvictionState;
 
 /// The size at which a commit of list entries ends.
 const COMMIT_BYTES: usize = 1 << 20;

@@ -14,7 +14,7 @@ use super::in_place::{Reissued, ReissuedPut, next_patch, next_sweep, without_str
 use super::omissions::Omissions;
 use super::rebase::{Rebase, RebaseError};
 use super::records::{CopyRecord, List, Records, Update};
-use super::scope::Scope;
+use crate::access::edge::Scope;
 use crate::engine::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
 
 /// The memory limit for one pass over the image.

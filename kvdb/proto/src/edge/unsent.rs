@@ -9,7 +9,7 @@ use crdt::{
 
 use super::excluded::ExcludedWrite;
 use super::rebase::RebaseError;
-use super::scope::Scope;
+use crate::access::edge::Scope;
 
 pub(super) fn block(view: &impl View, dot: &Dot) -> Result<Option<Block>, RebaseError> {
     let stored = view.block(dot)?;

@@ -15,7 +15,7 @@ const PAUSE: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs
 /// Replication repeats a refused request every minute while a peer offers the snapshot.
 const REPORT_LIFETIME: Duration = Duration::from_secs(150);
 /// A transfer without progress for this long has been abandoned.
-const IDLE_TIMEOUT: Duration = crate::replication::limits::SNAPSHOT_STALL;
+const IDLE_TIMEOUT: Duration = crate::limits::replication::SNAPSHOT_STALL;
 
 /// The latest transfer of each database, until one succeeds.
 #[derive(Debug, Clone, Default)]

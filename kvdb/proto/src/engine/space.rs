@@ -13,9 +13,7 @@ use std::time::Duration;
 use crdt::internal::Write;
 use crdt::internal::mirror::Goal;
 use crdt::snapshot::{Purpose, SnapshotHead};
-use crdt::{
-    Block, Change, DatabaseId, Dot, Replica, SnapshotWrite, Source, Store, VersionVector, View as _,
-};
+use crdt::{Block, Change, DatabaseId, Dot, Replica, SnapshotWrite, Source, Store, View as _};
 
 use super::internal::{MirrorTask, Task};
 use super::job::Indexed;
@@ -23,8 +21,8 @@ use super::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
 use super::mirror::MirrorStep;
 use super::oversized::Oversized;
 use super::types::WriteError;
-use crate::replication::access::Policy;
-use crate::replication::machine::{NetMachine, source};
+use crate::access::Policy;
+use crate::ids::source;
 
 const MIN_RESERVE_BYTES: u64 = 32 << 20;
 const MAX_RESERVE_BYTES: u64 = 1 << 30;
@@ -52,29 +50,6 @@ pub struct HistoryLimit {
     pub is_nearly_full: bool,
     /// The disk refuses puts.
     pub is_full: bool,
-}
-
-impl HistoryLimit {
-    /// A standalone node with a nearly full disk keeps history only for its connected peers, even if no other node has the blocks, because
-    /// its rows contain every write. A read-only subscriber does so only once its disk is full, because no node accepts its rows. Returns
-    /// the version vectors of those peers, or `None` if the usual rules apply.
-    pub fn remaining_peers<R>(
-        self,
-        net: &NetMachine<R>,
-        database: &DatabaseId,
-    ) -> Option<Vec<VersionVector>> {
-        let is_reader = net.access().rules.groups.read_only.contains_key(database);
-        let is_short = if is_reader {
-            self.is_full
-        } else {
-            self.is_nearly_full
-        };
-        (is_short && net.access().is_standalone()).then(|| {
-            let mut peers = net.holders(database);
-            peers.retain(|peer, _| net.durable_of(peer, database).is_some());
-            peers.into_values().collect()
-        })
-    }
 }
 
 /// How short of space a disk is.

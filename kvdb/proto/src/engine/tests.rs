@@ -15,8 +15,8 @@ use crdt::{
 use super::internal::{Level, Oversized, Space, Task};
 use super::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
 use super::types::{Delivery, SnapshotOutcome, Truncated, WriteError, Written};
+use crate::access::{Access, Policy};
 use crate::limits::MAX_WRITERS_KEPT;
-use crate::replication::access::{Access, Policy};
 use crate::replication::machine::source;
 
 /// Which call of the store fails next.

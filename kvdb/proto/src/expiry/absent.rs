@@ -17,8 +17,8 @@ use bytes::Bytes;
 use crdt::{DatabaseId, VersionVector};
 
 use crate::PeerId;
+use crate::access::Access;
 use crate::codec::{Field as _, Set, Standard, Tail, records};
-use crate::replication::access::Access;
 use crate::replication::machine::NetMachine;
 
 /// The stream protocol: the request ends with a half-close, and the response is a survey.

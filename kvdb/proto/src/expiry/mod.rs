@@ -9,6 +9,7 @@
 //! fleet's time, after a quorum check, and a standalone peer by the earliest of its peers' clocks.
 
 mod absent;
+mod advice;
 mod gaps;
 mod replicas;
 mod requests;

@@ -16,8 +16,8 @@ use crdt::{DatabaseId, Stamp, VersionVector, View, WallTime};
 
 use super::{CleanupAction, Scan};
 use crate::PeerId;
+use crate::access::{Access, LocalRole};
 use crate::limits::UPKEEP_REQUESTS;
-use crate::replication::access::{Access, LocalRole};
 use crate::replication::status::NetworkView;
 
 /// A peer that stays connected this long without opening a database on which it lags has handed it off.

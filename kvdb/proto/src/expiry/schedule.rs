@@ -8,13 +8,14 @@ use crdt::{DatabaseId, Durability, Expiry, LocalOp, Stamp, VersionVector, View, 
 
 use super::replicas::{ConsultedReplica, ReplicaProgress};
 use super::{Due, Rest, cutoff, due, is_mine, requests};
+use crate::PeerId;
+use crate::access::LocalRole;
+use crate::engine::types::WriteError;
 use crate::limits::{
     MAX_REQUESTS, REQUEST_RETENTION, UPKEEP_INTERVAL, UPKEEP_PAUSE, UPKEEP_REQUESTS,
 };
-use crate::replication::access::LocalRole;
 use crate::replication::internal::Contact;
 use crate::replication::status::NetworkView;
-use crate::{PeerId, WriteError};
 
 /// The timing and limits of cleanup.
 #[derive(Debug, Clone, Copy)]

@@ -315,7 +315,7 @@ impl crate::replication::status::NetworkView for NoPeers {
         Vec::new()
     }
 
-    fn access(&self) -> std::sync::Arc<crate::replication::access::Policy> {
+    fn access(&self) -> std::sync::Arc<crate::access::Policy> {
         std::sync::Arc::default()
     }
 }

@@ -7,7 +7,7 @@ use multiaddr::{Multiaddr, Protocol};
 
 use crate::discovery::address::{is_relayed, without_peer};
 use crate::limits::{MAX_REMEMBERED_ADDRESSES, MAX_REMEMBERED_DIALS};
-use crate::replication::status::PeerStatus;
+use crate::peer_status::PeerStatus;
 
 pub const HEAD: &str = "kvdb-peers 1";
 

@@ -8,7 +8,7 @@ use libp2p_identity::PeerId;
 use sha2::{Digest as _, Sha256};
 
 use crate::limits::MAX_KNOWN_BYTES;
-use crate::replication::sync::Holders;
+use crate::peer_status::Holders;
 
 const HEAD: &str = "kvdb-holders 1\n";
 

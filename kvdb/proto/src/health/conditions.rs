@@ -7,7 +7,7 @@ use libp2p_identity::PeerId;
 
 use super::{Health, Reason};
 use crate::limits::MAX_LISTED_CONDITIONS;
-use crate::replication::Moment;
+use crate::moment::Moment;
 
 /// A problem that needs attention.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,12 +1,20 @@
 //! Finds databases of which a connected peer has another generation. The two never merge, so their group is split.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use crdt::{DatabaseId, DatabaseName};
 use libp2p_identity::PeerId;
 
 use super::{Findings, Reason, Subject};
-use crate::replication::internal::nearby_generations;
+
+/// How many generations two nodes' copies of a database may be apart for the nodes to still recognize each other's offer.
+const GENERATION_DISTANCE: u64 = 64;
+
+/// The generations whose database ids to compare with the offers. An id is a hash, so its name and generation can only be found by trial.
+pub fn nearby_generations(generation: u64) -> RangeInclusive<u64> {
+    generation.saturating_sub(GENERATION_DISTANCE)..=generation.saturating_add(GENERATION_DISTANCE)
+}
 
 /// The name and generation from which a database's id is derived. Sorts by name, and then by generation.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -9,7 +9,7 @@ use crdt::VersionVector;
 
 use super::ReplicaPair;
 use crate::limits::SYNC_STALL_PROBE;
-use crate::replication::Moment;
+use crate::moment::Moment;
 
 /// The lag of one database with one peer.
 #[derive(Debug, Default)]

@@ -31,7 +31,7 @@ pub use sample::{
 /// Internals that kvdb's other crates use. They are not part of the public API, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use super::generations::{GenerationCheck, NamedGeneration};
+    pub use super::generations::{GenerationCheck, NamedGeneration, nearby_generations};
     pub use super::impairment::{Impact, Impairment};
     pub use super::sample::is_shut_out;
 }

@@ -13,7 +13,7 @@ use super::{
     Findings, Health, NetworkSample, PeerHealth, PeerSample, Reason, ReplicaPair, Sample, Subject,
 };
 use crate::limits::{HEALTH_INTERVAL, MAX_HEALTH_INTERVAL, SYNC_STALL_TIMEOUT};
-use crate::replication::Moment;
+use crate::moment::Moment;
 
 /// The findings that can explain why a node is isolated.
 const ISOLATION_CAUSES: &[Reason] = &[

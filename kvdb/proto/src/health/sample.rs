@@ -7,8 +7,8 @@ use libp2p_identity::PeerId;
 use multiaddr::Multiaddr;
 
 use super::{Findings, Reason};
+use crate::access::Policy;
 use crate::discovery::{DialFailure, REJECTED};
-use crate::replication::access::Policy;
 
 /// A node's state.
 #[derive(Debug, Clone, Default)]

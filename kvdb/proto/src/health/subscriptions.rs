@@ -1,7 +1,7 @@
 //! Keeps the monitor from reporting states that a standalone node's subscriptions make intentional.
 
 use super::{Monitor, Reason, Sample};
-use crate::replication::access::{Access, Policy};
+use crate::access::{Access, Policy};
 
 impl Monitor {
     /// Adjusts the sample and the monitor to the node's subscriptions. Call it before each [`Self::update`].

@@ -257,7 +257,7 @@ fn refused_seed_is_a_fault_only_for_a_node_without_peers() {
     let mut sample = NetworkSample::default();
     let seed = PeerId::random();
     let failure = DialFailure::new(Some(seed), None, "not allowed".into());
-    let policy = |allow| crate::replication::access::Policy {
+    let policy = |allow| crate::access::Policy {
         allow,
         ..Default::default()
     };

@@ -9,9 +9,10 @@ use crdt::{Backoff, DatabaseId};
 
 use super::late::{Late, LateSearch};
 use super::{Action, Link, PurgeMachine, PurgeState, Request, Stored};
-use crate::replication::access::Policy;
+use crate::PeerId;
+use crate::access::Policy;
+use crate::error::ReadError;
 use crate::replication::status::{NetworkView, PeerStatus};
-use crate::{PeerId, ReadError};
 
 /// Polling starts at the first interval after any activity and slows to the second.
 const POLL: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_secs(1));

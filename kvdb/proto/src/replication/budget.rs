@@ -6,7 +6,7 @@ use std::time::Duration;
 use libp2p_identity::PeerId;
 
 use super::Moment;
-use super::limits::{MAX_CREDIT_DELAY, MAX_REMEMBERED_PEERS};
+use crate::limits::replication::{MAX_CREDIT_DELAY, MAX_REMEMBERED_PEERS};
 
 /// A bucket's capacity and refill rate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

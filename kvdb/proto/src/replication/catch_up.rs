@@ -10,9 +10,9 @@ use super::machine::{Epoch, NetMachine, Output};
 use super::sync::catch_up::Transfer;
 pub use super::sync::catch_up::pass::{Pass, Unexpected};
 pub use super::sync::catch_up::{Action, CatchUpOptions, Event, MirrorSummaries, Verify};
-pub use super::wire::catch_up::{AnyFrame, CatchUpFrame};
-pub use super::wire::spread::SpreadFrame;
 use crate::PeerId;
+pub use crate::wire::catch_up::{AnyFrame, CatchUpFrame};
+pub use crate::wire::spread::SpreadFrame;
 
 /// The largest frame of a response, apart from its last entry.
 pub const RESPONSE_FRAME_BYTES: usize = 128 << 10;

@@ -1,15 +1,12 @@
 //! Types for this workspace's drivers only. They are not part of the stable API, and any release may change them.
 
-use crdt::DatabaseId;
-
 pub use super::barrier::Isolation;
 pub use super::machine::sessions::{MAX_SEND_INTERVAL, MergedProposal, SessionProgress, Sessions};
 pub use super::sync::catch_up::{Transfer, TransferPhase};
 pub use super::sync::contacts::Contact;
-pub use super::sync::offers::nearby_generations;
 pub use super::sync::peer_states::{PeerConnection, PeerCopy, PeerStates};
-use crate::PeerId;
 pub use crate::discovery::idle::{IdlePings, MAX_INTERVAL as MAX_IDLE_PING_INTERVAL};
+pub use crate::ids::PeerReplica;
 
 /// Catching up by rows.
 pub mod catch_up {
@@ -21,13 +18,4 @@ pub fn recycle<T>(current: &mut Vec<T>, drained: Vec<T>) {
     if current.capacity() == 0 {
         *current = crdt::internal::emptied(drained);
     }
-}
-
-/// A peer's replica of a database. Ordered by peer first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PeerReplica {
-    /// The peer.
-    pub peer: PeerId,
-    /// The database.
-    pub database: DatabaseId,
 }

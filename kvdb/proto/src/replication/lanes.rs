@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crdt::{Block, DatabaseId, Source};
 
-use super::limits::{DELIVERY_BYTES, MAX_REPLICA_DELIVERIES};
 use super::sync::SessionId;
 use crate::engine::types::{Delivery, WriteError};
+use crate::limits::replication::{DELIVERY_BYTES, MAX_REPLICA_DELIVERIES};
 
 /// One session's blocks for the engine. `R` is a memory reservation held until they are merged.
 #[derive(Debug)]

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use crdt::{DatabaseId, Digest, Dot, VersionVector};
 
-use super::wire::Summary;
 use crate::engine::types::Progress;
+use crate::wire::Summary;
 
 /// A consistent view of one open local database.
 #[derive(Debug, Clone, Default)]

@@ -18,24 +18,25 @@ use crdt::{
 };
 use libp2p_identity::PeerId;
 use multiaddr::Multiaddr;
-use sha2::{Digest as _, Sha256};
 
 use super::gossip::{self, GossipMachine, GossipOptions, Verdict};
 use super::internal::recycle;
 use super::lanes::{Lanes, Load};
-use super::peers::{DialReason, PeerBook, peer_in};
+use super::peers::{DialReason, PeerBook};
 use super::ranges::{RangeRead, RangeTask};
 use super::status::PeerStatus;
 use super::sync::catch_up::CatchUpOptions;
 use super::sync::{
     self, Holders, OpenedView, RangeReader, ReadChunk, ReadFrom, SessionId, SyncMachine,
 };
-use super::wire::catch_up::AnyFrame;
-use super::wire::{ChunkName, Frame};
 use super::{Moment, PeerReplica, Wakeup};
 use crate::ConnectionId;
 use crate::engine::types::{Delivery, EngineEvent, LogChunk};
 use crate::health::Reason;
+use crate::ids::peer_in;
+pub use crate::ids::source;
+use crate::wire::catch_up::AnyFrame;
+use crate::wire::{ChunkName, Frame};
 
 /// A caller's id for a dial, echoed in the dial's outcome. Unrelated to the tickets by which databases are shared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -707,19 +708,4 @@ impl<R> NetMachine<R> {
     pub fn outgoing(&self, peer: &PeerId, frame: Frame) -> AnyFrame {
         self.sync.outgoing(peer, frame)
     }
-}
-
-/// The engine's id for a sending peer.
-#[must_use]
-pub fn source(peer: &PeerId) -> Source {
-    // Hashes the peer id's multihash encoding, in which the code and the size take one byte each.
-    let id = peer.as_ref();
-    let hash = Sha256::new_with_prefix([id.code().to_le_bytes()[0], id.size()])
-        .chain_update(id.digest())
-        .finalize();
-    Source(
-        hash.iter()
-            .take(8)
-            .fold(0, |number, byte| number << 8 | u64::from(*byte)),
-    )
 }

@@ -1,6 +1,5 @@
 //! The replication protocol: gossip, sync and peer management, combined in [`machine::NetMachine`].
 
-pub mod access;
 pub mod backend;
 mod barrier;
 mod budget;
@@ -9,7 +8,6 @@ pub mod gossip;
 #[doc(hidden)]
 pub mod internal;
 pub mod lanes;
-pub mod limits;
 pub mod local;
 pub mod machine;
 mod peers;
@@ -18,16 +16,28 @@ pub mod status;
 pub mod sync;
 #[doc(hidden)]
 pub mod testing;
-pub mod wire;
 
 use std::collections::BTreeSet;
 
-use internal::PeerReplica;
+use crate::ids::PeerReplica;
+pub use crate::ids::peer_in;
+pub use crate::moment::Moment;
 
-pub use peers::peer_in;
+/// Per-peer access control. [`Gatekeeper`](access::Gatekeeper) applies a [`Policy`](access::Policy) to connections and protocols, and the
+/// replication state machine applies it to databases.
+pub mod access {
+    pub use crate::access::{Access, AccessRules, Gatekeeper, LocalRole, Policy, Tier};
+}
 
-/// Time elapsed since the driver started.
-pub type Moment = std::time::Duration;
+/// Replication limits: bounds on the memory, traffic and time that a peer can consume.
+pub mod limits {
+    pub use crate::limits::replication::*;
+}
+
+/// Wire encoding of sync frames and gossip messages.
+pub mod wire {
+    pub use crate::wire::*;
+}
 
 /// A timer for the session, peer or database that `id` names. Ordered by time first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

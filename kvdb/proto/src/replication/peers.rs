@@ -5,16 +5,17 @@ use std::time::Duration;
 
 use crdt::Backoff;
 use libp2p_identity::PeerId;
-use multiaddr::{Multiaddr, Protocol};
+use multiaddr::Multiaddr;
 
 use super::Moment;
-use super::limits::{
-    MAX_CONFIGURED_ADDRESSES, MAX_FOUND_ADDRESSES, MAX_PEER_ADDRESSES, MAX_PENALTY, MAX_REDIAL,
-    MAX_REMEMBERED_PEERS, MIN_PENALTY, MIN_REDIAL, SHORT_CONNECTION, STABLE_CONNECTION,
-};
 use super::machine::Ticket;
 use crate::ConnectionId;
 use crate::discovery::{DialFailure, HANDSHAKE_HINT, REJECTED};
+use crate::ids::peer_in;
+use crate::limits::replication::{
+    MAX_CONFIGURED_ADDRESSES, MAX_FOUND_ADDRESSES, MAX_PEER_ADDRESSES, MAX_PENALTY, MAX_REDIAL,
+    MAX_REMEMBERED_PEERS, MIN_PENALTY, MIN_REDIAL, SHORT_CONNECTION, STABLE_CONNECTION,
+};
 
 const REDIAL: Backoff = Backoff::new(MIN_REDIAL, MAX_REDIAL);
 /// A connection that lasted this long resets [`REDIAL`]. Some load balancers end every connection after 30 s.
@@ -113,14 +114,6 @@ pub(super) struct PeerBook {
     /// Newest first.
     departed: VecDeque<DepartedPeer>,
     dial_results: Vec<DialResult>,
-}
-
-/// The peer id at the end of an address.
-pub fn peer_in(address: &Multiaddr) -> Option<PeerId> {
-    match address.iter().last()? {
-        Protocol::P2p(peer) => Some(peer),
-        _ => None,
-    }
 }
 
 impl PeerBook {

@@ -7,8 +7,8 @@ use std::ops::Bound;
 
 use crdt::{Digest, Key, KeyRange, Order, Prefix, Projection, View};
 
-use super::limits::{MAX_DIFFERING_KEYS, MAX_RANGE_KEYS, MAX_RANGE_PARTS};
-use super::wire::{Part, Span};
+use crate::limits::replication::{MAX_DIFFERING_KEYS, MAX_RANGE_KEYS, MAX_RANGE_PARTS};
+use crate::wire::{Part, Span};
 
 /// A computation over a key range.
 #[derive(Debug, Clone, PartialEq, Eq)]

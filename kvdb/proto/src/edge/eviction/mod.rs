@@ -12,13 +12,14 @@ use crdt::internal::{AddOnly, Manifests};
 use crdt::limits::MAX_OP_SUPERSEDED;
 use crdt::{
     Change, DatabaseId, Dot, Durability, Key, KeyRange, LocalOp, Order, Prefix, Projection,
-    ReplicaState, Stamp, Store, Terms, VersionVector, View, WallTime,
+    ReplicaState, Stamp, Store, Terms, VersionVector, View,
 };
 
 use super::omissions::Omissions;
 use super::rebase::RebaseError;
 use super::records::{CopyRecord, Records, Update};
 use super::unsent::block;
+use crate::access::edge::EvictionState;
 use crate::engine::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
 use crate::limits::{UPKEEP_DOTS, UPKEEP_KEYS, UPKEEP_REQUESTS};
 use scan::Selection;
@@ -27,23 +28,6 @@ use scan::Selection;
 const STEP_ROWS: usize = 16_384;
 /// The bytes of history that one step discards.
 const STEP_BYTES: u64 = 1 << 20;
-
-/// The stored state of a copy from its first eviction until its rebase.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct EvictionState {
-    /// The version vector at the first eviction. No other node has the blocks that this replica wrote after it.
-    pub(super) exposed: VersionVector,
-    /// [`CopyRecord::dropped`] includes the deletes up to this revision.
-    pub(super) counted: u64,
-    /// The number of confirmed values that the blocks up to `counted` have removed.
-    pub(super) removed: u64,
-    /// Values that had expired by this time were evicted.
-    pub(crate) horizon: WallTime,
-    /// The free space that the rebase needed after the last eviction.
-    pub rebase_bytes: u64,
-    /// The copy has no renewal to send for a value that expired by this time.
-    pub released: WallTime,
-}
 
 #[derive(Debug)]
 enum Step {

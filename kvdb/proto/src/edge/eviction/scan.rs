@@ -10,12 +10,12 @@ use crdt::{
 };
 
 use super::{EvictionState, Evictor, OldRequests, Step, is_by};
+use crate::access::edge::Scope;
 use crate::clock::internal::Elapsed;
 use crate::edge::in_place::Planner;
 use crate::edge::pending::has_outlived;
 use crate::edge::rebase::RebaseError;
 use crate::edge::records::CopyRecord;
-use crate::edge::scope::Scope;
 use crate::edge::switch::SwitchPlan;
 use crate::edge::unsent::block;
 use crate::engine::internal::Space;

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 
 use crdt::{DatabaseId, VersionVector};
 
-use super::access::Policy;
 use crate::PeerId;
+use crate::access::Policy;
 
 /// Why a standalone node's own rules let no peer confirm a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crdt::{Backoff, DatabaseId};
 use libp2p_identity::PeerId;
 
-use crate::replication::limits::{DEAF_AFTER_INTERVALS, REBROADCAST_INTERVAL};
+use crate::limits::replication::{DEAF_AFTER_INTERVALS, REBROADCAST_INTERVAL};
 use crate::replication::{Moment, PeerReplica, Wakeup};
 
 /// Caps the growth of the timeout for a peer that stays silent across reconnects.

@@ -25,17 +25,17 @@ use crdt::{Block, DatabaseId, Dot, Signer, Verifier};
 use libp2p_identity::PeerId;
 
 use super::budget::{self, Budget};
-use super::limits::{
+use super::local::Locals;
+use super::{Moment, Wakeup};
+use crate::engine::types::Progress;
+use crate::identity::peer_of;
+use crate::limits::replication::{
     GOSSIP_BLOCK_COST, GOSSIP_COST, GOSSIP_COST_PER_PEER, GOSSIP_COST_PER_PEER_PER_SECOND,
     GOSSIP_COST_PER_SECOND, MAX_ANNOUNCE_INTERVALS, MAX_BOOTS_PER_PUBLISHER, MAX_GOSSIP_AHEAD,
     MAX_GOSSIP_BLOCK_BYTES, MAX_GOSSIP_PAUSE, MAX_PUBLISHERS_PER_DATABASE, MAX_SYNC_GAP,
     MIN_ANNOUNCE_GAP, REBROADCAST_INTERVAL, WIDE_PEERS,
 };
-use super::local::Locals;
-use super::wire::{Announce, Message, WireError};
-use super::{Moment, Wakeup};
-use crate::engine::types::Progress;
-use crate::identity::peer_of;
+use crate::wire::{Announce, Message, WireError};
 use liveness::Liveness;
 use rate::Rate;
 

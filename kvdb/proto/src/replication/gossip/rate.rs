@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use crate::limits::replication::{GOSSIP_BLOCKS_PER_SECOND, GOSSIP_BYTES_PER_SECOND};
 use crate::replication::Moment;
-use crate::replication::limits::{GOSSIP_BLOCKS_PER_SECOND, GOSSIP_BYTES_PER_SECOND};
 
 /// Blocks and bytes published in the current second.
 #[derive(Debug)]

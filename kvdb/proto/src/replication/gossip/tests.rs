@@ -3,7 +3,7 @@ use crdt::{Digest, Ed25519Signer, ReplicaId, Zip215};
 use super::super::local::Local;
 use super::*;
 use crate::engine::types::EngineEvent;
-use crate::replication::limits::{DEAF_AFTER_INTERVALS, GOSSIP_BLOCKS_PER_SECOND};
+use crate::limits::replication::{DEAF_AFTER_INTERVALS, GOSSIP_BLOCKS_PER_SECOND};
 use crate::replication::testing::{ToyEngine, database};
 
 const INTERVAL: Duration = Duration::from_secs(10);

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use crdt::{DatabaseId, VersionVector};
 
 use super::{Moment, NetMachine, Output, PeerId, gossip};
-use crate::replication::access::{Access, Policy};
+use crate::access::{Access, Policy};
+use crate::engine::internal::HistoryLimit;
 
 impl<R> NetMachine<R> {
     /// The policy in force.
@@ -79,5 +80,27 @@ impl<R> NetMachine<R> {
                 _ => {}
             }
         }
+    }
+
+    /// A standalone node with a nearly full disk keeps history only for its connected peers, even if no other node has the blocks, because
+    /// its rows contain every write. A read-only subscriber does so only once its disk is full, because no node accepts its rows. Returns
+    /// the version vectors of those peers, or `None` if the usual rules apply.
+    #[doc(hidden, alias = "internal")]
+    pub fn remaining_peers(
+        &self,
+        limit: HistoryLimit,
+        database: &DatabaseId,
+    ) -> Option<Vec<VersionVector>> {
+        let is_reader = self.access().rules.groups.read_only.contains_key(database);
+        let is_short = if is_reader {
+            limit.is_full
+        } else {
+            limit.is_nearly_full
+        };
+        (is_short && self.access().is_standalone()).then(|| {
+            let mut peers = self.holders(database);
+            peers.retain(|peer, _| self.durable_of(peer, database).is_some());
+            peers.into_values().collect()
+        })
     }
 }

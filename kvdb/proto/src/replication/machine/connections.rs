@@ -1,8 +1,11 @@
 //! Connections, dials, subscriptions and streams.
 
-use super::*;
+use super::{
+    ConnectionId, Epoch, Frame, Linked, Moment, Multiaddr, NetMachine, Output, PeerId, PeerReplica,
+    PeerStatus, StreamEvent, gossip, sync,
+};
 use crate::discovery::Replication as _;
-use crate::replication::limits::{MAX_CONNECTIONS_PER_PEER, SHORT_CONNECTION};
+use crate::limits::replication::{MAX_CONNECTIONS_PER_PEER, SHORT_CONNECTION};
 use crate::replication::status::DatabaseStatus;
 
 impl<R> NetMachine<R> {

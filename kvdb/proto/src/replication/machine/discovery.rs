@@ -7,8 +7,8 @@ use libp2p_identity::PeerId;
 use multiaddr::Multiaddr;
 
 use super::{Moment, NetMachine, Output};
+use crate::access::{Access, Tier};
 use crate::discovery::{DialFailure, Discovery, Replication};
-use crate::replication::access::{Access, Tier};
 
 impl<R> NetMachine<R> {
     /// Dials a disconnected peer at its last known addresses.

@@ -6,9 +6,9 @@ use crdt::DatabaseId;
 use libp2p_identity::PeerId;
 
 use super::NetMachine;
+use crate::access::LocalRole;
 use crate::health::{Fault, NetworkSample, Reason};
-use crate::replication::access::LocalRole;
-use crate::replication::limits::{MAX_REDIAL, MAX_REMEMBERED_PEERS};
+use crate::limits::replication::{MAX_REDIAL, MAX_REMEMBERED_PEERS};
 use crate::replication::{Moment, sync};
 
 /// A dialled peer that has not begun to sync after this time has refused this node.

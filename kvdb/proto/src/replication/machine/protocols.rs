@@ -1,7 +1,10 @@
 //! Routes engine events to gossip and sync, and translates their outputs.
 
-use super::*;
-use crate::replication::limits::{
+use super::{
+    Block, DatabaseId, Delivery, Dot, EngineEvent, Load, NetMachine, Output, PeerId, PeerReplica,
+    Reason, Verdict, Wakeup, gossip, source, sync,
+};
+use crate::limits::replication::{
     LAST_WORDS, MAX_GOSSIP_DELIVERIES, MAX_MEMBER_TOPICS, MAX_REMEMBERED_PEERS,
 };
 use crate::replication::sync::{DisconnectReason, Report};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::carried::CarriedBlocks;
 use super::{Moment, Output, SyncMachine};
-use crate::replication::access::Policy;
+use crate::access::Policy;
 
 impl SyncMachine {
     /// The policy in force.

@@ -11,10 +11,10 @@
 use crdt::{Dot, ReplicaId, VersionVector};
 
 use super::round::raise_bounded;
-use crate::replication::Moment;
-use crate::replication::limits::{
+use crate::limits::replication::{
     ACK_BURST, ACK_DELAY, PACED_CREDIT_DELAY, RELAY_MEMORY, REPORT_INTERVAL, WIDE_ACK_DELAY,
 };
+use crate::replication::Moment;
 use crate::replication::local::Local;
 
 /// The delay of a forwarder's reports. It bounds how long a node takes to notice that an author's blocks are not reaching it.
@@ -181,7 +181,7 @@ fn keep_highest(entries: &mut Vec<(ReplicaId, u64)>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replication::limits::MAX_STRANGE_ENTRIES;
+    use crate::limits::replication::MAX_STRANGE_ENTRIES;
 
     #[test]
     fn requested_reports_of_unknown_writers_are_bounded() {

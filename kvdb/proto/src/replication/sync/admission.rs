@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use libp2p_identity::PeerId;
 
 use super::{DatabaseId, Dot, Locals, Moment, ReplicaId, SessionId, SyncMachine};
-use crate::replication::budget::{Budget, Rate};
-use crate::replication::limits::{
+use crate::limits::replication::{
     MAX_WRITERS_LET_IN, NEW_WRITERS, NEW_WRITERS_PER_PEER, NEW_WRITERS_PER_PEER_PER_SECOND,
     NEW_WRITERS_PER_SECOND, UNREADY_BYTES, UNREADY_BYTES_PER_PEER,
     UNREADY_BYTES_PER_PEER_PER_SECOND, UNREADY_BYTES_PER_SECOND,
 };
+use crate::replication::budget::{Budget, Rate};
 use crate::replication::{Wakeup, pop_due};
 
 /// A writer whose first block in a database is not yet merged.

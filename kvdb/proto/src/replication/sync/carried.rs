@@ -8,7 +8,7 @@ use crdt::mutation::Defect;
 use crdt::{Block, VersionVector};
 
 use super::round::raise_bounded;
-use crate::replication::access::Policy;
+use crate::access::Policy;
 use crate::replication::local::Local;
 
 /// The filter of one session.

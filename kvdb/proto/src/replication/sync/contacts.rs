@@ -10,8 +10,8 @@ use crdt::{DatabaseId, VersionVector, WallTime};
 
 use super::session::Session;
 use super::{DatabasePeer, PeerId, SyncMachine};
-use crate::replication::access::Policy;
-use crate::replication::limits::MAX_FRAME_ENTRIES;
+use crate::access::Policy;
+use crate::limits::replication::MAX_FRAME_ENTRIES;
 
 /// The times up to which an edge replica's writes to one database are accounted for.
 #[derive(Debug, Clone, Copy, Default)]

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 
 use crdt::Dot;
 
+use crate::limits::replication::SYNC_CREDIT_BYTES;
 use crate::replication::Moment;
-use crate::replication::limits::SYNC_CREDIT_BYTES;
 
 /// A block that the peer has not fully acknowledged.
 #[derive(Debug, Clone, Copy)]

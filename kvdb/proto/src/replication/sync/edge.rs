@@ -1,11 +1,13 @@
 //! Checks received blocks against the sender's grant, and rate-limits the start of sync with reconnecting edge replicas.
 
+pub(crate) mod quota;
+
 use crdt::VersionVector;
 
 use super::round::raise_bounded;
 use super::{Block, Dot, Moment, PeerId, SessionId, SyncMachine};
-use crate::replication::access::Policy;
-use crate::replication::limits::{REPLICA_START_BURST, REPLICA_START_GAP};
+use crate::access::Policy;
+use crate::limits::replication::{REPLICA_START_BURST, REPLICA_START_GAP};
 
 /// Whether this node accepts all of a peer's data, if necessary as a snapshot. It does not if the peer's write access is limited, or if the
 /// peer is an edge replica whose snapshot would bring back blocks that a rebase has discarded.

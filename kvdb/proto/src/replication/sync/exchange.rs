@@ -9,14 +9,14 @@ use super::{
     BothSides, DatabaseId, Frame, Local, Locals, Misbehaviour, Moment, PeerId, Progress, Report,
     SessionId, SyncMachine,
 };
-use crate::replication::access::Policy;
-use crate::replication::limits::{
+use crate::access::Policy;
+use crate::limits::replication::{
     CATCH_UP_SYNC_GAP, MAX_FRAME_ENTRIES, MAX_IDLE_SYNC_GAP, MAX_QUESTIONS_PER_SECOND,
     MAX_SYNC_DELAY, MAX_SYNC_GAP, MIN_SYNC_GAP, PEERS_PER_SYNC_GAP, SYNC_GAP_PER_WRITER,
     SYNC_QUIET,
 };
-use crate::replication::wire::{HaveEntry, HaveKind, Summary};
 use crate::replication::{Wakeup, pop_due};
+use crate::wire::{HaveEntry, HaveKind, Summary};
 
 /// A session with its database, unless either has ended.
 fn with_local<'a>(

@@ -8,7 +8,7 @@ use super::{
     Block, DatabaseId, Delivery, Dot, Duty, Frame, Local, LogChunk, Misbehaviour, Mutation, Output,
     PeerId, ReplicaId, Report, SessionId, SyncMachine, active,
 };
-use crate::replication::limits::{
+use crate::limits::replication::{
     BULK_FRAME_BYTES, MAX_CREDIT_DELAY, MAX_FRAME_ENTRIES, MAX_SYNC_DELAY, PEER_QUEUE_BYTES,
 };
 use crate::replication::{PeerReplica, Wakeup, pop_due};

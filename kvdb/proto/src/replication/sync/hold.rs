@@ -14,7 +14,7 @@ use crdt::{Block, DatabaseId, Dot, ReplicaId, VersionVector};
 
 use super::session::Duty;
 use super::{Moment, Output, PeerId, Progress, SyncMachine};
-use crate::replication::limits::MIN_SYNC_GAP;
+use crate::limits::replication::MIN_SYNC_GAP;
 
 /// No block is held for this long after an anti-entropy round, because rounds repeat until they find equal copies.
 const ROUND_PAUSE: Moment = MIN_SYNC_GAP.saturating_mul(4);

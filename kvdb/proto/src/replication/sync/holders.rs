@@ -7,8 +7,9 @@ use libp2p_identity::PeerId;
 
 use super::session::Session;
 use super::{Frame, Local, Moment, Output, Policy, SyncMachine};
+use crate::limits::replication::{MAX_DROPPED_DATABASES, MAX_KNOWN_HOLDERS};
+use crate::peer_status::Holders;
 use crate::replication::internal::SessionProgress;
-use crate::replication::limits::{MAX_DROPPED_DATABASES, MAX_KNOWN_HOLDERS};
 
 /// A disconnected peer's progress in one database.
 #[derive(Debug)]
@@ -99,9 +100,6 @@ impl OfflinePeers {
         self.0.remove(database);
     }
 }
-
-/// The known peers' durable version vectors, per database.
-pub type Holders = BTreeMap<DatabaseId, BTreeMap<PeerId, VersionVector>>;
 
 impl SyncMachine {
     /// [`SyncMachine::holders`] for all databases, open or closed, for persistence.

@@ -14,7 +14,7 @@ mod carried;
 pub(super) mod catch_up;
 pub(crate) mod contacts;
 mod credit;
-mod edge;
+pub(crate) mod edge;
 mod exchange;
 mod feed;
 mod hold;
@@ -46,19 +46,20 @@ use libp2p_identity::PeerId;
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
-use super::access::groups::StreamNumber;
-use super::access::{LocalRole, Policy};
-use super::limits::{MAX_QUESTIONS_PER_SECOND, SYNC_CREDIT_BYTES};
 use super::local::{Local, Locals};
 use super::ranges::{RangeRead, RangeTask};
-use super::wire::{ChunkName, ErrorCode, Frame, PROTOCOL_VERSION};
 use super::{Moment, PeerReplica, Wakeup};
-use crate::edge::quota::ManifestQuota;
+use crate::access::groups::StreamNumber;
+use crate::access::{LocalRole, Policy};
 use crate::engine::types::{Delivery, EngineEvent, LogChunk, Progress};
+pub use crate::ids::SessionId;
+use crate::limits::replication::{MAX_QUESTIONS_PER_SECOND, SYNC_CREDIT_BYTES};
+pub use crate::peer_status::Holders;
+use crate::wire::{ChunkName, ErrorCode, Frame, PROTOCOL_VERSION};
 use admission::Admission;
 use catch_up::{CatchUp, CatchUpOptions};
+use edge::quota::ManifestQuota;
 use hold::Holds;
-pub use holders::Holders;
 use holders::OfflinePeers;
 use peer::Peer;
 use ranges::Comparisons;
@@ -67,10 +68,6 @@ use session::{Duty, Session};
 use snapshot::Snapshots;
 pub use snapshot::{OpenedView, ReadChunk, RepairFailure};
 use source::SourceWatch;
-
-/// Identifies a session: the sync of one database with one peer, from the moment that both have it open. Ids are never reused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SessionId(pub u64);
 
 /// When to offer a database to a peer again, ordered by time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -656,7 +653,7 @@ impl SyncMachine {
             return;
         }
         let mut text = reason.to_string();
-        while text.len() > super::limits::MAX_ERROR_TEXT_BYTES {
+        while text.len() > crate::limits::replication::MAX_ERROR_TEXT_BYTES {
             text.pop();
         }
         self.send(peer, Frame::Error { code, text });

@@ -1,7 +1,6 @@
 //! Tracks which databases the connected peers offer, whether or not they are open on this node.
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 
 use crdt::DatabaseId;
 use libp2p_identity::PeerId;
@@ -10,13 +9,6 @@ use super::{Moment, SyncMachine};
 
 /// How long to wait for a peer to repeat its `Open`, which it sends right after responding to this node's `Close`.
 const REPEAT_TIMEOUT: Moment = Moment::from_secs(1);
-/// How many generations two nodes' copies of a database may be apart for the nodes to still recognize each other's offer.
-const GENERATION_DISTANCE: u64 = 64;
-
-/// The generations whose database ids to compare with the offers. An id is a hash, so its name and generation can only be found by trial.
-pub fn nearby_generations(generation: u64) -> RangeInclusive<u64> {
-    generation.saturating_sub(GENERATION_DISTANCE)..=generation.saturating_add(GENERATION_DISTANCE)
-}
 
 /// The peer's offers that this node's own `Close` has ended, with their deadlines. Each counts as an offer until the peer has had time to
 /// repeat it.

@@ -7,14 +7,14 @@ use super::session::Lag;
 use super::slow_links::Movement;
 use super::source::Arrivals;
 use super::*;
-use crate::replication::access::Access;
-use crate::replication::limits::{
+use crate::access::Access;
+use crate::limits::replication::{
     FIRST_QUESTION_WAIT, MAX_FEEDS_PER_DATABASE, MAX_FRAME_BYTES, MAX_SESSIONS_PER_SECOND,
     MAX_STRANGE_DATABASES, MAX_SYNC_CREDIT_BYTES, REPLICA_ACK_GAP, REPLICA_SYNC_GAP,
     STANDBY_ACK_GAP, WIDE_PEERS,
 };
-use crate::replication::wire::Hello;
-use crate::replication::wire::catch_up::AnyFrame;
+use crate::wire::Hello;
+use crate::wire::catch_up::AnyFrame;
 
 /// A peer's requests for one database in the current one-second window.
 #[derive(Debug, Default)]

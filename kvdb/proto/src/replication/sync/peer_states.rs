@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::{DatabaseId, VersionVector};
 
 use super::{Moment, Output, PeerId, StreamNumber, SyncMachine};
-use crate::replication::access::Tier;
+use crate::access::Tier;
 
 /// Keeps the rounds that callers start well below the peer's rate limit.
 const MIN_ROUND_GAP: Moment = Moment::from_millis(200);

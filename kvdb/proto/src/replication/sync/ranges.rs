@@ -8,12 +8,12 @@
 use crdt::{Backoff, Digest};
 
 use super::*;
-use crate::replication::limits::{
+use crate::limits::replication::{
     MAX_COMPARISONS, MAX_DIFFERING_KEYS, MAX_RANGE_READS, MAX_RANGE_STILL, MAX_RANGE_TRIES,
     MAX_RANGES_LEFT, MAX_TWO_BLOCKS, RANGE_GAP, RANGE_PATIENCE, RANGE_RETRY,
 };
 use crate::replication::ranges::{Differing, RangeFound, RangeRead, RangeTask};
-use crate::replication::wire::{RangeFrame, RangeRefusal, Span};
+use crate::wire::{RangeFrame, RangeRefusal, Span};
 
 /// The requester of a range read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -380,7 +380,7 @@ impl SyncMachine {
                     return;
                 };
                 let mut span = own.left.last().cloned().unwrap_or_default();
-                let outside = |part: &crate::replication::wire::Part| {
+                let outside = |part: &crate::wire::Part| {
                     Some(&part.through) <= span.after.as_ref()
                         || span
                             .through

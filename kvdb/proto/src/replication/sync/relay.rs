@@ -8,8 +8,8 @@ use std::collections::VecDeque;
 
 use crdt::{ReplicaId, VersionVector};
 
+use crate::limits::replication::{RELAY_DELAY, RELAY_MEMORY, SYNC_QUIET, WIDE_ACK_DELAY};
 use crate::replication::Moment;
-use crate::replication::limits::{RELAY_DELAY, RELAY_MEMORY, SYNC_QUIET, WIDE_ACK_DELAY};
 
 #[derive(Debug, Default)]
 pub(super) struct Relay {

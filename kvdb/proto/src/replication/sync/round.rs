@@ -18,10 +18,10 @@
 use crdt::{Backoff, ReplicaId, VersionVector};
 
 use super::BothSides;
+use crate::limits::replication::{MAX_STRANGE_ENTRIES, MAX_SYNC_GAP, MIN_SYNC_GAP};
 use crate::replication::Moment;
-use crate::replication::limits::{MAX_STRANGE_ENTRIES, MAX_SYNC_GAP, MIN_SYNC_GAP};
 use crate::replication::local::Local;
-use crate::replication::wire::HaveEntry;
+use crate::wire::HaveEntry;
 
 /// The current round and the schedule of the next.
 #[derive(Debug)]

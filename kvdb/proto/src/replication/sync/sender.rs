@@ -12,12 +12,12 @@ use super::catch_up::Resume;
 use super::credit::SendWindow;
 use super::relay::Relay;
 use crate::engine::types::{LogChunk, Progress};
-use crate::replication::Moment;
-use crate::replication::limits::{
+use crate::limits::replication::{
     BELOW_FLOOR_READ_INTERVAL, BLOCKS_FRAME_BYTES, MAX_FRAME_BLOCKS, MAX_START_LOOKUPS,
 };
+use crate::replication::Moment;
 use crate::replication::local::Local;
-use crate::replication::wire::spread::Feed;
+use crate::wire::spread::Feed;
 
 /// An encoded block that waits to be sent.
 #[derive(Debug)]

@@ -9,10 +9,10 @@ use super::carried::CarriedBlocks;
 use super::credit::ReceiveWindow;
 use super::round::{PeerVector, Round};
 use super::sender::Sender;
-use crate::replication::limits::MAX_SYNC_GAP;
+use crate::limits::replication::MAX_SYNC_GAP;
 use crate::replication::local::Local;
-use crate::replication::wire::spread::Feed;
 use crate::replication::{Moment, PeerReplica};
+use crate::wire::spread::Feed;
 
 /// Whether a session exchanges blocks, or is on standby and carries only acknowledgements; see `source`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

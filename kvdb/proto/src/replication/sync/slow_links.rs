@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::{Frame, Moment, Output, PeerId, SyncMachine};
-use crate::replication::limits::FRAME_TIMEOUT;
+use crate::limits::replication::FRAME_TIMEOUT;
 
 /// The time between repeated acknowledgements to one peer.
 const REPEAT_GAP: Moment = Moment::from_secs(5);

@@ -13,8 +13,8 @@ use crdt::{Cursor, SnapshotId, SnapshotWrite, Staged};
 
 use super::*;
 use crate::engine::types::SnapshotOutcome;
-use crate::replication::limits::{SNAPSHOT_PATIENCE, VIEW_RETRY};
-use crate::replication::wire::{ChunkName, EndReason, Resume, SnapshotFrame};
+use crate::limits::replication::{SNAPSHOT_PATIENCE, VIEW_RETRY};
+use crate::wire::{ChunkName, EndReason, Resume, SnapshotFrame};
 use backoff::FetchBackoff;
 use receiver::{SnapshotReceiver, StagingEnd, TransferSession};
 use sender::SnapshotSender;

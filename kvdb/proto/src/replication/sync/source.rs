@@ -10,7 +10,7 @@ use libp2p_identity::PeerId;
 
 use super::session::{Duty, Lag, Session};
 use super::{Moment, SessionId, SyncMachine};
-use crate::replication::limits::{
+use crate::limits::replication::{
     BLOCKS_FRAME_BYTES, MAX_SYNC_GAP, SLOWEST_BYTES_PER_SECOND, SOURCE_CHECK,
 };
 

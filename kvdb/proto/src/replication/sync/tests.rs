@@ -20,13 +20,13 @@ use crdt::{Source, Store as _, View as _};
 use quickcheck::quickcheck;
 
 use super::*;
-use crate::replication::access::Access;
-use crate::replication::catch_up::{AnyFrame, CatchUpFrame};
-use crate::replication::limits::{
+use crate::access::Access;
+use crate::limits::replication::{
     MAX_FRAME_BYTES, MAX_FRAME_ENTRIES, MAX_START_LOOKUPS, MAX_SYNC_GAP, PEER_QUEUE_BYTES,
 };
+use crate::replication::catch_up::{AnyFrame, CatchUpFrame};
 use crate::replication::testing::database;
-use crate::replication::wire::{HaveEntry, Hello, SnapshotFrame, Summary};
+use crate::wire::{HaveEntry, Hello, SnapshotFrame, Summary};
 use engine::TestEngine;
 use world::{Job, Node, Release, Releases, World, peer};
 

@@ -6,11 +6,11 @@ use crdt::internal::mirror::{Goal, Response};
 use super::pass::{Pass, Unexpected};
 use crate::PeerId;
 use crate::engine::mirror::Received;
-use crate::replication::Moment;
-use crate::replication::limits::{
+use crate::limits::replication::{
     MAX_RESPONSE_BYTES, MIN_RESPONSE_BYTES, RESPONSE_TIME, SNAPSHOT_PATIENCE, SNAPSHOT_STALL,
 };
-use crate::replication::wire::catch_up::CatchUpFrame;
+use crate::replication::Moment;
+use crate::wire::catch_up::CatchUpFrame;
 
 /// How far a response's last entries may exceed its budget. A single request record can take 50 KiB.
 const EXCESS_BYTES: usize = 1 << 20;

@@ -13,8 +13,8 @@ use crdt::{DatabaseId, Dot};
 
 use super::super::session::Session;
 use super::{Action, CatchUpFrame, SessionId, SyncMachine};
-use crate::replication::access::LocalRole;
-use crate::replication::limits::{BLOCKS_FRAME_BYTES, MAX_REMEMBERED_PEERS, SNAPSHOT_PATIENCE};
+use crate::access::LocalRole;
+use crate::limits::replication::{BLOCKS_FRAME_BYTES, MAX_REMEMBERED_PEERS, SNAPSHOT_PATIENCE};
 use crate::replication::sync::edge::wants_all;
 use crate::replication::{Moment, PeerReplica};
 

@@ -10,7 +10,7 @@ use crdt::internal::mirror::{
 };
 
 use crate::engine::mirror::Received;
-use crate::replication::limits::{MAX_ASKED_BYTES, MAX_ASKED_ITEMS};
+use crate::limits::replication::{MAX_ASKED_BYTES, MAX_ASKED_ITEMS};
 
 /// Maximum ranges to divide in one survey, a read that summarizes parts of the local mirror.
 const MAX_SPLITS: usize = 64;
@@ -187,7 +187,7 @@ impl Pass {
             let all = all.take(limit(BUDGET_PER_SUMMARY)).cloned();
             (Queue::Compare, Request::Compare(all.collect()))
         };
-        let left = crate::replication::wire::catch_up::items(&request);
+        let left = crate::wire::catch_up::items(&request);
         self.asked = Some(AskedItems { queue, left });
         Some(request)
     }

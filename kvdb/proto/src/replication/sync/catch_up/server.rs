@@ -9,13 +9,13 @@ use crdt::internal::mirror::{Request, Response};
 use crdt::{DatabaseId, SnapshotHead, SnapshotId, VersionVector};
 
 use super::Action;
-use crate::replication::limits::{
+use crate::limits::replication::{
     MAX_CATCH_UP_READS, MAX_LEASES, MAX_LEASES_PER_PEER, MAX_RESPONSE_BYTES, MAX_VIEWS,
     MAX_VIEWS_PER_DATABASE, VIEW_IDLE_TIMEOUT, VIEW_LIFETIME, VIEW_LIFETIME_PER_KEY,
 };
 use crate::replication::sync::{OpenedView, Output};
-use crate::replication::wire::catch_up::{CatchUpFrame, Refusal};
 use crate::replication::{Moment, PeerReplica};
+use crate::wire::catch_up::{CatchUpFrame, Refusal};
 
 #[derive(Debug)]
 struct Served {

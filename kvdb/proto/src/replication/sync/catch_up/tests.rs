@@ -18,8 +18,8 @@ use super::server::{AskRequest, Effects, OpenRequest, Server};
 use super::{Action, CatchUpFrame, MirrorStep, Moment, OpenedView, PeerId, Received, Refusal};
 use crate as proto;
 use crate::engine::types::SnapshotOutcome;
+use crate::limits::replication::{MAX_VIEWS, VIEW_IDLE_TIMEOUT, VIEW_LIFETIME};
 use crate::replication::PeerReplica;
-use crate::replication::limits::{MAX_VIEWS, VIEW_IDLE_TIMEOUT, VIEW_LIFETIME};
 use crate::replication::sync::Output;
 use model::{Link, Node, check};
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use crdt::{Backoff, DatabaseId};
 
+use crate::limits::replication::{MAX_SYNC_GAP, SNAPSHOT_PATIENCE, SNAPSHOT_STALL};
 use crate::replication::Moment;
-use crate::replication::limits::{MAX_SYNC_GAP, SNAPSHOT_PATIENCE, SNAPSHOT_STALL};
 
 /// A database's consecutive failures, and the earliest time to retry.
 #[derive(Debug, Default)]

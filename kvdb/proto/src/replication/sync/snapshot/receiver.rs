@@ -10,10 +10,10 @@ use crdt::{DatabaseId, SnapshotId, SnapshotWrite};
 
 use super::{NO_VIEW, send_end, send_snapshot};
 use crate::PeerId;
+use crate::limits::replication::{SNAPSHOT_STALL, SNAPSHOT_WINDOW_CHUNKS};
 use crate::replication::Moment;
-use crate::replication::limits::{SNAPSHOT_STALL, SNAPSHOT_WINDOW_CHUNKS};
 use crate::replication::sync::{Output, SessionId};
-use crate::replication::wire::{ChunkName, EndReason, Resume, SnapshotFrame};
+use crate::wire::{ChunkName, EndReason, Resume, SnapshotFrame};
 
 /// The session that carries a transfer.
 #[derive(Debug, Clone, Copy)]

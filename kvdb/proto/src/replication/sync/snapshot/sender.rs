@@ -11,13 +11,13 @@ use crdt::{Cursor, DatabaseId, SnapshotId, VersionVector};
 
 use super::{send_end, send_snapshot};
 use crate::PeerId;
-use crate::replication::Moment;
-use crate::replication::limits::{
+use crate::limits::replication::{
     MAX_SNAPSHOT_VIEWS, MAX_SNAPSHOTS_SERVED, SNAPSHOT_CHUNK_TIME, SNAPSHOT_KEEP, SNAPSHOT_STALL,
     SNAPSHOT_WINDOW_CHUNKS,
 };
+use crate::replication::Moment;
 use crate::replication::sync::{Misbehaviour, Output, Report};
-use crate::replication::wire::{ChunkName, EndReason, Resume, SnapshotFrame};
+use crate::wire::{ChunkName, EndReason, Resume, SnapshotFrame};
 
 /// A view that was opened for a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]

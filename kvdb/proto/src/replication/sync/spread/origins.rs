@@ -7,8 +7,8 @@ use crdt::{Block, Dot, ReplicaId, VersionVector};
 use crate::PeerId;
 use crate::engine::types::Progress;
 use crate::identity::peer_of;
+use crate::limits::replication::{MAX_STRANGE_ENTRIES, REPORT_INTERVAL};
 use crate::replication::Moment;
-use crate::replication::limits::{MAX_STRANGE_ENTRIES, REPORT_INTERVAL};
 
 const CHECKPOINT_GAP: Moment = Moment::from_secs(10);
 /// How long a checkpoint, an earlier local version vector, is kept. By then, every peer should have reported the blocks that followed it.

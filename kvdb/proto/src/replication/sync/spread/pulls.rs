@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use crdt::{Backoff, Dot, VersionVector};
 
 use crate::health::blocks_beyond;
+use crate::limits::replication::{MAX_SYNC_GAP, REPORT_INTERVAL};
 use crate::replication::Moment;
-use crate::replication::limits::{MAX_SYNC_GAP, REPORT_INTERVAL};
 use crate::replication::sync::SessionId;
 
 /// How long a reported block may still be on its way.

@@ -10,9 +10,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::PeerId;
-use crate::replication::limits::MAX_FRAME_ENTRIES;
+use crate::limits::replication::MAX_FRAME_ENTRIES;
 use crate::replication::sync::SessionId;
-use crate::replication::wire::spread::{AuthorTag, Feed};
+use crate::wire::spread::{AuthorTag, Feed};
 
 /// The number of default forwarders. More than one, so that an author's first block still arrives at once if a forwarder is unresponsive.
 const FORWARDERS: usize = 2;

@@ -1,7 +1,7 @@
 //! Sync under an access policy. Node 0 enforces it; its peers ignore their restrictions unless a test says otherwise.
 
 use super::*;
-use crate::replication::limits::{MAX_FEEDS_PER_DATABASE, MAX_KNOWN_HOLDERS};
+use crate::limits::replication::{MAX_FEEDS_PER_DATABASE, MAX_KNOWN_HOLDERS};
 
 impl World {
     fn grant(&mut self, to: usize, db: DatabaseId, read_only: bool) {

@@ -4,7 +4,7 @@ use crdt::{Author, Change, Draft, Ed25519Signer, Key, Op, Signer as _, Stamp};
 
 use super::hostile::{against, hello};
 use super::*;
-use crate::replication::limits::{
+use crate::limits::replication::{
     MAX_CREDIT_DELAY, MAX_STRANGE_ENTRIES, MAX_WRITERS_LET_IN, NEW_WRITERS_PER_PEER,
     NEW_WRITERS_PER_PEER_PER_SECOND, UNREADY_BYTES_PER_PEER,
 };

@@ -3,7 +3,7 @@
 use crdt::SnapshotHead;
 
 use super::*;
-use crate::replication::limits::{
+use crate::limits::replication::{
     BLOCKS_FRAME_BYTES, NEWCOMER_BYTES, SNAPSHOT_PATIENCE, SNAPSHOT_STALL,
 };
 

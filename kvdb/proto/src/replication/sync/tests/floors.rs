@@ -1,7 +1,7 @@
 //! Peers that lack compacted blocks and get no snapshot.
 
 use super::*;
-use crate::replication::limits::{MAX_DROPPED_DATABASES, MAX_KNOWN_HOLDERS};
+use crate::limits::replication::{MAX_DROPPED_DATABASES, MAX_KNOWN_HOLDERS};
 
 /// A node keeps asking for the rows that it cannot get, so these tests wait this long instead of until all is quiet.
 const MINUTE: Duration = Duration::from_secs(60);

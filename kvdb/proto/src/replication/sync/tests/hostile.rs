@@ -1,10 +1,10 @@
 //! Protocol violations and floods.
 
 use super::*;
-use crate::replication::limits::{
+use crate::limits::replication::{
     MAX_QUESTIONS_PER_SECOND, MAX_SESSIONS_PER_SECOND, MAX_STRANGE_DATABASES, MAX_SYNC_CREDIT_BYTES,
 };
-use crate::replication::wire::HaveKind;
+use crate::wire::HaveKind;
 
 pub(super) fn hello() -> Frame {
     Frame::Hello(Release::Current.hello())

@@ -3,12 +3,12 @@
 use crdt::{Digest, Key, Row};
 
 use super::*;
-use crate::replication::limits::{
+use crate::limits::replication::{
     MAX_COMPARISONS, MAX_DIFFERING_KEYS, MAX_RANGE_KEYS, MAX_RANGE_READS, MAX_RANGE_STILL,
     MAX_RANGE_TRIES, MAX_RANGES_LEFT, MAX_TWO_BLOCKS,
 };
 use crate::replication::ranges::{Differing, RangeFound, read_range};
-use crate::replication::wire::{RangeFrame, RangeRefusal, Span};
+use crate::wire::{RangeFrame, RangeRefusal, Span};
 
 /// Two equal replicas of so many keys.
 fn pair(keys: usize, seed: u64) -> (World, DatabaseId) {
@@ -203,7 +203,7 @@ fn equal_replicas_are_compared_on_request() {
 
 #[test]
 fn mismatched_range_response_ends_the_stream() {
-    let part = |i: usize, keys| crate::replication::wire::Part {
+    let part = |i: usize, keys| crate::wire::Part {
         through: key(i),
         keys,
         digest: Digest(1),

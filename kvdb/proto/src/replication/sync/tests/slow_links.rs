@@ -1,7 +1,7 @@
 //! An edge replica, node 0, whose frames arrive slowly.
 
 use super::*;
-use crate::replication::limits::FRAME_TIMEOUT;
+use crate::limits::replication::FRAME_TIMEOUT;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -3,9 +3,9 @@
 use super::hostile::{against, hello};
 use super::world::Sent;
 use super::*;
-use crate::replication::limits::REPORT_INTERVAL;
+use crate::limits::replication::REPORT_INTERVAL;
 use crate::replication::sync::peer::SPREADS;
-use crate::replication::wire::spread::{Feed, SpreadFrame};
+use crate::wire::spread::{Feed, SpreadFrame};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -2,11 +2,11 @@
 
 use super::catching_up::away;
 use super::*;
-use crate::replication::backend::{PlainView, read_view};
-use crate::replication::limits::{
+use crate::limits::replication::{
     MAX_SNAPSHOT_VIEWS, MAX_SNAPSHOTS_SERVED, SNAPSHOT_CHUNK_TIME, SNAPSHOT_KEEP, SNAPSHOT_STALL,
 };
-use crate::replication::wire::EndReason;
+use crate::replication::backend::{PlainView, read_view};
+use crate::wire::EndReason;
 
 /// A current node, and this many of release 0.5.0.
 fn with_old_peers(peers: usize) -> World {

@@ -15,19 +15,19 @@ use crdt::{
 
 use super::engine::TestEngine;
 use crate::PeerId;
+use crate::access::Policy;
+use crate::limits::replication::{MAX_FRAME_BYTES, MAX_SYNC_GAP};
 use crate::replication::Moment;
-use crate::replication::access::Policy;
 use crate::replication::backend::{PlainLog, PlainView, SnapshotView as _, read, read_view};
 use crate::replication::catch_up::{
     Action, AnyFrame, CatchUpFrame, CatchUpOptions, Event, RESPONSE_FRAME_BYTES, survey,
 };
-use crate::replication::limits::{MAX_FRAME_BYTES, MAX_SYNC_GAP};
 use crate::replication::machine::source;
 use crate::replication::ranges::read_range;
 use crate::replication::sync::{
     DisconnectReason, Input, Output, RepairFailure, Report, SyncMachine,
 };
-use crate::replication::wire::{Frame, Hello, RangeFrame, SnapshotFrame};
+use crate::wire::{Frame, Hello, RangeFrame, SnapshotFrame};
 
 pub(super) fn peer(n: u8) -> PeerId {
     let mut seed = [n; 32];

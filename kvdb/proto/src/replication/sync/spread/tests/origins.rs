@@ -6,8 +6,8 @@ use super::super::origins::Origins;
 use super::{blocks, writer};
 use crate::engine::types::Progress;
 use crate::identity::peer_of;
+use crate::limits::replication::{MAX_STRANGE_ENTRIES, REPORT_INTERVAL};
 use crate::replication::Moment;
-use crate::replication::limits::{MAX_STRANGE_ENTRIES, REPORT_INTERVAL};
 
 fn public_key() -> [u8; 32] {
     Ed25519Signer::from_seed([1; 32]).public_key()

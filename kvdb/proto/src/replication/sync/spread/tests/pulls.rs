@@ -2,8 +2,8 @@ use crdt::VersionVector;
 
 use super::super::pulls::{Pulls, Supplier};
 use super::blocks;
+use crate::limits::replication::{MAX_SYNC_GAP, REPORT_INTERVAL};
 use crate::replication::Moment;
-use crate::replication::limits::{MAX_SYNC_GAP, REPORT_INTERVAL};
 use crate::replication::sync::SessionId;
 
 const GRACE: Moment = Moment::from_millis(500);

@@ -4,9 +4,9 @@ use multihash::Multihash;
 
 use super::super::sources::{Sources, tag};
 use crate::PeerId;
-use crate::replication::limits::MAX_FRAME_ENTRIES;
+use crate::limits::replication::MAX_FRAME_ENTRIES;
 use crate::replication::sync::SessionId;
-use crate::replication::wire::spread::Feed;
+use crate::wire::spread::Feed;
 
 /// A peer whose id is its own digest.
 fn peer_with_digest(digest: &[u8]) -> PeerId {

@@ -3,7 +3,7 @@
 use crdt::{Digest, Key};
 
 use crate::codec::{List, OneOf, Standard, Valid, records};
-use crate::replication::limits::MAX_RANGE_PARTS;
+use crate::limits::replication::MAX_RANGE_PARTS;
 
 /// A key range with an exclusive lower bound and an inclusive upper bound.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]

@@ -14,7 +14,7 @@ use crdt::internal::predict_successor;
 
 use super::Frame;
 use crate::codec::{Decoded, Field as _, Standard, invalid, number};
-use crate::replication::limits::{BLOCKS_FRAME_BYTES, MAX_FRAME_BLOCKS};
+use crate::limits::replication::{BLOCKS_FRAME_BYTES, MAX_FRAME_BLOCKS};
 
 pub(super) const KIND: u64 = 40;
 /// The shortest match worth copying. A shorter one would save less than the extra pair of count and string costs.

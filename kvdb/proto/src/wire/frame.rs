@@ -46,7 +46,7 @@ use super::snapshot::SnapshotFrame::{self, Chunk, End, Head, Taken, Want};
 use crate::codec::{
     self, Blob, List, Messages as _, OneOf, Standard, Valid, encodings, invalid, messages, records,
 };
-use crate::replication::limits::{
+use crate::limits::replication::{
     MAX_ERROR_TEXT_BYTES, MAX_FRAME_BLOCKS, MAX_FRAME_BYTES, MAX_FRAME_ENTRIES,
     MAX_SNAPSHOT_HEAD_BYTES,
 };

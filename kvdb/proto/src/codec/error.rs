@@ -1,24 +1,9 @@
-//! Wire encoding of sync frames and gossip messages. Wire types are separate from the internal types.
-
-pub(crate) mod catch_up;
-mod frame;
-mod message;
-mod packed;
-mod ranges;
-mod snapshot;
-pub(crate) mod spread;
+//! The error of all decoders.
 
 use crdt::codec::cbor::CborError;
 use thiserror::Error;
 
-pub use frame::{
-    ErrorCode, Frame, HaveEntry, HaveKind, Hello, PROTOCOL_VERSION, Summary, frame_len, header,
-};
-pub use message::{Announce, Message};
-pub use ranges::{Part, RangeFrame, RangeRefusal, Span};
-pub use snapshot::{ChunkName, EndReason, Resume, SnapshotFrame};
-
-use super::limits::MAX_FRAME_BYTES;
+use crate::limits::replication::MAX_FRAME_BYTES;
 
 /// Why bytes are not a frame or message of this protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

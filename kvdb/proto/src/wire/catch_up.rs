@@ -29,7 +29,7 @@ use crdt::{DatabaseId, Dot, Key, ReplicaId, SnapshotHead, SnapshotId, WallTime};
 use super::spread::{self, SpreadFrame};
 use super::{Frame, WireError, packed};
 use crate::codec::{self, Decoded, Field, Messages as _, OneOf, Standard, invalid, number};
-use crate::replication::limits::{MAX_ASKED_BYTES, MAX_ASKED_ITEMS, MAX_SNAPSHOT_HEAD_BYTES};
+use crate::limits::replication::{MAX_ASKED_BYTES, MAX_ASKED_ITEMS, MAX_SNAPSHOT_HEAD_BYTES};
 
 const KINDS: std::ops::RangeInclusive<u64> = 24..=33;
 /// Maximum items in a decoded response, which bounds its memory. A sender counts each item as at least 8 bytes of a 128 KiB frame.

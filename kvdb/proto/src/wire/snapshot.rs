@@ -4,7 +4,7 @@ use bytes::Bytes;
 use crdt::SnapshotId;
 
 use crate::codec::{Blob, OneOf, Standard, records};
-use crate::replication::limits::MAX_PLACE_BYTES;
+use crate::limits::replication::MAX_PLACE_BYTES;
 
 /// The resume position of an interrupted snapshot transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]

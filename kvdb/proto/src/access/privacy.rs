@@ -1,18 +1,10 @@
 //! Which peers may learn a circuit address. It contains its relay's address and peer id, which must stay within the relay's groups.
 
 use libp2p_identity::PeerId;
-use multiaddr::{Multiaddr, Protocol};
+use multiaddr::Multiaddr;
 
-use super::address::is_relayed;
-use crate::replication::access::{Access, Policy, Tier};
-
-/// The relay of a circuit address.
-pub fn relay_of(address: &Multiaddr) -> Option<PeerId> {
-    address.iter().find_map(|part| match part {
-        Protocol::P2p(relay) if is_relayed(address) => Some(relay),
-        _ => None,
-    })
-}
+use super::{Access, Policy, Tier};
+use crate::discovery::relays::relay_of;
 
 impl Policy {
     /// Whether an address may enter Kademlia, which serves it to all peers with full access.

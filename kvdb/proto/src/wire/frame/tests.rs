@@ -6,7 +6,7 @@ use super::super::{
 };
 use super::*;
 use crate::corpus::corpus;
-use crate::replication::limits::{
+use crate::limits::replication::{
     MAX_ERROR_TEXT_BYTES, MAX_FRAME_BLOCKS, MAX_FRAME_ENTRIES, MAX_GOSSIP_MESSAGE_BYTES,
     MAX_PLACE_BYTES, MAX_RANGE_PARTS, MAX_SNAPSHOT_HEAD_BYTES,
 };

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use libp2p_identity::PeerId;
 
 use super::{Access, Policy};
-use crate::replication::Moment;
-use crate::replication::limits::{GUEST_TIMEOUT, MAX_GUESTS, PIN_TIMEOUT};
+use crate::limits::replication::{GUEST_TIMEOUT, MAX_GUESTS, PIN_TIMEOUT};
+use crate::moment::Moment;
 
 /// The lowest tier for each protocol prefix. Any other protocol needs [`Tier::Full`].
 const PROTOCOLS: [(&str, Tier); 12] = [

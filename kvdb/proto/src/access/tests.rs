@@ -1,8 +1,8 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::replication::Moment;
-use crate::replication::limits::{GUEST_TIMEOUT, MAX_GUESTS, PIN_TIMEOUT};
+use crate::limits::replication::{GUEST_TIMEOUT, MAX_GUESTS, PIN_TIMEOUT};
+use crate::moment::Moment;
 use crate::replication::testing::database;
 
 fn peer(n: usize) -> PeerId {

@@ -1,12 +1,14 @@
 //! Per-peer access control. [`Gatekeeper`] applies a [`Policy`] to connections and protocols, and the replication state
 //! machine applies it to databases.
 
+pub(crate) mod edge;
 mod gatekeeper;
 pub(crate) mod groups;
+mod privacy;
 pub(crate) mod relaying;
 #[cfg(test)]
 mod tests;
-pub(crate) mod withheld;
+mod withheld;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,8 +16,8 @@ use crdt::mutation::Defect;
 use crdt::{Block, DatabaseId};
 use libp2p_identity::PeerId;
 
-use crate::edge::scope::{EdgeRules, Scope};
-use crate::replication::PeerReplica;
+use crate::ids::PeerReplica;
+use edge::{EdgeRules, Scope};
 pub use gatekeeper::{Gatekeeper, Tier};
 use groups::{GroupRules, StreamNumber};
 

@@ -13,7 +13,7 @@ use crdt::ReplicaId;
 use crdt::codec::cbor::{Reader, Writer};
 
 use crate::codec::{Decoded, Field as _, Set, entries};
-use crate::replication::limits::MAX_FRAME_ENTRIES;
+use crate::limits::replication::MAX_FRAME_ENTRIES;
 
 pub(super) const KINDS: std::ops::RangeInclusive<u64> = 34..=38;
 const AUTHORS: Set<&str> = Set("authors", MAX_FRAME_ENTRIES, "an author");

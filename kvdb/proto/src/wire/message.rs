@@ -13,7 +13,7 @@ use crdt::{DatabaseId, Digest, Signed, Signer, Verifier};
 
 use super::WireError;
 use crate::codec::{Blob, Boxed, Messages as _, Standard, messages, records, signed_part};
-use crate::replication::limits::{MAX_GOSSIP_BLOCK_BYTES, MAX_GOSSIP_MESSAGE_BYTES};
+use crate::limits::replication::{MAX_GOSSIP_BLOCK_BYTES, MAX_GOSSIP_MESSAGE_BYTES};
 
 const CONTEXT: &[u8] = b"kvdb/announce/1";
 

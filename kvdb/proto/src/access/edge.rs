@@ -1,16 +1,14 @@
-//! Write rights by key prefix.
+//! The rules for edge replicas: write rights by key prefix, sites, and the copies that may not sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::internal::{Action, AddOnly, Manifest, Omitted, Site, WriteOp, encloses, updates_id};
-use crdt::{Block, DatabaseId, Dot, Key, Prefix, RequestId, WallTime};
+use crdt::{Block, DatabaseId, Dot, Key, Prefix, RequestId, VersionVector, WallTime};
 use sha2::{Digest as _, Sha256};
 
-use super::eviction::EvictionState;
+use super::{Access, LocalRole, Policy};
 use crate::PeerId;
-use crate::engine::machine::{Engine, RebaseSpace};
-use crate::replication::access::{Access, LocalRole, Policy};
-use crate::replication::internal::PeerReplica;
+use crate::ids::PeerReplica;
 
 /// What a replica may write in one database. The default permits nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -21,7 +19,7 @@ pub struct Scope {
     pub add_only: AddOnly,
     /// The prefix of the replica's request ids. If the replica could use another writer's id, it could suppress that writer's put at any
     /// key.
-    pub(super) tag: [u8; 7],
+    pub(crate) tag: [u8; 7],
 }
 
 impl Scope {
@@ -101,6 +99,23 @@ pub struct OmissionRule {
     pub horizon: WallTime,
 }
 
+/// The stored state of a copy from its first eviction until its rebase.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EvictionState {
+    /// The version vector at the first eviction. No other node has the blocks that this replica wrote after it.
+    pub(crate) exposed: VersionVector,
+    /// `CopyRecord::dropped` includes the deletes up to this revision.
+    pub(crate) counted: u64,
+    /// The number of confirmed values that the blocks up to `counted` have removed.
+    pub(crate) removed: u64,
+    /// Values that had expired by this time were evicted.
+    pub(crate) horizon: WallTime,
+    /// The free space that the rebase needed after the last eviction.
+    pub rebase_bytes: u64,
+    /// The copy has no renewal to send for a value that expired by this time.
+    pub released: WallTime,
+}
+
 /// How a replica recognizes the requests and writes of its site.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SiteRule {
@@ -110,7 +125,7 @@ pub struct SiteRule {
     pub signers: Site,
 }
 
-/// The part of [`AccessRules`] that limits writes. A database without an entry has no such limit.
+/// The part of [`AccessRules`](super::AccessRules) that limits writes. A database without an entry has no such limit.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EdgeRules {
     /// What this node accepts from each replica.
@@ -135,24 +150,6 @@ pub struct EdgeRules {
     /// Whether this replica was invited to a site. Other replicas may then have attempts of its requests, and a rebase needs the unsent
     /// blocks to match them.
     pub is_in_site: bool,
-}
-
-impl<S: crdt::Store> Engine<S> {
-    /// Applies [`crdt::Replica::set_site`] and the ended writer ids to every database, and sets space aside for the rebases of evicted copies.
-    #[doc(hidden, alias = "internal")]
-    pub fn follow_edge_rules(&mut self, policy: &Policy) {
-        self.site = Some(policy.rules.edge.site.signers.clone());
-        self.ended_writers = policy.rules.groups.ended_writers.clone();
-        let evicted = policy.rules.edge.evicted.iter();
-        let omitted = policy.rules.edge.omitted.iter();
-        self.omitted = omitted.map(|(id, it)| (*id, it.values.clone())).collect();
-        self.rebase_bytes.clear();
-        self.rebase_bytes
-            .extend(evicted.map(|(id, it)| RebaseSpace {
-                database: *id,
-                bytes: it.rebase_bytes,
-            }));
-    }
 }
 
 impl Policy {
