@@ -61,7 +61,7 @@ const LAYERS: [(&str, &[&str], &str); 7] = [
 ];
 
 const PROTO_LAYERS: &str = "connection_id corpus moment ids identity limits histogram error stats pattern codec admission clock \
-     dag dead_values verify discovery access peer_status format list health engine wire replication purge watch edge expiry car";
+     dag dead_values verify discovery access peer_status format list health engine wire legacy replication purge watch edge expiry car";
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
@@ -177,6 +177,20 @@ fn imports_in_kvdb_proto_name_a_lower_layer() {
             let to_root = "super::".repeat(is_deeper.into()) + &to_root;
             assert!(!line.contains(&to_root), "{name}: {line}");
         }
+    }
+}
+
+#[test]
+fn only_the_listed_files_of_kvdb_proto_name_legacy_code() {
+    let callers = [
+        "legacy/",
+        "lib.rs",
+        "replication/sync/snapshot.rs",
+        "replication/sync/snapshot/whole.rs",
+    ];
+    for (name, code) in production_code("kvdb/proto/src") {
+        let is_listed = callers.iter().any(|caller| name.starts_with(caller));
+        assert!(is_listed || !code.contains("legacy"), "{name} names legacy");
     }
 }
 

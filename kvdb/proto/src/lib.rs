@@ -26,6 +26,7 @@ pub mod health;
 pub mod histogram;
 pub mod identity;
 mod ids;
+mod legacy;
 pub mod limits;
 pub mod list;
 mod moment;

@@ -19,3 +19,4 @@ pub mod sync_schedule;
 pub(crate) mod tests;
 mod turn;
 pub mod types;
+pub(crate) mod views;

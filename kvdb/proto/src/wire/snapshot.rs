@@ -1,4 +1,6 @@
 //! Snapshot frames, kinds 16 to 20: transfer a whole replica to a peer that needs compacted history.
+//!
+//! Current peers send only `End`, to release the view of a catch-up pass. The others are for release 0.5.0 and earlier.
 
 use bytes::Bytes;
 use crdt::SnapshotId;

@@ -38,7 +38,6 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use crdt::mutation::{Mutation, active};
 use crdt::snapshot::Chunk;
 use crdt::{Block, Cursor, DatabaseId, Dot, ReplicaId, SnapshotId, SnapshotWrite, VersionVector};

@@ -1,24 +1,24 @@
 //! Decides when a copy fetches rows, and from which peer: for history that the peer has compacted, for a rebase, or for a repair.
 //!
-//! [`super::catch_up`] fetches the rows. With a peer of release 0.5.0 or earlier, [`sender`] and [`receiver`] transfer a whole snapshot
+//! [`super::catch_up`] fetches the rows. With a peer of release 0.5.0 or earlier, [`whole`] transfers a whole snapshot
 //! instead. The engine applies (*joins*) the staged snapshot.
 
 mod backoff;
-mod receiver;
-mod sender;
+mod whole;
 
 use crdt::internal::mirror::{Goal, Header};
-use crdt::snapshot::{Chunk, Purpose, SnapshotHead};
-use crdt::{Cursor, SnapshotId, SnapshotWrite, Staged};
+use crdt::snapshot::{Purpose, SnapshotHead};
+use crdt::{SnapshotId, SnapshotWrite, Staged};
 
 use super::*;
 use crate::engine::types::SnapshotOutcome;
+pub use crate::engine::views::OpenedView;
+use crate::engine::views::{NO_VIEW, ViewIds};
+pub use crate::legacy::ReadChunk;
+use crate::legacy::{SnapshotReceiver, SnapshotSender, StagingEnd};
 use crate::limits::replication::{SNAPSHOT_PATIENCE, VIEW_RETRY};
-use crate::wire::{ChunkName, EndReason, Resume, SnapshotFrame};
+use crate::wire::{EndReason, SnapshotFrame};
 use backoff::FetchBackoff;
-use receiver::{SnapshotReceiver, StagingEnd, TransferSession};
-use sender::SnapshotSender;
-pub use sender::{OpenedView, ReadChunk};
 
 /// Why a replica was not replaced by a peer's.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -71,14 +71,14 @@ pub(super) enum Ending {
     StoreFailed,
 }
 
-/// Views count from 1, so no transfer has this id.
-const NO_VIEW: SnapshotId = SnapshotId { boot: 0, view: 0 };
-
 /// All transfers of a node.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
+    views: ViewIds,
     sender: SnapshotSender,
     receiver: SnapshotReceiver,
+    /// Databases whose staging area the engine has been asked to empty.
+    discarding: BTreeSet<DatabaseId>,
     /// Databases whose staged snapshot the engine is joining.
     joining: BTreeSet<DatabaseId>,
     /// The snapshot's sender, if it was received since startup.
@@ -102,13 +102,13 @@ struct RemoteView {
 impl Snapshots {
     pub(super) fn new(boot: u64) -> Self {
         Self {
-            sender: SnapshotSender::new(boot),
+            views: ViewIds::new(boot),
             ..Self::default()
         }
     }
 
     pub(super) fn next_view(&mut self) -> SnapshotId {
-        self.sender.next_view()
+        self.views.issue()
     }
 
     /// Records that a catch-up pass is complete, and that the engine is applying the fetched rows.
@@ -170,7 +170,9 @@ impl SyncMachine {
 
     /// Whether a write to the staging area is on its way to the engine.
     pub(super) fn is_staging(&self, database: &DatabaseId) -> bool {
-        self.snapshots.receiver.is_writing(database) || self.catch_up.is_staging(database)
+        self.snapshots.discarding.contains(database)
+            || self.snapshots.receiver.is_writing(database)
+            || self.catch_up.is_staging(database)
     }
 
     pub(super) fn snapshot_frame(
@@ -194,47 +196,11 @@ impl SyncMachine {
 
     // The sender.
 
-    fn wanted(&mut self, session: SessionId, resume: Option<Resume>) {
-        if !self.count_request(session) {
-            return;
-        }
-        let Some(of) = self.sessions.get(&session) else {
-            return;
-        };
-        let peer = of.peer;
-        let database = of.database;
-        let now = self.now;
-        if self.access.omits(&database).is_some() {
-            return send_end(&mut self.out, peer, database, NO_VIEW, EndReason::Busy);
-        }
-        self.snapshots
-            .sender
-            .wanted(peer, database, resume, now, &mut self.out);
-    }
-
     pub(super) fn view_opened(&mut self, id: SnapshotId, opened: Option<OpenedView>) {
         let Err(opened) = self.catch_up_view_opened(id, opened) else {
             return;
         };
         self.snapshots.sender.view_opened(id, opened, &mut self.out);
-    }
-
-    pub(super) fn view_read(&mut self, id: SnapshotId, at: &Cursor, chunk: Option<ReadChunk>) {
-        if let Some(chunk) = self
-            .snapshots
-            .sender
-            .view_read(id, at, chunk, &mut self.out)
-            && !self.refuse_outdated(chunk.peer, || chunk.needs_format_2())
-        {
-            self.snapshots.sender.send_chunk(chunk, &mut self.out);
-        }
-    }
-
-    fn taken(&mut self, from: PeerId, id: SnapshotId, index: u64) {
-        let sender = &mut self.snapshots.sender;
-        if let Err(how) = sender.taken(from, id, index, self.now, &mut self.out) {
-            self.misbehaved(from, how);
-        }
     }
 
     /// Aborts the transfers that are kept only because their disconnected receivers may resume them. Also ends all catch-up passes, whose
@@ -254,7 +220,13 @@ impl SyncMachine {
         }
         self.snapshots.rebases.remove(&database);
         self.catch_up.discarded(&database);
-        Some(self.snapshots.receiver.discard(database))
+        self.snapshots.receiver.forget_resume_point(&database);
+        self.snapshots.discarding.insert(database);
+        Some(Output::Stage {
+            database,
+            id: NO_VIEW,
+            write: SnapshotWrite::Discard,
+        })
     }
 
     /// Requests a snapshot from a connected peer to replace this replica. Exactly one [`Output::Repaired`] reports the
@@ -415,15 +387,7 @@ impl SyncMachine {
                 .insert(database, RemoteView { peer, id: NO_VIEW });
             return self.fetch(peer, database, goal);
         }
-        let bulk = self.peers.get(&peer).map_or(0, |it| it.arrivals.bulk);
-        let over = TransferSession {
-            session,
-            peer,
-            database,
-        };
-        self.snapshots
-            .receiver
-            .request(over, bulk, self.now, &mut self.out);
+        self.request_whole(session, peer, database);
     }
 
     /// Schedules the next attempt to fetch rows, or fails the repair.
@@ -491,58 +455,6 @@ impl SyncMachine {
         below.into_iter().map(|(id, _)| id).collect()
     }
 
-    fn head(&mut self, session: SessionId, index: u64, bytes: Bytes) {
-        let Some(&Session { peer, database, .. }) = self.sessions.get(&session) else {
-            return;
-        };
-        let over = TransferSession {
-            session,
-            peer,
-            database,
-        };
-        let receiver = &mut self.snapshots.receiver;
-        let id = match receiver.head(over, index, bytes.clone(), self.now, &mut self.out) {
-            Ok(Some(id)) => id,
-            Ok(None) => return,
-            Err(cause) => return self.bad_snapshot(peer, database, cause),
-        };
-        self.snapshots
-            .joining_from
-            .insert(database, RemoteView { peer, id });
-        if index == 0 {
-            let purpose = self
-                .snapshots
-                .repairs
-                .get(&database)
-                .copied()
-                .unwrap_or_default();
-            let staged = if self.snapshots.rebases.contains_key(&database) {
-                crdt::internal::rebase_head(&bytes)
-            } else {
-                purpose.wrap(bytes)
-            };
-            self.catch_up.discarded(&database);
-            receiver.begin(database, id, staged, &mut self.out);
-        }
-    }
-
-    pub(super) fn chunk(
-        &mut self,
-        from: PeerId,
-        database: DatabaseId,
-        name: ChunkName,
-        chunk: &Chunk,
-    ) {
-        let Some(session) = self.target(from, database) else {
-            return;
-        };
-        let receiver = &mut self.snapshots.receiver;
-        if let Err(cause) = receiver.chunk(session, database, name, chunk, self.now, &mut self.out)
-        {
-            self.bad_snapshot(from, database, cause);
-        }
-    }
-
     /// Handles the result of a staging write.
     pub(super) fn staged(
         &mut self,
@@ -551,7 +463,15 @@ impl SyncMachine {
         written: Option<SnapshotWrite>,
     ) {
         let receiver = &mut self.snapshots.receiver;
-        match receiver.staged(database, id, written, &mut self.out) {
+        let end = if id == NO_VIEW && self.snapshots.discarding.remove(&database) {
+            written.is_none().then(|| {
+                receiver.forget_resume_point(&database);
+                StagingEnd::Failed { peer: None }
+            })
+        } else {
+            receiver.staged(database, id, written, &mut self.out)
+        };
+        match end {
             None => {}
             Some(StagingEnd::Complete) => {
                 self.snapshots.due.remove(&database);
@@ -774,9 +694,6 @@ fn send_end(
     id: SnapshotId,
     reason: EndReason,
 ) {
-    send_snapshot(out, peer, database, SnapshotFrame::End { id, reason });
-}
-
-fn send_snapshot(out: &mut Vec<Output>, peer: PeerId, database: DatabaseId, frame: SnapshotFrame) {
+    let frame = SnapshotFrame::End { id, reason };
     out.push(Output::Send(peer, Frame::Snapshot(database, frame)));
 }

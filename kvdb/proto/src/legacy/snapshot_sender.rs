@@ -7,28 +7,18 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use crdt::mutation::{Mutation, active};
 use crdt::snapshot::{Chunk, SnapshotHead};
-use crdt::{Cursor, DatabaseId, SnapshotId, VersionVector};
+use crdt::{Cursor, DatabaseId, SnapshotId};
 
-use super::{send_end, send_snapshot};
+use super::{TransferEffect, TransferOutbox};
 use crate::PeerId;
+use crate::engine::views::{OpenedView, ViewIds};
+use crate::ids::PeerReplica;
 use crate::limits::replication::{
     MAX_SNAPSHOT_VIEWS, MAX_SNAPSHOTS_SERVED, SNAPSHOT_CHUNK_TIME, SNAPSHOT_KEEP, SNAPSHOT_STALL,
     SNAPSHOT_WINDOW_CHUNKS,
 };
-use crate::replication::Moment;
-use crate::replication::sync::{Misbehaviour, Output, Report};
+use crate::moment::Moment;
 use crate::wire::{ChunkName, EndReason, Resume, SnapshotFrame};
-
-/// A view that was opened for a snapshot.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OpenedView {
-    /// The snapshot's head.
-    pub head: SnapshotHead,
-    /// Its version vector.
-    pub vv: VersionVector,
-    /// Its log's last revision.
-    pub revision: u64,
-}
 
 /// A chunk that was read.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,8 +32,8 @@ pub struct ReadChunk {
 }
 
 /// A chunk that is ready for [`SnapshotSender::send_chunk`].
-pub(super) struct OutgoingChunk {
-    pub(super) peer: PeerId,
+pub(crate) struct OutgoingChunk {
+    pub(crate) peer: PeerId,
     database: DatabaseId,
     name: ChunkName,
     hash: [u8; 32],
@@ -52,7 +42,7 @@ pub(super) struct OutgoingChunk {
 
 impl OutgoingChunk {
     /// Whether the chunk has a row that a peer of format version 1 cannot read.
-    pub(super) fn needs_format_2(&self) -> bool {
+    pub(crate) fn needs_format_2(&self) -> bool {
         let rows = Chunk::verify(&self.database, self.hash, self.bytes.clone())
             .and_then(|it| it.rows(&self.database));
         rows.is_ok_and(|rows| {
@@ -61,6 +51,9 @@ impl OutgoingChunk {
         })
     }
 }
+
+/// An acknowledgement below an earlier one, or of more chunks than were sent.
+pub(crate) struct InvalidAck;
 
 /// An outgoing snapshot.
 #[derive(Debug)]
@@ -106,54 +99,35 @@ impl Serving {
 
 /// A node's outgoing snapshots.
 #[derive(Debug, Default)]
-pub(super) struct SnapshotSender {
-    /// Random for each process start.
-    boot: u64,
-    /// The number of view ids issued, including those for catch-up passes.
-    views: u64,
+pub(crate) struct SnapshotSender {
     serving: BTreeMap<SnapshotId, Serving>,
 }
 
 impl SnapshotSender {
-    pub(super) fn new(boot: u64) -> Self {
-        Self {
-            boot,
-            ..Self::default()
-        }
-    }
-
-    pub(super) fn next_view(&mut self) -> SnapshotId {
-        self.views += 1;
-        SnapshotId {
-            boot: self.boot,
-            view: self.views,
-        }
-    }
-
     fn served(&self, matches: impl Fn(&Serving) -> bool) -> Vec<SnapshotId> {
         let found = self.serving.iter().filter(|(_, serving)| matches(serving));
         found.map(|(id, _)| *id).collect()
     }
 
-    pub(super) fn open_views(&self, database: DatabaseId) -> impl Iterator<Item = &OpenedView> {
+    pub(crate) fn open_views(&self, database: DatabaseId) -> impl Iterator<Item = &OpenedView> {
         self.serving
             .values()
             .filter(move |serving| serving.database == database)
             .filter_map(|serving| serving.opened.as_ref())
     }
 
-    pub(super) fn wake(&self) -> Option<Moment> {
+    pub(crate) fn wake(&self) -> Option<Moment> {
         self.serving.values().map(Serving::expires_at).min()
     }
 
     /// Resumes the peer's transfer if its view is still open, and otherwise starts a new one.
-    pub(super) fn wanted(
+    pub(crate) fn wanted(
         &mut self,
-        peer: PeerId,
-        database: DatabaseId,
+        PeerReplica { peer, database }: PeerReplica,
         resume: Option<Resume>,
+        views: &mut ViewIds,
         now: Moment,
-        out: &mut Vec<Output>,
+        out: &mut impl TransferOutbox,
     ) {
         let mine = |serving: &Serving| serving.peer == peer && serving.database == database;
         let answered = |serving: &Serving| {
@@ -184,17 +158,14 @@ impl SnapshotSender {
             serving.sent = index;
             serving.taken = index;
             serving.disconnected = false;
-            send_snapshot(out, peer, database, SnapshotFrame::Head { index, head });
+            out.send(peer, database, SnapshotFrame::Head { index, head });
             self.read_next_chunk(id, out);
             return;
         }
         for id in self.served(mine) {
             self.stop_serving(id, out);
         }
-        let id = SnapshotId {
-            boot: self.boot,
-            view: self.views + 1,
-        };
+        let id = views.peek();
         if self
             .serving
             .values()
@@ -202,8 +173,8 @@ impl SnapshotSender {
             .count()
             >= MAX_SNAPSHOTS_SERVED
         {
-            send_end(out, peer, database, id, EndReason::Busy);
-            out.push(Output::Report(Report::Busy(peer, database)));
+            out.send_end(peer, database, id, EndReason::Busy);
+            out.emit(TransferEffect::Busy(peer, database));
             return;
         }
         if self.serving.len() >= MAX_SNAPSHOT_VIEWS {
@@ -219,7 +190,7 @@ impl SnapshotSender {
                 self.abort_serving(id, out);
             }
         }
-        self.views += 1;
+        views.issue();
         let (id, index, at) = match resume {
             Some(Resume { id, index, at }) if active(Mutation::SnapshotOtherView) => {
                 (id, index, Cursor::decode(at).unwrap_or(Cursor::START))
@@ -239,18 +210,18 @@ impl SnapshotSender {
             progressed_at: now,
         };
         self.serving.insert(id, serving);
-        out.push(Output::OpenView { id, database });
+        out.emit(TransferEffect::OpenView(id, database));
     }
 
-    pub(super) fn view_opened(
+    pub(crate) fn view_opened(
         &mut self,
         id: SnapshotId,
         opened: Option<OpenedView>,
-        out: &mut Vec<Output>,
+        out: &mut impl TransferOutbox,
     ) {
         let Some(serving) = self.serving.get_mut(&id) else {
             // The transfer was abandoned.
-            out.push(Output::CloseView(id));
+            out.emit(TransferEffect::CloseView(id));
             return;
         };
         let peer = serving.peer;
@@ -265,7 +236,7 @@ impl SnapshotSender {
                 }
                 let index = serving.sent;
                 if !serving.disconnected {
-                    send_snapshot(out, peer, database, SnapshotFrame::Head { index, head });
+                    out.send(peer, database, SnapshotFrame::Head { index, head });
                     self.read_next_chunk(id, out);
                 }
             }
@@ -274,7 +245,7 @@ impl SnapshotSender {
     }
 
     /// Reads the next chunk, if the receiver may be sent one more.
-    fn read_next_chunk(&mut self, id: SnapshotId, out: &mut Vec<Output>) {
+    fn read_next_chunk(&mut self, id: SnapshotId, out: &mut impl TransferOutbox) {
         let Some(serving) = self.serving.get_mut(&id) else {
             return;
         };
@@ -286,16 +257,16 @@ impl SnapshotSender {
             return;
         }
         serving.reading = true;
-        out.push(Output::ReadView { id, at: at.clone() });
+        out.emit(TransferEffect::ReadView(id, at.clone()));
     }
 
     /// Handles the result of a read. Returns the chunk if the receiver still needs it.
-    pub(super) fn view_read(
+    pub(crate) fn view_read(
         &mut self,
         id: SnapshotId,
         at: &Cursor,
         chunk: Option<ReadChunk>,
-        out: &mut Vec<Output>,
+        out: &mut impl TransferOutbox,
     ) -> Option<OutgoingChunk> {
         let serving = self.serving.get_mut(&id)?;
         serving.reading = false;
@@ -327,7 +298,7 @@ impl SnapshotSender {
         })
     }
 
-    pub(super) fn send_chunk(&mut self, chunk: OutgoingChunk, out: &mut Vec<Output>) {
+    pub(crate) fn send_chunk(&mut self, chunk: OutgoingChunk, out: &mut impl TransferOutbox) {
         let OutgoingChunk {
             peer,
             database,
@@ -336,24 +307,19 @@ impl SnapshotSender {
             bytes,
         } = chunk;
         let id = name.id;
-        send_snapshot(
-            out,
-            peer,
-            database,
-            SnapshotFrame::Chunk { name, hash, bytes },
-        );
+        out.send(peer, database, SnapshotFrame::Chunk { name, hash, bytes });
         self.read_next_chunk(id, out);
     }
 
     /// Records that the receiver has staged the chunks before `index`.
-    pub(super) fn taken(
+    pub(crate) fn taken(
         &mut self,
         from: PeerId,
         id: SnapshotId,
         index: u64,
         now: Moment,
-        out: &mut Vec<Output>,
-    ) -> Result<(), Misbehaviour> {
+        out: &mut impl TransferOutbox,
+    ) -> Result<(), InvalidAck> {
         // Acknowledgements may arrive for an abandoned transfer.
         let Some(serving) = self
             .serving
@@ -363,7 +329,7 @@ impl SnapshotSender {
             return Ok(());
         };
         if index < serving.taken || index > serving.sent {
-            return Err(Misbehaviour::Ack);
+            return Err(InvalidAck);
         }
         if index == serving.taken {
             return Ok(());
@@ -372,7 +338,7 @@ impl SnapshotSender {
         serving.progressed_at = now;
         if serving.is_done() {
             // Later history stays pinned, because the receiver requests it next.
-            out.push(Output::CloseView(id));
+            out.emit(TransferEffect::CloseView(id));
         } else {
             self.read_next_chunk(id, out);
         }
@@ -380,7 +346,7 @@ impl SnapshotSender {
     }
 
     /// Ends a transfer that its receiver has joined or no longer wants.
-    pub(super) fn release(&mut self, peer: PeerId, id: SnapshotId, out: &mut Vec<Output>) {
+    pub(crate) fn release(&mut self, peer: PeerId, id: SnapshotId, out: &mut impl TransferOutbox) {
         if self
             .serving
             .get(&id)
@@ -391,7 +357,7 @@ impl SnapshotSender {
     }
 
     /// Keeps the session's transfer for resumption.
-    pub(super) fn session_ended(&mut self, peer: PeerId, database: DatabaseId) {
+    pub(crate) fn session_ended(&mut self, peer: PeerId, database: DatabaseId) {
         let serving = self.serving.values_mut();
         for serving in
             serving.filter(|serving| serving.peer == peer && serving.database == database)
@@ -401,26 +367,26 @@ impl SnapshotSender {
     }
 
     /// Ends the transfers that are kept only for resumption.
-    pub(super) fn stop_interrupted(&mut self, out: &mut Vec<Output>) {
+    pub(crate) fn stop_interrupted(&mut self, out: &mut impl TransferOutbox) {
         for id in self.served(|serving| serving.disconnected && !serving.is_done()) {
             self.stop_serving(id, out);
         }
     }
 
-    pub(super) fn closed(&mut self, database: DatabaseId, out: &mut Vec<Output>) {
+    pub(crate) fn closed(&mut self, database: DatabaseId, out: &mut impl TransferOutbox) {
         for id in self.served(|one| one.database == database) {
             self.stop_serving(id, out);
         }
     }
 
-    pub(super) fn expire(&mut self, now: Moment, out: &mut Vec<Output>) {
+    pub(crate) fn expire(&mut self, now: Moment, out: &mut impl TransferOutbox) {
         for id in self.served(|one| one.expires_at() <= now) {
             self.abort_serving(id, out);
         }
     }
 
     /// Aborts an outgoing transfer, so that the receiver can try another peer.
-    fn abort_serving(&mut self, id: SnapshotId, out: &mut Vec<Output>) {
+    fn abort_serving(&mut self, id: SnapshotId, out: &mut impl TransferOutbox) {
         let Some(serving) = self.serving.get(&id) else {
             return;
         };
@@ -429,16 +395,16 @@ impl SnapshotSender {
         let disconnected = serving.disconnected;
         self.stop_serving(id, out);
         if !disconnected {
-            send_end(out, peer, database, id, EndReason::Unable);
+            out.send_end(peer, database, id, EndReason::Unable);
         }
     }
 
-    fn stop_serving(&mut self, id: SnapshotId, out: &mut Vec<Output>) {
+    fn stop_serving(&mut self, id: SnapshotId, out: &mut impl TransferOutbox) {
         if let Some(serving) = self.serving.remove(&id)
             && serving.opened.is_some()
             && !serving.is_done()
         {
-            out.push(Output::CloseView(id));
+            out.emit(TransferEffect::CloseView(id));
         }
     }
 }

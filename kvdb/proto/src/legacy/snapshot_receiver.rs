@@ -8,23 +8,23 @@ use bytes::Bytes;
 use crdt::snapshot::{Chunk, SnapshotHead};
 use crdt::{DatabaseId, SnapshotId, SnapshotWrite};
 
-use super::{NO_VIEW, send_end, send_snapshot};
+use super::{TransferEffect, TransferOutbox};
 use crate::PeerId;
+use crate::ids::SessionId;
 use crate::limits::replication::{SNAPSHOT_STALL, SNAPSHOT_WINDOW_CHUNKS};
-use crate::replication::Moment;
-use crate::replication::sync::{Output, SessionId};
+use crate::moment::Moment;
 use crate::wire::{ChunkName, EndReason, Resume, SnapshotFrame};
 
 /// The session that carries a transfer.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct TransferSession {
-    pub(super) session: SessionId,
-    pub(super) peer: PeerId,
-    pub(super) database: DatabaseId,
+pub(crate) struct TransferSession {
+    pub(crate) session: SessionId,
+    pub(crate) peer: PeerId,
+    pub(crate) database: DatabaseId,
 }
 
 /// How a staging write has ended its transfer.
-pub(super) enum StagingEnd {
+pub(crate) enum StagingEnd {
     /// The last chunk is staged.
     Complete,
     /// The store refused the write. `peer` is the sender, if the transfer was still running.
@@ -60,7 +60,7 @@ struct PendingWrite {
 
 /// A node's incoming snapshots.
 #[derive(Debug, Default)]
-pub(super) struct SnapshotReceiver {
+pub(crate) struct SnapshotReceiver {
     receiving: BTreeMap<DatabaseId, Receiving>,
     /// Staging writes in flight to the engine. A new transfer waits for them.
     writing: BTreeMap<DatabaseId, PendingWrite>,
@@ -69,28 +69,28 @@ pub(super) struct SnapshotReceiver {
 }
 
 impl SnapshotReceiver {
-    pub(super) fn is_receiving(&self, database: &DatabaseId) -> bool {
+    pub(crate) fn is_receiving(&self, database: &DatabaseId) -> bool {
         self.receiving.contains_key(database)
     }
 
-    pub(super) fn is_writing(&self, database: &DatabaseId) -> bool {
+    pub(crate) fn is_writing(&self, database: &DatabaseId) -> bool {
         self.writing.contains_key(database)
     }
 
     /// Whether the last chunk of a snapshot is on its way to the engine.
-    pub(super) fn is_writing_last(&self, database: &DatabaseId) -> bool {
+    pub(crate) fn is_writing_last(&self, database: &DatabaseId) -> bool {
         self.writing.get(database).is_some_and(|it| it.is_last)
     }
 
-    pub(super) fn has_resume_point(&self, database: &DatabaseId) -> bool {
+    pub(crate) fn has_resume_point(&self, database: &DatabaseId) -> bool {
         self.staged.contains_key(database)
     }
 
-    pub(super) fn forget_resume_point(&mut self, database: &DatabaseId) {
+    pub(crate) fn forget_resume_point(&mut self, database: &DatabaseId) {
         self.staged.remove(database);
     }
 
-    pub(super) fn resume_at(
+    pub(crate) fn resume_at(
         &mut self,
         database: DatabaseId,
         id: SnapshotId,
@@ -100,18 +100,18 @@ impl SnapshotReceiver {
         self.staged.insert(database, Resume { id, index, at });
     }
 
-    pub(super) fn wake(&self) -> Option<Moment> {
+    pub(crate) fn wake(&self) -> Option<Moment> {
         let running = self.receiving.values().filter(|one| !one.ended);
         running.map(|one| one.received_at + SNAPSHOT_STALL).min()
     }
 
     /// Requests a snapshot, from the resume point if there is one. `bulk` is the peer's `Arrivals::bulk`.
-    pub(super) fn request(
+    pub(crate) fn request(
         &mut self,
         over: TransferSession,
         bulk: u64,
         now: Moment,
-        out: &mut Vec<Output>,
+        out: &mut impl TransferOutbox,
     ) {
         let TransferSession {
             session,
@@ -134,17 +134,17 @@ impl SnapshotReceiver {
             .get(&database)
             .filter(|staged| staged.index > 0)
             .cloned();
-        send_snapshot(out, peer, database, SnapshotFrame::Want(resume));
+        out.send(peer, database, SnapshotFrame::Want(resume));
     }
 
     /// Checks a header. Returns the snapshot's id, `None` if the transfer was abandoned, or the sender's protocol violation.
-    pub(super) fn head(
+    pub(crate) fn head(
         &mut self,
         over: TransferSession,
         index: u64,
         bytes: Bytes,
         now: Moment,
-        out: &mut Vec<Output>,
+        out: &mut impl TransferOutbox,
     ) -> Result<Option<SnapshotId>, String> {
         let TransferSession {
             session,
@@ -156,7 +156,7 @@ impl SnapshotReceiver {
         let Some(receiving) = receiving.filter(|one| one.session == session && !one.ended) else {
             // The transfer was abandoned; let the sender release its view.
             if let Ok(head) = head {
-                send_end(out, peer, database, head.id, EndReason::Unwanted);
+                out.send_end(peer, database, head.id, EndReason::Unwanted);
             }
             return Ok(None);
         };
@@ -181,12 +181,12 @@ impl SnapshotReceiver {
     }
 
     /// Stages the header of a transfer that starts at its first chunk.
-    pub(super) fn begin(
+    pub(crate) fn begin(
         &mut self,
         database: DatabaseId,
         id: SnapshotId,
         head: Bytes,
-        out: &mut Vec<Output>,
+        out: &mut impl TransferOutbox,
     ) {
         if let Some(receiving) = self.receiving.get_mut(&database) {
             receiving.queue.push_back(SnapshotWrite::Begin { head });
@@ -196,15 +196,17 @@ impl SnapshotReceiver {
     }
 
     /// Queues a chunk for staging, or returns the sender's protocol violation.
-    pub(super) fn chunk(
+    pub(crate) fn chunk(
         &mut self,
-        session: SessionId,
-        database: DatabaseId,
+        over: TransferSession,
         name: ChunkName,
         chunk: &Chunk,
         now: Moment,
-        out: &mut Vec<Output>,
+        out: &mut impl TransferOutbox,
     ) -> Result<(), String> {
+        let TransferSession {
+            session, database, ..
+        } = over;
         let Some(receiving) = self.receiving.get_mut(&database) else {
             return Ok(());
         };
@@ -233,7 +235,7 @@ impl SnapshotReceiver {
         Ok(())
     }
 
-    fn stage_next(&mut self, database: DatabaseId, out: &mut Vec<Output>) {
+    fn stage_next(&mut self, database: DatabaseId, out: &mut impl TransferOutbox) {
         let Some(receiving) = self.receiving.get_mut(&database) else {
             return;
         };
@@ -246,21 +248,17 @@ impl SnapshotReceiver {
         if let Some(write) = receiving.queue.pop_front() {
             let is_last = receiving.ended && receiving.queue.is_empty();
             self.writing.insert(database, PendingWrite { id, is_last });
-            out.push(Output::Stage {
-                database,
-                id,
-                write,
-            });
+            out.emit(TransferEffect::Stage(database, id, write));
         }
     }
 
     /// Handles the result of a staging write.
-    pub(super) fn staged(
+    pub(crate) fn staged(
         &mut self,
         database: DatabaseId,
         id: SnapshotId,
         written: Option<SnapshotWrite>,
-        out: &mut Vec<Output>,
+        out: &mut impl TransferOutbox,
     ) -> Option<StagingEnd> {
         // The join's outcome may arrive before this result.
         if self.writing.get(&database).map(|it| it.id) != Some(id) {
@@ -283,7 +281,7 @@ impl SnapshotReceiver {
             let index = index + 1;
             let ended = next.is_empty();
             if let Some(peer) = peer {
-                send_snapshot(out, peer, database, SnapshotFrame::Taken { id, index });
+                out.send(peer, database, SnapshotFrame::Taken { id, index });
             }
             if ended {
                 // The snapshot is complete, and the engine joins it even if the sender disconnects.
@@ -297,21 +295,8 @@ impl SnapshotReceiver {
         None
     }
 
-    /// Returns the write that empties the staging area.
-    pub(super) fn discard(&mut self, database: DatabaseId) -> Output {
-        let id = NO_VIEW;
-        self.staged.remove(&database);
-        let is_last = false;
-        self.writing.insert(database, PendingWrite { id, is_last });
-        Output::Stage {
-            database,
-            id,
-            write: SnapshotWrite::Discard,
-        }
-    }
-
     /// Forgets a snapshot whose join has ended, which may be reported before the result of its last staging write.
-    pub(super) fn join_ended(&mut self, database: DatabaseId) {
+    pub(crate) fn join_ended(&mut self, database: DatabaseId) {
         self.staged.remove(&database);
         if self.receiving.get(&database).is_some_and(|one| one.ended) {
             self.receiving.remove(&database);
@@ -322,34 +307,34 @@ impl SnapshotReceiver {
     }
 
     /// Ends a transfer without notifying its sender. The resume point stays.
-    pub(super) fn abandon(&mut self, database: &DatabaseId) {
+    pub(crate) fn abandon(&mut self, database: &DatabaseId) {
         self.receiving.remove(database);
     }
 
     /// As [`Self::abandon`], and lets the sender release its view.
-    pub(super) fn cancel(&mut self, database: DatabaseId, out: &mut Vec<Output>) {
+    pub(crate) fn cancel(&mut self, database: DatabaseId, out: &mut impl TransferOutbox) {
         if let Some(Receiving {
             peer, id: Some(id), ..
         }) = self.receiving.remove(&database)
         {
-            send_end(out, peer, database, id, EndReason::Unwanted);
+            out.send_end(peer, database, id, EndReason::Unwanted);
         }
     }
 
     /// The sender of the database's transfer.
-    pub(super) fn sender(&self, database: &DatabaseId) -> Option<PeerId> {
+    pub(crate) fn sender(&self, database: &DatabaseId) -> Option<PeerId> {
         self.receiving.get(database).map(|it| it.peer)
     }
 
     /// Whether the database's transfer runs over this session.
-    pub(super) fn uses_session(&self, database: &DatabaseId, session: SessionId) -> bool {
+    pub(crate) fn uses_session(&self, database: &DatabaseId, session: SessionId) -> bool {
         self.receiving
             .get(database)
             .is_some_and(|one| one.session == session)
     }
 
     /// Whether a frame about snapshot `id` on this session belongs to the database's transfer. Before the header, any id does.
-    pub(super) fn expects(
+    pub(crate) fn expects(
         &self,
         database: &DatabaseId,
         session: SessionId,
@@ -361,7 +346,7 @@ impl SnapshotReceiver {
     }
 
     /// Returns the databases whose transfers have stalled. `bulk_of` gives a peer's `Arrivals::bulk`.
-    pub(super) fn check_stalls(
+    pub(crate) fn check_stalls(
         &mut self,
         bulk_of: impl Fn(&PeerId) -> u64,
         now: Moment,
