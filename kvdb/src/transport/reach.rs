@@ -52,7 +52,7 @@ impl NetHandle {
                 match status.map(|it| it.state) {
                     Some(RelayState::Connecting) => sleep(POLL_INTERVAL).await,
                     Some(RelayState::Ready) => return Ok(()),
-                    Some(RelayState::Failed(cause)) => return Err(cause),
+                    Some(RelayState::Failed(cause)) => return Err(cause.to_string()),
                     None => {
                         return Err(
                             "p2p.relay is off, or this node uses too many relays".to_owned()

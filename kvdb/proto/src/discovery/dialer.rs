@@ -10,6 +10,7 @@ use multiaddr::Multiaddr;
 
 use super::Timer;
 use super::address::{is_relayed, ranked};
+use super::failure::DialCause;
 use crate::moment::Moment;
 
 /// Head start of an attempt over the next, unless it fails sooner.
@@ -42,14 +43,14 @@ pub(super) struct Dialer {
 pub(super) struct FailedDial {
     /// The address that failed, if the error concerns one.
     pub(super) address: Option<Multiaddr>,
-    pub(super) cause: String,
+    pub(super) cause: DialCause,
 }
 
 impl FailedDial {
     pub(super) fn without_address(cause: &str) -> Self {
         Self {
             address: None,
-            cause: cause.to_owned(),
+            cause: DialCause::Other(cause.to_owned()),
         }
     }
 }
@@ -199,7 +200,7 @@ impl Dialer {
         {
             self.failure = Some(FailedDial {
                 address: Some(address),
-                cause,
+                cause: DialCause::Other(cause),
             });
         }
     }

@@ -8,6 +8,17 @@ pub const HANDSHAKE_HINT: &str = "if a responsive kvdb node runs there, the two 
 /// Describes a connection that the peer closed right after the handshake.
 pub(crate) const REJECTED: &str = "the peer closed the connection immediately; check that it admits this node (fleet membership or option `allow`)";
 
+/// Why a peer or a relay cannot be used.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DialCause {
+    /// A connected relay did not grant a reservation.
+    #[error("the relay refuses the secret, or is full")]
+    RelayRefused,
+    /// Any other failure, with its description.
+    #[error("{0}")]
+    Other(String),
+}
+
 /// The last error of a seed or peer that is not connected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]

@@ -6,16 +6,18 @@ use crdt::{Backoff, DatabaseId};
 use libp2p_identity::PeerId;
 use multiaddr::{Multiaddr, Protocol};
 
-use super::address::{circuit, is_loopback, is_quic, is_relayed, ranked, without_peer};
+use super::address::{is_loopback, is_quic, is_relayed, ranked, without_peer};
 use super::connections::{Connections, Surplus};
 use super::dialer::{Dialer, FailedDial};
+use super::failure::DialCause;
 use super::limits::{
-    DISCOVERED_PEERS, MAX_CANDIDATES, MAX_DIALS, MAX_DISCOVERED_PEERS, MAX_RELAYS,
-    PEERS_PER_DATABASE, PRUNE_AFTER, SMALL_NETWORK,
+    DISCOVERED_PEERS, MAX_CANDIDATES, MAX_DIALS, MAX_DISCOVERED_PEERS, PEERS_PER_DATABASE,
+    PRUNE_AFTER, SMALL_NETWORK,
 };
 use super::pace::DialPace;
-use super::reach::{Reach, is_public};
-use super::relays::{REFUSED, RelayAddress, RelayState, RelayStatus, Relays, relay_of};
+use super::reach::Reach;
+use super::relays::{RelayAddress, RelayState, RelayStatus, Relays, relay_of};
+use super::reservations::{RelayCandidate, RelayReservations, ReservationEnd};
 use super::seeds::Seeds;
 use super::{Action, DialFailure, DiscoveryOptions, Event, REJECTED, Replication, Route, Timer};
 use crate::ConnectionId;
@@ -32,8 +34,6 @@ const QUICK_RELAY_REDIAL: Moment = Moment::from_secs(2);
 const MAX_RELAY_REDIAL: Moment = Moment::from_secs(10);
 /// How long a group's relay may fail before this node gives it up.
 const RETIRE_RELAY: Moment = Moment::from_secs(7 * 86_400);
-/// Bounds the reservations at public subscribers, of which each group needs one.
-const MAX_PUBLIC_RELAYS: usize = 16;
 const REDIAL: Backoff = Backoff::new(REMEMBERED_REDIAL, MAX_REDIAL);
 /// The backoff between attempts to replace a relayed connection with a direct one.
 const UPGRADE: Backoff = Backoff::new(Moment::from_secs(5), Moment::from_secs(60));
@@ -52,10 +52,6 @@ const YIELD: Moment = Moment::from_millis(80);
 const SEEDS_FIRST: Moment = Moment::from_millis(200);
 /// As `SEEDS_FIRST`, while a seed is being dialled at one of the peer's addresses. A handshake takes about five round trips.
 const SEED_HANDSHAKE: Moment = Moment::from_secs(2);
-const RESERVE_AGAIN: Moment = Moment::from_secs(5);
-/// The delay before renewing a lost reservation. It is short because a reservation also ends with its connection, and the relay may still
-/// have another connection to this node.
-const RESERVE_LOST: Moment = Moment::from_millis(500);
 const SEARCH_GAP: Moment = Moment::from_millis(200);
 /// The delay of the provider search after startup or after a database is opened. If enough connected peers offer the database meanwhile,
 /// the search can be skipped.
@@ -66,24 +62,6 @@ const LOOKUP_GAP: Moment = Moment::from_millis(50);
 const LOOKUP_DELAY: Moment = Moment::from_secs(2);
 /// How long a node counts as just started.
 const STARTUP: Moment = Moment::from_secs(15);
-
-#[derive(Debug, Default, PartialEq, Eq)]
-enum Relay {
-    #[default]
-    NotOffered,
-    /// A reservation may be requested from this time on.
-    Offered(Moment),
-    Reserved {
-        is_public: bool,
-        is_confirmed: bool,
-    },
-}
-
-impl Relay {
-    fn is_reserved(&self) -> bool {
-        matches!(self, Self::Reserved { .. })
-    }
-}
 
 /// An input to [`Discovery`] that cannot be added to [`Event`], because that enum is part of a released API.
 #[derive(Debug)]
@@ -110,7 +88,6 @@ struct Session {
     identified: bool,
     /// The peer's entry in the routing table.
     route: Vec<Multiaddr>,
-    relay: Relay,
 }
 
 /// A dial in progress.
@@ -133,19 +110,6 @@ struct Peer {
 impl Peer {
     fn is_wanted(&self) -> bool {
         self.kept || self.saved
-    }
-
-    fn holds_reservation(&self) -> bool {
-        matches!(
-            self.session,
-            Some(Session {
-                relay: Relay::Reserved {
-                    is_confirmed: true,
-                    ..
-                },
-                ..
-            })
-        )
     }
 
     /// Where others can reach the peer as a relay. A subscriber on this node's LAN may also have a public address.
@@ -185,6 +149,7 @@ pub struct Discovery {
     dials: BTreeMap<ConnectionId, PendingDial>,
     seeds: Seeds,
     relays: Relays,
+    reservations: RelayReservations,
     refresh: Backoff,
     next_refresh: Moment,
     /// The number of peers that could answer lookups at the last refresh.
@@ -208,6 +173,7 @@ impl Discovery {
             dials: BTreeMap::new(),
             seeds: Seeds::new(dns_seeds),
             relays: Relays::default(),
+            reservations: RelayReservations::default(),
             refresh: REFRESH,
             next_refresh: Moment::ZERO,
             refreshed_with: 0,
@@ -237,7 +203,7 @@ impl Discovery {
             Event::Identified { peer, .. } if self.relays.used.contains_key(&peer) => {
                 if let Some(session) = self.session_mut(&peer).filter(|it| !it.identified) {
                     session.identified = true;
-                    session.relay = Relay::Offered(now);
+                    self.reservations.offered(peer, now);
                 }
             }
             Event::Release(id) => {
@@ -308,6 +274,27 @@ impl Discovery {
         self.wake = Some(now);
     }
 
+    /// Processes a change, as [`Self::handle`] processes an event.
+    #[doc(hidden, alias = "internal")]
+    pub fn apply_change(&mut self, change: Change, node: &dyn Replication, now: Moment) {
+        match change {
+            Change::Policy => {}
+            Change::Network => {
+                self.seeds.hurry(now);
+                // Cancel the dials from before the change: they may hang, or else would duplicate the new ones.
+                let dials = std::mem::take(&mut self.dials);
+                self.out.extend(dials.into_keys().map(Action::Close));
+                self.peers
+                    .values_mut()
+                    .for_each(|it| it.dialer.restart(now));
+            }
+            Change::Nearby(id, addresses) => self.nearby(id, &addresses, now),
+            Change::Visit(relay) => self.relays.visit(relay, now),
+            Change::Reserved(relay) => self.reserved(relay, node, now),
+        }
+        self.wake = Some(now);
+    }
+
     /// Returns the actions that are due.
     pub fn poll(&mut self, node: &dyn Replication, now: Moment) -> Vec<Action> {
         let timer = &mut Timer { now, next: None };
@@ -328,6 +315,47 @@ impl Discovery {
     /// The addresses of a peer, best first.
     pub fn addresses(&self, id: &PeerId) -> &[Multiaddr] {
         self.peers.get(id).map_or(&[], |peer| peer.dialer.known())
+    }
+
+    /// The dedicated relays as of the last poll. Those that are ready come first, and among equals the node's own.
+    #[doc(hidden, alias = "internal")]
+    pub fn relay_statuses(&self) -> Vec<RelayStatus> {
+        let own = self.options.own_relay();
+        let statuses = self.relays.used.iter().filter_map(|(id, addresses)| {
+            let peer = self.peers.get(id)?;
+            let state = match &peer.dialer.failure {
+                _ if self.reservations.is_confirmed(id) => RelayState::Ready,
+                Some(failure) => RelayState::Failed(failure.cause.clone()),
+                None => RelayState::Connecting,
+            };
+            let is_own = addresses.first() == own.as_ref();
+            let dialled = self
+                .session(id)
+                .and_then(|it| it.connections.dialled())
+                .map(without_peer);
+            let working = addresses
+                .iter()
+                .find(|address| !is_own && Some(&address.location) == dialled.as_ref());
+            let address = working.or(addresses.first())?.clone();
+            let is_retired = !is_own
+                && peer.session.is_none()
+                && peer.dialer.absence(self.polled_at) >= RETIRE_RELAY;
+            Some(RelayStatus {
+                address,
+                is_own,
+                is_retired,
+                state,
+            })
+        });
+        let mut statuses: Vec<_> = statuses.collect();
+        statuses.sort_by_key(|status| (status.state != RelayState::Ready, !status.is_own));
+        statuses
+    }
+
+    /// The best direct address that was most recently reported for a node, even if that node is not admitted.
+    #[doc(hidden, alias = "internal")]
+    pub fn latest_address(&self, peer: &PeerId) -> Option<Multiaddr> {
+        self.peers.get(peer)?.dialer.latest().cloned()
     }
 
     /// Whether a dial of this machine to the peer is in progress.
@@ -354,7 +382,7 @@ impl Discovery {
             let FailedDial { address, cause } = peer.dialer.failure.clone()?;
             Some(DialFailure {
                 kept: peer.kept,
-                ..DialFailure::new(Some(*id), address, cause)
+                ..DialFailure::new(Some(*id), address, cause.to_string())
             })
         });
         self.seeds.failures().chain(peers)
@@ -454,13 +482,7 @@ impl Discovery {
 
     /// Confirms a reservation, and dials the missing kept peers through the relay, since they may have reservations there too.
     fn reserved(&mut self, relay: PeerId, node: &dyn Replication, now: Moment) {
-        if let Some(Session {
-            relay: Relay::Reserved { is_confirmed, .. },
-            ..
-        }) = self.session_mut(&relay)
-        {
-            *is_confirmed = true;
-        }
+        self.reservations.confirm(&relay);
         let relays = self.relay_statuses();
         for (id, peer) in &mut self.peers {
             if *id == relay {
@@ -480,24 +502,19 @@ impl Discovery {
     }
 
     fn reservation_ended(&mut self, id: PeerId, now: Moment) {
-        if let Some(Peer {
-            session: Some(session),
-            dialer,
-            ..
-        }) = self.peers.get_mut(&id)
-            && let Relay::Reserved { is_confirmed, .. } = session.relay
-        {
-            let is_first_refusal = self.relays.used.contains_key(&id)
-                && !matches!(&dialer.failure, Some(failure) if failure.cause == REFUSED);
-            let pause = if is_confirmed || is_first_refusal {
-                RESERVE_LOST
-            } else {
-                RESERVE_AGAIN
-            };
-            session.relay = Relay::Offered(now + pause);
-            if !is_confirmed {
-                dialer.failure = Some(FailedDial::without_address(REFUSED));
-            }
+        let Some(Peer { dialer, .. }) = self.peers.get_mut(&id) else {
+            return;
+        };
+        let was_refused = dialer
+            .failure
+            .as_ref()
+            .is_some_and(|failure| failure.cause == DialCause::RelayRefused);
+        let retry_soon = self.relays.used.contains_key(&id) && !was_refused;
+        if self.reservations.ended(&id, retry_soon, now) == Some(ReservationEnd::Refused) {
+            dialer.failure = Some(FailedDial {
+                address: None,
+                cause: DialCause::RelayRefused,
+            });
         }
     }
 
@@ -548,6 +565,7 @@ impl Discovery {
         }) else {
             return;
         };
+        self.reservations.forget(&id);
         let short = now < session.since + SHORT_CONNECTION;
         let rejected = short && session.initiated && !session.identified;
         if !self.relays.used.contains_key(&id) {
@@ -600,8 +618,8 @@ impl Discovery {
         }
         // The address that is known to work goes first.
         addresses.sort_by_key(|address| Some(address) != dialled.as_ref());
-        if relays && session.relay == Relay::NotOffered {
-            session.relay = Relay::Offered(now);
+        if relays {
+            self.reservations.offered(id, now);
         }
         if routes && self.options.enabled && session.route != addresses {
             if let Some(refresh) = refresh.filter(|_| session.route.is_empty()) {
@@ -793,59 +811,20 @@ impl Discovery {
         }
     }
 
-    /// Makes reservations at relays. Every node does so, since it cannot tell which peers can reach it. An unused reservation costs no
-    /// traffic.
     fn reserve(&mut self, node: &dyn Replication, timer: &mut Timer) {
-        let mut peers: Vec<_> = self
-            .peers
-            .iter_mut()
-            .filter(|_| self.options.relay)
-            .collect();
-        // Count the existing reservations first. Then prefer the oldest connections, which usually lead to seeds that all nodes can reach.
-        peers.sort_by_key(|(_, peer)| {
-            peer.session
-                .as_ref()
-                .map(|session| (!session.relay.is_reserved(), session.since))
-        });
-        let mut reserved = 0;
-        let mut public = 0;
-        let mut served = BTreeSet::new();
-        for (id, peer) in peers {
-            let dedicated = self.relays.used.get(id).and_then(|it| it.first());
-            let location = peer.relay_location(node.is_subscriber(id)).cloned();
-            let Some(session) = &mut peer.session else {
-                continue;
-            };
-            if let Relay::Offered(at) = session.relay
-                && let Some(address) = dedicated
-                    .map(RelayAddress::with_secret)
-                    .or(location.map(|it| circuit(*id, &it)))
-            {
-                // Neighbours on a LAN must not displace the one subscriber that is reachable from outside.
-                let is_public = is_public(&address);
-                let is_needed = if is_public && node.is_subscriber(id) {
-                    public < MAX_RELAYS
-                        || (public < MAX_PUBLIC_RELAYS
-                            && node.groups_of(id).iter().any(|it| !served.contains(it)))
-                } else {
-                    reserved < MAX_RELAYS
-                };
-                if (dedicated.is_some() || is_needed) && timer.is_due(at) {
-                    self.out.push(Action::Reserve(*id, address));
-                    session.relay = Relay::Reserved {
-                        is_public,
-                        is_confirmed: false,
-                    };
-                }
-            }
-            if let (Relay::Reserved { is_public, .. }, None) = (&session.relay, dedicated) {
-                reserved += 1;
-                if *is_public {
-                    public += 1;
-                    served.extend(node.groups_of(id));
-                }
-            }
+        if !self.options.relay {
+            return;
         }
+        let candidates = self.peers.iter().filter_map(|(id, peer)| {
+            Some(RelayCandidate {
+                id: *id,
+                connected_at: peer.session.as_ref()?.since,
+                location: peer.relay_location(node.is_subscriber(id)),
+                dedicated: self.relays.used.get(id).and_then(|it| it.first()),
+            })
+        });
+        self.reservations
+            .request(candidates.collect(), node, timer, &mut self.out);
     }
 
     fn search(&mut self, node: &dyn Replication, timer: &mut Timer) {
@@ -917,7 +896,9 @@ impl Discovery {
         let discovered = self.peers.iter().filter(|(_, peer)| peer.is_discovered());
         let mut candidates: Vec<(PeerId, Moment)> = discovered
             .filter_map(|(id, peer)| Some((*id, peer.session.as_ref()?)))
-            .filter(|(_, each)| !each.relay.is_reserved() && timer.is_due(each.since + PRUNE_AFTER))
+            .filter(|(id, each)| {
+                !self.reservations.is_reserved(id) && timer.is_due(each.since + PRUNE_AFTER)
+            })
             .map(|(id, session)| (id, session.since))
             .collect();
         if candidates.len() <= DISCOVERED_PEERS {
@@ -954,68 +935,6 @@ impl Discovery {
                 self.peers.remove(id);
             }
         }
-    }
-
-    /// Processes a change, as [`Self::handle`] processes an event.
-    #[doc(hidden, alias = "internal")]
-    pub fn apply_change(&mut self, change: Change, node: &dyn Replication, now: Moment) {
-        match change {
-            Change::Policy => {}
-            Change::Network => {
-                self.seeds.hurry(now);
-                // Cancel the dials from before the change: they may hang, or else would duplicate the new ones.
-                let dials = std::mem::take(&mut self.dials);
-                self.out.extend(dials.into_keys().map(Action::Close));
-                self.peers
-                    .values_mut()
-                    .for_each(|it| it.dialer.restart(now));
-            }
-            Change::Nearby(id, addresses) => self.nearby(id, &addresses, now),
-            Change::Visit(relay) => self.relays.visit(relay, now),
-            Change::Reserved(relay) => self.reserved(relay, node, now),
-        }
-        self.wake = Some(now);
-    }
-
-    /// The best direct address that was most recently reported for a node, even if that node is not admitted.
-    #[doc(hidden, alias = "internal")]
-    pub fn latest_address(&self, peer: &PeerId) -> Option<Multiaddr> {
-        self.peers.get(peer)?.dialer.latest().cloned()
-    }
-
-    /// The dedicated relays as of the last poll. Those that are ready come first, and among equals the node's own.
-    #[doc(hidden, alias = "internal")]
-    pub fn relay_statuses(&self) -> Vec<RelayStatus> {
-        let own = self.options.own_relay();
-        let statuses = self.relays.used.iter().filter_map(|(id, addresses)| {
-            let peer = self.peers.get(id)?;
-            let state = match &peer.dialer.failure {
-                _ if peer.holds_reservation() => RelayState::Ready,
-                Some(failure) => RelayState::Failed(failure.cause.clone()),
-                None => RelayState::Connecting,
-            };
-            let is_own = addresses.first() == own.as_ref();
-            let dialled = self
-                .session(id)
-                .and_then(|it| it.connections.dialled())
-                .map(without_peer);
-            let working = addresses
-                .iter()
-                .find(|address| !is_own && Some(&address.location) == dialled.as_ref());
-            let address = working.or(addresses.first())?.clone();
-            let is_retired = !is_own
-                && peer.session.is_none()
-                && peer.dialer.absence(self.polled_at) >= RETIRE_RELAY;
-            Some(RelayStatus {
-                address,
-                is_own,
-                is_retired,
-                state,
-            })
-        });
-        let mut statuses: Vec<_> = statuses.collect();
-        statuses.sort_by_key(|status| (status.state != RelayState::Ready, !status.is_own));
-        statuses
     }
 }
 

@@ -8,13 +8,14 @@
 pub mod address;
 mod connections;
 mod dialer;
-mod failure;
+pub(crate) mod failure;
 pub(crate) mod idle;
 pub mod limits;
 pub(crate) mod machine;
 mod pace;
 pub(crate) mod reach;
 pub(crate) mod relays;
+mod reservations;
 mod seeds;
 #[cfg(test)]
 mod tests;

@@ -10,6 +10,7 @@ use multihash::Multihash;
 
 use super::Timer;
 use super::address::{circuit, is_dialable, is_relayed};
+use super::failure::DialCause;
 use super::reach::first_hop;
 use crate::moment::Moment;
 
@@ -17,9 +18,6 @@ use crate::moment::Moment;
 const MAX_DEDICATED_RELAYS: usize = 16;
 /// How long a ticket's relay stays in use, unless a group's roster names it by then.
 const VISIT: Moment = Moment::from_secs(120);
-
-/// Describes a reservation that a connected relay did not grant.
-pub(super) const REFUSED: &str = "the relay refuses the secret, or is full";
 
 /// The secret that a node must present to use a dedicated relay.
 pub type RelaySecret = [u8; 16];
@@ -100,7 +98,7 @@ pub enum RelayState {
     /// The relay holds this node's reservation.
     Ready,
     /// Why the last attempt failed.
-    Failed(String),
+    Failed(DialCause),
 }
 
 /// One of a node's dedicated relays.
@@ -121,7 +119,7 @@ impl RelayStatus {
     /// may learn the address. It stays published during an outage, because a group forgets a relay that none of its nodes names.
     pub fn dialable(&self) -> Option<Multiaddr> {
         match self.state {
-            RelayState::Failed(ref cause) if cause == REFUSED => None,
+            RelayState::Failed(DialCause::RelayRefused) => None,
             _ if self.is_own => Some(self.address.with_secret()),
             _ => (!self.is_retired).then(|| self.address.circuit()),
         }
@@ -133,6 +131,7 @@ impl RelayStatus {
             return None;
         };
         // Drop the advice that follows a dial error's cause, which is meant for seeds.
+        let cause = cause.to_string();
         let cause = cause
             .split_once("; ")
             .map_or(cause.as_str(), |(cause, _)| cause);
