@@ -57,6 +57,12 @@ impl<R> NetMachine<R> {
             None => sync.abandon_rebase(database),
         })
     }
+
+    /// The peer from which a database has last asked for rows.
+    #[doc(hidden, alias = "internal")]
+    pub fn catch_up_sender(&self, database: &DatabaseId) -> Option<PeerId> {
+        self.sync.catch_up_sender(database)
+    }
 }
 
 /// Executes an `Action::Survey`: divides key ranges of a database's mirror into summarized parts. The view must not change meanwhile.

@@ -2,6 +2,7 @@
 
 pub use super::barrier::Isolation;
 pub use super::machine::sessions::{MAX_SEND_INTERVAL, MergedProposal, SessionProgress, Sessions};
+pub use super::spans::catch_up_span;
 pub use super::sync::catch_up::{Transfer, TransferPhase};
 pub use super::sync::contacts::Contact;
 pub use super::sync::peer_states::{PeerConnection, PeerCopy, PeerStates};

@@ -12,6 +12,7 @@ pub mod local;
 pub mod machine;
 mod peers;
 pub mod ranges;
+mod spans;
 pub mod status;
 pub mod sync;
 #[doc(hidden)]

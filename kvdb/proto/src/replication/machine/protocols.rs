@@ -1,5 +1,7 @@
 //! Routes engine events to gossip and sync, and translates their outputs.
 
+use tracing::Level;
+
 use super::{
     Block, DatabaseId, Delivery, Dot, EngineEvent, Load, NetMachine, Output, PeerId, PeerReplica,
     Reason, Verdict, Wakeup, gossip, source, sync,
@@ -7,6 +9,7 @@ use super::{
 use crate::limits::replication::{
     LAST_WORDS, MAX_GOSSIP_DELIVERIES, MAX_MEMBER_TOPICS, MAX_REMEMBERED_PEERS,
 };
+use crate::replication::spans::{catch_up_span, session_span};
 use crate::replication::sync::{DisconnectReason, Report};
 
 impl<R> NetMachine<R> {
@@ -198,32 +201,43 @@ impl<R> NetMachine<R> {
                 if self.disagreements.get(&replica) == Some(&false) {
                     self.disagreements.remove(&replica);
                 }
-                tracing::debug!(%peer, %database, "replicas are in sync");
+                if tracing::enabled!(Level::DEBUG) {
+                    let _span = session_span(peer, database).entered();
+                    tracing::debug!(%peer, %database, "replicas are in sync");
+                }
             }
             Report::Disagreement(peer, database) => self.disagreement(peer, database, Vec::new()),
             Report::TwoBlocks(peer, database, dots) => self.disagreement(peer, database, dots),
             Report::NeedsSnapshot(peer, database) => {
                 self.count("sync_peers_below_floor");
+                let _span = session_span(peer, database).entered();
                 tracing::warn!(%peer, %database, "peer needs history that this node has compacted");
             }
             Report::BelowFloor(peer, database) => {
                 self.count("sync_below_floor");
+                let _span = session_span(peer, database).entered();
                 tracing::warn!(%peer, %database, "this node needs history that the peer has compacted");
             }
             Report::WritersPutOff(peer, database, blocks) => {
                 self.count("writers_put_off");
+                let _span = session_span(peer, database).entered();
                 tracing::info!(%peer, %database, blocks, "peer exceeded the rate limit for new writers; deferring blocks");
             }
             Report::Busy(peer, database) => {
                 self.count("sync_busy");
-                tracing::debug!(%peer, %database, "too many reads for other peers; this peer must retry");
+                if tracing::enabled!(Level::DEBUG) {
+                    let _span = session_span(peer, database).entered();
+                    tracing::debug!(%peer, %database, "too many reads for other peers; this peer must retry");
+                }
             }
             Report::SnapshotBegun(peer, database) => {
                 self.count("sync_snapshots_asked_for");
+                let _span = catch_up_span(peer, database).entered();
                 tracing::info!(%peer, %database, "requesting snapshot");
             }
             Report::Dropped(peer, database) => {
                 self.count("sync_dropped");
+                let _span = session_span(peer, database).entered();
                 tracing::warn!(%peer, %database, "peer reports that the database was dropped");
             }
         }
@@ -239,6 +253,7 @@ impl<R> NetMachine<R> {
             self.disagreements.insert(replica, two_blocks);
         }
         if known.is_none() {
+            let _span = session_span(peer, database).entered();
             tracing::error!(%peer, %database, ?dots, "replicas diverged: heads or digests differ at equal version vectors, or two blocks share a dot");
             self.out.push(Output::Disagreement(peer, database, dots));
         }
@@ -368,5 +383,71 @@ impl<R> NetMachine<R> {
             source: source(&from),
             block,
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+    use std::sync::{Arc, Mutex};
+
+    use crdt::testing::{FakeSigner, FakeVerifier};
+
+    use super::*;
+    use crate::replication::Moment;
+    use crate::replication::gossip::GossipOptions;
+    use crate::replication::machine::NetMachineOptions;
+    use crate::replication::testing::database;
+
+    #[derive(Clone, Default)]
+    struct Log(Arc<Mutex<Vec<u8>>>);
+
+    impl io::Write for Log {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.0.lock().unwrap().write(bytes)
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn log_lines_are_inside_the_span_of_their_session_or_catch_up() {
+        let mut machine = NetMachine::<()>::new(NetMachineOptions {
+            me: PeerId::random(),
+            bootstrap: Vec::new(),
+            gossip: GossipOptions {
+                boot: 1,
+                interval: Moment::from_secs(10),
+            },
+            signer: Box::new(FakeSigner([1; 32])),
+            verifier: Box::new(FakeVerifier),
+            gossip_random: Box::new(|| 0),
+            random: Box::new(|| 0),
+        });
+        let peer = PeerId::random();
+        let database = database("notes");
+        let log = Log::default();
+        let writer = log.clone();
+        let subscriber = tracing_subscriber::fmt()
+            .with_max_level(Level::DEBUG)
+            .with_ansi(false)
+            .with_target(false)
+            .with_writer(move || writer.clone());
+        tracing::subscriber::with_default(subscriber.finish(), || {
+            machine.report(Report::SnapshotBegun(peer, database));
+            machine.report(Report::Synced(peer, database));
+        });
+
+        let log = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
+        let span = format!("{{database={database} peer={peer}}}");
+        let fields = format!("peer={peer} database={database}");
+        for line in [
+            format!("INFO catch_up{span}: requesting snapshot {fields}\n"),
+            format!("DEBUG sync{span}: replicas are in sync {fields}\n"),
+        ] {
+            assert!(log.contains(&line), "{log}");
+        }
     }
 }

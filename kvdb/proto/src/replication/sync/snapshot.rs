@@ -144,6 +144,11 @@ impl SyncMachine {
         self.open_views(*database).map(|view| &view.vv)
     }
 
+    /// The peer from which a database has last asked for rows.
+    pub(crate) fn catch_up_sender(&self, database: &DatabaseId) -> Option<PeerId> {
+        self.snapshots.joining_from.get(database).map(|it| it.peer)
+    }
+
     fn open_views(&self, database: DatabaseId) -> impl Iterator<Item = &OpenedView> {
         (self.snapshots.sender.open_views(database)).chain(self.catch_up.views_of(database))
     }

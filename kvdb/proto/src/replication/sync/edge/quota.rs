@@ -9,6 +9,7 @@ use std::time::Duration;
 use crdt::Block;
 
 use crate::PeerId;
+use crate::replication::spans::session_span;
 
 const MAX_BYTES: u64 = 2 << 20;
 /// Each manifest also ends a term of agreement, so small ones are limited in number.
@@ -64,6 +65,7 @@ impl ManifestQuota {
         debt.manifest_bytes += bytes;
         debt.data_bytes += DATA_PER_MANIFEST;
         if debt.is_at_limit() {
+            let _span = session_span(peer, block.database()).entered();
             tracing::warn!(%peer, "the replica sends far more manifests than writes; delaying its rebases; remove it if it is compromised");
         }
         true
