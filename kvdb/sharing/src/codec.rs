@@ -39,7 +39,7 @@ use super::abridged::AbridgedRoster;
 use super::declaration::{CopyReview, Declaration, SignedDeclaration};
 use super::dispute::{Dispute, Disputes, MAX_DISPUTES};
 use super::issuer::{IssuedTicket, StoredTicket};
-use super::machine::{Phase, Record};
+use super::record::{Phase, Record};
 use super::revocation::{MAX_REVOCATIONS, Revocation, Revocations, Revoked};
 use super::roster::{Basis, Change, Digest, RosterExtension, SignedPresence};
 use super::ticket::TicketExtension;

@@ -6,7 +6,7 @@ use crdt::VersionVector;
 use kvdb_proto::identity::peer_of;
 use kvdb_proto::{Multiaddr, PeerId};
 
-use super::machine::Record;
+use super::record::Record;
 use super::revocation::{MAX_REVOCATIONS, Revoked, is_revoked, valid_from};
 use super::ticket::TicketExtension;
 use super::voucher::{OfflineAdmission, Voucher};

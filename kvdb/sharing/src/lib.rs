@@ -25,6 +25,7 @@ mod machine;
 mod names;
 mod obstacle;
 mod reach;
+mod record;
 mod revocation;
 mod rollback;
 mod roster;

@@ -9,12 +9,10 @@ use kvdb_proto::internal::{GroupRules, StreamNumber, Subscribers};
 use kvdb_proto::replication::internal::PeerStates;
 use kvdb_proto::{Multiaddr, PeerId};
 
-use super::codec::RECORD_VERSION;
 use super::declaration::{CopyReview, LocalCopy, block_rules};
-use super::dispute::Disputes;
 use super::exchange::{Outcome, Relation, RosterCall, RosterExchange};
 use super::forwarding::{FEW_PEERS, Forwarding};
-use super::issuer::StoredTicket;
+use super::record::{Phase, Record};
 use super::rollback::{Rollback, RollbackState};
 use super::roster::{RosterExtension, with_write_right};
 use super::search::Search;
@@ -22,7 +20,6 @@ use super::{
     GroupError, GroupId, GroupProtocol, MAX_CHANGES, Presence, Request, Response, Right, Roster,
     SubscriptionState, Ticket, TicketAdmission, TicketIssuer, TicketRefusal, bounded,
 };
-use kvdb_proto::internal::admission::InvitationId;
 use kvdb_proto::internal::codec::WireError;
 use kvdb_proto::replication::Moment;
 
@@ -41,43 +38,6 @@ pub struct Host<'a> {
     pub peers: &'a PeerStates,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Phase {
-    Subscribed,
-    /// The copy is gone, and no subscriber has heard of that yet.
-    Leaving,
-    Left,
-}
-
-/// The stored part of a group.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Record {
-    pub(crate) version: u8,
-    pub(crate) id: GroupId,
-    pub(crate) name: DatabaseName,
-    pub(crate) generation: u64,
-    pub(crate) phase: Phase,
-    /// Blocks that the group is known to have, and that this node must fetch. Cleared once this node has them.
-    pub(crate) target: VersionVector,
-    pub(crate) tickets: Vec<StoredTicket>,
-    pub(crate) roster: Roster,
-    pub(crate) review: CopyReview,
-    pub(crate) disputes: Disputes,
-    /// The last ticket that a writer has accepted from this node, or refused.
-    pub(crate) used_ticket: Option<InvitationId>,
-}
-
-impl Record {
-    /// Applies a change to the roster. A new restriction voids all tickets, since the restricted node may have one.
-    fn change_roster(&mut self, change: impl FnOnce(&GroupId, &mut Roster)) {
-        let before = self.roster.restrictions().count();
-        change(&self.id, &mut self.roster);
-        if self.roster.restrictions().count() != before {
-            self.tickets.clear();
-        }
-    }
-}
-
 /// A node's subscription to a shared database.
 #[derive(Debug, Clone)]
 pub struct Group {
@@ -92,19 +52,7 @@ pub struct Group {
 #[expect(clippy::missing_errors_doc, reason = "`GroupError` gives the causes")]
 impl Group {
     fn new(me: PeerId, id: GroupId, name: DatabaseName, generation: u64, roster: Roster) -> Self {
-        let record = Record {
-            version: RECORD_VERSION,
-            id,
-            name,
-            generation,
-            phase: Phase::Subscribed,
-            target: VersionVector::default(),
-            tickets: Vec::new(),
-            roster,
-            review: CopyReview::default(),
-            disputes: Disputes::default(),
-            used_ticket: None,
-        };
+        let record = Record::new(id, name, generation, roster);
         Self::with_record(me, record)
     }
 

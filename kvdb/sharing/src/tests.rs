@@ -871,7 +871,7 @@ fn ticket_and_record_keep_their_bytes() {
             .unwrap()
             .respond(peer, GroupProtocol::V1, &request, host)
     });
-    let mut record = machine::Record::decode(&world.id(0), world.group(0).encode()).unwrap();
+    let mut record = record::Record::decode(&world.id(0), world.group(0).encode()).unwrap();
     record.version = 1;
     let messages = [
         request.encode(),
