@@ -9,7 +9,7 @@
 //! [joined](crate::snapshot::SnapshotJoin) like a snapshot.
 //!
 //! Between passes the staged records are only a cache. They may be stale, partly lost, or from other senders; the next pass then
-//! corrects more. `kvdb/proto/src/replication/sync/catch_up/model.rs` is the model.
+//! corrects more. `kvdb/proto/src/replication/sync/catch_up/tests/model.rs` is the model.
 
 #![expect(
     missing_docs,

@@ -73,7 +73,10 @@ fn a_node_that_was_away_for_longer_than_the_history_comes_back_by_a_snapshot() {
             connect_all(&mut world, 2);
             world.settle();
             world.assert_equal(&db);
-            assert_eq!(world.nodes[2].begun, 1, "one snapshot, whoever offers one");
+            assert_eq!(
+                world.nodes[2].begun, 1,
+                "one snapshot, even if several peers offer one"
+            );
             let is_whole = world.nodes.iter().any(|node| node.count("chunks") > 0);
             assert_eq!(is_whole, releases != Releases::CURRENT);
             for node in &world.nodes {

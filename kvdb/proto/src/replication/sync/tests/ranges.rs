@@ -49,7 +49,7 @@ impl World {
         self.damage(n, db, key, |row| *row = Row::default());
     }
 
-    /// Both start anew from what their stores have, so that they believe what is there.
+    /// Restarts both nodes, so that they load their state from their stores.
     fn reopen(&mut self, db: DatabaseId) {
         (0..2).for_each(|n| self.restart(n, &[db]));
         self.connect(0, 1);

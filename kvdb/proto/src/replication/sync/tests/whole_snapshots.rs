@@ -89,7 +89,7 @@ fn interrupted_transfer_resumes_only_with_the_same_view() {
             world.assert_equal(&db);
             let all = usize::try_from(staged.chunks).unwrap() + chunks(&world) - before;
             assert_eq!(all, total, "nothing is sent twice by the same view");
-            // In a sender that has started anew there is no such view: all of it comes again.
+            // A restarted sender has lost its view, so it sends the whole snapshot again.
             let (mut other, db) = away(releases, 2, 1);
             other.connect(0, 1);
             while chunks(&other) < 5 {
