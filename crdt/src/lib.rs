@@ -37,6 +37,7 @@ pub mod internal {
     };
     pub use crate::merge::inheritance::{keeps_expiry_of, updates_id};
     pub use crate::merge::replica::Site;
+    pub use crate::merge::switch::LastPiece;
     pub use crate::snapshot::purpose::{is_rebase, rebase_head};
     pub use crate::util::flaw::Flaw;
     pub use crate::util::reuse::{drain, emptied, refill};

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use crdt::codec::cbor::{CborError, Writer};
+use crdt::internal::LastPiece;
 use crdt::limits::{MAX_CHUNK_ITEMS, MAX_ROW_VALUE_BYTES, MAX_SNAPSHOT_REPLICAS};
 use crdt::snapshot::{
     Chunk, JoinError, Joined, SnapshotError, SnapshotJoin, chunk_hash, read_piece, snapshot_head,
@@ -171,9 +172,16 @@ pub fn sync_as_engine(node: &mut Node, other: &Node, nonce: u64) {
             signer: &FakeSigner([200; 32]),
             random: &mut || nonce,
         };
-        let steps =
-            node.replica
-                .switch_steps(under_way, joined, piece.writes, false, &mut env, &view);
+        let steps = node.replica.switch_steps(
+            LastPiece {
+                join: under_way,
+                joined,
+                writes: piece.writes,
+            },
+            false,
+            &mut env,
+            &view,
+        );
         Step::commit_all(steps.unwrap().into(), &mut node.store, Durability::Buffered).unwrap();
         return;
     }

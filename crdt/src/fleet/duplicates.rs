@@ -124,6 +124,16 @@ struct Trace {
     age: u64,
 }
 
+/// A merged put of which the replica has other attempts.
+#[derive(Clone, Copy)]
+struct RepeatedPut<'a> {
+    key: &'a Key,
+    copy: Rank,
+    others: &'a [Rank],
+    /// The values that the put supersedes.
+    replaced: &'a [Rank],
+}
+
 /// Finds surplus values, and adds them to `turn.repeated`.
 #[derive(Debug, Default)]
 pub(crate) struct Duplicates {
@@ -166,7 +176,13 @@ impl Duplicates {
         for (at, op) in puts(block) {
             if let Some(others) = by_op.get(&at) {
                 let replaced = replaced.get(&at).map_or(&[][..], Vec::as_slice);
-                self.compare(&op.key, rank, others, replaced, view, turn)?;
+                let put = RepeatedPut {
+                    key: &op.key,
+                    copy: rank,
+                    others,
+                    replaced,
+                };
+                self.compare(put, view, turn)?;
                 if Defect::CopiesByValue.is_active() && replaced.is_empty() {
                     remove_unless_repeated(op, block.dot(), view, turn)?;
                 }
@@ -224,7 +240,13 @@ impl Duplicates {
                     dot: *dot,
                 });
             }
-            self.compare(&op.key, rank, others, &replaced, view, turn)?;
+            let put = RepeatedPut {
+                key: &op.key,
+                copy: rank,
+                others,
+                replaced: &replaced,
+            };
+            self.compare(put, view, turn)?;
         }
         Ok(())
     }
@@ -243,13 +265,16 @@ impl Duplicates {
     /// put surplus.
     fn compare<V: View>(
         &mut self,
-        key: &Key,
-        copy: Rank,
-        others: &[Rank],
-        replaced: &[Rank],
+        put: RepeatedPut<'_>,
         view: &V,
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
+        let RepeatedPut {
+            key,
+            copy,
+            others,
+            replaced,
+        } = put;
         let siblings = turn.row(view, key)?.row.siblings().iter();
         let mut alive: Vec<Rank> = siblings.map(Rank::of).filter(|it| *it != copy).collect();
         if let Some(removed) = turn.repeated.get(key) {

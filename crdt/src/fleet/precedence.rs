@@ -147,6 +147,19 @@ struct Ended {
     role: Role,
 }
 
+/// An op that has just been applied to its row.
+#[derive(Clone, Copy)]
+pub(crate) struct AppliedOp<'a> {
+    pub(crate) op: &'a Op,
+    pub(crate) role: Role,
+    /// The op's block.
+    pub(crate) dot: Dot,
+    /// The row after the op.
+    pub(crate) row: &'a Row,
+    /// The siblings that the op removed.
+    pub(crate) dropped: &'a [Sibling],
+}
+
 /// Applies the rule at a holder.
 #[derive(Debug)]
 pub(crate) struct Precedence {
@@ -177,17 +190,15 @@ impl Precedence {
         stamp > self.bound
     }
 
-    /// Notes an op of the block `dot`. `row` is the row after the op, and `dropped` are the
-    /// siblings that the op removed. Call [`Self::record`] after the block's last op.
-    pub(crate) fn observe(
-        &mut self,
-        op: &Op,
-        role: Role,
-        dot: Dot,
-        row: &Row,
-        dropped: &[Sibling],
-        now: WallTime,
-    ) {
+    /// Notes an op. Call [`Self::record`] after the block's last op.
+    pub(crate) fn observe(&mut self, applied: AppliedOp<'_>, now: WallTime) {
+        let AppliedOp {
+            op,
+            role,
+            dot,
+            row,
+            dropped,
+        } = applied;
         if op.key.is_reserved() {
             return;
         }

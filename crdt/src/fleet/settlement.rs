@@ -63,6 +63,15 @@ pub fn plain_batch_id(request: RequestId) -> RequestId {
     derived_id(b"kvdb/plain-batch/1", &request.0)
 }
 
+/// A write whose request is already recorded.
+#[derive(Clone, Copy)]
+pub(crate) struct RetriedWrite<'a> {
+    pub(crate) write: &'a Write,
+    pub(crate) request: RequestId,
+    /// The recorded attempt.
+    pub(crate) attempt: Dot,
+}
+
 /// What a decider proposes for a retried write.
 #[derive(Debug, Default)]
 pub(crate) struct Settlement {
@@ -79,15 +88,18 @@ pub(crate) struct SettlementBlock {
 }
 
 impl Settlement {
-    /// Settles a write of plain puts whose recorded attempt is `attempt`. Records that exist already are left out.
+    /// Settles a write of plain puts. Records that exist already are left out.
     pub(crate) fn of<V: View>(
-        write: &Write,
-        request: RequestId,
-        attempt: Dot,
+        retried: RetriedWrite<'_>,
         now: WallTime,
         view: &V,
         turn: &mut Turn,
     ) -> Result<Self, V::Error> {
+        let RetriedWrite {
+            write,
+            request,
+            attempt,
+        } = retried;
         let mut settlement = Self::default();
         let is_batch = write.ops.len() > 1;
         if is_batch && turn.request(view, &plain_batch_id(request))?.is_none() {

@@ -16,6 +16,17 @@ use crate::merge::{Env, Replica};
 use crate::transfer::mirror::{Mirror, MirrorError};
 use crate::transfer::snapshot::{Joined, SnapshotHead, SnapshotJoin};
 
+/// A join whose last piece is ready.
+#[derive(Debug)]
+pub struct LastPiece {
+    /// The join.
+    pub join: SnapshotJoin,
+    /// The state after the join.
+    pub joined: Joined,
+    /// The last piece's writes.
+    pub writes: Vec<SnapshotWrite>,
+}
+
 impl Replica {
     /// The steps for the last piece of a join. Commit them together. The second also merges the blocks that waited for the snapshot.
     ///
@@ -24,13 +35,16 @@ impl Replica {
     #[doc(hidden, alias = "internal")]
     pub fn switch_steps<V: View>(
         &mut self,
-        mut join: SnapshotJoin,
-        joined: Joined,
-        writes: Vec<SnapshotWrite>,
+        last: LastPiece,
         is_watched: bool,
         env: &mut Env<'_>,
         view: &V,
     ) -> Result<[Step; 2], V::Error> {
+        let LastPiece {
+            mut join,
+            joined,
+            writes,
+        } = last;
         let mut after = Switched {
             before: view,
             patched: BTreeMap::new(),

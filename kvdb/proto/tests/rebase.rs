@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::ballots::Ballots;
+use crdt::internal::LastPiece;
 use crdt::internal::{Action, ListedOriginal, Manifest, Origin, QueuedWrite, Write, WriteOp};
 use crdt::snapshot::{Purpose, SnapshotJoin, read_piece, snapshot_head};
 use crdt::testing::{FakeSigner, MemoryStore};
@@ -247,7 +248,16 @@ impl Node {
             let view = self.store.view(&DB).unwrap();
             let steps = self
                 .replica
-                .switch_steps(join, joined, piece.writes, false, env, &view)
+                .switch_steps(
+                    LastPiece {
+                        join,
+                        joined,
+                        writes: piece.writes,
+                    },
+                    false,
+                    env,
+                    &view,
+                )
                 .unwrap();
             Step::commit_all(steps.into(), &mut self.store, Durability::Sync).unwrap();
             // A crash may follow at once.

@@ -18,7 +18,7 @@ use kvdb_proto::watch::Position;
 use libp2p::PeerId;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use crate::api::list_stream::{ListStream, Scan, try_slot};
+use crate::api::list_stream::{ListSource, ListStream, Scan, try_slot};
 use crate::api::node;
 use crate::batch::Batch;
 use crate::engine::EngineHandle;
@@ -385,10 +385,13 @@ impl Database {
         place: OwnedSemaphorePermit,
         opened: Option<oneshot::Sender<Position>>,
     ) -> Result<ListStream, ReadError> {
-        let store = self.read(|store| Ok(store.clone()))?;
-        let shared = Arc::clone(&self.0.shared);
-        let mut stream =
-            ListStream::start(store, self.0.id, shared, self.now(), scan, place, opened);
+        let source = ListSource {
+            store: self.read(|store| Ok(store.clone()))?,
+            database: self.0.id,
+            shared: Arc::clone(&self.0.shared),
+            now: self.now(),
+        };
+        let mut stream = ListStream::start(source, scan, place, opened);
         stream.database = Some(self.clone());
         Ok(stream)
     }

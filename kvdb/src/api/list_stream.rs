@@ -53,17 +53,29 @@ impl From<ListOptions> for Scan {
     }
 }
 
+/// The database that a stream reads.
+pub(crate) struct ListSource {
+    pub(crate) store: RocksStore,
+    pub(crate) database: DatabaseId,
+    pub(crate) shared: Arc<Shared>,
+    /// The time by which values count as expired.
+    pub(crate) now: WallTime,
+}
+
 impl ListStream {
     /// Starts the scan on a blocking thread. `opened` receives the log position of the listing's snapshot.
     pub(crate) fn start(
-        store: RocksStore,
-        database: DatabaseId,
-        shared: Arc<Shared>,
-        now: crdt::WallTime,
+        source: ListSource,
         scan: impl Into<Scan>,
         place: OwnedSemaphorePermit,
         opened: Option<oneshot::Sender<Position>>,
     ) -> Self {
+        let ListSource {
+            store,
+            database,
+            shared,
+            now,
+        } = source;
         let (sender, chunks) = mpsc::channel(2);
         let scan = scan.into();
         let runtime = Handle::current();

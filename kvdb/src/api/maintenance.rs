@@ -9,8 +9,10 @@ use kvdb_proto::verify::Verified;
 
 use super::database::Database;
 use super::node::Node;
+use crate::maintenance::backup::BackupSource;
 use crate::maintenance::backup::{BackupError, BackupInfo, BackupOptions, BackupProgress, back_up};
 use crate::maintenance::blocking;
+use crate::maintenance::compaction::CompactedCopy;
 use crate::maintenance::compaction::{CompactError, CompactOptions, CompactProgress, Compacted};
 use crate::store::Reclaim;
 
@@ -34,9 +36,11 @@ impl Database {
         self.node()
             .compactor
             .compact(
-                self.shard(),
-                self.id(),
-                self.shared(),
+                CompactedCopy {
+                    shard: self.shard(),
+                    id: self.id(),
+                    replica: self.shared(),
+                },
                 options,
                 Reclaim::Everything,
                 &mut progress,
@@ -130,9 +134,12 @@ impl Node {
                 return Err(BackupError::Busy { path: to });
             };
             let _unchanged = node.inner().spanning.blocking_read();
-            let peer = node.peer_id();
-            let offset = node.inner().clocks.own.offset();
-            back_up(&node.inner().shards, peer, offset, &to, keep, &mut report)
+            let source = BackupSource {
+                shards: &node.inner().shards,
+                peer: node.peer_id(),
+                offset: node.inner().clocks.own.offset(),
+            };
+            back_up(source, &to, keep, &mut report)
         });
         task.await.map_err(|error| BackupError::Store {
             cause: error.to_string(),

@@ -34,7 +34,7 @@ use crate::shards::{
 };
 use crate::store::{DiskUse, RocksStore, StoreOptions, allowed_files};
 use crate::transport::{
-    DialError, GateControl, NetHandle, check_advertised, check_relay, spawn_with,
+    DialError, GateControl, NetHandle, SpawnOptions, check_advertised, check_relay, spawn_with,
 };
 
 /// Partitions have their own listing slots, this many times as many as plain databases, because one listing may read all partitions at
@@ -221,10 +221,12 @@ impl Node {
             .map_or(0, |network| network.listeners().count());
         let start = |(net, first): (_, &Arc<Shard>)| {
             let events = first.engine.news();
-            let dial = &config.dial;
-            let discovery = config.discovery;
-            let paused = config.await_access;
-            spawn_with(&net, discovery, dial, paused, &keypair, backend, events)
+            let extras = SpawnOptions {
+                discovery: config.discovery,
+                dial: &config.dial,
+                await_access: config.await_access,
+            };
+            spawn_with(&net, extras, &keypair, backend, events)
         };
         let net = network.zip(shards.all().first()).map(start).transpose();
         let net = net.inspect_err(|_| shards.stop())?;

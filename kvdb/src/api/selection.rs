@@ -9,7 +9,7 @@ use kvdb_proto::list::{Entry, ListItem, value};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::database::Database;
-use super::list_stream::{ListStream, Scan};
+use super::list_stream::{ListSource, ListStream, Scan};
 use crate::store::RocksView;
 
 /// Keys to read as of one moment. The result has an item for each key that exists, in the order of `keys`.
@@ -51,11 +51,13 @@ impl SelectedKeys {
         database: Database,
         slot: OwnedSemaphorePermit,
     ) -> Result<ListStream, ReadError> {
-        let store = database.read(|store| Ok(store.clone()))?;
-        let id = database.id();
-        let shared = Arc::clone(database.shared());
-        let now = database.now();
-        let mut stream = ListStream::start(store, id, shared, now, Scan::Keys(self), slot, None);
+        let source = ListSource {
+            store: database.read(|store| Ok(store.clone()))?,
+            database: database.id(),
+            shared: Arc::clone(database.shared()),
+            now: database.now(),
+        };
+        let mut stream = ListStream::start(source, Scan::Keys(self), slot, None);
         stream.database = Some(database);
         Ok(stream)
     }

@@ -99,6 +99,14 @@ pub(crate) struct Compactor {
     wake: Arc<Notify>,
 }
 
+/// The open database that a compaction works on.
+#[derive(Clone, Copy)]
+pub(crate) struct CompactedCopy<'a> {
+    pub(crate) shard: &'a Arc<Shard>,
+    pub(crate) id: DatabaseId,
+    pub(crate) replica: &'a Shared,
+}
+
 impl Compactor {
     /// Whether the database refuses puts because its unreplicated history has reached the limit.
     pub(crate) fn is_history_full(&self, replica: &Shared) -> bool {
@@ -183,7 +191,16 @@ impl Compactor {
         }
         let options = CompactOptions::default();
         match self
-            .compact(shard, id, &replica, &options, Reclaim::History, &mut |_| {})
+            .compact(
+                CompactedCopy {
+                    shard,
+                    id,
+                    replica: &replica,
+                },
+                &options,
+                Reclaim::History,
+                &mut |_| {},
+            )
             .await
         {
             Ok(Compacted { blocks: 0, .. })
@@ -212,7 +229,16 @@ impl Compactor {
                 && replica.stats().meta.history_bytes > limit.bytes
                 && let Ok(_one) = replica.compacting.try_lock()
                 && let Err(error) = self
-                    .discard(shard, id, &replica, &options, Some(limit), &mut |_| {})
+                    .discard(
+                        CompactedCopy {
+                            shard,
+                            id,
+                            replica: &replica,
+                        },
+                        &options,
+                        Some(limit),
+                        &mut |_| {},
+                    )
                     .await
             {
                 tracing::debug!(database = %id, %error, "cannot discard history");
@@ -254,22 +280,19 @@ impl Compactor {
     /// Compacts one open database.
     pub(crate) async fn compact(
         &self,
-        shard: &Arc<Shard>,
-        id: DatabaseId,
-        replica: &Shared,
+        copy: CompactedCopy<'_>,
         options: &CompactOptions,
         reclaim: Reclaim,
         progress: &mut (impl FnMut(CompactProgress) + Send),
     ) -> Result<Compacted, CompactError> {
+        let CompactedCopy { shard, id, replica } = copy;
         let keeps_unsent = (self.net.as_ref()).is_some_and(|net| net.gate.policy().keeps_unsent());
         let options = &CompactOptions {
             alone: options.alone && !keeps_unsent,
             ..*options
         };
         let _one = replica.compacting.lock().await;
-        let mut done = self
-            .discard(shard, id, replica, options, None, progress)
-            .await?;
+        let mut done = self.discard(copy, options, None, progress).await?;
         let rewrite = {
             let mut history = replica.history();
             let shrunk = history.peak.shrunk(replica.stats().meta.keys);
@@ -293,20 +316,19 @@ impl Compactor {
     /// Discards history. The caller holds the `compacting` lock.
     async fn discard(
         &self,
-        shard: &Arc<Shard>,
-        id: DatabaseId,
-        replica: &Shared,
+        copy: CompactedCopy<'_>,
         options: &CompactOptions,
         limit: Option<HistoryLimit>,
         progress: &mut (impl FnMut(CompactProgress) + Send),
     ) -> Result<Compacted, CompactError> {
+        let CompactedCopy { shard, id, replica } = copy;
         let before = replica.stats().meta;
         // Peers retain this node's buffered writes until it reports them as durable.
         if replica.history().synced != before.revision {
             shard.engine.sync().await?;
             replica.history().synced = before.revision;
         }
-        let (plan, retention) = self.plan(shard, id, replica, options, limit).await?;
+        let (plan, retention) = self.plan(copy, options, limit).await?;
         let mut done = truncate(shard, id, before.log_floor, &plan, progress).await?;
         if retention.holders > 0 && !options.alone {
             done.unsafe_bytes = before.history_bytes.saturating_sub(plan.safe_bytes);
@@ -327,12 +349,11 @@ impl Compactor {
     /// Scans the log for discardable history. Also returns the node's retention settings, without the overrides in `options`.
     async fn plan(
         &self,
-        shard: &Arc<Shard>,
-        id: DatabaseId,
-        replica: &Shared,
+        copy: CompactedCopy<'_>,
         options: &CompactOptions,
         limit: Option<HistoryLimit>,
     ) -> Result<(Plan, Retention), ReadError> {
+        let CompactedCopy { shard, id, replica } = copy;
         let limits = self.history.clone();
         let meta = replica.stats().meta;
         let mut aged = {

@@ -300,15 +300,13 @@ mod tests {
         write((0..10_000).map(put).collect()).await.unwrap();
         let store = shard.store.read(|store| Ok(store.clone())).unwrap();
         let place = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
-        let mut stream = ListStream::start(
-            store.clone(),
-            record.id,
-            opened,
-            crdt::WallTime(0),
-            ListOptions::new(Prefix::root()),
-            place,
-            None,
-        );
+        let source = crate::api::list_stream::ListSource {
+            store: store.clone(),
+            database: record.id,
+            shared: opened,
+            now: crdt::WallTime(0),
+        };
+        let mut stream = ListStream::start(source, ListOptions::new(Prefix::root()), place, None);
         assert!(stream.next().await.unwrap().is_ok());
         store.fail_writes(FailureKind::NoSpace, "no space left");
         drop(store);

@@ -42,6 +42,7 @@ use super::EventSource;
 use super::app_streams::Streams;
 use super::handle::{Command, NetHandle, Shared};
 use super::options::{NetworkError, NetworkOptions};
+use super::streams::StreamReporter;
 use super::streams::{Link, Report, StreamReport, longest_queue};
 use super::swarm::{Event, Network};
 use super::verifier::BlockVerifier;
@@ -65,27 +66,35 @@ pub fn spawn<B: Backend, N: EventSource>(
     backend: B,
     events: N,
 ) -> Result<NetHandle, NetworkError> {
-    spawn_with(
-        options,
-        DiscoveryOptions::default(),
-        &super::DialOptions::default(),
-        false,
-        identity,
-        backend,
-        events,
-    )
+    let extras = SpawnOptions {
+        discovery: DiscoveryOptions::default(),
+        dial: &super::DialOptions::default(),
+        await_access: false,
+    };
+    spawn_with(options, extras, identity, backend, events)
+}
+
+/// The options of [`crate::NodeConfig`] that the released [`NetworkOptions`] cannot gain.
+pub(crate) struct SpawnOptions<'a> {
+    pub(crate) discovery: DiscoveryOptions,
+    pub(crate) dial: &'a super::DialOptions,
+    /// The gate stays paused until the access rules are set.
+    pub(crate) await_access: bool,
 }
 
 /// Like [`spawn`], with the options of [`crate::NodeConfig`].
 pub(crate) fn spawn_with<B: Backend, N: EventSource>(
     options: &NetworkOptions,
-    discovery: DiscoveryOptions,
-    dial: &super::DialOptions,
-    await_access: bool,
+    extras: SpawnOptions<'_>,
     identity: &Keypair,
     backend: B,
     events: N,
 ) -> Result<NetHandle, NetworkError> {
+    let SpawnOptions {
+        discovery,
+        dial,
+        await_access,
+    } = extras;
     options.check()?;
     let _context = options.runtime.as_ref().map(tokio::runtime::Handle::enter);
     let me = identity.public().to_peer_id();
@@ -294,15 +303,12 @@ impl<B: Backend> Driver<B> {
     fn link(&self, stream: Stream, peer: PeerId, epoch: u64) -> Link {
         let verifier = Arc::clone(&self.verifier);
         let queued = Arc::clone(&self.queued);
-        Link::start(
-            &self.network.event_loop,
-            stream,
+        let reporter = StreamReporter {
             peer,
             epoch,
-            self.reports.clone(),
-            verifier,
-            queued,
-        )
+            reports: self.reports.clone(),
+        };
+        Link::start(&self.network.event_loop, stream, reporter, verifier, queued)
     }
 
     fn now(&self) -> Moment {

@@ -41,7 +41,7 @@ mod websocket;
 
 pub use app_streams::Streams;
 pub use driver::spawn;
-pub(crate) use driver::spawn_with;
+pub(crate) use driver::{SpawnOptions, spawn_with};
 pub use event_loop::EventLoop;
 pub use event_source::EventSource;
 pub use exchange::Exchange;

@@ -117,6 +117,13 @@ impl Drop for Queued {
 /// Carries stream events to the driver.
 pub(super) type Reports = mpsc::Sender<StreamReport>;
 
+/// Where a stream's events go, and how they are tagged.
+pub(super) struct StreamReporter {
+    pub(super) peer: PeerId,
+    pub(super) epoch: u64,
+    pub(super) reports: Reports,
+}
+
 /// A report, and the stream that it comes from.
 #[derive(Debug)]
 pub(super) struct StreamReport {
@@ -136,15 +143,18 @@ impl Link {
     pub(super) fn start<S>(
         event_loop: &EventLoop,
         stream: S,
-        peer: PeerId,
-        epoch: u64,
-        reports: Reports,
+        reporter: StreamReporter,
         verifier: Arc<BlockVerifier>,
         all: Arc<AtomicUsize>,
     ) -> Self
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
+        let StreamReporter {
+            peer,
+            epoch,
+            reports,
+        } = reporter;
         let (reading, writing) = stream.split();
         let (frames, queue) = mpsc::unbounded_channel();
         let has_moved = Arc::new(AtomicBool::new(false));
@@ -694,9 +704,11 @@ mod tests {
         let link = Link::start(
             &EventLoop::start(),
             Mute,
-            PeerId::random(),
-            1,
-            reports,
+            StreamReporter {
+                peer: PeerId::random(),
+                epoch: 1,
+                reports,
+            },
             Arc::default(),
             Arc::clone(&all),
         );
@@ -734,9 +746,11 @@ mod tests {
                 Link::start(
                     &EventLoop::start(),
                     Mute,
-                    peer,
-                    1,
-                    reports.clone(),
+                    StreamReporter {
+                        peer,
+                        epoch: 1,
+                        reports: reports.clone(),
+                    },
                     Arc::default(),
                     Arc::clone(&all),
                 ),
@@ -838,9 +852,11 @@ mod tests {
         let link = Link::start(
             &EventLoop::start(),
             Mute,
-            PeerId::random(),
-            1,
-            reports,
+            StreamReporter {
+                peer: PeerId::random(),
+                epoch: 1,
+                reports,
+            },
             Arc::default(),
             Arc::default(),
         );

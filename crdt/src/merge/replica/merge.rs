@@ -8,6 +8,7 @@ use crate::data::dot::{Author, Dot};
 use crate::data::limits::MAX_CLOCK_DRIFT_MS;
 use crate::data::touch::Kind;
 use crate::fleet::duplicates::drop_reused_ids;
+use crate::fleet::precedence::AppliedOp;
 use crate::fleet::role::Role;
 use crate::interface::effect::Effect;
 use crate::interface::records::{Rank, Twin};
@@ -320,7 +321,14 @@ impl<V: View> Merger<'_, V> {
                     .map_or(role, |_| Role::Unordered);
                 let precedence = &mut self.replica.precedence;
                 let now = self.replica.now;
-                precedence.observe(op, role, dot, row, &all_dropped, now);
+                let applied = AppliedOp {
+                    op,
+                    role,
+                    dot,
+                    row,
+                    dropped: &all_dropped,
+                };
+                precedence.observe(applied, now);
             }
             if has_twins {
                 let ranks = all_dropped.iter().map(Rank::of);

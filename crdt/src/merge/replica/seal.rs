@@ -10,7 +10,7 @@ use crate::data::limits::{MAX_CLOCK_DRIFT_MS, MAX_OP_SUPERSEDED};
 use crate::data::row::Row;
 use crate::fleet::precedence::last_put;
 use crate::fleet::role::Role;
-use crate::fleet::settlement::{Settlement, plain_batch_id};
+use crate::fleet::settlement::{RetriedWrite, Settlement, plain_batch_id};
 use crate::interface::effect::{Effect, OpOutcome, WriteOutcome, WriteRefusal};
 use crate::interface::input::Token;
 use crate::interface::records::refusal_id;
@@ -235,8 +235,12 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             return Ok(true);
         };
         self.seal(group)?;
-        let settlement =
-            Settlement::of(write, request, attempt, self.env.now, self.view, self.turn)?;
+        let retried = RetriedWrite {
+            write,
+            request,
+            attempt,
+        };
+        let settlement = Settlement::of(retried, self.env.now, self.view, self.turn)?;
         for block in settlement.blocks {
             for op in block.ops {
                 group.add_op(op, block.role);

@@ -1,5 +1,6 @@
 //! Applies staged snapshots incrementally between turns, so that writes are not blocked.
 
+use crdt::internal::LastPiece;
 use crdt::internal::is_rebase;
 use crdt::internal::mirror::{Header, Mirror};
 use crdt::snapshot::{JoinError, SnapshotJoin};
@@ -223,9 +224,13 @@ impl<S: Store> Engine<S> {
             signer: env.signer,
             random: &mut *env.random,
         };
-        let steps = self.store.view(&database).and_then(|view| {
-            replica.switch_steps(join, joined, piece.writes, is_watched, env, &view)
-        });
+        let last = LastPiece {
+            join,
+            joined,
+            writes: piece.writes,
+        };
+        let view = self.store.view(&database);
+        let steps = view.and_then(|view| replica.switch_steps(last, is_watched, env, &view));
         let Ok(steps) = steps else {
             self.read_anew(database);
             return Err(JoinFailure::Store);

@@ -249,11 +249,10 @@ impl<S: Store> Engine<S> {
             closing,
         } = self.sort(works, &mut outcome, &mut replies);
         let mut wants_sync = !syncs.is_empty();
-        let mut steps = Few::new();
-        let mut awaiting = Few::new();
+        let mut worked = WorkedJobs::default();
         for (database, job) in drain(&mut jobs) {
             wants_sync |= job.sync;
-            self.step(database, job, env, &mut steps, &mut awaiting, &mut replies);
+            self.step(database, job, env, &mut worked, &mut replies);
         }
         self.spare.jobs = jobs;
         let durability = if wants_sync {
@@ -261,6 +260,7 @@ impl<S: Store> Engine<S> {
         } else {
             Durability::Buffered
         };
+        let WorkedJobs { steps, awaiting } = worked;
         let committed = self.commit(steps, durability);
         if !self.passes.is_empty() {
             self.tidy_mirrors(committed.is_ok());
@@ -493,8 +493,7 @@ impl<S: Store> Engine<S> {
         database: DatabaseId,
         mut job: Job,
         env: &mut TurnEnv<'_>,
-        steps: &mut Few<Step>,
-        awaiting: &mut Few<ReplySlots>,
+        worked: &mut WorkedJobs,
         replies: &mut [Option<Reply>],
     ) {
         let mut slots = ReplySlots::of(&job);
@@ -522,16 +521,16 @@ impl<S: Store> Engine<S> {
         if self.watched.contains(&database) {
             turn = turn.watched(env.now);
         }
-        let worked = self
+        let result = self
             .store
             .view(&database)
             .and_then(|view| slots.run(job, replica, env, &view, &mut turn));
-        match worked {
+        match result {
             Ok(()) => {
                 let preserved = (self.passes.get(&database))
                     .map(|pass| preserve(&self.store.view(&database)?, pass.goal, &turn));
-                steps.push(self.spare.replica.finish(replica, turn));
-                awaiting.push(slots);
+                worked.steps.push(self.spare.replica.finish(replica, turn));
+                worked.awaiting.push(slots);
                 if let Some(preserved) = preserved {
                     self.preserve_mirror(database, preserved);
                 }
@@ -620,6 +619,13 @@ impl<S: Store> Engine<S> {
     pub fn begin_sync(&mut self) -> Unsynced {
         self.ledger.begin_sync()
     }
+}
+
+/// The jobs of a turn that wait for its commit: a step and its reply slots for each.
+#[derive(Default)]
+struct WorkedJobs {
+    steps: Few<Step>,
+    awaiting: Few<ReplySlots>,
 }
 
 /// A turn's work, with the index of each reply.

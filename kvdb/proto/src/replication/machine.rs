@@ -22,7 +22,7 @@ use multiaddr::Multiaddr;
 use super::gossip::{self, GossipMachine, GossipOptions, Verdict};
 use super::internal::recycle;
 use super::lanes::{Lanes, Load};
-use super::peers::{DialReason, PeerBook};
+use super::peers::{DialReason, NewConnection, PeerBook};
 use super::ranges::{RangeRead, RangeTask};
 use super::status::PeerStatus;
 use super::sync::catch_up::CatchUpOptions;
@@ -441,9 +441,13 @@ impl<R> NetMachine<R> {
                 address,
                 outgoing,
                 count,
-            } => {
-                self.connected(peer, connection, address, outgoing, count);
-            }
+            } => self.connected(NewConnection {
+                peer,
+                connection,
+                address,
+                outgoing,
+                count,
+            }),
             Input::Disconnected { peer, left } => self.disconnected(peer, left),
             Input::Dialled(target, outcome) => {
                 let jitter = (self.random)();

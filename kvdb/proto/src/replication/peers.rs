@@ -116,6 +116,16 @@ pub(super) struct PeerBook {
     dial_results: Vec<DialResult>,
 }
 
+/// A connection that was just established; see [`Input::Connected`](super::machine::Input::Connected).
+#[derive(Debug)]
+pub(super) struct NewConnection {
+    pub(super) peer: PeerId,
+    pub(super) connection: ConnectionId,
+    pub(super) address: Multiaddr,
+    pub(super) outgoing: bool,
+    pub(super) count: u32,
+}
+
 impl PeerBook {
     /// Adds an address to dial; `false` when there are too many.
     pub(super) fn add(
@@ -324,15 +334,14 @@ impl PeerBook {
         target.next = now + jittered(target.backoff.next_delay(), jitter);
     }
 
-    pub(super) fn connected(
-        &mut self,
-        peer: PeerId,
-        connection: ConnectionId,
-        address: Multiaddr,
-        outgoing: bool,
-        count: u32,
-        now: Moment,
-    ) -> &mut PeerRecord {
+    pub(super) fn connected(&mut self, new: NewConnection, now: Moment) -> &mut PeerRecord {
+        let NewConnection {
+            peer,
+            connection,
+            address,
+            outgoing,
+            count,
+        } = new;
         for target in &mut self.targets {
             if target.dialing == Some(connection) {
                 target.dialing = None;
@@ -576,6 +585,16 @@ mod tests {
         ConnectionId::new_unchecked(n)
     }
 
+    fn first_connection(peer: PeerId, connection: ConnectionId, outgoing: bool) -> NewConnection {
+        NewConnection {
+            peer,
+            connection,
+            address: address(1),
+            outgoing,
+            count: 1,
+        }
+    }
+
     #[test]
     fn addresses_of_a_peer_are_kept_up_to_a_limit() {
         let mut known = PeerRecord::default();
@@ -611,7 +630,7 @@ mod tests {
         let peer = PeerId::random();
         book.due(now);
         book.dialled(0, Ok(id(99)), now, 0);
-        book.connected(peer, id(99), address(1), true, 1, now);
+        book.connected(first_connection(peer, id(99), true), now);
         assert_eq!((book.due(now).len(), book.wake()), (0, None));
         now += Duration::from_secs(25);
         book.disconnected(peer, 0, now, 0);
@@ -700,7 +719,7 @@ mod tests {
     fn old_penalties_expire() {
         let mut book = PeerBook::default();
         let peer = PeerId::random();
-        book.connected(peer, id(1), address(1), false, 1, Moment::ZERO);
+        book.connected(first_connection(peer, id(1), false), Moment::ZERO);
         let mut now = Moment::ZERO;
         for _ in 0..10 {
             book.penalize(peer, false, now);
@@ -718,19 +737,19 @@ mod tests {
     fn penalties_grow_and_their_records_are_bounded() {
         let mut book = PeerBook::default();
         let peer = PeerId::random();
-        book.connected(peer, id(1), address(1), false, 1, Moment::ZERO);
+        book.connected(first_connection(peer, id(1), false), Moment::ZERO);
         book.penalize(peer, true, Moment::ZERO);
         assert!(
             book.is_refused(&peer, MIN_PENALTY.saturating_sub(Duration::from_millis(1)))
                 && !book.is_refused(&peer, MIN_PENALTY)
         );
         book.disconnected(peer, 0, Moment::ZERO, 0);
-        book.connected(peer, id(2), address(1), false, 1, Moment::ZERO);
+        book.connected(first_connection(peer, id(2), false), Moment::ZERO);
         book.penalize(peer, true, Moment::ZERO);
         assert!(book.is_refused(&peer, MIN_PENALTY) && !book.is_refused(&peer, MIN_PENALTY * 2));
         for n in 0..MAX_REMEMBERED_PEERS + 10 {
             let peer = PeerId::random();
-            book.connected(peer, id(n), address(1), false, 1, Moment::ZERO);
+            book.connected(first_connection(peer, id(n), false), Moment::ZERO);
             book.penalize(peer, true, Moment::ZERO);
             book.disconnected(peer, 0, Moment::ZERO, 0);
         }

@@ -183,16 +183,24 @@ fn has_corrupt_copy(manifest: &Manifest) -> bool {
     manifest.files().any(|it| it.name == CORRUPTION_FILE)
 }
 
+/// The node that a backup copies.
+#[derive(Clone, Copy)]
+pub(crate) struct BackupSource<'a> {
+    pub(crate) shards: &'a Shards,
+    pub(crate) peer: PeerId,
+    /// The offset of the node's clock.
+    pub(crate) offset: Offset,
+}
+
 /// Backs up all data directories. Blocks the thread.
 pub(crate) fn back_up(
-    shards: &Shards,
-    peer: PeerId,
-    offset: Offset,
+    source: BackupSource<'_>,
     to: &Path,
     keep: usize,
     told: &mut dyn FnMut(BackupProgress) -> Result<(), BackupError>,
 ) -> Result<BackupInfo, BackupError> {
-    if let Some(lost) = shards
+    if let Some(lost) = source
+        .shards
         .status()
         .into_iter()
         .find(|shard| shard.unavailable.is_some())
@@ -206,7 +214,7 @@ pub(crate) fn back_up(
     // Remove the files left by an interrupted backup.
     target.prune(usize::MAX)?;
     let existing = target.objects()?;
-    let (manifest, copied) = copy_files(shards, peer, offset, &target, told)
+    let (manifest, copied) = copy_files(source, &target, told)
         // If this fails too, the next backup removes them.
         .inspect_err(|_| drop(target.retain_objects(&existing)))?;
     // After a failure the manifest may exist, and pruning then keeps its files.
@@ -228,12 +236,15 @@ pub(crate) fn back_up(
 
 /// Copies the files that the target lacks. Returns the manifest, and the bytes copied.
 fn copy_files(
-    shards: &Shards,
-    peer: PeerId,
-    offset: Offset,
+    source: BackupSource<'_>,
     target: &Target,
     told: &mut dyn FnMut(BackupProgress) -> Result<(), BackupError>,
 ) -> Result<(Manifest, u64), BackupError> {
+    let BackupSource {
+        shards,
+        peer,
+        offset,
+    } = source;
     let manifests = target.manifests()?;
     let before = Before::of(manifests.values().next_back().and_then(Option::as_ref));
     super::peer_addresses::copy_to_store(shards);

@@ -64,9 +64,11 @@ impl Node {
         let listens = !options.listen.is_empty();
         let net = spawn_with(
             &options,
-            DiscoveryOptions::disabled(),
-            &DialOptions::default(),
-            false,
+            SpawnOptions {
+                discovery: DiscoveryOptions::disabled(),
+                dial: &DialOptions::default(),
+                await_access: false,
+            },
             &keypair(seed),
             MemoryBackend::<KEEPS_MIRRORS>(engine.clone()),
             events,

@@ -1,22 +1,23 @@
 //! Connections, dials, subscriptions and streams.
 
 use super::{
-    ConnectionId, Epoch, Frame, Linked, Moment, Multiaddr, NetMachine, Output, PeerId, PeerReplica,
-    PeerStatus, StreamEvent, gossip, sync,
+    Epoch, Frame, Linked, Moment, Multiaddr, NetMachine, Output, PeerId, PeerReplica, PeerStatus,
+    StreamEvent, gossip, sync,
 };
 use crate::discovery::Replication as _;
 use crate::limits::replication::{MAX_CONNECTIONS_PER_PEER, SHORT_CONNECTION};
+use crate::replication::peers::NewConnection;
 use crate::replication::status::DatabaseStatus;
 
 impl<R> NetMachine<R> {
-    pub(super) fn connected(
-        &mut self,
-        peer: PeerId,
-        connection: ConnectionId,
-        address: Multiaddr,
-        outgoing: bool,
-        count: u32,
-    ) {
+    pub(super) fn connected(&mut self, new: NewConnection) {
+        let NewConnection {
+            peer,
+            connection,
+            outgoing,
+            count,
+            ..
+        } = new;
         let now = self.now;
         let is_subscriber = self.is_subscriber(&peer);
         // The two ends see simultaneous connections in different orders, and could close all of them by enforcing the limit. A subscriber
@@ -30,9 +31,7 @@ impl<R> NetMachine<R> {
             }
         }
         let guest = !self.access().of(&peer).replicates();
-        let known = self
-            .book
-            .connected(peer, connection, address, outgoing, count, now);
+        let known = self.book.connected(new, now);
         if count == 1 {
             known.guest = guest;
         }

@@ -7,6 +7,7 @@ use libp2p_identity::PeerId;
 
 use super::session::Session;
 use super::{Frame, Local, Moment, Output, Policy, SyncMachine};
+use crate::ids::PeerReplica;
 use crate::limits::replication::{MAX_DROPPED_DATABASES, MAX_KNOWN_HOLDERS};
 use crate::peer_status::Holders;
 use crate::replication::internal::SessionProgress;
@@ -41,7 +42,7 @@ impl OfflinePeers {
             .get(&database)
             .is_some_and(|it| it.contains_key(&peer));
         if session.knows_progress() || !(is_recorded || durable.is_empty()) {
-            self.remember(database, peer, durable, local, access, now);
+            self.remember(session.peer_replica(), durable, local, access, now);
         }
     }
 
@@ -49,8 +50,7 @@ impl OfflinePeers {
     /// that has been offline longest, edge replicas first.
     pub(super) fn remember(
         &mut self,
-        database: DatabaseId,
-        peer: PeerId,
+        PeerReplica { peer, database }: PeerReplica,
         durable: &VersionVector,
         local: &Local,
         access: &Policy,

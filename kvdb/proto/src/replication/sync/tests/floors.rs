@@ -160,7 +160,7 @@ fn compaction_does_not_affect_a_synced_peer() {
     (0..50).for_each(|i| world.put(i % 2, db, &format!("/k{i}"), 100));
     world.settle();
     world.assert_equal(&db);
-    // Opened anew, from what the stores have.
+    // After a reopen, the state comes from the stores.
     world.restart(0, &[db]);
     world.put(1, db, "/away", 1);
     world.connect(0, 1);
@@ -411,8 +411,10 @@ fn longest_offline_peer_is_evicted() {
         let mut offline = OfflinePeers::default();
         for (id, second) in peers.iter().zip(0..).take(count) {
             offline.remember(
-                db,
-                *id,
+                PeerReplica {
+                    peer: *id,
+                    database: db,
+                },
                 &durable,
                 &local,
                 &Policy::default(),
