@@ -54,8 +54,8 @@ impl Database {
     ) -> impl Iterator<Item = Result<Written, WriteError>> {
         let _pinned = self.pin().await;
         let written = match self.check_writable() {
-            // With a full history, admission reads the store to recognize retries. Use a separate task, so that these reads do not block the
-            // caller, which is the event loop.
+            // With a full history, admission reads the store to recognize retries. Use a separate task, so that these reads do not block
+            // the caller, which is the event loop.
             Ok(()) if self.node().compactor.is_history_full(self.shared()) => {
                 let engine = self.engine().clone();
                 let id = self.id();
@@ -74,8 +74,8 @@ impl Database {
             .map(|result| result.map_err(|error| self.unwritten(error)))
     }
 
-    /// Runs `plan` on the engine's thread just before a turn, and merges the returned blocks in that turn, without a sync. `plan` does not run
-    /// if the database is closed or its store has failed.
+    /// Runs `plan` on the engine's thread just before a turn, and merges the returned blocks in that turn, without a sync. `plan` does not
+    /// run if the database is closed or its store has failed.
     ///
     /// # Errors
     /// As [`Self::deliver`].

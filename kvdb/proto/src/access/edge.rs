@@ -174,9 +174,9 @@ impl Policy {
         self.may_write(peer, database) && self.scope(peer, database).is_none()
     }
 
-    /// The id under which this replica records a request. In a site the id is always tagged, because the replicas may know different grants.
-    /// Otherwise it is tagged only if the grant limits writes. A retry keeps the id of its first attempt. `author` returns the public key that
-    /// signed a request's block.
+    /// The id under which this replica records a request. In a site the id is always tagged, because the replicas may know different
+    /// grants. Otherwise it is tagged only if the grant limits writes. A retry keeps the id of its first attempt. `author` returns the
+    /// public key that signed a request's block.
     ///
     /// # Errors
     /// `author` fails.
@@ -207,8 +207,8 @@ impl Policy {
         Ok(current)
     }
 
-    /// Whether a copy has a record of a request, under any id that this node or its site may have given it. `key` is the key that the request
-    /// puts, if any.
+    /// Whether a copy has a record of a request, under any id that this node or its site may have given it. `key` is the key that the
+    /// request puts, if any.
     ///
     /// # Errors
     /// The view cannot be read.

@@ -4,7 +4,8 @@ use crate::access::Policy;
 use crate::engine::machine::{Engine, RebaseSpace};
 
 impl<S: crdt::Store> Engine<S> {
-    /// Applies [`crdt::Replica::set_site`] and the ended writer ids to every database, and sets space aside for the rebases of evicted copies.
+    /// Applies [`crdt::Replica::set_site`] and the ended writer ids to every database, and sets space aside for the rebases of evicted
+    /// copies.
     #[doc(hidden, alias = "internal")]
     pub fn follow_edge_rules(&mut self, policy: &Policy) {
         self.site = Some(policy.rules.edge.site.signers.clone());

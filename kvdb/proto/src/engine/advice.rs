@@ -6,7 +6,8 @@ use super::space::Level;
 use crate::access::{LocalRole, Policy};
 
 impl Policy {
-    /// Advice on how to free space, limited to the actions that this node may take. On an edge replica it depends on the grant for `database`.
+    /// Advice on how to free space, limited to the actions that this node may take. On an edge replica it depends on the grant for
+    /// `database`.
     #[doc(hidden, alias = "internal")]
     pub fn space_advice(&self, database: Option<&DatabaseId>, level: Level) -> &'static str {
         let groups = &self.rules.groups;

@@ -6,9 +6,9 @@ use crate::access::{Access, Policy};
 impl Monitor {
     /// Adjusts the sample and the monitor to the node's subscriptions. Call it before each [`Self::update`].
     ///
-    /// No peer is expected for a paused database, nor for a database whose group has removed this node. A connected peer is expected to have a
-    /// database only if some peer may sync it without a ticket. Otherwise the database is private, or its list of subscribers says which peers
-    /// have it.
+    /// No peer is expected for a paused database, nor for a database whose group has removed this node. A connected peer is expected to
+    /// have a database only if some peer may sync it without a ticket. Otherwise the database is private, or its list of subscribers says
+    /// which peers have it.
     #[doc(hidden, alias = "internal")]
     pub fn apply_subscriptions(&mut self, sample: &mut Sample, policy: &Policy) {
         let Some(network) = &mut sample.network else {

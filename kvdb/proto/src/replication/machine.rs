@@ -326,14 +326,14 @@ pub(super) struct Linked {
 /// [`Self::recall`]. It then passes each event of the network, the engine and the store to [`Self::handle`]. After every call that returns
 /// outputs, the driver does the following, in this order:
 ///
-/// 1. It executes the outputs in order. It responds to [`Output::Dial`] at once, before the next output. [`Output::Link`] is about the stream,
-///    and [`Output::Verdict`] about the gossip message, that the input reported. The other results return later, as inputs.
+/// 1. It executes the outputs in order. It responds to [`Output::Dial`] at once, before the next output. [`Output::Link`] is about the
+///    stream, and [`Output::Verdict`] about the gossip message, that the input reported. The other results return later, as inputs.
 /// 2. It executes the actions of `take_catch_up_actions`. Their results, and the catch-up frames from peers, go to `handle_catch_up`.
 /// 3. It sets its timer to [`Self::wake`], and passes [`Input::Tick`] when the timer fires.
 ///
 /// The driver encodes the frame of each [`Output::Send`] as `outgoing` chooses, and tags a stream's events with the epoch of its
-/// [`Output::Link`]. When a caller begins to wait for the write barrier, the driver calls `hurry`, and it reads [`Self::durable`] again after
-/// each input for which [`Input::tells_durable`] names the database. Before it stops, it calls `exchange_reports`, and then saves
+/// [`Output::Link`]. When a caller begins to wait for the write barrier, the driver calls `hurry`, and it reads [`Self::durable`] again
+/// after each input for which [`Input::tells_durable`] names the database. Before it stops, it calls `exchange_reports`, and then saves
 /// [`Self::all_holders`].
 ///
 /// The methods without links are internal to kvdb, whose drivers create the machine with `current`. A machine from [`Self::new`] needs none

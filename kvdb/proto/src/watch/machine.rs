@@ -314,9 +314,9 @@ impl Watcher {
         Ok(self.read_checked(view, now, now)?.events)
     }
 
-    /// As [`Self::read_with_expiry`], for a replica that may lack the touches confirmed after `checked`. Stops at a value that expired after
-    /// that time. The driver then runs a quorum check and reads again, passing the check's start as both `now` and `checked`, which guarantees
-    /// progress.
+    /// As [`Self::read_with_expiry`], for a replica that may lack the touches confirmed after `checked`. Stops at a value that expired
+    /// after that time. The driver then runs a quorum check and reads again, passing the check's start as both `now` and `checked`, which
+    /// guarantees progress.
     ///
     /// # Errors
     /// As [`Self::read`].
@@ -522,7 +522,8 @@ impl Watcher {
         has_changes
     }
 
-    /// Whether the clock was set back and the watcher has yet to scan for values that are visible again. Its token must not advance until then.
+    /// Whether the clock was set back and the watcher has yet to scan for values that are visible again. Its token must not advance until
+    /// then.
     #[doc(hidden, alias = "internal")]
     pub fn is_set_back(&self, now: WallTime) -> bool {
         self.expirations

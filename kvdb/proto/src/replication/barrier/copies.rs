@@ -71,8 +71,8 @@ impl<R> NetMachine<R> {
             .map_or(0, |vv| vv.get(replica))
     }
 
-    /// Requests prompt acknowledgements of these blocks from the peers that delay them, because a caller is waiting. An edge replica also sends
-    /// the blocks that it has held back.
+    /// Requests prompt acknowledgements of these blocks from the peers that delay them, because a caller is waiting. An edge replica also
+    /// sends the blocks that it has held back.
     #[doc(hidden, alias = "internal")]
     pub fn hurry(
         &mut self,
@@ -83,8 +83,8 @@ impl<R> NetMachine<R> {
         self.call_sync(now, |sync| sync.hurry(database, blocks, now))
     }
 
-    /// Exchanges the delayed acknowledgements with the peers before this node stops. Each side keeps that record of the other's progress until
-    /// they reconnect.
+    /// Exchanges the delayed acknowledgements with the peers before this node stops. Each side keeps that record of the other's progress
+    /// until they reconnect.
     #[doc(hidden, alias = "internal")]
     pub fn exchange_reports(&mut self, now: Moment) -> Vec<Output<R>> {
         self.call_sync(now, SyncMachine::exchange_reports)

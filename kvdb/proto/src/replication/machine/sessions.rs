@@ -68,8 +68,8 @@ impl<R> NetMachine<R> {
             .assume_merged(&merged.peer, &merged.database, merged.last);
     }
 
-    /// The session's peer, if its blocks count as gossip: this node selects which new blocks the peer pushes (see `sync::spread`), and is not
-    /// currently pulling missing blocks from it.
+    /// The session's peer, if its blocks count as gossip: this node selects which new blocks the peer pushes (see `sync::spread`), and is
+    /// not currently pulling missing blocks from it.
     #[doc(hidden, alias = "internal")]
     pub fn gossiping_peer(&self, session: SessionId) -> Option<PeerId> {
         self.sync.gossiping_peer(session)
@@ -108,8 +108,8 @@ impl<R> NetMachine<R> {
         self.sync.offers(wanted, self.now)
     }
 
-    /// For each writable edge replica of a database, the time up to which this node has its writes. `now` is the fleet's time, and is recorded
-    /// as the start time of later sessions.
+    /// For each writable edge replica of a database, the time up to which this node has its writes. `now` is the fleet's time, and is
+    /// recorded as the start time of later sessions.
     #[doc(hidden, alias = "internal")]
     pub fn contacts(&mut self, database: DatabaseId, now: WallTime) -> BTreeMap<PeerId, Contact> {
         self.sync.contacts(database, now)
