@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hoarder::internal::{Parts, Role, StartFailure, Startup, databases_of, is_in_use, stop};
+use hoarder::internal::{Parts, Role, StartFailure, Startup, is_in_use};
 use hoarder::join::{Bootstrap, Enrollment, JoinError};
 use hoarder::{DatabaseSettings, FleetError, Kvdb, MemberName, OptionsError, Serving};
 use kvdb::internal::AllowList;
@@ -159,7 +159,7 @@ impl Daemon {
         let databases = &config.base.databases;
         let is_standalone = kvdb.fleet().is_none() && kvdb.replica().is_none();
         if is_standalone && let Err(error) = open_databases(&kvdb, databases.clone()).await {
-            drop(stop(&kvdb, FLEET_GOOD_BYE).await);
+            drop(kvdb.close_within(FLEET_GOOD_BYE).await);
             return Err(error);
         }
         let app = App::configured(&kvdb, &config);
@@ -287,7 +287,7 @@ impl Daemon {
         drop(self.redis);
         self.server.stop().await;
         drop(self.router);
-        stop(&self.kvdb, FLEET_GOOD_BYE).await
+        self.kvdb.close_within(FLEET_GOOD_BYE).await
     }
 }
 
@@ -349,8 +349,10 @@ fn startup(config: &mut DaemonConfig) -> Startup {
 async fn await_databases(kvdb: &Kvdb, names: &[DatabaseName]) {
     let created = async {
         for name in names {
-            let parts = databases_of(kvdb).get(name).parts();
-            let first = databases_of(kvdb).get(parts.as_ref().map_or(name, Parts::first));
+            let parts = kvdb.handles().get(name).parts();
+            let first = kvdb
+                .handles()
+                .get(parts.as_ref().map_or(name, Parts::first));
             while !matches!(
                 first.serving().await,
                 Ok(Serving::Here(_) | Serving::There(_))

@@ -55,49 +55,6 @@ pub struct Kvdb {
     _temporary: Option<Arc<TempDir>>,
 }
 
-/// Builds a `Kvdb` from a running node and its member or replica, if it has one.
-pub fn assemble(node: Node, fleet: Option<Fleet>, replica: Option<Replica>) -> Kvdb {
-    Kvdb {
-        databases: Databases {
-            copies: LocalCopies::new(node),
-            demand: fleet.as_ref().map(Fleet::stream_demand).unwrap_or_default(),
-            fleet,
-            durability: None,
-        },
-        replica,
-        groups: None,
-        counters: Arc::default(),
-        _temporary: None,
-    }
-}
-
-/// The handles of a node's databases.
-pub fn databases_of(kvdb: &Kvdb) -> &Databases {
-    &kvdb.databases
-}
-
-/// The writer of a node's counters.
-pub fn counters_of(kvdb: &Kvdb) -> &CounterWriter {
-    &kvdb.counters
-}
-
-/// As [`Kvdb::close`]. A member takes at most `timeout` to notify the others.
-///
-/// # Errors
-/// The last sync to disk failed.
-pub async fn stop(kvdb: &Kvdb, timeout: Duration) -> Result<(), CloseError> {
-    if let Some(fleet) = kvdb.fleet() {
-        drop(tokio::time::timeout(timeout, fleet.close()).await);
-    }
-    if let Some(replica) = kvdb.replica() {
-        replica.close().await;
-    }
-    if let Some(groups) = &kvdb.groups {
-        groups.close();
-    }
-    kvdb.node().close().await
-}
-
 impl Kvdb {
     /// Configures a node that keeps its identity and data in this directory.
     pub fn builder(directory: impl Into<PathBuf>) -> Builder {
@@ -243,6 +200,53 @@ impl Kvdb {
     /// # Errors
     /// The last sync to disk failed.
     pub async fn close(&self) -> Result<(), Error> {
-        Ok(stop(self, Duration::MAX).await?)
+        Ok(self.close_within(Duration::MAX).await?)
+    }
+
+    /// Builds a `Kvdb` from a running node and its member or replica, if it has one.
+    #[doc(hidden, alias = "internal")]
+    pub fn assemble(node: Node, fleet: Option<Fleet>, replica: Option<Replica>) -> Self {
+        Self {
+            databases: Databases {
+                copies: LocalCopies::new(node),
+                demand: fleet.as_ref().map(Fleet::stream_demand).unwrap_or_default(),
+                fleet,
+                durability: None,
+            },
+            replica,
+            groups: None,
+            counters: Arc::default(),
+            _temporary: None,
+        }
+    }
+
+    /// The handles of a node's databases.
+    #[doc(hidden, alias = "internal")]
+    pub fn handles(&self) -> &Databases {
+        &self.databases
+    }
+
+    /// The writer of a node's counters.
+    #[doc(hidden, alias = "internal")]
+    pub fn counter_writer(&self) -> &CounterWriter {
+        &self.counters
+    }
+
+    /// As [`Self::close`]. A member takes at most `timeout` to notify the others.
+    ///
+    /// # Errors
+    /// The last sync to disk failed.
+    #[doc(hidden, alias = "internal")]
+    pub async fn close_within(&self, timeout: Duration) -> Result<(), CloseError> {
+        if let Some(fleet) = self.fleet() {
+            drop(tokio::time::timeout(timeout, fleet.close()).await);
+        }
+        if let Some(replica) = self.replica() {
+            replica.close().await;
+        }
+        if let Some(groups) = &self.groups {
+            groups.close();
+        }
+        self.node().close().await
     }
 }

@@ -27,8 +27,8 @@ use std::time::Duration;
 use crdt::internal::Write;
 use futures::TryStreamExt as _;
 use hoarder_proto::internal::{
-    LAST_SMALL_WRITER, LocalWriter, Tally, add_marker, local_request, lookup, markers_at_replicas,
-    small_writer, subtotal_key,
+    LAST_SMALL_WRITER, LocalWriter, Tally, add_marker, local_request, lookup, small_writer,
+    subtotal_key,
 };
 use kvdb::internal::{EdgeCopy, RequestLookup};
 use kvdb::{
@@ -222,7 +222,7 @@ async fn is_counted(
         let name = part.clone();
         let subtotal = subtotal_key(counter, 0)?;
         let marker = add_marker(request, counter);
-        let ids = fleet.look(move |it, _| markers_at_replicas(it, &name, &subtotal, marker));
+        let ids = fleet.look(move |it, _| it.markers_at_replicas(&name, &subtotal, marker));
         let ids = tokio::time::timeout(ANSWER_GRACE, ids).await;
         let ids = ids.map_err(|_| FleetError::NotReady)??;
         if ids.is_empty() {
@@ -247,16 +247,19 @@ async fn is_counted(
     Ok(has_records(&copy, requests).await?.contains(&true))
 }
 
-/// A counter's value, which is 0 before the first add.
-///
-/// # Errors
-/// The listing fails, has a foreign key, or sums to more than 64 bits.
-pub async fn read_counter(reader: &Reader, key: &Key) -> Result<Served<i64>, CounterError> {
-    let tally = read_tally(reader, key, |all| all).await?;
-    let counter = key.clone();
-    let sum = tally.value.sum();
-    let value = i64::try_from(sum).map_err(|_| CounterError::OutOfRange { counter, sum })?;
-    Ok(tally.with(value))
+impl Reader {
+    /// A counter's value, which is 0 before the first add.
+    ///
+    /// # Errors
+    /// The listing fails, has a foreign key, or sums to more than 64 bits.
+    #[doc(hidden, alias = "internal")]
+    pub async fn read_counter(&self, key: &Key) -> Result<Served<i64>, CounterError> {
+        let tally = read_tally(self, key, |all| all).await?;
+        let counter = key.clone();
+        let sum = tally.value.sum();
+        let value = i64::try_from(sum).map_err(|_| CounterError::OutOfRange { counter, sum })?;
+        Ok(tally.with(value))
+    }
 }
 
 /// The key of a semaphore: a whole database, which limits listings, or one counter, which serializes its adds.

@@ -32,8 +32,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use hoarder_proto::Moment;
 use hoarder_proto::controller::{Controller, Input, Options, RecordDone, RegistryError, Start};
 use hoarder_proto::internal::{
-    BootClockReading, Callers, CommitMode, ControllerSetup, Request, Response, found_unfinished,
-    layouts, next_merged, report_impairments, report_sync_time,
+    BootClockReading, Callers, CommitMode, ControllerSetup, Request, Response,
 };
 use hoarder_proto::member::{self, Action, Found, Load, Member, Source};
 use hoarder_proto::registry::{Registry, registry_id};
@@ -155,7 +154,7 @@ pub(crate) async fn start(
     let mut controller = new_controller(&node, &state, options);
     controller.import_with(imports.settings);
     let saved = counters.clock.join_fleet(node.data_dir());
-    hoarder_proto::internal::resume_time(&mut controller, saved, started.elapsed());
+    controller.resume_time(saved, started.elapsed());
     // An empty controller has no actions yet.
     match zone {
         ZoneSetting::Keep => {}
@@ -171,7 +170,7 @@ pub(crate) async fn start(
     for (key, value) in &entries {
         stored.apply(key, value.as_ref());
     }
-    counters.layouts.write().clone_from(layouts(&stored));
+    counters.layouts.write().clone_from(stored.layouts());
     let synced = first_sync::check(&node, &stored).await?;
     let mut access = access::AccessState::default();
     access.apply(&node, controller.access_rules(&stored)).await;
@@ -283,7 +282,7 @@ async fn load(
             let ballots = node.stored_ballots(&info.name)?;
             let unfinished = ballots.as_ref().and_then(Ballots::unfinished);
             if let Some(last) = unfinished.and_then(|(_, mut blocks)| blocks.pop()) {
-                found_unfinished(controller, info.id, last.dot());
+                controller.found_unfinished(info.id, last.dot());
             }
             Ok::<_, Failure>(ballots.as_ref().map(Ballots::merged))
         };
@@ -435,10 +434,12 @@ impl Driver {
         let now = self.observe_clock();
         let is_behind = report.iter().any(|it| it.impact == Impact::Behind);
         let sync_time = Disks(&self.node).sync_time();
-        self.member
-            .run(now, |it, now| ((), report_impairments(it, report, now)));
-        self.member
-            .run(now, |it, now| ((), report_sync_time(it, sync_time, now)));
+        self.member.run(now, |controller, now| {
+            ((), controller.report_impairments(report, now))
+        });
+        self.member.run(now, |controller, now| {
+            ((), controller.report_sync_time(sync_time, now))
+        });
         self.drive().await;
         is_behind || self.node.refuses_writes().is_some()
     }
@@ -455,16 +456,15 @@ impl Driver {
         let now = self.now();
         let clock = &self.counters.clock;
         let started = self.started;
-        let by_boot_clock = || BootClockReading {
-            time: clock.current(),
-            at: started.elapsed(),
+        let by_boot_clock = || {
+            Some(BootClockReading {
+                time: clock.current(),
+                at: started.elapsed(),
+            })
         };
-        hoarder_proto::internal::observe_clocks(
-            self.member.controller_mut(),
-            wall_ms(),
-            now,
-            by_boot_clock,
-        );
+        self.member
+            .controller_mut()
+            .observe_clock(wall_ms(), now, by_boot_clock);
         now
     }
 
@@ -476,10 +476,10 @@ impl Driver {
                 drop(reply.send(self.polled(peer, &poll, is_new)));
             }
             Event::Copies(peer, copies) => {
-                hoarder_proto::internal::report_copies(self.member.controller_mut(), peer, &copies);
+                self.member.controller_mut().report_copies(peer, &copies);
             }
             Event::Vitals(peer, vitals) => {
-                hoarder_proto::internal::report_vitals(self.member.controller_mut(), peer, vitals);
+                self.member.controller_mut().report_vitals(peer, vitals);
             }
             Event::RemovedBy(peer) => self.member.run(now, |it, _| ((), it.removed_by(&peer))),
         }
@@ -509,14 +509,14 @@ impl Driver {
         loop {
             let polled = self.now();
             let mut actions = self.member.poll(polled);
-            while let Some(merged) = next_merged(self.member.controller_mut()) {
+            while let Some(merged) = self.member.controller_mut().next_merged() {
                 self.replication.assume_merged(merged);
             }
             let is_idle = actions.is_empty();
             for action in actions.drain(..) {
                 self.perform(action, polled).await;
             }
-            hoarder_proto::internal::recycle_actions(&mut self.member, actions);
+            self.member.recycle(actions);
             if is_idle {
                 break;
             }
@@ -533,7 +533,7 @@ impl Driver {
         let current = time
             .reference
             .map(|crdt::WallTime(unix_ms)| crdt::WallTime(unix_ms + late));
-        let terms = hoarder_proto::internal::time_terms(self.controller());
+        let terms = self.controller().time_terms();
         if self.controller().is_time_agreed() {
             self.counters.clock.set(current, terms);
         } else {
@@ -553,10 +553,9 @@ impl Driver {
                 self.links.add(peer);
             }
             Action::Poll(database) => {
-                let states = self.replication.durable(
-                    &database,
-                    hoarder_proto::internal::spare_states(&mut self.member),
-                );
+                let states = self
+                    .replication
+                    .durable(&database, self.member.take_spare_states());
                 self.member
                     .handle(member::Event::Durable(database, states), self.now());
             }
@@ -637,7 +636,7 @@ impl Driver {
         self.counters
             .layouts
             .write()
-            .clone_from(layouts(self.controller().registry()));
+            .clone_from(self.controller().registry().layouts());
         self.update_access_records().await;
         let controller = self.member.controller();
         let rules = controller.access_rules(controller.registry());

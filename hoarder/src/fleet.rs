@@ -45,7 +45,6 @@ use std::time::Duration;
 use crdt::DatabaseName;
 use futures::FutureExt as _;
 
-use hoarder_proto::internal::{is_decider_absent, is_receiving_import};
 use hoarder_proto::member::Freshness;
 use hoarder_proto::{Controller, Moment, Output};
 use kvdb::Database;
@@ -161,7 +160,7 @@ impl Fleet {
             Some((
                 name,
                 controller.is_time_agreed(),
-                is_decider_absent(controller, &database),
+                controller.is_decider_absent(&database),
             ))
         });
         let Ok((name, true, is_absent)) = known.await.transpose()? else {
@@ -178,7 +177,7 @@ impl Fleet {
             let _ = self.ordered_batch(&name, kvdb::Batch::new(), options).await;
         }
         let is_current = self.catch_up(database).await?;
-        let is_receiving = self.look(move |it, _| is_receiving_import(it, &database));
+        let is_receiving = self.look(move |it, _| it.is_receiving_import(&database));
         Some(is_current && matches!(is_receiving.await, Ok(false)))
     }
 

@@ -18,7 +18,6 @@ use kvdb::{
     ReadError, Selection, WatchOptions, WriteError, WriteRefusal, Written,
 };
 
-use crate::fleet::causes::cause_of;
 use crate::fleet::writes::WriteFailure;
 use crate::fleet::writes::join_group;
 use crate::local::LocalCopies;
@@ -388,7 +387,7 @@ impl Handle<'_> {
     }
 
     async fn diagnosed(&self, fleet: &Fleet, failure: WriteFailure) -> CallError {
-        let cause = Box::pin(cause_of(fleet, self.name, &failure.error)).await;
+        let cause = Box::pin(fleet.cause_of(self.name, &failure.error)).await;
         CallError::Fleet(failure, cause)
     }
 

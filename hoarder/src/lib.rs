@@ -43,13 +43,9 @@ mod types;
 /// Items for the other crates of this workspace. They are not part of the API, and any release may change them.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::app::{
-        Role, StartFailure, Started, Startup, assemble, counters_of, databases_of, is_in_use, stop,
-    };
-    pub use crate::counter::{Add, CounterError, CounterWriter, read_counter};
+    pub use crate::app::{Role, StartFailure, Started, Startup, is_in_use};
+    pub use crate::counter::{Add, CounterError, CounterWriter};
     pub use crate::driver::ZoneSetting;
-    pub use crate::fleet::causes::cause_of;
-    pub use crate::fleet::replicas::change_grant;
     pub use crate::fleet::tolerance::LeastTolerance;
     pub use crate::fleet::writes::WriteFailure;
     pub use crate::handle::{
@@ -59,16 +55,11 @@ pub mod internal {
     pub use crate::parts::Parts;
     pub use crate::read::partitions::add_stats;
     pub use crate::read::pattern::{DatabaseCursor, PatternUpdate, PatternWatch};
-    pub use crate::read::snapshot::list_keys;
-    pub use crate::replica::{backlog::confirms, downloaded, edge_of, has_discarded, knows_time};
     pub use crate::salvage::SalvageFile;
     pub use hoarder_proto::internal::{
         Fault, JobTicket, Offer, Resolution, Round, Sequel, Verdict,
     };
-    pub use hoarder_proto::internal::{
-        Grant, LastSync, LastVitals, Ordering, Outcome, replica_states, replica_vitals, site_grant,
-    };
-    pub use hoarder_proto::internal::{Voters, survives, voters};
+    pub use hoarder_proto::internal::{Grant, LastSync, LastVitals, Ordering, Outcome, Voters};
     pub use hoarder_proto::registry::registry_name;
     pub use kvdb::internal::sharing::Subscribed;
     pub use kvdb_sharing::{OBSTACLE_GRACE, TicketReach};

@@ -83,40 +83,6 @@ pub struct ReplicaStatus {
     records: Arc<CopyRecords>,
 }
 
-/// Whether a rebase has discarded a block.
-pub fn has_discarded(replica: &Replica, dot: kvdb::Dot) -> bool {
-    replica
-        .status
-        .borrow()
-        .records
-        .values()
-        .any(|it| it.has_discarded(dot))
-}
-
-/// The replica's knowledge of its fleet, such as the members and its grant.
-pub fn edge_of(replica: &Replica) -> Arc<Edge> {
-    Arc::clone(&replica.status.borrow().edge)
-}
-
-/// The granted databases whose copies, with all their partitions, have been downloaded whole.
-pub fn downloaded(replica: &Replica) -> BTreeSet<DatabaseName> {
-    let status = replica.status.borrow();
-    let mut whole = BTreeSet::new();
-    let mut partial = BTreeSet::new();
-    for (name, generation) in status.edge.follower().databases() {
-        match status.records.get(&DatabaseId::of(name, generation)) {
-            Some(record) if record.is_downloaded() => whole.insert(name.base_name()),
-            _ => partial.insert(name.base_name()),
-        };
-    }
-    &whole - &partial
-}
-
-/// Whether a replica knows the fleet's time, from which a time to live counts.
-pub fn knows_time(replica: &Replica) -> bool {
-    replica.node.clock().known().is_some()
-}
-
 impl ReplicaStatus {
     /// A granted database whose first copy is still arriving, if there is one. It lacks keys that the fleet has.
     pub fn incomplete(&self) -> Option<DatabaseName> {
@@ -273,6 +239,43 @@ impl Replica {
         self.signals.stop.notify_one();
         let mut status = self.status.clone();
         while status.changed().await.is_ok() {}
+    }
+
+    /// Whether a rebase has discarded a block.
+    #[doc(hidden, alias = "internal")]
+    pub fn has_discarded(&self, dot: kvdb::Dot) -> bool {
+        self.status
+            .borrow()
+            .records
+            .values()
+            .any(|it| it.has_discarded(dot))
+    }
+
+    /// The replica's knowledge of its fleet, such as the members and its grant.
+    #[doc(hidden, alias = "internal")]
+    pub fn edge(&self) -> Arc<Edge> {
+        Arc::clone(&self.status.borrow().edge)
+    }
+
+    /// The granted databases whose copies, with all their partitions, have been downloaded whole.
+    #[doc(hidden, alias = "internal")]
+    pub fn downloaded(&self) -> BTreeSet<DatabaseName> {
+        let status = self.status.borrow();
+        let mut whole = BTreeSet::new();
+        let mut partial = BTreeSet::new();
+        for (name, generation) in status.edge.follower().databases() {
+            match status.records.get(&DatabaseId::of(name, generation)) {
+                Some(record) if record.is_downloaded() => whole.insert(name.base_name()),
+                _ => partial.insert(name.base_name()),
+            };
+        }
+        &whole - &partial
+    }
+
+    /// Whether a replica knows the fleet's time, from which a time to live counts.
+    #[doc(hidden, alias = "internal")]
+    pub fn knows_time(&self) -> bool {
+        self.node.clock().known().is_some()
     }
 }
 

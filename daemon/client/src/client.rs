@@ -518,6 +518,14 @@ impl Client {
         ClientError::check_body(&body)?;
         self.send(method, path, "application/json", &body)
     }
+
+    /// Gives a call this long for retries once a server has responded `not_ready`, unless it has a deadline of its own. Unlike with
+    /// [`Self::with_retries`], a wrong address still fails at once.
+    #[doc(hidden, alias = "internal")]
+    pub fn retrying_not_ready(mut self, limit: Duration) -> Self {
+        self.not_ready_for = limit;
+        self
+    }
 }
 
 fn unreached(server: &str, error: &Error, reads: bool, deadline: Option<Deadline>) -> ClientError {

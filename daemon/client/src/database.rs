@@ -11,6 +11,7 @@ use ureq::Body;
 use ureq::http::{HeaderMap, Method, Response};
 
 use crate::admin::Document;
+use crate::api::internal::IMPORT_LINES;
 use crate::api::{BatchOp, BatchRequest, Heads, KeyHistory, Siblings, Waited};
 use crate::client::{Client, ExtraHeader, read_body, read_json};
 use crate::deadline::Deadline;
@@ -720,6 +721,24 @@ impl Database {
             client: self.client.with_timeouts(response, idle),
             ..self
         }
+    }
+
+    /// As [`Self::apply_lines`] or its split variant, for one batch of an import.
+    ///
+    /// # Errors
+    /// As [`Self::batch`].
+    #[doc(hidden, alias = "internal")]
+    pub fn import_lines(
+        &self,
+        lines: &[u8],
+        is_split: bool,
+        options: &WriteOptions,
+    ) -> Result<Document<Written>, ClientError> {
+        let mut url = self.batch_url(options)?;
+        if is_split {
+            url = url.with("split", true);
+        }
+        self.write(Method::POST, &url, IMPORT_LINES, lines, options)
     }
 }
 

@@ -242,6 +242,12 @@ impl ClientError {
         }
         self
     }
+
+    /// Whether the blocking client gave up on a server that may still be working on the request.
+    #[doc(hidden, alias = "internal")]
+    pub fn is_silence(&self) -> bool {
+        self.is_silence
+    }
 }
 
 impl From<Problem> for ClientError {

@@ -4,7 +4,6 @@
 //! connection. A silent server may still be deleting, and the command must not report success before that has ended.
 
 use kvdb_client::ClientError;
-use kvdb_client::api::internal::is_silence;
 use kvdb_client::problem::Outcome;
 
 use super::output::note;
@@ -19,7 +18,7 @@ pub(super) fn repeat<T>(
     for _ in 1..servers.count() {
         match &result {
             Err(error)
-                if error.retry && error.outcome != Outcome::NotWritten && !is_silence(error) =>
+                if error.retry && error.outcome != Outcome::NotWritten && !error.is_silence() =>
             {
                 note(format!("{error}; continuing at the next server"));
             }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use clap::Args;
 use kvdb::DatabaseName;
-use kvdb_client::api::internal::retrying_not_ready;
 use kvdb_client::{Client, Database};
 
 use super::durations::duration;
@@ -67,7 +66,7 @@ impl ServerArgs {
             .max_delay
             .into_iter()
             .fold(client, Client::with_max_delay);
-        let client = retrying_not_ready(client, NOT_READY_TIMEOUT);
+        let client = client.retrying_not_ready(NOT_READY_TIMEOUT);
         client.choose_fleet()?;
         Ok(self
             .token

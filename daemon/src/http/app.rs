@@ -15,7 +15,7 @@ use super::response::{SERVED_BY, text_header};
 use super::{cors, guard};
 use crate::config::{DaemonConfig, DatabaseDefaults, HttpConfig, Origin};
 use crate::problem::Problem;
-use crate::service::{Caller, Kvdb, Membership, Service, assemble, databases};
+use crate::service::{Caller, Kvdb, Membership, Service, databases};
 
 /// In a request, the id of the fleet that must serve it, or `any`. The response then has the id.
 pub(super) const FLEET: HeaderName = HeaderName::from_static("kvdb-fleet");
@@ -34,7 +34,7 @@ impl App {
     /// Creates the API for a node. A fleet member also serves the databases of other members.
     pub fn new(node: Node, http: &HttpConfig, fleet: Membership<'_>) -> Self {
         let (fleet, config) = fleet.unzip();
-        let kvdb = assemble(node, fleet, None);
+        let kvdb = Kvdb::assemble(node, fleet, None);
         Self::of(
             Service::new(kvdb, &http.tokens, config, DatabaseDefaults::Configured),
             http,

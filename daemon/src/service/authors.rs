@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hoarder::Kvdb;
-use hoarder::internal::edge_of;
 use kvdb::{DatabaseName, PeerId};
 
 /// The names that this node knows. A failed lookup leaves names out, and never fails the read.
@@ -34,7 +33,7 @@ pub(super) async fn names(
             );
         }
     } else if let Some(replica) = kvdb.replica() {
-        names = edge_of(replica).names();
+        names = replica.edge().names();
     } else if let Ok(groups) = kvdb.groups()
         && let Ok(status) = groups.status(database).await
     {

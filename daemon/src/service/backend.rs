@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use hoarder::internal::{CallError, Databases, Handle, Parts, Role, databases_of};
+use hoarder::internal::{CallError, Databases, Handle, Parts, Role};
 use hoarder::limits::DEFAULT_DEADLINE;
 use hoarder::read::{Reader, StreamDemand};
 use hoarder::{Fleet, FleetError, Kvdb, Replica, Serving};
@@ -70,7 +70,7 @@ impl Service {
             budget: Budget::new(file_limit()),
             quotas: Quotas::default(),
             certificates: Mutex::default(),
-            demand: databases_of(&kvdb).demand().clone(),
+            demand: kvdb.handles().demand().clone(),
             id: node.peer_id(),
             deadline: config.map_or(DEFAULT_DEADLINE, |it| it.deadline),
             defaults: fleet.map_or(DatabaseDefaults::Automatic, |_| defaults),
@@ -118,7 +118,7 @@ impl Service {
     }
 
     pub(super) fn databases(&self) -> &Databases {
-        databases_of(&self.kvdb)
+        self.kvdb.handles()
     }
 
     /// The handle through which all data operations go.

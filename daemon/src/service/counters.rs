@@ -1,6 +1,6 @@
 //! Counters.
 
-use hoarder::internal::{Add, CallError, CounterError, counters_of, read_counter};
+use hoarder::internal::{Add, CallError, CounterError};
 use kvdb::{Batch, Key, Prefix};
 use kvdb_client::api::internal::Counter;
 use kvdb_client::{Durability, ReadOptions};
@@ -19,7 +19,7 @@ impl Read<'_> {
         let prefix = Prefix::parse(key.as_str())?;
         let (service, reader) = self.open_for(Target::Prefix(&prefix)).await?;
         let _slot = self.admit(Call::Listing, prefix).await?;
-        let found = match read_counter(&reader, key).await {
+        let found = match reader.read_counter(key).await {
             Ok(found) => Ok(found),
             Err(CounterError::Read(failure)) => Err(failure),
             Err(error) => return Err(ReadProblem::from(error)),
@@ -75,7 +75,9 @@ impl Write<'_> {
             }
         };
         let scoped = |id| caller.request_id(id);
-        let added = counters_of(&service.kvdb)
+        let added = service
+            .kvdb
+            .counter_writer()
             .add(&database, add, scoped, commit)
             .await;
         let (mut receipt, confirmation) = added.map_err(|mut failure: WriteProblem| {

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use hoarder::internal::{confirms, downloaded, edge_of, has_discarded, knows_time};
 use hoarder::{ExcludedWrite, FleetError, NotSent, Replica};
 use kvdb::{DatabaseName, Dot, Key};
 use kvdb_client::api;
@@ -35,18 +34,18 @@ pub(crate) async fn progress(caller: &Caller) -> Result<ReplicaProgress, Problem
 
 pub(super) async fn describe(replica: &Replica) -> Result<ReplicaProgress, Problem> {
     let backlog = replica.backlog().await.map_err(unreadable)?;
-    let edge = edge_of(replica);
+    let edge = replica.edge();
     let excluded = backlog.excluded.into_iter();
     let names = edge.names().into_iter();
     let assignment = edge.follower().assignment();
     Ok(ReplicaProgress {
-        downloaded: strings(downloaded(replica)),
+        downloaded: strings(replica.downloaded()),
         dropped_values: backlog.dropped,
         excluded_writes: excluded
             .map(|(name, count)| (name.to_string(), count))
             .collect(),
         grant: edge.grant().map(super::replicas::describe),
-        knows_time: knows_time(replica),
+        knows_time: replica.knows_time(),
         lost_writes: backlog
             .lost
             .into_iter()
@@ -85,7 +84,7 @@ pub(crate) async fn excluded(
     let replica = replica(caller, Scope::Admin)?;
     let _slot = caller.slot(Resource::Listings).await?;
     // The import of a receipt must not replace the one with which it has collided.
-    let edge = edge_of(replica);
+    let edge = replica.edge();
     let add_only = edge.grant().filter(|_| !others).map(|it| &it.add_only);
     let is_add_only = |key: &Key| {
         add_only
@@ -158,7 +157,7 @@ impl Service {
         name: &DatabaseName,
         dot: Dot,
     ) -> Result<(), Problem> {
-        let is_discarded = self.edge().is_some_and(|it| has_discarded(it, dot));
+        let is_discarded = self.edge().is_some_and(|it| it.has_discarded(dot));
         let has_dot = |copy: &kvdb::Database| copy.merged().covers(&dot);
         if is_discarded && !self.replicas(name).await?.iter().any(has_dot) {
             return Err(refused(format!(
@@ -170,7 +169,7 @@ impl Service {
 
     /// Members neither take purges from a replica with prefixes, nor report theirs to it.
     pub(super) fn check_tracks_purges(&self, name: &DatabaseName) -> Result<(), Problem> {
-        let edge = self.edge().map(edge_of);
+        let edge = self.edge().map(hoarder::Replica::edge);
         match edge.as_ref().and_then(|it| it.grant()) {
             Some(grant) if !grant.base.read_only && !grant.is_whole(name) => Err(refused(format!(
                 "this replica's grant does not let it purge {name} on other nodes; check or repeat the purge on a member"
@@ -190,7 +189,7 @@ impl Service {
             return Ok(());
         };
         for copy in self.replicas(name).await? {
-            if copy.merged().covers(&dot) && confirms(edge, &copy, dot, timeout).await {
+            if copy.merged().covers(&dot) && edge.confirms(&copy, dot, timeout).await {
                 return Ok(());
             }
         }

@@ -53,7 +53,7 @@ pub(super) async fn diagnosed<T>(
         Ok(value) => return Ok(value),
         Err(error) => error,
     };
-    let cause = Box::pin(hoarder::internal::cause_of(fleet, name, &error)).await;
+    let cause = Box::pin(fleet.cause_of(name, &error)).await;
     Err(with_cause(in_database(name, error), cause))
 }
 

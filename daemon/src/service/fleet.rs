@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use hoarder::controller::{DatabaseView, FleetStats, RegistryError};
 use hoarder::fleet::CanStop;
-use hoarder::internal::{Voters, survives, voters};
+use hoarder::internal::Voters;
 use hoarder::membership::MemberState;
 use hoarder::recovery::{CopyKind, DatabasePlan, Plan, Risk};
 use hoarder::registry::ClaimState;
@@ -260,8 +260,8 @@ impl Quorum {
     fn of(fleet: &Controller, view: &DatabaseView) -> Self {
         Self {
             automatic: fleet.registry().stage(&view.database).is_some(),
-            survives: survives(fleet, &view.database),
-            voters: voters(fleet, &view.database),
+            survives: fleet.survives(&view.database),
+            voters: fleet.voters(&view.database),
         }
     }
 }

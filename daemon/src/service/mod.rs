@@ -57,7 +57,6 @@ pub(crate) use auth::agent::Voucher;
 pub(crate) use backend::{Membership, Service};
 pub(crate) use errors::{ReadProblem, blocking};
 pub(crate) use hoarder::Kvdb;
-pub(crate) use hoarder::internal::assemble;
 pub(crate) use hoarder::read::{StreamDemand, StreamKind};
 pub(crate) use peer_text::{peer_text, with_peer_text};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures::stream::{self, BoxStream, StreamExt as _};
-use hoarder::internal::{DatabaseCursor, PatternUpdate, databases_of};
+use hoarder::internal::{DatabaseCursor, PatternUpdate};
 use kvdb::internal::Offset;
 use kvdb::{DatabaseName, WatchChange, WatchOptions};
 use kvdb_client::api::{DatabaseCursors, DatabaseEvent};
@@ -83,7 +83,10 @@ pub(crate) async fn open(
     let matches = move |name: &DatabaseName| {
         pattern.matches(name.as_str()) && grant.covers(name, Target::NoKeys)
     };
-    let watch = databases_of(&service.kvdb).watch(matches, options, service.deadline);
+    let watch = service
+        .kvdb
+        .handles()
+        .watch(matches, options, service.deadline);
     let clock = service.node.clock().clone();
     let events = watch.open(cursors).await?.map(move |update| {
         let _held_by_the_stream = (&slot, &memory);

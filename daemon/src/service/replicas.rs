@@ -2,9 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use hoarder::internal::{
-    Grant, LastSync, LastVitals, change_grant, replica_states, replica_vitals, site_grant,
-};
+use hoarder::internal::{Grant, LastSync, LastVitals};
 use hoarder::{Fleet, FleetError, NameError, RegistryError, Replica};
 use kvdb::health::Severity;
 use kvdb::{DatabaseName, PeerId, Prefix};
@@ -100,10 +98,10 @@ struct KnownReplica {
 
 async fn all(service: &Service) -> Result<Vec<EdgeReplica>, Problem> {
     let found = service.fleet()?.look(|fleet, _| {
-        let states = replica_states(fleet).into_iter();
+        let states = fleet.replica_states().into_iter();
         let states: Vec<_> = states
             .map(|(peer, grant, last)| KnownReplica {
-                vitals: replica_vitals(fleet, &peer),
+                vitals: fleet.replica_vitals(&peer),
                 peer,
                 grant,
                 last,
@@ -244,8 +242,8 @@ async fn current(fleet: &Fleet, text: &str) -> Result<(Option<PeerId>, Grant), P
     let site = text.parse().ok();
     let found = fleet.look(move |fleet, _| {
         (
-            site.and_then(|it| site_grant(fleet, &it)),
-            replica_states(fleet),
+            site.and_then(|it| fleet.site_grant(&it)),
+            fleet.replica_states(),
         )
     });
     let (site, states) = found.await?;
@@ -293,7 +291,7 @@ pub(crate) async fn grant(
         grant.writable.clear();
     }
     let granted = describe(&grant);
-    in_registry(fleet, change_grant(fleet, replica, grant).await).await?;
+    in_registry(fleet, fleet.change_grant(replica, grant).await).await?;
     Ok(granted)
 }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
-use hoarder::internal::list_keys;
 use hoarder::limits::DEFAULT_DEADLINE;
 use hoarder::read::ReadStream;
 use kvdb::{After, Entry, Key, ListItem, ListOptions, Prefix};
@@ -120,7 +119,7 @@ impl Read<'_> {
         let (service, reader) = self.open_for(Target::NoKeys).await?;
         let _slot = self.admit(Call::Gets, Prefix::root()).await?;
         service.route(&self.database, sorted)?;
-        let listing = Box::pin(list_keys(&reader, sorted.into(), values == Values::Omitted)).await;
+        let listing = Box::pin(reader.list_keys(sorted.into(), values == Values::Omitted)).await;
         if listing
             .as_ref()
             .is_err_and(|failure| matches!(failure.kind, hoarder::read::FailureKind::Legacy(_)))

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use hoarder::Kvdb;
-use hoarder::internal::edge_of;
 use kvdb::PeerId;
 use kvdb::internal::{Sharing, Transfer, TransferPhase};
 use kvdb_client::api;
@@ -54,7 +53,7 @@ async fn sender_names(kvdb: &Kvdb, transfers: &[Transfer]) -> BTreeMap<PeerId, S
             .filter_map(|peer| Some((peer, names.get(&peer)?)))
             .collect();
     }
-    let names = kvdb.replica().map(|replica| edge_of(replica).names());
+    let names = kvdb.replica().map(|replica| replica.edge().names());
     names.unwrap_or_else(|| BTreeMap::clone(&Sharing(kvdb.node()).names()))
 }
 

@@ -14,6 +14,7 @@ use kvdb_proto::identity::peer_of;
 
 use crate::Input;
 use crate::wire::WireError;
+use crate::wire::ops::decode_write;
 use crate::writes::refuse_malformed;
 
 /// One step on a local copy.
@@ -144,12 +145,15 @@ impl Task {
         self.database
     }
 
-    pub(crate) fn defers_sync(&self) -> bool {
+    /// Whether the driver may skip the sync after a task, because the member requests that sync later.
+    #[doc(hidden, alias = "internal")]
+    pub fn defers_sync(&self) -> bool {
         matches!(self.kind, Kind::Merge { defers_sync, .. } | Kind::Vote { defers_sync, .. } if defers_sync)
     }
 
     /// The approximate number of bytes that the task holds until its commit; `None` if the task only reads.
-    pub(crate) fn write_bytes(&self) -> Option<usize> {
+    #[doc(hidden, alias = "internal")]
+    pub fn write_bytes(&self) -> Option<usize> {
         match &self.kind {
             Kind::Promise(_) | Kind::Vote { .. } => Some(0),
             Kind::Propose(_, calls) => Some(calls.iter().map(|it| it.payload.len()).sum()),
@@ -157,6 +161,18 @@ impl Task {
                 Some(blocks.iter().map(|block| block.bytes().len()).sum())
             }
             Kind::Inspect | Kind::Survey | Kind::Lookup(_) => None,
+        }
+    }
+
+    /// The request id of a call, if the task proposes that call.
+    #[doc(hidden, alias = "internal")]
+    pub fn proposed_request(&self, call: u64) -> Option<crdt::RequestId> {
+        match &self.kind {
+            Kind::Propose(_, calls) => calls
+                .iter()
+                .find(|proposed| proposed.call == call)
+                .map(|proposed| proposed.request),
+            _ => None,
         }
     }
 
@@ -175,7 +191,23 @@ impl Task {
         })
     }
 
-    pub(crate) fn plan<V: View>(
+    /// As [`Self::run`], for the payloads of `encode_write`. Pass the view's `replica` only if the engine cannot change it meanwhile.
+    ///
+    /// # Errors
+    /// The snapshot cannot be read.
+    #[doc(hidden, alias = "internal")]
+    pub fn run_encoded<V: View>(
+        &self,
+        replica: Option<&Replica>,
+        view: &V,
+        env: &mut Env<'_>,
+    ) -> Result<Plan, V::Error> {
+        self.plan(replica, view, env, |_, payload| {
+            decode_write(payload.clone())
+        })
+    }
+
+    fn plan<V: View>(
         &self,
         replica: Option<&Replica>,
         view: &V,

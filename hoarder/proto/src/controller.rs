@@ -15,17 +15,17 @@
 
 mod api;
 mod calls;
-pub(crate) mod causes;
+mod causes;
 mod changes;
 mod context;
-pub(crate) mod edge;
+mod edge;
 mod holdings;
 mod liveness;
 mod options;
 mod pauses;
 mod ring;
 pub(crate) mod setup;
-pub(crate) mod slow_disk;
+mod slow_disk;
 mod status;
 mod store_check;
 mod stuck_replicas;
@@ -245,8 +245,10 @@ impl Controller {
         self.pauses().notice(now);
     }
 
-    /// Records a reading of the system clock. A jump counts as a process pause.
-    pub(crate) fn observe_clock(
+    /// Records a reading of the system clock. A jump counts as a process pause. If the node may have been suspended, `by_boot_clock` is
+    /// called. A driver whose node keeps the time through a suspend must then read that time first, and the monotonic clock second.
+    #[doc(hidden, alias = "internal")]
+    pub fn observe_clock(
         &mut self,
         wall_ms: u64,
         now: Moment,

@@ -53,7 +53,7 @@ pub struct Member<H> {
     /// The time of the last [`Action::SetTime`], extrapolated back to the start of the monotonic clock, so that it changes only when the
     /// time is adjusted.
     time: TimeSetting,
-    pub(crate) spare_states: Vec<(PeerId, VersionVector)>,
+    spare_states: Vec<(PeerId, VersionVector)>,
 }
 
 impl Load {
@@ -365,8 +365,16 @@ impl<H: Clone> Member<H> {
         self.copies.commits.is_checked(database)
     }
 
-    pub(crate) fn recycle(&mut self, drained: Vec<Action<H>>) {
+    /// Takes back a drained list of actions, to reuse its allocation.
+    #[doc(hidden, alias = "internal")]
+    pub fn recycle(&mut self, drained: Vec<Action<H>>) {
         kvdb_proto::replication::internal::recycle(&mut self.queue.actions, drained);
+    }
+
+    /// An empty list for the next [`Event::Durable`].
+    #[doc(hidden, alias = "internal")]
+    pub fn take_spare_states(&mut self) -> Vec<(PeerId, VersionVector)> {
+        std::mem::take(&mut self.spare_states)
     }
 
     fn time_at_start(&self) -> TimeSetting {

@@ -812,6 +812,30 @@ impl Registry {
     pub fn refused(&self) -> u64 {
         self.refused
     }
+
+    /// As [`crate::placement::desired`], also for a partition and with zones.
+    #[doc(hidden, alias = "internal")]
+    pub fn desired(
+        &self,
+        database: &DatabaseId,
+        candidates: &BTreeMap<PeerId, u64>,
+        holders: u8,
+    ) -> Vec<PeerId> {
+        crate::placement::spread(self.draw(database), candidates, self.zones(), holders)
+    }
+
+    /// The zones of a database's voters. There are two sets during a change.
+    #[doc(hidden, alias = "internal")]
+    pub fn voter_zones(&self, database: &DatabaseId) -> Vec<Vec<Option<&Zone>>> {
+        let sets = self.holders(database).configuration.sets();
+        sets.map(|set| {
+            set.peers
+                .iter()
+                .map(|voter| self.zones().get(voter))
+                .collect()
+        })
+        .collect()
+    }
 }
 
 fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {

@@ -1,7 +1,7 @@
 //! Wire formats in deterministic CBOR: heartbeats, `/kvdb/fleet/2` and `/kvdb/fleet-read/1`.
 
 mod agreement;
-mod call;
+pub(crate) mod call;
 pub(crate) mod channels;
 pub(crate) mod checksums;
 pub(crate) mod codec;

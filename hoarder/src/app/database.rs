@@ -15,7 +15,7 @@ use super::error::{Because as _, Repeatable, Unsettled};
 use super::swap::swap;
 use super::watch::{Watch, changes};
 use super::{BatchBuilder, Change, Error, ErrorKind, Event, Kvdb, Start, Update};
-use crate::counter::{Add, read_counter};
+use crate::counter::Add;
 use crate::handle::{CallError, Handle};
 use crate::limits::RETRY_DELAY;
 use crate::read::{ReadFailure, Reader, Sibling};
@@ -269,7 +269,10 @@ impl Database {
 
     /// Returns a counter's value, which is 0 before the first add. It fails if other keys lie below the counter's.
     pub async fn counter(&self, key: &str) -> Result<i64, Error> {
-        Ok(read_counter(&self.reader().await?, &key.parse()?)
+        Ok(self
+            .reader()
+            .await?
+            .read_counter(&key.parse()?)
             .await?
             .value)
     }

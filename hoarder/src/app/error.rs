@@ -4,7 +4,7 @@ use std::error::Error as StdError;
 use std::fmt;
 
 use ErrorKind::{Closed, Failed, Invalid, MaybeWritten, NoDatabase, Unavailable};
-use hoarder_proto::internal::{kind_of_read, kind_of_refusal, kind_of_write};
+use hoarder_proto::internal::kind_of_write;
 use kvdb::{
     Batch, CloseError, DatabaseName, DatabaseNameError, DeleteError, Key, KeyError,
     OpenDatabaseError, OpenError, RequestId, WriteError,
@@ -210,9 +210,9 @@ classify! {
         _ => Failed,
     }
     WriteError { error => kind_of_write(error), }
-    ReadFailure { failure => kind_of_read(failure), }
+    ReadFailure { failure => failure.error_kind(), }
     FleetError {
-        FleetError::Refused(refusal) => kind_of_refusal(refusal),
+        FleetError::Refused(refusal) => refusal.error_kind(),
         FleetError::Unconfirmed(_)
         | FleetError::Unknown { .. }
         | FleetError::Registry(RegistryError::Unknown | RegistryError::Unconfirmed | RegistryError::Retiring) => MaybeWritten,

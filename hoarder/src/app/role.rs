@@ -4,7 +4,6 @@ use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 
 use hoarder_proto::Controller;
-use hoarder_proto::internal::locate_decider;
 use kvdb::internal::{CarError, Disks};
 use kvdb::{DatabaseName, PeerId, Streams};
 
@@ -71,7 +70,7 @@ impl Role<'_> {
         let decider = self.0.fleet()?.run(move |fleet, now| {
             let is_upgraded = fleet.is_upgraded_to_format_2();
             match fleet.registry().current(&name).map(|(id, _)| id) {
-                Some(id) if is_upgraded => locate_decider(fleet, &id, now),
+                Some(id) if is_upgraded => fleet.locate_decider(&id, now),
                 _ => (None, Vec::new()),
             }
         });

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use hoarder_proto::internal::counts_in_defaults;
 use kvdb::{NetworkError, Node, NodeConfig, OpenError, StoreOpenError};
 
-use super::{Kvdb, assemble};
+use super::Kvdb;
 use crate::driver::{Imports, ZoneSetting};
 use crate::group::Groups;
 use crate::handle::Barrier;
@@ -182,7 +181,7 @@ impl Startup {
         if self.is_peer && fleet.is_none() && replica.is_none() {
             mark_peer(node.clone()).await;
         }
-        let mut kvdb = assemble(node, fleet, replica);
+        let mut kvdb = Kvdb::assemble(node, fleet, replica);
         kvdb.groups = groups;
         kvdb.databases.durability = self.durability;
         Ok(Started {
@@ -197,7 +196,7 @@ impl Startup {
 /// confirm its first writes on one disk. A timeout is not an error: the node is a member, and such a database gains holders later.
 async fn wait_until_counted(fleet: &Fleet) -> Result<(), FleetError> {
     let started = driver::now();
-    while !fleet.look(|it, _| counts_in_defaults(it)).await? {
+    while !fleet.look(|it, _| it.counts_in_defaults()).await? {
         if started.elapsed() >= DEFAULT_DEADLINE {
             tracing::warn!(
                 "a majority has not recorded this member's first start; check that the other members are reachable"

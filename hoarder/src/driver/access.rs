@@ -6,9 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use hoarder_proto::Moment;
-use hoarder_proto::internal::{
-    HOLD_PROTOCOL, LastVitals, LongPoll, Request, Response, respond_to_poll,
-};
+use hoarder_proto::internal::{HOLD_PROTOCOL, LastVitals, LongPoll, Request, Response};
 use hoarder_proto::replicas::{POLL_INTERVAL, PROTOCOL, Standing};
 use kvdb::{Access, AccessRules, Multiaddr, Node, PeerId};
 use tokio::sync::{mpsc, oneshot};
@@ -56,7 +54,7 @@ impl Driver {
         let standing = self.member.replica_polled(&peer, &request.poll);
         let controller = self.member.controller_mut();
         let time = is_new.then(|| self.node.time().0);
-        let mut response = respond_to_poll(controller, peer, request.report, standing, time);
+        let mut response = controller.respond_to_poll(peer, request.report, standing, time);
         let Standing::Replica(assignment) = &mut response.standing else {
             return response;
         };

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use crdt::{DatabaseId, DatabaseName, VersionVector};
 use hoarder_proto::Controller;
-use hoarder_proto::internal::{await_conversion, begin_recovery};
 use hoarder_proto::member::Event;
 
 use kvdb::internal::Conversions;
@@ -46,7 +45,7 @@ impl Tasks {
     ) -> Self {
         let mut tasks = Self::default();
         for copy in &copies {
-            await_conversion(controller, copy.name.clone());
+            controller.await_conversion(copy.name.clone());
         }
         if !copies.is_empty() {
             tasks.migration.spawn(convert(node.clone(), copies));
@@ -59,7 +58,7 @@ impl Driver {
     pub(super) fn begin_recovery(&mut self, request: RecoveryRequest, reply: Reply) {
         let now = self.now();
         let controller = self.member.controller_mut();
-        match begin_recovery(controller, request.forget, request.replace_lost, now) {
+        match controller.begin_recovery_with(request.forget, request.replace_lost, now) {
             Ok(()) => self.recovery.caller = Some(reply),
             Err(error) => drop(reply.send(Err(error))),
         }

@@ -9,8 +9,7 @@ use crdt::{DatabaseId, DatabaseName, Key, Signer};
 use hoarder_proto::agreement::Task;
 use hoarder_proto::controller::Input;
 use hoarder_proto::internal::{
-    COMMIT_DURABILITY, CommitMode, answer_commit, decode_commit, defers_sync, refuse_malformed,
-    run_task, write_bytes,
+    COMMIT_DURABILITY, CommitMode, answer_commit, decode_commit, refuse_malformed,
 };
 use hoarder_proto::member::{self, Commit};
 
@@ -227,9 +226,9 @@ pub(super) async fn agree(database: Database, task: Task) -> member::Event<Datab
     let shared = Arc::new((task, parking_lot::Mutex::new(None)));
     let step = Arc::clone(&shared);
     let (task, planned) = &*shared;
-    let mut plan = if let Some(bytes) = write_bytes(task) {
+    let mut plan = if let Some(bytes) = task.write_bytes() {
         let delivered = database.plan_and_deliver(bytes, move |replica, view, env| {
-            let plan = run_task(&step.0, Some(replica), view, env).ok()?;
+            let plan = step.0.run_encoded(Some(replica), view, env).ok()?;
             let delivery = PlannedDelivery {
                 blocks: plan.blocks.clone(),
                 source: plan.source,
@@ -244,7 +243,7 @@ pub(super) async fn agree(database: Database, task: Task) -> member::Event<Datab
         planned.lock().take()
     } else {
         let reader = database.clone();
-        let run = move || reader.with_snapshot(|view, env| run_task(&step.0, None, view, env));
+        let run = move || reader.with_snapshot(|view, env| step.0.run_encoded(None, view, env));
         kvdb::task::spawn_blocking(run)
             .await
             .ok()
@@ -255,7 +254,7 @@ pub(super) async fn agree(database: Database, task: Task) -> member::Event<Datab
         plan.responses
             .extend(results.map(|(call, result)| answer(&database, call, &result)));
     }
-    if !defers_sync(task) {
+    if !task.defers_sync() {
         database.sync_soon();
     }
     member::Event::Agreed(task.finish(plan, &database.merged()))

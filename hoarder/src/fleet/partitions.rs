@@ -8,7 +8,6 @@ use std::sync::Arc;
 use crdt::internal::partition::Layout;
 use crdt::{DatabaseName, PartitionError, Partitioning};
 use futures::FutureExt as _;
-use hoarder_proto::internal::{create_partitioned, layouts};
 
 use super::{DatabaseSettings, Fleet, FleetError, RegistryError};
 use crate::driver::Command;
@@ -49,11 +48,10 @@ impl Fleet {
         self.sync_registry(DEFAULT_DEADLINE).await?;
         let command = |reply| {
             Command::change(reply, move |fleet, token, now| {
-                create_partitioned(
-                    fleet,
+                fleet.create_partitioned(
                     token,
                     &wanted,
-                    partitioning,
+                    Some(partitioning),
                     settings,
                     now + DEFAULT_DEADLINE,
                 )
@@ -113,7 +111,7 @@ impl Fleet {
             shared
                 .layouts
                 .write()
-                .clone_from(layouts(controller.registry()));
+                .clone_from(controller.registry().layouts());
         });
         drop(tokio::time::timeout(ANSWER_GRACE, publish).boxed().await);
         self.parts(name)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use hoarder_proto::internal::{self, Grant};
+use hoarder_proto::internal::Grant;
 use kvdb::PeerId;
 
 use super::{Fleet, FleetError};
@@ -60,23 +60,24 @@ impl Fleet {
         })
         .await
     }
-}
 
-/// Replaces the grant of a replica or, without one, of the grant's site.
-///
-/// # Errors
-/// [`FleetError::Registry`].
-pub async fn change_grant(
-    fleet: &Fleet,
-    replica: Option<PeerId>,
-    grant: Grant,
-) -> Result<(), FleetError> {
-    fleet.sync_registry(DEFAULT_DEADLINE).await?;
-    let command = |reply| {
-        Command::change(reply, move |fleet, token, now| {
-            internal::change_grant(fleet, token, replica, &grant, now + DEFAULT_DEADLINE)
-        })
-    };
-    fleet.ask(command).await??;
-    Ok(())
+    /// Replaces the grant of a replica or, without one, of the grant's site.
+    ///
+    /// # Errors
+    /// [`FleetError::Registry`].
+    #[doc(hidden, alias = "internal")]
+    pub async fn change_grant(
+        &self,
+        replica: Option<PeerId>,
+        grant: Grant,
+    ) -> Result<(), FleetError> {
+        self.sync_registry(DEFAULT_DEADLINE).await?;
+        let command = |reply| {
+            Command::change(reply, move |controller, token, now| {
+                controller.change_grant(token, replica, &grant, now + DEFAULT_DEADLINE)
+            })
+        };
+        self.ask(command).await??;
+        Ok(())
+    }
 }

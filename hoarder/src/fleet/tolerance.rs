@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crdt::{DatabaseName, VersionVector};
-use hoarder_proto::{Moment, internal};
+use hoarder_proto::Moment;
 use kvdb::PeerId;
 
 use super::{Fleet, FleetError, RegistryError};
@@ -35,7 +35,7 @@ impl Fleet {
     pub async fn can_stop(&self, peer: PeerId) -> Result<CanStop, FleetError> {
         let check = self.ask(|reply| {
             Command::change(reply, move |fleet, token, now| {
-                internal::can_stop(fleet, token, peer, now + DEFAULT_DEADLINE)
+                fleet.can_stop(token, peer, now + DEFAULT_DEADLINE)
             })
         });
         match check.await? {
@@ -112,7 +112,7 @@ async fn scan(fleet: &Fleet) -> Result<Option<i64>, FleetError> {
                 .all_after(after.as_ref())
                 .take(HEALTH_PAGE_DATABASES);
             let (survives, name) = page
-                .map(|(id, live)| (internal::survives(controller, &id), live.name))
+                .map(|(id, live)| (controller.survives(&id), live.name))
                 .reduce(|(least, _), (survives, name)| (least.min(survives), name))?;
             Some((survives, name.clone()))
         });

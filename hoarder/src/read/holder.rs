@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use crdt::Key;
 use futures::FutureExt as _;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use hoarder_proto::internal::sound_holders;
 use hoarder_proto::read::{Query, Record, Request, needs_recheck};
 use kvdb::{Batch, Database, Entry, ListItem, WatchCursors};
 use tokio::sync::Semaphore;
@@ -89,7 +88,7 @@ impl Fleet {
             return Ok(is_stream.then(|| copy.clone()));
         }
         let id = copy.id();
-        match self.look(move |it, _| sound_holders(it, &id)).await? {
+        match self.look(move |it, _| it.sound_holders(&id)).await? {
             holders if holders.is_empty() => Ok(None),
             holders => Err(ReadFailure::not_holder(holders)),
         }

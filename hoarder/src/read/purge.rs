@@ -254,9 +254,7 @@ impl Fleet {
         }
         let members = self.look(hoarder_proto::Controller::members_view).await?;
         let name = request.database.clone();
-        let replicas = self
-            .look(move |it, _| hoarder_proto::internal::replicas_with_copy(it, &name))
-            .await?;
+        let replicas = self.look(move |it, _| it.replicas_with_copy(&name)).await?;
         let members = members.iter().map(|member| member.peer);
         let expected: Vec<_> = members.chain(replicas).collect();
         let progress = async move {

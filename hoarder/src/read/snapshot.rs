@@ -24,21 +24,24 @@ const SMALL_BYTES: usize = 256 << 10;
 /// Limits the large results that this process streams at once. They use no listing slots, which slow clients may hold for a long time.
 static STREAMS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(32)));
 
-/// Lists those of `keys` that exist, in the given order, as they all were at one moment.
-///
-/// # Errors
-/// As [`Reader::list`]. [`FailureKind::Legacy`] if the read must be forwarded, and either no holder supports it or the keys exceed
-/// the size of a request.
-pub async fn list_keys(
-    reader: &Reader,
-    keys: Arc<[Key]>,
-    keys_only: bool,
-) -> Result<Served<ReadStream<ListItem>>, ReadFailure> {
-    let mut options = ListOptions::new(Prefix::root());
-    options.keys_only = keys_only;
-    let only = Only::Keys(keys);
-    let opened = reader.open_narrowed(Query::List(options), &only).await?;
-    Ok(opened.items())
+impl Reader {
+    /// Lists those of `keys` that exist, in the given order, as they all were at one moment.
+    ///
+    /// # Errors
+    /// As [`Reader::list`]. [`FailureKind::Legacy`] if the read must be forwarded, and either no holder supports it or the keys exceed
+    /// the size of a request.
+    #[doc(hidden, alias = "internal")]
+    pub async fn list_keys(
+        &self,
+        keys: Arc<[Key]>,
+        keys_only: bool,
+    ) -> Result<Served<ReadStream<ListItem>>, ReadFailure> {
+        let mut options = ListOptions::new(Prefix::root());
+        options.keys_only = keys_only;
+        let only = Only::Keys(keys);
+        let opened = self.open_narrowed(Query::List(options), &only).await?;
+        Ok(opened.items())
+    }
 }
 
 /// Executes the read on a local replica. A large result waits for its turn for up to `wait`.

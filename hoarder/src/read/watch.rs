@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
-use hoarder_proto::internal::is_repeat;
 use hoarder_proto::read::{Request, WatchResume};
 use kvdb::WatchChange;
 
@@ -67,7 +66,7 @@ impl Failover {
                 (Only::WithSiblings { .. }, Some(WatchChange::Put(_)))
             );
             if self.only.key().is_none_or(|only| only == key)
-                && (!is_repeat(&mut self.resume, &update) || may_repeat)
+                && (!self.resume.is_repeat(&update) || may_repeat)
             {
                 return Ok(update);
             }

@@ -73,23 +73,6 @@ fn counts(records: &CopyRecords, authors: Authors) -> BTreeMap<DatabaseName, u64
     counts
 }
 
-/// Waits until the fleet has confirmed one write, and returns whether it has.
-pub async fn confirms(replica: &Replica, database: &Database, dot: Dot, timeout: Duration) -> bool {
-    let _waiting = replica.signals.wait();
-    let began = now();
-    database.hurry().await;
-    loop {
-        let is_confirmed = replica
-            .confirmed(database, Evidence::Live)
-            .await
-            .covers(&dot);
-        if is_confirmed || began.elapsed() >= timeout {
-            return is_confirmed;
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
-}
-
 fn commits(confirmed: &VersionVector, unsent: &VersionVector) -> u64 {
     unsent
         .iter()
@@ -327,5 +310,20 @@ impl Replica {
         }
         self.signals.hurry.notify_one();
         store.erase().await.map(|()| true)
+    }
+
+    /// Waits until the fleet has confirmed one write, and returns whether it has.
+    #[doc(hidden, alias = "internal")]
+    pub async fn confirms(&self, database: &Database, dot: Dot, timeout: Duration) -> bool {
+        let _waiting = self.signals.wait();
+        let began = now();
+        database.hurry().await;
+        loop {
+            let is_confirmed = self.confirmed(database, Evidence::Live).await.covers(&dot);
+            if is_confirmed || began.elapsed() >= timeout {
+                return is_confirmed;
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
     }
 }

@@ -11,7 +11,7 @@ use futures::StreamExt as _;
 use futures::future::try_join_all;
 use harness::embedded::{eventually, name};
 use hoarder::fleet::DatabaseSettings;
-use hoarder::internal::{Add, CounterError, CounterWriter, databases_of};
+use hoarder::internal::{Add, CounterError, CounterWriter};
 use hoarder::{
     Database, Durability, Error, ErrorKind, Kvdb, OpOutcome, Partitioning, RequestId, WriteOptions,
     Written,
@@ -122,7 +122,7 @@ impl Till {
             }
         };
         let run = CounterWriter::default();
-        let handle = databases_of(&self.kvdb).get(&name);
+        let handle = self.kvdb.handles().get(&name);
         let (written, _) = Box::pin(run.add(&handle, add, scoped, commit))
             .await
             .unwrap();

@@ -370,7 +370,7 @@ async fn snapshot_of_keys_reads_no_others_through_any_member() {
     for member in &members {
         let reader = member.fleet.reader(&name, ReadOptions::default());
         let keys = [key("/b"), key("/c")].into();
-        let listed = hoarder::internal::list_keys(&reader, keys, false).await;
+        let listed = reader.list_keys(keys, false).await;
         let items: Vec<_> = listed.unwrap().value.collect().await;
         assert!(matches!(&items[..], [Ok(ListItem::Entry(it))] if it.key == key("/b")));
     }

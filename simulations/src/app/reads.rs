@@ -2,7 +2,6 @@
 
 use crdt::{Expiry, Key, Prefix};
 use futures::stream::{self, LocalBoxStream, StreamExt as _};
-use hoarder_proto::internal::{is_repeat, kind_of_read};
 use hoarder_proto::limits::{RETRY_DELAY, WATCH_FAILOVER_TIMEOUT};
 use hoarder_proto::read::{
     FailureKind, Query, ReadFailure, Record, Request, Response, WatchResume,
@@ -16,7 +15,7 @@ use crate::fleet::HostedRead;
 use crate::ids::ProcessId;
 
 fn failed(failure: ReadFailure) -> DbError {
-    DbError::new(kind_of_read(&failure), failure)
+    DbError::new(failure.error_kind(), failure)
 }
 
 fn label(verb: &str, path: &str) -> Label {
@@ -161,7 +160,7 @@ impl Watch {
                 }
             };
             self.resume.delivered(&update);
-            if is_member && is_repeat(&mut self.resume, &update) {
+            if is_member && self.resume.is_repeat(&update) {
                 continue;
             }
             if let Some(change) = &update.change

@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use crdt::internal::{Action, Write};
 use crdt::{RequestId, VersionVector, WallTime};
-use hoarder_proto::internal::{
-    Ordering, Outcome, WriteMode, kind_of_refusal, kind_of_write, submit_write,
-};
+use hoarder_proto::internal::{Ordering, Outcome, WriteMode, kind_of_write, submit_write};
 use hoarder_proto::limits::{ANSWER_GRACE, DEFAULT_DEADLINE, MAX_HOLDERS};
 use hoarder_proto::wire::{Code, Refusal, decode_outcomes};
 use kvdb_proto::internal::needs_time;
@@ -50,7 +48,7 @@ fn not_ready() -> DbError {
 }
 
 fn refused(refusal: Refusal) -> DbError {
-    DbError::new(kind_of_refusal(&refusal), refusal)
+    DbError::new(refusal.error_kind(), refusal)
 }
 
 /// Ends a member's call, also if its future is dropped.

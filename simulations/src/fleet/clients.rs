@@ -6,7 +6,6 @@ use bytes::Bytes;
 use crdt::internal::WriteOp;
 use crdt::{Change, Condition, Dot, Expiry, Key, LocalOp, RequestId, Terms, WriteRefusal};
 use hoarder_proto::controller::{RecordDone, RegistryError};
-use hoarder_proto::internal::create_partitioned;
 use hoarder_proto::wire::{Answer, Code, Refusal, decode_entry};
 use hoarder_proto::{Durability, Input};
 
@@ -611,11 +610,10 @@ impl World {
                 self.run_controller(node, |controller, now| {
                     let deadline = now + CALL_TIMEOUT.duration();
                     let outputs = match text.partitioning() {
-                        Some(it) => create_partitioned(
-                            controller,
+                        Some(it) => controller.create_partitioned(
                             token,
                             &text.base_name(),
-                            it,
+                            Some(it),
                             settings,
                             deadline,
                         ),

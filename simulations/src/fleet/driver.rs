@@ -218,7 +218,7 @@ impl World {
             self.count("members_upgraded");
         }
         if let Some(saved) = self.nodes.get(id).map(|it| it.clock.resumed(self.now)) {
-            hoarder_proto::internal::resume_time(&mut controller, saved, now);
+            controller.resume_time(saved, now);
         }
         if let Some(zone) = self.fleet.directives.zones.get(id) {
             controller.set_zone(Some(zone.clone()));
@@ -237,7 +237,7 @@ impl World {
                     Load::Skip => return None,
                 };
                 if let Some(last) = self.unfinished(id, &database) {
-                    hoarder_proto::internal::found_unfinished(&mut controller, database, last);
+                    controller.found_unfinished(database, last);
                 }
                 Some((database, found))
             })
@@ -325,11 +325,7 @@ impl World {
         self.run_controller(id, |controller, now| {
             (
                 (),
-                hoarder_proto::internal::report_impairments(
-                    controller,
-                    Vec::from_iter(failed),
-                    now,
-                ),
+                controller.report_impairments(Vec::from_iter(failed), now),
             )
         });
         let wall_ms = self.wall_ms(id);
@@ -558,9 +554,9 @@ impl World {
         let clock = self.nodes.get(id)?.clock;
         let time = clock.time.current(clock.reading(self.now));
         let machine = &mut self.member_mut(id)?.machine;
-        hoarder_proto::internal::observe_clocks(machine.controller_mut(), wall_ms, now, || {
-            BootClockReading { time, at: now }
-        });
+        machine
+            .controller_mut()
+            .observe_clock(wall_ms, now, || Some(BootClockReading { time, at: now }));
         machine.controller_mut().notice_pause(now);
         let result = call(machine, now);
         while let Some(Member { machine, .. }) = self.member_mut(id) {
@@ -573,7 +569,7 @@ impl World {
                 && let Some(member) = &mut process.member
             {
                 let controller = member.machine.controller_mut();
-                while let Some(merged) = hoarder_proto::internal::next_merged(controller) {
+                while let Some(merged) = controller.next_merged() {
                     process.machine.assume_merged(merged);
                 }
             }
@@ -705,7 +701,7 @@ impl World {
 
     fn set_time(&mut self, id: NodeId, time: FleetTime) {
         let is_doubted = self.controller(id).is_none_or(|it| !it.is_time_agreed());
-        let terms = self.controller(id).map(hoarder_proto::internal::time_terms);
+        let terms = self.controller(id).map(Controller::time_terms);
         self.fleet.locks.had_outage |= !is_doubted && terms.is_some_and(|it| it.holdback.is_some());
         if let Some((node, terms)) = self.nodes.get_mut(id).zip(terms) {
             let reading = node.clock.reading(self.now);

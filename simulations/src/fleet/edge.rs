@@ -8,7 +8,6 @@ use bytes::Bytes;
 use crdt::{DatabaseId, DatabaseName, Env, Source, Store as _, VersionVector};
 use hoarder_proto::internal::{
     CopySample, Edge, EdgeAction, EdgeMachine, EdgeObservation, LastVitals, LongPoll, Vitals,
-    report_vitals, respond_to_poll,
 };
 use kvdb_proto::PeerId;
 use kvdb_proto::clock::internal::Elapsed;
@@ -494,23 +493,17 @@ impl World {
         let response = self.reach(id, member).and_then(|()| {
             self.run_member(member, |member, _| {
                 if is_new {
-                    hoarder_proto::internal::report_copies(
-                        member.controller_mut(),
-                        me,
-                        &poll.copies,
-                    );
+                    member.controller_mut().report_copies(me, &poll.copies);
                 }
                 if let Some((seen_ms, vitals)) = wall_ms.zip(poll.vitals.clone()) {
-                    report_vitals(member.controller_mut(), me, LastVitals { seen_ms, vitals });
+                    member
+                        .controller_mut()
+                        .report_vitals(me, LastVitals { seen_ms, vitals });
                 }
                 let standing = member.replica_polled(&me, &poll.request.poll);
-                respond_to_poll(
-                    member.controller_mut(),
-                    me,
-                    poll.request.report,
-                    standing,
-                    wall_ms,
-                )
+                member
+                    .controller_mut()
+                    .respond_to_poll(me, poll.request.report, standing, wall_ms)
             })
         });
         match response

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crdt::{DatabaseId, DatabaseName};
 use hoarder_proto::Durability;
-use hoarder_proto::internal::{Callers, Grant, Submission, change_grant, replica_states};
+use hoarder_proto::internal::{Callers, Grant, Submission};
 use hoarder_proto::limits::DEFAULT_DEADLINE;
 use hoarder_proto::replicas::ReplicaGrant;
 
@@ -33,7 +33,7 @@ impl World {
     pub(crate) fn grant_replica(&mut self, id: NodeId, grant: &Grant) -> Option<()> {
         let peer = self.peer_of(id)?;
         let token = self.fleet.number();
-        let mut known = replica_states(self.controller(0)?).into_iter();
+        let mut known = self.controller(0)?.replica_states().into_iter();
         let current = known
             .find(|(replica, ..)| *replica == peer)
             .map(|(_, grant, _)| grant);
@@ -49,7 +49,7 @@ impl World {
             let deadline = now + DEFAULT_DEADLINE;
             let outputs = match current {
                 None => controller.add_replica(token, peer, &first, None, deadline),
-                Some(_) => change_grant(controller, token, Some(peer), grant, deadline),
+                Some(_) => controller.change_grant(token, Some(peer), grant, deadline),
             };
             ((), outputs)
         });

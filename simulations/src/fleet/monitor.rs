@@ -70,7 +70,7 @@ impl World {
         let Some(member) = self.member_mut(id) else {
             return;
         };
-        let mut races = hoarder_proto::internal::races(member.machine.controller()).clone();
+        let mut races = member.machine.controller().races().clone();
         races.retain(|race| member.observed.races.insert(race));
         for race in races {
             self.count(race);
@@ -355,7 +355,7 @@ impl World {
             .iter()
             .filter_map(|id| Some(self.controller(*id)?.registry()));
         let registry = registries.find(|registry| registry.live(database).is_some())?;
-        let desired = hoarder_proto::internal::desired(registry, database, &candidates, holders);
+        let desired = registry.desired(database, &candidates, holders);
         settings.all(|other| other == holders).then(|| {
             desired
                 .iter()
@@ -429,7 +429,7 @@ impl World {
             let nodes: BTreeSet<_> = peers.iter().filter_map(|it| self.node_of(it)).collect();
             format!("{write} of {nodes:?}")
         };
-        let sets = hoarder_proto::internal::voters(controller, database);
+        let sets = controller.voters(database);
         sets.iter().map(describe).collect::<Vec<_>>().join(" and ")
     }
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::internal::Write;
 use crdt::{Change, DatabaseId, DatabaseName, Durability, Key, LocalOp, OpOutcome, Prefix};
-use hoarder_proto::internal::{Grant, change_grant, replica_states};
+use hoarder_proto::internal::Grant;
 use hoarder_proto::replicas::ReplicaGrant;
 use kvdb_proto::engine::types::{WriteError, Written};
 
@@ -98,7 +98,7 @@ impl World {
     fn manage_grant(&mut self, id: NodeId) -> Option<()> {
         let name = self.fleet.names.first()?.clone();
         let token = self.fleet.number();
-        let known = replica_states(self.controller(id)?);
+        let known = self.controller(id)?.replica_states();
         let tills = self.fleet.directives.site.iter();
         let outsider = tills.filter_map(|it| self.peer_of(*it)).find(|peer| {
             let mut all = known.iter();
@@ -119,7 +119,7 @@ impl World {
                     grant.base.read_only = true;
                     controller.add_replica(token, peer, &grant.base, None, deadline)
                 }
-                replica => change_grant(controller, token, replica, &grant, deadline),
+                replica => controller.change_grant(token, replica, &grant, deadline),
             };
             ((), outputs)
         })

@@ -11,8 +11,7 @@ use crdt::{
 };
 use hoarder_proto::agreement::Task;
 use hoarder_proto::internal::{
-    COMMIT_DURABILITY, CommitMode, answer_commit, decode_commit, proposed_request,
-    refuse_malformed, run_task, write_bytes,
+    COMMIT_DURABILITY, CommitMode, answer_commit, decode_commit, refuse_malformed,
 };
 use hoarder_proto::member::{self, Commit};
 use hoarder_proto::registry::registry_id;
@@ -153,7 +152,7 @@ impl World {
         let mut random = self.random.split();
         let mut plan = self.nodes.get(id).and_then(|node| {
             let engine = &node.process()?.engine;
-            let replica = Some(engine.replica(&database)?).filter(|_| write_bytes(&task).is_some());
+            let replica = Some(engine.replica(&database)?).filter(|_| task.write_bytes().is_some());
             if replica.is_some() && engine.poison().is_some() {
                 return None;
             }
@@ -162,18 +161,13 @@ impl World {
                 signer: &node.author,
                 random: &mut || random.next(),
             };
-            run_task(
-                &task,
-                replica,
-                &engine.store().view(&database).ok()?,
-                &mut env,
-            )
-            .ok()
+            task.run_encoded(replica, &engine.store().view(&database).ok()?, &mut env)
+                .ok()
         });
         let mut delivery = None;
         if let Some(plan) = &mut plan {
             for (call, result) in std::mem::take(&mut plan.results) {
-                if let Some(request) = proposed_request(&task, call) {
+                if let Some(request) = task.proposed_request(call) {
                     let response = self.answer(id, database, call, request, &result);
                     plan.responses.push(response);
                 }
@@ -189,7 +183,7 @@ impl World {
         let finish = move |world: &mut Self| {
             let merged = world.stored(id, &handle).unwrap_or_default();
             drop(handle);
-            if !hoarder_proto::internal::defers_sync(&task) {
+            if !task.defers_sync() {
                 world.sync_soon(id);
             }
             world.member_event(id, member::Event::Agreed(task.finish(plan, &merged)));

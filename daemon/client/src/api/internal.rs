@@ -2,8 +2,6 @@
 //!
 //! No part of the API: any release may change it.
 
-use std::time::Duration;
-
 use crdt::internal::{Action, IfExpiry, Lifetime, WriteOp};
 use crdt::limits::MAX_BLOCK_OPS;
 use crdt::{Condition, Dot, Expiry, Key};
@@ -15,42 +13,11 @@ use super::batch::{SHAPE, bad, bounded, parse, parse_array, parse_lines};
 pub use super::edge::*;
 use super::many::{WRITES_SHAPE, check_count};
 use crate::encoding::Encoding;
-pub use crate::lease::attempt_lock;
 use crate::limits::MAX_MANY_ITEMS;
 use crate::problem::{Code, Problem};
 
 /// The content type of an import's batches, which a fleet commits without agreement. Earlier releases ignore its parameter.
 pub const IMPORT_LINES: &str = "application/x-ndjson; profile=import";
-
-/// As [`crate::Database::apply_lines`] or its split variant, for one batch of an import.
-///
-/// # Errors
-/// As [`crate::Database::batch`].
-pub fn import_lines(
-    database: &crate::Database,
-    lines: &[u8],
-    is_split: bool,
-    options: &crate::WriteOptions,
-) -> Result<crate::Document<crate::Written>, crate::ClientError> {
-    let mut url = database.batch_url(options)?;
-    if is_split {
-        url = url.with("split", true);
-    }
-    let method = ureq::http::Method::POST;
-    database.write(method, &url, IMPORT_LINES, lines, options)
-}
-
-/// Whether the blocking client gave up on a server that may still be working on the request.
-pub fn is_silence(error: &crate::ClientError) -> bool {
-    error.is_silence
-}
-
-/// Gives a call this long for retries once a server has responded `not_ready`, unless it has a deadline of its own. Unlike with
-/// [`crate::Client::with_retries`], a wrong address still fails at once.
-pub fn retrying_not_ready(mut client: crate::Client, limit: Duration) -> crate::Client {
-    client.not_ready_for = limit;
-    client
-}
 
 /// The range of absolute expiries: the years 1973 to 5138. It excludes times in seconds or microseconds.
 pub const MIN_EXPIRES_MS: u64 = 100_000_000_000;

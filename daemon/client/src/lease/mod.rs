@@ -129,21 +129,22 @@ impl Database {
         let spec = Spec::new(Kind::Registration, key, value, ttl)?;
         Lease::start(self, &spec, Duration::ZERO).map(Registration)
     }
-}
 
-/// One attempt of a waiter that has its own loop, and `wait` left.
-///
-/// # Errors
-/// As [`Database::try_lock`].
-pub fn attempt_lock(
-    database: &Database,
-    key: &Key,
-    value: &[u8],
-    ttl: Duration,
-    wait: Duration,
-) -> Result<Option<Lease>, ClientError> {
-    let spec = Spec::new(Kind::Lock, key, value, ttl)?;
-    unless_taken(Lease::start(database, &spec, wait))
+    /// One attempt of a waiter that has its own loop, and `wait` left.
+    ///
+    /// # Errors
+    /// As [`Self::try_lock`].
+    #[doc(hidden, alias = "internal")]
+    pub fn attempt_lock(
+        &self,
+        key: &Key,
+        value: &[u8],
+        ttl: Duration,
+        wait: Duration,
+    ) -> Result<Option<Lease>, ClientError> {
+        let spec = Spec::new(Kind::Lock, key, value, ttl)?;
+        unless_taken(Lease::start(self, &spec, wait))
+    }
 }
 
 /// The ownership of a lock. It relies on each renewal for a term: the TTL, but at most a minute. It renews after a third of the term, and

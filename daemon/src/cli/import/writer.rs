@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use crdt::Backoff;
-use kvdb_client::api::internal::{BatchOp, BatchRequest, import_lines};
+use kvdb_client::api::internal::{BatchOp, BatchRequest};
 use kvdb_client::{ClientError, Database, Key, WriteOptions, new_request};
 use kvdb_import::{Entry, Value};
 
@@ -94,12 +94,12 @@ impl Writer {
     /// has no effect in a plain database, where the request then fails as before.
     fn apply(&self, lines: &[u8], options: &WriteOptions) -> Result<(), ClientError> {
         if self.splits.get() != Some(&true) {
-            let written = import_lines(&self.database, lines, false, options);
+            let written = self.database.import_lines(lines, false, options);
             if !is_bad_request(&written) || !self.splits.get_or_init(|| self.server_splits()) {
                 return written.map(drop);
             }
         }
-        import_lines(&self.database, lines, true, options).map(drop)
+        self.database.import_lines(lines, true, options).map(drop)
     }
 
     /// Releases without partitions refuse the parameter. An empty batch needs no more rights than the import, whereas listing

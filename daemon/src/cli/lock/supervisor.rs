@@ -7,7 +7,6 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
-use kvdb_client::api::internal::attempt_lock;
 use kvdb_client::problem::Code;
 use kvdb_client::{ClientError, Database, Key, Lease, ReadOptions, WatchEvent, new_request};
 use nix::sys::signal::Signal;
@@ -171,7 +170,7 @@ impl<'a> Supervisor<'a> {
         let database = self.database.clone().with_retries(retry_for);
         self.in_background(move || {
             let end = Instant::now().checked_add(wait);
-            let lease = attempt_lock(&database, &key, value.as_bytes(), ttl, wait);
+            let lease = database.attempt_lock(&key, value.as_bytes(), ttl, wait);
             let grant = lease.and_then(|lease| lease.map(|it| grant(it, number, end)).transpose());
             Some(Event::Attempted(grant))
         });

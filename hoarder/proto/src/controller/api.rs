@@ -26,7 +26,7 @@ use crate::names::{MemberName, MemberNames, Zone};
 use crate::read::{Location, Version};
 use crate::recovery::{Offer, Origin, Plan, RecoveryError};
 use crate::registry::{
-    DatabaseSettings, FORMAT_2_LEVEL, NewSettings, QUORUM_CHECK_LEVEL, Registry, half,
+    DatabaseSettings, FORMAT_2_LEVEL, NewSettings, QUORUM_CHECK_LEVEL, Registry, Voters, half,
 };
 use crate::replicas::{ReplicaGrant, Standing};
 
@@ -47,19 +47,28 @@ impl Controller {
         self.cx.local.level = FORMAT_2_LEVEL;
     }
 
-    pub(crate) fn resume_time(&mut self, resumed: Resumed, now: Moment) {
+    /// Passes the saved fleet time to a member that is about to start. Read `resumed` before `now`.
+    #[doc(hidden, alias = "internal")]
+    pub fn resume_time(&mut self, resumed: Resumed, now: Moment) {
         self.cx.clock.resume(resumed, now);
     }
 
-    pub(crate) fn time_terms(&self) -> Terms {
+    /// The terms that go with an [`Action::SetTime`](crate::member::Action::SetTime).
+    #[doc(hidden, alias = "internal")]
+    pub fn time_terms(&self) -> Terms {
         self.cx.clock.terms()
     }
 
-    pub(crate) fn races(&self) -> &BTreeSet<&'static str> {
+    /// The coverage marks of the rare races that this member has encountered since its start.
+    #[doc(hidden, alias = "internal")]
+    pub fn races(&self) -> &BTreeSet<&'static str> {
         &self.cx.races
     }
 
-    pub(crate) fn is_decider_absent(&self, database: &DatabaseId) -> bool {
+    /// Whether an unreachable decider may have a proposal that no other holder knows of. A new proposal prevents that earlier one from
+    /// being chosen.
+    #[doc(hidden, alias = "internal")]
+    pub fn is_decider_absent(&self, database: &DatabaseId) -> bool {
         let decider = self.calls.paxos.decider(database);
         decider.is_some_and(|decider| decider != self.cx.me && !self.is_reachable(&decider))
     }
@@ -76,8 +85,10 @@ impl Controller {
             .filter(|holder| *holder == self.cx.me || self.is_reachable(holder))
     }
 
-    /// As [`Self::likely_decider`], for writes that reach it outside a call. Measures the links to the holders, as a call would.
-    pub(crate) fn locate_decider(
+    /// The holder that probably orders the conditional writes of a database, unless it is unreachable or a nearer holder should take over.
+    /// Measures the links to the holders, as a call would.
+    #[doc(hidden, alias = "internal")]
+    pub fn locate_decider(
         &mut self,
         database: &DatabaseId,
         now: Moment,
@@ -252,7 +263,9 @@ impl Controller {
         self.cx.supports(QUORUM_CHECK_LEVEL)
     }
 
-    pub(crate) fn counts_in_defaults(&self) -> bool {
+    /// Whether new databases get the default settings of a fleet that includes this member.
+    #[doc(hidden, alias = "internal")]
+    pub fn counts_in_defaults(&self) -> bool {
         self.cx.counts_in_defaults()
     }
 
@@ -289,8 +302,9 @@ impl Controller {
 
 /// Commits.
 impl Controller {
-    /// Records the last block of a proposal that was found unfinished on this node's disk at startup.
-    pub(crate) fn found_unfinished(&mut self, database: DatabaseId, last: Dot) {
+    /// Reports, before the member starts, the last block of an [unfinished](crdt::ballots::Ballots::unfinished) proposal on its disk.
+    #[doc(hidden, alias = "internal")]
+    pub fn found_unfinished(&mut self, database: DatabaseId, last: Dot) {
         self.cx.debts.inherit(database, last);
     }
 
@@ -360,7 +374,9 @@ impl Controller {
         }
     }
 
-    pub(crate) fn next_merged(&mut self) -> Option<MergedProposal> {
+    /// The next voter that has merged a block from a proposal on its disk, so that replication need not send it that block.
+    #[doc(hidden, alias = "internal")]
+    pub fn next_merged(&mut self) -> Option<MergedProposal> {
         self.cx.out.merged.pop()
     }
 }
@@ -383,7 +399,9 @@ impl Controller {
         self.create_partitioned(token, name, None, settings, deadline)
     }
 
-    pub(crate) fn create_partitioned(
+    /// As [`Self::create_database`], optionally in partitions.
+    #[doc(hidden, alias = "internal")]
+    pub fn create_partitioned(
         &mut self,
         token: u64,
         name: &DatabaseName,
@@ -420,7 +438,9 @@ impl Controller {
         self.view().serving(database)
     }
 
-    pub(crate) fn survives(&self, database: &DatabaseId) -> Option<usize> {
+    /// How many more members can fail before a database's default calls do; `None` if they fail already.
+    #[doc(hidden, alias = "internal")]
+    pub fn survives(&self, database: &DatabaseId) -> Option<usize> {
         let is_up = |peer: &PeerId| {
             self.is_reachable(peer)
                 && !(*peer == self.cx.me && self.view().is_catching_up(database))
@@ -428,11 +448,15 @@ impl Controller {
         self.view().survives(database, is_up)
     }
 
-    pub(crate) fn configuration(&self, database: &DatabaseId) -> &crate::registry::Configuration {
-        self.cx.configuration(database)
+    /// The voters of a database or of the registry, each set with its write quorum. There are two sets during a change.
+    #[doc(hidden, alias = "internal")]
+    pub fn voters(&self, database: &DatabaseId) -> Vec<Voters> {
+        self.cx.configuration(database).sets().cloned().collect()
     }
 
-    pub(crate) fn can_stop(&mut self, token: u64, peer: PeerId, deadline: Moment) -> Vec<Output> {
+    /// Checks that no quorum needs a member now. The outcome is an [`Output::Record`].
+    #[doc(hidden, alias = "internal")]
+    pub fn can_stop(&mut self, token: u64, peer: PeerId, deadline: Moment) -> Vec<Output> {
         self.request_removal(
             token,
             changes::Request::CanStop,
@@ -782,7 +806,12 @@ impl Controller {
         self.begin_recovery_with(forget, false, now)
     }
 
-    pub(crate) fn begin_recovery_with(
+    /// As [`Self::begin_recovery`]. With `replaces_lost`, the databases without a copy start again empty.
+    ///
+    /// # Errors
+    /// Another recovery is running.
+    #[doc(hidden, alias = "internal")]
+    pub fn begin_recovery_with(
         &mut self,
         forget: Option<BTreeSet<PeerId>>,
         replaces_lost: bool,
@@ -817,11 +846,17 @@ impl Controller {
         self.recovery.adoption.migration()
     }
 
-    pub(crate) fn await_conversion(&mut self, name: DatabaseName) {
+    /// Reports, before the member starts, that the driver will convert an offered copy's expiries, and then call
+    /// [`Self::migrated`].
+    #[doc(hidden, alias = "internal")]
+    pub fn await_conversion(&mut self, name: DatabaseName) {
         self.recovery.adoption.await_conversion(name);
     }
 
-    pub(crate) fn is_receiving_import(&self, database: &DatabaseId) -> bool {
+    /// Whether a member is importing a standalone copy. The copy's values arrive before the touches that convert their expiries, so no
+    /// holder may delete expired values meanwhile.
+    #[doc(hidden, alias = "internal")]
+    pub fn is_receiving_import(&self, database: &DatabaseId) -> bool {
         let is_import = |(peer, offer): (&PeerId, &Offer)| {
             offer.origin == Origin::Standalone && self.cx.membership.is_member(peer)
         };

@@ -8,8 +8,8 @@ use crate::registry::CURRENT_LEVEL;
 
 /// The arguments of [`Controller::new`], for a controller that behaves as this release's members do.
 ///
-/// Its driver must use [`run_task`](crate::internal::run_task), [`decode_commit`](crate::internal::decode_commit) and
-/// [`found_unfinished`](crate::internal::found_unfinished), and drain [`next_merged`](crate::internal::next_merged) after each poll.
+/// Its driver must use [`Task::run_encoded`](crate::agreement::Task::run_encoded) and [`decode_commit`](crate::internal::decode_commit),
+/// and follow the steps that [`Controller`] lists.
 pub struct ControllerSetup {
     /// The identity of this run.
     pub start: Start,

@@ -35,24 +35,23 @@ pub(super) struct SlowDisk {
     next_request: Moment,
 }
 
-/// Records the median time of the recent syncs of this member's slowest disk, if it had any. The driver calls this on each tick.
-pub fn report_sync_time(
-    controller: &mut Controller,
-    time: Option<Duration>,
-    now: Moment,
-) -> Vec<Output> {
-    let Controller { cx, slow_disk, .. } = controller;
-    slow_disk.own = time;
-    slow_disk.others.retain(|_, it| now < it.arrived + LIFETIME);
-    if time >= Some(SLOW_SYNC) && now >= slow_disk.next_request {
-        slow_disk.next_request = now + ASK_INTERVAL;
-        for peer in cx.membership.live().clone() {
-            if peer != cx.me && cx.registry.protocol(&peer) >= Some(VOTERS_LEVEL) {
-                cx.send_body(peer, cx.registry_id, DiskSpeed::Request.to_bytes(0));
+impl Controller {
+    /// Records the median time of the recent syncs of this member's slowest disk, if it had any. The driver calls this on each tick.
+    #[doc(hidden, alias = "internal")]
+    pub fn report_sync_time(&mut self, time: Option<Duration>, now: Moment) -> Vec<Output> {
+        let Self { cx, slow_disk, .. } = self;
+        slow_disk.own = time;
+        slow_disk.others.retain(|_, it| now < it.arrived + LIFETIME);
+        if time >= Some(SLOW_SYNC) && now >= slow_disk.next_request {
+            slow_disk.next_request = now + ASK_INTERVAL;
+            for peer in cx.membership.live().clone() {
+                if peer != cx.me && cx.registry.protocol(&peer) >= Some(VOTERS_LEVEL) {
+                    cx.send_body(peer, cx.registry_id, DiskSpeed::Request.to_bytes(0));
+                }
             }
         }
+        cx.out.take()
     }
-    cx.out.take()
 }
 
 impl SlowDisk {

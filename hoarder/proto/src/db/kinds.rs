@@ -29,24 +29,30 @@ pub fn kind_of_write(error: &WriteError) -> ErrorKind {
     }
 }
 
-/// The kind of a holder's refusal.
-pub fn kind_of_refusal(refusal: &Refusal) -> ErrorKind {
-    match refusal {
-        Refusal::Write(WriteRefusal::Condition { .. }) => ErrorKind::ConditionFailed,
-        Refusal::Busy { .. } | Refusal::Full { .. } | Refusal::NotEnoughHolders { .. } => {
-            ErrorKind::Unavailable
+impl Refusal {
+    /// The kind of a holder's refusal.
+    #[doc(hidden, alias = "internal")]
+    pub fn error_kind(&self) -> ErrorKind {
+        match self {
+            Self::Write(WriteRefusal::Condition { .. }) => ErrorKind::ConditionFailed,
+            Self::Busy { .. } | Self::Full { .. } | Self::NotEnoughHolders { .. } => {
+                ErrorKind::Unavailable
+            }
+            _ => ErrorKind::Invalid,
         }
-        _ => ErrorKind::Invalid,
     }
 }
 
-/// The kind of a failed read.
-pub fn kind_of_read(failure: &ReadFailure) -> ErrorKind {
-    match failure.kind {
-        FailureKind::NoDatabase | FailureKind::Dropped => ErrorKind::NoDatabase,
-        FailureKind::Closed => ErrorKind::Closed,
-        FailureKind::NoTime => ErrorKind::Invalid,
-        FailureKind::ReadFailed | FailureKind::Internal => ErrorKind::Failed,
-        _ => ErrorKind::Unavailable,
+impl ReadFailure {
+    /// The kind of a failed read.
+    #[doc(hidden, alias = "internal")]
+    pub fn error_kind(&self) -> ErrorKind {
+        match self.kind {
+            FailureKind::NoDatabase | FailureKind::Dropped => ErrorKind::NoDatabase,
+            FailureKind::Closed => ErrorKind::Closed,
+            FailureKind::NoTime => ErrorKind::Invalid,
+            FailureKind::ReadFailed | FailureKind::Internal => ErrorKind::Failed,
+            _ => ErrorKind::Unavailable,
+        }
     }
 }

@@ -10,7 +10,6 @@ use crdt::{DatabaseId, DatabaseName, RequestId};
 use super::queue::Step;
 use super::{Action, Member};
 use crate::barrier::UnconfirmedReason;
-use crate::controller::causes::is_futile;
 use crate::limits::{RETRY_DELAY, WAY_BACK};
 use crate::routing::log_failover;
 use crate::wire::{Answer, Code, Operation, is_repeated};
@@ -325,8 +324,7 @@ impl<H: Clone> Callers<'_, H> {
         } else {
             // Give up only after two futile attempts in a row. The obstacle may be newer than this response, and the next response then
             // names it.
-            let is_futile =
-                code.is_retried() && is_futile(&self.0.controller, name, operation, now);
+            let is_futile = code.is_retried() && self.0.controller.is_futile(name, operation, now);
             let gives_up = std::mem::replace(&mut caller.was_futile, is_futile) && is_futile;
             let may_succeed = code == Code::Behind || code.is_retried() || may_settle;
             if !may_succeed || gives_up || left <= caller.reserve {

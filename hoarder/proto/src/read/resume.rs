@@ -112,13 +112,14 @@ impl WatchResume {
         };
         failure.kind != FailureKind::Dropped && self.failures <= MAX_FORWARDS
     }
-}
 
-/// Records an event that is meant for the consumer, and returns whether to drop it because it duplicates the key's last event.
-pub fn is_repeat(watch: &mut WatchResume, update: &WatchUpdate) -> bool {
-    // Outside a replay, a second deletion is no duplicate: it stands for a put and a delete that were coalesced, and the consumer may have
-    // read the put's value.
-    let is_deletion = matches!(update.change, Some(WatchChange::Deleted(_)));
-    let is_new = is_deletion && update.expiry.is_none() && watch.replay == Replay::Over;
-    watch.reported.repeats(update) && !is_new
+    /// Records an event that is meant for the consumer, and returns whether to drop it because it duplicates the key's last event.
+    #[doc(hidden, alias = "internal")]
+    pub fn is_repeat(&mut self, update: &WatchUpdate) -> bool {
+        // Outside a replay, a second deletion is no duplicate: it stands for a put and a delete that were coalesced, and the consumer may have
+        // read the put's value.
+        let is_deletion = matches!(update.change, Some(WatchChange::Deleted(_)));
+        let is_new = is_deletion && update.expiry.is_none() && self.replay == Replay::Over;
+        self.reported.repeats(update) && !is_new
+    }
 }

@@ -178,7 +178,7 @@ fn second_deletion_is_a_repeat_only_in_the_first_round_after_a_move() {
     let deletion = |revision| update(WatchChange::Deleted(key()), at(revision));
     let deliver = |watch: &mut WatchResume, update: WatchUpdate| {
         watch.delivered(&update);
-        resume::is_repeat(watch, &update)
+        watch.is_repeat(&update)
     };
     let mut watch = WatchResume::new(from_list(), None, true);
     assert!(!deliver(&mut watch, deletion(1)) && !deliver(&mut watch, deletion(2)));

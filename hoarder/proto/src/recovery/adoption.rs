@@ -10,7 +10,6 @@ use super::{Entries, FleetView, MAX_BLOCK_CHANGES, Offer, Origin, offer_key};
 use crate::StoreId;
 use crate::limits::MAX_DATABASES;
 use crate::membership::Membership;
-use crate::registry::partitions::layouts;
 use crate::registry::{EXPIRY_LEVEL, Holders};
 
 /// The progress of this node's offers.
@@ -243,7 +242,8 @@ fn fits_layout(fleet: &impl FleetView, name: &DatabaseName) -> bool {
     let registry = fleet.registry();
     let own = name.partitioning();
     let has_fleet_time = |peer| registry.protocol(&peer).is_none_or(|it| it >= EXPIRY_LEVEL);
-    layouts(registry)
+    registry
+        .layouts()
         .get(&name.base_name())
         .is_ok_and(|layout| layout.map(|it| it.partitioning()) == own)
         && (own.is_none() || fleet.membership().others().all(has_fleet_time))

@@ -7,12 +7,13 @@ use crdt::internal::partition::Layouts;
 
 use super::{Origin, Registry};
 
-/// The fleet's partitioned names, copied on write.
-pub fn layouts(registry: &Registry) -> &Arc<Layouts> {
-    &registry.layouts
-}
-
 impl Registry {
+    /// The fleet's partitioned names, copied on write.
+    #[doc(hidden, alias = "internal")]
+    pub fn layouts(&self) -> &Arc<Layouts> {
+        &self.layouts
+    }
+
     /// A name and all its partitions, including dropped ones.
     pub(crate) fn family<'a>(
         &'a self,

@@ -69,6 +69,14 @@ impl Body {
     }
 }
 
+/// The operation in the body of a [`Frame::Call`](super::Frame::Call), if that forwards one.
+pub fn forwarded_operation(body: Bytes) -> Option<Operation> {
+    match Body::decode(body) {
+        Ok(Body::Operation(operation, _)) => Some(operation),
+        _ => None,
+    }
+}
+
 /// A read or write request. Its payload is opaque to the controller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{DatabaseId, Key, RequestId, Row, WriteSet};
 use hoarder_proto::Durability;
-use hoarder_proto::internal::voter_zones;
 use hoarder_proto::registry::{Registry, Touched, registry_id};
 
 use crate::fleet::{Asked, FleetObservation};
@@ -69,7 +68,7 @@ impl Quorums {
 
     /// The number of a database's voters in a node's registry; `None` during a change.
     pub(super) fn voters(&self, node: NodeId, database: &DatabaseId) -> Option<usize> {
-        match &voter_zones(self.registries.get(&node)?, database)[..] {
+        match &self.registries.get(&node)?.voter_zones(database)[..] {
             [voters] => Some(voters.len()),
             _ => None,
         }

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use crdt::WriteSet;
-use hoarder_proto::internal::voter_zones;
 use hoarder_proto::names::Zone;
 use hoarder_proto::registry::registry_id;
 
@@ -42,7 +41,7 @@ impl Check for Zones {
             .iter()
             .filter(|it| **it != registry_id())
         {
-            if let [old, new] = voter_zones(registry, database).as_slice() {
+            if let [old, new] = registry.voter_zones(database).as_slice() {
                 self.changes += 1;
                 let [before, after] = [old, new].map(|zones| {
                     zones

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use crdt::{DatabaseId, Key, Prefix};
 use hoarder_proto::PeerId;
-use hoarder_proto::internal::is_repeat;
 use hoarder_proto::limits::{RETRY_DELAY, WATCH_FAILOVER_TIMEOUT};
 use hoarder_proto::read::{
     FailureKind, Query, ReadFailure, Record, Request, Response, WatchResume, WatchUpdate,
@@ -267,7 +266,7 @@ impl WatchClient {
 
     fn apply(&mut self, world: &mut World, update: WatchUpdate) {
         self.resume.delivered(&update);
-        if is_repeat(&mut self.resume, &update) {
+        if self.resume.is_repeat(&update) {
             return world.count("watch_repeats_dropped");
         }
         match update.change {

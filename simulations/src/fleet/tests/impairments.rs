@@ -3,7 +3,6 @@
 use crdt::{Change, DatabaseId, LocalOp};
 use hoarder_proto::Input;
 use hoarder_proto::controller::RegistryError;
-use hoarder_proto::internal::{explain, is_futile, report_sync_time};
 use hoarder_proto::wire::{Code, Operation, Refusal, encode_ops};
 use kvdb_proto::health::internal::{Impact, Impairment};
 
@@ -55,8 +54,10 @@ fn verdicts(fleet: &Harness, node: NodeId) -> ([bool; 3], String) {
     let controller = fleet.controller(node);
     let now = fleet.uptime(node);
     (
-        calls.map(|call| is_futile(controller, &name("a"), &call, now)),
-        explain(controller, Some(&name("a")), now).unwrap_or_default(),
+        calls.map(|call| controller.is_futile(&name("a"), &call, now)),
+        controller
+            .explain(Some(&name("a")), now)
+            .unwrap_or_default(),
     )
 }
 
@@ -238,12 +239,11 @@ fn confirmed_read_fails_at_once_if_no_quorum_can_store_what_it_saw() {
             payload: "".into(),
         };
         for node in 0..4 {
-            assert!(is_futile(
-                fleet.controller(node),
-                &name("a"),
-                &confirmed,
-                fleet.uptime(node)
-            ));
+            assert!(
+                fleet
+                    .controller(node)
+                    .is_futile(&name("a"), &confirmed, fleet.uptime(node))
+            );
         }
     }
 }
@@ -322,7 +322,7 @@ fn only_a_disk_much_slower_than_most_is_reported() {
                 let time = (millis > 0).then(|| std::time::Duration::from_millis(millis));
                 fleet
                     .world
-                    .run_controller(node, |it, now| ((), report_sync_time(it, time, now)));
+                    .run_controller(node, |it, now| ((), it.report_sync_time(time, now)));
             }
             fleet.run(SECOND);
         }

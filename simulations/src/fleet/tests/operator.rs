@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::internal::partition::Layout;
 use crdt::{DatabaseId, Dot, Partitioning};
-use hoarder_proto::internal::{Voters, create_partitioned, voters};
+use hoarder_proto::internal::Voters;
 use hoarder_proto::registry::registry_id;
 use hoarder_proto::wire::Code;
 use hoarder_proto::{Durability, Input};
@@ -89,7 +89,7 @@ impl Operator {
 
     /// The sets of voters that a node knows, each with its write quorum.
     pub(super) fn voters(&self, node: NodeId, database: DatabaseId) -> Vec<(Vec<NodeId>, usize)> {
-        let sets = voters(self.fleet.controller(node), &database).into_iter();
+        let sets = self.fleet.controller(node).voters(&database).into_iter();
         sets.map(|Voters { peers, write }| {
             (
                 peers.into_iter().map(|it| self.fleet.node_of(it)).collect(),
@@ -173,7 +173,7 @@ impl Operator {
                 };
                 let quorum = controller.write_quorum(database);
                 let wanted = controller.registry().live(database).map(|it| it.settings.write_quorum());
-                wanted.is_none() || (wanted == Some(quorum) && desired.iter().all(serves) && voters(controller, database) == [Voters { peers: desired, write: quorum }])
+                wanted.is_none() || (wanted == Some(quorum) && desired.iter().all(serves) && controller.voters(database) == [Voters { peers: desired, write: quorum }])
             };
             let all_vote = matches!(&self.voters(*node, registry_id())[..], [(all, _)] if self.members.iter().all(|it| all.contains(it)));
             let is_heard = |other: &NodeId| other == node || controller.membership().last_beat(&self.fleet.peer(*other), self.fleet.uptime(*node)).is_some();
@@ -255,11 +255,10 @@ impl Operator {
                     (
                         (),
                         match partitioning {
-                            Some(partitioning) => create_partitioned(
-                                controller,
+                            Some(partitioning) => controller.create_partitioned(
                                 token,
                                 &name("a"),
-                                partitioning,
+                                Some(partitioning),
                                 None,
                                 now + TIMEOUT,
                             ),

@@ -2,7 +2,6 @@
 
 use crdt::internal::partition::Layout;
 use crdt::{DatabaseId, PartitionError, Partitioning};
-use hoarder_proto::internal::{create_partitioned, layouts};
 
 use super::harness::{Harness, SECOND, TIMEOUT, Token, name, seeds};
 use crate::fleet::FleetObservation;
@@ -19,11 +18,10 @@ fn create(fleet: &mut Harness, count: u8) -> (Vec<DatabaseId>, Token) {
     fleet.world.run_controller(0, |controller, now| {
         (
             (),
-            create_partitioned(
-                controller,
+            controller.create_partitioned(
                 token,
                 &name("a"),
-                partitioning,
+                Some(partitioning),
                 None,
                 now + TIMEOUT,
             ),
@@ -67,7 +65,7 @@ fn a_name_with_two_layouts_is_refused_until_one_is_dropped() {
     create(&mut fleet, 2);
     fleet.create(1, "a", 2);
     fleet.run(5 * SECOND);
-    let layout = |fleet: &Harness| layouts(fleet.controller(2).registry()).get(&name("a"));
+    let layout = |fleet: &Harness| fleet.controller(2).registry().layouts().get(&name("a"));
     assert_eq!(layout(&fleet), Err(PartitionError::Conflict));
     let token = fleet.drop_database(2, "a");
     fleet.await_record(token, 10).unwrap();

@@ -1,7 +1,6 @@
 //! Rare races, each with the coverage mark that shows that the case still reaches it.
 
 use hoarder_proto::Durability;
-use hoarder_proto::internal::races;
 
 use super::harness::{Harness, SECOND, Write};
 use crate::time::Time;
@@ -21,7 +20,12 @@ fn delegated_commit_acknowledges_only_what_is_on_disk() {
     fleet.run(2 * SECOND);
     let delegated = fleet.write(sender, db, Write::default());
     fleet.run(SECOND);
-    assert!(races(fleet.controller(committer)).contains("race_delegation_ahead_of_disk"));
+    assert!(
+        fleet
+            .controller(committer)
+            .races()
+            .contains("race_delegation_ahead_of_disk")
+    );
     assert_eq!((fleet.code(earlier), fleet.code(delegated)), (None, None));
     fleet.await_done(delegated, 10);
 }
@@ -47,6 +51,11 @@ fn failed_quorum_check_does_not_refuse_a_forwarded_write() {
         fleet.cut_one_way(other, decider);
     }
     let (code, _) = fleet.await_reply(write, 15);
-    assert!(races(fleet.controller(decider)).contains("race_check_failed_after_forwarding"));
+    assert!(
+        fleet
+            .controller(decider)
+            .races()
+            .contains("race_check_failed_after_forwarding")
+    );
     assert!(!code.is_unwritten(), "{code:?}");
 }

@@ -2,7 +2,6 @@
 
 use crdt::DatabaseId;
 use hoarder_proto::controller::{RecordDone, RegistryError};
-use hoarder_proto::internal;
 use hoarder_proto::wire::Code;
 use kvdb_proto::health::internal::Impact;
 
@@ -197,16 +196,16 @@ fn member_can_stop_only_while_the_other_holders_are_up_and_have_caught_up() {
     let can_stop = |fleet: &mut Harness, node| {
         let token = fleet.world.fleet.number();
         let peer = fleet.peer(node);
-        fleet.world.run_controller(0, |it, now| {
-            ((), internal::can_stop(it, token, peer, now + TIMEOUT))
-        });
+        fleet
+            .world
+            .run_controller(0, |it, now| ((), it.can_stop(token, peer, now + TIMEOUT)));
         fleet.await_record(token, 15)
     };
     assert!(can_stop(&mut fleet, 0).is_ok());
-    assert_eq!(internal::survives(fleet.controller(0), &db), Some(1));
+    assert_eq!(fleet.controller(0).survives(&db), Some(1));
     fleet.crash(2);
     assert!(is_needed(can_stop(&mut fleet, 1)) && can_stop(&mut fleet, 2).is_ok());
-    assert_eq!(internal::survives(fleet.controller(0), &db), Some(0));
+    assert_eq!(fleet.controller(0).survives(&db), Some(0));
     fleet.confirm(0, db, 2);
     fleet.faults().copying.insert(2);
     fleet.start(2);

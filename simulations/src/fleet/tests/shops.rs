@@ -1,10 +1,7 @@
 //! Many edge replicas with limited grants. They ignore their own restrictions.
 
 use crdt::{DatabaseId, Prefix};
-use hoarder_proto::internal::{
-    Edge, Grant, LastVitals, Report, Vitals, change_grant, replica_states, replica_vitals,
-    report_vitals, respond_to_poll,
-};
+use hoarder_proto::internal::{Edge, Grant, LastVitals, Report, Vitals};
 use hoarder_proto::replicas::ReplicaGrant;
 use kvdb_proto::health::Reason;
 use kvdb_proto::replication::access::{Access, AccessRules};
@@ -102,7 +99,7 @@ impl Harness {
         self.world.run_controller(0, |controller, now| {
             (
                 (),
-                change_grant(controller, token, peer, &grant(node, prefix), now + TIMEOUT),
+                controller.change_grant(token, peer, &grant(node, prefix), now + TIMEOUT),
             )
         });
     }
@@ -131,13 +128,8 @@ impl Harness {
             ..Report::default()
         });
         let controller = self.controller_mut(member);
-        let response = respond_to_poll(
-            controller,
-            peer,
-            report,
-            controller.standing_of(&peer),
-            Some(wall_ms),
-        );
+        let response =
+            controller.respond_to_poll(peer, report, controller.standing_of(&peer), Some(wall_ms));
         let mut edge = Edge::default();
         edge.admitted([(from, Vec::new())].into(), None);
         edge.receive(from, response, self.uptime(node));
@@ -195,7 +187,7 @@ fn members_with_different_versions_of_a_grant_converge() {
 #[test]
 fn last_sync_reaches_every_member_and_survives_their_restart() {
     let mut fleet = Harness::chain(1);
-    let last = |fleet: &Harness, member| replica_states(fleet.controller(member))[0].2.synced_ms;
+    let last = |fleet: &Harness, member| fleet.controller(member).replica_states()[0].2.synced_ms;
     for _ in 0..10 {
         fleet.report(MEMBERS, 0);
         fleet.run(2 * SECOND);
@@ -216,7 +208,9 @@ fn new_health_is_recorded_at_once_and_new_numbers_wait() {
     let peer = fleet.peer(MEMBERS);
     let seen = |fleet: &Harness| {
         [0, 1, 2].map(|member| {
-            replica_vitals(fleet.controller(member), &peer)
+            fleet
+                .controller(member)
+                .replica_vitals(&peer)
                 .unwrap()
                 .vitals
                 .unsent
@@ -228,14 +222,8 @@ fn new_health_is_recorded_at_once_and_new_numbers_wait() {
         let vitals = Vitals::of(reason, None, unsent);
         let member = fleet.controller_mut(0);
         let report = Some(Report::default());
-        respond_to_poll(
-            member,
-            peer,
-            report,
-            member.standing_of(&peer),
-            Some(seen_ms),
-        );
-        report_vitals(member, peer, LastVitals { seen_ms, vitals });
+        member.respond_to_poll(peer, report, member.standing_of(&peer), Some(seen_ms));
+        member.report_vitals(peer, LastVitals { seen_ms, vitals });
         fleet.run(4 * SECOND);
     };
     for unsent in 1..=10 {
@@ -244,9 +232,9 @@ fn new_health_is_recorded_at_once_and_new_numbers_wait() {
     }
     (0..10).for_each(|_| report(&mut fleet, None, 10));
     assert_eq!(seen(&fleet), [10; 3]);
-    let recorded = replica_vitals(fleet.controller(1), &peer);
+    let recorded = fleet.controller(1).replica_vitals(&peer);
     (0..30).for_each(|_| report(&mut fleet, None, 10));
-    assert_eq!(replica_vitals(fleet.controller(1), &peer), recorded);
+    assert_eq!(fleet.controller(1).replica_vitals(&peer), recorded);
 
     report(&mut fleet, None, 11);
     report(&mut fleet, Some(Reason::DiskFull), 12);
@@ -262,14 +250,8 @@ fn released_replica_with_prefixes_never_counts_as_synced() {
     let mut fleet = Harness::chain(1);
     let peer = fleet.peer(MEMBERS);
     let controller = fleet.controller_mut(0);
-    respond_to_poll(
-        controller,
-        peer,
-        None,
-        controller.standing_of(&peer),
-        Some(7),
-    );
-    let last = replica_states(controller)[0].2;
+    controller.respond_to_poll(peer, None, controller.standing_of(&peer), Some(7));
+    let last = controller.replica_states()[0].2;
     assert_eq!((last.seen_ms, last.synced_ms), (7, 0));
 }
 

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use crdt::internal::{Action, Lifetime, WriteOp};
 use crdt::{Change, DatabaseId, Durability, Expiry, Key, LocalOp, Prefix, Store as _, View as _};
-use hoarder_proto::internal::{Grant, change_grant};
+use hoarder_proto::internal::Grant;
 use hoarder_proto::replicas::ReplicaGrant;
 use kvdb_proto::engine::internal::Space;
 use kvdb_proto::internal::CopyRecord;
@@ -126,13 +126,7 @@ impl Shop {
             self.fleet.world.run_controller(0, |controller, now| {
                 (
                     (),
-                    change_grant(
-                        controller,
-                        token,
-                        peer,
-                        &grant(database, prefixes),
-                        now + TIMEOUT,
-                    ),
+                    controller.change_grant(token, peer, &grant(database, prefixes), now + TIMEOUT),
                 )
             });
             self.fleet.await_record(token, 20).unwrap();
@@ -689,7 +683,7 @@ fn till_learns_a_grant_only_once_a_majority_stores_it() {
     let token = shop.fleet.world.fleet.number();
     let wider = grant("sales", &["/in", "/new"]);
     shop.fleet.world.run_controller(0, |it, now| {
-        ((), change_grant(it, token, None, &wider, now + TIMEOUT))
+        ((), it.change_grant(token, None, &wider, now + TIMEOUT))
     });
     for _ in 0..10 {
         shop.fleet.run(SECOND);

@@ -8,7 +8,6 @@ use crate::controller::context::Context;
 use crate::controller::holdings::{Databases, View};
 use crate::interface::RegistryError;
 use crate::limits::MAX_DATABASES;
-use crate::registry::partitions::layouts;
 use crate::registry::{EXPIRY_LEVEL, NewSettings, REGISTRY_NAME};
 
 type Validated = Result<Proposal, RegistryError>;
@@ -23,7 +22,7 @@ pub(crate) fn create(
     if name.is_partition() {
         return Err(PartitionError::NeedsDatabase.into());
     }
-    let existing = layouts(&cx.registry).get(name)?;
+    let existing = cx.registry.layouts().get(name)?;
     let layout = match (partitioning, existing) {
         (None, None) => return admin::create(cx, databases, name, wanted),
         (Some(asked), None) if cx.registry.current(name).is_none() => Layout::new(name, asked)?,
@@ -64,7 +63,7 @@ pub(crate) fn each(
     change: impl Fn(&mut Context, &DatabaseName) -> Validated,
 ) -> Validated {
     let base = name.base_name();
-    let selected = match layouts(&cx.registry).get(&base) {
+    let selected = match cx.registry.layouts().get(&base) {
         Ok(Some(_)) if name.is_partition() => return Err(PartitionError::NeedsDatabase.into()),
         Ok(Some(layout)) => Some(layout.partitioning()),
         Err(conflict) if cx.registry.current(name).is_none() => return Err(conflict.into()),
