@@ -51,7 +51,7 @@ const LAYERS: [(&str, &[&str], &str); 7] = [
         "hoarder/proto/src",
         &["crate"],
         "names sequencing barrier read wire placement registry membership links reconcile claims routing \
-         replicas join recovery interface replay controller member",
+         replicas join recovery interface controller member",
     ),
     (
         "hoarder/proto/src/controller",
@@ -131,6 +131,25 @@ fn layers_import_only_lower_layers() {
                 }
             }
         }
+    }
+}
+
+/// The current path must read without the code for earlier releases, so a new caller is a decision.
+#[test]
+fn only_the_listed_files_name_legacy_code() {
+    let callers = [
+        "legacy/",
+        "lib.rs",
+        "barrier/mod.rs",
+        "claims.rs",
+        "controller.rs",
+        "controller/calls/confirmation.rs",
+        "controller/calls/forwarding.rs",
+        "controller/calls/pipeline.rs",
+        "controller/calls/state.rs",
+    ];
+    for name in ["legacy::", ".legacy"] {
+        forbid("hoarder/proto/src", name, &callers);
     }
 }
 

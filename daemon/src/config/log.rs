@@ -19,6 +19,10 @@ const MOVED: &[(&str, &str)] = &[
     ("daemon::http", "daemon::service"),
     ("hoarder::fleet", "hoarder::read"),
     ("hoarder::group", "kvdb::sharing"),
+    (
+        "hoarder_proto::controller::calls::format_1",
+        "hoarder_proto::legacy::format_1",
+    ),
     ("kvdb::compact", "kvdb::maintenance::compaction"),
     ("kvdb::engine", "kvdb_proto::engine"),
     ("kvdb::heal", "kvdb::maintenance::reopen"),

@@ -15,7 +15,6 @@
 
 mod joining;
 mod leaving;
-mod removal;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,11 +28,11 @@ use crate::registry::{Claim, ClaimState, Configuration, Holders, Settings};
 use crate::wire::{Cover, CoverAnswer, Report, Verdict};
 use crate::{Moment, StoreId};
 
+#[doc(hidden)]
+pub use crate::legacy::Eviction;
 use joining::Joining;
 pub use joining::is_enough;
 use leaving::Leaving;
-#[doc(hidden)]
-pub use removal::Eviction;
 
 /// Timeouts of the claim protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

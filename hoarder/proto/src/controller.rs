@@ -14,12 +14,12 @@
 //! | `pauses` | None; invalidates the other parts' state after a process pause |
 
 mod api;
-mod calls;
+pub(crate) mod calls;
 mod causes;
 mod changes;
-mod context;
+pub(crate) mod context;
 mod edge;
-mod holdings;
+pub(crate) mod holdings;
 mod liveness;
 mod options;
 mod pauses;
@@ -420,6 +420,9 @@ impl Controller {
             self.recovery.advance(&mut self.cx, &self.databases, now);
             liveness::notify_duplicates(&mut self.cx, now);
             self.replicas.ask_restarted(&mut self.cx);
+            self.calls
+                .legacy
+                .repeat_requests(&mut self.cx, &self.databases);
             self.call_path().housekeeping(now);
             self.holdings().schedule(now);
         }
@@ -456,6 +459,12 @@ impl Controller {
             }
         }
         self.holdings().stepped(database, before, now);
+        let in_use = self.calls.calls.uses(&database);
+        let view = View {
+            cx: &self.cx,
+            databases: &self.databases,
+        };
+        self.calls.legacy.review(view, &database, in_use);
         self.call_path().review_term(&database);
         self.respond_to_deferred(database);
         self.call_path().resume(database, now);
@@ -549,7 +558,7 @@ impl Controller {
             }
             Frame::Covered(answer) => {
                 self.holdings().covered(from, &answer);
-                self.calls.format_1.endorsement(&mut self.cx, from, &answer);
+                self.calls.legacy.endorsement(&mut self.cx, from, &answer);
                 self.call_path().confirmer().settle(answer.database);
             }
             Frame::Fallen { database, store } => {
@@ -685,7 +694,7 @@ impl Controller {
             }
             Rpc::Deciding(asked, attempt) if asked == database => self
                 .calls
-                .format_1
+                .legacy
                 .report(cx, database, attempt, from, report),
             _ => {}
         }

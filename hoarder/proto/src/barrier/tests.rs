@@ -1,4 +1,5 @@
 use super::*;
+use crate::limits::MAX_WAITING_WRITES;
 use crate::testing::member;
 
 const DB: DatabaseId = DatabaseId([1; 32]);

@@ -8,9 +8,8 @@ use crdt::mutation::{Mutation, active};
 use crdt::{DatabaseId, Dot, OpOutcome, VersionVector};
 use kvdb_proto::health::internal::Impact;
 
-use super::format_1;
 use super::forwarding::Forwarder;
-use super::rules::{is_final, may_be_overtaken};
+use super::rules::{is_final, may_be_overtaken, qualify_empty_delete};
 use super::state::{CallGroup, CallState, Confirming, ObservedResponse};
 use crate::Moment;
 use crate::barrier::{
@@ -48,7 +47,7 @@ impl Confirmer<'_> {
         let deadline = group.deadline;
         let count = group.calls.len();
         let asked = call.durability();
-        let is_format_1 = format_1::applies(self.cx, call);
+        let first = group.first;
         let durability = self.view().durability(&database, asked);
         let token = self.state.confirm(Confirming {
             group,
@@ -57,10 +56,10 @@ impl Confirmer<'_> {
             attempt: None,
             at: now,
         });
-        let agreement = is_format_1.then(|| {
+        let agreement = self.state.calls.get(first).and_then(|call| {
             self.state
-                .format_1
-                .request(self.cx, self.databases, token, database, dot)
+                .legacy
+                .request(self.cx, self.databases, call, token, dot)
         });
         let barrier = &mut self.cx.barrier;
         barrier.wait_for_group(
@@ -283,11 +282,7 @@ impl Confirmer<'_> {
             cx: self.cx,
             databases: self.databases,
         };
-        if self
-            .state
-            .format_1
-            .may_have_rival(view, token, at, &outcome)
-        {
+        if self.state.legacy.may_have_rival(view, token, at, &outcome) {
             return self.finish_empty(group.first, Code::Broken);
         }
         let mut answer = Answer {
@@ -370,7 +365,7 @@ impl Confirmer<'_> {
         if unknown {
             answer.payload = NOTHING;
         }
-        let code = format_1::qualify(self.view(), call, code, &mut answer);
+        let code = qualify_empty_delete(self.view(), call, code, &mut answer);
         answer.stale |= call.here
             && answer.served_by == self.cx.me
             && self.databases.readiness(&call.database) != Readiness::Ready;

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use crdt::DatabaseId;
 use kvdb_proto::PeerId;
 
-use crate::Moment;
 use crate::barrier::left;
 use crate::controller::context::Context;
 use crate::controller::holdings::{Databases, View};
@@ -14,6 +13,7 @@ use crate::membership::Action;
 use crate::registry::VOTERS_LEVEL;
 use crate::routing::{Calls, NOTHING};
 use crate::wire::{Frame, Operation};
+use crate::{Moment, legacy};
 
 /// The forwarding order: live holders, the latest responder first, then the other ready
 /// claimants, since a node that just started has seen no heartbeats.
@@ -155,8 +155,7 @@ impl Forwarder<'_> {
             Operation::Read { .. } => 1,
             // The probe may only be queued behind a large write.
             Operation::Write { payload, .. }
-                if super::format_1::applies(self.cx, call)
-                    || payload.len() > MAX_REROUTED_BYTES =>
+                if legacy::applies(self.cx, call) || payload.len() > MAX_REROUTED_BYTES =>
             {
                 return !self.cx.membership.live().contains(from);
             }

@@ -7,7 +7,6 @@
 mod committer;
 mod confirmation;
 mod delegator;
-mod format_1;
 mod forwarding;
 mod paxos;
 mod pipeline;
@@ -43,6 +42,7 @@ use state::{Inspecting, InspectingCall, Phase};
 pub(crate) use delegator::Batch;
 pub(super) use forwarding::forwarding_order;
 pub(super) use read_lease::is_check;
+pub(crate) use rules::Admission;
 pub(super) use rules::{needs_quorum, require_agreement};
 pub(super) use state::CallState;
 
@@ -371,12 +371,6 @@ impl CallPath<'_> {
     }
 
     pub(super) fn review_term(&mut self, database: &DatabaseId) {
-        let view = View {
-            cx: self.cx,
-            databases: self.databases,
-        };
-        let in_use = self.state.calls.uses(database);
-        self.state.format_1.review(view, database, in_use);
         self.pipeline().paxos(|paxos| {
             paxos.review(*database);
             paxos.advance(*database);
@@ -523,7 +517,6 @@ impl CallPath<'_> {
 
     pub(super) fn housekeeping(&mut self, now: Moment) {
         self.state.read_leases.prune(now);
-        self.state.format_1.repeat_requests(self.cx, self.databases);
         self.probe_stalled_checks(now);
     }
 }

@@ -14,7 +14,6 @@ use kvdb_proto::health::internal::Impact;
 
 use super::confirmation::Confirmer;
 use super::delegator::CommitterRank;
-use super::format_1;
 use super::forwarding::{Forwarder, forwarding_order};
 use super::paxos::{Paxos, ReleasedCall};
 use super::quorum::{Need, Verdict};
@@ -29,7 +28,7 @@ use crate::registry::FORMAT_2_LEVEL;
 use crate::routing::{Call, Check, NOTHING, Route, Waiting};
 use crate::wire::ops::decode_write;
 use crate::wire::{Answer, Code, Message, Operation, Refusal, is_repeated};
-use crate::{Input, Moment, Output};
+use crate::{Input, Moment, Output, legacy};
 
 pub(super) struct Pipeline<'a> {
     pub(super) state: &'a mut CallState,
@@ -96,12 +95,6 @@ impl Pipeline<'_> {
             self.leases.renew(self.cx, now, now);
             self.each(group, |it, call| it.state.calls.await_lease(call, now));
             return self.hold(group, now);
-        } else if format_1::applies(self.cx, call) {
-            let decider = self
-                .view()
-                .decider(&database)
-                .filter(|it| self.cx.is_reachable(it));
-            self.route_among(group, readiness, &[], decider, now)?
         } else if call.is_conditional() {
             self.route_to_decider(group, readiness, now)?
         } else {
@@ -140,6 +133,10 @@ impl Pipeline<'_> {
         let database = group.database;
         let me = self.cx.me;
         let call = self.state.calls.get(number)?;
+        if legacy::applies(self.cx, call) {
+            let decider = legacy::reachable_decider(self.view(), &database);
+            return self.route_among(group, readiness, &[], decider, now);
+        }
         let is_local = call.may_forward();
         let able =
             readiness == Readiness::Ready && !call.is_unable() && self.cx.is_upgraded_to_format_2;
@@ -224,18 +221,13 @@ impl Pipeline<'_> {
 
     fn admit(&mut self, group: &CallGroup, stale: bool, now: Moment) -> Option<Phase> {
         let call = self.state.calls.get(group.first)?;
-        match self.rules().admission(call, stale, now) {
-            Admission::Serve(need) => {
-                if format_1::applies(self.cx, call)
-                    && !self
-                        .state
-                        .format_1
-                        .take_over(self.cx, self.databases, group.database, now)
-                {
-                    return self.hold(group, now);
-                }
-                Some(need.map_or(Phase::Execute, Phase::Check))
-            }
+        let admission = self.rules().admission(call, stale, now);
+        match self
+            .state
+            .legacy
+            .admit(self.cx, self.databases, call, admission, now)
+        {
+            Admission::Serve(need) => Some(need.map_or(Phase::Execute, Phase::Check)),
             Admission::Wait => self.hold(group, now),
             Admission::Detour => self.each(group, |it, call| it.state.route_elsewhere(call)),
             Admission::Refuse(refused) => self.each(group, |pipeline, call| {
@@ -338,7 +330,11 @@ impl Pipeline<'_> {
                 self.state.calls.wait(number, Waiting::Term, now);
                 return self.paxos(|it| it.propose(database, write));
             }
-            _ if self.state.format_1.lacks_term(self.view(), call) => {
+            // Agreement needs format version 2 at every member.
+            _ if call.is_conditional()
+                && !self.cx.is_upgraded_to_format_2
+                && !self.state.legacy.decides(self.view(), &database) =>
+            {
                 return self.state.hold(number, database, now);
             }
             Operation::Read { payload, .. } => Output::Read(number, database, payload.clone()),
@@ -448,7 +444,7 @@ impl Pipeline<'_> {
             return;
         };
         if code == Code::Unconfirmed {
-            let answer = format_1::contested(self.cx.me, &payload);
+            let answer = legacy::contested(self.cx.me, &payload);
             return self.confirmer().finish(number, code, answer);
         }
         let strict = matches!(call.operation, Operation::Read { stale, confirmed, .. } if !stale || confirmed);

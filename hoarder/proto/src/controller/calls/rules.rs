@@ -4,19 +4,18 @@ use crdt::mutation::Defect;
 use crdt::{DatabaseId, Dot, WriteRefusal};
 use kvdb_proto::health::internal::Impact;
 
-use super::format_1;
 use super::quorum::Need;
 use crate::Moment;
-use crate::barrier::{Durability, Refused, admit};
+use crate::barrier::{Durability, Refused, UnconfirmedReason, admit};
 use crate::controller::context::Leases;
 use crate::controller::holdings::{Obstacles, View};
 use crate::limits::{MAX_REROUTED_BYTES, SLOW_WRITE};
 use crate::registry::ORDER_LEVEL;
 use crate::routing::Call;
-use crate::wire::{Answer, Operation, Refusal, is_repeated};
+use crate::wire::{Answer, Code, Operation, Refusal, is_repeated};
 
 /// What a holder does with a call that is routed to it.
-pub(super) enum Admission {
+pub(crate) enum Admission {
     /// Serve the call, after this quorum check, if any.
     Serve(Option<Need>),
     /// Hold the call until this node reaches enough holders.
@@ -76,6 +75,28 @@ pub(super) fn is_final(view: View<'_>, call: &Call, refusal: &Answer) -> bool {
         )
 }
 
+/// Marks a delete that found nothing as unconfirmed if an earlier attempt may still arrive. In format version 1, such a delete leaves no
+/// request record that would stop that attempt.
+pub(super) fn qualify_empty_delete(
+    view: View<'_>,
+    call: &Call,
+    code: Code,
+    answer: &mut Answer,
+) -> Code {
+    if view.cx.is_upgraded_to_format_2
+        || code != Code::Done
+        || answer.dot.is_some()
+        || !call.may_be_written_late()
+    {
+        return code;
+    }
+    answer.reason = Some(UnconfirmedReason::Deadline);
+    match view.durability(&call.database, call.durability()) {
+        Durability::Require(_) => Code::Unconfirmed,
+        _ => code,
+    }
+}
+
 pub(super) struct Rules<'a> {
     pub(super) view: View<'a>,
     pub(super) leases: &'a Leases,
@@ -106,9 +127,7 @@ impl Rules<'_> {
                 let needed = usize::from(durability.needed());
                 let reachable = view.reachable_holders(database);
                 if is_strict && reachable < needed {
-                    let may_move = call.may_forward()
-                        && !call.is_unable()
-                        && !format_1::applies(view.cx, call);
+                    let may_move = call.may_forward() && !call.is_unable();
                     let is_link_cut = reachable > 1 && view.serving(database).len() >= needed;
                     return if may_move && is_link_cut {
                         Admission::Detour

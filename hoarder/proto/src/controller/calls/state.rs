@@ -9,14 +9,13 @@ use kvdb_proto::histogram::Histogram;
 
 use super::committer::Committer;
 use super::delegator::Delegator;
-use super::format_1::{self, Format1};
 use super::paxos::PaxosState;
 use super::quorum::{Checks, Need};
 use super::read_lease::ReadLeases;
 use crate::controller::context::Context;
 use crate::routing::{Call, Calls, Waiting};
 use crate::wire::Code;
-use crate::{Durability, Moment};
+use crate::{Durability, Moment, legacy};
 
 /// The maximum difference between the deadline of a group's first call and that of any other.
 const DEADLINE_SPREAD: Moment = Moment::from_millis(5);
@@ -71,7 +70,7 @@ impl CallGroup {
 pub(crate) struct CallState {
     pub(crate) calls: Calls,
     pub(crate) checks: Checks,
-    pub(crate) format_1: Format1,
+    pub(crate) legacy: legacy::Format1,
     pub(crate) delegator: Delegator,
     pub(crate) committer: Committer,
     pub(crate) paxos: PaxosState,
@@ -130,7 +129,7 @@ impl CallState {
         Self {
             calls: Calls::after(first),
             checks: Checks::default(),
-            format_1: Format1::default(),
+            legacy: legacy::Format1::default(),
             delegator: Delegator::default(),
             committer: Committer::default(),
             paxos: PaxosState::default(),
@@ -157,8 +156,7 @@ impl CallState {
         let is_alike = |call: &Call| match phase {
             Phase::Confirm(_) => {
                 call.durability() == first.durability()
-                    && !format_1::applies(cx, call)
-                    && !format_1::applies(cx, first)
+                    && legacy::may_confirm_together(cx, first, call)
             }
             // Calls are not grouped while a member is impaired, because a full disk accepts or refuses each write by its payload.
             _ => {
@@ -236,7 +234,7 @@ impl CallState {
     /// Discards the reports on a database, after a claim or the settings changed.
     pub(crate) fn refresh(&mut self, database: &DatabaseId) {
         self.read_leases.release(database);
-        self.format_1.restart_takeover(database);
+        self.legacy.restart_takeover(database);
         self.checks.restart(database);
     }
 
@@ -251,6 +249,6 @@ impl CallState {
     /// Gives up all leases and terms.
     pub(crate) fn invalidate(&mut self) {
         self.read_leases.release_all();
-        self.format_1.resign_all();
+        self.legacy.resign_all();
     }
 }

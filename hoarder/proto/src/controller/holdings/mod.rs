@@ -23,13 +23,14 @@ use crate::{Moment, Output};
 
 use database::{AdmissionFence, ClaimWrite, DeferredCover, Merging, Sizes};
 
-pub(super) use database::{Databases, has_sources};
+pub(crate) use database::Databases;
+pub(super) use database::has_sources;
 pub(super) use diagnosis::Diagnosis;
 pub(super) use obstacles::Obstacles;
 pub(super) use requests::Requests;
 pub(super) use rollback::{Notices, Replicas};
 pub(super) use takeover::Takeover;
-pub(super) use view::View;
+pub(crate) use view::View;
 
 /// A borrowed view of the controller that updates the holdings while one input is handled.
 pub(super) struct Holdings<'a> {

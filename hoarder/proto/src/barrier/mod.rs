@@ -6,6 +6,10 @@
 //! The holder commits up to 256 writes as a group, and fsyncs while the block is being sent, so the holders' fsyncs overlap. Generated
 //! request ids start with the time, so their records are inserted close together in the store.
 
+mod outcome;
+mod refusal;
+mod requirements;
+
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -15,10 +19,14 @@ use crdt::mutation::{Mutation, active};
 use crdt::{DatabaseId, Dot, ReplicaId, VersionVector};
 pub use kvdb_db::Durability;
 use kvdb_proto::PeerId;
-use thiserror::Error;
 
-use crate::limits::{MAX_HOLDERS, MAX_WAITING_WRITES};
+use crate::limits::MAX_HOLDERS;
 use crate::{Epoch, Moment};
+
+pub use crate::legacy::Agreement;
+pub use outcome::{Outcome, UnconfirmedReason};
+pub use refusal::{Refused, admit};
+pub(crate) use requirements::{Quorum, Requirements};
 
 pub(crate) fn durability_numbers(durability: Durability) -> (u64, u64) {
     match durability {
@@ -39,54 +47,6 @@ pub(crate) fn durability_of(mode: u64, k: u64) -> Option<Durability> {
     }
 }
 
-/// Why a write is not confirmed. The write is committed on this node, and will be replicated unless the database is paused or private.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Error)]
-#[non_exhaustive]
-pub enum UnconfirmedReason {
-    /// Too few holders had it on disk at the deadline.
-    #[error("too few holders had it on disk at the deadline")]
-    Deadline,
-    /// The database was dropped while the write was waiting.
-    #[error("the database was dropped while the write was waiting")]
-    Dropped,
-    /// The holders disagree on the decider for conditional writes.
-    #[error("the holders disagree on the decider for conditional writes")]
-    Views,
-    /// A standalone peer has paused the database.
-    #[error(
-        "the database is paused, so the write stays on this node until `kvdb subscribe` resumes it"
-    )]
-    Paused,
-    /// A standalone peer has not shared the database.
-    #[error(
-        "the database is private, so the write stays on this node until `kvdb share` gives it a subscriber"
-    )]
-    Private,
-    /// A standalone peer is the only subscriber that may write.
-    #[error(
-        "this node is the only writer, and read-only subscribers confirm nothing; the write stays on this node, and `kvdb share` admits another writer"
-    )]
-    OnlyWriter,
-    /// The write was retried or slow, and an absent member may have another attempt that would replace the key's value.
-    #[error(
-        "an absent member may have another attempt of this request, which could still replace the key's value; a retry succeeds once that member is back or forgotten (see `kvdb members`), or the key has been put or deleted again"
-    )]
-    OtherAttempt,
-}
-
-/// The result of waiting at the barrier.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Outcome {
-    /// The write's dot; `None` if the write was a no-op.
-    pub dot: Option<Dot>,
-    /// The holders known to have the write on disk or, for a no-op, the state that it observed.
-    pub holders: Vec<PeerId>,
-    /// `None` if the write is confirmed or its durability needs no confirmation.
-    pub unconfirmed: Option<UnconfirmedReason>,
-    /// The deadline passed with fewer acknowledgements than requested, which the durability allows.
-    pub short: bool,
-}
-
 impl Outcome {
     fn new(place: &Place, holders: Vec<PeerId>, unconfirmed: Option<UnconfirmedReason>) -> Self {
         Self {
@@ -95,75 +55,6 @@ impl Outcome {
             unconfirmed,
             short: false,
         }
-    }
-}
-
-/// Why a write was refused before its commit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[non_exhaustive]
-pub enum Refused {
-    /// Too few holders are ready, and none is joining.
-    #[error("the write requires {needed} holders, with only {ready} ready; nothing was written")]
-    NotEnoughHolders {
-        /// Ready holders, this one included.
-        ready: usize,
-        /// The number of acknowledgements requested.
-        needed: u8,
-    },
-    /// The write requires more acknowledgements than the database has holders.
-    #[error(
-        "the write requires {needed} holders, but the database has {holders}; nothing was written"
-    )]
-    MoreThanHolders {
-        /// The number of acknowledgements requested.
-        needed: u8,
-        /// The database's holder count N.
-        holders: u8,
-    },
-    /// Too many writes are awaiting confirmation.
-    #[error(
-        "reached the limit of {MAX_WAITING_WRITES} writes awaiting confirmation; retry later; nothing was written"
-    )]
-    TooManyWaiting,
-}
-
-/// The holders' agreement on the decider, which a conditional write needs in addition to acknowledgements.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Agreement {
-    /// The id of the agreement request.
-    pub attempt: u64,
-    /// The membership view under which the condition was evaluated.
-    pub epoch: Epoch,
-    /// The holder that evaluated the condition.
-    pub decider: PeerId,
-    /// Each holder's first response. The next decider catches up with those that agreed; a holder
-    /// that disagreed may have confirmed another decider's write.
-    answers: BTreeMap<PeerId, bool>,
-}
-
-impl Agreement {
-    /// Creates an agreement with no votes.
-    #[must_use]
-    pub fn new(attempt: u64, epoch: Epoch, decider: PeerId) -> Self {
-        Self {
-            attempt,
-            epoch,
-            decider,
-            answers: BTreeMap::new(),
-        }
-    }
-
-    fn differs(&self, peer: &PeerId) -> bool {
-        self.answers.get(peer) == Some(&false)
-    }
-
-    /// Whether a holder disagreed and fewer than k others remain to agree.
-    fn is_out_of_reach(&self, k: u8, holders: &[PeerId], live: &BTreeSet<PeerId>) -> bool {
-        let left = holders
-            .iter()
-            .filter(|peer| live.contains(peer) && !self.differs(peer))
-            .count();
-        left < usize::from(k) && self.answers.values().any(|same| !same)
     }
 }
 
@@ -184,44 +75,6 @@ struct Wait {
 pub(crate) struct WaitingWrites {
     pub(crate) token: u64,
     pub(crate) count: usize,
-}
-
-/// The conditions for confirming a write, in addition to its number of acknowledgements.
-pub(crate) struct Requirements<'a> {
-    /// This node may confirm writes.
-    pub(crate) is_ready: bool,
-    /// The holders of read leases, which must all acknowledge.
-    pub(crate) leased: &'a [PeerId],
-    pub(crate) quorum: Option<Quorum<'a>>,
-}
-
-/// A set of members, as a predicate.
-pub(crate) type Members<'a> = &'a dyn Fn(&PeerId) -> bool;
-
-/// The quorum rule for writes that ask for at least W copies: they need a write quorum of the configuration that was in force when their
-/// acknowledgements arrived.
-pub(crate) struct Quorum<'a> {
-    /// The lowest W of the configuration.
-    pub(crate) write: u8,
-    pub(crate) is_met: &'a dyn Fn(Members<'_>) -> bool,
-    pub(crate) now: Moment,
-    /// Whether this node knows of every change of voters that took effect before a time.
-    pub(crate) is_current: &'a dyn Fn(Moment) -> bool,
-}
-
-impl Quorum<'_> {
-    fn confirms(
-        &self,
-        needed: u8,
-        acknowledged: &mut Option<Moment>,
-        has: impl Fn(&PeerId) -> bool,
-    ) -> bool {
-        if needed < self.write {
-            return true;
-        }
-        *acknowledged = (self.is_met)(&has).then(|| acknowledged.unwrap_or(self.now));
-        acknowledged.is_some_and(self.is_current)
-    }
 }
 
 /// A waiting write's dot and call number, ordered by dot.
@@ -305,32 +158,6 @@ pub struct Barrier {
     me: PeerId,
     databases: BTreeMap<DatabaseId, Acks>,
     deadlines: BTreeSet<WaitDeadline>,
-}
-
-/// Checks whether a write may be committed.
-///
-/// # Errors
-/// If the write could not be confirmed.
-pub fn admit(
-    durability: Durability,
-    holders: u8,
-    ready: usize,
-    joining: usize,
-    waiting: usize,
-) -> Result<(), Refused> {
-    let needed = durability.needed();
-    if needed > holders {
-        return Err(Refused::MoreThanHolders { needed, holders });
-    }
-    if waiting >= MAX_WAITING_WRITES {
-        return Err(Refused::TooManyWaiting);
-    }
-    match durability {
-        Durability::Require(k) if ready < usize::from(k) && joining == 0 => {
-            Err(Refused::NotEnoughHolders { ready, needed: k })
-        }
-        _ => Ok(()),
-    }
 }
 
 impl Barrier {
@@ -512,9 +339,7 @@ impl Barrier {
             .filter_map(|wait| wait.agreement.as_mut())
             .filter(|agreement| agreement.attempt == attempt)
         {
-            let agrees = (agreement.epoch, Some(agreement.decider)) == (epoch, decider)
-                || active(Mutation::FleetAllDecide);
-            agreement.answers.entry(from).or_insert(agrees);
+            agreement.record(from, epoch, decider);
         }
     }
 
@@ -569,7 +394,7 @@ impl Barrier {
                         || wait
                             .agreement
                             .as_ref()
-                            .is_none_or(|agreement| agreement.answers.get(peer) == Some(&true))
+                            .is_none_or(|agreement| agreement.includes(peer))
                 };
                 let count = have.clone().filter(agrees).count();
                 let enough = match wait.durability {

@@ -1,4 +1,4 @@
-//! Evicts claims without agreement on voters, for programs that step a [`Holding`](super::Holding) themselves. The controller does not use
+//! Evicts claims without agreement on voters, for programs that step a [`Holding`](crate::claims::Holding) themselves. The controller does not use
 //! this module.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -42,7 +42,7 @@ pub fn contested(call: u64, dot: Dot, siblings: &[Dot]) -> Option<Input> {
 }
 
 /// The write named by the payload of [`contested`].
-pub(crate) fn contested_dot(payload: &[u8]) -> Option<Dot> {
+pub(super) fn contested_dot(payload: &[u8]) -> Option<Dot> {
     let (replica, seq) = payload.split_first_chunk()?;
     Some(Dot {
         replica: ReplicaId(*replica),

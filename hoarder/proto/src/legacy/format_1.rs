@@ -1,5 +1,5 @@
 //! Conditional writes for programs that drive a [`Controller`](crate::Controller) of an earlier release's protocol level, while
-//! some member is below level 3. kvdb's own members wait for [`super::paxos`] instead.
+//! some member is below level 3. kvdb's own members wait for Paxos instead.
 //!
 //! The first ready holder decides. On its first conditional write in a view, it asks the other holders to endorse it, and then
 //! catches up with a read quorum of those that did. An endorser no longer agrees to the previous decider's writes, so each of
@@ -10,13 +10,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::{DatabaseId, Dot, VersionVector};
 use kvdb_proto::PeerId;
 
-use crate::barrier::{Agreement, Durability, Outcome, UnconfirmedReason};
+use super::Agreement;
+use crate::barrier::{Outcome, UnconfirmedReason};
+use crate::controller::calls::Admission;
 use crate::controller::context::{Context, Rpc};
 use crate::controller::holdings::{Databases, View};
 use crate::limits::CHECK_RETRY;
 use crate::registry::EXPIRY_LEVEL;
 use crate::routing::{Call, NOTHING};
-use crate::wire::{Answer, Code, Cover, CoverAnswer, Frame, Purpose, Report, Verdict};
+use crate::wire::{Answer, Cover, CoverAnswer, Frame, Purpose, Report, Verdict};
 use crate::{Epoch, Moment};
 
 /// This node's term as decider, which ends with the view.
@@ -65,52 +67,63 @@ impl Agreeing {
 }
 
 /// Whether this module decides a call.
-pub(super) fn applies(cx: &Context, call: &Call) -> bool {
+pub(crate) fn applies(cx: &Context, call: &Call) -> bool {
     cx.local.level < EXPIRY_LEVEL && !cx.is_upgraded_to_format_2 && call.is_conditional()
 }
 
+/// Whether two calls may wait at the barrier as a group. A call that this module decides needs its own agreement.
+pub(crate) fn may_confirm_together(cx: &Context, first: &Call, second: &Call) -> bool {
+    !applies(cx, first) && !applies(cx, second)
+}
+
+/// The holder to which the calls that this module decides are routed.
+pub(crate) fn reachable_decider(view: View<'_>, database: &DatabaseId) -> Option<PeerId> {
+    view.decider(database)
+        .filter(|peer| view.cx.is_reachable(peer))
+}
+
 /// The response to a retry that has a [rival](crate::replay).
-pub(super) fn contested(me: PeerId, payload: &[u8]) -> Answer {
+pub(crate) fn contested(me: PeerId, payload: &[u8]) -> Answer {
     Answer {
-        dot: crate::replay::contested_dot(payload),
+        dot: super::replay::contested_dot(payload),
         reason: Some(UnconfirmedReason::Views),
         ..Answer::plain(me, NOTHING)
     }
 }
 
-/// Marks a delete that found nothing as unconfirmed if an earlier attempt may still arrive. In format version 1, such a delete leaves no
-/// request record that would stop that attempt.
-pub(super) fn qualify(view: View<'_>, call: &Call, code: Code, answer: &mut Answer) -> Code {
-    if view.cx.is_upgraded_to_format_2
-        || code != Code::Done
-        || answer.dot.is_some()
-        || !call.may_be_written_late()
-    {
-        return code;
-    }
-    answer.reason = Some(UnconfirmedReason::Deadline);
-    match view.durability(&call.database, call.durability()) {
-        Durability::Require(_) => Code::Unconfirmed,
-        _ => code,
-    }
-}
-
 impl Format1 {
-    /// Whether a conditional write has neither agreement nor a term, because the view changed during its quorum check.
-    pub(super) fn lacks_term(&self, view: View<'_>, call: &Call) -> bool {
-        call.is_conditional()
-            && !view.cx.is_upgraded_to_format_2
-            && !self.decides(view, &call.database)
-    }
-
-    pub(super) fn request(
+    /// Revises the admission of a call that this module decides: it waits for the takeover, and no other holder can serve it.
+    pub(crate) fn admit(
         &mut self,
         cx: &mut Context,
         databases: &Databases,
+        call: &Call,
+        admission: Admission,
+        now: Moment,
+    ) -> Admission {
+        match admission {
+            _ if !applies(cx, call) => admission,
+            Admission::Serve(_) if !self.take_over(cx, databases, call.database, now) => {
+                Admission::Wait
+            }
+            Admission::Detour => Admission::Wait,
+            _ => admission,
+        }
+    }
+
+    /// Asks the other holders to agree to a committed write, if this module decides it.
+    pub(crate) fn request(
+        &mut self,
+        cx: &mut Context,
+        databases: &Databases,
+        call: &Call,
         token: u64,
-        database: DatabaseId,
         dot: Dot,
-    ) -> Agreement {
+    ) -> Option<Agreement> {
+        if !applies(cx, call) {
+            return None;
+        }
+        let database = call.database;
         let attempt = cx.out.random() >> 1;
         let epoch = cx.epoch;
         let cover = Cover {
@@ -125,11 +138,11 @@ impl Format1 {
             asked: cx.last,
         };
         self.writes.entry(token).or_insert(write).ask(cx, databases);
-        Agreement::new(attempt, epoch, cx.me)
+        Some(Agreement::new(attempt, epoch, cx.me))
     }
 
     /// Repeats the requests for agreement, since a frame may have been lost or another holder may have become ready.
-    pub(super) fn repeat_requests(&mut self, cx: &mut Context, databases: &Databases) {
+    pub(crate) fn repeat_requests(&mut self, cx: &mut Context, databases: &Databases) {
         let mut writes = std::mem::take(&mut self.writes);
         for write in writes.values_mut() {
             // A write of a term that has ended cannot be retried until the remaining holders have responded.
@@ -150,7 +163,7 @@ impl Format1 {
     /// Ends a write's wait for agreement, and returns whether another holder may have decided conditions meanwhile. The epoch cannot show
     /// that, because a membership view that changes and changes back has the same epoch. The caller's retry then passes a new quorum check,
     /// and the check in [`crate::replay`].
-    pub(super) fn may_have_rival(
+    pub(crate) fn may_have_rival(
         &mut self,
         view: View<'_>,
         token: u64,
@@ -168,7 +181,7 @@ impl Format1 {
     }
 
     /// Whether this node may evaluate conditions now.
-    pub(super) fn decides(&self, view: View<'_>, database: &DatabaseId) -> bool {
+    pub(crate) fn decides(&self, view: View<'_>, database: &DatabaseId) -> bool {
         self.terms
             .get(database)
             .is_some_and(|term| term.epoch == view.cx.epoch && term.takeover.is_none())
@@ -176,7 +189,7 @@ impl Format1 {
     }
 
     /// Ends a term that is over, or a takeover that no write waits for.
-    pub(super) fn review(&mut self, view: View<'_>, database: &DatabaseId, in_use: bool) {
+    pub(crate) fn review(&mut self, view: View<'_>, database: &DatabaseId, in_use: bool) {
         if let Some(term) = self.terms.get(database)
             && ((term.takeover.is_some() && !in_use)
                 || term.epoch != view.cx.epoch
@@ -186,11 +199,11 @@ impl Format1 {
         }
     }
 
-    pub(super) fn resign_all(&mut self) {
+    pub(crate) fn resign_all(&mut self) {
         self.terms.clear();
     }
 
-    pub(super) fn restart_takeover(&mut self, database: &DatabaseId) {
+    pub(crate) fn restart_takeover(&mut self, database: &DatabaseId) {
         if self
             .terms
             .get(database)
@@ -201,7 +214,7 @@ impl Format1 {
     }
 
     /// Starts or continues the takeover for a waiting write, and returns whether the takeover is complete.
-    pub(super) fn take_over(
+    fn take_over(
         &mut self,
         cx: &mut Context,
         databases: &Databases,
