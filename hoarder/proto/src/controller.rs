@@ -50,7 +50,8 @@ use crate::wire::{Body, Frame, Report};
 pub(crate) use calls::Batch;
 use calls::{CallPath, CallState};
 use changes::{
-    Admissions, Changes, Labels, Polls, Proposal, Recovery, Removals, Request, admin, partitions,
+    Admissions, Changes, Labels, Polls, Proposal, Recovery, RemovalRequest, Removals, Request,
+    admin, partitions,
 };
 use context::{Context, Impairments, Leases, Outbox, ReportRequest, Rpc};
 use holdings::{Databases, Holdings, Replicas, Requests, Takeover, View, disk_space};
@@ -68,7 +69,26 @@ pub use context::FleetTime;
 pub use options::{Options, OptionsError};
 pub use status::{DatabaseView, FleetStats, MemberView, Waiting};
 
-/// The state of one node.
+/// The fleet protocol's state on one member.
+///
+/// A driver owns it through a [`Member`](crate::member::Member), which performs its outputs and its steps of agreement. All times come
+/// from one monotonic clock. The driver makes these calls, in this order; some are internal to this workspace.
+///
+/// 1. **Before the member exists.** Create the controller, and pass it the saved fleet time (`resume_time`), its
+///    [zone](Self::set_zone), and [`Input::Drain`] if it was draining. Report each unfinished proposal on the disk (`found_unfinished`) and
+///    each import that awaits conversion (`await_conversion`). Then pass it to [`Member::new`](crate::member::Member::new), with the
+///    stored databases and the whole registry.
+/// 2. **On each wake-up**, report the clocks first (`observe_clock`), because the host may have been suspended. Then pass the events to
+///    [`Member::handle`](crate::member::Member::handle). Run a command that returns outputs through
+///    [`Member::run`](crate::member::Member::run).
+/// 3. **After that**, call [`Member::poll`](crate::member::Member::poll) until it returns no action. After each poll, pass every
+///    `next_merged` to replication, and then perform the actions in order.
+/// 4. **After a burst of events**, call [`Member::flush`](crate::member::Member::flush) and repeat step 3, until it returns `false`.
+/// 5. **Before it sleeps**, set a timer for the earlier of [`Self::deadline`] and the callers' deadline (`Callers::deadline`). When that
+///    fires, pass [`Input::Tick`] if the controller's deadline has passed, and then resume the callers.
+/// 6. **Every [`MEMBER_TICK`](crate::limits::MEMBER_TICK)**, report the state of the disks (`report_impairments`, `report_sync_time`), and
+///    then pass [`Event::Tick`](crate::member::Event::Tick).
+/// 7. **To stop**, pass [`Input::Leave`], and allow time for the last heartbeat to be sent.
 pub struct Controller {
     cx: Context,
     leases: Leases,
@@ -371,7 +391,15 @@ impl Controller {
                 token,
                 peer,
                 patience,
-            } => self.request_removal(token, Request::Forget, peer, now + patience, now),
+            } => {
+                let request = RemovalRequest {
+                    token,
+                    kind: Request::Forget,
+                    peer,
+                    deadline: now + patience,
+                };
+                self.request_removal(request, now);
+            }
             Input::Compare { token, patience } => {
                 self.changes.await_sync(cx, token, now + patience);
                 self.advance_registry_sync(now);
@@ -828,16 +856,8 @@ impl Controller {
             .advance(&mut self.cx, &self.databases, &mut self.changes);
     }
 
-    fn request_removal(
-        &mut self,
-        token: u64,
-        request: Request,
-        peer: PeerId,
-        deadline: Moment,
-        now: Moment,
-    ) {
-        self.removals
-            .request(&mut self.changes, token, request, peer, deadline, now);
+    fn request_removal(&mut self, request: RemovalRequest, now: Moment) {
+        self.removals.request(&mut self.changes, request, now);
         self.advance_changes(now);
         self.advance_registry_sync(now);
     }

@@ -457,13 +457,13 @@ impl Controller {
     /// Checks that no quorum needs a member now. The outcome is an [`Output::Record`].
     #[doc(hidden, alias = "internal")]
     pub fn can_stop(&mut self, token: u64, peer: PeerId, deadline: Moment) -> Vec<Output> {
-        self.request_removal(
+        let request = changes::RemovalRequest {
             token,
-            changes::Request::CanStop,
+            kind: changes::Request::CanStop,
             peer,
             deadline,
-            self.cx.last,
-        );
+        };
+        self.request_removal(request, self.cx.last);
         self.cx.out.take()
     }
 

@@ -27,7 +27,7 @@ pub(super) use labels::Labels;
 pub(super) use learners::{member_added, member_entries, update_voters};
 pub(super) use polls::Polls;
 pub(super) use recovery::{Recovery, is_reserved};
-pub(super) use removals::{Removals, Request};
+pub(super) use removals::{RemovalRequest, Removals, Request};
 
 /// How long a change that is blocked by failed stores still waits for acknowledgements in flight.
 const BLOCKED_GRACE: Duration = Duration::from_millis(500);
@@ -39,6 +39,8 @@ type Outcome = Result<RecordDone, RegistryError>;
 pub(crate) enum Proposal {
     /// Write the entries, if there are any, and report this result.
     Write(RecordDone, Entries),
+    /// Write nothing, and report this result once a majority has stored the registry state on which it depends.
+    Unchanged(RecordDone),
     /// Reject a change that is already in effect. The request may be the retry of an unconfirmed change, so the response waits until a
     /// majority has stored this node's registry state.
     Redundant(RegistryError),
@@ -100,6 +102,7 @@ impl Changes {
         let outcome = match proposal {
             Err(error) => return cx.out.push(Output::Record(token, Err(error))),
             Ok(Proposal::Redundant(error)) => Err(error),
+            Ok(Proposal::Unchanged(done)) => Ok(done),
             Ok(Proposal::Write(done, entries)) if entries.is_empty() => Ok(done),
             Ok(Proposal::Write(..))
                 if !cx.is_member() || Impairments::refuses_registry(cx, &cx.me) =>
