@@ -113,15 +113,37 @@ pub enum ZoneSetting {
     Set(crate::Zone),
 }
 
+/// The settings with which a member starts.
+pub(crate) struct MemberSetup {
+    pub(crate) options: Options,
+    pub(crate) imports: Imports,
+    pub(crate) zone: ZoneSetting,
+}
+
+impl MemberSetup {
+    /// The member keeps the zone of its last run.
+    pub(crate) fn new(options: Options, imports: Imports) -> Self {
+        let zone = ZoneSetting::Keep;
+        Self {
+            options,
+            imports,
+            zone,
+        }
+    }
+}
+
 /// Starts the driver. Returns its command queue and a future that resolves when it ends.
 pub(crate) async fn start(
     node: Node,
     directory: PathBuf,
-    options: Options,
-    imports: Imports,
-    zone: ZoneSetting,
+    setup: MemberSetup,
     counters: Arc<Counters>,
 ) -> Result<(mpsc::Sender<Command>, BoxFuture<'static, ()>), Failure> {
+    let MemberSetup {
+        options,
+        imports,
+        zone,
+    } = setup;
     let home = directory.clone();
     let mut state = kvdb::task::spawn_blocking(move || State::open(&home)).await??;
     disks::check(&node, &directory, &mut state).await?;
@@ -575,14 +597,13 @@ impl Driver {
                 generation,
                 dropped,
             } => {
-                store::destroy(
-                    node.clone(),
+                let copy = store::CopyToDelete {
                     database,
                     name,
                     generation,
                     dropped,
-                    events.clone(),
-                );
+                };
+                store::destroy(node.clone(), copy, events.clone());
             }
             Action::Commit(handle, group, began) => {
                 let mode = CommitMode::of(&self.member, &handle.id(), began);

@@ -490,8 +490,14 @@ impl Reader {
             Source::Partitions(..) => Err(kvdb::ReadError::Dropped.into()),
             Source::ThisMember(fleet) => fleet.open_here(&request, only).await,
             Source::Standalone(node, database, demand) => Ok(Served {
-                value: replica::open(database.clone(), &request, demand, None, None, only.clone())
-                    .await?,
+                value: replica::open(
+                    database.clone(),
+                    &request,
+                    demand,
+                    replica::HolderWatch::default(),
+                    only.clone(),
+                )
+                .await?,
                 served_by: *node,
                 stale: false,
             }),

@@ -45,15 +45,17 @@ use crate::claims::Want;
 use crate::limits::{HOUSEKEEPING_INTERVAL, MAX_DEADLINE};
 use crate::registry::{Entries, NewSettings, Touched};
 use crate::routing::{self, Origin};
-use crate::wire::{Body, Frame, Report};
+use crate::wire::{Body, Frame};
 
 pub(crate) use calls::Batch;
-use calls::{CallPath, CallState};
+use calls::{CallPath, CallState, IncomingCall};
 use changes::{
     Admissions, Changes, Labels, Polls, Proposal, Recovery, RemovalRequest, Removals, Request,
     admin, partitions,
 };
-use context::{Context, Impairments, Leases, Outbox, ReportRequest, Rpc};
+use context::{
+    Context, Impairments, IndirectProbe, Leases, Outbox, ReceivedReport, ReportRequest, Rpc,
+};
 use holdings::{Databases, Holdings, Replicas, Requests, Takeover, View, disk_space};
 use liveness::Liveness;
 use pauses::Pauses;
@@ -317,10 +319,13 @@ impl Controller {
                 operation,
                 patience,
             } => {
-                let origin = Origin::Here(token);
+                let incoming = IncomingCall {
+                    origin: Origin::Here(token),
+                    request,
+                    database,
+                };
                 let deadline = now + patience.min(MAX_DEADLINE);
-                self.call_path()
-                    .call(origin, request, database, operation, deadline);
+                self.call_path().call(incoming, operation, deadline);
             }
             // Ignore the store's response if the call no longer waits for it: a conditional write can move to another decider during its
             // commit.
@@ -550,15 +555,16 @@ impl Controller {
                     }
                     self.alive(member, boot, now);
                 }
-                Some(Rpc::ProbeFor(asker, id)) if member == from => {
+                Some(Rpc::ProbeFor(probe)) if member == from => {
                     self.alive(member, boot, now);
-                    self.liveness
-                        .relay(&mut self.cx, asker, id, member, boot, now);
+                    self.liveness.relay(&mut self.cx, probe, member, boot, now);
                 }
                 _ => {}
             },
             Frame::ProbeFor { id, target } => {
-                let id = cx.out.begin_rpc(Rpc::ProbeFor(from, id));
+                let id = cx
+                    .out
+                    .begin_rpc(Rpc::ProbeFor(IndirectProbe { asker: from, id }));
                 cx.out.send(target, Frame::Probe { id });
             }
             Frame::Lookup { id, epoch } if epoch != cx.epoch => liveness::send_view(cx, from, id),
@@ -578,7 +584,15 @@ impl Controller {
                 id,
                 database,
                 report,
-            } => self.report(from, id, database, report, now),
+            } => {
+                let received = ReceivedReport {
+                    from,
+                    id,
+                    database,
+                    report,
+                };
+                self.report(received, now);
+            }
             Frame::Cover(cover) => {
                 let database = cover.database;
                 self.holdings().asked_to_cover(from, cover);
@@ -635,9 +649,13 @@ impl Controller {
                 if epoch != cx.epoch {
                     liveness::send_view(cx, from, 0);
                 }
+                let incoming = IncomingCall {
+                    origin,
+                    request,
+                    database,
+                };
                 let left = Duration::from_millis(deadline_ms);
-                self.call_path()
-                    .forwarded(origin, request, database, operation, left, now);
+                self.call_path().forwarded(incoming, operation, left, now);
             }
             Frame::Reply { call, code, body } => {
                 self.call_path().replied(from, call, code, body);
@@ -670,60 +688,51 @@ impl Controller {
     }
 
     /// Passes a member's report to the part that requested it.
-    fn report(
-        &mut self,
-        from: PeerId,
-        id: u64,
-        database: DatabaseId,
-        report: Option<Report>,
-        now: Moment,
-    ) {
-        if self
-            .call_path()
-            .report(database, id, from, report.as_ref(), now)
-        {
+    fn report(&mut self, received: ReceivedReport, now: Moment) {
+        if self.call_path().report(&received, now) {
             return;
         }
+        let ReceivedReport {
+            from, id, database, ..
+        } = received;
         let cx = &mut self.cx;
         let Some(rpc) = cx.out.end_rpc(id) else {
             return;
         };
-        if let Some(report) = &report {
-            self.replicas.verify(cx, from, id, database, rpc, report);
-        }
+        self.replicas.verify(cx, rpc, &received);
         match rpc {
             Rpc::Lease(asked) if database == cx.registry_id => {
-                if let Some(report) = report {
+                if let Some(report) = received.report {
                     cx.links.measured(from, now.saturating_sub(asked));
                     cx.confirm_membership(from, asked);
                     self.leases.report(from, asked, report);
                     self.advance_leases(now);
                 }
             }
-            Rpc::Copy if report.is_none() && !cx.registry.claims(&database).contains_key(&from) => {
+            Rpc::Copy
+                if received.report.is_none()
+                    && !cx.registry.claims(&database).contains_key(&from) =>
+            {
                 cx.without_copy.entry(database).or_default().insert(from);
             }
-            Rpc::Survey => self
-                .recovery
-                .report(cx, &self.databases, from, database, report, now),
+            Rpc::Survey => self.recovery.report(cx, &self.databases, received, now),
             Rpc::Comparison(round) if database == cx.registry_id => {
                 cx.confirm_membership(from, Moment::ZERO);
-                let is_current = self.changes.sync.report(round, from, report);
+                let is_current = self.changes.sync.report(round, from, received.report);
                 if is_current {
                     self.finish_registry_sync(now);
                 }
             }
             Rpc::Holding(asked, generation) if asked == database => {
-                self.holdings()
-                    .report(database, generation, from, id, report);
+                self.holdings().report(received, generation);
             }
             Rpc::Transfer(asked, transfer) if asked == database => {
-                self.coordinator.report(&database, transfer, from, report);
+                self.coordinator
+                    .report(&database, transfer, from, received.report);
             }
-            Rpc::Deciding(asked, attempt) if asked == database => self
-                .calls
-                .legacy
-                .report(cx, database, attempt, from, report),
+            Rpc::Deciding(asked, attempt) if asked == database => {
+                self.calls.legacy.report(cx, received, attempt);
+            }
             _ => {}
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use kvdb::{NetworkError, Node, NodeConfig, OpenError, StoreOpenError};
 
 use super::Kvdb;
-use crate::driver::{Imports, ZoneSetting};
+use crate::driver::{Imports, MemberSetup, ZoneSetting};
 use crate::group::Groups;
 use crate::handle::Barrier;
 use crate::join::{
@@ -153,10 +153,14 @@ impl Startup {
         } else if let Some(options) = self.member {
             let imports = Imports::exclusive(self.settings).map_err(FleetError::from)?;
             let node = node.clone();
-            let zone = self.zone;
+            let setup = MemberSetup {
+                options,
+                imports,
+                zone: self.zone,
+            };
             let fleet = fleet.insert(match enrollment {
-                Some(it) => it.start_with(node, options, imports, zone).await?,
-                None => Fleet::start_with(node, directory, options, imports, zone, None).await?,
+                Some(enrollment) => enrollment.start_with(node, setup).await?,
+                None => Fleet::start_with(node, directory, setup, None).await?,
             });
             if (self.name.is_some() || fleet.member_names().await?.get(&me).is_none())
                 && let Some(name) = self.name.or_else(self.default_name)

@@ -115,15 +115,23 @@ pub(super) fn close(database: Database, events: mpsc::Sender<Event>) {
     });
 }
 
-/// Deletes the local copy of one generation, and reports when the deletion is durable.
-pub(super) fn destroy(
-    node: Node,
-    database: DatabaseId,
-    name: DatabaseName,
-    generation: u64,
-    dropped: bool,
-    events: mpsc::Sender<Event>,
-) {
+/// The local copy of one generation of a database.
+pub(super) struct CopyToDelete {
+    pub(super) database: DatabaseId,
+    pub(super) name: DatabaseName,
+    pub(super) generation: u64,
+    /// The database was dropped, as opposed to handed off.
+    pub(super) dropped: bool,
+}
+
+/// Deletes a copy, and reports when the deletion is durable.
+pub(super) fn destroy(node: Node, copy: CopyToDelete, events: mpsc::Sender<Event>) {
+    let CopyToDelete {
+        database,
+        name,
+        generation,
+        dropped,
+    } = copy;
     kvdb::task::spawn(async move {
         while !events.is_closed() {
             let gone = if dropped {

@@ -13,7 +13,7 @@ use kvdb::{Node, ReadError};
 
 use super::rejoin::rejoin;
 use super::{Bootstrap, JoinError, Replacement, files, formation, redeem, replacement};
-use crate::driver::{Imports, ZoneSetting, list_all};
+use crate::driver::{Imports, MemberSetup, list_all};
 use crate::{DatabaseSettings, Fleet, FleetError, MemberName, Options, Replica};
 
 /// A local record that marks a private fleet's data. Unlike the roster and a replica's state, it is part of a backup.
@@ -182,8 +182,8 @@ impl Enrollment {
     /// # Errors
     /// As [`Fleet::start`].
     pub async fn start(self, node: Node, options: Options) -> Result<Fleet, FleetError> {
-        self.start_with(node, options, Imports::default(), ZoneSetting::Keep)
-            .await
+        let setup = MemberSetup::new(options, Imports::default());
+        self.start_with(node, setup).await
     }
 
     /// As [`Fleet::start_exclusive`], with the enrolled members.
@@ -196,26 +196,18 @@ impl Enrollment {
         options: Options,
         settings: Option<DatabaseSettings>,
     ) -> Result<Fleet, FleetError> {
-        self.start_with(
-            node,
-            options,
-            Imports::exclusive(settings)?,
-            ZoneSetting::Keep,
-        )
-        .await
+        let setup = MemberSetup::new(options, Imports::exclusive(settings)?);
+        self.start_with(node, setup).await
     }
 
     pub(crate) async fn start_with(
         mut self,
         node: Node,
-        mut options: Options,
-        imports: Imports,
-        zone: ZoneSetting,
+        mut setup: MemberSetup,
     ) -> Result<Fleet, FleetError> {
-        options.members = self.roster.keys().copied().collect();
+        setup.options.members = self.roster.keys().copied().collect();
         let directory = node.data_dir().to_owned();
-        let fleet =
-            Fleet::start_with(node.clone(), directory, options, imports, zone, self.secret).await?;
+        let fleet = Fleet::start_with(node.clone(), directory, setup, self.secret).await?;
         let others = fleet.look(|fleet, _| fleet.membership().others().collect::<Vec<_>>());
         for peer in others.await? {
             if let Some(addresses) = self.roster.remove(&peer) {

@@ -7,7 +7,7 @@ use futures::future::{FutureExt as _, OptionFuture};
 use kvdb::Node;
 
 use super::{FleetSecret, server};
-use crate::driver::{self, Counters, Imports, ZoneSetting};
+use crate::driver::{self, Counters, Imports, MemberSetup};
 use crate::fleet::reads::Reads;
 use crate::fleet::{WeakFleet, health};
 use crate::{DatabaseSettings, Fleet, FleetError, Options};
@@ -28,15 +28,8 @@ impl Fleet {
         directory: PathBuf,
         options: Options,
     ) -> Result<Self, FleetError> {
-        Self::start_with(
-            node,
-            directory,
-            options,
-            Imports::default(),
-            ZoneSetting::Keep,
-            None,
-        )
-        .await
+        let setup = MemberSetup::new(options, Imports::default());
+        Self::start_with(node, directory, setup, None).await
     }
 
     /// As [`Fleet::start`], for a node without private databases: every start imports the local databases that the fleet does not
@@ -50,21 +43,19 @@ impl Fleet {
         options: Options,
         settings: Option<DatabaseSettings>,
     ) -> Result<Self, FleetError> {
-        let imports = Imports::exclusive(settings)?;
-        Self::start_with(node, directory, options, imports, ZoneSetting::Keep, None).await
+        let setup = MemberSetup::new(options, Imports::exclusive(settings)?);
+        Self::start_with(node, directory, setup, None).await
     }
 
     pub(crate) async fn start_with(
         node: Node,
         directory: PathBuf,
-        options: Options,
-        imports: Imports,
-        zone: ZoneSetting,
+        setup: MemberSetup,
         secret: Option<FleetSecret>,
     ) -> Result<Self, FleetError> {
-        options.check(node.peer_id())?;
+        setup.options.check(node.peer_id())?;
         // An application's node is online before this call, and may have synced with the members already.
-        super::check_leaves_no_peers(&node, &directory, &options.members).await?;
+        super::check_leaves_no_peers(&node, &directory, &setup.options.members).await?;
         if node.is_open_to_all() {
             tracing::warn!(
                 "any peer that connects can read and write the fleet's databases; restrict `NetworkOptions::allow` to the members"
@@ -83,9 +74,7 @@ impl Fleet {
         let started = Box::pin(driver::start(
             node.clone(),
             directory,
-            options,
-            imports,
-            zone,
+            setup,
             Arc::clone(&counters),
         ))
         .await;

@@ -38,8 +38,13 @@ impl Fleet {
         if matches!(request.query, Query::Get(_) | Query::GetMany(_)) {
             let demand = &self.reads.demand;
             let read = || async {
-                let records =
-                    replica::open(database.clone(), request, demand, None, None, Only::All);
+                let records = replica::open(
+                    database.clone(),
+                    request,
+                    demand,
+                    replica::HolderWatch::default(),
+                    Only::All,
+                );
                 records.await?.try_collect::<Vec<_>>().await
             };
             let bytes = |records: &Vec<_>| records.iter().map(value_bytes).sum();
@@ -53,8 +58,7 @@ impl Fleet {
             database,
             request,
             &self.reads.demand,
-            cursors,
-            check,
+            replica::HolderWatch { cursors, check },
             only.clone(),
         )
         .await;

@@ -21,16 +21,24 @@ use super::{
 use crate::fleet::demand::blocking;
 use crate::limits::{MAX_DEADLINE, WATCH_CATCH_UP, WATCH_POSITION_INTERVAL};
 
-/// Waits for `request.at` and runs the query. With `cursors`, a watch accepts any replica's token and reports positions that are
-/// valid on other replicas. With `check`, it reports an expiry only after a quorum check. `only` narrows a watch or a listing.
+/// The additions to a watch that a fleet's holder serves.
+#[derive(Default)]
+pub(super) struct HolderWatch {
+    /// If set, the watch accepts any replica's token, and reports positions that are valid on other replicas.
+    pub(super) cursors: Option<WatchCursors>,
+    /// If set, the watch reports an expiry only after a quorum check.
+    pub(super) check: Option<QuorumCheck>,
+}
+
+/// Waits for `request.at` and runs the query. `only` narrows a watch or a listing.
 pub(super) async fn open(
     database: Database,
     request: &Request,
     demand: &StreamDemand,
-    cursors: Option<WatchCursors>,
-    check: Option<QuorumCheck>,
+    watch: HolderWatch,
     only: Only,
 ) -> Result<ReadStream<Record>, ReadFailure> {
+    let HolderWatch { cursors, check } = watch;
     if let Some(dot) = request.at {
         wait(&database, dot, None, request.wait).await?;
     }

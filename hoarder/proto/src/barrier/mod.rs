@@ -71,10 +71,13 @@ struct Wait {
 }
 
 /// The writes of one block that wait under one token.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub(crate) struct WaitingWrites {
     pub(crate) token: u64,
     pub(crate) count: usize,
+    pub(crate) durability: Durability,
+    pub(crate) deadline: Moment,
+    pub(crate) agreement: Option<Agreement>,
 }
 
 /// A waiting write's dot and call number, ordered by dot.
@@ -240,27 +243,25 @@ impl Barrier {
         deadline: Moment,
         agreement: Option<Agreement>,
     ) {
-        let writes = WaitingWrites { token, count: 1 };
-        self.wait_for_group(database, dot, writes, durability, deadline, agreement);
+        let writes = WaitingWrites {
+            token,
+            count: 1,
+            durability,
+            deadline,
+            agreement,
+        };
+        self.wait_for_group(database, dot, writes);
     }
 
     /// As [`Self::wait`], for a number of writes in one block.
-    pub(crate) fn wait_for_group(
-        &mut self,
-        database: DatabaseId,
-        dot: Dot,
-        writes: WaitingWrites,
-        durability: Durability,
-        deadline: Moment,
-        agreement: Option<Agreement>,
-    ) {
+    pub(crate) fn wait_for_group(&mut self, database: DatabaseId, dot: Dot, writes: WaitingWrites) {
         let wait = Wait {
             acknowledged: None,
             all: None,
             writes: writes.count,
-            durability,
-            deadline,
-            agreement,
+            durability: writes.durability,
+            deadline: writes.deadline,
+            agreement: writes.agreement,
         };
         self.insert(
             database,

@@ -685,14 +685,15 @@ impl Controller {
         now: Moment,
     ) -> Vec<Output> {
         self.notice_pause(now);
-        if self.admissions.begin(
-            &mut self.cx,
-            &mut self.changes,
+        let call = changes::AdmissionCall {
             token,
             request,
             wall_ms,
-            now,
-        ) {
+        };
+        if self
+            .admissions
+            .begin(&mut self.cx, &mut self.changes, call, now)
+        {
             self.advance_registry_sync(now);
         }
         self.cx.out.take()

@@ -8,7 +8,7 @@ use crdt::{Signer, Verifier};
 use kvdb_proto::PeerId;
 use kvdb_proto::identity::peer_of;
 
-use super::context::{Absence, AbsentMember, Context, Topology};
+use super::context::{Absence, AbsentMember, Context, IndirectProbe, Topology};
 use super::ring::Ring;
 use crate::limits::SUSPECT_AFTER;
 use crate::links::Cuts;
@@ -123,12 +123,12 @@ impl Liveness {
     pub(super) fn relay(
         &mut self,
         cx: &mut Context,
-        asker: PeerId,
-        id: u64,
+        probe: IndirectProbe,
         member: PeerId,
         boot: u64,
         now: Moment,
     ) {
+        let IndirectProbe { asker, id } = probe;
         self.cuts.relayed(asker, member, now);
         cx.out.send(asker, Frame::Alive { id, member, boot });
         if let Some(heartbeat) = cx.membership.last_beat(&member, now) {

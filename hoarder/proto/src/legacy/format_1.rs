@@ -13,7 +13,7 @@ use kvdb_proto::PeerId;
 use super::Agreement;
 use crate::barrier::{Outcome, UnconfirmedReason};
 use crate::controller::calls::Admission;
-use crate::controller::context::{Context, Rpc};
+use crate::controller::context::{Context, ReceivedReport, Rpc};
 use crate::controller::holdings::{Databases, View};
 use crate::limits::CHECK_RETRY;
 use crate::registry::EXPIRY_LEVEL;
@@ -270,14 +270,13 @@ impl Format1 {
         }
     }
 
-    pub(crate) fn report(
-        &mut self,
-        cx: &mut Context,
-        database: DatabaseId,
-        attempt: u64,
-        from: PeerId,
-        report: Option<Report>,
-    ) {
+    pub(crate) fn report(&mut self, cx: &mut Context, received: ReceivedReport, attempt: u64) {
+        let ReceivedReport {
+            database,
+            from,
+            report,
+            ..
+        } = received;
         if let Some(takeover) = self.takeover(&database, attempt) {
             takeover.reports.insert(from, report);
             cx.reconcile.want(database);

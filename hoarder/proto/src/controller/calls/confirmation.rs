@@ -62,14 +62,14 @@ impl Confirmer<'_> {
                 .request(self.cx, self.databases, call, token, dot)
         });
         let barrier = &mut self.cx.barrier;
-        barrier.wait_for_group(
-            database,
-            dot,
-            WaitingWrites { token, count },
+        let writes = WaitingWrites {
+            token,
+            count,
             durability,
             deadline,
             agreement,
-        );
+        };
+        barrier.wait_for_group(database, dot, writes);
         // Otherwise a later acknowledgement releases the group.
         if barrier.is_stored_here(&database, &dot) {
             self.settle(database);

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use crdt::{DatabaseId, RequestId, VersionVector, WallTime};
 use kvdb_proto::PeerId;
 
-use super::context::{Context, Leases};
+use super::context::{Context, Leases, ReceivedReport};
 use super::holdings::{Databases, View};
 use crate::Moment;
 use crate::agreement::{self, Done};
@@ -30,7 +30,7 @@ use crate::claims::Readiness;
 use crate::limits::{DEFAULT_DEADLINE, MAX_CALLS, MAX_DEADLINE};
 use crate::routing::{Begun, NOTHING, Origin, Waiting};
 use crate::wire::{
-    Answer, Code, Delegation, Frame, Message, Operation, Refusal, Report, WireError, WriteVerdict,
+    Answer, Code, Delegation, Frame, Message, Operation, Refusal, WireError, WriteVerdict,
 };
 
 use committer::DelegatedBatch;
@@ -45,6 +45,14 @@ pub(super) use read_lease::is_check;
 pub(crate) use rules::Admission;
 pub(super) use rules::{needs_quorum, require_agreement};
 pub(super) use state::CallState;
+
+/// The source, request id and database of a call that is about to be registered.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct IncomingCall {
+    pub(crate) origin: Origin,
+    pub(crate) request: RequestId,
+    pub(crate) database: DatabaseId,
+}
 
 /// A read or write that another member forwarded.
 #[derive(Debug)]
@@ -247,15 +255,8 @@ impl CallPath<'_> {
         }
     }
 
-    pub(crate) fn call(
-        &mut self,
-        origin: Origin,
-        request: RequestId,
-        database: DatabaseId,
-        operation: Operation,
-        deadline: Moment,
-    ) {
-        if let Some(call) = self.begin_call(origin, request, database, operation, deadline) {
+    pub(crate) fn call(&mut self, incoming: IncomingCall, operation: Operation, deadline: Moment) {
+        if let Some(call) = self.begin_call(incoming, operation, deadline) {
             self.state.reroute(call);
         }
     }
@@ -263,9 +264,7 @@ impl CallPath<'_> {
     /// Starts a call that another member forwarded. `left` is the time that remained when the call was sent, which may be long ago.
     pub(crate) fn forwarded(
         &mut self,
-        origin: Origin,
-        request: RequestId,
-        database: DatabaseId,
+        incoming: IncomingCall,
         body: Result<ForwardedOperation, WireError>,
         left: Duration,
         now: Moment,
@@ -279,7 +278,7 @@ impl CallPath<'_> {
                 let bound = times.map_or(u64::MAX, |(end, time)| end.0.saturating_sub(time.0));
                 if bound > 0 {
                     let left = left.min(MAX_DEADLINE).min(Duration::from_millis(bound));
-                    return self.call(origin, request, database, operation, now + left);
+                    return self.call(incoming, operation, now + left);
                 }
                 (Code::NotReady, NOTHING)
             }
@@ -287,7 +286,7 @@ impl CallPath<'_> {
         };
         self.cx
             .out
-            .reply(origin, code, Answer::plain(self.cx.me, payload));
+            .reply(incoming.origin, code, Answer::plain(self.cx.me, payload));
     }
 
     /// Registers a quorum check for a reader of the local copy.
@@ -304,7 +303,12 @@ impl CallPath<'_> {
             confirmed,
             payload: NOTHING,
         };
-        let call = self.begin_call(Origin::Here(token), request, database, operation, deadline)?;
+        let incoming = IncomingCall {
+            origin: Origin::Here(token),
+            request,
+            database,
+        };
+        let call = self.begin_call(incoming, operation, deadline)?;
         self.state.calls.check_only(call);
         Some(call)
     }
@@ -312,12 +316,15 @@ impl CallPath<'_> {
     /// Registers a call, unless it is refused or joins an earlier attempt.
     fn begin_call(
         &mut self,
-        origin: Origin,
-        request: RequestId,
-        database: DatabaseId,
+        incoming: IncomingCall,
         mut operation: Operation,
         deadline: Moment,
     ) -> Option<u64> {
+        let IncomingCall {
+            origin,
+            request,
+            database,
+        } = incoming;
         if let Operation::Write {
             durability: asked @ None,
             ..
@@ -378,14 +385,11 @@ impl CallPath<'_> {
     }
 
     /// Passes a report to the read lease and the quorum check. Returns whether the check requested it.
-    pub(super) fn report(
-        &mut self,
-        database: DatabaseId,
-        id: u64,
-        from: PeerId,
-        report: Option<&Report>,
-        now: Moment,
-    ) -> bool {
+    pub(super) fn report(&mut self, received: &ReceivedReport, now: Moment) -> bool {
+        let ReceivedReport {
+            from, id, database, ..
+        } = *received;
+        let report = received.report.as_ref();
         if let Some(report) = report {
             self.state.read_leases.response(&database, from, id, report);
         }

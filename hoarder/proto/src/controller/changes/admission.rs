@@ -47,12 +47,18 @@ pub enum Admission {
     Trusted(PeerId),
 }
 
+/// An [`Admission`], with its caller's token and the Unix time of its arrival.
+#[derive(Debug)]
+pub(crate) struct AdmissionCall {
+    pub(crate) token: u64,
+    pub(crate) request: Admission,
+    pub(crate) wall_ms: u64,
+}
+
 /// A request that waits for a registry sync.
 #[derive(Debug)]
 struct Queued {
-    token: u64,
-    request: Admission,
-    wall_ms: u64,
+    call: AdmissionCall,
     round: u64,
     deadline: Moment,
 }
@@ -70,21 +76,17 @@ impl Admissions {
         &mut self,
         cx: &mut Context,
         changes: &mut Changes,
-        token: u64,
-        request: Admission,
-        wall_ms: u64,
+        call: AdmissionCall,
         now: Moment,
     ) -> bool {
-        if let Some(outcome) = immediate_outcome(cx, &request) {
-            cx.out.push(Output::Record(token, outcome));
+        if let Some(outcome) = immediate_outcome(cx, &call.request) {
+            cx.out.push(Output::Record(call.token, outcome));
             return false;
         }
         let round = changes.sync.next();
         changes.sync.want(round);
         self.queue.push(Queued {
-            token,
-            request,
-            wall_ms,
+            call,
             round,
             deadline: now + DEFAULT_DEADLINE,
         });
@@ -99,17 +101,17 @@ impl Admissions {
         let is_due = |queued: &mut Queued| queued.round <= synced || now >= queued.deadline;
         let due: Vec<_> = self.queue.extract_if(.., is_due).collect();
         for queued in due {
-            let done = match queued.request {
+            let done = match queued.call.request {
                 Admission::Invite(..) | Admission::Revoke(_) => RecordDone::Changed,
                 Admission::Redeem(..) | Admission::Trusted(_) => RecordDone::Added,
             };
             let entries = if now < queued.deadline && cx.is_member() {
-                self.admission_entries(cx, queued.request, queued.wall_ms)
+                self.admission_entries(cx, queued.call.request, queued.call.wall_ms)
             } else {
                 Err(RegistryError::NotReady)
             };
             let proposal = entries.map(|entries| Proposal::Write(done, entries));
-            changes.submit(cx, queued.token, queued.deadline, proposal);
+            changes.submit(cx, queued.call.token, queued.deadline, proposal);
         }
     }
 

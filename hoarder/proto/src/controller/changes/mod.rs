@@ -22,7 +22,7 @@ use crate::registry::{Entries, majority};
 use crate::{Moment, Output};
 
 pub use admission::Admission;
-pub(super) use admission::{Admissions, invitations};
+pub(super) use admission::{AdmissionCall, Admissions, invitations};
 pub(super) use labels::Labels;
 pub(super) use learners::{member_added, member_entries, update_voters};
 pub(super) use polls::Polls;

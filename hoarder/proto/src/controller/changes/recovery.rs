@@ -5,14 +5,13 @@ use std::collections::{BTreeSet, VecDeque};
 use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
 
-use crate::controller::context::{Context, Rpc};
+use crate::controller::context::{Context, ReceivedReport, Rpc};
 use crate::controller::holdings::{Databases, View};
 use crate::membership::Membership;
 use crate::recovery::{
     Adoption, FleetView, Origin, Plan, RecoveryError, RecoverySurvey, STALL_TIMEOUT,
 };
 use crate::registry::{DatabaseSettings, Entries, NewSettings, Registry};
-use crate::wire::Report;
 use crate::{Moment, Output, StoreId};
 
 /// The controller's recovery state.
@@ -193,11 +192,15 @@ impl Recovery {
         &mut self,
         cx: &mut Context,
         databases: &Databases,
-        from: PeerId,
-        database: DatabaseId,
-        report: Option<Report>,
+        received: ReceivedReport,
         now: Moment,
     ) {
+        let ReceivedReport {
+            from,
+            database,
+            report,
+            ..
+        } = received;
         if let Some(Run { progress, stage }) = &mut self.run
             && let Stage::Surveying { survey, .. } = stage
             && survey.report(from, database, report)

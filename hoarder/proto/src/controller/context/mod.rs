@@ -39,8 +39,8 @@ pub(super) use clock::SOURCES;
 pub(super) use debts::ReportRequest;
 pub(super) use impairments::Impairments;
 pub(super) use lease::{Fence, Leases};
-pub(super) use outbox::Outbox;
-pub(crate) use outbox::Rpc;
+pub(super) use outbox::{IndirectProbe, Outbox};
+pub(crate) use outbox::{ReceivedReport, Rpc};
 pub(super) use registry_sync::{RegistrySync, SyncProgress};
 pub(super) use topology::{Absence, AbsentMember, Topology};
 

@@ -9,7 +9,7 @@ use kvdb_proto::replication::internal::MergedProposal;
 use crate::agreement::{Kind, Task};
 use crate::registry::Entries;
 use crate::routing::Origin;
-use crate::wire::{Answer, Code, Frame};
+use crate::wire::{Answer, Code, Frame, Report};
 use crate::{Moment, Output};
 
 /// Maximum outstanding requests. The oldest is dropped, and its owner retries.
@@ -40,8 +40,25 @@ pub(crate) enum Rpc {
     Time(Moment),
     /// A probe, sent at this time.
     Probe(Moment),
-    /// An indirect probe, with the requester and its request id.
-    ProbeFor(PeerId, u64),
+    /// A probe on behalf of another member.
+    ProbeFor(IndirectProbe),
+}
+
+/// The member that asked this one to probe a third, and its request id.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct IndirectProbe {
+    pub(crate) asker: PeerId,
+    pub(crate) id: u64,
+}
+
+/// A member's response to the request `id` for its report on a database.
+#[derive(Debug)]
+pub(crate) struct ReceivedReport {
+    pub(crate) from: PeerId,
+    pub(crate) id: u64,
+    pub(crate) database: DatabaseId,
+    /// `None` if the member has no copy.
+    pub(crate) report: Option<Report>,
 }
 
 pub(crate) struct Outbox {

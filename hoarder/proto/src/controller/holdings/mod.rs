@@ -14,11 +14,11 @@ use std::ops::Bound;
 use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
 
-use super::context::{Context, Fence, Leases, SyncProgress};
+use super::context::{Context, Fence, Leases, ReceivedReport, SyncProgress};
 use crate::claims::{self, Holding, Readiness, Want};
 use crate::limits::{MAX_WAITING_QUESTIONS, REGISTRY_LEASE};
 use crate::registry::{Claim, ClaimState, claim_key};
-use crate::wire::{Cover, CoverAnswer, Frame, Purpose, Report, Verdict};
+use crate::wire::{Cover, CoverAnswer, Frame, Purpose, Verdict};
 use crate::{Moment, Output};
 
 use database::{AdmissionFence, ClaimWrite, DeferredCover, Merging, Sizes};
@@ -323,14 +323,13 @@ impl Holdings<'_> {
     }
 
     /// Records another holder's report for this node's join, unless the catch-up has restarted since the request.
-    pub(super) fn report(
-        &mut self,
-        database: DatabaseId,
-        generation: u64,
-        from: PeerId,
-        id: u64,
-        report: Option<Report>,
-    ) {
+    pub(super) fn report(&mut self, received: ReceivedReport, generation: u64) {
+        let ReceivedReport {
+            database,
+            from,
+            id,
+            report,
+        } = received;
         self.requests.answered(&from, id);
         self.requests.send(self.cx, self.databases);
         if let Some(holding) = self.databases.holding_mut(&database)

@@ -8,9 +8,9 @@ use kvdb_proto::PeerId;
 
 use super::Databases;
 use crate::StoreId;
-use crate::controller::context::{Context, Rpc};
+use crate::controller::context::{Context, ReceivedReport, Rpc};
 use crate::limits::RECONCILE_BATCH;
-use crate::wire::{Frame, Report};
+use crate::wire::Frame;
 
 /// The copies at other members that have acknowledged writes, including their copies of the registry.
 #[derive(Debug, Default)]
@@ -116,15 +116,13 @@ impl Replicas {
 
     /// Notifies a member that reports less than it acknowledged on the same store. Acknowledgements can overtake a report, so
     /// the member is asked again first, and only the response to the latest such request counts.
-    pub(crate) fn verify(
-        &mut self,
-        cx: &mut Context,
-        from: PeerId,
-        id: u64,
-        database: DatabaseId,
-        ask: Rpc,
-        report: &Report,
-    ) {
+    pub(crate) fn verify(&mut self, cx: &mut Context, ask: Rpc, received: &ReceivedReport) {
+        let ReceivedReport {
+            from, id, database, ..
+        } = *received;
+        let Some(report) = &received.report else {
+            return;
+        };
         let key = MemberCopy {
             database,
             peer: from,
