@@ -6,7 +6,7 @@ use kvdb_proto::replication::backend::{PlainView, SnapshotView as _, read_view};
 use kvdb_proto::replication::machine::{Input, Output, Ticket};
 use kvdb_proto::replication::ranges::read_range;
 
-use crate::engine::DeliverySize;
+use crate::engine::SessionDelivery;
 use crate::net::Side;
 use crate::node::{Reservation, Sender};
 use crate::observe::{NodeId, Observation};
@@ -181,8 +181,14 @@ impl World {
                     let refusal = Err(kvdb_proto::WriteError::Read {
                         cause: "no read quorum".to_owned(),
                     });
-                    let size = DeliverySize { bytes, count };
-                    world.session_delivered(id, session, size, room, database, refusal);
+                    let blocks = SessionDelivery {
+                        session,
+                        bytes,
+                        count,
+                        room,
+                        database,
+                    };
+                    world.session_delivered(id, blocks, refusal);
                 };
                 if needs_check {
                     self.check_quorum(id, database, deliver);

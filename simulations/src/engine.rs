@@ -17,17 +17,21 @@ use crate::node::{RunningSync, Sender, WaitingWork};
 use crate::observe::{End, NodeId, Observation};
 use crate::time::Time;
 use crate::world::{Event, ReadJob, World};
+use crate::writes::Question;
 
 /// The duration of a buffered commit in microseconds: the minimum, and the mean of the rest.
 const COMMIT: (u64, u64) = (20, 40);
 /// The mean duration of an fsync in microseconds.
 const SYNC: u64 = 1_500;
 
-/// The size and the number of the blocks that a session hands to the engine.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct DeliverySize {
+/// The blocks that a session hands to the engine.
+#[derive(Debug)]
+pub(crate) struct SessionDelivery {
+    pub(crate) session: kvdb_proto::replication::sync::SessionId,
     pub(crate) bytes: u64,
     pub(crate) count: usize,
+    pub(crate) room: Vec<crate::node::Reservation>,
+    pub(crate) database: crdt::DatabaseId,
 }
 
 /// Whether a turn with this task waits for an fsync.
@@ -327,7 +331,14 @@ impl World {
                 self.answered(client, attempt, id, &answer);
             }
             (Sender::Crowd(client, database, request, ops), Reply::Written(answer)) => {
-                self.crowd_answered(id, client, database, request, &ops, &answer);
+                let question = Question {
+                    client,
+                    database,
+                    request,
+                    ops,
+                    durability: crdt::Durability::Buffered,
+                };
+                self.observe_answer(id, &question, &answer);
             }
             (
                 Sender::Session {
@@ -339,8 +350,14 @@ impl World {
                 },
                 Reply::Delivered(answer),
             ) => {
-                let size = DeliverySize { bytes, count };
-                self.session_delivered(id, session, size, room, database, answer);
+                let blocks = SessionDelivery {
+                    session,
+                    bytes,
+                    count,
+                    room,
+                    database,
+                };
+                self.session_delivered(id, blocks, answer);
             }
             (Sender::Gossip(database, from, author), Reply::Delivered(answer)) => {
                 let delivery = answer.ok();
@@ -384,12 +401,16 @@ impl World {
     pub(crate) fn session_delivered(
         &mut self,
         id: NodeId,
-        session: kvdb_proto::replication::sync::SessionId,
-        DeliverySize { bytes, count }: DeliverySize,
-        room: Vec<crate::node::Reservation>,
-        database: crdt::DatabaseId,
+        blocks: SessionDelivery,
         answer: Result<kvdb_proto::engine::types::Delivery, WriteError>,
     ) {
+        let SessionDelivery {
+            session,
+            bytes,
+            count,
+            room,
+            database,
+        } = blocks;
         if let Ok(delivery) = &answer {
             self.observe(&Observation::Delivered {
                 node: id,

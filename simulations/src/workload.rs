@@ -265,28 +265,6 @@ impl World {
         true
     }
 
-    /// Handles the reply to a write of a burst.
-    pub(crate) fn crowd_answered(
-        &mut self,
-        node: NodeId,
-        client: ClientId,
-        database: DatabaseId,
-        request: RequestId,
-        ops: &[LocalOp],
-        answer: &Result<Written, WriteError>,
-    ) {
-        let durability = Durability::Buffered;
-        self.observe(&Observation::Answered {
-            client,
-            node,
-            database,
-            request,
-            ops,
-            durability,
-            answer,
-        });
-    }
-
     pub(crate) fn answered(
         &mut self,
         id: ClientId,

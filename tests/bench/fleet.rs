@@ -20,7 +20,7 @@ use tests::database_client;
 use crate::bare::per_second;
 use crate::ours::{self, Ours, typed_key};
 use crate::report::{Bound, Report, median, quantile};
-use crate::rows::{Scale, compare, runtime, temp, value};
+use crate::rows::{RatioTarget, Scale, compare, runtime, temp, value};
 
 /// The number of puts before the sides alternate.
 const IN_TURN: usize = 20;
@@ -117,7 +117,16 @@ pub(crate) fn confirmed64(scale: &Scale, report: &mut Report) {
         };
         runtime.block_on(async { tokio::spawn(task).await.expect("measured") })
     };
-    compare("confirmed64", scale.rounds, 0.5, report, confirmed, local);
+    compare(
+        RatioTarget {
+            name: "confirmed64",
+            least: 0.5,
+        },
+        scale.rounds,
+        report,
+        confirmed,
+        local,
+    );
     runtime.block_on(async {
         close(&members).await;
         alone.node.close().await.expect("closes");

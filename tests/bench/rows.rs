@@ -65,15 +65,48 @@ pub(crate) const ROWS: &[Row] = &[
     },
     Row {
         name: "catchup-64",
-        measure: |scale, report| catch_up("catchup-64", scale, report, 64, false, 0.2),
+        measure: |scale, report| {
+            catch_up(
+                RatioTarget {
+                    name: "catchup-64",
+                    least: 0.2,
+                },
+                scale,
+                report,
+                64,
+                false,
+            );
+        },
     },
     Row {
         name: "catchup-1",
-        measure: |scale, report| catch_up("catchup-1", scale, report, 1, false, 0.06),
+        measure: |scale, report| {
+            catch_up(
+                RatioTarget {
+                    name: "catchup-1",
+                    least: 0.06,
+                },
+                scale,
+                report,
+                1,
+                false,
+            );
+        },
     },
     Row {
         name: "snapshot",
-        measure: |scale, report| catch_up("snapshot", scale, report, 64, true, 0.6),
+        measure: |scale, report| {
+            catch_up(
+                RatioTarget {
+                    name: "snapshot",
+                    least: 0.6,
+                },
+                scale,
+                report,
+                64,
+                true,
+            );
+        },
     },
     Row {
         name: "visible",
@@ -271,15 +304,22 @@ pub(crate) fn temp() -> TempDir {
     tempfile::tempdir().expect("a directory")
 }
 
+/// A row's name, and the lowest ratio to the other side that meets its target.
+#[derive(Clone, Copy)]
+pub(crate) struct RatioTarget<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) least: f64,
+}
+
 /// Both sides in turn, `rounds` times; reports each side's median and the median of the ratios.
 pub(crate) fn compare(
-    name: &str,
+    target: RatioTarget<'_>,
     rounds: usize,
-    least: f64,
     report: &mut Report,
     mut our: impl FnMut(usize) -> f64,
     mut bare: impl FnMut(usize) -> f64,
 ) {
+    let RatioTarget { name, least } = target;
     let mut ours = Vec::new();
     let mut bares = Vec::new();
     let mut ratios = Vec::new();
@@ -298,9 +338,8 @@ pub(crate) fn compare(
 
 /// Puts by `callers` against bare RocksDB by `bare_put`.
 fn compare_puts(
-    name: &str,
+    target: RatioTarget<'_>,
     (rounds, rows): (usize, usize),
-    least: f64,
     report: &mut Report,
     (callers, durability): (usize, Durability),
     bare_put: impl Fn(&Arc<rocksdb::DB>, usize, usize) -> f64,
@@ -320,9 +359,8 @@ fn compare_puts(
         })
     };
     compare(
-        name,
+        target,
         rounds,
-        least,
         report,
         |round| our(round).expect("measured"),
         |round| bare_put(&them, rows, round * rows),
@@ -333,9 +371,11 @@ fn compare_puts(
 fn put64_buffered(scale: &Scale, report: &mut Report) {
     let size = (scale.rounds, scale.puts);
     compare_puts(
-        "put64-buffered",
+        RatioTarget {
+            name: "put64-buffered",
+            least: 1.5,
+        },
         size,
-        1.5,
         report,
         (64, Durability::Buffered),
         |db, rows, first| bare::put_each(db, 64, rows, first, false),
@@ -352,9 +392,11 @@ fn put64_sync(scale: &Scale, report: &mut Report) {
     );
     let size = (scale.rounds, scale.synced_puts);
     compare_puts(
-        "put64-sync",
+        RatioTarget {
+            name: "put64-sync",
+            least: 1.0,
+        },
         size,
-        1.0,
         report,
         (64, Durability::Sync),
         |db, rows, first| bare::put_each(db, 64, rows, first, true),
@@ -370,9 +412,11 @@ fn put64_sync(scale: &Scale, report: &mut Report) {
 fn put64_bulk(scale: &Scale, report: &mut Report) {
     let size = (scale.rounds, scale.puts);
     compare_puts(
-        "put64-bulk",
+        RatioTarget {
+            name: "put64-bulk",
+            least: 0.25,
+        },
         size,
-        0.25,
         report,
         (64, Durability::Buffered),
         |db, rows, first| bare::put_batches(db, rows, 64, first),
@@ -382,9 +426,11 @@ fn put64_bulk(scale: &Scale, report: &mut Report) {
 fn put1_buffered(scale: &Scale, report: &mut Report) {
     let size = (scale.rounds, scale.puts / 4);
     compare_puts(
-        "put1-buffered",
+        RatioTarget {
+            name: "put1-buffered",
+            least: 0.1,
+        },
         size,
-        0.1,
         report,
         (1, Durability::Buffered),
         |db, rows, first| bare::put_batches(db, rows, 1, first),
@@ -441,9 +487,11 @@ fn get(scale: &Scale, report: &mut Report) {
     order.truncate(scale.reads);
     loaded(scale, |_, us, them| {
         compare(
-            "get",
+            RatioTarget {
+                name: "get",
+                least: 0.8,
+            },
             scale.rounds,
-            0.8,
             report,
             |_| ours::get(&us.db, &order),
             |_| bare::get(them, &order),
@@ -454,20 +502,26 @@ fn get(scale: &Scale, report: &mut Report) {
 fn list(scale: &Scale, report: &mut Report) {
     loaded(scale, |runtime, us, them| {
         let our = |_| runtime.block_on(ours::scan(&us.db, scale.keys));
-        compare("list", scale.rounds, 0.5, report, our, |_| {
-            bare::scan(them, scale.keys)
-        });
+        compare(
+            RatioTarget {
+                name: "list",
+                least: 0.5,
+            },
+            scale.rounds,
+            report,
+            our,
+            |_| bare::scan(them, scale.keys),
+        );
     });
 }
 
 /// Catch-up of an empty node, by blocks or by snapshot.
 fn catch_up(
-    name: &str,
+    target: RatioTarget<'_>,
     scale: &Scale,
     report: &mut Report,
     per_block: usize,
     by_snapshot: bool,
-    least: f64,
 ) {
     let runtime = runtime();
     let dir = temp();
@@ -484,7 +538,7 @@ fn catch_up(
         let dir = temp();
         bare::put_batches(&bare::open(dir.path()), scale.keys, 1_000, 0)
     };
-    compare(name, scale.rounds.min(3), least, report, our, bare);
+    compare(target, scale.rounds.min(3), report, our, bare);
     runtime.block_on(full.node.close()).expect("closes");
 }
 
@@ -505,9 +559,11 @@ fn delete_versions(scale: &Scale, report: &mut Report) {
     };
     let rounds = scale.rounds;
     compare(
-        "delete-versions",
+        RatioTarget {
+            name: "delete-versions",
+            least: 0.9,
+        },
         rounds,
-        0.9,
         report,
         |round| delete(2 * round * keys, VERSIONS),
         |round| delete((2 * round + 1) * keys, 1),

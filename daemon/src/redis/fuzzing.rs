@@ -39,11 +39,13 @@ fn compare_with_lua(pattern: &[u8], text: &[u8]) {
     thread_local!(static LUA: mlua::Lua = mlua::Lua::new());
     let mut steps = 0;
     let ours = pattern::rehearse(
-        text,
-        pattern,
-        0,
-        usize::MAX,
-        pattern::Mode::Match,
+        pattern::PatternCall {
+            text,
+            pattern,
+            start: 0,
+            limit: usize::MAX,
+            mode: pattern::Mode::Match,
+        },
         &mut |more| {
             steps += more;
             steps < 20_000

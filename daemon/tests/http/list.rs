@@ -36,15 +36,25 @@ fn names(records: &[Value]) -> Vec<String> {
     records.iter().map(name).collect()
 }
 
-/// All keys, filtered one by one, then folded.
-fn reference(
-    keys: &[&str],
-    prefix: &str,
-    after: Option<&str>,
+/// The options of a listing.
+#[derive(Clone, Copy, Default)]
+struct ReferenceQuery<'a> {
+    prefix: &'a str,
+    after: Option<&'a str>,
     limit: Option<usize>,
     reverse: bool,
     fold: bool,
-) -> Vec<String> {
+}
+
+/// All keys, filtered one by one, then folded.
+fn reference(keys: &[&str], query: ReferenceQuery<'_>) -> Vec<String> {
+    let ReferenceQuery {
+        prefix,
+        after,
+        limit,
+        reverse,
+        fold,
+    } = query;
     let start = format!("{}/", prefix.trim_end_matches('/'));
     let passed = |key: &str| match after {
         None => false,
@@ -122,7 +132,16 @@ fn listing_options_match_a_reference(mode: Mode) {
                     let (records, _) = node.list(&query);
                     assert_eq!(
                         names(&records),
-                        reference(&keys, &normal, after, limit, reverse, fold),
+                        reference(
+                            &keys,
+                            ReferenceQuery {
+                                prefix: &normal,
+                                after,
+                                limit,
+                                reverse,
+                                fold
+                            }
+                        ),
                         "{query}"
                     );
                     compared += 1;
@@ -306,7 +325,16 @@ fn regular_expressions_match_a_reference(mode: Mode) {
                 let (records, _) = node.list(&query);
                 assert_eq!(
                     names(&records),
-                    reference(&kept, prefix, after, limit, reverse, fold),
+                    reference(
+                        &kept,
+                        ReferenceQuery {
+                            prefix,
+                            after,
+                            limit,
+                            reverse,
+                            fold
+                        }
+                    ),
                     "{query}"
                 );
             }
@@ -321,7 +349,13 @@ fn regular_expressions_match_a_reference(mode: Mode) {
                 .unwrap()
                 .lines()
                 .collect::<Vec<_>>(),
-            reference(&kept, "/", None, None, false, false)
+            reference(
+                &kept,
+                ReferenceQuery {
+                    prefix: "/",
+                    ..ReferenceQuery::default()
+                }
+            )
         );
     }
     let refused = |query: &str| {

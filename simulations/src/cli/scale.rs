@@ -200,10 +200,9 @@ fn measured(light: &Scenario, seed: u64) -> Result<Size, Failure> {
         placement: balance(
             nodes,
             databases,
-            members > 0,
             light.fleet.holders,
             seed,
-            &held,
+            (members > 0).then_some(&held),
         ),
         memory_mib: memory_mib(),
         seconds: began.elapsed().as_secs_f64(),
@@ -237,21 +236,20 @@ impl Checker for Placed {
     }
 }
 
-/// The balance of rendezvous hashing: observed in a fleet, otherwise computed.
+/// The balance of rendezvous hashing: observed if `held` has the copies of each member of a fleet, otherwise computed.
 fn balance(
     nodes: usize,
     databases: usize,
-    fleet: bool,
     holders: u8,
     seed: u64,
-    held: &[u64],
+    held: Option<&[u64]>,
 ) -> Balance {
     let mut random = Random::new(seed);
     let peers: Vec<_> = (0..nodes)
         .map(|id| crate::node::Node::new(id, random.next()).peer)
         .collect();
     let candidates: BTreeMap<_, u64> = peers.iter().map(|peer| (*peer, 1)).collect();
-    let count = if fleet {
+    let count = if held.is_some() {
         databases
     } else {
         databases.max(nodes * PLACED_PER_NODE)
@@ -271,7 +269,7 @@ fn balance(
         }
         moved += u64::from(now != desired(id, &without, holders));
     }
-    let per_node: Vec<u64> = if fleet {
+    let per_node: Vec<u64> = if let Some(held) = held {
         held.to_vec()
     } else {
         computed.into_values().collect()
@@ -310,7 +308,7 @@ mod tests {
 
     #[test]
     fn databases_are_spread_evenly_and_few_move_when_a_node_fails() {
-        let spread = balance(20, 2_000, false, 2, 1, &[]);
+        let spread = balance(20, 2_000, 2, 1, None);
         assert_eq!(spread.databases, 2_000);
         assert!(
             (spread.mean - 200.0).abs() < 1e-9 && spread.least > 140 && spread.most < 260,
@@ -325,7 +323,7 @@ mod tests {
 
     #[test]
     fn fleet_balance_uses_the_observed_placement() {
-        let held = balance(3, 4, true, 2, 1, &[2, 3, 3]);
+        let held = balance(3, 4, 2, 1, Some(&[2, 3, 3]));
         assert_eq!((held.least, held.most), (2, 3));
     }
 }

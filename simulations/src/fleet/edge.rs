@@ -45,6 +45,14 @@ pub(crate) struct SimEdge {
     pub(super) space: Space,
 }
 
+/// A long poll that a member holds open.
+struct HeldPoll {
+    member: PeerId,
+    number: u64,
+    poll: LongPoll,
+    began: Time,
+}
+
 impl World {
     pub(crate) fn is_edge(&self, id: NodeId) -> bool {
         self.is_scripted_edge(id) || self.fleet.edges.contains_key(&id)
@@ -219,8 +227,14 @@ impl World {
                 let number = self.fleet.number();
                 let began = self.now;
                 self.fleet.edges.get_mut(&id)?.polls.insert(member, number);
+                let held = HeldPoll {
+                    member,
+                    number,
+                    poll,
+                    began,
+                };
                 self.spawn(id, Time::ms(1), move |world| {
-                    _ = world.serve_poll(id, member, number, poll, began, true);
+                    _ = world.serve_poll(id, held, true);
                 });
             }
             EdgeAction::Store(record) => {
@@ -471,24 +485,18 @@ impl World {
     }
 
     /// One check of a long poll by its member. The messages take no time.
-    fn serve_poll(
-        &mut self,
-        id: NodeId,
-        peer: PeerId,
-        number: u64,
-        mut poll: LongPoll,
-        began: Time,
-        is_new: bool,
-    ) -> Option<()> {
+    fn serve_poll(&mut self, id: NodeId, mut held: HeldPoll, is_new: bool) -> Option<()> {
+        let peer = held.member;
+        let poll = &mut held.poll;
         self.fleet
             .edges
             .get(&id)?
             .polls
             .get(&peer)
-            .filter(|it| **it == number)?;
+            .filter(|latest| **latest == held.number)?;
         let member = self.node_of(&peer)?;
         let me = self.peer_of(id)?;
-        let waited = Time(self.now.0 - began.0);
+        let waited = Time(self.now.0 - held.began.0);
         let wall_ms = is_new.then_some(self.nodes.get_mut(member)?.clock.read(self.now).0);
         let response = self.reach(id, member).and_then(|()| {
             self.run_member(member, |member, _| {
@@ -518,7 +526,7 @@ impl World {
             }
             Err(pause) => {
                 let check = move |world: &mut Self| {
-                    _ = world.serve_poll(id, peer, number, poll, began, false);
+                    _ = world.serve_poll(id, held, false);
                 };
                 self.spawn(id, Time::from_duration(pause), check);
                 Some(())

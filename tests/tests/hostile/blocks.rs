@@ -10,7 +10,7 @@ use kvdb::net::limits::NEW_WRITERS_PER_PEER;
 
 use super::arena::Arena;
 use super::gossip::{GossipPeer, message};
-use super::peer::{BlockWriter, SyncPeer};
+use super::peer::{BlockWriter, DagPosition, SyncPeer};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
@@ -208,25 +208,31 @@ async fn later_write_wins_over_an_extreme_stamp() {
         let mut peer = SyncPeer::open(&arena.target).await;
         let mut author = BlockWriter::new(peer.adversary.seed, arena.target.database);
         let parent = author.make(
-            1,
-            MAX_UINT,
-            Vec::new(),
+            DagPosition {
+                seq: 1,
+                stamp: MAX_UINT,
+                parents: Vec::new(),
+            },
             "/extreme",
             b"from the far future",
             Vec::new(),
         );
         let past = author.make(
-            2,
-            0,
-            author.last.into_iter().collect(),
+            DagPosition {
+                seq: 2,
+                stamp: 0,
+                parents: author.last.into_iter().collect(),
+            },
             "/past",
             b"from the beginning",
             Vec::new(),
         );
         let far = author.make(
-            MAX_UINT,
-            MAX_UINT,
-            Vec::new(),
+            DagPosition {
+                seq: MAX_UINT,
+                stamp: MAX_UINT,
+                parents: Vec::new(),
+            },
             "/never",
             b"never ready",
             Vec::new(),
@@ -276,7 +282,16 @@ async fn wide_and_deep_dags_are_merged() {
         let mut wide = Vec::new();
         for n in 0..2_000 {
             let mut author = BlockWriter::new(seed, arena.target.database);
-            wide.push(author.make(1, 1 + n, Vec::new(), "/wide", b"w", Vec::new()));
+            wide.push(author.make(
+                DagPosition {
+                    seq: 1,
+                    stamp: 1 + n,
+                    parents: Vec::new(),
+                },
+                "/wide",
+                b"w",
+                Vec::new(),
+            ));
             heads.extend(author.last);
         }
         assert!(peer.blocks(arena.target.database, &wide).await);
@@ -286,9 +301,11 @@ async fn wide_and_deep_dags_are_merged() {
             .map(|(heads, seq)| {
                 let superseded = heads.iter().map(|head| head.dot).collect();
                 author.make(
-                    seq,
-                    5_000 + seq,
-                    heads.to_vec(),
+                    DagPosition {
+                        seq,
+                        stamp: 5_000 + seq,
+                        parents: heads.to_vec(),
+                    },
                     "/wide",
                     b"joined",
                     superseded,
@@ -323,9 +340,11 @@ async fn new_writers_are_rate_limited() {
             let first = |n| {
                 let stamp = 1 + part * 500 + n;
                 BlockWriter::new(seed, arena.target.database).make(
-                    1,
-                    stamp,
-                    Vec::new(),
+                    DagPosition {
+                        seq: 1,
+                        stamp,
+                        parents: Vec::new(),
+                    },
                     &format!("/new/{stamp}"),
                     b"n",
                     Vec::new(),

@@ -12,7 +12,7 @@ use kvdb::net::wire::{Announce, Message};
 use libp2p::Stream;
 
 use super::arena::{Arena, Target};
-use super::peer::{Adversary, BlockWriter, GOSSIP, SYNC, SyncPeer};
+use super::peer::{Adversary, BlockWriter, DagPosition, GOSSIP, SYNC, SyncPeer};
 
 /// A gossip stream to the victim that ignores incoming messages.
 pub(super) struct GossipPeer {
@@ -306,7 +306,18 @@ async fn gossip_flood_meets_backpressure() {
         // A slow node verifies fewer blocks than the limit allows. Blocks with a merged dot count too, but cost it little.
         let mut stamps = 1..;
         let mut repeats = || {
-            let repeat = |stamp| author.make(1, stamp, Vec::new(), "/flood", &value, Vec::new());
+            let repeat = |stamp| {
+                author.make(
+                    DagPosition {
+                        seq: 1,
+                        stamp,
+                        parents: Vec::new(),
+                    },
+                    "/flood",
+                    &value,
+                    Vec::new(),
+                )
+            };
             stamps.by_ref().take(1_000).map(repeat).collect::<Vec<_>>()
         };
         flood(repeats()).await;

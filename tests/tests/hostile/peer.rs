@@ -459,6 +459,13 @@ pub(super) struct BlockWriter {
     pub(super) last: Option<Parent>,
 }
 
+/// A block's place in its writer's chain and in the DAG.
+pub(super) struct DagPosition {
+    pub(super) seq: u64,
+    pub(super) stamp: u64,
+    pub(super) parents: Vec<Parent>,
+}
+
 impl BlockWriter {
     pub(super) fn new(seed: [u8; 32], database: DatabaseId) -> Self {
         let signer = Ed25519Signer::from_seed(seed);
@@ -484,9 +491,11 @@ impl BlockWriter {
         let seq = self.seq + 1;
         let parents = self.last.into_iter().collect();
         self.make(
-            seq,
-            u64::try_from(now).unwrap() << 16,
-            parents,
+            DagPosition {
+                seq,
+                stamp: u64::try_from(now).unwrap() << 16,
+                parents,
+            },
             key,
             value,
             Vec::new(),
@@ -497,18 +506,30 @@ impl BlockWriter {
     /// first block.
     pub(super) fn orphan(&mut self, key: &str, value: &[u8]) -> Block {
         let seq = self.seq.max(ORPHANS) + 2;
-        self.make(seq, seq, Vec::new(), key, value, Vec::new())
+        self.make(
+            DagPosition {
+                seq,
+                stamp: seq,
+                parents: Vec::new(),
+            },
+            key,
+            value,
+            Vec::new(),
+        )
     }
 
     pub(super) fn make(
         &mut self,
-        seq: u64,
-        stamp: u64,
-        parents: Vec<Parent>,
+        position: DagPosition,
         key: &str,
         value: &[u8],
         superseded: Vec<Dot>,
     ) -> Block {
+        let DagPosition {
+            seq,
+            stamp,
+            parents,
+        } = position;
         let change = Change::Put {
             value: value.to_vec().into(),
             expiry: None,

@@ -216,11 +216,13 @@ pub(in crate::redis) fn run(
                     let mode = mode.parse().map_err(mlua::Error::external)?;
                     let mut charge = |steps| supervisor.charge(steps).is_ok();
                     let matches = pattern::rehearse(
-                        &text.as_bytes(),
-                        &pattern.as_bytes(),
-                        start,
-                        limit,
-                        mode,
+                        pattern::PatternCall {
+                            text: &text.as_bytes(),
+                            pattern: &pattern.as_bytes(),
+                            start,
+                            limit,
+                            mode,
+                        },
                         &mut charge,
                     );
                     matches.ok_or_else(|| supervisor.refuse("a pattern is too complex"))

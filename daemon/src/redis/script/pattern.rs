@@ -37,15 +37,29 @@ struct Search<'a> {
     charge: &'a mut dyn FnMut(usize) -> bool,
 }
 
-/// Counts up to `limit` matches from `at`. `None` if `charge` refuses, or the pattern nests too deeply.
+/// The arguments of one of Lua's pattern functions.
+#[derive(Clone, Copy)]
+pub(in crate::redis) struct PatternCall<'a> {
+    pub(in crate::redis) text: &'a [u8],
+    pub(in crate::redis) pattern: &'a [u8],
+    pub(in crate::redis) start: usize,
+    /// The most matches to look for.
+    pub(in crate::redis) limit: usize,
+    pub(in crate::redis) mode: Mode,
+}
+
+/// Counts a call's matches. `None` if `charge` refuses, or the pattern nests too deeply.
 pub(in crate::redis) fn rehearse(
-    text: &[u8],
-    whole: &[u8],
-    mut at: usize,
-    limit: usize,
-    mode: Mode,
+    call: PatternCall<'_>,
     charge: &mut dyn FnMut(usize) -> bool,
 ) -> Option<usize> {
+    let PatternCall {
+        text,
+        pattern: whole,
+        start: mut at,
+        limit,
+        mode,
+    } = call;
     let pattern = whole.split(|it| *it == 0).next()?;
     let is_plain = mode == Mode::Plain
         || (mode == Mode::Find && !pattern.iter().any(|it| b"^$*+?.([%-".contains(it)));

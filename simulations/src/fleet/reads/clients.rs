@@ -36,16 +36,24 @@ struct Call {
     since: Time,
 }
 
+/// Which client reads which key or prefix.
+struct ClientRead {
+    client: usize,
+    /// The index of the database's name.
+    name: usize,
+    path: Key,
+    stale: bool,
+}
+
 impl Call {
     /// `None` once the faults have ended, or if the member does not know the database.
-    fn begin(
-        world: &mut World,
-        node: NodeId,
-        client: usize,
-        name: usize,
-        path: Key,
-        stale: bool,
-    ) -> Option<Self> {
+    fn begin(world: &mut World, node: NodeId, read: ClientRead) -> Option<Self> {
+        let ClientRead {
+            client,
+            name,
+            path,
+            stale,
+        } = read;
         let database = database(world, node, name).filter(|_| !world.healed)?;
         let number = world.fleet.number();
         let asked = Asked {
@@ -174,7 +182,16 @@ impl Reader {
         let mut request = Request::new(world.fleet.names.get(name)?.clone(), query);
         request.confirmed = random.below(CONFIRMED_EVERY) == 0;
         request.stale = !request.confirmed && random.below(10) == 0;
-        let call = Call::begin(world, node, READ_CLIENT, name, path, request.stale)?;
+        let call = Call::begin(
+            world,
+            node,
+            ClientRead {
+                client: READ_CLIENT,
+                name,
+                path,
+                stale: request.stale,
+            },
+        )?;
         Some(ReaderCall { call, request })
     }
 }
@@ -323,10 +340,12 @@ impl WatchClient {
             self.sample = Call::begin(
                 world,
                 self.node,
-                WATCH_CLIENT,
-                self.name,
-                self.path.clone(),
-                false,
+                ClientRead {
+                    client: WATCH_CLIENT,
+                    name: self.name,
+                    path: self.path.clone(),
+                    stale: false,
+                },
             );
         }
     }
