@@ -1,5 +1,7 @@
 //! Call routing: a ready holder serves a call itself; any other member forwards it and fails over between holders.
 
+mod span;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -14,8 +16,11 @@ use crate::limits::{
 };
 use crate::wire::{Code, Operation};
 
+pub(crate) use span::CallSpan;
+
 /// Logs that a write may now be committed twice. The checker in `tests/history` reads these lines.
-pub(crate) fn log_failover(request: RequestId) {
+pub(crate) fn log_failover(span: &CallSpan, request: RequestId) {
+    let _entered = span.enter();
     tracing::debug!(
         request = %format_args!("{:032x}", u128::from_be_bytes(request.0)),
         "an attempt of a write has an unknown outcome"
@@ -91,6 +96,7 @@ pub struct Call {
     pub(crate) outcomes: Bytes,
     /// The call is only a quorum check for a local reader. It is never forwarded, and never reaches the store.
     pub(crate) is_check_only: bool,
+    pub(crate) span: CallSpan,
 }
 
 /// A write's quorum check. The time at which the check began becomes the write's stamp.
@@ -235,6 +241,7 @@ impl Calls {
             check: None,
             outcomes: NOTHING,
             is_check_only: false,
+            span: CallSpan::NONE,
         };
         self.open.insert(self.next, Box::new(call));
         self.by_request
@@ -318,6 +325,7 @@ impl Calls {
         call.unknown |= call.is_in_flight();
         call.waiting = match route {
             Route::Forward(peer) => {
+                call.span.record_peer(&peer);
                 Waiting::Reply(peer, (now + FORWARD_PATIENCE).min(call.deadline))
             }
             Route::Here { .. } | Route::End(_) => Waiting::Step,
@@ -406,7 +414,10 @@ impl Calls {
         };
         call.waiting = waiting;
         call.unknown |= waiting == Waiting::Verdict;
-        call.was_delegated |= matches!(waiting, Waiting::Delegation(_));
+        if let Waiting::Delegation(committer) = &waiting {
+            call.was_delegated = true;
+            call.span.record_peer(committer);
+        }
         // Only writes send progress notices: a read can safely be retried at another holder, but a write would be applied twice. A wait for
         // the store sends none, so that a store that hangs does not keep the call from failing over.
         let reports = call.is_write() && waiting != Waiting::Store;
@@ -452,6 +463,12 @@ impl Calls {
         let first = self.next + 1;
         self.next += count as u64;
         first
+    }
+
+    pub(crate) fn set_span(&mut self, number: u64, span: CallSpan) {
+        if let Some(call) = self.open.get_mut(&number) {
+            call.span = span;
+        }
     }
 
     pub(crate) fn check_only(&mut self, number: u64) {

@@ -42,7 +42,7 @@ fn parse(text: &str) -> History {
             "failover" => {
                 let id = failovers::request_id(words[3].parse().unwrap());
                 let line = format!(
-                    "DEBUG hoarder_proto::routing: {} request={id}",
+                    "DEBUG call{{database=\"a\" request={id}}}: hoarder_proto::routing: {} request={id}",
                     failovers::MESSAGE
                 );
                 history.failovers.read(&line);

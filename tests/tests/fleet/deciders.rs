@@ -5,7 +5,7 @@ use std::time::Duration;
 use harness::redis::{self, Connection};
 use harness::{Links, key_path, wait_for, wait_ok};
 
-use super::DemoFleet;
+use super::{DemoFleet, STABLE};
 
 /// Deletes a key at a member, and returns the holder that decided.
 fn decider(fleet: &DemoFleet, at: usize) -> usize {
@@ -60,4 +60,22 @@ fn redis_writes_move_the_decider_to_the_near_quorum() {
         // A call at the distant member starts no move.
         decider(&fleet, far) != far
     });
+}
+
+#[test]
+fn takeover_is_logged_in_the_span_of_the_call_that_caused_it() {
+    let mut fleet = DemoFleet::new(2, STABLE)
+        .with("KVDB_FLEET_HOLDERS", 1)
+        .with("KVDB_LOG", "info,hoarder_proto=debug");
+    fleet.spawn_all();
+    let holder = fleet.wait_settled(1)[0];
+    let sender = 1 - holder;
+    assert_eq!(decider(&fleet, sender), holder);
+    let message = "taking over conditional writes";
+    fleet[holder].wait_log(message);
+    let log = fleet[holder].log();
+    let line = log.lines().find(|line| line.contains(message)).unwrap();
+    let peer = format!(" peer={}}}", fleet.ids[sender]);
+    assert!(line.contains(r#" call{database="demo" request="#), "{line}");
+    assert!(line.contains(&peer), "{line}");
 }

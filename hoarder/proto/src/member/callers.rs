@@ -11,7 +11,7 @@ use super::queue::Step;
 use super::{Action, Member};
 use crate::barrier::UnconfirmedReason;
 use crate::limits::{RETRY_DELAY, WAY_BACK};
-use crate::routing::log_failover;
+use crate::routing::{CallSpan, log_failover};
 use crate::wire::{Answer, Code, Operation, is_repeated};
 use crate::{Durability, Input, Moment};
 
@@ -314,7 +314,9 @@ impl<H: Clone> Callers<'_, H> {
             && (code == Code::Broken || may_settle)
         {
             caller.earlier.in_doubt = database;
-            log_failover(caller.call.request);
+            // The attempt's own span has ended with it.
+            let span = CallSpan::new(|| name.as_str(), caller.call.request);
+            log_failover(&span, caller.call.request);
         }
         caller.earlier.was_behind |= code == Code::Behind;
         if code == Code::NoDatabase && !caller.has_synced {

@@ -28,7 +28,7 @@ use crate::agreement::{self, Done};
 use crate::barrier::Durability;
 use crate::claims::Readiness;
 use crate::limits::{DEFAULT_DEADLINE, MAX_CALLS, MAX_DEADLINE};
-use crate::routing::{Begun, NOTHING, Origin, Waiting};
+use crate::routing::{Begun, CallSpan, NOTHING, Origin, Waiting};
 use crate::wire::{
     Answer, Code, Delegation, Frame, Message, Operation, Refusal, WireError, WriteVerdict,
 };
@@ -351,7 +351,14 @@ impl CallPath<'_> {
             .calls
             .begin(origin, request, database, operation, deadline)
         {
-            Begun::New(call) => Some(call),
+            Begun::New(call) => {
+                let span = CallSpan::new(|| self.cx.name(&database), request);
+                if let Origin::Member(sender, _) = &origin {
+                    span.record_peer(sender);
+                }
+                self.state.calls.set_span(call, span);
+                Some(call)
+            }
             Begun::Joined => None,
             Begun::Full => {
                 let cause =

@@ -41,6 +41,8 @@ impl Pipeline<'_> {
     /// Advances the queued calls until each has ended or waits.
     pub(super) fn run(&mut self, now: Moment) {
         while let Some((group, first)) = self.state.next_group(self.cx) {
+            let call = self.state.calls.get(group.first);
+            let _entered = call.and_then(|call| call.span.enter());
             let mut next = Some(first);
             while let Some(phase) = next {
                 next = match phase {

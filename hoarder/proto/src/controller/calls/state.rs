@@ -190,7 +190,7 @@ impl CallState {
             && rerouted.is_write()
             && (rerouted.unknown || rerouted.is_in_flight())
         {
-            crate::routing::log_failover(rerouted.request);
+            crate::routing::log_failover(&rerouted.span, rerouted.request);
         }
         self.enqueue(call, Phase::Route);
     }
