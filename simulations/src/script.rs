@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_named() {
+    fn parse_error_quotes_the_invalid_line() {
         for bad in ["put 0 /k a", "1 put 0 /k", "-1 up 0", "1 fly 0", "end /k"] {
             assert!(Script::parse(bad).unwrap_err().contains(bad), "{bad}");
         }

@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn listings_may_stall_longest_and_watches_next() {
+    fn stall_timeouts_decrease_from_listings_to_watches_to_other_responses() {
         let of = |kind: &'static str| {
             Timeouts::of(&HeaderMap::from_iter([(
                 header::CONTENT_TYPE,

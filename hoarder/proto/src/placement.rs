@@ -172,8 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn situation_12_ten_thousand_databases_on_five_nodes_are_balanced_and_a_death_moves_only_its_own()
-     {
+    fn placement_is_balanced_and_a_failure_moves_only_that_members_databases() {
         let databases = databases(10_000);
         let five: BTreeMap<PeerId, u64> = (1..=5).map(|n| (member(n), 100)).collect();
         let shares = shares(&five, &databases, 2);

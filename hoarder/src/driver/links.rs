@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_for_a_member_is_bounded_in_frames_and_in_bytes_and_what_is_lost_is_counted() {
+    fn send_queue_is_bounded_in_frames_and_bytes_and_counts_drops() {
         assert_eq!(
             (
                 lost_of(MAX_WAITING_FRAMES, 1),
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_waited_for_long_is_not_sent_any_more() {
+    fn queued_frame_expires_after_the_write_timeout() {
         assert!(!is_old(WRITE_TIMEOUT) && is_old(WRITE_TIMEOUT + Duration::from_millis(1)));
     }
 

@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_run_is_refused_with_the_reason() {
+    fn invalid_scenario_is_refused_with_the_reason() {
         for (text, says) in [
             ("nodes = 2\nscript = \"1 put 9 /k a\"", "names node 9"),
             ("nodes = 2\n[fleet]\nmembers = 5", "5 members"),

@@ -67,8 +67,7 @@ fn sixty_four_callers_do_not_take_turns_one_ack_releases_all_that_it_covers() {
 }
 
 #[test]
-fn situation_03_a_hung_holder_beside_a_healthy_one_does_not_matter_and_alone_it_leaves_the_write_unconfirmed()
- {
+fn hung_holder_leaves_a_write_unconfirmed_only_if_no_other_can_acknowledge() {
     let mut barrier = Barrier::new(member(1));
     require(&mut barrier, 1, 2);
     barrier.ack(DB, member(1), &upto(9));
@@ -129,7 +128,7 @@ fn only_ready_holders_count_and_this_node_must_be_one_with_the_write_on_its_own_
 }
 
 #[test]
-fn what_is_on_no_disk_is_not_done_whatever_was_asked_for() {
+fn write_missing_from_the_local_disk_is_unconfirmed_at_every_durability() {
     let mut barrier = Barrier::new(member(1));
     let asked = [
         Durability::Local,
@@ -150,7 +149,7 @@ fn what_is_on_no_disk_is_not_done_whatever_was_asked_for() {
 }
 
 #[test]
-fn who_finds_nothing_to_write_waits_for_what_made_it_so() {
+fn no_op_write_waits_until_the_state_it_observed_is_durable() {
     let mut barrier = Barrier::new(member(1));
     barrier.ack(DB, member(1), &upto(3));
     barrier.ack(DB, member(2), &upto(2));
@@ -204,7 +203,7 @@ fn any_k_up_to_five_waits_for_exactly_so_many() {
 }
 
 #[test]
-fn too_few_holders_are_told_before_anything_is_written() {
+fn write_that_cannot_be_confirmed_is_refused_before_its_commit() {
     let require = Durability::Require(2);
     assert_eq!(
         admit(require, 2, 1, 0, 0),
@@ -266,7 +265,7 @@ fn answer(
 }
 
 #[test]
-fn r26_a_conditional_write_counts_only_those_that_agree_on_who_decides() {
+fn conditional_write_counts_only_holders_that_agree_on_the_decider() {
     let mut barrier = conditional(&[Durability::Require(2); 3]);
     assert!(
         barrier.settle(&DB, &holders(3), &holders(3)).is_empty(),
@@ -328,7 +327,7 @@ fn one_that_sees_it_otherwise_ends_a_conditional_write_only_if_the_others_are_to
 }
 
 #[test]
-fn situation_13_a_drop_that_races_writes_confirms_none_of_them() {
+fn drop_confirms_none_of_the_waiting_writes() {
     let mut barrier = Barrier::new(member(1));
     require(&mut barrier, 1, 2);
     barrier.ack(DB, member(1), &upto(1));

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_asked_for_one_change_of_the_settings_raises_nothing_for_the_next() {
+    fn attempt_cannot_raise_least_after_the_settings_changed() {
         let me = PeerId::random();
         let eviction = Eviction::new(me, BTreeSet::new(), BTreeSet::new(), 1, 7, Moment::ZERO);
         assert!(eviction.may_raise(&BTreeMap::new(), &settings(me)));
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_from_one_attempt_is_written_once_even_if_that_fails() {
+    fn ended_attempt_is_not_done_again_even_if_its_write_failed() {
         let me = PeerId::random();
         let gone = PeerId::random();
         let live = BTreeSet::new();

@@ -157,8 +157,7 @@ fn the_last_words_of_the_dead_do_not_bring_them_back() {
 }
 
 #[test]
-fn situation_15_two_processes_under_one_name_are_told_of_each_other_and_one_that_was_restarted_is_not()
- {
+fn two_processes_with_one_identity_are_rivals_but_a_restart_is_not() {
     let mut fleet = fleet(3);
     up(&mut fleet, 2, 7, at(0));
     up(&mut fleet, 2, 8, at(1));
@@ -215,7 +214,7 @@ fn one_that_is_silent_is_looked_for_through_several_others() {
 }
 
 #[test]
-fn c10_steady_beats_keep_a_member_for_any_time() {
+fn steady_heartbeats_keep_a_member_live_indefinitely() {
     let mut fleet = fleet(2);
     up(&mut fleet, 2, 7, at(0));
     for second in 1..10_000 {
@@ -229,7 +228,7 @@ fn c10_steady_beats_keep_a_member_for_any_time() {
 }
 
 #[test]
-fn situation_11_g05_replayed_forged_and_foreign_beats_have_no_effect_and_are_counted() {
+fn replayed_forged_and_foreign_heartbeats_are_ignored_and_counted() {
     let mut fleet = fleet(3);
     up(&mut fleet, 2, 7, at(0));
     let first = beat(2, 7, 2);
@@ -262,7 +261,7 @@ fn situation_11_g05_replayed_forged_and_foreign_beats_have_no_effect_and_are_cou
 }
 
 #[test]
-fn situation_15_of_two_starts_of_one_identity_neither_counts_until_one_is_gone() {
+fn neither_of_two_processes_with_one_identity_counts_until_one_is_gone() {
     let mut fleet = fleet(2);
     up(&mut fleet, 2, 7, at(0));
     up(&mut fleet, 2, 8, at(1));
@@ -281,7 +280,7 @@ fn situation_15_of_two_starts_of_one_identity_neither_counts_until_one_is_gone()
 }
 
 #[test]
-fn who_says_that_it_leaves_is_gone_at_once() {
+fn member_that_announces_its_shutdown_is_dead_at_once() {
     let mut fleet = fleet(2);
     up(&mut fleet, 2, 7, at(0));
     let bye = Heartbeat {
@@ -324,7 +323,7 @@ fn fewer_than_half_freeze_and_silence_cuts_off() {
 }
 
 #[test]
-fn situation_06_those_who_were_added_are_not_enough_until_everybody_knows_them() {
+fn majority_needs_the_old_members_until_the_new_ones_are_known_to_all() {
     let mut fleet = fleet(3);
     (4..=6).for_each(|of| fleet.add(member(of), false, at(0)));
     let enough = |fleet: &Membership, such: &[u8]| {

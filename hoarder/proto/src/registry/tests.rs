@@ -219,7 +219,7 @@ fn entries_come_and_go() {
 }
 
 #[test]
-fn what_was_noted_of_one_change_of_the_settings_says_nothing_of_another() {
+fn raised_least_applies_only_to_its_version_of_the_settings() {
     let id = DatabaseId::of(&name("a"), 0);
     let key = database_key(&name("a"), 0).unwrap();
     let mut registry = Registry::default();
@@ -268,7 +268,7 @@ fn what_was_noted_of_one_change_of_the_settings_says_nothing_of_another() {
 }
 
 #[test]
-fn situation_13_r28_a_name_made_again_has_another_id_and_the_greatest_drop_counts() {
+fn re_created_name_has_a_new_id_and_the_highest_drop_counts() {
     let mut registry = Registry::default();
     let old = DatabaseId::of(&name("a"), 0);
     let new = DatabaseId::of(&name("a"), 2);
@@ -304,7 +304,7 @@ fn situation_13_r28_a_name_made_again_has_another_id_and_the_greatest_drop_count
 }
 
 #[test]
-fn situation_11_what_is_no_record_is_ignored_and_counted() {
+fn invalid_entries_are_ignored_and_counted() {
     let mut registry = Registry::default();
     let good = settings().encode();
     let bad = [
@@ -334,7 +334,7 @@ fn situation_11_what_is_no_record_is_ignored_and_counted() {
 }
 
 #[test]
-fn situation_11_a_record_that_garbage_took_the_place_of_is_gone_here_as_for_who_reads_it_later() {
+fn record_overwritten_by_an_invalid_value_is_removed() {
     let id = DatabaseId::of(&name("a"), 0);
     let mut registry = Registry::default();
     let key = claim_key(&id, &member(2)).unwrap();
@@ -348,7 +348,7 @@ fn situation_11_a_record_that_garbage_took_the_place_of_is_gone_here_as_for_who_
 
 /// Odd and good entries that are kept, tried again by every run.
 #[test]
-fn what_is_known_follows_from_the_entries_alone() {
+fn registry_state_depends_only_on_its_entries() {
     let package = std::env::var("CARGO_MANIFEST_DIR").unwrap();
     let files =
         std::fs::read_dir(std::path::Path::new(&package).join("../../fuzz/corpus/registry"))
@@ -383,7 +383,7 @@ fn records_have_a_limit() {
 }
 
 #[test]
-fn what_is_there_is_counted_whatever_was_dropped_before() {
+fn database_count_stays_correct_through_drops_and_re_creation() {
     let mut registry = Registry::default();
     let value = settings().encode();
     let mut apply = |key: Option<Key>, value: Option<&Bytes>| {

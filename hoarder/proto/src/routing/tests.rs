@@ -79,7 +79,7 @@ fn a_ready_holder_answers_itself_and_others_pass_on_in_order_until_nobody_is_lef
 }
 
 #[test]
-fn situation_09_attempts_with_one_request_id_join_and_all_get_the_one_outcome() {
+fn attempts_with_one_request_id_share_one_outcome() {
     let mut calls = Calls::default();
     let call = begin(
         &mut calls,
@@ -141,7 +141,7 @@ fn a_member_that_does_not_answer_is_left_after_a_while_and_the_deadline_ends_all
 }
 
 #[test]
-fn what_came_from_a_member_is_not_passed_on_again_and_conditions_are_for_the_decider() {
+fn calls_are_forwarded_once_and_conditional_writes_go_to_the_decider() {
     let mut calls = Calls::default();
     let holders = [member(2), member(3)];
     let call = begin(&mut calls, Origin::Member(member(9), 1), 1, read());
@@ -177,7 +177,7 @@ fn what_came_from_a_member_is_not_passed_on_again_and_conditions_are_for_the_dec
 }
 
 #[test]
-fn one_that_is_not_ready_just_now_serves_only_who_allows_it() {
+fn stale_holder_serves_only_calls_that_allow_stale_data() {
     let mut calls = Calls::default();
     for (request, operation, expected) in [
         (1, read(), Route::End(Code::NotReady)),
@@ -227,7 +227,7 @@ fn one_that_is_not_ready_just_now_serves_only_who_allows_it() {
 }
 
 #[test]
-fn what_a_ready_holder_cannot_carry_out_goes_to_the_others() {
+fn call_that_a_ready_holder_cannot_execute_is_forwarded() {
     let mut calls = Calls::default();
     let holders = [member(1), member(2)];
     let call = begin(&mut calls, Origin::Here(1), 1, read());

@@ -126,7 +126,7 @@ fn golden_frames() {
 }
 
 #[test]
-fn golden_beat_and_its_signature() {
+fn golden_heartbeat_and_its_signature() {
     let beat = Heartbeat {
         member: [0; 32],
         boot: 5,
@@ -205,7 +205,7 @@ fn r29_every_cut_and_every_byte_more_is_refused_and_no_length_beyond_the_limit_i
 }
 
 #[test]
-fn what_members_send_each_other_is_read_at_its_limit_and_refused_above() {
+fn frames_decode_at_their_limits_and_are_refused_above_them() {
     let database = DatabaseId([0; 32]);
     let epoch = Epoch([0; 16]);
     let of = |len: usize| Bytes::from(vec![0; len]);
@@ -278,7 +278,7 @@ fn what_members_send_each_other_is_read_at_its_limit_and_refused_above() {
 }
 
 #[test]
-fn flipped_bits_never_panic_and_what_is_read_is_written_the_same() {
+fn frame_with_a_flipped_bit_is_refused_or_round_trips() {
     for frame in frames() {
         let body = frame.encode();
         for at in 0..body.len() {
