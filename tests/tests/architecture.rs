@@ -63,6 +63,33 @@ const LAYERS: [(&str, &[&str], &str); 7] = [
 const PROTO_LAYERS: &str = "connection_id corpus moment ids identity limits histogram error stats pattern codec admission clock \
      dag dead_values verify discovery access peer_status format list health engine wire legacy replication purge watch edge expiry car";
 
+/// A source directory, and the files that may name its module `legacy`.
+const LEGACY_CALLERS: [(&str, &[&str]); 2] = [
+    (
+        "kvdb/proto/src",
+        &[
+            "lib.rs",
+            "replication/sync/snapshot.rs",
+            "replication/sync/snapshot/whole.rs",
+        ],
+    ),
+    (
+        "hoarder/proto/src",
+        &[
+            "lib.rs",
+            "barrier/mod.rs",
+            "claims.rs",
+            "controller.rs",
+            "controller/calls/confirmation.rs",
+            "controller/calls/forwarding.rs",
+            "controller/calls/pipeline.rs",
+            "controller/calls/state.rs",
+            // Only defines the released function `ReadFailure::legacy`.
+            "read/failure.rs",
+        ],
+    ),
+];
+
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// Fails if production code below `dir` contains `text`, except in paths that start as `allowed`.
@@ -134,25 +161,6 @@ fn layers_import_only_lower_layers() {
     }
 }
 
-/// The current path must read without the code for earlier releases, so a new caller is a decision.
-#[test]
-fn only_the_listed_files_name_legacy_code() {
-    let callers = [
-        "legacy/",
-        "lib.rs",
-        "barrier/mod.rs",
-        "claims.rs",
-        "controller.rs",
-        "controller/calls/confirmation.rs",
-        "controller/calls/forwarding.rs",
-        "controller/calls/pipeline.rs",
-        "controller/calls/state.rs",
-    ];
-    for name in ["legacy::", ".legacy"] {
-        forbid("hoarder/proto/src", name, &callers);
-    }
-}
-
 /// An import through the crate root's re-exports would hide its layer from the test above.
 #[test]
 fn imports_in_crdt_name_their_layer() {
@@ -199,17 +207,17 @@ fn imports_in_kvdb_proto_name_a_lower_layer() {
     }
 }
 
+/// The current path must read without the code for earlier releases, so a new caller is a decision.
 #[test]
-fn only_the_listed_files_of_kvdb_proto_name_legacy_code() {
-    let callers = [
-        "legacy/",
-        "lib.rs",
-        "replication/sync/snapshot.rs",
-        "replication/sync/snapshot/whole.rs",
-    ];
-    for (name, code) in production_code("kvdb/proto/src") {
-        let is_listed = callers.iter().any(|caller| name.starts_with(caller));
-        assert!(is_listed || !code.contains("legacy"), "{name} names legacy");
+fn only_the_listed_files_name_legacy_code() {
+    for (dir, callers) in LEGACY_CALLERS {
+        for (name, code) in production_code(dir) {
+            let is_listed = name.starts_with("legacy/") || callers.contains(&name.as_str());
+            assert!(
+                is_listed || !code.contains("legacy"),
+                "{dir}/{name} names legacy"
+            );
+        }
     }
 }
 
