@@ -70,6 +70,11 @@ pub mod internal {
         pub use crate::car::*;
     }
 
+    /// The records of value numbers, and of the work that a join leaves behind.
+    pub mod leftovers {
+        pub use crate::format::leftovers::*;
+    }
+
     /// The declarations of wire and file formats.
     pub mod codec {
         pub use crate::codec::*;

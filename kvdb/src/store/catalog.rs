@@ -5,21 +5,59 @@ use rocksdb::WriteBatch;
 
 use super::error::Locate as _;
 
-pub(super) use kvdb_proto::format::catalog::{Arrival, Numbers};
+pub(super) use kvdb_proto::format::catalog::Arrival;
 pub use kvdb_proto::format::catalog::{DatabaseRecord, DatabaseState, StoreId};
 
 use kvdb_proto::format::catalog::{
-    ARRIVAL, DATABASE, GENERATION, NEXT_NUMBER, REMAINDER, STORE, UNUSED_ROWS, arrival_key,
-    database_key, generation_key, read_arrival, read_database, read_generation, read_name,
-    read_next_number, read_remainder, read_store, read_unused, remainder_key, unused_key,
-    write_arrival, write_database,
+    ARRIVAL, DATABASE, GENERATION, NEXT_NUMBER, Numbers, REMAINDER, STORE, UNUSED_ROWS,
+    arrival_key, database_key, generation_key, read_arrival, read_database, read_generation,
+    read_name, read_next_number, read_remainder, read_store, read_unused, remainder_key,
+    unused_key, write_arrival, write_database,
 };
 use kvdb_proto::format::layout::{Family, Malformed, Writer};
+
+use kvdb_proto::internal::leftovers::{VALUE_NUMBER, read_number, value_number_key};
 
 use super::error::StoreError;
 use super::rocks::Inner;
 
 const FIRST_NUMBER: u32 = 1;
+
+/// The key prefixes of one copy's records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct CopyNumbers {
+    /// 0 if the catalogue entry is corrupt.
+    pub(super) number: u32,
+    /// Changes whenever the rows are rebuilt.
+    pub(super) rows: u32,
+    /// Changes only when the copy is replaced, so a join leaves the large values where they are.
+    pub(super) values: u32,
+}
+
+impl CopyNumbers {
+    /// The numbers of a copy that has never been rebuilt.
+    pub(super) fn initial(number: u32) -> Self {
+        Self {
+            number,
+            rows: number,
+            values: number,
+        }
+    }
+
+    fn read(inner: &Inner, number: u32, rows: u32) -> Result<Self, StoreError> {
+        let values = inner.get(Family::Catalog, &value_number_key(number), read_number)?;
+        Ok(Self {
+            number,
+            rows,
+            values: values.unwrap_or(rows),
+        })
+    }
+
+    /// An unreadable value number makes the entry count as corrupt.
+    pub(super) fn of(inner: &Inner, record: &DatabaseRecord) -> Self {
+        Self::read(inner, record.number, record.row_number).unwrap_or(Self::initial(0))
+    }
+}
 
 /// Decodes a catalogue entry. A corrupt entry yields a placeholder with database number 0, so that the other databases can still be served.
 /// The placeholder's generation is the one after the last dropped generation.
@@ -137,14 +175,26 @@ pub(super) fn end_arrival(inner: &Inner, arrival: &Arrival) -> Result<(), StoreE
 }
 
 /// The numbers of dropped databases whose records have yet to be removed.
-pub(super) fn remainders(inner: &Inner) -> Result<Vec<Numbers>, StoreError> {
-    tagged(inner, REMAINDER, read_remainder).collect()
+pub(super) fn remainders(inner: &Inner) -> Result<Vec<CopyNumbers>, StoreError> {
+    let with_values = |found: Numbers| {
+        let read = CopyNumbers::read(inner, found.number, found.rows);
+        read.unwrap_or(CopyNumbers {
+            number: found.number,
+            ..CopyNumbers::initial(found.rows)
+        })
+    };
+    let all = tagged(inner, REMAINDER, read_remainder);
+    all.map(|found| found.map(with_values)).collect()
 }
 
 /// Records that all data under these numbers has been removed.
-pub(super) fn forget_remainder(inner: &Inner, numbers: Numbers) -> Result<(), StoreError> {
+pub(super) fn forget_remainder(inner: &Inner, numbers: CopyNumbers) -> Result<(), StoreError> {
     let mut batch = WriteBatch::default();
     batch.delete_cf(inner.family(Family::Catalog), remainder_key(numbers.number));
+    batch.delete_cf(
+        inner.family(Family::Catalog),
+        value_number_key(numbers.number),
+    );
     inner.write_synced(batch)
 }
 
@@ -289,14 +339,47 @@ pub(super) fn forget_row_number(inner: &Inner, batch: &mut WriteBatch, rows: u32
     batch.delete_cf(inner.family(Family::Catalog), unused_key(rows));
 }
 
-/// Points the database with this number at the row number `rows`, and marks its old row number as unused.
+/// Whether a database, live or dropped, keeps its large values under this number although it has other rows.
+pub(super) fn is_value_number(inner: &Inner, number: u32) -> Result<bool, StoreError> {
+    for found in tagged(
+        inner,
+        VALUE_NUMBER,
+        |_, record| Ok(read_number(record).ok()),
+    ) {
+        // An unreadable record may name any number.
+        if found?.is_none_or(|values| values == number) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Points a database at new rows, and marks the numbers that it gives up as unused.
 pub(super) fn switch_rows(
     inner: &Inner,
     batch: &mut WriteBatch,
-    number: u32,
-    rows: u32,
+    old: CopyNumbers,
+    new: CopyNumbers,
     store: Option<StoreId>,
 ) -> Result<(), StoreError> {
+    let CopyNumbers {
+        number,
+        rows,
+        values,
+    } = new;
+    if values != old.values {
+        note_unused(inner, batch, old.values);
+    }
+    if values == rows {
+        batch.delete_cf(inner.family(Family::Catalog), value_number_key(number));
+    } else {
+        put(
+            inner,
+            batch,
+            &value_number_key(number),
+            versioned().u32(values),
+        );
+    }
     for record in all(inner) {
         let record = record?;
         if record.number == number {

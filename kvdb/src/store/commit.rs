@@ -6,7 +6,7 @@ use kvdb_proto::internal::{RequestAge, read_ages, write_block};
 use rocksdb::{ColumnFamily, WriteBatch};
 use smallvec::SmallVec;
 
-use super::catalog::Numbers;
+use super::catalog::CopyNumbers;
 use super::error::StoreError;
 use super::rocks::Inner;
 
@@ -39,8 +39,8 @@ impl<'a> Assembly<'a> {
     }
 
     /// Adds a write set's changes to the batch, except for snapshot steps and deletions of large values.
-    pub(super) fn set(&mut self, set: &WriteSet, numbers: Numbers) -> Result<(), StoreError> {
-        self.rows(&set.rows, numbers.rows);
+    pub(super) fn set(&mut self, set: &WriteSet, numbers: CopyNumbers) -> Result<(), StoreError> {
+        self.rows(&set.rows, numbers);
         self.blocks(set, numbers.number);
         self.state(set, numbers.number);
         self.truncation(set, numbers.number);
@@ -56,29 +56,29 @@ impl<'a> Assembly<'a> {
         self.batch.delete_cf(family, self.key.bytes());
     }
 
-    /// Changes the rows being built for a snapshot. No block depends on their large values, so those are deleted at once.
-    pub(super) fn patch(&mut self, writes: &[RowWrite], number: u32) {
-        for write in writes {
+    /// Changes the rows being built for a snapshot. A replacement owns its large values, so those that it removes are deleted at once.
+    pub(super) fn patch(&mut self, writes: &[RowWrite], built: CopyNumbers) {
+        for write in writes.iter().filter(|_| built.values == built.rows) {
             for dropped in write.removed().filter(|it| layout::is_apart(it.len)) {
-                self.key.value_key(number, &write.key, &dropped.dot);
+                self.key.value_key(built.values, &write.key, &dropped.dot);
                 self.delete(self.inner.family(Family::Values));
             }
         }
-        self.rows(writes, number);
+        self.rows(writes, built);
     }
 
-    fn rows(&mut self, writes: &[RowWrite], number: u32) {
+    fn rows(&mut self, writes: &[RowWrite], numbers: CopyNumbers) {
         let rows = self.inner.family(Family::Rows);
         let values = self.inner.family(Family::Values);
         for write in writes {
-            self.key.row_key(number, &write.key);
+            self.key.row_key(numbers.rows, &write.key);
             if write.row.is_empty() {
                 self.delete(rows);
             } else {
                 self.record.row(&write.row);
                 self.put(rows);
             }
-            self.expiries(write, number);
+            self.expiries(write, numbers.rows);
             for sibling in write
                 .row
                 .siblings()
@@ -87,7 +87,7 @@ impl<'a> Assembly<'a> {
             {
                 // A sibling without a loaded value is already stored and needs no write.
                 if let Some(value) = &sibling.value {
-                    self.key.value_key(number, &write.key, &sibling.dot);
+                    self.key.value_key(numbers.values, &write.key, &sibling.dot);
                     self.record.value(value);
                     self.put(values);
                 }

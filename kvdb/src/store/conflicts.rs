@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use rocksdb::WriteBatch;
 use smallvec::SmallVec;
 
-use super::catalog::Numbers;
+use super::catalog::CopyNumbers;
 use super::rocks::Inner;
 use super::{RocksStore, RocksView, Shared, StoreError, numbers_of};
 
@@ -47,7 +47,7 @@ impl Conflicts {
         &self,
         inner: &Inner,
         sets: &[WriteSet],
-        numbers: &[Arc<Numbers>],
+        numbers: &[Arc<CopyNumbers>],
         write: impl FnOnce() -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         let _committing = self.committing.lock();
@@ -78,7 +78,7 @@ impl Conflicts {
         Ok(())
     }
 
-    fn known(&self, numbers: Numbers) -> Option<u64> {
+    fn known(&self, numbers: CopyNumbers) -> Option<u64> {
         match self.counts.lock().get(&numbers.rows)? {
             Count::Known(count) => u64::try_from(*count).ok(),
             Count::Scanning(_) => None,

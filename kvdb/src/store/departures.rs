@@ -8,7 +8,7 @@ use kvdb_proto::format::layout::Family;
 use parking_lot::Mutex;
 use rocksdb::{WriteBatch, WriteBatchIteratorCf};
 
-use super::catalog::Numbers;
+use super::catalog::CopyNumbers;
 use super::removal::{FAMILIES, number_of};
 use super::rocks::Inner;
 
@@ -34,7 +34,7 @@ pub(super) struct Departures {
 #[derive(Debug)]
 struct MovedCopy {
     database: DatabaseId,
-    numbers: Weak<Numbers>,
+    numbers: Weak<CopyNumbers>,
 }
 
 /// A column family, and the database's key prefix in it.
@@ -82,7 +82,7 @@ fn visit(batch: &WriteBatch, each: impl FnMut(u32, &[u8], Option<&[u8]>)) -> boo
 
 impl Departures {
     /// Journals this database from now on. No commit may be in progress.
-    pub(super) fn follow(&self, inner: &Inner, database: DatabaseId, numbers: Numbers) {
+    pub(super) fn follow(&self, inner: &Inner, database: DatabaseId, numbers: CopyNumbers) {
         let mut families = BTreeMap::new();
         for family in FAMILIES {
             // The only way to learn a column family's id is to read it back from a write batch.
@@ -151,15 +151,15 @@ impl Departures {
         })
     }
 
-    /// Keeps a moved copy readable for as long as a reader holds its `Numbers`.
-    pub(super) fn retire(&self, database: DatabaseId, numbers: &Arc<Numbers>) {
+    /// Keeps a moved copy readable for as long as a reader holds its `CopyNumbers`.
+    pub(super) fn retire(&self, database: DatabaseId, numbers: &Arc<CopyNumbers>) {
         self.moved.lock().push(MovedCopy {
             database,
             numbers: Arc::downgrade(numbers),
         });
     }
 
-    pub(super) fn retired(&self, database: &DatabaseId) -> Option<Arc<Numbers>> {
+    pub(super) fn retired(&self, database: &DatabaseId) -> Option<Arc<CopyNumbers>> {
         self.moved
             .lock()
             .iter()

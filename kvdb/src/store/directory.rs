@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use super::error::StoreOpenError;
 
 /// The newest format that this program reads and writes.
-pub const STORE_FORMAT: u32 = 6;
+pub const STORE_FORMAT: u32 = 7;
 
 const LOCK_FILE: &str = "kvdb.lock";
 const FORMAT_FILE: &str = "kvdb.format";

@@ -12,7 +12,7 @@ use kvdb_proto::expiry::internal::{Gaps, IndexBound};
 use parking_lot::RwLock;
 
 use super::RocksView;
-use super::catalog::Numbers;
+use super::catalog::CopyNumbers;
 use super::rocks::{Inner, Snapshot};
 
 /// The mean number of deleted entries per survey, and so about the number of tombstones that a seek steps through.
@@ -25,7 +25,7 @@ pub(super) struct ExpiryGaps(RwLock<BTreeMap<u32, Index>>);
 #[derive(Debug)]
 struct Index {
     /// Dangles once the rows are replaced or removed.
-    rows: Weak<Numbers>,
+    rows: Weak<CopyNumbers>,
     gaps: Arc<Gaps>,
 }
 
@@ -52,7 +52,7 @@ impl ExpiryGaps {
     }
 
     /// Records the gaps around a sample of the deleted entries. No other commit of the database may run meanwhile.
-    pub(super) fn after_write(&self, inner: &Inner, set: &WriteSet, numbers: &Arc<Numbers>) {
+    pub(super) fn after_write(&self, inner: &Inner, set: &WriteSet, numbers: &Arc<CopyNumbers>) {
         let deleted = set.rows.iter().flat_map(|write| {
             let dropped = write.dropped.iter();
             dropped.filter_map(|it| Some((it.expiry?, &write.key)))

@@ -116,7 +116,14 @@ impl RocksStore {
         lost: Option<String>,
     ) -> Result<Self, StoreError> {
         let numbers = catalog::all(&inner)
-            .map(|record| record.map(|record| (record.id, Arc::new(record.numbers()))))
+            .map(|record| {
+                record.map(|record| {
+                    (
+                        record.id,
+                        Arc::new(catalog::CopyNumbers::of(&inner, &record)),
+                    )
+                })
+            })
             .collect::<Result<_, _>>()?;
         let (free, total) = crate::fs::capacity(directory.path()).unwrap_or_default();
         Ok(Self(Arc::new(Shared {

@@ -23,6 +23,7 @@ pub(super) const MIGRATIONS: &[Migration] = &[
     additive(3),
     additive(4),
     additive(5),
+    additive(6),
 ];
 
 const fn additive(from: u32) -> Migration {

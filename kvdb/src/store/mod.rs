@@ -28,6 +28,7 @@ mod error;
 mod expiry_gaps;
 mod export;
 mod files;
+mod leftovers;
 mod lifecycle;
 mod local_records;
 mod migrate;
@@ -83,7 +84,7 @@ use kvdb_proto::engine::types::LogChunk;
 use kvdb_proto::format::layout;
 use kvdb_proto::histogram::Histogram;
 
-use catalog::Numbers;
+use catalog::CopyNumbers;
 use commit::Assembly;
 use directory::Directory;
 use rocks::Inner;
@@ -99,7 +100,7 @@ struct Shared {
     // Fields are dropped in declaration order, so RocksDB closes before `directory` releases the lock.
     inner: Inner,
     /// Readers hold the `Arc`, which keeps replaced rows from being removed.
-    numbers: RwLock<BTreeMap<DatabaseId, Arc<Numbers>>>,
+    numbers: RwLock<BTreeMap<DatabaseId, Arc<CopyNumbers>>>,
     /// Held while database or row numbers are allocated, so that no number is issued twice.
     creating: Mutex<()>,
     /// Reusable buffers for keys and records. The lock is held throughout a commit, so taking it also excludes commits.
@@ -222,7 +223,7 @@ impl RocksStore {
         self.0
             .numbers
             .write()
-            .insert(record.id, Arc::new(record.numbers()));
+            .insert(record.id, Arc::new(CopyNumbers::initial(record.number)));
         Ok(record)
     }
 
@@ -393,21 +394,21 @@ impl RocksStore {
     /// the move.
     fn readable(
         &self,
-        all: &BTreeMap<DatabaseId, Arc<Numbers>>,
+        all: &BTreeMap<DatabaseId, Arc<CopyNumbers>>,
         database: &DatabaseId,
-    ) -> Result<Arc<Numbers>, StoreError> {
+    ) -> Result<Arc<CopyNumbers>, StoreError> {
         numbers_of(all, database).or_else(|error| self.0.departures.retired(database).ok_or(error))
     }
 
-    fn numbers(&self, database: &DatabaseId) -> Result<Arc<Numbers>, StoreError> {
+    fn numbers(&self, database: &DatabaseId) -> Result<Arc<CopyNumbers>, StoreError> {
         numbers_of(&self.0.numbers.read(), database)
     }
 }
 
 fn numbers_of(
-    all: &BTreeMap<DatabaseId, Arc<Numbers>>,
+    all: &BTreeMap<DatabaseId, Arc<CopyNumbers>>,
     database: &DatabaseId,
-) -> Result<Arc<Numbers>, StoreError> {
+) -> Result<Arc<CopyNumbers>, StoreError> {
     match all.get(database) {
         Some(numbers) if numbers.number == 0 => Err(StoreError::DamagedEntry(*database)),
         Some(numbers) => Ok(Arc::clone(numbers)),
@@ -456,6 +457,10 @@ impl Store for RocksStore {
                 // Discard the partly built rows: the snapshot cannot continue with them, and they may be what filled the disk.
                 done.inspect_err(|_| inner.staging_area().forget(numbers.number, self.path()))?;
             }
+            if set.blocks.is_empty() && set.snapshot.is_empty() && !set.rows.is_empty() {
+                // A join learns of changed rows only from the log, and its rows may name a value that this commit deletes.
+                inner.staging_area().forget_join(**numbers, self.path());
+            }
             let next = switches.iter().find(|new| new.number == numbers.number);
             let numbers = *next.unwrap_or(numbers);
             assembly.set(set, numbers)?;
@@ -487,13 +492,6 @@ impl Store for RocksStore {
             }
         }
         Ok(())
-    }
-
-    fn prepare_switch(&mut self, database: &DatabaseId) -> Result<bool, StoreError> {
-        let inner = &self.0.inner;
-        let numbers = self.numbers(database)?;
-        let staging = inner.staging_area();
-        staging.restore_history(inner, *numbers, crdt::limits::MAX_JOIN_BYTES)
     }
 
     fn write_mirror(

@@ -11,7 +11,7 @@ use kvdb_proto::format::layout::{self, Family};
 use kvdb_proto::limits::BUILD_BATCH_BYTES;
 use rocksdb::WriteBatch;
 
-use super::catalog::{self, Arrival, Numbers};
+use super::catalog::{self, Arrival, CopyNumbers};
 use super::departures::JournalEntry;
 use super::error::{Locate as _, StoreError};
 use super::removal::{FAMILIES, number_of};
@@ -33,7 +33,7 @@ pub(crate) struct Copied {
     source: RocksStore,
     target: RocksStore,
     /// Keeps the source's copy readable after the move.
-    pub(crate) original: Arc<Numbers>,
+    pub(crate) original: Arc<CopyNumbers>,
 }
 
 impl Drop for Copied {
@@ -173,7 +173,10 @@ impl RocksStore {
         {
             let _no_commit = from.0.buffers.lock();
             from.0.departures.follow(there, record.id, *copy.original);
+            // The join cannot continue in the other store, which would never free the values that it has added.
+            there.staging_area().forget(record.number, from.path());
         }
+        from.clear_leftovers()?;
         let mut proceed =
             |bytes| Ok::<_, StoreError>(on_bytes(bytes).is_continue() && copy.catch_up()?);
         let mut copied = 0;
@@ -209,7 +212,7 @@ impl RocksStore {
     pub(crate) fn arrive(&self, copied: &Copied) -> Result<Arrived, StoreError> {
         let record = catalog::arrive(&self.0.inner, &copied.arrival, self.0.id)?;
         let mut all = self.0.numbers.write();
-        all.insert(record.id, Arc::new(record.numbers()));
+        all.insert(record.id, Arc::new(CopyNumbers::initial(record.number)));
         Ok(Arrived {
             arrival: Arrival {
                 whole: true,
@@ -254,11 +257,8 @@ pub(super) fn clean(inner: &Inner) -> Result<(), StoreError> {
         .try_for_each(|arrival| catalog::end_arrival(inner, &arrival))
 }
 
-fn numbers(arrival: &Arrival) -> Numbers {
-    Numbers {
-        number: arrival.number,
-        rows: arrival.number,
-    }
+fn numbers(arrival: &Arrival) -> CopyNumbers {
+    CopyNumbers::initial(arrival.number)
 }
 
 /// A database's records in one family from `start` on, without the number.
@@ -266,7 +266,7 @@ fn pairs<'a>(
     inner: &'a Inner,
     snapshot: Option<&'a Snapshot<'a>>,
     family: Family,
-    numbers: Numbers,
+    numbers: CopyNumbers,
     start: &[u8],
 ) -> impl Iterator<Item = Result<MovedRecord, StoreError>> {
     let mut range = layout::number_range(number_of(family, numbers));

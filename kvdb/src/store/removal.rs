@@ -1,5 +1,6 @@
 //! Drops databases in two steps: unlinking them from the catalogue, and later removing their data.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crdt::{DatabaseId, DatabaseName, Durability};
@@ -7,7 +8,7 @@ use kvdb_proto::format::layout::{self, Family};
 use kvdb_proto::limits::{DROP_PIECE_BYTES, DROP_PIECE_RECORDS, MAX_DROPPED_GENERATIONS};
 use rocksdb::WriteBatch;
 
-use super::catalog::{self, Numbers};
+use super::catalog::{self, CopyNumbers};
 use super::error::StoreError;
 use super::reclaim::{Rewrite, key_range};
 use super::rocks::Inner;
@@ -90,7 +91,7 @@ impl RocksStore {
             .forget(record.number, self.path());
         let record = catalog::begin_anew(&self.0.inner, record)?;
         let mut all = self.0.numbers.write();
-        all.insert(record.id, Arc::new(record.numbers()));
+        all.insert(record.id, Arc::new(CopyNumbers::initial(record.number)));
         Ok(())
     }
 
@@ -102,10 +103,12 @@ impl RocksStore {
         let _one = self.0.reclaiming.lock();
         let inner = &self.0.inner;
         let replaced = inner.staging_area().removable();
+        // After that list is fixed, so that no rows are removed before they are processed.
+        self.clear_leftovers()?;
         let mut dropped = catalog::remainders(inner)?;
         let in_use = self.0.departures.in_use();
         dropped.retain(|it| !in_use.contains(&it.number));
-        if replaced.is_empty() && dropped.is_empty() {
+        if self.is_stopping() || replaced.is_empty() && dropped.is_empty() {
             return Ok(());
         }
         // Deleting files cannot be undone, so the writes that unlinked them must be durable.
@@ -119,7 +122,12 @@ impl RocksStore {
                 .map_err(StoreError::directory)?;
         }
         let mut large = false;
-        for Numbers { number, rows } in replaced {
+        for CopyNumbers {
+            number,
+            rows,
+            values,
+        } in replaced
+        {
             // The switch deleted the snapshot's chunks, but an idle store would never compact them.
             let chunks = if number == 0 {
                 key_range(0..u32::MAX)
@@ -130,14 +138,20 @@ impl RocksStore {
                 self.rewrite(Family::Staging, chunks, Rewrite::Tables)?;
                 large = true;
             }
-            for family in FAMILIES.into_iter().filter(|family| family.is_of_rows()) {
-                large |= self.remove(family, rows)?;
+            large |= self.remove(Family::Rows, rows)?;
+            large |= self.remove(Family::Expiries, rows)?;
+            let mut batch = WriteBatch::default();
+            catalog::forget_row_number(inner, &mut batch, rows);
+            for unused in BTreeSet::from([rows, values]) {
+                let is_pending = unused != rows && inner.staging_area().is_discarded(unused);
+                if !is_pending && !self.has_values_under(unused)? {
+                    large |= self.remove(Family::Values, unused)?;
+                    catalog::forget_row_number(inner, &mut batch, unused);
+                }
             }
             if self.is_stopping() {
                 return Ok(());
             }
-            let mut batch = WriteBatch::default();
-            catalog::forget_row_number(inner, &mut batch, rows);
             inner.write(batch, Durability::Buffered)?;
             inner.staging_area().removed(rows);
         }
@@ -159,6 +173,16 @@ impl RocksStore {
     /// Whether replaced or moved rows are waiting for [`RocksStore::remove_dropped`]. Performs no I/O.
     pub(crate) fn has_replaced_rows(&self) -> bool {
         !self.0.inner.staging_area().removable().is_empty() || self.0.departures.has_unused()
+    }
+
+    /// Whether a database or a leftover still needs the records in `Values` under a discarded number.
+    fn has_values_under(&self, number: u32) -> Result<bool, StoreError> {
+        // A switch gives up its value number and records its leftover in one batch, so this order cannot miss both.
+        if catalog::is_value_number(&self.0.inner, number)? {
+            return Ok(true);
+        }
+        let leftovers = self.leftovers()?;
+        Ok(leftovers.iter().any(|it| it.values == number))
     }
 
     fn has_large_tables(&self, family: Family, range: &std::ops::Range<Vec<u8>>) -> bool {
@@ -262,10 +286,10 @@ impl RocksStore {
     }
 }
 
-pub(super) fn number_of(family: Family, numbers: Numbers) -> u32 {
-    if family.is_of_rows() {
-        numbers.rows
-    } else {
-        numbers.number
+pub(super) fn number_of(family: Family, numbers: CopyNumbers) -> u32 {
+    match family {
+        Family::Values => numbers.values,
+        _ if family.is_of_rows() => numbers.rows,
+        _ => numbers.number,
     }
 }

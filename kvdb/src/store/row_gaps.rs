@@ -10,7 +10,7 @@ use crdt::{Key, KeyRange, Order, Projection, Row, WriteSet};
 use kvdb_proto::internal::{DeletedRow, MIN_GAP_TOMBSTONES, PinnedGaps};
 use rocksdb::perf::{PerfContext, PerfMetric};
 
-use super::catalog::Numbers;
+use super::catalog::CopyNumbers;
 use super::rocks::Inner;
 use super::{RocksView, StoreError};
 
@@ -90,7 +90,7 @@ pub(super) fn before_write(inner: &Inner, set: &WriteSet, rows: u32) {
 }
 
 /// Records the gaps around a sample of the commit's deleted rows. No other commit may run meanwhile.
-pub(super) fn after_write(inner: &Inner, sets: &[WriteSet], numbers: &[Arc<Numbers>]) {
+pub(super) fn after_write(inner: &Inner, sets: &[WriteSet], numbers: &[Arc<CopyNumbers>]) {
     // A later write of the same commit may have put the key again.
     let mut deleted = BTreeMap::new();
     for (set, numbers) in sets.iter().zip(numbers) {

@@ -4,22 +4,21 @@
 //! block 5 puts 4 KiB and block 9 overwrites the key. The first value is then *retained*, and a small record names it. The commit that
 //! raises the writer's floor to 5 deletes both.
 //!
-//! A snapshot replaces the rows and their values but keeps the history, so [`restore_history`] first writes the omitted values back into
-//! their blocks. A retained value is moved rather than copied, so that an abandoned snapshot leaves no second copy. A snapshot that is
-//! joined in place restores nothing: a block that it leaves below a floor may lose its large values, and then counts as discarded.
+//! A join keeps the values in place too; see `leftovers`. A block that it leaves below a floor may lose its large values, and then counts as
+//! discarded.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use crdt::{Dot, Dropped, Durability, Key, ReplicaId, SnapshotWrite, View as _, WriteSet};
+use crdt::{Dot, Dropped, Key, ReplicaId, SnapshotWrite, View as _, WriteSet};
 use kvdb_proto::format::layout::{self, Family, Writer};
 use kvdb_proto::internal::{
-    omits_values, read_retained_bytes, read_retained_key, retained_bytes_key, retained_prefix,
+    read_retained_bytes, read_retained_key, retained_bytes_key, retained_prefix,
 };
 use rocksdb::WriteBatch;
 
-use super::catalog::Numbers;
+use super::catalog::CopyNumbers;
 use super::commit::Assembly;
 use super::error::StoreError;
 use super::rocks::Inner;
@@ -28,14 +27,7 @@ use super::view::RocksView;
 /// The large values that a commit removes from each database's rows, and the history floors that it raises. One commit may do both, in any
 /// order.
 #[derive(Default)]
-pub(super) struct Releases<'a>(BTreeMap<ReleaseKey, Release<'a>>);
-
-/// A database's [`Numbers`] as a map key. Sorts by database number, then by row number.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct ReleaseKey {
-    number: u32,
-    rows: u32,
-}
+pub(super) struct Releases<'a>(BTreeMap<CopyNumbers, Release<'a>>);
 
 /// A large value that a commit removes from the row at `key`.
 struct RemovedValue<'a> {
@@ -54,8 +46,7 @@ struct Release<'a> {
 }
 
 impl<'a> Releases<'a> {
-    pub(super) fn add(&mut self, set: &'a WriteSet, Numbers { number, rows }: Numbers) {
-        let database = ReleaseKey { number, rows };
+    pub(super) fn add(&mut self, set: &'a WriteSet, database: CopyNumbers) {
         if set.switches_in_place()
             && matches!(set.snapshot.last(), Some(SnapshotWrite::Replace { .. }))
         {
@@ -86,27 +77,25 @@ impl<'a> Releases<'a> {
     pub(super) fn write(self, assembly: &mut Assembly<'_>) -> Result<(), StoreError> {
         self.0
             .into_iter()
-            .try_for_each(|(ReleaseKey { number, rows }, release)| {
-                release.write(Numbers { number, rows }, assembly)
-            })
+            .try_for_each(|(numbers, release)| release.write(numbers, assembly))
     }
 }
 
 impl Release<'_> {
-    fn write(mut self, numbers: Numbers, out: &mut Assembly<'_>) -> Result<(), StoreError> {
+    fn write(mut self, numbers: CopyNumbers, out: &mut Assembly<'_>) -> Result<(), StoreError> {
         let inner = out.inner;
-        let rows = numbers.rows;
+        let number = numbers.values;
         let view = live(inner, numbers);
         let values = inner.family(Family::Values);
         let before = if self.is_replaced {
             0
         } else {
-            retained_bytes(inner, rows)?
+            retained_bytes(inner, number)?
         };
         let mut bytes = before;
         for (&replica, &floor) in self.floors.iter().filter(|_| before > 0) {
             let seqs = view.floor(&replica)?.saturating_add(1)..=floor;
-            let freed = delete_retained(inner, &mut out.batch, rows, replica, seqs)?;
+            let freed = delete_retained(inner, &mut out.batch, number, replica, seqs)?;
             bytes = bytes.saturating_sub(freed);
         }
         for RemovedValue { key, dropped } in self.values {
@@ -119,10 +108,10 @@ impl Release<'_> {
                     .or_insert(view.floor(&dot.replica)?),
             };
             if dot.seq <= floor || self.is_replaced || self.is_rewrite {
-                out.key.value_key(rows, key, dot);
+                out.key.value_key(number, key, dot);
                 out.delete(values);
             } else {
-                let at = [&retained_prefix(rows, dot), key.as_bytes()].concat();
+                let at = [&retained_prefix(number, dot), key.as_bytes()].concat();
                 let len = u64::from(*len);
                 let record = out.record.version().u64(len);
                 out.batch.put_cf(values, at, record.bytes());
@@ -130,7 +119,7 @@ impl Release<'_> {
             }
         }
         if bytes != before {
-            put_retained_bytes(inner, &mut out.batch, rows, bytes);
+            put_retained_bytes(inner, &mut out.batch, number, bytes);
         }
         Ok(())
     }
@@ -139,19 +128,19 @@ impl Release<'_> {
 /// Deletes all retained values. Must run before an in-place replacement adds its rows, which may contain such a value again.
 pub(super) fn delete_all_retained(
     out: &mut Assembly<'_>,
-    numbers: Numbers,
+    numbers: CopyNumbers,
 ) -> Result<(), StoreError> {
-    if retained_bytes(out.inner, numbers.rows)? > 0 {
+    if retained_bytes(out.inner, numbers.values)? > 0 {
         for (replica, entry) in live(out.inner, numbers).state()?.vv {
             delete_retained(
                 out.inner,
                 &mut out.batch,
-                numbers.rows,
+                numbers.values,
                 replica,
                 1..=entry.seq,
             )?;
         }
-        put_retained_bytes(out.inner, &mut out.batch, numbers.rows, 0);
+        put_retained_bytes(out.inner, &mut out.batch, numbers.values, 0);
     }
     Ok(())
 }
@@ -160,11 +149,11 @@ pub(super) fn delete_all_retained(
 fn delete_retained(
     inner: &Inner,
     batch: &mut WriteBatch,
-    rows: u32,
+    number: u32,
     replica: ReplicaId,
     seqs: RangeInclusive<u64>,
 ) -> Result<u64, StoreError> {
-    let at = |seq| retained_prefix(rows, &Dot { replica, seq });
+    let at = |seq| retained_prefix(number, &Dot { replica, seq });
     let range = at(*seqs.start())..at(seqs.end().saturating_add(1));
     let values = inner.family(Family::Values);
     let mut value_key = Writer::default();
@@ -176,16 +165,16 @@ fn delete_retained(
     }) {
         let (at, (seq, key), len) = found?;
         batch.delete_cf(values, at);
-        value_key.value_key(rows, &key, &Dot { replica, seq });
+        value_key.value_key(number, &key, &Dot { replica, seq });
         batch.delete_cf(values, value_key.bytes());
         bytes = len.saturating_add(bytes);
     }
     Ok(bytes)
 }
 
-fn put_retained_bytes(inner: &Inner, batch: &mut WriteBatch, rows: u32, bytes: u64) {
+pub(super) fn put_retained_bytes(inner: &Inner, batch: &mut WriteBatch, number: u32, bytes: u64) {
     let values = inner.family(Family::Values);
-    let at = retained_bytes_key(rows);
+    let at = retained_bytes_key(number);
     match bytes {
         0 => batch.delete_cf(values, at),
         _ => batch.put_cf(values, at, Writer::default().version().u64(bytes).bytes()),
@@ -193,56 +182,12 @@ fn put_retained_bytes(inner: &Inner, batch: &mut WriteBatch, rows: u32, bytes: u
 }
 
 /// The bytes of the values that only the history needs.
-pub(super) fn retained_bytes(inner: &Inner, rows: u32) -> Result<u64, StoreError> {
-    let at = retained_bytes_key(rows);
+pub(super) fn retained_bytes(inner: &Inner, number: u32) -> Result<u64, StoreError> {
+    let at = retained_bytes_key(number);
     let bytes = inner.get(Family::Values, &at, read_retained_bytes)?;
     Ok(bytes.unwrap_or(0))
 }
 
-/// Writes the omitted values back into the blocks from revision `next` on, stopping after `limit` bytes of blocks. Returns whether more
-/// blocks remain.
-pub(super) fn restore_history(
-    inner: &Inner,
-    numbers: Numbers,
-    next: &mut u64,
-    limit: usize,
-) -> Result<bool, StoreError> {
-    let rows = numbers.rows;
-    let mut values = inner.scan(Family::Values, layout::number_range(rows), |_, _| Ok(()));
-    if values.next().transpose()?.is_none() {
-        return Ok(false);
-    }
-    let view = live(inner, numbers);
-    let mut passed = 0_usize;
-    let mut key = Writer::default();
-    let mut record = Writer::default();
-    for entry in view.log(*next) {
-        let entry = entry?;
-        if passed >= limit {
-            return Ok(true);
-        }
-        let Dot { replica, seq } = entry.dot;
-        key.block_key(numbers.number, &entry.dot);
-        let omits = |record: &[u8]| Ok(omits_values(layout::read_block(record)?.bytes));
-        if layout::is_apart(entry.bytes)
-            && inner.get(Family::Blocks, key.bytes(), omits)? == Some(true)
-            && let Some(block) = view.block(&entry.dot)?
-        {
-            let mut batch = WriteBatch::default();
-            record.version().u64(block.revision).put(&block.hash.0);
-            let record = record.put(&block.bytes).bytes();
-            batch.put_cf(inner.family(Family::Blocks), key.bytes(), record);
-            let freed = delete_retained(inner, &mut batch, rows, replica, seq..=seq)?;
-            let left = retained_bytes(inner, rows)?.saturating_sub(freed);
-            put_retained_bytes(inner, &mut batch, rows, left);
-            inner.write(batch, Durability::Buffered)?;
-        }
-        *next = entry.revision + 1;
-        passed = passed.saturating_add(entry.bytes as usize);
-    }
-    Ok(false)
-}
-
-fn live(inner: &Inner, numbers: Numbers) -> RocksView<'_> {
+fn live(inner: &Inner, numbers: CopyNumbers) -> RocksView<'_> {
     RocksView::live(inner, Arc::new(numbers))
 }

@@ -1,7 +1,7 @@
 //! Incoming snapshots: stages chunks in `staging`, builds merged rows under a new row number, then switches to it.
 //!
 //! The rows are sorted and not yet visible, so they are ingested as SST files. Out-of-line values sort differently and use
-//! ordinary batches. An unused row number stays in the catalogue until its rows are deleted, so startup can clean up after a
+//! ordinary batches. A join adds them to the live values, and a replacement stores them under its row number. An unused row number stays in the catalogue until its rows are deleted, so startup can clean up after a
 //! crash at any point.
 
 use std::collections::BTreeMap;
@@ -11,19 +11,21 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
 use crdt::snapshot::Purpose;
-use crdt::{Dot, Durability, Expiry, Key, LogEntry, Row, SnapshotWrite, WriteSet};
+use crdt::{Dot, Durability, Expiry, Key, LogEntry, Row, SnapshotWrite, View as _, WriteSet};
 use kvdb_proto::format::catalog::local_record_key;
 use kvdb_proto::format::layout::{self, Family, Malformed, Writer};
 use kvdb_proto::limits::{BUILD_BATCH_BYTES, BUILD_FILE_BYTES};
 use parking_lot::Mutex;
 use rocksdb::{IngestExternalFileOptions, SstFileWriter, WriteBatch};
 
-use super::catalog::{self, Numbers, StoreId};
+use super::catalog::{self, CopyNumbers, StoreId};
 use super::commit::Assembly;
 use super::error::{Locate as _, StoreError};
 use super::options::row_files;
 use super::rocks::Inner;
-use super::shared_values::{delete_all_retained, restore_history};
+use super::shared_values::delete_all_retained;
+use super::view::RocksView;
+use kvdb_proto::internal::leftovers::LeftoverKind;
 
 /// The extension of SST files that have not been ingested yet.
 const BUILDING: &str = "building";
@@ -35,17 +37,14 @@ const RECORDS_WAITING: usize = 4;
 pub(super) struct StagingArea {
     built: Mutex<BTreeMap<u32, Built>>,
     /// Row numbers whose rows are to be removed once they have no readers.
-    garbage: Mutex<Vec<Arc<Numbers>>>,
+    garbage: Mutex<Vec<Arc<CopyNumbers>>>,
 }
 
 /// The rows of one database as they are built.
 struct Built {
-    rows: u32,
+    numbers: CopyNumbers,
     files: Files,
     sealed: bool,
-    /// In a join, the first revision whose block may still depend on values in the live rows. `None` in a replacement, which discards the
-    /// blocks.
-    unrestored: Option<u64>,
 }
 
 /// A row as it is stored.
@@ -133,16 +132,17 @@ impl StagingArea {
     /// written at once. `switches` receives the numbers that apply once the batch is written.
     pub(super) fn run(
         &self,
-        numbers: Numbers,
+        numbers: CopyNumbers,
         directory: &Path,
         set: &WriteSet,
         assembly: &mut Assembly<'_>,
-        switches: &mut Vec<Numbers>,
+        switches: &mut Vec<CopyNumbers>,
     ) -> Result<(), StoreError> {
         let inner = assembly.inner;
         let number = numbers.number;
         let mut apart = Apart {
             inner,
+            live: numbers,
             batch: WriteBatch::default(),
         };
         for write in &set.snapshot {
@@ -163,19 +163,33 @@ impl StagingArea {
                 SnapshotWrite::Build => {
                     self.forget(number, directory);
                     let rows = catalog::take_row_number(inner)?;
+                    let values = if is_replacement(inner, number)? {
+                        rows
+                    } else {
+                        let leftover = numbers.leftover(LeftoverKind::Added, rows);
+                        apart.batch.put_cf(
+                            inner.family(Family::Catalog),
+                            leftover.key(),
+                            leftover.encode().bytes(),
+                        );
+                        numbers.values
+                    };
                     let built = Built {
-                        rows,
+                        numbers: CopyNumbers {
+                            number,
+                            rows,
+                            values,
+                        },
                         files: Files::begin(directory, rows)?,
                         sealed: false,
-                        unrestored: (!is_replacement(inner, number)?).then_some(0),
                     };
                     self.built.lock().insert(number, built);
                 }
                 SnapshotWrite::Value { key, dot, value } => {
-                    apart.put(self.rows(number)?, key, dot, value)?;
+                    apart.put(self.numbers(number)?, key, dot, value)?;
                 }
                 SnapshotWrite::Copy { key, dot } => {
-                    apart.copy(numbers.rows, self.rows(number)?, key, dot)?;
+                    apart.copy(self.numbers(number)?, key, dot)?;
                 }
                 SnapshotWrite::Append(rows) => self.append(number, rows, &mut apart)?,
                 SnapshotWrite::Seal => {
@@ -193,72 +207,52 @@ impl StagingArea {
                     }
                     built.sealed = true;
                 }
-                SnapshotWrite::Patch(rows) => assembly.patch(rows, self.rows(number)?),
+                SnapshotWrite::Patch(rows) => assembly.patch(rows, self.numbers(number)?),
                 SnapshotWrite::Switch { revision } if set.switches_in_place() => {
                     assembly.log_switch(number, *revision);
                 }
                 SnapshotWrite::Replace { revision } if set.switches_in_place() => {
                     delete_all_retained(assembly, numbers)?;
                     assembly.clear_replica(number);
-                    assembly.switch(
-                        number,
-                        numbers.rows,
-                        *revision,
-                        Some(StoreId(rand::random())),
-                    )?;
+                    assembly.switch(numbers, numbers, *revision, Some(StoreId(rand::random())))?;
                 }
                 SnapshotWrite::Switch { revision } | SnapshotWrite::Replace { revision } => {
-                    let mut store = None;
-                    if matches!(write, SnapshotWrite::Replace { .. }) {
-                        assembly.clear_replica(number);
-                        store = Some(StoreId(rand::random()));
-                    } else {
-                        self.restore_history(inner, numbers, usize::MAX)?;
+                    let new = self.numbers(number)?;
+                    let replaces = matches!(write, SnapshotWrite::Replace { .. });
+                    // The staged head has decided where the values went.
+                    if replaces == (new.values == numbers.values) {
+                        return Err(NOTHING_BUILT);
                     }
-                    let rows = self.rows(number)?;
-                    assembly.switch(number, rows, *revision, store)?;
-                    switches.push(Numbers { rows, ..numbers });
+                    if replaces {
+                        assembly.clear_replica(number);
+                    } else {
+                        assembly.leave(&numbers.leftover(LeftoverKind::Replaced, numbers.rows));
+                    }
+                    let store = replaces.then(|| StoreId(rand::random()));
+                    assembly.switch(numbers, new, *revision, store)?;
+                    switches.push(new);
                 }
             }
         }
         apart.flush()
     }
 
-    /// Makes the next `limit` bytes of the history independent of the live rows, and returns whether more remain. It does nothing
-    /// until the new rows are sealed, so a join whose rows do not fit leaves the history as it was.
-    pub(super) fn restore_history(
-        &self,
-        inner: &Inner,
-        numbers: Numbers,
-        limit: usize,
-    ) -> Result<bool, StoreError> {
-        let mut all = self.built.lock();
-        match all.get_mut(&numbers.number) {
-            Some(Built {
-                sealed: true,
-                unrestored: Some(from),
-                ..
-            }) => restore_history(inner, numbers, from, limit),
-            _ => Ok(false),
-        }
+    /// The numbers under which a database's new rows are being built.
+    pub(super) fn building(&self, number: u32) -> Option<CopyNumbers> {
+        self.built.lock().get(&number).map(|built| built.numbers)
     }
 
-    /// The row number under which a database's new rows are being built.
-    fn rows(&self, number: u32) -> Result<u32, StoreError> {
-        self.built
-            .lock()
-            .get(&number)
-            .map(|built| built.rows)
-            .ok_or(NOTHING_BUILT)
+    fn numbers(&self, number: u32) -> Result<CopyNumbers, StoreError> {
+        self.building(number).ok_or(NOTHING_BUILT)
     }
 
-    /// The row number of a database's new rows, once they are sealed and therefore readable.
-    pub(super) fn sealed(&self, number: u32) -> Option<u32> {
+    /// As [`Self::building`], once the rows are sealed and therefore readable.
+    pub(super) fn sealed(&self, number: u32) -> Option<CopyNumbers> {
         self.built
             .lock()
             .get(&number)
             .filter(|built| built.sealed)
-            .map(|built| built.rows)
+            .map(|built| built.numbers)
     }
 
     fn append(
@@ -274,7 +268,7 @@ impl StagingArea {
         let mut records = Vec::with_capacity(rows.len());
         for (at, row) in rows {
             for expiry in row.siblings().iter().filter_map(|sibling| sibling.expiry) {
-                apart.expires(built.rows, expiry, at)?;
+                apart.expires(built.numbers.rows, expiry, at)?;
             }
             for sibling in row
                 .siblings()
@@ -282,10 +276,10 @@ impl StagingArea {
                 .filter(|sibling| layout::is_apart(sibling.len))
             {
                 if let Some(value) = &sibling.value {
-                    apart.put(built.rows, at, &sibling.dot, value)?;
+                    apart.put(built.numbers, at, &sibling.dot, value)?;
                 }
             }
-            key.row_key(built.rows, at);
+            key.row_key(built.numbers.rows, at);
             record.row(row);
             records.push(EncodedRow {
                 key: key.bytes().to_vec(),
@@ -301,11 +295,17 @@ impl StagingArea {
         if let Some(mut built) = built {
             // Ignore the result: a failed writer may have left files too, so they are removed by name.
             drop(built.files.end());
-            remove_files(directory, &format!("{}-", built.rows));
-            self.discard(Arc::new(Numbers {
-                number,
-                rows: built.rows,
-            }));
+            remove_files(directory, &format!("{}-", built.numbers.rows));
+            let unused = CopyNumbers::initial(built.numbers.rows);
+            self.discard(Arc::new(CopyNumbers { number, ..unused }));
+        }
+    }
+
+    /// As [`Self::forget`], if the built rows share their values with the live ones.
+    pub(super) fn forget_join(&self, live: CopyNumbers, directory: &Path) {
+        let built = self.building(live.number);
+        if built.is_some_and(|it| it.values == live.values) {
+            self.forget(live.number, directory);
         }
     }
 
@@ -318,33 +318,38 @@ impl StagingArea {
     }
 
     /// Queues the old rows for removal after a switch has been committed. They are removed once they have no readers.
-    pub(super) fn switched(&self, old: Arc<Numbers>) {
+    pub(super) fn switched(&self, old: Arc<CopyNumbers>) {
         self.built.lock().remove(&old.number);
         self.discard(old);
     }
 
-    fn discard(&self, numbers: Arc<Numbers>) {
+    fn discard(&self, numbers: Arc<CopyNumbers>) {
         self.garbage.lock().push(numbers);
     }
 
     /// Queues for removal the rows that an earlier run was building or had replaced. Their database is unknown, so it is given as number 0.
     pub(super) fn recover(&self, inner: &Inner) -> Result<(), StoreError> {
         for rows in catalog::unused_rows(inner) {
-            self.discard(Arc::new(Numbers {
+            self.discard(Arc::new(CopyNumbers {
                 number: 0,
-                rows: rows?,
+                ..CopyNumbers::initial(rows?)
             }));
         }
         Ok(())
     }
 
     /// The discarded row numbers without readers. Every reader holds its `Arc`.
-    pub(super) fn removable(&self) -> Vec<Numbers> {
+    pub(super) fn removable(&self) -> Vec<CopyNumbers> {
         let garbage = self.garbage.lock();
         let unread = garbage
             .iter()
             .filter(|numbers| Arc::strong_count(numbers) == 1);
         unread.map(|numbers| **numbers).collect()
+    }
+
+    /// Whether these rows are waiting for their removal.
+    pub(super) fn is_discarded(&self, rows: u32) -> bool {
+        self.garbage.lock().iter().any(|it| it.rows == rows)
     }
 
     pub(super) fn removed(&self, rows: u32) {
@@ -390,14 +395,38 @@ pub(super) fn remove_files(directory: &Path, start: &str) {
 /// Writes the large values and expiry index entries of the rows being built, in batches of bounded size.
 struct Apart<'a> {
     inner: &'a Inner,
+    live: CopyNumbers,
     batch: WriteBatch,
 }
 
 impl Apart<'_> {
-    fn put(&mut self, rows: u32, key: &Key, dot: &Dot, value: &[u8]) -> Result<(), StoreError> {
+    /// Stores a value for the built rows, unless they share it with a live row. A join marks it in the same batch, so that an abandoned
+    /// join can free it.
+    fn put(
+        &mut self,
+        built: CopyNumbers,
+        key: &Key,
+        dot: &Dot,
+        value: &[u8],
+    ) -> Result<(), StoreError> {
         let mut at = Writer::with_capacity(1 << 7);
-        let mut record = Writer::with_capacity(value.len() + 1);
-        at.value_key(rows, key, dot);
+        let mut record = Writer::default();
+        if built.values == self.live.values {
+            let row = RocksView::live(self.inner, Arc::new(self.live)).row(key)?;
+            if row.dots().any(|it| it == *dot) {
+                return Ok(());
+            }
+            at.value_key(built.rows, key, dot);
+            record
+                .version()
+                .u32(u32::try_from(value.len()).unwrap_or(u32::MAX));
+            self.batch.put_cf(
+                self.inner.family(Family::Values),
+                at.bytes(),
+                record.bytes(),
+            );
+        }
+        at.value_key(built.values, key, dot);
         self.add(Family::Values, &at, record.value(value))
     }
 
@@ -419,16 +448,19 @@ impl Apart<'_> {
         }
     }
 
-    fn copy(&mut self, from: u32, to: u32, key: &Key, dot: &Dot) -> Result<(), StoreError> {
+    fn copy(&mut self, built: CopyNumbers, key: &Key, dot: &Dot) -> Result<(), StoreError> {
+        if built.values == self.live.values {
+            return Ok(());
+        }
         let mut at = Writer::with_capacity(1 << 7);
-        at.value_key(from, key, dot);
+        at.value_key(self.live.values, key, dot);
         let value = self
             .inner
             .get(Family::Values, at.bytes(), layout::read_value)?;
         let value = value.ok_or_else(|| {
             Malformed("the value of a row is missing").at(Family::Values, at.bytes())
         })?;
-        self.put(to, key, dot, &value)
+        self.put(built, key, dot, &value)
     }
 
     fn flush(&mut self) -> Result<(), StoreError> {
@@ -491,14 +523,14 @@ impl Assembly<'_> {
 
     fn switch(
         &mut self,
-        number: u32,
-        rows: u32,
+        old: CopyNumbers,
+        new: CopyNumbers,
         revision: u64,
         store: Option<StoreId>,
     ) -> Result<(), StoreError> {
-        self.staging_clear(number);
-        self.log_switch(number, revision);
-        catalog::switch_rows(self.inner, &mut self.batch, number, rows, store)
+        self.staging_clear(new.number);
+        self.log_switch(new.number, revision);
+        catalog::switch_rows(self.inner, &mut self.batch, old, new, store)
     }
 
     fn log_switch(&mut self, number: u32, revision: u64) {

@@ -181,7 +181,7 @@ impl RocksStore {
             rows = scale(rows, meta.keys, keys).max(tables(Family::Rows));
             blobs = scale(blobs, meta.keys, keys).max(tables(Family::Values));
         }
-        let retained = retained_bytes(&self.0.inner, numbers.rows)?;
+        let retained = retained_bytes(&self.0.inner, numbers.values)?;
         Ok(Estimate {
             rows: rows.min(most(Family::Rows)?),
             blobs: blobs + retained,

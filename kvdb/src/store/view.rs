@@ -15,7 +15,7 @@ use kvdb_proto::expiry::internal::{Gaps, IndexBound};
 use kvdb_proto::format::layout::{self, Family, Malformed, StateRecord, Writer};
 use kvdb_proto::internal::{PinnedGaps, omits_values, read_ages, restore_block, retained_prefix};
 
-use super::catalog::Numbers;
+use super::catalog::CopyNumbers;
 use super::error::{Locate as _, StoreError};
 use super::rocks::{Inner, NotCached, Snapshot};
 use super::{mirror, row_gaps};
@@ -39,7 +39,7 @@ fn with_key_buffer<T>(read: impl FnOnce(&mut Writer) -> T) -> T {
 /// Reads of one database: either live, where each read sees the commits made before it, or all from one snapshot.
 pub struct RocksView<'a> {
     inner: &'a Inner,
-    pub(super) numbers: Arc<Numbers>,
+    pub(super) numbers: Arc<CopyNumbers>,
     snapshot: Option<Snapshot<'a>>,
     /// The gaps of the expiry index. Only a view with a snapshot has them, because a later commit may fill a gap.
     gaps: Option<Arc<Gaps>>,
@@ -47,7 +47,7 @@ pub struct RocksView<'a> {
 }
 
 impl<'a> RocksView<'a> {
-    pub(super) fn live(inner: &'a Inner, numbers: Arc<Numbers>) -> Self {
+    pub(super) fn live(inner: &'a Inner, numbers: Arc<CopyNumbers>) -> Self {
         Self {
             inner,
             numbers,
@@ -57,7 +57,7 @@ impl<'a> RocksView<'a> {
         }
     }
 
-    pub(super) fn pinned(inner: &'a Inner, numbers: Arc<Numbers>) -> Self {
+    pub(super) fn pinned(inner: &'a Inner, numbers: Arc<CopyNumbers>) -> Self {
         let (snapshot, gaps) = inner.expiry_gaps.pin(inner, numbers.rows);
         Self {
             inner,
@@ -69,7 +69,7 @@ impl<'a> RocksView<'a> {
     }
 
     /// A snapshot whose scans jump over deleted rows.
-    pub(super) fn listing(inner: &'a Inner, numbers: Arc<Numbers>) -> Self {
+    pub(super) fn listing(inner: &'a Inner, numbers: Arc<CopyNumbers>) -> Self {
         // Held until the snapshot exists, so that no commit fills a gap in between.
         let all = inner.row_gaps.read();
         Self {
@@ -155,7 +155,7 @@ impl<'a> RocksView<'a> {
     /// A value stored apart from its row, without disk I/O. May fail if it has been replaced.
     pub(crate) fn cached_value(&self, key: &Key, dot: &Dot) -> Result<Bytes, NotCached> {
         let mut buffer = Writer::with_capacity(KEY_CAPACITY);
-        buffer.value_key(self.numbers.rows, key, dot);
+        buffer.value_key(self.numbers.values, key, dot);
         self.inner
             .get_cached(Family::Values, buffer.bytes(), layout::read_value)?
             .ok_or(NotCached)
@@ -238,7 +238,7 @@ impl<'a> RocksView<'a> {
 
     /// Reads a large value, even if only the history retains it.
     fn stored_value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, StoreError> {
-        let write_key = |buffer: &mut Writer| _ = buffer.value_key(self.numbers.rows, key, dot);
+        let write_key = |buffer: &mut Writer| _ = buffer.value_key(self.numbers.values, key, dot);
         self.get(Family::Values, write_key, layout::read_value)
     }
 
@@ -250,11 +250,7 @@ impl<'a> RocksView<'a> {
         match restore_block(&stored, |key| self.stored_value(key, dot))? {
             Ok(block) => Ok(Some(block)),
             Err(_) if self.floor(&dot.replica)? >= dot.seq => Ok(None),
-            // A snapshot's join may have moved the values into the record since it was read.
-            Err(fault) => match self.stored_block(dot)? {
-                Some(block) if omits_values(&block.bytes) => Err(self.corrupt(dot, fault)),
-                block => Ok(block.map(|it| it.bytes)),
-            },
+            Err(fault) => Err(self.corrupt(dot, fault)),
         }
     }
 
@@ -419,7 +415,7 @@ impl View for RocksView<'_> {
     }
 
     fn value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, StoreError> {
-        let retained = [&retained_prefix(self.numbers.rows, dot), key.as_bytes()].concat();
+        let retained = [&retained_prefix(self.numbers.values, dot), key.as_bytes()].concat();
         let snapshot = self.snapshot.as_ref();
         let found = (self.inner).get_at(snapshot, Family::Values, &retained, |_| Ok(()));
         match self.note_corruption(found)? {
@@ -589,21 +585,21 @@ impl View for RocksView<'_> {
     }
 
     fn built_value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, StoreError> {
-        let rows = self.inner.staging_area().sealed(self.numbers.number);
-        let rows = rows.ok_or(StoreError::NothingBuilt)?;
-        let write_key = |buffer: &mut Writer| _ = buffer.value_key(rows, key, dot);
+        let built = self.inner.staging_area().sealed(self.numbers.number);
+        let built = built.ok_or(StoreError::NothingBuilt)?;
+        let write_key = |buffer: &mut Writer| _ = buffer.value_key(built.values, key, dot);
         self.get(Family::Values, write_key, layout::read_value)
     }
 
     fn built(&self, key: &Key) -> Result<Row, StoreError> {
-        let rows = self
+        let built = self
             .inner
             .staging_area()
             .sealed(self.numbers.number)
             .ok_or(StoreError::NothingBuilt)?;
         let row = self.get(
             Family::Rows,
-            |buffer| _ = buffer.row_key(rows, key),
+            |buffer| _ = buffer.row_key(built.rows, key),
             |bytes| layout::read_row(bytes, Projection::Rows),
         )?;
         Ok(row.unwrap_or_default())

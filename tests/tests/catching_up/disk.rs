@@ -1,12 +1,13 @@
 //! Extra disk space is in proportion to what differs.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::process::Command;
 use std::time::Instant;
 
 use harness::{TIMEOUT, stdout};
 
-use super::assert_at_most;
 use super::lan::{FAST_POLL, Lan, Machine, keys};
+use super::{Limits, assert_at_most};
 use crate::support::Mount;
 
 const MIB: u64 = 1 << 20;
@@ -117,4 +118,65 @@ fn rebase_after_a_restore_needs_no_space_for_a_second_copy() {
     super::lan::poll("all readings", TIMEOUT, || {
         shop.office.retry("count /readings") == (CHANGED + 20).to_string()
     });
+}
+
+/// The bytes that a node's files take.
+fn allocated_bytes(peer: &Machine) -> u64 {
+    let files = walkdir::WalkDir::new(peer.node.path("data")).into_iter();
+    // RocksDB deletes files meanwhile.
+    let sizes = files.filter_map(|file| Some(file.ok()?.metadata().ok()?.blocks() * 512));
+    sizes.sum()
+}
+
+/// The bytes that a node has written to files since its start.
+fn written_bytes(peer: &Machine) -> u64 {
+    let counters = std::fs::read_to_string(format!("/proc/{}/io", peer.node.pid())).unwrap();
+    let written = counters
+        .lines()
+        .find_map(|it| it.strip_prefix("write_bytes: "));
+    written.unwrap().parse().unwrap()
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn large_catch_up_copies_no_value_that_the_peer_has() {
+    const PHOTO_BYTES: usize = 512 << 10;
+    let lan = Lan::new();
+    let sender = lan.peer(None);
+    let mut receiver = lan.peer(Some(&sender));
+    // The receiver gets these 192 MiB as blocks, and keeps their history.
+    sender.retry("put /met 1");
+    receiver.wait_equal(&sender);
+    sender.import(keys("/photos", 0..384), PHOTO_BYTES);
+    receiver.wait_equal(&sender);
+    receiver.node.stop();
+    sender.import(keys("/photos", 384..464), PHOTO_BYTES);
+    sender.discard_history();
+
+    let before = allocated_bytes(&receiver);
+    let mut peak = before;
+    receiver.start("run");
+    let start = Instant::now();
+    let mut is_equal = false;
+    let mut samples_after = 0;
+    // The store removes the old rows within two seconds of the switch.
+    while samples_after < 60 {
+        assert!(start.elapsed() < TIMEOUT, "the copies differ");
+        peak = peak.max(allocated_bytes(&receiver));
+        is_equal = is_equal
+            || receiver
+                .digest()
+                .is_some_and(|it| Some(it) == sender.digest());
+        samples_after += u32::from(is_equal);
+        std::thread::sleep(FAST_POLL);
+    }
+    let mut limits = Limits::default();
+    limits.measure(
+        "written for 40 MiB of 232",
+        written_bytes(&receiver),
+        200 * MIB,
+    );
+    limits.measure("growth for 40 MiB of 232", peak - before, 150 * MIB);
+    limits.check();
+    receiver.run("verify");
 }

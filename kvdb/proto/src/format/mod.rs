@@ -12,6 +12,7 @@ pub mod catalog;
 #[doc(hidden)]
 pub mod internal;
 pub mod layout;
+pub(crate) mod leftovers;
 pub mod manifest;
 pub mod peer_addresses;
 pub mod peer_progress;

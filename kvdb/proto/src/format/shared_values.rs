@@ -83,15 +83,15 @@ fn length(value: &[u8]) -> u32 {
     u32::try_from(value.len()).unwrap_or(u32::MAX)
 }
 
-/// The key of the record that counts the bytes of the retained values of a row number.
-pub fn retained_bytes_key(rows: u32) -> Vec<u8> {
-    [&rows.to_be_bytes()[..], &RETAINED].concat()
+/// The key of the record that counts the bytes of the retained values of a value number.
+pub fn retained_bytes_key(values: u32) -> Vec<u8> {
+    [&values.to_be_bytes()[..], &RETAINED].concat()
 }
 
 /// The common prefix of the keys of a block's retained values. The value's own key follows it.
-pub fn retained_prefix(rows: u32, dot: &Dot) -> Vec<u8> {
+pub fn retained_prefix(values: u32, dot: &Dot) -> Vec<u8> {
     let seq = dot.seq.to_be_bytes();
-    [&rows.to_be_bytes()[..], &RETAINED, &dot.replica.0, &seq].concat()
+    [&values.to_be_bytes()[..], &RETAINED, &dot.replica.0, &seq].concat()
 }
 
 /// The seq and the key of a retained value.

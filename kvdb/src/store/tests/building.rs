@@ -15,7 +15,7 @@ impl Fixture {
         Step::commit_all(vec![step], &mut self.store, Durability::Buffered).map(drop)
     }
 
-    fn row(&self, at: &str) -> (Key, Row) {
+    pub(super) fn row(&self, at: &str) -> (Key, Row) {
         (
             key(at),
             self.store
@@ -99,8 +99,15 @@ fn with_a_database_goes_what_was_being_built_of_it() {
             .unwrap();
         let store = &fixture.store;
         let record = store.find_database(&name("demo")).unwrap().unwrap();
-        let range =
-            layout::number_range(store.0.inner.staging_area().sealed(record.number).unwrap());
+        let range = layout::number_range(
+            store
+                .0
+                .inner
+                .staging_area()
+                .sealed(record.number)
+                .unwrap()
+                .rows,
+        );
         let built = || {
             store
                 .0

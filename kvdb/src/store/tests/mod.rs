@@ -4,6 +4,7 @@ mod building;
 mod contract;
 mod damage;
 mod expiry;
+mod leftovers;
 mod lost_files;
 mod migrate;
 mod moving;

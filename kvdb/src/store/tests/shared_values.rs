@@ -5,8 +5,8 @@ mod model;
 
 use bytes::Bytes;
 use crdt::{
-    Block, BlockHash, Change, Durability, Ed25519Signer, Env, Input, LocalOp, LocalWrite,
-    SnapshotWrite, Step, Store as _, Token, View as _, WallTime,
+    Block, BlockHash, Change, Durability, Ed25519Signer, Env, Input, LocalOp, LocalWrite, Step,
+    Store as _, Token, View as _, WallTime,
 };
 use kvdb_proto as proto;
 use rand::{RngExt as _, SeedableRng as _};
@@ -17,7 +17,7 @@ use crate::store::shared_values::retained_bytes;
 
 impl Fixture {
     /// Checks that every block of the history is whole, by both ways of reading it.
-    fn history(&self) -> Vec<Block> {
+    pub(super) fn history(&self) -> Vec<Block> {
         let id = self.writer.replica.database();
         let view = self.store.view(&id).unwrap();
         let is_switch = |dot: &crdt::Dot| dot.seq == 0;
@@ -33,13 +33,13 @@ impl Fixture {
         log.blocks.into_iter().map(read).collect()
     }
 
-    fn stored_bytes(&self, family: Family) -> usize {
+    pub(super) fn stored_bytes(&self, family: Family) -> usize {
         let records = self.store.raw_records(family).unwrap();
         records.iter().map(|(_, record)| record.len()).sum()
     }
 
     /// Commits the inputs in one turn.
-    fn commit(&mut self, inputs: Vec<Input>) {
+    pub(super) fn commit(&mut self, inputs: Vec<Input>) {
         let replica = &mut self.writer.replica;
         let signer = Ed25519Signer::from_seed([7; 32]);
         let mut env = Env {
@@ -83,7 +83,7 @@ fn catching_up_leaves_a_sound_store_without_stray_values() {
             .map(|it| u64::from(it.len))
             .filter(|it| *it > 512)
             .sum();
-        let retained = retained_bytes(&store.0.inner, store.numbers(&id).unwrap().rows).unwrap();
+        let retained = retained_bytes(&store.0.inner, store.numbers(&id).unwrap().values).unwrap();
         let records = store.raw_records(Family::Values).unwrap();
         let values = records
             .iter()
@@ -118,55 +118,10 @@ fn history_outlasts_a_switch_of_rows() {
     let before = fixture.history();
     fixture.replace_rows("/kept");
     fixture.store.remove_dropped().unwrap();
-    assert_eq!(fixture.stored_bytes(Family::Values), 0);
     assert!(fixture.history() == before);
-}
-
-#[test]
-fn abandoned_join_leaves_no_second_copy_of_a_retained_value() {
-    let mut fixture = Fixture::new();
-    let id = fixture.writer.replica.database();
-    for seed in 0..6 {
-        fixture.put("/a", &noise(seed, 1 << 20));
-    }
-    let before = fixture.history();
-    fixture.build(vec![SnapshotWrite::Build]).unwrap();
-    assert!(!fixture.store.prepare_switch(&id).unwrap());
     assert!(fixture.stored_bytes(Family::Blocks) < 4_000);
-
-    fixture.build(vec![SnapshotWrite::Seal]).unwrap();
-    for moved in 1..=4 {
-        assert!(fixture.store.prepare_switch(&id).unwrap());
-        let mib = |family| fixture.stored_bytes(family) >> 20;
-        assert_eq!(
-            [Family::Blocks, Family::Values].map(mib),
-            [moved, 6 - moved]
-        );
-    }
-    fixture.build(vec![SnapshotWrite::Discard]).unwrap();
-    assert_eq!(retained_bytes(&fixture.store.0.inner, 1).unwrap(), 1 << 20);
-    assert!(fixture.history() == before);
     fixture.truncate(u64::MAX);
-    assert_eq!(fixture.store.raw_records(Family::Values).unwrap().len(), 1);
-}
-
-#[test]
-fn history_stays_readable_while_its_values_move() {
-    let mut fixture = Fixture::new();
-    let id = fixture.writer.replica.database();
-    let mut store = fixture.store.clone();
-    for seed in 0..2_000 {
-        fixture.put("/a", &noise(seed, 600));
-    }
-    let before = fixture.history();
-    let writes = vec![SnapshotWrite::Build, SnapshotWrite::Seal];
-    fixture.build(writes).unwrap();
-    let mover = std::thread::spawn(move || while store.prepare_switch(&id).unwrap() {});
-    while !mover.is_finished() {
-        assert!(fixture.history() == before);
-    }
-    mover.join().unwrap();
-    assert_eq!(retained_bytes(&fixture.store.0.inner, 1).unwrap(), 0);
+    assert_eq!(fixture.stored_bytes(Family::Values), 0);
 }
 
 #[test]

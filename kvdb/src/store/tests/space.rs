@@ -67,6 +67,7 @@ fn replaced_rows_free_their_blobs_after_the_last_reader_or_a_crash() {
     let store = fixture.store.clone();
     let reader = store.snapshot(&fixture.writer.replica.database()).unwrap();
     fixture.put("/kept", b"1");
+    fixture.truncate(u64::MAX);
     fixture.replace_rows("/kept");
     store.remove_dropped().unwrap();
     assert!(!store.has_replaced_rows() && blob_bytes(&store) > 3_000_000);

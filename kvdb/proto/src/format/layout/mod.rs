@@ -1,7 +1,7 @@
 //! The on-disk encoding of the keys and records of each column family. Does not depend on RocksDB.
 //!
 //! Integers are big-endian, and every record begins with [`RECORD_VERSION`]. The keys of all families but `catalog` begin with a database's
-//! number (its row number in `rows`, `values` and `expiries`), so that a database is one key range in each family.
+//! number (its row number in `rows` and `expiries`, and its value number in `values`), so that a database is one key range in each family.
 
 use std::fmt;
 use std::ops::Range;
@@ -24,7 +24,7 @@ pub enum Family {
     Catalog,
     /// Row number ‖ key → row.
     Rows,
-    /// Row number ‖ key length ‖ key ‖ dot → value too large for its row.
+    /// Value number ‖ key length ‖ key ‖ dot → value too large for its row.
     Values,
     /// Number ‖ dot → block.
     Blocks,
@@ -58,7 +58,7 @@ impl Family {
     ];
 
     /// Whether the family's keys begin with a database's row number instead of its number. The row number changes when the rows are
-    /// rebuilt.
+    /// rebuilt. `Values` keeps an earlier row number, unless the copy is replaced.
     pub fn is_of_rows(self) -> bool {
         matches!(self, Self::Rows | Self::Values | Self::Expiries)
     }
