@@ -55,6 +55,12 @@ pub mod health {
 /// Items for the other crates of this workspace. They are not part of the public API, and any release may change them.
 #[doc(hidden)]
 pub mod internal {
+    /// The values that a node has lost.
+    pub mod trash {
+        pub use crate::store::trash::{TrashPosition, TrashUsage};
+        pub use kvdb_proto::internal::trash::{LossKind, MAX_AGE_MS, TrashedValue, UndoChoice};
+    }
+
     /// Databases that standalone peers share by tickets.
     pub mod sharing {
         pub use crate::sharing::*;

@@ -61,7 +61,7 @@ const LAYERS: [(&str, &[&str], &str); 7] = [
 ];
 
 const PROTO_LAYERS: &str = "connection_id corpus moment ids identity limits histogram error stats pattern codec admission clock \
-     dag dead_values verify discovery access peer_status format list health engine wire legacy replication purge watch edge expiry car";
+     dag dead_values verify discovery access peer_status format trash list health engine wire legacy replication purge watch edge expiry car";
 
 /// A source directory, and the files that may name its module `legacy`.
 const LEGACY_CALLERS: [(&str, &[&str]); 2] = [

@@ -35,6 +35,7 @@ mod peer_status;
 pub mod purge;
 pub mod replication;
 mod stats;
+mod trash;
 pub mod verify;
 pub mod watch;
 mod wire;
@@ -73,6 +74,11 @@ pub mod internal {
     /// The records of value numbers, and of the work that a join leaves behind.
     pub mod leftovers {
         pub use crate::format::leftovers::*;
+    }
+
+    /// The values that a node has lost.
+    pub mod trash {
+        pub use crate::trash::*;
     }
 
     /// The declarations of wire and file formats.

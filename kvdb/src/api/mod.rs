@@ -31,5 +31,6 @@ pub(crate) mod selection;
 pub(crate) mod space;
 pub(crate) mod time;
 pub(crate) mod transfers;
+mod trash;
 pub(crate) mod unreplicated;
 pub(crate) mod watch;

@@ -1,4 +1,4 @@
-//! Frees the space of replaced rows and values, and merges small files, in the background.
+//! Frees the space of replaced rows and values, trims the trash, and merges small files, in the background.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,6 +6,7 @@ use std::time::Duration;
 use kvdb_proto::ReadError;
 use kvdb_proto::limits::{COMPACT_INTERVAL, REMOVAL_INTERVAL};
 
+use crate::clock;
 use crate::shards::Shards;
 use crate::store::{RocksStore, StoreError};
 
@@ -20,9 +21,22 @@ pub(crate) async fn run(shards: Arc<Shards>) {
             Ok(())
         }
     };
+    // It has its own loop, because a hot key keeps writing while a removal rewrites files.
+    let grown_trash = |store: &RocksStore| {
+        if store.has_trash_grown() {
+            store.trim_trash(0, clock::wall_time())
+        } else {
+            Ok(())
+        }
+    };
+    let garbage = |store: &RocksStore| {
+        store.trim_trash(0, clock::wall_time())?;
+        store.limit_blob_garbage()
+    };
     tokio::join!(
         repeat(&shards, REMOVAL_INTERVAL, rows),
-        repeat(&shards, COMPACT_INTERVAL, RocksStore::limit_blob_garbage),
+        repeat(&shards, REMOVAL_INTERVAL, grown_trash),
+        repeat(&shards, COMPACT_INTERVAL, garbage),
         repeat(&shards, MERGE_INTERVAL, RocksStore::merge_small_files),
     );
 }

@@ -1,4 +1,4 @@
-//! Monitors each disk, and reclaims the space of history and deleted data early while the disk is low on space.
+//! Monitors each disk, and reclaims the space of the trash, history and deleted data early while the disk is low on space.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,6 +72,13 @@ async fn relieve(shard: &Arc<Shard>, compactor: &Compactor, clocks: &Clocks) {
         };
         if !is_due || shard.engine.poison().is_some() {
             continue;
+        }
+        // The trash goes first. Blob files are rewritten only for a quarter of the reserve, so less would free nothing.
+        let shortfall = (2 * space.reserve).saturating_sub(space.free) + space.reserve / 4;
+        let trimmed = Arc::clone(shard);
+        let trim = move || trimmed.read(|store| store.trim_trash(shortfall, clock::wall_time()));
+        if let Err(error) = blocking(trim).await {
+            tracing::debug!(%error, "cannot free the space of the trash");
         }
         compactor.explain(shard, clocks.own.now()).await;
         compactor

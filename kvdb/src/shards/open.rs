@@ -221,6 +221,7 @@ impl Shards {
         {
             store.put_local_record(flag, &[], &[])?;
         }
+        store.set_trash(first.read(|first| Ok(first.has_trash()))?)?;
         let mut index = index::of_shards(&self.open, &self.lost)?;
         index.stores.push((store.id(), directory.to_owned()));
         *notes = Some(IndexFile::write(&self.home, &index)?);

@@ -158,6 +158,14 @@ impl StoreError {
         }
     }
 
+    /// A long operation has ended early, because the store is closing or the copy was replaced.
+    pub(super) fn interrupted() -> Self {
+        Self::RocksDb(Failure {
+            kind: FailureKind::Other,
+            cause: "the operation was interrupted by a shutdown or a repair; repeat it".to_owned(),
+        })
+    }
+
     pub(super) fn directory(error: impl fmt::Display) -> Self {
         Self::Directory(error.to_string())
     }

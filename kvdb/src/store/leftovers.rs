@@ -2,26 +2,23 @@
 //!
 //! **The old and the new rows of a join share one set of large values.** The join adds the values that the node lacks, each with a
 //! *mark*. Its switch changes no value. Afterwards, the store goes through the marks and the old rows, and *releases* each value that they
-//! name: it stays if a live row has it, is retained if the history needs it, and is deleted otherwise. An abandoned join has only marks.
+//! name: it stays if a live row or the trash has it, is retained if the history needs it, and is deleted otherwise. An abandoned join has only marks.
+//!
+//! The same pass puts the values that the join has removed into the trash. A repair takes a new value number, so its trash moves there.
 //!
 //! The catalogue lists this work, and each batch records its progress, so a crash leaves no value behind.
 
-use std::sync::Arc;
-
-use crdt::{DatabaseId, Durability, Key, Projection, Row, View as _};
+use crdt::{DatabaseId, Durability, Key, Projection, Row, WallTime};
 use kvdb_proto::format::layout::{self, Family, Writer};
 use kvdb_proto::internal::leftovers::{LEFTOVER, LargeValue, Leftover, LeftoverKind};
-use kvdb_proto::internal::retained_prefix;
+use kvdb_proto::internal::trash::{LossTime, TrashKeys, TrashedValue, lost_by_join};
+use kvdb_proto::limits::BUILD_BATCH_BYTES;
 use rocksdb::WriteBatch;
 
 use super::catalog::{self, CopyNumbers};
 use super::commit::Assembly;
-use super::rocks::Inner;
-use super::shared_values::{put_retained_bytes, retained_bytes};
-use super::{RocksStore, RocksView, StoreError};
-
-/// The most records in one batch, during which no commit runs.
-const BATCH_RECORDS: usize = 1_024;
+use super::sweep::{BATCH_RECORDS, Sweep};
+use super::{RocksStore, StoreError};
 
 impl CopyNumbers {
     pub(super) fn leftover(self, kind: LeftoverKind, rows: u32) -> Leftover {
@@ -30,136 +27,24 @@ impl CopyNumbers {
             kind,
             database: self.number,
             values: self.values,
+            switched_ms: 0,
+            revision: 0,
             next: Vec::new(),
         }
     }
 }
 
 impl Assembly<'_> {
-    pub(super) fn leave(&mut self, leftover: &Leftover) {
+    /// Lists the work that a switch leaves in the copy's old records.
+    pub(super) fn leave(&mut self, kind: LeftoverKind, old: CopyNumbers, revision: u64) {
+        let leftover = Leftover {
+            switched_ms: crate::clock::wall_time().0,
+            revision,
+            ..old.leftover(kind, old.rows)
+        };
         let catalog = self.inner.family(Family::Catalog);
         self.batch
             .put_cf(catalog, leftover.key(), leftover.encode().bytes());
-    }
-}
-
-/// One batch of changes to a copy's large values, outside a commit. Hold `buffers` from its creation until it is written.
-pub(super) struct Sweep<'a> {
-    inner: &'a Inner,
-    database: DatabaseId,
-    live: RocksView<'a>,
-    batch: WriteBatch,
-    retained_bytes: u64,
-}
-
-impl<'a> Sweep<'a> {
-    pub(super) fn new(
-        inner: &'a Inner,
-        database: DatabaseId,
-        numbers: CopyNumbers,
-    ) -> Result<Self, StoreError> {
-        Ok(Self {
-            inner,
-            database,
-            live: RocksView::live(inner, Arc::new(numbers)),
-            batch: WriteBatch::default(),
-            retained_bytes: retained_bytes(inner, numbers.values)?,
-        })
-    }
-
-    fn exists(&self, key: &[u8]) -> Result<bool, StoreError> {
-        Ok(self.inner.get(Family::Values, key, |_| Ok(()))?.is_some())
-    }
-
-    /// Gives up a claim to a value. `row` is the live row of its key. A batch must release each value only once.
-    fn release(&mut self, value: &LargeValue, row: &Row) -> Result<(), StoreError> {
-        let LargeValue { key, dot, len } = value;
-        let numbers = *self.live.numbers;
-        let family = self.inner.family(Family::Values);
-        let mut at = Writer::default();
-        if row.dots().any(|it| it == *dot) {
-            return Ok(());
-        }
-        // A later join may have added the value again.
-        if let Some(built) = self.inner.staging_area().building(numbers.number)
-            && built.values == numbers.values
-            && self.exists(at.value_key(built.rows, key, dot).bytes())?
-        {
-            return Ok(());
-        }
-        let history =
-            self.live.floor(&dot.replica)?.saturating_add(1)..=self.live.seq(&dot.replica)?;
-        if history.contains(&dot.seq) {
-            let retained = [&retained_prefix(numbers.values, dot), key.as_bytes()].concat();
-            if !self.exists(&retained)? {
-                let len = u64::from(*len);
-                self.batch
-                    .put_cf(family, retained, at.version().u64(len).bytes());
-                self.retained_bytes += len;
-            }
-        } else {
-            self.batch
-                .delete_cf(family, at.value_key(numbers.values, key, dot).bytes());
-        }
-        Ok(())
-    }
-
-    /// `None` if the row is corrupt. Its values then stay until a repair.
-    fn live_row(&self, key: &Key) -> Result<Option<Row>, StoreError> {
-        match self.live.row(key) {
-            Err(error) if error.is_corruption() => Ok(None),
-            row => row.map(Some),
-        }
-    }
-
-    fn process(&mut self, leftover: &Leftover, at: &[u8], record: &[u8]) -> Result<(), StoreError> {
-        // A malformed record names no value.
-        match leftover.kind {
-            LeftoverKind::Added => {
-                if let Ok(value) = LargeValue::of_mark(at, record)
-                    && let Some(row) = self.live_row(&value.key)?
-                {
-                    self.release(&value, &row)?;
-                }
-                Ok(())
-            }
-            LeftoverKind::Replaced => match (
-                layout::read_row_key(at),
-                layout::read_row(record, Projection::Rows),
-            ) {
-                (Ok(key), Ok(old)) => self.process_row(&key, &old),
-                _ => Ok(()),
-            },
-        }
-    }
-
-    fn process_row(&mut self, key: &Key, old: &Row) -> Result<(), StoreError> {
-        let large = || old.siblings().iter().filter(|it| layout::is_apart(it.len));
-        if large().next().is_none() {
-            return Ok(());
-        }
-        let Some(row) = self.live_row(key)? else {
-            return Ok(());
-        };
-        for sibling in large() {
-            let value = LargeValue {
-                key: key.clone(),
-                dot: sibling.dot,
-                len: sibling.len,
-            };
-            self.release(&value, &row)?;
-        }
-        Ok(())
-    }
-
-    pub(super) fn write(mut self, store: &RocksStore) -> Result<(), StoreError> {
-        let values = self.live.numbers.values;
-        if self.retained_bytes != retained_bytes(self.inner, values)? {
-            put_retained_bytes(self.inner, &mut self.batch, values, self.retained_bytes);
-        }
-        let is_whole = |database: &DatabaseId| (*database == self.database).then_some(true);
-        store.0.departures.record_batch(is_whole, &self.batch);
-        self.inner.write(self.batch, Durability::Buffered)
     }
 }
 
@@ -175,7 +60,11 @@ impl RocksStore {
     pub(super) fn clear_leftovers(&self) -> Result<(), StoreError> {
         for leftover in self.leftovers()? {
             let key = leftover.key();
-            while !self.is_stopping() && self.continue_leftover(&key)? {}
+            while self.continue_leftover(&key)? {
+                if self.is_stopping() {
+                    return Err(StoreError::interrupted());
+                }
+            }
         }
         Ok(())
     }
@@ -196,7 +85,7 @@ impl RocksStore {
         }
         let catalog = inner.family(Family::Catalog);
         let family = match leftover.kind {
-            LeftoverKind::Added => Family::Values,
+            LeftoverKind::Added | LeftoverKind::Trash => Family::Values,
             LeftoverKind::Replaced => Family::Rows,
         };
         let mut range = layout::number_range(leftover.rows);
@@ -209,8 +98,15 @@ impl RocksStore {
             batch.delete_cf(catalog, key);
             return inner.write(batch, Durability::Buffered).map(|()| false);
         };
-        let values = leftover.values;
-        let mut sweep = Sweep::new(inner, database, CopyNumbers { values, ..live })?;
+        let mut target = CopyNumbers {
+            values: leftover.values,
+            ..live
+        };
+        if leftover.kind == LeftoverKind::Trash {
+            range = TrashKeys(leftover.values).all_entries();
+            target = live;
+        }
+        let mut sweep = Sweep::new(inner, database, target)?;
         range.start = range.start.max(std::mem::take(&mut leftover.next));
         let records = inner.scan(family, range, |at, record| {
             Ok((at.to_vec(), record.to_vec()))
@@ -221,11 +117,11 @@ impl RocksStore {
                 Err(error) if error.is_corruption() => break,
                 found => found?,
             };
-            if count == BATCH_RECORDS {
+            if count == BATCH_RECORDS || sweep.batch.size_in_bytes() > BUILD_BATCH_BYTES {
                 leftover.next = at;
                 break;
             }
-            sweep.process(&leftover, &at, &record)?;
+            self.process(&mut sweep, &leftover, &at, &record)?;
             if leftover.kind == LeftoverKind::Added {
                 sweep.batch.delete_cf(inner.family(family), at);
             }
@@ -237,6 +133,115 @@ impl RocksStore {
             sweep.batch.delete_cf(catalog, key);
         }
         sweep.write(self).map(|()| has_more)
+    }
+
+    /// A malformed record names no value, and is skipped.
+    fn process(
+        &self,
+        sweep: &mut Sweep<'_>,
+        leftover: &Leftover,
+        at: &[u8],
+        record: &[u8],
+    ) -> Result<(), StoreError> {
+        match leftover.kind {
+            LeftoverKind::Added => {
+                if let Ok(value) = LargeValue::of_mark(at, record)
+                    && let Some(row) = sweep.live_row(&value.key)?
+                {
+                    let is_trashed = sweep.trash.find(&value.key, &value.dot)?.is_some();
+                    sweep.release(&value, &row, is_trashed)?;
+                }
+            }
+            LeftoverKind::Replaced => {
+                if let Ok(key) = layout::read_row_key(at)
+                    && let Ok(old) = layout::read_row(record, Projection::Rows)
+                {
+                    let time = LossTime {
+                        at: WallTime(leftover.switched_ms),
+                        revision: leftover.revision,
+                    };
+                    self.process_old_row(sweep, &key, &old, time)?;
+                }
+            }
+            LeftoverKind::Trash => {
+                if let Ok(lost) = TrashedValue::decode(at, record) {
+                    self.move_entry(sweep, lost, leftover.values)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn process_old_row(
+        &self,
+        sweep: &mut Sweep<'_>,
+        key: &Key,
+        old: &Row,
+        time: LossTime,
+    ) -> Result<(), StoreError> {
+        let is_recording = self.0.trash.is_recording();
+        let large = || old.siblings().iter().filter(|it| layout::is_apart(it.len));
+        if !is_recording && large().next().is_none() {
+            return Ok(());
+        }
+        let Some(row) = sweep.live_row(key)? else {
+            return Ok(());
+        };
+        let lost = if is_recording {
+            lost_by_join(key, old, &row, time)
+        } else {
+            Vec::new()
+        };
+        for lost in &lost {
+            // A commit since the switch may have lost it, and has then recorded that.
+            if sweep.trash.find(key, &lost.dot)?.is_none() {
+                sweep.trash.add(&mut sweep.batch, lost);
+                self.0.trash.note_growth();
+            }
+        }
+        for sibling in large().filter(|sibling| row.dots().all(|it| it != sibling.dot)) {
+            let is_trashed = lost.iter().any(|it| it.dot == sibling.dot)
+                || sweep.trash.find(key, &sibling.dot)?.is_some();
+            let value = LargeValue {
+                key: key.clone(),
+                dot: sibling.dot,
+                len: sibling.len,
+            };
+            sweep.release(&value, &row, is_trashed)?;
+        }
+        Ok(())
+    }
+
+    /// Copies an entry from the trash under an earlier value number, unless it is unreadable or the repair has brought its value back.
+    fn move_entry(
+        &self,
+        sweep: &mut Sweep<'_>,
+        mut lost: TrashedValue,
+        values: u32,
+    ) -> Result<(), StoreError> {
+        let row = sweep.live_row(&lost.key)?.unwrap_or_default();
+        let live = row.siblings().iter().find(|it| it.dot == lost.dot);
+        if !self.0.trash.is_recording()
+            || live.is_some_and(|it| it.expiry.is_none())
+            || sweep.trash.find(&lost.key, &lost.dot)?.is_some()
+        {
+            return Ok(());
+        }
+        if lost.value.is_none() && live.is_none() {
+            let mut at = Writer::default();
+            at.value_key(values, &lost.key, &lost.dot);
+            lost.value = match self
+                .0
+                .inner
+                .get(Family::Values, at.bytes(), layout::read_value)
+            {
+                Err(error) if !error.is_corruption() => return Err(error),
+                Ok(Some(value)) => Some(value),
+                _ => return Ok(()),
+            };
+        }
+        sweep.trash.add(&mut sweep.batch, &lost);
+        Ok(())
     }
 
     fn copy_numbered(&self, number: u32) -> Option<(DatabaseId, CopyNumbers)> {

@@ -126,8 +126,10 @@ impl RocksStore {
             })
             .collect::<Result<_, _>>()?;
         let (free, total) = crate::fs::capacity(directory.path()).unwrap_or_default();
+        let space = Space::default().measured(free, total);
         Ok(Self(Arc::new(Shared {
-            reserve: Space::default().measured(free, total).reserve,
+            reserve: space.reserve,
+            trash: super::trash::TrashState::load(&inner, space)?,
             inner,
             numbers: RwLock::new(numbers),
             departures: super::departures::Departures::default(),

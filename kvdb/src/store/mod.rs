@@ -44,7 +44,9 @@ mod salvage;
 mod shared_values;
 mod slot;
 mod staging;
+mod sweep;
 mod sync_times;
+pub(crate) mod trash;
 mod usage;
 mod verify;
 mod view;
@@ -56,7 +58,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use crdt::{Author, DatabaseId, DatabaseName, Dot, Durability, Meta, ReplicaId, Store, WriteSet};
+use crdt::{
+    Author, DatabaseId, DatabaseName, Dot, Durability, Key, Meta, ReplicaId, Store, View as _,
+    WriteSet,
+};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
@@ -83,6 +88,7 @@ pub use view::RocksView;
 use kvdb_proto::engine::types::LogChunk;
 use kvdb_proto::format::layout;
 use kvdb_proto::histogram::Histogram;
+use kvdb_proto::internal::trash::lost_by_commit;
 
 use catalog::CopyNumbers;
 use commit::Assembly;
@@ -117,6 +123,7 @@ struct Shared {
     recall: watch::Sender<()>,
     conflicts: conflicts::Conflicts,
     departures: departures::Departures,
+    trash: trash::TrashState,
     id: StoreId,
     lost: Option<String>,
     /// The disk's reserve when the store was opened. File sizes are scaled to it.
@@ -465,6 +472,14 @@ impl Store for RocksStore {
             let numbers = *next.unwrap_or(numbers);
             assembly.set(set, numbers)?;
             releases.add(set, numbers);
+            if self.0.trash.is_recording() {
+                let stored = |key: &Key| RocksView::live(inner, Arc::new(numbers)).row(key);
+                let lost = lost_by_commit(set, crate::clock::wall_time(), stored)?;
+                if !lost.is_empty() {
+                    self.0.trash.note_growth();
+                    releases.add_lost(lost, numbers);
+                }
+            }
             inner.expiry_gaps.before_write(set, numbers.rows);
             row_gaps::before_write(inner, set, numbers.rows);
         }

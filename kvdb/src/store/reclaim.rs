@@ -236,6 +236,7 @@ impl RocksStore {
 
     /// Periodic upkeep that depends on the size of the disk.
     pub(crate) fn adapt_to(&self, space: Space) -> Result<(), StoreError> {
+        self.0.trash.adapt_to(space);
         if self.failure().is_some() || self.is_stopping() {
             return Ok(());
         }

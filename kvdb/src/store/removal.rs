@@ -104,11 +104,14 @@ impl RocksStore {
         let inner = &self.0.inner;
         let replaced = inner.staging_area().removable();
         // After that list is fixed, so that no rows are removed before they are processed.
-        self.clear_leftovers()?;
+        match self.clear_leftovers() {
+            Err(_) if self.is_stopping() => return Ok(()),
+            cleared => cleared?,
+        }
         let mut dropped = catalog::remainders(inner)?;
         let in_use = self.0.departures.in_use();
         dropped.retain(|it| !in_use.contains(&it.number));
-        if self.is_stopping() || replaced.is_empty() && dropped.is_empty() {
+        if replaced.is_empty() && dropped.is_empty() {
             return Ok(());
         }
         // Deleting files cannot be undone, so the writes that unlinked them must be durable.
@@ -144,7 +147,16 @@ impl RocksStore {
             catalog::forget_row_number(inner, &mut batch, rows);
             for unused in BTreeSet::from([rows, values]) {
                 let is_pending = unused != rows && inner.staging_area().is_discarded(unused);
-                if !is_pending && !self.has_values_under(unused)? {
+                if self.has_values_under(unused)? {
+                    if !self.has_corruption() {
+                        // Only a compaction counts the values that the join has freed as garbage. Their tables are small.
+                        self.rewrite(
+                            Family::Values,
+                            layout::number_range(unused),
+                            Rewrite::Tables,
+                        )?;
+                    }
+                } else if !is_pending {
                     large |= self.remove(Family::Values, unused)?;
                     catalog::forget_row_number(inner, &mut batch, unused);
                 }

@@ -2,7 +2,7 @@
 //!
 //! The block's record omits the value. **The value stays in `values` until it has left both its row and the history.** For example,
 //! block 5 puts 4 KiB and block 9 overwrites the key. The first value is then *retained*, and a small record names it. The commit that
-//! raises the writer's floor to 5 deletes both.
+//! raises the writer's floor to 5 deletes both. A value that is in the trash also stays until it has left that.
 //!
 //! A join keeps the values in place too; see `leftovers`. A block that it leaves below a floor may lose its large values, and then counts as
 //! discarded.
@@ -22,7 +22,9 @@ use super::catalog::CopyNumbers;
 use super::commit::Assembly;
 use super::error::StoreError;
 use super::rocks::Inner;
+use super::trash::TrashEdits;
 use super::view::RocksView;
+use kvdb_proto::internal::trash::TrashedValue;
 
 /// The large values that a commit removes from each database's rows, and the history floors that it raises. One commit may do both, in any
 /// order.
@@ -39,6 +41,8 @@ struct RemovedValue<'a> {
 struct Release<'a> {
     values: Vec<RemovedValue<'a>>,
     floors: BTreeMap<ReplicaId, u64>,
+    /// The new entries of the trash.
+    lost: BTreeMap<(Key, Dot), TrashedValue>,
     /// The commit discards all history, and [`delete_all_retained`] has run.
     is_replaced: bool,
     /// The commit only rewrites rows for a rebase in place, which has discarded the blocks of the values that it removes.
@@ -73,7 +77,14 @@ impl<'a> Releases<'a> {
         }
     }
 
-    /// Deletes the values that neither a row nor the history needs, and marks those that only the history needs as retained.
+    pub(super) fn add_lost(&mut self, lost: Vec<TrashedValue>, database: CopyNumbers) {
+        for lost in lost {
+            let release = self.0.entry(database).or_default();
+            release.lost.insert((lost.key.clone(), lost.dot), lost);
+        }
+    }
+
+    /// Adds the lost values to the trash. Deletes the values that neither a row, the history nor the trash needs, and marks those that only the history needs as retained.
     pub(super) fn write(self, assembly: &mut Assembly<'_>) -> Result<(), StoreError> {
         self.0
             .into_iter()
@@ -87,6 +98,17 @@ impl Release<'_> {
         let number = numbers.values;
         let view = live(inner, numbers);
         let values = inner.family(Family::Values);
+        let mut trash = TrashEdits::new(inner, number)?;
+        for lost in self.lost.values() {
+            // A touch can remove an expiry again, so a value can be lost twice.
+            if let Some(earlier) = trash.find(&lost.key, &lost.dot)? {
+                trash.remove(&mut out.batch, &earlier);
+            }
+            trash.add(&mut out.batch, lost);
+        }
+        let is_trashed = |key: &Key, dot: &Dot| {
+            Ok(self.lost.contains_key(&(key.clone(), *dot)) || trash.find(key, dot)?.is_some())
+        };
         let before = if self.is_replaced {
             0
         } else {
@@ -95,7 +117,7 @@ impl Release<'_> {
         let mut bytes = before;
         for (&replica, &floor) in self.floors.iter().filter(|_| before > 0) {
             let seqs = view.floor(&replica)?.saturating_add(1)..=floor;
-            let freed = delete_retained(inner, &mut out.batch, number, replica, seqs)?;
+            let freed = delete_retained(out, number, replica, seqs, is_trashed)?;
             bytes = bytes.saturating_sub(freed);
         }
         for RemovedValue { key, dropped } in self.values {
@@ -108,8 +130,10 @@ impl Release<'_> {
                     .or_insert(view.floor(&dot.replica)?),
             };
             if dot.seq <= floor || self.is_replaced || self.is_rewrite {
-                out.key.value_key(number, key, dot);
-                out.delete(values);
+                if !is_trashed(key, dot)? {
+                    out.key.value_key(number, key, dot);
+                    out.delete(values);
+                }
             } else {
                 let at = [&retained_prefix(number, dot), key.as_bytes()].concat();
                 let len = u64::from(*len);
@@ -121,6 +145,7 @@ impl Release<'_> {
         if bytes != before {
             put_retained_bytes(inner, &mut out.batch, number, bytes);
         }
+        trash.finish(&mut out.batch);
         Ok(())
     }
 }
@@ -131,32 +156,28 @@ pub(super) fn delete_all_retained(
     numbers: CopyNumbers,
 ) -> Result<(), StoreError> {
     if retained_bytes(out.inner, numbers.values)? > 0 {
+        let trash = TrashEdits::new(out.inner, numbers.values)?;
+        let is_trashed = |key: &Key, dot: &Dot| Ok(trash.find(key, dot)?.is_some());
         for (replica, entry) in live(out.inner, numbers).state()?.vv {
-            delete_retained(
-                out.inner,
-                &mut out.batch,
-                numbers.values,
-                replica,
-                1..=entry.seq,
-            )?;
+            delete_retained(out, numbers.values, replica, 1..=entry.seq, is_trashed)?;
         }
         put_retained_bytes(out.inner, &mut out.batch, numbers.values, 0);
     }
     Ok(())
 }
 
-/// Deletes the retained values of a writer's blocks, and returns their bytes.
+/// Ends the retention of the values of a writer's blocks, and returns their bytes.
 fn delete_retained(
-    inner: &Inner,
-    batch: &mut WriteBatch,
+    out: &mut Assembly<'_>,
     number: u32,
     replica: ReplicaId,
     seqs: RangeInclusive<u64>,
+    is_trashed: impl Fn(&Key, &Dot) -> Result<bool, StoreError>,
 ) -> Result<u64, StoreError> {
+    let inner = out.inner;
     let at = |seq| retained_prefix(number, &Dot { replica, seq });
     let range = at(*seqs.start())..at(seqs.end().saturating_add(1));
     let values = inner.family(Family::Values);
-    let mut value_key = Writer::default();
     let mut bytes = 0;
     for found in inner.scan(Family::Values, range, |at, record| {
         let value = read_retained_key(at)?;
@@ -164,9 +185,12 @@ fn delete_retained(
         Ok((at.to_vec(), value, len))
     }) {
         let (at, (seq, key), len) = found?;
-        batch.delete_cf(values, at);
-        value_key.value_key(number, &key, &Dot { replica, seq });
-        batch.delete_cf(values, value_key.bytes());
+        let dot = Dot { replica, seq };
+        out.batch.delete_cf(values, at);
+        if !is_trashed(&key, &dot)? {
+            out.key.value_key(number, &key, &dot);
+            out.delete(values);
+        }
         bytes = len.saturating_add(bytes);
     }
     Ok(bytes)

@@ -213,6 +213,7 @@ impl StagingArea {
                 }
                 SnapshotWrite::Replace { revision } if set.switches_in_place() => {
                     delete_all_retained(assembly, numbers)?;
+                    assembly.pass_on_horizon(numbers, numbers, set);
                     assembly.clear_replica(number);
                     assembly.switch(numbers, numbers, *revision, Some(StoreId(rand::random())))?;
                 }
@@ -225,8 +226,10 @@ impl StagingArea {
                     }
                     if replaces {
                         assembly.clear_replica(number);
+                        assembly.pass_on_horizon(numbers, new, set);
+                        assembly.leave(LeftoverKind::Trash, numbers, *revision);
                     } else {
-                        assembly.leave(&numbers.leftover(LeftoverKind::Replaced, numbers.rows));
+                        assembly.leave(LeftoverKind::Replaced, numbers, *revision);
                     }
                     let store = replaces.then(|| StoreId(rand::random()));
                     assembly.switch(numbers, new, *revision, store)?;

@@ -161,7 +161,7 @@ impl<'a> RocksView<'a> {
             .ok_or(NotCached)
     }
 
-    fn records<T>(
+    pub(super) fn records<T>(
         &self,
         family: Family,
         range: Range<Vec<u8>>,
@@ -236,8 +236,8 @@ impl<'a> RocksView<'a> {
         fault.at(Family::Blocks, key.bytes())
     }
 
-    /// Reads a large value, even if only the history retains it.
-    fn stored_value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, StoreError> {
+    /// Reads a large value, even if only the history or the trash has it.
+    pub(super) fn stored_value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, StoreError> {
         let write_key = |buffer: &mut Writer| _ = buffer.value_key(self.numbers.values, key, dot);
         self.get(Family::Values, write_key, layout::read_value)
     }

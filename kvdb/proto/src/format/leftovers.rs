@@ -31,6 +31,8 @@ pub enum LeftoverKind {
     Added = 0,
     /// The rows themselves, which a join has replaced.
     Replaced = 1,
+    /// The trash of a copy that a repair has replaced together with these rows.
+    Trash = 2,
 }
 
 /// Records that name large values which may have no other owner.
@@ -44,6 +46,10 @@ pub struct Leftover {
     pub database: u32,
     /// Its value number at the time.
     pub values: u32,
+    /// The time of the switch, in Unix ms; 0 for marks.
+    pub switched_ms: u64,
+    /// Its log revision; 0 for marks.
+    pub revision: u64,
     /// The key of the first record that is not processed yet; empty at the start.
     pub next: Vec<u8>,
 }
@@ -63,7 +69,10 @@ impl Leftover {
     pub fn encode(&self) -> Writer {
         let mut record = Writer::default();
         record.version().u32(self.database).u32(self.values);
-        record.put(&self.next);
+        record
+            .u64(self.switched_ms)
+            .u64(self.revision)
+            .put(&self.next);
         record
     }
 
@@ -78,6 +87,7 @@ impl Leftover {
         let kind = match key.u8()? {
             0 => LeftoverKind::Added,
             1 => LeftoverKind::Replaced,
+            2 => LeftoverKind::Trash,
             _ => return Err(Malformed("its kind is not known")),
         };
         key.end()?;
@@ -87,6 +97,8 @@ impl Leftover {
             kind,
             database: record.u32()?,
             values: record.u32()?,
+            switched_ms: record.u64()?,
+            revision: record.u64()?,
             next: record.rest().to_vec(),
         })
     }

@@ -8,11 +8,12 @@ use bytes::Bytes;
 use crdt::{Backoff, DatabaseId};
 
 use super::late::{Late, LateSearch};
-use super::{Action, Link, PurgeMachine, PurgeState, Request, Stored};
+use super::{Action, Job, Link, PurgeMachine, PurgeState, Request, Stored};
 use crate::PeerId;
 use crate::access::Policy;
 use crate::error::ReadError;
 use crate::replication::status::{NetworkView, PeerStatus};
+use crate::trash::TrashPurge;
 
 /// Polling starts at the first interval after any activity and slows to the second.
 const POLL: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_secs(1));
@@ -61,6 +62,19 @@ impl PurgeScheduler {
     /// The accepted horizon of each purged database.
     pub fn requests(&self) -> impl Iterator<Item = &Request> {
         self.machine.requests()
+    }
+
+    /// What an action from the last poll erases from the trash. The driver does that at the job's [`Step::Sync`](super::Step::Sync), before
+    /// the sync.
+    #[doc(hidden, alias = "internal")]
+    pub fn trash_purge(&self, action: &Action) -> Option<TrashPurge> {
+        let Action::Run(Job::Erase(database, target)) = action else {
+            return None;
+        };
+        Some(TrashPurge {
+            horizon: self.machine.request(database)?.horizon.clone(),
+            through: target.through,
+        })
     }
 
     /// Starts a local purge. The blocks of its horizon must be durable.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use crdt::{DatabaseId, SnapshotWrite, VersionVector, View as _};
 use kvdb_proto::engine::machine::{Reply, Work};
 use kvdb_proto::error::read_error;
+use kvdb_proto::internal::trash::TrashPurge;
 use kvdb_proto::internal::{Late, LateSearch};
 use kvdb_proto::purge::{
     Job, PurgeState, PurgeStore, Request, Step, StepResult, Stored, StoredReplica,
@@ -125,11 +126,11 @@ impl Disk {
         Ok(removals)
     }
 
-    pub(super) async fn run(&self, job: Job) -> PurgeState {
+    pub(super) async fn run(&self, job: Job, trash: Option<&TrashPurge>) -> PurgeState {
         let mut step = job.first_step();
         loop {
             let result = self
-                .perform(step)
+                .perform(step, trash)
                 .await
                 .unwrap_or_else(|error| match error {
                     CompactError::Read(ReadError::Closed)
@@ -146,7 +147,11 @@ impl Disk {
         }
     }
 
-    async fn perform(&self, step: Step) -> Result<StepResult, CompactError> {
+    async fn perform(
+        &self,
+        step: Step,
+        trash: Option<&TrashPurge>,
+    ) -> Result<StepResult, CompactError> {
         match step {
             Step::Spread(database, timeout) => {
                 let shard = self.shard_of(database).await?;
@@ -171,7 +176,15 @@ impl Disk {
                     _ => StepResult::Blocked,
                 });
             }
-            Step::Sync(database) => self.shard_of(database).await?.engine.sync().await?,
+            Step::Sync(database) => {
+                let shard = self.shard_of(database).await?;
+                if let Some(purge) = trash.cloned() {
+                    let shard = Arc::clone(&shard);
+                    blocking(move || shard.read(|store| store.purge_trash(&database, &purge)))
+                        .await?;
+                }
+                shard.engine.sync().await?;
+            }
             Step::EraseFiles(database) => {
                 if let Some(net) = &self.net {
                     net.abort_interrupted_snapshots().await;

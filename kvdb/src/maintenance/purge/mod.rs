@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use crdt::DatabaseId;
 use kvdb_proto::ReadError;
+use kvdb_proto::internal::trash::TrashPurge;
 use kvdb_proto::purge::{Action, PurgeMachine, PurgeScheduler, PurgeState, Request};
 use libp2p::PeerId;
 use parking_lot::Mutex;
@@ -117,7 +118,12 @@ impl Purger {
         let mut tasks = JoinSet::new();
         let mut was_saved = true;
         loop {
-            let polled = self.update(|scheduler, disk, now| Ok(scheduler.poll(disk, now)));
+            let polled = self.update(|scheduler, disk, now| {
+                let (actions, pause) = scheduler.poll(disk, now);
+                let with_trash = |action| (scheduler.trash_purge(&action), action);
+                let actions: Vec<_> = actions.into_iter().map(with_trash).collect();
+                Ok((actions, pause))
+            });
             let Ok(((actions, pause), saved)) = polled.await else {
                 return;
             };
@@ -126,8 +132,8 @@ impl Purger {
             {
                 tracing::warn!(%error, "cannot save the purge state file; will retry");
             }
-            for action in actions {
-                tasks.spawn(Arc::clone(self).perform(action));
+            for (trash, action) in actions {
+                tasks.spawn(Arc::clone(self).perform(action, trash));
             }
             while tasks.try_join_next().is_some() {}
             tokio::select! {
@@ -137,9 +143,9 @@ impl Purger {
         }
     }
 
-    async fn perform(self: Arc<Self>, action: Action) {
+    async fn perform(self: Arc<Self>, action: Action, trash: Option<TrashPurge>) {
         let state = match (&action, &self.disk.net) {
-            (Action::Run(job), _) => self.disk.run(*job).await,
+            (Action::Run(job), _) => self.disk.run(*job, trash.as_ref()).await,
             (Action::Send(peer, request), Some(net)) => {
                 transport::send(net.streams(), *peer, request).await
             }

@@ -7,6 +7,8 @@ mod expiry;
 mod leftovers;
 mod lost_files;
 mod migrate;
+#[path = "../../../proto/src/replication/sync/catch_up/tests/model.rs"]
+mod model;
 mod moving;
 mod open;
 mod padding;
@@ -15,6 +17,8 @@ mod reads;
 mod removal;
 mod shared_values;
 mod space;
+mod trash;
+mod trash_model;
 mod verify;
 
 use std::collections::BTreeMap;
@@ -26,6 +30,7 @@ use crdt::{
     Change, DatabaseId, DatabaseName, Durability, Ed25519Signer, Effect, Env, Input, Key, LocalOp,
     LocalWrite, PendingLimits, Replica, RequestId, Step, Store as _, Token, View as _, WallTime,
 };
+use kvdb_proto as proto;
 use tempfile::TempDir;
 
 use super::{RocksStore, StoreError, StoreOptions};

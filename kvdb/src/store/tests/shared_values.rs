@@ -1,17 +1,13 @@
 //! Large values that a block and a row share.
 
-#[path = "../../../proto/src/replication/sync/catch_up/tests/model.rs"]
-mod model;
-
 use bytes::Bytes;
 use crdt::{
     Block, BlockHash, Change, Durability, Ed25519Signer, Env, Input, LocalOp, LocalWrite, Step,
     Store as _, Token, View as _, WallTime,
 };
-use kvdb_proto as proto;
 use rand::{RngExt as _, SeedableRng as _};
 
-use super::{Fixture, key, noise, put, truncation};
+use super::{Fixture, key, model, noise, put, truncation};
 use crate::store::Family;
 use crate::store::shared_values::retained_bytes;
 

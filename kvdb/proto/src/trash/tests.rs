@@ -1,0 +1,94 @@
+//! The limits, the choice of an undo, and the stored form. The store's tests cover what commits and joins lose.
+
+use crdt::ReplicaId;
+
+use super::*;
+use crate::format::layout::Writer;
+
+fn lost(revision: u64, stamp: u64, queue: Queue, len: u32) -> TrashedValue {
+    TrashedValue {
+        key: Key::parse("/a").unwrap(),
+        dot: Dot {
+            replica: ReplicaId([1; 16]),
+            seq: stamp,
+        },
+        stamp: Stamp(stamp),
+        len,
+        value: None,
+        kind: LossKind::Replaced,
+        remover: Some([2; 32]),
+        lost_at: WallTime(1_000 * revision),
+        revision,
+        queue,
+    }
+}
+
+#[test]
+fn overwritten_values_have_a_limit_of_their_own() {
+    let mut totals = TrashTotals::default();
+    totals.add(&lost(1, 1, Queue::LongLived, 300 << 20));
+    totals.add(&lost(2, 2, Queue::Overwritten, 255 << 20));
+    let evicts = |totals: &TrashTotals, limit| {
+        Queue::ALL.map(|it| totals.must_evict(it, WallTime(0), limit, WallTime(0)))
+    };
+    assert_eq!(evicts(&totals, 1 << 30), [false; 3]);
+    assert_eq!(evicts(&totals, 500 << 20), [true; 3]);
+    totals.add(&lost(3, 3, Queue::Overwritten, 1 << 20));
+    assert_eq!(evicts(&totals, 1 << 30), [true, false, false]);
+}
+
+#[test]
+fn entry_is_kept_for_thirty_days() {
+    let evicts =
+        |now| TrashTotals::default().must_evict(Queue::LongLived, WallTime(5), 1, WallTime(now));
+    assert!(!evicts(5 + 30 * 86_400_000));
+    assert!(evicts(6 + 30 * 86_400_000));
+}
+
+#[test]
+fn undo_takes_the_winner_of_the_last_loss_or_of_the_first_since_a_time() {
+    let all = [(1, 10), (2, 21), (2, 20), (3, 15), (3, 16)];
+    let all = all.map(|(revision, stamp)| lost(revision, stamp, Queue::LongLived, 600));
+    let chosen = |choice: UndoChoice| {
+        let better = |best, next| {
+            if choice.prefers(next, best) {
+                Some(next)
+            } else {
+                best
+            }
+        };
+        all.iter().fold(None, better).map(|it| it.stamp.0)
+    };
+    assert_eq!(chosen(UndoChoice::Last), Some(16));
+    assert_eq!(chosen(UndoChoice::FirstSince(WallTime(1_000))), Some(10));
+    assert_eq!(chosen(UndoChoice::FirstSince(WallTime(1_001))), Some(21));
+    assert_eq!(chosen(UndoChoice::FirstSince(WallTime(3_001))), None);
+}
+
+#[test]
+fn entry_has_a_fixed_form_and_every_truncation_of_it_is_refused() {
+    let mut entry = lost(3, 4, Queue::ShortLived, 2);
+    entry.value = Some(Bytes::from_static(b"hi"));
+    let key = TrashKeys(7).entry(&entry.key, &entry.dot);
+    let mut record = Writer::default();
+    entry.encode(&mut record);
+    let record = record.bytes();
+    let writer = "01".repeat(16);
+    assert_eq!(
+        hex::encode(&key),
+        format!("00000007fffe032f6100{writer}0000000000000004")
+    );
+    let fields = "010101 0000000000000bb8 0000000000000003 0000000000000004 00000002 01";
+    assert_eq!(
+        hex::encode(record),
+        fields.replace(' ', "") + &"02".repeat(32) + "6869"
+    );
+    assert_eq!(TrashedValue::decode(&key, record), Ok(entry.clone()));
+    assert!((0..record.len()).all(|len| TrashedValue::decode(&key, &record[..len]).is_err()));
+    assert!((0..key.len() - 1).all(|len| TrashedValue::decode(&key[..len], record).is_err()));
+    let queued = QueuedEntry::decode(&TrashKeys(7).queued(&entry)).unwrap();
+    assert_eq!(
+        (queued.lost_at, queued.dot, queued.key),
+        (entry.lost_at, entry.dot, entry.key)
+    );
+}
