@@ -334,6 +334,7 @@ fn startup(config: &mut DaemonConfig) -> Startup {
         bootstrap: config.bootstrap.take(),
         member: fleet.map(|it| it.options.clone()),
         is_peer: config.mode == Mode::Peer,
+        trash: config.trash,
         settings: configured.map(|it| DatabaseSettings {
             holders: it.holders,
             durability: None,

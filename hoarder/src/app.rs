@@ -11,6 +11,7 @@ mod portable;
 mod role;
 mod startup;
 mod swap;
+mod trash;
 mod watch;
 
 use std::path::PathBuf;
@@ -211,6 +212,7 @@ impl Kvdb {
                 copies: LocalCopies::new(node),
                 demand: fleet.as_ref().map(Fleet::stream_demand).unwrap_or_default(),
                 fleet,
+                is_replica: replica.is_some(),
                 durability: None,
             },
             replica,

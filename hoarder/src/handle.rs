@@ -3,6 +3,8 @@
 mod barrier;
 mod catalog;
 mod split;
+pub(crate) mod trash;
+pub(crate) mod undo;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -38,6 +40,7 @@ pub use split::Split;
 pub struct Databases {
     pub(crate) copies: LocalCopies,
     pub(crate) fleet: Option<Fleet>,
+    pub(crate) is_replica: bool,
     pub(crate) demand: StreamDemand,
     /// The default durability of writes outside a fleet.
     pub(crate) durability: Option<Durability>,
@@ -116,6 +119,10 @@ pub enum CallError {
     /// The node cannot wait for others, so nothing was written.
     #[error(transparent)]
     Holders(#[from] HoldersError),
+    #[error(transparent)]
+    NoTrash(#[from] trash::NoTrash),
+    #[error("the undo of a prefix needs the time since which its keys were lost")]
+    UndoNeedsTime,
 }
 
 impl From<FleetError> for CallError {

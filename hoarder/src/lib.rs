@@ -48,6 +48,8 @@ pub mod internal {
     pub use crate::driver::ZoneSetting;
     pub use crate::fleet::tolerance::LeastTolerance;
     pub use crate::fleet::writes::WriteFailure;
+    pub use crate::handle::trash::{MAX_TRASH_PAGE, NoTrash, TrashPage, TrashQuery};
+    pub use crate::handle::undo::{Undo, UndoPage};
     pub use crate::handle::{
         CallError, Committed, Databases, Handle, Location, Split, Summary, Width,
     };
@@ -75,6 +77,8 @@ pub use app::{
 pub use crdt::{PartitionError, Partitioning};
 #[doc(inline)]
 pub use fleet::{ReadOptions, WriteOptions};
+pub use handle::trash::{Loss, LostValue};
+pub use handle::undo::{Since, SkipReason, SkippedKey, UndoOptions, Undone};
 #[doc(inline)]
 pub use hoarder_proto::Durability;
 #[doc(inline)]

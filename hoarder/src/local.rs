@@ -46,3 +46,15 @@ impl LocalCopies {
         .await
     }
 }
+
+/// Turns the node's trash on, or turns it off and erases it. A start must work on a full disk, so a failure is only logged.
+pub(crate) async fn switch_trash(node: &Node, is_on: bool) {
+    let was_on = node.has_trash();
+    match node.set_trash(is_on).await {
+        Ok(()) if was_on && !is_on => tracing::info!("turned the trash off, and erased it"),
+        Ok(()) => {}
+        Err(error) => {
+            tracing::warn!(%error, is_on, "cannot switch the trash; the next start tries again");
+        }
+    }
+}

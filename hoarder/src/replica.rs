@@ -140,6 +140,7 @@ impl Replica {
         let signals = Arc::<Signals>::default();
         let driver = Driver::load(node.clone(), directory, sender, Arc::clone(&signals)).await;
         let driver = driver.map_err(|cause| FleetError::Start { cause })?;
+        crate::local::switch_trash(&node, false).await;
         kvdb::task::spawn(driver.run());
         let assigned = status.wait_for(|it| !it.edge.is_joining());
         if tokio::time::timeout(FIRST_CONTACT, assigned).await.is_err() {

@@ -105,3 +105,25 @@ def test_only_writer_confirms_its_write_as_advised_once_it_has_a_subscriber(clus
     (request,) = re.findall(r"only writer.*(--request \w+)", terminal(laptop, put))
     phone.cli("subscribe", ticket)
     assert "2 copies" in terminal(laptop, f"{put} {request}")
+
+
+def test_recursive_delete_prints_a_command_that_undoes_it(cluster: Cluster) -> None:
+    node = cluster.peer("laptop")
+    node.cli("db", "create", "notes")
+    prefix = "/it's $HOME\x1b"
+    for value in "first", "second", "third":
+        node.cli("put", f"{prefix}/a", value, "--db", "notes")
+    node.cli("put", f"{prefix}/lock", "x", "--ttl", "1h", "--db", "notes")
+    shown = terminal(node, f"rm -r {shlex.quote(prefix)} --db notes")
+    assert "1 key has an expiry" in shown
+    (arguments,) = re.findall(r"run: kvdb (undo .*?)\r?\n", shown)
+    run(program("bash"), "-c", f"{shlex.quote(str(BINARY))} {arguments}")
+    assert node.cli("get", f"{prefix}/a", "--db", "notes") == "third"
+    assert re.search("deleted +5 B .*Z +laptop", terminal(node, "trash --db notes"))
+    assert re.search("trash .* 3 values, back to ", terminal(node, "status"))
+
+
+def test_recursive_delete_promises_no_undo_without_a_trash(node: Node) -> None:
+    node.put("/a/1", b"")
+    assert "undo" not in terminal(node, "rm -r /a")
+    assert "trash off" in terminal(node, "status")

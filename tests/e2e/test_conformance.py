@@ -929,6 +929,37 @@ def by_name(subscription: dict[str, Any], field: str) -> dict[str, Any]:
     return {subscriber["name"]: subscriber[field] for subscriber in subscription["subscribers"]}
 
 
+def test_lost_values_are_listed_restored_and_erased(users: list[User], cluster: Cluster) -> None:
+    def case(laptop: Remote, phone: Remote) -> None:
+        phone("subscribe", ticket=laptop("share"))
+        # More than one page.
+        values = {f"/n/{number:04}": b"\xff" * (number % 3) for number in range(1100)}
+        laptop("batch", ops=[put_op(key, value) for key, value in values.items()])
+        laptop("delete_prefix", "/n")
+        laptop("put", "/n/0001", b"new", durability="require(2)")
+        lost = [
+            {"key": key, "value": value, "loss": "deleted", "remover_name": "laptop"} for key, value in values.items()
+        ]
+        assert phone("trash", "/n") == lost
+        assert phone("trash", "/n/0002", exact=True) == lost[2:3]
+        nothing = {"restored": 0, "unchanged": 0, "skipped": []}
+        assert phone("undo_prefix", "/n", since_ms=int(time.time() * 1000) + HOUR_MS) == nothing
+        assert phone("undo", "/n/0002") == nothing | {"restored": 1}
+        skipped = [{"key": "/n/0001", "reason": "has_value"}]
+        assert phone("undo_prefix", "/n", within_ms=HOUR_MS) == {"restored": 1098, "unchanged": 1, "skipped": skipped}
+        assert phone("undo", "/n/0001", since_ms=1000, overwrite=True)["restored"] == 1
+        assert {entry["key"]: entry["value"] for entry in phone("list", "/n")} == values
+        assert phone("empty_trash") == 1101
+        assert phone("trash", "/") == []
+
+    on_two_peers(users, cluster, case)
+    for user in users:
+        error = user.connect(user.fleet.urls[:1], token=ADMIN_TOKEN).fails("undo", "/k")
+        assert_refused(error, "bad_request")
+        assert "a fleet has no trash" in error.message
+        assert "one server" in user.connect().fails("trash", "/").message
+
+
 def test_conflicts_are_counted_listed_and_attributed(users: list[User], cluster: Cluster) -> None:
     def case(laptop: Remote, phone: Remote) -> None:
         laptop("put", "/plain", b"")

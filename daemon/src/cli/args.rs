@@ -7,7 +7,7 @@ use clap::{Parser, Subcommand};
 use super::{
     backup, batch, car, compact, counter, dag, database, export, fleet, groups, help, import,
     invite, key, lint, list, lock, node, purge, quarantine, recover, relay, replicas, serve,
-    server_flags, siblings, status, test_cluster, token, tree, verify, wait, watch,
+    server_flags, siblings, status, test_cluster, token, trash, tree, undo, verify, wait, watch,
 };
 
 /// kvdb: a replicated key-value store for path-shaped keys
@@ -38,7 +38,7 @@ pub(super) enum Command {
     Subscribe(groups::SubscribeArgs),
     /// Stop syncing a database, and keep this peer's copy
     Pause(groups::PauseArgs),
-    /// Remove this peer's copy of a database; the other peers keep theirs
+    /// Remove this peer's copy of a database and its trash; the other peers keep theirs
     Unsubscribe(groups::UnsubscribeArgs),
     /// List a database's subscribers, remove one or make it read-only
     #[command(after_help = groups::SUBSCRIBERS)]
@@ -63,6 +63,12 @@ pub(super) enum Command {
     /// Delete a key
     #[command(visible_alias = "del")]
     Rm(key::RmArgs),
+    /// List the deleted and replaced values that this node keeps
+    #[command(after_help = trash::EXAMPLES)]
+    Trash(trash::TrashArgs),
+    /// Put back a deleted or replaced value, or all those below a prefix
+    #[command(after_help = undo::EXAMPLES)]
+    Undo(undo::UndoArgs),
     /// Delete a key or prefix and erase its values from every node's disk
     #[command(after_help = purge::EXAMPLES)]
     Purge(purge::PurgeArgs),

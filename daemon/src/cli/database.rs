@@ -204,7 +204,7 @@ pub(super) fn drop_database(args: &DropArgs) -> Result<(), Failure> {
     if !args.yes {
         let advice = super::groups::advice_against_drop(&args.server, name).unwrap_or_default();
         return Err(Failure::bad_input(format!(
-            "this deletes database {name} and its data from the node, or from its whole fleet; confirm with --yes{advice}"
+            "this deletes database {name} and its data from the node, including its trash, or from its whole fleet; confirm with --yes{advice}"
         )));
     }
     let client = args.server.client()?;

@@ -12,7 +12,7 @@ const GROUPS: &[(&str, &str)] = &[
     ("Sharing", "tickets pause unsubscribe peers relay"),
     ("Fleet", "invite members replicas placement drain fleet"),
     ("Databases", "db databases drop heads dag"),
-    ("Backup", "backup restore export import"),
+    ("Backup", "trash undo backup restore export import"),
     ("Maintenance", "verify compact quarantine"),
     ("Setup", "init run token completions man"),
     ("Testing", "lint test-cluster"),

@@ -90,7 +90,7 @@ pub(super) struct RmArgs {
     /// Delete all keys below KEY, in batches; /a covers /a/b, but not /a
     #[arg(short, long, conflicts_with_all = ["if_absent", "if_match", "seen", "request", "durability"])]
     pub(super) recursive: bool,
-    /// Do not ask on a terminal before deleting all keys
+    /// Do not ask on a terminal before deleting all keys, or more than the trash can hold
     #[arg(long, requires = "recursive")]
     pub(super) yes: bool,
     /// Print the response as JSON, including the dot

@@ -46,6 +46,7 @@ mod repeat;
 mod replicas;
 mod serve;
 mod server_flags;
+mod shell;
 mod siblings;
 mod signals;
 mod status;
@@ -55,7 +56,10 @@ mod test_cluster;
 mod tls;
 mod token;
 mod transfers;
+mod trash;
 mod tree;
+mod undo;
+mod undo_advice;
 mod usage;
 mod verify;
 mod wait;
@@ -114,6 +118,8 @@ fn execute(command: Command) -> Result<ExitCode, Failure> {
         Command::Touch(args) => key::touch(&args),
         Command::Rm(args) if args.recursive => purge::rm_recursive(&args),
         Command::Rm(args) => key::rm(&args),
+        Command::Trash(args) => trash::trash(&args),
+        Command::Undo(args) => undo::undo(&args),
         Command::Purge(args) => purge::purge(&args),
         Command::Ls(args) => list::ls(&args),
         Command::Tree(args) => tree::tree(&args),

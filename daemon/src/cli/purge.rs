@@ -17,7 +17,7 @@ use super::progress::Progress;
 use super::repeat::repeat;
 use super::server_flags::ClientArgs;
 use super::table::Count;
-use super::{hints, key};
+use super::{hints, key, undo_advice};
 
 /// The longest wait in one request, within the server's limit.
 const WAIT_PER_REQUEST: Duration = Duration::from_secs(20);
@@ -28,7 +28,8 @@ Examples:
   kvdb purge -r /users/42
   kvdb purge --status
 
-Discards the database's history and rewrites its files. Backups are not changed.
+Discards the database's history and its trash on every peer, and rewrites its files.
+Backups are not changed.
 Exits with 3 while a node is pending; that node finishes in the background.";
 
 #[derive(Args)]
@@ -59,6 +60,9 @@ pub(super) struct PurgeArgs {
 /// `kvdb purge`
 pub(super) fn purge(args: &PurgeArgs) -> Result<(), Failure> {
     let database = args.client.work_database()?;
+    if !args.status {
+        undo_advice::before_purge(&args.client);
+    }
     let (below, key) = match &args.key {
         Some(text) if args.recursive => (Some(prefix(text, &args.client, args.yes)?), None),
         text => (None, text.as_deref().map(key::parse).transpose()?),
@@ -151,6 +155,10 @@ fn is_in_progress(report: &PurgeReport) -> bool {
 pub(super) fn rm_recursive(args: &RmArgs) -> Result<(), Failure> {
     let prefix = prefix(&args.key, &args.client, args.yes)?;
     let database = args.client.work_database()?;
+    undo_advice::before_removal(&database, &args.client, &prefix, |warning| {
+        note(warning);
+        confirm("delete them anyway?", args.yes)
+    })?;
     let options = args.write.options(None);
     let progress = show_keys_left("deleting", &args.client);
     let (done, is_repeated) = repeat(&args.client.server, |is_repeated| {
@@ -205,11 +213,20 @@ fn prefix(text: &str, client: &ClientArgs, is_confirmed: bool) -> Result<Prefix,
         ));
     }
     let prefix = Prefix::parse(text).map_err(Failure::bad_input)?;
+    if prefix == Prefix::root() {
+        let question = format!("delete every key in database {}?", client.db);
+        confirm(&question, is_confirmed)?;
+    }
+    Ok(prefix)
+}
+
+/// Asks a person who has typed the command at a terminal.
+fn confirm(question: &str, is_confirmed: bool) -> Result<(), Failure> {
     let is_interactive = is_terminal() && stdin().is_terminal() && stderr().is_terminal();
     // A shell gives a typed command its own process group. A script's commands share the script's, and must not stop to ask.
     let is_typed = nix::unistd::getpgrp() == nix::unistd::getpid();
-    if prefix == Prefix::root() && is_interactive && is_typed && !is_confirmed {
-        note(format!("delete every key in database {}? [y/N]", client.db));
+    if is_interactive && is_typed && !is_confirmed {
+        note(format!("{question} [y/N]"));
         let mut reply = String::new();
         stdin().read_line(&mut reply).map_err(Failure::bad_input)?;
         if !matches!(reply.trim().to_lowercase().as_str(), "y" | "yes") {
@@ -218,5 +235,5 @@ fn prefix(text: &str, client: &ClientArgs, is_confirmed: bool) -> Result<Prefix,
             ));
         }
     }
-    Ok(prefix)
+    Ok(())
 }

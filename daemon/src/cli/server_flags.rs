@@ -9,8 +9,11 @@ use kvdb_client::{Client, Database};
 
 use super::durations::duration;
 use super::failure::Failure;
+use super::shell::flag;
 use crate::limits::WORK_TIMEOUT;
 
+const DEFAULT_SERVER: &str = "http://127.0.0.1:7070";
+const DEFAULT_DATABASE: &str = "default";
 /// How long a request is repeated while a node refuses it as `not_ready`, as a member does just after a pause.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -21,7 +24,7 @@ pub(super) struct ServerArgs {
     #[arg(
         long,
         env = "KVDB_SERVER",
-        default_value = "http://127.0.0.1:7070",
+        default_value = DEFAULT_SERVER,
         value_name = "URL,..."
     )]
     pub(super) server: String,
@@ -89,11 +92,25 @@ pub(super) struct ClientArgs {
     #[command(flatten)]
     pub(super) server: ServerArgs,
     /// The database
-    #[arg(long, env = "KVDB_DB", default_value = "default", value_name = "NAME")]
+    #[arg(long, env = "KVDB_DB", default_value = DEFAULT_DATABASE, value_name = "NAME")]
     pub(super) db: DatabaseName,
 }
 
 impl ClientArgs {
+    /// The quoted flags with which another command reaches the same database. They never include the token.
+    pub(super) fn flags(&self) -> Vec<String> {
+        let is_set = |variable| std::env::var_os(variable).is_some();
+        let mut flags = Vec::new();
+        if self.db.as_str() != DEFAULT_DATABASE || is_set("KVDB_DB") {
+            flags.push(flag("db", self.db.as_str()));
+        }
+        if self.server.server != DEFAULT_SERVER || is_set("KVDB_SERVER") {
+            flags.push(flag("server", &self.server.server));
+        }
+        flags.extend(self.server.tls.flags());
+        flags
+    }
+
     pub(super) fn database(&self) -> Result<Database, Failure> {
         Ok(self.server.client()?.database(&self.db))
     }

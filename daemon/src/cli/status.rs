@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use kvdb::DatabaseName;
-use kvdb_client::api::{Directory, OpenDatabase, Quota, Status, StatusResponse};
+use kvdb_client::api::{Directory, OpenDatabase, Quota, Status, StatusResponse, TrashStatus};
 
 use super::failure::Failure;
 use super::health;
@@ -13,7 +13,7 @@ use super::node::{address, peer_line, sync_state};
 use super::output::{fields, is_terminal, note, or, print, print_json, print_lines};
 use super::replicas::status_lines;
 use super::server_flags::{ServerArgs, ShowArgs};
-use super::table::{Count, Size, Table, age};
+use super::table::{Count, Size, Table, age, date};
 use super::transfers;
 
 #[derive(Args)]
@@ -65,6 +65,8 @@ fn for_pipe(response: &StatusResponse, server: &ServerArgs) -> Result<(), Failur
     transfers::lines(&response.transfers).iter().for_each(note);
     not_caught_up(response).for_each(note);
     conflicts(response).for_each(note);
+    let trash = response.trash.iter().filter(|trash| trash.entries > 0);
+    trash.map(trash_line).for_each(note);
     unused_quotas(response).for_each(note);
     warnings(response).for_each(note);
     Ok(())
@@ -139,9 +141,37 @@ fn for_terminal(response: &StatusResponse, server: &ServerArgs) -> Result<(), Fa
         "disk {live} live, {history} history, {engine} overhead{}",
         or(free.map(|bytes| format!(", {} free", Size(bytes))), "")
     ))?;
+    print_lines(response.trash.iter().map(trash_line))?;
+    print_lines(no_trash_line(response))?;
     database_table(response, names)?;
     quota_table(&response.quotas)?;
     peer_table(status, names)
+}
+
+fn trash_line(trash: &TrashStatus) -> String {
+    let content = match trash.entries {
+        0 => "empty".to_owned(),
+        1 => format!("1 value, back to {}", date(trash.oldest_ms)),
+        count => format!("{} values, back to {}", Count(count), date(trash.oldest_ms)),
+    };
+    let full = (trash.available_bytes == 0).then_some("; no space for further values");
+    format!(
+        "trash {} of {}, {content}{}",
+        Size(trash.bytes),
+        Size(trash.limit_bytes),
+        or(full, "")
+    )
+}
+
+fn no_trash_line(response: &StatusResponse) -> Option<&'static str> {
+    let status = &response.status;
+    response.no_trash.as_ref().map(|_| {
+        if status.fleet.is_some() || status.replica.is_some() {
+            "trash none: fleets and edge replicas rely on backups"
+        } else {
+            "trash off: set store.trash to keep deleted values for `kvdb undo`"
+        }
+    })
 }
 
 fn listeners_and_stores(status: &Status) -> Vec<String> {

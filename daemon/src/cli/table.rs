@@ -91,6 +91,12 @@ pub(super) fn date(unix_ms: Option<u64>) -> String {
     }
 }
 
+/// A time in UTC, with its milliseconds.
+pub(super) fn exact_date(unix_ms: u64) -> String {
+    let time = Duration::from_millis(unix_ms.min(END_OF_DATES_MS - 1));
+    humantime::format_rfc3339_millis(UNIX_EPOCH + time).to_string()
+}
+
 /// The wall-clock part of a stamp.
 pub(super) fn stamp_date(stamp: &str) -> String {
     date(stamp.split('.').next().and_then(|ms| ms.parse().ok()))

@@ -30,6 +30,18 @@ pub(super) struct TlsArgs {
 }
 
 impl TlsArgs {
+    /// These arguments, quoted for another command.
+    pub(super) fn flags(&self) -> impl Iterator<Item = String> {
+        let all = [
+            ("ca-cert", &self.ca_cert),
+            ("client-cert", &self.client_cert),
+            ("client-key", &self.client_key),
+        ];
+        all.into_iter().filter_map(|(name, path)| {
+            Some(super::shell::flag(name, &path.as_ref()?.to_string_lossy()))
+        })
+    }
+
     /// The scheme of a server given as `HOST:PORT`.
     pub(super) fn scheme(&self) -> &'static str {
         if self.ca_cert.is_some() || self.client_cert.is_some() {

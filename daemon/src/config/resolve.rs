@@ -112,6 +112,7 @@ impl Settings {
             allowed_origins: faults.parse_all(&self.http.allowed_origins, WANTED_ORIGIN),
             require_tokens: self.http.require_tokens.get(),
             trust_tokens_offline: self.http.trust_tokens_offline.get(),
+            trash: self.store.trash.given,
             durability: barrier,
             redis,
             base: Config {

@@ -147,6 +147,10 @@ settings! {
         /// Size limits for the keys and values of databases.
         /// Beyond its limit, a database refuses puts. Use the same list on all nodes; SIGHUP reloads it.
         quotas_mib: Vec<String>, default(Vec::new()), value_name("DATABASE=MIB,...");
+        /// Keep deleted and replaced values for `kvdb undo`; false erases them.
+        /// If unset, `kvdb peer` has a trash, and `kvdb run` keeps the directory's last choice, which is
+        /// off at first. Fleet members and edge replicas have none.
+        trash: bool, example("true");
         /// Read cache size.
         block_cache_mib: u64, default(64), range(1, MAX_SIZE_MIB);
         /// Memtable budget, shared by all databases and directories.

@@ -19,6 +19,8 @@ pub struct DaemonConfig {
     pub discovery: kvdb::DiscoveryOptions,
     pub(crate) dial: kvdb::DialOptions,
     pub(crate) send_interval: Duration,
+    /// `None` leaves the choice to the command and the store.
+    pub(crate) trash: Option<bool>,
     /// The default of a standalone peer or edge replica, if that is `require(k)` or `prefer(k)`.
     pub(crate) durability: Option<hoarder::Durability>,
     pub(crate) tls: Option<super::TlsConfig>,
@@ -50,6 +52,7 @@ impl From<Config> for DaemonConfig {
             discovery: kvdb::DiscoveryOptions::default(),
             dial: kvdb::DialOptions::default(),
             send_interval: Duration::ZERO,
+            trash: None,
             durability: None,
             tls: None,
             require_tokens: false,

@@ -73,6 +73,10 @@ impl Service {
             CallError::Delete(error) => error.into(),
             CallError::Drop(error) => error.into(),
             CallError::Holders(error) => error.into(),
+            CallError::NoTrash(cause) => cause.into(),
+            CallError::UndoNeedsTime => {
+                Problem::bad_request(format!("{error}; specify since_ms= or within_ms="))
+            }
             CallError::Fleet(failure, cause) => with_cause(in_database(name, failure.error), cause),
             CallError::FleetDelete(failure) => super::purge::fleet_problem(name, failure),
         }

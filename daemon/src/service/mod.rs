@@ -48,6 +48,7 @@ pub(crate) mod tokens;
 pub(crate) mod tolerance;
 pub(crate) mod transaction;
 pub(crate) mod transfers;
+pub(crate) mod trash;
 pub(crate) mod watch;
 pub(crate) mod workspace;
 pub(crate) mod write;

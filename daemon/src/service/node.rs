@@ -111,13 +111,18 @@ async fn status(caller: &Caller) -> Result<api::StatusResponse, Problem> {
     Ok(response)
 }
 
-/// As [`status`], with the conflict counts, quotas and warnings.
+/// As [`status`], with the conflict counts, quotas, trash and warnings.
 pub(crate) async fn full_status(caller: &Caller) -> Result<api::StatusResponse, Problem> {
     let service = caller.authorize(Scope::Read)?;
     let collect = async {
         let mut response = status(caller).await?;
         response.conflicts = conflicts(service).await?;
         response.quotas = service.quotas.report();
+        match service.databases().check_trash() {
+            // The status must also work with a store that cannot be read, and reports that elsewhere.
+            Ok(()) => response.trash = super::trash::status(service).await.unwrap_or_default(),
+            Err(cause) => response.no_trash = Some(cause.to_string()),
+        }
         if let Ok(fleet) = service.fleet() {
             response.warnings = super::tolerance::warnings(fleet).await?;
         }

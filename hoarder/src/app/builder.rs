@@ -36,6 +36,7 @@ pub struct Builder {
     relay: Option<Result<RelayAddress, Error>>,
     temporary: bool,
     is_peer: bool,
+    trash: Option<bool>,
 }
 
 impl Builder {
@@ -50,6 +51,7 @@ impl Builder {
             relay: None,
             temporary: false,
             is_peer: false,
+            trash: None,
         }
     }
 
@@ -151,6 +153,14 @@ impl Builder {
         self
     }
 
+    /// Turns a standalone node's trash on, or turns it off and erases it; see [`crate::Database::undo`]. Without this call, a
+    /// [sharing](Self::sharing) node has a trash, and any other standalone node keeps its last choice, which is off at first. A member
+    /// or edge replica has none, and refuses to open with `true`.
+    pub fn trash(mut self, is_on: bool) -> Self {
+        self.trash = Some(is_on);
+        self
+    }
+
     /// Lets an edge replica collect its writes for this long, up to an hour, and send them together, which saves traffic. A call
     /// that waits for the fleet sends them at once. Other nodes ignore it.
     pub fn send_interval(mut self, interval: Duration) -> Self {
@@ -223,6 +233,7 @@ impl Builder {
             member: bootstrap.is_some().then_some(self.options),
             bootstrap,
             is_peer: self.is_peer,
+            trash: self.trash,
             settings: None,
             durability: self.durability,
             name,

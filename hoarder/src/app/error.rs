@@ -146,6 +146,7 @@ impl From<CallError> for Error {
             CallError::Read(error) => ReadFailure::from(error).into(),
             CallError::FleetDelete(error) => error.into(),
             CallError::Holders(error) => Invalid.because(error),
+            CallError::NoTrash(_) | CallError::UndoNeedsTime => Invalid.because(error),
             CallError::Drop(error) => Failed.because(error),
             CallError::Fleet(failure, diagnosis) => Self {
                 diagnosis,

@@ -12,6 +12,7 @@ use crate::join::{
     Bootstrap, Enrollment, JoinError, Replacement, check_leaves_no_peers, mark_peer,
 };
 use crate::limits::{DEFAULT_DEADLINE, RETRY_DELAY};
+use crate::local::switch_trash;
 use crate::salvage::SalvageDirectory;
 use crate::{
     DatabaseSettings, Durability, Fleet, FleetError, MemberName, Options, Replica, driver,
@@ -31,6 +32,8 @@ pub struct Startup {
     pub member: Option<Options>,
     /// The node runs as `kvdb peer`. Its directory is then marked, so that it can later enter a fleet only with `--leave-peers`.
     pub is_peer: bool,
+    /// Turns a standalone node's trash on or off. By default, a peer has one, and any other node keeps what its store has.
+    pub trash: Option<bool>,
     /// The settings of the standalone databases that a fleet takes over.
     pub settings: Option<DatabaseSettings>,
     /// The default durability of a standalone peer's or edge replica's writes.
@@ -90,6 +93,12 @@ impl Startup {
             Replica::is_enrolled(directory) || self.member.is_none() || has_joined;
         self.node.discovery.is_standalone =
             self.member.is_none() && self.bootstrap.is_none() && !Replica::is_enrolled(directory);
+        if self.trash == Some(true) && !self.node.discovery.is_standalone {
+            let cause = "fleet members and edge replicas have no trash; remove store.trash = true (in Rust, `Builder::trash`), \
+                         and rely on backups";
+            let cause = cause.to_owned();
+            return Err(FleetError::Start { cause }.into());
+        }
         let node = loop {
             match Node::open_with(self.node.clone()).await {
                 Err(error) if is_in_use(&error) && began.elapsed() < self.release_timeout => {}
@@ -124,6 +133,12 @@ impl Startup {
     async fn start(mut self, node: Node) -> Result<Started, StartFailure> {
         let me = node.peer_id();
         let directory = node.data_dir().to_owned();
+        // The network is still paused, so no loss goes unrecorded.
+        if self.node.discovery.is_standalone
+            && let Some(is_on) = self.trash.or(self.is_peer.then_some(true))
+        {
+            switch_trash(&node, is_on).await;
+        }
         if let Some(options) = self
             .member
             .as_mut()

@@ -81,6 +81,7 @@ impl Fleet {
         let (commands, ended) = started.map_err(|error| FleetError::Start {
             cause: error.to_string(),
         })?;
+        crate::local::switch_trash(&node, false).await;
         let fleet = Self {
             commands,
             counters,

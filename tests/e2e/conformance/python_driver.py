@@ -12,6 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Any
 
 import kvdb
@@ -155,6 +156,16 @@ async def execute(op: str, on: Any, given: dict[str, Any]) -> Any:
         case "write_many":
             results = await done(on.write_many(map(batch_op, given.pop("ops")), **given))
             return [describe(result) if isinstance(result, kvdb.Error) else result for result in results]
+        case "trash":
+            entries = await collect(on.trash(given.pop("key"), **given))
+            return [
+                {name: getattr(lost, name) for name in ("key", "value", "loss", "remover_name")} for lost in entries
+            ]
+        case "undo" | "undo_prefix":
+            since = datetime.fromtimestamp(given.pop("since"), UTC) if "since" in given else given.pop("within", None)
+            return await done(getattr(on, op)(given.pop("key"), since=since, **given))
+        case "empty_trash":
+            return await done(on.empty_trash())
         case "delete_prefix":
             return await done(on.delete_prefix(given["key"]))
         case "backlog":

@@ -11,7 +11,8 @@ use kvdb_client::problem::{Code, Outcome, Problem};
 use kvdb_client::{
     AsyncClient, AsyncDatabase, AsyncLease, AsyncRegistration, AsyncWatch, Client, ClientError,
     Condition, Database, DatabaseName, Durability, Key, Lease, ListOptions, LocalMap, Next, Prefix,
-    ReadOptions, Record, Registration, TlsOptions, Version, Watch, WatchEvent, WriteOptions,
+    ReadOptions, Record, Registration, Since, TlsOptions, TrashOptions, UndoOptions, Version,
+    Watch, WatchEvent, WriteOptions,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -244,6 +245,38 @@ async fn scan(db: &Db, request: Request<'_>) -> Result {
         found.reverse();
     }
     Ok(json!(found))
+}
+
+async fn trash(db: &Db, request: Request<'_>) -> Result {
+    let mut options = TrashOptions::default();
+    options.prefix = request.text("key").into();
+    options.exact = request.flag("exact");
+    let mut entries = Vec::new();
+    loop {
+        let page = call!(db, trash(&options))?;
+        entries.extend(page.entries.iter().map(|lost| {
+            let value = lost.bytes().unwrap().map(|bytes| BASE64.encode(bytes));
+            json!({"key": lost.key, "value": value, "loss": lost.loss, "remover_name": lost.remover_name})
+        }));
+        options.after = page.next;
+        if options.after.is_none() {
+            return Ok(entries.into());
+        }
+    }
+}
+
+async fn undo(db: &Db, request: Request<'_>) -> Result {
+    let time = request
+        .time("since_ms")
+        .map(|time| Since::Time(UNIX_EPOCH + time));
+    let mut options = UndoOptions::default();
+    options.since = time.or(request.time("within_ms").map(Since::Ago));
+    options.overwrite = request.flag("overwrite");
+    if request.text("op") == "undo" {
+        return Ok(json!(call!(db, undo(&request.key()?, &options))?));
+    }
+    let prefix = Prefix::parse(request.text("key")).unwrap();
+    Ok(json!(call!(db, undo_prefix(&prefix, &options))?))
 }
 
 async fn get_many(db: &Db, request: Request<'_>) -> Result {
@@ -546,6 +579,9 @@ impl Driver {
             "scan" => return scan(db, request).await,
             "get_many" => return get_many(db, request).await,
             "churn" => return churn(db, request).await,
+            "trash" => return trash(db, request).await,
+            "undo" | "undo_prefix" => return undo(db, request).await,
+            "empty_trash" => return Ok(call!(db, empty_trash())?.erased.into()),
             "delete_prefix" => {
                 let prefix = Prefix::parse(path).unwrap();
                 return Ok(call!(db, delete_prefix(&prefix))?.deleted.into());

@@ -9,6 +9,8 @@ mod locks;
 mod pauses;
 mod returns;
 mod rollback;
+mod trash;
+mod undo;
 mod upgrade;
 
 use std::collections::BTreeMap;

@@ -16,6 +16,7 @@ from ._groups import IssuedTicket, Subscriber, Subscription
 from ._lease import AsyncLease, AsyncRegistration
 from ._model import Backlog, Delete, Entry, Event, Put, Written
 from ._node import NodeClient, start, start_peer, start_replica
+from ._trash import LostValue, SkippedKey, Undone
 from ._watch import AsyncLocalMap, AsyncWatch
 
 __version__ = "0.8.0"
@@ -41,13 +42,16 @@ __all__ = [
     "Lease",
     "LeaseLost",
     "LocalMap",
+    "LostValue",
     "MaybeWritten",
     "NodeClient",
     "Outcome",
     "Put",
     "Registration",
+    "SkippedKey",
     "Subscriber",
     "Subscription",
+    "Undone",
     "Watch",
     "Written",
     "start",

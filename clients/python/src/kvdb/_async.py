@@ -16,6 +16,7 @@ from ._keys import Keys
 from ._lease import AsyncLease, AsyncRegistration, log
 from ._model import MAX_TTL, Duration, Value, checked_key, seconds, to_bytes
 from ._transport import Transport, backoff
+from ._trash import Trash
 from ._watch import AsyncLocalMap, AsyncWatch
 
 MIN_LEASE_TTL = 1
@@ -25,7 +26,7 @@ MAX_LOCK_WATCH = 10
 MAX_RETRY_FOR = 3600
 
 
-class AsyncClient(Keys, Backlogs):
+class AsyncClient(Keys, Backlogs, Trash):
     """A client of one database, for one event loop and one process. Connections open on first use.
 
     A write that is cancelled may still take effect. Give it a `request` id to be able to repeat it.

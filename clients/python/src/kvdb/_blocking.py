@@ -17,6 +17,7 @@ from ._keys import ListOptions, ReadOptions, Swap
 from ._lease import AsyncLease, AsyncRegistration
 from ._model import MAX_TTL, Delete, Duration, Entry, Event, Value, normal_key, seconds, to_bytes
 from ._transport import FORKED, Transport, when_dropped
+from ._trash import LostValue
 from ._watch import AsyncLocalMap, AsyncWatch, View
 
 P = ParamSpec("P")
@@ -310,6 +311,18 @@ class Client(Blocking[AsyncClient]):
     tickets = blocking(AsyncClient.tickets)
     revoke_ticket = blocking(AsyncClient.revoke_ticket)
     make_read_only = blocking(AsyncClient.make_read_only)
+    undo = blocking(AsyncClient.undo)
+    undo_prefix = blocking(AsyncClient.undo_prefix)
+    empty_trash = blocking(AsyncClient.empty_trash)
+
+    def trash(self, prefix: str = "/", *, exact: bool = False) -> Iterator[LostValue]:
+        """Yields the values that the server has lost; see `AsyncClient.trash`."""
+        after = None
+        while True:
+            entries, after = self._runner.run(self._inner._trash_page(prefix, exact, after))
+            yield from entries
+            if after is None:
+                return
 
     def list(
         self, prefix: str = "/", *, after: str | None = None, reverse: bool = False, **options: Unpack[ListOptions]

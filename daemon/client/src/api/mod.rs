@@ -27,6 +27,7 @@ mod partitions;
 mod pattern_watch;
 mod replicas;
 mod tokens;
+mod trash;
 
 use serde::{Deserialize, Deserializer};
 
@@ -45,6 +46,7 @@ pub use partitions::*;
 pub use pattern_watch::*;
 pub use replicas::*;
 pub use tokens::*;
+pub use trash::*;
 
 /// Distinguishes a null field, `Some(None)`, from an absent one.
 fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de>>(

@@ -48,6 +48,9 @@ pub struct StatusResponse {
     /// chosen is followed by `~` and the end of the id.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub names: BTreeMap<String, String>,
+    /// Why this node has no trash, if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub no_trash: Option<String>,
     /// The databases that this peer shares by tickets or has paused, and that have not caught up, each with the peer ids of its subscribers.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub not_caught_up: BTreeMap<String, Vec<String>>,
@@ -59,6 +62,9 @@ pub struct StatusResponse {
     /// The copies that are catching up by rows, with those that wait last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub transfers: Vec<Transfer>,
+    /// Only on a node with a trash.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trash: Option<super::TrashStatus>,
     /// Advice on settings that work as configured but are probably unintended. It does not affect the node's health.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -108,10 +114,12 @@ impl From<Status> for StatusResponse {
             conflicts: BTreeMap::new(),
             disk_by_database: BTreeMap::new(),
             names: BTreeMap::new(),
+            no_trash: None,
             not_caught_up: BTreeMap::new(),
             quotas: Vec::new(),
             status,
             transfers: Vec::new(),
+            trash: None,
             warnings: Vec::new(),
         }
     }

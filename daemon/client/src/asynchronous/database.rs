@@ -449,7 +449,7 @@ impl AsyncDatabase {
         written.map_err(|error| error.of_write(&call.path))
     }
 
-    async fn attempt_write<T: DeserializeOwned>(&self, call: Call) -> ServerAttempt<T> {
+    pub(super) async fn attempt_write<T: DeserializeOwned>(&self, call: Call) -> ServerAttempt<T> {
         let ServerAttempt { server, result } = self.router.fetch(call).await;
         let result = result.and_then(|(_, body)| parse_json(&body, false));
         ServerAttempt { server, result }

@@ -10,6 +10,7 @@ mod response;
 mod router;
 mod server;
 mod streams;
+mod trash;
 
 use std::collections::BTreeMap;
 use std::fmt;

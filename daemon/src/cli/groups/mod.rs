@@ -232,7 +232,7 @@ pub(super) fn unsubscribe(args: &UnsubscribeArgs) -> Result<(), Failure> {
     database(&args.server, &name)?.unsubscribe(args.force)?;
     print(format!("database {name} unsubscribed"))?;
     if is_terminal() {
-        note("this node's copy is deleted");
+        note("this node's copy is deleted, with its trash");
     }
     Ok(())
 }

@@ -15,6 +15,7 @@ mod purge;
 mod replicas;
 mod streams;
 mod tokens;
+mod trash;
 
 use std::sync::LazyLock;
 
@@ -38,6 +39,7 @@ pub(super) fn all() -> OpenApiRouter {
         car::all(),
         maintenance::all(),
         purge::all(),
+        trash::all(),
         tokens::all(),
         invitations::all(),
         replicas::all(),

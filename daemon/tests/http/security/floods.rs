@@ -103,6 +103,9 @@ DELETE keys/{key} | | 200
 DELETE keys?key=/a/s | | 200
 POST compact?min_age_seconds=0&max_bytes=0&alone=true | | 200
 POST delete-prefix?prefix=/w | | 200
+GET trash | | 200
+POST undo?prefix=/w&since_ms=0 | | 200
+DELETE trash | | 200
 POST purge?prefix=/&wait=0 | | 200
 GET purge?wait=60000 | | 200
 POST /v1/tickets | {"database":"d"} | 400
@@ -161,7 +164,7 @@ impl Flood {
             Target::Standalone => {
                 !self.target.starts_with("/v1/fleet") && !self.body.contains("holders")
             }
-            Target::Holder => !["ticket", "/subscri", "/pause"]
+            Target::Holder => !["ticket", "/subscri", "/pause", "/trash", "/undo"]
                 .iter()
                 .any(|it| self.target.contains(it)),
             Target::NonHolder => ["/keys", "-many", "/batch", "/siblings", "/list"]
@@ -332,6 +335,7 @@ fn flood_under_the_cap(target: Target) {
     let count = if target == Target::NonHolder { 2 } else { 1 };
     let mut nodes: Vec<_> = (0..count).map(|_| with_file_limit(4_096)).collect();
     if target == Target::Standalone {
+        nodes[0].set("KVDB_STORE_TRASH", "true");
         nodes[0].set("KVDB_DATABASES", "d,e").start();
     } else {
         nodes = start_fleet(nodes);

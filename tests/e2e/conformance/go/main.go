@@ -24,7 +24,7 @@ type request struct {
 	On                                    int
 	Value                                 []byte
 	Ticket, Peer                          string
-	Merge, Force                          bool
+	Merge, Force, Overwrite               bool
 	Ops, Unawaited                        []request
 	Keys, Servers, Seen                   []string
 	Database, Token, CA, Cert             string
@@ -49,6 +49,8 @@ type request struct {
 	TTL      *int64  `json:"ttl_ms"`
 	Deadline *int64  `json:"deadline_ms"`
 	Wait     *int64  `json:"wait_ms"`
+	Since    *int64  `json:"since_ms"`
+	Within   *int64  `json:"within_ms"`
 }
 
 var (
@@ -115,6 +117,11 @@ func (r request) options() (options []kvdb.Option) {
 	flag(r.ReadOnly, kvdb.ReadOnly())
 	flag(r.Merge, kvdb.Merge())
 	flag(r.Force, kvdb.Force())
+	flag(r.Overwrite, kvdb.Overwrite())
+	duration(r.Within, kvdb.Within)
+	if r.Since != nil {
+		options = append(options, kvdb.Since(time.UnixMilli(*r.Since)))
+	}
 	flag(r.Stale, kvdb.Stale())
 	flag(r.Confirmed, kvdb.Confirmed())
 	flag(r.Reverse, kvdb.Reverse())
@@ -353,6 +360,21 @@ func (r request) onClient(db *kvdb.Client) (any, error) {
 			}
 		}
 		return shown, nil
+	case "trash":
+		entries := []object{}
+		for lost, err := range db.Trash(ctx, r.Key, r.options()...) {
+			if err != nil {
+				return nil, err
+			}
+			entries = append(entries, object{"key": lost.Key, "value": lost.Value, "loss": lost.Loss, "remover_name": orNull(lost.RemoverName)})
+		}
+		return entries, nil
+	case "undo":
+		return db.Undo(ctx, r.Key, r.options()...)
+	case "undo_prefix":
+		return db.UndoPrefix(ctx, r.Key, r.options()...)
+	case "empty_trash":
+		return db.EmptyTrash(ctx)
 	case "delete_prefix":
 		return db.DeletePrefix(ctx, r.Key)
 	case "backlog":

@@ -1,0 +1,146 @@
+"""The trash of a standalone node, and undo."""
+
+import json
+import math
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any
+
+from ._errors import Error, MaybeWritten
+from ._model import MAX_TTL, Duration, checked_key, decode_value, seconds
+from ._server import Headers
+from ._transport import Call, Transport
+
+
+@dataclass(frozen=True, slots=True)
+class LostValue:
+    """A value in the server's trash.
+
+    Attributes:
+        value: None if the server no longer has the bytes.
+        loss: `deleted`, `replaced`, or `expiring` if a touch gave the value an expiry.
+        lost_ms: When the server lost it, in Unix ms by its own clock.
+        remover: The peer id of the node that removed it, if the server knows that.
+    """
+
+    key: str
+    value: bytes | None
+    dot: str
+    loss: str
+    lost_ms: int
+    remover: str | None
+    remover_name: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class SkippedKey:
+    """A key that an undo did not restore. `reason` is `has_value`, `changed` (during the undo) or `value_missing`."""
+
+    key: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Undone:
+    """The result of an undo, which is empty if the trash had no matching value. `unchanged` keys already had theirs."""
+
+    restored: int
+    unchanged: int
+    skipped: Sequence[SkippedKey]
+
+
+def parse_trash(_: Headers, body: bytes) -> tuple[list[LostValue], str | None]:
+    def decode(record: Any) -> LostValue:
+        fields = {name: record[name] for name in ("key", "dot", "loss", "lost_ms", "remover", "remover_name")}
+        return LostValue(value=decode_value(record) if "value" in record else None, **fields)
+
+    page = json.loads(body)
+    return [decode(record) for record in page["entries"]], page["next"]
+
+
+def parse_undone(_: Headers, body: bytes) -> tuple[Undone, str | None]:
+    page = json.loads(body)
+    skipped = [SkippedKey(record["key"], record["reason"]) for record in page["skipped"]]
+    return Undone(page["restored"], page["unchanged"], skipped), page["next"]
+
+
+def since_params(since: datetime | Duration) -> dict[str, int]:
+    if isinstance(since, datetime):
+        return {"since_ms": max(math.floor(since.timestamp() * 1000), 0)}
+    return {"within_ms": math.ceil(seconds("since", since, 0, MAX_TTL) * 1000)}
+
+
+class Trash:
+    """The calls of `AsyncClient` that concern its server's trash. They need one server, and the scope `admin`."""
+
+    _transport: Transport
+
+    async def trash(self, prefix: str = "/", *, exact: bool = False) -> AsyncIterator[LostValue]:
+        """Yields the values that the server has lost below a prefix, or with `exact` at that one key, in key order."""
+        after = None
+        while True:
+            entries, after = await self._trash_page(prefix, exact, after)
+            for entry in entries:
+                yield entry
+            if after is None:
+                return
+
+    async def undo(
+        self,
+        key: str,
+        *,
+        since: datetime | Duration | None = None,
+        overwrite: bool = False,
+        durability: str | None = None,
+    ) -> Undone:
+        """Puts back the last value that a key has lost, or the first since a time; see `undo_prefix`."""
+        params = {"key": checked_key(key), **({} if since is None else since_params(since))}
+        return await self._undo({**params, "overwrite": overwrite or None, "durability": durability})
+
+    async def undo_prefix(
+        self, prefix: str, since: datetime | Duration, *, overwrite: bool = False, durability: str | None = None
+    ) -> Undone:
+        """Puts back the first value that each key below a prefix has lost since a time. It deletes no key.
+
+        `since` is a `datetime`, or a duration before the server's time. A key that has a value now is skipped, unless
+        `overwrite` is set. The call is not atomic, so repeat it with the same `datetime` after a failure.
+        """
+        params = {"prefix": checked_key(prefix), **since_params(since)}
+        return await self._undo({**params, "overwrite": overwrite or None, "durability": durability})
+
+    async def empty_trash(self) -> int:
+        """Erases this database's values from the server's trash, and returns their number. Other nodes keep theirs."""
+        self._check_one_server()
+        call = Call("DELETE", "trash", {}, effect="the trash may have been emptied", repeat="unless_written")
+        return await self._transport.fetch(call, lambda _, body: int(json.loads(body)["erased"]))
+
+    async def _trash_page(self, prefix: str, exact: bool, after: str | None) -> tuple[list[LostValue], str | None]:
+        self._check_one_server()
+        params = {"key" if exact else "prefix": checked_key(prefix), "after": after}
+        return await self._transport.fetch(Call("GET", "trash", params), parse_trash)
+
+    async def _undo(self, params: dict[str, Any]) -> Undone:
+        self._check_one_server()
+        effect = "some keys may have been restored"
+        restored = unchanged = 0
+        skipped: list[SkippedKey] = []
+        after = None
+        while True:
+            call = Call("POST", "undo", {**params, "after": after}, effect=effect, repeat="unless_written")
+            try:
+                page, after = await self._transport.fetch(call, parse_undone)
+            except Error as error:
+                if not restored:
+                    raise
+                message = f"the undo stopped after {restored} keys: {error}"
+                raise MaybeWritten(message, error.code, "maybe_written", error.retry) from error
+            restored += page.restored
+            unchanged += page.unchanged
+            skipped += page.skipped
+            if after is None:
+                return Undone(restored, unchanged, skipped)
+
+    def _check_one_server(self) -> None:
+        if len(self._transport.servers) > 1:
+            raise ValueError("each standalone node has its own trash, and a fleet has only its backups; use one server")

@@ -1,0 +1,174 @@
+//! The `undo` command.
+
+use clap::Args;
+use kvdb::Prefix;
+use kvdb_client::api::SkippedKey;
+use kvdb_client::{Database, Since, TrashOptions, UndoOptions};
+use serde::Serialize;
+
+use super::durations::since;
+use super::failure::{Exit, Failure};
+use super::hints::{meant_database, searched};
+use super::key;
+use super::output::{fields, is_terminal, or, print, print_json};
+use super::progress::Progress;
+use super::server_flags::ClientArgs;
+use super::write_flags::WriteArgs;
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  kvdb undo /notes/todo
+  kvdb undo /notes/todo --overwrite
+  kvdb undo -r /notes --since 10m
+  kvdb undo -r /notes --since 2027-01-04T09:30:00+01:00
+
+Takes the values from this node's trash; see `kvdb trash`. It deletes no key.
+Exits with 1 if the trash has no such value, or a key was skipped.";
+
+#[derive(Args)]
+pub(super) struct UndoArgs {
+    /// The key, or with -r the prefix
+    key: String,
+    /// Restore all keys below the prefix; /a covers /a/b, but not /a
+    #[arg(short, long, requires = "since")]
+    recursive: bool,
+    /// Take each key's first loss since this time, instead of its last: a duration such as 10m, or an RFC 3339 time
+    #[arg(long, value_name = "TIME", value_parser = since)]
+    since: Option<Since>,
+    /// Also replace the value that a key has now
+    #[arg(long)]
+    overwrite: bool,
+    /// Print NDJSON: a record for each skipped key, and then the counts
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    write: WriteArgs,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Default, PartialEq, Serialize)]
+struct Counts {
+    restored: u64,
+    skipped: usize,
+    unchanged: u64,
+}
+
+/// `kvdb undo`
+pub(super) fn undo(args: &UndoArgs) -> Result<(), Failure> {
+    let path = path(args)?;
+    let write = args.write.options(None);
+    let mut options = UndoOptions::default();
+    options.since = args.since;
+    options.overwrite = args.overwrite;
+    options.durability = write.durability;
+    options.deadline = write.deadline;
+    let database = args.client.work_database()?;
+    let parameter = if args.recursive { "prefix" } else { "key" };
+    let progress = Progress::status("restoring");
+    let mut counts = Counts::default();
+    for page in database.undo_pages(parameter, &path, &options) {
+        let page = page.map_err(|error| interrupted(error.into(), args))?;
+        counts.restored += page.restored;
+        counts.unchanged += page.unchanged;
+        counts.skipped += page.skipped.len();
+        progress.set_status(&format!("restored {}", keys(counts.restored)));
+        for skipped in &page.skipped {
+            if args.json {
+                print_json(skipped)?;
+            } else if args.recursive {
+                progress.note(&explain(skipped));
+            } else {
+                return Err(Failure::absent(explain(skipped)));
+            }
+        }
+    }
+    drop(progress);
+    if args.json {
+        print_json(&counts)?;
+    }
+    if counts == Counts::default() {
+        return Err(Failure::absent(nothing_found(args, &database, &path)));
+    }
+    if !args.json {
+        print(summary(&counts))?;
+    }
+    match counts.skipped {
+        0 => Ok(()),
+        skipped => Err(Failure::absent(format!("skipped {}", keys(skipped as u64)))),
+    }
+}
+
+fn path(args: &UndoArgs) -> Result<String, Failure> {
+    if !args.recursive {
+        return Ok(key::parse(&args.key)?.to_string());
+    }
+    if args.key.is_empty() {
+        return Err(Failure::bad_input(
+            "the prefix is empty; use / for all keys",
+        ));
+    }
+    let prefix = Prefix::parse(&args.key).map_err(Failure::bad_input)?;
+    Ok(prefix.to_string())
+}
+
+fn interrupted(failure: Failure, args: &UndoArgs) -> Failure {
+    match failure.exit {
+        Exit::Unknown if args.recursive => failure.and(
+            "; some keys may be restored; repeat the command with a --since that reaches as far back",
+        ),
+        _ => failure,
+    }
+}
+
+fn keys(count: u64) -> String {
+    format!("{count} {}", if count == 1 { "key" } else { "keys" })
+}
+
+fn summary(counts: &Counts) -> String {
+    if !is_terminal() {
+        return fields!(counts => restored, unchanged, skipped);
+    }
+    let unchanged = (counts.unchanged > 0)
+        .then(|| format!("; {} already had that value", keys(counts.unchanged)));
+    format!("restored {}{}", keys(counts.restored), or(unchanged, ""))
+}
+
+fn explain(skipped: &SkippedKey) -> String {
+    let reason = match skipped.reason.as_str() {
+        "has_value" => "it has a value now; replace that with --overwrite",
+        "changed" => "it was written during the undo",
+        "value_missing" => "this node's trash no longer has its bytes; try another peer",
+        other => other,
+    };
+    format!("skipped {}: {reason}", skipped.key)
+}
+
+/// Says that no entry matched, and the likely cause.
+fn nothing_found(args: &UndoArgs, database: &Database, path: &str) -> String {
+    let has_entries = |exact| {
+        let mut options = TrashOptions::default();
+        path.clone_into(&mut options.prefix);
+        options.exact = exact;
+        options.limit = Some(1);
+        options.keys_only = true;
+        database
+            .trash(&options)
+            .is_ok_and(|page| !page.entries.is_empty())
+    };
+    let cause = if has_entries(!args.recursive) {
+        "it has only losses from before --since; see `kvdb trash`".to_owned()
+    } else if !has_entries(args.recursive) {
+        meant_database(&args.client, path)
+            .unwrap_or_else(|| "it keeps no value with an expiry; see `kvdb trash`".to_owned())
+    } else if args.recursive {
+        "a prefix covers only the keys below it; for that key, omit -r".to_owned()
+    } else {
+        "for the keys below it, use `kvdb undo -r` with --since".to_owned()
+    };
+    format!(
+        "this node's trash has nothing to undo {} {path} in {}: {cause}",
+        if args.recursive { "below" } else { "at" },
+        searched(&args.client.db)
+    )
+}

@@ -1,0 +1,110 @@
+//! Tells a person, before `rm -r` or `purge`, what the trash will keep.
+//!
+//! The advice is optional: an older server, a node without a trash, or a token that cannot read it gives none.
+
+use kvdb::Prefix;
+use kvdb_client::api::TrashPage;
+use kvdb_client::{Database, ListOptions, Next, TrashOptions};
+
+use super::failure::Failure;
+use super::list::details;
+use super::output::{is_terminal, note};
+use super::progress::Progress;
+use super::server_flags::{ClientArgs, ServerArgs};
+use super::shell::{flag, quote};
+use super::table::{Size, exact_date};
+
+/// An entry of the trash counts this, besides its value and twice its key.
+const ENTRY_BYTES: u64 = 160;
+
+/// What a prefix deletion would put into the trash.
+#[derive(Default)]
+struct Estimate {
+    bytes: u64,
+    expiring_keys: u64,
+}
+
+impl Estimate {
+    fn of(database: &Database, prefix: &Prefix) -> Result<Self, Failure> {
+        let _progress = Progress::status("checking that the trash can hold these keys");
+        let mut options = ListOptions::default();
+        prefix.as_str().clone_into(&mut options.prefix);
+        options.keys_only = true;
+        let mut listing = database.scan(&options)?;
+        let mut estimate = Self::default();
+        while let Next::Record(_, line) = listing.next()? {
+            let record = details(line)?;
+            if record.expires_ms.is_some() {
+                estimate.expiring_keys += 1;
+            } else {
+                // A listing has only the winner's length.
+                let entry = ENTRY_BYTES + 2 * record.key.len() as u64 + u64::from(record.length);
+                estimate.bytes += entry * record.siblings as u64;
+            }
+        }
+        Ok(estimate)
+    }
+}
+
+/// Prints the command that undoes `rm -r`. It comes before the first delete, so that it is also there after Ctrl-C. `confirm` gets
+/// a warning if the trash is too small.
+pub(super) fn before_removal(
+    database: &Database,
+    client: &ClientArgs,
+    prefix: &Prefix,
+    confirm: impl FnOnce(&str) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let probe = || probe(database, prefix);
+    let Some(trash) = is_terminal().then(probe).flatten() else {
+        return Ok(());
+    };
+    if let Ok(estimate) = Estimate::of(database, prefix) {
+        match estimate.expiring_keys {
+            0 => {}
+            1 => note("1 key has an expiry, so the trash does not keep its value"),
+            count => note(format!(
+                "{count} keys have an expiry, so the trash does not keep their values"
+            )),
+        }
+        if estimate.bytes == 0 {
+            return Ok(());
+        }
+        if let Some(available) = trash.available_bytes.filter(|free| *free < estimate.bytes) {
+            confirm(&format!(
+                "these keys need {} in this node's trash, which has space for {}, so an undo may not bring them back",
+                Size(estimate.bytes),
+                Size(available)
+            ))?;
+        }
+    }
+    // The time is read again, or the undo would also revert what was overwritten during the question.
+    let since = exact_date(probe().unwrap_or(trash).time_ms);
+    let mut words = vec![format!("kvdb undo -r {}", quote(prefix.as_str()))];
+    words.push(flag("since", &since));
+    words.extend(client.flags());
+    note(format!("to undo this, run: {}", words.join(" ")));
+    Ok(())
+}
+
+fn probe(database: &Database, prefix: &Prefix) -> Option<TrashPage> {
+    let mut options = TrashOptions::default();
+    prefix.as_str().clone_into(&mut options.prefix);
+    options.limit = Some(1);
+    options.keys_only = true;
+    database.trash(&options).ok()
+}
+
+/// Says that a purge erases the trash, except in a fleet. A standalone node without a trash may have peers with one.
+pub(super) fn before_purge(client: &ClientArgs) {
+    if !is_in_fleet(&client.server) {
+        note(format!(
+            "a purge also erases the whole trash of database {} on every peer, so no earlier loss can be undone",
+            client.db
+        ));
+    }
+}
+
+fn is_in_fleet(server: &ServerArgs) -> bool {
+    let status = server.client().ok().and_then(|client| client.status().ok());
+    status.is_some_and(|status| status.fleet.is_some() || status.replica.is_some())
+}

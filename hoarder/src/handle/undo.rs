@@ -1,0 +1,251 @@
+//! Turns values from the trash into conditional puts.
+//!
+//! **The rule.** An undo puts a value back if its key is absent, or with `overwrite` if the key still has the winner that the undo has
+//! read. It skips every other key, and deletes none. The front end sends the puts through its ordinary write path.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use crdt::WallTime;
+use kvdb::internal::trash::{TrashedValue, UndoChoice};
+use kvdb::{Batch, Database, Key, Op, ReadError, Selection};
+
+use super::trash::MAX_TRASH_PAGE;
+use super::{CallError, Handle};
+use crate::{WriteOptions, new_request};
+
+/// The time from which an undo looks for losses, by the node's clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Since {
+    /// An absolute time.
+    Time(SystemTime),
+    /// This long before the undo begins.
+    Ago(Duration),
+}
+
+impl From<SystemTime> for Since {
+    fn from(time: SystemTime) -> Self {
+        Self::Time(time)
+    }
+}
+
+impl From<Duration> for Since {
+    fn from(age: Duration) -> Self {
+        Self::Ago(age)
+    }
+}
+
+impl Since {
+    fn resolve(self) -> WallTime {
+        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        WallTime(match self {
+            Self::Time(time) => time.duration_since(UNIX_EPOCH).map_or(0, millis),
+            Self::Ago(age) => kvdb::clock::wall_time().0.saturating_sub(millis(age)),
+        })
+    }
+}
+
+/// Which values an undo puts back, and where.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+#[must_use]
+pub struct UndoOptions {
+    /// Takes each key's first loss since this time, instead of its last loss. The undo of a prefix requires it.
+    pub since: Option<Since>,
+    /// Also replaces the value that a key has now.
+    pub overwrite: bool,
+}
+
+impl UndoOptions {
+    /// Sets [`Self::since`](field@Self::since), from a `SystemTime` or a `Duration`.
+    pub fn since(mut self, since: impl Into<Since>) -> Self {
+        self.since = Some(since.into());
+        self
+    }
+
+    /// Sets [`Self::overwrite`](field@Self::overwrite).
+    pub fn overwrite(mut self) -> Self {
+        self.overwrite = true;
+        self
+    }
+}
+
+/// Why an undo left a key as it was.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SkipReason {
+    /// The key has another value, or the same one with an expiry.
+    HasValue,
+    /// The key was written during the undo.
+    Changed,
+    /// The trash has the entry, but no longer its bytes.
+    ValueMissing,
+}
+
+impl SkipReason {
+    /// The word in the HTTP API.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::HasValue => "has_value",
+            Self::Changed => "changed",
+            Self::ValueMissing => "value_missing",
+        }
+    }
+}
+
+/// A key that an undo did not restore.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SkippedKey {
+    /// The key.
+    pub key: Key,
+    /// Why it was skipped.
+    pub reason: SkipReason,
+}
+
+/// The result of an undo. It is empty if the trash had no matching value.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Undone {
+    /// The number of keys that got their value back.
+    pub restored: u64,
+    /// The number of keys that already had that value.
+    pub unchanged: u64,
+    /// The other keys.
+    pub skipped: Vec<SkippedKey>,
+}
+
+impl Undone {
+    /// Counts a put that succeeded, or whose condition failed.
+    #[doc(hidden, alias = "internal")]
+    pub fn record(&mut self, key: Key, is_written: bool) {
+        if is_written {
+            self.restored += 1;
+        } else {
+            self.skip(key, SkipReason::Changed);
+        }
+    }
+
+    fn skip(&mut self, key: Key, reason: SkipReason) {
+        self.skipped.push(SkippedKey { key, reason });
+    }
+}
+
+/// An undo in progress.
+#[derive(Debug, Clone)]
+pub struct Undo {
+    /// The keys.
+    pub selection: Selection,
+    /// Fixed at the start, so that all pages use the same time.
+    pub since: Option<WallTime>,
+    /// See [`UndoOptions`].
+    pub overwrite: bool,
+    /// [`UndoPage::next`] of the previous page.
+    pub after: Option<Key>,
+}
+
+impl Undo {
+    /// An undo that begins now.
+    pub fn new(selection: Selection, options: UndoOptions) -> Self {
+        Self {
+            selection,
+            since: options.since.map(Since::resolve),
+            overwrite: options.overwrite,
+            after: None,
+        }
+    }
+}
+
+/// One page of an undo, before its writes.
+#[derive(Debug, Default)]
+pub struct UndoPage {
+    /// The keys to write.
+    pub keys: Vec<Key>,
+    /// The conditional put of each of those keys.
+    pub puts: Vec<Batch>,
+    /// The result for the keys that get no write.
+    pub undone: Undone,
+    /// `None` on the last page.
+    pub next: Option<Key>,
+}
+
+impl UndoPage {
+    /// Reads the current value of each key, and so blocks.
+    fn plan(
+        copy: &Database,
+        chosen: Vec<TrashedValue>,
+        overwrite: bool,
+    ) -> Result<Self, ReadError> {
+        let mut page = Self::default();
+        for TrashedValue { key, value, .. } in chosen {
+            page.next = Some(key.clone());
+            let Some(value) = value else {
+                page.undone.skip(key, SkipReason::ValueMissing);
+                continue;
+            };
+            let put = match copy.get(&key)? {
+                None => Op::put(key.clone(), value).if_absent(),
+                Some(winner) if winner.value == value && winner.expiry.is_none() => {
+                    page.undone.unchanged += 1;
+                    continue;
+                }
+                Some(winner) if overwrite => Op::put(key.clone(), value)
+                    .if_match(winner.dot)
+                    .seen([winner.dot]),
+                Some(_) => {
+                    page.undone.skip(key, SkipReason::HasValue);
+                    continue;
+                }
+            };
+            page.keys.push(key);
+            page.puts.push(put.into());
+        }
+        Ok(page)
+    }
+}
+
+impl Handle<'_> {
+    /// Plans the next page of an undo. It takes the partitions in turn, and [`Undo::after`] shows which one it has reached.
+    ///
+    /// # Errors
+    /// The node has no trash, a prefix has no time, or a read fails.
+    pub async fn undo_page(
+        &self,
+        undo: &Undo,
+        options: WriteOptions,
+    ) -> Result<UndoPage, CallError> {
+        self.all.check_trash()?;
+        let is_prefix = matches!(undo.selection, Selection::Prefix(_));
+        if is_prefix && undo.since.is_none() {
+            return Err(CallError::UndoNeedsTime);
+        }
+        let barrier = self.barrier(&options, false)?;
+        let choice = undo.since.map_or(UndoChoice::Last, UndoChoice::FirstSince);
+        let parts = self.parts()?;
+        let mut after = undo.after.clone();
+        let reached = after.as_ref().map(|key| parts.of_key(key));
+        let remaining = parts.of(&undo.selection).iter();
+        for part in remaining.skip_while(|part| reached.is_some_and(|name| name != *part)) {
+            let copy = self.all.copies.open(part).await?;
+            let selection = undo.selection.clone();
+            let chosen = copy.choose_from_trash(selection, choice, after.take(), MAX_TRASH_PAGE);
+            let chosen = chosen.await?;
+            if chosen.is_empty() {
+                continue;
+            }
+            let overwrite = undo.overwrite;
+            let reader = copy.clone();
+            let plan = move || UndoPage::plan(&reader, chosen, overwrite);
+            let planned = kvdb::task::spawn_blocking(plan).await;
+            let mut page = planned.map_err(|_| ReadError::Closed)??;
+            page.next = page.next.filter(|_| is_prefix);
+            // These values may come from an earlier undo that timed out before other nodes had them.
+            if let Some(barrier) = barrier.filter(|_| page.undone.unchanged > 0) {
+                let me = self.all.copies.node.peer_id();
+                barrier.confirm(&copy, me, None, new_request()).await?;
+            }
+            return Ok(page);
+        }
+        Ok(UndoPage::default())
+    }
+}

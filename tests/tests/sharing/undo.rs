@@ -1,0 +1,270 @@
+//! Undo, on the peer that made a mistake and on the others.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::TryStreamExt as _;
+use harness::{Node, wait_for};
+use hoarder::{ErrorKind, Kvdb, Loss, Partitioning, SkipReason, UndoOptions};
+use kvdb_client::api::KeyRecord;
+use kvdb_client::{Client, Database, ListOptions, Next, Op, WriteOptions};
+
+use super::trash::{discard_history, fails, lost, pair};
+use super::{peers, run, start, subscribe};
+use crate::support::noise;
+
+type Values = BTreeMap<String, Vec<u8>>;
+
+fn notes(node: &Node) -> Database {
+    let client = Client::new([node.url()]).unwrap();
+    client.database(&"notes".parse().unwrap())
+}
+
+/// Text, empty, binary and large values, and one of the maximum size.
+fn values(count: u64) -> Values {
+    let value = |number| match number % 20 {
+        _ if number == 7 => noise(number, 1 << 20),
+        0 => Vec::new(),
+        1 => noise(number, 4_096),
+        2..10 => noise(number, 100),
+        _ => format!("note {number} é\n").into_bytes(),
+    };
+    (0..count)
+        .map(|number| (format!("/n/{number}"), value(number)))
+        .collect()
+}
+
+fn write(node: &Node, values: &Values, per_batch: usize) {
+    let ops = values
+        .iter()
+        .map(|(key, value)| Op::Put(key.parse().unwrap(), value.clone()));
+    for batch in ops.collect::<Vec<_>>().chunks(per_batch) {
+        notes(node).batch(batch, &WriteOptions::default()).unwrap();
+    }
+}
+
+fn read(node: &Node) -> Values {
+    let mut options = ListOptions::default();
+    options.prefix = "/n".into();
+    let mut listing = notes(node).scan(&options).unwrap();
+    let mut values = Values::new();
+    while let Next::Record(_, line) = listing.next().unwrap() {
+        let record: KeyRecord = serde_json::from_slice(line).unwrap();
+        let value = record.encoding.unwrap().decode(record.value.unwrap());
+        values.insert(record.key, value.unwrap());
+    }
+    values
+}
+
+#[track_caller]
+fn wait_values(node: &Node, expected: &Values) {
+    wait_for(&format!("the values at {}", node.url()), || {
+        let found = read(node);
+        (found == *expected).then_some(()).ok_or(found.len())
+    });
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Delivery {
+    Blocks,
+    CatchUpInPlace,
+    /// The difference is over 32 MiB.
+    CatchUpWithNewRows,
+}
+
+fn delete_on_one_peer_and_undo_on_another(count: u64, delivery: Delivery) {
+    let mut nodes = peers::<3>();
+    let [a, b, c] = &mut nodes;
+    let ticket = run(a, "share notes");
+    subscribe(b, &ticket);
+    subscribe(c, &ticket);
+    let expected = values(count);
+    write(a, &expected, 1_000);
+    for node in [&*a, b, c] {
+        wait_values(node, &expected);
+        discard_history(node);
+    }
+    if delivery != Delivery::Blocks {
+        b.stop();
+    }
+    assert_eq!(run(a, "rm -r /n"), format!("deleted={count}"));
+    if delivery == Delivery::CatchUpWithNewRows {
+        let ballast = (0..36).map(|number| (format!("/big/{number}"), noise(number, 1 << 20)));
+        write(a, &ballast.collect(), 3);
+    }
+    if delivery != Delivery::Blocks {
+        c.stop();
+        discard_history(a);
+        start(b);
+    }
+    wait_values(b, &Values::new());
+    if !c.is_running() {
+        start(c);
+    }
+    for node in &mut nodes {
+        wait_values(node, &Values::new());
+        run(node, "wait --wait 1m");
+        discard_history(node);
+        node.stop();
+        start(node);
+    }
+
+    let [a, b, _] = &nodes;
+    let entries = lost(b, "/n");
+    assert_eq!(entries.len(), expected.len());
+    // Only a block names its author.
+    let remover = (delivery == Delivery::Blocks).then(|| a.peer_id());
+    assert!(entries.iter().all(|entry| entry.remover == remover));
+    assert_eq!(
+        run(b, "undo -r /n --since 1h"),
+        format!("restored={count} unchanged=0 skipped=0")
+    );
+    for node in &nodes {
+        wait_values(node, &expected);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn ten_thousand_keys_return_on_all_peers_without_history_and_after_a_restart() {
+    delete_on_one_peer_and_undo_on_another(10_000, Delivery::Blocks);
+}
+
+#[test]
+#[ignore = "slow"]
+fn keys_return_after_a_catch_up_in_place() {
+    delete_on_one_peer_and_undo_on_another(10_000, Delivery::CatchUpInPlace);
+}
+
+#[test]
+#[ignore = "slow"]
+fn keys_return_after_a_catch_up_that_builds_rows() {
+    delete_on_one_peer_and_undo_on_another(10_000, Delivery::CatchUpWithNewRows);
+}
+
+#[test]
+fn key_written_after_the_delete_is_skipped_and_named_unless_overwritten() {
+    let [a, b] = pair();
+    for line in ["put /n/1 one", "put /n/2 two", "rm -r /n", "put /n/2 new"] {
+        run(&a, &format!("{line} --require 2 --deadline 1m"));
+    }
+    let message = fails(&b, "undo -r /n --since 1h", 1);
+    assert!(message.contains("skipped /n/2: it has a value now"));
+    assert_eq!(run(&b, "get /n/1"), "one");
+    assert_eq!(run(&b, "get /n/2"), "new");
+    assert!(fails(&b, "undo /n/2", 1).contains("--overwrite"));
+
+    let overwrite = "undo -r /n --since 1h --overwrite --require 2 --deadline 1m";
+    assert_eq!(run(&b, overwrite), "restored=1 unchanged=1 skipped=0");
+    assert_eq!(run(&a, "get /n/2"), "two");
+    assert_eq!(run(&b, overwrite), "restored=0 unchanged=2 skipped=0");
+    run(&b, "undo /n/2 --overwrite");
+    assert_eq!(run(&b, "get /n/2"), "new");
+}
+
+#[test]
+fn undo_that_finds_nothing_says_why() {
+    let [node] = peers();
+    for line in ["db create notes", "put /n/1 one", "rm /n/1"] {
+        run(&node, line);
+    }
+    for (line, code, cause) in [
+        ("undo /other", 1, "nothing to undo at /other"),
+        ("undo /n", 1, "use `kvdb undo -r`"),
+        ("undo -r /n/1 --since 1h", 1, "omit -r"),
+        (
+            "undo -r /n --since 2999-01-01T00:00:00Z",
+            1,
+            "before --since",
+        ),
+        ("undo -r /n", 2, "--since"),
+        ("trash /n --empty", 2, "takes no prefix"),
+    ] {
+        let message = fails(&node, line, code);
+        assert!(message.contains(cause), "{line}: {message}");
+    }
+    assert!(run(&node, "trash /n/1").starts_with("/n/1\tdeleted\t3\t"));
+    assert_eq!(run(&node, "trash --empty"), "erased=1");
+    assert_eq!(run(&node, "trash"), "");
+}
+
+#[test]
+fn touch_is_undone_but_an_expiring_value_never_returns() {
+    let [node] = peers();
+    for line in [
+        "db create notes",
+        "put /n/lock x --ttl 1h",
+        "rm /n/lock",
+        "put /n/gone 1",
+        "touch /n/gone --ttl 1ms",
+        "put /n/later 2",
+        "touch /n/later --ttl 1h",
+    ] {
+        run(&node, line);
+    }
+    wait_for("the expiry", || run(&node, "ls /n") == "/n/later");
+    let losses = lost(&node, "/").into_iter().map(|entry| entry.loss);
+    assert_eq!(losses.collect::<Vec<_>>(), ["expiring"; 2]);
+    run(&node, "undo /n/gone");
+    fails(&node, "undo /n/later", 1);
+    run(&node, "undo /n/later --overwrite");
+    assert_eq!(run(&node, "ls /n --values"), "/n/gone\t1\n/n/later\t2");
+    assert!(!run(&node, "ls /n --json").contains("expires_ms"));
+}
+
+#[test]
+fn reader_lists_its_trash_but_cannot_undo() {
+    let [writer, reader] = peers();
+    let ticket = run(&writer, "share notes --read-only");
+    run(&writer, "put /k secret");
+    subscribe(&reader, &ticket);
+    run(&writer, "rm /k");
+    let entry = wait_for("the delete", || lost(&reader, "/k").pop());
+    assert_eq!(entry.value.as_deref(), Some("secret"));
+    assert!(entry.remover_name.is_some());
+    assert!(fails(&reader, "undo /k", 2).contains("read"));
+}
+
+#[test]
+fn undo_stops_at_the_quota() {
+    let [mut node] = peers();
+    run(&node, "db create notes");
+    let large = (0..4).map(|number| (format!("/n/{number}"), noise(number, 600_000)));
+    write(&node, &large.collect(), 1);
+    run(&node, "rm -r /n");
+    node.stop();
+    start(node.set("KVDB_STORE_QUOTAS_MIB", "notes=1"));
+    assert!(fails(&node, "undo -r /n --since 1h", 4).contains("quota"));
+    assert_eq!(run(&node, "ls /n"), "/n/0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn library_lists_and_restores_a_partitioned_database_in_pages() {
+    let kvdb = Kvdb::temporary().trash(true).open().await.unwrap();
+    let rule = Partitioning::new(4, 2).unwrap();
+    let db = kvdb.partitioned_database("parts", rule).await.unwrap();
+    let expected = values(4_500);
+    let puts = expected.iter().map(|(key, value)| db.set(key, value));
+    futures::future::try_join_all(puts).await.unwrap();
+    db.delete_prefix("/n").await.unwrap();
+
+    let listing = db.trash("/n").await.unwrap();
+    let entries: Vec<_> = listing.try_collect().await.unwrap();
+    assert!(entries.iter().all(|entry| entry.loss == Loss::Deleted));
+    let listed = entries
+        .iter()
+        .map(|entry| (entry.key.as_str(), entry.value.as_deref().unwrap()));
+    assert!(listed.eq(expected.iter().map(|(key, value)| (&key[..], &value[..]))));
+
+    let options = UndoOptions::default();
+    let error = db.undo_prefix("/n", options).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Invalid);
+    assert_eq!(db.undo("/n/1", options).await.unwrap().restored, 1);
+    db.set("/n/2", "new").await.unwrap();
+    let options = options.since(Duration::from_secs(3_600));
+    let undone = db.undo_prefix("/n", options).await.unwrap();
+    assert_eq!((undone.restored, undone.unchanged), (4_498, 1));
+    assert_eq!(undone.skipped[0].reason, SkipReason::HasValue);
+    assert_eq!(db.empty_trash().await.unwrap(), 4_500);
+    kvdb.close().await.unwrap();
+}
