@@ -65,18 +65,21 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), Failure> {
     options.deadline = write.deadline;
     let database = args.client.work_database()?;
     let parameter = if args.recursive { "prefix" } else { "key" };
-    let progress = Progress::status("restoring");
+    // A spinner would run into the JSON records.
+    let progress = (args.recursive && !args.json).then(|| Progress::status("restoring"));
     let mut counts = Counts::default();
     for page in database.undo_pages(parameter, &path, &options) {
         let page = page.map_err(|error| interrupted(error.into(), args))?;
         counts.restored += page.restored;
         counts.unchanged += page.unchanged;
         counts.skipped += page.skipped.len();
-        progress.set_status(&format!("restored {}", keys(counts.restored)));
+        if let Some(progress) = &progress {
+            progress.set_status(&format!("restored {}", keys(counts.restored)));
+        }
         for skipped in &page.skipped {
             if args.json {
                 print_json(skipped)?;
-            } else if args.recursive {
+            } else if let Some(progress) = &progress {
                 progress.note(&explain(skipped));
             } else {
                 return Err(Failure::absent(explain(skipped)));

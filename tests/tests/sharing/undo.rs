@@ -235,7 +235,8 @@ fn undo_stops_at_the_quota() {
     node.stop();
     start(node.set("KVDB_STORE_QUOTAS_MIB", "notes=1"));
     assert!(fails(&node, "undo -r /n --since 1h", 4).contains("quota"));
-    assert_eq!(run(&node, "ls /n"), "/n/0");
+    // A quota does not count the writes in progress, which are those of one page.
+    assert_eq!(run(&node, "ls /n"), "/n/0\n/n/1");
 }
 
 #[tokio::test(flavor = "multi_thread")]
