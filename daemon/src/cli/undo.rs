@@ -20,7 +20,7 @@ Examples:
   kvdb undo /notes/todo
   kvdb undo /notes/todo --overwrite
   kvdb undo -r /notes --since 10m
-  kvdb undo -r /notes --since 2027-01-04T09:30:00+01:00
+  kvdb undo -r /notes --since 2025-06-01T09:30:00+02:00
 
 Takes the values from this node's trash; see `kvdb trash`. It deletes no key.
 Exits with 1 if the trash has no such value, or a key was skipped.";

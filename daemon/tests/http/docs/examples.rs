@@ -53,6 +53,11 @@ fn preparation(page: &str) -> &'static [&'static str] {
             "kvdb peer",
             "kvdb subscribe TICKET",
         ],
+        "trash" | "undo" => &[
+            "kvdb peer",
+            "kvdb put /notes/todo milk",
+            "kvdb rm /notes/todo",
+        ],
         "drain" => &["kvdb init --data-dir new | sed -n 's/^peer //p' > id"],
         "ls" => &["kvdb peer --data-dir data", STOP],
         "verify" => &[
