@@ -3,7 +3,7 @@
 use std::time::UNIX_EPOCH;
 
 use crdt::WallTime;
-use hoarder::internal::{NoTrash, TrashQuery, Undo};
+use hoarder::internal::NoTrash;
 use hoarder::{LostValue, Undone};
 use kvdb::internal::trash::TrashPosition;
 use kvdb::{DatabaseName, Key, Selection};
@@ -18,6 +18,9 @@ use super::write::{IndependentWrite, Write};
 use crate::config::Scope;
 use crate::encoding::Encoding;
 use crate::problem::{Code, Problem};
+
+pub(crate) use hoarder::internal::{MAX_TRASH_PAGE, TrashQuery, Undo};
+pub(crate) use hoarder::{Since, UndoOptions};
 
 fn authorize<'a>(
     caller: &'a Caller,

@@ -3,8 +3,6 @@
 use std::time::UNIX_EPOCH;
 
 use axum::Json;
-use hoarder::internal::{MAX_TRASH_PAGE, TrashQuery, Undo};
-use hoarder::{Since, UndoOptions};
 use kvdb::{Key, Prefix, Selection};
 use kvdb_client::api;
 use utoipa_axum::routes;
@@ -17,7 +15,9 @@ use crate::http::params::{Param, param};
 use crate::http::response::Reply;
 use crate::http::route::{Route, route};
 use crate::problem::Problem;
-use crate::service::trash as service;
+use crate::service::trash::{
+    self as service, MAX_TRASH_PAGE, Since, TrashQuery, Undo, UndoOptions,
+};
 
 const KEY: Param = param("key", Text, "Only this key");
 const PREFIX: Param = param("prefix", Text, "The keys below this prefix");
