@@ -10,7 +10,7 @@ use kvdb_client::api::KeyRecord;
 use kvdb_client::{Client, Database, ListOptions, Next, Op, WriteOptions};
 
 use super::trash::{discard_history, fails, lost, pair};
-use super::{peers, run, start, subscribe};
+use super::{NOTES, peers, run, start, subscribe};
 use crate::support::noise;
 
 type Values = BTreeMap<String, Vec<u8>>;
@@ -93,6 +93,8 @@ fn delete_on_one_peer_and_undo_on_another(count: u64, delivery: Delivery) {
         write(a, &ballast.collect(), 3);
     }
     if delivery != Delivery::Blocks {
+        let digest = |node: &Node| node.json(NOTES).unwrap()["digest"].take();
+        wait_for("the third peer", || digest(c) == digest(a));
         c.stop();
         discard_history(a);
         start(b);
