@@ -9,6 +9,7 @@ mod error;
 mod json;
 mod portable;
 mod role;
+mod salvage;
 mod startup;
 mod swap;
 mod trash;

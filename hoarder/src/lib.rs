@@ -67,6 +67,9 @@ pub mod internal {
     pub use kvdb_sharing::{OBSTACLE_GRACE, TicketReach};
 }
 
+#[doc(inline)]
+pub use kvdb::internal::SalvagedWrites;
+
 #[cfg(feature = "json")]
 pub use app::Json;
 pub use app::{

@@ -4,20 +4,20 @@ use std::fs::{self, File};
 use std::io::{self, BufWriter, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use crdt::VersionVector;
-use kvdb::internal::Disks;
 use kvdb::internal::sharing::{NewSalvage, SalvageFiles};
+use kvdb::internal::{Disks, SalvageIndex};
 use kvdb::{DatabaseName, Expiry, Key, Node, Salvage, SavedSibling};
 use serde::Serialize;
 
 /// Bytes of saved values between checks of the free space. A repair of a few keys therefore works on a full disk.
 const CHECK_BYTES: u64 = 1 << 20;
 
-/// An NDJSON file of the values that a repair replaces, with one key per line. It is removed unless it is finished.
+/// An NDJSON file of the values that a repair replaces, with one key per line and an export's end record. It is a draft until
+/// it is finished, and is otherwise removed. A file without keys stays empty.
 #[derive(Debug)]
 pub struct SalvageFile {
     node: Node,
@@ -25,6 +25,7 @@ pub struct SalvageFile {
     elsewhere: VersionVector,
     path: PathBuf,
     file: BufWriter<File>,
+    keys: u64,
     unchecked_bytes: u64,
     is_finished: bool,
 }
@@ -32,7 +33,7 @@ pub struct SalvageFile {
 impl Drop for SalvageFile {
     fn drop(&mut self) {
         if !self.is_finished {
-            drop(fs::remove_file(&self.path));
+            drop(fs::remove_file(SalvageIndex::draft_of(&self.path)));
         }
     }
 }
@@ -47,6 +48,9 @@ struct SavedKey<'a> {
 struct SavedValue {
     dot: String,
     encoding: Option<&'static str>,
+    /// As in an export. It is never omitted, because its absence marks the files of earlier releases, which have no end record.
+    expires_ms: Option<u64>,
+    /// As stored, which in a fleet is in the fleet's time.
     expires_unix_ms: Option<u64>,
     stamp: String,
     value: Option<String>,
@@ -58,23 +62,21 @@ impl SalvageFile {
     /// # Errors
     /// Those of the file system.
     pub fn create(node: Node, name: &DatabaseName) -> io::Result<Self> {
-        let directory = node.data_dir().join("salvage");
-        fs::create_dir_all(&directory)?;
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
-        let path = directory.join(format!("{name}-{now}.ndjson"));
+        let path = node.salvage_index().new_path(name)?;
         let mut options = File::options();
         options.write(true).create_new(true).mode(0o600);
         Ok(Self {
             node,
             elsewhere: VersionVector::default(),
-            file: BufWriter::new(options.open(&path)?),
+            file: BufWriter::new(options.open(SalvageIndex::draft_of(&path))?),
             path,
+            keys: 0,
             unchecked_bytes: 0,
             is_finished: false,
         })
     }
 
-    /// The path of the file.
+    /// The path of the finished file.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -117,11 +119,13 @@ impl Salvage for SalvageFile {
             Ok(text) => ("utf8", text.to_owned()),
             Err(_) => ("base64", STANDARD.encode(bytes)),
         };
+        let offset = self.node.clock().offset();
         let siblings = lost.into_iter().map(|sibling| {
             let (encoding, value) = sibling.value.as_deref().map(encode).unzip();
             SavedValue {
                 dot: sibling.dot.to_string(),
                 encoding,
+                expires_ms: offset.shown(sibling.expiry),
                 expires_unix_ms: sibling.expiry.map(Expiry::unix_ms),
                 stamp: sibling.stamp.to_string(),
                 value,
@@ -136,12 +140,17 @@ impl Salvage for SalvageFile {
         if self.unchecked_bytes >= CHECK_BYTES {
             Disks(&self.node).check_home(std::mem::take(&mut self.unchecked_bytes))?;
         }
+        self.keys += 1;
         writeln!(self.file, "{line}")
     }
 
     fn finish(&mut self) -> io::Result<()> {
+        if self.keys > 0 {
+            writeln!(self.file, r#"{{"end":{{"count":{}}}}}"#, self.keys)?;
+        }
         self.file.flush()?;
         self.file.get_ref().sync_all()?;
+        self.node.salvage_index().publish(&self.path)?;
         self.is_finished = true;
         Ok(())
     }

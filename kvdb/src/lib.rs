@@ -84,19 +84,22 @@ pub mod internal {
     pub use crate::clock::node::Clock;
     pub use crate::engine::driver::PlannedDelivery;
     pub use crate::idle::{note_activity, pause as idle_pause};
+    pub use crate::maintenance::backup::links::{LinkedBackup, link_backup};
     pub use crate::maintenance::backup::restore::restore_while;
+    pub use crate::maintenance::salvage::{SalvageIndex, SalvagedWrites};
     pub use crate::shards::{IndexedDirectory, indexed_directories};
     pub use crate::transport::{EventLoop, LOGIN_REJECTED};
     pub use crate::transport::{Exchange, OpenError as StreamError};
     pub use crate::transport::{RelayServer, has_ipv6};
     pub use kvdb_proto::clock::internal::Offset;
+    pub use kvdb_proto::identity::peer_of;
     pub use kvdb_proto::internal::RelayAddress;
     pub use kvdb_proto::internal::car::CarError;
     pub use kvdb_proto::internal::{
         Authors, CopyPhase, CopyRecord, HeldDeletes, RebaseError, excluded_page, unsent_blocks,
     };
     pub use kvdb_proto::internal::{is_subtotal, op_of};
-    pub use kvdb_proto::list::walk;
+    pub use kvdb_proto::list::{visible, walk};
     pub use kvdb_proto::replication::internal::{MAX_SEND_INTERVAL, Transfer, TransferPhase};
 }
 

@@ -4,6 +4,7 @@ import re
 import shlex
 import signal
 import subprocess
+from pathlib import Path
 
 from cluster import BINARY, ENVIRONMENT, TIMEOUT, Cluster, Node, program, run, wait_until
 
@@ -127,3 +128,18 @@ def test_recursive_delete_promises_no_undo_without_a_trash(node: Node) -> None:
     node.put("/a/1", b"")
     assert "undo" not in terminal(node, "rm -r /a")
     assert "trash off" in terminal(node, "status")
+
+
+def test_get_and_put_warn_of_a_losing_value_although_output_is_redirected(node: Node, tmp_path: Path) -> None:
+    lines = tmp_path / "lines.json"
+    lines.write_text(
+        '{"key": "/c", "siblings": [{"value": "a"}, {"value": "b"}]}'
+        '{"key": "/equal", "siblings": [{"value": "a"}, {"value": "a"}]}'
+    )
+    node.cli("import", str(lines))
+    file = shlex.quote(str(tmp_path / "value"))
+    assert terminal(node, f"get /equal > {file}") == ""
+    assert terminal(node, f"put /equal --file {file} > /dev/null") == ""
+    assert "latest of 2 concurrent values" in terminal(node, f"get /c > {file}")
+    assert "replaced 1 concurrent value" in terminal(node, f"put /c --file {file} > /dev/null")
+    assert (node.cli("get", "/c"), node.cli("conflicts")) == ("a", "")

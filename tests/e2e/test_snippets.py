@@ -1,5 +1,6 @@
 """Lints and runs the Python and Go programs in the manual."""
 
+import json
 import os
 import signal
 import socket
@@ -42,10 +43,32 @@ def test_snippet_prints_the_documented_output(
         assert node.get("/locks/rack-7").status_code == 404
 
 
+@pytest.mark.parametrize("language", ["python", "go"])
+def test_edit_snippet_keeps_an_unseen_value(
+    cluster: Cluster, packages: Packages, tmp_path: Path, language: str
+) -> None:
+    code = snippets(language)[1]
+    if language == "go":
+        command = [packages.build_go("edit", code)]
+        assert run(program("gofmt"), "-d", command[0].with_name("main.go")) == ""
+    else:
+        source = tmp_path / "main.py"
+        source.write_text(code)
+        manual.lint(source, packages.python)
+        command = [packages.python, source]
+    node = cluster.standalone()
+    conflict = tmp_path / "conflict.json"
+    conflict.write_text('{"key": "/note", "siblings": [{"value": "first"}, {"value": "offline work"}]}')
+    node.cli("import", str(conflict))
+    run(*command, cwd=tmp_path, KVDB_SERVER=node.url)
+    siblings = json.loads(node.cli("siblings", "/note", "--json"))["siblings"]
+    assert [sibling["value"] for sibling in siblings] == ["first, edited", "offline work"]
+
+
 def test_snippets_that_start_a_node_run_with_the_binary_on_path(
     cluster: Cluster, packages: Packages, tmp_path: Path
 ) -> None:
-    _, private, replica, peers, test = snippets("python")
+    _, _, private, replica, peers, test = snippets("python")
     member = cluster.add()
     member.start(command="up")
     member.cli("db", "create", "sales")

@@ -37,6 +37,7 @@ mod purge;
 mod released;
 mod repair;
 mod replication;
+mod rescue;
 mod shards;
 mod sharing;
 mod slow_links;

@@ -483,6 +483,7 @@ fn unreadable_database_blocks_no_other_and_is_rebuilt_from_a_peer() {
         4,
         "refused repairs leave no file"
     );
+    a.wait_condition("writes_salvaged");
     assert_eq!(a.state().unwrap().0, 50);
     a.stop();
     let (code, out, _) = run(&a, &["verify", "--data-dir", data.to_str().unwrap()]);

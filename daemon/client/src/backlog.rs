@@ -100,7 +100,7 @@ pub(crate) fn only<T>(servers: &[T]) -> Result<&T, ClientError> {
     match servers {
         [server] => Ok(server),
         _ => Err(ClientError::bad_input(
-            "each node has its own backlog and subscriptions; use a client with one server",
+            "each node has its own backlog, subscriptions and salvage files; use a client with one server",
         )),
     }
 }

@@ -53,6 +53,7 @@ pub mod problem;
 mod purge;
 mod records;
 mod retry;
+mod salvage;
 mod socket;
 mod swap;
 mod tls;

@@ -125,6 +125,7 @@ impl Reader<'_, '_> {
                 return Ok(None);
             }
             self.is_export &= fields.has("encoding") || fields.has("siblings");
+            self.is_export &= records > 0 || !fields.is_early_salvage();
             let report = &mut self.out.report;
             if report.format.is_none() && fields.resembles_consul() {
 report.note(position, "field \"flags\" is not a number, so the file is read as plain JSON; if it is from consul, correct that field");

@@ -1,5 +1,6 @@
 //! Decodes one JSON record of kvdb, Consul or etcd.
 
+use std::collections::HashSet;
 use std::fmt;
 
 use base64::Engine as _;
@@ -16,6 +17,9 @@ use crate::{Format, Value};
 
 const MAX_FIELDS: usize = 256;
 const EXPECTED: &str = r#"expected records such as {"key": "/a", "value": "x"}"#;
+const UNIX_MS: &str = "a time in Unix milliseconds";
+/// The only expiry field in the salvage files of release 0.7.0 and earlier.
+const SALVAGE_EXPIRY: &str = "expires_unix_ms";
 
 type Notes<'a> = &'a mut dyn FnMut(&str);
 
@@ -206,33 +210,55 @@ impl<'a> Fields<'a> {
         let siblings: Vec<&RawValue> = self
             .optional("siblings", "an array of values")?
             .unwrap_or_default();
-        match siblings.len() {
-            0 => note("key without values skipped"),
-            1..=MAX_WRITER_SIBLINGS => {}
-            count => {
-                return Err(format!(
-                    "{key:.100} has {count} values; the limit is {MAX_WRITER_SIBLINGS} siblings per writer"
-                ));
-            }
+        if siblings.is_empty() {
+            note("key without values skipped");
         }
-        let values = siblings.iter().zip(1..).map(|(json, number)| {
-            Self::sibling(json.get(), note).map_err(|cause| format!("sibling {number}: {cause}"))
-        });
-        Ok(Record {
-            key,
-            values: values.collect::<Result<_, _>>()?,
-        })
+        let mut values: Vec<Value> = Vec::new();
+        for (json, number) in siblings.iter().zip(1..) {
+            let value = Self::sibling(json.get(), note);
+            values.extend(value.map_err(|cause| format!("sibling {number}: {cause}"))?);
+        }
+        let count = values.len();
+        if count > MAX_WRITER_SIBLINGS {
+            // Many writers may have stored the same value, but an import is one writer.
+            let mut seen = HashSet::new();
+            values.retain(|value| seen.insert((value.bytes.clone(), value.expires_ms)));
+        }
+        if values.len() > MAX_WRITER_SIBLINGS {
+            return Err(format!(
+                "{key:.100} has {count} values; the limit is {MAX_WRITER_SIBLINGS} siblings per writer"
+            ));
+        }
+        Ok(Record { key, values })
     }
 
-    fn sibling(json: &'a str, note: Notes<'_>) -> Result<Value, String> {
+    /// Whether this is from a salvage file of release 0.7.0 or earlier, which has no end record.
+    pub(crate) fn is_early_salvage(&self) -> bool {
+        let is_early = || {
+            let siblings: Vec<&RawValue> = serde_json::from_str(self.peek("siblings")?).ok()?;
+            let first = Self::parse(siblings.first()?.get()).ok()?;
+            Some(first.has(SALVAGE_EXPIRY) && !first.has("expires_ms"))
+        };
+        is_early().unwrap_or(false)
+    }
+
+    /// `None` for a value that a repair could not read.
+    fn sibling(json: &'a str, note: Notes<'_>) -> Result<Option<Value>, String> {
         let mut fields = Self::parse(json)?;
-        let value = fields.value(note)?;
+        let is_salvaged = fields.has("dot") && fields.has("stamp");
+        if is_salvaged && fields.peek("value") == Some("null") {
+            note("value skipped, because it was unreadable when the file was written");
+            return Ok(None);
+        }
+        let mut value = fields.value(note)?;
+        let salvaged_expiry = fields.optional(SALVAGE_EXPIRY, UNIX_MS)?;
+        value.expires_ms = value.expires_ms.or(salvaged_expiry);
         // An import is a new write, with its own identity.
         for name in ["dot", "stamp", "author"] {
             fields.take(name)?;
         }
         fields.report_unused(note);
-        Ok(value)
+        Ok(Some(value))
     }
 
     fn value(&mut self, note: Notes<'_>) -> Result<Value, String> {
@@ -248,7 +274,7 @@ impl<'a> Fields<'a> {
             Err(_) if encoded => return Err("field \"value\": expected a base64 string".into()),
             Err(_) => compact(json),
         };
-        let expires_ms = self.optional("expires_ms", "a time in Unix milliseconds")?;
+        let expires_ms = self.optional("expires_ms", UNIX_MS)?;
         Ok(Value { bytes, expires_ms })
     }
 }

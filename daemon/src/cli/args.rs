@@ -6,8 +6,9 @@ use clap::{Parser, Subcommand};
 
 use super::{
     backup, batch, car, compact, counter, dag, database, export, fleet, groups, help, import,
-    invite, key, lint, list, lock, node, purge, quarantine, recover, relay, replicas, serve,
-    server_flags, siblings, status, test_cluster, token, trash, tree, undo, verify, wait, watch,
+    invite, key, lint, list, lock, node, purge, quarantine, recover, relay, replicas, resolve,
+    salvage, serve, server_flags, siblings, status, test_cluster, token, trash, tree, undo, verify,
+    wait, watch,
 };
 
 /// kvdb: a replicated key-value store for path-shaped keys
@@ -98,7 +99,7 @@ pub(super) enum Command {
     /// List keys with unresolved concurrent writes
     Conflicts(list::ConflictsArgs),
     /// Replace a key's concurrent values with one
-    Resolve(siblings::ResolveArgs),
+    Resolve(resolve::ResolveArgs),
     /// Show which node changed a key and when, as far as history is retained
     History(dag::HistoryArgs),
     /// Show a database's latest blocks; concurrent writers leave several
@@ -113,6 +114,8 @@ pub(super) enum Command {
     /// Create, list or revoke API tokens
     #[command(subcommand, arg_required_else_help = false, after_help = token::EXAMPLES)]
     Token(token::TokenCommand),
+    /// List or dismiss the files of values that repairs and rollbacks have saved
+    Salvage(salvage::SalvageArgs),
     /// Show or discard blocks that cannot be merged
     Quarantine(quarantine::QuarantineArgs),
     /// The same as `kvdb peers --known`

@@ -90,7 +90,7 @@ fn amount(files: impl std::fmt::Display, bytes: u64) -> String {
     }
 }
 
-fn progress(action: &str) -> impl FnMut(kvdb::BackupProgress) + use<> {
+pub(super) fn progress(action: &str) -> impl FnMut(kvdb::BackupProgress) + use<> {
     let progress = Progress::bytes(action);
     move |at| progress.set(at.bytes, at.of)
 }
@@ -163,6 +163,9 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<ExitCode, Failure> {
     note(format!(
         "unless a peer has them, this undoes the changes since {taken}, including {UNDONE}"
     ));
+    note(
+        "peers that have later deletes repeat them here; to get deleted keys back, run `kvdb export --siblings PREFIX --backup DIR` and import the result (see \"Undo a mistaken delete\" in docs/operations/backup.md)",
+    );
     next_step(args).into_iter().for_each(note);
     let size = amount(restored.files, restored.bytes);
     print(format!(
@@ -195,7 +198,7 @@ fn next_step(args: &RestoreArgs) -> Option<String> {
     ))
 }
 
-fn failure(error: BackupError) -> Failure {
+pub(super) fn failure(error: BackupError) -> Failure {
     let exit = match &error {
         BackupError::Io { .. } | BackupError::Busy { .. } | BackupError::Store { .. } => {
             Exit::Retry

@@ -1,20 +1,21 @@
 //! The `export` command. Fields are declared in the order in which they are printed.
 
 use std::io::{BufWriter, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use kvdb_client::api::KeyRecord;
-use kvdb_client::{Database, Key, ReadOptions};
+use kvdb_client::{Key, ListOptions, ReadOptions};
 use serde::Serialize;
 
 use super::failure::Failure;
 use super::hints::empty_prefix;
-use super::list;
+use super::list::{self, Source};
 use super::output::{note, printable_json};
 use super::progress::{OutputProgress, Progress};
 use super::read_flags::ReadArgs;
 use super::server_flags::SourceArgs;
+use super::stored_backup;
 use crate::encoding::Encoding;
 
 #[derive(Args)]
@@ -23,8 +24,14 @@ pub(super) struct ExportArgs {
     #[arg(default_value = "/")]
     prefix: String,
     /// Export all siblings with their dots, stamps and expiry; importing recreates them as siblings
-    #[arg(long, conflicts_with = "data_dir")]
+    #[arg(long)]
     siblings: bool,
+    /// Read this backup directory instead of calling a server; repeat it if several members hold the partitions
+    #[arg(long, value_name = "DIR", conflicts_with = "data_dir")]
+    backup: Vec<PathBuf>,
+    /// Number of the backup to read [default: the latest]
+    #[arg(long, value_name = "N", requires = "backup")]
+    number: Option<u64>,
     #[command(flatten)]
     read: ReadArgs,
     #[command(flatten)]
@@ -66,14 +73,24 @@ enum Trailer {
 /// `kvdb export`
 pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
     let options = list::options(&args.prefix, None, &args.read)?;
-    let source = list::Source::open(&args.source)?;
+    let source = if args.backup.is_empty() {
+        Source::open(&args.source)?
+    } else {
+        Source::Directory(stored_backup::open(
+            &args.backup,
+            args.number,
+            &args.source.client.db,
+        )?)
+    };
+    let mut keys_with_siblings = 0;
     let mut output = BufWriter::new(std::io::stdout().lock());
     let mut progress = OutputProgress::new(|| Progress::items("exporting", "keys"));
     let end = source.for_each(&options, |record, line| {
         progress.advance(1);
-        if let Some(database) = source.database().filter(|_| args.siblings) {
-            return write_siblings(&mut output, database, &options.read, list::details(line)?);
+        if args.siblings {
+            return write_siblings(&mut output, &source, &options.read, list::details(line)?);
         }
+        keys_with_siblings += usize::from(record.siblings > Some(1));
         let (Some(key), Some(encoding), Some(value)) = (record.key, record.encoding, record.value)
         else {
             return Err(Failure::retry(
@@ -92,7 +109,7 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
         let prefix = &options.prefix;
         let cause = if Path::new(prefix).extension().is_some() {
             format!(
-                "no keys below {prefix}: the argument is a key prefix; to write a file, use `kvdb export > FILE`"
+                "no keys below {prefix}: the argument is a key prefix; to write a file, use `kvdb export --siblings > FILE`"
             )
         } else {
             empty_prefix(
@@ -106,19 +123,41 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
         note(format!("nothing was exported; {cause}"));
     }
     write_line(&mut output, &Trailer::End { count: end.count })?;
-    output.flush().map_err(|error| Failure::output(&error))
+    output.flush().map_err(|error| Failure::output(&error))?;
+    drop(progress);
+    if keys_with_siblings > 0 {
+        warn_of_conflicts(&source, options, keys_with_siblings);
+    }
+    Ok(())
+}
+
+/// A listing does not show whether a key's siblings differ, so this takes a second one.
+fn warn_of_conflicts(source: &Source, mut options: ListOptions, keys_with_siblings: usize) {
+    options.conflicts = true;
+    options.keys_only = true;
+    let count = match source.for_each(&options, |_, _| Ok(())) {
+        Ok(end) if end.count == 0 => return,
+        Ok(end) => end.count.to_string(),
+        Err(_) => format!("up to {keys_with_siblings}"),
+    };
+    note(format!(
+        "warning: this export omits the losing values of {count} key(s) in conflict; add --siblings to keep them"
+    ));
 }
 
 fn write_siblings(
     output: &mut impl Write,
-    database: &Database,
+    source: &Source,
     read: &ReadOptions,
     record: KeyRecord,
 ) -> Result<(), Failure> {
     let key = &record.key;
     if record.siblings != 1 {
-        let found = database.siblings(&Key::parse(key).map_err(Failure::retry)?, read)?;
-        let siblings = &found.siblings;
+        let parsed = Key::parse(key).map_err(Failure::retry)?;
+        let siblings = &match source {
+            Source::Server(database) => database.siblings(&parsed, read)?.siblings.clone(),
+            Source::Directory(stored) => stored.siblings(&parsed)?,
+        };
         // A key that was deleted since the listing began keeps its listed value.
         if !siblings.is_empty() {
             return write_line(output, &SiblingsLine { key, siblings });

@@ -13,7 +13,7 @@ const GROUPS: &[(&str, &str)] = &[
     ("Fleet", "invite members replicas placement drain fleet"),
     ("Databases", "db databases drop heads dag"),
     ("Backup", "trash undo backup restore export import"),
-    ("Maintenance", "verify compact quarantine"),
+    ("Maintenance", "verify compact quarantine salvage"),
     ("Setup", "init run token completions man"),
     ("Testing", "lint test-cluster"),
 ];
@@ -253,9 +253,11 @@ Examples:
 
 pub(super) const EXPORT: &str = r#"Each line is {"key": "/a", "encoding": "utf8" or "base64", "value": "..."}.
 A value with a TTL also has "expires_ms". An export ends with {"end": {"count": n}}.
+Only --siblings keeps the losing values of conflicts; each line is then {"key": "/a", "siblings": [...]}.
 
 Examples:
-  kvdb export /rack > rack.ndjson
+  kvdb export --siblings /rack > rack.ndjson
+  kvdb export --siblings /rack --backup /var/backups/kvdb > rack.ndjson
   kvdb import rack.ndjson --db inventory"#;
 
 pub(super) const TEST_CLUSTER: &str = "\

@@ -17,6 +17,7 @@ use super::input::read_bounded;
 use super::output::{is_terminal, note, or, print, print_json, print_value};
 use super::read_flags::{AtArgs, ReadArgs};
 use super::server_flags::ClientArgs;
+use super::siblings::{count_overwritten_losers, for_warning, is_conflict};
 use super::write_flags::{ConditionArgs, RequestArgs, WriteArgs};
 use crate::encoding::Encoding;
 use crate::limits::MAX_VALUE_BYTES;
@@ -116,8 +117,23 @@ pub(super) fn put(args: &PutArgs) -> Result<(), Failure> {
     let id = args.conditions.request.begin();
     let mut options = args.conditions.apply(args.write.options(Some(id.clone())));
     options.ttl = args.ttl;
-    let written = args.client.database()?.put(&key, &value, &options);
+    let database = args.client.database()?;
+    // With --seen, the user has named each value that the put replaces.
+    let losers = if args.conditions.seen.is_empty() && !args.conditions.if_absent {
+        count_overwritten_losers(
+            &for_warning(&database, &key, ReadOptions::default()),
+            &value,
+        )
+    } else {
+        0
+    };
+    let written = database.put(&key, &value, &options);
     let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
+    if losers > 0 {
+        note(format!(
+            "this put also replaced {losers} concurrent value(s) that `kvdb get` did not show; on a node with a trash, see `kvdb trash`"
+        ));
+    }
     show(&written, args.json)
 }
 
@@ -168,29 +184,28 @@ pub(super) fn get(args: &GetArgs) -> Result<(), Failure> {
     let (found, expires_ms) = database
         .get_with_expiry(&key, &options)?
         .ok_or_else(|| not_found(&database, &args.client.db, &key, &options))?;
-    if !args.json {
+    if args.json {
+        let (encoding, value) = Encoding::encode(&found.bytes);
+        print_json(&Found {
+            key: key.as_str(),
+            dot: found.dot,
+            stamp: found.stamp,
+            encoding,
+            value,
+            expires_ms,
+            served_by: found.served_by,
+        })?;
+    } else {
         print_value(&found.bytes)?;
-        if is_terminal()
-            && let Ok(all) = database.siblings(&key, &options)
-            && super::siblings::is_conflict(&all.siblings)
-        {
-            let count = all.siblings.len();
-            note(format!(
-                "this is the latest of {count} concurrent values; see `kvdb siblings` and `kvdb resolve`"
-            ));
-        }
-        return Ok(());
     }
-    let (encoding, value) = Encoding::encode(&found.bytes);
-    print_json(&Found {
-        key: key.as_str(),
-        dot: found.dot,
-        stamp: found.stamp,
-        encoding,
-        value,
-        expires_ms,
-        served_by: found.served_by,
-    })
+    let siblings = for_warning(&database, &key, options);
+    if is_conflict(&siblings) {
+        let count = siblings.len();
+        note(format!(
+            "this is the latest of {count} concurrent values; see `kvdb siblings` and `kvdb resolve`"
+        ));
+    }
+    Ok(())
 }
 
 /// `kvdb touch`

@@ -44,6 +44,8 @@ mod relay;
 mod reload;
 mod repeat;
 mod replicas;
+mod resolve;
+mod salvage;
 mod serve;
 mod server_flags;
 mod shell;
@@ -51,6 +53,7 @@ mod siblings;
 mod signals;
 mod status;
 mod stored;
+mod stored_backup;
 mod table;
 mod test_cluster;
 mod tls;
@@ -130,7 +133,7 @@ fn execute(command: Command) -> Result<ExitCode, Failure> {
         Command::Counter(command) => counter::counter(command),
         Command::Lock(args) => return lock::lock(&args),
         Command::Siblings(args) => siblings::siblings(&args),
-        Command::Resolve(args) => siblings::resolve(&args),
+        Command::Resolve(args) => resolve::resolve(&args),
         Command::History(args) => dag::history(&args),
         Command::Heads(args) => dag::heads(&args),
         Command::Dag(command) => car::dag(command),
@@ -147,6 +150,7 @@ fn execute(command: Command) -> Result<ExitCode, Failure> {
         Command::Backup(args) => backup::backup(&args),
         Command::Restore(args) => return backup::restore(&args),
         Command::Compact(args) => compact::compact(&args),
+        Command::Salvage(args) => salvage::salvage(&args),
         Command::Quarantine(args) => quarantine::quarantine(&args),
         Command::KnownPeers(args) => {
             quarantine::known_peers(&args.name, args.forget.as_deref(), &args.show)

@@ -40,6 +40,7 @@ pub(crate) mod read;
 pub(crate) mod receipt;
 pub(crate) mod repair;
 pub(crate) mod replicas;
+pub(crate) mod salvage;
 pub(crate) mod scrape;
 pub(crate) mod snapshot;
 mod timeliness;

@@ -205,7 +205,7 @@ mod tests {
             .await
             .unwrap();
         let mut file = SalvageFile::create(node, &"demo".parse().unwrap()).unwrap();
-        let path = file.path().to_owned();
+        let path = kvdb::internal::SalvageIndex::draft_of(file.path());
         let key = Key::parse(&"k".repeat(1_000)).unwrap();
         let error = std::iter::repeat_with(|| file.save(&key, &[])).find_map(Result::err);
         let written = fs::metadata(&path).unwrap().len();

@@ -70,7 +70,7 @@ fn status_advises_forgetting_a_member_only_while_that_can_succeed() {
 fn commands_say_what_their_path_did_not_cover() {
     let node = TestNode::start();
     for (line, note) in [
-        ("export dump.ndjson", "`kvdb export > FILE`"),
+        ("export dump.ndjson", "`kvdb export --siblings > FILE`"),
         ("export /users/*", "no wildcards"),
         ("export /use", "whole path segments"),
         ("export /users/42/card", "/users/42/card is a key"),

@@ -49,7 +49,9 @@ pub enum NotSent {
     )]
     Excluded(DatabaseName),
     /// The fleet has removed this replica.
-    #[error("this replica was removed from its fleet; recover its writes with `kvdb export`")]
+    #[error(
+        "this replica was removed from its fleet; recover its writes with `kvdb export --siblings`"
+    )]
     Removed,
     /// The excluded writes cannot be listed.
     #[error("cannot list the excluded writes: {0}")]

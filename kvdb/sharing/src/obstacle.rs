@@ -99,7 +99,7 @@ fn ways_out(name: &DatabaseName, leaves_freely: bool) -> String {
         return format!("subscribe again with a new ticket, or run `kvdb unsubscribe {name}`");
     }
     format!(
-        "it may have the last copy of some writes, so save them with `kvdb export --db {name} > FILE`; then subscribe again with a new ticket, \
+        "it may have the last copy of some writes, so save them with `kvdb export --siblings --db {name} > FILE`; then subscribe again with a new ticket, \
          or delete the copy with `kvdb unsubscribe {name} --force`"
     )
 }
@@ -251,7 +251,7 @@ impl ActiveSubscription<'_> {
         } else {
             format!(
                 "this node has writes to {name} that the group has refused, and needs a writer's copy to undo them; start or resume a writer. \
-                 Behind an air gap, this is their last copy: save it with `kvdb export --db {name} > FILE`, and set the node up again"
+                 Behind an air gap, this is their last copy: save it with `kvdb export --siblings --db {name} > FILE`, and set the node up again"
             )
         };
         Some(Obstacle::blocking(Reason::RefusedWrites, message))

@@ -1,9 +1,12 @@
 //! A node's health and disk metrics.
 
+use std::sync::Arc;
+
 use kvdb_proto::health::{FleetSample, Health, Reason};
 use tokio::sync::watch;
 
 use super::node::Node;
+use crate::maintenance::salvage::SalvageIndex;
 use crate::shards::DiskStats;
 
 impl Node {
@@ -36,6 +39,12 @@ impl Node {
             current.send_replace(findings);
             crate::idle::note_activity();
         }
+    }
+
+    /// The node's salvage files.
+    #[doc(hidden, alias = "internal")]
+    pub fn salvage_index(&self) -> Arc<SalvageIndex> {
+        Arc::clone(&self.inner().health.salvage)
     }
 
     /// A peer that recently connected without having access, if any.

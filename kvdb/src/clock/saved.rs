@@ -147,7 +147,7 @@ pub(crate) fn back_up_offset(store: &Path, offset: Offset) -> std::io::Result<()
     std::fs::write(store.join(OFFSET_FILE), offset.0.to_string())
 }
 
-pub(super) fn restored_offset(home: &Path) -> Offset {
+pub(crate) fn restored_offset(home: &Path) -> Offset {
     let text = read(&crate::shards::store_path(home).join(OFFSET_FILE));
     let offset = text.and_then(|bytes| str::from_utf8(&bytes).ok()?.parse().ok());
     Offset(offset.unwrap_or(0))

@@ -11,8 +11,10 @@ use kvdb_proto::limits::HEALTH_TIMEOUT;
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use super::salvage::SalvageIndex;
 use crate::options::NetworkOptions;
 use crate::shards::Shards;
 use crate::transport::NetHandle;
@@ -23,6 +25,7 @@ pub(crate) struct HealthHandle {
     pub(crate) latest: watch::Receiver<Report>,
     pub(crate) fleet: watch::Sender<Option<FleetSample>>,
     pub(crate) application: watch::Sender<Vec<(Reason, String)>>,
+    pub(crate) salvage: Arc<SalvageIndex>,
 }
 
 /// The result of a sample.
@@ -85,6 +88,8 @@ pub(crate) struct HealthTask {
     fleet: watch::Receiver<Option<FleetSample>>,
     clocks: Arc<super::clocks::Clocks>,
     application: watch::Sender<Vec<(Reason, String)>>,
+    salvage: Arc<SalvageIndex>,
+    salvage_scan: Option<JoinHandle<()>>,
 }
 
 impl HealthTask {
@@ -97,6 +102,7 @@ impl HealthTask {
     ) -> (Self, HealthHandle) {
         let fleet = watch::Sender::default();
         let latest = watch::Sender::default();
+        let salvage = Arc::new(SalvageIndex::open(shards.home()));
         let mut task = Self {
             shards,
             net,
@@ -108,6 +114,8 @@ impl HealthTask {
             fleet: fleet.subscribe(),
             clocks,
             application: watch::Sender::default(),
+            salvage: Arc::clone(&salvage),
+            salvage_scan: None,
         };
         task.update().await;
         let latest = task.latest.subscribe();
@@ -118,6 +126,7 @@ impl HealthTask {
                 latest,
                 fleet,
                 application,
+                salvage,
             },
         )
     }
@@ -142,6 +151,21 @@ impl HealthTask {
         }
     }
 
+    /// While a file is pending, this also scans in the background, since a user may delete the file instead of dismissing it.
+    fn observe_salvage(&mut self, sample: &mut Sample) {
+        let is_pending = self.salvage.observe(&mut sample.findings);
+        if is_pending
+            && self
+                .salvage_scan
+                .as_ref()
+                .is_none_or(JoinHandle::is_finished)
+        {
+            let salvage = Arc::clone(&self.salvage);
+            let scan = crate::task::spawn_blocking(move || salvage.scan());
+            self.salvage_scan = Some(crate::task::spawn(scan));
+        }
+    }
+
     async fn update(&mut self) {
         let fleet = self.fleet.borrow().clone();
         let is_standalone = fleet.is_none();
@@ -155,6 +179,7 @@ impl HealthTask {
         for (reason, message) in self.application.borrow().iter() {
             sample.findings.add_node(*reason, message);
         }
+        self.observe_salvage(&mut sample);
         self.shards.observe(&self.options.history, &mut sample);
         if let Some(message) = self.clocks.problem() {
             sample.findings.add_node(Reason::ClockSkew, message);

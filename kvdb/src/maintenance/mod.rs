@@ -13,6 +13,7 @@ pub(crate) mod purge;
 pub(crate) mod rebalance;
 pub(crate) mod removal;
 pub(crate) mod reopen;
+pub(crate) mod salvage;
 pub(crate) mod space;
 pub(crate) mod unreplicated;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 use std::{fs, thread};
 
-use harness::{Links, Node, program};
+use harness::{Links, Node, output, program};
 use serde_json::Value;
 
 use super::{NOTES, run, start, subscribe};
@@ -22,7 +22,7 @@ fn rollback_under_delay_and_constant_writes_saves_only_the_refused_value() {
     run(&a, "put /both accepted");
     a.stop();
     start(&mut x);
-    run(&x, "put /both refused");
+    run(&x, "put /both refused --ttl 1h");
     start(&mut a);
     let ticket = run(&a, "share notes");
     thread::scope(|scope| {
@@ -39,6 +39,17 @@ fn rollback_under_delay_and_constant_writes_saves_only_the_refused_value() {
         .map(|file| fs::read_to_string(file.unwrap().path()).unwrap())
         .collect();
     assert!(!saved.contains("accepted"), "{saved}");
-    let line: Value = serde_json::from_str(&saved).unwrap();
+    let line: Value = serde_json::from_str(saved.lines().next().unwrap()).unwrap();
     assert_eq!(line["siblings"][0]["value"], "refused");
+    x.wait_condition("writes_salvaged");
+    let listed = run(&x, "salvage");
+    let file = listed.rsplit('\t').next().unwrap();
+    let imported = output(&mut a.cli(&["import", file, "--db", "notes"]), "");
+    assert_eq!(imported.stderr, b"kvdb: imported 1 keys\n", "{imported:?}");
+    let restored: Value = serde_json::from_str(&run(&a, "get /both --json")).unwrap();
+    assert_eq!(restored["value"], "refused");
+    assert_eq!(
+        restored["expires_ms"].as_u64().unwrap(),
+        line["siblings"][0]["expires_unix_ms"]
+    );
 }

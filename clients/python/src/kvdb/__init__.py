@@ -16,6 +16,7 @@ from ._groups import IssuedTicket, Subscriber, Subscription
 from ._lease import AsyncLease, AsyncRegistration
 from ._model import Backlog, Delete, Entry, Event, Put, Written
 from ._node import NodeClient, start, start_peer, start_replica
+from ._salvage import SalvageFile
 from ._trash import LostValue, SkippedKey, Undone
 from ._watch import AsyncLocalMap, AsyncWatch
 
@@ -48,6 +49,7 @@ __all__ = [
     "Outcome",
     "Put",
     "Registration",
+    "SalvageFile",
     "SkippedKey",
     "Subscriber",
     "Subscription",

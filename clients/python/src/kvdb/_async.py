@@ -15,6 +15,7 @@ from ._errors import Error
 from ._keys import Keys
 from ._lease import AsyncLease, AsyncRegistration, log
 from ._model import MAX_TTL, Duration, Value, checked_key, seconds, to_bytes
+from ._salvage import Salvage
 from ._transport import Transport, backoff
 from ._trash import Trash
 from ._watch import AsyncLocalMap, AsyncWatch
@@ -26,7 +27,7 @@ MAX_LOCK_WATCH = 10
 MAX_RETRY_FOR = 3600
 
 
-class AsyncClient(Keys, Backlogs, Trash):
+class AsyncClient(Keys, Backlogs, Salvage, Trash):
     """A client of one database, for one event loop and one process. Connections open on first use.
 
     A write that is cancelled may still take effect. Give it a `request` id to be able to repeat it.

@@ -311,6 +311,8 @@ class Client(Blocking[AsyncClient]):
     tickets = blocking(AsyncClient.tickets)
     revoke_ticket = blocking(AsyncClient.revoke_ticket)
     make_read_only = blocking(AsyncClient.make_read_only)
+    salvage_files = blocking(AsyncClient.salvage_files)
+    dismiss_salvage = blocking(AsyncClient.dismiss_salvage)
     undo = blocking(AsyncClient.undo)
     undo_prefix = blocking(AsyncClient.undo_prefix)
     empty_trash = blocking(AsyncClient.empty_trash)

@@ -190,3 +190,22 @@ pub struct PurgeProgress {
     /// `done`, `erasing`, `behind`, `blocked`, `failed`, `unreachable` or `unsupported`.
     pub state: String,
 }
+
+/// A node's salvage files that no user has dismissed.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct SalvageFiles {
+    pub files: Vec<SalvageFile>,
+}
+
+/// A file with the values that a repair or a rollback has removed from a database. `kvdb import` reads it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct SalvageFile {
+    pub bytes: u64,
+    pub database: String,
+    /// The name by which it is dismissed.
+    pub name: String,
+    /// The absolute path on the node's machine.
+    pub path: String,
+}

@@ -20,8 +20,10 @@ use std::time::Duration;
 use crdt::DatabaseName;
 use parking_lot::Mutex;
 
-use crate::{Backlog, Client, ClientError, backlog};
+use crate::api::SalvageFiles;
+use crate::{Backlog, Client, ClientError, Method, backlog, salvage};
 use router::{Router, Servers};
+use server::Call;
 
 pub use database::AsyncDatabase;
 pub use lease::{AsyncLease, AsyncRegistration};
@@ -108,6 +110,27 @@ impl AsyncClient {
     /// As [`Client::wait_sent`].
     pub async fn wait_sent(&self, timeout: Duration) -> Result<Backlog, ClientError> {
         self.servers.ask_only(backlog::path(Some(timeout))).await
+    }
+
+    /// Lists the server's salvage files that no user has dismissed.
+    ///
+    /// # Errors
+    /// As [`Client::salvage_files`], or the client has several servers.
+    pub async fn salvage_files(&self) -> Result<SalvageFiles, ClientError> {
+        self.servers.ask_only(salvage::PATH.to_owned()).await
+    }
+
+    /// Ends the condition of a salvage file: see [`Client::dismiss_salvage`].
+    ///
+    /// # Errors
+    /// As [`Client::dismiss_salvage`], or the client has several servers.
+    pub async fn dismiss_salvage(&self, file: &str) -> Result<SalvageFiles, ClientError> {
+        let call = Call {
+            method: Method::POST,
+            path: salvage::dismissal_path(file),
+            ..Call::default()
+        };
+        self.servers.call_only(&call).await
     }
 }
 

@@ -42,10 +42,16 @@ impl Servers {
         &self,
         path: String,
     ) -> Result<T, ClientError> {
-        let (_, body) = crate::backlog::only(&self.all)?
-            .fetch(&Call::get(path))
-            .await?;
-        parse_json(&body, true)
+        self.call_only(&Call::get(path)).await
+    }
+
+    /// Sends any request to the only server.
+    pub(super) async fn call_only<T: DeserializeOwned>(
+        &self,
+        call: &Call,
+    ) -> Result<T, ClientError> {
+        let (_, body) = crate::backlog::only(&self.all)?.fetch(call).await?;
+        parse_json(&body, call.reads)
     }
 }
 

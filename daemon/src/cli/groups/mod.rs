@@ -96,7 +96,7 @@ pub(super) struct PauseArgs {
 pub(super) struct UnsubscribeArgs {
     #[command(flatten)]
     database: DatabaseArgs,
-    /// Remove the copy even if it is the last copy of some writes; first run `kvdb export --db NAME > FILE`
+    /// Remove the copy even if it is the last copy of some writes; first run `kvdb export --siblings --db NAME > FILE`
     #[arg(long)]
     force: bool,
     #[command(flatten)]

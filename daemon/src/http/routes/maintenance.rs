@@ -17,7 +17,7 @@ use crate::http::route::{Route, route};
 use crate::limits::MAX_BACKUPS_KEPT;
 use crate::problem::Problem;
 use crate::service::fleet::resolve_peer;
-use crate::service::{maintenance, repair};
+use crate::service::{maintenance, repair, salvage};
 
 const TO: Param = param("to", RequiredText, "Absolute path on the node's machine");
 const KEEP: Param = param("keep", Number(1, MAX_BACKUPS_KEPT), "Backups to keep");
@@ -39,6 +39,7 @@ const LOSE: Param = param("lose", Flag, "Accept losing writes that the peer lack
 const CID: Param = param("cid", Text, "The block to discard");
 const ALL: Param = param("all", Flag, "Discard all blocks");
 const PEER: Param = param("peer", RequiredText, "The id of the peer");
+const FILE: Param = param("file", RequiredText, "The name of the salvage file");
 
 pub(super) fn all() -> Vec<Route> {
     vec![
@@ -47,6 +48,8 @@ pub(super) fn all() -> Vec<Route> {
         route("verify", Admin, routes!(verify)).with(&[COMPARE, PROGRESS]),
         route("disagreements", Read, routes!(disagreements)),
         route("repair", Admin, routes!(repair)).with(&[SOURCE, LOSE]),
+        route("salvage", Read, routes!(salvage_files)),
+        route("salvage", Admin, routes!(dismiss_salvage)).with(&[FILE]),
         route("quarantine", Read, routes!(quarantine)),
         route("quarantine", Admin, routes!(forget_blocks)).with(&[CID, ALL]),
         route("known_peers", Read, routes!(known_peers)),
@@ -114,6 +117,19 @@ async fn repair(call: Call) -> Reply<api::Repaired> {
         RepairLoss::Refuse
     };
     Ok(Json(repair::repair(&call.caller, &name, from, loss).await?))
+}
+
+/// Lists the files of values that repairs and rollbacks have saved, unless they are dismissed.
+#[utoipa::path(get, path = "/v1/salvage", responses((status = 200, body = api::SalvageFiles)))]
+async fn salvage_files(call: Call) -> Reply<api::SalvageFiles> {
+    salvage::list(&call.caller).await.map(Json)
+}
+
+/// Ends the health condition of a salvage file, keeps the file, and lists the remaining ones.
+#[utoipa::path(post, path = "/v1/salvage/dismiss", responses((status = 200, body = api::SalvageFiles)))]
+async fn dismiss_salvage(call: Call) -> Reply<api::SalvageFiles> {
+    let file = call.params.required::<String>(FILE)?;
+    salvage::dismiss(&call.caller, &file).await.map(Json)
 }
 
 /// Lists the blocks that cannot be merged.

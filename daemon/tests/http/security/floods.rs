@@ -59,6 +59,8 @@ GET blocks?limit=250 | | 200
 GET verify | | 200
 GET disagreements | | 200
 POST repair?from={peer} | | 503
+GET /v1/salvage | | 200
+POST /v1/salvage/dismiss?file=d-1.ndjson | | 400
 GET quarantine | | 200
 DELETE quarantine?all=true | | 200
 GET known-peers | | 200

@@ -13,6 +13,7 @@ const LASTING: &[Reason] = &[
     Reason::PeerUnreachable,
     Reason::Removed,
     Reason::SeedUnreachable,
+    Reason::WritesSalvaged,
 ];
 
 impl Monitor {

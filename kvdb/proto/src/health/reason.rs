@@ -22,12 +22,12 @@ impl Severity {
 }
 
 macro_rules! reasons {
-    ($(#[$doc:meta] $variant:ident = $name:literal, $severity:ident, after $grace:literal s;)+) => {
+    ($($(#[$doc:meta])+ $variant:ident = $name:literal, $severity:ident, after $grace:literal s;)+) => {
         /// The kind of a [`Condition`](super::Condition). Critical reasons sort first.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         #[non_exhaustive]
         pub enum Reason {
-            $(#[$doc] $variant,)+
+            $($(#[$doc])+ $variant,)+
         }
 
         impl Reason {
@@ -161,4 +161,7 @@ reasons! {
     DatabaseCorrupt = "database_corrupt", Critical, after 0 s;
     /// An attempt of a retried put has reached this holder late, and has changed a key's value.
     LateAttempt = "late_attempt", Warning, after 0 s;
+    /// A repair or a rollback has saved values in a file that no user has dismissed.
+    #[doc(hidden, alias = "internal")]
+    WritesSalvaged = "writes_salvaged", Warning, after 0 s;
 }

@@ -6,6 +6,7 @@
 //! The manifest is written last. Unchanged files are recognized by store id, name, length and a hash of the last 64 KiB, since an
 //! older disk image reuses names. RocksDB's backup engine is not used: its C API reports no progress and verifies only lengths.
 
+pub(crate) mod links;
 pub(crate) mod restore;
 mod space;
 mod target;

@@ -80,17 +80,7 @@ pub fn restore_while(
             given: directories.len(),
         });
     }
-    if let Some(newer) = manifest
-        .shards
-        .iter()
-        .map(|shard| shard.format)
-        .find(|format| *format > STORE_FORMAT)
-    {
-        return Err(BackupError::OtherFormat {
-            path: backup.to_owned(),
-            found: format!("store {newer}"),
-        });
-    }
+    check_format(backup, &manifest)?;
     directories
         .iter()
         .try_for_each(|directory| begin(directory))?;
@@ -102,6 +92,17 @@ pub fn restore_while(
     })?;
     end(directories)?;
     Ok(super::info(number, &manifest))
+}
+
+/// Refuses the stores of a later release.
+pub(super) fn check_format(backup: &Path, manifest: &Manifest) -> Result<(), BackupError> {
+    match manifest.shards.iter().find(|it| it.format > STORE_FORMAT) {
+        Some(newer) => Err(BackupError::OtherFormat {
+            path: backup.to_owned(),
+            found: format!("store {}", newer.format),
+        }),
+        None => Ok(()),
+    }
 }
 
 fn copy_back(
@@ -252,7 +253,7 @@ pub fn verify(
     Ok(verified)
 }
 
-fn choose(target: &Target, number: Option<u64>) -> Result<(u64, Manifest), BackupError> {
+pub(super) fn choose(target: &Target, number: Option<u64>) -> Result<(u64, Manifest), BackupError> {
     let mut manifests = target.manifests()?;
     let number = number.or_else(|| manifests.last_key_value().map(|(last, _)| *last));
     let found = number.and_then(|number| Some((number, manifests.remove(&number)?)));
