@@ -473,7 +473,7 @@ fn unreadable_database_blocks_no_other_and_is_rebuilt_from_a_peer() {
         let (code, out, err) = run_retrying(&a, &[&repair[..], &["--lose"]].concat());
         assert_eq!(code, Some(0), "{name}: {err}");
         let saved = std::fs::read_to_string(out.trim_end().rsplit(' ').next().unwrap()).unwrap();
-        assert_eq!(saved.lines().count(), *values, "{name}: {saved}");
+        assert_eq!(saved.matches("\"key\"").count(), *values, "{name}: {saved}");
         wait_digests(&a, &b, name);
         assert_eq!(run(&a, &["put", "/after", "1", "--db", name]).0, Some(0));
         wait_digests(&a, &b, name);
@@ -558,7 +558,7 @@ fn cli_reports_corruption_and_repairs_it_from_a_peer() {
     let file = out.trim_end().rsplit(' ').next().unwrap();
     let saved = std::fs::read_to_string(file).unwrap();
     assert!(
-        saved.lines().count() == 1 && saved.contains("\"key\":\"/k/000011\""),
+        saved.matches("\"key\"").count() == 1 && saved.contains("\"key\":\"/k/000011\""),
         "{saved}"
     );
     let (code, out, err) = on(&["verify", "--from", peer]);
