@@ -132,8 +132,9 @@ impl<'a> List<'a> {
         ];
         let members = places.map(|place| self.items(details, place));
         for child in members.into_iter().flatten().chain(methods) {
-            let inherits =
-                own_kind == "trait" || own_kind == "variant" || kind(child).0 == "variant";
+            // A variant has its enum's visibility, unless it is marked as internal.
+            let is_variant = kind(child).0 == "variant" && child["visibility"] != "crate";
+            let inherits = own_kind == "trait" || own_kind == "variant" || is_variant;
             if inherits || child["visibility"] == "public" {
                 self.child(path, child);
             }
