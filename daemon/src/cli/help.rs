@@ -237,6 +237,7 @@ are missing, run `kvdb fleet recover`.
 Examples:
   kvdb backup /backups
   kvdb backup verify /backups
+  kvdb export --siblings /rack --backup /backups   # to import deleted keys again
   kvdb restore /backups restored --keep-identity   # only if the original node is gone
   kvdb up --data-dir restored                      # or `kvdb peer`, for a standalone peer";
 
@@ -257,7 +258,6 @@ Only --siblings keeps the losing values of conflicts; each line is then {"key": 
 
 Examples:
   kvdb export --siblings /rack > rack.ndjson
-  kvdb export --siblings /rack --backup /var/backups/kvdb > rack.ndjson
   kvdb import rack.ndjson --db inventory"#;
 
 pub(super) const TEST_CLUSTER: &str = "\
