@@ -59,6 +59,15 @@ impl Job {
         }
     }
 
+    /// Whether the job was planned for this [copy](super::StoredReplica::copy) of its database. Only then may it purge the trash.
+    ///
+    /// A repair during the job can bring a purged value back, which the new copy then loses after the job's truncation point. If the job
+    /// stored its horizon in that trash, the repetition for the new copy would spare the value.
+    #[doc(hidden, alias = "internal")]
+    pub fn is_for_copy(self, copy: u64) -> bool {
+        matches!(self, Self::Erase(_, target) if target.copy == copy)
+    }
+
     /// The next step, or the outcome of the job.
     pub fn after(self, step: Step, result: StepResult) -> ControlFlow<PurgeState, Step> {
         let floor = match (step, result) {

@@ -124,6 +124,8 @@ pub(super) struct Purge {
     pub(super) peers: Peers,
     pub(super) search: LateSearch,
     attempts: Attempts,
+    /// A job was started for this horizon. An earlier horizon's job can have the same target, but may have spared the trash.
+    has_job: bool,
 }
 
 impl Purge {
@@ -134,6 +136,7 @@ impl Purge {
             peers: Peers::default(),
             search: LateSearch::default(),
             attempts: Attempts::default(),
+            has_job: false,
         }
     }
 
@@ -177,6 +180,7 @@ impl Purge {
         let database = self.request.database;
         match &mut self.phase {
             Phase::Due(target) if self.attempts.next_at <= now => {
+                self.has_job = true;
                 Some(Job::Erase(database, *target))
             }
             Phase::Staged { discard_at, .. } if *discard_at <= now => {
@@ -347,6 +351,7 @@ impl PurgeMachine {
         match self.running.take() {
             Some(Job::Erase(database, target)) => {
                 if let Some(purge) = self.purges.get_mut(&database)
+                    && purge.has_job
                     && purge.phase == Phase::Due(target)
                 {
                     purge.attempts.finished(state, now);

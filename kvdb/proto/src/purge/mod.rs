@@ -20,6 +20,7 @@
 //! | A node stops just after discarding a snapshot | Each chunk updates a record in the same write, and completion is tied to that record |
 //! | A node is restored, repaired or wiped | Completion is tied to the local copy; peers ask again at each new session and once a minute |
 //! | The trash has the value | The job erases the entries up to its truncation point, once for each horizon |
+//! | A repair or another purge overtakes the job | The job leaves the trash of a new copy alone, and completes only its own horizon |
 //! | A former holder has remains | A node without the database erases those of all removed copies |
 //! | A peer predates purge | It refuses `/kvdb/purge/1`, sees only a delete and a higher floor, and stays pending |
 

@@ -65,7 +65,7 @@ impl PurgeScheduler {
     }
 
     /// What an action from the last poll erases from the trash. The driver does that at the job's [`Step::Sync`](super::Step::Sync), before
-    /// the sync.
+    /// the sync, if the job [is still for the stored copy](Job::is_for_copy).
     #[doc(hidden, alias = "internal")]
     pub fn trash_purge(&self, action: &Action) -> Option<TrashPurge> {
         let Action::Run(Job::Erase(database, target)) = action else {

@@ -92,6 +92,18 @@ fn purge_during_an_erasure_needs_another() {
 }
 
 #[test]
+fn purge_during_an_erasure_of_the_same_revision_needs_another() {
+    let mut machine = PurgeMachine::default();
+    accept(&mut machine, 5, replica(6));
+    assert!(job(&mut machine, START).is_some());
+    accept(&mut machine, 6, replica(6));
+    machine.finished(Done, START);
+    assert_eq!(accept(&mut machine, 6, replica(6)), Erasing);
+    assert_eq!(erase(&mut machine), 6);
+    assert_eq!(accept(&mut machine, 6, replica(6)), Done);
+}
+
+#[test]
 fn blocked_erasure_is_retried_after_a_delay() {
     let mut machine = PurgeMachine::default();
     accept(&mut machine, 5, replica(5));
