@@ -12,9 +12,11 @@ use crdt::{
     View, WallTime, WriteSet,
 };
 use hoarder_proto::StoreId;
+use kvdb_proto::internal::trash::TrashPurge;
 use thiserror::Error;
 
 use crate::ids::{BlockId, DatabaseKey};
+use crate::trash::Trashes;
 
 /// An injected or real error of the store.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -103,6 +105,8 @@ pub struct SimDisk {
     deleted: Vec<Deleted>,
     /// Oldest first.
     states: Vec<StoreOpening>,
+    /// Only a standalone node has them.
+    pub(crate) trashes: Option<Trashes>,
     /// What goes wrong.
     pub faults: DiskFaults,
 }
@@ -124,6 +128,9 @@ impl SimDisk {
     pub fn drop_database(&mut self, database: DatabaseId) {
         if !self.databases.remove(&database) {
             return;
+        }
+        if let Some(trashes) = &mut self.trashes {
+            trashes.drop_database(database);
         }
         let mut had = Vec::new();
         for (at, batch) in self.history.iter_mut().enumerate() {
@@ -270,6 +277,9 @@ impl SimDisk {
     pub fn cut(&mut self, batches: usize) -> usize {
         let lost = self.history.len().saturating_sub(batches);
         self.history.truncate(batches);
+        if let Some(trashes) = &mut self.trashes {
+            trashes.cut(self.history.len());
+        }
         self.synced = self.history.len();
         self.said = self.synced;
         if lost > 0 {
@@ -282,6 +292,21 @@ impl SimDisk {
     pub fn settle(&mut self) {
         self.synced = self.history.len();
         self.said = self.synced;
+        self.sync_trashes();
+    }
+
+    fn sync_trashes(&mut self) {
+        if let Some(trashes) = &mut self.trashes {
+            trashes.sync(self.history.len());
+        }
+    }
+
+    /// Erases the entries that a purge covers, without a sync. `None` if the disk has no trash for the database.
+    pub(crate) fn purge_trash(&mut self, database: DatabaseId, purge: &TrashPurge) -> Option<()> {
+        self.databases.get(&database)?;
+        let trashes = self.trashes.as_mut()?;
+        trashes.purge(database, purge, self.history.len());
+        Some(())
     }
 
     /// Everything is lost.
@@ -368,7 +393,12 @@ impl Store for SimDisk {
             return Err(DiskError::Full);
         }
         if !writes.is_empty() {
-            self.live.commit(writes, durability)?;
+            match &mut self.trashes {
+                Some(trashes) => {
+                    trashes.commit(&mut self.live, writes, durability, self.history.len())?
+                }
+                None => self.live.commit(writes, durability)?,
+            }
             self.history.push(writes.into());
             if !self.faults.damaged_rows.is_empty() {
                 for (set, row) in writes
@@ -385,10 +415,12 @@ impl Store for SimDisk {
             return Err(DiskError::Ended);
         }
         if durability == Durability::Sync {
-            self.end_sync(self.history.len())
-        } else {
-            Ok(())
+            self.end_sync(self.history.len())?;
+            if !self.faults.lying {
+                self.sync_trashes();
+            }
         }
+        Ok(())
     }
 }
 

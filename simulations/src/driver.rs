@@ -81,6 +81,7 @@ impl World {
     #[expect(clippy::too_many_lines, reason = "one arm per output")]
     pub(crate) fn output(&mut self, id: NodeId, output: Output<Reservation>) {
         self.group_output(id, &output);
+        self.repair_output(id, &output);
         match output {
             Output::Dial {
                 target,

@@ -74,6 +74,8 @@ impl World {
         };
         if let Some(databases) = fleet {
             node.databases = databases.into_iter().collect();
+        } else {
+            node.disk_mut().trashes.get_or_insert_default();
         }
         node.start(self.now, configuration, &mut random);
         let databases = node.databases.clone();

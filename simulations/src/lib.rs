@@ -16,6 +16,7 @@
 //! | Counters | The ops, the request ids, the lookups and the end of a writer | The sequence of an add |
 //! | Expiry, request cleanup | `CleanupMachine` | |
 //! | Purge | `PurgeScheduler` and the steps of each job | The request exchange; a model of the values left in files |
+//! | Trash | The losses of commits and joins, and the rules of a purge | The entries, which have no limits; the steps of a repair |
 //! | Ticket groups | `Group`, `unsent_on_leaving`, and the repair that rolls a reader back | The calls and the background task. Requests take no time |
 //! | Compaction | The plan | The schedule, without history pressure or the hard limit |
 //! | Listings, siblings, watches | Holder selection, queries, watch resumption | The tasks at both ends of a read |
@@ -38,7 +39,7 @@
 //!
 //! - The real store, libp2p, HTTP, tokens and the clients' retry logic.
 //! - Discovery, relays, connection gating and the join protocol's streams. Nodes start with each other's addresses.
-//! - Backups, restores, repairs, moves between directories, and reopening a failed store: the process restarts instead.
+//! - Backups, restores, the comparison and salvage of a repair, moves between directories, and reopening a failed store: the process restarts instead.
 //! - Disk usage. Tests declare a disk full.
 //! - Changing N and W in one call, and the code of older releases. An old member runs today's code at an earlier protocol level.
 //! - The exchange of clocks between standalone peers, and the write-back of `confirmed` listings.
@@ -82,6 +83,7 @@ mod streams;
 pub mod time;
 pub mod tool;
 pub mod trace;
+mod trash;
 mod watchers;
 pub mod workload;
 pub mod world;

@@ -149,6 +149,8 @@ pub struct Process {
     /// The duplicate cache of gossip, by message hash.
     pub(crate) seen: BTreeMap<u64, Time>,
     pub(crate) poisoned: bool,
+    /// A repair of the `repair` directive is in progress.
+    pub(crate) is_repairing: bool,
     /// The store views of outgoing snapshots.
     pub(crate) views: BTreeMap<SnapshotId, PlainView<MemoryStore>>,
     /// The age of each database's revisions.
@@ -352,6 +354,7 @@ impl Node {
             subscribed: BTreeMap::new(),
             seen: BTreeMap::new(),
             poisoned: false,
+            is_repairing: false,
             views: BTreeMap::new(),
             ages: BTreeMap::new(),
             recent: BTreeMap::new(),

@@ -14,6 +14,7 @@ use kvdb_proto::replication::sync::{ReadFrom, SessionId};
 
 use crate::fleet::{Fleet, FleetEvent};
 use crate::maintenance::purge::Purges;
+use crate::maintenance::trash::FinishedPurges;
 use crate::net::{ConnId, Net, Side, StreamId, StreamSide};
 use crate::node::{Node, Process, Reservation, Sender};
 use crate::observe::{Checker, ClientId, NodeId, Observation, Violation, WorldView};
@@ -221,6 +222,7 @@ pub struct World {
     /// The number of the last background task.
     pub(crate) tasks: u64,
     pub(crate) purges: Purges,
+    pub(crate) finished_purges: FinishedPurges,
     pub(crate) groups: crate::groups::Groups,
 }
 
@@ -304,6 +306,7 @@ impl World {
             fleet,
             tasks: 0,
             purges: Purges::default(),
+            finished_purges: FinishedPurges::default(),
             groups: crate::groups::Groups::of(&scenario.script),
         };
         let peers = world.nodes.iter().map(|node| (node.peer, node.id));
@@ -478,6 +481,7 @@ impl World {
 
     pub(crate) fn observe(&mut self, observation: &Observation<'_>) {
         self.track_files(observation);
+        self.audit_trash(observation);
         self.audit_groups(observation);
         let mut checkers = std::mem::take(&mut self.checkers);
         for checker in &mut checkers {

@@ -11,6 +11,9 @@ mutations! {
     ExposedRetryConfirmed "fleet-exposed-retry-confirmed" "A retry is confirmed although another attempt may have superseded the value."
     ExpiryUnsettled "fleet-expiry-unsettled" "A settlement leaves each attempt its own expiry."
     EndedAttemptForgotten "fleet-ended-attempt-forgotten" "An agreed write that replaces an attempt does not end the higher ones."
+    PurgeSkipsTrash "purge-skips-trash" "A purge erases nothing from the trash."
+    TrashHorizonIgnored "trash-horizon-ignored" "Each repetition of a purge erases the trash again."
+    RepairKeepsTrashHorizon "repair-keeps-trash-horizon" "The trash keeps its horizon after a repair from a copy that lacks it."
 }
 
 #[cfg(not(feature = "mutations"))]

@@ -111,7 +111,7 @@ impl Check for Confirmed {
         }
         if let Observation::Fleet(crate::fleet::FleetObservation::Released { node, database }) =
             seen
-            && model.has_group
+            && model.may_discard()
         {
             self.confirmed.remove(&CopyId::new(*node, *database));
         }

@@ -50,6 +50,7 @@ use crate::scenario::Scenario;
 use crate::script::Script;
 use crate::time::Time;
 
+pub(crate) use model::replaces;
 pub use model::{Copy, Model, Put, needs, switches};
 
 #[doc(hidden)]
@@ -142,6 +143,7 @@ pub fn all(scenario: &Scenario) -> Vec<Box<dyn Checker>> {
     let retention = retention::Retention::new(scenario.upkeep.grace_ms);
     let mut all = Checkers::new();
     all.model.has_group = crate::groups::Groups::of(&scenario.script).is_enabled();
+    all.model.has_repairs = Directives::of(&scenario.script).repair_percent.is_some();
     if scenario.fleet.members > 0 {
         let upgrades = Directives::of(&scenario.script).upgrades;
         all.model.quorums.is_outdated = upgrades.has_level_2();
@@ -267,7 +269,7 @@ impl Checkers {
         let wall = world.wall(node, at);
         for set in sets {
             let is_edge = !world.members.is_empty() && !world.members.contains(&node);
-            if model::replaces(set) && self.model.has_group {
+            if model::replaces(set) && self.model.may_discard() {
                 let database = set.database;
                 let released = FleetObservation::Released { node, database };
                 self.each(|check, model| check.seen(&Observation::Fleet(&released), model))?;

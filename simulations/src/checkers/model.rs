@@ -263,6 +263,8 @@ struct Folded {
 pub struct Model {
     /// The nodes form a ticket group, so they may discard blocks or be shut out. The group's own checks say when.
     pub(crate) has_group: bool,
+    /// Standalone peers repair from each other, so they may discard blocks.
+    pub(crate) has_repairs: bool,
     /// The time.
     pub now: Time,
     /// The first block committed under each dot.
@@ -291,6 +293,11 @@ pub struct Model {
 }
 
 impl Model {
+    /// Whether a standalone node may replace its copy, and lose the writes that only it had.
+    pub(super) fn may_discard(&self) -> bool {
+        self.has_group || self.has_repairs
+    }
+
     /// A node's copy, empty if it has none.
     #[must_use]
     pub fn copy(&self, node: NodeId, database: DatabaseId) -> &Copy {
@@ -559,7 +566,7 @@ pub fn switches(set: &WriteSet) -> bool {
 }
 
 /// Whether a write set switches to a snapshot and discards the blocks that it lacks, as a rebase does.
-pub(super) fn replaces(set: &WriteSet) -> bool {
+pub(crate) fn replaces(set: &WriteSet) -> bool {
     set.snapshot
         .iter()
         .any(|write| matches!(write, SnapshotWrite::Replace { .. }))

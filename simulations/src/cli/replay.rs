@@ -41,7 +41,7 @@ pub(super) fn replay(args: &ReplayArgs) -> Result<(), Failure> {
     let minimal: Option<Minimal> = args.only.as_deref().map(read_json).transpose()?;
     let extras = Extras {
         checkers: vec![Box::new(recorder.clone())],
-        sink: Some(recorder.group_sink()),
+        sink: Some(recorder.note_sink()),
         ..minimal.map(Minimal::extras).unwrap_or_default()
     };
     let ended = pool::guarded(|| run(&scenario, args.seed, extras));

@@ -30,6 +30,7 @@
 //! max-open 1              # members close idle databases beyond this number
 //! quiet 20 80 reads       # from 20 s to 80 s clients only read; or do nothing
 //! purge 3                 # a random node purges a database every 3 s on average, with or without a fleet
+//! repair 40               # without a fleet or a group: a node repairs from the peer of 40 % of its new streams
 //! expect watch 3          # those watches deliver each confirmed write within 3 s; implies `readers`
 //! expect no-copy          # no member claims a database after the clients have started
 //! expect stable           # no member changes its view or its readiness after the clients have started
@@ -151,6 +152,8 @@ pub(crate) struct Directives {
     pub(crate) quiet: Range<Time>,
     pub(crate) quiet_reads: bool,
     pub(crate) purge: Option<Time>,
+    /// The share of new streams over which a standalone peer repairs its copy.
+    pub(crate) repair_percent: Option<u64>,
     pub(crate) drill: Option<PlannedDrill>,
     pub(crate) expect: Expectations,
     pub(crate) steps: Vec<TimedStep>,
@@ -249,6 +252,9 @@ impl Directives {
             }
             ["purge", interval] => {
                 self.purge = Some(time(interval).filter(|&Time(micros)| micros > 0)?);
+            }
+            ["repair", percent] => {
+                self.repair_percent = Some(percent.parse().ok().filter(|it| *it <= 100)?);
             }
             ["readers"] => self.readers = true,
             ["expect", "watch", limit] => {

@@ -14,15 +14,13 @@ mod tickets;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::snapshot::Purpose;
 use crdt::testing::FakeVerifier;
-use crdt::{DatabaseId, ReplicaState, SnapshotWrite, Store as _, VersionVector, View as _};
+use crdt::{DatabaseId, ReplicaState, Store as _, VersionVector, View as _};
 use kvdb_proto::PeerId;
-use kvdb_proto::engine::machine::{Reply, Work};
 use kvdb_proto::internal::{GroupRules, Subscribers};
 use kvdb_proto::replication::access::Policy;
 use kvdb_proto::replication::machine::Output;
-use kvdb_proto::replication::sync::{Holders, RepairFailure};
+use kvdb_proto::replication::sync::Holders;
 use kvdb_sharing::{
     Departure, Group, GroupProtocol, Host, LocalCopy, Presence, Request, Response,
     SubscriptionState, SubscriptionView,
@@ -367,25 +365,12 @@ impl World {
         let plan = self.update_group(id, |group, host| group.as_mut()?.rollback(host, now))??;
         self.audit_rollback(id, &plan);
         self.note(Some(id), "group", || format!("{plan:?}"));
-        let frozen = true;
-        self.submit_then(
-            id,
-            Work::Freeze { database, frozen },
-            move |world, reply| {
-                let now = world.now;
-                let (Reply::Done(Ok(())), Some(process)) = (reply, world.process_mut(id)) else {
-                    world.update_group(id, |group, _| group.as_mut().map(Group::end_rollback));
-                    return;
-                };
-                let now = process.uptime(now).duration();
-                let purpose = Purpose::ReplaceAndLose;
-                for output in process.machine.repair(database, plan.from, purpose, now) {
-                    world.output(id, output);
-                }
-                world.arm(id);
-            },
-        );
+        self.start_repair(id, database, plan.from, move |it| it.end_rollback(id));
         Some(())
+    }
+
+    fn end_rollback(&mut self, id: NodeId) {
+        self.update_group(id, |group, _| group.as_mut().map(Group::end_rollback));
     }
 
     /// Checks an output of replication, starts an exchange on a new stream, and ends a rollback as `Database::repair` does.
@@ -409,15 +394,8 @@ impl World {
             self.note(Some(id), "group", || {
                 format!("the rollback ends: {outcome:?}")
             });
-            let database = *database;
-            let write = SnapshotWrite::Discard;
-            let frozen = false;
-            if outcome.as_ref().is_err_and(|it| *it != RepairFailure::Busy) {
-                self.submit_then(id, Work::Stage { database, write }, |_, _| ());
-            }
-            self.submit_then(id, Work::Freeze { database, frozen }, move |world, _| {
-                world.update_group(id, |group, _| group.as_mut().map(Group::end_rollback));
-            });
+            let failure = outcome.as_ref().err();
+            self.end_repair(id, *database, failure, move |it| it.end_rollback(id));
         }
     }
 }

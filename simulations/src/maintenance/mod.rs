@@ -3,6 +3,8 @@
 mod cleanup;
 mod compaction;
 pub(crate) mod purge;
+mod repair;
+pub(crate) mod trash;
 
 use std::sync::Arc;
 

@@ -2,7 +2,8 @@
 //!
 //! Files are modelled pessimistically: they contain what was stored at the last erasure, and everything committed since.
 //! A node that reports `Done` must have no purged value in them, and after the faults every replica must finish every
-//! purge that another one remembers. A holder that reports `Done` must also have no late copy of a purged value.
+//! purge that another one remembers. A holder that reports `Done` must also have no late copy of a purged value. The
+//! [trash](super::trash) has its own checks.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +20,7 @@ use crdt::{
 use kvdb_proto::ReadError;
 use kvdb_proto::engine::machine::{Reply, Work};
 use kvdb_proto::error::read_error;
+use kvdb_proto::internal::trash::TrashPurge;
 use kvdb_proto::internal::{Late, LateSearch};
 use kvdb_proto::purge::{
     Action, Job, PurgeMachine, PurgeScheduler, PurgeState, PurgeStore, Request, Step, StepResult,
@@ -28,6 +30,7 @@ use kvdb_proto::replication::access::Policy;
 use kvdb_proto::replication::status::{NetworkView, PeerStatus};
 
 use super::Network;
+use crate::checkers::replaces;
 use crate::fleet::FleetObservation;
 use crate::ids::{DatabaseRequest, PutId};
 use crate::node::Sender;
@@ -59,6 +62,12 @@ impl Purges {
             started.request.database == request.database
                 && request.horizon.dominates(&started.request.horizon)
         })
+    }
+
+    /// Whether a purge within the request's horizon covers the value.
+    pub(super) fn has_purged(&self, request: &Request, value: &PutId) -> bool {
+        self.covered_by(request)
+            .any(|purge| purge.merged.covers(&value.dot) && !purge.live.contains(value))
     }
 }
 
@@ -94,9 +103,17 @@ struct Files {
     last_chunk: u64,
     rows: u64,
     removals: u64,
+    /// Counts the repairs of a standalone node.
+    repairs: u64,
 }
 
 impl Host {
+    /// See [`StoredReplica::copy`].
+    fn copy(&self, database: &DatabaseId) -> u64 {
+        let files = self.files.get(database);
+        self.disk << 32 | files.map_or(0, |files| files.repairs << 16 | files.removals)
+    }
+
     fn committed(&mut self, set: &WriteSet) {
         let files = self.files.entry(set.database).or_default();
         files
@@ -237,7 +254,7 @@ impl PurgeStore for Inspector<'_> {
         let empty = Files::default();
         let files = host.files.get(&request.database).unwrap_or(&empty);
         Ok(Stored::Replica(StoredReplica {
-            copy: host.disk << 32 | files.removals,
+            copy: host.copy(&request.database),
             rows: files.rows,
             last_chunk: files.last_chunk,
             revision: state.meta.revision,
@@ -293,6 +310,9 @@ impl World {
                 let host = hosts.entry(*node).or_default();
                 for set in *writes {
                     host.committed(set);
+                    if replaces(set) && !self.fleet.is_enabled() {
+                        host.files.entry(set.database).or_default().repairs += 1;
+                    }
                     for (_, block) in &set.blocks {
                         for (request, key) in requested_puts(block) {
                             let puts = self
@@ -333,6 +353,7 @@ impl World {
             let hosts = self.purges.hosts.iter();
             let mut hosts = hosts
                 .filter(|(id, _)| self.has(**id, database))
+                .filter(|(id, _)| self.has_lost_horizon(**id, database) != Some(true))
                 .map(|(_, host)| {
                     let mut requests = host.scheduler.iter().flat_map(PurgeScheduler::requests);
                     (
@@ -344,6 +365,15 @@ impl World {
                 first.0.is_some() == first.1 && hosts.all(|other| other == first)
             })
         })
+    }
+
+    /// Repairs can discard every copy of a horizon's blocks. A node that had accepted it then stays behind until the next purge.
+    fn has_lost_horizon(&self, id: NodeId, database: &DatabaseId) -> Option<bool> {
+        self.fleet.directives.repair_percent?;
+        let mut requests = self.purges.hosts.get(&id)?.scheduler.as_ref()?.requests();
+        let request = requests.find(|it| it.database == *database)?;
+        let view = self.nodes.get(id)?.disk().contents().view(database).ok()?;
+        Some(!view.state().ok()?.merged().dominates(&request.horizon))
     }
 
     pub(super) fn start_purger(&mut self, id: NodeId) {
@@ -447,24 +477,28 @@ impl World {
 
     fn poll_purges(&mut self, id: NodeId) -> Option<()> {
         let me = self.peer_of(id)?;
-        let ((actions, pause), done) = self.update_purges(id, |scheduler, node, now| {
-            let polled = scheduler.poll(node, now.duration());
+        let (actions, pause, done) = self.update_purges(id, |scheduler, node, now| {
+            let (actions, pause) = scheduler.poll(node, now.duration());
+            let with_trash = |action| (scheduler.trash_purge(&action), action);
+            let actions: Vec<_> = actions.into_iter().map(with_trash).collect();
             let mut done: Vec<_> = scheduler.requests().cloned().collect();
             done.retain(|request| {
                 let status = scheduler.status(request.database, (me, &[me]), node, now.duration());
                 status.is_ok_and(|status| status == [(me, PurgeState::Done)])
             });
-            (polled, done)
+            (actions, pause, done)
         })?;
         self.purges.hosts.get_mut(&id)?.done = done.iter().map(|it| it.database).collect();
         for request in &done {
             self.check_erased(id, request);
             self.check_late_copies(id, request);
+            self.check_trash(id, request);
+            self.note_finished(id, request);
         }
         self.poll_purges_after(id, Time::from_duration(pause));
-        for action in actions {
+        for (trash, action) in actions {
             match action {
-                Action::Run(job) => _ = self.run_step(id, job, job.first_step()),
+                Action::Run(job) => _ = self.run_step(id, job, job.first_step(), trash),
                 Action::Send(peer, request) => {
                     _ = self.send_purge(id, self.node_of(&peer)?, request);
                 }
@@ -533,6 +567,7 @@ impl World {
                 });
                 if state == Some(PurgeState::Done) {
                     world.check_erased(to, &request);
+                    world.check_trash(to, &request);
                 }
                 slot.set(state.filter(|_| !world.net.is_cut(to, from)));
             }
@@ -563,18 +598,32 @@ impl World {
         });
     }
 
-    fn run_step(&mut self, id: NodeId, job: Job, step: Step) -> Option<()> {
+    fn run_step(
+        &mut self,
+        id: NodeId,
+        job: Job,
+        step: Step,
+        trash: Option<TrashPurge>,
+    ) -> Option<()> {
+        if let (Step::Sync(database), Some(purge)) = (step, &trash) {
+            if job.is_for_copy(self.purges.hosts.get(&id)?.copy(&database)) {
+                self.purge_trash(id, database, purge);
+            } else {
+                self.count("trash_job_outdated");
+            }
+        }
         let next = move |world: &mut Self, result| match job.after(step, result) {
-            ControlFlow::Continue(step) => _ = world.run_step(id, job, step),
+            ControlFlow::Continue(step) => _ = world.run_step(id, job, step, trash),
             ControlFlow::Break(state) => world.purge_completed(id, &Action::Run(job), state),
         };
+        let after_reply = next.clone();
         let replied = move |world: &mut Self, reply| {
             let result = match reply {
                 Reply::Done(Ok(())) => StepResult::Done,
                 Reply::Truncated(Ok(step)) => StepResult::Truncated(step.log_floor),
                 _ => StepResult::Failed,
             };
-            next(world, result);
+            after_reply(world, result);
         };
         match step {
             Step::Spread(database, timeout) => {

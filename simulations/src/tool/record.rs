@@ -17,7 +17,7 @@ use crate::time::Time;
 /// The kinds of records.
 pub const KINDS: &[&str] = &[
     "ask", "answer", "commit", "sync", "send", "ack", "publish", "take", "watch", "dial", "fleet",
-    "boot", "end", "fault", "alarm", "world", "group",
+    "boot", "end", "fault", "alarm", "world", "group", "trash", "repair",
 ];
 
 /// One event.
@@ -89,12 +89,12 @@ impl Recorder {
         std::mem::take(&mut *self.records.borrow_mut())
     }
 
-    /// Records the events of groups, which no checker observes.
+    /// Records the events of groups, trashes and repairs, which no checker observes.
     #[cfg(feature = "cli")]
-    pub(crate) fn group_sink(&self) -> crate::world::TraceSink {
+    pub(crate) fn note_sink(&self) -> crate::world::TraceSink {
         let recorder = self.clone();
         Box::new(move |line| {
-            if line.kind == "group" {
+            if matches!(line.kind, "group" | "trash" | "repair") {
                 recorder.keep(Record {
                     at: line.at,
                     node: line.node,

@@ -15,6 +15,7 @@ mod undo;
 use std::fmt;
 
 use bytes::Bytes;
+use crdt::internal::Flaw;
 use crdt::{Dot, Key, Stamp, VersionVector, WallTime};
 
 pub use limits::{DISK_SHARE, MAX_AGE_MS, MAX_OVERWRITTEN_BYTES, Queue, QueueTotals, TrashTotals};
@@ -84,17 +85,17 @@ pub struct TrashPurge {
 impl TrashPurge {
     /// Whether a trash that was last erased for the horizon `erased` must be erased again.
     pub fn is_due(&self, erased: &VersionVector) -> bool {
-        !erased.dominates(&self.horizon)
+        !erased.dominates(&self.horizon) || Flaw::TrashHorizonIgnored.is_active()
     }
 
     /// Whether it erases this entry.
     pub fn covers(&self, lost: &TrashedValue) -> bool {
-        lost.revision <= self.through
+        lost.revision <= self.through && !Flaw::PurgeSkipsTrash.is_active()
     }
 
     /// Whether the stored horizon still holds once a repair has replaced the copy by one with the blocks `merged`. An older copy may
     /// bring a purged value back, and lose it again.
     pub fn outlasts_replacement(erased: &VersionVector, merged: &VersionVector) -> bool {
-        merged.dominates(erased)
+        merged.dominates(erased) || Flaw::RepairKeepsTrashHorizon.is_active()
     }
 }
