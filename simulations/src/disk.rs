@@ -395,7 +395,7 @@ impl Store for SimDisk {
         if !writes.is_empty() {
             match &mut self.trashes {
                 Some(trashes) => {
-                    trashes.commit(&mut self.live, writes, durability, self.history.len())?
+                    trashes.commit(&mut self.live, writes, durability, self.history.len())?;
                 }
                 None => self.live.commit(writes, durability)?,
             }

@@ -173,7 +173,7 @@ impl Process {
 #[derive(Debug)]
 enum Life {
     Up(Box<Process>),
-    Down(SimDisk),
+    Down(Box<SimDisk>),
 }
 
 /// One node.
@@ -248,7 +248,7 @@ impl Node {
             interval: Time::secs(10),
             gone: false,
             incarnation: 0,
-            life: Life::Down(SimDisk::default()),
+            life: Life::Down(Box::default()),
             frozen: None,
             stalled: VecDeque::new(),
             stalls: Stalls::default(),
@@ -298,7 +298,7 @@ impl Node {
         let Life::Down(disk) = &mut self.life else {
             return;
         };
-        let mut disk = std::mem::take(disk);
+        let mut disk = std::mem::take(&mut **disk);
         for database in &self.databases {
             disk.create(*database);
         }
@@ -371,9 +371,9 @@ impl Node {
         self.stalled.clear();
         self.end_after_turn = None;
         self.end_in_commit = None;
-        let life = std::mem::replace(&mut self.life, Life::Down(SimDisk::default()));
+        let life = std::mem::replace(&mut self.life, Life::Down(Box::default()));
         self.life = match life {
-            Life::Up(process) => Life::Down(process.engine.into_store()),
+            Life::Up(process) => Life::Down(Box::new(process.engine.into_store())),
             down @ Life::Down(_) => down,
         };
     }

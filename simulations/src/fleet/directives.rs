@@ -253,9 +253,7 @@ impl Directives {
             ["purge", interval] => {
                 self.purge = Some(time(interval).filter(|&Time(micros)| micros > 0)?);
             }
-            ["repair", percent] => {
-                self.repair_percent = Some(percent.parse().ok().filter(|it| *it <= 100)?);
-            }
+            ["repair", percent] => self.repair_percent = Some(percent.parse().ok()?),
             ["readers"] => self.readers = true,
             ["expect", "watch", limit] => {
                 self.expect.watch = Some(time(limit)?);
