@@ -12,6 +12,7 @@ use kvdb_proto::format::layout::{self, Family};
 
 use super::removal::number_of;
 use super::shared_values::retained_bytes;
+use super::trash::TrashEdits;
 use super::{DiskUse, RocksStore, StoreError};
 
 /// The total number of rows sampled per store. Each database's share is clamped between `MIN_ROWS` and `MAX_ROWS`.
@@ -47,6 +48,8 @@ struct Estimate {
     blobs: u64,
     /// The large values that only the history needs.
     retained: u64,
+    /// The values that only the trash has, which count as neither live data nor history.
+    trashed: u64,
     history: u64,
     is_sampled: bool,
 }
@@ -88,6 +91,7 @@ impl RocksStore {
         let estimate = |id| Some((id, self.estimate(&id, limit).ok()?));
         let mut estimates: BTreeMap<_, _> = ids.into_iter().filter_map(estimate).collect();
         let mut unclaimed = self.blob_bytes()?.0 + self.unflushed(Family::Values)?;
+        let trashed: u64 = estimates.values().map(|it| it.trashed).sum();
         for is_sampled in [false, true] {
             let group: Vec<_> = estimates
                 .values_mut()
@@ -95,7 +99,10 @@ impl RocksStore {
                 .collect();
             let claimed: u64 = group.iter().map(|it| it.blobs).sum();
             let granted = if is_sampled {
+                // Small values in the trash take no blob bytes, so the sample is a lower bound.
                 unclaimed
+                    .saturating_sub(trashed)
+                    .max(claimed.min(unclaimed))
             } else {
                 claimed.min(unclaimed)
             };
@@ -182,10 +189,14 @@ impl RocksStore {
             blobs = scale(blobs, meta.keys, keys).max(tables(Family::Values));
         }
         let retained = retained_bytes(&self.0.inner, numbers.values)?;
+        let trashed = TrashEdits::new(&self.0.inner, numbers.values)?
+            .totals
+            .bytes();
         Ok(Estimate {
             rows: rows.min(most(Family::Rows)?),
             blobs: blobs + retained,
             retained,
+            trashed: trashed.saturating_sub(retained),
             history: meta.history_bytes.min(most(Family::Blocks)?),
             is_sampled,
         })
