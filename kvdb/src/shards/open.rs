@@ -138,8 +138,13 @@ impl Stores {
         } else {
             BTreeSet::new()
         };
+        let has_trash = open.iter().any(|it| it.store.has_trash());
         let mut shards = Vec::<Arc<Shard>>::new();
         for OpenStore { directory, store } in open {
+            // A new directory takes the node's choice. A store that cannot write loses no value either.
+            if has_trash {
+                drop(store.set_trash(true));
+            }
             let engine = match shards.first() {
                 Some(first) => first.engine.start_sibling(store.clone()),
                 None => EngineHandle::start(store.clone(), Arc::clone(signer)),
