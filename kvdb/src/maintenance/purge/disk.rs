@@ -21,7 +21,7 @@ use crate::maintenance::compaction::CompactError;
 use crate::maintenance::{Network, blocking};
 use crate::shards::markers::CHECKPOINT;
 use crate::shards::{FoundDatabase, PlaceError, Shard, Shards};
-use crate::store::RocksStore;
+use crate::store::{DatabaseRecord, RocksStore};
 use crate::transport::NetHandle;
 
 #[derive(Debug)]
@@ -64,11 +64,7 @@ impl PurgeStore for Disk {
                     }
                 }
                 let replica = StoredReplica {
-                    copy: fingerprint(&[
-                        &store.id().0,
-                        &record.store_id.0,
-                        &record.number.to_be_bytes(),
-                    ]),
+                    copy: copy_of(store, &record),
                     rows: record.row_number.into(),
                     last_chunk,
                     // Read after the version vector, so that the revision covers all blocks in `merged`.
@@ -130,7 +126,7 @@ impl Disk {
         let mut step = job.first_step();
         loop {
             let result = self
-                .perform(step, trash)
+                .perform(job, step, trash)
                 .await
                 .unwrap_or_else(|error| match error {
                     CompactError::Read(ReadError::Closed)
@@ -149,6 +145,7 @@ impl Disk {
 
     async fn perform(
         &self,
+        job: Job,
         step: Step,
         trash: Option<&TrashPurge>,
     ) -> Result<StepResult, CompactError> {
@@ -180,8 +177,12 @@ impl Disk {
                 let shard = self.shard_of(database).await?;
                 if let Some(purge) = trash.cloned() {
                     let shard = Arc::clone(&shard);
-                    blocking(move || shard.read(|store| store.purge_trash(&database, &purge)))
-                        .await?;
+                    let erase = move |store: &RocksStore| {
+                        let is_for_copy =
+                            |record: &DatabaseRecord| job.is_for_copy(copy_of(store, record));
+                        store.purge_trash(&database, &purge, is_for_copy)
+                    };
+                    blocking(move || shard.read(erase)).await?;
                 }
                 shard.engine.sync().await?;
             }
@@ -275,6 +276,15 @@ impl Disk {
         })
         .await
     }
+}
+
+/// See [`StoredReplica::copy`].
+fn copy_of(store: &RocksStore, record: &DatabaseRecord) -> u64 {
+    fingerprint(&[
+        &store.id().0,
+        &record.store_id.0,
+        &record.number.to_be_bytes(),
+    ])
 }
 
 fn fingerprint(parts: &[&[u8]]) -> u64 {

@@ -194,18 +194,38 @@ fn repeated_purge_spares_later_entries() {
     }
     fixture
         .store
-        .purge_trash(&fixture.id(), &purge(1, 2))
+        .purge_trash(&fixture.id(), &purge(1, 2), |_| true)
         .unwrap();
     assert_eq!(fixture.trashed_keys(), ["/later"]);
     // As after a restore.
     fixture
         .store
-        .purge_trash(&fixture.id(), &purge(1, 4))
+        .purge_trash(&fixture.id(), &purge(1, 4), |_| true)
         .unwrap();
     assert_eq!(fixture.trashed_keys(), ["/later"]);
     fixture
         .store
-        .purge_trash(&fixture.id(), &purge(2, 4))
+        .purge_trash(&fixture.id(), &purge(2, 4), |_| true)
+        .unwrap();
+    assert_eq!(fixture.trash(), []);
+}
+
+#[test]
+fn purge_that_a_repair_has_overtaken_is_repeated_in_full() {
+    let mut fixture = Fixture::with_trash();
+    let purge = |through| TrashPurge {
+        horizon: [(ReplicaId([1; 16]), 1)].into_iter().collect(),
+        through,
+    };
+    fixture.put("/returned", b"1");
+    fixture
+        .store
+        .purge_trash(&fixture.id(), &purge(1), |_| false)
+        .unwrap();
+    fixture.delete("/returned");
+    fixture
+        .store
+        .purge_trash(&fixture.id(), &purge(2), |_| true)
         .unwrap();
     assert_eq!(fixture.trash(), []);
 }

@@ -72,7 +72,7 @@ impl Observed {
             horizon: [(ReplicaId([0; 16]), self.purges)].into_iter().collect(),
             through: self.store.meta(database).unwrap().revision,
         };
-        self.store.purge_trash(database, &purge).unwrap();
+        self.store.purge_trash(database, &purge, |_| true).unwrap();
         self.lost.clear();
         self.optional.clear();
     }

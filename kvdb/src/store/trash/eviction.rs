@@ -14,7 +14,7 @@ use super::edits::totals;
 use super::erased_horizon;
 use crate::store::catalog::CopyNumbers;
 use crate::store::sweep::{BATCH_RECORDS, Sweep};
-use crate::store::{RocksStore, StoreError};
+use crate::store::{DatabaseRecord, RocksStore, StoreError};
 
 /// The trash of each database that has entries.
 pub(super) type Trashes = BTreeMap<DatabaseId, (CopyNumbers, TrashTotals)>;
@@ -177,29 +177,39 @@ impl RocksStore {
     pub(crate) fn empty_trash(&self, database: &DatabaseId) -> Result<u64, StoreError> {
         // Later entries stay, so that the call ends under constant writes.
         let through = self.meta(database)?.revision;
-        let erased = self.erase_entries(database, |lost| lost.revision <= through, |_| ())?;
+        let erased = self.erase_entries(database, |lost| lost.revision <= through, |_| Ok(()))?;
         self.0.inner.sync().map(|()| erased)
     }
 
-    /// Removes the entries that a purge covers. The purge then syncs the store, and rewrites its files.
+    /// Removes the entries that a purge covers. The purge then syncs the store, and rewrites its files. The horizon is stored only if
+    /// the purge was planned for the present copy.
     pub(crate) fn purge_trash(
         &self,
         database: &DatabaseId,
         purge: &TrashPurge,
+        is_for_copy: impl Fn(&DatabaseRecord) -> bool,
     ) -> Result<(), StoreError> {
-        if !self.has_trash() {
+        let values = self.numbers(database)?.values;
+        // A database that was moved while the node was stopped can bring entries to a store without a trash.
+        if !self.has_trash() && totals(&self.0.inner, TrashKeys(values))?.entries() == 0 {
             return Ok(());
         }
-        let values = self.numbers(database)?.values;
         if !purge.is_due(&erased_horizon(&self.0.inner, values)?) {
             return Ok(());
         }
         let family = self.0.inner.family(Family::Values);
         let note_horizon = |sweep: &mut Sweep<'_>| {
-            let key = TrashKeys(values).horizon();
-            sweep
-                .batch
-                .put_cf(family, key, encode_horizon(&purge.horizon).bytes());
+            let records = self.databases()?;
+            if records
+                .iter()
+                .any(|record| record.id == *database && is_for_copy(record))
+            {
+                let key = TrashKeys(values).horizon();
+                sweep
+                    .batch
+                    .put_cf(family, key, encode_horizon(&purge.horizon).bytes());
+            }
+            Ok(())
         };
         self.erase_entries(database, |lost| purge.covers(lost), note_horizon)
             .map(drop)
@@ -210,7 +220,7 @@ impl RocksStore {
         &self,
         database: &DatabaseId,
         is_erased: impl Fn(&TrashedValue) -> bool,
-        finish: impl FnOnce(&mut Sweep<'_>),
+        finish: impl FnOnce(&mut Sweep<'_>) -> Result<(), StoreError>,
     ) -> Result<u64, StoreError> {
         let values = self.numbers(database)?.values;
         self.clear_leftovers()?;
@@ -233,7 +243,7 @@ impl RocksStore {
                 erased += 1;
             }
             let Some(last) = entries.last() else {
-                finish(&mut sweep);
+                finish(&mut sweep)?;
                 return sweep.write(self).map(|()| erased);
             };
             range.start = [TrashKeys(values).entry(&last.key, &last.dot), vec![0]].concat();
