@@ -275,9 +275,10 @@ fn sibling_limit_is_enforced(mode: Mode) {
         (Some(64), Some("not_written"))
     );
     // The limit is the number of siblings that can be replicated.
-    let line = |count| {
-        json!({"key": "/k", "siblings": vec![json!({"encoding": "utf8", "value": "x"}); count]})
-            .to_string()
+    let line = |count: u32| {
+        let sibling = |number: u32| json!({"encoding": "utf8", "value": number.to_string()});
+        let siblings: Vec<_> = (0..count).map(sibling).collect();
+        json!({"key": "/k", "siblings": siblings}).to_string()
     };
     let fresh = TestNode::start();
     assert!(
@@ -301,6 +302,12 @@ fn sibling_limit_is_enforced(mode: Mode) {
             && said.contains("64"),
         "{said}"
     );
+    // Many writers can store the same value, and their export must import.
+    let equal = json!({"key": "/equal", "siblings": vec![json!({"value": "x"}); 65]});
+    let imported = fresh.kvdb(&["import"], equal.to_string().as_bytes());
+    assert!(imported.status.success());
+    let stored = fresh.db("GET", "siblings?key=/equal", b"").json();
+    assert_eq!(stored["siblings"].as_array().unwrap().len(), 1);
     assert_eq!(
         node.db("PUT", "keys/k", b"one").status,
         200,
