@@ -44,7 +44,8 @@ def test_write_after_the_read_survives(
 
     with HTTPServer(("127.0.0.1", 0), Interposer) as proxy:
         threading.Thread(target=proxy.serve_forever, daemon=True).start()
-        command = [BINARY, "resolve", "-r", "/n", "--keep=winner", f"--server=http://127.0.0.1:{proxy.server_port}"]
+        server = f"--server=http://127.0.0.1:{proxy.server_port}"
+        command = [str(BINARY), "resolve", "-r", "/n", "--keep=winner", server]
         done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=TIMEOUT, check=False)
         proxy.shutdown()
     assert (done.returncode, "skipped 1" in done.stderr) == (3, True), done.stderr
