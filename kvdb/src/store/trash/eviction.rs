@@ -77,11 +77,23 @@ impl RocksStore {
         }
         self.clear_leftovers()?;
         self.0.trash.has_grown.store(false, Relaxed);
-        let mut limit = self.trash_limit()?;
-        if shortfall > 0 {
-            limit = limit.min(sum(&self.trashes()?).bytes().saturating_sub(shortfall));
+        let limit = self.trash_limit()?;
+        if shortfall == 0 {
+            return self.trim_trash_to(limit, now);
         }
-        self.trim_trash_to(limit, now)
+        let before = sum(&self.trashes()?);
+        let limit = limit.min(before.bytes().saturating_sub(shortfall));
+        self.trim_trash_to(limit, now)?;
+        let remaining = sum(&self.trashes()?).entries();
+        let erased = before.entries().saturating_sub(remaining);
+        if erased > 0 {
+            tracing::warn!(
+                erased,
+                remaining,
+                "disk space is low, so values were erased from the trash"
+            );
+        }
+        Ok(())
     }
 
     pub(in crate::store) fn trim_trash_to(
