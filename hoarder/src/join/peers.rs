@@ -74,7 +74,6 @@ async fn refusal(
     node: &Node,
     members: &BTreeSet<PeerId>,
 ) -> Result<Option<FleetError>, FleetError> {
-    let has_keys = || node.databases().map(|all| all.iter().any(|it| it.keys > 0));
     let peers = &node.all_known_peers().await - members;
     let (state, command) = match (shared_database(node)?, peers.first()) {
         (Some(name), _) => (format!("shares {name} by tickets"), "peer"),
@@ -82,7 +81,7 @@ async fn refusal(
             format!("syncs with {} other(s), such as {peer}", peers.len()),
             "run",
         ),
-        (None, None) if is_peer(node)? && has_keys().map_err(failed)? => {
+        (None, None) if is_peer(node)? && has_data(node)? => {
             ("has private databases".to_owned(), "peer")
         }
         (None, None) => return Ok(None),
@@ -100,6 +99,16 @@ async fn refusal(
          that its peers cannot reach; the only way back is then `kvdb export --siblings`, and `kvdb import` at a peer",
         node.data_dir().display()
     ))))
+}
+
+/// The trash counts, because a fleet erases it, and after a mistaken delete it has the only copy.
+fn has_data(node: &Node) -> Result<bool, FleetError> {
+    let databases = node.databases().map_err(failed)?;
+    if databases.iter().any(|database| database.keys > 0) {
+        return Ok(true);
+    }
+    let trash = node.trash_usage().map_err(failed)?;
+    Ok(trash.is_some_and(|trash| trash.entries > 0))
 }
 
 /// One of the databases that the node subscribes to by ticket.
