@@ -50,7 +50,7 @@ func Within(age time.Duration) Option { return duration("within_ms", "Within", a
 func Overwrite() Option { return Option{name: "overwrite", value: "true"} }
 
 // Trash yields the values that the server has lost below a prefix, or with [Exact] at that one key, in key order.
-// Like the other calls of the trash, it needs a client with one server, and the scope admin.
+// Like the other calls of the trash, it needs a client with one server, and the scope admin. An undo also needs write.
 func (c *Client) Trash(ctx context.Context, prefix string, options ...Option) iter.Seq2[LostValue, error] {
 	return func(yield func(LostValue, error) bool) {
 		if err := c.listTrash(ctx, prefix, options, yield); err != nil {

@@ -1,4 +1,5 @@
 //! The trash and undo. Every operation needs the scope `admin`, because `read` does not cover values that were deleted weeks ago.
+//! An undo also needs `write`, like any put.
 
 use std::time::UNIX_EPOCH;
 
@@ -118,6 +119,7 @@ pub(crate) async fn undo(write: &Write<'_>, undo: &Undo) -> Result<api::UndoPage
     let caller = write.caller;
     let name = &write.database;
     let service = authorize(caller, name, &undo.selection)?;
+    caller.check_scope(Scope::Write)?;
     let _slot = caller.slot(Resource::Listings).await?;
     let options = write.options(service)?;
     let page = service.database(name).undo_page(undo, options).await;

@@ -37,10 +37,10 @@ pub(super) fn discard_history(node: &Node) {
     });
 }
 
-/// A stopped peer with one value in its trash.
+/// A stopped peer whose only data is one value in its trash.
 fn peer_with_a_loss() -> Node {
     let [mut node] = peers();
-    for line in ["db create notes", "put /k old", "rm /k", "put /kept x"] {
+    for line in ["db create notes", "put /k old", "rm /k"] {
         run(&node, line);
     }
     node.stop();
@@ -191,7 +191,10 @@ fn trash_needs_an_admin_token_that_covers_the_keys() {
     let root = run(&node, create);
     let token = |rest: &str| run(&node, &format!("token create {rest} --token {root}"));
     let user = token("user --scope read,write");
-    let tenant = token("tenant --scope admin --db notes --prefix /a");
+    let tenant = token("tenant --scope admin,write --db notes --prefix /a");
+    let auditor = token("auditor --scope admin");
+    assert_eq!(lost(&node, &format!("/ --token {auditor}")).len(), 2);
+    assert!(fails(&node, &format!("undo /a --token {auditor}"), 2).contains("write"));
     for line in ["trash", "trash --empty", "undo /a", "undo -r / --since 1h"] {
         assert!(fails(&node, &format!("{line} --token {user}"), 2).contains("admin"));
         assert!(fails(&node, &format!("{line} --token {tenant}"), 2).contains("limited"));

@@ -72,7 +72,10 @@ def since_params(since: datetime | Duration) -> dict[str, int]:
 
 
 class Trash:
-    """The calls of `AsyncClient` that concern its server's trash. They need one server, and the scope `admin`."""
+    """The calls of `AsyncClient` that concern its server's trash.
+
+    They need one server, and the scope `admin`. An undo also needs `write`.
+    """
 
     _transport: Transport
 

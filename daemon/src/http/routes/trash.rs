@@ -77,7 +77,7 @@ async fn empty_trash(call: Call) -> Reply<api::TrashEmptied> {
         .map(Json)
 }
 
-/// Puts back lost values, for up to 1,000 keys in one request.
+/// Puts back lost values, for up to 1,000 keys in one request. Also needs the scope `write`.
 #[utoipa::path(post, path = "/v1/databases/{db}/undo",
     responses((status = 200, body = api::UndoPage)))]
 async fn undo(call: Call) -> Reply<api::UndoPage> {
