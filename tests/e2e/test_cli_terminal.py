@@ -124,6 +124,25 @@ def test_recursive_delete_prints_a_command_that_undoes_it(cluster: Cluster) -> N
     assert re.search("trash .* 3 values, back to ", terminal(node, "status"))
 
 
+def test_typed_purge_asks_before_it_erases_other_keys_from_the_trash(cluster: Cluster) -> None:
+    node = cluster.peer("laptop")
+    node.cli("put", "/notes", "kept")
+    node.cli("rm", "/notes")
+
+    def typed(line: str, reply: str) -> subprocess.CompletedProcess[str]:
+        command = [str(program("script")), "-qec", f"exec {shlex.quote(str(BINARY))} {line}", "/dev/null"]
+        env = {**ENVIRONMENT, "KVDB_SERVER": node.url}
+        return subprocess.run(
+            command, env=env, input=reply, capture_output=True, text=True, timeout=TIMEOUT, check=False
+        )
+
+    declined = typed("purge /typo", "n\n")
+    assert (declined.returncode, "such as /notes" in declined.stdout) == (2, True), declined.stdout
+    assert "kept" in node.cli("trash", "--json")
+    assert typed("purge /notes", "n\n").returncode == 0
+    assert node.cli("trash", "--json") == ""
+
+
 def test_recursive_delete_promises_no_undo_without_a_trash(node: Node) -> None:
     node.put("/a/1", b"")
     assert "undo" not in terminal(node, "rm -r /a")

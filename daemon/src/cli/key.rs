@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use kvdb::{Dot, Key};
+use kvdb::{Dot, Key, Prefix};
 use kvdb_client::{Condition, ReadOptions, Written};
 use serde::Serialize;
 
@@ -249,6 +249,16 @@ pub(super) fn rm(args: &RmArgs) -> Result<(), Failure> {
 
 pub(super) fn parse(text: &str) -> Result<Key, Failure> {
     Key::parse(text).map_err(Failure::bad_input)
+}
+
+/// The prefix of a command that changes keys. An unset variable in a script must not select the whole database.
+pub(super) fn parse_prefix(text: &str) -> Result<Prefix, Failure> {
+    if text.is_empty() {
+        return Err(Failure::bad_input(
+            "the prefix is empty; use / for all keys",
+        ));
+    }
+    Prefix::parse(text).map_err(Failure::bad_input)
 }
 
 /// Reads the value, stopping one byte past the limit.

@@ -4,7 +4,7 @@ use std::io::{IsTerminal as _, stderr, stdin};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use kvdb::Prefix;
+use kvdb::{Prefix, Selection};
 use kvdb_client::ReadOptions;
 use kvdb_client::api::{DatabaseStats, PurgeReport};
 
@@ -41,8 +41,8 @@ pub(super) struct PurgeArgs {
     /// Purge all keys below the prefix; /a covers /a/b, but not /a
     #[arg(short, long)]
     recursive: bool,
-    /// Do not ask on a terminal before purging all keys
-    #[arg(long, requires = "recursive")]
+    /// Do not ask on a terminal before purging all keys, or erasing other keys from the trash
+    #[arg(long)]
     yes: bool,
     /// Only show the progress of earlier purges
     #[arg(long, conflicts_with_all = ["key", "recursive"])]
@@ -67,6 +67,15 @@ pub(super) fn purge(args: &PurgeArgs) -> Result<(), Failure> {
         Some(text) if args.recursive => (Some(prefix(text, &args.client, args.yes)?), None),
         text => (None, text.as_deref().map(key::parse).transpose()?),
     };
+    let selection = below.clone().map(Selection::Prefix);
+    if let Some(selection) = selection.or_else(|| key.clone().map(Selection::Key))
+        && !args.yes
+        && is_typed()
+        && let Some(other) = undo_advice::other_lost_key(&database, &selection)
+    {
+        let question = format!("the trash also has other keys, such as {other}; erase them?");
+        confirm(&question, args.yes)?;
+    }
     let progress = show_keys_left("purging", &args.client);
     let began = Instant::now();
     let wait = || {
@@ -205,14 +214,9 @@ fn show_keys_left(action: &'static str, args: &ClientArgs) -> Progress {
     progress
 }
 
-/// Neither an unset variable in a script nor a slip at a terminal may select the whole database.
+/// Asks before a slip at a terminal selects the whole database.
 fn prefix(text: &str, client: &ClientArgs, is_confirmed: bool) -> Result<Prefix, Failure> {
-    if text.is_empty() {
-        return Err(Failure::bad_input(
-            "the prefix is empty; use / for all keys",
-        ));
-    }
-    let prefix = Prefix::parse(text).map_err(Failure::bad_input)?;
+    let prefix = key::parse_prefix(text)?;
     if prefix == Prefix::root() {
         let question = format!("delete every key in database {}?", client.db);
         confirm(&question, is_confirmed)?;
@@ -220,12 +224,15 @@ fn prefix(text: &str, client: &ClientArgs, is_confirmed: bool) -> Result<Prefix,
     Ok(prefix)
 }
 
-/// Asks a person who has typed the command at a terminal.
-fn confirm(question: &str, is_confirmed: bool) -> Result<(), Failure> {
+/// Whether a person has typed the command at a terminal.
+fn is_typed() -> bool {
     let is_interactive = is_terminal() && stdin().is_terminal() && stderr().is_terminal();
     // A shell gives a typed command its own process group. A script's commands share the script's, and must not stop to ask.
-    let is_typed = nix::unistd::getpgrp() == nix::unistd::getpid();
-    if is_interactive && is_typed && !is_confirmed {
+    is_interactive && nix::unistd::getpgrp() == nix::unistd::getpid()
+}
+
+fn confirm(question: &str, is_confirmed: bool) -> Result<(), Failure> {
+    if is_typed() && !is_confirmed {
         note(format!("{question} [y/N]"));
         let mut reply = String::new();
         stdin().read_line(&mut reply).map_err(Failure::bad_input)?;

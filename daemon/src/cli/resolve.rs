@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::failure::Failure;
 use super::hints::{not_found, searched};
-use super::key::{parse, show};
+use super::key::{parse, parse_prefix, show};
 use super::list;
 use super::output::{is_terminal, note, print_bytes, print_json};
 use super::progress::Progress;
@@ -124,7 +124,7 @@ fn resolve_prefix(args: &ResolveArgs) -> Result<(), Failure> {
             "-r needs `--keep winner`, which discards all losing values; save them first with `kvdb export --siblings`",
         ));
     }
-    let prefix = Prefix::parse(&args.key).map_err(Failure::bad_input)?;
+    let prefix = parse_prefix(&args.key)?;
     let database = args.client.database()?;
     let mut tally = Tally::default();
     keep_winners(&database, &prefix, args, &mut tally).map_err(|failure| {

@@ -1,7 +1,6 @@
 //! The `undo` command.
 
 use clap::Args;
-use kvdb::Prefix;
 use kvdb_client::api::SkippedKey;
 use kvdb_client::{Database, Since, TrashOptions, UndoOptions};
 use serde::Serialize;
@@ -106,19 +105,16 @@ fn path(args: &UndoArgs) -> Result<String, Failure> {
     if !args.recursive {
         return Ok(key::parse(&args.key)?.to_string());
     }
-    if args.key.is_empty() {
-        return Err(Failure::bad_input(
-            "the prefix is empty; use / for all keys",
-        ));
-    }
-    let prefix = Prefix::parse(&args.key).map_err(Failure::bad_input)?;
-    Ok(prefix.to_string())
+    Ok(key::parse_prefix(&args.key)?.to_string())
 }
 
 fn interrupted(failure: Failure, args: &UndoArgs) -> Failure {
     match failure.exit {
         Exit::Unknown if args.recursive => failure.and(
             "; some keys may be restored; repeat the command with a --since that reaches as far back",
+        ),
+        Exit::Unknown if args.overwrite && args.since.is_none() => failure.and(
+            "; check the key before you repeat this, because a second --overwrite puts the replaced value back",
         ),
         _ => failure,
     }
@@ -162,8 +158,9 @@ fn nothing_found(args: &UndoArgs, database: &Database, path: &str) -> String {
     let cause = if has_entries(!args.recursive) {
         "it has only losses from before --since; see `kvdb trash`".to_owned()
     } else if !has_entries(args.recursive) {
-        meant_database(&args.client, path)
-            .unwrap_or_else(|| "it keeps no value with an expiry; see `kvdb trash`".to_owned())
+        meant_database(&args.client, path).unwrap_or_else(|| {
+            "it keeps no value with an expiry, and a purge or a lack of space erases entries; try another peer".to_owned()
+        })
     } else if args.recursive {
         "a prefix covers only the keys below it; for that key, omit -r".to_owned()
     } else {

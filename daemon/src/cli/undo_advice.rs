@@ -2,7 +2,7 @@
 //!
 //! The advice is optional: an older server, a node without a trash, or a token that cannot read it gives none.
 
-use kvdb::Prefix;
+use kvdb::{Key, Prefix, Selection};
 use kvdb_client::api::TrashPage;
 use kvdb_client::{Database, ListOptions, Next, TrashOptions};
 
@@ -101,6 +101,20 @@ pub(super) fn before_purge(client: &ClientArgs) {
             "a purge also erases the whole trash of database {} on every peer, so no earlier loss can be undone",
             client.db
         ));
+    }
+}
+
+/// A key in this node's trash that a purge of `selection` does not name, but erases too.
+pub(super) fn other_lost_key(database: &Database, selection: &Selection) -> Option<Key> {
+    let mut options = TrashOptions::default();
+    options.keys_only = true;
+    loop {
+        let page = database.trash(&options).ok()?;
+        let mut keys = page.entries.iter().flat_map(|lost| Key::parse(&lost.key));
+        if let Some(other) = keys.find(|key| !selection.covers(key)) {
+            return Some(other);
+        }
+        options.after = Some(page.next?);
     }
 }
 

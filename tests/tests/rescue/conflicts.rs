@@ -41,6 +41,8 @@ fn recursive_resolve_keeps_each_winner_with_its_expiry() {
     }
     feed(&node, "import", &lines);
     assert_eq!(attempt(&node, "resolve -r /n", "").code, 2);
+    let mut unset = node.cli(&["resolve", "-r", "", "--keep", "winner"]);
+    assert_eq!(harness::output(&mut unset, "").status.code(), Some(2));
     let resolved = run(&node, "resolve -r /n --keep winner --json");
     assert_eq!(resolved.out, "{\"resolved\":512,\"skipped\":0}\n");
     assert_eq!(run(&node, "conflicts").out, "/outside/c\n");
