@@ -70,7 +70,7 @@ impl Shards {
                 + &shard.engine.gauge().retained.lock();
             let needed = space.needed().div_ceil(1 << 20);
             let least = self.warn_below.load(Relaxed);
-            // Report this before a write fails: the preallocated log can hide a full disk from writers for a long time.
+            // Report this before a write fails: a node may go a long time without one.
             if space.free < HEAL_PROBE_BYTES as u64 && shard.engine.poison().is_none() {
                 report(
                     Reason::DiskFault,

@@ -117,7 +117,10 @@ impl Tuning {
     }
 
     pub(super) fn database(&self, files: Files, logs: Logs) -> Options {
-        let mut options = Options::default();
+        // Each log would otherwise reserve 64 MiB, and a flush keeps two logs. The bindings have no setter for this option.
+        let mut options = Options::default()
+            .get_options_from_string("allow_fallocate=false")
+            .unwrap_or_default();
         options.create_if_missing(files == Files::Create);
         options.create_missing_column_families(files == Files::Create);
         options.set_db_write_buffer_size(self.store.write_buffer_bytes);
@@ -136,7 +139,6 @@ impl Tuning {
         if let Ok(step) = usize::try_from(self.step)
             && self.step < MAX_STEP_BYTES
         {
-            options.set_manifest_preallocation_size(step / 16);
             options.set_max_manifest_file_size(step);
         }
         options

@@ -209,7 +209,7 @@ impl RocksStore {
             .property(family, "rocksdb.cur-size-all-mem-tables")
     }
 
-    /// The bytes allocated to the store's files, as `du` counts them. File lengths would miss the space that RocksDB preallocates for logs.
+    /// The bytes allocated to the store's files, as `du` counts them.
     fn allocated_bytes(&self) -> Result<u64, StoreError> {
         let mut total = 0;
         for file in std::fs::read_dir(self.path()).map_err(StoreError::directory)? {

@@ -120,7 +120,7 @@ fn joined_snapshot_frees_its_chunks() {
 #[test]
 fn reported_use_matches_du() {
     let mut fixture = large(false);
-    fixture.put("/preallocates-the-log", b"1");
+    fixture.put("/starts-a-log", b"1");
     let blobs = blob_bytes(&fixture.store);
     let used = fixture.store.disk_use().unwrap();
     let du = Command::new("du")
