@@ -32,7 +32,10 @@ async fn compacted_store_is_at_most_130_percent_of_its_payload() {
             println!("{value_bytes}-byte values: {percent} % of the payload, {used:?}");
             percent
         };
-        assert!(percent() > 130);
+        // The history has a second copy only of small values.
+        if value_bytes == 100 {
+            assert!(percent() > 130);
+        }
         db.compact(&ALL_HISTORY, |_| {}).await.unwrap();
         // RocksDB deletes obsolete files in the background.
         eventually("the store to shrink", async || percent() <= 130).await;
