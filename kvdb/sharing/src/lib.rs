@@ -22,6 +22,7 @@ mod exchange;
 mod forwarding;
 mod issuer;
 mod machine;
+mod membership;
 mod names;
 mod obstacle;
 mod reach;

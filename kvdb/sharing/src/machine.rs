@@ -331,6 +331,7 @@ impl Group {
         let subscribers = Subscribers {
             peers: self.joined_peers(),
             exchanged: self.streams().collect(),
+            membership: super::membership::membership(self.roster()),
             ..block_rules(self.roster())
         };
         if self.record.phase != Phase::Left && right != Right::Removed {

@@ -27,6 +27,8 @@ pub struct Subscribers {
     /// For each peer, the sync stream during which this node exchanged rosters (the group's member lists) with it. The database is offered
     /// only on that stream, so that no data flows before both sides know the current rights.
     pub exchanged: BTreeMap<PeerId, StreamNumber>,
+    /// A hash that changes whenever a node is admitted or restricted, or leaves.
+    pub membership: [u8; 16],
 }
 
 impl Subscribers {
