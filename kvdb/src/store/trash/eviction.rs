@@ -223,8 +223,11 @@ impl RocksStore {
             }
             Ok(())
         };
-        self.erase_entries(database, |lost| purge.covers(lost), note_horizon)
-            .map(drop)
+        let erased = self.erase_entries(database, |lost| purge.covers(lost), note_horizon)?;
+        if erased > 0 {
+            tracing::warn!(%database, erased, "a purge has erased this database's trash");
+        }
+        Ok(())
     }
 
     /// `finish` adds to the last batch.
