@@ -17,11 +17,14 @@ pub(crate) mod salvage;
 pub(crate) mod space;
 pub(crate) mod unreplicated;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kvdb_proto::error::{ReadError, read_error};
 use kvdb_proto::replication::access::Policy;
+use kvdb_proto::replication::machine::Epoch;
 use kvdb_proto::replication::status::{NetworkView, PeerStatus};
+use libp2p::PeerId;
 
 use crate::transport::NetHandle;
 
@@ -35,6 +38,10 @@ impl NetworkView for Network<'_> {
 
     fn access(&self) -> Arc<Policy> {
         self.0.map(|net| net.gate.policy()).unwrap_or_default()
+    }
+
+    fn streams(&self) -> BTreeMap<PeerId, Epoch> {
+        self.0.map(NetHandle::epochs).unwrap_or_default()
     }
 }
 

@@ -385,6 +385,7 @@ impl<B: Backend> Driver<B> {
         let mut shared = self.shared.lock();
         activity::note_peers(&shared.peers, &peers);
         shared.set_peers(peers, self.started + now);
+        activity::set_status(&mut shared.epochs, machine.streams());
         shared.paths = self.network.paths();
         shared.met = machine.sync_machine().met();
         let failures = machine.dial_failures();

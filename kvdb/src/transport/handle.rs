@@ -13,7 +13,7 @@ use kvdb_proto::limits::CAUGHT_UP_GRACE;
 use kvdb_proto::replication::access::Policy;
 use kvdb_proto::replication::internal::MergedProposal;
 use kvdb_proto::replication::limits::LISTEN_WAIT;
-use kvdb_proto::replication::machine::NetMachine;
+use kvdb_proto::replication::machine::{Epoch, NetMachine};
 use kvdb_proto::replication::status::PeerStatus;
 use kvdb_proto::replication::sync::{Comparison, Holders, RepairFailure};
 use libp2p::{Multiaddr, PeerId};
@@ -61,6 +61,8 @@ pub(super) struct Shared {
     /// Signalled at each new sync stream.
     pub(super) new_stream: Arc<Notify>,
     pub(super) peers: Vec<PeerStatus>,
+    /// The epoch of each peer's sync stream.
+    pub(super) epochs: BTreeMap<PeerId, Epoch>,
     /// When `peers` was updated.
     pub(super) peers_at: Option<Instant>,
     /// When this node was last known to be behind a peer; `None` once it has caught up.
@@ -244,6 +246,11 @@ impl NetHandle {
             peer.connected_for += age;
         }
         peers
+    }
+
+    /// The epoch of each peer's sync stream.
+    pub(crate) fn epochs(&self) -> BTreeMap<PeerId, Epoch> {
+        self.shared.lock().epochs.clone()
     }
 
     pub(crate) fn is_connected(&self, peer: &PeerId) -> bool {

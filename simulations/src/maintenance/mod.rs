@@ -6,10 +6,13 @@ pub(crate) mod purge;
 mod repair;
 pub(crate) mod trash;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use kvdb_proto::PeerId;
 use kvdb_proto::engine::machine::{Reply, Work};
 use kvdb_proto::replication::access::Policy;
+use kvdb_proto::replication::machine::Epoch;
 use kvdb_proto::replication::status::{NetworkView, PeerStatus};
 
 use crate::node::{Process, Sender};
@@ -48,6 +51,10 @@ impl NetworkView for Network<'_> {
 
     fn access(&self) -> Arc<Policy> {
         Arc::new(self.0.machine.access().clone())
+    }
+
+    fn streams(&self) -> BTreeMap<PeerId, Epoch> {
+        self.0.machine.streams()
     }
 }
 

@@ -17,7 +17,6 @@ use crdt::{
     Block, Change, DatabaseId, Dot, Key, KeyRange, Order, Prefix, Projection, RequestId,
     SnapshotWrite, Store as _, VersionVector, View, WallTime, WriteSet,
 };
-use kvdb_proto::ReadError;
 use kvdb_proto::engine::machine::{Reply, Work};
 use kvdb_proto::error::read_error;
 use kvdb_proto::internal::trash::TrashPurge;
@@ -27,7 +26,9 @@ use kvdb_proto::purge::{
     Stored, StoredReplica,
 };
 use kvdb_proto::replication::access::Policy;
+use kvdb_proto::replication::machine::Epoch;
 use kvdb_proto::replication::status::{NetworkView, PeerStatus};
+use kvdb_proto::{PeerId, ReadError};
 
 use super::Network;
 use crate::checkers::replaces;
@@ -239,6 +240,10 @@ impl NetworkView for Inspector<'_> {
 
     fn access(&self) -> Arc<Policy> {
         self.network.access()
+    }
+
+    fn streams(&self) -> BTreeMap<PeerId, Epoch> {
+        self.network.streams()
     }
 }
 

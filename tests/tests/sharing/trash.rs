@@ -150,6 +150,25 @@ fn purge_erases_every_trash_and_a_later_catch_up_keeps_newer_entries() {
 }
 
 #[test]
+fn peer_that_is_killed_and_restored_purges_again() {
+    let [mut a, b] = pair();
+    run(&a, "put /secret old --require 2 --deadline 1m");
+    stdout(a.cli(&["backup"]).arg(a.path("backup")));
+    run(&b, "purge /secret --wait 1m");
+    a.kill();
+    std::fs::remove_dir_all(a.path("data")).unwrap();
+    let directories = [a.path("backup"), a.path("data")];
+    stdout(a.cli(&["restore", "--keep-identity"]).args(directories));
+    start(&mut a);
+    wait_for("the purge", || {
+        let mut status = a.cli(&["purge", "--status", "--db", "notes"]);
+        output(&mut status, "").status.success()
+    });
+    assert_eq!(lost(&a, "/"), []);
+    fails(&a, "undo /secret", 1);
+}
+
+#[test]
 fn backup_contains_the_trash() {
     let mut node = peer_with_a_loss();
     start(&mut node);

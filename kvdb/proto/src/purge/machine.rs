@@ -12,6 +12,7 @@ use super::late::{Late, LateSearch};
 use super::peers::{Link, Peers};
 use super::{JOB_RETRY, MAX_REQUESTS, PurgeState, REMOVED_RETENTION, Request, STAGING_GRACE};
 use crate::PeerId;
+use crate::replication::machine::Epoch;
 
 /// What a node stores of a database.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -318,6 +319,16 @@ impl PurgeMachine {
         links: impl Fn(&DatabaseId) -> BTreeMap<PeerId, Link>,
         now: Duration,
     ) -> Vec<Action> {
+        self.poll_streams(links, &BTreeMap::new(), now)
+    }
+
+    /// As [`Self::poll`], and also asks a peer again on each new sync stream.
+    pub(super) fn poll_streams(
+        &mut self,
+        links: impl Fn(&DatabaseId) -> BTreeMap<PeerId, Link>,
+        streams: &BTreeMap<PeerId, Epoch>,
+        now: Duration,
+    ) -> Vec<Action> {
         self.purges.retain(
             |_, purge| !matches!(purge.phase, Phase::Removed(at) if at + REMOVED_RETENTION <= now),
         );
@@ -335,7 +346,7 @@ impl PurgeMachine {
             actions.extend(self.running.map(Action::Run));
         }
         for (database, purge) in &mut self.purges {
-            for peer in purge.peers.due(&links(database), now) {
+            for peer in purge.peers.due(&links(database), streams, now) {
                 // One request per peer, so that a frozen peer cannot occupy every slot.
                 if self.in_flight.len() < MAX_REQUESTS && self.in_flight.insert(peer) {
                     actions.push(Action::Send(peer, purge.request.clone()));

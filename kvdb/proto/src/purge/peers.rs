@@ -7,6 +7,7 @@ use crdt::Backoff;
 
 use super::{MAX_FAILED_REQUESTS, MAX_OFFLINE_PEERS, PEER_RETRY, PurgeState, RECHECK_INTERVAL};
 use crate::PeerId;
+use crate::replication::machine::Epoch;
 
 /// A connected peer's relation to a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,6 +22,7 @@ pub enum Link {
 struct Peer {
     state: PurgeState,
     link: Option<Link>,
+    stream: Option<Epoch>,
     ask_at: Duration,
     retry: Backoff,
     failures: u32,
@@ -31,6 +33,7 @@ impl Peer {
         Self {
             state,
             link: None,
+            stream: None,
             ask_at: Duration::ZERO,
             retry: PEER_RETRY,
             failures: 0,
@@ -57,7 +60,12 @@ impl Peers {
     }
 
     /// Records the current connections and returns the peers to ask.
-    pub(super) fn due(&mut self, links: &BTreeMap<PeerId, Link>, now: Duration) -> Vec<PeerId> {
+    pub(super) fn due(
+        &mut self,
+        links: &BTreeMap<PeerId, Link>,
+        streams: &BTreeMap<PeerId, Epoch>,
+        now: Duration,
+    ) -> Vec<PeerId> {
         let mut offline = 0;
         self.0.retain(|id, peer| {
             if links.contains_key(id) {
@@ -73,7 +81,11 @@ impl Peers {
                 .0
                 .entry(*id)
                 .or_insert_with(|| Peer::new(PurgeState::Erasing));
-            if peer.link.replace(*link) < Some(*link) {
+            let is_closer = peer.link.replace(*link) < Some(*link);
+            // The peer may have restarted from a backup while its old connection still seemed alive.
+            let is_new_stream = streams.get(id).copied() > peer.stream;
+            peer.stream = streams.get(id).copied();
+            if is_closer || is_new_stream {
                 peer.ask_at = now;
             }
             // Only replication can bring the values back to a peer that is done.

@@ -165,7 +165,8 @@ impl PurgeScheduler {
         }
         let peers = LazyCell::new(|| node.peers());
         let links = |database: &_| links(&peers, &node.access(), database);
-        (self.machine.poll(links, now), self.pause.next_delay())
+        let actions = self.machine.poll_streams(links, &node.streams(), now);
+        (actions, self.pause.next_delay())
     }
 
     /// Records the outcome of a job, or a peer's response.

@@ -244,6 +244,18 @@ fn finished_peer_is_asked_again_only_while_it_replicates() {
 }
 
 #[test]
+fn finished_peer_is_asked_again_on_a_new_stream() {
+    let mut machine = erased(5);
+    let mut asks_on = |epoch| {
+        let links = |_: &_| BTreeMap::from([(peer(), Link::Replicating)]);
+        let actions = machine.poll_streams(links, &BTreeMap::from([(peer(), epoch)]), START);
+        machine.responded(peer(), &request(5), Done, START);
+        !actions.is_empty()
+    };
+    assert_eq!([1, 1, 2, 2].map(&mut asks_on), [true, false, true, false]);
+}
+
+#[test]
 fn saved_state_is_restored_and_corruption_is_detected() {
     let mut machine = erased(5);
     asks(&mut machine, Link::Connected, START);

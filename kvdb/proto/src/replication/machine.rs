@@ -664,6 +664,13 @@ impl<R> NetMachine<R> {
         self.links.keys().copied()
     }
 
+    /// The epoch of each of those streams.
+    #[doc(hidden, alias = "internal")]
+    pub fn streams(&self) -> BTreeMap<PeerId, Epoch> {
+        let epochs = self.links.iter().map(|(peer, link)| (*peer, link.epoch));
+        epochs.collect()
+    }
+
     /// The known peers' durable version vectors; see [`SyncMachine::holders`].
     #[must_use]
     pub fn holders(&self, database: &DatabaseId) -> BTreeMap<PeerId, VersionVector> {

@@ -1,7 +1,10 @@
 //! Replication status reports.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::machine::Epoch;
+use crate::PeerId;
 use crate::access::Policy;
 pub use crate::peer_status::{DatabaseStatus, PeerStatus};
 
@@ -12,4 +15,10 @@ pub trait NetworkView {
 
     /// The access policy.
     fn access(&self) -> Arc<Policy>;
+
+    /// The current sync stream of each peer that has one. A restarted peer has a new epoch, even if it never seemed disconnected.
+    #[doc(hidden, alias = "internal")]
+    fn streams(&self) -> BTreeMap<PeerId, Epoch> {
+        BTreeMap::new()
+    }
 }

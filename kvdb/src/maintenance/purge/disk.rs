@@ -1,5 +1,6 @@
 //! The storage side of a purge: inspects replicas and runs jobs, on open and closed databases.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +14,10 @@ use kvdb_proto::purge::{
     Job, PurgeState, PurgeStore, Request, Step, StepResult, Stored, StoredReplica,
 };
 use kvdb_proto::replication::access::Policy;
+use kvdb_proto::replication::machine::Epoch;
 use kvdb_proto::replication::status::{NetworkView, PeerStatus};
 use kvdb_proto::{ReadError, WriteError};
+use libp2p::PeerId;
 use sha2::{Digest as _, Sha256};
 
 use crate::maintenance::compaction::CompactError;
@@ -38,6 +41,10 @@ impl NetworkView for Disk {
 
     fn access(&self) -> Arc<Policy> {
         Network(self.net.as_ref()).access()
+    }
+
+    fn streams(&self) -> BTreeMap<PeerId, Epoch> {
+        Network(self.net.as_ref()).streams()
     }
 }
 
