@@ -36,6 +36,10 @@ type Undone struct {
 	// Unchanged counts the keys that already had their value.
 	Unchanged int64        `json:"unchanged"`
 	Skipped   []SkippedKey `json:"skipped"`
+	// OtherValues lists the keys for which the trash also has a different value, lost with or after the chosen one.
+	OtherValues []string `json:"other_values"`
+	// Incomplete says that the trash has dropped losses of that time, so keys may be missing or have older values.
+	Incomplete bool `json:"incomplete"`
 }
 
 // Since makes an undo take each key's first loss since this time, instead of its last loss.
@@ -123,7 +127,7 @@ func (c *Client) UndoPrefix(ctx context.Context, prefix string, options ...Optio
 }
 
 func (c *Client) undo(ctx context.Context, parameter, path string, options []Option) (Undone, error) {
-	undone := Undone{Skipped: []SkippedKey{}}
+	undone := Undone{Skipped: []SkippedKey{}, OtherValues: []string{}}
 	params, err := collect(options, "since within_ms overwrite durability")
 	if err != nil {
 		return undone, err
@@ -152,6 +156,8 @@ func (c *Client) undo(ctx context.Context, parameter, path string, options []Opt
 		undone.Restored += page.Restored
 		undone.Unchanged += page.Unchanged
 		undone.Skipped = append(undone.Skipped, page.Skipped...)
+		undone.OtherValues = append(undone.OtherValues, page.OtherValues...)
+		undone.Incomplete = undone.Incomplete || page.Incomplete
 		if page.Next == "" {
 			return undone, nil
 		}

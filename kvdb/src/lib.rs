@@ -57,7 +57,7 @@ pub mod health {
 pub mod internal {
     /// The values that a node has lost.
     pub mod trash {
-        pub use crate::store::trash::{TrashPosition, TrashUsage};
+        pub use crate::store::trash::{TrashPosition, TrashUsage, UndoValues};
         pub use kvdb_proto::internal::trash::{LossKind, MAX_AGE_MS, TrashedValue, UndoChoice};
     }
 

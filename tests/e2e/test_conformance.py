@@ -942,12 +942,14 @@ def test_lost_values_are_listed_restored_and_erased(users: list[User], cluster: 
         ]
         assert phone("trash", "/n") == lost
         assert phone("trash", "/n/0002", exact=True) == lost[2:3]
-        nothing = {"restored": 0, "unchanged": 0, "skipped": []}
+        nothing = {"restored": 0, "unchanged": 0, "skipped": [], "other_values": [], "incomplete": False}
         assert phone("undo_prefix", "/n", since_ms=int(time.time() * 1000) + HOUR_MS) == nothing
         assert phone("undo", "/n/0002") == nothing | {"restored": 1}
         skipped = [{"key": "/n/0001", "reason": "has_value"}]
-        assert phone("undo_prefix", "/n", within_ms=HOUR_MS) == {"restored": 1098, "unchanged": 1, "skipped": skipped}
+        counts = {"restored": 1098, "unchanged": 1, "skipped": skipped}
+        assert phone("undo_prefix", "/n", within_ms=HOUR_MS) == nothing | counts
         assert phone("undo", "/n/0001", since_ms=1000, overwrite=True)["restored"] == 1
+        assert phone("undo_prefix", "/n", within_ms=HOUR_MS)["other_values"] == ["/n/0001"]
         assert {entry["key"]: entry["value"] for entry in phone("list", "/n")} == values
         assert phone("empty_trash") == 1101
         assert phone("trash", "/") == []

@@ -142,6 +142,8 @@ impl Undone {
         self.restored += page.restored;
         self.unchanged += page.unchanged;
         self.skipped.extend(page.skipped);
+        self.other_values.extend(page.other_values);
+        self.incomplete |= page.incomplete;
         self
     }
 }

@@ -1,7 +1,7 @@
 //! The `undo` command.
 
 use clap::Args;
-use kvdb_client::api::SkippedKey;
+use kvdb_client::api::{SkippedKey, Undone};
 use kvdb_client::{Database, Since, TrashOptions, UndoOptions};
 use serde::Serialize;
 
@@ -9,7 +9,7 @@ use super::durations::since;
 use super::failure::{Exit, Failure};
 use super::hints::{meant_database, searched};
 use super::key;
-use super::output::{fields, is_terminal, or, print, print_json};
+use super::output::{fields, is_terminal, note, or, print, print_json};
 use super::progress::Progress;
 use super::server_flags::ClientArgs;
 use super::write_flags::WriteArgs;
@@ -53,6 +53,43 @@ struct Counts {
     unchanged: u64,
 }
 
+/// What the counts do not show.
+#[derive(Default)]
+struct Warnings {
+    is_incomplete: bool,
+    keys_with_other_values: usize,
+    examples: Vec<String>,
+}
+
+impl Warnings {
+    const MAX_EXAMPLES: usize = 10;
+
+    fn include(&mut self, page: &Undone) {
+        self.is_incomplete |= page.incomplete;
+        self.keys_with_other_values += page.other_values.len();
+        let free = Self::MAX_EXAMPLES - self.examples.len();
+        let examples = page.other_values.iter().take(free);
+        self.examples.extend(examples.cloned());
+    }
+
+    fn print(&self) {
+        if self.is_incomplete {
+            note(
+                "warning: this node's trash has dropped values of that time, by age or for lack of space, so the undo may be incomplete; try another peer or a backup",
+            );
+        }
+        if self.keys_with_other_values > 0 {
+            let more = self.keys_with_other_values - self.examples.len();
+            let more = (more > 0).then(|| format!(" and {more} more"));
+            note(format!(
+                "the trash also has later or conflicting values of {}{}; see them with `kvdb trash --json`",
+                self.examples.join(", "),
+                or(more, "")
+            ));
+        }
+    }
+}
+
 /// `kvdb undo`
 pub(super) fn undo(args: &UndoArgs) -> Result<(), Failure> {
     let path = path(args)?;
@@ -67,8 +104,10 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), Failure> {
     // A spinner would run into the JSON records.
     let progress = (args.recursive && !args.json).then(|| Progress::status("restoring"));
     let mut counts = Counts::default();
+    let mut warnings = Warnings::default();
     for page in database.undo_pages(parameter, &path, &options) {
         let page = page.map_err(|error| interrupted(error.into(), args))?;
+        warnings.include(&page);
         counts.restored += page.restored;
         counts.unchanged += page.unchanged;
         counts.skipped += page.skipped.len();
@@ -86,6 +125,7 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), Failure> {
         }
     }
     drop(progress);
+    warnings.print();
     if args.json {
         print_json(&counts)?;
     }

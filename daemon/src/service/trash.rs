@@ -163,6 +163,8 @@ fn report(undone: Undone) -> api::Undone {
     let mut report = api::Undone::default();
     report.restored = undone.restored;
     report.unchanged = undone.unchanged;
+    report.incomplete = undone.incomplete;
+    report.other_values = undone.other_values.iter().map(Key::to_string).collect();
     for skipped in undone.skipped {
         let mut record = api::SkippedKey::default();
         record.key = skipped.key.to_string();

@@ -80,8 +80,7 @@ impl Database {
         let handle = self.handle()?;
         let page = handle.undo_page(undo, self.writes).await?;
         undo.after = page.next;
-        undone.unchanged += page.undone.unchanged;
-        undone.skipped.extend(page.undone.skipped);
+        undone.include(page.undone);
         let results = handle.write_each(page.puts, self.writes).await;
         let mut failure: Option<Error> = None;
         for (key, result) in page.keys.into_iter().zip(results) {

@@ -6,7 +6,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crdt::WallTime;
-use kvdb::internal::trash::{TrashedValue, UndoChoice};
+use kvdb::internal::trash::{TrashedValue, UndoChoice, UndoValues};
 use kvdb::{Batch, Database, Key, Op, ReadError, Selection};
 
 use super::trash::MAX_TRASH_PAGE;
@@ -113,9 +113,22 @@ pub struct Undone {
     pub unchanged: u64,
     /// The other keys.
     pub skipped: Vec<SkippedKey>,
+    /// The keys for which the trash also has a different value, lost with or after the one that the undo chose.
+    pub other_values: Vec<Key>,
+    /// The trash has dropped losses of that time, for lack of space or by age, so keys may be missing or have older values.
+    pub incomplete: bool,
 }
 
 impl Undone {
+    /// Adds the result of a page.
+    pub(crate) fn include(&mut self, page: Self) {
+        self.restored += page.restored;
+        self.unchanged += page.unchanged;
+        self.skipped.extend(page.skipped);
+        self.other_values.extend(page.other_values);
+        self.incomplete |= page.incomplete;
+    }
+
     /// Counts a put that succeeded, or whose condition failed.
     #[doc(hidden, alias = "internal")]
     pub fn record(&mut self, key: Key, is_written: bool) {
@@ -171,13 +184,10 @@ pub struct UndoPage {
 
 impl UndoPage {
     /// Reads the current value of each key, and so blocks.
-    fn plan(
-        copy: &Database,
-        chosen: Vec<TrashedValue>,
-        overwrite: bool,
-    ) -> Result<Self, ReadError> {
+    fn plan(copy: &Database, values: UndoValues, overwrite: bool) -> Result<Self, ReadError> {
         let mut page = Self::default();
-        for TrashedValue { key, value, .. } in chosen {
+        page.undone.other_values = values.with_other_values;
+        for TrashedValue { key, value, .. } in values.chosen {
             page.next = Some(key.clone());
             let Some(value) = value else {
                 page.undone.skip(key, SkipReason::ValueMissing);
@@ -223,22 +233,25 @@ impl Handle<'_> {
         let choice = undo.since.map_or(UndoChoice::Last, UndoChoice::FirstSince);
         let parts = self.parts()?;
         let mut after = undo.after.clone();
+        let mut is_incomplete = false;
         let reached = after.as_ref().map(|key| parts.of_key(key));
         let remaining = parts.of(&undo.selection).iter();
         for part in remaining.skip_while(|part| reached.is_some_and(|name| name != *part)) {
             let copy = self.all.copies.open(part).await?;
             let selection = undo.selection.clone();
-            let chosen = copy.choose_from_trash(selection, choice, after.take(), MAX_TRASH_PAGE);
-            let chosen = chosen.await?;
-            if chosen.is_empty() {
+            let values = copy.choose_from_trash(selection, choice, after.take(), MAX_TRASH_PAGE);
+            let values = values.await?;
+            is_incomplete |= values.is_incomplete;
+            if values.chosen.is_empty() {
                 continue;
             }
             let overwrite = undo.overwrite;
             let reader = copy.clone();
-            let plan = move || UndoPage::plan(&reader, chosen, overwrite);
+            let plan = move || UndoPage::plan(&reader, values, overwrite);
             let planned = kvdb::task::spawn_blocking(plan).await;
             let mut page = planned.map_err(|_| ReadError::Closed)??;
             page.next = page.next.filter(|_| is_prefix);
+            page.undone.incomplete = is_incomplete;
             // These values may come from an earlier undo that timed out before other nodes had them.
             if let Some(barrier) = barrier.filter(|_| page.undone.unchanged > 0) {
                 let me = self.all.copies.node.peer_id();
@@ -246,6 +259,8 @@ impl Handle<'_> {
             }
             return Ok(page);
         }
-        Ok(UndoPage::default())
+        let mut last = UndoPage::default();
+        last.undone.incomplete = is_incomplete;
+        Ok(last)
     }
 }

@@ -11,7 +11,7 @@ use kvdb_proto::purge::Selection;
 use super::database::Database;
 use super::node::Node;
 use crate::maintenance::blocking;
-use crate::store::trash::{TrashPosition, TrashUsage};
+use crate::store::trash::{TrashPosition, TrashUsage, UndoValues};
 use crate::store::{RocksStore, StoreError};
 
 impl Node {
@@ -106,7 +106,7 @@ impl Database {
         choice: UndoChoice,
         after: Option<Key>,
         limit: usize,
-    ) -> Result<Vec<TrashedValue>, ReadError> {
+    ) -> Result<UndoValues, ReadError> {
         let id = self.id();
         self.with_store(move |store| {
             store.choose_from_trash(&id, &selection, choice, after.as_ref(), limit)

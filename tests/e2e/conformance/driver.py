@@ -37,7 +37,7 @@ A request has an `op`, and `on` names the object to call. A result with a `handl
 | | tickets; revoke_ticket: ticket | [{id, right, expires_ms}]; the subscription |
 | | subscribe: ticket merge timeout_ms; subscribers; make_read_only, remove_subscriber: peer | The subscription |
 | | trash: key exact; empty_trash | [{key, value, loss, remover_name}]; the number of values |
-| | undo, undo_prefix: key since_ms within_ms overwrite | {restored, unchanged, skipped} |
+| | undo, undo_prefix: key since_ms within_ms overwrite | {restored, unchanged, skipped, …} |
 | watch | next | {kind, key, value, dot, expires_ms, cursor}, or null at the end |
 | | next_count | [key, number of siblings] of the next event |
 | map | snapshot | [{key, value}] |

@@ -160,6 +160,7 @@ fn key_written_after_the_delete_is_skipped_and_named_unless_overwritten() {
     assert_eq!(run(&b, overwrite), "restored=1 unchanged=1 skipped=0");
     assert_eq!(run(&a, "get /n/2"), "two");
     assert_eq!(run(&b, overwrite), "restored=0 unchanged=2 skipped=0");
+    assert!(fails(&b, overwrite, 0).contains("later or conflicting values of /n/2;"));
     run(&b, "undo /n/2 --overwrite");
     assert_eq!(run(&b, "get /n/2"), "new");
 }

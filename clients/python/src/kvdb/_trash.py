@@ -43,11 +43,19 @@ class SkippedKey:
 
 @dataclass(frozen=True, slots=True)
 class Undone:
-    """The result of an undo, which is empty if the trash had no matching value. `unchanged` keys already had theirs."""
+    """The result of an undo, which is empty if the trash had no matching value.
+
+    Attributes:
+        unchanged: The number of keys that already had their value.
+        other_values: The keys for which the trash also has a different value, lost with or after the chosen one.
+        incomplete: The trash has dropped losses of that time, so keys may be missing or have older values.
+    """
 
     restored: int
     unchanged: int
     skipped: Sequence[SkippedKey]
+    other_values: Sequence[str]
+    incomplete: bool
 
 
 def parse_trash(_: Headers, body: bytes) -> tuple[list[LostValue], str | None]:
@@ -62,7 +70,7 @@ def parse_trash(_: Headers, body: bytes) -> tuple[list[LostValue], str | None]:
 def parse_undone(_: Headers, body: bytes) -> tuple[Undone, str | None]:
     page = json.loads(body)
     skipped = [SkippedKey(record["key"], record["reason"]) for record in page["skipped"]]
-    return Undone(page["restored"], page["unchanged"], skipped), page["next"]
+    return Undone(page["restored"], page["unchanged"], skipped, page["other_values"], page["incomplete"]), page["next"]
 
 
 def since_params(since: datetime | Duration) -> dict[str, int]:
@@ -128,6 +136,8 @@ class Trash:
         effect = "some keys may have been restored"
         restored = unchanged = 0
         skipped: list[SkippedKey] = []
+        other_values: list[str] = []
+        incomplete = False
         after = None
         while True:
             call = Call("POST", "undo", {**params, "after": after}, effect=effect, repeat="unless_written")
@@ -141,8 +151,10 @@ class Trash:
             restored += page.restored
             unchanged += page.unchanged
             skipped += page.skipped
+            other_values += page.other_values
+            incomplete |= page.incomplete
             if after is None:
-                return Undone(restored, unchanged, skipped)
+                return Undone(restored, unchanged, skipped, other_values, incomplete)
 
     def _check_one_server(self) -> None:
         if len(self._transport.servers) > 1:

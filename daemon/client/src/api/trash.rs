@@ -82,6 +82,10 @@ pub struct TrashEmptied {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Undone {
+    /// The trash has dropped losses of that time, for lack of space or by age, so keys may be missing or have older values.
+    pub incomplete: bool,
+    /// The keys for which the trash also has a different value, lost with or after the one that the undo chose.
+    pub other_values: Vec<String>,
     /// The number of keys that got their value back.
     pub restored: u64,
     /// The keys that were left with another value, or with none.

@@ -20,7 +20,9 @@ use crdt::{Dot, Key, Stamp, VersionVector, WallTime};
 
 pub use limits::{DISK_SHARE, MAX_AGE_MS, MAX_OVERWRITTEN_BYTES, Queue, QueueTotals, TrashTotals};
 pub use losses::{LossTime, lost_by_commit, lost_by_join};
-pub use records::{QueuedEntry, TRASH_SWITCH, TrashKeys, decode_horizon, encode_horizon};
+pub use records::{
+    QueuedEntry, TRASH_GAP, TRASH_SWITCH, TrashKeys, decode_gap, decode_horizon, encode_horizon,
+};
 pub use undo::UndoChoice;
 
 /// How a value was lost.

@@ -12,6 +12,8 @@ use crate::format::layout::{Malformed, Reader, Writer, is_apart};
 
 /// The key of the catalogue's record that turns a store's trash on.
 pub const TRASH_SWITCH: [u8; 1] = [12];
+/// The key of the catalogue's record with the time of the latest loss that the trash has evicted or not recorded.
+pub const TRASH_GAP: [u8; 1] = [13];
 
 /// Stands in the position of a value's key length. No real key is this long.
 const TRASH: [u8; 2] = [0xff, 0xfe];
@@ -249,4 +251,12 @@ pub fn decode_horizon(record: &[u8]) -> Result<VersionVector, Malformed> {
         horizon.raise(dot.replica, dot.seq);
     }
     Ok(horizon)
+}
+
+/// Reads the record of [`TRASH_GAP`].
+///
+/// # Errors
+/// The record is malformed.
+pub fn decode_gap(record: &[u8]) -> Result<WallTime, Malformed> {
+    Reader::record(record)?.u64().map(WallTime)
 }

@@ -29,4 +29,19 @@ impl UndoChoice {
             }
         }
     }
+
+    /// Whether the better choice may be among the losses that the trash has dropped, the last of them at `gap`.
+    pub fn may_miss(self, chosen: &[TrashedValue], gap: WallTime) -> bool {
+        match self {
+            Self::Last => chosen.iter().any(|lost| lost.lost_at <= gap),
+            Self::FirstSince(since) => since <= gap,
+        }
+    }
+}
+
+impl TrashedValue {
+    /// Whether an undo that chooses this value passes over `other`, an entry of the same key: a sibling, or a later value.
+    pub fn passes_over(&self, other: &Self) -> bool {
+        other.dot != self.dot && other.revision >= self.revision
+    }
 }

@@ -11,7 +11,7 @@ use kvdb_proto::internal::trash::{
 
 use super::{Fixture, Writer, key, noise, open, put};
 use crate::clock::wall_time;
-use crate::store::trash::TrashPosition;
+use crate::store::trash::{TrashPosition, UndoValues};
 use crate::store::{Family, RocksStore};
 
 /// All entries, read in small pages.
@@ -107,7 +107,7 @@ fn value_that_one_commit_puts_and_removes_is_recorded() {
             fixture
                 .store
                 .choose_from_trash(&fixture.id(), &key("/a").into(), choice, None, 9);
-        found.unwrap().pop().unwrap().value.unwrap()
+        found.unwrap().chosen.pop().unwrap().value.unwrap()
     };
     assert_eq!(chosen(UndoChoice::FirstSince(WallTime(0))), values[0]);
     assert_eq!(chosen(UndoChoice::Last), values[1]);
@@ -179,6 +179,53 @@ fn disk_that_is_short_of_space_records_nothing_and_evicts_its_shortfall() {
     assert_eq!(fixture.store.trash_usage().unwrap().available_bytes, 0);
     fixture.store.trim_trash(500, wall_time()).unwrap();
     assert_eq!(fixture.trashed_keys(), ["/2"]);
+}
+
+fn undo_since(store: &RocksStore, id: &DatabaseId, since: WallTime) -> UndoValues {
+    let choice = UndoChoice::FirstSince(since);
+    let all = crdt::Prefix::root().into();
+    store.choose_from_trash(id, &all, choice, None, 9).unwrap()
+}
+
+#[test]
+fn undo_names_a_key_that_has_lost_a_different_value_after_the_chosen_one() {
+    let mut fixture = Fixture::with_trash();
+    for (at, seeds) in [("/differs", [1, 2]), ("/equal", [1, 1])] {
+        for seed in seeds {
+            fixture.put(at, &noise(seed, 600));
+        }
+        fixture.delete(at);
+    }
+    let found = undo_since(&fixture.store, &fixture.id(), WallTime(0));
+    assert_eq!(found.chosen.len(), 2);
+    assert_eq!(found.with_other_values, [key("/differs")]);
+    assert!(!found.is_incomplete);
+}
+
+#[test]
+fn undo_is_incomplete_up_to_the_last_evicted_loss_also_after_a_restart() {
+    let mut fixture = Fixture::with_trash();
+    fixture.put("/a", b"evicted");
+    fixture.delete("/a");
+    let lost_at = fixture.trash()[0].lost_at;
+    fixture.store.trim_trash_to(0, wall_time()).unwrap();
+    let (dir, id) = fixture.close();
+    let store = open(dir.path());
+    assert!(undo_since(&store, &id, lost_at).is_incomplete);
+    assert!(!undo_since(&store, &id, WallTime(lost_at.0 + 1)).is_incomplete);
+}
+
+#[test]
+fn undo_is_incomplete_for_a_time_when_the_disk_was_short_of_space() {
+    let fixture = Fixture::with_trash();
+    let began = wall_time();
+    for free in [1 << 30, 1 << 39] {
+        let space = Space::default().measured(free, 1 << 40);
+        fixture.store.adapt_to(space).unwrap();
+    }
+    fixture.store.trim_trash(0, wall_time()).unwrap();
+    let (dir, id) = fixture.close();
+    assert!(undo_since(&open(dir.path()), &id, began).is_incomplete);
 }
 
 #[test]

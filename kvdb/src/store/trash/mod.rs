@@ -5,6 +5,7 @@
 
 mod edits;
 mod eviction;
+mod gap;
 mod reads;
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -18,12 +19,14 @@ use kvdb_proto::internal::trash::{
 use rocksdb::WriteBatch;
 
 pub(super) use edits::TrashEdits;
-pub use reads::{TrashPosition, TrashUsage};
+use gap::Gap;
+pub use reads::{TrashPosition, TrashUsage, UndoValues};
 
 use super::catalog::CopyNumbers;
 use super::commit::Assembly;
 use super::rocks::Inner;
 use super::{RocksStore, StoreError};
+use crate::clock::wall_time;
 
 /// Whether a store records its losses.
 #[derive(Debug, Default)]
@@ -33,11 +36,15 @@ pub(super) struct TrashState {
     is_short: AtomicBool,
     /// Entries were added since the last trim.
     has_grown: AtomicBool,
+    gap: Gap,
 }
 
 impl TrashState {
     pub(super) fn load(inner: &Inner, space: Space) -> Result<Self, StoreError> {
-        let state = Self::default();
+        let state = Self {
+            gap: Gap::load(inner, wall_time()),
+            ..Self::default()
+        };
         let switch = inner.get(Family::Catalog, &TRASH_SWITCH, |_| Ok(()))?;
         state.is_on.store(switch.is_some(), Relaxed);
         state.adapt_to(space);
@@ -45,7 +52,11 @@ impl TrashState {
     }
 
     pub(super) fn adapt_to(&self, space: Space) {
-        self.is_short.store(space.level >= Level::Low, Relaxed);
+        let is_short = space.level >= Level::Low;
+        let was_short = self.is_short.swap(is_short, Relaxed);
+        if (is_short || was_short) && self.is_on.load(Relaxed) {
+            self.gap.extend_to(wall_time());
+        }
     }
 
     pub(super) fn is_recording(&self) -> bool {

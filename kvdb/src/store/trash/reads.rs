@@ -9,6 +9,7 @@ use kvdb_proto::internal::trash::{Queue, TrashKeys, TrashedValue, UndoChoice};
 use kvdb_proto::purge::Selection;
 
 use super::eviction::sum;
+use crate::clock::wall_time;
 use crate::store::{RocksStore, RocksView, StoreError};
 
 /// A page ends once it has this many bytes of loaded values. It therefore has under twice as many.
@@ -36,6 +37,17 @@ pub struct TrashUsage {
     pub available_bytes: u64,
     /// When the oldest entry was lost.
     pub oldest: Option<WallTime>,
+}
+
+/// One page of the values that an undo puts back.
+#[derive(Debug, Default)]
+pub struct UndoValues {
+    /// One value for each key, in key order. Only an empty page is the last.
+    pub chosen: Vec<TrashedValue>,
+    /// Those keys that have lost a different value with or after the chosen one.
+    pub with_other_values: Vec<Key>,
+    /// The trash has dropped losses that the undo might have chosen.
+    pub is_incomplete: bool,
 }
 
 fn range_of(keys: TrashKeys, selection: &Selection) -> Range<Vec<u8>> {
@@ -91,6 +103,17 @@ impl RocksView<'_> {
         }
         Ok(lost)
     }
+
+    /// Whether an undo that takes this loaded entry passes over a different value.
+    fn has_other_value(&self, chosen: &TrashedValue) -> Result<bool, StoreError> {
+        for other in self.trashed(TrashKeys(self.numbers.values).entries_of(&chosen.key)) {
+            let other = other?;
+            if chosen.passes_over(&other) && self.load(other)?.value != chosen.value {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
 }
 
 impl RocksStore {
@@ -122,7 +145,7 @@ impl RocksStore {
         Ok(page.entries)
     }
 
-    /// The chosen value of up to `limit` keys after `after`, by key. Only an empty page is the last.
+    /// The chosen value of up to `limit` keys after `after`, by key.
     pub(crate) fn choose_from_trash(
         &self,
         database: &DatabaseId,
@@ -130,7 +153,7 @@ impl RocksStore {
         choice: UndoChoice,
         after: Option<&Key>,
         limit: usize,
-    ) -> Result<Vec<TrashedValue>, StoreError> {
+    ) -> Result<UndoValues, StoreError> {
         self.clear_leftovers()?;
         let view = self.snapshot(database)?;
         let keys = TrashKeys(view.numbers.values);
@@ -139,23 +162,40 @@ impl RocksStore {
             range.start = range.start.max(keys.entries_of(after).end);
         }
         let mut page = TrashPage::new(limit);
-        let mut best: Option<TrashedValue> = None;
-        for lost in view.trashed(range) {
-            let lost = lost?;
-            if let Some(chosen) = best.take_if(|it| it.key != lost.key) {
-                page.push(view.load(chosen)?);
+        let mut with_other_values = Vec::new();
+        let mut entries = view.trashed(range).peekable();
+        while !page.is_full()
+            && let Some(first) = entries.next().transpose()?
+        {
+            let key = first.key.clone();
+            let mut best = choice.prefers(&first, None).then_some(first);
+            let mut is_alone = true;
+            let has_key =
+                |next: &Result<TrashedValue, _>| next.as_ref().is_ok_and(|it| it.key == key);
+            while let Some(lost) = entries.next_if(has_key).transpose()? {
+                is_alone = false;
+                if choice.prefers(&lost, best.as_ref()) {
+                    best = Some(lost);
+                }
             }
-            if page.is_full() {
-                break;
+            // An unreadable entry may be this key's better choice.
+            entries.next_if(Result::is_err).transpose()?;
+            let Some(best) = best else {
+                continue;
+            };
+            let chosen = view.load(best)?;
+            if !is_alone && view.has_other_value(&chosen)? {
+                with_other_values.push(key);
             }
-            if choice.prefers(&lost, best.as_ref()) {
-                best = Some(lost);
-            }
+            page.push(chosen);
         }
-        if let Some(chosen) = best {
-            page.push(view.load(chosen)?);
-        }
-        Ok(page.entries)
+        let is_short = self.0.trash.is_short.load(Relaxed);
+        let gap = is_short.then(wall_time).or(self.0.trash.gap.latest());
+        Ok(UndoValues {
+            is_incomplete: gap.is_some_and(|gap| choice.may_miss(&page.entries, gap)),
+            chosen: page.entries,
+            with_other_values,
+        })
     }
 
     /// Never waits for a commit, and so omits what a join has only just removed.
