@@ -181,8 +181,11 @@ impl Handle<'_> {
             entries.sort_by(|a, b| a.key.cmp(&b.key));
             entries.truncate(query.full_page(&entries).unwrap_or(entries.len()));
         }
+        let next = query.full_page(&entries).and(entries.last()).map(position);
+        // The store orders a key's entries by their writers.
+        entries.sort_by(|a, b| (&a.key, a.revision).cmp(&(&b.key, b.revision)));
         Ok(TrashPage {
-            next: query.full_page(&entries).and(entries.last()).map(position),
+            next,
             entries: entries.into_iter().map(LostValue::from).collect(),
         })
     }

@@ -166,6 +166,16 @@ fn key_written_after_the_delete_is_skipped_and_named_unless_overwritten() {
 }
 
 #[test]
+fn losses_of_a_key_are_listed_oldest_first() {
+    let [a, b] = pair();
+    for (node, value) in [(&a, 1), (&b, 2), (&a, 3), (&b, 4)] {
+        run(node, &format!("put /k {value} --require 2 --deadline 1m"));
+    }
+    let values = lost(&a, "/k").into_iter().filter_map(|lost| lost.value);
+    assert_eq!(values.collect::<Vec<_>>(), ["1", "2", "3"]);
+}
+
+#[test]
 fn undo_that_finds_nothing_says_why() {
     let [node] = peers();
     for line in ["db create notes", "put /n/1 one", "rm /n/1"] {
