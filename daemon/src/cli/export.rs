@@ -111,6 +111,10 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
             format!(
                 "no keys below {prefix}: the argument is a key prefix; to write a file, use `kvdb export --siblings > FILE`"
             )
+        } else if is_stored_key(&source, prefix) {
+            format!(
+                "{prefix} is a key, but a prefix covers only the keys below it; export its parent, and keep that key's line"
+            )
         } else {
             empty_prefix(
                 source.database(),
@@ -129,6 +133,14 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
         warn_of_conflicts(&source, options, keys_with_siblings);
     }
     Ok(())
+}
+
+/// Whether a backup or a data directory has a key with this path.
+fn is_stored_key(source: &Source, path: &str) -> bool {
+    let (Source::Directory(stored), Ok(key)) = (source, Key::parse(path)) else {
+        return false;
+    };
+    stored.siblings(&key).is_ok_and(|found| !found.is_empty())
 }
 
 /// A listing does not show whether a key's siblings differ, so this takes a second one.

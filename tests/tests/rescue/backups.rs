@@ -37,6 +37,8 @@ fn deleted_keys_return_from_an_older_backup_that_stays_unchanged() {
     let before = contents(&backup);
     let export = format!("export --siblings /n --backup {dir}");
     assert!(run(&node, &export).notes.contains("nothing was exported"));
+    let single = run(&node, &format!("export /other --backup {dir}"));
+    assert!(single.notes.contains("/other is a key"), "{single:?}");
     let older = run(&node, &format!("{export} --number 1"));
     assert_eq!(
         feed(&node, "import", &older.out).notes,
