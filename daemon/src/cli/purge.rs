@@ -137,6 +137,7 @@ pub(super) fn purge(args: &PurgeArgs) -> Result<(), Failure> {
             print(format!("{} {}", names.peer(&node.peer_id), node.state))?;
         }
     }
+    undo_advice::after_purge(&args.client);
     if report.nodes.is_empty() {
         return Err(Failure::retry(
             "the node knows of no purge of this database; if one was started, check again or repeat it",
@@ -146,8 +147,14 @@ pub(super) fn purge(args: &PurgeArgs) -> Result<(), Failure> {
         return Ok(());
     }
     let pending = report.nodes.iter().filter(|node| node.state != "done");
+    let is_unreachable = report.nodes.iter().any(|node| node.state == "unreachable");
+    let advice = if is_unreachable {
+        ", and repeat the purge once the unreachable nodes have synced, since they may have written the keys meanwhile"
+    } else {
+        ""
+    };
     Err(Failure::retry(format!(
-        "the purge is pending on {} of {} nodes and continues in the background; check it with `kvdb purge --status`",
+        "the purge is pending on {} of {} nodes and continues in the background; check it with `kvdb purge --status`{advice}",
         pending.count(),
         report.nodes.len()
     )))

@@ -1,4 +1,4 @@
-//! Tells a person, before `rm -r` or `purge`, what the trash will keep.
+//! Tells a person what the trash and the salvage files keep of an `rm -r` or a `purge`.
 //!
 //! The advice is optional: an older server, a node without a trash, or a token that cannot read it gives none.
 
@@ -82,7 +82,13 @@ pub(super) fn before_removal(
     let mut words = vec![format!("kvdb undo -r {}", quote(prefix.as_str()))];
     words.push(flag("since", &since));
     words.extend(client.flags());
-    note(format!("to undo this, run: {}", words.join(" ")));
+    let token = client.server.token.as_ref();
+    let is_flag = token.is_some_and(|it| std::env::var("KVDB_TOKEN").as_ref() != Ok(it));
+    let with_token = if is_flag { " with your --token" } else { "" };
+    note(format!(
+        "to undo this{with_token}, run: {}",
+        words.join(" ")
+    ));
     Ok(())
 }
 
@@ -101,6 +107,20 @@ pub(super) fn before_purge(client: &ClientArgs) {
             "a purge also erases the whole trash of database {} on every peer, so no earlier loss can be undone",
             client.db
         ));
+    }
+}
+
+/// Names this node's salvage files of the database, which a purge leaves.
+pub(super) fn after_purge(client: &ClientArgs) {
+    let server = client.server.client().ok();
+    let listed = server.and_then(|server| server.salvage_files().ok());
+    for file in listed.unwrap_or_default().files {
+        if file.database == client.db.as_str() {
+            note(format!(
+                "warning: a purge does not erase {}, which has values that were set aside; check it, and delete it",
+                file.path
+            ));
+        }
     }
 }
 

@@ -37,6 +37,8 @@ fn condition_lasts_until_each_file_is_dismissed_or_deleted() {
         "{health}"
     );
     assert!(health.contains("`kvdb salvage --dismiss my-notes-1.ndjson`"));
+    let warnings = run(&node, "purge /c --wait 1m").notes;
+    assert!(warnings.contains("default-2.ndjson") && !warnings.contains("my-notes"));
     assert_eq!(
         attempt(&node, "salvage --dismiss ../identity.key", "").code,
         2
