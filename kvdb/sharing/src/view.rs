@@ -93,7 +93,13 @@ impl SubscriptionView<'_> {
         if fresh.clone().all(|it| it) {
             return Some(true);
         }
-        (waited >= CONFIRM_TIMEOUT).then(|| fresh.any(|it| it))
+        // An earlier request counts toward the timeout, so that a frozen peer delays only the first caller.
+        let is_settled = self.peers.sessions.values().all(|peer| {
+            let is_silent = |asked: Moment| asked + CONFIRM_TIMEOUT <= since + waited;
+            peer.known_at >= Some(since) || peer.silent_since.is_some_and(is_silent)
+        });
+        let has_report = fresh.any(|it| it);
+        (waited >= CONFIRM_TIMEOUT || (is_settled && has_report)).then_some(has_report)
     }
 
     /// Whether an anti-entropy round has ended with each connected peer that replicates the database.
@@ -207,5 +213,53 @@ impl SubscriptionView<'_> {
             .into_iter()
             .filter_map(|it| self.last_acknowledged(&it));
         missing(merged, &union(copies))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvdb_proto::replication::internal::PeerCopy;
+
+    use super::*;
+    use crate::testing::member;
+
+    const SINCE: Moment = Moment::from_secs(100);
+
+    /// The result for a caller that asked at `SINCE`, with one peer that was asked at `silent_since` and has not responded.
+    fn confirmed(silent_since: u64, other_known_at: u64, waited: u64) -> Option<bool> {
+        let silent = PeerCopy {
+            silent_since: Some(Moment::from_secs(silent_since)),
+            ..PeerCopy::default()
+        };
+        let other = PeerCopy {
+            known_at: Some(Moment::from_secs(other_known_at)),
+            ..PeerCopy::default()
+        };
+        let peers = PeerStates {
+            sessions: [(member(1), silent), (member(2), other)].into(),
+            ..PeerStates::default()
+        };
+        let view = SubscriptionView {
+            group: None,
+            copy: None,
+            peers: &peers,
+            is_paused: false,
+        };
+        view.is_confirmed(SINCE, Moment::from_secs(waited))
+    }
+
+    #[test]
+    fn silent_peer_delays_callers_only_until_its_request_has_timed_out() {
+        assert_eq!(confirmed(100, 100, 4), None);
+        assert_eq!(confirmed(100, 100, 5), Some(true));
+        assert_eq!(confirmed(97, 100, 1), None);
+        assert_eq!(confirmed(97, 100, 2), Some(true));
+        assert_eq!(confirmed(90, 100, 0), Some(true));
+    }
+
+    #[test]
+    fn responsive_peer_must_still_report() {
+        assert_eq!(confirmed(90, 99, 4), None);
+        assert_eq!(confirmed(90, 99, 5), Some(false));
     }
 }

@@ -35,6 +35,8 @@ pub struct PeerCopy {
     pub is_synced: bool,
     /// `merged` includes every block that the peer had at this time; `None` before the first complete round.
     pub known_at: Option<Moment>,
+    /// When this node sent the request to which the peer has not responded yet.
+    pub silent_since: Option<Moment>,
     /// The peer has discarded blocks that this node lacks, and this node takes no rows from it.
     pub has_refused_rows: bool,
     /// This node has discarded blocks that the peer lacks.
@@ -113,6 +115,8 @@ impl SyncMachine {
                     durable: session.durable.entries.clone(),
                     merged,
                     known_at: session.round.completed,
+                    silent_since: (session.round.requested_at)
+                        .filter(|_| session.round.is_awaited()),
                     is_synced: session.is_synced(),
                     has_refused_rows: session.refuses_rows,
                     needs_rows: session.sender.needs_snapshot() && !session.sender.is_withholding(),
