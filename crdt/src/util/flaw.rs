@@ -14,6 +14,10 @@ mutations! {
     PurgeSkipsTrash "purge-skips-trash" "A purge erases nothing from the trash."
     TrashHorizonIgnored "trash-horizon-ignored" "Each repetition of a purge erases the trash again."
     RepairKeepsTrashHorizon "repair-keeps-trash-horizon" "The trash keeps its horizon after a repair from a copy that lacks it."
+    VisitUnawaited "expiry-visit-unawaited" "A subscriber deletes expired values although another has not synced since their expiry."
+    VisitsForgotten "expiry-visits-forgotten" "A subscriber deletes expired values only while all others are connected."
+    RosterChangeIgnored "expiry-roster-change-ignored" "The count of synced subscribers goes on after one of them has left."
+    UpdateUnawaited "expiry-update-unawaited" "A subscriber deletes an expired update before its author has merged a concurrent renewal."
 }
 
 #[cfg(not(feature = "mutations"))]

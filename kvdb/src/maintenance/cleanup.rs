@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use crdt::{DatabaseId, Expiry};
 use futures::future::{OptionFuture, join_all};
-use kvdb_proto::expiry::internal::ConsultedReplica;
-use kvdb_proto::expiry::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned, internal};
+use kvdb_proto::expiry::internal::{ConsultedReplica, Survey};
+use kvdb_proto::expiry::{
+    CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned, cutoff, internal,
+};
 use kvdb_proto::replication::internal::Contact;
 use kvdb_proto::{ReadError, WriteError};
 use libp2p::PeerId;
@@ -18,6 +20,9 @@ use crate::clock::saved::BUSY_TIME;
 use crate::shards::{Shard, Shards};
 use crate::transport::NetHandle;
 use crate::transport::survey::Surveys;
+
+/// Lets a new session sync before a pass surveys it, and bounds the rate of such passes.
+const SESSION_DELAY: Duration = Duration::from_millis(250);
 
 /// Holds parts of a node and not the node itself, so that it does not keep the node alive.
 #[derive(Debug, Clone)]
@@ -51,6 +56,7 @@ impl Cleanup {
         // lifetimes to start.
         let mut expiring = BTreeSet::new();
         let mut changed = BTreeSet::new();
+        let mut met = 0;
         let times = ReplicaTimes::new(self.grace);
         let network = Network(self.net.as_ref());
         loop {
@@ -77,7 +83,9 @@ impl Cleanup {
                     }
                     if first.is_some_and(|it| Duration::from_millis(it) < soon + crate::idle::ROUND)
                     {
-                        tokio::time::sleep(pause).await;
+                        let overdue = cutoff(self.clocks.own.now(), self.grace, true);
+                        self.sleep(pause, first.is_some_and(|it| it <= overdue.0), &mut met)
+                            .await;
                     } else {
                         crate::idle::pause(pause).await;
                     }
@@ -102,23 +110,14 @@ impl Cleanup {
                     let has_expired =
                         first.is_some_and(|expiry| expiry.unix_ms() <= self.clocks.own.now().0);
                     let times = has_expired.then_some(&times);
-                    let contacts = self.contacts(database).await;
-                    let replicas = self.consult_replicas(database, times).await;
-                    let (horizon, absent) = self.consult(database, surveys).await.unzip();
-                    machine.consulted(horizon.filter(|_| replicas.is_some()));
-                    let absent = absent.unwrap_or_default();
+                    let absent = self
+                        .consult_all(&mut machine, database, times, surveys)
+                        .await;
                     if absent.is_empty() {
                         waiting.remove(&database);
                     } else if waiting.insert(database) {
                         tracing::warn!(%database, ?absent, "keeping expired values that absent peers may have renewed; start them, or see `kvdb peers --known DATABASE`");
                     }
-                    let absent = absent
-                        .into_iter()
-                        .map(|peer| ConsultedReplica { peer, time: None });
-                    machine.replicas_consulted(
-                        replicas.into_iter().flatten().chain(absent).collect(),
-                        contacts.unwrap_or_default(),
-                    );
                 }
                 CleanupAction::Delete(database, ops, durability) => {
                     let keys = ops.len();
@@ -144,17 +143,61 @@ impl Cleanup {
         }
     }
 
+    /// Waits for the next pass. While a standalone node has overdue values, a new session ends the wait, so that a short visit counts.
+    /// `met` is the number of sessions that had begun before the last pass.
+    async fn sleep(&self, pause: Duration, is_overdue: bool, met: &mut u64) {
+        let new_session = async {
+            let is_waiting =
+                is_overdue && self.clocks.fleet.read().is_none() && !self.clocks.own.is_edge();
+            let net = self.net.as_ref().filter(|_| is_waiting)?;
+            let mut changes = net.durable_changes();
+            while sessions_begun(net)? == *met {
+                changes.next().await?;
+            }
+            tokio::time::sleep(SESSION_DELAY).await;
+            Some(())
+        };
+        tokio::select! {
+            () = tokio::time::sleep(pause) => {}
+            Some(()) = new_session => {}
+        }
+        *met = self.net.as_ref().and_then(sessions_begun).unwrap_or(0);
+    }
+
     fn shard(&self, database: &DatabaseId) -> Result<&Arc<Shard>, WriteError> {
         self.shards.of(database).ok_or(WriteError::Closed)
     }
 
-    /// Returns the time up to which expired values may be deleted, and the known peers that are absent. The peers' blocks are surveyed
+    /// Performs a [`CleanupAction::Consult`], and returns the known peers that are absent.
+    async fn consult_all(
+        &self,
+        machine: &mut CleanupMachine,
+        database: DatabaseId,
+        times: Option<&ReplicaTimes>,
+        surveys: &Surveys,
+    ) -> BTreeSet<PeerId> {
+        let contacts = self.contacts(database).await;
+        let replicas = self.consult_replicas(database, times).await;
+        let (horizon, survey) = self.consult(database, surveys).await.unzip();
+        machine.consulted(horizon.filter(|_| replicas.is_some()));
+        if let Some(survey) = &survey {
+            machine.surveyed(survey, &Network(self.net.as_ref()));
+        }
+        let absent = survey.unwrap_or_default().absent;
+        let mut replicas = replicas.unwrap_or_default();
+        let unreached = |&peer: &PeerId| ConsultedReplica { peer, time: None };
+        replicas.extend(absent.iter().map(unreached));
+        machine.replicas_consulted(replicas, contacts.unwrap_or_default());
+        absent
+    }
+
+    /// Returns the time up to which expired values may be deleted, and the survey of the copies. The peers' blocks are surveyed
     /// after their clocks are read, so that the survey includes every touch made before that time.
     async fn consult(
         &self,
         database: DatabaseId,
         surveys: &Surveys,
-    ) -> Option<(crdt::WallTime, BTreeSet<PeerId>)> {
+    ) -> Option<(crdt::WallTime, Survey)> {
         let shared = self.shards.of(&database)?.engine.shared(&database)?;
         let now = self.clocks.own.known()?;
         // A withheld database's expiries have not been converted to the fleet's time yet.
@@ -167,26 +210,23 @@ impl Cleanup {
         if let Some(fleet) = fleet
             && let Some(allowed) = fleet(database).await
         {
-            return allowed.then_some((now, BTreeSet::new()));
+            return allowed.then_some((now, Survey::default()));
         }
         let Some(net) = &self.net else {
             let home = self.home.clone();
             let mut known = crate::task::spawn_blocking(move || super::peer_progress::load(&home))
                 .await
                 .ok()?;
-            return Some((
-                now,
-                known
-                    .remove(&database)
-                    .unwrap_or_default()
-                    .into_keys()
-                    .collect(),
-            ));
+            let mut survey = Survey::default();
+            survey
+                .absent
+                .extend(known.remove(&database).unwrap_or_default().into_keys());
+            return Some((now, survey));
         };
         let horizon = super::clocks::earliest(net, database, now).await?;
         let survey = surveys.start(net, database).await?;
         super::clocks::catch_up(&shared, &survey.merged).await?;
-        Some((horizon, survey.absent))
+        Some((horizon, survey))
     }
 
     async fn contacts(&self, database: DatabaseId) -> Option<BTreeMap<PeerId, Contact>> {
@@ -250,4 +290,9 @@ impl Cleanup {
             },
         })
     }
+}
+
+/// Reads the machine itself, because the published status lags behind the acknowledgements that wake the caller.
+fn sessions_begun(net: &NetHandle) -> Option<u64> {
+    net.read(|it| it.sync_machine().met())
 }

@@ -4,12 +4,12 @@ use crate::clock::NodeClock;
 use crdt::internal::Write;
 use crdt::mutation::{Mutation, active};
 use crdt::{LocalOp, RequestId, Store as _, View as _, WallTime};
+use kvdb_proto::WriteError;
 use kvdb_proto::engine::machine::{Reply, Work};
 use kvdb_proto::expiry::internal::ConsultedReplica;
 use kvdb_proto::expiry::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned, internal};
 use kvdb_proto::internal::start_lifetimes;
 use kvdb_proto::limits::CLOCK_TOLERANCE_MS;
-use kvdb_proto::{PeerId, WriteError};
 
 use super::Network;
 use crate::observe::{NodeId, Observation};
@@ -56,8 +56,8 @@ impl World {
             CleanupAction::Consult(database) => {
                 let mut replicas = self.consult_replicas(id, database);
                 let finish = move |world: &mut Self, horizon: Option<WallTime>| {
-                    let absent = if world.fleet.is_enabled() {
-                        Some(Vec::new())
+                    let survey = if world.fleet.is_enabled() {
+                        Some(internal::Survey::default())
                     } else {
                         world.survey(id, database)
                     };
@@ -65,8 +65,12 @@ impl World {
                     let contacts = known
                         .map(|(it, now)| it.machine.contacts(database, now))
                         .unwrap_or_default();
-                    machine.consulted(horizon.filter(|_| absent.is_some()));
-                    let absent = absent.into_iter().flatten();
+                    machine.consulted(horizon.filter(|_| survey.is_some()));
+                    let counted = survey.as_ref().filter(|_| horizon.is_some());
+                    if let Some((survey, process)) = counted.zip(world.process(id)) {
+                        machine.surveyed(survey, &Network(process, world.now));
+                    }
+                    let absent = survey.unwrap_or_default().absent.into_iter();
                     replicas.extend(absent.map(|peer| ConsultedReplica { peer, time: None }));
                     machine.replicas_consulted(replicas, contacts);
                     world.clean_up(id, machine);
@@ -212,8 +216,8 @@ impl World {
         Some(horizon)
     }
 
-    /// An instantaneous wave of `/kvdb/copies/1`. Returns the absent peers.
-    fn survey(&self, id: NodeId, database: crdt::DatabaseId) -> Option<Vec<PeerId>> {
+    /// An instantaneous wave of `/kvdb/copies/1`.
+    fn survey(&self, id: NodeId, database: crdt::DatabaseId) -> Option<internal::Survey> {
         let me = self.peer_of(id)?;
         let mut sum = internal::Survey::default();
         let request = internal::Request {
@@ -234,8 +238,10 @@ impl World {
             let new = hop.peers.into_iter().filter(|it| seen.insert(it.peer));
             queue.extend(new.map(|it| (to, it.peer, hop.request.clone())));
         }
-        sum.is_everywhere(&sum.merged)
-            .then(|| Vec::from_iter(sum.absent))
+        // As in a real survey, the other copies need not have caught up while one is absent.
+        let own = self.process(id)?.engine.replica(&database)?.vv();
+        let is_complete = !sum.absent.is_empty() || sum.is_everywhere(&sum.merged);
+        (is_complete && own.dominates(&sum.merged)).then_some(sum)
     }
 
     /// Reads the edge replicas' clocks.

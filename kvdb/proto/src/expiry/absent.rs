@@ -2,7 +2,8 @@
 //!
 //! **The rule.** A standalone node deletes an expired value only once it has the blocks of every copy that it can reach, directly or
 //! through others, and none of those copies knows an unreachable peer. Keeping only the values that such a peer has would not be enough:
-//! its touch also applies to a concurrent update, and to another attempt of the same request.
+//! its touch also applies to a concurrent update, and to another attempt of the same request. A ticket group knows its subscribers, so it
+//! can also count them one at a time; see `visits`.
 //!
 //! An echo algorithm finds those copies. In one run, a *wave*, each node forwards the [`Request`] once, and responds with the combined
 //! [`Survey`]s.
@@ -46,8 +47,8 @@ pub struct Survey {
     /// The blocks of the copies that responded.
     pub merged: VersionVector,
     /// The blocks that all of those copies have; `None` if none has reported them.
-    common: Option<VersionVector>,
-    reached: BTreeSet<PeerId>,
+    pub(super) common: Option<VersionVector>,
+    pub(super) reached: BTreeSet<PeerId>,
     /// The peers that those copies know, but that did not respond.
     pub absent: BTreeSet<PeerId>,
 }

@@ -14,6 +14,7 @@ mod gaps;
 mod replicas;
 mod requests;
 mod schedule;
+mod visits;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,12 +1,14 @@
 //! Schedules the deletion of expired values and old request outcomes, one database and one bounded batch at a time.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use crdt::mutation::Defect;
 use crdt::{DatabaseId, Durability, Expiry, LocalOp, Stamp, VersionVector, View, WallTime};
 
+use super::absent::Survey;
 use super::replicas::{ConsultedReplica, ReplicaProgress};
+use super::visits::Visits;
 use super::{Due, Rest, cutoff, due, is_mine, requests};
 use crate::PeerId;
 use crate::access::LocalRole;
@@ -145,6 +147,10 @@ struct Visit {
     horizon: Option<WallTime>,
     /// Values that expired later are kept for edge replicas.
     released: WallTime,
+    /// In a ticket group, the time up to which the subscribers' visits allow deletes. It replaces `horizon` and `released` for values.
+    counted: Option<WallTime>,
+    /// A subscriber of the ticket group is not connected.
+    lacks_subscriber: bool,
     /// The unfinished work of the last scan.
     scanned: Option<Scanned>,
 }
@@ -158,6 +164,7 @@ pub struct CleanupMachine {
     pass: Option<VecDeque<Visit>>,
     idle: BTreeMap<DatabaseId, Rest>,
     replicas: ReplicaProgress,
+    visits: BTreeMap<DatabaseId, Visits>,
     steady: requests::SteadyTime,
 }
 
@@ -170,6 +177,7 @@ impl CleanupMachine {
             pass: Some(VecDeque::new()),
             idle: BTreeMap::new(),
             replicas: ReplicaProgress::default(),
+            visits: BTreeMap::new(),
             steady: requests::SteadyTime::default(),
         }
     }
@@ -261,7 +269,12 @@ impl CleanupMachine {
         }
         let access = network.access();
         let mut copies: BTreeMap<DatabaseId, Vec<PeerId>> = BTreeMap::new();
+        let groups = &access.rules.groups;
+        self.visits
+            .retain(|database, _| groups.is_subscribed(database));
+        let mut connected = BTreeSet::new();
         for peer in network.peers() {
+            connected.extend(peer.databases.iter().map(|it| (it.database, peer.peer)));
             if access.counts_as_copy(&peer.peer) {
                 let shared = peer.databases.iter().map(|it| it.database);
                 for database in shared.filter(|it| access.may_write(&peer.peer, it)) {
@@ -281,6 +294,10 @@ impl CleanupMachine {
 
             horizon: None,
             released: WallTime(u64::MAX),
+            counted: None,
+            lacks_subscriber: groups
+                .subscribers(&database)
+                .any(|peer| !connected.contains(&(database, *peer))),
             scanned: None,
         };
         open.into_iter().map(visit).collect()
@@ -298,12 +315,16 @@ impl CleanupMachine {
         } = self.options;
         let rules = &network.access().rules;
         let is_full = rules.role == LocalRole::Full;
+        let may_delete = is_full && !rules.groups.read_only.contains_key(&visit.database);
         let Some(scanned) = &mut visit.scanned else {
             let retention = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
             // Edge replicas and read-only subscribers never delete. Their reads hide the values until the others' deletes arrive.
             let confirmed = visit.horizon.map_or(now, |horizon| horizon.min(now));
-            let horizon = if is_full && !rules.groups.read_only.contains_key(&visit.database) {
-                confirmed.min(visit.released)
+            let horizon = if may_delete {
+                visit
+                    .counted
+                    .unwrap_or(confirmed.min(visit.released))
+                    .min(now)
             } else {
                 WallTime(0)
             };
@@ -324,7 +345,17 @@ impl CleanupMachine {
         };
         // Nothing is discarded by a clock that no other node has confirmed.
         let discards = !scanned.due.ops.is_empty() || (is_full && scanned.forget.is_some());
-        if discards && visit.horizon.is_none() && !Defect::ExpiryUnchecked.is_active() {
+        // A node that is not responsible counts visits too, because the responsible one may never meet the absent subscribers.
+        let has_expired = |first: Expiry| first.unix_ms() <= cutoff(now, grace, true).0;
+        let counts =
+            may_delete && visit.lacks_subscriber && scanned.first_expiry.is_some_and(has_expired);
+        if (discards || counts) && visit.horizon.is_none() && !Defect::ExpiryUnchecked.is_active() {
+            if let Some(roster) = rules.groups.shared.get(&visit.database) {
+                self.visits
+                    .entry(visit.database)
+                    .or_default()
+                    .follow(roster);
+            }
             return Some(CleanupAction::Consult(visit.database));
         }
         if !scanned.due.ops.is_empty() {
@@ -368,6 +399,18 @@ impl CleanupMachine {
                 self.replicas.raise(visit.database, peer, time.min(now));
             }
             visit.released = self.replicas.update(visit.database, replicas, now);
+        }
+    }
+
+    /// Completes [`CleanupAction::Consult`] on a standalone node, which must have merged the survey's blocks. Call it after
+    /// [`Self::consulted`].
+    #[doc(hidden, alias = "internal")]
+    pub fn surveyed(&mut self, survey: &Survey, network: &impl NetworkView) {
+        if let Some(visit) = self.pass.as_mut().and_then(VecDeque::front_mut)
+            && let Some(roster) = network.access().rules.groups.shared.get(&visit.database)
+        {
+            let visits = self.visits.entry(visit.database).or_default();
+            visit.counted = Some(visits.count(survey, visit.horizon.unwrap_or_default(), roster));
         }
     }
 
