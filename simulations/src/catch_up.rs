@@ -102,6 +102,11 @@ impl World {
                 let survey = view.and_then(|view| catch_up::survey(&view, goal, &splits).ok());
                 Event::Surveyed(database, ticket, survey)
             }
+            Action::Measure(database, session) => {
+                let view = process.engine.store().view(&database).ok();
+                let is_small = view.and_then(|view| catch_up::is_history_small(&view).ok());
+                Event::Measured(session, is_small)
+            }
             Action::Stage(database, step) => {
                 let (task, taken) = MirrorTask::new(database, step);
                 let replied = move |world: &mut Self, reply| {

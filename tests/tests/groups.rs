@@ -1,5 +1,6 @@
 //! Standalone peers that share databases by tickets, on real processes and in the library.
 
+mod apart;
 mod full_disk;
 mod last_copy;
 mod removals;
@@ -625,12 +626,12 @@ fn wait_fails_while_only_a_reader_has_values_that_it_cannot_relay() {
 }
 
 #[test]
-fn new_reader_gets_no_history_from_a_writer_or_a_reader_while_a_subscriber_is_absent() {
+fn new_reader_gets_no_long_history_from_a_writer_or_a_reader_while_a_subscriber_is_absent() {
     let [a, b, mut c, reader] = peers(["a", "b", "c", "reader"]);
     form(&[&a, &c]);
     subscribe(&reader, &ok(&a, "share notes --read-only"));
     c.stop();
-    for _ in 0..20 {
+    for _ in 0..30 {
         ok(&a, &format!("put /k {}", "x".repeat(40_000)));
     }
     wait_synced(&[&a, &reader]);

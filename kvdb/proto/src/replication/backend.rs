@@ -117,6 +117,12 @@ pub trait Backend: LogSource + Clone + Send + Sync + 'static {
         Err(BackendError(NO_MIRRORS.to_owned()))
     }
 
+    /// Whether a new read-only subscriber may get the database's history instead of rows. Blocks the thread.
+    #[doc(hidden, alias = "internal")]
+    fn is_history_small(&self, _: &DatabaseId) -> Result<bool, BackendError> {
+        Ok(false)
+    }
+
     #[doc(hidden)]
     fn stage_mirror(
         &self,

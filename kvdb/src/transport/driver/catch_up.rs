@@ -53,6 +53,15 @@ impl<B: Backend> Driver<B> {
                     Done::CatchUp(Event::Surveyed(database, ticket, survey.ok()))
                 });
             }
+            Action::Measure(database, session) => {
+                self.tasks.spawn_blocking(move || {
+                    let is_small = backend.is_history_small(&database);
+                    if let Err(error) = &is_small {
+                        tracing::warn!(%database, %error, "cannot measure the history for a new reader");
+                    }
+                    Done::CatchUp(Event::Measured(session, is_small.ok()))
+                });
+            }
             Action::Stage(database, step) => {
                 let span = self.span_of(database);
                 self.tasks.spawn(async move {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crdt::internal::Flaw;
 use crdt::{DatabaseId, VersionVector};
 
 use super::{Moment, NetMachine, Output, PeerId, gossip};
@@ -23,7 +24,12 @@ impl<R> NetMachine<R> {
         let mut replicas = Vec::new();
         let holders = self.holders(database);
         // Only a limited number of offline peers are remembered. A replica without a record may need all history, so it counts as empty.
-        let mut granted = self.access().replicas_of(*database);
+        // So does a subscriber that a reader has never met, because the reader can forward only blocks.
+        let groups = &self.access().rules.groups;
+        let is_reader =
+            groups.read_only.contains_key(database) && !Flaw::HubForgetsUnmet.is_active();
+        let subscribers = groups.subscribers(database).filter(|_| is_reader).copied();
+        let mut granted = self.access().replicas_of(*database).chain(subscribers);
         replicas.extend(
             granted
                 .any(|it| !holders.contains_key(&it))

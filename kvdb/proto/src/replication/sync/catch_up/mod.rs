@@ -5,6 +5,7 @@
 //! staged, and the next pass starts from them, with any sender. [`super::snapshot`] decides when to fetch, and from which peer.
 
 mod fetch;
+pub(crate) mod hub;
 mod offer;
 pub(crate) mod pass;
 mod pieces;
@@ -52,6 +53,8 @@ pub enum Action {
     Survey(DatabaseId, u64, Goal, Vec<Split>),
     /// Give a step to the engine, and report [`Event::Staged`].
     Stage(DatabaseId, MirrorStep),
+    /// Run [`hub::is_history_small`] on a database, and report [`Event::Measured`].
+    Measure(DatabaseId, SessionId),
 }
 
 /// Decodes a block and checks its signature.
@@ -89,6 +92,8 @@ pub enum Event {
     Surveyed(DatabaseId, u64, Option<MirrorSummaries>),
     /// The result of [`Action::Stage`].
     Staged(DatabaseId, Option<Taken>),
+    /// The result of [`Action::Measure`].
+    Measured(SessionId, Option<bool>),
 }
 
 /// A copy that is catching up by rows.
@@ -286,6 +291,7 @@ impl SyncMachine {
                 self.drive(database);
             }
             Event::Staged(database, taken) => self.step_done(database, taken),
+            Event::Measured(id, is_small) => self.measured(id, is_small == Some(true)),
         }
         std::mem::take(&mut self.out)
     }

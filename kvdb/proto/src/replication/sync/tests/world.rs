@@ -534,6 +534,11 @@ impl World {
                 self.engine_ran(n, db);
                 Event::Staged(db, taken)
             }
+            Action::Measure(db, session) => {
+                let view = self.nodes[n].engine.store().view(&db).unwrap();
+                let is_small = crate::replication::catch_up::is_history_small(&view);
+                Event::Measured(session, is_small.ok())
+            }
             Action::Send(..) => unreachable!("{action:?} is no job"),
         };
         self.nodes[n].jobs.push(Job::Event(event));

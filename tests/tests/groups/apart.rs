@@ -1,0 +1,57 @@
+//! Devices that are never on together.
+
+use std::time::Duration;
+
+use super::*;
+
+#[test]
+fn new_reader_carries_writes_to_a_writer_that_is_behind() {
+    let [mut a, mut b, mut hub] = peers(["a", "b", "hub"]);
+    form(&[&a, &b]);
+    b.stop();
+    for key in 1..=3 {
+        ok(&a, &format!("put /{key} {}", "x".repeat(40_000)));
+    }
+    subscribe(&hub, &ok(&a, "share notes --read-only"));
+    ok(&a, "put /later x");
+    wait_synced(&[&a, &hub]);
+    a.stop();
+    hub.stop();
+    start(&mut hub);
+    start(&mut b);
+    wait_keys(&[&b], "1 2 3 later");
+}
+
+#[test]
+fn subscribers_that_sync_in_turns_free_expired_values_and_keep_a_renewal() {
+    let mut nodes = named(["a", "b", "c"]);
+    for node in &mut nodes {
+        start(node.set("KVDB_EXPIRY_GRACE_SECONDS", "1"));
+    }
+    let [a, mut b, mut c] = nodes;
+    form(&[&a, &b, &c]);
+    b.stop();
+    ok(&a, "put /renewed x --ttl 5s --require 2 --deadline 1m");
+    ok(&c, "pause notes");
+    ok(&c, "touch /renewed --ttl 1h");
+    c.stop();
+    for key in 0..10 {
+        ok(&a, &format!("put /brief/{key} x --ttl 5s"));
+    }
+    wait_keys(&[&a], "");
+    a.wait_log("keeping expired values");
+    let stored = || a.json(NOTES).unwrap()["keys"].take();
+    assert_eq!(stored(), 11);
+    wait_for("the deletion", || {
+        for node in [&mut b, &mut c] {
+            start(node);
+            subscribe(node, "notes");
+            wait_seen(&a, node, |it| it["link"] == "connected");
+            // The length of a short visit.
+            std::thread::sleep(Duration::from_secs(1));
+            node.stop();
+        }
+        (stored().as_u64() <= Some(1)).then_some(()).ok_or(stored())
+    });
+    assert_eq!(ok(&a, "get /renewed"), "x");
+}
