@@ -4,6 +4,7 @@ mod apart;
 mod full_disk;
 mod last_copy;
 mod removals;
+mod revocation;
 mod tickets;
 
 use std::fs;

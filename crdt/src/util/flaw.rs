@@ -14,6 +14,8 @@ mutations! {
     PurgeSkipsTrash "purge-skips-trash" "A purge erases nothing from the trash."
     TrashHorizonIgnored "trash-horizon-ignored" "Each repetition of a purge erases the trash again."
     RepairKeepsTrashHorizon "repair-keeps-trash-horizon" "The trash keeps its horizon after a repair from a copy that lacks it."
+    QuickestWriterDecides "group-quickest-writer-decides" "A ticket's bearer asks the first writer that responds for admission."
+    SilentWriterAwaited "group-silent-writer-awaited" "A ticket's bearer waits for every named writer, however long it is silent."
     VisitUnawaited "expiry-visit-unawaited" "A subscriber deletes expired values although another has not synced since their expiry."
     VisitsForgotten "expiry-visits-forgotten" "A subscriber deletes expired values only while all others are connected."
     RosterChangeIgnored "expiry-roster-change-ignored" "The count of synced subscribers goes on after one of them has left."
