@@ -16,6 +16,7 @@ mutations! {
     RepairKeepsTrashHorizon "repair-keeps-trash-horizon" "The trash keeps its horizon after a repair from a copy that lacks it."
     QuickestWriterDecides "group-quickest-writer-decides" "A ticket's bearer asks the first writer that responds for admission."
     SilentWriterAwaited "group-silent-writer-awaited" "A ticket's bearer waits for every named writer, however long it is silent."
+    RevocationDropped "group-revocation-dropped" "A full roster ignores further revocations."
     VisitUnawaited "expiry-visit-unawaited" "A subscriber deletes expired values although another has not synced since their expiry."
     VisitsForgotten "expiry-visits-forgotten" "A subscriber deletes expired values only while all others are connected."
     RosterChangeIgnored "expiry-roster-change-ignored" "The count of synced subscribers goes on after one of them has left."
