@@ -119,7 +119,8 @@ impl Script {
         for line in text.lines() {
             let words = words(line);
             let is_rate = crate::groups::Operation::parse(&words).is_some();
-            if !words.is_empty() && !is_rate && !Directives::is_directive(&words) {
+            let is_story = crate::groups::stories::parse(&words).is_some();
+            if !words.is_empty() && !is_rate && !is_story && !Directives::is_directive(&words) {
                 script
                     .line(&words)
                     .ok_or_else(|| format!("invalid script line: {line}"))?;

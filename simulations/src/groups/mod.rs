@@ -8,6 +8,7 @@ mod disks;
 mod operations;
 mod rights;
 mod space;
+pub(crate) mod stories;
 #[cfg(test)]
 mod tests;
 mod tickets;

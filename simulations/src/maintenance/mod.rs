@@ -64,6 +64,7 @@ impl World {
         self.start_cleanup(id);
         self.start_purger(id);
         self.start_group(id);
+        self.start_story(id);
     }
 
     /// Runs a task after the delay, unless the process ends first. A pause delays it.
