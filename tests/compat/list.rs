@@ -132,9 +132,9 @@ impl<'a> List<'a> {
         ];
         let members = places.map(|place| self.items(details, place));
         for child in members.into_iter().flatten().chain(methods) {
-            // A variant has its enum's visibility, unless it is marked as internal.
-            let is_variant = kind(child).0 == "variant" && child["visibility"] != "crate";
-            let inherits = own_kind == "trait" || own_kind == "variant" || is_variant;
+            // A variant or a trait's item has its parent's visibility, unless it is marked as internal.
+            let is_part = own_kind == "trait" || kind(child).0 == "variant";
+            let inherits = own_kind == "variant" || (is_part && child["visibility"] != "crate");
             if inherits || child["visibility"] == "public" {
                 self.child(path, child);
             }
