@@ -164,7 +164,7 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<ExitCode, Failure> {
         "unless a peer has them, this undoes the changes since {taken}, including {UNDONE}"
     ));
     note(
-        "peers that have later deletes repeat them here; to get deleted keys back, run `kvdb export --siblings PREFIX --backup DIR` and import the result (see \"Undo a mistaken delete\" in docs/operations/backup.md)",
+        "peers that have later deletes repeat them here; to get deleted keys back, run `kvdb export --siblings PREFIX --db NAME --backup DIR` and import the result (see \"Undo a mistaken delete\" in docs/operations/backup.md)",
     );
     next_step(args).into_iter().for_each(note);
     let size = amount(restored.files, restored.bytes);

@@ -115,6 +115,15 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
             format!(
                 "{prefix} is a key, but a prefix covers only the keys below it; export its parent, and keep that key's line"
             )
+        } else if let Source::Directory(stored) = &source
+            && let Ok(names) = stored.other_names()
+            && names.len() > 1
+        {
+            format!(
+                "no keys below {prefix} in database {}; choose one of [{}] with --db",
+                args.source.client.db,
+                names.join(", ")
+            )
         } else {
             empty_prefix(
                 source.database(),

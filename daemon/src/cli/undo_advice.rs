@@ -104,7 +104,7 @@ fn probe(database: &Database, prefix: &Prefix) -> Option<TrashPage> {
 pub(super) fn before_purge(client: &ClientArgs) {
     if !is_in_fleet(&client.server) {
         note(format!(
-            "a purge also erases the whole trash of database {} on every peer, so no earlier loss can be undone",
+            "a purge also erases the whole trash of database {} on every peer, as of when that peer hears of it; it erases no backup, export or file in a node's salvage/",
             client.db
         ));
     }
