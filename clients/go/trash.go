@@ -38,7 +38,7 @@ type Undone struct {
 	Skipped   []SkippedKey `json:"skipped"`
 	// OtherValues lists the keys for which the trash also has a different value, lost with or after the chosen one.
 	OtherValues []string `json:"other_values"`
-	// Incomplete says that the trash has dropped losses of that time, so keys may be missing or have older values.
+	// Incomplete says that the trash may lack losses of that time, so keys may be missing or have older values.
 	Incomplete bool `json:"incomplete"`
 }
 

@@ -75,7 +75,7 @@ impl Warnings {
     fn print(&self) {
         if self.is_incomplete {
             note(
-                "warning: this node's trash has dropped values of that time, by age or for lack of space, so the undo may be incomplete; try another peer or a backup",
+                "warning: the undo may be incomplete, or have older values: this node was away for part of that time, or its trash has dropped values; compare with `kvdb trash` on a peer that was online, or with a backup",
             );
         }
         if self.keys_with_other_values > 0 {

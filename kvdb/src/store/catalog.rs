@@ -1,6 +1,7 @@
 //! The catalogue: which databases a store has, and under which numbers.
 
 use crdt::DatabaseName;
+use kvdb_proto::internal::trash::gap_key;
 use rocksdb::WriteBatch;
 
 use super::error::Locate as _;
@@ -95,6 +96,7 @@ fn leave(inner: &Inner, batch: &mut WriteBatch, record: &DatabaseRecord) {
         inner.family(Family::Catalog),
         super::staging::last_chunk_key(record.number),
     );
+    batch.delete_cf(inner.family(Family::Catalog), gap_key(record.number));
     put_remainder(inner, batch, record.number, record.row_number);
 }
 

@@ -88,7 +88,7 @@ pub use view::RocksView;
 use kvdb_proto::engine::types::LogChunk;
 use kvdb_proto::format::layout;
 use kvdb_proto::histogram::Histogram;
-use kvdb_proto::internal::trash::lost_by_commit;
+use kvdb_proto::internal::trash::{lost_by_commit, skips_blocks};
 
 use catalog::CopyNumbers;
 use commit::Assembly;
@@ -472,12 +472,19 @@ impl Store for RocksStore {
             let numbers = *next.unwrap_or(numbers);
             assembly.set(set, numbers)?;
             releases.add(set, numbers);
-            if self.0.trash.is_recording() {
+            if self.has_trash() {
                 let stored = |key: &Key| RocksView::live(inner, Arc::new(numbers)).row(key);
                 let lost = lost_by_commit(set, crate::clock::wall_time(), stored)?;
-                if !lost.is_empty() {
+                let mut has_gap = skips_blocks(set);
+                if !lost.is_empty() && self.0.trash.is_recording() {
                     self.0.trash.note_growth();
                     releases.add_lost(lost, numbers);
+                } else {
+                    has_gap |= !lost.is_empty();
+                }
+                if has_gap {
+                    let now = crate::clock::wall_time();
+                    trash::gap::extend(inner, &mut assembly.batch, numbers.number, now);
                 }
             }
             inner.expiry_gaps.before_write(set, numbers.rows);

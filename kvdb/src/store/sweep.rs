@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crdt::{DatabaseId, Durability, Key, Row, View as _};
+use crdt::{DatabaseId, Durability, Key, Row, View as _, WallTime};
 use kvdb_proto::format::layout::{self, Family, Writer};
 use kvdb_proto::internal::leftovers::LargeValue;
 use kvdb_proto::internal::retained_prefix;
@@ -12,7 +12,7 @@ use rocksdb::WriteBatch;
 use super::catalog::CopyNumbers;
 use super::rocks::Inner;
 use super::shared_values::{put_retained_bytes, retained_bytes};
-use super::trash::TrashEdits;
+use super::trash::{TrashEdits, gap};
 use super::{RocksStore, RocksView, StoreError};
 
 /// The most records in one batch, during which no commit runs.
@@ -26,6 +26,8 @@ pub(super) struct Sweep<'a> {
     pub(super) batch: WriteBatch,
     pub(super) trash: TrashEdits<'a>,
     retained_bytes: u64,
+    /// The latest loss that the batch removes from the trash.
+    last_evicted: Option<WallTime>,
 }
 
 impl<'a> Sweep<'a> {
@@ -41,6 +43,7 @@ impl<'a> Sweep<'a> {
             batch: WriteBatch::default(),
             trash: TrashEdits::new(inner, numbers.values)?,
             retained_bytes: retained_bytes(inner, numbers.values)?,
+            last_evicted: None,
         })
     }
 
@@ -97,6 +100,7 @@ impl<'a> Sweep<'a> {
     /// Removes an entry from the trash, and releases its value.
     pub(super) fn evict(&mut self, lost: &TrashedValue) -> Result<(), StoreError> {
         self.trash.remove(&mut self.batch, lost);
+        self.last_evicted = self.last_evicted.max(Some(lost.lost_at));
         if layout::is_apart(lost.len)
             && let Some(row) = self.live_row(&lost.key)?
         {
@@ -114,6 +118,9 @@ impl<'a> Sweep<'a> {
         let values = self.live.numbers.values;
         if self.retained_bytes != retained_bytes(self.inner, values)? {
             put_retained_bytes(self.inner, &mut self.batch, values, self.retained_bytes);
+        }
+        if let Some(time) = self.last_evicted {
+            gap::extend(self.inner, &mut self.batch, self.live.numbers.number, time);
         }
         self.trash.finish(&mut self.batch);
         if self.batch.is_empty() {

@@ -48,7 +48,7 @@ class Undone:
     Attributes:
         unchanged: The number of keys that already had their value.
         other_values: The keys for which the trash also has a different value, lost with or after the chosen one.
-        incomplete: The trash has dropped losses of that time, so keys may be missing or have older values.
+        incomplete: The trash may lack losses of that time, so keys may be missing or have older values.
     """
 
     restored: int

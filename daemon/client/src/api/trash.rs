@@ -82,7 +82,7 @@ pub struct TrashEmptied {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Undone {
-    /// The trash has dropped losses of that time, for lack of space or by age, so keys may be missing or have older values.
+    /// The trash may lack losses of that time, as after an eviction, a purge or a catch-up, so keys may be missing or have older values.
     pub incomplete: bool,
     /// The keys for which the trash also has a different value, lost with or after the one that the undo chose.
     pub other_values: Vec<String>,

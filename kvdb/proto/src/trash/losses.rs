@@ -98,6 +98,13 @@ pub fn lost_by_join(key: &Key, old: &Row, new: &Row, time: LossTime) -> Vec<Tras
     kept.filter_map(lost).collect()
 }
 
+/// Whether a write set takes rows instead of blocks. The node then never sees the values that those blocks both put and removed.
+pub fn skips_blocks(set: &WriteSet) -> bool {
+    use SnapshotWrite::{Replace, Switch};
+    let is_switch = |step: &SnapshotWrite| matches!(step, Switch { .. } | Replace { .. });
+    set.snapshot.iter().any(is_switch)
+}
+
 /// The values that a write set loses, including those that its own blocks put. `stored` reads a row from before the commit. A set that
 /// only adds keys reads nothing and allocates nothing.
 ///

@@ -19,9 +19,9 @@ use crdt::internal::Flaw;
 use crdt::{Dot, Key, Stamp, VersionVector, WallTime};
 
 pub use limits::{DISK_SHARE, MAX_AGE_MS, MAX_OVERWRITTEN_BYTES, Queue, QueueTotals, TrashTotals};
-pub use losses::{LossTime, lost_by_commit, lost_by_join};
+pub use losses::{LossTime, lost_by_commit, lost_by_join, skips_blocks};
 pub use records::{
-    QueuedEntry, TRASH_GAP, TRASH_SWITCH, TrashKeys, decode_gap, decode_horizon, encode_horizon,
+    QueuedEntry, TRASH_SWITCH, TrashKeys, decode_gap, decode_horizon, encode_horizon, gap_key,
 };
 pub use undo::UndoChoice;
 

@@ -12,8 +12,8 @@ use crate::format::layout::{Malformed, Reader, Writer, is_apart};
 
 /// The key of the catalogue's record that turns a store's trash on.
 pub const TRASH_SWITCH: [u8; 1] = [12];
-/// The key of the catalogue's record with the time of the latest loss that the trash has evicted or not recorded.
-pub const TRASH_GAP: [u8; 1] = [13];
+/// The tag of the catalogue's records of gaps.
+const GAP: u8 = 13;
 
 /// Stands in the position of a value's key length. No real key is this long.
 const TRASH: [u8; 2] = [0xff, 0xfe];
@@ -253,7 +253,12 @@ pub fn decode_horizon(record: &[u8]) -> Result<VersionVector, Malformed> {
     Ok(horizon)
 }
 
-/// Reads the record of [`TRASH_GAP`].
+/// The key of the catalogue's record with the time up to which a database's trash may lack losses. `number` is the database's.
+pub fn gap_key(number: u32) -> Vec<u8> {
+    [&[GAP][..], &number.to_be_bytes()].concat()
+}
+
+/// Reads the record at [`gap_key`].
 ///
 /// # Errors
 /// The record is malformed.

@@ -30,7 +30,7 @@ impl UndoChoice {
         }
     }
 
-    /// Whether the better choice may be among the losses that the trash has dropped, the last of them at `gap`.
+    /// Whether the better choice may be among the losses that the trash lacks, the last of them at `gap`.
     pub fn may_miss(self, chosen: &[TrashedValue], gap: WallTime) -> bool {
         match self {
             Self::Last => chosen.iter().any(|lost| lost.lost_at <= gap),

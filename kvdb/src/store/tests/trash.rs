@@ -216,16 +216,36 @@ fn undo_is_incomplete_up_to_the_last_evicted_loss_also_after_a_restart() {
 }
 
 #[test]
-fn undo_is_incomplete_for_a_time_when_the_disk_was_short_of_space() {
-    let fixture = Fixture::with_trash();
-    let began = wall_time();
-    for free in [1 << 30, 1 << 39] {
-        let space = Space::default().measured(free, 1 << 40);
-        fixture.store.adapt_to(space).unwrap();
+fn undo_is_incomplete_after_each_kind_of_gap_and_a_restart() {
+    let causes: [fn(&mut Fixture); 3] = [
+        |fixture| {
+            let space = Space::default().measured(1 << 30, 1 << 40);
+            fixture.store.adapt_to(space).unwrap();
+            assert!(!undo_since(&fixture.store, &fixture.id(), WallTime(0)).is_incomplete);
+            fixture.delete("/b");
+        },
+        |fixture| fixture.replace_rows("/b"),
+        |fixture| assert_eq!(fixture.store.empty_trash(&fixture.id()), Ok(1)),
+    ];
+    for cause in causes {
+        let mut fixture = Fixture::with_trash();
+        let began = wall_time();
+        fixture.put("/a", b"1");
+        fixture.put("/b", b"2");
+        fixture.delete("/a");
+        cause(&mut fixture);
+        let (dir, id) = fixture.close();
+        assert!(undo_since(&open(dir.path()), &id, began).is_incomplete);
     }
-    fixture.store.trim_trash(0, wall_time()).unwrap();
-    let (dir, id) = fixture.close();
-    assert!(undo_since(&open(dir.path()), &id, began).is_incomplete);
+}
+
+#[test]
+fn undo_is_incomplete_before_the_trash_was_turned_on() {
+    let mut fixture = Fixture::new();
+    fixture.put("/a", b"1");
+    fixture.delete("/a");
+    fixture.store.set_trash(true).unwrap();
+    assert!(undo_since(&fixture.store, &fixture.id(), WallTime(0)).is_incomplete);
 }
 
 #[test]

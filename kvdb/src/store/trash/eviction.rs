@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 
-use crdt::{DatabaseId, Durability, WallTime};
+use crdt::{DatabaseId, WallTime};
 use kvdb_proto::format::layout::Family;
 use kvdb_proto::internal::trash::{
     DISK_SHARE, Queue, QueuedEntry, TrashKeys, TrashPurge, TrashTotals, TrashedValue,
     encode_horizon,
 };
-use rocksdb::WriteBatch;
 
 use super::edits::totals;
 use super::erased_horizon;
@@ -80,8 +79,7 @@ impl RocksStore {
         self.0.trash.has_grown.store(false, Relaxed);
         let limit = self.trash_limit()?;
         if shortfall == 0 {
-            self.trim_trash_to(limit, now)?;
-            return self.save_gap();
+            return self.trim_trash_to(limit, now);
         }
         let before = sum(&self.trashes()?);
         let limit = limit.min(before.bytes().saturating_sub(shortfall));
@@ -96,19 +94,6 @@ impl RocksStore {
             );
         }
         Ok(())
-    }
-
-    /// Records the end of a shortage of space. During one, only evictions write.
-    fn save_gap(&self) -> Result<(), StoreError> {
-        let _no_eviction = self.0.buffers.lock();
-        let mut batch = WriteBatch::default();
-        if self.0.trash.is_recording() {
-            self.0.trash.gap.save(&self.0.inner, &mut batch);
-        }
-        if batch.is_empty() {
-            return Ok(());
-        }
-        self.0.inner.write(batch, Durability::Buffered)
     }
 
     pub(in crate::store) fn trim_trash_to(
@@ -195,11 +180,7 @@ impl RocksStore {
             }
             sweep.evict(&lost)?;
             sweep.trash.totals.starts_at(queue, lost_at);
-            self.0.trash.gap.extend_to(lost_at);
             evicted += 1;
-        }
-        if evicted > 0 {
-            self.0.trash.gap.save(&self.0.inner, &mut sweep.batch);
         }
         sweep.write(self).map(|()| evicted)
     }

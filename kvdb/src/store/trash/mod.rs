@@ -5,7 +5,7 @@
 
 mod edits;
 mod eviction;
-mod gap;
+pub(super) mod gap;
 mod reads;
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -19,7 +19,6 @@ use kvdb_proto::internal::trash::{
 use rocksdb::WriteBatch;
 
 pub(super) use edits::TrashEdits;
-use gap::Gap;
 pub use reads::{TrashPosition, TrashUsage, UndoValues};
 
 use super::catalog::CopyNumbers;
@@ -36,15 +35,11 @@ pub(super) struct TrashState {
     is_short: AtomicBool,
     /// Entries were added since the last trim.
     has_grown: AtomicBool,
-    gap: Gap,
 }
 
 impl TrashState {
     pub(super) fn load(inner: &Inner, space: Space) -> Result<Self, StoreError> {
-        let state = Self {
-            gap: Gap::load(inner, wall_time()),
-            ..Self::default()
-        };
+        let state = Self::default();
         let switch = inner.get(Family::Catalog, &TRASH_SWITCH, |_| Ok(()))?;
         state.is_on.store(switch.is_some(), Relaxed);
         state.adapt_to(space);
@@ -52,11 +47,7 @@ impl TrashState {
     }
 
     pub(super) fn adapt_to(&self, space: Space) {
-        let is_short = space.level >= Level::Low;
-        let was_short = self.is_short.swap(is_short, Relaxed);
-        if (is_short || was_short) && self.is_on.load(Relaxed) {
-            self.gap.extend_to(wall_time());
-        }
+        self.is_short.store(space.level >= Level::Low, Relaxed);
     }
 
     pub(super) fn is_recording(&self) -> bool {
@@ -86,6 +77,11 @@ impl RocksStore {
                 TRASH_SWITCH,
                 Writer::default().version().bytes(),
             );
+            for (database, numbers) in self.copies() {
+                if self.meta(&database).is_ok_and(|meta| meta.revision > 0) {
+                    gap::extend(inner, &mut batch, numbers.number, wall_time());
+                }
+            }
             inner.write_synced(batch)?;
             self.0.trash.is_on.store(true, Relaxed);
             return Ok(());

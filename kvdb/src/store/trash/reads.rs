@@ -9,7 +9,6 @@ use kvdb_proto::internal::trash::{Queue, TrashKeys, TrashedValue, UndoChoice};
 use kvdb_proto::purge::Selection;
 
 use super::eviction::sum;
-use crate::clock::wall_time;
 use crate::store::{RocksStore, RocksView, StoreError};
 
 /// A page ends once it has this many bytes of loaded values. It therefore has under twice as many.
@@ -46,7 +45,7 @@ pub struct UndoValues {
     pub chosen: Vec<TrashedValue>,
     /// Those keys that have lost a different value with or after the chosen one.
     pub with_other_values: Vec<Key>,
-    /// The trash has dropped losses that the undo might have chosen.
+    /// The trash may lack losses that the undo might have chosen.
     pub is_incomplete: bool,
 }
 
@@ -189,8 +188,7 @@ impl RocksStore {
             }
             page.push(chosen);
         }
-        let is_short = self.0.trash.is_short.load(Relaxed);
-        let gap = is_short.then(wall_time).or(self.0.trash.gap.latest());
+        let gap = super::gap::end(&self.0.inner, view.numbers.number);
         Ok(UndoValues {
             is_incomplete: gap.is_some_and(|gap| choice.may_miss(&page.entries, gap)),
             chosen: page.entries,
