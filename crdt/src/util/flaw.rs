@@ -24,6 +24,14 @@ mutations! {
     HubGetsRows "group-hub-gets-rows" "A new reader gets rows although an absent subscriber needs the blocks."
     HubGetsLongHistory "group-hub-gets-long-history" "A new reader gets the history, however long it is."
     HubForgetsUnmet "group-hub-forgets-unmet" "A reader discards history that a subscriber which it has never met may need."
+    MoveMergesUnasked "group-move-merges-unasked" "A node that moves to a new group merges its extra blocks without being told to."
+    OldBlocksCount "group-old-blocks-count" "A new group accepts the blocks that its writers signed in the old one."
+    PurgeOutlivesMove "group-purge-outlives-move" "A node spreads its old group's purge in the new one."
+    PurgeErasesArrivals "group-purge-erases-arrivals" "A purge from before a node's arrival erases values that the group never had."
+    OwnerUnchecked "group-owner-unchecked" "An owned group accepts any writer's changes of the roster."
+    PurgerUnchecked "group-purger-unchecked" "An owned group accepts any writer's purge."
+    OwnerLeaves "group-owner-leaves" "The owner of a group unsubscribes unforced."
+    ReaderLeavesAlone "group-reader-leaves-alone" "A reader unsubscribes on the last acknowledgement of an absent writer."
 }
 
 #[cfg(not(feature = "mutations"))]

@@ -87,7 +87,7 @@ pub mod internal {
     }
 
     pub use crate::access::edge::{EdgeRules, EvictionState, OmissionRule, Scope, SiteRule};
-    pub use crate::access::groups::{GroupRules, StreamNumber, Subscribers};
+    pub use crate::access::groups::{GroupRules, Owner, StreamNumber, Subscribers};
     pub use crate::access::relaying::{Permit, RELAY_LOGIN};
     pub use crate::dead_values::last_dead_value;
     pub use crate::discovery::failure::DialCause;
@@ -124,6 +124,7 @@ pub mod internal {
     pub use crate::list::conflict::is_conflict;
     pub use crate::list::gaps::{DeletedRow, MIN_GAP_TOMBSTONES, PinnedGaps, RowGaps};
     pub use crate::purge::late::{Late, LateSearch};
+    pub use crate::purge::terms::PurgeTerms;
     pub use crate::replication::sync::edge::quota::ManifestQuota;
     pub use crate::verify::internal::verify_reporting;
     pub use kvdb_db::internal::{op_of, write_op_of};

@@ -91,6 +91,19 @@ impl Sharing<'_> {
         }
     }
 
+    /// Forgets a database's purges, before the node enters another group.
+    ///
+    /// # Errors
+    /// That cannot be stored.
+    pub async fn forget_purges(self, database: DatabaseId) -> Result<(), ReadError> {
+        self.0.inner().purger.forget(database).await
+    }
+
+    /// The peers' current rights.
+    pub fn policy(self) -> Arc<Policy> {
+        self.0.inner().gate.policy()
+    }
+
     /// Removes one of the [local records](Node::local_records). Blocks until that is on disk.
     ///
     /// # Errors

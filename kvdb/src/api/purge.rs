@@ -64,8 +64,7 @@ impl Database {
         selection: impl Into<Selection>,
         wait: Duration,
     ) -> Result<PurgeReport, DeleteError> {
-        self.check_writable()?;
-        self.check_grant([None])?;
+        self.check_may_purge()?;
         let selection = selection.into();
         let no_eviction = self.lock_unevicted(&selection).await?;
         let deleted = self.delete_selection(&selection).await?;
@@ -84,8 +83,7 @@ impl Database {
     /// # Durability
     /// After the return, the purge resumes at each start until it is complete.
     pub async fn purge_deleted(&self) -> Result<(), DeleteError> {
-        self.check_writable()?;
-        self.check_grant([None])?;
+        self.check_may_purge()?;
         let database = self.clone();
         let read =
             move || database.with_view(|view| view.state().map_err(|error| read_error(&error)));
@@ -138,6 +136,17 @@ impl Database {
         .await?;
         *deletion = cursor;
         Ok((!ops.is_empty()).then(|| Batch::from_write(Write::from_local(ops, None))))
+    }
+
+    fn check_may_purge(&self) -> Result<(), DeleteError> {
+        self.check_writable()?;
+        self.check_grant([None])?;
+        let policy = self.node().gate.policy();
+        if policy.rules.groups.has_other_owner(&self.id()) {
+            let cause = "only the owner of the database's group may purge it (`kvdb subscribers` names the owner; if that is lost, see `kvdb share --new-group`)";
+            return Err(WriteError::NotWriter { cause }.into());
+        }
+        Ok(())
     }
 
     async fn delete_selection(&self, selection: &Selection) -> Result<u64, DeleteError> {

@@ -168,7 +168,7 @@ impl Policy {
         self.rules.edge.own.get(database)
     }
 
-    /// Whether this node accepts a database's snapshots and purges from the peer.
+    /// Whether this node accepts a database's snapshots from the peer.
     #[doc(hidden, alias = "internal")]
     pub fn may_replace(&self, peer: &PeerId, database: &DatabaseId) -> bool {
         self.may_write(peer, database) && self.scope(peer, database).is_none()

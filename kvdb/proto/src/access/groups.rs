@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crdt::{DatabaseId, ReplicaId};
+use crdt::{DatabaseId, ReplicaId, VersionVector};
 use libp2p_identity::PeerId;
 
 use crate::discovery::relays::RelayAddress;
@@ -12,6 +12,15 @@ use crate::discovery::relays::RelayAddress;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamNumber(pub u64);
 
+/// The only node of an owned group that may purge.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Owner {
+    /// This node.
+    ThisNode,
+    /// Another node.
+    Peer(PeerId),
+}
+
 /// The nodes of a database that is shared by tickets. No other peer gets it, whatever the allow list says.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Subscribers {
@@ -19,7 +28,7 @@ pub struct Subscribers {
     pub peers: BTreeSet<PeerId>,
     /// The nodes that may write, including those that have unsubscribed. Every block that a writer sends is accepted.
     pub writers: BTreeSet<PeerId>,
-    /// The writers that were once restricted, so that `cutoffs` applies to their blocks too.
+    /// The writers that were once restricted, or may have written in an earlier group, so that `cutoffs` applies to their blocks too.
     pub readmitted: BTreeSet<PeerId>,
     /// For each writer id whose node was restricted, the cutoff: the number of its blocks that some writer has accepted. See
     /// `last_counted`.
@@ -29,6 +38,10 @@ pub struct Subscribers {
     pub exchanged: BTreeMap<PeerId, StreamNumber>,
     /// A hash that changes whenever a node is admitted or restricted, or leaves.
     pub membership: [u8; 16],
+    /// `None` if every writer may purge.
+    pub owner: Option<Owner>,
+    /// The group's blocks when this node arrived, if its copy had others.
+    pub arrival: Option<Arc<VersionVector>>,
 }
 
 impl Subscribers {
@@ -77,6 +90,13 @@ impl GroupRules {
         self.shared.insert(database, subscribers);
     }
 
+    /// Keeps a copy unchanged while the node moves it to another group.
+    pub fn freeze(&mut self, database: DatabaseId) {
+        self.paused.insert(database);
+        let cause = "this node is moving the database to another group; try again in a moment";
+        self.read_only.insert(database, cause);
+    }
+
     /// Lets peers connect as subscribers. This alone gives them access to no database.
     pub fn expect(&mut self, peers: impl IntoIterator<Item = PeerId>) {
         self.peers.extend(peers);
@@ -87,6 +107,12 @@ impl GroupRules {
         self.shared
             .get(database)
             .is_some_and(|it| !it.writers.is_empty())
+    }
+
+    /// Whether another node owns a database's group, so that this node must neither start nor spread a purge.
+    pub fn has_other_owner(&self, database: &DatabaseId) -> bool {
+        let owner = self.shared.get(database).and_then(|it| it.owner);
+        matches!(owner, Some(Owner::Peer(_)))
     }
 
     /// Whether a database's sessions carry only acknowledgements.

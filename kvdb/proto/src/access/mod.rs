@@ -12,6 +12,7 @@ mod withheld;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crdt::internal::Flaw;
 use crdt::mutation::Defect;
 use crdt::{Block, DatabaseId};
 use libp2p_identity::PeerId;
@@ -19,7 +20,7 @@ use libp2p_identity::PeerId;
 use crate::ids::PeerReplica;
 use edge::{EdgeRules, Scope};
 pub use gatekeeper::{Gatekeeper, Tier};
-use groups::{GroupRules, StreamNumber};
+use groups::{GroupRules, Owner, StreamNumber};
 
 /// A peer's rights on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -187,6 +188,18 @@ impl Policy {
         self.may_read(peer, database)
             && self.is_writer(peer, database)
             && !self.rules.groups.leaving.contains(database)
+    }
+
+    /// Whether this node accepts a database's purges from the peer. In a group, the two must have exchanged rosters, which shows that the
+    /// peer is still in that group.
+    #[doc(hidden, alias = "internal")]
+    #[must_use]
+    pub fn may_purge(&self, peer: &PeerId, database: &DatabaseId) -> bool {
+        let is_entitled = self.rules.groups.shared.get(database).is_none_or(|group| {
+            let is_owner = group.owner.is_none_or(|it| it == Owner::Peer(*peer));
+            group.exchanged.contains_key(peer) && (is_owner || Flaw::PurgerUnchecked.is_active())
+        });
+        is_entitled && self.may_replace(peer, database)
     }
 
     /// Whether a block *counts*: its author had the right to write it. A block from a file or a read-only subscriber is accepted only if it

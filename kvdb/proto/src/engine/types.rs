@@ -102,7 +102,8 @@ pub enum WriteError {
         /// What the grant permits.
         cause: String,
     },
-    /// Nothing was written: this node is a read-only subscriber of the database, was removed from its group, or is leaving it.
+    /// Nothing was written: this node is a read-only subscriber of the database, was removed from its group, or is leaving it; or it
+    /// has tried to purge in a group that another node owns.
     #[error("{cause}; nothing was written")]
     NotWriter {
         /// Which of these applies.

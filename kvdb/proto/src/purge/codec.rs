@@ -4,17 +4,22 @@
 //! and ends with a half-close. The response is one byte: 0 done, 1 erasing, 2 behind, 3 blocked, 4 failed, 5 unreachable, 6
 //! unsupported.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::Stamp;
 use crdt::codec::cbor::{Reader, Writer};
+use crdt::{Stamp, VersionVector};
 
 use super::machine::{Phase, Purge};
 use super::{PurgeMachine, PurgeState, Request, Target};
 use crate::codec::{Field as _, Standard, checked, records, with_checksum};
 
 const FILE_VERSION: u64 = 1;
+/// The note of a purge in an owned group. A note of 8 bytes is a stamp, and one that starts with 0 is a peer id from an earlier release.
+const OWNED_NOTE: u8 = 1;
+/// Starts the note with the group's blocks at this node's arrival. That note never has 8 bytes, since a writer id has 16.
+const ARRIVAL_NOTE: u8 = 2;
 
 impl PurgeState {
     /// The state's number on the wire.
@@ -77,10 +82,10 @@ impl PurgeMachine {
                 Phase::Waiting | Phase::Staged { .. } | Phase::Due(_) => writer.array(0),
             };
             // Earlier releases listed peers here, and skip these strings.
-            let until = purge.search.until.map(|Stamp(until)| until.to_be_bytes());
-            writer.array(usize::from(until.is_some()));
-            if let Some(until) = until {
-                writer.bytes(&until);
+            let notes = notes(purge);
+            writer.array(notes.len());
+            for note in notes {
+                writer.bytes(&note);
             }
         }
         with_checksum(writer.as_slice()).into()
@@ -102,6 +107,20 @@ impl PurgeMachine {
         }
         reader.finish().ok().map(|()| machine)
     }
+}
+
+fn notes(purge: &Purge) -> Vec<Vec<u8>> {
+    let mut notes = Vec::new();
+    if let Some(Stamp(until)) = purge.search.until {
+        notes.push(until.to_be_bytes().to_vec());
+    }
+    if purge.terms.is_owned {
+        notes.push(vec![OWNED_NOTE]);
+    }
+    if let Some(blocks) = purge.terms.arrival.as_deref() {
+        notes.push([&[ARRIVAL_NOTE], &Standard.encode(blocks)[..]].concat());
+    }
+    notes
 }
 
 fn read_purge(reader: &mut Reader) -> Option<Purge> {
@@ -127,6 +146,11 @@ fn read_purge(reader: &mut Reader) -> Option<Purge> {
         let note = reader.bytes("a stamp or peer id", reader.left()).ok()?;
         if let Ok(until) = <[u8; 8]>::try_from(&note[..]) {
             purge.search.until = Some(Stamp(u64::from_be_bytes(until)));
+        } else if note[..] == [OWNED_NOTE] {
+            purge.terms.is_owned = true;
+        } else if note.first() == Some(&ARRIVAL_NOTE) {
+            let blocks: VersionVector = Standard.decode(note.slice(1..)).ok()?;
+            purge.terms.arrival = Some(Arc::new(blocks));
         }
     }
     Some(purge)

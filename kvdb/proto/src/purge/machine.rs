@@ -10,6 +10,7 @@ use crdt::{Backoff, DatabaseId, VersionVector};
 
 use super::late::{Late, LateSearch};
 use super::peers::{Link, Peers};
+use super::terms::PurgeTerms;
 use super::{JOB_RETRY, MAX_REQUESTS, PurgeState, REMOVED_RETENTION, Request, STAGING_GRACE};
 use crate::PeerId;
 use crate::replication::machine::Epoch;
@@ -124,6 +125,7 @@ pub(super) struct Purge {
     pub(super) phase: Phase,
     pub(super) peers: Peers,
     pub(super) search: LateSearch,
+    pub(super) terms: PurgeTerms,
     attempts: Attempts,
     /// A job was started for this horizon. An earlier horizon's job can have the same target, but may have spared the trash.
     has_job: bool,
@@ -136,6 +138,7 @@ impl Purge {
             phase: Phase::Waiting,
             peers: Peers::default(),
             search: LateSearch::default(),
+            terms: PurgeTerms::default(),
             attempts: Attempts::default(),
             has_job: false,
         }
@@ -277,8 +280,9 @@ impl PurgeMachine {
     /// horizon.
     fn extend(&mut self, request: &Request, replica: &StoredReplica, now: Duration) -> PurgeState {
         let mut purge = Purge::new(request.clone());
-        if let Some(old) = self.request(&request.database) {
-            for (writer, seq) in old.horizon.iter() {
+        if let Some(old) = self.purges.get(&request.database) {
+            purge.terms = old.terms.clone();
+            for (writer, seq) in old.request.horizon.iter() {
                 purge
                     .request
                     .horizon
@@ -296,7 +300,8 @@ impl PurgeMachine {
         database: &DatabaseId,
         search: impl FnOnce(&Request, &mut LateSearch) -> Result<Late, E>,
     ) -> Result<Late, E> {
-        let Some(purge) = self.purges.get_mut(database) else {
+        let purge = self.purges.get_mut(database);
+        let Some(purge) = purge.filter(|it| !it.terms.is_owned) else {
             return Ok(Late::None);
         };
         let (Phase::Staged { target, .. } | Phase::Due(target) | Phase::Erased(target)) =

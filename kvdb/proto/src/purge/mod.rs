@@ -21,6 +21,7 @@
 //! | A node is restored, repaired or wiped | Completion is tied to the local copy; peers ask again at each new session and once a minute |
 //! | The trash has the value | The job erases the entries up to its truncation point, once for each horizon |
 //! | A repair or another purge overtakes the job | The job leaves the trash of a new copy alone, and completes only its own horizon |
+//! | A node brings its copy into a group | It forgets its own horizon, and the group's earlier purges spare the values that the group never had |
 //! | A former holder has remains | A node without the database erases those of all removed copies |
 //! | A peer predates purge | It refuses `/kvdb/purge/1`, sees only a delete and a higher floor, and stays pending |
 
@@ -31,6 +32,7 @@ pub(crate) mod late;
 mod machine;
 mod peers;
 mod schedule;
+pub(crate) mod terms;
 #[cfg(test)]
 mod tests;
 

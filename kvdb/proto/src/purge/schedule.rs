@@ -5,9 +5,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use crdt::internal::Flaw;
 use crdt::{Backoff, DatabaseId};
 
 use super::late::{Late, LateSearch};
+use super::machine::Phase;
+use super::terms::PurgeTerms;
 use super::{Action, Job, Link, PurgeMachine, PurgeState, Request, Stored};
 use crate::PeerId;
 use crate::access::Policy;
@@ -36,6 +39,12 @@ pub trait PurgeStore {
     #[doc(hidden)]
     fn search(&self, _request: &Request, _search: &mut LateSearch) -> Result<Late, ReadError> {
         Ok(Late::None)
+    }
+
+    /// The terms of the database's ticket group; `None` if it has none, or the node has yet to load them.
+    #[doc(hidden, alias = "internal")]
+    fn terms(&self, _database: &DatabaseId) -> Option<PurgeTerms> {
+        None
     }
 }
 
@@ -71,10 +80,28 @@ impl PurgeScheduler {
         let Action::Run(Job::Erase(database, target)) = action else {
             return None;
         };
+        let purge = self.machine.purges.get(database)?;
+        let horizon = purge.request.horizon.clone();
+        let arrival = purge.terms.arrival.clone();
         Some(TrashPurge {
-            horizon: self.machine.request(database)?.horizon.clone(),
+            known: arrival.filter(|blocks| blocks.dominates(&horizon)),
+            horizon,
             through: target.through,
         })
+    }
+
+    /// Forgets a database's purges before the node enters another group, whose trash they would erase. The node must accept no purge of
+    /// that database until it is in that group.
+    #[doc(hidden, alias = "internal")]
+    pub fn forget(&mut self, database: &DatabaseId) {
+        if Flaw::PurgeOutlivesMove.is_active() {
+            return;
+        }
+        if let Some(purge) = self.machine.purges.remove(database)
+            && !matches!(purge.phase, Phase::Erased(_) | Phase::Removed(_))
+        {
+            tracing::warn!(database = %purge.request.name, "an unfinished purge ends with the move to another group; repeat it there");
+        }
     }
 
     /// Starts a local purge. The blocks of its horizon must be durable.
@@ -90,6 +117,7 @@ impl PurgeScheduler {
         self.needs_poll = true;
         let stored = store.inspect(request, self.machine.request(&request.database))?;
         self.machine.start(request, &stored, now);
+        self.update_terms(&request.database, store);
         match self.machine.request(&request.database) {
             Some(accepted) if accepted.horizon.dominates(&request.horizon) => Ok(()),
             _ => Err(ReadError::Store {
@@ -98,7 +126,7 @@ impl PurgeScheduler {
         }
     }
 
-    /// Handles the request of a peer that may write to the database.
+    /// Handles the request of a peer that may purge the database.
     pub fn respond(
         &mut self,
         request: &Request,
@@ -203,6 +231,7 @@ impl PurgeScheduler {
         now: Duration,
     ) -> Result<PurgeState, ReadError> {
         let state = self.observe(request, store, now)?;
+        self.update_terms(&request.database, store);
         let search = |request: &Request, search: &mut LateSearch| store.search(request, search);
         match self.machine.search(&request.database, search)? {
             Late::None => Ok(state),
@@ -212,6 +241,14 @@ impl PurgeScheduler {
                 self.needs_poll = true;
                 self.observe(&extended, store, now)
             }
+        }
+    }
+
+    fn update_terms(&mut self, database: &DatabaseId, store: &impl PurgeStore) {
+        if let Some(purge) = self.machine.purges.get_mut(database)
+            && let Some(terms) = store.terms(database)
+        {
+            purge.terms = terms;
         }
     }
 
@@ -234,7 +271,8 @@ impl PurgeScheduler {
 fn links(peers: &[PeerStatus], access: &Policy, database: &DatabaseId) -> BTreeMap<PeerId, Link> {
     let is_limited = access.is_read_only()
         || access.rules.edge.own.contains_key(database)
-        || access.rules.groups.read_only.contains_key(database);
+        || access.rules.groups.read_only.contains_key(database)
+        || access.rules.groups.has_other_owner(database);
     let permitted = |status: &&PeerStatus| access.may_read(&status.peer, database) && !is_limited;
     let link = |status: &PeerStatus| {
         if status.databases.iter().any(|it| it.database == *database) {

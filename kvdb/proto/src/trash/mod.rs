@@ -13,6 +13,7 @@ mod tests;
 mod undo;
 
 use std::fmt;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use crdt::internal::Flaw;
@@ -82,6 +83,8 @@ pub struct TrashPurge {
     pub horizon: VersionVector,
     /// The revision up to which it truncates the history.
     pub through: u64,
+    /// The group's blocks when this node arrived, if those include the horizon. The node that purged had no value of any other block.
+    pub known: Option<Arc<VersionVector>>,
 }
 
 impl TrashPurge {
@@ -92,7 +95,10 @@ impl TrashPurge {
 
     /// Whether it erases this entry.
     pub fn covers(&self, lost: &TrashedValue) -> bool {
-        lost.revision <= self.through && !Flaw::PurgeSkipsTrash.is_active()
+        let is_known = self.known.as_ref().is_none_or(|it| it.covers(&lost.dot));
+        lost.revision <= self.through
+            && (is_known || Flaw::PurgeErasesArrivals.is_active())
+            && !Flaw::PurgeSkipsTrash.is_active()
     }
 
     /// Whether the stored horizon still holds once a repair has replaced the copy by one with the blocks `merged`. An older copy may

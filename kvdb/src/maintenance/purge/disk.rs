@@ -9,7 +9,7 @@ use crdt::{DatabaseId, SnapshotWrite, VersionVector, View as _};
 use kvdb_proto::engine::machine::{Reply, Work};
 use kvdb_proto::error::read_error;
 use kvdb_proto::internal::trash::TrashPurge;
-use kvdb_proto::internal::{Late, LateSearch};
+use kvdb_proto::internal::{Late, LateSearch, PurgeTerms};
 use kvdb_proto::purge::{
     Job, PurgeState, PurgeStore, Request, Step, StepResult, Stored, StoredReplica,
 };
@@ -91,6 +91,10 @@ impl PurgeStore for Disk {
                 return Ok(Stored::Replica(replica));
             }
         }
+    }
+
+    fn terms(&self, database: &DatabaseId) -> Option<PurgeTerms> {
+        PurgeTerms::of(&self.access(), database)
     }
 
     fn search(&self, request: &Request, search: &mut LateSearch) -> Result<Late, ReadError> {

@@ -10,6 +10,7 @@ use crdt::DatabaseId;
 use kvdb_proto::ReadError;
 use kvdb_proto::internal::trash::TrashPurge;
 use kvdb_proto::purge::{Action, PurgeMachine, PurgeScheduler, PurgeState, Request};
+use kvdb_proto::replication::status::NetworkView as _;
 use libp2p::PeerId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -23,6 +24,12 @@ use crate::transport::{NetHandle, purge as transport};
 use disk::Disk;
 
 const FILE: &str = "purges";
+
+fn unsaved(error: &io::Error) -> ReadError {
+    ReadError::Store {
+        cause: format!("cannot write `{FILE}`: {error}"),
+    }
+}
 
 /// Runs the purges of one node.
 #[derive(Debug)]
@@ -72,9 +79,17 @@ impl Purger {
     pub(crate) async fn start(self: &Arc<Self>, request: Request) -> Result<(), ReadError> {
         let started = self.update(move |scheduler, disk, now| scheduler.start(&request, disk, now));
         let ((), saved) = started.await?;
-        saved.map_err(|error| ReadError::Store {
-            cause: format!("cannot write `{FILE}`: {error}"),
-        })
+        saved.map_err(|error| unsaved(&error))
+    }
+
+    /// Durably [forgets](PurgeScheduler::forget) a database's purges.
+    pub(crate) async fn forget(self: &Arc<Self>, database: DatabaseId) -> Result<(), ReadError> {
+        let forgotten = self.update(move |scheduler, _, _| {
+            scheduler.forget(&database);
+            Ok(())
+        });
+        let ((), saved) = forgotten.await?;
+        saved.map_err(|error| unsaved(&error))
     }
 
     /// The progress of these nodes; empty if the database was never purged.
@@ -97,8 +112,8 @@ impl Purger {
             let purger = Arc::clone(&self);
             let gate = Arc::clone(&net.gate);
             transport::serve(&net.streams(), move |peer, request: Request| {
-                let permitted = gate.policy().may_replace(&peer, &request.database);
-                permitted.then(|| Arc::clone(&purger).respond(request))
+                let permitted = gate.policy().may_purge(&peer, &request.database);
+                permitted.then(|| Arc::clone(&purger).respond(peer, request))
             })
         });
         async move {
@@ -106,9 +121,14 @@ impl Purger {
         }
     }
 
-    async fn respond(self: Arc<Self>, request: Request) -> PurgeState {
-        let response =
-            self.update(move |scheduler, disk, now| Ok(scheduler.respond(&request, disk, now)));
+    async fn respond(self: Arc<Self>, peer: PeerId, request: Request) -> PurgeState {
+        let response = self.update(move |scheduler, disk, now| {
+            // The node may have moved to another group while the request waited for the lock.
+            if !disk.access().may_purge(&peer, &request.database) {
+                return Ok(PurgeState::Unreachable);
+            }
+            Ok(scheduler.respond(&request, disk, now))
+        });
         response
             .await
             .map_or(PurgeState::Unreachable, |(state, _)| state)

@@ -254,6 +254,7 @@ fn repeated_purge_spares_later_entries() {
     let purge = |seq, through| TrashPurge {
         horizon: [(ReplicaId([1; 16]), seq)].into_iter().collect(),
         through,
+        known: None,
     };
     for at in ["/purged", "/later"] {
         fixture.put(at, b"1");
@@ -283,6 +284,7 @@ fn purge_that_a_repair_has_overtaken_is_repeated_in_full() {
     let purge = |through| TrashPurge {
         horizon: [(ReplicaId([1; 16]), 1)].into_iter().collect(),
         through,
+        known: None,
     };
     fixture.put("/returned", b"1");
     fixture

@@ -71,6 +71,7 @@ impl Observed {
         let purge = TrashPurge {
             horizon: [(ReplicaId([0; 16]), self.purges)].into_iter().collect(),
             through: self.store.meta(database).unwrap().revision,
+            known: None,
         };
         self.store.purge_trash(database, &purge, |_| true).unwrap();
         self.lost.clear();
