@@ -5,7 +5,7 @@
 
 #[doc(inline)]
 pub use kvdb::internal::sharing::{
-    Groups, Link, ShareOptions, SubscribeOptions, Subscriber, Subscription,
+    Groups, Link, RemainingAccess, ShareOptions, SubscribeOptions, Subscriber, Subscription,
 };
 #[doc(inline)]
 pub use kvdb_sharing::{

@@ -69,7 +69,7 @@ pub enum Watched<'a> {
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Observation<'a> {
-    /// A node plans a compaction while it knows no peer of the database, or is standalone and nearly full.
+    /// A node plans a compaction while it knows no peer of the database, or is standalone and nearly full, or it purges in a group.
     CompactsAlone {
         /// The node.
         node: NodeId,

@@ -110,6 +110,7 @@ fn append(
         changes,
         presences,
         extension,
+        charter: _,
     }: Roster,
 ) {
     roster.changes.extend(changes);

@@ -6,7 +6,10 @@
 //!          | [5] (no open copy) | [6, roster, version vector] (removed) | [7, [position, …]] (agreed) | [8, abridged, merged]
 //! roster   = [peer, admission, step, right, signer, signature, …], [[peer, version, state, name, [address, …], signature], …]
 //! ticket   = "kvdbticket1_" + base64url(secret, group, database, generation, read-only, issuer, [address, …], signed?, 4 bytes of SHA-256)
-//! record   = 2, group, database, generation, phase, version vector, [ticket id, verifier, right, expiry, …], roster, review, extension, disputes, used ticket id?
+//!          | "kvdbticket2_" + base64url(charter, the same items)
+//! charter  = owner or empty, successor
+//! record   = 3, group, database, generation, phase, version vector, [ticket id, verifier, right, expiry, …], roster, review, extension, disputes,
+//!            charter, [version vector at the arrival?], used ticket id?
 //!
 //! abridged    = digest, [part id, …], roster, extension
 //! review      = term + 1 or 0, [change id, …], cutoffs, [version vector?], [[peer, version vector], …]
@@ -22,14 +25,15 @@
 //! Requests from 3 on and responses from 6 on need version 2 of the protocol. A part id is the first 4 bytes of the digest of a roster
 //! with only one node's changes, bases, presence, declaration and revocations. A position counts the roster's presences from 0.
 //!
-//! In version 2 of the protocol, a roster's extension follows its message, unless it is empty. A record of version 1 ends with its roster.
-//! Revocations and disputes that are missing at the end are empty.
+//! In version 2 of the protocol, a roster's extension follows its message, unless it is empty. A record of version 1 ends with its roster,
+//! and one of version 2 has no charter and no arrival. A ticket has a charter only if that is not the default. Revocations and disputes that are missing at the end are empty.
 //!
 //! A signature covers `"kvdb/group-KIND/1"`, for `change`, `presence`, `declaration`, `revocation`, `voucher`, `admission`, or `basis` and
 //! the change's signature; then the group; and then the items before it, without a map's key. A change's id is the first 16 bytes of its
 //! signature. A digest is the first 16 bytes of a SHA-256, and that of a roster includes its extension.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use crdt::VersionVector;
@@ -45,7 +49,7 @@ use super::roster::{Basis, Change, Digest, RosterExtension, SignedPresence};
 use super::ticket::TicketExtension;
 use super::voucher::{MAX_NAMED_WRITERS, OfflineAdmission, Voucher};
 use super::{
-    GroupId, MAX_CHANGES, MAX_CUTOFFS, Presence, Right, Roster, SubscriptionState, Ticket,
+    Charter, GroupId, MAX_CHANGES, MAX_CUTOFFS, Presence, Right, Roster, SubscriptionState, Ticket,
     TicketRefusal,
 };
 use kvdb_proto::internal::admission::{
@@ -53,8 +57,8 @@ use kvdb_proto::internal::admission::{
 };
 use kvdb_proto::internal::admission::{MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_INVITATIONS};
 use kvdb_proto::internal::codec::{
-    Addresses, Capped, Decoded, Field, FlatVector, List, Map, Messages, Omitted, OneOf, Reader,
-    Set, Tail, encodings, messages, open, records,
+    Addresses, Boxed, Capped, Decoded, Field, FlatVector, List, Map, Messages, Omitted, OneOf,
+    Reader, Set, Tail, encodings, messages, open, records,
 };
 
 /// A version of the protocol.
@@ -77,7 +81,7 @@ impl GroupProtocol {
     }
 }
 
-pub(crate) const RECORD_VERSION: u8 = 2;
+pub(crate) const RECORD_VERSION: u8 = 3;
 
 /// A request about one group.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -151,7 +155,7 @@ messages! { Request:
 
 messages! { TicketExtension:
     0 (Self::Voucher(voucher)) [voucher]
-    1 (Self::Admission(admission)) [admission]
+    1 (Self::Admission(admission)) [admission: Boxed(Standard)]
 }
 
 messages! { Revoked:
@@ -206,7 +210,8 @@ records! {
     Change [peer, admission: "an admission", step: "a step", right: RIGHT, by, signature: "a signature"];
     Presence [state: OneOf("a state", &STATES), name, addresses: ADDRESSES];
     SignedPresence [version: "a version", presence, signature: "a signature"];
-    Roster [changes: Set("changes", MAX_CHANGES, Standard), presences: Map("presences", MAX_CHANGES, Standard, Standard), extension: Omitted];
+    Roster [changes: Set("changes", MAX_CHANGES, Standard), presences: Map("presences", MAX_CHANGES, Standard, Standard), extension: Omitted, charter: Omitted];
+    Charter [owner: "an owner", is_successor: "a flag"];
     AbridgedRoster [digest: "a digest", omitted: Set("parts", MAX_CHANGES, "a part"), enclosed: Extended];
     Basis [term: "a term", lifts: CHANGE_IDS, signature: "a signature"];
     Declaration [is_readable: "a state", term: Capped("a term"), heard: "a digest", cutoffs: CUTOFFS];
@@ -223,11 +228,11 @@ records! {
     ];
     OfflineAdmission [peer, roster: Extended, target, signature: "a signature"];
     CopyReview [term: Capped("a term"), heard: CHANGE_IDS, cutoffs: CUTOFFS, heard_at, at_removal: Map("writers", MAX_CHANGES, Standard, Standard)];
-    Ticket [secret, group: "a group", database: "a name", generation: "a generation", read_only: "a right", issuer, addresses: ADDRESSES, extension: Tail(Variant)];
+    Ticket [secret, group: "a group", database: "a name", generation: "a generation", read_only: "a right", issuer, addresses: ADDRESSES, extension: Tail(Variant), charter: Omitted];
     StoredTicket [id, verifier: "a verifier", right: RIGHT, expires_ms: "an expiry"];
     Record [
-        version: OneOf("a version", &[0, 1, RECORD_VERSION]), id: "a group", name: "a name", generation: "a generation",
-        phase: OneOf("a phase", &PHASES), target, tickets: List("tickets", MAX_INVITATIONS, Standard), roster, review: Omitted, disputes: Omitted, used_ticket: Omitted
+        version: OneOf("a version", &[0, 1, 2, RECORD_VERSION]), id: "a group", name: "a name", generation: "a generation",
+        phase: OneOf("a phase", &PHASES), target, tickets: List("tickets", MAX_INVITATIONS, Standard), roster, review: Omitted, disputes: Omitted, arrival: Omitted, used_ticket: Omitted
     ];
 }
 
@@ -264,6 +269,8 @@ impl Record {
             Standard.encode(&self.review),
             Standard.encode(&self.roster.extension),
             Standard.encode(&self.disputes),
+            Standard.encode(&self.roster.charter),
+            Standard.encode(&self.arrival.as_deref().cloned()),
             Tail(Standard).encode(&self.used_ticket),
         ];
         parts.concat().into()
@@ -272,15 +279,32 @@ impl Record {
     pub(crate) fn decode(me: &PeerId, bytes: Bytes) -> Decoded<Self> {
         let mut input = Reader::new(bytes);
         let mut record: Self = Standard.read(&mut input)?;
-        record.review = match std::mem::replace(&mut record.version, RECORD_VERSION) {
-            RECORD_VERSION => Standard.read(&mut input)?,
+        let version = std::mem::replace(&mut record.version, RECORD_VERSION);
+        record.review = match version {
+            2.. => Standard.read(&mut input)?,
             _ => CopyReview::migrated(&record.roster, me),
         };
         record.roster.extension = OrEmpty(Standard).read(&mut input)?;
         record.disputes = Standard.read(&mut input)?;
+        if version == RECORD_VERSION {
+            record.roster.charter = Standard.read(&mut input)?;
+            let arrival: Option<VersionVector> = Standard.read(&mut input)?;
+            record.arrival = arrival.map(Arc::new);
+        }
         record.used_ticket = Tail(Standard).read(&mut input)?;
         input.finish()?;
         Ok(record)
+    }
+}
+
+impl Ticket {
+    /// Reads the body of a ticket that begins with a charter.
+    pub(crate) fn decode_chartered(bytes: Bytes) -> Decoded<Self> {
+        let mut input = Reader::new(bytes);
+        let charter: Charter = Standard.read(&mut input)?;
+        let ticket: Self = Standard.read(&mut input)?;
+        input.finish()?;
+        Ok(Self { charter, ..ticket })
     }
 }
 
@@ -348,7 +372,8 @@ impl Response {
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn read_any(data: &[u8]) -> usize {
     let bytes = || Bytes::copy_from_slice(data);
-    let ticket = Standard.decode(bytes()).ok();
+    let ticket = Standard.decode(bytes());
+    let ticket = ticket.or_else(|_| Ticket::decode_chartered(bytes())).ok();
     let me = PeerId::from_bytes(&[0, 0]).ok();
     let record = |bytes| Record::decode(&me?, bytes).ok();
     let decoded = [

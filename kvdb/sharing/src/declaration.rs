@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crdt::internal::Flaw;
 use crdt::mutation::Defect;
 use crdt::{ReplicaId, VersionVector};
 use kvdb_proto::PeerId;
@@ -118,7 +119,9 @@ pub(crate) fn block_rules(roster: &Roster) -> Subscribers {
         writers: roster.writers(),
         ..Subscribers::default()
     };
-    let is_readmitted = |writer: &&PeerId| roster.term(writer) > 0 && !roster.is_outdated(writer);
+    let is_successor = roster.charter.is_successor && !Flaw::OldBlocksCount.is_active();
+    let is_readmitted =
+        |writer: &&PeerId| is_successor || (roster.term(writer) > 0 && !roster.is_outdated(writer));
     rules.readmitted = rules
         .writers
         .iter()
@@ -202,6 +205,12 @@ impl CopyReview {
             }
         }
         self.heard = roster.restrictions().map(Change::id).collect();
+    }
+
+    /// Gives a cutoff to the writer ids of blocks that come from outside the group. It stays 0 until this node is a writer.
+    pub(crate) fn cut_off(&mut self, blocks: &VersionVector) {
+        let ids = blocks.iter().take(MAX_CUTOFFS);
+        self.cutoffs = ids.map(|(id, _)| (id, 0)).collect();
     }
 
     /// Recovers, from this writer's own declaration in the roster, the cutoffs that it had declared before it was restored from a backup.

@@ -4,10 +4,12 @@
 //! sessions, it withdraws its offer of the database, and leaves if those writers still offer theirs. If two nodes leave at once, the second
 //! to withdraw sees that the first no longer offers the database, so they never rely on each other.
 //!
-//! No node relies on the copy of a reader or a removed node, so such a node may also trust an absent writer's last acknowledgement.
+//! That holds for a reader too, since an absent writer may be gone for good. A removed node has no sessions, so it can leave only with
+//! an empty copy. The owner of a group never leaves unforced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crdt::internal::Flaw;
 use crdt::mutation::Defect;
 use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
@@ -49,6 +51,8 @@ pub enum DepartureStep {
     Refuse(u64),
     /// Stay, because possibly no other writer has heard of a restriction or a revocation yet.
     Unannounced,
+    /// Stay, because this node owns the group.
+    Owner,
 }
 
 impl Departure {
@@ -86,7 +90,12 @@ impl Departure {
         now: Moment,
     ) -> DepartureStep {
         let peers = view.peers;
-        let keepers = view.keepers();
+        if view.group.is_some_and(Group::is_owner) && !Flaw::OwnerLeaves.is_active() {
+            return DepartureStep::Owner;
+        }
+        let keepers = view
+            .group
+            .map_or_else(|| view.keepers(), Group::other_writers);
         let mut reachable = keepers.clone();
         reachable.retain(|keeper| {
             peers.connections.contains_key(keeper)
@@ -95,18 +104,18 @@ impl Departure {
         if view.right() == Right::Removed {
             reachable.clear();
         }
-        let is_free = view
-            .group
-            .is_some_and(|group| !group.is_writer() && !group.other_writers().is_empty())
-            || Defect::LeavesOnOldAcks.is_active();
+        // The roster of a node that may write can have changes that no other node knows.
+        let writer = view.group.filter(|it| it.is_writer());
+        let is_reader = view.group.is_some() && writer.is_none();
         let mut copies = self.acknowledged(peers, &reachable);
-        if is_free {
+        if Defect::LeavesOnOldAcks.is_active() || (is_reader && Flaw::ReaderLeavesAlone.is_active())
+        {
             let absent = keepers.difference(&reachable);
             copies.extend(
                 absent.filter_map(|keeper| Some((*keeper, view.last_acknowledged(keeper)?))),
             );
-        } else if let Some(group) = view.group {
-            // The roster may have changes that only this node knows. Release 0.6.0 also learns from it that this node is leaving.
+        } else if let Some(group) = writer {
+            // Release 0.6.0 also learns from the roster that this node is leaving.
             let is_announced = view.state_of(&group.me) == Some(SubscriptionState::Paused);
             copies.retain(|peer, _| is_announced && group.agrees_with(peer));
         }
@@ -118,11 +127,8 @@ impl Departure {
         };
         let is_over = reachable.is_empty() || self.since + timeout <= now;
         // An empty copy needs no acknowledgement, but the roster may still have changes that must reach another writer.
-        let is_unannounced = !is_free
-            && copies.is_empty()
-            && view
-                .group
-                .is_some_and(|it| may_have_unheard_change(it, peers));
+        let is_unannounced =
+            copies.is_empty() && writer.is_some_and(|it| may_have_unheard_change(it, peers));
         match missing(merged, &union(copies.into_values())) {
             0 if is_unannounced && is_over => DepartureStep::Unannounced,
             0 if is_unannounced => DepartureStep::Wait,

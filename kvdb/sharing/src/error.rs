@@ -4,6 +4,7 @@ use crdt::DatabaseName;
 use kvdb_proto::PeerId;
 use thiserror::Error;
 
+use super::moving::way_out;
 use super::revocation::MAX_REVOCATIONS;
 use super::{MAX_CHANGES, MAX_SUBSCRIBERS};
 use kvdb_proto::internal::admission::MAX_INVITATIONS;
@@ -22,7 +23,7 @@ pub enum TicketRefusal {
     Expired,
     /// The group cannot take another node.
     #[error(
-        "the group has reached its limit of {MAX_SUBSCRIBERS} subscribers, or of {} admissions in all", MAX_CHANGES / 2
+        "the group has reached its limit of {MAX_SUBSCRIBERS} subscribers, or of {} admissions in all; remove a subscriber, or start again with `kvdb share --new-group`", MAX_CHANGES / 2
     )]
     Full,
     /// A writer has revoked the ticket.
@@ -71,7 +72,7 @@ pub enum GroupError {
     NotShared(DatabaseName),
     /// Only a writer changes the group.
     #[error(
-        "this node may not write {0}, so it cannot change its group; ask a subscriber that may"
+        "this node may not write {0}, so it cannot change its group; ask a subscriber that may. If none is left, {way}", way = way_out(.0)
     )]
     NotWriter(DatabaseName),
     /// The node has unsubscribed.
@@ -79,7 +80,7 @@ pub enum GroupError {
     Left(DatabaseName),
     /// The group has removed this node.
     #[error(
-        "this node was removed from the group of {0}; subscribe again with a new ticket, or see `kvdb status` if no writer is left"
+        "this node was removed from the group of {0}; subscribe again with a new ticket, and with `--merge` to keep the writes that the group has refused. If no trusted writer is left, {way}", way = way_out(.0)
     )]
     Removed(DatabaseName),
     /// The peer is not in the group.
@@ -115,12 +116,12 @@ pub enum GroupError {
     ReaderHasData(DatabaseName),
     /// The node has data under the name that cannot merge with the group's.
     #[error(
-        "this node has a database {0} of another group or generation; a name belongs to one group on a node, so ask the issuer to share under another name: `kvdb share NEW`, and `kvdb export --siblings --db {0} | kvdb import --db NEW -`. To give up this node's instead, save it with `kvdb export --siblings --db {0} > FILE`, and run `kvdb unsubscribe {0}`"
+        "this node has a database {0} of another group or generation; a name belongs to one group on a node. If the ticket is from `kvdb share --new-group`, move this copy there with `--leave-group`. Otherwise ask the issuer to share under another name: `kvdb share NEW`, and `kvdb export --siblings --db {0} | kvdb import --db NEW -`. To give up this node's instead, save it with `kvdb export --siblings --db {0} > FILE`, and run `kvdb unsubscribe {0}`"
     )]
     OtherGroup(DatabaseName),
     /// Removing the copy would lose writes.
     #[error(
-        "{blocks} write(s) to {name} are on no connected subscriber that may write and stays, so this is the last copy that is known to exist; save it with `kvdb export --siblings --db {name} > FILE`, and then connect such a subscriber and repeat, or delete the copy with `--force`"
+        "{blocks} write(s) to {name} are on no connected subscriber that may write and stays, so this is the last copy that is known to exist; save it with `kvdb export --siblings --db {name} > FILE`, and then connect such a subscriber and repeat, or delete the copy with `--force`. If no writer is left, {way}", way = way_out(.name)
     )]
     Unsent {
         /// The database.
@@ -171,4 +172,60 @@ pub enum GroupError {
         "no other writer of {0} is known to have heard of the last removal, restriction or revocation; connect one and repeat, or leave with `--force`"
     )]
     Unannounced(DatabaseName),
+    /// The node cannot move until the user chooses what becomes of the blocks that the new group lacks.
+    #[error(
+        "this copy of {name} has {blocks} write(s) that the new group lacks, by {authors}; repeat with `--set-aside` to undo them and save their values in `salvage/`, or {ticket}with `--merge` to add them all to the group, deletes too",
+        ticket = if *.may_write { "" } else { "with a write ticket and " }
+    )]
+    ExtraWrites {
+        /// The database.
+        name: DatabaseName,
+        /// The number of blocks.
+        blocks: u64,
+        /// Their authors, for people to read.
+        authors: String,
+        /// The ticket lets this node write, so it can merge the blocks.
+        may_write: bool,
+    },
+    /// The ticket's group would accept blocks that the user wants to set aside.
+    #[error(
+        "the ticket's group accepts every write to {name} by {authors}, so those cannot be set aside; repeat with `--merge`, or with a ticket from `kvdb share {name} --new-group`"
+    )]
+    CannotSetAside {
+        /// The database.
+        name: DatabaseName,
+        /// The authors of those blocks, for people to read.
+        authors: String,
+    },
+    /// The options contradict each other.
+    #[error("writes can be merged or set aside, but not both; give one of these options")]
+    MergeAndSetAside,
+    /// Only the owner changes an owned group.
+    #[error(
+        "only the owner {owner} can change the group of {name}; run the command there. If the owner is lost or stolen, {way}", way = way_out(.name)
+    )]
+    NotOwner {
+        /// The database.
+        name: DatabaseName,
+        /// The owner.
+        owner: PeerId,
+    },
+    /// A group gets its owner only when it is founded.
+    #[error(
+        "{0} already has a group that this node does not own; add `--new-group`, and move the others with `kvdb subscribe TICKET --leave-group`"
+    )]
+    AlreadyFounded(DatabaseName),
+    /// The group would be left without its owner.
+    #[error(
+        "this node owns the group of {0}, and no other node can admit, remove or purge; to hand over, run `kvdb share {0} --new-group --owned` on the next owner, and move the others with `kvdb subscribe TICKET --leave-group`. To leave anyway, add `--force`"
+    )]
+    OwnerLeaves(DatabaseName),
+}
+
+impl GroupError {
+    pub(crate) fn unreadable_copy() -> Self {
+        Self::Failed {
+            cause: "this node cannot open its copy; see `kvdb status`".to_owned(),
+        }
+    }
 }

@@ -56,7 +56,7 @@ pub(crate) enum Outcome {
     /// The peer needs this node's roster.
     Behind,
     /// The rosters still differ after the peer has merged this node's. Contains the peer's roster.
-    Differs(Roster),
+    Differs(Box<Roster>),
     /// The peer does not accept this node's admission.
     Refuses,
 }

@@ -63,7 +63,7 @@ impl TicketIssuer<'_> {
         addresses: &[Multiaddr],
         host: &Host<'_>,
     ) -> Result<Ticket, GroupError> {
-        self.0.check_writer()?;
+        self.0.check_governs()?;
         let addresses = self.0.dialable(addresses, host);
         let Record {
             id,
@@ -101,13 +101,11 @@ impl TicketIssuer<'_> {
         right: Right,
         host: &Host<'_>,
     ) -> Result<Ticket, GroupError> {
-        self.0.check_writer()?;
+        self.0.check_governs()?;
         if peer == self.0.me || peer.to_bytes().last_chunk().and_then(peer_of) != Some(peer) {
             return Err(GroupError::InvalidBearer);
         }
-        let copy = host.copy.ok_or_else(|| GroupError::Failed {
-            cause: "this node cannot open its copy; see `kvdb status`".to_owned(),
-        })?;
+        let copy = host.copy.ok_or_else(GroupError::unreadable_copy)?;
         let Record {
             roster, disputes, ..
         } = &self.0.record;
@@ -126,7 +124,11 @@ impl TicketIssuer<'_> {
             signature: [0; 64],
         };
         admission.signature = host.signer.sign(&admission.message(self.0.id()));
-        Ok(self.ticket(secret, right, Some(TicketExtension::Admission(admission))))
+        Ok(self.ticket(
+            secret,
+            right,
+            Some(TicketExtension::Admission(admission.into())),
+        ))
     }
 
     fn ticket(
@@ -145,6 +147,7 @@ impl TicketIssuer<'_> {
             group: record.id,
             secret,
             extension,
+            charter: record.roster.charter,
         }
     }
 
@@ -157,7 +160,7 @@ impl TicketIssuer<'_> {
 
     /// Revokes any writer's ticket by its text, or one of this node's by its id. An unknown id may be mistyped, so it is refused.
     pub fn revoke(self, ticket_or_id: &str, host: &Host<'_>) -> Result<InvitationId, GroupError> {
-        self.0.check_writer()?;
+        self.0.check_governs()?;
         let is_known = |id: &InvitationId| {
             is_revoked(self.0.roster(), *id) || self.0.record.tickets.iter().any(|it| it.id == *id)
         };
@@ -207,7 +210,7 @@ impl TicketIssuer<'_> {
         proof: &InvitationProof,
         host: &Host<'_>,
     ) -> Result<Response, TicketRefusal> {
-        self.0.check_writer().map_err(|_| TicketRefusal::Unknown)?;
+        self.0.check_governs().map_err(|_| TicketRefusal::Unknown)?;
         if is_revoked(self.0.roster(), proof.id) {
             return Err(match protocol {
                 GroupProtocol::V1 => TicketRefusal::Unknown,

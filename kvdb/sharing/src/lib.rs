@@ -3,7 +3,7 @@
 //! **The rule.** Any writer can admit a node, or *restrict* it: remove it or make it read-only. A restriction holds until a new admission
 //! lifts it explicitly. A restricted node's blocks and roster changes count if a remaining writer received them before hearing of the
 //! restriction; the other nodes undo the rest. Two nodes exchange rosters before blocks, so each learns of the other's restrictions before
-//! it accepts any data.
+//! it accepts any data. In an owned group, only the owner admits and restricts; see [`Charter`].
 //!
 //! `tests.rs` is the model, and `docs/design/groups.md` has the reasons. The `kvdb` crate and the simulator drive this code. It is not part
 //! of the API, and any release may change it; `hoarder::group` has the types that applications need.
@@ -12,6 +12,7 @@
 
 mod abridged;
 mod addresses;
+mod charter;
 mod clash;
 mod codec;
 mod declaration;
@@ -23,6 +24,7 @@ mod forwarding;
 mod issuer;
 mod machine;
 mod membership;
+mod moving;
 mod names;
 mod obstacle;
 mod reach;
@@ -44,6 +46,7 @@ mod voucher;
 use crdt::{ReplicaId, VersionVector};
 use kvdb_proto::replication::Moment;
 
+pub use charter::{Charter, Founding};
 pub use clash::{ClashResolution, NameClash};
 #[cfg(any(test, feature = "fuzzing"))]
 pub use codec::read_any;
@@ -54,6 +57,7 @@ pub use error::{GroupError, TicketRefusal};
 pub use exchange::RosterCall;
 pub use issuer::{IssuedTicket, TicketIssuer};
 pub use machine::{Group, Host};
+pub use moving::ExtraBlocks;
 pub use names::distinct_names;
 pub use obstacle::Obstacle;
 pub use reach::TicketReach;

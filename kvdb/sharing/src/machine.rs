@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use crdt::{DatabaseId, DatabaseName, Signer, Verifier, VersionVector};
-use kvdb_proto::internal::{GroupRules, StreamNumber, Subscribers};
+use kvdb_proto::internal::{GroupRules, Owner, StreamNumber, Subscribers};
 use kvdb_proto::replication::internal::PeerStates;
 use kvdb_proto::{Multiaddr, PeerId};
 
@@ -17,8 +17,9 @@ use super::rollback::{Rollback, RollbackState};
 use super::roster::{RosterExtension, with_write_right};
 use super::search::Search;
 use super::{
-    GroupError, GroupId, GroupProtocol, MAX_CHANGES, Presence, Request, Response, Right, Roster,
-    SubscriptionState, Ticket, TicketAdmission, TicketIssuer, TicketRefusal, bounded,
+    Founding, GroupError, GroupId, GroupProtocol, MAX_CHANGES, MAX_VECTOR_ENTRIES, Presence,
+    Request, Response, Right, Roster, SubscriptionState, Ticket, TicketAdmission, TicketIssuer,
+    TicketRefusal, bounded,
 };
 use kvdb_proto::internal::codec::WireError;
 use kvdb_proto::replication::Moment;
@@ -67,17 +68,17 @@ impl Group {
         }
     }
 
-    /// A group whose only subscriber is this node. The id must be random.
-    pub fn found(
-        me: PeerId,
-        id: GroupId,
-        name: DatabaseName,
-        generation: u64,
-        host: &Host<'_>,
-    ) -> Self {
-        let mut roster = Roster::default();
-        roster.set_right(&id, me, me, Right::Write, host);
-        let mut group = Self::new(me, id, name, generation, roster);
+    /// A group whose only subscriber is this node. Every block in its copy counts.
+    pub fn found(me: PeerId, founding: Founding, host: &Host<'_>) -> Self {
+        let mut roster = Roster {
+            charter: founding.charter,
+            ..Roster::default()
+        };
+        roster.set_right(&founding.id, me, me, Right::Write, host);
+        let mut group = Self::new(me, founding.id, founding.name, founding.generation, roster);
+        if let Some(copy) = host.copy.filter(|_| founding.charter.is_successor) {
+            group.record.review.cut_off(&copy.merged);
+        }
         group.merge_copy(host);
         group
     }
@@ -99,6 +100,7 @@ impl Group {
         earlier: Option<&Self>,
         host: &mut Host<'_>,
     ) -> Result<Self, GroupError> {
+        roster.charter = ticket.charter;
         let granted = roster.right(&me);
         let earlier = earlier.filter(|it| it.is_of(ticket));
         if let Some(earlier) = earlier.filter(|_| ticket.admission().is_some()) {
@@ -112,6 +114,7 @@ impl Group {
                 .right(&me)
                 .is_some_and(|it| Some(it) <= granted)
                 && group.roster().right(&by) == Some(Right::Write)
+                && ticket.charter.lets_govern(&by)
         };
         let name = ticket.database.clone();
         let generation = ticket.generation;
@@ -131,11 +134,19 @@ impl Group {
                 term: None,
                 ..earlier.record.review.clone()
             };
+            record.arrival.clone_from(&earlier.record.arrival);
             group.exchanges = kept.exchanges.clone();
             group.rollback = kept.rollback.clone();
             if was_writer && is_valid(&kept) {
                 group = kept;
             }
+        }
+        if let Some(copy) = host.copy.filter(|_| earlier.is_none()) {
+            let extra = copy.merged.beyond(&target);
+            // A target of the greatest length may omit blocks that the group has.
+            let is_exact = target.len() < MAX_VECTOR_ENTRIES;
+            group.record.arrival = (is_exact && !extra.is_empty()).then(|| target.clone().into());
+            group.record.review.cut_off(&extra);
         }
         if !is_valid(&group) {
             return Err(TicketRefusal::Unknown.into());
@@ -217,7 +228,9 @@ impl Group {
 
     /// Whether a ticket leads to this group.
     pub fn is_of(&self, ticket: &Ticket) -> bool {
-        self.record.id == ticket.group && self.database() == (&ticket.database, ticket.generation)
+        self.record.id == ticket.group
+            && self.database() == (&ticket.database, ticket.generation)
+            && self.roster().charter == ticket.charter
     }
 
     /// The database's name and generation.
@@ -228,6 +241,19 @@ impl Group {
     /// The subscribers.
     pub fn roster(&self) -> &Roster {
         &self.record.roster
+    }
+
+    /// Whether this node is the group's owner.
+    pub fn is_owner(&self) -> bool {
+        self.roster().charter.owner == Some(self.me)
+    }
+
+    /// This state in a program that ignores the owner, for tests to sign changes that the other nodes must refuse.
+    #[must_use]
+    pub fn ignoring_owner(&self) -> Self {
+        let mut group = self.clone();
+        group.record.roster.charter.owner = None;
+        group
     }
 
     /// This node's right.
@@ -332,6 +358,11 @@ impl Group {
             peers: self.joined_peers(),
             exchanged: self.streams().collect(),
             membership: super::membership::membership(self.roster()),
+            owner: match self.roster().charter.owner {
+                _ if self.is_owner() => Some(Owner::ThisNode),
+                owner => owner.map(Owner::Peer),
+            },
+            arrival: self.record.arrival.clone(),
             ..block_rules(self.roster())
         };
         if self.record.phase != Phase::Left && right != Right::Removed {
@@ -352,8 +383,12 @@ impl Group {
                 "this node is still setting aside the writes that its group has refused; see `kvdb wait`",
             ),
             (Phase::Leaving, _) | (_, Right::Write) => None,
-            (_, Right::Read) => Some("this node is a read-only subscriber of the database"),
-            (_, Right::Removed) => Some("this node was removed from the database's group"),
+            (_, Right::Read) => Some(
+                "this node is a read-only subscriber of the database (if no writer is left, see `kvdb share --new-group`)",
+            ),
+            (_, Right::Removed) => Some(
+                "this node was removed from the database's group (see `kvdb status`, and `kvdb share --new-group`)",
+            ),
         };
         rules.share(database, subscribers);
         rules.expect(self.others().into_keys().chain(self.sought_peers()));
@@ -402,13 +437,15 @@ impl Group {
         self.next_search(now_ms) != self.search
     }
 
-    pub(crate) fn check_writer(&self) -> Result<(), GroupError> {
+    /// Fails unless this node may change the group.
+    pub(crate) fn check_governs(&self) -> Result<(), GroupError> {
         let name = self.record.name.clone();
-        match self.right() {
-            Right::Removed => Err(GroupError::Removed(name)),
+        match (self.right(), self.roster().charter.owner) {
+            (Right::Removed, _) => Err(GroupError::Removed(name)),
             _ if !self.is_subscribed() => Err(GroupError::Left(name)),
-            Right::Read => Err(GroupError::NotWriter(name)),
-            Right::Write => Ok(()),
+            (_, Some(owner)) if owner != self.me => Err(GroupError::NotOwner { name, owner }),
+            (Right::Read, _) => Err(GroupError::NotWriter(name)),
+            (Right::Write, _) => Ok(()),
         }
     }
 
@@ -464,7 +501,7 @@ impl Group {
         right: Right,
         host: &Host<'_>,
     ) -> Result<(), GroupError> {
-        self.check_writer()?;
+        self.check_governs()?;
         let record = &self.record;
         match record.roster.right(&peer) {
             _ if peer == self.me || right == Right::Write => Err(GroupError::NoRestriction),
@@ -592,6 +629,10 @@ impl Group {
         response: Response,
         host: &mut Host<'_>,
     ) {
+        // The node may have moved to this group during the call.
+        if call.request.group() != self.id() {
+            return;
+        }
         let mut digest = call.roster.digest();
         if let Response::Agreed(positions) = &response {
             let subscribers = call.roster.presences.keys().enumerate();
@@ -628,7 +669,7 @@ impl Group {
                 match sent {
                     _ if ours == theirs => Outcome::Equal,
                     Some(_) if theirs.right(&self.me) == Some(Right::Removed) => Outcome::Refuses,
-                    Some(_) => Outcome::Differs(theirs),
+                    Some(_) => Outcome::Differs(theirs.into()),
                     None => Outcome::Behind,
                 }
             }
@@ -665,7 +706,9 @@ impl Group {
                 exchange.completed = call.connection.stream;
             }
         }
-        self.discard_refused_changes(host);
+        if self.roster().charter.owner.is_none() {
+            self.discard_refused_changes(host);
+        }
     }
 
     /// Serves any peer's request for this group.
@@ -676,6 +719,9 @@ impl Group {
         request: &Request,
         host: &mut Host<'_>,
     ) -> Response {
+        if request.group() != self.id() {
+            return request.refusal();
+        }
         self.refresh(host);
         let mut has_merged = false;
         let theirs = match request {
@@ -752,7 +798,7 @@ impl Group {
         if record.roster != before {
             self.forwarding.source = Some(*sender);
         }
-        if record.roster.right(sender).is_some() {
+        if record.roster.right(sender).is_some() && record.roster.charter.owner.is_none() {
             record
                 .disputes
                 .note(&record.id, &record.roster, theirs, host.verifier);

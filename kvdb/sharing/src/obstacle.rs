@@ -5,6 +5,7 @@ use kvdb_proto::PeerId;
 use kvdb_proto::health::Reason;
 
 use super::declaration::block_rules;
+use super::moving::way_out;
 use super::{Group, LocalCopy, Right, SubscriptionState, SubscriptionView};
 
 /// A problem of a subscription that lasts until a user acts.
@@ -53,9 +54,9 @@ impl SubscriptionView<'_> {
                 (
                     Reason::Removed,
                     format!(
-                        "this node was removed from the group of {name}, or restored with a new identity; {}. If it replaces the group's only writer, \
+                        "this node was removed from the group of {name}, or restored with a new identity; {}. If it replaces the group's owner or only writer, you can instead \
                  restore the backup again with `--keep-identity`",
-                        ways_out(name, self.unsent() == 0)
+                        ways_out(name, self.unsent() > 0)
                     ),
                 )
             }
@@ -63,7 +64,7 @@ impl SubscriptionView<'_> {
                 Reason::Removed,
                 format!(
                     "this node was removed from the group of {name}; {}",
-                    ways_out(name, self.unsent() == 0)
+                    ways_out(name, self.unsent() > 0)
                 ),
             ),
             SubscriptionState::Paused => (
@@ -91,16 +92,54 @@ impl SubscriptionView<'_> {
         };
         Some(Obstacle::blocking(reason, message))
     }
+
+    /// The writers that may not have heard of a restriction yet, and would still trust the restricted node. Those of release 0.6.0 are
+    /// omitted, because they never say what they have heard.
+    pub fn unaware_writers(&self) -> Vec<PeerId> {
+        let group = self.group.filter(|group| {
+            group.is_subscribed()
+                && group.right() != Right::Removed
+                && group.roster().restrictions().next().is_some()
+        });
+        let Some(group) = group else {
+            return Vec::new();
+        };
+        let mut writers = group.awaited_writers(self.peers);
+        writers.retain(|writer| !group.roster().is_outdated(writer));
+        writers
+    }
+
+    /// The warning about [`Self::unaware_writers`]. It is reported beside any other obstacle.
+    pub fn unheard_restriction(&self, name: &DatabaseName) -> Option<Obstacle> {
+        let group = self.group?;
+        let writers = self.unaware_writers();
+        let first = writers.first()?;
+        let labels: Vec<_> = writers.iter().map(|it| group.label(it)).collect();
+        let changes = match group.roster().charter().owner {
+            Some(_) => "writes",
+            None => "writes, removals and purges",
+        };
+        let message = format!(
+            "{} may not have heard that a subscriber of {name} was removed or made read-only, and would still accept its {changes}; \
+             start each, so that it connects to a subscriber that has heard. If one is gone for good, remove it too: \
+             `kvdb subscribers {name} --remove {first}`",
+            labels.join(" and ")
+        );
+        Some(Obstacle::warning(Reason::RestrictionUnheard, message))
+    }
 }
 
 /// The advice for a node that its group has removed or does not accept.
-fn ways_out(name: &DatabaseName, leaves_freely: bool) -> String {
-    if leaves_freely {
-        return format!("subscribe again with a new ticket, or run `kvdb unsubscribe {name}`");
-    }
+fn ways_out(name: &DatabaseName, has_unsent: bool) -> String {
+    let ticket = if has_unsent {
+        "it may have the last copy of some writes: a new ticket with `--merge` adds them to the group, and without that sets them aside"
+    } else {
+        "subscribe again with a new ticket"
+    };
     format!(
-        "it may have the last copy of some writes, so save them with `kvdb export --siblings --db {name} > FILE`; then subscribe again with a new ticket, \
-         or delete the copy with `kvdb unsubscribe {name} --force`"
+        "{ticket}. If the group was taken over or is gone, {}. To give up the copy, save it with \
+         `kvdb export --siblings --db {name} > FILE`, and run `kvdb unsubscribe {name} --force`",
+        way_out(name)
     )
 }
 
@@ -112,20 +151,8 @@ struct ActiveSubscription<'a> {
 }
 
 impl ActiveSubscription<'_> {
-    /// A node's label in messages. Any node can choose any name, so the name is followed by the end of the peer id.
     fn label(&self, peer: &PeerId) -> String {
-        let id = peer.to_string();
-        let end = id.get(id.len().saturating_sub(8)..).unwrap_or(&id);
-        match self
-            .group
-            .roster()
-            .presence(peer)
-            .and_then(|it| it.name.as_ref())
-        {
-            _ if *peer == self.group.me => "this node".to_owned(),
-            Some(name) => format!("{} (…{end})", name.as_str()),
-            None => id,
-        }
+        self.group.label(peer)
     }
 
     /// Detects that a reader has discarded blocks that another node needs. That node refuses a snapshot from a reader.
@@ -177,7 +204,8 @@ impl ActiveSubscription<'_> {
         let message = format!(
             "{receiver} lacks values of {name} that {reader} cannot forward, because it is read-only and no longer has their history; \
              {remedy}, so start a writer that has them. If none has, as after a restore, let {reader} subscribe with a write ticket{option}. \
-             Do that before you remove their author, because a removal undoes the writes that no writer has"
+             Do that before you remove their author, because a removal undoes the writes that no writer has. If no node can issue that \
+             ticket, run `kvdb share {name} --new-group` on {reader}"
         );
         Some(Obstacle::blocking(Reason::WritersMustMeet, message))
     }
@@ -230,9 +258,10 @@ impl ActiveSubscription<'_> {
             format!(
                 "{} cannot tell yet which writes to {name} the group has kept from a node that was removed or made read-only, and will \
                  undo only those that no writer has; it waits for every writer, so start {}, \
-                 or run `kvdb subscribers {name} --remove PEER` on a writer if it is gone for good",
+                 or run `kvdb subscribers {name} --remove PEER` on a writer if it is gone for good. If no node can do that, {}",
                 self.label(reader),
-                awaited.join(" and ")
+                awaited.join(" and "),
+                way_out(name)
             )
         };
         if self.view.refused() == 0 {
@@ -251,7 +280,8 @@ impl ActiveSubscription<'_> {
         } else {
             format!(
                 "this node has writes to {name} that the group has refused, and needs a writer's copy to undo them; start or resume a writer. \
-                 Behind an air gap, this is their last copy: save it with `kvdb export --siblings --db {name} > FILE`, and set the node up again"
+                 If none is left, {}. Behind an air gap, this is their last copy: save it with `kvdb export --siblings --db {name} > FILE`, and set the node up again",
+                way_out(name)
             )
         };
         Some(Obstacle::blocking(Reason::RefusedWrites, message))
@@ -264,9 +294,10 @@ impl ActiveSubscription<'_> {
         format!(
             "{} cannot tell yet which writes to {name} the group has refused, because the writer {} does not accept this node; let that \
              writer connect to the other writers. If it refuses them too, the group has split: run `kvdb subscribers {name} --remove {writer}` \
-             on a writer of this side, or subscribe with a ticket from the other",
+             on a writer of this side, or subscribe with a ticket from the other. If neither is possible, {}",
             self.label(reader),
-            self.label(writer)
+            self.label(writer),
+            way_out(name)
         )
     }
 
@@ -296,7 +327,7 @@ impl ActiveSubscription<'_> {
         let message = if self.group.is_refused() {
             format!(
                 "no connected subscriber accepts this node in the group of {name}; {}",
-                ways_out(name, false)
+                ways_out(name, true)
             )
         } else {
             let mut others = self.group.others().into_keys();

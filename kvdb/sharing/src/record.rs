@@ -1,5 +1,7 @@
 //! The stored part of a group. `codec` has its encoding.
 
+use std::sync::Arc;
+
 use crdt::{DatabaseName, VersionVector};
 use kvdb_proto::internal::admission::InvitationId;
 
@@ -31,6 +33,8 @@ pub(crate) struct Record {
     pub(crate) roster: Roster,
     pub(crate) review: CopyReview,
     pub(crate) disputes: Disputes,
+    /// The group's blocks when this node arrived, if its copy had others. The group's earlier purges cannot concern those others.
+    pub(crate) arrival: Option<Arc<VersionVector>>,
     /// The last ticket that a writer has accepted from this node, or refused.
     pub(crate) used_ticket: Option<InvitationId>,
 }
@@ -49,6 +53,7 @@ impl Record {
             roster,
             review: CopyReview::default(),
             disputes: Disputes::default(),
+            arrival: None,
             used_ticket: None,
         }
     }

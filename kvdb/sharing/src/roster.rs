@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use crdt::internal::Flaw;
 use crdt::mutation::Defect;
 use crdt::{Signed, Signer, Verifier};
 use kvdb_proto::{Multiaddr, PeerId};
@@ -10,7 +11,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::declaration::{Declaration, SignedDeclaration};
 use super::revocation::Revocations;
-use super::{Host, MAX_CHANGES, MAX_ROSTER_CUTOFFS};
+use super::{Charter, Host, MAX_CHANGES, MAX_ROSTER_CUTOFFS};
 use crate::codec::Standard;
 use kvdb_proto::internal::admission::MemberName;
 use kvdb_proto::internal::codec::{Field as _, signed_part};
@@ -30,7 +31,7 @@ const PRESENCE: &[u8] = b"kvdb/group-presence/1";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Right {
-    /// Read and write it, and change its group.
+    /// Read and write it, and change its group unless another node owns that.
     Write,
     /// Read it.
     Read,
@@ -120,11 +121,22 @@ pub(crate) struct SignedPresence {
 }
 
 /// One node's knowledge of a group.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, Eq)]
 pub struct Roster {
     pub(crate) changes: BTreeSet<Change>,
     pub(crate) presences: BTreeMap<PeerId, SignedPresence>,
     pub(crate) extension: RosterExtension,
+    /// Messages omit it, so a peer's roster always has the default.
+    pub(crate) charter: Charter,
+}
+
+impl PartialEq for Roster {
+    /// Compares the entries, which is all that two nodes exchange.
+    fn eq(&self, other: &Self) -> bool {
+        self.changes == other.changes
+            && self.presences == other.presences
+            && self.extension == other.extension
+    }
 }
 
 /// The part of a roster that version 1 of the protocol lacks.
@@ -175,6 +187,53 @@ pub(crate) fn verify(
 }
 
 impl Roster {
+    /// The group's terms.
+    pub fn charter(&self) -> Charter {
+        self.charter
+    }
+
+    /// The authors of the changes and revocations.
+    pub fn signers(&self) -> BTreeSet<PeerId> {
+        let revokers = self.extension.revocations.all.iter().map(|it| it.by);
+        self.changes
+            .iter()
+            .map(|it| it.by)
+            .chain(revokers)
+            .collect()
+    }
+
+    /// The writer that last admitted a node or raised its right; `None` for the founder.
+    pub fn admitted_by(&self, peer: &PeerId) -> Option<PeerId> {
+        let grants = self.changes_of(peer).filter(|it| !it.is_restriction());
+        let last = grants.max_by_key(|it| it.rank())?;
+        Some(last.by).filter(|by| by != peer)
+    }
+
+    /// The nodes that are not removed, and that a node has admitted, directly or through one of them.
+    pub fn admitted_through(&self, peer: &PeerId) -> BTreeSet<PeerId> {
+        let mut admitted = BTreeMap::<PeerId, Vec<PeerId>>::new();
+        for node in self.rights().into_keys().filter(|it| it != peer) {
+            if let Some(by) = self.admitted_by(&node) {
+                admitted.entry(by).or_default().push(node);
+            }
+        }
+        let mut found = BTreeSet::new();
+        let mut admitters = vec![*peer];
+        while let Some(admitter) = admitters.pop() {
+            let nodes = admitted.remove(&admitter).unwrap_or_default();
+            found.extend(&nodes);
+            admitters.extend(nodes);
+        }
+        found
+    }
+
+    /// The rights of the nodes whose revocations count.
+    fn revokers(&self) -> BTreeMap<PeerId, Right> {
+        let mut rights = self.rights();
+        rights.retain(|peer, _| self.charter.lets_govern(peer));
+        rights
+    }
+
     pub(crate) fn changes_of(&self, peer: &PeerId) -> impl Iterator<Item = &Change> {
         self.changes.iter().filter(move |it| it.peer == *peer)
     }
@@ -235,6 +294,8 @@ impl Roster {
         let mut writers = with_write_right(self.rights());
         writers.retain(|peer| match self.declaration(peer) {
             Some(declared) => declared.term >= Some(self.term(peer)),
+            // Its copy may have blocks from the old group.
+            None if self.charter.is_successor => false,
             None => self.is_outdated(peer) || self.term(peer) == 0,
         });
         writers
@@ -397,8 +458,8 @@ impl Roster {
         self.presences.insert(me, new);
     }
 
-    /// Adds the changes whose sender or author is a writer, and any newer presences, declarations and revocations. Stops at a forged
-    /// signature.
+    /// Adds the changes whose sender or author is a writer, or in an owned group those of the owner. Also adds any newer presences,
+    /// declarations and revocations. Stops at a forged signature.
     pub(crate) fn merge(
         &mut self,
         group: &GroupId,
@@ -460,6 +521,7 @@ impl Roster {
                 self.presences.insert(*peer, new.clone());
             }
         }
+        let rights = self.revokers();
         self.extension
             .revocations
             .merge(group, &other.extension.revocations, &rights, verifier)
@@ -491,8 +553,12 @@ impl Roster {
                 // check by omitting the basis of its last readmission.
                 None => is_mixed || self.declaration(&change.by).is_none(),
             };
-            let counts = |change: &Change| {
-                is_from_writer || (authors.contains(&change.by) && is_current(change))
+            let counts = |change: &Change| match self.charter.owner {
+                // Without its basis, an admission would lift restrictions that the owner had not lifted.
+                Some(owner) if !Flaw::OwnerUnchecked.is_active() => {
+                    change.by == owner && basis(change).is_some()
+                }
+                _ => is_from_writer || (authors.contains(&change.by) && is_current(change)),
             };
             let is_grant = |it: &Change| it.right == Right::Write;
             let has_grants = new.iter().any(|change| counts(change) && is_grant(change));
@@ -532,6 +598,7 @@ impl Roster {
             .declarations
             .retain(|peer, _| rights.contains_key(peer));
         self.extension.bases.retain(|id, _| changes.contains(id));
+        let rights = self.revokers();
         self.extension.revocations.prune(&rights);
     }
 }

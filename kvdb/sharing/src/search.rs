@@ -64,7 +64,7 @@ fn candidates(roster: &Roster, me: &PeerId) -> BTreeSet<PeerId> {
 }
 
 /// Whether the roster proves that a node has never left. A writer revokes its tickets when it leaves, or when a restore may have made
-/// it forget that. A reader leaves no such trace.
+/// it forget that. A node that may issue no tickets leaves no such trace.
 fn has_never_left(roster: &Roster, peer: &PeerId) -> bool {
-    roster.term(peer) == 0 && valid_from(roster, peer) == 0
+    roster.charter.lets_govern(peer) && roster.term(peer) == 0 && valid_from(roster, peer) == 0
 }

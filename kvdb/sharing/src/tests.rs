@@ -1,5 +1,6 @@
 //! The model of a group: nodes share, restrict, write, leave and restart in random order, and hear of it in random order.
 
+mod owners;
 mod returns;
 mod splits;
 mod tickets;
@@ -77,6 +78,15 @@ struct World {
     draws: u64,
 }
 
+fn founding(id: GroupId, charter: Charter) -> Founding {
+    Founding {
+        id,
+        name: "notes".parse().unwrap(),
+        generation: 0,
+        charter,
+    }
+}
+
 impl World {
     fn new(seed: u64) -> Self {
         let node = |number| Node {
@@ -92,7 +102,11 @@ impl World {
         };
         let me = world.id(0);
         world.with(0, |group, host| {
-            *group = Some(Group::found(me, [7; 16], "notes".parse().unwrap(), 0, host));
+            *group = Some(Group::found(
+                me,
+                founding([7; 16], Charter::default()),
+                host,
+            ));
         });
         world
     }
@@ -881,13 +895,28 @@ fn ticket_and_record_keep_their_bytes() {
     ];
     assert!(messages[..3].iter().all(|it| read_any(it) == 1));
     assert_pinned(&messages, "ffc1e5ab93d07c49");
-    let messages = [current, world.group(0).encode()];
+    let messages = [current, released_record(world.group(0))];
     assert!(messages.iter().all(|it| read_any(it) == 1));
     // Without their empty revocations and disputes, both still decode.
     let shorten = |bytes: &bytes::Bytes, by: usize| bytes.slice(..bytes.len() - by);
     let messages = [shorten(&messages[0], 1), shorten(&messages[1], 2)];
     assert!(messages.iter().all(|it| read_any(it) == 1));
     assert_pinned(&messages, "d454027fb595fa94");
+}
+
+/// A founder's record in version 2, which lacks the three bytes of the default charter and the arrival.
+fn released_record(group: &Group) -> bytes::Bytes {
+    let current = group.encode();
+    let [3, fields @ .., 0x40, 0, 0x80] = &current[..] else {
+        panic!("not a founder's record: {current:x?}");
+    };
+    let released = bytes::Bytes::from([&[2], fields].concat());
+    assert!(
+        Group::decode(group.me, released.clone())
+            .unwrap()
+            .is_stored_as(group)
+    );
+    released
 }
 
 fn assert_routine_blocks_change_nothing(group: &Group, host: &mut Host<'_>) {

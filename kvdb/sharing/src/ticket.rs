@@ -4,13 +4,15 @@ use crdt::DatabaseName;
 use kvdb_proto::{Multiaddr, PeerId};
 
 use super::voucher::{OfflineAdmission, Voucher};
-use super::{GroupError, GroupId, Request, Right};
+use super::{Charter, GroupError, GroupId, Request, Right};
 use crate::codec::Standard;
 use kvdb_proto::internal::admission::{INVITATION_PREFIX, from_text, to_text};
 use kvdb_proto::internal::admission::{InvitationId, InvitationSecret};
 use kvdb_proto::internal::codec::Field as _;
 
 const PREFIX: &str = "kvdbticket1_";
+/// The prefix of a ticket with a charter. Release 0.7.0 refuses it, and so never joins a group whose rules it does not know.
+const CHARTERED_PREFIX: &str = "kvdbticket2_";
 
 /// Everything that a node needs to subscribe to one database. Parse it with [`str::parse`]; `Debug` hides the secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,19 +32,30 @@ pub struct Ticket {
     pub(crate) secret: InvitationSecret,
     /// `None` if only the issuer redeems the ticket, as in release 0.6.0.
     pub(crate) extension: Option<TicketExtension>,
+    pub(crate) charter: Charter,
 }
 
 /// Lets a ticket work without its issuer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum TicketExtension {
     Voucher(Voucher),
-    Admission(OfflineAdmission),
+    Admission(Box<OfflineAdmission>),
 }
 
 impl Ticket {
     /// The text to give to the new subscriber. It contains the secret.
     pub fn reveal(&self) -> String {
-        to_text(PREFIX, &Standard.encode(self))
+        let body = Standard.encode(self);
+        if self.charter == Charter::default() {
+            return to_text(PREFIX, &body);
+        }
+        let body = [Standard.encode(&self.charter), body].concat();
+        to_text(CHARTERED_PREFIX, &body)
+    }
+
+    /// The group's owner, if it has one.
+    pub fn owner(&self) -> Option<PeerId> {
+        self.charter.owner
     }
 
     /// The ticket's id in lists and revocations. The id is not secret.
@@ -54,6 +67,7 @@ impl Ticket {
     /// it must not appear in messages.
     pub fn resembles(text: &str) -> bool {
         text.contains(PREFIX)
+            || text.contains(CHARTERED_PREFIX)
             || text.contains(INVITATION_PREFIX)
             || DatabaseName::parse(text.trim()).is_err()
     }
@@ -117,6 +131,9 @@ impl std::str::FromStr for Ticket {
 
     /// Ignores whitespace and invisible characters, because terminals and mail wrap long lines.
     fn from_str(text: &str) -> Result<Self, GroupError> {
+        if let Ok(body) = from_text(CHARTERED_PREFIX, text) {
+            return Self::decode_chartered(body).map_err(|_| GroupError::Ticket);
+        }
         let body = from_text(PREFIX, text).map_err(|_| GroupError::Ticket)?;
         Standard.decode(body).map_err(|_| GroupError::Ticket)
     }

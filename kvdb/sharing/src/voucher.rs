@@ -47,8 +47,8 @@ impl fmt::Debug for Voucher {
 }
 
 impl Voucher {
-    /// Signs a voucher for the writers that a bearer is most likely to reach. `None` if there is no other writer, or while a subscriber
-    /// runs release 0.6.0, which neither reads vouchers nor forwards revocations.
+    /// Signs a voucher for the writers that a bearer is most likely to reach. `None` in an owned group, if there is no other
+    /// writer, or while a subscriber runs release 0.6.0, which neither reads vouchers nor forwards revocations.
     pub(crate) fn sign(
         group: &GroupId,
         me: &PeerId,
@@ -61,7 +61,7 @@ impl Voucher {
             .filter_map(|writer| Some((writer, roster.presence(&writer)?)))
             .collect();
         writers.retain(|(_, it)| it.state != SubscriptionState::Left);
-        if writers.is_empty() || roster.is_mixed() {
+        if writers.is_empty() || roster.is_mixed() || roster.charter.owner.is_some() {
             return None;
         }
         writers.sort_by_key(|(peer, presence)| {
@@ -99,7 +99,7 @@ impl Voucher {
     ) -> Result<Option<IssuedTicket>, TicketRefusal> {
         let is_authentic = roster.right(issuer).is_some()
             && verify(verifier, issuer, self.message(group), self.signature).is_some();
-        if !is_authentic || !self.writers.contains_key(me) {
+        if !is_authentic || !self.writers.contains_key(me) || roster.charter.owner.is_some() {
             return Ok(None);
         }
         if is_revoked(roster, self.ticket.id) {

@@ -65,6 +65,7 @@ async fn hand_off(
                 });
             }
             DepartureStep::Unannounced => return Err(GroupError::Unannounced(name.clone())),
+            DepartureStep::Owner => return Err(GroupError::OwnerLeaves(name.clone())),
             DepartureStep::Wait => driver.set_departure(Some(departure.clone())).await,
         }
         sleep(RETRY_DELAY).await;

@@ -266,6 +266,13 @@ impl Driver {
         self.hurry();
     }
 
+    pub(super) async fn set_moving(&self, database: Option<DatabaseId>) {
+        let mut applied = self.applied.lock().await;
+        applied.state.moving = database;
+        self.apply(&mut applied).await;
+        self.hurry();
+    }
+
     /// The state, name and addresses that this node announces to a database's group.
     pub(super) async fn presence(&self, name: &DatabaseName, id: DatabaseId) -> Presence {
         let state = &self.applied.lock().await.state;
@@ -322,6 +329,10 @@ impl Driver {
         let before = applied.state.groups.get(name);
         let is_new = !before.is_some_and(|it| it.is_stored_as(&group));
         let has_new_rules = is_new || !before.is_some_and(|it| it.has_links_of(&group));
+        if before.is_some_and(|it| it.id() != group.id()) {
+            tracing::info!(database = %name, "the database moves to another group");
+        }
+        let before = before.filter(|it| it.id() == group.id());
         let rights = |it: &Group| it.roster().rights();
         let changes = is_new.then(|| (before.map(rights).unwrap_or_default(), rights(&group)));
         applied.state.put_group(&self.node, group).await?;

@@ -5,7 +5,9 @@ mod departure;
 mod driver;
 mod last_seen;
 mod messages;
+mod moving;
 mod redeem;
+mod remaining;
 mod salvage;
 mod state;
 mod status;
@@ -16,15 +18,20 @@ use std::time::Duration;
 
 use crate::{DatabaseId, DatabaseInfo, DatabaseName, Node, PeerId};
 use kvdb_proto::internal::admission::{InvitationId, InvitationSecret};
-use kvdb_sharing::{ClashResolution, Group, NameClash, OBSTACLE_GRACE};
+use kvdb_sharing::{
+    Charter, ClashResolution, ExtraBlocks, Founding, Group, Host, NameClash, OBSTACLE_GRACE,
+};
 use kvdb_sharing::{
     GroupError, IssuedTicket, Obstacle, PEER_TIMEOUT, Right, SubscriptionState, Ticket,
 };
 use tokio::time::{sleep, timeout};
 
+use crate::api::groups::Sharing;
 use crate::clock::{now, wall_ms};
 use driver::Driver;
 use kvdb_proto::internal::admission::MemberName;
+use moving::DeadValues;
+pub use remaining::RemainingAccess;
 pub use salvage::{NewSalvage, SalvageFiles};
 use state::failed;
 pub use state::restrict_offline;
@@ -38,6 +45,7 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The options of [`Groups::share`].
 #[derive(Debug, Clone)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "independent options")]
 pub struct ShareOptions {
     /// The ticket's bearers may only read.
     pub read_only: bool,
@@ -48,6 +56,12 @@ pub struct ShareOptions {
     /// Admits this peer at once; an existing subscriber keeps its right. The ticket is then valid only for that peer, never
     /// expires, and contains the list of subscribers, so the peer can use it offline.
     pub peer: Option<PeerId>,
+    /// Leaves the database's group, and founds a new one from this node's copy. That also works on a reader or a removed node. The
+    /// others follow with [`SubscribeOptions::leave_group`]. Each call with this option founds another group.
+    pub new_group: bool,
+    /// Makes this node the owner of the group that the call founds: only it admits, restricts, removes and purges. The call fails if
+    /// the database already has a group that this node does not own.
+    pub owned: bool,
 }
 
 impl Default for ShareOptions {
@@ -57,6 +71,8 @@ impl Default for ShareOptions {
             ttl: Duration::from_secs(24 * 3_600),
             leave_peers: false,
             peer: None,
+            new_group: false,
+            owned: false,
         }
     }
 }
@@ -69,6 +85,22 @@ pub struct SubscribeOptions {
     /// database makes the call fail. If the node regains the right to write, this also merges the writes that the group had
     /// refused, instead of moving them to a file in `salvage/`.
     pub merge: bool,
+    /// Moves this node's copy from its present group to the ticket's. If the copy has writes that the new group lacks, the call
+    /// fails with [`GroupError::ExtraWrites`] unless `merge` or `set_aside` is set.
+    pub leave_group: bool,
+    /// Undoes the writes that the new group lacks, and saves their values in `salvage/`.
+    pub set_aside: bool,
+}
+
+impl SubscribeOptions {
+    fn extra_blocks(&self) -> Result<ExtraBlocks, GroupError> {
+        match (self.merge, self.set_aside) {
+            (false, false) => Ok(ExtraBlocks::Refuse),
+            (true, false) => Ok(ExtraBlocks::Merge),
+            (false, true) => Ok(ExtraBlocks::SetAside),
+            (true, true) => Err(GroupError::MergeAndSetAside),
+        }
+    }
 }
 
 struct Joined {
@@ -127,71 +159,91 @@ impl Groups {
     }
 
     /// Issues a ticket for any number of nodes, and creates the database if necessary. From then on, only subscribers get the
-    /// database. To redeem the ticket, a node must reach this node or one of up to three other writers that the ticket names.
+    /// database. To redeem the ticket, a node must reach this node or one of up to three other writers that the ticket names. In an
+    /// owned group, it must reach the owner.
     pub async fn share(
         &self,
         name: &DatabaseName,
         options: ShareOptions,
     ) -> Result<Ticket, GroupError> {
         let name = name.clone();
-        self.change(|this| async move {
-            let driver = &this.0;
-            let node = &this.0.node;
-            driver.check_private()?;
-            let info = this.info(&name).await?;
-            let group = driver.group(&name).await;
-            let is_new = group
-                .as_ref()
-                .is_none_or(|group| !group.is_subscribed() && info.is_some());
-            let mut generation = group.as_ref().map_or(0, |it| it.database().1);
-            if is_new {
-                let count = node
-                    .database(&name)
-                    .await
-                    .map_err(failed)?
-                    .known_peers()
-                    .await
-                    .len();
-                if count > 0 && !options.leave_peers && group.is_none() {
+        self.change(|this| async move { this.issue(&name, &options).await })
+            .await
+    }
+
+    async fn issue(
+        &self,
+        name: &DatabaseName,
+        options: &ShareOptions,
+    ) -> Result<Ticket, GroupError> {
+        let driver = &self.0;
+        let node = &self.0.node;
+        driver.check_private()?;
+        let has_copy = self.info(name).await?.is_some();
+        if options.new_group && !has_copy {
+            return Err(GroupError::NotFound(name.clone()));
+        }
+        let earlier = driver.group(name).await;
+        let group = earlier
+            .as_ref()
+            .filter(|group| !options.new_group && (group.is_subscribed() || !has_copy));
+        let generation = match group {
+            Some(group) if options.owned && !group.is_owner() => {
+                return Err(GroupError::AlreadyFounded(name.clone()));
+            }
+            Some(group) => group.database().1,
+            None => {
+                let copy = node.database(name).await.map_err(failed)?;
+                let count = copy.known_peers().await.len();
+                if count > 0 && !options.leave_peers && earlier.is_none() {
+                    let name = name.clone();
                     return Err(GroupError::HasPeers { name, count });
                 }
-                generation = this.existing(&name).await?.generation;
-                this.discard_dead_values(&name).await?;
+                self.existing(name).await?.generation
             }
-            let right = if options.read_only {
-                Right::Read
-            } else {
-                Right::Write
-            };
+        };
+        let founding = group.is_none().then(|| Founding {
+            id: rand::random(),
+            name: name.clone(),
+            generation,
+            charter: Charter {
+                owner: options.owned.then(|| node.peer_id()),
+                is_successor: options.new_group,
+            },
+        });
+        let right = if options.read_only {
+            Right::Read
+        } else {
+            Right::Write
+        };
+        let addresses = node.dialable_addresses();
+        let presence = driver
+            .presence(name, DatabaseId::of(name, generation))
+            .await;
+        let issue = |group: &mut Option<Group>, host: &mut Host<'_>| {
+            if let Some(founding) = founding.clone() {
+                *group = Some(Group::found(node.peer_id(), founding, host));
+            }
+            let group = group
+                .as_mut()
+                .ok_or_else(|| GroupError::NotShared(name.clone()))?;
+            // A new group's roster must name its founder before it goes into a ticket.
+            group.observe(presence.clone(), host);
             let secret = InvitationSecret(rand::random());
-            let addresses = node.dialable_addresses();
-            let presence = driver
-                .presence(&name, DatabaseId::of(&name, generation))
-                .await;
-            let issued = driver.update(&name, |group, host| {
-                group.take_if(|_| is_new);
-                let found = || {
-                    Group::found(
-                        node.peer_id(),
-                        rand::random(),
-                        name.clone(),
-                        generation,
-                        host,
-                    )
-                };
-                let group = group.get_or_insert_with(found);
-                // A new group's roster must name its founder before it goes into a ticket.
-                group.observe(presence, host);
-                match options.peer {
-                    Some(peer) => group.tickets().issue_to(peer, secret, right, host),
-                    None => group
-                        .tickets()
-                        .issue(secret, right, options.ttl, &addresses, host),
-                }
-            });
-            issued.await
-        })
-        .await
+            match options.peer {
+                Some(peer) => group.tickets().issue_to(peer, secret, right, host),
+                None => group
+                    .tickets()
+                    .issue(secret, right, options.ttl, &addresses, host),
+            }
+        };
+        if founding.is_some() && earlier.is_some() {
+            return self.switch_group(name, DeadValues::Discard, issue).await;
+        }
+        if founding.is_some() {
+            self.discard_dead_values(name).await?;
+        }
+        driver.update(name, issue).await
     }
 
     /// The valid tickets that this node has issued for a database, oldest first.
@@ -241,6 +293,7 @@ impl Groups {
         ticket_or_name: &str,
         options: SubscribeOptions,
     ) -> Result<Joined, GroupError> {
+        options.extra_blocks()?;
         let first = |name| Joined {
             name,
             is_repeat: false,
@@ -328,8 +381,29 @@ impl Groups {
             let name = ticket.database.clone();
             let me = this.0.node.peer_id();
             this.check_name(&ticket, &options).await?;
+            let earlier = this.0.group(&name).await;
+            let is_member = earlier.as_ref().is_some_and(|it| it.is_of(&ticket));
+            if let Some(earlier) = earlier.filter(|it| it.is_subscribed() && !is_member) {
+                let choice = options.extra_blocks()?;
+                let dead_values = match choice {
+                    ExtraBlocks::Merge => DeadValues::Discard,
+                    ExtraBlocks::Refuse | ExtraBlocks::SetAside => DeadValues::Keep,
+                };
+                let moved = this.switch_group(&name, dead_values, |group, host| {
+                    *group = Some(earlier.move_to(&ticket, admission.clone(), choice, host)?);
+                    Ok(())
+                });
+                moved.await?;
+                this.open(&name, ticket.generation).await?;
+                return Ok(name);
+            }
             this.prepare_copy(&name, ticket.generation, right_of(&ticket), options.merge)
                 .await?;
+            if !is_member {
+                let database = DatabaseId::of(&name, ticket.generation);
+                let forgotten = Sharing(&this.0.node).forget_purges(database).await;
+                forgotten.map_err(failed)?;
+            }
             let joined = this.0.update(&name, |group, host| {
                 let group =
                     group.insert(Group::join(me, &ticket, admission, group.as_ref(), host)?);
@@ -414,7 +488,7 @@ impl Groups {
     }
 
     /// Removes this node's copy; the other subscribers keep theirs. Unless forced, it waits a few seconds for a connected writer to
-    /// acknowledge every write, and otherwise fails with [`GroupError::Unsent`].
+    /// acknowledge every write, and otherwise fails with [`GroupError::Unsent`]. A removed node with data, and a group's owner, must force it.
     pub async fn unsubscribe(&self, name: &DatabaseName, force: bool) -> Result<(), GroupError> {
         let name = name.clone();
         self.change(|this| async move {
@@ -501,12 +575,11 @@ impl Groups {
         options: &SubscribeOptions,
     ) -> Result<(), GroupError> {
         let name = &ticket.database;
-        if self
-            .0
-            .group(name)
-            .await
-            .is_some_and(|group| group.is_subscribed() && !group.is_of(ticket))
-        {
+        let is_obstacle = |group: Group| {
+            let may_move = options.leave_group && group.database().1 == ticket.generation;
+            group.is_subscribed() && !group.is_of(ticket) && !may_move
+        };
+        if self.0.group(name).await.is_some_and(is_obstacle) {
             return Err(GroupError::OtherGroup(name.clone()));
         }
         self.resolve_clash(name, ticket.generation, right_of(ticket), options.merge)

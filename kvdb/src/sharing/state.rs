@@ -27,6 +27,8 @@ pub(super) struct State {
     pub(super) last_seen: LastSeen,
     /// The current attempt to unsubscribe, which is not stored.
     pub(super) departure: Option<Departure>,
+    /// The database that is moving to another group, which is not stored either.
+    pub(super) moving: Option<DatabaseId>,
 }
 
 impl State {
@@ -102,6 +104,9 @@ impl State {
         rules.paused.extend(paused);
         if let Some(departure) = &self.departure {
             departure.add_rules(&mut rules);
+        }
+        if let Some(database) = self.moving {
+            rules.freeze(database);
         }
         rules
     }

@@ -40,6 +40,8 @@ pub struct Subscription {
     pub refused: u64,
     /// A problem that needs the user's action, with its remedy.
     pub obstacle: Option<Obstacle>,
+    /// The only node that may change the group or purge; `None` if every writer may.
+    pub owner: Option<PeerId>,
     /// This node, unless it was removed, and the others.
     pub subscribers: Vec<Subscriber>,
 }
@@ -64,6 +66,10 @@ pub struct Subscriber {
     pub is_outdated: bool,
     /// When an offline subscriber of a ticket group was last connected to this node, in Unix ms. After a restart, it may be ten minutes early.
     pub last_seen_ms: Option<u64>,
+    /// The writer that last admitted it or raised its right; `None` for the founder, and without tickets.
+    pub admitted_by: Option<PeerId>,
+    /// It may write, and is not known to have heard of every removal and restriction.
+    pub is_unaware: bool,
 }
 
 /// How this node reaches a subscriber.
@@ -100,6 +106,7 @@ impl Subscription {
                 .map(|it| (*it, Right::Write))
                 .collect(),
         };
+        let unaware = view.unaware_writers();
         let subscriber = |(peer, right)| {
             let link = match view.group {
                 _ if peer == me => Link::Local,
@@ -116,6 +123,8 @@ impl Subscription {
                 right,
                 state: if peer == me { view.state() } else { theirs },
                 link,
+                admitted_by: roster.and_then(|it| it.admitted_by(&peer)),
+                is_unaware: unaware.contains(&peer),
                 last_seen_ms: last_seen
                     .get(&peer)
                     .copied()
@@ -139,6 +148,7 @@ impl Subscription {
             unsent: view.unsent(),
             refused: view.refused(),
             obstacle: view.obstacle(name),
+            owner: roster.and_then(|it| it.charter().owner),
             subscribers: rights.into_iter().map(subscriber).collect(),
         }
     }
@@ -150,8 +160,10 @@ impl Groups {
     pub async fn obstacles(&self) -> Vec<Obstacle> {
         let mut all = Vec::new();
         for name in self.names().await {
-            let found = self.0.inspect(&name, |view| view.obstacle(&name)).await;
-            all.extend(found.ok().flatten());
+            let found = self.0.inspect(&name, |view| {
+                [view.obstacle(&name), view.unheard_restriction(&name)]
+            });
+            all.extend(found.await.into_iter().flatten().flatten());
         }
         all
     }

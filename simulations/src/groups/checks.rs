@@ -7,7 +7,7 @@ use crdt::{Change, Dot, RequestId, SnapshotWrite, Store as _, VersionVector, Vie
 use kvdb_proto::replication::internal::catch_up::CatchUpFrame;
 use kvdb_proto::replication::machine::Output;
 use kvdb_proto::replication::wire::{Frame, SnapshotFrame};
-use kvdb_sharing::{Group, Right, Rollback, Roster, SubscriptionState, union};
+use kvdb_sharing::{Group, Right, Rollback, Roster, union};
 
 use super::Groups;
 use crate::node::Reservation;
@@ -48,6 +48,8 @@ pub(super) struct Audit {
     is_settled: bool,
     /// Once the group has settled, its parts other than the largest. A node with a copy that syncs with no writer is a part by itself.
     other_parts: BTreeSet<BTreeSet<NodeId>>,
+    /// Once the group has settled, the nodes that sync with each writer.
+    parts: BTreeSet<BTreeSet<NodeId>>,
 }
 
 /// Blocks that a node no longer has.
@@ -65,8 +67,6 @@ pub(super) struct Reliance {
     began: Time,
     /// The nodes whose acknowledgements count.
     keepers: BTreeSet<NodeId>,
-    /// Those of them that it did not have to ask again.
-    absent: BTreeSet<NodeId>,
 }
 
 impl Audit {
@@ -80,6 +80,10 @@ impl Audit {
 }
 
 impl Groups {
+    pub(super) fn parts(&self) -> &BTreeSet<BTreeSet<NodeId>> {
+        &self.audit.parts
+    }
+
     pub(crate) fn is_settled(&self) -> bool {
         if self.has_tickets() {
             self.audit.is_settled
@@ -118,8 +122,11 @@ impl World {
         let entries = entries.collect::<Vec<_>>();
         let blocks = copy.iter().map(|(_, seq)| seq);
         let left = if group.is_subscribed() { "" } else { "left, " };
+        let owner = roster.charter().owner.and_then(|it| self.node_of(&it));
+        let owner = owner.map(|it| format!(" of n{it}")).unwrap_or_default();
+        let [group, ..] = group.id();
         format!(
-            "n{id}: {left}{} blocks, {}",
+            "n{id} in group {group}{owner}: {left}{} blocks, {}",
             blocks.sum::<u64>(),
             entries.join(", ")
         )
@@ -162,6 +169,7 @@ impl World {
                 for set in *writes {
                     self.audit_commit(*node, set);
                 }
+                self.audit_brought(*node);
             }
             Observation::Healed => self.groups.audit.healed_at = Some(self.now),
             _ => {}
@@ -191,6 +199,7 @@ impl World {
                 audit.written.raise(dot.replica, dot.seq);
                 audit.bans.insert(dot, [id].into());
                 self.audit_written(id, dot);
+                self.audit_origin(id, dot);
                 self.review_bans();
                 let is_restricted = self.right_at(id, id) > Some(Right::Write);
                 if is_restricted && self.groups.audit.bans.contains_key(&dot) {
@@ -288,33 +297,14 @@ impl World {
         }
     }
 
-    /// A writer must ask its peers again, whereas a reader cannot know what an absent writer has lost.
-    pub(super) fn reliance(&self, id: NodeId, began: Time) -> Option<Reliance> {
+    /// A node relies on the writers, or on any node in a key group.
+    pub(super) fn reliance(&self, id: NodeId, began: Time) -> Reliance {
+        let is_keeper = |other: &NodeId| {
+            !self.groups.has_tickets() || self.right_at(id, *other) == Some(Right::Write)
+        };
         let others = (0..self.nodes.len()).filter(|it| *it != id);
-        let mut keepers: BTreeSet<_> = others
-            .clone()
-            .filter(|other| self.right_at(id, *other) == Some(Right::Write))
-            .collect();
-        let may_trust = !self.groups.is_writer(id) && !keepers.is_empty();
-        if keepers.is_empty() {
-            keepers.extend(others);
-        }
-        let absent = self.inspect_group(id, |view| {
-            let can_ask = |peer| {
-                view.peers.connections.contains_key(&peer)
-                    && view.group.is_some_and(|group| {
-                        group.right() != Right::Removed
-                            && group.roster().state(&peer) == Some(SubscriptionState::Active)
-                    })
-            };
-            let is_absent = |node: &NodeId| may_trust && !self.peer_of(*node).is_some_and(can_ask);
-            keepers.iter().copied().filter(is_absent).collect()
-        })?;
-        Some(Reliance {
-            began,
-            keepers,
-            absent,
-        })
+        let keepers = others.filter(is_keeper).collect();
+        Reliance { began, keepers }
     }
 
     /// Runs before a node removes its copy. `reliance` is `None` if the user forces that.
@@ -326,8 +316,7 @@ impl World {
         audit.record_loss(id, copy.clone(), reliance.is_none().then_some(self.now));
         let Some(reliance) = reliance else { return };
         let unknowable = audit.losses.iter().filter(|loss| {
-            reliance.absent.contains(&loss.node)
-                || (reliance.keepers.contains(&loss.node) && loss.forced_at >= Some(reliance.began))
+            reliance.keepers.contains(&loss.node) && loss.forced_at >= Some(reliance.began)
         });
         let mut elsewhere = union(unknowable.map(|it| &it.blocks));
         // A returning writer could not fetch a reader's copy.
@@ -350,6 +339,11 @@ impl World {
         }
     }
 
+    /// Runs before a node moves to another group, which may undo blocks that it has had as a writer.
+    pub(super) fn audit_departure_from_group(&mut self, id: NodeId) {
+        self.groups.audit.kept.remove(&id);
+    }
+
     /// Runs before a process ends.
     pub(crate) fn audit_disk_fault(&mut self, id: NodeId, how: End) {
         if self.groups.is_enabled() && matches!(how, End::Disk | End::Restored) {
@@ -357,6 +351,7 @@ impl World {
             let audit = &mut self.groups.audit;
             audit.record_loss(id, copy, Some(self.now));
             audit.kept.remove(&id);
+            self.groups.moves.arrivals.remove(&id);
         }
     }
 
@@ -378,17 +373,27 @@ impl World {
         Some(purpose)
     }
 
-    /// The blocks of one node whose authors, by the roster of another, have always been writers.
+    /// The blocks of one node whose authors, by the roster of another, have always been writers, and wrote them in that group.
     fn unrestricted_blocks(&self, id: NodeId, viewer: NodeId) -> Option<VersionVector> {
         let copy = self.local_copy(id)?;
-        let roster = self.groups.group(viewer)?.roster();
+        let group = self.groups.group(viewer)?;
+        let roster = group.roster();
         let writers = roster.writers();
         let counts = |id: &_| {
             copy.authors
                 .get(id)
                 .is_some_and(|author| writers.contains(author) && roster.term(author) == 0)
         };
-        Some(copy.merged.iter().filter(|(id, _)| counts(id)).collect())
+        let is_old = |replica, seq| {
+            let moves = &self.groups.moves;
+            moves.is_from_other_group(&Dot { replica, seq }, group.id())
+        };
+        let blocks = copy.merged.iter();
+        Some(
+            blocks
+                .filter(|(id, seq)| counts(id) && !is_old(*id, *seq))
+                .collect(),
+        )
     }
 
     /// A rollback undoes only the blocks of restricted nodes. Any other block must be on another node too.
@@ -507,6 +512,7 @@ impl World {
                     _ => "group_converged",
                 });
                 let mut others = BTreeSet::from_iter(parts);
+                self.groups.audit.parts = others.clone();
                 for id in 0..self.nodes.len() {
                     let is_in_part = others.iter().any(|it| it.contains(&id));
                     if !is_in_part && self.groups.subscribed(id).is_some() {
@@ -550,7 +556,8 @@ impl World {
         };
         let is_common =
             |node| self.groups.is_writer(node) && accepts(writer, node) && accepts(other, node);
-        self.right_at(other, writer) != Some(Right::Write) && !(0..self.nodes.len()).any(is_common)
+        self.right_at(other, writer) != Some(Right::Write)
+            && !self.in_group_of(writer).into_iter().any(is_common)
     }
 
     /// Whether this subscriber of the writer's roster does not accept the writer, as after an admission by a former writer.
@@ -583,7 +590,10 @@ impl World {
             let theirs = self.shared_blocks(other);
             if self.groups.group(other).is_none() {
                 // Its admission was lost on the way, which must hold up no other node.
-            } else if self.is_split(writer, other) || self.is_refused_by(writer, other) {
+            } else if self.group_id(other) != self.group_id(writer)
+                || self.is_split(writer, other)
+                || self.is_refused_by(writer, other)
+            {
                 is_whole &= !listed.contains_key(peer);
             } else if self.groups.subscribed(other).is_none() {
                 if listed.contains_key(peer) {

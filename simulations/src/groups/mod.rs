@@ -1,11 +1,13 @@
 //! Standalone nodes that share the first database by tickets. Each drives the production [`Group`] beside its replication.
 //!
 //! Node 0 founds the group, and the others start as strangers with a database of the same name. A group's record is durable at
-//! once. In a scenario that issues no tickets, all nodes form a key group instead.
+//! once. Any node may found a new group later, and the others may move there. In a scenario that issues no tickets, all nodes form a key group instead.
 
 mod checks;
 mod disks;
+mod moves;
 mod operations;
+mod owners;
 mod rights;
 mod space;
 pub(crate) mod stories;
@@ -49,6 +51,8 @@ struct Subscriber {
     /// It is no writer, but writes, and syncs with every node as if all were writers.
     is_rogue: bool,
     departure: Option<Departure>,
+    /// It is replacing its group.
+    is_moving: bool,
     /// The database's disk is gone, and the user has not yet abandoned it.
     lacks_disk: bool,
     /// `None` while the disk has no limit.
@@ -58,6 +62,8 @@ struct Subscriber {
     backups: Vec<disks::RecordBackup>,
     /// For how many ticks after the faults the node has reported an obstacle.
     blocked_ticks: u32,
+    /// For how many of them that obstacle has advised a new group.
+    stuck_ticks: u32,
 }
 
 /// The state of a scenario with `group` lines.
@@ -70,6 +76,8 @@ pub(crate) struct Groups {
     is_calm: bool,
     audit: checks::Audit,
     rights: rights::RightsAudit,
+    moves: moves::MovesAudit,
+    purge_origins: owners::PurgeOrigins,
 }
 
 impl Groups {
@@ -89,6 +97,17 @@ impl Groups {
         self.rates
             .iter()
             .any(|rate| matches!(rate.operation, Operation::Share(_)))
+    }
+
+    fn has_moves(&self) -> bool {
+        let mut operations = self.rates.iter().map(|rate| rate.operation);
+        operations.any(|it| matches!(it, Operation::Found))
+    }
+
+    /// Whether half of the groups are owned.
+    fn has_owners(&self) -> bool {
+        let mut operations = self.rates.iter().map(|rate| rate.operation);
+        operations.any(|it| matches!(it, Operation::Usurp))
     }
 
     fn node(&mut self, id: NodeId) -> &mut Subscriber {
@@ -113,15 +132,16 @@ impl World {
         let me = self.peer_of(id).filter(|_| self.groups.is_enabled())?;
         let node = self.groups.node(id);
         node.departure = None;
+        node.is_moving = false;
         let holders = node.holders.clone();
         let is_restored = std::mem::take(&mut node.is_restored);
         self.process_mut(id)?.machine.recall(holders);
-        let name = "database-0".parse().ok()?;
-        let founds = id == 0 && self.groups.has_tickets();
+        let founds = id == 0 && self.groups.has_tickets() && self.groups.group(id).is_none();
+        let founding = founds.then(|| self.founding(id, false)).flatten();
         self.update_group(id, |group, host| {
             *group = match group.take() {
                 Some(stored) => Group::decode(me, stored.encode()).ok(),
-                None => founds.then(|| Group::found(me, [7; 16], name, 0, host)),
+                None => founding.map(|it| Group::found(me, it, host)),
             };
             if let Some(group) = group.as_mut().filter(|_| is_restored) {
                 group.tickets().void_all(host);
@@ -210,6 +230,8 @@ impl World {
             self.note(Some(id), "group", || text);
             self.back_up_record(id);
             self.audit_roster(id, before.as_ref());
+            self.audit_signers(id);
+            self.audit_brought(id);
             self.apply_rules(id);
         } else if !before.is_some_and(|it| it.has_links_of(group)) {
             self.apply_rules(id);
@@ -247,6 +269,9 @@ impl World {
         rules.paused.extend(node.is_paused.then_some(database));
         if let Some(departure) = &node.departure {
             departure.add_rules(&mut rules);
+        }
+        if node.is_moving {
+            rules.freeze(database);
         }
         let mut policy = Policy {
             allow: has_tickets.then(BTreeSet::new),

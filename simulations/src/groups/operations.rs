@@ -30,6 +30,10 @@ pub(crate) enum Operation {
     Revoke,
     /// With a recent ticket, and with or without `--merge`.
     Subscribe,
+    /// Founds a new group from the node's copy. With this operation, a ticket of another group moves a node there.
+    Found,
+    /// Acts as the owner of another node's group. With this operation, half of the groups are owned.
+    Usurp,
     Pause,
     /// Subscribes by name.
     Resume,
@@ -61,6 +65,8 @@ impl Operation {
             "share" => Self::Share(Right::Write),
             "share-read-only" => Self::Share(Right::Read),
             "subscribe" => Self::Subscribe,
+            "found" => Self::Found,
+            "usurp" => Self::Usurp,
             "revoke" => Self::Revoke,
             "pause" => Self::Pause,
             "resume" => Self::Resume,
@@ -87,6 +93,7 @@ impl World {
             self.tidy_group(id);
             self.follow_advice(id);
             self.follow_split_advice(id);
+            self.follow_way_out(id);
             return;
         }
         for OperationRate {
@@ -96,6 +103,7 @@ impl World {
         {
             if self.random.below(interval.0) < TICK.0
                 && self.groups.node(id).departure.is_none()
+                && !self.groups.node(id).is_moving
                 && let Some(mark) = self.run_operation(id, operation)
             {
                 self.count(mark);
@@ -129,7 +137,10 @@ impl World {
         *ticks = if is_advised { *ticks + 1 } else { 0 };
         (*ticks >= ADVICE_TICKS).then_some(())?;
         let issuer = *self.random.pick(&Vec::from_iter(writers))?;
-        let ticket = self.issue_ticket(self.node_of(&issuer)?, Right::Write)?;
+        let issuer = self
+            .node_of(&issuer)
+            .filter(|it| self.group_id(*it) == self.group_id(id))?;
+        let ticket = self.issue_ticket(issuer, Right::Write)?;
         self.redeem(id, &ticket, merge)?;
         self.count("group_reader_promoted");
         Some(())
@@ -147,6 +158,7 @@ impl World {
         let is_on_this_side = |node: &NodeId| {
             let group = self.groups.subscribed(*node);
             group.is_some_and(|group| group.is_writer() && group.is_refused_by(&named))
+                && self.group_id(*node) == self.group_id(id)
         };
         let mut nodes = writers.iter().filter_map(|it| self.node_of(it));
         let writer = nodes.find(is_on_this_side)?;
@@ -171,7 +183,7 @@ impl World {
     }
 
     /// `None` unless the node has an open copy for the group.
-    fn check_subscribed(&self, id: NodeId) -> Option<()> {
+    pub(super) fn check_subscribed(&self, id: NodeId) -> Option<()> {
         let is_member = !self.groups.has_tickets() || self.groups.subscribed(id).is_some();
         (is_member && self.nodes.get(id)?.databases.contains(&self.shared()?)).then_some(())
     }
@@ -191,6 +203,8 @@ impl World {
             }
             Operation::Revoke => self.revoke_last_ticket(id).map(|()| "group_revoked")?,
             Operation::Subscribe => self.redeem_ticket(id)?,
+            Operation::Found => self.found_new_group(id).map(|()| "group_founding")?,
+            Operation::Usurp => self.usurp(id).map(|()| "group_usurped")?,
             Operation::Pause => {
                 self.check_subscribed(id)?;
                 self.groups.node(id).is_paused = true;
@@ -252,6 +266,7 @@ impl World {
             Operation::ChangeSpace => self.change_free_space(id)?,
             Operation::Misbehave => {
                 self.groups.node(id).is_rogue ^= true;
+                self.groups.moves.arrivals.remove(&id);
                 self.apply_rules(id);
                 self.groups.node(id).is_rogue.then_some("group_rogue")?
             }
@@ -274,7 +289,11 @@ impl World {
     fn redeem_ticket(&mut self, id: NodeId) -> Option<&'static str> {
         // Otherwise every reader would soon be a writer.
         let right = self.groups.subscribed(id).map(Group::right);
-        if right.is_some_and(|it| it != Right::Removed) && self.random.below(16) > 0 {
+        let latest = self.groups.tickets.last().map(|it| &it.ticket);
+        let may_move =
+            (self.groups.group(id).zip(latest)).is_some_and(|(group, ticket)| !group.is_of(ticket));
+        let odds = if may_move { 3 } else { 16 };
+        if right.is_some_and(|it| it != Right::Removed) && self.random.below(odds) > 0 {
             return None;
         }
         let age = self.random.index(3);
@@ -305,8 +324,18 @@ impl World {
         if by != ticket.issuer {
             self.count("group_redeemed_elsewhere");
         }
+        let is_member = self.groups.group(id).is_some_and(|it| it.is_of(ticket));
+        if !is_member && self.groups.subscribed(id).is_some() {
+            self.move_to_group(id, ticket.clone(), TicketAdmission { by, roster, target });
+            return Some("group_moving");
+        }
         if merge && roster.right(&me) == Some(Right::Write) {
             self.groups.rights.accepted.merge(&copy.merged);
+            let group = self.group_id(writer)?;
+            self.groups.moves.bring(&group, &copy.merged);
+        }
+        if !is_member {
+            self.arrive(id, &target);
         }
         self.update_group(id, |group, host| {
             let admission = TicketAdmission { by, roster, target };
@@ -337,8 +366,11 @@ impl World {
         let now = self.process(id)?.uptime(self.now).duration();
         let mut departure = self.groups.node(id).departure.clone()?;
         match self.inspect_group(id, |view| departure.step(view, &merged, now))? {
-            DepartureStep::Remove => return self.remove_shared(id, Some(began)),
-            DepartureStep::Refuse(_) | DepartureStep::Unannounced => {
+            DepartureStep::Remove => {
+                self.audit_owner_stays(id);
+                return self.remove_shared(id, Some(began));
+            }
+            DepartureStep::Refuse(_) | DepartureStep::Unannounced | DepartureStep::Owner => {
                 self.count("group_unsent");
                 self.groups.node(id).departure = None;
             }
@@ -356,7 +388,7 @@ impl World {
     fn remove_shared(&mut self, id: NodeId, began: Option<Time>) -> Option<()> {
         let database = self.shared()?;
         let sent = began.map(|_| self.shared_blocks(id));
-        let reliance = began.and_then(|it| self.reliance(id, it));
+        let reliance = began.map(|it| self.reliance(id, it));
         self.submit_then(id, Work::Close(database), move |world, _| {
             world.audit_removal(id, reliance);
             if let Some(node) = world.nodes.get_mut(id) {

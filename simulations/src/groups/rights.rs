@@ -88,6 +88,7 @@ impl World {
         let me = self.peer_of(id)?;
         let blocks = self.shared_blocks(id);
         let term = |group: &Group| group.is_writer().then(|| group.roster().term(&me));
+        let before = before.filter(|it| Some(*it.id()) == self.group_id(id));
         let group = self
             .groups
             .subscribed(id)
@@ -102,6 +103,7 @@ impl World {
                 .origins
                 .get(dot)
                 .is_some_and(|origin| group.roster().term(&origin.author) > origin.term)
+                && !self.groups.moves.is_from_other_group(dot, group.id())
         };
         let new = blocks
             .beyond(&audit.accepted)

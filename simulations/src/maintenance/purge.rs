@@ -20,7 +20,7 @@ use crdt::{
 use kvdb_proto::engine::machine::{Reply, Work};
 use kvdb_proto::error::read_error;
 use kvdb_proto::internal::trash::TrashPurge;
-use kvdb_proto::internal::{Late, LateSearch};
+use kvdb_proto::internal::{Late, LateSearch, PurgeTerms};
 use kvdb_proto::purge::{
     Action, Job, PurgeMachine, PurgeScheduler, PurgeState, PurgeStore, Request, Step, StepResult,
     Stored, StoredReplica,
@@ -275,6 +275,10 @@ impl PurgeStore for Inspector<'_> {
         true
     }
 
+    fn terms(&self, database: &DatabaseId) -> Option<PurgeTerms> {
+        PurgeTerms::of(self.network.0.machine.access(), database)
+    }
+
     fn search(&self, request: &Request, search: &mut LateSearch) -> Result<Late, ReadError> {
         let disk = self.network.0.engine.store();
         let Ok(view) = disk.contents().view(&request.database) else {
@@ -354,6 +358,10 @@ impl World {
 
     /// Whether all replicas of each database have finished the same purges.
     pub(crate) fn purges_complete(&self) -> bool {
+        if let Some(audiences) = self.purge_audiences() {
+            let mut audiences = audiences.iter();
+            return audiences.all(|(source, nodes)| self.has_spread(*source, nodes) != Some(false));
+        }
         self.databases.iter().all(|database| {
             let hosts = self.purges.hosts.iter();
             let mut hosts = hosts
@@ -370,6 +378,42 @@ impl World {
                 first.0.is_some() == first.1 && hosts.all(|other| other == first)
             })
         })
+    }
+
+    /// Whether the nodes of a ticket group have finished the purge of one that spreads it. Their horizons may be larger, because a reader
+    /// cannot pass on the purge of a writer that has since gone. `None` if there is no such purge, or its blocks were undone or lost.
+    fn has_spread(&self, source: NodeId, nodes: &[NodeId]) -> Option<bool> {
+        let request = self.accepted_purge(source)?;
+        let disk = self.nodes.get(source)?.disk().contents();
+        let merged = disk.view(&request.database).ok()?.state().ok()?.merged();
+        merged.dominates(&request.horizon).then_some(())?;
+        Some(nodes.iter().all(|id| {
+            let host = self.purges.hosts.get(id);
+            host.is_some_and(|it| it.done.contains(&request.database))
+                && self
+                    .accepted_purge(*id)
+                    .is_some_and(|it| it.horizon.dominates(&request.horizon))
+        }))
+    }
+
+    /// The purge of the first database, which is the one that a group shares.
+    fn accepted_purge(&self, id: NodeId) -> Option<&Request> {
+        let mut requests = self.purges.hosts.get(&id)?.scheduler.as_ref()?.requests();
+        requests.find(|it| Some(&it.database) == self.databases.first())
+    }
+
+    pub(crate) fn forget_purges(&mut self, id: NodeId) -> Option<()> {
+        let database = *self.databases.first()?;
+        self.update_purges(id, |scheduler, _, _| scheduler.forget(&database))
+    }
+
+    /// Sends a purge of all that a node has, although its program would not.
+    pub(crate) fn send_forged_purge(&mut self, from: NodeId, to: NodeId) -> Option<()> {
+        let database = *self.databases.first()?;
+        let disk = self.nodes.get(from)?.disk().contents();
+        let heads = disk.view(&database).ok()?.state().ok()?.heads;
+        let request = Request::new(database, "simulated".parse().ok()?, &heads);
+        self.receive_purge(from, to, &request, None).map(drop)
     }
 
     /// Repairs can discard every copy of a horizon's blocks. A node that had accepted it then stays behind until the next purge.
@@ -411,6 +455,7 @@ impl World {
         let open = self.nodes.get(id)?.databases.iter().copied();
         let open: Vec<_> = open.filter(|it| *it != registry).collect();
         let database = *self.random.pick(&open)?;
+        self.admits_purges(id).then_some(())?;
         let process = self
             .process(id)
             .filter(|process| !process.machine.access().is_read_only())?;
@@ -422,6 +467,7 @@ impl World {
         self.submit_then(id, Work::Sync, move |world, reply| {
             if matches!(reply, Reply::Done(Ok(()))) {
                 world.count("purges_started");
+                world.audit_purge_started(id);
                 world.update_purges(id, |scheduler, node, now| {
                     scheduler.start(&request, node, now.duration())
                 });
@@ -502,6 +548,9 @@ impl World {
         }
         self.poll_purges_after(id, Time::from_duration(pause));
         for (trash, action) in actions {
+            if let Some(purge) = &trash {
+                self.audit_spared(id, purge);
+            }
             match action {
                 Action::Run(job) => _ = self.run_step(id, job, job.first_step(), trash),
                 Action::Send(peer, request) => {
@@ -558,24 +607,13 @@ impl World {
     }
 
     fn send_purge(&mut self, from: NodeId, to: NodeId, request: Request) -> Option<()> {
-        let me = self.peer_of(from)?;
+        let origin = self.purge_origin(from);
         let action = Action::Send(self.peer_of(to)?, request.clone());
         let response = Rc::new(Cell::new(None));
         let slot = Rc::clone(&response);
         self.spawn(to, Time::ms(1), move |world| {
-            let permitted = world
-                .process(to)
-                .is_some_and(|process| process.machine.access().may_write(&me, &request.database));
-            if permitted && !world.net.is_cut(from, to) {
-                let state = world.update_purges(to, |scheduler, node, now| {
-                    scheduler.respond(&request, node, now.duration())
-                });
-                if state == Some(PurgeState::Done) {
-                    world.check_erased(to, &request);
-                    world.check_trash(to, &request);
-                }
-                slot.set(state.filter(|_| !world.net.is_cut(to, from)));
-            }
+            let state = world.receive_purge(from, to, &request, origin);
+            slot.set(state.filter(|_| !world.net.is_cut(to, from)));
         });
         let deadline = self.now + EXCHANGE_TIMEOUT;
         self.wait_for(
@@ -587,6 +625,33 @@ impl World {
             },
         );
         Some(())
+    }
+
+    /// `None` if the request is lost or refused.
+    fn receive_purge(
+        &mut self,
+        from: NodeId,
+        to: NodeId,
+        request: &Request,
+        origin: Option<kvdb_sharing::GroupId>,
+    ) -> Option<PurgeState> {
+        let access = self.process(to)?.machine.access();
+        let is_permitted = access.may_purge(&self.peer_of(from)?, &request.database);
+        (is_permitted && !self.net.is_cut(from, to)).then_some(())?;
+        let before = self.accepted_purge(to).cloned();
+        let state = self.update_purges(to, |scheduler, node, now| {
+            scheduler.respond(request, node, now.duration())
+        })?;
+        let is_new = before.is_none_or(|it| !it.horizon.dominates(&request.horizon));
+        let accepted = self.accepted_purge(to);
+        if is_new && accepted.is_some_and(|it| it.horizon.dominates(&request.horizon)) {
+            self.audit_purge_accepted(from, to, origin);
+        }
+        if state == PurgeState::Done {
+            self.check_erased(to, request);
+            self.check_trash(to, request);
+        }
+        Some(state)
     }
 
     /// Calls `then` with the first result of `check`, or with `None` at the deadline.
@@ -654,6 +719,10 @@ impl World {
                 limit,
                 ..
             } => {
+                if self.groups.is_enabled() {
+                    // These scenarios check that no other job discards history which only this node has.
+                    self.observe(&Observation::CompactsAlone { node: id, database });
+                }
                 self.maintain(
                     id,
                     database,

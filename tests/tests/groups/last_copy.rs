@@ -86,17 +86,22 @@ fn paused_writer_asks_again_before_it_leaves() {
 }
 
 #[test]
-fn reader_and_removed_node_leave_while_the_writer_is_away() {
+fn reader_and_removed_node_need_force_without_a_connected_writer() {
     let [mut a, b] = pair(true);
     let [reader] = peers(["reader"]);
     subscribe(&reader, &ok(&a, "share notes --read-only"));
     wait_synced(&[&a, &b, &reader]);
     ok(&a, "subscribers notes --remove b");
-    wait_advice(&b, "removed", "or run `kvdb unsubscribe notes`");
+    wait_advice(&b, "removed", "`kvdb unsubscribe notes --force`");
     a.stop();
     for node in [&b, &reader] {
-        ok(node, "unsubscribe notes");
+        fails(node, "unsubscribe notes", 2, "--new-group");
+        assert_eq!(keys(node), "1");
     }
+    ok(&b, "unsubscribe notes --force");
+    start(&mut a);
+    wait_synced(&[&a, &reader]);
+    ok(&reader, "unsubscribe notes");
 }
 
 #[test]

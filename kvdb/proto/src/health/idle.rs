@@ -12,6 +12,7 @@ const LASTING: &[Reason] = &[
     Reason::Paused,
     Reason::PeerUnreachable,
     Reason::Removed,
+    Reason::RestrictionUnheard,
     Reason::SeedUnreachable,
     Reason::WritesSalvaged,
 ];

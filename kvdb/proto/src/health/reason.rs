@@ -164,4 +164,7 @@ reasons! {
     /// A repair or a rollback has saved values in a file that no user has dismissed.
     #[doc(hidden, alias = "internal")]
     WritesSalvaged = "writes_salvaged", Warning, after 0 s;
+    /// A writer has not heard that a subscriber was removed or made read-only.
+    #[doc(hidden, alias = "internal")]
+    RestrictionUnheard = "restriction_unheard", Warning, after 3 s;
 }

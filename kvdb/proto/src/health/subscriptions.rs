@@ -45,7 +45,7 @@ impl Monitor {
                  `kvdb peers --dial ADDRESS`; if it is on another network, both peers need a working relay (--relay). \
                  Until it returns, this node keeps history and \
                  expired values of {name} for it. If it is gone for good, run `kvdb subscribers {name} --remove {id}` on a \
-                 subscriber that may write",
+                 subscriber that may write, or on the owner. If none is left, run `kvdb share {name} --new-group`",
                     cause.unwrap_or_default()
                 );
                 self.absences.insert(*id, message);

@@ -72,6 +72,7 @@ fn ticket(writers: &[PeerId]) -> Ticket {
         group: [7; 16],
         secret,
         extension: Some(TicketExtension::Voucher(voucher)),
+        charter: crate::Charter::default(),
     }
 }
 

@@ -70,7 +70,7 @@ fn reader_carries_a_revocation_to_the_issuer_and_the_named_writers() {
     let messages = [
         Standard.encode(&kept),
         Standard.encode(&offline),
-        world.group(0).encode(),
+        released_record(world.group(0)),
     ];
     assert!(messages.iter().all(|it| read_any(it) == 1));
     assert_pinned(&messages, "8344072a3b675166");
