@@ -51,7 +51,8 @@ impl Database {
         self.client().call(Method::POST, &self.url("/pause"))
     }
 
-    /// Removes the server's copy. Unless forced, it fails with `would_lose` if that copy has writes that the group lacks.
+    /// Removes the server's copy. Unless forced, it fails with `would_lose` unless a connected writer has all of that copy's
+    /// writes, and on the owner of a group.
     pub fn unsubscribe(&self, force: bool) -> Result<api::Unsubscribed, ClientError> {
         let url = self.url("/unsubscribe").with("force", force);
         self.client().call(Method::POST, &url)

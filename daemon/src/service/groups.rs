@@ -52,6 +52,15 @@ impl From<GroupError> for Problem {
             GroupError::NotFound(_) => Self::new(Code::DatabaseNotFound, detail),
             GroupError::NoSubscriber(_) => no_subscriber(detail),
             GroupError::NotWriter(_) | GroupError::Removed(_) => not_writer(detail),
+            GroupError::NotOwner { .. } => {
+                titled(Code::Forbidden, "This node does not own the group", detail)
+            }
+            GroupError::ExtraWrites { .. } => {
+                titled(Code::WouldLose, "The new group lacks some writes", detail)
+            }
+            GroupError::OwnerLeaves(_) => {
+                titled(Code::WouldLose, "The group would lose its owner", detail)
+            }
             GroupError::HasData(_) | GroupError::ReaderHasData(_) | GroupError::OtherGroup(_) => {
                 Self::new(Code::DatabaseExists, detail)
             }
@@ -97,6 +106,8 @@ pub(crate) async fn share(
     options.ttl = request.ttl_ms.map_or(options.ttl, Duration::from_millis);
     options.read_only = request.read_only;
     options.leave_peers = request.leave_peers;
+    options.new_group = request.new_group;
+    options.owned = request.owned;
     let peer = request.peer_id.as_deref().map(str::parse).transpose();
     options.peer = peer.map_err(|_| {
         Problem::bad_request(
@@ -157,6 +168,8 @@ pub(crate) async fn subscribe(
     let service = caller.authorize(Scope::Admin)?;
     let mut options = SubscribeOptions::default();
     options.merge = request.merge;
+    options.leave_group = request.leave_group;
+    options.set_aside = request.set_aside;
     let subscribe = |groups: Groups| async move {
         let subscribed = Subscribed::to(&groups, &request.ticket_or_name, options).await?;
         let mut document = describe(&groups, &subscribed.name).await?;
@@ -256,9 +269,23 @@ pub(crate) async fn restrict(
         });
         let peer = find(&peer, known)?;
         groups.restrict(&name, peer, right).await?;
-        describe(&groups, &name).await
+        let remaining = groups.remaining_access(&name, peer).await?;
+        Ok((describe(&groups, &name).await?, peer, remaining))
     };
-    change(caller, service, restrict).await
+    let (mut document, peer, mut remaining) = change(caller, service, restrict).await?;
+    let is_covered = |other: &DatabaseName| {
+        caller
+            .authorize_in(Scope::Admin, other, Target::Database)
+            .is_ok()
+    };
+    remaining.databases.retain(is_covered);
+    let access = document
+        .remaining_access
+        .insert(api::RemainingAccess::default());
+    access.admitted = strings(&remaining.admitted);
+    access.databases = strings(&remaining.databases);
+    access.peer_id = peer.to_string();
+    Ok(document)
 }
 
 /// A subscriber's id, and the name that it has chosen.
@@ -310,6 +337,7 @@ fn document(status: Subscription) -> api::Subscription {
         .obstacle
         .filter(|it| it.ends_wait)
         .map(|it| it.message);
+    document.owner = status.owner.map(|owner| owner.to_string());
     document.refused_blocks = status.refused;
     document.right = right(status.right).into();
     document.state = state(status.state).into();
@@ -320,6 +348,7 @@ fn document(status: Subscription) -> api::Subscription {
 
 fn subscriber(subscriber: &Subscriber) -> api::Subscriber {
     let mut document = api::Subscriber::default();
+    document.admitted_by = subscriber.admitted_by.map(|peer| peer.to_string());
     document.lacks_blocks = subscriber.lacks;
     document.last_seen_ms = subscriber.last_seen_ms;
     document.link = String::from(match subscriber.link {
@@ -337,6 +366,7 @@ fn subscriber(subscriber: &Subscriber) -> api::Subscriber {
     document.peer_id = subscriber.peer.to_string();
     document.right = right(subscriber.right).into();
     document.state = state(subscriber.state).into();
+    document.unaware = subscriber.is_unaware;
     document
 }
 

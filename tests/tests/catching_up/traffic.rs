@@ -151,3 +151,40 @@ fn first_copy_that_is_interrupted_ten_times_costs_at_most_a_third_more() {
     replica.wait_equal(&members[0]);
     assert_at_most("interrupted first copy", replica.bytes(), whole * 13 / 10);
 }
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn move_to_a_new_group_costs_under_one_percent_of_the_database() {
+    const COUNT: usize = 10_000;
+    const BYTES: usize = 10_000;
+    let lan = Lan::new();
+    let mut limits = Limits::default();
+    let [first, second] = [(); 2].map(|()| {
+        let mut peer = lan.machine();
+        peer.start("peer");
+        peer
+    });
+    second.run(&format!("subscribe {}", first.run("share default")));
+    first.import(keys("/k", 0..COUNT), BYTES);
+    second.wait_equal(&first);
+    for (flag, own_keys) in [("", 0), ("--merge", 10)] {
+        let before = second.bytes_when_idle();
+        let ticket = first.run("share default --new-group");
+        first.import(keys("/k", (0..COUNT).step_by(COUNT / 10)), BYTES);
+        first.discard_history();
+        if own_keys > 0 {
+            second.import(keys("/own", 0..own_keys), BYTES);
+        }
+        second.run(&format!(
+            "subscribe {ticket} --leave-group {flag} --timeout 2m"
+        ));
+        second.wait_equal(&first);
+        let bytes = second.bytes_when_idle() - before;
+        limits.measure(
+            &format!("a move {flag}"),
+            bytes,
+            (COUNT * BYTES / 100) as u64,
+        );
+    }
+    limits.check();
+}

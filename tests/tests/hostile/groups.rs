@@ -1,6 +1,7 @@
 //! Group messages from a stranger, and from an admitted reader or writer.
 
 mod floods;
+mod owner;
 mod peer;
 mod roster;
 

@@ -6,7 +6,10 @@ mod fleets;
 #[cfg(target_os = "linux")]
 mod idle;
 mod locks;
+mod moves;
+mod owners;
 mod pauses;
+mod remaining;
 mod returns;
 mod rollback;
 mod trash;

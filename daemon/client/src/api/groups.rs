@@ -7,12 +7,19 @@ use utoipa::ToSchema;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "independent options")]
 pub struct ShareRequest {
     /// The database, which is created if it is missing.
     pub database: String,
     /// Share it although it syncs with peers that have no ticket, which ends that.
     #[serde(default)]
     pub leave_peers: bool,
+    /// Leave the database's group, and found a new one from this node's copy. Each such request founds another group.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub new_group: bool,
+    /// Make this node the owner of the group that the request founds: only it admits, restricts, removes and purges.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub owned: bool,
     /// Admit the node with this peer id at once. The ticket is then only for it, never expires, and needs no connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_id: Option<String>,
@@ -29,6 +36,8 @@ impl ShareRequest {
         Self {
             database: database.to_string(),
             leave_peers: false,
+            new_group: false,
+            owned: false,
             peer_id: None,
             read_only: false,
             ttl_ms: None,
@@ -94,9 +103,16 @@ impl std::fmt::Debug for RevokeTicketRequest {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct SubscribeRequest {
-    /// If the node has its own database of that name, or writes that the group has refused, add them to the group's.
+    /// Move the node's copy from its present group to the ticket's. If the new group lacks some of its writes, the request fails with
+    /// `would_lose` unless it has `merge` or `set_aside`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub leave_group: bool,
+    /// If the node has its own database of that name, or writes that the group lacks or has refused, add them to the group's.
     #[serde(default)]
     pub merge: bool,
+    /// Undo the writes that the new group lacks, and save their values in a salvage file.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub set_aside: bool,
     /// A ticket, or the name of a database that the node has paused or left, or that its listed peers have.
     pub ticket_or_name: String,
 }
@@ -105,7 +121,9 @@ impl SubscribeRequest {
     /// A subscription that merges no local values.
     pub fn new(ticket_or_name: impl Into<String>) -> Self {
         Self {
+            leave_group: false,
             merge: false,
+            set_aside: false,
             ticket_or_name: ticket_or_name.into(),
         }
     }
@@ -135,6 +153,12 @@ pub struct Subscription {
     /// Only in the response to a ticket: the node already had its right and its copy, and reaches no subscriber. Do not wait for `caught_up`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub offline: bool,
+    /// The peer id of the only node that may change the group or purge. Absent if every writer may.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
+    /// Only in the response to a removal or restriction: what that leaves open.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remaining_access: Option<RemainingAccess>,
     /// The blocks that this node has yet to undo, because a restricted node wrote them.
     #[serde(default)]
     pub refused_blocks: u64,
@@ -151,10 +175,25 @@ pub struct Subscription {
     pub unsent_blocks: u64,
 }
 
+/// What the removal or restriction of a node leaves open.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct RemainingAccess {
+    /// The peer ids of the subscribers that it has admitted, directly or through one of them. They keep their rights.
+    pub admitted: Vec<String>,
+    /// The other databases that this node still shares with it, as far as the token covers them.
+    pub databases: Vec<String>,
+    /// The removed or restricted node.
+    pub peer_id: String,
+}
+
 /// A node of a database's group.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Subscriber {
+    /// The peer id of the writer that last admitted it or raised its right. Absent for the founder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub admitted_by: Option<String>,
     /// The blocks of this node that it has not acknowledged; null if the two have not synced, or it cannot open its copy.
     pub lacks_blocks: Option<u64>,
     /// When an offline subscriber of a ticket group was last connected to this node, in Unix ms.
@@ -173,6 +212,9 @@ pub struct Subscriber {
     pub right: String,
     /// `active`, `paused`, `left` or `unavailable`, as it last said.
     pub state: String,
+    /// It may write, and is not known to have heard of every removal and restriction.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unaware: bool,
 }
 
 /// The node has removed its copy.

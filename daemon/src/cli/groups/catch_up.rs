@@ -122,7 +122,7 @@ fn check_active(status: &Subscription) -> Result<(), Failure> {
     let problem = match (status.right.as_str(), status.state.as_str()) {
         ("removed", _) => status.obstacle.clone().unwrap_or_else(|| {
             format!(
-                "this node was removed from the group of {name}; subscribe again with a new ticket"
+                "this node was removed from the group of {name}; subscribe again with a new ticket, or see `kvdb share --new-group`"
             )
         }),
         (_, "paused") => format!("{name} is paused; resume it with `kvdb subscribe {name}`"),
@@ -141,9 +141,11 @@ fn obstacle(status: &Subscription) -> Option<String> {
         "this node knows no peer that has the database".to_owned()
     } else if connected().next().is_none() {
         let all = labels(others(status));
-        format!("no subscriber is reachable; start one of {all}")
+        format!(
+            "no subscriber is reachable; start one of {all}, or see `kvdb share --new-group` if they are gone"
+        )
     } else if connected().all(|it| it.link == "refuses") {
-        "every connected subscriber refuses this node; get a new ticket from one of them".to_owned()
+        "every connected subscriber refuses this node; get a new ticket from one of them, and use it with `--leave-group` if they have a new group; or see `kvdb share --new-group`".to_owned()
     } else if connected().all(|it| it.state == "unavailable") {
         format!(
             "no connected subscriber can open its copy; run `kvdb status` on {}",

@@ -1,12 +1,14 @@
-//! The `subscribe`, `pause`, `unsubscribe` and `subscribers` commands.
+//! The `subscribe`, `pause` and `unsubscribe` commands, and what all commands for groups share.
 
 mod catch_up;
+mod subscribers;
 mod tickets;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use hoarder::group::Ticket;
 use kvdb::DatabaseName;
 use kvdb_client::api::{SubscribeRequest, Subscriber, Subscription};
 use kvdb_client::{Client, Database, Document};
@@ -14,13 +16,13 @@ use kvdb_client::{Client, Database, Document};
 use super::durations::duration;
 use super::failure::Failure;
 use super::input::read_bounded;
-use super::output::{fields, is_terminal, note, or, print, print_json, print_lines};
+use super::output::{is_terminal, note, print, print_json};
 use super::server_flags::{ServerArgs, ShowArgs};
-use super::table::{Table, date};
 use crate::limits::MAX_TICKET_BODY_BYTES;
 use crate::service::groups::has_ticket;
 
 pub(super) use catch_up::wait;
+pub(super) use subscribers::{SUBSCRIBERS, SubscribersArgs, subscribers};
 pub(super) use tickets::{SHARE, ShareArgs, TicketsArgs, share, tickets};
 
 /// Even the shortest `--timeout` lets the node receive the request.
@@ -31,28 +33,30 @@ Returns once this node has caught up. If you interrupt the wait, the download co
 A name resumes a database that this node has paused or left, or fetches one from the peers that
 have its network key or are on its allow list.
 
+With a ticket from `kvdb share --new-group`, --leave-group moves this node's copy and trash to the
+new group. If that lacks some of the copy's writes, choose --merge or --set-aside.
+
 Examples:
   kvdb subscribe TICKET
   kvdb subscribe -        # reads the ticket from standard input, so that `ps` does not show it
+  kvdb subscribe TICKET --leave-group
   kvdb subscribe notes --timeout 1m";
 
-pub(super) const SUBSCRIBERS: &str = "\
-Any subscriber that may write can remove another one or make it read-only. That applies to the whole
-group, and voids all earlier tickets. PEER is a peer id, a unique start or end of one, or a unique name.
-
-Examples:
-  kvdb subscribers notes
-  kvdb subscribers notes --read-only laptop
-  kvdb subscribers notes --remove laptop";
-
 #[derive(Args)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(super) struct SubscribeArgs {
     /// A ticket from `kvdb share`, or a database's name; `-` is standard input
     #[arg(value_name = "TICKET|NAME")]
     ticket_or_name: String,
-    /// Add this node's own database of that name to the group's, or the writes that the group has refused
+    /// Add this node's own database of that name to the group's, or the writes that the group lacks or has refused, deletes too
     #[arg(long)]
     merge: bool,
+    /// Undo the writes that the group lacks or has refused, and save their values in `salvage/`
+    #[arg(long, conflicts_with = "merge")]
+    set_aside: bool,
+    /// Move this node's copy from its present group to the ticket's
+    #[arg(long)]
+    leave_group: bool,
     /// Wait at most this long to reach the group and catch up; exit code 3 on timeout [default: no limit]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     timeout: Option<Duration>,
@@ -96,25 +100,11 @@ pub(super) struct PauseArgs {
 pub(super) struct UnsubscribeArgs {
     #[command(flatten)]
     database: DatabaseArgs,
-    /// Remove the copy even if it is the last copy of some writes; first run `kvdb export --siblings --db NAME > FILE`
+    /// Remove the copy even if no connected writer has all its writes, or this node owns the group; first run `kvdb export --siblings --db NAME > FILE`
     #[arg(long)]
     force: bool,
     #[command(flatten)]
     server: ServerArgs,
-}
-
-#[derive(Args)]
-pub(super) struct SubscribersArgs {
-    #[command(flatten)]
-    database: DatabaseArgs,
-    /// Remove this subscriber from the group; it keeps the data that it has
-    #[arg(long, value_name = "PEER", value_parser = no_ticket, conflicts_with = "read_only")]
-    remove: Option<String>,
-    /// Accept no more writes from this subscriber
-    #[arg(long, value_name = "PEER", value_parser = no_ticket)]
-    read_only: Option<String>,
-    #[command(flatten)]
-    show: ShowArgs,
 }
 
 /// These arguments become part of a URL.
@@ -171,19 +161,62 @@ fn contact_group(
     Ok(response?)
 }
 
+/// Names `--merge` before a write ticket sets refused writes aside. A person must choose, whereas a script only gets a note.
+fn offer_merge(client: &Client, ticket: &str) -> Result<(), Failure> {
+    let Some(ticket) = ticket.parse::<Ticket>().ok().filter(|it| !it.read_only) else {
+        return Ok(());
+    };
+    let Ok(status) = client.database(&ticket.database).subscription() else {
+        return Ok(());
+    };
+    let blocks = match status.right.as_str() {
+        "removed" => status.unsent_blocks,
+        _ => status.refused_blocks,
+    };
+    if blocks == 0 {
+        return Ok(());
+    }
+    let choice = format!(
+        "this copy of {} has up to {blocks} write(s) that its group has refused; `--merge` adds them to the group, deletes too, and `--set-aside` undoes them and saves their values in `salvage/`",
+        ticket.database
+    );
+    if super::purge::is_typed() {
+        return Err(Failure::bad_input(format!(
+            "{choice}. Repeat with one of these, and with `--leave-group` if the ticket is for a new group"
+        )));
+    }
+    note(format!("{choice}, which is the default"));
+    Ok(())
+}
+
 /// `kvdb subscribe`
 pub(super) fn subscribe(args: &SubscribeArgs) -> Result<(), Failure> {
     let client = client(&args.show.server)?;
     let mut request = SubscribeRequest::new(read_ticket(&args.ticket_or_name)?);
     request.merge = args.merge;
+    request.set_aside = args.set_aside;
+    request.leave_group = args.leave_group;
+    if !(args.merge || args.set_aside || args.leave_group) {
+        offer_merge(&client, &request.ticket_or_name)?;
+    }
     let began = Instant::now();
     let mut status = contact_group(&client, request, args.timeout)?;
     // A writer of release 0.6.0 accepts those writes after all.
-    if status.refused_blocks > 0 && others(&status).all(|it| !it.outdated) {
+    if status.refused_blocks > 0 && args.leave_group {
+        note(format!(
+            "the node undoes the {} write(s) that the new group lacks, and saves their values in `salvage/` of its data directory",
+            status.refused_blocks
+        ));
+    } else if status.refused_blocks > 0 && others(&status).all(|it| !it.outdated) {
         note(format!(
             "the group has refused {} write(s) in this copy; the node undoes them, and saves their values in `salvage/` of its data directory",
             status.refused_blocks
         ));
+    }
+    if args.leave_group {
+        note(
+            "this node keeps its trash; if the new group has purged, that erases the values which the group has had too",
+        );
     }
     if status.offline {
         note(
@@ -237,81 +270,6 @@ pub(super) fn unsubscribe(args: &UnsubscribeArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `kvdb subscribers`
-pub(super) fn subscribers(args: &SubscribersArgs) -> Result<(), Failure> {
-    let database = database(&args.show.server, &args.database.name()?)?;
-    let (status, change) = match (&args.remove, &args.read_only) {
-        (Some(peer), _) => (database.remove_subscriber(peer)?, Some((peer, "removed"))),
-        (_, Some(peer)) => (database.make_read_only(peer)?, Some((peer, "is read-only"))),
-        _ => (database.subscription()?, None),
-    };
-    match change {
-        _ if args.show.json => print_json(&status)?,
-        Some((peer, change)) => print(format!("subscriber {peer} {change}"))?,
-        None => list(&status)?,
-    }
-    if status.right == "removed" {
-        status.obstacle.iter().for_each(note);
-    }
-    let unaware = labels(others(&status).filter(|it| it.link != "connected"));
-    if change.is_some() && !unaware.is_empty() {
-        note(format!(
-            "not heard yet by {unaware}; each hears when it connects to a subscriber that has"
-        ));
-    }
-    let outdated = labels(others(&status).filter(|it| it.outdated));
-    if !outdated.is_empty() {
-        note(format!(
-            "still on kvdb 0.6.0: {outdated}; until all are upgraded, a restricted node's writes or rights can return"
-        ));
-    }
-    Ok(())
-}
-
-fn list(status: &Subscription) -> Result<(), Failure> {
-    if !is_terminal() {
-        return print_lines(status.subscribers.iter().map(|subscriber| {
-            format!(
-                "subscriber {} {} lacks_blocks={} name={}",
-                subscriber.peer_id,
-                fields!(subscriber => right, state, link),
-                or(subscriber.lacks_blocks, "null"),
-                or(subscriber.name.as_ref(), "-")
-            )
-        }));
-    }
-    let mut table = Table::new([
-        "NAME",
-        "RIGHT",
-        "STATE",
-        "LINK",
-        ">LACKS",
-        "LAST SEEN",
-        "PEER",
-    ]);
-    let mut subscribers: Vec<_> = status.subscribers.iter().collect();
-    subscribers.sort_by_key(|subscriber| (subscriber.right == "removed", &subscriber.name));
-    for subscriber in subscribers {
-        let name = or(subscriber.name.as_ref(), "-");
-        let lacks = or(subscriber.lacks_blocks, "-");
-        let state: &str = if subscriber.right == "removed" {
-            "-"
-        } else {
-            &subscriber.state
-        };
-        table.row([
-            &name,
-            &subscriber.right,
-            &state,
-            &subscriber.link,
-            &lacks,
-            &date(subscriber.last_seen_ms),
-            &subscriber.peer_id,
-        ])?;
-    }
-    table.flush()
-}
-
 /// The other nodes that have a copy for the group.
 fn others(status: &Subscription) -> impl Iterator<Item = &Subscriber> {
     let has_copy =
@@ -321,16 +279,17 @@ fn others(status: &Subscription) -> impl Iterator<Item = &Subscriber> {
 }
 
 /// Any node can take any name, so each comes with the end of its peer id.
+fn label(id: &str, name: Option<&str>) -> String {
+    let end = id.get(id.len().saturating_sub(8)..).unwrap_or(id);
+    match name {
+        Some(name) => format!("{name} (…{end})"),
+        None => format!("…{end}"),
+    }
+}
+
 fn labels<'a>(subscribers: impl Iterator<Item = &'a Subscriber>) -> String {
-    let label = |subscriber: &Subscriber| {
-        let id = &subscriber.peer_id;
-        let end = id.get(id.len().saturating_sub(8)..).unwrap_or(id);
-        match &subscriber.name {
-            Some(name) => format!("{name} (…{end})"),
-            None => format!("…{end}"),
-        }
-    };
-    subscribers.map(label).collect::<Vec<_>>().join(", ")
+    let labels = subscribers.map(|it| label(&it.peer_id, it.name.as_deref()));
+    labels.collect::<Vec<_>>().join(", ")
 }
 
 /// For the prompt of `kvdb drop`, if the node is a standalone peer that shares the database.

@@ -23,11 +23,18 @@ writer that it names is reachable. Standard error says from where it works.
 The database is created if necessary. From then on, only its subscribers get it. A node can have one
 database of each name, so choose a name that the others do not use yet.
 
+Every writer can remove the others and purge, unless the group is founded with --owned. If a group
+was taken over, has split or has lost its owner or writers, --new-group founds another one from
+this node's copy. The others then move with `kvdb subscribe TICKET --leave-group`.
+
 Examples:
   kvdb share notes    # then, on another peer: kvdb subscribe TICKET
-  kvdb share notes --read-only --ttl 1h";
+  kvdb share notes --read-only --ttl 1h
+  kvdb share team --owned    # for sharing with other people
+  kvdb share notes --new-group --owned";
 
 #[derive(Args)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(in crate::cli) struct ShareArgs {
     #[command(flatten)]
     database: DatabaseArgs,
@@ -43,6 +50,12 @@ pub(in crate::cli) struct ShareArgs {
     /// Share it even if it syncs with peers that have no ticket, which then no longer get it
     #[arg(long)]
     leave_peers: bool,
+    /// Found the group with this node as its owner, which alone admits, restricts, removes and purges
+    #[arg(long)]
+    owned: bool,
+    /// Leave the present group, and found a new one from this node's copy; also on a reader or a removed node
+    #[arg(long)]
+    new_group: bool,
     #[command(flatten)]
     show: ShowArgs,
 }
@@ -64,12 +77,16 @@ pub(in crate::cli) fn share(args: &ShareArgs) -> Result<(), Failure> {
     let mut request = ShareRequest::new(&name);
     request.read_only = args.read_only;
     request.leave_peers = args.leave_peers;
+    request.new_group = args.new_group;
+    request.owned = args.owned;
     request.ttl_ms = args
         .ttl
         .map(|ttl| ttl.as_millis().try_into().unwrap_or(u64::MAX));
     request.peer_id.clone_from(&args.peer);
     let client = client(&args.show.server)?;
     let creation = creation_note(&client, &name);
+    let before = client.database(&name).subscription();
+    let is_founding = args.new_group || !before.is_ok_and(|it| it.has_tickets);
     let shared = client.share(&request)?;
     if args.show.json {
         print_json(&shared)?;
@@ -77,6 +94,9 @@ pub(in crate::cli) fn share(args: &ShareArgs) -> Result<(), Failure> {
         print(&shared.ticket)?;
     }
     creation.into_iter().for_each(note);
+    if is_founding {
+        note_founding(args, &name);
+    }
     if let Some(peer) = &args.peer {
         let is_reader = shared.ticket.parse::<Ticket>().is_ok_and(|it| it.read_only);
         let role = if is_reader { "reader" } else { "writer" };
@@ -90,13 +110,14 @@ pub(in crate::cli) fn share(args: &ShareArgs) -> Result<(), Failure> {
         ));
     } else if is_terminal() {
         note(format!(
-            "for {}, any node with this ticket can join to {} {name}; on another peer, run: kvdb subscribe TICKET",
+            "for {}, any node with this ticket can join to {} {name}; on another peer, run: kvdb subscribe TICKET{}",
             humantime::format_duration(args.ttl.unwrap_or(ShareOptions::default().ttl)),
             if args.read_only {
                 "read"
             } else {
                 "read and write"
-            }
+            },
+            if args.new_group { " --leave-group" } else { "" }
         ));
     }
     reach(&shared.ticket)
@@ -116,6 +137,21 @@ pub(in crate::cli) fn share(args: &ShareArgs) -> Result<(), Failure> {
         ));
     }
     Ok(())
+}
+
+fn note_founding(args: &ShareArgs, name: &DatabaseName) {
+    if args.new_group {
+        note(format!(
+            "founded a new group from this node's copy; move the others with `kvdb subscribe TICKET --leave-group`. For further tickets, run `kvdb share {name}` without `--new-group`"
+        ));
+    }
+    note(if args.owned {
+        "this node owns the group: only it can admit, restrict, remove and purge, and its tickets need kvdb 0.8.0 or later".to_owned()
+    } else {
+        format!(
+            "every writer can remove the others and purge; to reserve that to this node, use `--owned` instead: kvdb share {name} --new-group --owned"
+        )
+    });
 }
 
 /// `None` if the database exists. Otherwise a mistyped name would share an empty database unnoticed.

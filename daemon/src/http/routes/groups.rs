@@ -17,7 +17,7 @@ use crate::service::groups::{self, Right};
 const FORCE: Param = param(
     "force",
     Kind::Flag,
-    "Even if this is the last copy of some writes",
+    "Even if this may be the last copy of some writes, or the node owns the group",
 );
 const CONFIRMED: Param = param(
     "confirmed",
@@ -56,7 +56,7 @@ async fn secret_json<T: DeserializeOwned + Send + 'static>(
 #[utoipa::path(post, path = "/v1/tickets", request_body = api::ShareRequest,
     responses((status = 200, body = api::Shared)))]
 async fn share(call: Call) -> Reply<api::Shared> {
-    let shape = r#"{"database": …, "read_only": …, "ttl_ms": …, "leave_peers": …, "peer_id": …}"#;
+    let shape = r#"{"database": …, "read_only": …, "ttl_ms": …, "leave_peers": …, "peer_id": …, "new_group": …, "owned": …}"#;
     let request = call.json(shape).await?;
     groups::share(&call.caller, request).await.map(Json)
 }
@@ -83,7 +83,9 @@ async fn revoke_ticket(call: Call) -> Reply<api::Subscription> {
 #[utoipa::path(post, path = "/v1/subscriptions", request_body = api::SubscribeRequest,
     responses((status = 200, body = api::Subscription)))]
 async fn subscribe(call: Call) -> Reply<api::Subscription> {
-    let request = secret_json(&call, r#"{"ticket_or_name": text, "merge": true or false}"#).await?;
+    let shape =
+        r#"{"ticket_or_name": text, "merge": true or false, "leave_group": …, "set_aside": …}"#;
+    let request = secret_json(&call, shape).await?;
     groups::subscribe(&call.caller, request).await.map(Json)
 }
 

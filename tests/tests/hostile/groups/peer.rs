@@ -48,12 +48,17 @@ pub(super) struct SharedArena {
 
 impl SharedArena {
     pub(super) fn new() -> Self {
+        Self::founded_with(&[])
+    }
+
+    /// The victim founds the group with these flags of `kvdb share`.
+    pub(super) fn founded_with(flags: &[&str]) -> Self {
         let [victim, honest] = [(); 2].map(|()| {
             let mut node = fix_priority(Node::new(program()));
             start(&mut node);
             node
         });
-        let ticket = run(&victim, &["share", "demo"]);
+        let ticket = run(&victim, &[&["share", "demo"], flags].concat());
         run(&honest, &["subscribe", &ticket, "--timeout", "2m"]);
         let write_ticket: Ticket = ticket.parse().unwrap();
         let read_ticket = run(&victim, &["share", "demo", "--read-only"]);

@@ -1,0 +1,81 @@
+//! What another writer signs and sends changes no roster of an owned group, and purges nothing.
+
+use crdt::limits::MAX_UINT;
+use futures::{AsyncReadExt as _, AsyncWriteExt as _};
+use harness::embedded::{eventually, in_time};
+use kvdb_proto::purge::{PROTOCOL, Request as PurgeRequest};
+use kvdb_sharing::{MAX_CHANGES, Response, Right};
+use libp2p::StreamProtocol;
+
+use super::peer::{GroupPeer, SharedArena, rights, run};
+use super::roster::{Change, Identity};
+use super::{HELLO, SyncPeer};
+
+/// Sends removals, admissions that would fill the roster, and a revocation. Returns whether the victim accepts any of them.
+async fn changes_roster(shared: &SharedArena, writer: &GroupPeer) -> bool {
+    let me = writer.identity.id();
+    let honest = shared.arena.honest.peer_id().parse().unwrap();
+    let mut roster = writer.roster().revocation(me, MAX_UINT);
+    roster = roster.change(Change::last(honest, Right::Removed, me));
+    for number in 0..u32::try_from(MAX_CHANGES).unwrap() - 2 {
+        let accomplice = Identity::numbered(number).id();
+        roster = roster.change(Change::admission(accomplice, Right::Write, me));
+    }
+    let owner = shared.arena.target.peer;
+    roster = roster.change(Change::last(owner, Right::Read, me));
+    let Response::Roster(theirs) = writer.merge(&roster).await else {
+        panic!("no roster");
+    };
+    theirs.signers().contains(&me)
+}
+
+/// Returns whether the victim responds to a purge, which it does only if it accepts that.
+async fn purges(shared: &SharedArena, peer: &SyncPeer) -> bool {
+    let name = "demo".parse().unwrap();
+    let request = PurgeRequest::new(shared.arena.target.database, name, &crdt::Heads::default());
+    let stream = peer.adversary.open(StreamProtocol::new(PROTOCOL)).await;
+    let mut stream = stream.expect("a purge stream");
+    stream.write_all(&request.encode()).await.unwrap();
+    stream.close().await.unwrap();
+    let mut response = Vec::new();
+    drop(in_time(stream.read_to_end(&mut response)).await);
+    !response.is_empty()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writer_changes_the_roster_only_in_a_group_without_an_owner() {
+    for flags in [&[][..], &["--owned"]] {
+        let shared = SharedArena::founded_with(flags);
+        let writer = shared.subscriber(&shared.write_ticket).await;
+        let before = rights(&shared.arena.victim);
+        assert_eq!(changes_roster(&shared, &writer).await, flags.is_empty());
+        assert_eq!(rights(&shared.arena.victim) != before, flags.is_empty());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writer_purges_only_in_a_group_without_an_owner() {
+    for flags in [&[][..], &["--owned"]] {
+        let shared = SharedArena::founded_with(flags);
+        let victim = &shared.arena.victim;
+        let writer = shared.subscriber(&shared.write_ticket).await;
+        let mut peer = SyncPeer::over(writer.adversary, &shared.arena.target).await;
+        peer.begin_session(HELLO).await;
+        if flags.is_empty() {
+            eventually("a response", async || purges(&shared, &peer).await).await;
+        } else {
+            assert!(!purges(&shared, &peer).await);
+            let status = victim.json("/v1/databases/demo/purge").unwrap();
+            assert_eq!(status["nodes"], serde_json::json!([]));
+            run(
+                victim,
+                &[
+                    "subscribers",
+                    "demo",
+                    "--remove",
+                    &writer.identity.id().to_string(),
+                ],
+            );
+        }
+    }
+}
