@@ -30,6 +30,19 @@ type Subscriber struct {
 	Link string `json:"link"`
 	// LacksBlocks counts the server's blocks that the node has not acknowledged; nil if the two have not synced.
 	LacksBlocks *int64 `json:"lacks_blocks"`
+	// AdmittedBy is the peer id of the writer that last admitted the node or raised its right; empty for the founder.
+	AdmittedBy string `json:"admitted_by,omitempty"`
+	// Unaware is whether the node may write, and is not known to have heard of every removal and restriction.
+	Unaware bool `json:"unaware,omitempty"`
+}
+
+// RemainingAccess is what the removal or restriction of a node leaves open.
+type RemainingAccess struct {
+	PeerID string `json:"peer_id"`
+	// Admitted has the peer ids of the subscribers that the node has admitted, directly or through one of them.
+	Admitted []string `json:"admitted"`
+	// Databases are the others that the server still shares with the node.
+	Databases []string `json:"databases"`
 }
 
 // Subscription is the server's subscription to a database.
@@ -48,6 +61,10 @@ type Subscription struct {
 	// UnsentBlocks counts the blocks that the group would lose with the server's copy.
 	UnsentBlocks int64        `json:"unsent_blocks"`
 	Subscribers  []Subscriber `json:"subscribers"`
+	// Owner is the peer id of the only node that may change the group or purge; empty if every writer may.
+	Owner string `json:"owner,omitempty"`
+	// RemainingAccess is set only in the result of a removal or restriction.
+	RemainingAccess *RemainingAccess `json:"remaining_access,omitempty"`
 }
 
 // ReadOnly makes [Client.Share] return a ticket whose subscribers cannot write.
@@ -59,17 +76,31 @@ func LeavePeers() Option { return Option{name: "leave_peers", value: "true"} }
 // ForPeer makes [Client.Share] admit the node with this peer id at once. The ticket is only for it, and needs no connection.
 func ForPeer(id string) Option { return Option{name: "peer_id", value: id} }
 
+// Owned makes [Client.Share] found the group with the server as its owner, which alone admits, restricts, removes and purges.
+func Owned() Option { return Option{name: "owned", value: "true"} }
+
+// NewGroup makes [Client.Share] leave the database's group and found a new one from the server's copy, also on a reader or a
+// removed node.
+func NewGroup() Option { return Option{name: "new_group", value: "true"} }
+
+// LeaveGroup makes [Client.Subscribe] move the server's copy from its present group to the ticket's. If that group lacks some of
+// its writes, the call fails with the code "would_lose" unless it has [Merge] or [SetAside].
+func LeaveGroup() Option { return Option{name: "leave_group", value: "true"} }
+
+// SetAside makes [Client.Subscribe] undo the writes that the new group lacks, and save their values in a salvage file.
+func SetAside() Option { return Option{name: "set_aside", value: "true"} }
+
 // Merge makes [Client.Subscribe] give the group the server's own values under the database's name.
 func Merge() Option { return Option{name: "merge", value: "true"} }
 
-// Force makes [Client.Unsubscribe] remove the copy even if the group lacks some of its writes.
+// Force makes [Client.Unsubscribe] remove the copy even if no connected writer has all its writes, or the server is the owner.
 func Force() Option { return Option{name: "force", value: "true"} }
 
 // Share returns a secret ticket, with which any number of nodes can subscribe to this database for the [TTL], or a day.
 // The server, or another writer that the ticket names, must be reachable when it is used. It also takes [ReadOnly],
-// [LeavePeers] and [ForPeer].
+// [LeavePeers], [ForPeer], [Owned] and [NewGroup].
 func (c *Client) Share(ctx context.Context, options ...Option) (ticket string, err error) {
-	params, err := collect(options, "ttl_ms read_only leave_peers peer_id")
+	params, err := collect(options, "ttl_ms read_only leave_peers peer_id owned new_group")
 	if err != nil {
 		return "", err
 	}
@@ -82,7 +113,12 @@ func (c *Client) Share(ctx context.Context, options ...Option) (ticket string, e
 		ReadOnly   bool        `json:"read_only"`
 		LeavePeers bool        `json:"leave_peers"`
 		PeerID     string      `json:"peer_id,omitempty"`
-	}{c.database, json.Number(params.Get("ttl_ms")), params.Has("read_only"), params.Has("leave_peers"), params.Get("peer_id")})
+		Owned      bool        `json:"owned,omitempty"`
+		NewGroup   bool        `json:"new_group,omitempty"`
+	}{
+		c.database, json.Number(params.Get("ttl_ms")), params.Has("read_only"), params.Has("leave_peers"), params.Get("peer_id"),
+		params.Has("owned"), params.Has("new_group"),
+	})
 	shared, err := askPeer[struct{ Ticket string }](ctx, c, post("/v1/tickets", nil, body))
 	return shared.Ticket, err
 }
@@ -112,20 +148,22 @@ func (c *Client) RevokeTicket(ctx context.Context, ticketOrID string) (Subscript
 const obstacleGrace = 2 * time.Second
 
 // Subscribe subscribes to a ticket's database, and waits to catch up. With an empty ticket, it resumes the client's database
-// after [Client.Pause] or [Client.Unsubscribe]. It takes [Merge].
+// after [Client.Pause] or [Client.Unsubscribe]. It takes [Merge], [LeaveGroup] and [SetAside].
 //
 // The client keeps using its own database, so create it with the name of the ticket's. If the context ends during the wait,
 // or at an obstacle, the error has the code "not_caught_up", and the download continues. If the server already has the ticket's
 // database and reaches no subscriber, the call returns with CaughtUp false.
 func (c *Client) Subscribe(ctx context.Context, ticket string, options ...Option) (Subscription, error) {
-	params, err := collect(options, "merge")
+	params, err := collect(options, "merge leave_group set_aside")
 	if err != nil {
 		return Subscription{}, err
 	}
 	body, _ := json.Marshal(struct {
 		TicketOrName string `json:"ticket_or_name"`
 		Merge        bool   `json:"merge"`
-	}{cmp.Or(ticket, c.database), params.Has("merge")})
+		LeaveGroup   bool   `json:"leave_group,omitempty"`
+		SetAside     bool   `json:"set_aside,omitempty"`
+	}{cmp.Or(ticket, c.database), params.Has("merge"), params.Has("leave_group"), params.Has("set_aside")})
 	response, err := askPeer[struct {
 		Subscription
 		Offline bool
@@ -138,7 +176,7 @@ func (c *Client) Subscribe(ctx context.Context, ticket string, options ...Option
 	for name := status.Database; err == nil; {
 		switch {
 		case status.Right == "removed":
-			cause := fmt.Errorf("this node was removed from the group of %s; get a new ticket", name)
+			cause := fmt.Errorf("this node was removed from the group of %s; get a new ticket, or found a new group with NewGroup", name)
 			return Subscription{}, &Error{Code: "forbidden", Outcome: NotWritten, cause: cause}
 		case status.State == "paused" || status.State == "left":
 			return Subscription{}, invalid("%s was paused or unsubscribed before it had caught up", name)
@@ -187,7 +225,8 @@ func (c *Client) Pause(ctx context.Context) error {
 	return err
 }
 
-// Unsubscribe removes the server's copy. Without [Force], it fails with the code "would_lose" if the group lacks some writes.
+// Unsubscribe removes the server's copy. Without [Force], it fails with the code "would_lose" if no connected writer has all
+// its writes, or the server is the owner.
 func (c *Client) Unsubscribe(ctx context.Context, options ...Option) error {
 	params, err := collect(options, "force")
 	if err == nil {

@@ -1139,6 +1139,24 @@ def test_database_is_shared_restricted_and_left(users: list[User], cluster: Clus
     on_two_peers(users, cluster, case)
 
 
+def test_peer_moves_to_a_new_owned_group(users: list[User], cluster: Cluster) -> None:
+    def case(laptop: Remote, phone: Remote) -> None:
+        phone("subscribe", ticket=laptop("share"))
+        ticket = laptop("share", new_group=True, owned=True)
+        phone("put", "/late", b"")
+        assert_refused(phone.fails("subscribe", ticket=ticket, leave_group=True), "would_lose")
+        status = phone("subscribe", ticket=ticket, leave_group=True, set_aside=True)
+        ids = by_name(status, "peer_id")
+        assert status["owner"] == ids["laptop"]
+        assert {it["name"]: it.get("admitted_by") for it in status["subscribers"]}["phone"] == ids["laptop"]
+        assert not phone("get", "/late")
+        assert_refused(phone.fails("remove_subscriber", peer="laptop"), "forbidden")
+        remaining = laptop("remove_subscriber", peer=ids["phone"])["remaining_access"]
+        assert remaining == {"peer_id": ids["phone"], "admitted": [], "databases": []}
+
+    on_two_peers(users, cluster, case)
+
+
 def test_subscribing_waits_for_a_connected_peer_to_confirm(users: list[User], cluster: Cluster) -> None:
     def case(user: User) -> None:
         error = user.connect([phone.url], token=ADMIN_TOKEN).fails("subscribe", timeout_ms=1000)

@@ -173,6 +173,8 @@ fn on_group(
         "share" => {
             let mut share = ShareRequest::new(name);
             share.read_only = request.flag("read_only");
+            share.owned = request.flag("owned");
+            share.new_group = request.flag("new_group");
             share.ttl_ms = request.get("ttl_ms");
             share.peer_id = request.get("peer");
             json!(admin.share(&share)?.ticket)
@@ -181,6 +183,8 @@ fn on_group(
             let mut subscribe =
                 SubscribeRequest::new(request.get("ticket").unwrap_or(name.as_str()));
             subscribe.merge = request.flag("merge");
+            subscribe.leave_group = request.flag("leave_group");
+            subscribe.set_aside = request.flag("set_aside");
             match admin.subscribe(&subscribe)? {
                 status if status.offline => json!(status),
                 _ => json!(db.wait_caught_up(request.time("timeout_ms").unwrap_or(Duration::MAX))?),

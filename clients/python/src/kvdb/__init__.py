@@ -12,7 +12,7 @@ from ._blocking import Client, DatabasesWatch, Lease, LocalMap, Registration, Wa
 from ._cluster import Cluster
 from ._databases import AsyncDatabasesWatch, DatabaseEvent
 from ._errors import ConditionFailed, Error, LeaseLost, MaybeWritten, Outcome
-from ._groups import IssuedTicket, Subscriber, Subscription
+from ._groups import IssuedTicket, RemainingAccess, Subscriber, Subscription
 from ._lease import AsyncLease, AsyncRegistration
 from ._model import Backlog, Delete, Entry, Event, Put, Written
 from ._node import NodeClient, start, start_peer, start_replica
@@ -49,6 +49,7 @@ __all__ = [
     "Outcome",
     "Put",
     "Registration",
+    "RemainingAccess",
     "SalvageFile",
     "SkippedKey",
     "Subscriber",

@@ -4,7 +4,7 @@ import asyncio
 import json
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, fields
+from dataclasses import MISSING, dataclass, fields
 from time import monotonic
 from typing import Any
 from urllib.parse import quote
@@ -38,6 +38,8 @@ class Subscriber:
         link: `local` for the server itself, `offline`, or `connected`. A connected node with another list of
             subscribers is `differs`, or `refuses` if it does not accept the server.
         lacks_blocks: The server's blocks that the node has not acknowledged, or None if the two have not synced.
+        admitted_by: The peer id of the writer that last admitted the node or raised its right; None for the founder.
+        unaware: The node may write, and is not known to have heard of every removal and restriction.
     """
 
     peer_id: str
@@ -46,6 +48,21 @@ class Subscriber:
     state: str
     link: str
     lacks_blocks: int | None
+    admitted_by: str | None = None
+    unaware: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class RemainingAccess:
+    """What the removal or restriction of the node `peer_id` leaves open.
+
+    `admitted` are the peer ids of the subscribers that it has admitted, directly or through one of them. `databases` are the
+    others that the server still shares with it.
+    """
+
+    peer_id: str
+    admitted: Sequence[str]
+    databases: Sequence[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +70,8 @@ class Subscription:
     """The server's subscription to a database. `right` and `state` are as in `Subscriber`.
 
     `missing_blocks` are those that it has yet to fetch, and `unsent_blocks` those that the group would lose with its copy.
-    `obstacle` says why it cannot catch up until a user acts.
+    `obstacle` says why it cannot catch up until a user acts. `owner` is the peer id of the only node that may change the
+    group or purge, if there is one. Only the result of a removal or restriction has `remaining_access`.
     """
 
     database: str
@@ -65,15 +83,24 @@ class Subscription:
     unsent_blocks: int
     subscribers: Sequence[Subscriber]
     obstacle: str | None = None
+    owner: str | None = None
+    remaining_access: RemainingAccess | None = None
 
 
 def decode_subscription(document: Any) -> Subscription:
-    def known(kind: type[Subscriber | Subscription], record: Any) -> dict[str, Any]:
-        return {field.name: record[field.name] for field in fields(kind)}
+    def known(kind: type[RemainingAccess | Subscriber | Subscription], record: Any) -> dict[str, Any]:
+        return {it.name: record[it.name] for it in fields(kind) if it.name in record or it.default is MISSING}
 
-    values = known(Subscription, {"obstacle": None, **document})
+    values = known(Subscription, document)
+    if "remaining_access" in values:
+        values["remaining_access"] = RemainingAccess(**known(RemainingAccess, values["remaining_access"]))
     values["subscribers"] = [Subscriber(**known(Subscriber, it)) for it in values["subscribers"]]
     return Subscription(**values)
+
+
+def given(**flags: bool) -> dict[str, bool]:
+    """The flags that are set. A server of an earlier release refuses the others, even if they are false."""
+    return {name: True for name, is_set in flags.items() if is_set}
 
 
 class Groups:
@@ -88,14 +115,20 @@ class Groups:
         ttl: Duration | None = None,
         leave_peers: bool = False,
         peer: str | None = None,
+        owned: bool = False,
+        new_group: bool = False,
     ) -> str:
         """Returns a secret ticket, with which any number of nodes can subscribe to this database for `ttl`, or a day.
 
         The server, or another writer that the ticket names, must be reachable when it is used. With `peer`, the node of that
         peer id is admitted at once, and the ticket is only for it and needs no connection. If the database syncs with peers
         that have no ticket, sharing ends that, which `leave_peers` must confirm.
+
+        With `owned`, the server founds the group as its owner, which alone admits, restricts, removes and purges. With
+        `new_group`, it leaves its group and founds a new one from its copy, also as a reader or a removed node.
         """
         request: dict[str, object] = {"read_only": read_only, "ttl_ms": ttl_ms(ttl), "leave_peers": leave_peers}
+        request |= given(owned=owned, new_group=new_group)
         if peer is not None:
             request["peer_id"] = peer
         shared = await self._ask_peer("POST", "/v1/tickets", body={"database": self._transport.database, **request})
@@ -115,6 +148,8 @@ class Groups:
         ticket: str | None = None,
         *,
         merge: bool = False,
+        leave_group: bool = False,
+        set_aside: bool = False,
         timeout: Duration | None = None,  # noqa: ASYNC109 (the blocking client has no other way)
     ) -> Subscription:
         """Subscribes to a ticket's database, or resumes this one after `pause` or `unsubscribe`, and waits to catch up.
@@ -123,9 +158,13 @@ class Groups:
         values under that name become the group's. After `timeout`, or at an obstacle, the call raises an `Error`
         with the code `not_caught_up`, and the download continues. If the server already has the ticket's database and
         reaches no subscriber, the call returns with `caught_up` false.
+
+        With `leave_group`, the server moves its copy from its present group to the ticket's. If that group lacks some of its
+        writes, the call fails with the code `would_lose`, unless `merge` adds them or `set_aside` undoes them.
         """
         limit = math.inf if timeout is None else seconds("timeout", timeout, 0, math.inf)
         request = {"ticket_or_name": self._transport.database if ticket is None else ticket, "merge": merge}
+        request |= given(leave_group=leave_group, set_aside=set_aside)
         give_up = monotonic() + limit
         try:
             # A timeout of 0 only skips the wait to catch up.
@@ -141,7 +180,8 @@ class Groups:
         unblocked = monotonic()
         while True:
             if status.right == "removed":
-                raise Error(f"this node was removed from the group of {name}; get a new ticket", "forbidden")
+                advice = "get a new ticket, or found a new group with `share(new_group=True)`"
+                raise Error(f"this node was removed from the group of {name}; {advice}", "forbidden")
             if status.state in ("paused", "left"):
                 raise Error(f"{name} was paused or unsubscribed before it had caught up")
             if status.caught_up and await self._is_confirmed(name, give_up - monotonic()):
@@ -178,7 +218,10 @@ class Groups:
         await self._ask_peer("POST", "pause")
 
     async def unsubscribe(self, *, force: bool = False) -> None:
-        """Removes the server's copy. Unless forced, it fails with the code `would_lose` if the group lacks some writes."""
+        """Removes the server's copy.
+
+        Unless forced, it fails with the code `would_lose` if no connected writer has all its writes, or the server is the owner.
+        """
         await self._ask_peer("POST", "unsubscribe", {"force": force})
 
     async def subscribers(self) -> Subscription:

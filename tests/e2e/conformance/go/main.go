@@ -24,7 +24,7 @@ type request struct {
 	On                                    int
 	Value                                 []byte
 	Ticket, Peer                          string
-	Merge, Force, Overwrite               bool
+	Merge, Force, Overwrite, Owned        bool
 	Ops, Unawaited                        []request
 	Keys, Servers, Seen                   []string
 	Database, Token, CA, Cert             string
@@ -37,6 +37,9 @@ type request struct {
 	Amount                                int64
 
 	ReadOnly bool    `json:"read_only"`
+	NewGroup bool    `json:"new_group"`
+	Leave    bool    `json:"leave_group"`
+	SetAside bool    `json:"set_aside"`
 	CertKey  string  `json:"cert_key"`
 	IfAbsent bool    `json:"if_absent"`
 	IfMatch  *string `json:"if_match"`
@@ -115,6 +118,10 @@ func (r request) options() (options []kvdb.Option) {
 		}
 	}
 	flag(r.ReadOnly, kvdb.ReadOnly())
+	flag(r.Owned, kvdb.Owned())
+	flag(r.NewGroup, kvdb.NewGroup())
+	flag(r.Leave, kvdb.LeaveGroup())
+	flag(r.SetAside, kvdb.SetAside())
 	flag(r.Merge, kvdb.Merge())
 	flag(r.Force, kvdb.Force())
 	flag(r.Overwrite, kvdb.Overwrite())
