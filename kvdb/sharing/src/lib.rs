@@ -64,7 +64,7 @@ pub use reach::TicketReach;
 pub use redemption::{REDEEM_TIMEOUT, Redemption, RedemptionStep};
 pub use rollback::Rollback;
 pub use roster::{GroupId, Presence, Right, Roster, SubscriptionState};
-pub use slots::{GuestSlots, MAX_SERVED};
+pub use slots::{MAX_SERVED, Slots};
 pub use ticket::{Redeemer, Ticket};
 pub use view::SubscriptionView;
 pub use voucher::{TicketAdmission, Voucher};

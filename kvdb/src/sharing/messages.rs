@@ -8,7 +8,7 @@ use crate::{DatabaseName, Node, PeerId, Stream};
 use crdt::Backoff;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use kvdb_sharing::{GroupProtocol, GuestSlots, MAX_MESSAGE_BYTES, MAX_SERVED, Request, Response};
+use kvdb_sharing::{GroupProtocol, MAX_MESSAGE_BYTES, MAX_SERVED, Request, Response, Slots};
 use tokio::time::{sleep, timeout};
 
 use super::RETRY_DELAY;
@@ -107,14 +107,16 @@ pub(super) async fn serve(
     protocol: GroupProtocol,
     incoming: BoxStream<'static, (PeerId, Stream)>,
 ) {
-    let slots = &parking_lot::Mutex::new(GuestSlots::default());
+    let guests = &parking_lot::Mutex::new(Slots::of_guests());
+    let subscribers = &parking_lot::Mutex::new(Slots::of_subscribers());
     let serve_one = |(peer, stream)| {
         let driver = driver.clone();
         async move {
             let is_guest = driver
                 .upgrade()
                 .is_some_and(|driver| !driver.node.access(&peer).replicates());
-            if is_guest && !slots.lock().take(peer) {
+            let slots = if is_guest { guests } else { subscribers };
+            if !slots.lock().take(peer) {
                 return;
             }
             let _pin = driver.upgrade().map(|it| it.node.pin_connection(peer));
@@ -126,6 +128,10 @@ pub(super) async fn serve(
                 Some(response.await.ok()??.encode())
             };
             limits(protocol).respond(peer, stream, handle).await;
+            // A subscriber may have many more requests, one for each database, so its slot does not linger.
+            if !is_guest {
+                slots.lock().release(peer);
+            }
             sleep(LINGER).await;
             if is_guest {
                 slots.lock().release(peer);

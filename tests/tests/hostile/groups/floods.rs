@@ -37,6 +37,26 @@ async fn unfinished_requests_of_strangers_do_not_block_subscribers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn unfinished_requests_of_one_subscriber_do_not_block_the_others() {
+    let mut shared = SharedArena::founded_with(&["--owned"]);
+    shared.arena.honest.stop();
+    let put = shared.arena.victim.put("/while/away", b"1", "");
+    assert_eq!(put.unwrap().status, 200);
+    let writer = shared.subscriber(&shared.write_ticket).await;
+    let mut streams = Vec::new();
+    for _ in 0..kvdb_sharing::MAX_SERVED {
+        let mut stream = writer.adversary.open(GROUP).await.unwrap();
+        writer.adversary.write(&mut stream, &[0x84]).await;
+        streams.push(stream);
+    }
+    start(&mut shared.arena.honest);
+    wait_equal(&[&shared.arena.victim, &shared.arena.honest], |keys| {
+        keys == 3
+    });
+    assert!(streams[0].read(&mut [0]).now_or_never().is_none());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "a flood"]
 async fn largest_requests_of_strangers_use_bounded_memory() {
     let shared = SharedArena::new();
