@@ -307,6 +307,20 @@ impl World {
         Reliance { began, keepers }
     }
 
+    /// Runs when a node has decided to leave unforced. An absent writer may be gone for good.
+    pub(super) fn audit_keeper_connected(&mut self, id: NodeId) -> Option<()> {
+        let writers = self.groups.group(id)?.roster().writers();
+        let connections = self.process(id)?.machine.peer_connections();
+        if !self.shared_blocks(id).is_empty() && !connections.keys().any(|it| writers.contains(it))
+        {
+            self.fail_group(
+                NOT_LOST,
+                &format!("n{id} unsubscribes without a connected writer"),
+            );
+        }
+        Some(())
+    }
+
     /// Runs before a node removes its copy. `reliance` is `None` if the user forces that.
     pub(super) fn audit_removal(&mut self, id: NodeId, reliance: Option<Reliance>) {
         let copy = self.shared_blocks(id);

@@ -69,28 +69,39 @@ impl World {
         let founding = self.founding(id, true)?;
         let brought = &mut self.groups.moves.brought;
         brought.insert(founding.id, VersionVector::default());
-        self.switch_group(id, true, "group_founded", move |_, host| {
+        self.switch_group(id, founding.id, true, "group_founded", move |_, host| {
             Ok(Group::found(me, founding.clone(), host))
         });
         Some(())
     }
 
     /// `kvdb subscribe --leave-group`
-    pub(super) fn move_to_group(&mut self, id: NodeId, ticket: Ticket, admission: TicketAdmission) {
+    pub(super) fn move_to_group(
+        &mut self,
+        id: NodeId,
+        group: GroupId,
+        ticket: Ticket,
+        admission: TicketAdmission,
+    ) {
         let (choice, mark) = match self.random.below(4) {
             0 => (ExtraBlocks::Refuse, "group_moved"),
             1 => (ExtraBlocks::Merge, "group_moved_merging"),
             _ => (ExtraBlocks::SetAside, "group_moved_setting_aside"),
         };
-        self.switch_group(id, choice == ExtraBlocks::Merge, mark, move |old, host| {
-            old.move_to(&ticket, admission.clone(), choice, host)
-        });
+        self.switch_group(
+            id,
+            group,
+            choice == ExtraBlocks::Merge,
+            mark,
+            move |old, host| old.move_to(&ticket, admission.clone(), choice, host),
+        );
     }
 
     /// As the real driver, freezes the copy and commits the queued blocks before it replaces the group.
     fn switch_group(
         &mut self,
         id: NodeId,
+        group: GroupId,
         brings_copy: bool,
         mark: &'static str,
         replace: impl Fn(&Group, &mut Host<'_>) -> Result<Group, GroupError> + 'static,
@@ -98,7 +109,7 @@ impl World {
         self.groups.node(id).is_moving = true;
         self.apply_rules(id);
         self.submit_then(id, Work::Sync, move |world, _| {
-            match world.replace_group(id, brings_copy, replace) {
+            match world.replace_group(id, &group, brings_copy, replace) {
                 Some(()) => {
                     world.count(mark);
                     world.note(Some(id), "group", || mark.to_owned());
@@ -113,10 +124,18 @@ impl World {
     fn replace_group(
         &mut self,
         id: NodeId,
+        group: &GroupId,
         brings_copy: bool,
         replace: impl Fn(&Group, &mut Host<'_>) -> Result<Group, GroupError>,
     ) -> Option<()> {
-        let new = self.update_group(id, |group, host| replace(group.as_ref()?, host).ok())??;
+        let replaced =
+            self.update_group(id, |group, host| Some(replace(group.as_ref()?, host)))??;
+        if let Err(error @ GroupError::CannotSetAside { .. }) = &replaced
+            && self.groups.moves.brought.contains_key(group)
+        {
+            self.fail_group(BROUGHT, &format!("n{id} cannot move: {error}"));
+        }
+        let new = replaced.ok()?;
         let brought = if brings_copy && new.is_writer() {
             self.shared_blocks(id)
         } else {

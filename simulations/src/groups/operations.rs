@@ -326,7 +326,12 @@ impl World {
         }
         let is_member = self.groups.group(id).is_some_and(|it| it.is_of(ticket));
         if !is_member && self.groups.subscribed(id).is_some() {
-            self.move_to_group(id, ticket.clone(), TicketAdmission { by, roster, target });
+            self.move_to_group(
+                id,
+                *request.group(),
+                ticket.clone(),
+                TicketAdmission { by, roster, target },
+            );
             return Some("group_moving");
         }
         if merge && roster.right(&me) == Some(Right::Write) {
@@ -368,6 +373,7 @@ impl World {
         match self.inspect_group(id, |view| departure.step(view, &merged, now))? {
             DepartureStep::Remove => {
                 self.audit_owner_stays(id);
+                self.audit_keeper_connected(id);
                 return self.remove_shared(id, Some(began));
             }
             DepartureStep::Refuse(_) | DepartureStep::Unannounced | DepartureStep::Owner => {
