@@ -109,6 +109,13 @@ impl GroupRules {
             .is_some_and(|it| !it.writers.is_empty())
     }
 
+    /// Whether the peer has exchanged rosters with this node since this node entered the database's group. If both ends know that, they are
+    /// in the same group. `true` without a group.
+    pub(crate) fn has_exchanged(&self, peer: &PeerId, database: &DatabaseId) -> bool {
+        let group = self.shared.get(database);
+        group.is_none_or(|it| it.exchanged.contains_key(peer))
+    }
+
     /// Whether another node owns a database's group, so that this node must neither start nor spread a purge.
     pub fn has_other_owner(&self, database: &DatabaseId) -> bool {
         let owner = self.shared.get(database).and_then(|it| it.owner);

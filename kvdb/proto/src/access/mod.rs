@@ -190,16 +190,15 @@ impl Policy {
             && !self.rules.groups.leaving.contains(database)
     }
 
-    /// Whether this node accepts a database's purges from the peer. In a group, the two must have exchanged rosters, which shows that the
-    /// peer is still in that group.
+    /// Whether this node accepts a database's purges from the peer. In a group, the two must have exchanged rosters.
     #[doc(hidden, alias = "internal")]
     #[must_use]
     pub fn may_purge(&self, peer: &PeerId, database: &DatabaseId) -> bool {
-        let is_entitled = self.rules.groups.shared.get(database).is_none_or(|group| {
-            let is_owner = group.owner.is_none_or(|it| it == Owner::Peer(*peer));
-            group.exchanged.contains_key(peer) && (is_owner || Flaw::PurgerUnchecked.is_active())
-        });
-        is_entitled && self.may_replace(peer, database)
+        let groups = &self.rules.groups;
+        let owner = groups.shared.get(database).and_then(|it| it.owner);
+        (owner.is_none_or(|it| it == Owner::Peer(*peer)) || Flaw::PurgerUnchecked.is_active())
+            && groups.has_exchanged(peer, database)
+            && self.may_replace(peer, database)
     }
 
     /// Whether a block *counts*: its author had the right to write it. A block from a file or a read-only subscriber is accepted only if it

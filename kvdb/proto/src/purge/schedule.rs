@@ -273,7 +273,11 @@ fn links(peers: &[PeerStatus], access: &Policy, database: &DatabaseId) -> BTreeM
         || access.rules.edge.own.contains_key(database)
         || access.rules.groups.read_only.contains_key(database)
         || access.rules.groups.has_other_owner(database);
-    let permitted = |status: &&PeerStatus| access.may_read(&status.peer, database) && !is_limited;
+    let permitted = |status: &&PeerStatus| {
+        !is_limited
+            && access.may_read(&status.peer, database)
+            && access.rules.groups.has_exchanged(&status.peer, database)
+    };
     let link = |status: &PeerStatus| {
         if status.databases.iter().any(|it| it.database == *database) {
             (status.peer, Link::Replicating)
