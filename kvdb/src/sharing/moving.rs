@@ -28,7 +28,9 @@ impl Groups {
         let copy = driver.copies.open(name).await.map_err(failed)?;
         driver.set_moving(Some(copy.id())).await;
         let steps = async {
-            // Commit the blocks that are already queued.
+            // Received blocks have their own queue, which a sync overtakes, so wait for an empty delivery behind them. If the copy
+            // refuses that, it has refused those blocks too.
+            drop(copy.deliver(Vec::new(), crdt::Source::default()).await);
             copy.sync().await.map_err(failed)?;
             let trial = driver.update(name, |group, host| {
                 change(&mut group.clone(), host).map(drop)

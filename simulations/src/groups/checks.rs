@@ -80,6 +80,10 @@ impl Audit {
 }
 
 impl Groups {
+    pub(super) fn is_written(&self, dot: &Dot) -> bool {
+        self.audit.written.covers(dot)
+    }
+
     pub(super) fn parts(&self) -> &BTreeSet<BTreeSet<NodeId>> {
         &self.audit.parts
     }

@@ -36,7 +36,9 @@ impl MovesAudit {
     }
 
     pub(super) fn is_from_other_group(&self, dot: &Dot, group: &GroupId) -> bool {
-        self.written_in.get(dot).is_some_and(|it| it != group)
+        // A stranger's blocks belong to the first group, which counts them by their author.
+        let origin = self.written_in.get(dot);
+        origin.map_or(self.brought.contains_key(group), |it| it != group)
     }
 }
 
@@ -108,7 +110,7 @@ impl World {
     ) {
         self.groups.node(id).is_moving = true;
         self.apply_rules(id);
-        self.submit_then(id, Work::Sync, move |world, _| {
+        let replace = move |world: &mut Self, _| {
             match world.replace_group(id, &group, brings_copy, replace) {
                 Some(()) => {
                     world.count(mark);
@@ -118,6 +120,17 @@ impl World {
             }
             world.groups.node(id).is_moving = false;
             world.apply_rules(id);
+        };
+        let Some(database) = self.shared() else {
+            return;
+        };
+        let last_delivery = Work::Blocks {
+            database,
+            blocks: Vec::new(),
+            source: crdt::Source::default(),
+        };
+        self.submit_then(id, last_delivery, move |world, _| {
+            world.submit_then(id, Work::Sync, replace);
         });
     }
 
@@ -211,8 +224,12 @@ impl World {
             self.groups.moves.bring(&group, &blocks);
         }
         let brought = self.groups.moves.brought.get(&group)?;
-        let dot = blocks
-            .first_beyond(brought)
+        // The disk has a node's new block before its commit is observed.
+        let is_observed = |dot: &Dot| self.groups.is_written(dot);
+        let extra = blocks.beyond(brought);
+        let mut dots = extra.iter().map(|(replica, seq)| Dot { replica, seq });
+        let dot = dots
+            .find(is_observed)
             .filter(|_| self.groups.is_writer(id))?;
         self.fail_group(BROUGHT, &format!("the writer n{id} has {dot}"));
         Some(())
