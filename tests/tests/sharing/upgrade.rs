@@ -84,7 +84,8 @@ fn writes_flow_and_an_old_ticket_admits_after_each_step() {
             "{note}"
         );
         let id = newcomers.last().unwrap().peer_id();
-        let is_named = note.contains(&id[id.len() - 8..]);
+        let mut warnings = note.lines().filter(|it| it.contains("still on kvdb"));
+        let is_named = warnings.any(|it| it.contains(&id[id.len() - 8..]));
         assert_eq!(is_named, is_from_0_6() && is_newcomer_old, "{note}");
     }
 }

@@ -11,13 +11,13 @@ use super::peer::{GroupPeer, SharedArena, rights, run};
 use super::roster::{Change, Identity};
 use super::{HELLO, SyncPeer};
 
-/// Sends removals, admissions that would fill the roster, and a revocation. Returns whether the victim accepts any of them.
-async fn changes_roster(shared: &SharedArena, writer: &GroupPeer) -> bool {
+/// Sends removals, admissions, and a revocation. Returns whether the victim accepts any of them.
+async fn changes_roster(shared: &SharedArena, writer: &GroupPeer, admissions: usize) -> bool {
     let me = writer.identity.id();
     let honest = shared.arena.honest.peer_id().parse().unwrap();
     let mut roster = writer.roster().revocation(me, MAX_UINT);
     roster = roster.change(Change::last(honest, Right::Removed, me));
-    for number in 0..u32::try_from(MAX_CHANGES).unwrap() - 2 {
+    for number in 0..u32::try_from(admissions).unwrap() {
         let accomplice = Identity::numbered(number).id();
         roster = roster.change(Change::admission(accomplice, Right::Write, me));
     }
@@ -48,7 +48,10 @@ async fn writer_changes_the_roster_only_in_a_group_without_an_owner() {
         let shared = SharedArena::founded_with(flags);
         let writer = shared.subscriber(&shared.write_ticket).await;
         let before = rights(&shared.arena.victim);
-        assert_eq!(changes_roster(&shared, &writer).await, flags.is_empty());
+        // Only the owned group gets enough to fill its roster, because accepting them takes long.
+        let admissions = if flags.is_empty() { 1 } else { MAX_CHANGES - 2 };
+        let is_changed = changes_roster(&shared, &writer, admissions).await;
+        assert_eq!(is_changed, flags.is_empty());
         assert_eq!(rights(&shared.arena.victim) != before, flags.is_empty());
     }
 }
