@@ -120,7 +120,7 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
             && names.len() > 1
         {
             format!(
-                "no keys below {prefix} in database {}; choose one of [{}] with --db",
+                "no keys below {prefix} in database {}; check the prefix, or choose another of [{}] with --db",
                 args.source.client.db,
                 names.join(", ")
             )

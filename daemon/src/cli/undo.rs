@@ -75,7 +75,7 @@ impl Warnings {
     fn print(&self) {
         if self.is_incomplete {
             note(
-                "warning: the undo may be incomplete, or have older values: this node was away for part of that time, or its trash has dropped values; compare with `kvdb trash` on a peer that was online, or with a backup",
+                "warning: the undo may be incomplete, or have older values: within that time, this node has subscribed, caught up by a snapshot or been restored, or its trash has dropped values; compare with `kvdb trash` on a peer that was online, or with a backup",
             );
         }
         if self.keys_with_other_values > 0 {
@@ -199,7 +199,7 @@ fn nothing_found(args: &UndoArgs, database: &Database, path: &str) -> String {
         "it has only losses from before --since; see `kvdb trash`".to_owned()
     } else if !has_entries(args.recursive) {
         meant_database(&args.client, path).unwrap_or_else(|| {
-            "it keeps no value with an expiry, and a purge or a lack of space erases entries; try another peer".to_owned()
+            "it keeps no value with an expiry, and may lack others after a purge, a catch-up or a shortage of space; try another peer".to_owned()
         })
     } else if args.recursive {
         "a prefix covers only the keys below it; for that key, omit -r".to_owned()
