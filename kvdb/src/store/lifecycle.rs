@@ -99,6 +99,9 @@ impl RocksStore {
         let store = Self::new(inner, directory, id, lost).map_err(damaged(path))?;
         store.load_corruption().map_err(unusable(path))?;
         store.load_conflicts();
+        if stage == Stage::Restored {
+            store.note_restored_trash().map_err(damaged(path))?;
+        }
         if stage != Stage::Ready {
             store.0.flush().map_err(damaged(path))?;
             store.0.directory.set_stage(Stage::Ready)?;

@@ -177,7 +177,7 @@ fn backup_contains_the_trash() {
     let directories = [node.path("backup"), restored.path("data")];
     stdout(restored.cli(&["restore"]).args(directories));
     restored.start();
-    run(&restored, "undo /k");
+    assert!(fails(&restored, "undo /k", 0).contains("may be incomplete"));
     assert_eq!(run(&restored, "get /k"), "old");
 }
 

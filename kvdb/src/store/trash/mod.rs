@@ -64,6 +64,25 @@ impl RocksStore {
         self.0.trash.is_on.load(Relaxed)
     }
 
+    /// Records that the trash of a restored store lacks the losses since its backup.
+    pub(super) fn note_restored_trash(&self) -> Result<(), StoreError> {
+        if !self.has_trash() {
+            return Ok(());
+        }
+        let mut batch = WriteBatch::default();
+        self.extend_gaps(&mut batch);
+        self.0.inner.write_synced(batch)
+    }
+
+    /// Records a gap up to now for each database that was ever written.
+    fn extend_gaps(&self, batch: &mut WriteBatch) {
+        for (database, numbers) in self.copies() {
+            if self.meta(&database).is_ok_and(|meta| meta.revision > 0) {
+                gap::extend(&self.0.inner, batch, numbers.number, wall_time());
+            }
+        }
+    }
+
     /// Turns the trash on, or turns it off and erases it. The choice is durable.
     pub(crate) fn set_trash(&self, is_on: bool) -> Result<(), StoreError> {
         if self.has_trash() == is_on {
@@ -77,11 +96,7 @@ impl RocksStore {
                 TRASH_SWITCH,
                 Writer::default().version().bytes(),
             );
-            for (database, numbers) in self.copies() {
-                if self.meta(&database).is_ok_and(|meta| meta.revision > 0) {
-                    gap::extend(inner, &mut batch, numbers.number, wall_time());
-                }
-            }
+            self.extend_gaps(&mut batch);
             inner.write_synced(batch)?;
             self.0.trash.is_on.store(true, Relaxed);
             return Ok(());
