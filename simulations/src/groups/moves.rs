@@ -216,12 +216,19 @@ impl World {
         Some(())
     }
 
-    /// A writer has no block that no user has brought into its group. A rogue brings in whatever it has.
+    /// A writer has no block that no user has brought into its group. A rogue brings whatever it has into its own group, and into
+    /// those that it has left but that still take it for a writer.
     pub(super) fn audit_brought(&mut self, id: NodeId) -> Option<()> {
         let group = self.group_id(id)?;
         let blocks = self.shared_blocks(id);
         if self.groups.node(id).is_rogue {
-            self.groups.moves.bring(&group, &blocks);
+            let me = self.peer_of(id)?;
+            let all = (0..self.nodes.len()).filter_map(|it| self.groups.group(it));
+            let trusting = all.filter(|it| it.roster().writers().contains(&me));
+            let trusting: Vec<_> = trusting.map(|it| *it.id()).collect();
+            for other in trusting.iter().chain([&group]) {
+                self.groups.moves.bring(other, &blocks);
+            }
         }
         let brought = self.groups.moves.brought.get(&group)?;
         // The disk has a node's new block before its commit is observed.

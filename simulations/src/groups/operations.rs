@@ -267,6 +267,7 @@ impl World {
             Operation::Misbehave => {
                 self.groups.node(id).is_rogue ^= true;
                 self.groups.moves.arrivals.remove(&id);
+                self.audit_brought(id);
                 self.apply_rules(id);
                 self.groups.node(id).is_rogue.then_some("group_rogue")?
             }
