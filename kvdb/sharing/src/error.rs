@@ -165,7 +165,7 @@ pub enum GroupError {
     #[error("this ticket has already admitted its node; run `kvdb subscribers NAME --remove {0}`")]
     AlreadyAdmitted(PeerId),
     /// The roster cannot take another revocation.
-    #[error("the group has reached its limit of {} revocations; removing any subscriber voids all tickets", MAX_REVOCATIONS / 2)]
+    #[error("the group has reached its limit of {} revocations; removing a subscriber voids all tickets, and drops its revocations", MAX_REVOCATIONS / 2)]
     RevocationLimit,
     /// Leaving could lose a restriction or a revocation.
     #[error(

@@ -64,6 +64,10 @@ impl TicketIssuer<'_> {
         host: &Host<'_>,
     ) -> Result<Ticket, GroupError> {
         self.0.check_governs()?;
+        // Every writer would refuse the ticket as revoked.
+        if self.0.roster().extension.revocations.is_full() {
+            return Err(GroupError::RevocationLimit);
+        }
         let addresses = self.0.dialable(addresses, host);
         let Record {
             id,
