@@ -200,6 +200,11 @@ pub enum GroupError {
     /// The options contradict each other.
     #[error("writes can be merged or set aside, but not both; give one of these options")]
     MergeAndSetAside,
+    /// A database's name cannot select another group.
+    #[error(
+        "a move to another group needs that group's ticket, not the database's name; this node is still in its present group"
+    )]
+    MoveWithoutTicket,
     /// Only the owner changes an owned group.
     #[error(
         "only the owner {owner} can change the group of {name}; run the command there. If the owner is lost or stolen, {way}", way = way_out(.name)

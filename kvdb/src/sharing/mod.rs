@@ -300,6 +300,9 @@ impl Groups {
         };
         let name = DatabaseName::parse(ticket_or_name.trim()).ok();
         if let Some(name) = name.filter(|_| !Ticket::resembles(ticket_or_name)) {
+            if options.leave_group {
+                return Err(GroupError::MoveWithoutTicket);
+            }
             return self.resume(name, options).await.map(first);
         }
         let ticket: Ticket = ticket_or_name.parse()?;

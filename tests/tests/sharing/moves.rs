@@ -119,6 +119,20 @@ fn failed_founding_changes_nothing() {
 }
 
 #[test]
+fn move_by_name_is_refused() {
+    let [a, b] = pair();
+    assert!(fails(&b, "subscribe notes --leave-group", 2).contains("needs that group's ticket"));
+    assert_group(&[&a, &b], &[]);
+}
+
+#[test]
+fn paused_founder_is_told_to_resume() {
+    let [a, _b] = pair();
+    run(&a, "pause notes");
+    assert!(fails(&a, "share notes --new-group", 0).contains("`kvdb resume notes`"));
+}
+
+#[test]
 fn writes_that_the_other_group_would_accept_cannot_be_set_aside() {
     let [a, b, c] = peers();
     let ticket = run(&a, "share notes");
