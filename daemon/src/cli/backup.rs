@@ -164,7 +164,7 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<ExitCode, Failure> {
         "unless a peer has them, this undoes the changes since {taken}, including {UNDONE}"
     ));
     note(
-        "on a standalone peer, it may also bring a removed subscriber back, which then reads new values until a peer that knows of the removal connects; check `kvdb subscribers NAME` for each shared database, and repeat the removal",
+        "on a standalone peer, it may also bring a removed subscriber back, which then reads new values until a peer that knows of the removal connects, or return this node to a group that it has left; check `kvdb subscribers NAME` for each shared database, and repeat the removal or the move",
     );
     note(
         "peers that have later deletes repeat them here; to get deleted keys back, run `kvdb export --siblings PREFIX --db NAME --backup DIR` and import the result (see \"Undo a mistaken delete\" in docs/operations/backup.md)",

@@ -129,7 +129,7 @@ fn move_by_name_is_refused() {
 fn paused_founder_is_told_to_resume() {
     let [a, _b] = pair();
     run(&a, "pause notes");
-    assert!(fails(&a, "share notes --new-group", 0).contains("`kvdb resume notes`"));
+    assert!(fails(&a, "share notes --new-group", 0).contains("is paused here"));
 }
 
 #[test]

@@ -204,7 +204,7 @@ pub(super) fn subscribe(args: &SubscribeArgs) -> Result<(), Failure> {
     // A writer of release 0.6.0 accepts those writes after all.
     if status.refused_blocks > 0 && args.leave_group {
         note(format!(
-            "the node undoes the {} write(s) that the new group lacks, and saves their values in `salvage/` of its data directory",
+            "the node undoes the {} write(s) that the new group lacks. Their values go to `salvage/` of its data directory, except those already deleted or replaced here: `kvdb trash` has them",
             status.refused_blocks
         ));
     } else if status.refused_blocks > 0 && others(&status).all(|it| !it.outdated) {

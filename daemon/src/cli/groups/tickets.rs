@@ -86,8 +86,14 @@ pub(in crate::cli) fn share(args: &ShareArgs) -> Result<(), Failure> {
     let client = client(&args.show.server)?;
     let creation = creation_note(&client, &name);
     let before = client.database(&name).subscription();
+    let is_paused = before.as_ref().is_ok_and(|it| it.state == "paused");
     let is_founding = args.new_group || !before.is_ok_and(|it| it.has_tickets);
     let shared = client.share(&request)?;
+    if is_paused {
+        note(format!(
+            "{name} is paused here, so a new subscriber gets no data from this node until you run `kvdb subscribe {name}`"
+        ));
+    }
     if args.show.json {
         print_json(&shared)?;
     } else {
