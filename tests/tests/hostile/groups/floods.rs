@@ -107,7 +107,10 @@ async fn roster_keeps_only_the_last_state_of_a_reader() {
     };
     shared.arena.withstand("a reader's states", 96, async {
         let first = update(100).await.encode().len();
-        join_all((101..130).map(update)).await;
+        // The victim serves 16 requests of one subscriber at a time, and frees a slot only just after its response.
+        for start in (101..129).step_by(7) {
+            join_all((start..start + 7).map(update)).await;
+        }
         let last = update(200).await;
         assert!(format!("{last:?}").contains("reader-200"));
         let last = last.encode().len();
