@@ -207,7 +207,13 @@ impl Group {
 
     /// Whether `self` and `other`, given the same stored form, have the same access rules and wanted peers.
     pub fn has_links_of(&self, other: &Self) -> bool {
-        self.streams().eq(other.streams()) && self.search == other.search
+        self.streams().eq(other.streams())
+            && self.search == other.search
+            && self.is_rolling_back() == other.is_rolling_back()
+    }
+
+    fn is_rolling_back(&self) -> bool {
+        self.rollback == RollbackState::Running
     }
 
     fn streams(&self) -> impl Iterator<Item = (PeerId, StreamNumber)> {
@@ -393,6 +399,9 @@ impl Group {
         rules.share(database, subscribers);
         rules.expect(self.others().into_keys().chain(self.sought_peers()));
         rules.read_only.extend(cause.map(|it| (database, it)));
+        rules
+            .rolling_back
+            .extend(self.is_rolling_back().then_some(database));
         // A copy that was unreadable when a restriction arrived has no cutoffs for it.
         let is_reviewed = self.record.review.unheard(self.roster()).is_empty();
         if !self.is_subscribed() || right == Right::Removed || !is_reviewed {

@@ -167,7 +167,7 @@ fn move_to_a_new_group_costs_under_one_percent_of_the_database() {
     second.run(&format!("subscribe {}", first.run("share default")));
     first.import(keys("/k", 0..COUNT), BYTES);
     second.wait_equal(&first);
-    for (flag, own_keys) in [("", 0), ("--merge", 10)] {
+    for (flag, own_keys) in [("", 0), ("--merge", 10), ("--set-aside", 10)] {
         let before = second.bytes_when_idle();
         let ticket = first.run("share default --new-group");
         first.import(keys("/k", (0..COUNT).step_by(COUNT / 10)), BYTES);

@@ -29,13 +29,15 @@ pub enum Goal {
     RebaseInPlace(Omit),
     /// Replaces a local copy that may be corrupt, so the mirror reuses none of its entries.
     Repair(Purpose),
+    /// Replaces an intact local copy that has refused blocks, so the mirror reuses its entries.
+    Rollback,
 }
 
 impl Goal {
     pub(crate) fn purpose(self) -> Purpose {
         match self {
             Self::Join => Purpose::Join,
-            Self::Rebase | Self::RebaseInPlace(_) => Purpose::ReplaceAndLose,
+            Self::Rebase | Self::RebaseInPlace(_) | Self::Rollback => Purpose::ReplaceAndLose,
             Self::Repair(purpose) => purpose,
         }
     }
@@ -59,7 +61,7 @@ impl Goal {
 
 /// The staged header of a mirror. It is encoded as `[[witness], [writer, seq, …], sender, 0]`, and
 /// wrapped with its purpose like a snapshot's header. For a rebase in place, the last item is 1,
-/// and the [`Omit`] follows.
+/// and the [`Omit`] follows. For a rollback, it is 2.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
     pub goal: Goal,
@@ -90,6 +92,7 @@ impl Header {
                 .uint(1)
                 .uint(it.expired_by.0)
                 .uint(u64::from(it.merged) | u64::from(it.new_keys) << 1),
+            Goal::Rollback => out.uint(2),
             _ => out.uint(0),
         };
         match self.goal {
@@ -117,7 +120,10 @@ impl Header {
             merged: (dots().ok()?.iter().map(|dot| (dot.replica, dot.seq))).collect(),
             sender: input.bytes("a sender", input.left()).ok()?,
         };
-        if input.uint("a flag").ok()? > 0 {
+        let flag = input.uint("a flag").ok()?;
+        if flag == 2 {
+            this.goal = Goal::Rollback;
+        } else if flag > 0 {
             let expired_by = WallTime(input.uint("a time").ok()?);
             let flags = input.uint("flags").ok()?;
             this.goal = Goal::RebaseInPlace(Omit {

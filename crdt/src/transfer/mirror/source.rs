@@ -191,7 +191,8 @@ impl<V: View> Mirror<'_, V> {
         if matches!(self.goal, Goal::RebaseInPlace(_)) {
             return Ok(true);
         }
-        if !self.goal.uses_copy() || meta.keys == 0 {
+        // Only a replacement by new rows takes the values that it brings back out of the trash.
+        if matches!(self.goal, Goal::Repair(_) | Goal::Rollback) || meta.keys == 0 {
             return Ok(false);
         }
         let Some(changed) = self.staged_keys(max_bytes)? else {

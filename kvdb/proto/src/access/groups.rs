@@ -77,6 +77,8 @@ pub struct GroupRules {
     /// The databases whose local copies are about to be removed, and accept no more blocks. If such a database is also paused, it still has
     /// sessions, but they carry only acknowledgements.
     pub leaving: BTreeSet<DatabaseId>,
+    /// The databases whose copies are being replaced to undo refused blocks, and not because they are corrupt.
+    pub rolling_back: BTreeSet<DatabaseId>,
     /// The writer ids that this node must not continue, because they have a cutoff.
     pub ended_writers: Arc<BTreeSet<ReplicaId>>,
     /// The distinct display names of this node and of all subscribers. A name grants no rights.

@@ -383,6 +383,11 @@ impl SyncMachine {
                 _ if self.is_rebasing(&database) => {
                     (self.access.omits(&database)).map_or(Goal::Rebase, Goal::RebaseInPlace)
                 }
+                Some(Purpose::ReplaceAndLose)
+                    if self.access.rules.groups.rolling_back.contains(&database) =>
+                {
+                    Goal::Rollback
+                }
                 Some(purpose) if purpose.replaces() => Goal::Repair(*purpose),
                 _ => Goal::Join,
             };
