@@ -162,6 +162,19 @@ impl VersionVector {
         }
     }
 
+    /// Lowers the entry; a higher seq changes nothing.
+    #[doc(hidden, alias = "internal")]
+    pub fn lower(&mut self, replica: ReplicaId, seq: u64) {
+        if seq >= self.get(&replica) {
+            return;
+        }
+        if seq == 0 {
+            *self = self.iter().filter(|(id, _)| *id != replica).collect();
+        } else {
+            self.0.set(Dot { replica, seq }, 0);
+        }
+    }
+
     /// Adds every block of the other set.
     pub fn merge(&mut self, other: &Self) {
         if other.dominates(self) {

@@ -201,6 +201,7 @@ impl Contents {
         }
         for (replica, seq) in &set.truncation.floors {
             self.floors.raise(*replica, *seq);
+            self.floors.lower(*replica, *seq);
         }
     }
 }

@@ -11,7 +11,7 @@ use kvdb_proto::error::ReadError;
 use kvdb_proto::replication::backend::{
     Backend, BackendError, LogSource, SnapshotView, opened_view,
 };
-use kvdb_proto::replication::internal::catch_up::{MirrorSummaries, is_history_small, survey};
+use kvdb_proto::replication::internal::catch_up::{HistoryCursor, MirrorSummaries, survey};
 use kvdb_proto::replication::ranges::{RangeRead, RangeTask, read_range};
 use kvdb_proto::replication::sync::{OpenedView, ReadChunk};
 
@@ -96,10 +96,12 @@ impl Backend for EngineBackend {
         .map_err(|error| BackendError(error.to_string()))
     }
 
-    fn is_history_small(&self, database: &DatabaseId) -> Result<bool, BackendError> {
-        self.read(database, |store| {
-            is_history_small(&store.snapshot(database)?)
-        })
+    fn read_history(
+        &self,
+        database: &DatabaseId,
+        cursor: &mut HistoryCursor,
+    ) -> Result<Vec<bytes::Bytes>, BackendError> {
+        self.read(database, |store| cursor.read(&store.snapshot(database)?))
     }
 
     async fn stage_mirror(

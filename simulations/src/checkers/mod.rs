@@ -286,7 +286,13 @@ impl Checkers {
                 }
                 self.switches += 1;
             }
-            for (_, block) in &set.blocks {
+            if set.is_backfill()
+                && let Err(what) = self.model.backfill(node, set)
+            {
+                self.broken = Some("causal closure");
+                return Err(what);
+            }
+            for (_, block) in set.blocks.iter().filter(|_| !set.is_backfill()) {
                 let new = !self.model.blocks.contains_key(&(set.database, block.dot()));
                 // The blocks of a term are sealed on a snapshot, before they are merged. So are a rebase's deletes.
                 let local = new

@@ -8,6 +8,10 @@ use super::*;
 fn new_reader_carries_writes_to_a_writer_that_is_behind() {
     let [mut a, mut b, mut hub] = peers(["a", "b", "hub"]);
     form(&[&a, &b]);
+    ok(&a, "put /0 x --require 2 --deadline 1m");
+    wait_for("the compaction", || {
+        ok(&a, "compact --min-age 0s").contains("history_bytes=0")
+    });
     b.stop();
     for key in 1..=3 {
         ok(&a, &format!("put /{key} {}", "x".repeat(40_000)));
@@ -19,7 +23,8 @@ fn new_reader_carries_writes_to_a_writer_that_is_behind() {
     hub.stop();
     start(&mut hub);
     start(&mut b);
-    wait_keys(&[&b], "1 2 3 later");
+    wait_keys(&[&b], "0 1 2 3 later");
+    ok(&hub, "verify");
 }
 
 #[test]

@@ -216,6 +216,32 @@ impl Space {
             && (self.free < self.reserve / 4 || !oversized.may_free_space(database))
     }
 
+    /// The reply to a put or a backfill for which the disk has no space.
+    fn refuse_task<S: Store>(
+        self,
+        task: &Task,
+        engine: &Engine<S>,
+        policy: &Policy,
+    ) -> Option<Reply> {
+        let error = |database| self.refusal(engine, policy, database);
+        match task {
+            Task::Write(database, write, _)
+                if self.refuses_puts(engine)
+                    && !policy.rules.reserved.contains(database)
+                    && write.ops.iter().any(|op| op.action.value().is_some())
+                    && !is_retry(engine.store(), database, write) =>
+            {
+                Some(Reply::Written(Err(error(database))))
+            }
+            Task::Mirror(MirrorTask {
+                database,
+                step: MirrorStep::Backfill(_),
+                ..
+            }) if self.refuses_puts(engine) => Some(Reply::Done(Err(error(database)))),
+            _ => None,
+        }
+    }
+
     /// Removes from a turn the work for which the disk has no space.
     pub fn screen<S: Store>(
         self,
@@ -233,19 +259,11 @@ impl Space {
         let is_limited = |database: &DatabaseId| !policy.rules.reserved.contains(database);
         let is_exhausted = self.level == Level::Exhausted;
         for (index, mut task) in std::mem::take(tasks).into_iter().enumerate() {
+            if let Some(item) = self.refuse_task(&task, engine, policy) {
+                screened.removed.push(Indexed { index, item });
+                continue;
+            }
             match &mut task {
-                Task::Write(database, write, _)
-                    if self.refuses_puts(engine)
-                        && is_limited(database)
-                        && write.ops.iter().any(|op| op.action.value().is_some())
-                        && !is_retry(engine.store(), database, write) =>
-                {
-                    screened.removed.push(Indexed {
-                        index,
-                        item: Reply::Written(Err(error(database))),
-                    });
-                    continue;
-                }
                 Task::Work(Work::Blocks {
                     database,
                     blocks,

@@ -8,10 +8,11 @@ use crdt::{DatabaseId, View};
 use super::Moment;
 use super::machine::{Epoch, NetMachine, Output};
 use super::sync::catch_up::Transfer;
-pub use super::sync::catch_up::hub::is_history_small;
+pub use super::sync::catch_up::backfill::HistoryCursor;
 pub use super::sync::catch_up::pass::{Pass, Unexpected};
 pub use super::sync::catch_up::{Action, CatchUpOptions, Event, MirrorSummaries, Verify};
 use crate::PeerId;
+pub use crate::wire::backfill::BackfillFrame;
 pub use crate::wire::catch_up::{AnyFrame, CatchUpFrame};
 pub use crate::wire::spread::SpreadFrame;
 

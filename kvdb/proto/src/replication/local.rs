@@ -44,6 +44,8 @@ impl Local {
         }
         for (replica, seq) in &progress.floors {
             self.floors.raise(*replica, *seq);
+            // A backfill lowers floors.
+            self.floors.lower(*replica, *seq);
         }
         // A durability-only event has no revision or digest.
         if progress.revision >= self.revision {

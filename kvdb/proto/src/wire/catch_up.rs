@@ -26,6 +26,7 @@ use crdt::internal::mirror::{
 use crdt::limits::{MAX_BLOCK_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crdt::{DatabaseId, Dot, Key, ReplicaId, SnapshotHead, SnapshotId, WallTime};
 
+use super::backfill::{self, BackfillFrame};
 use super::spread::{self, SpreadFrame};
 use super::{Frame, WireError, packed};
 use crate::codec::{self, Decoded, Field, Messages as _, OneOf, Standard, invalid, number};
@@ -83,6 +84,8 @@ pub enum CatchUpFrame {
     Release(WallTime),
     /// A frame by which a node in a large group chooses which blocks its peer sends it.
     Spread(SpreadFrame),
+    /// A frame by which a new read-only subscriber fetches history.
+    Backfill(BackfillFrame),
 }
 
 /// Any frame of a sync stream. [`Frame`] is a released type that cannot grow.
@@ -112,10 +115,11 @@ impl AnyFrame {
         if (kind, width) == (packed::KIND, 1) {
             return packed::read(&mut input).map(Self::Packed);
         }
-        if !KINDS.contains(&kind) && !spread::KINDS.contains(&kind) {
+        let ranges = [KINDS, spread::KINDS, backfill::KINDS];
+        if !ranges.iter().any(|it| it.contains(&kind)) {
             return Frame::decode(body).map(Self::Sync);
         }
-        if body.len() > MAX_BYTES {
+        if body.len() > MAX_BYTES && kind != backfill::BLOCKS_KIND {
             return Err(invalid("the length of a catch-up frame"));
         }
         let database = Standard.read(&mut input)?;
@@ -158,6 +162,7 @@ impl AnyFrame {
             Self::CatchUp(_, CatchUpFrame::Ask(.., request)) => 160 + 64 * items(request),
             Self::CatchUp(_, CatchUpFrame::Piece(.., piece)) => 160 + piece.len(),
             Self::CatchUp(_, CatchUpFrame::Spread(frame)) => 160 + frame.size_hint(),
+            Self::CatchUp(_, CatchUpFrame::Backfill(frame)) => 160 + frame.size_hint(),
             Self::CatchUp(..) => 160,
         }
     }
@@ -186,6 +191,7 @@ impl CatchUpFrame {
             Self::Held(_) => (32, 1),
             Self::Release(_) => (33, 1),
             Self::Spread(frame) => frame.shape(),
+            Self::Backfill(frame) => frame.shape(),
         }
     }
 
@@ -194,6 +200,7 @@ impl CatchUpFrame {
             Self::Offer(dot) => _ = out.bytes(&dot.replica.0).uint(dot.seq),
             Self::Decline => {}
             Self::Spread(frame) => frame.write(out),
+            Self::Backfill(frame) => frame.write(out),
             Self::Release(time) => _ = out.uint(time.0),
             Self::Open(number) => _ = out.uint(*number),
             Self::Opened(number, head) => _ = out.uint(*number).bytes(&head.encode()),
@@ -234,6 +241,9 @@ impl CatchUpFrame {
             33 => return Ok(Self::Release(WallTime(input.uint("a time")?))),
             _ if spread::KINDS.contains(&kind) => {
                 return SpreadFrame::read(kind, input).map(Self::Spread);
+            }
+            _ if backfill::KINDS.contains(&kind) => {
+                return BackfillFrame::read(kind, input).map(Self::Backfill);
             }
             _ => {}
         }

@@ -53,13 +53,13 @@ impl<B: Backend> Driver<B> {
                     Done::CatchUp(Event::Surveyed(database, ticket, survey.ok()))
                 });
             }
-            Action::Measure(database, session) => {
+            Action::ReadHistory(database, session, mut cursor) => {
                 self.tasks.spawn_blocking(move || {
-                    let is_small = backend.is_history_small(&database);
-                    if let Err(error) = &is_small {
-                        tracing::warn!(%database, %error, "cannot measure the history for a new reader");
+                    let blocks = backend.read_history(&database, &mut cursor);
+                    if let Err(error) = &blocks {
+                        tracing::warn!(%database, %error, "cannot read the history for a new reader");
                     }
-                    Done::CatchUp(Event::Measured(session, is_small.ok()))
+                    Done::CatchUp(Event::HistoryRead(session, cursor, blocks.ok()))
                 });
             }
             Action::Stage(database, step) => {

@@ -8,6 +8,7 @@ use super::{PROGRESS, Story};
 use crate::observe::NodeId;
 use crate::random::Random;
 use crate::time::Time;
+use crate::world::World;
 
 const CARRIES: &str = "a new reader carries writes";
 const BOUNDED: &str = "a new reader gets no long history";
@@ -29,6 +30,11 @@ pub(super) fn draw(story: &mut Story, random: &mut Random) {
         story.write(random.index(2), &format!("/early/{number}"), put(100));
     }
     story.gather(2);
+    if random.below(2) == 0 {
+        story.wait(Time::secs(1));
+        story.then(|world| world.compact_shared(AHEAD));
+        story.wait(Time::ms(200));
+    }
     story.meet(&[]);
     // More than a newcomer otherwise gets as blocks.
     for number in 0..random.between(3, 6) {
@@ -40,6 +46,11 @@ pub(super) fn draw(story: &mut Story, random: &mut Random) {
         story.write(AHEAD, "/large", put(LARGE_BYTES));
     }
     story.admit(HUB, Right::Read);
+    for _ in 0..random.below(3) {
+        story.wait(Time::ms(random.below(200)));
+        story.meet(&[]);
+        story.meet(&[[HUB, AHEAD]]);
+    }
     story.wait(Time::ms(random.below(2_000)));
     story.write(AHEAD, "/later", put(100));
     story.until(PROGRESS, "the reader does not catch up", |world| {
@@ -56,15 +67,19 @@ pub(super) fn draw(story: &mut Story, random: &mut Random) {
             }
         });
     }
-    story.then(|world| {
-        if let Some(database) = world.shared() {
-            world.compact(HUB, database, u64::MAX);
-        }
-    });
+    story.then(|world| world.compact_shared(HUB));
     story.wait(Time::secs(1));
     story.meet(&[[HUB, BEHIND]]);
     story.until(CARRIES, "the returning writer stays behind", |world| {
         world.has_blocks_of(BEHIND, AHEAD)
     });
     story.then(|world| world.count("group_hub_carried"));
+}
+
+impl World {
+    fn compact_shared(&mut self, id: NodeId) {
+        if let Some(database) = self.shared() {
+            self.compact(id, database, u64::MAX);
+        }
+    }
 }

@@ -607,6 +607,9 @@ impl SyncMachine {
             }
             self.schedule_flush(id);
         }
+        if !progress.floors.is_empty() {
+            self.request_backfill(database);
+        }
         if is_urgent {
             self.release(database);
         }

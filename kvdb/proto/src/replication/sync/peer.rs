@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::catch_up::backfill::BackfillPhase;
 use super::offers::InterruptedOffers;
 use super::session::Lag;
 use super::slow_links::Movement;
@@ -33,6 +34,7 @@ const PACES_ACKS: u64 = 16;
 const READS_PACKED: u64 = 32;
 const READS_LINKS: u64 = 64;
 pub(super) const SPREADS: u64 = 128;
+const BACKFILLS: u64 = 256;
 
 /// The stream with one peer.
 #[derive(Debug, Default)]
@@ -128,8 +130,12 @@ impl SyncMachine {
         } else {
             0
         };
-        let spreads = if self.spreads_blocks() { SPREADS } else { 0 };
-        let features = READS_FORMAT_2 | READS_LINKS | standby | rows | metered | spreads;
+        let standalone = if self.spreads_blocks() {
+            SPREADS | BACKFILLS
+        } else {
+            0
+        };
+        let features = READS_FORMAT_2 | READS_LINKS | standby | rows | metered | standalone;
         self.last_stream.0 += 1;
         let peer = Peer {
             stream: self.last_stream,
@@ -484,6 +490,9 @@ impl SyncMachine {
         session.only_acknowledges = self.access.rules.groups.only_acknowledges(&database);
         session.fetches_rows = peer.fetches_rows();
         session.spreads = peer.shares(SPREADS);
+        if peer.shares(BACKFILLS) {
+            session.backfill = BackfillPhase::Unasked;
+        }
         session.sender.unreadable = (!peer.shares(READS_LINKS)).then(VersionVector::default);
         session.began_after = self.contacts.time;
         let is_standby = session.pulls || agrees(OFFERS_STANDBY, WANTS_STANDBY);
@@ -531,6 +540,7 @@ impl SyncMachine {
             self.set_timer(id, self.now + FIRST_QUESTION_WAIT);
         }
         self.catch_up_session_began(with, database);
+        self.request_backfill(database);
         self.release_expired(id);
     }
 
@@ -555,6 +565,7 @@ impl SyncMachine {
                 self.timers.remove(&Wakeup { at: timer, id });
             }
             self.catch_up_session_ended(&session);
+            self.backfill_session_ended(session.peer_replica());
             self.admission.ended(id, session.receiver.withheld_until);
             if let Some(local) = self.locals.get_mut(&database) {
                 local.exposed = local.vv().clone();

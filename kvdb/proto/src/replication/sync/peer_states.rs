@@ -31,7 +31,8 @@ pub struct PeerCopy {
     pub durable: VersionVector,
     /// The blocks that the peer is known to have, durable or not.
     pub merged: VersionVector,
-    /// This node has every block that the last round showed to be missing, apart from those that it does not accept from this peer.
+    /// This node has every block that the last round showed to be missing, apart from those that it does not accept from this peer,
+    /// and is fetching no history from it.
     pub is_synced: bool,
     /// `merged` includes every block that the peer had at this time; `None` before the first complete round.
     pub known_at: Option<Moment>,
@@ -117,7 +118,7 @@ impl SyncMachine {
                     known_at: session.round.completed,
                     silent_since: (session.round.requested_at)
                         .filter(|_| session.round.is_awaited()),
-                    is_synced: session.is_synced(),
+                    is_synced: session.is_synced() && !session.backfill.is_fetching(),
                     has_refused_rows: session.refuses_rows,
                     needs_rows: session.sender.needs_snapshot() && !session.sender.is_withholding(),
                 };

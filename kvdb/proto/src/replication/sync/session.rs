@@ -6,7 +6,7 @@ use libp2p_identity::PeerId;
 use super::SessionStatus;
 use super::acks::PendingAck;
 use super::carried::CarriedBlocks;
-use super::catch_up::hub::Measurement;
+use super::catch_up::backfill::BackfillPhase;
 use super::credit::ReceiveWindow;
 use super::round::{PeerVector, Round};
 use super::sender::Sender;
@@ -66,7 +66,7 @@ pub(super) struct Session {
     pub(super) offered: Option<Dot>,
     /// When the peer first offered rows.
     pub(super) offered_at: Option<Moment>,
-    pub(super) measurement: Measurement,
+    pub(super) backfill: BackfillPhase,
     /// The blocks that the peer has acknowledged as durable.
     pub(super) durable: PeerVector,
     /// The blocks that the peer has listed or sent, durable or not.
@@ -102,7 +102,7 @@ impl Session {
             requested_feed: Feed::All,
             offered: None,
             offered_at: None,
-            measurement: Measurement::Unasked,
+            backfill: BackfillPhase::Over,
             durable: PeerVector::default(),
             reported: VersionVector::default(),
             admitted: VersionVector::default(),

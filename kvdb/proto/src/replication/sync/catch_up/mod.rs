@@ -4,8 +4,8 @@
 //! The receiver makes one request at a time, and the sender keeps nothing but the view. If a pass is interrupted, the fetched records stay
 //! staged, and the next pass starts from them, with any sender. [`super::snapshot`] decides when to fetch, and from which peer.
 
+pub(crate) mod backfill;
 mod fetch;
-pub(crate) mod hub;
 mod offer;
 pub(crate) mod pass;
 mod pieces;
@@ -25,6 +25,7 @@ use crate::engine::mirror::{MAX_IN_PLACE_BYTES, MirrorStep, Received, Taken};
 use crate::engine::types::SnapshotOutcome;
 use crate::limits::replication::{MAX_FETCHES_PER_PEER, NEWCOMER_BYTES, STAGED_BYTES};
 use crate::wire::catch_up::{CatchUpFrame, Refusal};
+use backfill::{Backfills, HistoryCursor};
 use fetch::{Fetch, Link, Meter};
 use pass::Pass;
 pub(super) use pieces::Resume;
@@ -53,8 +54,8 @@ pub enum Action {
     Survey(DatabaseId, u64, Goal, Vec<Split>),
     /// Give a step to the engine, and report [`Event::Staged`].
     Stage(DatabaseId, MirrorStep),
-    /// Run [`hub::is_history_small`] on a database, and report [`Event::Measured`].
-    Measure(DatabaseId, SessionId),
+    /// Run [`HistoryCursor::read`] on a database, and report [`Event::HistoryRead`].
+    ReadHistory(DatabaseId, SessionId, HistoryCursor),
 }
 
 /// Decodes a block and checks its signature.
@@ -92,8 +93,8 @@ pub enum Event {
     Surveyed(DatabaseId, u64, Option<MirrorSummaries>),
     /// The result of [`Action::Stage`].
     Staged(DatabaseId, Option<Taken>),
-    /// The result of [`Action::Measure`].
-    Measured(SessionId, Option<bool>),
+    /// The result of [`Action::ReadHistory`], with the advanced cursor.
+    HistoryRead(SessionId, HistoryCursor, Option<Vec<bytes::Bytes>>),
 }
 
 /// A copy that is catching up by rows.
@@ -154,7 +155,7 @@ struct Steps {
     running: Option<AttemptStep<Running>>,
 }
 
-/// A step, and the id of the attempt that it belongs to.
+/// A step, and the id of the attempt that it belongs to. A backfill's attempt is its session.
 #[derive(Debug)]
 struct AttemptStep<T> {
     attempt: u64,
@@ -167,6 +168,7 @@ enum Running {
     Take(usize),
     Finish,
     Stop,
+    Backfill,
 }
 
 #[derive(Debug, Default)]
@@ -181,6 +183,7 @@ pub(super) struct CatchUp {
     /// The databases whose last attempt has failed. They decline offers of rows and ask for blocks instead.
     declining: BTreeSet<DatabaseId>,
     cuts: offer::Cuts,
+    backfills: Backfills,
     partial_blocks: pieces::PartialBlocks,
     /// The last number given to an attempt or a request.
     numbers: u64,
@@ -253,6 +256,7 @@ impl CatchUp {
             MirrorStep::Take(all) => Running::Take(weight(all)),
             MirrorStep::Finish(..) => Running::Finish,
             MirrorStep::Stop => Running::Stop,
+            MirrorStep::Backfill(_) => Running::Backfill,
         };
         steps.running = Some(AttemptStep {
             attempt,
@@ -291,7 +295,9 @@ impl SyncMachine {
                 self.drive(database);
             }
             Event::Staged(database, taken) => self.step_done(database, taken),
-            Event::Measured(id, is_small) => self.measured(id, is_small == Some(true)),
+            Event::HistoryRead(id, cursor, blocks) => {
+                self.history_read(id, cursor, blocks.unwrap_or_default());
+            }
         }
         std::mem::take(&mut self.out)
     }
@@ -325,6 +331,7 @@ impl SyncMachine {
         let taken = match frame {
             CatchUpFrame::Offer(dot) => return self.rows_offered(id, dot),
             CatchUpFrame::Spread(frame) => return self.spread_frame(id, frame),
+            CatchUpFrame::Backfill(frame) => return self.backfill_frame(id, frame),
             CatchUpFrame::Decline => return self.rows_declined(id),
             CatchUpFrame::Piece(dot, len, offset, piece) => {
                 return self.piece_received(client, dot, len, offset, &piece);
@@ -368,6 +375,7 @@ impl SyncMachine {
                     sender: peer.to_bytes().into(),
                     keys,
                     is_fresh: false,
+                    expects_backfill: false,
                 };
                 Ok((fetch.id, start, 0))
             }),
@@ -430,6 +438,12 @@ impl SyncMachine {
             *is_fresh = mirror.failures >= MAX_STORE_FAILURES;
             mirror.failures %= MAX_STORE_FAILURES;
         }
+        if let MirrorStep::Start {
+            expects_backfill, ..
+        } = &mut step
+        {
+            *expects_backfill = self.expects_backfill(database);
+        }
         if !matches!(&step, MirrorStep::Take(all) if all.is_empty()) {
             self.catch_up.stage(database, attempt, step);
         }
@@ -449,6 +463,11 @@ impl SyncMachine {
         let Some(AttemptStep { attempt, step }) = steps.running.take() else {
             return;
         };
+        if matches!(step, Running::Backfill) {
+            self.catch_up.run_next_step(database);
+            let is_stored = taken.is_some_and(|it| it.is_backfilled);
+            return self.history_stored(database, SessionId(attempt), is_stored);
+        }
         if taken.is_none() {
             // The rest of the response would fail too.
             (steps.waiting).retain(|waiting| {
@@ -649,6 +668,7 @@ impl SyncMachine {
         self.stop_fetch(database);
         self.catch_up.discarded(&database);
         self.catch_up.declining.remove(&database);
+        self.catch_up.backfills.expected.remove(&database);
     }
 
     /// Handles an opened view, or returns it as `Err` if it belongs to a whole snapshot rather than a pass.

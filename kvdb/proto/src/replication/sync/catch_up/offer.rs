@@ -5,8 +5,6 @@
 //! failed. A subscriber delays declining a read-only subscriber's offer until it has caught up with the connected writers, or until no
 //! writer has connected in time, because a writer's rows may make the blocks unnecessary.
 //!
-//! A new reader may get the history instead; see [`super::hub`].
-//!
 //! A standalone node also fetches rows if its store keeps refusing blocks: on a full disk, deletes wait behind the refused puts.
 
 use std::collections::BTreeMap;
@@ -81,15 +79,13 @@ impl SyncMachine {
             && let Some(local) = self.locals.get(&session.database)
             && let Some(dot) = session.sender.withhold(local, history, cut)
         {
-            let offer = Action::Send(session.peer, session.database, CatchUpFrame::Offer(dot));
-            if !self.awaits_measurement(id) {
-                self.catch_up.actions.push(offer);
-            }
+            let offer = CatchUpFrame::Offer(dot);
+            (self.catch_up.actions).push(Action::Send(session.peer, session.database, offer));
         }
     }
 
     /// Whether the peer only reads a shared database, and another subscriber lacks blocks and is not acknowledging any.
-    pub(super) fn is_relaying_reader(&self, Session { peer, database, .. }: &Session) -> bool {
+    fn is_relaying_reader(&self, Session { peer, database, .. }: &Session) -> bool {
         let group = self.access.rules.groups.shared.get(database);
         let group = group.filter(|it| !it.writers.contains(peer));
         let Some((group, local)) = group.zip(self.locals.get(database)) else {

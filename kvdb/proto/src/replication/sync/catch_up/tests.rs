@@ -1,3 +1,4 @@
+mod backfill;
 mod model;
 
 use bytes::Bytes;
@@ -335,17 +336,4 @@ fn piece_of_a_value_does_not_keep_the_value_in_memory() {
     };
     assert_eq!(pieces, &[stored.slice(99_999..)]);
     assert!(pieces[0].is_unique());
-}
-
-#[test]
-fn history_is_small_up_to_the_current_values_and_a_mebibyte() {
-    let mut node = Node::in_memory(database(), 1);
-    for at in 0..10 {
-        node.write(vec![put(at, 200_000)], None);
-    }
-    for overwrites in 0..=6 {
-        let view = node.engine.store().view(&database()).unwrap();
-        assert_eq!(super::hub::is_history_small(&view).unwrap(), overwrites < 6);
-        node.write(vec![put(0, 200_000)], None);
-    }
 }

@@ -534,10 +534,10 @@ impl World {
                 self.engine_ran(n, db);
                 Event::Staged(db, taken)
             }
-            Action::Measure(db, session) => {
+            Action::ReadHistory(db, session, mut cursor) => {
                 let view = self.nodes[n].engine.store().view(&db).unwrap();
-                let is_small = crate::replication::catch_up::is_history_small(&view);
-                Event::Measured(session, is_small.ok())
+                let blocks = cursor.read(&view).ok();
+                Event::HistoryRead(session, cursor, blocks)
             }
             Action::Send(..) => unreachable!("{action:?} is no job"),
         };
