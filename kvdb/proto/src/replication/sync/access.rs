@@ -65,20 +65,22 @@ impl SyncMachine {
         for (database, subscribers) in &self.access.rules.groups.shared {
             self.offline.retain(database, &subscribers.peers);
         }
-        // A read-only subscriber may have sent blocks that were dropped under the old rules but are acceptable now, so sync again.
+        // Blocks that a read-only subscriber has skipped, or whose receiver has dropped them, may be acceptable now, so sync again.
         let policy = Arc::clone(&self.access);
         for (database, current) in &policy.rules.groups.shared {
             let earlier = before.rules.groups.shared.get(database);
             if earlier.is_some_and(|earlier| {
                 current.writers != earlier.writers || current.cutoffs != earlier.cutoffs
             }) {
-                for reader in current.peers.difference(&current.writers) {
-                    if let Some(id) = self.session_id(reader, database)
+                let is_reader = !current.writers.contains(&self.me);
+                let peers = current.peers.iter();
+                for peer in peers.filter(|it| is_reader || !current.writers.contains(it)) {
+                    if let Some(id) = self.session_id(peer, database)
                         && let Some(session) = self.sessions.get_mut(&id)
                     {
                         session.carried = CarriedBlocks::default();
                     }
-                    self.start_sync(*database, *reader, None);
+                    self.start_sync(*database, *peer, None);
                 }
             }
         }

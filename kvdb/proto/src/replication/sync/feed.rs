@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use crdt::mutation::Defect;
+
 use super::round::raise_bounded;
 use super::session::Lag;
 use super::{
@@ -145,7 +147,14 @@ impl SyncMachine {
         if session.sender.relay.is_wide && chunk.blocks.iter().any(is_relayed) {
             session.sender.relay.relayed(self.now);
         }
-        session.sender.finish_read(chunk, revision);
+        let group = self.access.rules.groups.shared.get(&session.database);
+        let counts = |(_, _, bytes): &(_, _, bytes::Bytes)| {
+            Block::from_store(bytes.clone()).is_ok_and(|block| self.access.counts(&block))
+        };
+        let is_refused = group.is_some_and(|it| !it.writers.contains(&me))
+            && !chunk.blocks.iter().any(counts)
+            && !Defect::ReaderRelaysAll.is_active();
+        session.sender.finish_read(chunk, revision, is_refused);
         self.offer_rows(id);
         self.make_ready(id);
     }

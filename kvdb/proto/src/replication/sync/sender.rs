@@ -52,6 +52,7 @@ pub(super) struct Sender {
     /// When the log was last scanned for a peer below the floor.
     below_floor_read_at: Option<Moment>,
     offer: Offer,
+    refused: RefusedBlocks,
     pub(super) resume: Resume,
     /// Set if the peer cannot read blocks of version 3: each writer's latest such block that it should have been sent. Those blocks are
     /// reported to the peer as compacted, so that it requests a snapshot.
@@ -66,6 +67,17 @@ enum Offer {
     /// Rows were offered. No block is sent until the peer has this block, or declines the offer.
     Made(Dot),
     Declined,
+}
+
+/// What a read-only subscriber has done with its group's refused blocks since the last round. The peer drops them unless a block that
+/// counts builds on them, so they are sent only together with one.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum RefusedBlocks {
+    #[default]
+    Unseen,
+    Skipped,
+    /// A block that counts has followed them.
+    Sent,
 }
 
 /// The peer's position relative to the retained history.
@@ -239,6 +251,7 @@ impl Sender {
         }
         self.relay.take(&self.assumed);
         self.queue.clear();
+        self.refused = RefusedBlocks::Unseen;
         if self.read == LogRead::Running {
             self.read = LogRead::Stale;
         }
@@ -379,10 +392,23 @@ impl Sender {
         }
     }
 
-    /// Queues the blocks that were read. `revision` is the log's current last revision.
-    pub(super) fn finish_read(&mut self, chunk: LogChunk, revision: u64) {
+    /// Queues the blocks that were read. `revision` is the log's current last revision. `is_refused` says that none of the blocks counts.
+    pub(super) fn finish_read(&mut self, mut chunk: LogChunk, revision: u64, is_refused: bool) {
         if std::mem::take(&mut self.read) == LogRead::Stale {
             return;
+        }
+        match self.refused {
+            _ if chunk.blocks.is_empty() => {}
+            RefusedBlocks::Unseen | RefusedBlocks::Skipped if is_refused => {
+                self.refused = RefusedBlocks::Skipped;
+                chunk.blocks.clear();
+            }
+            RefusedBlocks::Skipped => {
+                self.refused = RefusedBlocks::Sent;
+                self.cursor = LogCursor::FirstMissing;
+                return;
+            }
+            RefusedBlocks::Unseen | RefusedBlocks::Sent => {}
         }
         self.left_over = (!chunk.end).then_some(chunk.next);
         let queued = |(_, dot, bytes)| QueuedBlock { dot, bytes };
