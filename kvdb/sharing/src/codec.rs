@@ -7,7 +7,7 @@
 //! roster   = [peer, admission, step, right, signer, signature, …], [[peer, version, state, name, [address, …], signature], …]
 //! ticket   = "kvdbticket1_" + base64url(secret, group, database, generation, read-only, issuer, [address, …], signed?, 4 bytes of SHA-256)
 //!          | "kvdbticket2_" + base64url(charter, the same items)
-//! charter  = owner or empty, successor
+//! charter  = owner or empty, time of the succession + 1 or 0
 //! record   = 3, group, database, generation, phase, version vector, [ticket id, verifier, right, expiry, …], roster, review, extension, disputes,
 //!            charter, [version vector at the arrival?], used ticket id?
 //!
@@ -211,7 +211,7 @@ records! {
     Presence [state: OneOf("a state", &STATES), name, addresses: ADDRESSES];
     SignedPresence [version: "a version", presence, signature: "a signature"];
     Roster [changes: Set("changes", MAX_CHANGES, Standard), presences: Map("presences", MAX_CHANGES, Standard, Standard), extension: Omitted, charter: Omitted];
-    Charter [owner: "an owner", is_successor: "a flag"];
+    Charter [owner: "an owner", succeeded_ms: Capped("a time")];
     AbridgedRoster [digest: "a digest", omitted: Set("parts", MAX_CHANGES, "a part"), enclosed: Extended];
     Basis [term: "a term", lifts: CHANGE_IDS, signature: "a signature"];
     Declaration [is_readable: "a state", term: Capped("a term"), heard: "a digest", cutoffs: CUTOFFS];

@@ -119,7 +119,7 @@ pub(crate) fn block_rules(roster: &Roster) -> Subscribers {
         writers: roster.writers(),
         ..Subscribers::default()
     };
-    let is_successor = roster.charter.is_successor && !Flaw::OldBlocksCount.is_active();
+    let is_successor = roster.charter.is_successor() && !Flaw::OldBlocksCount.is_active();
     let is_readmitted =
         |writer: &&PeerId| is_successor || (roster.term(writer) > 0 && !roster.is_outdated(writer));
     rules.readmitted = rules

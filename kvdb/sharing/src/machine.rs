@@ -76,7 +76,7 @@ impl Group {
         };
         roster.set_right(&founding.id, me, me, Right::Write, host);
         let mut group = Self::new(me, founding.id, founding.name, founding.generation, roster);
-        if let Some(copy) = host.copy.filter(|_| founding.charter.is_successor) {
+        if let Some(copy) = host.copy.filter(|_| founding.charter.is_successor()) {
             group.record.review.cut_off(&copy.merged);
         }
         group.merge_copy(host);
@@ -369,6 +369,7 @@ impl Group {
                 owner => owner.map(Owner::Peer),
             },
             arrival: self.record.arrival.clone(),
+            awaits_movers_until: self.roster().charter.awaits_movers_until(),
             ..block_rules(self.roster())
         };
         if self.record.phase != Phase::Left && right != Right::Removed {

@@ -295,7 +295,7 @@ impl Roster {
         writers.retain(|peer| match self.declaration(peer) {
             Some(declared) => declared.term >= Some(self.term(peer)),
             // Its copy may have blocks from the old group.
-            None if self.charter.is_successor => false,
+            None if self.charter.is_successor() => false,
             None => self.is_outdated(peer) || self.term(peer) == 0,
         });
         writers

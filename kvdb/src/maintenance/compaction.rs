@@ -254,9 +254,9 @@ impl Compactor {
             let net = self.net.as_ref()?;
             let databases = shard.engine.open_databases().into_iter();
             let advised: BTreeMap<_, _> = net
-                .call(|machine| {
+                .call(move |machine| {
                     databases
-                        .filter_map(|id| Some((id, machine.expired_values_advice(id)?)))
+                        .filter_map(|id| Some((id, machine.expired_values_advice(id, now)?)))
                         .collect()
                 })
                 .await?;

@@ -208,7 +208,7 @@ impl Groups {
             generation,
             charter: Charter {
                 owner: options.owned.then(|| node.peer_id()),
-                is_successor: options.new_group,
+                succeeded_ms: options.new_group.then(wall_ms),
             },
         });
         let right = if options.read_only {

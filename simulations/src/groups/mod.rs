@@ -74,6 +74,8 @@ pub(crate) struct Groups {
     tickets: Vec<tickets::TicketAudit>,
     /// No request is lost.
     is_calm: bool,
+    /// What every move does with its extra blocks, if a story has decided that.
+    move_choice: Option<kvdb_sharing::ExtraBlocks>,
     audit: checks::Audit,
     rights: rights::RightsAudit,
     moves: moves::MovesAudit,

@@ -49,6 +49,7 @@ impl World {
 
     pub(super) fn founding(&mut self, id: NodeId, is_successor: bool) -> Option<Founding> {
         let is_owned = self.groups.has_owners() && self.random.below(2) == 0;
+        let now_ms = self.nodes.get(id)?.clock.read(self.now).0;
         Some(Founding {
             id: if is_successor {
                 self.random.id()
@@ -59,7 +60,7 @@ impl World {
             generation: 0,
             charter: Charter {
                 owner: self.peer_of(id).filter(|_| is_owned),
-                is_successor,
+                succeeded_ms: is_successor.then_some(now_ms),
             },
         })
     }
@@ -85,10 +86,16 @@ impl World {
         ticket: Ticket,
         admission: TicketAdmission,
     ) {
-        let (choice, mark) = match self.random.below(4) {
-            0 => (ExtraBlocks::Refuse, "group_moved"),
-            1 => (ExtraBlocks::Merge, "group_moved_merging"),
-            _ => (ExtraBlocks::SetAside, "group_moved_setting_aside"),
+        let drawn = match self.random.below(4) {
+            0 => ExtraBlocks::Refuse,
+            1 => ExtraBlocks::Merge,
+            _ => ExtraBlocks::SetAside,
+        };
+        let choice = self.groups.move_choice.unwrap_or(drawn);
+        let mark = match choice {
+            ExtraBlocks::Refuse => "group_moved",
+            ExtraBlocks::Merge => "group_moved_merging",
+            ExtraBlocks::SetAside => "group_moved_setting_aside",
         };
         self.switch_group(
             id,

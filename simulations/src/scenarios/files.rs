@@ -23,7 +23,7 @@ built_in! {
     "settlements" "purge-late" "purge-trash" "voters" "voters-duel" "voters-joint" "voters-zones" "fleet-wiped" "agreement-five" "agreement-far"
     "quorum-recency" "quorum-changes" "quorum-two-winners" "quorum-lease" "quorum-read-lease" "quorum-raise" "quorum-joiner" "failover-decider"
     "groups" "groups-readers" "groups-key" "groups-removals" "groups-large" "groups-space" "spread"
-    "groups-hub" "groups-renewals" "groups-revocation" "groups-moves"
+    "groups-hub" "groups-renewals" "groups-revocation" "groups-moves" "groups-late-move"
     "fleet-large" "mesh" "growth" "growth-override" "mixed" "mixed-calm"
     "c06" "c08" "c10" "d01" "d02" "d05" "d06" "d13"
     "d14" "d18" "d19" "d20" "d22" "g05" "g06" "m01"

@@ -10,7 +10,7 @@ fn new_reader_carries_writes_to_a_writer_that_is_behind() {
     form(&[&a, &b]);
     ok(&a, "put /0 x --require 2 --deadline 1m");
     wait_for("the compaction", || {
-        ok(&a, "compact --min-age 0s").contains("history_bytes=0")
+        ok(&a, "compact --min-age-seconds 0").contains("history_bytes=0")
     });
     b.stop();
     for key in 1..=3 {
@@ -59,4 +59,27 @@ fn subscribers_that_sync_in_turns_free_expired_values_and_keep_a_renewal() {
         (stored().as_u64() <= Some(1)).then_some(()).ok_or(stored())
     });
     assert_eq!(ok(&a, "get /renewed"), "x");
+}
+
+#[test]
+fn renewal_follows_its_value_into_a_new_group() {
+    let mut nodes = named(["a", "b"]);
+    for node in &mut nodes {
+        start(node.set("KVDB_EXPIRY_GRACE_SECONDS", "1"));
+    }
+    let [a, b] = nodes;
+    form(&[&a, &b]);
+    ok(&a, "put /renewed x --ttl 10s --require 2 --deadline 1m");
+    ok(&a, "pause notes");
+    ok(&b, "touch /renewed --ttl 1h");
+    let ticket = ok(&a, "share notes --new-group");
+    subscribe(&a, "notes");
+    // A cleanup pass that has deleted this value has seen the other one expired too.
+    ok(&a, "db create clock");
+    ok(&a, "put /later x --ttl 12s --db clock");
+    wait_for("a cleanup pass", || {
+        a.json("/v1/databases/clock").unwrap()["keys"] == 0
+    });
+    subscribe(&b, &format!("{ticket} --leave-group --merge"));
+    wait_keys(&[&a, &b], "renewed");
 }

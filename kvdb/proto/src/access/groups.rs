@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crdt::{DatabaseId, ReplicaId, VersionVector};
+use crdt::{DatabaseId, ReplicaId, VersionVector, WallTime};
 use libp2p_identity::PeerId;
 
 use crate::discovery::relays::RelayAddress;
@@ -42,6 +42,8 @@ pub struct Subscribers {
     pub owner: Option<Owner>,
     /// The group's blocks when this node arrived, if its copy had others.
     pub arrival: Option<Arc<VersionVector>>,
+    /// In a group that was founded from another, the time until which nodes may still move in with their renewals.
+    pub awaits_movers_until: Option<WallTime>,
 }
 
 impl Subscribers {
@@ -97,6 +99,12 @@ impl GroupRules {
         self.paused.insert(database);
         let cause = "this node is moving the database to another group; try again in a moment";
         self.read_only.insert(database, cause);
+    }
+
+    /// Whether a database's group keeps its expired values for the nodes of an earlier group.
+    pub(crate) fn awaits_movers(&self, database: &DatabaseId, now: WallTime) -> bool {
+        let group = self.shared.get(database);
+        group.is_some_and(|it| it.awaits_movers_until > Some(now))
     }
 
     /// Lets peers connect as subscribers. This alone gives them access to no database.

@@ -83,6 +83,9 @@ encodings! { |self, value, out, input|
     Capped => Option<usize>, 1,
         self.write(&value.map_or(0, |it| (it as u64).saturating_add(1)), out),
         number::<usize>(input, self.0)?.checked_sub(1);
+    Capped => Option<u64>, 1,
+        self.write(&value.map_or(0, |it| it.saturating_add(1)), out),
+        input.uint(self.0)?.checked_sub(1);
 
     Addresses => Multiaddr, 1, out.bytes(value.as_ref()),
         input.bytes("an address", self.1)?.to_vec().try_into().map_err(|_| invalid("an address"))?;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crdt::DatabaseId;
+use crdt::{DatabaseId, WallTime};
 
 use crate::PeerId;
 use crate::access::LocalRole;
@@ -12,9 +12,13 @@ impl<R> NetMachine<R> {
     /// Names a node that keeps a database's expired values from being removed, and says what to do about it. The text omits the database's
     /// name, because clients of other databases see it too.
     #[doc(hidden, alias = "internal")]
-    pub fn expired_values_advice(&self, database: DatabaseId) -> Option<String> {
+    pub fn expired_values_advice(&self, database: DatabaseId, now: WallTime) -> Option<String> {
         let policy = self.access();
         let groups = &self.access().rules.groups;
+        if groups.awaits_movers(&database, now) {
+            let advice = "expired values stay for 30 days after `kvdb share --new-group`; listings hide them, but `kvdb rm -r PREFIX` deletes them";
+            return Some(advice.to_owned());
+        }
         let (mut absent, command): (BTreeSet<PeerId>, _) = if groups.is_shared(&database) {
             let all = groups.subscribers(&database).copied();
             (

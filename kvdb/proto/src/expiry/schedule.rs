@@ -315,7 +315,9 @@ impl CleanupMachine {
         } = self.options;
         let rules = &network.access().rules;
         let is_full = rules.role == LocalRole::Full;
-        let may_delete = is_full && !rules.groups.read_only.contains_key(&visit.database);
+        let may_delete = is_full
+            && !rules.groups.read_only.contains_key(&visit.database)
+            && !rules.groups.awaits_movers(&visit.database, now);
         let Some(scanned) = &mut visit.scanned else {
             let retention = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
             // Edge replicas and read-only subscribers never delete. Their reads hide the values until the others' deletes arrive.

@@ -8,7 +8,7 @@ fn owned(seed: u64) -> World {
     let me = world.id(0);
     let charter = Charter {
         owner: Some(me),
-        is_successor: false,
+        succeeded_ms: None,
     };
     world.with(0, |group, host| {
         *group = Some(Group::found(me, founding([7; 16], charter), host));

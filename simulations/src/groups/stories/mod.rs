@@ -2,6 +2,7 @@
 //! selects one, and the seed draws its details. A story runs as a task of node 0, so its scenario has no random faults.
 
 mod hub;
+mod late_move;
 mod renewals;
 mod revocation;
 
@@ -32,6 +33,7 @@ type Link = [NodeId; 2];
 pub(crate) fn parse(words: &[&str]) -> Option<Author> {
     match words {
         ["story", "hub"] => Some(hub::draw),
+        ["story", "late-move"] => Some(late_move::draw),
         ["story", "renewals"] => Some(renewals::draw),
         ["story", "revocation"] => Some(revocation::draw),
         _ => None,

@@ -12,7 +12,7 @@ use crate::random::Random;
 use crate::time::Time;
 use crate::world::{Event, World};
 
-const NOT_LOST: &str = "no renewal is lost";
+pub(super) const NOT_LOST: &str = "no renewal is lost";
 const FREED: &str = "visits free expired values";
 
 const NODES: usize = 4;
@@ -147,7 +147,7 @@ impl World {
     }
 
     /// Whether a node has a value at the key, expired or not.
-    fn stores(&self, id: NodeId, key: &str) -> bool {
+    pub(super) fn stores(&self, id: NodeId, key: &str) -> bool {
         let row = || {
             let store = self.nodes.get(id)?.disk().contents();
             let view = store.view(&self.shared()?).ok()?;
