@@ -31,7 +31,21 @@ pub(crate) fn relays(roster: &Roster) -> Vec<RelayAddress> {
     let mut nodes: Vec<_> = roster.rights().into_iter().collect();
     nodes.retain(|(_, right)| *right != Right::Removed);
     nodes.sort_by_key(|(_, right)| *right != Right::Write);
-    let presences = nodes.iter().filter_map(|(peer, _)| roster.presence(peer));
+    let nodes: Vec<_> = nodes.into_iter().map(|(peer, _)| peer).collect();
+    published_relays(roster, &nodes)
+}
+
+/// The dedicated relays that a founder takes from its old group. Removed nodes count too, since a thief may have removed all others.
+pub(crate) fn inherited_relays(roster: &Roster, me: &PeerId) -> Vec<Multiaddr> {
+    let mut nodes: Vec<_> = roster.rights().into_keys().collect();
+    nodes.sort_by_key(|peer| peer != me);
+    let relays = published_relays(roster, &nodes);
+    relays.iter().map(RelayAddress::with_secret).collect()
+}
+
+/// The first distinct relays in the addresses of these nodes.
+pub(crate) fn published_relays(roster: &Roster, nodes: &[PeerId]) -> Vec<RelayAddress> {
+    let presences = nodes.iter().filter_map(|it| roster.presence(it));
     let mut relays = Vec::new();
     for relay in presences
         .flat_map(|it| &it.addresses)

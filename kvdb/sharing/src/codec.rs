@@ -9,7 +9,7 @@
 //!          | "kvdbticket2_" + base64url(charter, the same items)
 //! charter  = owner or empty, time of the succession + 1 or 0
 //! record   = 3, group, database, generation, phase, version vector, [ticket id, verifier, right, expiry, …], roster, review, extension, disputes,
-//!            charter, [version vector at the arrival?], used ticket id?
+//!            charter, [version vector at the arrival?], [inherited relay, …], used ticket id?
 //!
 //! abridged    = digest, [part id, …], roster, extension
 //! review      = term + 1 or 0, [change id, …], cutoffs, [version vector?], [[peer, version vector], …]
@@ -26,7 +26,7 @@
 //! with only one node's changes, bases, presence, declaration and revocations. A position counts the roster's presences from 0.
 //!
 //! In version 2 of the protocol, a roster's extension follows its message, unless it is empty. A record of version 1 ends with its roster,
-//! and one of version 2 has no charter and no arrival. A ticket has a charter only if that is not the default. Revocations and disputes that are missing at the end are empty.
+//! and one of version 2 has no charter, arrival or relays. A ticket has a charter only if that is not the default. Revocations and disputes that are missing at the end are empty.
 //!
 //! A signature covers `"kvdb/group-KIND/1"`, for `change`, `presence`, `declaration`, `revocation`, `voucher`, `admission`, or `basis` and
 //! the change's signature; then the group; and then the items before it, without a map's key. A change's id is the first 16 bytes of its
@@ -232,7 +232,7 @@ records! {
     StoredTicket [id, verifier: "a verifier", right: RIGHT, expires_ms: "an expiry"];
     Record [
         version: OneOf("a version", &[0, 1, 2, RECORD_VERSION]), id: "a group", name: "a name", generation: "a generation",
-        phase: OneOf("a phase", &PHASES), target, tickets: List("tickets", MAX_INVITATIONS, Standard), roster, review: Omitted, disputes: Omitted, arrival: Omitted, used_ticket: Omitted
+        phase: OneOf("a phase", &PHASES), target, tickets: List("tickets", MAX_INVITATIONS, Standard), roster, review: Omitted, disputes: Omitted, arrival: Omitted, inherited_relays: Omitted, used_ticket: Omitted
     ];
 }
 
@@ -271,6 +271,7 @@ impl Record {
             Standard.encode(&self.disputes),
             Standard.encode(&self.roster.charter),
             Standard.encode(&self.arrival.as_deref().cloned()),
+            ADDRESSES.encode(&self.inherited_relays),
             Tail(Standard).encode(&self.used_ticket),
         ];
         parts.concat().into()
@@ -290,6 +291,7 @@ impl Record {
             record.roster.charter = Standard.read(&mut input)?;
             let arrival: Option<VersionVector> = Standard.read(&mut input)?;
             record.arrival = arrival.map(Arc::new);
+            record.inherited_relays = ADDRESSES.read(&mut input)?;
         }
         record.used_ticket = Tail(Standard).read(&mut input)?;
         input.finish()?;

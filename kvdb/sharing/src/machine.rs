@@ -350,7 +350,10 @@ impl Group {
                 .get(peer)
                 .is_some_and(|it| it.is_listed)
         };
-        super::addresses::dialable(addresses, self.roster(), is_listed)
+        let mut all = self.record.inherited_relays.clone();
+        all.retain(|it| !addresses.contains(it));
+        all.extend_from_slice(addresses);
+        super::addresses::dialable(&all, self.roster(), is_listed)
     }
 
     /// Adds this group to the node's access rules.
@@ -550,6 +553,12 @@ impl Group {
     /// [`Self::request`].
     pub fn observe(&mut self, mut presence: Presence, host: &Host<'_>) {
         self.refresh(host);
+        if !self.record.inherited_relays.is_empty() {
+            let others: Vec<_> = self.others().into_keys().collect();
+            if !super::addresses::published_relays(self.roster(), &others).is_empty() {
+                self.record.inherited_relays.clear();
+            }
+        }
         presence.addresses = self.dialable(&presence.addresses, host);
         match host.copy {
             _ if !self.is_subscribed() => {

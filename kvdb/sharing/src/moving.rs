@@ -12,8 +12,9 @@ use crdt::internal::Flaw;
 use crdt::{DatabaseName, VersionVector};
 use kvdb_proto::PeerId;
 
+use super::addresses::inherited_relays;
 use super::declaration::block_rules;
-use super::{Group, GroupError, Host, Right, Ticket, TicketAdmission, missing};
+use super::{Founding, Group, GroupError, Host, Right, Ticket, TicketAdmission, missing};
 
 /// Most authors that an error lists.
 const MAX_LISTED_AUTHORS: usize = 8;
@@ -37,6 +38,14 @@ pub(crate) fn way_out(name: &DatabaseName) -> String {
 }
 
 impl Group {
+    /// A new group, founded from this node's copy. It keeps this group's relays, without which its nodes might never meet.
+    #[must_use]
+    pub fn found_successor(&self, founding: Founding, host: &Host<'_>) -> Self {
+        let mut group = Self::found(self.me, founding, host);
+        group.record.inherited_relays = inherited_relays(self.roster(), &self.me);
+        group
+    }
+
     /// The state of this node in the ticket's group, which replaces this one. The copy must accept no blocks during the call.
     ///
     /// # Errors

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crdt::{DatabaseName, VersionVector};
+use kvdb_proto::Multiaddr;
 use kvdb_proto::internal::admission::InvitationId;
 
 use super::codec::RECORD_VERSION;
@@ -35,6 +36,8 @@ pub(crate) struct Record {
     pub(crate) disputes: Disputes,
     /// The group's blocks when this node arrived, if its copy had others. The group's earlier purges cannot concern those others.
     pub(crate) arrival: Option<Arc<VersionVector>>,
+    /// The relays of the group from which this node has founded this one. It publishes them as its own until another subscriber has a relay.
+    pub(crate) inherited_relays: Vec<Multiaddr>,
     /// The last ticket that a writer has accepted from this node, or refused.
     pub(crate) used_ticket: Option<InvitationId>,
 }
@@ -54,6 +57,7 @@ impl Record {
             review: CopyReview::default(),
             disputes: Disputes::default(),
             arrival: None,
+            inherited_relays: Vec::new(),
             used_ticket: None,
         }
     }

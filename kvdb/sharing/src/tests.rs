@@ -904,10 +904,10 @@ fn ticket_and_record_keep_their_bytes() {
     assert_pinned(&messages, "d454027fb595fa94");
 }
 
-/// A founder's record in version 2, which lacks the three bytes of the default charter and the arrival.
+/// A founder's record in version 2, which lacks the four bytes of the default charter, the arrival and the relays.
 fn released_record(group: &Group) -> bytes::Bytes {
     let current = group.encode();
-    let [3, fields @ .., 0x40, 0, 0x80] = &current[..] else {
+    let [3, fields @ .., 0x40, 0, 0x80, 0x80] = &current[..] else {
         panic!("not a founder's record: {current:x?}");
     };
     let released = bytes::Bytes::from([&[2], fields].concat());

@@ -222,7 +222,10 @@ impl Groups {
             .await;
         let issue = |group: &mut Option<Group>, host: &mut Host<'_>| {
             if let Some(founding) = founding.clone() {
-                *group = Some(Group::found(node.peer_id(), founding, host));
+                *group = Some(match group.as_ref().filter(|_| options.new_group) {
+                    Some(old) => old.found_successor(founding, host),
+                    None => Group::found(node.peer_id(), founding, host),
+                });
             }
             let group = group
                 .as_mut()

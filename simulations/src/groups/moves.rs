@@ -68,12 +68,11 @@ impl World {
     /// `kvdb share --new-group`
     pub(super) fn found_new_group(&mut self, id: NodeId) -> Option<()> {
         self.check_subscribed(id)?;
-        let me = self.peer_of(id)?;
         let founding = self.founding(id, true)?;
         let brought = &mut self.groups.moves.brought;
         brought.insert(founding.id, VersionVector::default());
-        self.switch_group(id, founding.id, true, "group_founded", move |_, host| {
-            Ok(Group::found(me, founding.clone(), host))
+        self.switch_group(id, founding.id, true, "group_founded", move |old, host| {
+            Ok(old.found_successor(founding.clone(), host))
         });
         Some(())
     }

@@ -36,6 +36,24 @@ fn ticket_carries_the_relay_across_moves_and_restarts() {
 
 #[test]
 #[ignore = "needs root for network namespaces"]
+fn new_group_keeps_the_relay_of_the_old_one() {
+    let net = Internet::new();
+    let homes = strict_homes::<3>(&net);
+    let mut relay = net.server();
+    let with_relay = format!("peer --relay {}", relay.start_relay());
+    let mut lost = homes[0].laptop().running(&with_relay);
+    let [mut a, b] = [1, 2].map(|n| homes[n].laptop().running("peer"));
+    lost.share_with(&[&a, &b]);
+    lost.stop();
+    let ticket = a.run("share notes --new-group");
+    a.stop();
+    a.start("peer");
+    b.run(&format!("subscribe {ticket} --leave-group --timeout 2m"));
+    exchange(&a, &b);
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
 fn relay_and_strangers_get_no_data() {
     let net = Internet::new();
     let homes = strict_homes::<3>(&net);
