@@ -630,6 +630,21 @@ impl Group {
         self.forwarding.step(&mut self.exchanges, digest, now)
     }
 
+    /// The calls that follow a move out of this group. Each describes an empty roster, so the peer compares rosters again and finds
+    /// that this node refuses it. It would otherwise await a sync for as long as another database keeps the two connected.
+    pub fn farewells(&self) -> BTreeMap<PeerId, RosterCall> {
+        let farewell = |exchange: &RosterExchange| RosterCall {
+            protocol: exchange.protocol,
+            request: Request::Compare(self.record.id, Roster::default().digest()),
+            connection: exchange.connection,
+            roster: Roster::default(),
+        };
+        let joined = self.joined_peers().into_iter();
+        joined
+            .filter_map(|peer| Some((peer, farewell(self.exchanges.get(&peer)?))))
+            .collect()
+    }
+
     /// Records that the peer does not support the protocol version of `call`, so the next call tries the other version.
     pub fn unsupported(&mut self, peer: &PeerId, call: &RosterCall) {
         if let Some(exchange) = self.exchanges.get_mut(peer) {

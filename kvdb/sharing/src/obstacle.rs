@@ -326,7 +326,8 @@ impl ActiveSubscription<'_> {
         let name = self.name;
         let message = if self.group.is_refused() {
             format!(
-                "no connected subscriber accepts this node in the group of {name}; {}",
+                "no connected subscriber accepts this node in the group of {name}. If they have moved to a new group, follow with \
+                 `kvdb subscribe TICKET --leave-group`; otherwise {}",
                 ways_out(name, true)
             )
         } else {

@@ -1,8 +1,10 @@
 //! Replaces a database's group by another, and keeps the copy.
 
 use kvdb_sharing::{Group, GroupError, Host};
+use tokio::time::timeout;
 
 use super::Groups;
+use super::messages::{FIRST_TIMEOUT, ask};
 use super::state::failed;
 use crate::DatabaseName;
 use crate::api::groups::Sharing;
@@ -41,10 +43,24 @@ impl Groups {
             }
             let forgotten = Sharing(&driver.node).forget_purges(copy.id()).await;
             forgotten.map_err(failed)?;
-            driver.update(name, &change).await
+            let earlier = driver.group(name).await;
+            let changed = driver.update(name, &change).await?;
+            earlier.inspect(|it| self.send_farewells(it));
+            Ok(changed)
         };
         let outcome = steps.await;
         driver.set_moving(None).await;
         outcome
+    }
+
+    /// A call that fails needs no retry, because the peer compares rosters on its next connection.
+    fn send_farewells(&self, earlier: &Group) {
+        for (peer, call) in earlier.farewells() {
+            let node = self.0.node.clone();
+            crate::task::spawn(async move {
+                let sent = ask(&node, peer, call.protocol, &call.request);
+                drop(timeout(FIRST_TIMEOUT, sent).await);
+            });
+        }
     }
 }

@@ -178,3 +178,11 @@ fn earlier_purges_spare_what_only_the_other_side_of_a_merge_had() {
     run(&a, "purge /3 --wait 1m");
     assert!(lost_keys(&b).is_empty());
 }
+
+#[test]
+fn node_that_stays_learns_of_a_move_over_a_lasting_connection() {
+    let [a, b] = pair();
+    subscribe(&b, &run(&a, "share budget"));
+    run(&a, "share notes --new-group");
+    b.wait_condition("refused");
+}
