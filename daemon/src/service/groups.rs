@@ -55,7 +55,7 @@ impl From<GroupError> for Problem {
             GroupError::NotOwner { .. } => {
                 titled(Code::Forbidden, "This node does not own the group", detail)
             }
-            GroupError::ExtraWrites { .. } => {
+            GroupError::ExtraWrites { .. } | GroupError::UnrelatedGroup(_) => {
                 titled(Code::WouldLose, "The new group lacks some writes", detail)
             }
             GroupError::OwnerLeaves(_) => {

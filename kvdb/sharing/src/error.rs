@@ -187,6 +187,11 @@ pub enum GroupError {
         /// The ticket lets this node write, so it can merge the blocks.
         may_write: bool,
     },
+    /// The ticket's group has none of the copy's blocks, so the ticket may be for another database of that name.
+    #[error(
+        "the ticket's group has none of this copy's writes, so it may be another database named {0}; ask the issuer. If you do want to move there, `--merge` gives its subscribers all of this copy's values, and `--set-aside` replaces them with the group's"
+    )]
+    UnrelatedGroup(DatabaseName),
     /// The ticket's group would accept blocks that the user wants to set aside.
     #[error(
         "the ticket's group accepts every write to {name} by {authors}, so those cannot be set aside; repeat with `--merge`, or with a ticket from `kvdb share {name} --new-group`"

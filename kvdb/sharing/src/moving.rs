@@ -61,6 +61,12 @@ impl Group {
         let copy = host.copy.ok_or_else(GroupError::unreadable_copy)?;
         let blocks = missing(&copy.merged, &admission.target);
         let extra: VersionVector = copy.merged.beyond(&admission.target);
+        // A new group whose founder had an empty copy has no blocks either, but is no stranger.
+        let is_unrelated = copy
+            .merged
+            .iter()
+            .all(|(id, _)| admission.target.get(&id) == 0)
+            && !(admission.target.is_empty() && ticket.charter.is_successor());
         let authors = extra.iter().filter_map(|(id, _)| copy.authors.get(&id));
         let mut authors: BTreeSet<PeerId> = authors.copied().collect();
         let mut group = Self::join(self.me, ticket, admission, None, host)?;
@@ -76,6 +82,9 @@ impl Group {
                     let authors = self.list(&authors);
                     return Err(GroupError::CannotSetAside { name, authors });
                 }
+            }
+            ExtraBlocks::Refuse if is_unrelated => {
+                return Err(GroupError::UnrelatedGroup(name));
             }
             ExtraBlocks::Merge | ExtraBlocks::Refuse => {
                 return Err(GroupError::ExtraWrites {

@@ -86,7 +86,7 @@ pub struct SubscribeOptions {
     /// refused, instead of moving them to a file in `salvage/`.
     pub merge: bool,
     /// Moves this node's copy from its present group to the ticket's. If the copy has writes that the new group lacks, the call
-    /// fails with [`GroupError::ExtraWrites`] unless `merge` or `set_aside` is set.
+    /// fails with [`GroupError::ExtraWrites`] or [`GroupError::UnrelatedGroup`] unless `merge` or `set_aside` is set.
     pub leave_group: bool,
     /// Undoes the writes that the new group lacks, and saves their values in `salvage/`.
     pub set_aside: bool,

@@ -186,3 +186,18 @@ fn node_that_stays_learns_of_a_move_over_a_lasting_connection() {
     run(&a, "share notes --new-group");
     b.wait_condition("refused");
 }
+
+#[test]
+fn ticket_of_another_database_with_that_name_is_not_taken_for_a_move() {
+    let [a, stranger] = peers();
+    run(&a, "share notes");
+    run(&a, "put /private x");
+    let ticket = run(&stranger, "share notes");
+    run(&stranger, "put /other x");
+    let refusal = fails(&a, &format!("subscribe {ticket} --leave-group"), 2);
+    assert!(
+        refusal.contains("another database named notes"),
+        "{refusal}"
+    );
+    assert_eq!([keys(&a), keys(&stranger)], ["/private", "/other"]);
+}
