@@ -34,7 +34,8 @@ def test_terminal_names_peers_and_pipes_keep_their_ids(cluster: Cluster) -> None
     phone.kill()
     laptop.kill()
     laptop.start(command="peer")
-    wait_until(lambda: "peer phone is not connected" in laptop.request("GET", "/v1/health").text)
+    shown = terminal(laptop, "status")
+    assert ("health ok" in shown, "default: phone is offline; " in shown, "DOWN" in shown) == (True, True, False), shown
 
 
 def test_peers_with_one_name_are_told_apart(cluster: Cluster) -> None:

@@ -137,7 +137,7 @@ def test_subscriber_is_restricted_last_seen_and_removed(page: Page, cluster: Clu
     phone.kill()
     expect(row).to_contain_text(re.compile(r"offline.*\d:\d\d:\d\d"))
     link(page, "Overview").click()
-    expect(region(page, "Health")).to_contain_text(re.compile("peer phone is not connected.*--remove 12D3"))
+    expect(region(page, "Health")).to_contain_text("phone is offline")
     link(page, "Sharing").click()
     confirm(row, "Remove")
     expect(row).to_have_count(0)
@@ -288,15 +288,17 @@ def test_subscriber_buttons_fit_beside_a_date(page: Page, cluster: Cluster) -> N
         expect(button(row, name)).to_be_in_viewport(ratio=1)
 
 
-def test_overview_explains_the_only_absent_peer_once(page: Page, cluster: Cluster) -> None:
+def test_overview_stays_healthy_while_the_only_subscriber_is_offline(page: Page, cluster: Cluster) -> None:
     laptop, phone = group(cluster, "laptop", "phone")
-    phone.kill()
-    both = {"isolated", "peer_unreachable"}
-    wait_until(lambda: both <= {it["reason"] for it in laptop.json("GET", "/v1/status")["health"]["conditions"]})
+    laptop.cli("wait", "--wait", "1m")
+    phone.stop()
+    for key in "/a", "/b":
+        laptop.put(key, b"")
     visit(page, laptop)
-    conditions = region(page, "Health").get_by_role("listitem")
-    expect(conditions.filter(has_text="phone is not connected")).to_have_text([re.compile("not replicating")])
-    expect(conditions.filter(has_text=re.compile(r"and \d+ more"))).to_have_count(0)
+    health = region(page, "Health")
+    expect(health.get_by_role("listitem")).to_contain_text(["default: phone is offline; 2 writes are waiting"])
+    expect(health.get_by_role("heading")).to_have_text("Healthy")
+    expect(page.get_by_role("link", name="not caught up")).to_have_count(0)
 
 
 def test_subscribe_dialog_closes_while_the_node_goes_on_trying(page: Page, cluster: Cluster) -> None:

@@ -478,7 +478,7 @@ fn nothing_is_kept_for_a_removed_subscriber() {
     let [a, b, mut c] = nodes;
     form(&[&a, &b, &c]);
     c.kill();
-    a.wait_log("run `kvdb subscribers notes --remove ");
+    wait_seen(&a, &c, |it| it["link"] == "offline");
     expired_value_goes_after([&a, &b], || drop(ok(&b, "subscribers notes --remove c")));
 }
 

@@ -10,13 +10,14 @@ use super::table::age;
 
 pub(super) const MAX_SHOWN_PER_REASON: usize = 3;
 
-/// Writes conditions and lag to standard error.
-pub(super) fn note_problems(health: &Health) {
+/// Writes conditions to standard error, and the lag of the peers that no other line covers.
+pub(super) fn note_problems(health: &Health, is_covered: impl Fn(&str) -> bool) {
     conditions(health, usize::MAX).into_iter().for_each(note);
     let lagging = health
         .peers
         .iter()
-        .filter(|peer| !peer.connected || peer.lag_seconds > 0.0);
+        .filter(|peer| !peer.connected || peer.lag_seconds > 0.0)
+        .filter(|peer| !is_covered(&peer.peer_id));
     lagging.map(lag_line).for_each(note);
 }
 

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use kvdb::DatabaseName;
-use kvdb_client::api::{Directory, OpenDatabase, Quota, Status, StatusResponse, TrashStatus};
+use kvdb_client::api::{
+    Directory, OfflineGroup, OpenDatabase, Quota, Status, StatusResponse, TrashStatus,
+};
 
 use super::failure::Failure;
 use super::health;
@@ -61,7 +63,9 @@ fn for_pipe(response: &StatusResponse, server: &ServerArgs) -> Result<(), Failur
     print_lines(readiness(status, true))?;
     print_lines(status.databases.iter().map(database_line))?;
     print_lines(status.peers.iter().map(peer_line))?;
-    status.health.iter().for_each(health::note_problems);
+    if let Some(health) = &status.health {
+        health::note_problems(health, |peer| is_offline(response, peer));
+    }
     transfers::lines(&response.transfers).iter().for_each(note);
     not_caught_up(response).for_each(note);
     conflicts(response).for_each(note);
@@ -145,7 +149,7 @@ fn for_terminal(response: &StatusResponse, server: &ServerArgs) -> Result<(), Fa
     print_lines(no_trash_line(response))?;
     database_table(response, names)?;
     quota_table(&response.quotas)?;
-    peer_table(status, names)
+    peer_table(response, names)
 }
 
 fn trash_line(trash: &TrashStatus) -> String {
@@ -210,8 +214,36 @@ fn readiness(status: &Status, with_databases: bool) -> Vec<String> {
 }
 
 fn not_caught_up(response: &StatusResponse) -> impl Iterator<Item = String> {
-    let names = response.not_caught_up.keys();
-    names.map(|name| format!("{name} has not caught up; see `kvdb subscribers {name}`"))
+    response.not_caught_up.keys().map(|name| {
+        match response.offline.iter().find(|it| it.database == *name) {
+            Some(group) => offline_line(group, response),
+            None => format!("{name} has not caught up; see `kvdb subscribers {name}`"),
+        }
+    })
+}
+
+fn offline_line(group: &OfflineGroup, response: &StatusResponse) -> String {
+    let name = |id| response.names.get(id).unwrap_or(id);
+    let subscribers = match &group.peer_ids[..] {
+        [one] => format!("{} is", name(one)),
+        [one, other] => format!("{} and {} are", name(one), name(other)),
+        all => format!("the {} other subscribers are", all.len()),
+    };
+    let writes = match group.unsent_writes {
+        0 => "no writes are".to_owned(),
+        1 => "1 write is".to_owned(),
+        count => format!("{} writes are", Count(count)),
+    };
+    format!(
+        "{}: {subscribers} offline; {writes} waiting",
+        group.database
+    )
+}
+
+/// Whether a line about an offline group already covers this peer.
+fn is_offline(response: &StatusResponse, peer: &str) -> bool {
+    let mut peers = response.offline.iter().flat_map(|it| &it.peer_ids);
+    peers.any(|it| it == peer)
 }
 
 fn conflicts(response: &StatusResponse) -> impl Iterator<Item = String> {
@@ -354,7 +386,8 @@ fn database_line(database: &OpenDatabase) -> String {
 }
 
 /// One row for each peer that is connected or should be.
-fn peer_table(status: &Status, names: &Names) -> Result<(), Failure> {
+fn peer_table(response: &StatusResponse, names: &Names) -> Result<(), Failure> {
+    let status = &response.status;
     let links = status
         .health
         .as_ref()
@@ -379,9 +412,15 @@ fn peer_table(status: &Status, names: &Names) -> Result<(), Failure> {
         let peer = status.peers.iter().find(|peer| peer.peer_id == *id);
         let link = links.iter().find(|link| link.peer_id == *id);
         let round_trip = peer.and_then(|peer| peer.round_trip_ms);
+        // Only the subscribers of a standalone peer have names here, and they may be offline.
+        let absent = if response.names.contains_key(id) {
+            "offline"
+        } else {
+            "DOWN"
+        };
         table.row([
             &name,
-            &peer.map_or("DOWN", address),
+            &peer.map_or(absent, address),
             &or(round_trip.map(|ms| format!("{ms:.1} ms")), "-"),
             &or(peer.map(sync_state), "-"),
             &or(link.map(|link| Count(link.behind_blocks)), "-"),

@@ -388,7 +388,7 @@ fn state(state: SubscriptionState) -> &'static str {
 }
 
 /// The databases that this node shares by tickets or has paused.
-async fn subscriptions(service: &Service) -> Vec<Subscription> {
+pub(super) async fn subscriptions(service: &Service) -> Vec<Subscription> {
     let mut all = Vec::new();
     if let Ok(groups) = service.kvdb.groups() {
         for name in groups.names().await {
@@ -402,16 +402,38 @@ async fn subscriptions(service: &Service) -> Vec<Subscription> {
     all
 }
 
-pub(super) async fn not_caught_up(service: &Service) -> BTreeMap<String, Vec<String>> {
+pub(super) fn not_caught_up(subscriptions: &[Subscription]) -> BTreeMap<String, Vec<String>> {
     let peers =
         |subscription: &Subscription| strings(subscription.subscribers.iter().map(|it| it.peer));
-    let behind = subscriptions(service)
-        .await
-        .into_iter()
-        .filter(|it| !it.is_caught_up);
+    let behind = subscriptions.iter().filter(|it| !it.is_caught_up);
     behind
-        .map(|subscription| (subscription.database.to_string(), peers(&subscription)))
+        .map(|subscription| (subscription.database.to_string(), peers(subscription)))
         .collect()
+}
+
+/// Describes a subscription that lacks nothing but a connected subscriber.
+pub(super) fn offline(subscription: &Subscription) -> Option<api::OfflineGroup> {
+    let others = || {
+        let all = subscription.subscribers.iter();
+        all.filter(|it| it.link != Link::Local && it.state != SubscriptionState::Left)
+    };
+    let is_offline = subscription.state == SubscriptionState::Active
+        && subscription.right != Right::Removed
+        && subscription.missing == 0
+        && subscription.refused == 0
+        && others().next().is_some()
+        && others().all(|it| it.link == Link::Offline);
+    is_offline.then(|| {
+        let has_writer = others().any(|it| it.right == Right::Write);
+        let at_readers = others().filter_map(|it| it.lacks).min();
+        let mut group = api::OfflineGroup::default();
+        group.database = subscription.database.to_string();
+        group.peer_ids = strings(others().map(|it| it.peer));
+        group.unsent_writes = at_readers
+            .filter(|_| !has_writer)
+            .unwrap_or(subscription.unsent);
+        group
+    })
 }
 
 /// One finding for each reason, about the first database with that obstacle.

@@ -13,7 +13,7 @@ use super::auth::Caller;
 use super::backend::Service;
 use super::health::unless_stalled;
 use super::read::describe_stats;
-use super::{fleet, strings};
+use super::{fleet, groups, strings};
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
 
@@ -105,7 +105,9 @@ async fn status(caller: &Caller) -> Result<api::StatusResponse, Problem> {
     for (peer, name) in kvdb::internal::Sharing(&service.node).names().iter() {
         response.names.insert(peer.to_string(), name.clone());
     }
-    response.not_caught_up = super::groups::not_caught_up(service).await;
+    let subscriptions = groups::subscriptions(service).await;
+    response.not_caught_up = groups::not_caught_up(&subscriptions);
+    response.offline = subscriptions.iter().filter_map(groups::offline).collect();
     response.status.caught_up &= response.not_caught_up.is_empty();
     response.transfers = super::transfers::list(&service.kvdb).await;
     Ok(response)

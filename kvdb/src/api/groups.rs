@@ -43,6 +43,11 @@ impl Sharing<'_> {
         Arc::clone(&self.0.inner().gate.policy().rules.groups.names)
     }
 
+    /// Tells the health monitor when each subscriber was last connected, in Unix ms.
+    pub(crate) fn report_last_seen(self, times: &BTreeMap<PeerId, u64>) {
+        self.0.inner().health.last_seen.send_replace(times.clone());
+    }
+
     /// The peers of a database.
     pub async fn peers(self, database: DatabaseId) -> PeerStates {
         let Some(net) = self.0.inner().net() else {

@@ -1,15 +1,16 @@
 //! Drives the health monitor: samples the node periodically and publishes the result.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use kvdb_proto::engine::history::HistoryOptions;
 use kvdb_proto::health::internal::GenerationCheck;
 use kvdb_proto::health::{FleetSample, Health, Monitor, Reason, Sample, Subject, sample_interval};
 use kvdb_proto::limits::HEALTH_TIMEOUT;
-use libp2p::Multiaddr;
+use kvdb_proto::replication::access::Policy;
 use libp2p::multiaddr::Protocol;
+use libp2p::{Multiaddr, PeerId};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -26,6 +27,8 @@ pub(crate) struct HealthHandle {
     pub(crate) fleet: watch::Sender<Option<FleetSample>>,
     pub(crate) application: watch::Sender<Vec<(Reason, String)>>,
     pub(crate) salvage: Arc<SalvageIndex>,
+    /// When each subscriber was last connected, in Unix ms.
+    pub(crate) last_seen: watch::Sender<BTreeMap<PeerId, u64>>,
 }
 
 /// The result of a sample.
@@ -90,6 +93,7 @@ pub(crate) struct HealthTask {
     application: watch::Sender<Vec<(Reason, String)>>,
     salvage: Arc<SalvageIndex>,
     salvage_scan: Option<JoinHandle<()>>,
+    last_seen: watch::Receiver<BTreeMap<PeerId, u64>>,
 }
 
 impl HealthTask {
@@ -102,6 +106,7 @@ impl HealthTask {
     ) -> (Self, HealthHandle) {
         let fleet = watch::Sender::default();
         let latest = watch::Sender::default();
+        let last_seen = watch::Sender::default();
         let salvage = Arc::new(SalvageIndex::open(shards.home()));
         let mut task = Self {
             shards,
@@ -116,6 +121,7 @@ impl HealthTask {
             application: watch::Sender::default(),
             salvage: Arc::clone(&salvage),
             salvage_scan: None,
+            last_seen: last_seen.subscribe(),
         };
         task.update().await;
         let latest = task.latest.subscribe();
@@ -127,6 +133,7 @@ impl HealthTask {
                 fleet,
                 application,
                 salvage,
+                last_seen,
             },
         )
     }
@@ -164,6 +171,16 @@ impl HealthTask {
             let scan = crate::task::spawn_blocking(move || salvage.scan());
             self.salvage_scan = Some(crate::task::spawn(scan));
         }
+    }
+
+    fn apply_subscriptions(&mut self, sample: &mut Sample, policy: &Policy) {
+        let now_ms = crate::clock::wall_ms();
+        let age = |(peer, at): (&PeerId, &u64)| {
+            (*peer, Duration::from_millis(now_ms.saturating_sub(*at)))
+        };
+        let last_seen = self.last_seen.borrow().iter().map(age).collect();
+        self.monitor
+            .apply_subscriptions(sample, policy, &last_seen, self.started.elapsed());
     }
 
     async fn update(&mut self) {
@@ -247,8 +264,8 @@ impl HealthTask {
                 );
                 sample.findings.add_node(Reason::OpenAccess, message);
             }
-            self.monitor
-                .apply_subscriptions(&mut sample, &net.gate.policy());
+            let policy = net.gate.policy();
+            self.apply_subscriptions(&mut sample, &policy);
         }
         let health = self.monitor.update(sample, self.started.elapsed());
         self.latest.send_replace(Report {

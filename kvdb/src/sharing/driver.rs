@@ -155,6 +155,7 @@ impl Driver {
             // Ignore the error: a failing disk is reported as a health condition.
             drop(store(&self.node, LAST_SEEN.to_owned(), Some(record)).await);
         }
+        Sharing(&self.node).report_last_seen(&state.last_seen.times);
     }
 
     pub(super) async fn last_seen(&self) -> BTreeMap<PeerId, u64> {

@@ -54,6 +54,9 @@ pub struct StatusResponse {
     /// The databases that this peer shares by tickets or has paused, and that have not caught up, each with the peer ids of its subscribers.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub not_caught_up: BTreeMap<String, Vec<String>>,
+    /// The databases that this peer shares by tickets, and whose other subscribers are all offline. That is no fault.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub offline: Vec<OfflineGroup>,
     /// The quotas that this node enforces.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub quotas: Vec<Quota>,
@@ -68,6 +71,17 @@ pub struct StatusResponse {
     /// Advice on settings that work as configured but are probably unintended. It does not affect the node's health.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+}
+
+/// A shared database whose other subscribers are all offline.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct OfflineGroup {
+    pub database: String,
+    /// The other subscribers.
+    pub peer_ids: Vec<String>,
+    /// The blocks that no other writer has acknowledged or, in a group without one, no reader.
+    pub unsent_writes: u64,
 }
 
 /// The progress of a copy that is catching up by rows.
@@ -116,6 +130,7 @@ impl From<Status> for StatusResponse {
             names: BTreeMap::new(),
             no_trash: None,
             not_caught_up: BTreeMap::new(),
+            offline: Vec::new(),
             quotas: Vec::new(),
             status,
             transfers: Vec::new(),

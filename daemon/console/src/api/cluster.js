@@ -26,6 +26,7 @@ import { getJson } from "./http.js";
  * @typedef {{database: string, peer_id: string | null, phase: string, keys: number, keys_left: number,
  *   received_bytes: number, bytes_per_second: number, lacks_space?: boolean}} Transfer
  * @typedef {{live_bytes: number, history_bytes: number, engine_bytes: number}} DiskUse
+ * @typedef {{database: string, peer_ids: string[], unsent_writes: number}} OfflineGroup
  * @typedef {{after?: string, limit: number}} Page
  * @typedef {Awaited<ReturnType<typeof readCluster>>} Cluster
  */
@@ -49,7 +50,7 @@ const listPlacements = (query) => getList("v1/fleet/placement", "databases", que
 
 /** @type {() => Promise<{health: Health, peers: Connection[], conflicts: Record<string, number>,
  *   quotas?: Quota[], transfers?: Transfer[], replica?: object, listen: string[], disk: DiskUse,
- *   not_caught_up?: Record<string, string[]>, names?: Record<string, string>,
+ *   not_caught_up?: Record<string, string[]>, names?: Record<string, string>, offline?: OfflineGroup[],
  *   directories: {free_bytes: number | null}[]}>} */
 export const readStatus = () => getJson("v1/status");
 
@@ -75,6 +76,7 @@ export async function readCluster(fleet, page) {
   const progress = status.replica ? await getJson("v1/replica") : null;
   const node = { health, connections, listen, disk, directories, conflicts, quotas, transfers, progress };
   const unsynced = new Set(Object.values(status.not_caught_up ?? {}).flat());
-  const behind = Object.keys(status.not_caught_up ?? {});
-  return { fleet, unsynced, behind, ...node, ...databases, members, replicas, placements: all };
+  const offline = status.offline ?? [];
+  const behind = Object.keys(status.not_caught_up ?? {}).filter((name) => !offline.some((it) => it.database === name));
+  return { fleet, unsynced, behind, offline, ...node, ...databases, members, replicas, placements: all };
 }

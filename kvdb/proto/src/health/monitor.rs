@@ -9,6 +9,7 @@ use libp2p_identity::PeerId;
 
 use super::conditions::Conditions;
 use super::lag::{Lag, blocks_beyond};
+use super::subscriptions::Absences;
 use super::{
     Findings, Health, NetworkSample, PeerHealth, PeerSample, Reason, ReplicaPair, Sample, Subject,
 };
@@ -43,8 +44,7 @@ pub struct Monitor {
     peers: BTreeMap<PeerId, PeerHistory>,
     /// The databases that no connected peer needs to have.
     pub(super) exempt: BTreeSet<DatabaseId>,
-    /// The message for each absent subscriber, which replaces the advice meant for a peer on the allow list.
-    pub(super) absences: BTreeMap<PeerId, String>,
+    pub(super) absences: Absences,
     /// The names of subscribers.
     pub(super) names: Arc<BTreeMap<PeerId, String>>,
     /// See [`Self::set_moving_links`].
@@ -86,8 +86,9 @@ impl Monitor {
                     history.lags.values_mut().for_each(|it| it.link_moved(now));
                 }
                 // Discovery bounds connections, so a known peer may be disconnected on purpose.
+                let may_be_away = network.edge_replica || self.absences.is_normal(id);
                 if (alone || peer.wanted || peer.fault.is_some())
-                    && !(network.edge_replica && is_away(peer))
+                    && !(may_be_away && is_away(peer))
                     && !has_other_key(peer)
                 {
                     check_link(&health, peer, &sample, &mut findings);
@@ -116,10 +117,16 @@ impl Monitor {
                     peers.push(health);
                 }
             }
-            for (peer, message) in std::mem::take(&mut self.absences) {
+            for (peer, message) in std::mem::take(&mut self.absences.warnings) {
                 findings.reword(Reason::PeerUnreachable, Subject::peer(peer), message);
             }
-            check_node(&network, &sample, &self.exempt, &mut findings);
+            check_node(
+                &network,
+                &sample,
+                &self.exempt,
+                &self.absences,
+                &mut findings,
+            );
         }
         Health {
             peers,
@@ -322,6 +329,7 @@ fn check_node(
     network: &NetworkSample,
     sample: &Sample,
     exempt: &BTreeSet<DatabaseId>,
+    absences: &Absences,
     findings: &mut Findings,
 ) {
     for (address, fault) in &network.seeds {
@@ -345,9 +353,11 @@ fn check_node(
         // An edge replica's follower reports whether any member responds, so no check is needed here.
         false
     } else if connected().next().is_none() {
-        network.expects_peers
-            || !network.seeds.is_empty()
-            || network.peers.values().any(is_expected)
+        let mut peers = network.peers.iter();
+        !absences.has_only_subscribers
+            && (network.expects_peers
+                || !network.seeds.is_empty()
+                || peers.any(|(id, peer)| is_expected(peer) && !absences.is_offline_subscriber(id)))
     } else {
         let expected = || {
             sample

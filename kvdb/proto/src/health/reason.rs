@@ -75,7 +75,7 @@ reasons! {
     DiskFault = "disk_fault", Critical, after 0 s;
     /// The replication task has ended or does not respond.
     NetworkStopped = "network_stopped", Critical, after 0 s;
-    /// This node should have peers, but syncs with none.
+    /// This node should have peers, but syncs with none. The subscribers of a ticket group do not count, because they may be offline.
     Isolated = "isolated", Critical, after 3 s;
     /// This member has not synced the registry with enough others.
     RegistryNotSynced = "registry_not_synced", Critical, after 10 s;
@@ -97,7 +97,7 @@ reasons! {
     SeedUnreachable = "seed_unreachable", Warning, after 3 s;
     /// A fleet member does not respond.
     MemberDown = "member_down", Warning, after 3 s;
-    /// A peer that shares a database is not connected.
+    /// A peer that shares a database is not connected. For a subscriber: since days, or this node has never reached its group.
     PeerUnreachable = "peer_unreachable", Warning, after 10 s;
     /// This node has temporarily banned a peer that violated the protocol.
     PeerBanned = "peer_banned", Warning, after 0 s;

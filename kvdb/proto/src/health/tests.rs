@@ -1,6 +1,8 @@
 use crdt::{ReplicaId, VersionVector};
 
 use super::*;
+use crate::access::Policy;
+use crate::access::groups::Subscribers;
 use crate::discovery::DialFailure;
 use crate::limits::MAX_LISTED_CONDITIONS;
 use crate::replication::testing::database;
@@ -11,6 +13,8 @@ struct Rig {
     sample: Sample,
     id: PeerId,
     peer: PeerSample,
+    policy: Policy,
+    last_seen: BTreeMap<PeerId, Duration>,
     now: Duration,
 }
 
@@ -31,10 +35,25 @@ impl Rig {
                 connected: true,
                 ..PeerSample::default()
             },
+            policy: Policy::default(),
+            last_seen: BTreeMap::new(),
             now: Duration::ZERO,
         };
         rig.set(1, 1);
         assert_eq!(rig.reasons(1), []);
+        rig
+    }
+
+    /// The node shares `d` by tickets with its peer, which is offline, and with `others`.
+    fn in_group(others: &[PeerId]) -> Self {
+        let mut rig = Self::new();
+        let mut subscribers = Subscribers::default();
+        subscribers.peers.extend(others.iter().chain([&rig.id]));
+        subscribers.writers.clone_from(&subscribers.peers);
+        rig.policy.allow = Some([].into());
+        rig.policy.rules.groups.share(database("d"), subscribers);
+        rig.peer.connected = false;
+        rig.peer.wanted = true;
         rig
     }
 
@@ -51,7 +70,16 @@ impl Rig {
         let mut health = Health::default();
         for _ in 0..seconds {
             self.now += Duration::from_secs(1);
-            health = self.monitor.update(self.sample.clone(), self.now);
+            let mut sample = self.sample.clone();
+            if self.policy != Policy::default() {
+                self.monitor.apply_subscriptions(
+                    &mut sample,
+                    &self.policy,
+                    &self.last_seen,
+                    self.now,
+                );
+            }
+            health = self.monitor.update(sample, self.now);
         }
         health
     }
@@ -257,7 +285,7 @@ fn refused_seed_is_a_fault_only_for_a_node_without_peers() {
     let mut sample = NetworkSample::default();
     let seed = PeerId::random();
     let failure = DialFailure::new(Some(seed), None, "not allowed".into());
-    let policy = |allow| crate::access::Policy {
+    let policy = |allow| Policy {
         allow,
         ..Default::default()
     };
@@ -323,4 +351,50 @@ fn samples_may_stop_only_while_aging_the_report_gives_the_same_result() {
     rig.peer.connected = false;
     assert!(!is_settled(&mut rig, 5));
     assert!(is_settled(&mut rig, 10));
+}
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+#[test]
+fn offline_subscriber_is_a_warning_only_after_days() {
+    let mut rig = Rig::in_group(&[]);
+    rig.set(3, 1);
+    rig.last_seen.insert(rig.id, 2 * DAY);
+    let health = rig.run(60);
+    assert_eq!((health.severity(), health.peers[0].ahead_blocks), (None, 2));
+    assert!(rig.monitor.is_settled(&health));
+    rig.last_seen.insert(rig.id, 4 * DAY);
+    assert_eq!(rig.reasons(11), [Reason::PeerUnreachable]);
+    let message = rig.run(1).conditions.remove(0).message;
+    assert!(message.contains("for 4 days") && message.contains("--remove"));
+    rig.peer.connected = true;
+    assert_eq!(rig.reasons(1), []);
+}
+
+#[test]
+fn subscriber_that_was_never_met_is_a_warning_at_once_only_if_no_other_was() {
+    let other = PeerId::random();
+    let mut rig = Rig::in_group(&[other]);
+    rig.peer.databases.clear();
+    assert_eq!(rig.reasons(11), [Reason::PeerUnreachable]);
+    assert!(rig.run(1).conditions[0].message.contains("never reached"));
+    rig.last_seen.insert(other, Duration::ZERO);
+    assert_eq!(rig.reasons(60), []);
+    rig.now += 3 * DAY;
+    assert_eq!(rig.reasons(11), [Reason::PeerUnreachable]);
+}
+
+#[test]
+fn offline_subscriber_does_not_hide_other_faults() {
+    let mut rig = Rig::in_group(&[]);
+    rig.peer.fault = Some(Fault {
+        reason: Reason::PeerBanned,
+        cause: "a second Hello".into(),
+    });
+    assert_eq!(rig.reasons(11), [Reason::PeerBanned]);
+    rig.peer.fault = None;
+    rig.policy.allow = Some([PeerId::random()].into());
+    assert_eq!(rig.reasons(11), []);
+    rig.policy.allow = Some([rig.id].into());
+    assert_eq!(rig.reasons(11), [Reason::Isolated, Reason::PeerUnreachable]);
 }

@@ -1,6 +1,6 @@
 // The overall state, and the conditions that need attention.
 
-/** @import { Cluster } from "../../api/cluster.js" */
+/** @import { Cluster, OfflineGroup } from "../../api/cluster.js" */
 /** @import { Session } from "../../api/session.js" */
 import { icon } from "../../components/icons.js";
 import { badge, muted, withCode } from "../../components/widgets.js";
@@ -11,7 +11,7 @@ const HEADLINES = { ok: "Healthy", warning: "Needs attention", critical: "Critic
 const PER_REASON = 2;
 
 /** @type {(cluster: Cluster, session: Session) => HTMLElement} */
-export function healthCard({ fleet, health, members, connections, conflicts, progress }, session) {
+export function healthCard({ fleet, health, members, connections, conflicts, progress, offline }, session) {
   const live = members.filter(({ standing }) => standing === "live").length;
   const summary = fleet
     ? `${live} of ${plural(members.length, "member")} live`
@@ -41,6 +41,9 @@ export function healthCard({ fleet, health, members, connections, conflicts, pro
       muted(seconds < 1 ? "new" : duration(seconds)),
     ),
   );
+  const notes = offline.map((group) =>
+    h("li", {}, badge("neutral", "offline"), h("p", {}, offlineText(group, session))),
+  );
   return h(
     "section",
     { class: `card health ${health.state}`, "aria-label": "Health" },
@@ -51,6 +54,14 @@ export function healthCard({ fleet, health, members, connections, conflicts, pro
       h("h2", {}, HEADLINES[health.state]),
       muted(summary, conflicted > 0 && `, ${plural(conflicted, "conflict")}`),
     ),
-    h("ul", {}, conditions, omitted > 0 && h("li", {}, muted(`and ${integer(omitted)} more`))),
+    h("ul", {}, conditions, omitted > 0 && h("li", {}, muted(`and ${integer(omitted)} more`)), notes),
   );
+}
+
+/** @type {(group: OfflineGroup, session: Session) => string} */
+function offlineText({ database, peer_ids: ids, unsent_writes: unsent }, session) {
+  const names =
+    ids.length > 2 ? `the ${ids.length} other subscribers` : ids.map((id) => session.nameOf(id)).join(" and ");
+  const writes = unsent === 0 ? "no writes" : plural(unsent, "write");
+  return `${database}: ${names} ${ids.length === 1 ? "is" : "are"} offline; ${writes} ${unsent === 1 ? "is" : "are"} waiting`;
 }
