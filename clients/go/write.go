@@ -40,7 +40,13 @@ type receipt struct {
 	Shared bool
 }
 
+// initialLogger is the default logger of a program that has not set up logging, in which this package prints nothing.
+var initialLogger = slog.Default()
+
 var warnOfSharedLock = sync.OnceFunc(func() {
+	if slog.Default() == initialLogger {
+		return
+	}
 	slog.Warn("kvdb: a lock in a database that is shared between peers excludes nobody on another peer; take it at one peer only, or use a fleet")
 })
 

@@ -1,4 +1,4 @@
-"""The warnings that every client library prints with its default logging."""
+"""The warnings that every client library logs, in a program that has set up logging."""
 
 import pytest
 

@@ -5,6 +5,7 @@ import base64
 import dataclasses
 import inspect
 import json
+import logging
 import signal
 import ssl
 import sys
@@ -240,4 +241,5 @@ async def main() -> None:
         print(json.dumps(response, default=encode), flush=True)
 
 
+logging.basicConfig()
 asyncio.run(main())

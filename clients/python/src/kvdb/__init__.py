@@ -7,6 +7,8 @@ with kvdb.Client("http://127.0.0.1:7070") as db:
 for a test. `clients/README.md` in the repository has the rules for failover, leases, errors, slow networks and forks.
 """
 
+import logging
+
 from ._async import AsyncClient
 from ._blocking import Client, DatabasesWatch, Lease, LocalMap, Registration, Watch
 from ._cluster import Cluster
@@ -21,6 +23,9 @@ from ._trash import LostValue, SkippedKey, Undone
 from ._watch import AsyncLocalMap, AsyncWatch
 
 __version__ = "0.8.0"
+
+# Without a handler, Python would print warnings in a program that has not set up logging.
+logging.getLogger("kvdb").addHandler(logging.NullHandler())
 
 __all__ = [
     "AsyncClient",

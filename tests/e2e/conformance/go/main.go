@@ -9,6 +9,7 @@ import (
 	"encoding/json"
 	"errors"
 	"io"
+	"log/slog"
 	"os"
 	"slices"
 	"sync"
@@ -533,6 +534,7 @@ func describe(err error) object {
 }
 
 func main() {
+	slog.SetDefault(slog.New(slog.NewTextHandler(os.Stderr, nil)))
 	input, output := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
 	input.DisallowUnknownFields()
 	for {
