@@ -75,6 +75,7 @@ pub mod internal {
     pub use crate::api::edge::guard::RequestLookup;
     pub use crate::api::edge::{EdgeCopy, EdgeStore};
     pub use crate::api::groups::Sharing;
+    pub use crate::api::holders::WantedHolders;
     pub use crate::api::member::Replication;
     pub use crate::api::node::PARTITION_STREAMS_FACTOR;
     pub use crate::api::partitions::Partitions;

@@ -3,11 +3,13 @@
 //! **The rule.** A write is committed locally first. Under `require(k)` or `prefer(k)`, it then waits until k nodes, including this
 //! one, have its block on disk. A write that changes nothing has no block, and waits for all blocks merged so far instead: the
 //! retry of an unconfirmed delete thus waits for that delete. If the database is paused or private, or this node is its only
-//! writer, a write waits only for this node's disk. Results and errors have the same types as in a fleet.
+//! writer, a write waits only for this node's disk. Between peers, `prefer(k)` waits only for the writers that are present; see
+//! `NetMachine::awaits_writers`. Results and errors have the same types as in a fleet.
 
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
+use kvdb::internal::WantedHolders;
 use kvdb::{Batch, Database, Dot, HoldersError, Prefix, RequestId};
 use kvdb_proto::replication::internal::Isolation;
 
@@ -53,13 +55,17 @@ impl Barrier {
     ) -> Result<WriteDone, FleetError> {
         let needed = self.durability.needed().into();
         let left = self.deadline.saturating_sub(self.began.elapsed());
-        let awaited = copy.isolation().map_or(needed, |_| 1);
+        let accepts_fewer = matches!(self.durability, Durability::Prefer(_));
+        let awaited = match copy.isolation() {
+            Some(_) => WantedHolders::Required(1),
+            None if accepts_fewer => WantedHolders::Preferred(needed),
+            None => WantedHolders::Required(needed),
+        };
         // This fails only if the node is closing or its disk has failed. A timeout returns fewer holders instead.
         let holders = copy.holders_within(dot, awaited, left).await;
         let holders = holders.map_err(|_| FleetError::Unknown { request })?;
         let confirmed = holders.len() >= needed;
         let took = self.began.elapsed();
-        let accepts_fewer = matches!(self.durability, Durability::Prefer(_));
         if !confirmed && (holders.is_empty() || !accepts_fewer) {
             return Err(FleetError::Unconfirmed(Box::new(Unconfirmed {
                 dot,

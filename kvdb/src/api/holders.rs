@@ -58,6 +58,15 @@ pub struct KnownPeer {
     pub lacks: u64,
 }
 
+/// The nodes that a wait needs, including this one.
+#[derive(Debug, Clone, Copy)]
+pub enum WantedHolders {
+    /// This many.
+    Required(usize),
+    /// This many, unless too few writers are present.
+    Preferred(usize),
+}
+
 impl Database {
     /// The nodes for which history is kept.
     pub async fn known_peers(&self) -> Vec<KnownPeer> {
@@ -118,7 +127,7 @@ impl Database {
         timeout: Duration,
     ) -> Result<Vec<PeerId>, HoldersError> {
         let mut holders = Vec::new();
-        let held = self.until_held(Some(dot), count, &mut holders);
+        let held = self.until_held(Some(dot), WantedHolders::Required(count), &mut holders);
         match tokio::time::timeout(timeout, held).await {
             Ok(held) => held.map(|()| holders),
             Err(_) => Err(HoldersError::TooFew {
@@ -130,14 +139,15 @@ impl Database {
         }
     }
 
-    /// Waits until `count` nodes have the block on disk or, without a dot, every block merged so far. Updates `holders` as it goes, so that
+    /// Waits until the wanted nodes have the block on disk or, without a dot, every block merged so far. Updates `holders` as it goes, so that
     /// a caller that times out has the partial result.
     async fn until_held(
         &self,
         dot: Option<Dot>,
-        count: usize,
+        wanted: WantedHolders,
         holders: &mut Vec<PeerId>,
     ) -> Result<(), HoldersError> {
+        let (WantedHolders::Required(count) | WantedHolders::Preferred(count)) = wanted;
         let blocks = match dot {
             Some(dot) => {
                 // The caller's timeout also bounds this wait.
@@ -157,16 +167,26 @@ impl Database {
         }
         let net = self.node().net().ok_or(HoldersError::NoNetwork)?;
         net.hurry(self.id(), &blocks).await;
-        let mut enough = |copies: Vec<(PeerId, VersionVector)>| {
-            holders.truncate(1);
-            let others = net.gate.policy().confirming(&self.id(), &copies, &blocks);
-            holders.extend(others.into_iter().filter(|it| *it != net.peer_id()));
-            holders.len() >= count
+        // How long to wait for further acknowledgements before the next check; `None` ends the wait.
+        let next_check = |holders: &[PeerId]| match wanted {
+            _ if holders.len() >= count => None,
+            WantedHolders::Required(_) => Some(Duration::MAX),
+            WantedHolders::Preferred(_) => net.awaits_writers(&self.id(), holders),
         };
-        if net.until_durable(self.id(), &mut enough).await {
-            Ok(())
-        } else {
-            Err(HoldersError::Closed)
+        let mut pause = next_check(holders).unwrap_or_default();
+        loop {
+            let mut enough = |copies: Vec<(PeerId, VersionVector)>| {
+                holders.truncate(1);
+                let others = net.gate.policy().confirming(&self.id(), &copies, &blocks);
+                holders.extend(others.into_iter().filter(|it| *it != net.peer_id()));
+                next_check(holders).is_none()
+            };
+            let held = net.until_durable(self.id(), &mut enough);
+            match tokio::time::timeout(pause, held).await {
+                Ok(true) => return Ok(()),
+                Ok(false) => return Err(HoldersError::Closed),
+                Err(_) => pause = next_check(holders).unwrap_or_default(),
+            }
         }
     }
 
@@ -206,11 +226,11 @@ impl Database {
     pub async fn holders_within(
         &self,
         dot: Option<Dot>,
-        count: usize,
+        wanted: WantedHolders,
         timeout: Duration,
     ) -> Result<Vec<PeerId>, HoldersError> {
         let mut holders = Vec::new();
-        let held = self.until_held(dot, count, &mut holders);
+        let held = self.until_held(dot, wanted, &mut holders);
         tokio::time::timeout(timeout, held)
             .await
             .unwrap_or(Ok(()))?;

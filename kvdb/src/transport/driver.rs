@@ -147,6 +147,7 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
         commands,
         streams,
         durable: durable.clone(),
+        started: Instant::now(),
     };
     let (reports, stream_events) = mpsc::channel(EVENT_QUEUE);
     let (done, finished) = mpsc::channel(EVENT_QUEUE);
@@ -164,7 +165,7 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
         early: BTreeMap::new(),
         views: BTreeMap::new(),
         callers: WaitingCallers::default(),
-        started: Instant::now(),
+        started: handle.started,
         status_timer: StatusTimer::new(),
         shared,
         durable,

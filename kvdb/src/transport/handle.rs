@@ -206,6 +206,8 @@ pub struct NetHandle {
     pub(super) commands: mpsc::Sender<Command>,
     pub(super) streams: Streams,
     pub(crate) durable: broadcast::Sender<DatabaseId>,
+    /// The origin of the machine's clock.
+    pub(super) started: Instant,
 }
 
 impl NetHandle {
@@ -558,6 +560,15 @@ impl NetHandle {
     ) -> bool {
         self.until(&database, |it| it.durable(&database), enough)
             .await
+    }
+
+    /// See [`NetMachine::awaits_writers`]; also `None` once the network has stopped.
+    pub(crate) fn awaits_writers(
+        &self,
+        database: &DatabaseId,
+        holders: &[PeerId],
+    ) -> Option<Duration> {
+        self.read(|it| it.awaits_writers(database, holders, self.started.elapsed()))?
     }
 
     /// Waits until the peer has all of these blocks on disk; `false` if the network stops.

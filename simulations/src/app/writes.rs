@@ -266,14 +266,27 @@ impl Node {
             None => (self.world(|it| it.stored(self.id, &database))).unwrap_or_default(),
         };
         self.world(|it| it.hurry(self.id, database, &blocks));
-        let held = executor.until(|world| {
-            let machine = &world.process(self.id)?.machine;
-            let holders =
-                machine
-                    .access()
-                    .confirming(&database, &machine.durable(&database), &blocks);
-            (holders.len() >= durability.needed().into()).then_some(())
-        });
+        // How long to wait for further acknowledgements before the next check; `None` ends the wait.
+        let next_check = |world: &mut World| {
+            let Some(process) = world.process(self.id) else {
+                return Some(self.deadline);
+            };
+            let machine = &process.machine;
+            let copies = machine.durable(&database);
+            let holders = machine.access().confirming(&database, &copies, &blocks);
+            let now = process.uptime(world.now).duration();
+            match durability {
+                _ if holders.len() >= durability.needed().into() => None,
+                Durability::Prefer(_) => machine.awaits_writers(&database, &holders, now),
+                _ => Some(self.deadline),
+            }
+        };
+        let held = async {
+            while let Some(pause) = self.world(next_check) {
+                let ended = executor.until(|world| next_check(world).is_none().then_some(()));
+                self.timeout(pause, ended).await;
+            }
+        };
         let mut left = self.time_left(began);
         let early = executor.now() + Time::from_duration(EARLY_FAILURE);
         if self.shared.traps.borrow().is_cut_noticed(early, self.id) {

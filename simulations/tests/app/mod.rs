@@ -182,6 +182,63 @@ fn a_deadline_ends_a_write_and_its_retry_by_the_true_clock() {
     });
 }
 
+/// The whole seconds that a `prefer(k)` put takes.
+async fn preferring(node: &Node, holders: u8) -> api::Result<u64> {
+    let began = node.now();
+    let db = node.with_durability(Durability::Prefer(holders));
+    db.put("/k", "").await?;
+    Ok(node.now().duration_since(began)?.as_secs())
+}
+
+#[test]
+fn prefer_waits_for_a_peer_only_while_it_is_connected_and_for_three_seconds_more() {
+    scripted(Simulation::peers(2)).run(async |cluster| {
+        let node = cluster.node(0);
+        cluster.sleep(60 * SECOND).await;
+        cluster.pause(1, SECOND * 9 / 2);
+        assert_eq!(preferring(&node, 2).await?, 4);
+        cluster.crash(1);
+        cluster.sleep(SECOND / 2).await;
+        assert_eq!(preferring(&node, 2).await?, 2);
+        for _ in 0..100 {
+            assert_eq!(preferring(&node, 2).await?, 0);
+        }
+        let required = node.with_durability(Durability::Require(2));
+        let error = required.put("/k", "").await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::MaybeWritten);
+
+        cluster.crash(0);
+        cluster.restart(0).await;
+        cluster.sleep(SECOND / 2).await;
+        assert_eq!(preferring(&node, 2).await?, 2);
+        assert_eq!(preferring(&node, 2).await?, 0);
+        Ok(())
+    });
+}
+
+#[test]
+fn prefer_waits_for_the_connected_peers_even_if_they_are_too_few() {
+    scripted(Simulation::peers(3)).run(async |cluster| {
+        cluster.crash(2);
+        cluster.sleep(60 * SECOND).await;
+        cluster.pause(1, SECOND * 3 / 2);
+        assert_eq!(preferring(&cluster.node(0), 3).await?, 1);
+        cluster.wipe(0);
+        assert!(cluster.node(1).get("/k").await?.is_some());
+        Ok(())
+    });
+}
+
+#[test]
+fn prefer_on_an_offline_edge_replica_waits_until_its_deadline() {
+    scripted(Simulation::fleet(1).replicas(1)).run(async |cluster| {
+        cluster.crash(0);
+        cluster.sleep(60 * SECOND).await;
+        assert!(preferring(&cluster.node(1), 2).await? >= 9);
+        Ok(())
+    });
+}
+
 /// Retries a write until its outcome is known.
 async fn settled(db: &impl Db, mut result: Result<Written, DbError>) -> Result<Written, DbError> {
     while let Err(error) = &result

@@ -19,6 +19,7 @@ use crdt::{
 use libp2p_identity::PeerId;
 use multiaddr::Multiaddr;
 
+use super::barrier::presence::LinkChanges;
 use super::gossip::{self, GossipMachine, GossipOptions, Verdict};
 use super::internal::recycle;
 use super::lanes::{Lanes, Load};
@@ -344,6 +345,7 @@ pub struct NetMachine<R> {
     gossip: GossipMachine,
     book: PeerBook,
     pub(super) links: BTreeMap<PeerId, Linked>,
+    pub(super) link_changes: LinkChanges,
     lanes: Lanes<R>,
     gossip_deliveries: usize,
     faults: observe::Faults,
@@ -415,6 +417,7 @@ impl<R> NetMachine<R> {
             gossip: GossipMachine::new(me, gossip, signer, verifier, gossip_random),
             book,
             links: BTreeMap::new(),
+            link_changes: LinkChanges::default(),
             lanes: Lanes::default(),
             gossip_deliveries: 0,
             faults: observe::Faults::default(),

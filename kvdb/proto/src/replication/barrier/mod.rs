@@ -3,6 +3,7 @@
 //! The sync sessions carry the acknowledgements; see `sync::acks`. A fleet has its own barrier, in `hoarder-proto`.
 
 mod copies;
+pub(super) mod presence;
 
 use std::collections::BTreeSet;
 

@@ -152,6 +152,7 @@ impl<R> NetMachine<R> {
                 since: now,
             },
         );
+        self.link_changes.note(peer, now);
         self.out.push(Output::Link(peer, self.epoch));
         self.count("sync_streams");
         self.sync(sync::Input::PeerUp(peer));
@@ -161,6 +162,7 @@ impl<R> NetMachine<R> {
         let Some(Linked { since, .. }) = self.links.remove(&peer) else {
             return;
         };
+        self.link_changes.note(peer, self.now);
         self.out.push(Output::Unlink(peer));
         self.sync(sync::Input::PeerDown(peer));
         let now = self.now;
