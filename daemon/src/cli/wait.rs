@@ -19,7 +19,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Args)]
 pub(super) struct WaitArgs {
-    /// The dot to wait for, as printed by `put --json` or `get --json` [default: on an edge replica, all its writes; on a standalone peer, those of the other peers]
+    /// The dot to wait for, as printed by `put --json` or `get --json` [default: on an edge replica, all its writes; on a standalone peer, its own and those of the other peers]
     pub(super) dot: Option<Dot>,
     /// Instead of a dot, wait until this peer has all of the node's current writes on disk
     #[arg(long, value_name = "PEER", conflicts_with_all = ["dot", "holders"])]

@@ -9,6 +9,7 @@ use hoarder::group::{
     SubscriptionState,
 };
 use hoarder::internal::{Subscribed, TicketReach};
+pub(crate) use kvdb::internal::sharing::Recipients;
 use kvdb::{DatabaseName, PeerId};
 use kvdb_client::api;
 
@@ -200,16 +201,17 @@ pub(crate) async fn status(
     Ok(document)
 }
 
-/// Waits until other writers have all that this peer has now.
+/// Waits until the recipients have all that this peer has now.
 pub(crate) async fn wait_sent(
     caller: &Caller,
     name: &DatabaseName,
+    recipients: Recipients,
     timeout: Duration,
 ) -> Result<api::Waited, Problem> {
     let service = caller.authorize_in(Scope::Read, name, Target::NoKeys)?;
     let groups = service.kvdb.groups()?;
     let _slot = caller.slot(Resource::Waits).await?;
-    let sent = groups.wait_sent(name, timeout);
+    let sent = groups.wait_sent(name, recipients, timeout);
     match service.unless_stopping(sent).await? {
         Err(GroupError::NotWriter(_)) => Err(not_writer(format!(
             "this node may only read {name}, so it moves any unsent writes to salvage/{name}-*.ndjson in its data directory; repeat them on a node that may write"
@@ -221,6 +223,10 @@ pub(crate) async fn wait_sent(
             holders: None,
             peer: None,
         }),
+        Ok(unsent) if recipients == Recipients::WritersOrReaders => Err(Problem::new(
+            Code::NotHeld,
+            format!("{unsent} write(s) to {name} have not reached the other subscribers yet"),
+        )),
         Ok(unsent) => Err(Problem::new(
             Code::NotHeld,
             format!(

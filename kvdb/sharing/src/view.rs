@@ -214,6 +214,23 @@ impl SubscriptionView<'_> {
             .filter_map(|it| self.last_acknowledged(&it));
         missing(merged, &union(copies))
     }
+
+    /// The blocks among `merged` that this node must still deliver before it stops: those that no other writer has. With no writer
+    /// connected, it is enough that all connected readers have them. A peer's unsynced blocks count, because it may have written them.
+    pub fn undelivered_of(&self, merged: &VersionVector) -> u64 {
+        let sessions = &self.peers.sessions;
+        let writers = self.keepers();
+        let acknowledged = writers.iter().filter_map(|it| self.last_acknowledged(it));
+        let connected = || writers.iter().filter_map(|it| sessions.get(it));
+        let at_writers = union(acknowledged.chain(connected().map(|it| &it.merged)));
+        let unsent = missing(merged, &at_writers);
+        let at_readers = sessions.values().map(|it| missing(merged, &it.merged));
+        match at_readers.max() {
+            Some(lacked) if connected().next().is_none() => unsent.min(lacked),
+            None if self.group.is_some_and(|it| it.joined_peers().is_empty()) => 0,
+            _ => unsent,
+        }
+    }
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ pub use remaining::RemainingAccess;
 pub use salvage::{NewSalvage, SalvageFiles};
 use state::failed;
 pub use state::restrict_offline;
-pub use status::{Link, Subscribed, Subscriber, Subscription};
+pub use status::{Link, Recipients, Subscribed, Subscriber, Subscription};
 
 /// The delay before a wait checks its condition again.
 const RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -88,6 +88,15 @@ pub enum Link {
     Offline,
 }
 
+/// The peers that must have this node's blocks before a wait ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Recipients {
+    /// Other writers, on their disks.
+    Writers,
+    /// Other writers or, with none connected, all connected readers.
+    WritersOrReaders,
+}
+
 impl Subscription {
     pub(super) fn of(
         view: &SubscriptionView<'_>,
@@ -201,7 +210,7 @@ impl Groups {
         }
     }
 
-    /// Waits until other writers have the blocks that this node has now. Returns how many they still lack after the timeout.
+    /// Waits until the recipients have the blocks that this node has now. Returns how many they still lack after the timeout.
     ///
     /// # Errors
     /// As [`Self::status`]. A node that may not write gets [`GroupError::NotWriter`], because it discards its unsent writes.
@@ -209,6 +218,7 @@ impl Groups {
     pub async fn wait_sent(
         &self,
         name: &DatabaseName,
+        recipients: Recipients,
         timeout: Duration,
     ) -> Result<u64, GroupError> {
         let driver = &self.0;
@@ -226,7 +236,10 @@ impl Groups {
         copy.hurry().await;
         loop {
             let unsent = driver.inspect(name, |view| {
-                check(view.state(), view.right()).map(|()| view.unsent_of(&merged))
+                check(view.state(), view.right()).map(|()| match recipients {
+                    Recipients::Writers => view.unsent_of(&merged),
+                    Recipients::WritersOrReaders => view.undelivered_of(&merged),
+                })
             });
             let unsent = unsent.await??;
             if unsent == 0 || began.elapsed() >= timeout {

@@ -1,15 +1,16 @@
-//! Waits until a standalone peer has caught up with a database's group, and says what it is waiting for.
+//! Waits until a standalone peer has caught up with a database's group, and says what it is waiting for. `kvdb wait` then also waits
+//! until the group has this peer's writes.
 
 use std::time::{Duration, Instant};
 
 use hoarder::internal::OBSTACLE_GRACE;
 use kvdb::DatabaseName;
-use kvdb_client::api::{DatabaseStats, Subscription};
+use kvdb_client::api::{DatabaseStats, Subscription, Waited};
 use kvdb_client::{Client, Document};
 
 use super::{labels, others};
 use crate::cli::failure::Failure;
-use crate::cli::output::{is_terminal, print};
+use crate::cli::output::{is_terminal, note, print};
 use crate::cli::progress::Progress;
 use crate::cli::table::Count;
 use crate::cli::transfers::{self, LOG_INTERVAL};
@@ -33,16 +34,43 @@ pub(in crate::cli) fn wait(args: &WaitArgs, timeout: Duration) -> Result<(), Fai
         }
         status => status?,
     };
-    follow(
-        &client,
-        name,
-        status,
-        Some(timeout.saturating_sub(began.elapsed())),
-    )?;
+    let left = || timeout.saturating_sub(began.elapsed());
+    let status = follow(&client, name, status, Some(left()))?;
+    let has_sent = status.right == "write" && wait_sent(&client, name, left())?;
     if is_terminal() {
-        print(format!("OK (this node has caught up with {name})"))?;
+        let sent = if has_sent && others(&status).next().is_some() {
+            ", and has sent its writes"
+        } else {
+            ""
+        };
+        print(format!("OK (this node has caught up with {name}{sent})"))?;
     }
     Ok(())
+}
+
+/// Waits until another writer has this node's writes or, with none connected, the connected readers have. Returns `false` if the node
+/// cannot tell.
+fn wait_sent(client: &Client, name: &DatabaseName, timeout: Duration) -> Result<bool, Failure> {
+    let _progress = Progress::status("sending this node's writes");
+    let sent = in_steps(timeout, |time| {
+        let time = time.as_millis();
+        client.get_json::<Waited>(&format!(
+            "/v1/databases/{name}/wait?sent=true&readers=true&timeout_ms={time}"
+        ))
+    });
+    match sent {
+        Ok(_) => Ok(true),
+        // Releases up to 0.7.0 lack the parameter.
+        Err(error) if error.code() == Some(Code::BadRequest) => {
+            note(
+                "this node's release does not report whether it has sent its writes; upgrade it, or use --peer",
+            );
+            Ok(false)
+        }
+        Err(error) if error.code() == Some(Code::NotHeld) => Err(Failure::from(error)
+            .and("; the node keeps sending, so repeat the command with a longer --wait")),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Polls the subscription until it has caught up.

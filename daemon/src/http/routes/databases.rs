@@ -17,6 +17,7 @@ use crate::http::response::Reply;
 use crate::http::route::{Route, route};
 use crate::limits::{DEFAULT_WAIT_MS, MAX_HOLDERS, MAX_WAIT_MS};
 use crate::problem::Problem;
+use crate::service::groups::{Recipients, wait_sent};
 use crate::service::read::ReadResult;
 use crate::service::{ReadProblem, databases, partitions};
 
@@ -26,6 +27,11 @@ const SENT: Param = param(
     "sent",
     Flag,
     "On a peer: wait until other writers have all current writes",
+);
+const READERS: Param = param(
+    "readers",
+    Flag,
+    "With `sent`: if no other writer is connected, the connected readers suffice",
 );
 const PEER: Param = param("peer", Text, "Wait until this peer has all current writes");
 pub(super) const TIMEOUT: Param = param("timeout_ms", Number(0, MAX_WAIT_MS), "How long to wait");
@@ -42,7 +48,7 @@ pub(super) fn all() -> Vec<Route> {
         route("drop_database", Admin, routes!(drop_database)),
         route("wait", Read, routes!(wait))
             .with(CONSISTENCY)
-            .with(&[DOT, HOLDERS, PEER, SENT, TIMEOUT]),
+            .with(&[DOT, HOLDERS, PEER, SENT, READERS, TIMEOUT]),
     ]
 }
 
@@ -124,9 +130,16 @@ async fn wait(call: Call) -> Result<Response, ReadProblem> {
             let detail = "sent= cannot be combined with dot=, holders= or peer=";
             return Err(Problem::bad_request(detail).into());
         }
-        let waited =
-            crate::service::groups::wait_sent(&call.caller, &call.database()?, timeout).await?;
+        let recipients = if call.params.flag(READERS) {
+            Recipients::WritersOrReaders
+        } else {
+            Recipients::Writers
+        };
+        let waited = wait_sent(&call.caller, &call.database()?, recipients, timeout).await?;
         return Ok(Json(waited).into_response());
+    }
+    if call.params.flag(READERS) {
+        return Err(Problem::bad_request("readers= requires sent=true").into());
     }
     let Some(peer) = call.params.text(PEER) else {
         let waited = read.wait(call.params.required(DOT)?, holders, timeout);
