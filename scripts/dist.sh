@@ -43,6 +43,11 @@ units() {
     "$directory/kvdb.service" | put "$directory/kvdb-peer.service"
 }
 
+# Writes the user unit below $1, for a binary in $2.
+user_unit() {
+  sed "s|/usr/bin/kvdb|$2/kvdb|" "$repo/packaging/kvdb-peer.user.service" | put "$1/lib/systemd/user/kvdb-peer.service"
+}
+
 stage() {
   install -D -s --strip-program=$strip "$binary" "$name/bin/kvdb"
   "${kvdb[@]}" man "$name/share/man/man1"
@@ -51,6 +56,7 @@ stage() {
   "${kvdb[@]}" completions zsh | put "$name/share/zsh/site-functions/_kvdb"
   "${kvdb[@]}" completions fish | put "$name/share/fish/vendor_completions.d/kvdb.fish"
   units "$name" /usr/local/bin
+  user_unit "$name" /usr/local/bin
   install -D -m 0644 -t "$name/share/doc/kvdb/examples" "$repo"/packaging/{kvdb,peer}.toml
   cp -r --no-preserve=mode "$repo"/{*.md,LICENSE-*,docs,monitoring} "$name/share/doc/kvdb"
   "$repo/scripts/notices.sh" "$arch-unknown-linux-gnu" | put "$name/share/doc/kvdb/THIRD-PARTY-NOTICES"
@@ -107,6 +113,7 @@ debian_package() {
   mv $root/usr/share/zsh/{site-functions,vendor-completions}
   rm -r "${root:?}/usr/lib"
   units $root /usr/bin
+  user_unit $root/usr /usr/bin
   install -D -m 0644 -t $root/etc/kvdb "$repo"/packaging/{kvdb,peer}.toml
   printf '%s\n' /etc/kvdb/{kvdb,peer}.toml >$root/DEBIAN/conffiles
   {

@@ -127,6 +127,20 @@ MAINPID=$service sh -ec "$(setting ExecReload)"
 stop_service
 [ -s "/var/lib/$(setting StateDirectory)/identity.key" ]
 
+# The user unit, run by an account with a home directory.
+unit=/usr/lib/systemd/user/kvdb-peer.service
+systemd-analyze verify --man=no --recursive-errors=no $unit
+install -d -o kvdb /run/home
+as_user=(env -i -C / HOME=/run/home NOTIFY_SOCKET=/run/notify setpriv --reuid kvdb --regid kvdb --clear-groups --no-new-privs)
+: >notifications
+"${as_user[@]}" sh -c "exec $(setting ExecStart)" >service.log 2>&1 &
+service=$!
+await grep READY=1 notifications
+"${as_user[@]}" /usr/bin/kvdb put /diary mine
+[[ $(/usr/bin/kvdb get /diary 2>&1) = *'is private'* ]]
+"${as_user[@]}" sh -ec "$(setting ExecReload | head -n 1)"
+stop_service
+
 dpkg --purge kvdb
 for path in /usr/bin/kvdb /etc/kvdb $unit; do [ ! -e "$path" ]; done
 [ -s /var/lib/kvdb/identity.key ]
@@ -136,4 +150,5 @@ tar -xf kvdb-*.tar.gz -C /usr/local --strip-components=1 --no-overwrite-dir
 has_notices /usr/local/share/doc/kvdb
 has_manual /usr/local/share/doc/kvdb
 systemd-analyze verify --man=no --recursive-errors=no /usr/local/lib/systemd/system/kvdb{,-peer}.service
+systemd-analyze verify --man=no --recursive-errors=no /usr/local/lib/systemd/user/kvdb-peer.service
 echo 'ok: the wheel, the Debian package and the tarball install and run'
