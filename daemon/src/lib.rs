@@ -12,6 +12,7 @@ pub mod limits;
 pub mod logging;
 pub mod problem;
 mod redis;
+mod rendezvous;
 pub mod run;
 mod service;
 pub mod testing;

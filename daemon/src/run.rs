@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hoarder::internal::{Parts, Role, StartFailure, Startup, is_in_use};
+use hoarder::internal::{ChosenPort, Parts, Role, StartFailure, Startup, is_in_use};
 use hoarder::join::{Bootstrap, Enrollment, JoinError};
 use hoarder::{DatabaseSettings, FleetError, Kvdb, MemberName, OptionsError, Serving};
 use kvdb::internal::AllowList;
@@ -24,6 +24,8 @@ use crate::config::{self, Config, DaemonConfig, DatabaseDefaults, Mode, default_
 use crate::http::{App, Server};
 use crate::limits::{FLEET_GOOD_BYE, WANTED_FILES};
 use crate::redis;
+use crate::rendezvous::{LocalNode, Published, write_private};
+use crate::service::private;
 
 /// The longest wait for the configured databases of a new fleet.
 const FOUNDING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,6 +33,8 @@ const FOUNDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A running daemon.
 pub struct Daemon {
+    /// Dropped first, while this node still has its directory and its port.
+    published: Option<Published>,
     kvdb: Kvdb,
     server: Server,
     redis: Option<redis::Server>,
@@ -38,6 +42,16 @@ pub struct Daemon {
     router: tokio_util::sync::DropGuard,
     /// `p2p.allow` at startup.
     allow: Option<BTreeSet<PeerId>>,
+    pub(crate) local_access: LocalAccess,
+}
+
+/// What the user who starts a node should know about the machine's other users.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LocalAccess {
+    Private,
+    /// The first start of a peer that needs no token.
+    NewlyOpen,
+    Other,
 }
 
 /// A startup failure. Nothing was modified unless the store's error says otherwise.
@@ -141,6 +155,12 @@ impl Daemon {
     pub async fn start_with(mut config: DaemonConfig) -> Result<Self, StartError> {
         want_files();
         // First the addresses, so that a conflict leaves the data directory untouched.
+        let default = config.base.http.listen;
+        let http_port = config.movable_ports.http.then(|| {
+            ChosenPort::for_http(&config.base.node.data_dir, default.ip(), default.port())
+        });
+        let port = http_port.as_ref().map_or(default.port(), |it| it.port);
+        config.base.http.listen.set_port(port);
         let address = config.base.http.listen;
         let no_http = |source| StartError::Http { address, source };
         let listener = TcpListener::bind(address).await.map_err(no_http)?;
@@ -162,7 +182,23 @@ impl Daemon {
             drop(kvdb.close_within(FLEET_GOOD_BYE).await);
             return Err(error);
         }
+        let is_private = match private::choose(kvdb.node(), config.private).await {
+            Ok(is_private) => is_private,
+            Err(cause) => {
+                drop(kvdb.close_within(FLEET_GOOD_BYE).await);
+                return Err(StartError::Standalone { cause });
+            }
+        };
         let app = App::configured(&kvdb, &config);
+        let keyring = &app.service.tokens.keyring;
+        let token = is_private.then(|| keyring.issue_private());
+        let local_access = if is_private {
+            LocalAccess::Private
+        } else if started.is_new_peer && keyring.is_open() {
+            LocalAccess::NewlyOpen
+        } else {
+            LocalAccess::Other
+        };
         app.create_databases(databases.clone());
         if started.is_founder {
             await_databases(&kvdb, databases).await;
@@ -191,7 +227,16 @@ impl Daemon {
         let server = Server::start_with(listener, app, config.tls).map_err(no_http)?;
         let tls = server.tls.as_ref().map(watch::Sender::subscribe);
         let redis = redis.map(|listener| listener.serve(jobs, Arc::clone(&server.slots), tls));
+        http_port.iter().for_each(ChosenPort::save);
+        let published = publish(&LocalNode {
+            directory: kvdb.node().data_dir().to_owned(),
+            url: local_url(&server.url()),
+            has_moved: address != default,
+            token,
+        });
         Ok(Self {
+            published,
+            local_access,
             kvdb,
             server,
             redis,
@@ -283,12 +328,28 @@ impl Daemon {
     /// # Errors
     /// When the node's last sync failed.
     pub async fn stop(self) -> Result<(), CloseError> {
+        drop(self.published);
         // The HTTP server waits for all connection slots, including those of Redis clients.
         drop(self.redis);
         self.server.stop().await;
         drop(self.router);
         self.kvdb.close_within(FLEET_GOOD_BYE).await
     }
+}
+
+/// The URL at which the programs of this machine reach a server.
+pub(crate) fn local_url(url: &str) -> String {
+    url.replace("//0.0.0.0:", "//127.0.0.1:")
+        .replace("//[::]:", "//[::1]:")
+}
+
+/// A start must work on a full disk, so a failure is only logged.
+fn publish(node: &LocalNode) -> Option<Published> {
+    node.publish().unwrap_or_else(|error| {
+        let directory = node.directory.display();
+        tracing::error!(%error, "cannot write to {directory}, so the CLI finds neither this node nor its token; free some space there, and restart the node");
+        None
+    })
 }
 
 async fn bind_redis(
@@ -334,6 +395,7 @@ fn startup(config: &mut DaemonConfig) -> Startup {
         bootstrap: config.bootstrap.take(),
         member: fleet.map(|it| it.options.clone()),
         is_peer: config.mode == Mode::Peer,
+        may_change_port: config.movable_ports.p2p,
         trash: config.trash,
         settings: configured.map(|it| DatabaseSettings {
             holders: it.holders,
@@ -458,21 +520,13 @@ pub async fn init(data_dir: &Path, file: Option<&Path>) -> Result<(PeerId, PathB
     let node = Node::open(NodeOptions::new(&data_dir)).await?;
     let peer = node.peer_id();
     drop(node.close().await);
-    write_new(&file, &config::template(&data_dir)).map_err(|source| InitError::Write {
-        path: file.clone(),
-        source,
-    })?;
+    // The file will hold secrets.
+    let written = write_private(&file, &config::template(&data_dir));
+    written
+        .and_then(|it| it.sync_all())
+        .map_err(|source| InitError::Write {
+            path: file.clone(),
+            source,
+        })?;
     Ok((peer, file))
-}
-
-/// Writes a file that must not be there yet, for its owner only: it will hold secrets.
-fn write_new(path: &Path, text: &str) -> std::io::Result<()> {
-    use std::io::Write as _;
-    let mut options = std::fs::OpenOptions::new();
-    options.write(true).create_new(true);
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    let mut file = options.open(path)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()
 }

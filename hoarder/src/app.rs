@@ -8,6 +8,7 @@ mod error;
 #[cfg(feature = "json")]
 mod json;
 mod portable;
+mod ports;
 mod role;
 mod salvage;
 mod startup;
@@ -36,6 +37,7 @@ use error::Because as _;
 pub use error::Error;
 #[cfg(feature = "json")]
 pub use json::Json;
+pub use ports::{ChosenPort, is_running};
 use kvdb::internal::sharing::Subscribed;
 #[doc(inline)]
 pub use kvdb_db::{Change, Db, DbError, ErrorKind, Update};

@@ -43,7 +43,7 @@ mod types;
 /// Items for the other crates of this workspace. They are not part of the API, and any release may change them.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::app::{Role, StartFailure, Started, Startup, is_in_use};
+    pub use crate::app::{ChosenPort, Role, StartFailure, Started, Startup, is_in_use, is_running};
     pub use crate::counter::{Add, CounterError, CounterWriter};
     pub use crate::driver::ZoneSetting;
     pub use crate::fleet::tolerance::LeastTolerance;

@@ -1,6 +1,6 @@
 // Starts the console, and keeps checking that the node responds and accepts the token.
 
-import { hasCode } from "./api/http.js";
+import { hasCode, token } from "./api/http.js";
 import { readGrant, Session } from "./api/session.js";
 import { describe, toasts } from "./components/feedback.js";
 import { applyTheme } from "./components/theme.js";
@@ -44,6 +44,15 @@ async function check() {
   }
 }
 
+/** `kvdb console` passes a private node's token in the fragment, which must not stay in the address bar. */
+function adoptToken() {
+  const secret = new URLSearchParams(location.hash.slice(1)).get("token");
+  if (!secret) return;
+  if (/^kvdb_[0-9a-f]+$/.test(secret)) token.set(secret);
+  history.replaceState(null, "", location.pathname + location.search);
+}
+
+adoptToken();
 applyTheme();
 document.body.append(banner, toasts);
 poll(check, CHECK_PAUSE_MS, new AbortController().signal);

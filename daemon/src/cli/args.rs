@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand};
 
 use super::{
-    backup, batch, car, compact, counter, dag, database, export, fleet, groups, help, import,
-    invite, key, lint, list, lock, node, purge, quarantine, recover, relay, replicas, resolve,
-    salvage, serve, server_flags, siblings, status, test_cluster, token, trash, tree, undo, verify,
-    wait, watch,
+    backup, batch, car, compact, console, counter, dag, database, export, fleet, groups, help,
+    import, invite, key, lint, list, lock, node, purge, quarantine, recover, relay, replicas,
+    resolve, salvage, serve, server_flags, siblings, status, test_cluster, token, trash, tree,
+    undo, verify, wait, watch,
 };
 
 /// kvdb: a replicated key-value store for path-shaped keys
@@ -109,6 +109,8 @@ pub(super) enum Command {
     Dag(car::DagCommand),
     /// Show the node's addresses, databases and peers
     Status(status::StatusArgs),
+    /// Open the node's web console in a browser, signed in if it is your private peer
+    Console(console::ConsoleArgs),
     /// List the connected peers or those that history is kept for, or connect to one
     Peers(node::PeersArgs),
     /// Create, list or revoke API tokens

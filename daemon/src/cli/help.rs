@@ -14,7 +14,7 @@ const GROUPS: &[(&str, &str)] = &[
     ("Databases", "db databases drop heads dag"),
     ("Backup", "trash undo backup restore export import"),
     ("Maintenance", "verify compact quarantine salvage"),
-    ("Setup", "init run token completions man"),
+    ("Setup", "init run token console completions man"),
     ("Testing", "lint test-cluster"),
 ];
 
@@ -50,7 +50,7 @@ fn page(command: Command) -> Command {
         .mut_subcommands(page);
     let shown = match command.get_name() {
         "up" => [COMMON_SETTINGS, JOIN_SETTINGS].concat(),
-        "peer" => [COMMON_SETTINGS, &["p2p.relay_address", "p2p.upnp"]].concat(),
+        "peer" => [COMMON_SETTINGS, &["http.private", "p2p.relay_address", "p2p.upnp"]].concat(),
         "move" => vec!["data_dir", "store.directories"],
         _ => return command,
     };
@@ -115,7 +115,10 @@ pub(super) const PEER: &str = "\
 The data directory defaults to $XDG_DATA_HOME/kvdb or ~/.local/share/kvdb. The settings are those of
 `kvdb run --help`, but p2p.allow is empty unless a network key is set. Of the fleet settings, only the name applies.
 
-Several peers on one host each need their own --data-dir, --http-listen and --p2p-listen.
+Every user of the machine has full access, unless you pass --private.
+
+Several peers on one host each need their own --data-dir. If a port that you have not set is in use,
+the peer takes another one, and keeps it. The CLI follows only the peer of the default directory there.
 
 Examples:
   kvdb peer    # then, in another terminal: kvdb share notes

@@ -8,6 +8,7 @@ mod backup;
 mod batch;
 mod car;
 mod compact;
+mod console;
 mod counter;
 mod dag;
 mod database;
@@ -142,6 +143,7 @@ fn execute(command: Command) -> Result<ExitCode, Failure> {
             Some(name) => partitions::show(name, &args.show),
             None => status::status(&args.show),
         },
+        Command::Console(args) => console::console(&args),
         Command::Peers(args) => match &args.known {
             Some(name) => quarantine::known_peers(name, args.forget.as_deref(), &args.show),
             None => node::peers(&args),

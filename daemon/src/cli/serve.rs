@@ -311,6 +311,7 @@ async fn serve(config: DaemonConfig, reloader: Reloader, log: Arc<Queue>) -> Res
     let peer = daemon.node().peer_id();
     let redis = daemon.redis_address().map(tracing::field::display);
     tracing::info!(%url, redis, %peer, listen = ?daemon.node().listen_addresses(), "started");
+    welcome::log_access(&daemon);
     // For scripts that wait for it. The reader may be gone or stalled.
     let greeting = welcome::greeting(&daemon, reloader.args.mode);
     let ready = format!("ready {url} {peer}\n{greeting}");

@@ -10,24 +10,40 @@ use kvdb_client::{Client, Database};
 use super::durations::duration;
 use super::failure::Failure;
 use super::shell::flag;
+use crate::config::Settings;
 use crate::limits::WORK_TIMEOUT;
+use crate::rendezvous::LocalNode;
 
 const DEFAULT_SERVER: &str = "http://127.0.0.1:7070";
 const DEFAULT_DATABASE: &str = "default";
 /// How long a request is repeated while a node refuses it as `not_ready`, as a member does just after a pause.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The node that runs in the default data directory, if it is private or has moved.
+fn default_node() -> Option<LocalNode> {
+    LocalNode::find(Settings::default().with_default_data_dir().data_dir()?)
+}
+
+/// The server of a command that names none.
+pub(super) fn default_server() -> String {
+    let moved = default_node().filter(|it| it.has_moved);
+    moved.map_or_else(|| DEFAULT_SERVER.to_owned(), |it| it.url)
+}
+
+/// The user's private node at this URL. It is in the default data directory, or in that of `KVDB_DATA_DIR`.
+pub(super) fn private_node(url: &str) -> Option<LocalNode> {
+    let named = std::env::var_os("KVDB_DATA_DIR").and_then(|it| LocalNode::find(it.as_ref()));
+    let mut nodes = named.into_iter().chain(default_node());
+    nodes.find(|node| node.token.is_some() && node.url == url.trim_end_matches('/'))
+}
+
 /// Where the node is.
 #[derive(Args)]
 pub(super) struct ServerArgs {
-    /// The node's URL or HOST:PORT, or several separated by commas for failover
-    #[arg(
-        long,
-        env = "KVDB_SERVER",
-        default_value = DEFAULT_SERVER,
-        value_name = "URL,..."
-    )]
-    pub(super) server: String,
+    /// The node's URL or HOST:PORT, or several separated by commas for failover [default: http://127.0.0.1:7070, or your peer's URL if that port was in use]
+    #[arg(long, env = "KVDB_SERVER", value_name = "URL,...")]
+    #[expect(clippy::doc_markdown, reason = "the help is plain text")]
+    server: Option<String>,
     /// Bearer token; prefer the variable, because other local users can see flags
     #[arg(long, env = "KVDB_TOKEN", hide_env_values = true)]
     pub(super) token: Option<String>,
@@ -43,7 +59,7 @@ impl ServerArgs {
     pub(super) fn one(&self) -> Result<&Self, Failure> {
         let several =
             || Failure::bad_input("this command acts on one node; pass a single URL to --server");
-        if self.server.contains(',') {
+        if self.count() > 1 {
             Err(several())
         } else {
             Ok(self)
@@ -51,11 +67,14 @@ impl ServerArgs {
     }
 
     pub(super) fn count(&self) -> usize {
-        self.server.split(',').count()
+        self.server.as_ref().map_or(1, |it| it.split(',').count())
     }
 
-    pub(super) fn client(&self) -> Result<Client, Failure> {
-        let client = Client::new(self.server.split(',').map(|server| {
+    pub(super) fn urls(&self) -> Vec<String> {
+        let Some(servers) = &self.server else {
+            return vec![default_server()];
+        };
+        let url = |server: &str| {
             let has_scheme = server.contains(":/");
             let scheme = if server.contains(':') && !has_scheme {
                 self.tls.scheme()
@@ -63,16 +82,25 @@ impl ServerArgs {
                 ""
             };
             format!("{scheme}{}", server.trim())
-        }))?
-        .with_tls(self.tls.options()?);
+        };
+        servers.split(',').map(url).collect()
+    }
+
+    pub(super) fn client(&self) -> Result<Client, Failure> {
+        let urls = self.urls();
+        // A client sends its token to all its servers.
+        let token = self.token.clone().or_else(|| match &urls[..] {
+            [url] => private_node(url)?.token,
+            _ => None,
+        });
+        let client = Client::new(urls)?.with_tls(self.tls.options()?);
         let client = self
             .max_delay
             .into_iter()
             .fold(client, Client::with_max_delay);
         let client = client.retrying_not_ready(NOT_READY_TIMEOUT);
         client.choose_fleet()?;
-        Ok(self
-            .token
+        Ok(token
             .iter()
             .fold(client, |client, token| client.with_token(token)))
     }
@@ -104,9 +132,7 @@ impl ClientArgs {
         if self.db.as_str() != DEFAULT_DATABASE || is_set("KVDB_DB") {
             flags.push(flag("db", self.db.as_str()));
         }
-        if self.server.server != DEFAULT_SERVER || is_set("KVDB_SERVER") {
-            flags.push(flag("server", &self.server.server));
-        }
+        flags.extend(self.server.server.iter().map(|it| flag("server", it)));
         flags.extend(self.server.tls.flags());
         flags
     }

@@ -20,7 +20,7 @@ use super::faults::{ConfigError, Faults};
 use super::schema::{History, Http, P2p, Settings, Store};
 use super::setting::{RawToken, Setting};
 use super::validated::{
-    Config, DaemonConfig, DatabaseDefaults, FleetConfig, HttpConfig, Scope, Token,
+    Config, DaemonConfig, DatabaseDefaults, FleetConfig, HttpConfig, MovablePorts, Scope, Token,
 };
 use super::{dial, fleet, log};
 use crate::limits::MIN_TOKEN_BYTES;
@@ -53,6 +53,12 @@ impl Settings {
         };
         settings.store.quotas_mib = self.store.quotas_mib;
         settings.node.data_dir.given = Some(directory.to_owned());
+        let mut faults = Faults::default();
+        if let Some(private) = settings.http.private.given {
+            let problem = "applies only to the kvdb program; an embedded node needs http.tokens instead";
+            faults.add(&settings.http.private, private, problem);
+        }
+        faults.finish()?;
         settings.resolve()
     }
 
@@ -111,6 +117,11 @@ impl Settings {
             tls: super::tls::resolve(&self.http, &mut faults, &mut warnings),
             allowed_origins: faults.parse_all(&self.http.allowed_origins, WANTED_ORIGIN),
             require_tokens: self.http.require_tokens.get(),
+            private: self.http.private.given,
+            movable_ports: MovablePorts {
+                http: mode == Mode::Peer && self.http.listen.given.is_none(),
+                p2p: mode == Mode::Peer && self.p2p.listen.given.is_none(),
+            },
             trust_tokens_offline: self.http.trust_tokens_offline.get(),
             trash: self.store.trash.given,
             durability: barrier,

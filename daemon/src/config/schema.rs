@@ -55,6 +55,9 @@ settings! {
         /// Refuse clients without a token even if http.tokens is empty.
         /// Allows a non-loopback address with only the tokens from `kvdb token create`.
         require_tokens: bool, default(false);
+        /// Keep the machine's other users out, also of Redis; remembered until --private false.
+        /// Each start writes a new token to the file `token` in the data directory, where the CLI finds it.
+        private: bool, switch("private"), example("true");
         /// Accept a fleet's stored tokens while this member is cut off.
         /// A revoked token can then write here until the revocation arrives.
         trust_tokens_offline: bool, default(false);

@@ -25,6 +25,9 @@ pub struct DaemonConfig {
     pub(crate) durability: Option<hoarder::Durability>,
     pub(crate) tls: Option<super::TlsConfig>,
     pub(crate) require_tokens: bool,
+    /// `None` keeps the directory's last choice.
+    pub(crate) private: Option<bool>,
+    pub(crate) movable_ports: MovablePorts,
     pub(crate) trust_tokens_offline: bool,
     pub(crate) allowed_origins: Vec<super::Origin>,
     pub(crate) redis: Option<super::RedisConfig>,
@@ -56,6 +59,8 @@ impl From<Config> for DaemonConfig {
             durability: None,
             tls: None,
             require_tokens: false,
+            private: None,
+            movable_ports: MovablePorts::default(),
             trust_tokens_offline: false,
             allowed_origins: Vec::new(),
             redis: None,
@@ -71,6 +76,13 @@ impl From<Config> for DaemonConfig {
             quotas: BTreeMap::new(),
         }
     }
+}
+
+/// The ports of `kvdb peer` that no setting names. The peer takes another one if such a port is in use.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct MovablePorts {
+    pub(crate) http: bool,
+    pub(crate) p2p: bool,
 }
 
 /// A node's validated configuration.

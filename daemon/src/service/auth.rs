@@ -375,6 +375,11 @@ impl Caller {
                 tokens.iter().try_for_each(|it| it.check_valid())?;
                 return Ok(&agent::AGENT);
             }
+            Identity::MissingToken | Identity::UnknownToken if self.service.tokens.keyring.is_private() => (
+                Code::Unauthorized,
+                "this node is private, and the request has no valid token; use the current one from the file `token` in its data directory \
+                 (for the CLI, set KVDB_TOKEN) or, if another user runs it, start your own with `kvdb peer`",
+            ),
             Identity::MissingToken => (
                 Code::Unauthorized,
                 "missing token; send an Authorization: Bearer header, or set KVDB_TOKEN for the CLI",

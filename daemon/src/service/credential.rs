@@ -25,6 +25,10 @@ pub(super) fn digest(secret: &str) -> Digest {
     Sha256::digest(secret).into()
 }
 
+pub(super) fn new_secret() -> String {
+    format!("{SECRET_PREFIX}{}", hex::encode(rand::random::<[u8; 32]>()))
+}
+
 pub(super) fn unix_ms() -> u64 {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default();
     now.as_millis().try_into().unwrap_or(u64::MAX)
@@ -38,6 +42,8 @@ pub(super) enum Source {
     Config,
     Node,
     Fleet,
+    /// The token of a private node's user, which lasts for one run.
+    Private,
 }
 
 #[derive(Debug)]

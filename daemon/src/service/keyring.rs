@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 
-use super::credential::{Credential, Digest, Source, digest};
+use super::credential::{Credential, Digest, Source, digest, new_secret};
 use super::grant::Grant;
 use crate::config::Token;
 
@@ -53,6 +53,19 @@ impl Keyring {
         if !tokens.is_empty() {
             self.require_tokens();
         }
+    }
+
+    /// Closes the API, and returns the secret of a new token with full access. The token is not stored.
+    pub(crate) fn issue_private(&self) -> String {
+        let secret = new_secret();
+        let token = Credential::new("(private)".into(), Source::Private, Grant::full());
+        self.replace(Source::Private, vec![(digest(&secret), token)]);
+        self.require_tokens();
+        secret
+    }
+
+    pub(super) fn is_private(&self) -> bool {
+        self.tokens.read().contains_key(&Source::Private)
     }
 
     /// Replaces the tokens of one source, and revokes those that are gone or changed.

@@ -33,6 +33,7 @@ pub(crate) mod page;
 pub(crate) mod partitions;
 pub(crate) mod pattern_watch;
 mod peer_text;
+pub(crate) mod private;
 pub(crate) mod purge;
 mod quota;
 mod reach;

@@ -22,6 +22,7 @@ use super::credential::{Credential, Digest, Source};
 use super::errors::blocking;
 use super::errors::in_registry;
 use super::keyring::Keyring;
+use super::private;
 use crate::config::Token;
 use crate::limits::{MAX_TOKEN_LOOKUPS, REVOCATION_GRACE, TOKEN_SYNC_TIMEOUT};
 use crate::problem::{Code, Problem};
@@ -264,7 +265,11 @@ impl TokenStore {
     fn load_node(&self) -> Result<(), ReadError> {
         let mut known = self.records.lock();
         let records = self.node.local_records();
-        if records.is_err() {
+        // Also without the daemon, which issues a private node's token, that node stays closed.
+        if !records
+            .as_ref()
+            .is_ok_and(|it| !it.contains_key(private::RECORD))
+        {
             self.keyring.require_tokens();
         }
         self.load(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kvdb_client::api;
 
 use super::auth::Caller;
-use super::credential::{Credential, Digest, SECRET_PREFIX, Source, digest, unix_ms};
+use super::credential::{Credential, Digest, Source, digest, new_secret, unix_ms};
 use super::grant::Grant;
 use crate::config::Scope;
 use crate::limits::{MAX_TOKEN_NAME_BYTES, MAX_TOKENS, MAX_TTL_MS};
@@ -41,7 +41,7 @@ pub(crate) async fn create(
     // The sync may have brought the creator's own revocation.
     admin.check_valid()?;
     let expired = make_space(&store.keyring.all(), &token)?;
-    let secret = format!("{SECRET_PREFIX}{}", hex::encode(rand::random::<[u8; 32]>()));
+    let secret = new_secret();
     let first = store.is_unused();
     let stored = store.change(token.source, Some((digest(&secret), &token)), &expired);
     stored.await.map_err(|mut problem| {
@@ -167,6 +167,11 @@ pub(crate) async fn revoke(
     if digests(&revoked, Source::Config).next().is_some() {
         return Err(Problem::bad_request(format!(
             "{name} is in this node's configuration; remove it there and send SIGHUP"
+        )));
+    }
+    if digests(&revoked, Source::Private).next().is_some() {
+        return Err(Problem::bad_request(format!(
+            "{name} is the token of --private, and ends when this node stops; restart the node to replace it"
         )));
     }
     let full = |(_, token): &(Digest, Arc<Credential>)| token.has_full_access();

@@ -140,7 +140,7 @@ impl Builder {
     }
 
     /// Sets the address for peers, over TCP and QUIC. The default is `0.0.0.0:7071`, and for a standalone peer also
-    /// `[::]:7071`. An edge replica only dials.
+    /// `[::]:7071`. If that port is in use, a [sharing](Self::sharing) node takes another one, and keeps it. An edge replica only dials.
     pub fn listen(mut self, address: SocketAddr) -> Self {
         self.listen = Some(address);
         self
@@ -230,6 +230,7 @@ impl Builder {
         let startup = Startup {
             node: self.config,
             release_timeout: RELEASE_TIMEOUT,
+            may_change_port: self.is_peer && self.listen.is_none() && bootstrap.is_none(),
             member: bootstrap.is_some().then_some(self.options),
             bootstrap,
             is_peer: self.is_peer,

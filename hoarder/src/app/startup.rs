@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kvdb::{NetworkError, Node, NodeConfig, OpenError, StoreOpenError};
 
-use super::Kvdb;
+use super::{ChosenPort, Kvdb};
 use crate::driver::{Imports, MemberSetup, ZoneSetting};
 use crate::group::Groups;
 use crate::handle::Barrier;
@@ -19,6 +19,9 @@ use crate::{
 };
 use kvdb::internal::sharing::restrict_offline;
 
+/// How often a start chooses again, because a peer that starts at the same time has taken its port.
+const MAX_PORT_RACES: usize = 8;
+
 /// How to start a node. The directory of an edge replica always starts as one.
 #[derive(Debug)]
 pub struct Startup {
@@ -32,6 +35,8 @@ pub struct Startup {
     pub member: Option<Options>,
     /// The node runs as `kvdb peer`. Its directory is then marked, so that it can later enter a fleet only with `--leave-peers`.
     pub is_peer: bool,
+    /// The node is a peer with the default listen addresses, and so takes another port if its own is in use.
+    pub may_change_port: bool,
     /// Turns a standalone node's trash on or off. By default, a peer has one, and any other node keeps what its store has.
     pub trash: Option<bool>,
     /// The settings of the standalone databases that a fleet takes over.
@@ -53,6 +58,8 @@ pub struct Started {
     pub kvdb: Kvdb,
     /// The node has founded or formed its fleet in this run.
     pub is_founder: bool,
+    /// The node runs as `kvdb peer` for the first time.
+    pub is_new_peer: bool,
     /// Present if the node has joined by the fleet's secret, and may still have to remove the member that it replaces.
     pub replacement: Option<Replacement>,
 }
@@ -86,7 +93,6 @@ impl Startup {
     pub async fn run(mut self) -> Result<Started, StartFailure> {
         self.check_durability()?;
         let directory = &self.node.base.data_dir;
-        let began = driver::now();
         // Networking waits for the access rules, except on a node that has yet to join: it needs the network to be admitted.
         let has_joined = self.bootstrap.is_none() || Enrollment::exists(directory);
         self.node.await_access =
@@ -99,18 +105,32 @@ impl Startup {
             let cause = cause.to_owned();
             return Err(FleetError::Start { cause }.into());
         }
-        let node = loop {
-            match Node::open_with(self.node.clone()).await {
-                Err(error) if is_in_use(&error) && began.elapsed() < self.release_timeout => {}
-                opened => break opened?,
-            }
-            tokio::time::sleep(RETRY_DELAY).await;
-        };
+        let node = Box::pin(self.open()).await?;
         let started = Box::pin(self.start(node.clone())).await;
         if started.is_err() {
             drop(node.close().await);
         }
         started
+    }
+
+    async fn open(&self) -> Result<Node, OpenError> {
+        let began = driver::now();
+        let mut races = 0;
+        loop {
+            let mut config = self.node.clone();
+            let network = config.base.network.as_mut().filter(|_| self.may_change_port);
+            let port = network.and_then(|it| ChosenPort::for_peers(&self.node.base.data_dir, it));
+            match Node::open_with(config).await {
+                Ok(node) => {
+                    port.iter().for_each(ChosenPort::save);
+                    return Ok(node);
+                }
+                Err(OpenError::Network(NetworkError::PortTaken { .. })) if port.is_some() && races < MAX_PORT_RACES => races += 1,
+                Err(error) if is_in_use(&error) && began.elapsed() < self.release_timeout => {}
+                Err(error) => return Err(error),
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
     }
 
     fn check_durability(&self) -> Result<(), FleetError> {
@@ -197,15 +217,15 @@ impl Startup {
                 .await
                 .map_err(|cause| FleetError::Start { cause })?;
         }
-        if self.is_peer && fleet.is_none() && replica.is_none() {
-            mark_peer(node.clone()).await;
-        }
+        let is_peer = self.is_peer && fleet.is_none() && replica.is_none();
+        let is_new_peer = is_peer && mark_peer(node.clone()).await;
         let mut kvdb = Kvdb::assemble(node, fleet, replica);
         kvdb.groups = groups;
         kvdb.databases.durability = self.durability;
         Ok(Started {
             kvdb,
             is_founder: is_new && !is_invited,
+            is_new_peer,
             replacement,
         })
     }

@@ -33,8 +33,8 @@ REPLICA_FILE = "replica.state"
 MEMBER_FILES = ("fleet.state", "fleet.roster")
 # The node's entries in its directory (docs/reference/formats.md), and their drafts.
 OWN_FILES = (
-    r"(store|identity|peers|holders|purges|shards|drops|(fleet|watch)-time|replica|rebase|excluded|salvage|backup-view)"
-    r"(\.(key|state|past|new))?"
+    r"(store|identity|peers|holders|purges|shards|drops|(fleet|watch)-time|replica|rebase|excluded|salvage|backup-view"
+    r"|token|running)(\.(key|state|past|new))?"
 )
 # With such an invitation, `kvdb up` would add a member to the fleet. The CBOR array of hoarder/proto/src/join/token.rs
 # begins with the secret, the issuer and the role.
@@ -161,8 +161,9 @@ def start_peer(
 ) -> NodeClient:
     """Starts a standalone peer, which admits no node without a ticket, and returns its client. Otherwise it is like `start`.
 
-    `listen` is the IP address and port for other peers; by default port 7071 on all interfaces. Peers on other networks
-    connect through `relay`, the address that `kvdb relay` prints, or through a port that `upnp` maps on the router.
+    `listen` is the IP address and port for other peers; by default port 7071 on all interfaces, or another port if that
+    is in use. Peers on other networks connect through `relay`, the address that `kvdb relay` prints, or through a port
+    that `upnp` maps on the router.
     `name` is what they call this peer; by default the host name.
     `durability` is the default of all writes. With `require(2)`, a write waits until a second subscriber has it on disk.
     """

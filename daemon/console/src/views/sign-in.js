@@ -22,7 +22,9 @@ export function signIn() {
     muted(
       "The token stays in this tab. An administrator can create one with ",
       h("code", {}, "kvdb token create"),
-      ".",
+      ". On a private peer, run ",
+      h("code", {}, "kvdb console"),
+      " instead.",
     ),
   );
   const dialog = h("dialog", { class: "sign-in", "aria-label": "Sign in", closedby: "none" }, form);

@@ -13,6 +13,8 @@ const DAY_MS = 86_400_000;
 const OPEN_API =
   "This API is open: anyone who can reach it may read, write and administer. " +
   "To require tokens, run `kvdb token create root --scope read,write,admin --require-tokens`.";
+/** @type {Record<string, string>} The sources whose tokens cannot be revoked. */
+const FIXED = { config: "in the configuration", private: "until the node stops" };
 
 /**
  * @typedef {{name: string, scopes: string[], database: string | null, prefix: string | null,
@@ -38,7 +40,7 @@ export function tokensPage({ session, signal }) {
         database ?? NONE,
         printable(prefix ?? NONE),
         expires_ms === null ? NONE : date(expires_ms),
-        source === "config" ? muted("in the configuration") : button("Revoke", () => confirmRevoke(name), "danger"),
+        FIXED[source] ? muted(FIXED[source]) : button("Revoke", () => confirmRevoke(name), "danger"),
       ],
     }));
     const create = button("New token", () => openCreator(created), "primary");

@@ -53,7 +53,7 @@ impl Caller {
         };
         Some(match token.source {
             Source::Open => Voucher::Open(()),
-            Source::Config | Source::Node => Voucher::Local(()),
+            Source::Config | Source::Node | Source::Private => Voucher::Local(()),
             Source::Fleet => Voucher::Fleet(
                 self.service
                     .tokens
