@@ -7,6 +7,7 @@ mod database;
 mod error;
 #[cfg(feature = "json")]
 mod json;
+mod name;
 mod portable;
 mod ports;
 mod role;
@@ -37,10 +38,10 @@ use error::Because as _;
 pub use error::Error;
 #[cfg(feature = "json")]
 pub use json::Json;
-pub use ports::{ChosenPort, is_running};
 use kvdb::internal::sharing::Subscribed;
 #[doc(inline)]
 pub use kvdb_db::{Change, Db, DbError, ErrorKind, Update};
+pub use ports::{ChosenPort, is_running};
 pub use role::Role;
 pub use startup::{StartFailure, Started, Startup, is_in_use};
 pub use watch::{Event, Start};

@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use hoarder::MemberName;
 use hoarder::internal::ZoneSetting;
 use hoarder::join::{Bootstrap, Seed};
 use kvdb::limits::MAX_SHARDS;
@@ -55,7 +56,8 @@ impl Settings {
         settings.node.data_dir.given = Some(directory.to_owned());
         let mut faults = Faults::default();
         if let Some(private) = settings.http.private.given {
-            let problem = "applies only to the kvdb program; an embedded node needs http.tokens instead";
+            let problem =
+                "applies only to the kvdb program; an embedded node needs http.tokens instead";
             faults.add(&settings.http.private, private, problem);
         }
         faults.finish()?;
@@ -140,12 +142,7 @@ impl Settings {
             database_labels: faults.count(&self.http.metrics_databases),
             bootstrap,
             mode,
-            member_name: self
-                .fleet
-                .name
-                .given
-                .as_ref()
-                .and_then(|name| faults.parse(&self.fleet.name, name, "not a member name")),
+            member_name: name(&self.fleet.name, &mut faults),
             replace_by_name: self.fleet.replace_by_name.get(),
             zone: match &self.fleet.zone.given {
                 None => ZoneSetting::Keep,
@@ -203,6 +200,12 @@ impl Settings {
             })
             .collect()
     }
+}
+
+fn name(setting: &Setting<String>, faults: &mut Faults) -> Option<MemberName> {
+    let text = setting.given.as_ref()?;
+    let reject = |problem| faults.add(setting, format!("{text:?}"), problem);
+    MemberName::parse_with_advice(text).map_err(reject).ok()
 }
 
 /// The durability on the local disk, and the barrier after it.

@@ -177,7 +177,7 @@ impl Builder {
     /// As [`name`](Self::name), from text such as `shop-1`.
     pub fn named(mut self, name: &str) -> Self {
         let invalid = |error| ErrorKind::Invalid.because(format!("name {name:?}: {error}"));
-        self.name = Some(name.parse().map_err(invalid));
+        self.name = Some(MemberName::parse_with_advice(name).map_err(invalid));
         self
     }
 

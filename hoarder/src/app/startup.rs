@@ -118,14 +118,22 @@ impl Startup {
         let mut races = 0;
         loop {
             let mut config = self.node.clone();
-            let network = config.base.network.as_mut().filter(|_| self.may_change_port);
+            let network = config
+                .base
+                .network
+                .as_mut()
+                .filter(|_| self.may_change_port);
             let port = network.and_then(|it| ChosenPort::for_peers(&self.node.base.data_dir, it));
             match Node::open_with(config).await {
                 Ok(node) => {
                     port.iter().for_each(ChosenPort::save);
                     return Ok(node);
                 }
-                Err(OpenError::Network(NetworkError::PortTaken { .. })) if port.is_some() && races < MAX_PORT_RACES => races += 1,
+                Err(OpenError::Network(NetworkError::PortTaken { .. }))
+                    if port.is_some() && races < MAX_PORT_RACES =>
+                {
+                    races += 1;
+                }
                 Err(error) if is_in_use(&error) && began.elapsed() < self.release_timeout => {}
                 Err(error) => return Err(error),
             }
@@ -206,7 +214,7 @@ impl Startup {
                 wait_until_counted(fleet).await?;
             }
         } else if let Some(network) = &self.node.base.network {
-            let name = self.name.or_else(self.default_name);
+            let name = super::name::keep(node.clone(), self.name, self.default_name).await;
             let has_key = network.network_key.is_some();
             let salvage = std::sync::Arc::new(SalvageDirectory(node.clone()));
             let started = Groups::start(node.clone(), name, has_key, salvage).await;

@@ -11,6 +11,29 @@ use crate::PeerId;
 /// Trailing characters of the peer id in a qualified name.
 const SUFFIX_CHARS: usize = 6;
 
+/// Lower-case Latin letters with their usual spelling in ASCII. U+0308 is the diaeresis of a decomposed umlaut.
+const SPELLINGS: &[(&str, &str)] = &[
+    ("äæ", "ae"),
+    ("öøœ", "oe"),
+    ("ü", "ue"),
+    ("ß", "ss"),
+    ("àáâãåāăą", "a"),
+    ("çćč", "c"),
+    ("ďđð", "d"),
+    ("èéêëēėęě\u{308}", "e"),
+    ("ğ", "g"),
+    ("ìíîïīı", "i"),
+    ("ľł", "l"),
+    ("ñńň", "n"),
+    ("òóôõōő", "o"),
+    ("ř", "r"),
+    ("śşšș", "s"),
+    ("ţťț", "t"),
+    ("ùúûūůű", "u"),
+    ("ýÿ", "y"),
+    ("źżž", "z"),
+];
+
 /// A name that is safe in URLs, shells and terminals, and cannot be mistaken for a peer id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberName(String);
@@ -39,6 +62,42 @@ impl MemberName {
         label
             .get(..MAX_MEMBER_NAME_BYTES)
             .unwrap_or(label)
+            .parse()
+            .ok()
+    }
+
+    /// As [`str::parse`], for a name that a user has chosen.
+    ///
+    /// # Errors
+    /// A message with the rules, and with a similar valid name if there is one.
+    #[doc(hidden, alias = "internal")]
+    pub fn parse_with_advice(text: &str) -> Result<Self, String> {
+        text.parse().map_err(|error| {
+            let advice = Self::similar_to(text).map(|it| format!("; try {:?}", it.0));
+            format!("not a valid name ({error}){}", advice.unwrap_or_default())
+        })
+    }
+
+    /// `None` if the text has a letter without a known spelling in ASCII.
+    fn similar_to(text: &str) -> Option<Self> {
+        let mut name = String::new();
+        for c in text.chars() {
+            let is_spelled =
+                |(letters, _): &&(&str, &str)| c.to_lowercase().any(|it| letters.contains(it));
+            match SPELLINGS.iter().find(is_spelled) {
+                Some((_, ascii)) => {
+                    let (first, rest) = ascii.split_at(usize::from(c.is_uppercase()));
+                    name.extend([&first.to_uppercase(), rest]);
+                }
+                None if c.is_ascii_alphanumeric() || "._-".contains(c) => name.push(c),
+                None if c.is_alphanumeric() => return None,
+                None if c.is_whitespace() && !name.ends_with('-') => name.push('-'),
+                None => {}
+            }
+        }
+        let name = name.trim_matches(['.', '_', '-']);
+        name.get(..MAX_MEMBER_NAME_BYTES)
+            .unwrap_or(name)
             .parse()
             .ok()
     }
@@ -164,6 +223,24 @@ mod tests {
         }
         assert_eq!(MemberName::of_host("db-1.example.org\n").unwrap().0, "db-1");
         assert_eq!(MemberName::of_host(&long).unwrap().0, long[1..]);
+    }
+
+    #[test]
+    fn error_suggests_a_similar_name_if_there_is_one() {
+        for (text, similar) in [
+            ("Büro", Some("Buero")),
+            ("Bu\u{308}ro", Some("Buero")),
+            ("Übersee", Some("Uebersee")),
+            (" Zoé's  laptop ", Some("Zoes-laptop")),
+            ("事务所1", None),
+            ("--", None),
+        ] {
+            let message = MemberName::parse_with_advice(text).unwrap_err();
+            let found = message
+                .split_once("; try ")
+                .map(|(_, it)| it.trim_matches('"'));
+            assert_eq!(found, similar, "{text}");
+        }
     }
 
     #[test]
