@@ -57,9 +57,7 @@ fn flags(command: &Command) -> impl Iterator<Item = String> {
 
 /// The parser's error as one line. Clap quotes the argument that it rejects, which may be a secret or a piece of one.
 pub(super) fn explain(error: &clap::Error, args: &[OsString]) -> String {
-    let has_invitation = args
-        .iter()
-        .any(|arg| arg.to_string_lossy().contains(INVITATION_PREFIX));
+    let has_invitation = args.iter().any(|arg| is_invitation(&arg.to_string_lossy()));
     let is_secret = has_invitation
         || args.get(1).is_some_and(|it| it == "subscribe")
         || args.iter().any(|arg| has_ticket(&arg.to_string_lossy()));
@@ -96,8 +94,12 @@ pub(super) fn explain(error: &clap::Error, args: &[OsString]) -> String {
     )
 }
 
+fn is_invitation(word: &str) -> bool {
+    word.to_ascii_lowercase().contains(INVITATION_PREFIX)
+}
+
 fn is_flag(word: &str) -> bool {
-    word.starts_with("--") && !word.contains(INVITATION_PREFIX) && !has_ticket(word)
+    word.starts_with("--") && !is_invitation(word) && !has_ticket(word)
 }
 
 fn one_line(error: &clap::Error, args: &[OsString]) -> String {

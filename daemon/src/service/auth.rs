@@ -375,11 +375,15 @@ impl Caller {
                 tokens.iter().try_for_each(|it| it.check_valid())?;
                 return Ok(&agent::AGENT);
             }
-            Identity::MissingToken | Identity::UnknownToken if self.service.tokens.keyring.is_private() => (
-                Code::Unauthorized,
-                "this node is private, and the request has no valid token; use the current one from the file `token` in its data directory \
+            Identity::MissingToken | Identity::UnknownToken
+                if self.service.tokens.keyring.is_private() =>
+            {
+                (
+                    Code::Unauthorized,
+                    "this node is private, and the request has no valid token; use the current one from the file `token` in its data directory \
                  (for the CLI, set KVDB_TOKEN) or, if another user runs it, start your own with `kvdb peer`",
-            ),
+                )
+            }
             Identity::MissingToken => (
                 Code::Unauthorized,
                 "missing token; send an Authorization: Bearer header, or set KVDB_TOKEN for the CLI",
@@ -415,7 +419,8 @@ impl Caller {
     /// Whether a text may be a secret, which must stay out of logs and errors.
     pub(crate) fn is_secret(&self, text: &str) -> bool {
         // Short texts with these prefixes are names.
-        let generated = [SECRET_PREFIX, "kvdb1_"].map(|prefix| text.contains(prefix));
+        let lower_case = text.to_ascii_lowercase();
+        let generated = [SECRET_PREFIX, "kvdb1_"].map(|prefix| lower_case.contains(prefix));
         (generated.contains(&true) && text.len() > 32)
             || self.service.tokens.keyring.find(text).is_some()
     }

@@ -27,7 +27,7 @@ const MIN_ID_CHARS: usize = 4;
 
 /// Whether a text has the start of a ticket, and so must stay out of logs and errors.
 pub(crate) fn has_ticket(text: &str) -> bool {
-    text.contains("kvdbticket")
+    text.to_ascii_lowercase().contains("kvdbticket")
 }
 
 /// The refusal of a change by a node that the group does not let write.

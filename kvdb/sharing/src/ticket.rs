@@ -66,9 +66,10 @@ impl Ticket {
     /// Whether a text looks like all or part of a ticket or an invitation, instead of a database name. Such a text may contain a secret, so
     /// it must not appear in messages.
     pub fn resembles(text: &str) -> bool {
-        text.contains(PREFIX)
-            || text.contains(CHARTERED_PREFIX)
-            || text.contains(INVITATION_PREFIX)
+        let lower_case = text.to_ascii_lowercase();
+        [PREFIX, CHARTERED_PREFIX, INVITATION_PREFIX]
+            .iter()
+            .any(|prefix| lower_case.contains(prefix))
             || DatabaseName::parse(text.trim()).is_err()
     }
 
@@ -129,7 +130,7 @@ impl Redeemer {
 impl std::str::FromStr for Ticket {
     type Err = GroupError;
 
-    /// Ignores whitespace and invisible characters, because terminals and mail wrap long lines.
+    /// Finds the ticket in any text, such as a message that quotes it or wraps it over several lines.
     fn from_str(text: &str) -> Result<Self, GroupError> {
         if let Ok(body) = from_text(CHARTERED_PREFIX, text) {
             return Self::decode_chartered(body).map_err(|_| GroupError::Ticket);

@@ -13,6 +13,7 @@ import stat
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
+from itertools import accumulate, islice
 from pathlib import Path
 
 from ._async import AsyncClient
@@ -39,6 +40,9 @@ OWN_FILES = (
 # With such an invitation, `kvdb up` would add a member to the fleet. The CBOR array of hoarder/proto/src/join/token.rs
 # begins with the secret, the issuer and the role.
 MEMBER_INVITATION = rb"\x84\x50.{16}\x58\x26.{38}\x00"
+# These bound the search for an invitation in a text.
+MAX_INVITATION_PREFIXES = 8
+MAX_INVITATION_CHARS = 1 << 16
 
 
 class NodeClient(Client):
@@ -232,7 +236,7 @@ def start_replica(
     launch = Launch(
         directory, database, timeout, settings, fleet_name=name, durability=durability, p2p_ca_file=authorities
     )
-    invitation = "".join((invitation or "").split())
+    invitation = " ".join((invitation or "").split())
     try:
         launch.refuse_member()
         token = decode_invitation(invitation)
@@ -252,12 +256,17 @@ def start_replica(
         raise launch.error(str(error)) from error
 
 
-def decode_invitation(invitation: str) -> bytes | None:
-    """Returns the body, if the prefix and the checksum are right."""
-    with suppress(ValueError):
-        data = base64.urlsafe_b64decode(invitation.removeprefix("kvdb1_") + "==")
-        if invitation.startswith("kvdb1_") and hashlib.sha256(data[:-4]).digest()[:4] == data[-4:]:
-            return data[:-4]
+def decode_invitation(text: str) -> bytes | None:
+    """Returns the body of the first whole invitation in a text, by the rule of kvdb/proto/src/admission/text.rs."""
+    words = [word for word in re.split("(?=[^A-Za-z0-9])", text) if word]
+    words = [re.sub("[^A-Za-z0-9_-]", "", word) for word in words]
+    letters, ends = "".join(words), list(accumulate(map(len, words)))
+    for prefix in islice(re.finditer("kvdb1_", letters, re.IGNORECASE), MAX_INVITATION_PREFIXES):
+        for end in (end for end in ends if prefix.end() < end <= prefix.end() + MAX_INVITATION_CHARS):
+            with suppress(ValueError):
+                data = base64.urlsafe_b64decode(letters[prefix.end() : end] + "==")
+                if hashlib.sha256(data[:-4]).digest()[:4] == data[-4:]:
+                    return data[:-4]
     return None
 
 

@@ -86,7 +86,7 @@ impl Token {
 impl std::str::FromStr for Token {
     type Err = TokenError;
 
-    /// Ignores whitespace, because terminals and mail wrap long lines.
+    /// Finds the token in any text, such as a message that quotes it or wraps it over several lines.
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let body = from_text(PREFIX, text).map_err(|error| match error {
             TextError::Prefix => TokenError::Prefix,
