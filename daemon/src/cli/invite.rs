@@ -122,7 +122,7 @@ fn create(args: InviteArgs) -> Result<(), Failure> {
         note(format!(
             "invitation {} is valid for {}; on the new machine, run: KVDB_FLEET_JOIN=INVITATION kvdb up",
             invited.id,
-            humantime::format_duration(ttl)
+            super::table::period(ttl)
         ));
     }
     Ok(())

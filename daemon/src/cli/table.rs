@@ -80,6 +80,15 @@ pub(super) fn age(seconds: u64) -> String {
     text.split(' ').take(2).collect::<Vec<_>>().join(" ")
 }
 
+/// An exact duration for a sentence, such as `1 day` or `2h 30m`.
+pub(super) fn period(time: Duration) -> String {
+    let text = humantime::format_duration(time).to_string();
+    let units = ["year", "month", "day"];
+    units
+        .iter()
+        .fold(text, |text, unit| text.replace(unit, &format!(" {unit}")))
+}
+
 /// A time in UTC, or `-`.
 pub(super) fn date(unix_ms: Option<u64>) -> String {
     match unix_ms {

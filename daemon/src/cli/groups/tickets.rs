@@ -117,7 +117,7 @@ pub(in crate::cli) fn share(args: &ShareArgs) -> Result<(), Failure> {
     } else if is_terminal() {
         note(format!(
             "for {}, any node with this ticket can join to {} {name}; on another peer, run: kvdb subscribe TICKET{}",
-            humantime::format_duration(args.ttl.unwrap_or(ShareOptions::default().ttl)),
+            crate::cli::table::period(args.ttl.unwrap_or(ShareOptions::default().ttl)),
             if args.read_only {
                 "read"
             } else {
