@@ -4,15 +4,17 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use kvdb::BackupError;
 use kvdb::backup::{RestoreOptions, verify as verify_it};
 use kvdb::internal::restore_while;
+use kvdb::internal::sharing::shared_databases;
+use kvdb::{BackupError, BackupInfo, PeerId};
 
 use super::failure::{Exit, Failure};
 use super::output::{fields, is_terminal, note, print};
 use super::progress::Progress;
 use super::recover::UNDONE;
 use super::server_flags::ServerArgs;
+use super::shell::quote;
 use super::signals::{Interruption, die_of};
 use super::stored::{self, Origin};
 use super::table::{Size, Table, date};
@@ -170,6 +172,9 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<ExitCode, Failure> {
         "peers that have later deletes repeat them here; to get deleted keys back, run `kvdb export --siblings PREFIX --db NAME --backup DIR` and import the result (see \"Undo a mistaken delete\" in docs/operations/backup.md)",
     );
     next_step(args).into_iter().for_each(note);
+    new_machine_advice(args, &restored)
+        .into_iter()
+        .for_each(note);
     let size = amount(restored.files, restored.bytes);
     print(format!(
         "backup {} restored {size} identity: {identity}",
@@ -195,9 +200,44 @@ fn next_step(args: &RestoreArgs) -> Option<String> {
         ),
         (Origin::EdgeReplica, _) => (join, " with an invitation from `kvdb invite --replica`"),
     };
-    let dir = args.directories.first()?.display();
+    let dir = quote(&args.directories.first()?.to_string_lossy());
     Some(format!(
         "next, run `{command} --data-dir {dir}`{more}; the backup does not include the node's configuration"
+    ))
+}
+
+/// What a peer loses with its identity, and the commands that avoid it.
+fn new_machine_advice(args: &RestoreArgs, restored: &BackupInfo) -> Option<String> {
+    let home = args.directories.first().filter(|_| !args.keep_identity)?;
+    let (effect, remedy) = outside_groups(home, restored.peer_id.parse().ok()?)?;
+    let word = |path: &PathBuf| quote(&path.to_string_lossy());
+    let directories: Vec<_> = args.directories.iter().map(word).collect();
+    let directories = directories.join(" ");
+    Some(format!(
+        "{effect}. If this machine replaces the original, which will never run again, delete {directories} and run \
+         `kvdb restore {} {directories} --number {} --keep-identity` before you start the peer. Otherwise {remedy}",
+        word(&args.backup),
+        restored.number
+    ))
+}
+
+/// If the stopped node `old` shares databases by tickets: what a new identity does to them, and how the node returns to their groups.
+pub(super) fn outside_groups(directory: &Path, old: PeerId) -> Option<(String, String)> {
+    let names = shared_databases(&stored::open(directory).ok()?, old);
+    let (name, each) = match &names[..] {
+        [] => return None,
+        [name] => (name.as_str(), ""),
+        _ => ("NAME", ", for each database"),
+    };
+    let names: Vec<_> = names.iter().map(kvdb::DatabaseName::as_str).collect();
+    Some((
+        format!(
+            "under a new identity, this node can neither write nor sync {}",
+            names.join(", ")
+        ),
+        format!(
+            "run `kvdb share {name}` on the group's owner or a writer, and `kvdb subscribe TICKET --merge` here{each}"
+        ),
     ))
 }
 

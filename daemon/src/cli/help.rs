@@ -50,7 +50,11 @@ fn page(command: Command) -> Command {
         .mut_subcommands(page);
     let shown = match command.get_name() {
         "up" => [COMMON_SETTINGS, JOIN_SETTINGS].concat(),
-        "peer" => [COMMON_SETTINGS, &["http.private", "p2p.relay_address", "p2p.upnp"]].concat(),
+        "peer" => [
+            COMMON_SETTINGS,
+            &["http.private", "p2p.relay_address", "p2p.upnp"],
+        ]
+        .concat(),
         "move" => vec!["data_dir", "store.directories"],
         _ => return command,
     };
@@ -234,7 +238,8 @@ one member confirms default writes on one disk.";
 
 pub(super) const BACKUP: &str = "\
 Backups are incremental. They contain the node's private identity key, so keep them secret.
-A restored node catches up from its peers, under a new identity unless --keep-identity is given.
+A restored node gets a new identity unless --keep-identity is given. To move a peer to a new machine,
+pass that flag: a new identity needs a new ticket for each shared database.
 
 To restore a fleet, restore every member with --keep-identity and start it. If members or their backups
 are missing, run `kvdb fleet recover`.

@@ -121,7 +121,7 @@ fn new_identity(args: &InitArgs) -> Result<(), Failure> {
     run.config.clone_from(&args.config);
     let mut options = configuration(run)?.base.node;
     options.network = None;
-    let peer = runtime()?.block_on(async {
+    let (old, peer) = runtime()?.block_on(async {
         let open = async || {
             Node::open(options.clone())
                 .await
@@ -133,8 +133,11 @@ fn new_identity(args: &InitArgs) -> Result<(), Failure> {
         discarded.map_err(Failure::retry)?;
         let new = open().await?;
         drop(new.close().await);
-        Ok::<_, Failure>(new.peer_id())
+        Ok::<_, Failure>((old.peer_id(), new.peer_id()))
     })?;
+    if let Some((effect, remedy)) = super::backup::outside_groups(directory, old) {
+        note(format!("{effect}; once it has started, {remedy}"));
+    }
     print_bytes(
         format!("peer {peer}\nnext: start the node; in a fleet, it joins as a new node\n")
             .as_bytes(),

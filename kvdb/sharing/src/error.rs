@@ -80,7 +80,7 @@ pub enum GroupError {
     Left(DatabaseName),
     /// The group has removed this node.
     #[error(
-        "this node was removed from the group of {0}; subscribe again with a new ticket, and with `--merge` to keep the writes that the group has refused. If no trusted writer is left, {way}", way = way_out(.0)
+        "this node was removed from the group of {0}, or has a new identity; subscribe again with a new ticket, and with `--merge` to keep the writes that the group has refused. If no trusted writer is left, {way}", way = way_out(.0)
     )]
     Removed(DatabaseName),
     /// The peer is not in the group.

@@ -396,6 +396,9 @@ impl Group {
             (_, Right::Read) => Some(
                 "this node is a read-only subscriber of the database (if no writer is left, see `kvdb share --new-group`)",
             ),
+            (_, Right::Removed) if self.roster().right(&self.me).is_none() => Some(
+                "this node's identity is not in the database's group, as after a restore without `--keep-identity` (see `kvdb status`)",
+            ),
             (_, Right::Removed) => Some(
                 "this node was removed from the database's group (see `kvdb status`, and `kvdb share --new-group`)",
             ),

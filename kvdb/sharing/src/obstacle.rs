@@ -54,9 +54,9 @@ impl SubscriptionView<'_> {
                 (
                     Reason::Removed,
                     format!(
-                        "this node was removed from the group of {name}, or restored with a new identity; {}. If it replaces the group's owner or only writer, you can instead \
-                 restore the backup again with `--keep-identity`",
-                        ways_out(name, self.unsent() > 0)
+                        "this node's identity is not in the group of {name}, as after a restore; if it replaces a node that is gone, \
+                         restore the backup again with `--keep-identity`. Otherwise subscribe with a new ticket, and with `--merge` to \
+                         keep the writes that the group lacks"
                     ),
                 )
             }

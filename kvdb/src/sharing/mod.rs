@@ -34,7 +34,7 @@ use moving::DeadValues;
 pub use remaining::RemainingAccess;
 pub use salvage::{NewSalvage, SalvageFiles};
 use state::failed;
-pub use state::restrict_offline;
+pub use state::{restrict_offline, shared_databases};
 pub use status::{Link, Recipients, Subscribed, Subscriber, Subscription};
 
 /// The delay before a wait checks its condition again.

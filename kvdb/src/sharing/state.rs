@@ -5,10 +5,11 @@ use std::fmt::Display;
 
 use crate::api::groups::Sharing;
 use crate::backup::clear_restored;
-use crate::{DatabaseId, DatabaseName, Node};
+use crate::store::RocksStore;
+use crate::{DatabaseId, DatabaseName, Node, PeerId};
 use bytes::Bytes;
 use kvdb_proto::internal::GroupRules;
-use kvdb_sharing::{Departure, Group, GroupError};
+use kvdb_sharing::{Departure, Group, GroupError, Right};
 
 use super::last_seen::{LAST_SEEN, LastSeen};
 
@@ -128,6 +129,18 @@ pub async fn restrict_offline(node: &Node) -> Result<(), String> {
         .set_rules(State::load(node).await?.rules())
         .await;
     Ok(())
+}
+
+/// The databases that a stopped node with the identity `me` shares by tickets. Skips unreadable records, which a start reports.
+pub fn shared_databases(store: &RocksStore, me: PeerId) -> Vec<DatabaseName> {
+    let records = store.local_records().unwrap_or_default().into_iter();
+    let groups = records
+        .filter(|(key, _)| key.starts_with(GROUP))
+        .filter_map(|(_, value)| Group::decode(me, value).ok());
+    groups
+        .filter(|group| group.is_subscribed() && group.right() != Right::Removed)
+        .map(|group| group.database().0.clone())
+        .collect()
 }
 
 pub(super) async fn store(

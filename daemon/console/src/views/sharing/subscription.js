@@ -31,7 +31,8 @@ export async function readRestriction({ session, database: { name }, signal }) {
   if (!found) return { readOnly: false };
   const { right, state } = found;
   const sentences = [
-    right === "removed" && `This node was removed from the group of ${name}. Its copy is read-only and does not sync.`,
+    right === "removed" &&
+      `This node was removed from the group of ${name}, or has a new identity. Its copy is read-only and does not sync.`,
     right === "read" && `This node is a read-only subscriber of ${name}. Make changes on a peer that may write.`,
     right !== "removed" && state === "paused" && pausedText(name),
   ];
