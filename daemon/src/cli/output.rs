@@ -7,6 +7,7 @@ use std::sync::LazyLock;
 
 use rustix::fs::{FileType, fstat};
 use serde::Serialize;
+use tracing_subscriber::fmt::format::debug_fn;
 
 use super::failure::Failure;
 
@@ -134,4 +135,18 @@ pub(super) fn note_as(level: tracing::Level, message: impl Display) {
 /// Formats an optional value.
 pub(super) fn or(value: Option<impl Display>, absent: &str) -> String {
     value.map_or_else(|| absent.to_owned(), |value| value.to_string())
+}
+
+/// Shows the client library's warnings as notes.
+pub(super) fn note_warnings() {
+    let fields = debug_fn(|line, _, value| write!(line, "kvdb: warning: {value:?}"));
+    let log = tracing_subscriber::fmt()
+        .with_writer(std::io::stderr)
+        .with_max_level(tracing::Level::WARN)
+        .fmt_fields(fields)
+        .without_time()
+        .with_level(false)
+        .with_target(false);
+    // Fails only in a program that has its own log.
+    drop(log.try_init());
 }

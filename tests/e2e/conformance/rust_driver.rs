@@ -697,6 +697,9 @@ fn describe(error: &ClientError) -> Value {
 // The main thread may block, because tasks run on the worker.
 #[tokio::main(worker_threads = 1)]
 async fn main() {
+    tracing_subscriber::fmt()
+        .with_writer(std::io::stderr)
+        .init();
     let mut driver = Driver(Vec::new());
     for line in std::io::stdin().lines() {
         let request = serde_json::from_str(&line.unwrap()).unwrap();

@@ -6,7 +6,6 @@ pub(crate) mod race;
 pub(crate) mod tenure;
 pub(crate) mod waiter;
 
-use std::io::Write as _;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, Once, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -37,13 +36,13 @@ pub(crate) fn now() -> Moment {
     }
 }
 
-/// Warns on standard error, once per process.
+/// Warns through `tracing`, once per process.
 pub(crate) fn warn_if_shared(receipt: &Receipt) {
-    const WARNING: &[u8] = b"kvdb: warning: a lock in a database that is shared between peers excludes nobody on another peer; \
-                             take it at one peer only, or use a fleet\n";
+    const WARNING: &str = "a lock in a database that is shared between peers excludes nobody on another peer; \
+                           take it at one peer only, or use a fleet";
     static WARNED: Once = Once::new();
     if receipt.shared {
-        WARNED.call_once(|| drop(std::io::stderr().write_all(WARNING)));
+        WARNED.call_once(|| tracing::warn!("{WARNING}"));
     }
 }
 
@@ -51,7 +50,7 @@ impl Database {
     /// Takes a lock, and waits while it is taken, in no order among waiters. If the owner dies, the lock is free after the TTL.
     ///
     /// The wait outlasts every retryable error, including an unreachable server. In a database that peers share, a lock excludes
-    /// nobody on another peer; the first such lock of a process prints a warning on standard error.
+    /// nobody on another peer; the first such lock of a process logs a warning through `tracing`.
     ///
     /// ```
     /// use std::time::Duration;

@@ -76,6 +76,7 @@ enum End {
 
 /// `kvdb lock`
 pub(super) fn lock(args: &LockArgs) -> Result<ExitCode, Failure> {
+    super::output::note_warnings();
     let key = super::key::parse(&args.key)?;
     job::adopt_orphans().map_err(unsupervised)?;
     let end = match Link::inherited().map_err(unsupervised)? {
