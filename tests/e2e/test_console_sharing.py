@@ -4,7 +4,7 @@ import re
 
 from playwright.sync_api import Locator, Page, Route, expect
 
-from cluster import ADMIN_TOKEN, Cluster, Node, wait_until
+from cluster import ADMIN_TOKEN, BINARY, Cluster, Node, run, wait_until
 from console import button, draft, entries, link, region, sign_in, visit
 
 
@@ -291,7 +291,7 @@ def test_subscriber_buttons_fit_beside_a_date(page: Page, cluster: Cluster) -> N
 def test_overview_stays_healthy_while_the_only_subscriber_is_offline(page: Page, cluster: Cluster) -> None:
     laptop, phone = group(cluster, "laptop", "phone")
     laptop.cli("wait", "--wait", "1m")
-    phone.stop()
+    phone.kill()
     for key in "/a", "/b":
         laptop.put(key, b"")
     visit(page, laptop)
@@ -299,6 +299,19 @@ def test_overview_stays_healthy_while_the_only_subscriber_is_offline(page: Page,
     expect(health.get_by_role("listitem")).to_contain_text(["default: phone is offline; 2 writes are waiting"])
     expect(health.get_by_role("heading")).to_have_text("Healthy")
     expect(page.get_by_role("link", name="not caught up")).to_have_count(0)
+
+
+def test_console_command_signs_in_to_a_private_peer(page: Page, cluster: Cluster) -> None:
+    node = cluster.add()
+    node.flags += ["--private", "--p2p-mdns", "false"]
+    node.start(command="peer")
+    opened = run(BINARY, "console", "--server", node.url, KVDB_DATA_DIR=str(node.directory), BROWSER="echo")
+    page.goto(f"file://{opened.strip()}")
+    expect(region(page, "Health")).to_contain_text("Healthy")
+    assert page.url.startswith(f"{node.url}/ui/")
+    assert "token" not in page.url
+    link(page, "Tokens").click()
+    expect(page.get_by_role("row").filter(has_text="(private)")).to_contain_text("until the node stops")
 
 
 def test_subscribe_dialog_closes_while_the_node_goes_on_trying(page: Page, cluster: Cluster) -> None:

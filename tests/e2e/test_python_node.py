@@ -379,12 +379,31 @@ def test_bad_invitations_are_reported_without_their_secret(directory: Path, memb
         (used[:-9], "truncated or mistyped"),
         (used, "cannot join: .*used"),
         (member.cli("invite"), "the invitation is for a member"),
+        (quoted(member.cli("invite")), "the invitation is for a member"),
     ]:
         with pytest.raises(kvdb.Error, match=cause) as failure:
             kvdb.start_replica(directory, invitation)
         assert used[6:30] not in str(failure.value)
     assert len(member.json("GET", "/v1/fleet/members")["members"]) == 1
-    kvdb.start_replica(directory, member.invite()).close()
+    kvdb.start_replica(directory, quoted(member.invite())).close()
+
+
+def quoted(invitation: str) -> str:
+    return f'> Use "K{invitation[1:40]}\n> {invitation[40:].strip()}". Thanks'
+
+
+def test_two_programs_with_default_peers_run_side_by_side_and_print_nothing(directory: Path) -> None:
+    script = """
+import sys, kvdb
+with kvdb.start_peer(sys.argv[1] + "/a") as a, kvdb.start_peer(sys.argv[1] + "/b") as b:
+    b.subscribe(a.share())
+    a.put("/k", "v", durability="require(2)")
+"""
+    isolated = ["unshare", "--net", "sh", "-c", f'{program("ip")} link set lo up && exec "$@"', "sh"]
+    command = [*isolated, sys.executable, "-c", script, str(directory)]
+    done = subprocess.run(command, capture_output=True, timeout=TIMEOUT, check=False)
+    assert (done.returncode, done.stdout, done.stderr) == (0, b"", b"")
+    assert (directory / "b/p2p.port").read_text() == "7171\n"
 
 
 def test_join_without_a_member_times_out_and_can_be_repeated(directory: Path, member: Member) -> None:

@@ -7,3 +7,4 @@ mod nat;
 mod relay;
 mod roaming;
 mod topology;
+mod users;

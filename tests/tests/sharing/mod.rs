@@ -5,10 +5,12 @@ mod expired;
 mod fleets;
 #[cfg(target_os = "linux")]
 mod idle;
+mod laptops;
 mod locks;
 mod moves;
 mod owners;
 mod pauses;
+mod private;
 mod remaining;
 mod returns;
 mod rollback;
