@@ -19,6 +19,7 @@ use super::reach::Reach;
 use super::relays::{RelayAddress, RelayState, RelayStatus, Relays, relay_of};
 use super::reservations::{RelayCandidate, RelayReservations, ReservationEnd};
 use super::seeds::Seeds;
+use super::upgrade::Upgrade;
 use super::{Action, DialFailure, DiscoveryOptions, Event, REJECTED, Replication, Route, Timer};
 use crate::ConnectionId;
 use crate::limits::REMEMBERED_REDIAL;
@@ -35,8 +36,6 @@ const MAX_RELAY_REDIAL: Moment = Moment::from_secs(10);
 /// How long a group's relay may fail before this node gives it up.
 const RETIRE_RELAY: Moment = Moment::from_secs(7 * 86_400);
 const REDIAL: Backoff = Backoff::new(REMEMBERED_REDIAL, MAX_REDIAL);
-/// The backoff between attempts to replace a relayed connection with a direct one.
-const UPGRADE: Backoff = Backoff::new(Moment::from_secs(5), Moment::from_secs(60));
 const REFRESH: Backoff = Backoff::new(Moment::from_millis(500), Moment::from_secs(300));
 const REFRESH_AFTER_ABSENCE: Backoff = Backoff::new(Moment::from_secs(8), Moment::from_secs(300));
 const SLOW_REFRESH: Backoff = Backoff::new(Moment::from_secs(300), Moment::from_secs(300));
@@ -88,6 +87,7 @@ struct Session {
     identified: bool,
     /// The peer's entry in the routing table.
     route: Vec<Multiaddr>,
+    upgrade: Upgrade,
 }
 
 /// A dial in progress.
@@ -127,6 +127,12 @@ impl Peer {
 
     fn is_direct(&self) -> bool {
         matches!(&self.session, Some(session) if session.connections.direct() > 0)
+    }
+
+    fn hurry_upgrade(&mut self, now: Moment) {
+        if let Some(session) = &mut self.session {
+            session.upgrade.hurry(now);
+        }
     }
 
     /// Whether the peer counts toward [`MAX_DISCOVERED_PEERS`].
@@ -284,9 +290,10 @@ impl Discovery {
                 // Cancel the dials from before the change: they may hang, or else would duplicate the new ones.
                 let dials = std::mem::take(&mut self.dials);
                 self.out.extend(dials.into_keys().map(Action::Close));
-                self.peers
-                    .values_mut()
-                    .for_each(|it| it.dialer.restart(now));
+                for peer in self.peers.values_mut() {
+                    peer.dialer.restart(now);
+                    peer.hurry_upgrade(now);
+                }
             }
             Change::Nearby(id, addresses) => self.nearby(id, &addresses, now),
             Change::Visit(relay) => self.relays.visit(relay, now),
@@ -302,6 +309,7 @@ impl Discovery {
         self.seeds.poll(timer, &mut self.out);
         self.choose_relays(node, timer);
         self.check_connections(node, timer);
+        self.upgrade(node, timer);
         self.dial(node, timer);
         self.look_up(timer);
         self.reserve(node, timer);
@@ -443,6 +451,7 @@ impl Discovery {
                 now
             };
             peer.dialer.reset(at);
+            peer.hurry_upgrade(now);
         }
         peer.kept = true;
     }
@@ -552,6 +561,9 @@ impl Discovery {
             initiated: dial.is_some(),
             ..Session::default()
         });
+        if route == Route::Relayed {
+            session.upgrade.circuit_opened(now);
+        }
         session.connections.add(connection, route, now);
     }
 
@@ -566,6 +578,8 @@ impl Discovery {
             return;
         };
         self.reservations.forget(&id);
+        // A round that began during a relayed connection has no circuits.
+        peer.dialer.stop();
         let short = now < session.since + SHORT_CONNECTION;
         let rejected = short && session.initiated && !session.identified;
         if !self.relays.used.contains_key(&id) {
@@ -696,6 +710,36 @@ impl Discovery {
         }
     }
 
+    /// Tries to reach the relayed peers directly.
+    fn upgrade(&mut self, node: &dyn Replication, timer: &mut Timer) {
+        let relays = self.relay_statuses();
+        let direct = self.peers.iter().filter(|(_, peer)| peer.is_direct());
+        let direct: BTreeSet<PeerId> = direct.map(|(id, _)| *id).collect();
+        for (id, peer) in &mut self.peers {
+            let wanted = peer.kept || peer.saved && node.is_full_peer(id);
+            let is_relayed = wanted && !direct.contains(id);
+            let Some(session) = peer.session.as_mut().filter(|_| is_relayed) else {
+                continue;
+            };
+            let dialer = &mut peer.dialer;
+            if session.upgrade.take_round(timer) {
+                dialer.start(first_attempt(self.me, *id, timer.now));
+            }
+            // libp2p tries hole punching only on a new circuit. The end that closes duplicate connections therefore opens another.
+            if self.me < *id
+                && node.is_standalone_link(id)
+                && let Some(earlier) = session.upgrade.take_punch(timer)
+            {
+                let mut circuits = circuits_to(id, &relays, node);
+                circuits.extend_from_slice(dialer.known());
+                circuits.retain(|it| relay_of(it).is_some_and(|relay| direct.contains(&relay)));
+                let turn = (earlier as usize).checked_rem(circuits.len());
+                let circuit = turn.map(|turn| circuits.swap_remove(turn));
+                self.out.extend(circuit.map(|it| Action::Dial(*id, it)));
+            }
+        }
+    }
+
     fn dial(&mut self, node: &dyn Replication, timer: &mut Timer) {
         let missing = self.peers.iter().filter(|(id, peer)| {
             peer.is_wanted()
@@ -723,23 +767,19 @@ impl Discovery {
             if !wanted {
                 dialer.failure = None;
             }
-            if wanted && dialer.next_round().is_some_and(|at| timer.is_due(at)) {
-                let backoff = match (relayed, peer.kept) {
-                    (true, _) => UPGRADE,
-                    (false, true) if is_relay => {
-                        let longest = dialer.absence(timer.now) / 30;
-                        Backoff::new(
-                            MIN_KEPT_REDIAL,
-                            longest.clamp(QUICK_RELAY_REDIAL, MAX_RELAY_REDIAL),
-                        )
-                    }
-                    (false, true) if node.is_standalone_link(id) => {
-                        let longest = dialer.absence(timer.now) / 10;
-                        let longest = longest.clamp(MAX_KEPT_REDIAL, MAX_ABSENT_REDIAL);
-                        Backoff::new(pace.first_retry(MIN_KEPT_REDIAL), longest)
-                    }
-                    (false, true) => Backoff::new(MIN_KEPT_REDIAL, MAX_KEPT_REDIAL),
-                    (false, false) => REDIAL,
+            if wanted && !relayed && dialer.next_round().is_some_and(|at| timer.is_due(at)) {
+                let backoff = if !peer.kept {
+                    REDIAL
+                } else if is_relay {
+                    let longest = dialer.absence(timer.now) / 30;
+                    let longest = longest.clamp(QUICK_RELAY_REDIAL, MAX_RELAY_REDIAL);
+                    Backoff::new(MIN_KEPT_REDIAL, longest)
+                } else if node.is_standalone_link(id) {
+                    let longest = dialer.absence(timer.now) / 10;
+                    let longest = longest.clamp(MAX_KEPT_REDIAL, MAX_ABSENT_REDIAL);
+                    Backoff::new(pace.first_retry(MIN_KEPT_REDIAL), longest)
+                } else {
+                    Backoff::new(MIN_KEPT_REDIAL, MAX_KEPT_REDIAL)
                 };
                 dialer.circuits = circuits_to(id, &relays, node);
                 let start = if is_relay {
@@ -749,7 +789,7 @@ impl Discovery {
                 };
                 dialer.start(first_attempt(self.me, *id, start));
                 dialer.back_off(backoff, start);
-                if routers > 0 && !relayed && !is_relay {
+                if routers > 0 && !is_relay {
                     // Delay the lookup if many peers are missing, or if the peer may reconnect by itself in a large network. The latter
                     // does not apply just after startup, when it is this node that must connect.
                     let waits =
@@ -782,7 +822,8 @@ impl Discovery {
                     self.out.push(Action::Dial(*id, address));
                 }
             }
-            if let Some(at) = dialer.next_round().filter(|_| peer.kept || peer.saved) {
+            let is_missing = !relayed && (peer.kept || peer.saved);
+            if let Some(at) = dialer.next_round().filter(|_| is_missing) {
                 // Also rechecks a saved peer that is not admitted yet.
                 timer.wake_at(if at > timer.now {
                     at

@@ -19,6 +19,7 @@ mod reservations;
 mod seeds;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

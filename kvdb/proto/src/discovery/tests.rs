@@ -652,3 +652,50 @@ fn failing_relay_is_redialled_announced_and_reported_for_a_week() {
         }
     }
 }
+
+/// A node that is connected to its relay, and through that to a subscriber.
+fn relayed_subscriber() -> (Rig, ConnectionId) {
+    let options = DiscoveryOptions {
+        relay_address: Some(relay().with_secret()),
+        ..DiscoveryOptions::default()
+    };
+    let mut rig = Rig::with(options, Vec::new());
+    rig.run(0);
+    rig.connect(RESTRICTED, Route::Dialled(at(7)));
+    rig.run(0);
+    rig.change(Change::Reserved(relay().id));
+    rig.outcomes = [
+        (at(STANDALONE), Err("refused")),
+        (relay().circuit(), Err("refused")),
+    ]
+    .into();
+    let circuit = rig.connect(STANDALONE, Route::Relayed);
+    rig.send(Event::Keep(id(STANDALONE), vec![at(STANDALONE)]));
+    (rig, circuit)
+}
+
+#[test]
+fn circuit_that_admission_closes_is_redialled_at_once() {
+    let (mut rig, circuit) = relayed_subscriber();
+    assert_eq!(rig.dials(100), [at(STANDALONE)]);
+    rig.send(Event::Closed(id(STANDALONE), circuit));
+    assert!(rig.dials(0).contains(&relay().circuit()));
+}
+
+#[test]
+fn hole_punching_is_retried_ever_more_rarely_until_a_path_is_direct() {
+    let (mut rig, _) = relayed_subscriber();
+    let circuits = |rig: &mut Rig, seconds: u64| {
+        let dials = rig.dials(1_000 * seconds);
+        dials.iter().filter(|it| address::is_relayed(it)).count()
+    };
+    let counts = [9, 1, 20, 40, 3_600, 3_600].map(|seconds| circuits(&mut rig, seconds));
+    assert_eq!(counts, [0, 1, 1, 1, 5, 2]);
+    let direct = rig.connection();
+    rig.send(Event::Connected(
+        id(STANDALONE),
+        direct,
+        Route::Accepted(at(1)),
+    ));
+    assert_eq!(circuits(&mut rig, 7_200), 0);
+}
