@@ -191,7 +191,12 @@ pub(crate) async fn status(
         let _slot = caller.slot(Resource::Waits).await?;
         document(groups.confirmed_status(name).await?)
     } else {
-        describe(groups, name).await?
+        let document = describe(groups, name).await?;
+        if !document.caught_up {
+            // Clients that wait poll this call.
+            groups.dial_missing(name).await;
+        }
+        document
     };
     document.transfers = super::transfers::list(&service.kvdb).await;
     // The token may be limited to this database.

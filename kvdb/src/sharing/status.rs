@@ -177,6 +177,16 @@ impl Groups {
         all
     }
 
+    /// Dials the database's missing peers soon, for a caller that waits for them.
+    #[doc(hidden, alias = "internal")]
+    pub async fn dial_missing(&self, name: &DatabaseName) {
+        if let Some(net) = self.0.node.inner().net()
+            && let Ok(copy) = self.0.copies.open(name).await
+        {
+            net.demand(copy.id()).await;
+        }
+    }
+
     /// As [`Self::status`], but queries the peers before it reports that the node has caught up. The result then covers the writes
     /// that they made before this call.
     ///
@@ -187,6 +197,7 @@ impl Groups {
         let driver = &self.0;
         let began = now();
         let status = self.status(name).await?;
+        self.dial_missing(name).await;
         if !status.is_caught_up {
             return Ok(status);
         }

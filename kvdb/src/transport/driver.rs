@@ -403,6 +403,11 @@ impl<B: Backend> Driver<B> {
             crate::idle::note_activity();
             self.discover(DiscoveryEvent::Opened(*database));
         }
+        if let Input::News(EngineEvent::Advanced(database, progress)) = &input
+            && (!progress.sealed.is_empty() || progress.sealed_overflow)
+        {
+            self.demand(*database);
+        }
         let durable = input.tells_durable();
         let mut machine = self.machine.lock();
         let from = if let Input::Stream(peer, ..) = &input {
@@ -791,7 +796,9 @@ impl<B: Backend> Driver<B> {
                 let outputs = self.machine.lock().download(database, holder, self.now());
                 self.execute(outputs);
             }
+            Command::Demand(database) => self.demand(database),
             Command::Hurry(database, blocks) => {
+                self.demand(database);
                 let outputs = self.machine.lock().hurry(database, &blocks, self.now());
                 self.execute(outputs);
             }

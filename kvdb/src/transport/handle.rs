@@ -172,6 +172,7 @@ pub(super) enum Command {
     DiscardStaged(DatabaseId),
     AbortInterruptedSnapshots,
     Download(DatabaseId, Option<PeerId>),
+    Demand(DatabaseId),
     Hurry(DatabaseId, VersionVector),
     /// The reply says whether anything was sent.
     ExchangeReports(oneshot::Sender<bool>),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crdt::DatabaseId;
 use kvdb_proto::internal::{RelayAddress, RelayState, RelayStatus, first_hop, is_public, relay_of};
 use kvdb_proto::replication::limits::HANDSHAKE_TIMEOUT;
 use libp2p::multiaddr::Protocol;
@@ -67,6 +68,12 @@ impl NetHandle {
             address: relay.circuit(),
             cause,
         })
+    }
+
+    /// Dials the missing peers of a database soon, because a caller waits for them.
+    pub(crate) async fn demand(&self, database: DatabaseId) {
+        // Fails only if the network has stopped.
+        drop(self.commands.send(Command::Demand(database)).await);
     }
 
     pub(crate) async fn latest_address(&self, peer: PeerId) -> Option<Multiaddr> {

@@ -10,6 +10,7 @@ use multiaddr::Multiaddr;
 
 use super::Timer;
 use super::address::{is_relayed, ranked};
+use super::demand::Demand;
 use super::failure::DialCause;
 use crate::moment::Moment;
 
@@ -34,6 +35,7 @@ pub(super) struct Dialer {
     rounds: u32,
     /// When the backoff was last reset.
     since: Moment,
+    pub(super) demand: Demand,
     /// The last failure of the best address that has failed.
     pub(super) failure: Option<FailedDial>,
 }
@@ -128,9 +130,20 @@ impl Dialer {
         self.queue.is_empty().then_some(self.next_round)
     }
 
+    /// As [`Self::next_round`], but sooner if there is demand and no dial is pending. A round skips the addresses that are being dialled.
+    pub(super) fn next_round_on_demand(&self, gap: Moment) -> Option<Moment> {
+        let regular = self.next_round()?;
+        Some(if self.pending.is_empty() {
+            self.demand.advance(regular, gap)
+        } else {
+            regular
+        })
+    }
+
     /// Starts a round whose first attempt is at `at`.
     pub(super) fn start(&mut self, at: Moment) {
         self.queue = self.plan();
+        self.demand.met(at);
         self.next_attempt = at;
     }
 

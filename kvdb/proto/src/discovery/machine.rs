@@ -8,6 +8,7 @@ use multiaddr::{Multiaddr, Protocol};
 
 use super::address::{is_loopback, is_quic, is_relayed, ranked, without_peer};
 use super::connections::{Connections, Surplus};
+use super::demand;
 use super::dialer::{Dialer, FailedDial};
 use super::failure::DialCause;
 use super::limits::{
@@ -75,6 +76,8 @@ pub enum Change {
     Visit(RelayAddress),
     /// A relay has accepted the reservation.
     Reserved(PeerId),
+    /// This node has written to the database, or a caller waits for its other nodes.
+    Demand(DatabaseId),
 }
 
 /// The state of a connected peer.
@@ -298,6 +301,12 @@ impl Discovery {
             Change::Nearby(id, addresses) => self.nearby(id, &addresses, now),
             Change::Visit(relay) => self.relays.visit(relay, now),
             Change::Reserved(relay) => self.reserved(relay, node, now),
+            Change::Demand(database) => {
+                if !self.demand(&database, node) {
+                    // Writes are frequent, and most need no poll.
+                    return;
+                }
+            }
         }
         self.wake = Some(now);
     }
@@ -465,6 +474,21 @@ impl Discovery {
         if let Some(best) = best.filter(|_| peer.kept && !peer.is_direct()) {
             peer.dialer.try_first(best, first_attempt(self.me, id, now));
         }
+    }
+
+    /// Raises the demand for the missing peers of a database, and for the relays and seeds that may lead to them. Returns whether any
+    /// demand is new.
+    fn demand(&mut self, database: &DatabaseId, node: &dyn Replication) -> bool {
+        let mut is_new = self.seeds.demand();
+        for (id, peer) in &mut self.peers {
+            if peer.is_wanted()
+                && peer.session.is_none()
+                && (self.relays.used.contains_key(id) || node.may_sync(id, database))
+            {
+                is_new |= peer.dialer.demand.raise();
+            }
+        }
+        is_new
     }
 
     fn choose_relays(&mut self, node: &dyn Replication, timer: &mut Timer) {
@@ -741,13 +765,13 @@ impl Discovery {
     }
 
     fn dial(&mut self, node: &dyn Replication, timer: &mut Timer) {
-        let missing = self.peers.iter().filter(|(id, peer)| {
-            peer.is_wanted()
-                && peer.session.is_none()
-                && peer.dialer.absence(timer.now) < STARTUP
-                && node.is_standalone_link(id)
+        let peers = self.peers.iter();
+        let missing = peers.filter(|(_, peer)| peer.is_wanted() && peer.session.is_none());
+        let gap = demand::gap(missing.clone().count());
+        let just_lost = missing.filter(|(id, peer)| {
+            peer.dialer.absence(timer.now) < STARTUP && node.is_standalone_link(id)
         });
-        let mut pace = DialPace::of(missing.map(|(_, it)| &it.dialer));
+        let mut pace = DialPace::of(just_lost.map(|(_, it)| &it.dialer));
         let routers = self.routers();
         let relays = self.relay_statuses();
         let mut pending: usize = self.peers.values().map(|peer| peer.dialer.pending()).sum();
@@ -767,7 +791,8 @@ impl Discovery {
             if !wanted {
                 dialer.failure = None;
             }
-            if wanted && !relayed && dialer.next_round().is_some_and(|at| timer.is_due(at)) {
+            let next_round = dialer.next_round_on_demand(gap);
+            if wanted && !relayed && next_round.is_some_and(|at| timer.is_due(at)) {
                 let backoff = if !peer.kept {
                     REDIAL
                 } else if is_relay {

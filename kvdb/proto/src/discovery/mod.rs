@@ -7,6 +7,7 @@
 
 pub mod address;
 mod connections;
+pub(crate) mod demand;
 mod dialer;
 pub(crate) mod failure;
 pub(crate) mod idle;
@@ -188,6 +189,11 @@ pub trait Replication {
     #[doc(hidden)]
     fn groups_of(&self, _peer: &PeerId) -> Vec<DatabaseId> {
         Vec::new()
+    }
+    /// Whether this node would sync the database with the peer.
+    #[doc(hidden, alias = "internal")]
+    fn may_sync(&self, _peer: &PeerId, _database: &DatabaseId) -> bool {
+        true
     }
     /// The dedicated relays of all ticket groups, or of those that include a peer.
     #[doc(hidden)]

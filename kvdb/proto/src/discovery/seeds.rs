@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use crdt::Backoff;
 use multiaddr::Multiaddr;
 
+use super::demand::{DEMAND_GAP, Demand};
 use super::limits::MAX_SEED_RECORDS;
 use super::{Action, DialFailure, Timer, address};
 use crate::ids::peer_in;
@@ -17,6 +18,7 @@ struct Seed {
     /// `None` while a query is in progress.
     next: Option<Moment>,
     backoff: Backoff,
+    demand: Demand,
     records: Vec<Multiaddr>,
     error: Option<String>,
 }
@@ -29,6 +31,7 @@ impl Seeds {
         let seed = || Seed {
             next: Some(Moment::ZERO),
             backoff: Backoff::new(MIN_REDIAL, MAX_REDIAL),
+            demand: Demand::default(),
             records: Vec::new(),
             error: None,
         };
@@ -37,7 +40,9 @@ impl Seeds {
 
     pub(super) fn poll(&mut self, timer: &mut Timer, out: &mut Vec<Action>) {
         for (name, seed) in &mut self.0 {
-            if seed.next.take_if(|at| timer.is_due(*at)).is_some() {
+            let is_due = |at: &mut Moment| timer.is_due(seed.demand.advance(*at, DEMAND_GAP));
+            if seed.next.take_if(is_due).is_some() {
+                seed.demand.met(timer.now);
                 out.push(Action::Resolve(name.clone()));
             }
         }
@@ -77,6 +82,12 @@ impl Seeds {
             seed.backoff.reset();
             seed.next = seed.next.map(|at| at.min(now + MIN_REDIAL));
         }
+    }
+
+    /// Raises the demand for the names whose last lookup failed; returns whether any is new.
+    pub(super) fn demand(&mut self) -> bool {
+        let failed = self.0.values_mut().filter(|it| it.error.is_some());
+        failed.fold(false, |is_new, seed| seed.demand.raise() | is_new)
     }
 
     pub(super) fn records(&self) -> Vec<Multiaddr> {

@@ -43,6 +43,10 @@ impl Replication for Sharers {
         self.shared_with(peer)
     }
 
+    fn may_sync(&self, _: &PeerId, database: &DatabaseId) -> bool {
+        *database == RARE
+    }
+
     fn is_subscriber(&self, peer: &PeerId) -> bool {
         *peer == id(STANDALONE)
     }
@@ -698,4 +702,73 @@ fn hole_punching_is_retried_ever_more_rarely_until_a_path_is_direct() {
         Route::Accepted(at(1)),
     ));
     assert_eq!(circuits(&mut rig, 7_200), 0);
+}
+
+/// A node whose peers have been unreachable at `at(1)` for a day, 6 s after its last dial.
+fn after_an_outage(peers: impl IntoIterator<Item = usize>) -> Rig {
+    let mut rig = Rig::new();
+    rig.outcomes.insert(at(1), Err("unreachable"));
+    for peer in peers {
+        rig.send(Event::Keep(id(peer), vec![at(1)]));
+    }
+    rig.run(86_400_000);
+    while rig.dials(1_000).is_empty() {}
+    rig.run(6_000);
+    rig
+}
+
+#[test]
+fn demand_dials_the_missing_peers_of_its_database_once() {
+    let mut rig = after_an_outage([STANDALONE]);
+    rig.change(Change::Demand(DatabaseId([2; 32])));
+    assert_eq!(rig.dials(0), []);
+    rig.change(Change::Demand(RARE));
+    assert_eq!(rig.dials(0), [at(1)]);
+    rig.change(Change::Demand(RARE));
+    assert_eq!(rig.dials(4_999), []);
+    assert_eq!(rig.dials(1), [at(1)]);
+    assert_eq!(rig.dials(200_000), []);
+}
+
+#[test]
+fn demand_outlasts_a_dial_that_began_during_the_outage() {
+    let mut rig = after_an_outage([STANDALONE]);
+    rig.outcomes.clear();
+    rig.change(Change::Demand(RARE));
+    assert_eq!(rig.dials(7_000), [at(1)]);
+    rig.change(Change::Demand(RARE));
+    assert_eq!(rig.dials(1_000), []);
+    let hanging = ConnectionId::new_unchecked(rig.connections);
+    rig.send(Event::DialFailed(hanging, "timeout".to_owned()));
+    assert_eq!(rig.dials(0), [at(1)]);
+}
+
+#[test]
+fn steady_writes_dial_a_large_absent_group_at_a_limited_rate() {
+    let mut rig = after_an_outage(LARGE_GROUP);
+    let second = |_| {
+        rig.change(Change::Demand(RARE));
+        rig.dials(1_000).len()
+    };
+    let dials: usize = (0..1_000).map(second).sum();
+    assert!((700..=850).contains(&dials), "{dials}");
+}
+
+#[test]
+fn demand_repeats_only_a_failed_lookup() {
+    let seed: Multiaddr = "/dns4/seed.test/tcp/1".parse().unwrap();
+    let found = BTreeSet::from([IpAddr::from([192, 0, 2, 1])]);
+    for (result, is_repeated) in [(Ok(found), false), (Err("no server".to_owned()), true)] {
+        let mut rig = Rig::with(DiscoveryOptions::default(), vec![seed.clone()]);
+        for _ in 0..10 {
+            rig.run(30_000);
+            rig.send(Event::Resolved(seed.clone(), result.clone()));
+        }
+        rig.change(Change::Demand(RARE));
+        let actions = rig.run(5_000);
+        assert_eq!(
+            actions.contains(&Action::Resolve(seed.clone())),
+            is_repeated
+        );
+    }
 }

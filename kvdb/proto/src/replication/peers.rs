@@ -10,6 +10,7 @@ use multiaddr::Multiaddr;
 use super::Moment;
 use super::machine::Ticket;
 use crate::ConnectionId;
+use crate::discovery::demand::{DEMAND_GAP, Demand};
 use crate::discovery::{DialFailure, HANDSHAKE_HINT, REJECTED};
 use crate::ids::peer_in;
 use crate::limits::replication::{
@@ -46,6 +47,7 @@ struct Target {
     dialing: Option<ConnectionId>,
     next: Moment,
     backoff: Backoff,
+    demand: Demand,
     connected_at: Option<Moment>,
     /// The last dial led to this node. The next may not, if the address is a load balancer.
     ourself: bool,
@@ -57,6 +59,10 @@ struct Target {
 impl Target {
     fn is_seed(&self) -> bool {
         matches!(self.reason, DialReason::Configured | DialReason::Record)
+    }
+
+    fn next_dial(&self) -> Moment {
+        self.demand.advance(self.next, DEMAND_GAP)
     }
 
     fn is_connected(&self, known: &BTreeMap<PeerId, PeerRecord>) -> bool {
@@ -155,6 +161,7 @@ impl PeerBook {
             dialing: None,
             next: now,
             backoff: REDIAL,
+            demand: Demand::default(),
             connected_at: None,
             ourself: false,
             waiting,
@@ -230,6 +237,18 @@ impl PeerBook {
         }
     }
 
+    /// Raises the demand for the seeds and the addresses that callers have given, unless they are connected or lead to this node.
+    pub(super) fn demand(&mut self) {
+        for target in &mut self.targets {
+            if target.reason != DialReason::Found
+                && !target.ourself
+                && !target.is_connected(&self.known)
+            {
+                target.demand.raise();
+            }
+        }
+    }
+
     pub(super) fn failures(&self) -> impl Iterator<Item = DialFailure> {
         let missing = self
             .targets
@@ -256,7 +275,8 @@ impl PeerBook {
                         ticket,
                         outcome: Ok(()),
                     }));
-            } else if target.dialing.is_none() && target.next <= now {
+            } else if target.dialing.is_none() && target.next_dial() <= now {
+                target.demand.met(now);
                 due.push((index, peer_in(&target.address), target.address.clone()));
             }
         }
@@ -503,7 +523,7 @@ impl PeerBook {
     pub(super) fn wake(&self) -> Option<Moment> {
         let idle = |target: &&Target| target.dialing.is_none() && !target.is_connected(&self.known);
         let idle = self.targets.iter().filter(idle);
-        idle.map(|target| target.next)
+        idle.map(Target::next_dial)
             .chain(self.known.values().filter_map(|known| known.open_at))
             .min()
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, ToSocketAddrs as _};
 
+use crdt::DatabaseId;
 use kvdb_proto::discovery::{Action, Event, Route, address};
 use kvdb_proto::internal::Change;
 use kvdb_proto::replication::backend::Backend;
@@ -31,10 +32,19 @@ impl<B: Backend> Driver<B> {
     pub(super) fn apply(&mut self, change: Change) {
         let now = self.now();
         let machine = &mut *self.machine.lock();
-        if matches!(change, Change::Network) {
-            machine.redial_seeds(now);
+        match change {
+            Change::Network => machine.redial_seeds(now),
+            Change::Demand(_) => machine.demand_seeds(),
+            _ => {}
         }
         self.discovery.apply_change(change, machine, now);
+    }
+
+    /// Members and edge replicas need no demand, because they redial their peers every few seconds.
+    pub(super) fn demand(&mut self, database: DatabaseId) {
+        if self.is_standalone {
+            self.apply(Change::Demand(database));
+        }
     }
 
     pub(super) fn nearby(&mut self, neighbour: Neighbour) {

@@ -41,6 +41,12 @@ impl<R> NetMachine<R> {
         self.book.retry_all(now);
     }
 
+    /// Shortens the backoff of the missing seeds, after a write or for a caller that waits.
+    #[doc(hidden, alias = "internal")]
+    pub fn demand_seeds(&mut self) {
+        self.book.demand();
+    }
+
     /// Whether replication should dial a node that mDNS has found. A standalone node dials only peers with full access: discovery dials its
     /// subscribers, and other nodes on the LAN are not dialled at all.
     #[doc(hidden, alias = "internal")]
@@ -90,6 +96,10 @@ impl<R> Replication for NetMachine<R> {
         let groups = self.access().rules.groups.shared.iter();
         let shared = groups.filter(|(_, it)| it.peers.contains(peer));
         shared.map(|(database, _)| *database).collect()
+    }
+
+    fn may_sync(&self, peer: &PeerId, database: &DatabaseId) -> bool {
+        self.access().may_read(peer, database)
     }
 
     fn group_relays(&self, peer: Option<&PeerId>) -> Vec<Multiaddr> {
